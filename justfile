@@ -54,19 +54,19 @@ released:
 
 # Kill the daemons 500 times while 100 pods are replaced (needs root)
 kills-nightly: released
-    KILLS=500 REPLICAS=100 {{night}} outlives_what_is_killed
+    KILLS=500 REPLICAS=100 {{night}} survives_repeated_kills
 
 # Replace 110 pods for ten minutes and check for leaks (needs root)
 churn-nightly: released
-    KILLS=0 CHURN_S=600 REPLICAS=110 {{night}} outlives_what_is_killed
+    KILLS=0 CHURN_S=600 REPLICAS=110 {{night}} survives_repeated_kills
 
 # Test a six-minute API server outage and a read-only node disk (needs root)
 outage-nightly: released
-    AWAY_S=360 {{night}} outage_of
+    AWAY_S=360 {{night}} root_node_outage_
 
 # Test a power loss and a clock jump in a virtual machine (needs root)
 power-nightly: released
-    POWER_CUT=1 {{night}} under_cgroup_v2
+    POWER_CUT=1 {{night}} enforces_cgroup_v2_limits
 
 # Test AppArmor and SELinux in virtual machines (needs root)
 confined-nightly: released
@@ -75,11 +75,11 @@ confined-nightly: released
 
 # Kill two of five control-plane hosts, including the leader (needs root)
 five-nightly: released
-    MEMBERS=5 {{night}} control_plane_survives_its_leader
+    MEMBERS=5 {{night}} control_plane_survives_leader_loss
 
 # Run the Docker lab test with rolling upgrades and a full disk (needs root and Docker)
 lab-nightly: released
-    LAB_SLOW=1 {{night}} lab_of_six_machines
+    LAB_SLOW=1 {{night}} six_host_lab
 
 # Replay one store simulation
 sim seed:

@@ -1,11 +1,12 @@
-//! Makes `schema/*.txt` static: one sorted array of types, references resolved, nothing parsed at run time.
+//! Generates the static table of built-in types from `schema/*.txt`, sorted and with references
+//! resolved, so that nothing is parsed at run time.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::PathBuf;
 use std::{env, fs};
 
-struct Entry {
+struct TypeEntry {
     kind: Option<[String; 3]>,
     flags: Vec<String>,
     fields: BTreeMap<String, Vec<String>>,
@@ -13,31 +14,37 @@ struct Entry {
 
 fn main() {
     println!("cargo:rerun-if-changed=schema");
-    let mut types: BTreeMap<String, Entry> = BTreeMap::new();
+    let mut types: BTreeMap<String, TypeEntry> = BTreeMap::new();
     let mut files: Vec<PathBuf> = fs::read_dir("schema")
-        .expect("the schema folder is part of the crate")
-        .map(|e| e.expect("readable folder").path())
+        .expect("the schema directory is part of the crate")
+        .map(|e| e.expect("the schema directory is readable").path())
         .filter(|p| p.extension().is_some_and(|e| e == "txt"))
         .collect();
     files.sort();
+
     for file in files {
         let text = fs::read_to_string(&file).expect("readable schema table");
-        parse(&text, &file.display().to_string(), &mut types);
+        parse_schema_file(&text, &file.display().to_string(), &mut types);
     }
+
     let index: BTreeMap<String, usize> =
         types.keys().enumerate().map(|(i, name)| (name.clone(), i)).collect();
     let mut out = format!("static TYPES: [Type; {}] = [\n", types.len());
+
     for (name, entry) in &types {
         write_type(&mut out, name, entry, &index);
     }
+
     out.push_str("];\n");
     let dir = PathBuf::from(env::var_os("OUT_DIR").expect("cargo sets OUT_DIR"));
     fs::write(dir.join("schema.rs"), out).expect("OUT_DIR is writable");
 }
 
-/// Reads `package`, `type` and field lines; a name without a dot is of the current package.
-fn parse(text: &str, file: &str, types: &mut BTreeMap<String, Entry>) {
-    let (mut package, mut current) = (String::new(), String::new());
+/// Parses `package`, `type` and field lines. A type name without a dot belongs to the current
+/// package.
+fn parse_schema_file(text: &str, file: &str, types: &mut BTreeMap<String, TypeEntry>) {
+    let mut package = String::new();
+    let mut current = String::new();
     for (n, line) in text.lines().enumerate() {
         let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
         match words.first().map(String::as_str) {
@@ -50,15 +57,21 @@ fn parse(text: &str, file: &str, types: &mut BTreeMap<String, Entry>) {
                     let p: Vec<&str> = w.split('/').collect();
                     [p[0].to_owned(), p[1].to_owned(), p[2].to_owned()]
                 });
-                let entry = Entry { kind, flags: words[2..].to_vec(), fields: BTreeMap::new() };
+
+                let entry = TypeEntry { kind, flags: words[2..].to_vec(), fields: BTreeMap::new() };
                 types.insert(current.clone(), entry);
             }
             Some(name) => {
                 assert!(words.len() >= 3, "{file}:{}: name, number and type expected", n + 1);
                 let mut rest = words[1..].to_vec();
                 rest[1] = qualify(&rest[1], &package);
+
                 let name = name.to_owned();
-                types.get_mut(&current).expect("a type line first").fields.insert(name, rest);
+                types
+                    .get_mut(&current)
+                    .expect("a field line must follow a type line")
+                    .fields
+                    .insert(name, rest);
             }
         }
     }
@@ -71,33 +84,39 @@ fn qualify(ty: &str, package: &str) -> String {
     if let Some(inner) = ty.strip_prefix("{}") {
         return format!("{{}}{}", qualify(inner, package));
     }
+
     if ty.starts_with(|c: char| c.is_ascii_lowercase()) {
-        // A built-in word, or a full name.
+        // This is a primitive type or a fully qualified name.
         return ty.to_owned();
     }
+
     format!("{package}.{ty}")
 }
 
-fn write_type(out: &mut String, name: &str, e: &Entry, index: &BTreeMap<String, usize>) {
-    let gvk = match &e.kind {
+fn write_type(out: &mut String, name: &str, entry: &TypeEntry, index: &BTreeMap<String, usize>) {
+    let gvk = match &entry.kind {
         Some([g, v, k]) => {
             format!("Some((Cow::Borrowed({g:?}), Cow::Borrowed({v:?}), Cow::Borrowed({k:?})))")
         }
         None => "None".to_owned(),
     };
-    let atomic = e.flags.iter().any(|f| f == "atomic");
+
+    let atomic = entry.flags.iter().any(|f| f == "atomic");
     let _ = write!(
         out,
         "Type {{ name: Cow::Borrowed({name:?}), fields: Fields {{ list: Cow::Borrowed(&["
     );
-    for (field, words) in &e.fields {
+
+    for (field, words) in &entry.fields {
         out.push_str(&field_expr(field, words, index));
         out.push(',');
     }
-    let marks: String = e.fields.keys().map(|field| format!("mark({field:?}),")).collect();
+
+    let marks: String = entry.fields.keys().map(|field| format!("mark({field:?}),")).collect();
     let filled = |words: &[String]| words.iter().any(|w| w == "keep" || w.starts_with("default="));
-    let filled = e.fields.values().enumerate().filter(|(_, words)| filled(words));
+    let filled = entry.fields.values().enumerate().filter(|(_, words)| filled(words));
     let filled: String = filled.map(|(i, _)| format!("{i},")).collect();
+
     let _ = writeln!(
         out,
         "]), marks: Cow::Borrowed(&[{marks}]), filled: Cow::Borrowed(&[{filled}]) }}, preserve_unknown: false, embedded: false, atomic: {atomic}, gvk: {gvk}, custom: false, openapi: \
@@ -106,9 +125,12 @@ fn write_type(out: &mut String, name: &str, e: &Entry, index: &BTreeMap<String, 
 }
 
 fn field_expr(name: &str, words: &[String], index: &BTreeMap<String, usize>) -> String {
-    let (number, ty, flags) = (words[0].replace('.', ", "), &words[1], &words[2..]);
+    let number = words[0].replace('.', ", ");
+    let ty = &words[1];
+    let flags = &words[2..];
     let has = |f: &str| flags.iter().any(|w| w == f);
     let value = |k: &str| flags.iter().find_map(|w| w.strip_prefix(k)).unwrap_or("");
+
     let strs = |list: &str| {
         let items: Vec<String> = list
             .split(',')
@@ -117,17 +139,19 @@ fn field_expr(name: &str, words: &[String], index: &BTreeMap<String, usize>) -> 
             .collect();
         format!("Cow::Borrowed(&[{}])", items.join(","))
     };
+
     let list = match value("list=") {
         "set" => "ListType::Set".to_owned(),
         l if l.starts_with("map:") => format!("ListType::Map({})", strs(&l[4..])),
         _ => "ListType::Atomic".to_owned(),
     };
+
     format!(
         "Field {{ name: Cow::Borrowed({name:?}), numbers: Cow::Borrowed(&[{number}]), shape: {}, required: {}, \
          pointer: {}, keep: {}, nullable: false, list: {list}, declared_atomic: {}, atomic: {}, granular: {}, patch_merge: {}, \
          patch_retain_keys: {}, patch_replace: {}, merge_key: Cow::Borrowed({:?}), default: Cow::Borrowed({:?}), \
          values: {} }}",
-        shape(ty, index),
+        shape_expr(ty, index),
         has("required"),
         has("pointer"),
         has("keep"),
@@ -143,7 +167,7 @@ fn field_expr(name: &str, words: &[String], index: &BTreeMap<String, usize>) -> 
     )
 }
 
-fn shape(ty: &str, index: &BTreeMap<String, usize>) -> String {
+fn shape_expr(ty: &str, index: &BTreeMap<String, usize>) -> String {
     let simple = match ty {
         "string" => "String",
         "bool" => "Bool",
@@ -158,17 +182,19 @@ fn shape(ty: &str, index: &BTreeMap<String, usize>) -> String {
         "intstr" => "IntOrString",
         "raw" => "RawObject",
         "json" => "Json",
-        "schemaOrArray" => "SchemaOr(Or::Array)",
-        "schemaOrBool" => "SchemaOr(Or::Bool)",
-        "schemaOrStringArray" => "SchemaOr(Or::StringArray)",
+        "schemaOrArray" => "SchemaOr(SchemaOr::Array)",
+        "schemaOrBool" => "SchemaOr(SchemaOr::Bool)",
+        "schemaOrStringArray" => "SchemaOr(SchemaOr::StringArray)",
         _ => "",
     };
+
     if !simple.is_empty() {
         return format!("Shape::{simple}");
     }
+
     for (prefix, wrapper) in [("[]", "List"), ("{}", "Map")] {
         if let Some(inner) = ty.strip_prefix(prefix) {
-            let inner = shape(inner, index);
+            let inner = shape_expr(inner, index);
             return format!(
                 "Shape::{wrapper}(Ref::Static(&Field {{ name: Cow::Borrowed(\"\"), numbers: Cow::Borrowed(&[]), \
                  shape: {inner}, required: false, pointer: false, keep: false, nullable: false, \
@@ -178,6 +204,7 @@ fn shape(ty: &str, index: &BTreeMap<String, usize>) -> String {
             );
         }
     }
-    let i = index.get(ty).unwrap_or_else(|| panic!("schema: no type {ty}"));
+
+    let i = index.get(ty).unwrap_or_else(|| panic!("schema references unknown type {ty}"));
     format!("Shape::Object(Ref::Static(&TYPES[{i}]))")
 }

@@ -2,6 +2,7 @@
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let root = "../../proto";
     println!("cargo::rerun-if-changed={root}");
+
     let mut protos = Vec::new();
     for folder in std::fs::read_dir(root)? {
         for file in std::fs::read_dir(folder?.path())? {
@@ -11,11 +12,13 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             }
         }
     }
+
     protos.sort();
     let out = std::path::PathBuf::from(std::env::var("OUT_DIR")?);
     tonic_prost_build::configure()
         .bytes(".")
         .file_descriptor_set_path(out.join("ironclad.bin"))
         .compile_protos(&protos, &[root.into()])?;
+
     Ok(())
 }

@@ -1,6 +1,8 @@
-//! What is fuzzed: each function takes bytes from outside and must not panic, and where something can be written back,
-//! it must be read as the same again. `cargo fuzz` feeds them from `fuzz_targets`, and the normal tests from seeds that
-//! are changed at random (`integration-tests/tests/fuzz.rs`).
+//! Fuzz targets for every parser of untrusted input.
+//!
+//! A target must not panic, and whatever it can encode again must survive a round trip.
+//! `cargo fuzz` runs the targets through `fuzz_targets`. The normal tests run them on mutated seeds
+//! (`integration-tests/tests/fuzz.rs`).
 
 use std::sync::LazyLock;
 
@@ -16,13 +18,13 @@ use bytes::Bytes;
 use prost::Message;
 use wire::etcdserverpb as etcd;
 
-/// The time when objects are shown and written.
+/// The fixed current time for printers and managed fields.
 const NOW: apimachinery::time::Timestamp = apimachinery::time::Timestamp::UNIX_EPOCH;
 
-/// A target: its name, the function, and inputs to begin with.
+/// A target's name, its function, and its seed inputs.
 pub type Target = (&'static str, fn(&[u8]), &'static [&'static [u8]]);
 
-/// All of them.
+/// All fuzz targets.
 pub const TARGETS: &[Target] = &[
     ("request", request, &[
         b"/apis/apps/v1/namespaces/a%2Fb/deployments/web/scale?dryRun=All&fieldManager=a&fieldValidation=Strict\n\
@@ -37,7 +39,7 @@ pub const TARGETS: &[Target] = &[
         // Opens stream 1 with the header "streamtype: data", and ends it with two bytes.
         b"\x80\x03\x00\x01\x00\x00\x00%\x00\x00\x00\x01\x00\x00\x00\x00\x00\x00x\xf9\xe3\xc6\xa7\xc2\x02\xa6#Fp:+)JM\xccE*J\x12\x01\x00\x00\x00\xff\xff\x00\x00\x00\x01\x01\x00\x00\x02hi",
     ]),
-    // An apostrophe chooses the kind of pods.
+    // A leading apostrophe selects the Pod resource.
     ("apply", apply, &[
         b"'{\"kind\":\"Pod\",\"metadata\":{\"name\":\"a\",\"managedFields\":[{\"manager\":\"b\",\"operation\":\"Update\",\
         \"apiVersion\":\"v1\",\"fieldsType\":\"FieldsV1\",\"fieldsV1\":{\"f:spec\":{\"f:containers\":{\"k:{\\\"name\\\":\\\"c\\\"}\":\
@@ -92,114 +94,126 @@ fn text(data: &[u8]) -> &str {
     std::str::from_utf8(data).unwrap_or_default()
 }
 
-/// A type of the schema that the first byte chooses, and the rest.
-fn typed(data: &[u8]) -> Option<(&'static Type, &[u8])> {
+/// Selects a schema type with the first byte, and returns it with the remaining input.
+fn choose_type(data: &[u8]) -> Option<(&'static Type, &[u8])> {
     let (first, rest) = data.split_first()?;
-    let all = schema::all();
+    let all = schema::builtin_types();
     all.get(usize::from(*first) * all.len() / 256).map(|ty| (ty, rest))
 }
 
-fn two(data: &[u8]) -> Option<(Value, Value)> {
+fn parse_json_pair(data: &[u8]) -> Option<(Value, Value)> {
     let middle = data.iter().position(|byte| *byte == 0)?;
     Some((json::parse(&data[..middle]).ok()?, json::parse(&data[middle + 1..]).ok()?))
 }
 
-/// A request's path, query, headers and body, as far as they are options.
+/// Fuzzes the parsing of a REST request's path, query, headers and options.
 pub fn request(data: &[u8]) {
     apiserver::fuzzing::request(data);
 }
 
-/// What comes through a WebSocket.
+/// Fuzzes WebSocket frames.
 pub fn websocket(data: &[u8]) {
     apiserver::fuzzing::websocket(data);
 }
 
-/// What comes through a connection that speaks SPDY.
+/// Fuzzes SPDY frames.
 pub fn spdy(data: &[u8]) {
     apiserver::fuzzing::spdy(data);
 }
 
-/// A kind that the first byte chooses, and the rest.
-fn of_a_kind(data: &[u8]) -> Option<(&'static Resource, &[u8])> {
+/// Selects a resource with the first byte, and returns it with the remaining input.
+fn choose_resource(data: &[u8]) -> Option<(&'static Resource, &[u8])> {
     static KINDS: LazyLock<Catalog> = LazyLock::new(Catalog::builtin);
     let (first, rest) = data.split_first()?;
     let all = KINDS.all();
     all.get(usize::from(*first) * all.len() / 256).map(|kind| (&**kind, rest))
 }
 
-/// An object with its record of owners, and what is applied to it: applied again, it changes nothing more.
+/// Fuzzes server-side apply, and checks that it is idempotent.
 pub fn apply(data: &[u8]) {
-    let Some((resource, rest)) = of_a_kind(data) else { return };
-    let Some((live, config)) = two(rest) else { return };
-    // Only known fields of their types come as far as this.
-    let known = |value| Some(apimachinery::codec::conform(value, &resource.schema).ok()?.value);
+    let Some((resource, rest)) = choose_resource(data) else { return };
+    let Some((live, config)) = parse_json_pair(rest) else { return };
+
+    // The API server prunes and type-checks objects before it applies them.
+    let known = |value| Some(apimachinery::codec::normalize(value, &resource.schema).ok()?.value);
     let Some((mut live, config)) = known(live).zip(known(config)) else { return };
-    let writer = api::managedfields::Writer { manager: "fuzz", subresource: "", now: NOW };
+    let writer = api::managedfields::FieldManager { manager: "fuzz", subresource: "", now: NOW };
     let applied = |live: &Value, force| {
         api::managedfields::apply(Some(live), &config, resource, writer, force)
     };
+
     if let Ok(once) = applied(&live, true)
-        // Who applied nothing is not remembered, and the next one is the first.
+        // A manager that owns no fields is not recorded, so its next apply is a first apply.
         && !api::managedfields::owned_by(&once, writer.manager).is_empty()
     {
         let again = applied(&once, false).expect("what was applied can be applied");
         assert_eq!(text(&again.to_bytes()), text(&once.to_bytes()), "{}", resource.kind);
     }
+
     api::managedfields::track_update(Some(&config), &mut live, resource, writer);
 }
 
-/// An object of any kind as a row of a table.
+/// Fuzzes the table printers.
 pub fn table(data: &[u8]) {
-    let Some((resource, rest)) = of_a_kind(data) else { return };
+    let Some((resource, rest)) = choose_resource(data) else { return };
     if let Ok(object) = json::parse(rest) {
-        let _row = api::printers::row(resource, &object, NOW, api::printers::Include::Object);
+        let _row =
+            api::printers::table_row(resource, &object, NOW, api::printers::IncludeObject::Object);
     }
 }
 
-/// An object of any kind as its rules see it, when it is new and when it is written again.
+/// Fuzzes defaulting and validation of built-in kinds.
 pub fn rules(data: &[u8]) {
-    let Some((resource, rest)) = of_a_kind(data) else { return };
+    let Some((resource, rest)) = choose_resource(data) else { return };
     let Ok(sent) = json::parse(rest) else { return };
-    let Ok(known) = apimachinery::codec::conform(sent, &resource.schema) else { return };
+    let Ok(known) = apimachinery::codec::normalize(sent, &resource.schema) else { return };
     let mut object = known.value;
-    api::defaults::apply(&mut object, resource);
+    api::defaults::apply_defaults(&mut object, resource);
+
     let _new = api::validation::validate_create(resource, &object);
     let _again = api::validation::validate_update(resource, &object, &object);
     let _status = api::validation::validate_status_update(resource, &object, &object);
-    let _told = api::validation::warnings(resource, &object, None);
+    let _warnings = api::validation::collect_warnings(resource, &object, None);
 }
 
-/// An expression in CEL, and its value.
+/// Fuzzes the CEL compiler and evaluator.
 pub fn expression(data: &[u8]) {
     static OBJECT: LazyLock<Value> = LazyLock::new(|| {
         json::parse(br#"{"a":[1,2],"b":"abc","c":{"d":null,"e":1.5}}"#).expect("JSON")
     });
+
     if let Ok(program) = cel::Program::compile(text(data), &["object"]) {
-        let _value = program.run(&[("object", (&*OBJECT).into())]).and_then(|found| found.value());
+        let _value =
+            program.run(&[("object", (&*OBJECT).into())]).and_then(|found| found.to_json());
     }
 }
 
-/// A definition of a kind, and an object of that kind.
+/// Fuzzes a CRD together with one of its custom resources.
 pub fn definition(data: &[u8]) {
-    static ROW: LazyLock<Catalog> = LazyLock::new(Catalog::builtin);
-    let Some((mut definition, object)) = two(data) else { return };
-    let row = ROW.find("apiextensions.k8s.io", "v1", "customresourcedefinitions");
+    static CATALOG: LazyLock<Catalog> = LazyLock::new(Catalog::builtin);
+    let Some((mut definition, object)) = parse_json_pair(data) else { return };
+    let row = CATALOG.find("apiextensions.k8s.io", "v1", "customresourcedefinitions");
     let row = row.expect("definitions are a kind");
-    api::defaults::apply(&mut definition, row);
-    let sound = api::validation::validate_create(row, &definition).is_empty();
-    for resource in api::apiextensions::resources(&definition) {
+    api::defaults::apply_defaults(&mut definition, row);
+
+    let is_valid = api::validation::validate_create(row, &definition).is_empty();
+    for resource in api::apiextensions::served_resources(&definition) {
         let mut object = object.clone();
-        api::defaults::apply(&mut object, &resource);
+        api::defaults::apply_defaults(&mut object, &resource);
+
         let mut errors = apimachinery::error::FieldErrors::new();
-        // What was refused is never served.
-        if sound {
-            api::apiextensions::validate(&resource, &object, None, &mut errors);
+
+        // An invalid CRD is never served.
+        if is_valid {
+            api::apiextensions::validate_custom_resource(&resource, &object, None, &mut errors);
         }
-        let _row = api::printers::row(&resource, &object, NOW, api::printers::Include::None);
+
+        let _row =
+            api::printers::table_row(&resource, &object, NOW, api::printers::IncludeObject::None);
     }
 }
 
-/// A label selector, as a query says it.
+/// Fuzzes the label selector parser.
 pub fn label_selector(data: &[u8]) {
     if let Ok(selector) = LabelSelector::parse(text(data)) {
         let written = selector.to_string();
@@ -208,25 +222,26 @@ pub fn label_selector(data: &[u8]) {
     }
 }
 
-/// A field selector, as a query says it.
+/// Fuzzes the field selector parser.
 pub fn field_selector(data: &[u8]) {
     let _selector = FieldSelector::parse(text(data));
 }
 
-/// An amount with its unit.
+/// Fuzzes quantity parsing, formatting and arithmetic.
 pub fn quantity(data: &[u8]) {
     if let Ok(quantity) = Quantity::parse(text(data)) {
         let again = |text: &str| Quantity::parse(text).expect("our own quantity");
         let once = again(&quantity.to_string());
         assert_eq!((once.value(), once.milli_value()), (quantity.value(), quantity.milli_value()));
-        // As upstream's: `62.5Ki` is `64000`, and only that is `64k`.
+
+        // As upstream, `62.5Ki` formats as `64000`, and only the next round trip gives `64k`.
         assert_eq!(again(&once.to_string()).to_string(), once.to_string());
         let _sums =
             (quantity.plus(quantity), quantity.minus(quantity), quantity.round_up_to_milli());
     }
 }
 
-/// A time.
+/// Fuzzes the timestamp parser.
 pub fn instant(data: &[u8]) {
     if let Some(time) = apimachinery::time::parse(text(data)) {
         let written = apimachinery::time::format_micro(time);
@@ -237,14 +252,14 @@ pub fn instant(data: &[u8]) {
     }
 }
 
-/// The path of a printer column.
+/// Fuzzes the JSONPath parser for printer columns.
 pub fn json_path(data: &[u8]) {
-    let _path = apimachinery::jsonpath::Path::parse(text(data));
+    let _path = apimachinery::jsonpath::JsonPath::parse(text(data));
 }
 
-/// A body in JSON.
+/// Fuzzes the JSON parser.
 pub fn json_text(data: &[u8]) {
-    // The body of a pod is looked through before anybody knows that it is JSON.
+    // The raw scanner must also tolerate invalid JSON.
     let members: Vec<&[u8]> =
         apimachinery::codec::raw_json::members(data).map(|(_, at)| &data[at]).collect();
     if let Ok(value) = json::parse(data) {
@@ -253,10 +268,11 @@ pub fn json_text(data: &[u8]) {
         assert_eq!(json::parse_stored(&written).ok().map(|v| v.to_bytes()), Some(written.clone()));
         assert_eq!(json::parse(&written).ok().map(|v| v.to_bytes()), Some(written));
     }
+
     let _strict = json::parse_strict(data);
 }
 
-/// A body in YAML.
+/// Fuzzes the YAML parser.
 pub fn yaml_text(data: &[u8]) {
     if let Ok(decoded) = yaml::parse(data) {
         let written = yaml::encode(&decoded.value);
@@ -265,38 +281,38 @@ pub fn yaml_text(data: &[u8]) {
     }
 }
 
-/// A body in JSON of a type, and what it becomes in protobuf.
+/// Fuzzes schema-driven JSON decoding, followed by a protobuf round trip.
 pub fn object(data: &[u8]) {
-    let Some((ty, body)) = typed(data) else { return };
+    let Some((ty, body)) = choose_type(data) else { return };
     if let Ok(decoded) = json::decode(body, ty) {
-        same_in_protobuf(&protobuf::message(&decoded.value, ty), ty);
+        assert_protobuf_round_trips(&protobuf::encode_message(&decoded.value, ty), ty);
     }
 }
 
-/// A body in protobuf, in its envelope or without.
+/// Fuzzes protobuf decoding, with and without the envelope.
 pub fn protobuf(data: &[u8]) {
-    let _envelope = protobuf::open(data);
-    let Some((ty, raw)) = typed(data) else { return };
+    let _envelope = protobuf::decode_envelope(data);
+    let Some((ty, raw)) = choose_type(data) else { return };
     if let Ok(value) = protobuf::decode(raw, ty) {
-        same_in_protobuf(&protobuf::message(&value, ty), ty);
+        assert_protobuf_round_trips(&protobuf::encode_message(&value, ty), ty);
     }
 }
 
-fn same_in_protobuf(written: &[u8], ty: &Type) {
+fn assert_protobuf_round_trips(written: &[u8], ty: &Type) {
     let again = protobuf::decode(written, ty).expect("our own protobuf");
-    assert_eq!(protobuf::message(&again, ty), written, "{}", ty.name);
+    assert_eq!(protobuf::encode_message(&again, ty), written, "{}", ty.name);
 }
 
-/// A JSON patch on an object, both in one input with a NUL between.
+/// Fuzzes JSON patch. A NUL byte separates the object from the patch.
 pub fn json_patch(data: &[u8]) {
-    if let Some((target, patch)) = two(data) {
+    if let Some((target, patch)) = parse_json_pair(data) {
         let _patched = patch::json::apply(target, &patch);
     }
 }
 
-/// A merge patch on an object: applied again, it changes nothing more.
+/// Fuzzes JSON merge patch, and checks that it is idempotent.
 pub fn merge_patch(data: &[u8]) {
-    if let Some((mut target, patch)) = two(data) {
+    if let Some((mut target, patch)) = parse_json_pair(data) {
         patch::merge::apply(&mut target, patch.clone());
         let once = target.to_bytes();
         patch::merge::apply(&mut target, patch);
@@ -304,15 +320,16 @@ pub fn merge_patch(data: &[u8]) {
     }
 }
 
-/// A strategic merge patch on a pod.
+/// Fuzzes strategic merge patch on a Pod.
 pub fn strategic_patch(data: &[u8]) {
-    let pod = schema::all().iter().find(|ty| ty.short_name() == "Pod").expect("there are pods");
-    if let Some((target, patch)) = two(data) {
+    let pod =
+        schema::builtin_types().iter().find(|ty| ty.short_name() == "Pod").expect("there are pods");
+    if let Some((target, patch)) = parse_json_pair(data) {
         let _patched = patch::strategic::apply(target, &patch, pod);
     }
 }
 
-/// What clients of the store send.
+/// Fuzzes the decoding and validation of etcd KV and watch requests.
 pub fn etcd_request(data: &[u8]) {
     fn same<M: Message + Default + PartialEq + std::fmt::Debug>(data: &[u8], check: impl Fn(&M)) {
         if let Ok(request) = M::decode(data) {
@@ -320,65 +337,70 @@ pub fn etcd_request(data: &[u8]) {
             assert_eq!(M::decode(request.encode_to_vec().as_slice()).as_ref(), Ok(&request));
         }
     }
+
     same::<etcd::RangeRequest>(data, |request| {
-        let _checked = store::mvcc::validate::range(request);
+        let _checked = store::mvcc::validate::validate_range(request);
     });
     same::<etcd::PutRequest>(data, |request| {
-        let _checked = store::mvcc::validate::put(request);
+        let _checked = store::mvcc::validate::validate_put(request);
     });
     same::<etcd::DeleteRangeRequest>(data, |request| {
-        let _checked = store::mvcc::validate::delete(request);
+        let _checked = store::mvcc::validate::validate_delete(request);
     });
+
     same::<etcd::TxnRequest>(data, |request| {
-        let _checked = store::mvcc::validate::txn(request);
-        let _read_only = store::mvcc::validate::read_only(request);
+        let _checked = store::mvcc::validate::validate_txn(request);
+        let _read_only = store::mvcc::validate::is_read_only(request);
     });
+
     same::<etcd::WatchRequest>(data, |_| {});
 }
 
-fn comes_back<M: Message + Default + PartialEq + std::fmt::Debug>(data: &[u8]) {
+fn assert_round_trips<M: Message + Default + PartialEq + std::fmt::Debug>(data: &[u8]) {
     if let Ok(message) = M::decode(data) {
         assert_eq!(M::decode(message.encode_to_vec().as_slice()).as_ref(), Ok(&message));
     }
 }
 
-/// What etcd's clients say of users and roles.
+/// Fuzzes the decoding of etcd Auth requests.
 pub fn auth_request(data: &[u8]) {
-    comes_back::<etcd::AuthenticateRequest>(data);
-    comes_back::<etcd::AuthUserAddRequest>(data);
-    comes_back::<etcd::AuthUserGetRequest>(data);
-    comes_back::<etcd::AuthUserChangePasswordRequest>(data);
-    comes_back::<etcd::AuthUserGrantRoleRequest>(data);
-    comes_back::<etcd::AuthUserRevokeRoleRequest>(data);
-    comes_back::<etcd::AuthRoleGrantPermissionRequest>(data);
-    comes_back::<etcd::AuthRoleRevokePermissionRequest>(data);
-    comes_back::<store::auth::Auth>(data);
+    assert_round_trips::<etcd::AuthenticateRequest>(data);
+    assert_round_trips::<etcd::AuthUserAddRequest>(data);
+    assert_round_trips::<etcd::AuthUserGetRequest>(data);
+    assert_round_trips::<etcd::AuthUserChangePasswordRequest>(data);
+    assert_round_trips::<etcd::AuthUserGrantRoleRequest>(data);
+    assert_round_trips::<etcd::AuthUserRevokeRoleRequest>(data);
+    assert_round_trips::<etcd::AuthRoleGrantPermissionRequest>(data);
+    assert_round_trips::<etcd::AuthRoleRevokePermissionRequest>(data);
+    assert_round_trips::<store::auth::AuthStore>(data);
 }
 
-/// An entry of the store's log, with who proposed it.
+/// Fuzzes the decoding of Raft log entries.
 pub fn store_op(data: &[u8]) {
     use store::mvcc::Op;
-    if let Ok((by, op)) = Op::decode_by(Bytes::copy_from_slice(data)) {
-        let written = op.encode_by(&by);
-        let (again_by, again) = Op::decode_by(written.clone().into()).expect("our own entry");
-        assert_eq!(again.encode_by(&again_by), written);
+    if let Ok((by, op)) = Op::decode_with_proposer(Bytes::copy_from_slice(data)) {
+        let written = op.encode_with_proposer(&by);
+        let (decoded_proposer, again) =
+            Op::decode_with_proposer(written.clone().into()).expect("our own entry");
+        assert_eq!(again.encode_with_proposer(&decoded_proposer), written);
     }
 }
 
-/// What members of a store say to each other.
+/// Fuzzes the decoding of peer messages.
 pub fn peer_message(data: &[u8]) {
-    comes_back::<wire::store::Batch>(data);
-    comes_back::<wire::store::Chunk>(data);
-    comes_back::<store::membership::Members>(data);
-    comes_back::<store::membership::Change>(data);
+    assert_round_trips::<wire::store::Batch>(data);
+    assert_round_trips::<wire::store::Chunk>(data);
+    assert_round_trips::<store::membership::Membership>(data);
+    assert_round_trips::<store::membership::MembershipChange>(data);
 }
 
-/// What the store reads back from its disk.
+/// Fuzzes the decoding of on-disk MVCC records.
 pub fn store_record(data: &[u8]) {
     let _revision = store::mvcc::record::decode_revision(data);
     if let Some(event) = store::mvcc::record::decode(Bytes::copy_from_slice(data)) {
         let mut written = Vec::new();
         store::mvcc::record::encode(&event, &mut written);
+
         let mut again = Vec::new();
         let read = store::mvcc::record::decode(written.clone().into()).expect("our own record");
         store::mvcc::record::encode(&read, &mut again);
@@ -386,13 +408,14 @@ pub fn store_record(data: &[u8]) {
     }
 }
 
-/// A name that DNS is asked for.
+/// Fuzzes name resolution in the cluster DNS zone.
 pub fn dns_name(data: &[u8]) {
-    use dns::zone::{Query, Wanted, Zone, answer};
+    use dns::zone::{Query, QueryType, Zone, lookup};
     let mut zone = Zone::new("cluster.local");
     zone.set_namespace("default", true);
+
     let name = text(data).to_ascii_lowercase();
-    for wanted in [Wanted::A, Wanted::Aaaa, Wanted::Srv] {
-        let _answer = answer(&zone, &Query { name: &name, wanted, turn: data.len() });
+    for query_type in [QueryType::A, QueryType::Aaaa, QueryType::Srv] {
+        let _answer = lookup(&zone, &Query { name: &name, query_type, rotation: data.len() });
     }
 }

@@ -1,7 +1,8 @@
-//! How quick the proxy is with many Services: `just bench-proxy`, as root. With `KUBERNETES_BIN`, a directory that has
-//! kube-proxy, the same of that in its nftables mode.
+//! Service proxy performance with many Services: `just bench-proxy`, as root. If `KUBERNETES_BIN`
+//! names a directory with kube-proxy, its nftables mode is measured too.
 //!
-//! Store, API server and proxy are processes of their own in a network namespace; pods are addresses of it, rules are real.
+//! The store, API server and proxy run as separate processes in a network namespace. Pods are local
+//! addresses; the nftables rules are real.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)] // a benchmark
 
 use std::io::{Read as _, Write as _};
@@ -12,11 +13,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use client::client::Delete;
+use client::client::DeleteOptions;
 use client::{Client, Key, Kind, Patch};
-use integration_tests::netns::Neighbour;
-use integration_tests::processes::Apart;
-use integration_tests::{cpu_s, resident_mib};
+use integration_tests::netns::NetnsHost;
+use integration_tests::processes::DaemonProcesses;
+use integration_tests::{cpu_seconds, resident_mib};
 use k8s_openapi::api::core::v1::{Node, Pod, Service, ServiceAccount};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
@@ -25,15 +26,17 @@ use tokio::runtime::Runtime;
 
 /// Endpoints of each Service.
 const ENDPOINTS: usize = 5;
-/// Changes that are measured, and those that are made while other clients ask.
+
+/// Number of timed endpoint changes, and of changes made under client traffic.
 const CHANGES: usize = 200;
-const DISTURBANCES: usize = 1000;
+const BACKGROUND_CHANGES: usize = 1000;
 const PODS: [Ipv4Addr; 2] = [Ipv4Addr::new(10, 244, 0, 1), Ipv4Addr::new(10, 244, 0, 2)];
 const OTHERS: Ipv4Addr = Ipv4Addr::new(10, 245, 0, 0);
 const SERVICES: Ipv4Addr = Ipv4Addr::new(10, 96, 1, 0);
-/// Objects made in one call.
-const CREATED_AT_ONCE: usize = 500;
-const PATIENCE: Duration = Duration::from_secs(300);
+
+/// Objects per batch create.
+const CREATE_BATCH_SIZE: usize = 500;
+const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 
 fn run(command: &str) {
     let mut words = command.split(' ');
@@ -41,39 +44,42 @@ fn run(command: &str) {
     assert!(status.success(), "{command}");
 }
 
-/// A pod on this machine that answers each connection with its number.
+/// Serves a fake pod that replies with the last octet of its address.
 fn serve(address: Ipv4Addr) {
     let listener = TcpListener::bind((address, 8080)).unwrap();
     std::thread::spawn(move || {
         for stream in listener.incoming() {
-            // Whoever asks may have gone.
+            // The client may have disconnected.
             let _gone = stream.unwrap().write_all(&[address.octets()[3]]);
         }
     });
 }
 
-fn ask(address: SocketAddr) -> Option<u8> {
-    let mut answer = [0];
+fn probe(address: SocketAddr) -> Option<u8> {
+    let mut response = [0];
     TcpStream::connect_timeout(&address, Duration::from_millis(200))
         .ok()?
-        .read_exact(&mut answer)
+        .read_exact(&mut response)
         .ok()?;
-    Some(answer[0])
+
+    Some(response[0])
 }
 
-/// The median, as a question that is lost takes as long as its client waits.
+/// Returns the median request latency. A mean would be skewed by timeouts.
 fn median_us(address: SocketAddr) -> u128 {
     let once = |_| {
-        let began = Instant::now();
-        ask(address);
-        began.elapsed().as_micros()
+        let started_at = Instant::now();
+        probe(address);
+        started_at.elapsed().as_micros()
     };
+
     let mut took: Vec<u128> = (0..1000).map(once).collect();
     took.sort_unstable();
     took[500]
 }
 
-/// What the whole machine's kernel holds and cannot give back: rules are not counted apart.
+/// Returns the host's unreclaimable kernel memory, since nftables memory is not reported
+/// separately.
 fn kernel_mib() -> f64 {
     let all = std::fs::read_to_string("/proc/meminfo").unwrap();
     let held = all
@@ -82,19 +88,20 @@ fn kernel_mib() -> f64 {
     held.map(|line| line.split_whitespace().nth(1).unwrap().parse::<f64>().unwrap() / 1024.0).sum()
 }
 
-/// The time and the kernel's memory, once it has freed the rules and connections from before.
+/// Waits for the kernel to free earlier rules and connections, then returns the time and kernel
+/// memory.
 fn begin() -> (Instant, f64) {
     std::thread::sleep(Duration::from_secs(3));
     (Instant::now(), kernel_mib())
 }
 
-fn nth(first: Ipv4Addr, at: usize) -> Ipv4Addr {
-    Ipv4Addr::from(u32::from(first) + u32::try_from(at).unwrap())
+fn nth(first: Ipv4Addr, index: usize) -> Ipv4Addr {
+    Ipv4Addr::from(u32::from(first) + u32::try_from(index).unwrap())
 }
 
-/// The Service with this number; the first two are asked.
-fn service(at: usize) -> SocketAddr {
-    (nth(SERVICES, at), 80).into()
+/// Returns the address of a Service. Only the first two receive traffic.
+fn service(index: usize) -> SocketAddr {
+    (nth(SERVICES, index), 80).into()
 }
 
 fn endpoints(pods: &[Ipv4Addr]) -> Value {
@@ -102,47 +109,52 @@ fn endpoints(pods: &[Ipv4Addr]) -> Value {
 }
 
 struct Bench {
-    apart: Apart,
+    daemons: DaemonProcesses,
     client: Client,
     runtime: Runtime,
     services: usize,
 }
 
 impl Bench {
-    /// A cluster with so many Services, of which the first two have a pod that answers.
+    /// Starts a cluster with `services` Services, of which the first two have a live backend.
     fn start(services: usize) -> Self {
         let runtime = Runtime::new().unwrap();
-        let mut apart = Apart::prepare().unwrap();
-        ["store", "apiserver"].iter().for_each(|daemon| apart.start(daemon).unwrap());
-        let client = runtime.block_on(async { apart.client().unwrap() });
-        let bench = Self { apart, client, runtime, services };
-        bench.runtime.block_on(bench.fill());
+        let mut daemons = DaemonProcesses::prepare().unwrap();
+        ["store", "apiserver"].iter().for_each(|daemon| daemons.start(daemon).unwrap());
+
+        let client = runtime.block_on(async { daemons.client().unwrap() });
+        let bench = Self { daemons, client, runtime, services };
+        bench.runtime.block_on(bench.populate());
         bench
     }
 
-    async fn fill(&self) {
+    async fn populate(&self) {
         let node = json!({"metadata": {"name": "n1"}, "status": {"addresses": [
             {"type": "InternalIP", "address": "192.0.2.2"}, {"type": "Hostname", "address": "n1"},
         ]}});
         let node: Node = serde_json::from_value(node).unwrap();
-        let began = Instant::now();
+        let started_at = Instant::now();
+
         while let Err(error) = self.client.create(&node).await {
-            assert!(began.elapsed() < PATIENCE, "no API server: {error}");
+            assert!(started_at.elapsed() < WAIT_TIMEOUT, "no API server: {error}");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        let service = |at: usize| {
+
+        let service = |index: usize| {
             json!({
-                "apiVersion": "v1", "kind": "Service", "metadata": {"name": format!("s{at}")},
-                "spec": {"clusterIP": nth(SERVICES, at), "ports": [{"port": 80, "targetPort": 8080}]},
+                "apiVersion": "v1", "kind": "Service", "metadata": {"name": format!("s{index}")},
+                "spec": {"clusterIP": nth(SERVICES, index), "ports": [{"port": 80, "targetPort": 8080}]},
             })
         };
-        let slice = |at: usize| {
-            let others: Vec<_> = (0..ENDPOINTS).map(|n| nth(OTHERS, at * ENDPOINTS + n)).collect();
+
+        let slice = |index: usize| {
+            let others: Vec<_> =
+                (0..ENDPOINTS).map(|n| nth(OTHERS, index * ENDPOINTS + n)).collect();
             json!({
                 "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": "IPv4",
-                "metadata": {"name": format!("s{at}"), "labels": {"kubernetes.io/service-name": format!("s{at}")}},
+                "metadata": {"name": format!("s{index}"), "labels": {"kubernetes.io/service-name": format!("s{index}")}},
                 "ports": [{"name": "", "port": 8080, "protocol": "TCP"}],
-                "endpoints": endpoints(if at < 2 { &PODS[..1] } else { &others }),
+                "endpoints": endpoints(if index < 2 { &PODS[..1] } else { &others }),
             })
         };
         self.create(Kind::of::<Service>(), service).await;
@@ -151,135 +163,164 @@ impl Bench {
 
     async fn create(&self, kind: Kind, object: impl Fn(usize) -> Value) {
         let all: Vec<usize> = (0..self.services).collect();
-        for some in all.chunks(CREATED_AT_ONCE) {
-            let item =
-                |at: &usize| self.client.creation(&kind, "default", object(*at).to_string().into());
+        for some in all.chunks(CREATE_BATCH_SIZE) {
+            let item = |index: &usize| {
+                self.client.create_request(&kind, "default", object(*index).to_string().into())
+            };
+
             for made in self.client.create_many(some.iter().map(item).collect()).await.unwrap() {
                 made.unwrap();
             }
         }
     }
 
-    /// Puts these pods behind a Service.
-    fn put(&self, at: usize, pods: &[Ipv4Addr]) {
-        let (kind, key) = (Kind::of::<EndpointSlice>(), Key::new("default", format!("s{at}")));
+    /// Sets a Service's endpoints.
+    fn set_endpoints(&self, index: usize, pods: &[Ipv4Addr]) {
+        let kind = Kind::of::<EndpointSlice>();
+        let key = Key::new("default", format!("s{index}"));
         let patch = Patch::Merge(json!({"endpoints": endpoints(pods)}));
         let patched = self.client.patch_raw(&kind, &key, "", patch);
         self.runtime.block_on(patched).unwrap();
     }
 
-    /// The median and the 99th percentile of the time from a change to the rule, in ms.
-    fn lags(&self) -> (f64, f64) {
+    /// Returns the p50 and p99 latency in ms from an endpoint change to its rule taking effect.
+    fn measure_sync_latency(&self) -> (f64, f64) {
         let mut lags = Vec::new();
         for n in 1..=CHANGES {
             let pod = PODS[n % 2];
-            let began = Instant::now();
-            self.put(0, &[pod]);
-            while ask(service(0)) != Some(pod.octets()[3]) {
-                assert!(began.elapsed() < PATIENCE, "no rule for a change");
+            let started_at = Instant::now();
+            self.set_endpoints(0, &[pod]);
+
+            while probe(service(0)) != Some(pod.octets()[3]) {
+                assert!(started_at.elapsed() < WAIT_TIMEOUT, "no rule for a change");
             }
-            lags.push(began.elapsed().as_secs_f64() * 1000.0);
+
+            lags.push(started_at.elapsed().as_secs_f64() * 1000.0);
             std::thread::sleep(Duration::from_millis(5));
         }
+
         lags.sort_unstable_by(f64::total_cmp);
         (lags[CHANGES / 2], lags[CHANGES * 99 / 100 - 1])
     }
 
-    /// How many connections to a Service that nobody changes were lost, of how many, while others change.
-    fn lost(&self) -> (usize, usize) {
-        let (stop, lost) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+    /// Returns the failed and total connections to an unchanged Service while other Services
+    /// change.
+    fn count_failed_connections(&self) -> (usize, usize) {
+        let stop = Arc::new(AtomicBool::new(false));
+        let lost = Arc::new(AtomicUsize::new(0));
         let client = || {
-            let (stop, lost) = (stop.clone(), lost.clone());
+            let stop = stop.clone();
+            let lost = lost.clone();
             std::thread::spawn(move || {
-                let mut asked = 0;
+                let mut attempts = 0;
                 while !stop.load(Ordering::Relaxed) {
-                    asked += 1;
-                    lost.fetch_add(usize::from(ask(service(1)).is_none()), Ordering::Relaxed);
+                    attempts += 1;
+                    lost.fetch_add(usize::from(probe(service(1)).is_none()), Ordering::Relaxed);
                 }
-                asked
+
+                attempts
             })
         };
+
         let clients = [client(), client()];
-        for n in 0..DISTURBANCES {
-            self.put(2 + n % (self.services - 2), &PODS[n % 2..]);
+        for n in 0..BACKGROUND_CHANGES {
+            self.set_endpoints(2 + n % (self.services - 2), &PODS[n % 2..]);
         }
+
         stop.store(true, Ordering::Relaxed);
-        let asked = clients.map(|client| client.join().unwrap()).iter().sum();
-        (lost.load(Ordering::Relaxed), asked)
+        let attempts = clients.map(|client| client.join().unwrap()).iter().sum();
+        (lost.load(Ordering::Relaxed), attempts)
     }
 
-    fn measure(&self, name: &str, pid: u32, (began, kernel): (Instant, f64)) {
-        // The last Service has no pod that answers, but its rule is written with the others'.
-        while ask(service(0)).is_none() {
+    fn measure(&self, name: &str, pid: u32, (started_at, kernel): (Instant, f64)) {
+        // All rules are written together, so probing the first Service is enough.
+        while probe(service(0)).is_none() {
             assert!(
-                began.elapsed() < PATIENCE,
+                started_at.elapsed() < WAIT_TIMEOUT,
                 "{name} has no rules:\n{}",
-                self.apart.log("proxy")
+                self.daemons.log("proxy")
             );
         }
-        let (whole, used) = (began.elapsed().as_secs_f64(), cpu_s(pid).unwrap());
+
+        let whole = started_at.elapsed().as_secs_f64();
+        let used = cpu_seconds(pid).unwrap();
         std::thread::sleep(Duration::from_secs(1));
+
         let rules = kernel_mib() - kernel;
-        let before = cpu_s(pid).unwrap();
-        let (p50, p99) = self.lags();
-        let each_ms = (cpu_s(pid).unwrap() - before) * 1000.0 / CHANGES as f64;
-        let (through, without) = (median_us(service(1)), median_us((PODS[0], 8080).into()));
-        let (lost, asked) = self.lost();
+        let before = cpu_seconds(pid).unwrap();
+        let (p50, p99) = self.measure_sync_latency();
+        let each_ms = (cpu_seconds(pid).unwrap() - before) * 1000.0 / CHANGES as f64;
+        let through = median_us(service(1));
+        let without = median_us((PODS[0], 8080).into());
+        let (lost, attempts) = self.count_failed_connections();
+
         println!(
             "| {} | {name} | {whole:.2} s, {used:.2} s | {p50:.1} / {p99:.1} ms | {each_ms:.1} ms | {through} / {without} us | \
-             {lost} of {asked} | {} + {rules:.0} MiB |",
+             {lost} of {attempts} | {} + {rules:.0} MiB |",
             self.services,
             resident_mib(pid).unwrap(),
         );
     }
 }
 
-/// From the call that changes a Service until the DNS server answers accordingly.
-fn names(bench: &mut Bench) {
-    bench.apart.start_as("dns", "dns", &["listen=127.0.0.1:53", "publish=false"]).unwrap();
+/// Measures the time from creating a Service until DNS resolves it.
+fn measure_dns(bench: &mut Bench) {
+    bench.daemons.start_as("dns", "dns", &["listen=127.0.0.1:53", "publish=false"]).unwrap();
     let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     socket.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
+
     let lag = |n: usize| {
-        let (name, began) = (format!("n{n:03}"), Instant::now());
+        let name = format!("n{n:03}");
+        let started_at = Instant::now();
         let service = json!({"metadata": {"name": name, "namespace": "default"}, "spec": {"ports": [{"port": 80}]}});
+
         bench
             .runtime
             .block_on(bench.client.create::<Service>(&serde_json::from_value(service).unwrap()))
             .unwrap();
-        // RFC 1035, 4.1: one question for an address; the eighth byte of the answer counts its records.
-        let question = format!(
+
+        // RFC 1035, 4.1: one A query. The eighth byte of the response is the answer count.
+        let query = format!(
             "id\0\0\0\x01\0\0\0\0\0\0\x04{name}\x07default\x03svc\x07cluster\x05local\0\0\x01\0\x01"
         );
-        let mut answer = [0; 512];
-        while answer[7] == 0 {
-            assert!(began.elapsed() < PATIENCE, "no name:\n{}", bench.apart.log("dns"));
-            socket.send_to(question.as_bytes(), "127.0.0.1:53").unwrap();
-            let _not_started = socket.recv(&mut answer);
+        let mut response = [0; 512];
+
+        while response[7] == 0 {
+            assert!(started_at.elapsed() < WAIT_TIMEOUT, "no name:\n{}", bench.daemons.log("dns"));
+            socket.send_to(query.as_bytes(), "127.0.0.1:53").unwrap();
+            let _not_started = socket.recv(&mut response);
         }
-        began.elapsed()
+
+        started_at.elapsed()
     };
+
     lag(CHANGES);
     let mut lags: Vec<_> = (0..CHANGES).map(lag).collect();
     lags.sort_unstable();
+
     println!(
-        "\nA new Service among {} has its name after p50 {:.1?}, p99 {:.1?}.",
+        "\nWith {} Services, a new one resolves after p50 {:.1?}, p99 {:.1?}.",
         bench.services,
         lags[CHANGES / 2],
         lags[CHANGES * 99 / 100 - 1]
     );
 }
 
-/// A question from pod to pod that one policy allows, without and with many policies for the node's other pods.
-fn policies(bench: &mut Bench) {
+/// Measures allowed pod-to-pod latency with and without many NetworkPolicies for other pods.
+fn measure_network_policies(bench: &mut Bench) {
     let plug = |n: u8| {
-        let pod = Neighbour::new(&format!("veth{n}"), &format!("10.244.{n}.2/24")).unwrap();
+        let pod = NetnsHost::new(&format!("veth{n}"), &format!("10.244.{n}.2/24")).unwrap();
         run(&format!("ip addr add 10.244.{n}.1/24 dev veth{n}"));
         pod.run("ip", &["route", "add", "default", "via", &format!("10.244.{n}.1")]).unwrap();
         pod
     };
-    let (from, to, address) = (plug(1), plug(2), Ipv4Addr::new(10, 244, 2, 2));
+
+    let from = plug(1);
+    let to = plug(2);
+    let address = Ipv4Addr::new(10, 244, 2, 2);
     within(&to, || serve(address));
-    bench.apart.start_as("proxy", "proxy", &["pod_routes=false"]).unwrap();
+    bench.daemons.start_as("proxy", "proxy", &["pod_routes=false"]).unwrap();
+
     let create = |kind: Kind, object: Value| {
         bench
             .runtime
@@ -287,6 +328,7 @@ fn policies(bench: &mut Bench) {
             .unwrap();
     };
     create(Kind::of::<ServiceAccount>(), json!({"metadata": {"name": "default"}}));
+
     for n in 1..=102 {
         let name = format!("p{n}");
         create(
@@ -294,12 +336,14 @@ fn policies(bench: &mut Bench) {
             json!({"metadata": {"name": name, "labels": {"pod": name}},
             "spec": {"nodeName": "n1", "containers": [{"name": "c", "image": "i"}]}}),
         );
+
         let status = json!({"status": {"phase": "Running", "podIP": format!("10.244.{n}.2")}});
         bench
             .runtime
             .block_on(bench.client.patch::<Pod>("default", &name, "status", Patch::Merge(status)))
             .unwrap();
     }
+
     let allow = |pod: usize, port: usize| {
         let of = |n: usize| json!({"matchLabels": {"pod": format!("p{n}")}});
         create(
@@ -308,90 +352,106 @@ fn policies(bench: &mut Bench) {
             "spec": {"podSelector": of(pod), "ingress": [{"from": [{"podSelector": of(1)}], "ports": [{"port": port}]}]}}),
         );
     };
+
     let until = |answers: bool| {
-        let began = Instant::now();
-        while within(&from, || ask((address, 8080).into())).is_some() != answers {
+        let started_at = Instant::now();
+        while within(&from, || probe((address, 8080).into())).is_some() != answers {
             assert!(
-                began.elapsed() < PATIENCE,
+                started_at.elapsed() < WAIT_TIMEOUT,
                 "no policy in force:\n{}",
-                bench.apart.log("proxy")
+                bench.daemons.log("proxy")
             );
         }
     };
     until(true);
     allow(2, 1);
+
     for others in [0, 1000] {
         until(false);
         (1..=others).for_each(|n| allow(3 + n % 100, n));
-        // The last one: when it is in force, all are.
+
+        // Created last, so all policies are enforced once it is.
         allow(2, 8080);
         until(true);
+
         let took = within(&from, || median_us((address, 8080).into()));
-        println!(
-            "Beside {others} policies for other pods, a question that a policy allows takes {took} us."
-        );
+        println!("With {others} policies for other pods, an allowed request takes {took} us.");
         bench
             .runtime
-            .block_on(bench.client.delete::<NetworkPolicy>("default", "p2-8080", Delete::default()))
+            .block_on(bench.client.delete::<NetworkPolicy>(
+                "default",
+                "p2-8080",
+                DeleteOptions::default(),
+            ))
             .unwrap();
     }
 }
 
-fn within<T: Send>(pod: &Neighbour, job: impl FnOnce() -> T + Send) -> T {
-    integration_tests::netns::within(pod.namespace().trim_start_matches("--net="), job).unwrap()
+fn within<T: Send>(pod: &NetnsHost, job: impl FnOnce() -> T + Send) -> T {
+    integration_tests::netns::run_in_netns(pod.namespace().trim_start_matches("--net="), job)
+        .unwrap()
 }
 
-/// kube-proxy as its own users start it; what sets limits of the kernel is left out.
-fn kube_proxy(program: &PathBuf, apart: &Apart) -> Child {
-    let config = apart.kubeconfig().unwrap().join("admin.kubeconfig");
+/// Starts kube-proxy with its defaults, except for those that tune kernel limits.
+fn kube_proxy(program: &PathBuf, daemons: &DaemonProcesses) -> Child {
+    let config = daemons.kubeconfig().unwrap().join("admin.kubeconfig");
     let options = "--hostname-override n1 --proxy-mode nftables --cluster-cidr 10.244.0.0/15 --conntrack-max-per-core 0 \
                    --conntrack-min 0 --conntrack-tcp-timeout-established 0 --conntrack-tcp-timeout-close-wait 0";
     let mut command = Command::new(program);
     command.arg("--kubeconfig").arg(config).args(options.split_whitespace());
+
     command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
 }
 
 fn main() {
-    // Before there are threads: the namespace is the whole process's, and its children's.
+    // Unshare before spawning threads, so that all threads and children inherit the namespace.
     nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).expect("needs root");
     run("ip link set lo up");
-    // More connections than the kernel remembers are dropped, whoever leads them.
+
+    // Keep the conntrack table from overflowing, which drops connections with any proxy.
     let time_wait = "/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_time_wait";
     std::fs::write(time_wait, "1").unwrap();
-    // A pod that remembers a closed connection passes over the next one from that port, if it was made to another address.
+
+    // A socket in TIME_WAIT ignores a new connection from the same port that was made to another
+    // address.
     std::fs::write("/proc/sys/net/ipv4/tcp_max_tw_buckets", "0").unwrap();
     for pod in PODS {
         run(&format!("ip addr add {pod}/32 dev lo"));
         serve(pod);
     }
+
     daemon::net::tls::install_provider();
     let peer = std::env::var_os("KUBERNETES_BIN").map(|bin| PathBuf::from(bin).join("kube-proxy"));
     println!(
         "| Services of {ENDPOINTS} endpoints | proxy | all rules: time, processor time | change to rule, p50 / p99 | processor time \
          for it | a question through a Service / without | others' connections lost | memory, process + kernel |\n|---:|---|---:|---:|---:|---:|---:|---:|"
     );
-    // Of the words behind `--`, or all.
+
+    // Service counts come from the arguments after `--`.
     let sizes: Vec<usize> = std::env::args().filter_map(|word| word.parse().ok()).collect();
     for services in if sizes.is_empty() { vec![10, 1000, 10_000] } else { sizes } {
         let mut bench = Bench::start(services);
-        let began = begin();
+        let started_at = begin();
         let settings = ["pod_routes=false", "network_policies=false"];
-        let pid = bench.apart.start_as("proxy", "proxy", &settings).unwrap();
-        bench.measure("ironclad", pid, began);
-        bench.apart.kill("proxy").unwrap();
+        let pid = bench.daemons.start_as("proxy", "proxy", &settings).unwrap();
+        bench.measure("ironclad", pid, started_at);
+        bench.daemons.kill("proxy").unwrap();
         run("nft flush ruleset");
+
         if let Some(program) = &peer {
-            bench.put(0, &PODS[..1]);
-            let began = begin();
-            let mut child = kube_proxy(program, &bench.apart);
-            bench.measure("kube-proxy", child.id(), began);
+            bench.set_endpoints(0, &PODS[..1]);
+            let started_at = begin();
+            let mut child = kube_proxy(program, &bench.daemons);
+            bench.measure("kube-proxy", child.id(), started_at);
             child.kill().and_then(|()| child.wait()).unwrap();
             run("nft flush ruleset");
         }
+
         drop(bench);
         run("ip link del uplink");
     }
+
     let mut bench = Bench::start(1000);
-    names(&mut bench);
-    policies(&mut bench);
+    measure_dns(&mut bench);
+    measure_network_policies(&mut bench);
 }

@@ -1,4 +1,5 @@
-//! API servers over one store, as processes of their own, and a REST client that can also behave badly.
+//! Runs several API server processes over one store, and provides a low-level REST client that can
+//! misbehave.
 #![allow(clippy::disallowed_methods)] // of tests only
 
 use std::fs::File;
@@ -21,62 +22,69 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use crate::store_cluster::soon;
-use crate::{host, program};
+use crate::store_cluster::eventually;
+use crate::{binary_path, host};
 
-/// How long a client waits for an answer.
-pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
-/// What a client of these takes on one stream before it reads: the least there is by default.
+/// Timeout for one request.
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Per-stream HTTP/2 receive window of the client: the protocol's default.
 const WINDOW_BYTES: u32 = 65_535;
 
-/// A store and some API servers below one directory; killed when dropped.
-pub struct Servers {
+/// A store and API servers that share one directory. They are killed when dropped.
+pub struct ApiServers {
     dir: tempfile::TempDir,
-    /// The store's port for clients and for members, then one for each server.
+    /// The store's client and peer ports, followed by one port per API server.
     ports: Vec<u16>,
     store: Option<Child>,
     servers: Vec<Option<Child>>,
-    /// What else the servers are told, as `key=value`.
+    /// Extra API server settings, as `key=value`.
     pub settings: Vec<String>,
 }
 
-impl Servers {
-    /// Certificates and places for so many servers, none of which runs yet.
+impl ApiServers {
+    /// Allocates certificates and ports for `count` servers without starting them.
     ///
     /// # Errors
-    /// When no port or directory can be had.
+    ///
+    /// Fails if no port or directory is available.
     pub fn prepare(count: usize) -> anyhow::Result<Self> {
         let dir = tempfile::tempdir()?;
         let pki = dir.path().join("pki").display().to_string();
-        host::output(&program("ironclad-pki")?.display().to_string(), &[&pki])?;
-        // All are held at the same time, so that no port comes twice.
-        let held: Vec<_> = (0..count + 2)
+        host::output(&binary_path("ironclad-pki")?.display().to_string(), &[&pki])?;
+
+        // Hold all listeners at once so that the ports are distinct.
+        let listeners: Vec<_> = (0..count + 2)
             .map(|_| std::net::TcpListener::bind("127.0.0.1:0"))
             .collect::<Result<_, _>>()?;
         let ports: Vec<u16> =
-            held.iter().map(|l| Ok(l.local_addr()?.port())).collect::<std::io::Result<_>>()?;
+            listeners.iter().map(|l| Ok(l.local_addr()?.port())).collect::<std::io::Result<_>>()?;
         let servers = (0..count).map(|_| None).collect();
+
         Ok(Self { dir, ports, store: None, servers, settings: Vec::new() })
     }
 
-    /// The same, with all of them started and ready.
+    /// Starts the store and `count` servers and waits until they are ready.
     ///
     /// # Errors
-    /// When one does not come up.
+    ///
+    /// Fails if one does not start.
     pub async fn start(count: usize) -> anyhow::Result<Self> {
         let mut servers = Self::prepare(count)?;
         servers.start_store()?;
-        for at in 0..count {
-            servers.start_server(at)?;
-            servers.ready(at).await?;
+
+        for index in 0..count {
+            servers.start_server(index)?;
+            servers.wait_until_ready(index).await?;
         }
+
         Ok(servers)
     }
 
     fn spawn(&self, daemon: &str, name: &str, settings: &[String]) -> anyhow::Result<Child> {
         let log = self.dir.path().join(format!("{name}.log"));
         let log = File::options().create(true).append(true).open(log)?;
-        let child = Command::new(program(daemon)?)
+        let child = Command::new(binary_path(daemon)?)
             .args(settings.iter().flat_map(|setting| ["--set", setting.as_str()]))
             .stdin(Stdio::null())
             .stdout(Stdio::null())
@@ -85,10 +93,11 @@ impl Servers {
         Ok(child)
     }
 
-    /// Starts the store, for the first time or again.
+    /// Starts or restarts the store.
     ///
     /// # Errors
-    /// When it cannot be started.
+    ///
+    /// Fails if it cannot be spawned.
     pub fn start_store(&mut self) -> anyhow::Result<()> {
         let settings = [
             "name=store".to_owned(),
@@ -98,131 +107,143 @@ impl Servers {
             format!("initial_cluster=store=http://127.0.0.1:{}", self.ports[1]),
         ];
         self.store = Some(self.spawn("ironclad-store", "store", &settings)?);
+
         Ok(())
     }
 
-    /// Starts a server, for the first time or again.
+    /// Starts or restarts an API server.
     ///
     /// # Errors
-    /// When it cannot be started.
-    pub fn start_server(&mut self, at: usize) -> anyhow::Result<()> {
+    ///
+    /// Fails if it cannot be spawned.
+    pub fn start_server(&mut self, index: usize) -> anyhow::Result<()> {
         let pki = |file: &str| self.dir.path().join("pki").join(file).display().to_string();
         let mut settings = vec![
-            format!("listen={}", self.address(at)),
-            // Nobody answers at the first.
+            format!("listen={}", self.address(index)),
+            // The first endpoint is dead, to exercise failover.
             format!("store.endpoints=http://127.0.0.1:1,http://127.0.0.1:{}", self.ports[0]),
             format!("tokens.key={}", pki("sa.key")),
         ];
+
         for side in ["tls", "node"] {
             settings.push(format!("{side}.ca={}", pki("ca.crt")));
             settings.push(format!("{side}.cert={}", pki("apiserver.crt")));
             settings.push(format!("{side}.key={}", pki("apiserver.key")));
         }
+
         settings.extend(self.settings.iter().cloned());
-        let child = self.spawn("ironclad-apiserver", &format!("server{at}"), &settings)?;
-        self.servers[at] = Some(child);
+        let child = self.spawn("ironclad-apiserver", &format!("server{index}"), &settings)?;
+        self.servers[index] = Some(child);
         Ok(())
     }
 
-    /// Waits until a server is ready.
+    /// Waits until a server's `/readyz` succeeds.
     ///
     /// # Errors
-    /// With what it said, when it does not become so.
-    pub async fn ready(&self, at: usize) -> anyhow::Result<()> {
+    ///
+    /// Fails on timeout with its log.
+    pub async fn wait_until_ready(&self, index: usize) -> anyhow::Result<()> {
         let ready = async || {
-            let (code, _) = self.rest(at).await?.ask(Method::GET, "/readyz", "").await?;
+            let (code, _) = self.rest(index).await?.request(Method::GET, "/readyz", "").await?;
             ensure!(code == 200, "{code}");
             Ok(())
         };
-        let log = || self.log(&format!("server{at}")).unwrap_or_default();
-        soon("the server is ready", ready).await.with_context(log)
+
+        let log = || self.log(&format!("server{index}")).unwrap_or_default();
+        eventually("the server is ready", ready).await.with_context(log)
     }
 
-    /// Kills the store as a power cut would.
+    /// Kills the store with SIGKILL.
     ///
     /// # Errors
-    /// When it does not run.
+    ///
+    /// Fails if it is not running.
     pub fn kill_store(&mut self) -> anyhow::Result<()> {
-        end(self.store.take())
+        kill_child(self.store.take())
     }
 
-    /// Kills a server as a power cut would.
+    /// Kills a server with SIGKILL.
     ///
     /// # Errors
-    /// When it does not run.
-    pub fn kill_server(&mut self, at: usize) -> anyhow::Result<()> {
-        end(self.servers[at].take())
+    ///
+    /// Fails if it is not running.
+    pub fn kill_server(&mut self, index: usize) -> anyhow::Result<()> {
+        kill_child(self.servers[index].take())
     }
 
-    /// Where a server listens.
+    /// Returns a server's listen address.
     #[must_use]
-    pub fn address(&self, at: usize) -> String {
-        format!("127.0.0.1:{}", self.ports[2 + at])
+    pub fn address(&self, index: usize) -> String {
+        format!("127.0.0.1:{}", self.ports[2 + index])
     }
 
-    /// Where the store listens for clients.
+    /// Returns the store's client address.
     #[must_use]
     pub fn store_address(&self) -> String {
         format!("127.0.0.1:{}", self.ports[0])
     }
 
-    /// The memory that a server has.
+    /// Returns a server's resident memory in MiB.
     ///
     /// # Errors
-    /// When it does not run.
-    pub fn resident_mib(&self, at: usize) -> anyhow::Result<u64> {
-        let pid = self.servers[at].as_ref().context("it does not run")?.id();
+    ///
+    /// Fails if it is not running.
+    pub fn resident_mib(&self, index: usize) -> anyhow::Result<u64> {
+        let pid = self.servers[index].as_ref().context("the server is not running")?.id();
         crate::resident_mib(pid)
     }
 
-    /// What a daemon said: `store`, `server0`, `server1` ….
+    /// Returns the log of `store`, `server0`, `server1` and so on.
     ///
     /// # Errors
-    /// When it never ran.
+    ///
+    /// Fails if the daemon never started.
     pub fn log(&self, name: &str) -> anyhow::Result<String> {
         Ok(std::fs::read_to_string(self.dir.path().join(format!("{name}.log")))?)
     }
 
-    /// Where the cluster's certificates are.
+    /// Returns the certificate directory.
     #[must_use]
     pub fn pki(&self) -> std::path::PathBuf {
         self.dir.path().join("pki")
     }
 
-    /// How to reach a server as the administrator.
+    /// Returns admin connection settings for a server.
     ///
     /// # Errors
-    /// When the certificates cannot be used.
-    pub fn target(&self, at: usize, alpn: &str) -> anyhow::Result<Target> {
-        Target::new(&self.address(at), &self.pki(), "admin", alpn)
+    ///
+    /// Fails if the certificates are unusable.
+    pub fn target(&self, index: usize, alpn: &str) -> anyhow::Result<Target> {
+        Target::new(&self.address(index), &self.pki(), "admin", alpn)
     }
 
-    /// A connection of the administrator to a server.
+    /// Connects to a server as admin.
     ///
     /// # Errors
-    /// When the server does not answer.
-    pub async fn rest(&self, at: usize) -> anyhow::Result<Rest> {
-        self.target(at, "h2")?.rest().await
+    ///
+    /// Fails if the connection fails.
+    pub async fn rest(&self, index: usize) -> anyhow::Result<RestClient> {
+        self.target(index, "h2")?.rest().await
     }
 }
 
-fn end(child: Option<Child>) -> anyhow::Result<()> {
-    let mut child = child.context("it does not run")?;
+fn kill_child(child: Option<Child>) -> anyhow::Result<()> {
+    let mut child = child.context("the daemon is not running")?;
     child.kill()?;
     child.wait()?;
     Ok(())
 }
 
-impl Drop for Servers {
+impl Drop for ApiServers {
     fn drop(&mut self) {
         for child in self.servers.iter_mut().chain([&mut self.store]) {
-            // Whoever has ended is gone already.
-            let _ended = child.take().map(|child| end(Some(child)));
+            // The process may already have exited.
+            let _ended = child.take().map(|child| kill_child(Some(child)));
         }
     }
 }
 
-/// Where a server is, and as whom one comes.
+/// A server address and the TLS client identity to present.
 #[derive(Clone)]
 pub struct Target {
     address: String,
@@ -230,77 +251,92 @@ pub struct Target {
 }
 
 impl Target {
-    /// An address, and the certificate of this name below `pki` to show there.
+    /// Creates a target that presents the certificate `name` from `pki`.
     ///
     /// # Errors
-    /// When the certificates cannot be used.
+    ///
+    /// Fails if the certificates are unusable.
     pub fn new(address: &str, pki: &Path, name: &str, alpn: &str) -> anyhow::Result<Self> {
         daemon::net::tls::install_provider();
         let file = |name: &str| std::fs::read(pki.join(name));
         let mut roots = rustls::RootCertStore::empty();
-        for authority in CertificateDer::pem_slice_iter(&file("ca.crt")?) {
-            roots.add(authority?)?;
+
+        for ca in CertificateDer::pem_slice_iter(&file("ca.crt")?) {
+            roots.add(ca?)?;
         }
+
         let chain = file(&format!("{name}.crt"))?;
         let chain = CertificateDer::pem_slice_iter(&chain).collect::<Result<_, _>>()?;
         let key = PrivateKeyDer::from_pem_slice(&file(&format!("{name}.key"))?)?;
         let mut config = rustls::ClientConfig::builder()
             .with_root_certificates(roots)
             .with_client_auth_cert(chain, key)?;
+
         config.alpn_protocols = vec![alpn.as_bytes().to_vec()];
         Ok(Self { address: address.to_owned(), tls: Arc::new(config).into() })
     }
 
-    /// A connection on which nothing has been said.
+    /// Opens a raw TLS connection.
     ///
     /// # Errors
-    /// When the server does not take it.
+    ///
+    /// Fails if the connection or handshake fails.
     pub async fn dial(&self) -> anyhow::Result<TlsStream<TcpStream>> {
         let tcp = TcpStream::connect(&self.address).await?;
         Ok(self.tls.connect(ServerName::try_from("127.0.0.1")?, tcp).await?)
     }
 
-    /// A connection for requests.
+    /// Opens an HTTP/2 connection.
     ///
     /// # Errors
-    /// When the server does not take it.
-    pub async fn rest(&self) -> anyhow::Result<Rest> {
-        let made = async {
+    ///
+    /// Fails if the connection or handshake fails.
+    pub async fn rest(&self) -> anyhow::Result<RestClient> {
+        let connect = async {
             let mut builder = Builder::new(TokioExecutor::new());
             builder.initial_stream_window_size(WINDOW_BYTES);
-            let (link, connection) = builder.handshake(TokioIo::new(self.dial().await?)).await?;
-            // Its end is seen by whoever asks next.
+
+            let (sender, connection) = builder.handshake(TokioIo::new(self.dial().await?)).await?;
+
+            // A connection error surfaces on the next request.
             tokio::spawn(connection);
-            Ok(Rest { address: self.address.clone(), link, headers: hyper::HeaderMap::new() })
+            Ok(RestClient {
+                address: self.address.clone(),
+                sender,
+                headers: hyper::HeaderMap::new(),
+            })
         };
-        tokio::time::timeout(ANSWER_TIMEOUT, made).await.context("no connection in time")?
+
+        tokio::time::timeout(REQUEST_TIMEOUT, connect).await.context("timed out connecting")?
     }
 }
 
-/// A connection to a server.
+/// An HTTP/2 connection to an API server.
 #[derive(Clone)]
-pub struct Rest {
+pub struct RestClient {
     address: String,
-    link: SendRequest<Full<Bytes>>,
+    sender: SendRequest<Full<Bytes>>,
     headers: hyper::HeaderMap,
 }
 
-impl Rest {
-    /// The same with one more header in each request.
+impl RestClient {
+    /// Returns a client that adds this header to every request.
     ///
     /// # Panics
-    /// When no header can have the value.
+    ///
+    /// Panics if `value` is not a valid header value.
     #[must_use]
-    pub fn with(&self, name: &'static str, value: &str) -> Self {
+    pub fn with_header(&self, name: &'static str, value: &str) -> Self {
         let mut other = self.clone();
         other.headers.append(name, value.parse().expect("the value of a header"));
         other
     }
 
-    /// Sends a request; the answer's body is still to be read.
+    /// Sends a request without reading the response body.
     ///
     /// # Errors
-    /// When no answer begins in time.
+    ///
+    /// Fails if no response headers arrive in time.
     pub async fn open(
         &self,
         method: Method,
@@ -311,67 +347,76 @@ impl Rest {
             Method::PATCH => "application/merge-patch+json",
             _ => "application/json",
         };
+
         let mut request = Request::builder()
             .method(method)
             .uri(format!("https://{}{path}", self.address))
             .header("content-type", content)
             .body(Full::new(body.into()))?;
         request.headers_mut().extend(self.headers.clone());
-        let mut link = self.link.clone();
-        let answer = async {
-            link.ready().await?;
-            link.send_request(request).await
+
+        let mut sender = self.sender.clone();
+        let response = async {
+            sender.ready().await?;
+            sender.send_request(request).await
         };
-        Ok(tokio::time::timeout(ANSWER_TIMEOUT, answer).await.context("no answer in time")??)
+
+        Ok(tokio::time::timeout(REQUEST_TIMEOUT, response)
+            .await
+            .context("timed out waiting for a response")??)
     }
 
-    /// Sends a request and reads the answer: its code, and its body if that is JSON.
+    /// Sends a request and returns the status code and the JSON body, or null if it is not JSON.
     ///
     /// # Errors
-    /// When there is no answer in time.
-    pub async fn ask(
+    ///
+    /// Fails on timeout.
+    pub async fn request(
         &self,
         method: Method,
         path: &str,
         body: impl Into<Bytes>,
     ) -> anyhow::Result<(u16, Value)> {
-        let answer = self.open(method, path, body).await?;
-        let code = answer.status().as_u16();
-        let body = tokio::time::timeout(ANSWER_TIMEOUT, answer.into_body().collect());
-        let body = body.await.context("half an answer")??.to_bytes();
+        let response = self.open(method, path, body).await?;
+        let code = response.status().as_u16();
+        let body = tokio::time::timeout(REQUEST_TIMEOUT, response.into_body().collect());
+        let body = body.await.context("timed out reading the response body")??.to_bytes();
         Ok((code, serde_json::from_slice(&body).unwrap_or(Value::Null)))
     }
 }
 
-/// The events of a watch, one by one.
-pub struct Events {
+/// A stream of watch events.
+pub struct WatchStream {
     body: Incoming,
-    read: Vec<u8>,
+    buffer: Vec<u8>,
 }
 
-impl Events {
-    /// Begins a watch; its code if that is not 200.
+impl WatchStream {
+    /// Starts a watch.
     ///
     /// # Errors
-    /// When no answer begins in time.
-    pub async fn watch(rest: &Rest, path: &str) -> anyhow::Result<Self> {
-        let answer = rest.open(Method::GET, path, "").await?;
-        ensure!(answer.status() == 200, "{path}: {}", answer.status());
-        Ok(Self { body: answer.into_body(), read: Vec::new() })
+    ///
+    /// Fails on timeout or a status other than 200.
+    pub async fn watch(rest: &RestClient, path: &str) -> anyhow::Result<Self> {
+        let response = rest.open(Method::GET, path, "").await?;
+        ensure!(response.status() == 200, "{path}: {}", response.status());
+        Ok(Self { body: response.into_body(), buffer: Vec::new() })
     }
 
-    /// The next event.
+    /// Returns the next event.
     ///
     /// # Errors
-    /// When the watch has ended.
+    ///
+    /// Fails if the watch has closed.
     pub async fn next(&mut self) -> anyhow::Result<Value> {
         loop {
-            if let Some(end) = self.read.iter().position(|b| *b == b'\n') {
-                let line: Vec<u8> = self.read.drain(..=end).collect();
+            if let Some(end) = self.buffer.iter().position(|b| *b == b'\n') {
+                let line: Vec<u8> = self.buffer.drain(..=end).collect();
                 return Ok(serde_json::from_slice(&line)?);
             }
-            let frame = self.body.frame().await.context("the watch ended")??;
-            self.read.extend_from_slice(frame.data_ref().map_or(&[][..], |data| data));
+
+            let frame = self.body.frame().await.context("the watch closed")??;
+            self.buffer.extend_from_slice(frame.data_ref().map_or(&[][..], |data| data));
         }
     }
 }

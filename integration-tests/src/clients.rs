@@ -1,4 +1,4 @@
-//! Clients of a store of several members: what they ask, and some that write without pause.
+//! Client helpers for a multi-member store, including continuous background writers.
 #![allow(clippy::disallowed_methods)] // of tests only
 
 use std::sync::Arc;
@@ -11,38 +11,44 @@ use wire::etcdserverpb::kv_client::KvClient;
 use wire::etcdserverpb::maintenance_client::MaintenanceClient;
 use wire::etcdserverpb::{HashKvRequest, PutRequest, RangeRequest, StatusRequest, StatusResponse};
 
-use crate::store_cluster::{Members, soon};
+use crate::store_cluster::{StoreCluster, eventually};
 
-/// Clients that write at the same time, and how long one of them waits for an answer before it asks another member.
+/// Number of concurrent writers, and how long each waits before it tries another member.
 const WRITERS: usize = 4;
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Writes that every round must see acknowledged.
 const ROUND_WRITES: usize = 40;
 
-/// A connection to a member.
+/// Connects to a member.
 ///
 /// # Errors
-/// When the address cannot be used.
+///
+/// Fails if the endpoint is invalid.
 pub fn channel(endpoint: &str) -> anyhow::Result<daemon::Channel> {
     daemon::net::channel::connect(endpoint, None)
 }
 
-/// Writes a key, or gives up soon.
+/// Writes a key with a short timeout.
 ///
 /// # Errors
-/// When it is not acknowledged.
+///
+/// Fails if the write is not acknowledged.
 pub async fn put(endpoint: &str, key: &str, value: &str) -> anyhow::Result<()> {
-    let (key, value) = (key.to_owned().into_bytes().into(), value.to_owned().into_bytes().into());
+    let key = key.to_owned().into_bytes().into();
+    let value = value.to_owned().into_bytes().into();
     let request = PutRequest { key, value, ..PutRequest::default() };
     let mut client = KvClient::new(channel(endpoint)?);
-    tokio::time::timeout(ANSWER_TIMEOUT, client.put(request)).await??;
+    tokio::time::timeout(REQUEST_TIMEOUT, client.put(request)).await??;
+
     Ok(())
 }
 
-/// How many keys begin so.
+/// Counts the keys with `prefix`.
 ///
 /// # Errors
-/// When nobody answers.
+///
+/// Fails if the request fails.
 pub async fn count(endpoint: &str, prefix: &str) -> anyhow::Result<i64> {
     let key = prefix.to_owned().into_bytes().into();
     let range_end = format!("{prefix}~").into_bytes().into();
@@ -55,56 +61,68 @@ async fn keys(endpoint: &str, prefix: &str) -> anyhow::Result<Vec<String>> {
     let range_end = format!("{prefix}~").into_bytes().into();
     let request = RangeRequest { key, range_end, keys_only: true, ..RangeRequest::default() };
     let mut client = KvClient::new(channel(endpoint)?).max_decoding_message_size(usize::MAX);
-    let answer = client.range(request).await?.into_inner();
-    answer.kvs.iter().map(|kv| Ok(String::from_utf8(kv.key.to_vec())?)).collect()
+    let response = client.range(request).await?.into_inner();
+
+    response.kvs.iter().map(|kv| Ok(String::from_utf8(kv.key.to_vec())?)).collect()
 }
 
-/// How a member sees itself.
+/// Returns a member's status.
 ///
 /// # Errors
-/// When it does not answer in time.
+///
+/// Fails on timeout.
 pub async fn status(endpoint: &str) -> anyhow::Result<StatusResponse> {
-    let asking = MaintenanceClient::new(channel(endpoint)?);
-    let asking = async move { asking.clone().status(StatusRequest {}).await };
-    Ok(tokio::time::timeout(ANSWER_TIMEOUT, asking).await??.into_inner())
+    let request = MaintenanceClient::new(channel(endpoint)?);
+    let request = async move { request.clone().status(StatusRequest {}).await };
+    Ok(tokio::time::timeout(REQUEST_TIMEOUT, request).await??.into_inner())
 }
 
-/// Which of these leads, once one does.
+/// Waits until one of the given members is leader and returns its index.
 ///
 /// # Errors
-/// When none does in time.
-pub async fn leader(members: &Members, among: &[usize]) -> anyhow::Result<usize> {
-    soon("somebody leads", async || {
-        for at in among {
-            let Ok(status) = status(&members.endpoint(*at)).await else { continue };
+///
+/// Fails on timeout.
+pub async fn wait_for_leader(
+    members: &StoreCluster,
+    candidates: &[usize],
+) -> anyhow::Result<usize> {
+    eventually("a leader is elected", async || {
+        for index in candidates {
+            let Ok(status) = status(&members.endpoint(*index)).await else { continue };
             if status.leader != 0 && status.header.is_some_and(|h| h.member_id == status.leader) {
-                return Ok(*at);
+                return Ok(*index);
             }
         }
-        anyhow::bail!("nobody leads")
+
+        anyhow::bail!("no leader")
     })
     .await
 }
 
-/// Waits until the hashes of these are equal, as they are once they have the same entries.
+/// Waits until the given members report the same KV hash.
 ///
 /// # Errors
-/// When they are not in time.
-pub async fn agree(members: &Members, among: &[usize]) -> anyhow::Result<()> {
-    soon("all have the same", async || {
+///
+/// Fails on timeout.
+pub async fn wait_for_equal_hashes(
+    members: &StoreCluster,
+    candidates: &[usize],
+) -> anyhow::Result<()> {
+    eventually("the members' hashes match", async || {
         let mut hashes = Vec::new();
-        for at in among {
-            let mut client = MaintenanceClient::new(channel(&members.endpoint(*at))?);
-            let answer = client.hash_kv(HashKvRequest { revision: 0 }).await?.into_inner();
-            hashes.push((answer.hash, answer.hash_revision));
+        for index in candidates {
+            let mut client = MaintenanceClient::new(channel(&members.endpoint(*index))?);
+            let response = client.hash_kv(HashKvRequest { revision: 0 }).await?.into_inner();
+            hashes.push((response.hash, response.hash_revision));
         }
+
         ensure!(hashes.iter().all(|hash| *hash == hashes[0]), "hashes {hashes:?}");
         Ok(())
     })
     .await
 }
 
-/// Clients that write keys of their own, each through the next member when one does not answer.
+/// Background clients that write unique keys and fail over to the next member on error.
 pub struct Writers {
     stop: Arc<AtomicBool>,
     acknowledged: Arc<AtomicUsize>,
@@ -112,42 +130,51 @@ pub struct Writers {
 }
 
 impl Writers {
-    /// Begins to write through these.
+    /// Starts writing to `endpoints`.
     #[must_use]
     pub fn start(endpoints: &[String]) -> Self {
-        let (stop, acknowledged) = (Arc::new(AtomicBool::new(false)), Arc::default());
+        let stop = Arc::new(AtomicBool::new(false));
+        let acknowledged = Arc::default();
         let mut running = JoinSet::new();
+
         for writer in 0..WRITERS {
-            let (stop, endpoints) = (stop.clone(), endpoints.to_vec());
+            let stop = stop.clone();
+            let endpoints = endpoints.to_vec();
             let acknowledged: Arc<AtomicUsize> = Arc::clone(&acknowledged);
+
             running.spawn(async move {
-                let (mut keys, mut at) = (Vec::new(), writer);
+                let mut keys = Vec::new();
+                let mut index = writer;
                 for number in 0.. {
                     if stop.load(Ordering::Relaxed) {
                         break;
                     }
+
                     let key = format!("w{writer}/{number:06}");
-                    match put(&endpoints[at % endpoints.len()], &key, "x").await {
+                    match put(&endpoints[index % endpoints.len()], &key, "x").await {
                         Ok(()) => {
                             acknowledged.fetch_add(1, Ordering::Relaxed);
                             keys.push(key);
                         }
-                        Err(_) => at += 1,
+                        Err(_) => index += 1,
                     }
                 }
+
                 keys
             });
         }
+
         Self { stop, acknowledged, running }
     }
 
-    /// Waits until some more writes are acknowledged.
+    /// Waits for `ROUND_WRITES` more acknowledged writes.
     ///
     /// # Errors
-    /// When they are not in time.
-    pub async fn go_on(&self, why: &str) -> anyhow::Result<()> {
+    ///
+    /// Fails on timeout.
+    pub async fn wait_for_progress(&self, description: &str) -> anyhow::Result<()> {
         let goal = self.acknowledged.load(Ordering::Relaxed) + ROUND_WRITES;
-        soon(why, async || {
+        eventually(description, async || {
             let now = self.acknowledged.load(Ordering::Relaxed);
             ensure!(now >= goal, "{now} writes acknowledged instead of {goal}");
             Ok(())
@@ -155,19 +182,20 @@ impl Writers {
         .await
     }
 
-    /// Ends; the keys whose writes were acknowledged.
+    /// Stops the writers and returns the acknowledged keys.
     pub async fn stop(self) -> Vec<String> {
         self.stop.store(true, Ordering::Relaxed);
         self.running.join_all().await.concat()
     }
 }
 
-/// Waits until a member has all of these keys.
+/// Checks that a member has every key in `written`.
 ///
 /// # Errors
-/// With those that it lost.
-pub async fn has_all(endpoint: &str, written: &[String]) -> anyhow::Result<()> {
-    let found = soon("a member reads", async || keys(endpoint, "w").await).await?;
+///
+/// Fails with the missing keys.
+pub async fn ensure_has_keys(endpoint: &str, written: &[String]) -> anyhow::Result<()> {
+    let found = eventually("a member reads", async || keys(endpoint, "w").await).await?;
     let lost: Vec<&String> = written.iter().filter(|k| found.binary_search(k).is_err()).collect();
     ensure!(lost.is_empty(), "lost at {endpoint}: {lost:?} of {}", written.len());
     Ok(())

@@ -1,4 +1,4 @@
-//! A real etcd, to compare with or to learn from, and a store beside it. Both are alone and end when dropped.
+//! Starts a single-member etcd or store for differential tests. Both are killed when dropped.
 #![allow(clippy::disallowed_methods)] // of tests only
 
 use std::fs::File;
@@ -9,49 +9,55 @@ use anyhow::Context as _;
 use wire::etcdserverpb::RangeRequest;
 use wire::etcdserverpb::kv_client::KvClient;
 
-use crate::program;
-use crate::store_cluster::soon;
+use crate::binary_path;
+use crate::store_cluster::eventually;
 
-/// Whether this machine has etcd and etcdctl.
+/// Returns whether `etcd` and `etcdctl` are installed.
 #[must_use]
-pub fn is_here() -> bool {
-    crate::host::answers("etcd", &["--version"]) && crate::host::answers("etcdctl", &["version"])
+pub fn is_installed() -> bool {
+    crate::host::command_succeeds("etcd", &["--version"])
+        && crate::host::command_succeeds("etcdctl", &["version"])
 }
 
 /// A process that is killed when dropped.
-pub struct Running(pub Child);
+pub struct ChildGuard(pub Child);
 
-impl Drop for Running {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The process may already have exited.
         let _ended = self.0.kill();
         let _reaped = self.0.wait();
     }
 }
 
-/// Free ports of the loopback interface.
+/// Returns free loopback ports.
 ///
 /// # Errors
-/// When none can be had.
-pub fn ports<const COUNT: usize>() -> anyhow::Result<[u16; COUNT]> {
-    // All are held at the same time, so that no port comes twice.
-    let mut held = Vec::new();
+///
+/// Fails if binding fails.
+pub fn free_ports<const COUNT: usize>() -> anyhow::Result<[u16; COUNT]> {
+    // Hold all listeners at once so that the ports are distinct.
+    let mut listeners = Vec::new();
     let mut ports = [0; COUNT];
     for port in &mut ports {
         let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
         *port = listener.local_addr()?.port();
-        held.push(listener);
+        listeners.push(listener);
     }
+
     Ok(ports)
 }
 
-/// Starts an etcd with its data below `dir`, and says where it is once it answers.
+/// Starts etcd with its data under `dir` and returns its endpoint once it serves reads.
 ///
 /// # Errors
-/// When it does not.
-pub async fn etcd(dir: &Path) -> anyhow::Result<(Running, String)> {
-    let [client, peer] = ports()?;
-    let (client, peer) = (format!("http://127.0.0.1:{client}"), format!("http://127.0.0.1:{peer}"));
+///
+/// Fails if it does not start.
+pub async fn start_etcd(dir: &Path) -> anyhow::Result<(ChildGuard, String)> {
+    let [client, peer] = free_ports()?;
+    let client = format!("http://127.0.0.1:{client}");
+    let peer = format!("http://127.0.0.1:{peer}");
+
     let child = Command::new("etcd")
         .arg("--data-dir")
         .arg(dir.join("etcd"))
@@ -63,32 +69,36 @@ pub async fn etcd(dir: &Path) -> anyhow::Result<(Running, String)> {
         .stderr(File::create(dir.join("etcd.log"))?)
         .spawn()
         .context("etcd")?;
-    let running = Running(child);
-    soon("etcd answers", async || answers(&client).await).await?;
+
+    let running = ChildGuard(child);
+    eventually("etcd responds", async || check_serving(&client).await).await?;
     Ok((running, client))
 }
 
-/// Starts a store with a setting that says where its data is, and says where it will be. Its log is `store.log` in `dir`.
+/// Starts a store with the data directory setting `data` and returns its endpoint without waiting.
+/// It logs to `store.log` in `dir`.
 ///
 /// # Errors
-/// When it cannot be started.
-pub fn store(dir: &Path, data: &str) -> anyhow::Result<(Running, String)> {
-    let [port] = ports()?;
+///
+/// Fails if it cannot be spawned.
+pub fn start_store(dir: &Path, data: &str) -> anyhow::Result<(ChildGuard, String)> {
+    let [port] = free_ports()?;
     let listen = format!("client.listen=127.0.0.1:{port}");
-    let child = Command::new(program("ironclad-store")?)
+    let child = Command::new(binary_path("ironclad-store")?)
         .args(["--set", data, "--set", &listen])
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(File::create(dir.join("store.log"))?)
         .spawn()?;
-    Ok((Running(child), format!("http://127.0.0.1:{port}")))
+    Ok((ChildGuard(child), format!("http://127.0.0.1:{port}")))
 }
 
-/// Whether a server answers a read.
+/// Checks that a server serves a read.
 ///
 /// # Errors
-/// When it does not.
-pub async fn answers(endpoint: &str) -> anyhow::Result<()> {
+///
+/// Fails if the read fails.
+pub async fn check_serving(endpoint: &str) -> anyhow::Result<()> {
     let mut client = KvClient::new(daemon::net::channel::connect(endpoint, None)?);
     client.range(RangeRequest { key: "x".into(), ..RangeRequest::default() }).await?;
     Ok(())

@@ -109,6 +109,7 @@ fn names_after<'a>(code: &'a str, prefix: &str) -> Vec<&'a str> {
                 '}' => depth -= 1,
                 _ => {}
             }
+
             if depth == 1 && matches!(character, '{' | ',') {
                 names.push(first_segment(&path[index + 1..]));
             }

@@ -1,8 +1,8 @@
-//! Real clusters that tests start, kill and look at from outside.
+//! Harness for integration tests that start, kill and observe real clusters.
 //!
-//! [`machine`] says what the machine lacks and gives a test file its own network; [`Cluster`] is `ironclad up` in a
-//! directory of its own; [`Seen`] waits, on watches, for what should come about; [`load`] asks a Service without pause
-//! and counts what goes wrong.
+//! `host` checks prerequisites and isolates each test in a network namespace. `Cluster` runs
+//! `ironclad up` in a temporary directory. `ClusterWatcher` waits for conditions using watches.
+//! `load` sends continuous traffic to a Service and counts failures.
 
 pub mod apiservers;
 pub mod clients;
@@ -23,141 +23,155 @@ use std::process::{Child, Command, Output, Stdio};
 
 use anyhow::{Context as _, bail, ensure};
 
-pub use wait::{Seen, container, name, ready, uid};
+pub use wait::{ClusterWatcher, container_status, is_ready, name, uid};
 
-/// A cluster of one machine in a directory of its own, stopped and removed when dropped.
+/// A single-host cluster in its own data directory. Dropping it stops and purges the cluster.
 #[derive(Debug)]
 pub struct Cluster {
     dir: PathBuf,
     port: u16,
-    node: bool,
-    /// More arguments of `ironclad up`.
-    more: Vec<String>,
+    has_node: bool,
+    /// Extra arguments for `ironclad up`.
+    extra_args: Vec<String>,
 }
 
-/// The built program of this name, beside the test's own, or in the directory `PROGRAMS` if that is set.
+/// Returns the path of a workspace binary, in `$PROGRAMS` if set and otherwise in the target
+/// directory.
 ///
 /// # Errors
-/// When it has not been built: `cargo build --bins` does.
-pub fn program(name: &str) -> anyhow::Result<PathBuf> {
-    let own = std::env::current_exe()?;
-    let dir = own.ancestors().nth(2).context("the test's directory")?;
+///
+/// Fails if the binary is not built. Run `cargo build --bins`.
+pub fn binary_path(name: &str) -> anyhow::Result<PathBuf> {
+    let test_binary = std::env::current_exe()?;
+    let dir = test_binary.ancestors().nth(2).context("the test's directory")?;
     let path = std::env::var_os("PROGRAMS").map_or(dir.to_owned(), PathBuf::from).join(name);
+
     if !path.exists() {
         bail!("{} is not built: cargo build --workspace --bins", path.display());
     }
+
     Ok(path)
 }
 
 impl Cluster {
-    /// A directory for a control plane without a node, whose API is at a free port of the loopback interface.
+    /// Prepares a control plane without a node, listening on a free loopback port.
     ///
     /// # Errors
-    /// When no directory or port can be had.
+    ///
+    /// Fails if no directory or port is available.
     pub fn new() -> anyhow::Result<Self> {
         let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
         Ok(Self {
             dir: tempfile::tempdir()?.keep(),
             port: listener.local_addr()?.port(),
-            node: false,
-            more: Vec::new(),
+            has_node: false,
+            extra_args: Vec::new(),
         })
     }
 
-    /// A directory for a whole cluster in the network namespace of the test.
+    /// Prepares a cluster with one node in the test's network namespace.
     ///
     /// # Errors
-    /// When no directory can be had.
+    ///
+    /// Fails if the directory cannot be created.
     pub fn with_node() -> anyhow::Result<Self> {
-        Ok(Self::of(tempfile::tempdir()?.keep()))
+        Ok(Self::from_dir(tempfile::tempdir()?.keep()))
     }
 
-    /// The same in this directory, which may have one already.
+    /// Prepares a cluster with one node in `dir`, which may already hold cluster data.
     #[must_use]
-    pub fn of(dir: PathBuf) -> Self {
-        Self { dir, port: 6443, node: true, more: Vec::new() }
+    pub fn from_dir(dir: PathBuf) -> Self {
+        Self { dir, port: 6443, has_node: true, extra_args: Vec::new() }
     }
 
-    /// The same, with its API at another port.
+    /// Sets the API server port.
     #[must_use]
-    pub fn at(mut self, port: u16) -> Self {
+    pub fn with_port(mut self, port: u16) -> Self {
         self.port = port;
-        self.with(&["--api-listen", &format!("0.0.0.0:{port}")])
+        self.with_args(&["--api-listen", &format!("0.0.0.0:{port}")])
     }
 
-    /// The same, started with more arguments of `ironclad up`.
+    /// Adds arguments for `ironclad up`.
     #[must_use]
-    pub fn with(mut self, arguments: &[&str]) -> Self {
-        self.more.extend(arguments.iter().map(|argument| (*argument).to_owned()));
+    pub fn with_args(mut self, arguments: &[&str]) -> Self {
+        self.extra_args.extend(arguments.iter().map(|argument| (*argument).to_owned()));
         self
     }
 
-    /// Where its API is, without a scheme.
+    /// Returns the API server's `host:port`.
     #[must_use]
     pub fn address(&self) -> String {
         format!("127.0.0.1:{}", self.port)
     }
 
-    /// Its data directory.
+    /// Returns the data directory.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Starts it and waits until the API answers and the node, if any, is ready.
+    /// Starts the cluster and waits until the API server and the node, if any, are ready.
     ///
     /// # Errors
-    /// With all that the command printed, when it did not come up.
+    ///
+    /// Fails with the command's output if startup fails.
     pub fn up(&self) -> anyhow::Result<()> {
         let listen = format!("127.0.0.1:{}", self.port);
         let mut arguments = vec!["up", "--detach"];
-        if self.node {
+        if self.has_node {
             arguments.extend(["--node-name", "n1"]);
         } else {
             arguments.extend(["--no-node", "--api-listen", &listen]);
         }
-        arguments.extend(self.more.iter().map(String::as_str));
+
+        arguments.extend(self.extra_args.iter().map(String::as_str));
         self.ironclad(&arguments).map(drop)
     }
 
-    /// Kills the process as a power cut would.
+    /// Kills the cluster process with SIGKILL.
     ///
     /// # Errors
-    /// When it does not run.
+    ///
+    /// Fails if it is not running.
     pub fn kill(&self) -> anyhow::Result<()> {
         let pid = std::fs::read_to_string(self.dir().join("ironclad.pid")).context("no pid")?;
         let status = Command::new("kill").args(["-9", pid.trim()]).status()?;
         anyhow::ensure!(status.success(), "kill -9 {}", pid.trim());
+
         while Path::new("/proc").join(pid.trim()).join("exe").exists() {
             std::thread::sleep(std::time::Duration::from_millis(10));
         }
+
         Ok(())
     }
 
-    /// Stops it and removes every trace.
+    /// Stops the cluster and deletes all its state.
     ///
     /// # Errors
-    /// With what the command printed.
+    ///
+    /// Fails with the command's output.
     pub fn purge(&self) -> anyhow::Result<()> {
         self.ironclad(&["down", "--purge", "--force", "--delete-volumes"]).map(drop)
     }
 
-    /// What a command of `ironclad` prints for this cluster.
+    /// Runs an `ironclad` command against this cluster and returns its stdout.
     ///
     /// # Errors
-    /// When it fails.
-    pub fn says(&self, arguments: &[&str]) -> anyhow::Result<String> {
+    ///
+    /// Fails if the command fails.
+    pub fn run_cli(&self, arguments: &[&str]) -> anyhow::Result<String> {
         Ok(String::from_utf8(self.ironclad(arguments)?.stdout)?)
     }
 
     fn ironclad(&self, arguments: &[&str]) -> anyhow::Result<Output> {
-        let own = arguments.iter().take_while(|argument| **argument != "--").count();
-        let output = Command::new(program("ironclad")?)
-            .args(&arguments[..own])
+        let cli_arg_count = arguments.iter().take_while(|argument| **argument != "--").count();
+        let output = Command::new(binary_path("ironclad")?)
+            .args(&arguments[..cli_arg_count])
             .arg("--data-dir")
             .arg(self.dir())
-            .args(&arguments[own..])
+            .args(&arguments[cli_arg_count..])
             .output()?;
+
         if !output.status.success() {
             bail!(
                 "{arguments:?}: {}\n{}",
@@ -165,55 +179,66 @@ impl Cluster {
                 self.log().unwrap_or_default()
             );
         }
+
         Ok(output)
     }
 
-    /// What it has logged.
+    /// Returns the cluster's log.
     ///
     /// # Errors
-    /// When there is no log.
+    ///
+    /// Fails if the log cannot be read.
     pub fn log(&self) -> anyhow::Result<String> {
         std::fs::read_to_string(self.dir().join("ironclad.log")).context("read the log")
     }
 
-    /// Refuses a log with an error or warning that contains none of `expected`.
+    /// Checks that every logged error or warning contains one of `expected`.
     ///
     /// # Errors
-    /// With the lines that nobody expected.
+    ///
+    /// Fails with the unexpected lines.
     pub fn check_log(&self, expected: &[&str]) -> anyhow::Result<()> {
         check_log(&self.log()?, expected)
     }
 
-    /// A client of its administrator.
+    /// Returns an admin client.
     ///
     /// # Errors
-    /// When its certificates cannot be read.
+    ///
+    /// Fails if the certificates cannot be read.
     pub fn client(&self) -> anyhow::Result<client::Client> {
         connect(&format!("https://127.0.0.1:{}", self.port), &self.dir().join("pki"))
     }
 
-    /// A channel to its gRPC API as its administrator, for services that the client has no calls for.
+    /// Returns an admin gRPC channel, for services that the client does not wrap.
     ///
     /// # Errors
-    /// When its certificates cannot be read.
+    ///
+    /// Fails if the certificates cannot be read.
     pub fn channel(&self) -> anyhow::Result<daemon::Channel> {
         channel(&format!("https://127.0.0.1:{}", self.port), &self.dir().join("pki"), "admin")
     }
 
-    /// Looks at it from now on.
+    /// Starts watching the cluster.
     ///
     /// # Errors
-    /// When it cannot be reached.
-    pub async fn seen(&self) -> anyhow::Result<Seen> {
-        Seen::start(self.client()?).await
+    ///
+    /// Fails if the API server is unreachable.
+    pub async fn watcher(&self) -> anyhow::Result<ClusterWatcher> {
+        ClusterWatcher::start(self.client()?).await
     }
 
-    /// What a container has printed.
+    /// Returns a container's log output.
     ///
     /// # Errors
-    /// When there is no log of it.
-    pub fn printed(&self, pod: &serde_json::Value, container: &str) -> anyhow::Result<String> {
-        printed(&self.dir().join("node/logs"), pod, container)
+    ///
+    /// Fails if the log does not exist.
+    pub fn container_log(
+        &self,
+        pod: &serde_json::Value,
+        container: &str,
+    ) -> anyhow::Result<String> {
+        container_log(&self.dir().join("node/logs"), pod, container)
     }
 }
 
@@ -231,65 +256,81 @@ pub fn expect_error<T: std::fmt::Debug>(
     }
 }
 
-/// Refuses a log with an error or warning that contains none of `expected`.
+/// Checks that every error or warning in `log` contains one of `expected`.
 ///
 /// # Errors
-/// With the lines that nobody expected.
+///
+/// Fails with the unexpected lines.
 pub fn check_log(log: &str, expected: &[&str]) -> anyhow::Result<()> {
     let level = |line: &str| line.split_whitespace().nth(1).map(str::to_owned);
     let bad = |line: &&str| {
         matches!(level(line).as_deref(), Some("ERROR" | "WARN"))
             && !expected.iter().any(|text| line.contains(text))
     };
+
     let bad: Vec<&str> = log.lines().filter(bad).collect();
     ensure!(bad.is_empty(), "unexpected in the log:\n{}", bad.join("\n"));
     Ok(())
 }
 
-/// What a container has printed, by the logs below `dir`.
+/// Returns a container's output from the pod logs under `dir`.
 ///
 /// # Errors
-/// When there is no log of it.
-pub fn printed(dir: &Path, pod: &serde_json::Value, container: &str) -> anyhow::Result<String> {
-    let of = |key: &str| pod["metadata"][key].as_str().unwrap_or_default();
-    let pod = format!("{}_{}_{}", of("namespace"), of("name"), of("uid"));
+///
+/// Fails if the log does not exist.
+pub fn container_log(
+    dir: &Path,
+    pod: &serde_json::Value,
+    container: &str,
+) -> anyhow::Result<String> {
+    let metadata_field = |key: &str| pod["metadata"][key].as_str().unwrap_or_default();
+    let pod = format!(
+        "{}_{}_{}",
+        metadata_field("namespace"),
+        metadata_field("name"),
+        metadata_field("uid")
+    );
+
     let path = dir.join(pod).join(container).join("0.log");
     let log = std::fs::read_to_string(&path).with_context(|| path.display().to_string())?;
-    // Each line: time, stream, whether it is whole, text.
+
+    // CRI log format: timestamp, stream, partial/full tag, text.
     let text = log.lines().filter_map(|line| line.splitn(4, ' ').nth(3));
     Ok(text.collect::<Vec<_>>().join("\n"))
 }
 
-/// A client of the administrator whose certificates are in `pki`.
+/// Returns an admin client using the certificates in `pki`.
 ///
 /// # Errors
-/// When they cannot be read.
+///
+/// Fails if they cannot be read.
 pub fn connect(url: &str, pki: &Path) -> anyhow::Result<client::Client> {
     Ok(client::Client::new(channel(url, pki, "admin")?, "test"))
 }
 
-fn channel(url: &str, pki: &Path, who: &str) -> anyhow::Result<daemon::Channel> {
+fn channel(url: &str, pki: &Path, identity: &str) -> anyhow::Result<daemon::Channel> {
     daemon::net::tls::install_provider();
     let read = |name: &str| std::fs::read_to_string(pki.join(name)).context(name.to_owned());
     let tls = daemon::net::tls::ClientTls {
         ca: read("ca.crt")?,
-        identity: Some((read(&format!("{who}.crt"))?, read(&format!("{who}.key"))?)),
+        identity: Some((read(&format!("{identity}.crt"))?, read(&format!("{identity}.key"))?)),
         server_name: None,
     };
     daemon::net::channel::connect(url, Some(&tls))
 }
 
-/// Nodes that run nothing, as `ironclad simulate nodes` plays them; they stop when dropped, and stay registered.
+/// Hollow nodes run by `ironclad simulate nodes`. They stop when dropped but stay registered.
 #[derive(Debug)]
-pub struct Fleet(Child);
+pub struct SimulatedNodes(Child);
 
-impl Fleet {
-    /// Starts them for the cluster that has its administrator's kubeconfig in `dir`, with options of the command.
+impl SimulatedNodes {
+    /// Starts the nodes with extra `options`, using the admin kubeconfig in `dir`.
     ///
     /// # Errors
-    /// When the program is not built.
+    ///
+    /// Fails if the binary is not built.
     pub fn start(dir: &Path, options: &[&str]) -> anyhow::Result<Self> {
-        let fleet = Command::new(program("ironclad")?)
+        let fleet = Command::new(binary_path("ironclad")?)
             .args(["simulate", "nodes", "--keep", "--data-dir", &dir.display().to_string()])
             .args(options)
             .stdout(Stdio::null())
@@ -298,7 +339,7 @@ impl Fleet {
     }
 }
 
-impl Drop for Fleet {
+impl Drop for SimulatedNodes {
     fn drop(&mut self) {
         let _gone = self.0.kill().and_then(|()| self.0.wait());
     }
@@ -312,15 +353,17 @@ impl Drop for Cluster {
         if let Err(error) = self.purge() {
             eprintln!("cluster not stopped: {error:#}");
         }
-        // What it never started in is still there.
+
+        // Purging leaves the directory behind if the cluster never started.
         let _gone = std::fs::remove_dir_all(&self.dir);
     }
 }
 
-/// What a process takes of the memory.
+/// Returns a process's resident memory in MiB.
 ///
 /// # Errors
-/// When it does not run.
+///
+/// Fails if the process is not running.
 pub fn resident_mib(pid: u32) -> anyhow::Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
@@ -328,15 +371,17 @@ pub fn resident_mib(pid: u32) -> anyhow::Result<u64> {
     Ok(kib.parse::<u64>()? >> 10)
 }
 
-/// Processor seconds that a process has used so far.
+/// Returns the CPU seconds that a process has used.
 ///
 /// # Errors
-/// When it does not run.
-pub fn cpu_s(pid: u32) -> anyhow::Result<f64> {
+///
+/// Fails if the process is not running.
+pub fn cpu_seconds(pid: u32) -> anyhow::Result<f64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
     let after_name = stat.rsplit(')').next().unwrap_or_default();
     let used = after_name.split_whitespace().skip(11).take(2).map(str::parse::<u64>);
     let ticks = used.sum::<Result<u64, _>>()?;
     let second = nix::unistd::sysconf(nix::unistd::SysconfVar::CLK_TCK)?.context("no CLK_TCK")?;
+
     Ok(ticks as f64 / second as f64)
 }

@@ -1,4 +1,4 @@
-//! A steady load on an address, which counts every request and remembers every failure.
+//! An HTTP load generator that counts successful requests and records every failure.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -12,120 +12,151 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
-use crate::Seen;
-use crate::store_cluster::soon;
+use crate::ClusterWatcher;
+use crate::store_cluster::eventually;
 
-/// How many clients ask at the same time.
+/// Number of concurrent clients.
 const CLIENTS: usize = 4;
-/// The pause of a client between two requests.
-const PAUSE: Duration = Duration::from_millis(5);
-/// How long an answer may take.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-/// How the failure of a request begins whose connection a server had taken.
-const TAKEN: &str = "connected";
-/// A dying backend can take one request of each client with it, and no fault here kills more than two.
-const TAKEN_MAX: usize = 2 * CLIENTS;
 
-/// A load that goes on until it is stopped.
-pub struct Load {
+/// Delay between a client's requests.
+const PAUSE: Duration = Duration::from_millis(5);
+
+/// Timeout for one request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Error prefix for requests that failed after the connection was established.
+const IN_FLIGHT_PREFIX: &str = "connected";
+
+/// A dying backend can fail one request per client, and no test kills more than two backends.
+const MAX_IN_FLIGHT_FAILURES: usize = 2 * CLIENTS;
+
+/// Background HTTP traffic that runs until it is stopped.
+pub struct LoadGenerator {
     stop: Arc<AtomicBool>,
-    answered: Arc<AtomicU64>,
+    succeeded: Arc<AtomicU64>,
     clients: JoinSet<Vec<String>>,
 }
 
-/// The answer of a web server to `GET path`, over a connection of its own.
+/// Sends `GET path` over a new connection and returns the raw response.
 ///
 /// # Errors
-/// When there is none, or its status is not 200.
+///
+/// Fails on timeout or a status other than 200.
 pub async fn fetch(address: &str, path: &str) -> anyhow::Result<String> {
-    let deadline = Instant::now() + ANSWER_TIMEOUT;
+    let deadline = Instant::now() + REQUEST_TIMEOUT;
     let connected = timeout_at(deadline, TcpStream::connect(address)).await;
-    let mut stream = connected.context("no connection in time")?.context("connect")?;
-    let asking = async {
+    let mut stream = connected.context("timed out connecting")?.context("connect")?;
+
+    let exchange = async {
         let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await.context("send")?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.context("receive")?;
-        ensure!(answer.starts_with("HTTP/1.1 200 "), "answer {answer:?}");
-        Ok(answer)
+
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.context("receive")?;
+        ensure!(response.starts_with("HTTP/1.1 200 "), "answer {response:?}");
+        Ok(response)
     };
-    timeout_at(deadline, asking).await.context("no answer in time").flatten().context(TAKEN)
+
+    timeout_at(deadline, exchange)
+        .await
+        .context("timed out waiting for a response")
+        .flatten()
+        .context(IN_FLIGHT_PREFIX)
 }
 
-/// Puts a Service before the demo pods of `app`, and returns its address once it answers.
+/// Creates a Service for the demo pods of `app` and returns its address once it responds.
 ///
 /// # Errors
-/// When it never does.
-pub async fn expose(seen: &Seen, app: &str) -> anyhow::Result<String> {
+///
+/// Fails on timeout.
+pub async fn expose(watcher: &ClusterWatcher, app: &str) -> anyhow::Result<String> {
     let spec = json!({"selector": {"app": app}, "ports": [{"port": 8080}]});
     let metadata = json!({"name": app, "namespace": "default"});
-    seen.create::<Service>(json!({"metadata": metadata, "spec": spec})).await?;
-    let service = seen.until("the Service", |seen| seen.one::<Service>("default", app)).await?;
+    watcher.create::<Service>(json!({"metadata": metadata, "spec": spec})).await?;
+
+    let service =
+        watcher.wait_for("the Service", |watcher| watcher.get::<Service>("default", app)).await?;
     let ip = service["spec"]["clusterIP"].as_str().context("no cluster IP")?;
     let address = format!("{ip}:8080");
-    soon("the Service answers", async || fetch(&address, "/").await).await?;
+    eventually("the Service responds", async || fetch(&address, "/").await).await?;
+
     Ok(address)
 }
 
-impl Load {
-    /// Starts asking `address` for `/`.
+impl LoadGenerator {
+    /// Starts sending `GET /` to `address`.
     #[must_use]
     pub fn start(address: &str) -> Self {
-        let (stop, answered) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+        let stop = Arc::new(AtomicBool::new(false));
+        let succeeded = Arc::new(AtomicU64::new(0));
         let mut clients = JoinSet::new();
+
         for _ in 0..CLIENTS {
-            let (stop, answered, address) = (stop.clone(), answered.clone(), address.to_owned());
+            let stop = stop.clone();
+            let succeeded = succeeded.clone();
+            let address = address.to_owned();
+
             clients.spawn(async move {
                 let mut failures = Vec::new();
                 while !stop.load(Ordering::Relaxed) {
                     match fetch(&address, "/").await {
-                        Ok(_) => drop(answered.fetch_add(1, Ordering::Relaxed)),
+                        Ok(_) => drop(succeeded.fetch_add(1, Ordering::Relaxed)),
                         Err(error) => failures.push(format!("{error:#}")),
                     }
                     tokio::time::sleep(PAUSE).await;
                 }
+
                 failures
             });
         }
-        Self { stop, answered, clients }
+
+        Self { stop, succeeded, clients }
     }
 
-    /// How many requests have been answered well.
+    /// Returns the number of successful requests.
     #[must_use]
-    pub fn answered(&self) -> u64 {
-        self.answered.load(Ordering::Relaxed)
+    pub fn succeeded(&self) -> u64 {
+        self.succeeded.load(Ordering::Relaxed)
     }
 
-    /// Stops, and prints how many requests failed `during` a fault that kills backends.
+    /// Stops the load and prints the failures seen `during` a fault that kills backends.
     ///
     /// # Errors
-    /// When any failed but those that a backend had taken when it died.
+    ///
+    /// Fails if any request failed other than those in flight on a dying backend.
     pub async fn report(self, during: &str) -> anyhow::Result<()> {
-        let (answered, failures) = self.end().await;
-        println!("{during}: {answered} requests answered, {} failed {failures:?}", failures.len());
-        let taken = failures.iter().all(|failure| failure.starts_with(TAKEN));
-        ensure!(taken && failures.len() <= TAKEN_MAX, "requests failed: {during}");
+        let (succeeded, failures) = self.join_clients().await;
+        println!("{during}: {succeeded} requests answered, {} failed {failures:?}", failures.len());
+
+        let all_in_flight = failures.iter().all(|failure| failure.starts_with(IN_FLIGHT_PREFIX));
+        ensure!(
+            all_in_flight && failures.len() <= MAX_IN_FLIGHT_FAILURES,
+            "requests failed: {during}"
+        );
+
         Ok(())
     }
 
-    async fn end(self) -> (u64, Vec<String>) {
+    async fn join_clients(self) -> (u64, Vec<String>) {
         self.stop.store(true, Ordering::Relaxed);
         let failures = self.clients.join_all().await.concat();
-        (self.answered.load(Ordering::Relaxed), failures)
+        (self.succeeded.load(Ordering::Relaxed), failures)
     }
 
-    /// Stops, and returns how many requests were answered.
+    /// Stops the load and returns the number of successful requests.
     ///
     /// # Errors
-    /// When any request failed, with the reasons.
+    ///
+    /// Fails if any request failed.
     pub async fn stop(self) -> anyhow::Result<u64> {
-        let (answered, failures) = self.end().await;
+        let (succeeded, failures) = self.join_clients().await;
         ensure!(
             failures.is_empty(),
-            "{} requests failed beside {answered} answered: {:?}",
+            "{} requests failed beside {succeeded} answered: {:?}",
             failures.len(),
             failures.iter().take(5).collect::<Vec<_>>()
         );
-        Ok(answered)
+
+        Ok(succeeded)
     }
 }

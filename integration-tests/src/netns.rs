@@ -1,6 +1,6 @@
-//! Another machine, as far as a kernel can pretend: a network namespace with a cable to ours.
+//! Simulates another host with a network namespace and a veth pair.
 //!
-//! The namespace has no name, and goes with the last process in it.
+//! The namespace is anonymous and disappears with its last process.
 #![allow(clippy::disallowed_methods)] // of tests only
 
 use std::process::{Child, Command, Stdio};
@@ -10,99 +10,109 @@ use anyhow::ensure;
 
 use crate::host;
 
-/// How long a namespace may take to be there.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Timeout for the namespace to appear.
+const NETNS_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The machine. Whoever runs on it is to be stopped before it is dropped.
+/// A simulated host. Stop its processes before dropping it.
 #[derive(Debug)]
-pub struct Neighbour {
-    /// Keeps the network namespace.
+pub struct NetnsHost {
+    /// The process that keeps the namespace alive.
     holder: Child,
-    /// The near end of the cable.
+    /// The local end of the veth pair.
     port: String,
 }
 
-/// A program that dies with the thread that starts it, which must be one that stays.
+/// Returns a command that is killed when the spawning thread exits. Spawn it from a long-lived
+/// thread.
 #[must_use]
-pub fn bound(program: &str) -> Command {
+pub fn command_with_pdeathsig(program: &str) -> Command {
     let mut command = Command::new("setpriv");
     command.args(["--pdeathsig", "KILL", program]);
     command.stdin(Stdio::null()).stdout(Stdio::null());
     command
 }
 
-/// The words that tell `ip` to give an interface an address. Nobody else has one of ours, so nobody is asked, which takes IPv6 two
-/// seconds.
+/// Returns the `ip` arguments that add an address. Skips IPv6 duplicate address detection, which
+/// takes two seconds.
 #[must_use]
-pub fn addition<'a>(address: &'a str, interface: &'a str) -> Vec<&'a str> {
-    let words = ["addr", "add", address, "dev", interface, "nodad"];
-    words[..if address.contains(':') { 6 } else { 5 }].to_vec()
+pub fn addr_add_args<'a>(address: &'a str, interface: &'a str) -> Vec<&'a str> {
+    let args = ["addr", "add", address, "dev", interface, "nodad"];
+    args[..if address.contains(':') { 6 } else { 5 }].to_vec()
 }
 
-/// Does something in the network namespace of this file.
+/// Runs `job` in the network namespace at path `network`.
 ///
 /// # Errors
-/// When it cannot be entered.
-pub fn within<T: Send>(network: &str, job: impl FnOnce() -> T + Send) -> anyhow::Result<T> {
+///
+/// Fails if it cannot be entered.
+pub fn run_in_netns<T: Send>(network: &str, job: impl FnOnce() -> T + Send) -> anyhow::Result<T> {
     let network = std::fs::File::open(network)?;
     let inside = || {
-        // This thread is of no other use afterwards.
+        // The thread exits afterwards, so the namespace need not be restored.
         nix::sched::setns(network, nix::sched::CloneFlags::CLONE_NEWNET)?;
         Ok(job())
     };
+
     std::thread::scope(|scope| scope.spawn(inside).join())
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-impl Neighbour {
-    /// A machine with this address (and the length of its network's prefix) on `eth0`, the other end of which is `port` here.
+impl NetnsHost {
+    /// Creates a host with the CIDR `address` on `eth0`, whose local veth peer is `port`.
     ///
     /// # Errors
-    /// When the kernel refuses, or a program is missing.
+    ///
+    /// Fails if a system call or tool fails.
     pub fn new(port: &str, address: &str) -> anyhow::Result<Self> {
-        let holder = bound("unshare").args(["--net", "sleep", "infinity"]).spawn()?;
+        let holder =
+            command_with_pdeathsig("unshare").args(["--net", "sleep", "infinity"]).spawn()?;
         let new = Self { holder, port: port.to_owned() };
         let own = std::fs::read_link("/proc/self/ns/net")?;
         let pid = new.holder.id().to_string();
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + NETNS_TIMEOUT;
+
         while std::fs::read_link(format!("/proc/{pid}/ns/net")).is_ok_and(|ns| ns == own) {
             ensure!(Instant::now() < deadline, "no network namespace");
             std::thread::sleep(Duration::from_millis(5));
         }
-        for words in [
+
+        for args in [
             &["link", "add", port, "type", "veth", "peer", "name", "eth0", "netns", &pid][..],
             &["link", "set", port, "up"],
         ] {
-            host::output("ip", words)?;
+            host::output("ip", args)?;
         }
+
         new.run("ip", &["link", "set", "lo", "up"])?;
         new.run("ip", &["link", "set", "eth0", "up"])?;
-        new.run("ip", &addition(address, "eth0"))?;
+        new.run("ip", &addr_add_args(address, "eth0"))?;
         Ok(new)
     }
 
-    /// Runs a program on the machine and returns what it prints.
+    /// Runs a command on the host and returns its stdout.
     ///
     /// # Errors
-    /// When it fails, with what it said.
-    pub fn run(&self, program: &str, words: &[&str]) -> anyhow::Result<String> {
-        let place = self.namespace();
-        let all: Vec<&str> = [&place, program].into_iter().chain(words.iter().copied()).collect();
+    ///
+    /// Fails with its stderr.
+    pub fn run(&self, program: &str, args: &[&str]) -> anyhow::Result<String> {
+        let netns_arg = self.namespace();
+        let all: Vec<&str> =
+            [&netns_arg, program].into_iter().chain(args.iter().copied()).collect();
         host::output("nsenter", &all)
     }
 
-    /// The machine's network, as `nsenter` is told it.
+    /// Returns the `nsenter` argument that selects this namespace.
     #[must_use]
     pub fn namespace(&self) -> String {
         format!("--net=/proc/{}/ns/net", self.holder.id())
     }
 }
 
-impl Drop for Neighbour {
+impl Drop for NetnsHost {
     fn drop(&mut self) {
-        // The kernel takes its time to remove a namespace, and the cable with it.
+        // Delete the veth now, because the kernel removes namespaces asynchronously.
         let _unplugged = host::output("ip", &["link", "del", &self.port]);
-        // Whoever has ended is gone already.
+        // The process may already have exited.
         let _ended = self.holder.kill();
         let _reaped = self.holder.wait();
     }

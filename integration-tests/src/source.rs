@@ -1,41 +1,41 @@
-//! The project's own sources, as the tests of its form read them.
+//! Reads the repository's source files for lint-style tests.
 
 use std::path::{Path, PathBuf};
 
-use crate::processes::project;
+use crate::processes::repo_path;
 
 /// A Rust file of the project.
 #[derive(Debug)]
 pub struct Source {
-    /// Its path from the project's root, with `/`.
+    /// Path relative to the repository root.
     pub path: String,
-    /// All of it.
+    /// The file's contents.
     pub text: String,
 }
 
 impl Source {
-    /// The lines before its unit tests.
+    /// Returns the lines before the unit tests.
     pub fn lines(&self) -> impl Iterator<Item = &str> {
         self.text.lines().take_while(|line| !line.starts_with("#[cfg(test)]"))
     }
 
-    /// Whether it is compiled into a program, and not a test or example of it.
+    /// Returns whether this is production code rather than a test or example.
     #[must_use]
-    pub fn is_product(&self) -> bool {
-        let aside = ["/tests/", "/examples/", "/tests.rs", "integration-tests/", "fuzz/"];
-        !aside.iter().any(|part| self.path.contains(part))
+    pub fn is_production(&self) -> bool {
+        let excluded = ["/tests/", "/examples/", "/tests.rs", "integration-tests/", "fuzz/"];
+        !excluded.iter().any(|part| self.path.contains(part))
     }
 
-    /// The folder of its crate, such as `crates/api`.
+    /// Returns the crate directory, such as `crates/api`.
     #[must_use]
     pub fn folder(&self) -> &str {
         self.path.split("/src/").next().unwrap_or_default()
     }
 }
 
-/// The files below a folder whose name ends so, as paths from the project's root.
+/// Returns the sorted repository-relative paths under `folder` that end with `suffix`.
 #[must_use]
-pub fn files(folder: &str, ending: &str) -> Vec<String> {
+pub fn files(folder: &str, suffix: &str) -> Vec<String> {
     fn visit(dir: &Path, found: &mut Vec<PathBuf>) {
         for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
             let name = entry.file_name();
@@ -48,12 +48,16 @@ pub fn files(folder: &str, ending: &str) -> Vec<String> {
             }
         }
     }
-    let (root, mut found) = (project(""), Vec::new());
-    visit(&project(folder), &mut found);
+
+    let root = repo_path("");
+    let mut found = Vec::new();
+    visit(&repo_path(folder), &mut found);
+
     let from_root = |path: PathBuf| Some(path.strip_prefix(&root).ok()?.display().to_string());
     let mut paths: Vec<String> = found.into_iter().filter_map(from_root).collect();
-    paths.retain(|path| path.ends_with(ending));
+    paths.retain(|path| path.ends_with(suffix));
     paths.sort();
+
     paths
 }
 
@@ -63,24 +67,27 @@ pub fn sources() -> Vec<Source> {
     let folders = ["crates", "deploy", "integration-tests", "fuzz"];
     let paths = folders.iter().flat_map(|folder| files(folder, ".rs"));
     let read =
-        |path: String| Some(Source { text: std::fs::read_to_string(project(&path)).ok()?, path });
+        |path: String| Some(Source { text: std::fs::read_to_string(repo_path(&path)).ok()?, path });
     paths.filter_map(read).collect()
 }
 
-/// Compares a file that tests write with what they would write now. With `BLESS=1` it is written.
+/// Compares a golden file with `text`, or updates it if `BLESS` is set.
 ///
 /// # Errors
-/// When they differ, with the first line that does.
-pub fn check_written(path: &str, text: &str) -> anyhow::Result<()> {
-    let file = project(path);
+///
+/// Fails with the first line that differs.
+pub fn check_golden_file(path: &str, text: &str) -> anyhow::Result<()> {
+    let file = repo_path(path);
     if std::env::var_os("BLESS").is_some() {
         return Ok(std::fs::write(file, text)?);
     }
-    let held = std::fs::read_to_string(&file).unwrap_or_default();
-    if held == text {
+
+    let current = std::fs::read_to_string(&file).unwrap_or_default();
+    if current == text {
         return Ok(());
     }
-    let mut pairs = text.lines().zip(held.lines().chain(std::iter::repeat("")));
+
+    let mut pairs = text.lines().zip(current.lines().chain(std::iter::repeat("")));
     let (new, old) = pairs.find(|(new, old)| new != old).unwrap_or(("", "more lines"));
-    anyhow::bail!("{path} is not what the code says (just bless writes it): {old:?}, now {new:?}")
+    anyhow::bail!("{path} is out of date (run `just bless`): has {old:?}, expected {new:?}")
 }

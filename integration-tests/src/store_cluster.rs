@@ -1,4 +1,4 @@
-//! Members of a store as processes of their own, which reach each other over mutual TLS.
+//! Runs store members as separate processes that peer over mutual TLS.
 #![allow(clippy::disallowed_methods)] // of tests only
 
 use std::fs::File;
@@ -8,15 +8,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 
-use crate::{host, program};
+use crate::{binary_path, host};
 
-/// How long anything may take that has to happen: the machine may be busy.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout for any expected event. It is generous because the host may be busy.
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Some members below one directory; killed when dropped.
-pub struct Members {
+/// Store members that share one directory. They are killed when dropped.
+pub struct StoreCluster {
     dir: tempfile::TempDir,
-    all: Vec<Member>,
+    members: Vec<Member>,
 }
 
 struct Member {
@@ -26,89 +26,103 @@ struct Member {
     child: Option<Child>,
 }
 
-impl Members {
-    /// Certificates and places for so many members, none of which runs yet.
+impl StoreCluster {
+    /// Allocates certificates and ports for `count` members without starting them.
     ///
     /// # Errors
-    /// When no port or directory can be had.
+    ///
+    /// Fails if no port or directory is available.
     pub fn prepare(count: usize) -> anyhow::Result<Self> {
         let dir = tempfile::tempdir()?;
-        authority(&dir.path().join("pki"))?;
-        // All are held at the same time, so that no port comes twice.
-        let held: Vec<_> = (0..count * 2)
+        generate_pki(&dir.path().join("pki"))?;
+
+        // Hold all listeners at once so that the ports are distinct.
+        let listeners: Vec<_> = (0..count * 2)
             .map(|_| std::net::TcpListener::bind("127.0.0.1:0"))
             .collect::<Result<_, _>>()?;
         let ports: Vec<u16> =
-            held.iter().map(|l| Ok(l.local_addr()?.port())).collect::<std::io::Result<_>>()?;
+            listeners.iter().map(|l| Ok(l.local_addr()?.port())).collect::<std::io::Result<_>>()?;
+
         let member = |ports: &[u16]| Member {
             client: ports[0],
             peer: ports[1],
             settings: Vec::new(),
             child: None,
         };
-        Ok(Self { dir, all: ports.chunks(2).map(member).collect() })
+        Ok(Self { dir, members: ports.chunks(2).map(member).collect() })
     }
 
-    /// Another authority, with certificates like those of the first, and their directory.
+    /// Generates another CA with its own member certificates and returns their directory.
     ///
     /// # Errors
-    /// When they cannot be made.
-    pub fn authority(&self, name: &str) -> anyhow::Result<PathBuf> {
+    ///
+    /// Fails if generation fails.
+    pub fn generate_ca(&self, name: &str) -> anyhow::Result<PathBuf> {
         let pki = self.dir.path().join(name);
-        authority(&pki)?;
+        generate_pki(&pki)?;
         Ok(pki)
     }
 
-    /// Where clients reach a member.
+    /// Returns a member's client URL.
     #[must_use]
-    pub fn endpoint(&self, at: usize) -> String {
-        format!("http://127.0.0.1:{}", self.all[at].client)
+    pub fn endpoint(&self, index: usize) -> String {
+        format!("http://127.0.0.1:{}", self.members[index].client)
     }
 
-    /// Where all clients come in, for etcdctl.
+    /// Returns the comma-separated client URLs of the running members.
     #[must_use]
     pub fn endpoints(&self) -> String {
-        let running = (0..self.all.len()).filter(|at| self.all[*at].child.is_some());
-        running.map(|at| self.endpoint(at)).collect::<Vec<_>>().join(",")
+        let running = (0..self.members.len()).filter(|index| self.members[*index].child.is_some());
+        running.map(|index| self.endpoint(index)).collect::<Vec<_>>().join(",")
     }
 
-    /// Where the others reach a member.
+    /// Returns a member's peer URL.
     #[must_use]
-    pub fn peer_url(&self, at: usize) -> String {
-        format!("https://127.0.0.1:{}", self.all[at].peer)
+    pub fn peer_url(&self, index: usize) -> String {
+        format!("https://127.0.0.1:{}", self.members[index].peer)
     }
 
     /// A member's name.
     #[must_use]
-    pub fn name(at: usize) -> String {
-        format!("m{at}")
+    pub fn name(index: usize) -> String {
+        format!("m{index}")
     }
 
-    /// Starts a member for the first time: `new` or `existing`, in a cluster of these.
+    /// Starts a member for the first time. `state` is `new` or `existing`, and `cluster` lists the
+    /// initial members.
     ///
     /// # Errors
-    /// When it cannot be started.
-    pub fn begin(&mut self, at: usize, state: &str, cluster: &[usize]) -> anyhow::Result<()> {
-        self.begin_known_by(at, state, cluster, "pki")
-    }
-
-    /// The same for a member whose certificates are in this directory of [`Members::authority`].
     ///
-    /// # Errors
-    /// When it cannot be started.
-    pub fn begin_known_by(
+    /// Fails if it cannot be spawned.
+    pub fn bootstrap(
         &mut self,
-        at: usize,
+        index: usize,
+        state: &str,
+        cluster: &[usize],
+    ) -> anyhow::Result<()> {
+        self.bootstrap_with_pki(index, state, cluster, "pki")
+    }
+
+    /// Like `bootstrap`, with certificates from a directory created by `generate_ca`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if it cannot be spawned.
+    pub fn bootstrap_with_pki(
+        &mut self,
+        index: usize,
         state: &str,
         cluster: &[usize],
         pki: &str,
     ) -> anyhow::Result<()> {
-        let named = cluster.iter().map(|at| format!("{}={}", Self::name(*at), self.peer_url(*at)));
+        let named =
+            cluster.iter().map(|index| format!("{}={}", Self::name(*index), self.peer_url(*index)));
         let pki = |file: &str| self.dir.path().join(pki).join(file).display().to_string();
-        let member = &self.all[at];
-        self.all[at].settings = vec![
-            format!("name={}", Self::name(at)),
-            format!("data_dir={}", self.dir.path().join(Self::name(at)).display()),
+        let member = &self.members[index];
+
+        self.members[index].settings = vec![
+            format!("name={}", Self::name(index)),
+            format!("data_dir={}", self.dir.path().join(Self::name(index)).display()),
             format!("client.listen=127.0.0.1:{}", member.client),
             format!("peer.listen=127.0.0.1:{}", member.peer),
             "peer.tls=files".to_owned(),
@@ -118,172 +132,192 @@ impl Members {
             format!("initial_cluster={}", named.collect::<Vec<_>>().join(",")),
             format!("initial_cluster_state={state}"),
         ];
-        self.start(at)
+
+        self.start(index)
     }
 
-    /// Starts a member again.
+    /// Restarts a member.
     ///
     /// # Errors
-    /// When it cannot be started.
-    pub fn start(&mut self, at: usize) -> anyhow::Result<()> {
-        let log = File::options().create(true).append(true).open(self.log_file(at))?;
-        let settings = self.all[at].settings.iter();
-        let child = Command::new(program("ironclad-store")?)
+    ///
+    /// Fails if it cannot be spawned.
+    pub fn start(&mut self, index: usize) -> anyhow::Result<()> {
+        let log = File::options().create(true).append(true).open(self.log_file(index))?;
+        let settings = self.members[index].settings.iter();
+        let child = Command::new(binary_path("ironclad-store")?)
             .args(settings.flat_map(|setting| ["--set", setting.as_str()]))
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(log)
             .spawn()?;
-        self.all[at].child = Some(child);
+        self.members[index].child = Some(child);
+
         Ok(())
     }
 
-    /// Settings that a member gets when it is started again.
-    pub fn tell(&mut self, at: usize, settings: &[String]) {
-        self.all[at].settings.extend_from_slice(settings);
+    /// Adds settings that apply from the member's next start.
+    pub fn add_settings(&mut self, index: usize, settings: &[String]) {
+        self.members[index].settings.extend_from_slice(settings);
     }
 
-    /// A member's own certificate and key and its authority: `node-m` below this directory.
+    /// Returns the directory with the CA and the members' `node-m` certificate and key.
     #[must_use]
     pub fn pki(&self) -> PathBuf {
         self.dir.path().join("pki")
     }
 
-    /// What a running member takes of the memory.
+    /// Returns a member's resident memory in MiB.
     ///
     /// # Errors
-    /// When it does not run.
-    pub fn resident_mib(&self, at: usize) -> anyhow::Result<u64> {
-        let child = self.all[at].child.as_ref().context("it does not run")?;
+    ///
+    /// Fails if it is not running.
+    pub fn resident_mib(&self, index: usize) -> anyhow::Result<u64> {
+        let child = self.members[index].child.as_ref().context("the member is not running")?;
         crate::resident_mib(child.id())
     }
 
-    /// Kills a member as a power cut would.
+    /// Kills a member with SIGKILL.
     ///
     /// # Errors
-    /// When it does not run.
-    pub fn kill(&mut self, at: usize) -> anyhow::Result<()> {
-        let mut child = self.all[at].child.take().context("it does not run")?;
+    ///
+    /// Fails if it is not running.
+    pub fn kill(&mut self, index: usize) -> anyhow::Result<()> {
+        let mut child = self.members[index].child.take().context("the member is not running")?;
         child.kill()?;
         child.wait()?;
         Ok(())
     }
 
-    /// Removes the data of a member that does not run.
+    /// Deletes a stopped member's data.
     ///
     /// # Errors
-    /// When the disk refuses.
-    pub fn lose(&self, at: usize) -> anyhow::Result<()> {
-        Ok(std::fs::remove_dir_all(self.dir.path().join(Self::name(at)))?)
+    ///
+    /// Fails on an I/O error.
+    pub fn delete_data(&self, index: usize) -> anyhow::Result<()> {
+        Ok(std::fs::remove_dir_all(self.dir.path().join(Self::name(index)))?)
     }
 
-    /// Asks a member to end.
+    /// Sends SIGTERM to a member.
     ///
     /// # Errors
-    /// When it does not run.
-    pub fn terminate(&self, at: usize) -> anyhow::Result<()> {
-        let child = self.all[at].child.as_ref().context("it does not run")?;
+    ///
+    /// Fails if it is not running.
+    pub fn terminate(&self, index: usize) -> anyhow::Result<()> {
+        let child = self.members[index].child.as_ref().context("the member is not running")?;
         let pid = nix::unistd::Pid::from_raw(i32::try_from(child.id())?);
         Ok(nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGTERM)?)
     }
 
-    /// How a member ended, which it does soon.
+    /// Waits for a member to exit.
     ///
     /// # Errors
-    /// When it goes on.
-    pub async fn ended(&mut self, at: usize) -> anyhow::Result<ExitStatus> {
-        let mut child = self.all[at].child.take().context("it does not run")?;
-        let deadline = Instant::now() + PATIENCE;
+    ///
+    /// Fails on timeout.
+    pub async fn wait_for_exit(&mut self, index: usize) -> anyhow::Result<ExitStatus> {
+        let mut child = self.members[index].child.take().context("the member is not running")?;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             if let Some(status) = child.try_wait()? {
                 return Ok(status);
             }
+
             if Instant::now() > deadline {
-                self.all[at].child = Some(child);
-                anyhow::bail!("{} does not end", Self::name(at));
+                self.members[index].child = Some(child);
+                anyhow::bail!("{} did not exit", Self::name(index));
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 
-    fn log_file(&self, at: usize) -> std::path::PathBuf {
-        self.dir.path().join(format!("{}.log", Self::name(at)))
+    fn log_file(&self, index: usize) -> std::path::PathBuf {
+        self.dir.path().join(format!("{}.log", Self::name(index)))
     }
 
-    /// What a member said.
+    /// Returns a member's log.
     ///
     /// # Errors
-    /// When it never ran.
-    pub fn log(&self, at: usize) -> anyhow::Result<String> {
-        Ok(std::fs::read_to_string(self.log_file(at))?)
+    ///
+    /// Fails if it never started.
+    pub fn log(&self, index: usize) -> anyhow::Result<String> {
+        Ok(std::fs::read_to_string(self.log_file(index))?)
     }
 
-    /// Refuses logs with an error or warning that contains none of `expected`.
+    /// Checks that every logged error or warning contains one of `expected`.
     ///
     /// # Errors
-    /// With the lines that nobody expected.
+    ///
+    /// Fails with the unexpected lines.
     pub fn check_logs(&self, expected: &[&str]) -> anyhow::Result<()> {
-        for at in 0..self.all.len() {
-            if Path::exists(&self.log_file(at)) {
-                crate::check_log(&self.log(at)?, expected).context(Self::name(at))?;
+        for index in 0..self.members.len() {
+            if Path::exists(&self.log_file(index)) {
+                crate::check_log(&self.log(index)?, expected).context(Self::name(index))?;
             }
         }
+
         Ok(())
     }
 }
 
-fn authority(pki: &Path) -> anyhow::Result<()> {
-    let (program, pki) = (program("ironclad-pki")?, pki.display().to_string());
-    let words = [pki.as_str(), "127.0.0.1", "10.96.0.1", "--node", "m=127.0.0.1"];
-    host::output(&program.display().to_string(), &words).map(drop)
+fn generate_pki(pki: &Path) -> anyhow::Result<()> {
+    let program = binary_path("ironclad-pki")?;
+    let pki = pki.display().to_string();
+    let args = [pki.as_str(), "127.0.0.1", "10.96.0.1", "--node", "m=127.0.0.1"];
+    host::output(&program.display().to_string(), &args).map(drop)
 }
 
-impl Drop for Members {
+impl Drop for StoreCluster {
     fn drop(&mut self) {
-        for member in &mut self.all {
+        for member in &mut self.members {
             if let Some(mut child) = member.child.take() {
-                // Whoever has ended is gone already.
+                // The process may already have exited.
                 let _ended = child.kill();
                 let _reaped = child.wait();
             }
         }
+
         if std::thread::panicking() {
             eprintln!("the members' logs were in {}", self.dir.path().display());
         }
     }
 }
 
-/// Looks until it is so.
+/// Polls `check` until it succeeds.
 ///
 /// # Errors
-/// The last one, when it is not so in time.
-pub async fn soon<T>(
-    what: &str,
-    mut look: impl AsyncFnMut() -> anyhow::Result<T>,
+///
+/// Returns the last error on timeout.
+pub async fn eventually<T>(
+    description: &str,
+    mut check: impl AsyncFnMut() -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
-        match look().await {
+        match check().await {
             Ok(found) => return Ok(found),
-            Err(error) if Instant::now() > deadline => return Err(error.context(what.to_owned())),
+            Err(error) if Instant::now() > deadline => {
+                return Err(error.context(description.to_owned()));
+            }
             Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
         }
     }
 }
 
-/// The columns of etcdctl's simple tables.
+/// Runs `etcdctl` and splits its output into rows and columns.
 ///
 /// # Errors
-/// When it fails, or says nothing.
-pub fn etcdctl(endpoints: &str, words: &[&str]) -> anyhow::Result<Vec<Vec<String>>> {
+///
+/// Fails if the command fails.
+pub fn etcdctl(endpoints: &str, args: &[&str]) -> anyhow::Result<Vec<Vec<String>>> {
     let output = Command::new("etcdctl")
         .env("ETCDCTL_API", "3")
         .arg(format!("--endpoints={endpoints}"))
-        .args(words)
+        .args(args)
         .output()
         .context("etcdctl")?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "etcdctl {words:?}: {said}");
+
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "etcdctl {args:?}: {stderr}");
+
     let text = String::from_utf8(output.stdout)?;
     let columns = |line: &str| line.split(", ").map(|word| word.trim().to_owned()).collect();
     Ok(text.lines().map(columns).collect())

@@ -1,7 +1,9 @@
-//! A virtual machine with a kernel of its own, for what the kernel here lacks: cgroup v2 alone, all capabilities.
+//! Runs tests in a QEMU virtual machine, for kernel features that the host lacks, such as pure
+//! cgroup v2 and full capabilities.
 //!
-//! qemu without hardware's help boots Debian's cloud kernel on a small disk that has copies of this machine's programs. The
-//! program that runs inside is the test's own executable, so both sides are one file. `deploy/test.sh` fetches the kernel.
+//! QEMU boots Debian's cloud kernel without hardware acceleration, from a disk with copies of the
+//! host's binaries. The guest runs the test's own executable. `deploy/test.sh` downloads the
+//! kernel.
 
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
@@ -11,11 +13,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 
-use crate::host::{images, output};
-use crate::program;
+use crate::binary_path;
+use crate::host::{images_dir, output};
 
 const DISK_BYTES: u64 = 4 << 30;
-/// Two NUMA nodes, the first of two processors.
+
+/// Two NUMA nodes; the first has two CPUs.
 const HARDWARE: &[&str] = &[
     "-smp",
     "3",
@@ -30,10 +33,12 @@ const HARDWARE: &[&str] = &[
     "-numa",
     "node,nodeid=1,cpus=2,memdev=m1",
 ];
-/// What a machine says last, with the exit code of what it was for behind it.
-pub const VERDICT: &str = "verdict of the machine: ";
-/// Programs of this machine that a node needs, and a shell.
-const PROGRAMS: &[&str] = &[
+
+/// Prefix of the guest's last line of output, followed by the test's exit code.
+pub const EXIT_CODE_MARKER: &str = "verdict of the machine: ";
+
+/// Host binaries that a node needs, plus a shell.
+const BINARIES: &[&str] = &[
     "/bin/busybox",
     "/usr/bin/containerd",
     "/usr/bin/containerd-shim-runc-v2",
@@ -44,10 +49,12 @@ const PROGRAMS: &[&str] = &[
 ];
 const CNI_DIR: &str = "/usr/lib/cni";
 const CNI_PLUGINS: &[&str] = &["ptp", "host-local", "loopback"];
-/// What a node loads, as an installed system does by itself.
+
+/// Kernel modules that a node needs, which an installed system loads on demand.
 const MODULES: &str = "overlay veth nf_tables nft_chain_nat nft_ct nft_nat nft_masq nft_reject_inet nft_numgen nft_fib_inet";
-/// Where the kernel's modules for that are, and those of NFS.
-const PARTS: &[&str] = &[
+
+/// Kernel module directories for `MODULES` and for NFS.
+const MODULE_DIRS: &[&str] = &[
     "drivers/net",
     "net",
     "lib",
@@ -60,8 +67,10 @@ const PARTS: &[&str] = &[
     "fs/fscache",
     "fs/netfs",
 ];
-/// The first program: finds the disk and goes on there, since containers cannot have the first root for theirs.
-const FIRST: &str = "#!/bin/busybox sh
+
+/// The initramfs `/init`. It switches root to the disk, because containers cannot `pivot_root` from
+/// an initramfs.
+const INITRAMFS_INIT: &str = "#!/bin/busybox sh
 export PATH=/bin
 /bin/busybox --install -s /bin
 mount -t devtmpfs dev /dev
@@ -71,15 +80,15 @@ mount --move /dev /disk/dev
 exec switch_root /disk /init
 ";
 
-/// What this machine lacks to run another, on which pods can run.
+/// Returns the missing prerequisites for running pods in a VM.
 #[must_use]
-pub fn lacks() -> Vec<&'static str> {
-    [crate::host::lacks(), lacks_machine()].concat()
+pub fn missing_prerequisites() -> Vec<&'static str> {
+    [crate::host::missing_prerequisites(), missing_vm_prerequisites()].concat()
 }
 
-/// What this machine lacks to run any other.
+/// Returns the missing prerequisites for running any VM.
 #[must_use]
-pub fn lacks_machine() -> Vec<&'static str> {
+pub fn missing_vm_prerequisites() -> Vec<&'static str> {
     let has = [
         (kernel().is_ok(), "a kernel for a virtual machine (deploy/test.sh fetches it)"),
         (which("qemu-system-x86_64").is_some(), "qemu-system-x86"),
@@ -89,99 +98,113 @@ pub fn lacks_machine() -> Vec<&'static str> {
     has.into_iter().filter(|(has, _)| !has).map(|(_, what)| what).collect()
 }
 
-/// Runs this executable with `arguments` inside a machine whose cgroups are of version 2 and that has all a node needs, and
-/// returns what it printed.
+/// Runs this executable with `arguments` in a cgroup v2 VM that can host a node, and returns its
+/// output.
 ///
 /// # Errors
-/// When the machine cannot be made or does not end in time, or the program inside fails: with what it printed.
-pub fn run(arguments: &str, limit: Duration) -> anyhow::Result<String> {
-    run_times(arguments, 1, limit)
+///
+/// Fails if the VM cannot be built, times out, or the test in it fails.
+pub fn run(arguments: &str, timeout: Duration) -> anyhow::Result<String> {
+    run_times(arguments, 1, timeout)
 }
 
-/// The same, so many times with one disk. All but the last time is to end with [`cut_power`].
+/// Like `run`, but boots `times` times from one disk. Every boot but the last must end with
+/// `cut_power`.
 ///
 /// # Errors
-/// As [`run`].
-pub fn run_times(arguments: &str, times: usize, limit: Duration) -> anyhow::Result<String> {
+///
+/// See `run`.
+pub fn run_times(arguments: &str, times: usize, timeout: Duration) -> anyhow::Result<String> {
     let root = tempfile::tempdir()?;
-    fill(root.path(), arguments).context("make the machine's files")?;
-    boot(root.path(), times, limit)
+    populate_root(root.path(), arguments).context("build the VM's root filesystem")?;
+    boot(root.path(), times, timeout)
 }
 
-/// As [`run`], with a kernel that enforces the security module of this name, and the files that `add` puts below its root.
+/// Like `run`, with the Linux security module `module` enabled and extra files installed by `add`.
 ///
 /// # Errors
-/// As [`run`].
-pub fn run_under(
+///
+/// See `run`.
+pub fn run_with_lsm(
     module: &str,
     arguments: &str,
     add: fn(&Path) -> anyhow::Result<()>,
-    limit: Duration,
+    timeout: Duration,
 ) -> anyhow::Result<String> {
     let root = tempfile::tempdir()?;
-    fill(root.path(), arguments)
+    populate_root(root.path(), arguments)
         .and_then(|()| add(root.path()))
-        .context("make the machine's files")?;
-    boot_with(root.path(), &format!("security={module}"), 1, limit)
+        .context("build the VM's root filesystem")?;
+    boot_with(root.path(), &format!("security={module}"), 1, timeout)
 }
 
-/// Ends the machine that this runs in as if its power had gone: what was not written to its disk is lost.
+/// Simulates a power loss from inside the guest. Unsynced writes are lost.
 ///
 /// # Errors
-/// When the kernel does not do it.
+///
+/// Fails if the kernel does not reboot.
 pub fn cut_power() -> anyhow::Result<()> {
-    // What the kernel says itself is on the line at once; what a program prints may still wait in a buffer.
-    std::fs::write("/dev/kmsg", format!("<0>{VERDICT}0\n"))?;
+    // Kernel messages reach the serial console at once, whereas stdout may be buffered.
+    std::fs::write("/dev/kmsg", format!("<0>{EXIT_CODE_MARKER}0\n"))?;
     std::fs::write("/proc/sysrq-trigger", "b")?;
-    bail!("the machine goes on")
+    bail!("the VM did not reboot")
 }
 
-/// Boots a machine so many times, whose disk has these files, `/init` for its first program among them; returns what it printed.
+/// Boots a VM `times` times from a disk with the files in `root`, including `/init`, and returns
+/// its output.
 ///
 /// # Errors
-/// When the machine cannot be made or does not end in time, or its [`VERDICT`] is not 0: with what it printed.
-pub fn boot(root: &Path, times: usize, limit: Duration) -> anyhow::Result<String> {
-    boot_with(root, "", times, limit)
+///
+/// Fails if the VM cannot be built, times out, or reports a non-zero exit code.
+pub fn boot(root: &Path, times: usize, timeout: Duration) -> anyhow::Result<String> {
+    boot_with(root, "", times, timeout)
 }
 
 fn boot_with(
     root: &Path,
     parameters: &str,
     times: usize,
-    limit: Duration,
+    timeout: Duration,
 ) -> anyhow::Result<String> {
     let dir = tempfile::tempdir()?;
     let (kernel, modules) = kernel()?;
-    let initrd = first_files(dir.path(), &modules).context("make the first files")?;
-    copy_modules(&modules, root, PARTS).context("copy the kernel's modules")?;
-    let disk = disk(dir.path(), root).context("make the disk")?;
-    let said = (0..times).map(|_| power_on(&kernel, parameters, &initrd, Some(&disk), limit));
-    said.collect::<anyhow::Result<Vec<_>>>().map(|said| said.concat())
+    let initrd = build_initramfs(dir.path(), &modules).context("build the initramfs")?;
+    copy_modules(&modules, root, MODULE_DIRS).context("copy the kernel's modules")?;
+
+    let disk = build_disk(dir.path(), root).context("make the disk")?;
+    let console = (0..times).map(|_| power_on(&kernel, parameters, &initrd, Some(&disk), timeout));
+    console.collect::<anyhow::Result<Vec<_>>>().map(|console| console.concat())
 }
 
-/// The same inside a machine that has only a network: without a disk, so that it is there in seconds.
+/// Like `run`, in a diskless VM with only networking, which boots in seconds.
 ///
 /// # Errors
-/// As [`run`].
-pub fn run_network(arguments: &str, limit: Duration) -> anyhow::Result<String> {
+///
+/// See `run`.
+pub fn run_network(arguments: &str, timeout: Duration) -> anyhow::Result<String> {
     let dir = tempfile::tempdir()?;
     let (kernel, all) = kernel()?;
     let root = dir.path().join("first");
+
     for empty in ["proc", "sys", "dev", "tmp", "run", "bin", "sbin", "etc"] {
         std::fs::create_dir_all(root.join(empty))?;
     }
+
     for name in ["busybox", "ip", "nft"] {
         let found = which(name).with_context(|| format!("no {name}"))?;
         install(&found, &root.join("bin").join(name), &root)?;
     }
+
     install(&std::env::current_exe()?, &root.join("test"), &root)?;
     std::os::unix::fs::symlink("/bin/busybox", root.join("sbin/modprobe"))?;
+
     let drivers = ["drivers/net/dummy.ko", "drivers/net/veth.ko"];
     copy_modules(
         &all,
         &root,
         &[&["net/netfilter", "net/ipv4", "net/ipv6", "net/sctp", "lib"], &drivers[..]].concat(),
     )?;
+
     let init = format!(
         "#!/bin/busybox sh
 export PATH=/bin
@@ -189,21 +212,22 @@ export PATH=/bin
 /bin/busybox mount -t sysfs sys /sys
 /bin/busybox mount -t devtmpfs dev /dev
 /test {arguments} 2>&1
-echo '{VERDICT}'$?
+echo '{EXIT_CODE_MARKER}'$?
 /bin/busybox poweroff -f
 "
     );
-    executable(&root.join("init"), &init)?;
-    power_on(&kernel, "", &pack(&root)?, None, limit)
+    write_executable(&root.join("init"), &init)?;
+
+    power_on(&kernel, "", &pack(&root)?, None, timeout)
 }
 
-/// Starts a machine and waits until it ends.
+/// Starts QEMU and waits for it to exit.
 fn power_on(
     kernel: &Path,
     parameters: &str,
     initrd: &Path,
     disk: Option<&Path>,
-    limit: Duration,
+    timeout: Duration,
 ) -> anyhow::Result<String> {
     let mut command = Command::new("qemu-system-x86_64");
     command
@@ -215,40 +239,46 @@ fn power_on(
         .arg("-initrd")
         .arg(initrd)
         .args(["-append", &format!("console=ttyS0 quiet panic=-1 rdinit=/init {parameters}")]);
+
     if let Some(disk) = disk {
         let drive = format!("file={},if=virtio,format=raw,cache=unsafe", disk.display());
         command.args(["-drive", &drive]);
     }
+
     let mut qemu =
         command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().context("start qemu")?;
-    let mut said = qemu.stdout.take().context("no serial line")?;
-    let (told, heard) = mpsc::channel();
+    let mut console = qemu.stdout.take().context("no serial line")?;
+    let (sender, receiver) = mpsc::channel();
+
     std::thread::spawn(move || {
         let mut text = Vec::new();
-        let read = said.read_to_end(&mut text);
-        told.send(read.map(|_| String::from_utf8_lossy(&text).into_owned())).is_ok()
+        let read = console.read_to_end(&mut text);
+        sender.send(read.map(|_| String::from_utf8_lossy(&text).into_owned())).is_ok()
     });
-    // The line is closed when the machine ends by itself; else it is too late.
-    let text = match heard.recv_timeout(limit) {
+
+    // The serial console closes when the VM powers off.
+    let text = match receiver.recv_timeout(timeout) {
         Ok(text) => text?,
         Err(_) => {
             qemu.kill()?;
-            heard.recv()??
+            receiver.recv()??
         }
     };
     qemu.wait()?;
-    match text.rsplit_once(VERDICT) {
-        Some((said, verdict)) if verdict.trim_start().starts_with('0') => Ok(said.to_owned()),
-        Some((said, _)) => bail!("failed inside the machine:\n{said}"),
-        None => bail!("no verdict from the machine within {limit:?}:\n{text}"),
+
+    match text.rsplit_once(EXIT_CODE_MARKER) {
+        Some((console, verdict)) if verdict.trim_start().starts_with('0') => Ok(console.to_owned()),
+        Some((console, _)) => bail!("the test failed in the VM:\n{console}"),
+        None => bail!("the VM reported no exit code within {timeout:?}:\n{text}"),
     }
 }
 
-/// The kernel and the directory of its modules, as they came out of Debian's package.
+/// Returns the kernel image and module directory extracted from Debian's package.
 fn kernel() -> anyhow::Result<(PathBuf, PathBuf)> {
     let home = std::env::home_dir().unwrap_or_default();
     let cache = std::env::var_os("XDG_CACHE_HOME").map_or(home.join(".cache"), PathBuf::from);
     let root = cache.join("ironclad-vm");
+
     let only = |dir: &str| -> anyhow::Result<PathBuf> {
         let listed = std::fs::read_dir(root.join(dir))?.flatten().map(|entry| entry.path());
         let mut found = listed.filter(|path| {
@@ -265,68 +295,79 @@ fn which(name: &str) -> Option<PathBuf> {
     paths.split(':').map(|dir| Path::new(dir).join(name)).find(|path| path.exists())
 }
 
-/// The archive that the kernel unpacks first: a shell and the disk's driver.
-fn first_files(dir: &Path, modules: &Path) -> anyhow::Result<PathBuf> {
+/// Builds an initramfs with a shell and the disk driver.
+fn build_initramfs(dir: &Path, modules: &Path) -> anyhow::Result<PathBuf> {
     let root = dir.join("first");
     for empty in ["bin", "dev", "disk"] {
         std::fs::create_dir_all(root.join(empty))?;
     }
+
     std::fs::copy(which("busybox").context("no busybox")?, root.join("bin/busybox"))?;
-    executable(&root.join("init"), FIRST)?;
+    write_executable(&root.join("init"), INITRAMFS_INIT)?;
     copy_modules(modules, &root, &["drivers/virtio", "drivers/block"])?;
     pack(&root)
 }
 
-/// Makes a directory the archive that a kernel unpacks first.
+/// Packs a directory into an initramfs archive.
 fn pack(root: &Path) -> anyhow::Result<PathBuf> {
     let archive = root.with_extension("cpio");
-    let (from, to) = (root.display(), archive.display());
+    let from = root.display();
+    let to = archive.display();
     output("sh", &["-c", &format!("cd {from} && find . | cpio --quiet -o -H newc > {to}")])?;
     Ok(archive)
 }
 
-/// All that a node needs, and the test's executable.
-fn fill(root: &Path, arguments: &str) -> anyhow::Result<()> {
+/// Installs everything that a node needs, and the test executable, under `root`.
+fn populate_root(root: &Path, arguments: &str) -> anyhow::Result<()> {
     for empty in ["proc", "sys", "dev", "tmp", "run", "bin", "etc", "var/lib", "target/debug/deps"]
     {
         std::fs::create_dir_all(root.join(empty))?;
     }
-    for path in PROGRAMS {
+
+    for path in BINARIES {
         let name = path.rsplit('/').next().unwrap_or(path);
         let found = which(name).with_context(|| format!("no {name}"))?;
         install(&found, &root.join(&path[1..]), root)?;
     }
+
     for plugin in CNI_PLUGINS {
         let path = Path::new(CNI_DIR).join(plugin);
         install(&path, &root.join(&CNI_DIR[1..]).join(plugin), root)?;
     }
-    // As cargo lays them out, so that the test finds its programs inside as it does here.
+
+    // Mirror Cargo's layout so that the test finds its binaries in the guest.
     let target = root.join("target");
     std::fs::write(target.join("CACHEDIR.TAG"), "")?;
-    install(&program("ironclad")?, &target.join("debug/ironclad"), root)?;
+    install(&binary_path("ironclad")?, &target.join("debug/ironclad"), root)?;
     install(&std::env::current_exe()?, &target.join("debug/deps/test"), root)?;
+
     for image in ["ironclad-pause", "ironclad-demo"] {
-        let place = format!("{}-unknown-linux-gnu/release/{image}", std::env::consts::ARCH);
-        install(&images().join(image), &target.join(place), root)?;
+        let destination = format!("{}-unknown-linux-gnu/release/{image}", std::env::consts::ARCH);
+        install(&images_dir().join(image), &target.join(destination), root)?;
     }
+
     for (file, text) in
         [("hosts", "127.0.0.1 localhost vm\n"), ("resolv.conf", ""), ("hostname", "vm\n")]
     {
         std::fs::write(root.join("etc").join(file), text)?;
     }
-    executable(&root.join("init"), &second(arguments))
+
+    write_executable(&root.join("init"), &init_script(arguments))
 }
 
-fn disk(dir: &Path, root: &Path) -> anyhow::Result<PathBuf> {
+fn build_disk(dir: &Path, root: &Path) -> anyhow::Result<PathBuf> {
     let image = dir.join("disk");
     std::fs::File::create(&image)?.set_len(DISK_BYTES)?;
-    let (from, to) = (root.display().to_string(), image.display().to_string());
+
+    let from = root.display().to_string();
+    let to = image.display().to_string();
     output("mke2fs", &["-q", "-t", "ext4", "-d", &from, &to])?;
     Ok(image)
 }
 
-/// What runs on the disk: makes a system of it, runs the test, says how it went, and ends the machine.
-fn second(arguments: &str) -> String {
+/// Returns the disk's `/init`, which sets up the system, runs the test, prints its exit code and
+/// powers off.
+fn init_script(arguments: &str) -> String {
     format!(
         "#!/bin/busybox sh
 export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin HOME=/
@@ -340,51 +381,59 @@ mkdir -p /dev/shm /dev/pts && mount -t devpts pts /dev/pts
 hostname vm
 modprobe -a {MODULES}
 /target/debug/deps/test {arguments} 2>&1
-echo '{VERDICT}'$?
+echo '{EXIT_CODE_MARKER}'$?
 poweroff -f
 "
     )
 }
 
-fn executable(path: &Path, text: &str) -> anyhow::Result<()> {
+fn write_executable(path: &Path, text: &str) -> anyhow::Result<()> {
     use std::os::unix::fs::PermissionsExt as _;
     std::fs::write(path, text)?;
     Ok(std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755))?)
 }
 
-/// Copies a program without what only a debugger needs, and the libraries that it loads, below `root`.
+/// Copies a binary without debug info, and its shared libraries, under `root`.
 ///
 /// # Errors
-/// When it is not there.
+///
+/// Fails if it is missing.
 pub fn install(from: &Path, to: &Path, root: &Path) -> anyhow::Result<()> {
     std::fs::create_dir_all(to.parent().context("a path without a directory")?)?;
-    let (source, goal) = (from.display().to_string(), to.display().to_string());
-    output("strip", &["--strip-debug", "-o", &goal, &source])?;
-    // A static program has no libraries, and ldd says so by failing.
+    let source = from.display().to_string();
+    let destination_path = to.display().to_string();
+    output("strip", &["--strip-debug", "-o", &destination_path, &source])?;
+
+    // `ldd` fails for static binaries.
     let Ok(libraries) = output("ldd", &[&source]) else { return Ok(()) };
     for word in libraries.split_whitespace().filter(|word| word.starts_with('/')) {
-        let place = root.join(&word[1..]);
-        if !place.exists() {
-            std::fs::create_dir_all(place.parent().context("a path without a directory")?)?;
-            std::fs::copy(word, place).with_context(|| format!("copy {word}"))?;
+        let destination = root.join(&word[1..]);
+        if !destination.exists() {
+            std::fs::create_dir_all(destination.parent().context("a path without a directory")?)?;
+            std::fs::copy(word, destination).with_context(|| format!("copy {word}"))?;
         }
     }
+
     Ok(())
 }
 
-/// Copies parts of the kernel's modules and says how they depend on each other.
+/// Copies kernel module directories and runs `depmod`.
 fn copy_modules(modules: &Path, root: &Path, parts: &[&str]) -> anyhow::Result<()> {
     let release = modules.file_name().context("no release")?.to_string_lossy().into_owned();
-    let place = root.join("lib/modules").join(&release);
-    std::fs::create_dir_all(place.join("kernel"))?;
+    let destination = root.join("lib/modules").join(&release);
+    std::fs::create_dir_all(destination.join("kernel"))?;
+
     for part in parts {
-        let (from, to) = (modules.join("kernel").join(part), place.join("kernel").join(part));
+        let from = modules.join("kernel").join(part);
+        let to = destination.join("kernel").join(part);
         ensure!(from.exists(), "the kernel has no {part}");
         std::fs::create_dir_all(to.parent().context("a path without a directory")?)?;
         output("cp", &["-r", &from.display().to_string(), &to.display().to_string()])?;
     }
+
     for list in ["modules.builtin", "modules.order", "modules.builtin.modinfo"] {
-        std::fs::copy(modules.join(list), place.join(list))?;
+        std::fs::copy(modules.join(list), destination.join(list))?;
     }
+
     output("busybox", &["depmod", "-b", &root.display().to_string(), &release]).map(drop)
 }

@@ -1,28 +1,30 @@
-//! The reference pages say what the code says, and the files that are installed can be used. `just bless` writes the
-//! pages.
+//! Checks that the generated reference pages match the code and that the packaged configuration
+//! files are valid. `just bless` regenerates the pages.
 #![allow(clippy::unwrap_used)] // a test as a whole
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use integration_tests::processes::{DAEMONS, project};
-use integration_tests::source::{check_written, files, sources};
-use integration_tests::{host, program};
+use integration_tests::processes::{DAEMONS, repo_path};
+use integration_tests::source::{check_golden_file, files, sources};
+use integration_tests::{binary_path, host};
 
-/// The settings that every daemon has, and where the structs are that settings are made of.
+/// The file with the settings common to all daemons, and the files with shared config structs.
 const COMMON: &str = "crates/daemon/src/config.rs";
 const STRUCTS: &[&str] =
     &["crates/daemon/src/net/tls.rs", "crates/daemon/src/telemetry.rs", COMMON];
-const WRITTEN: &str = "Written by a test from the code (`just bless`).";
+const GENERATED_NOTICE: &str = "Written by a test from the code (`just bless`).";
 
-/// A public field of a struct: its name, its type, what it says of itself.
+/// A public struct field: name, type and doc comment.
 type Field = (String, String, String);
 
-/// The public fields of each struct of a file, by the struct's name.
-fn structs(path: &str) -> BTreeMap<String, Vec<Field>> {
-    let text = std::fs::read_to_string(project(path)).unwrap();
-    let (mut found, mut name, mut doc) =
-        (BTreeMap::<String, Vec<Field>>::new(), String::new(), String::new());
+/// Parses the public fields of each struct in a file, keyed by struct name.
+fn parse_structs(path: &str) -> BTreeMap<String, Vec<Field>> {
+    let text = std::fs::read_to_string(repo_path(path)).unwrap();
+    let mut found = BTreeMap::<String, Vec<Field>>::new();
+    let mut name = String::new();
+    let mut doc = String::new();
+
     for line in text.lines().map(str::trim) {
         if let Some(more) = line.strip_prefix("///") {
             doc = format!("{doc} {}", more.trim()).trim().to_owned();
@@ -39,23 +41,25 @@ fn structs(path: &str) -> BTreeMap<String, Vec<Field>> {
             doc.clear();
         }
     }
+
     found
 }
 
-/// One row of a table for each setting below a struct.
-fn rows(
+/// Appends one table row per setting of a struct, recursing into nested structs.
+fn write_setting_rows(
     all: &BTreeMap<String, Vec<Field>>,
-    of: &str,
+    struct_name: &str,
     prefix: &str,
     values: &toml::Value,
     text: &mut String,
 ) {
-    for (name, kind, doc) in all.get(of).into_iter().flatten() {
+    for (name, kind, doc) in all.get(struct_name).into_iter().flatten() {
         let key = format!("{prefix}{name}");
         let kind = kind.rsplit("::").next().unwrap_or(kind);
         let value = values.get(name).cloned().unwrap_or(toml::Value::String(String::new()));
+
         if all.contains_key(kind) && kind != "Whole" {
-            rows(all, kind, &format!("{key}."), &value, text);
+            write_setting_rows(all, kind, &format!("{key}."), &value, text);
         } else {
             writeln!(text, "| `{key}` | `{value}` | {doc} |").unwrap();
         }
@@ -63,33 +67,37 @@ fn rows(
 }
 
 #[test]
-fn settings_are_described() {
+fn config_reference_is_up_to_date() {
     let mut text = format!(
-        "# Settings\n\n{WRITTEN} A setting is taken from, in rising order: its default, the file of `--config`,\n\
+        "# Settings\n\n{GENERATED_NOTICE} A setting is taken from, in rising order: its default, the file of `--config`,\n\
          `IRONCLAD_<DAEMON>__<KEY>` with `__` between levels, `--set key=value`. `--check` reads them and stops.\n"
     );
+
     for daemon in DAEMONS {
-        let program = program(&format!("ironclad-{daemon}")).unwrap().display().to_string();
+        let program = binary_path(&format!("ironclad-{daemon}")).unwrap().display().to_string();
         let printed = host::output(&program, &["--print-config"]).unwrap();
         let values: toml::Value = toml::from_str(&printed).unwrap();
-        let mut all = structs(&format!("crates/{daemon}/src/config.rs"));
+        let mut all = parse_structs(&format!("crates/{daemon}/src/config.rs"));
+
         for path in STRUCTS {
-            all.extend(structs(path));
+            all.extend(parse_structs(path));
         }
+
         write!(text, "\n## ironclad-{daemon}\n\n| key | default | what it is |\n|---|---|---|\n")
             .unwrap();
-        rows(&all, "Config", "", &values, &mut text);
-        rows(&all, "Log", "log.", &values["log"], &mut text);
-        rows(&all, "HealthListen", "health.", &values["health"], &mut text);
+        write_setting_rows(&all, "Config", "", &values, &mut text);
+        write_setting_rows(&all, "Log", "log.", &values["log"], &mut text);
+        write_setting_rows(&all, "HealthListen", "health.", &values["health"], &mut text);
     }
-    check_written("docs/config.md", &text).unwrap();
+
+    check_golden_file("docs/config.md", &text).unwrap();
 }
 
 #[test]
-fn metrics_are_described() {
+fn metrics_reference_is_up_to_date() {
     let mut rows = Vec::new();
     for source in
-        sources().iter().filter(|s| s.is_product() && s.path != "crates/daemon/src/metrics.rs")
+        sources().iter().filter(|s| s.is_production() && s.path != "crates/daemon/src/metrics.rs")
     {
         let code: Vec<&str> = source.lines().collect();
         let code = code.join("\n");
@@ -97,6 +105,7 @@ fn metrics_are_described() {
             code.split(".register(").skip(1).map(|rest| rest.split(");").next().unwrap());
         let mut help_before =
             code.split("let help = \"").skip(1).map(|rest| rest.split('"').next().unwrap());
+
         for call in registered {
             let mut texts = call.split('"').skip(1).step_by(2);
             let Some(name) = texts.next() else { continue };
@@ -105,17 +114,18 @@ fn metrics_are_described() {
             rows.push(format!("| {daemon} | `{name}` | {help} |"));
         }
     }
+
     rows.sort();
     let text = format!(
-        "# Metrics\n\n{WRITTEN} Served at `/metrics` of `health.listen`; counters end in `_total`.\n\n\
+        "# Metrics\n\n{GENERATED_NOTICE} Served at `/metrics` of `health.listen`; counters end in `_total`.\n\n\
          | daemon | metric | what it counts |\n|---|---|---|\n{}\n",
         rows.join("\n")
     );
-    check_written("docs/metrics.md", &text).unwrap();
+    check_golden_file("docs/metrics.md", &text).unwrap();
 }
 
 #[test]
-fn resources_are_described() {
+fn resource_reference_is_up_to_date() {
     let catalog = api::Catalog::builtin();
     let mut rows: Vec<String> = Vec::new();
     for resource in catalog.all() {
@@ -125,6 +135,7 @@ fn resources_are_described() {
                 .collect::<Vec<_>>()
                 .join(", ")
         };
+
         let subresources: Vec<String> =
             resource.subresources.iter().map(|s| s.name.to_string()).collect();
         rows.push(format!(
@@ -138,25 +149,28 @@ fn resources_are_described() {
             subresources.join(", ")
         ));
     }
+
     let text = format!(
-        "# Resources\n\n{WRITTEN}\n\n| version | resource | kind | in a namespace | short | verbs | subresources |\n\
+        "# Resources\n\n{GENERATED_NOTICE}\n\n| version | resource | kind | in a namespace | short | verbs | subresources |\n\
          |---|---|---|---|---|---|---|\n{}\n",
         rows.join("\n")
     );
-    check_written("docs/resources.md", &text).unwrap();
+    check_golden_file("docs/resources.md", &text).unwrap();
 }
 
 #[test]
-fn installed_files_can_be_used() {
+fn packaged_configs_and_units_are_valid() {
     let names: Vec<String> = DAEMONS.iter().map(|d| format!("deploy/config/{d}.toml")).collect();
-    let mut held = files("deploy/config", ".toml");
-    held.retain(|path| !names.contains(path));
-    assert!(held.is_empty(), "files of no daemon: {held:?}");
+    let mut extra_files = files("deploy/config", ".toml");
+    extra_files.retain(|path| !names.contains(path));
+    assert!(extra_files.is_empty(), "config files that belong to no daemon: {extra_files:?}");
+
     for (daemon, config) in DAEMONS.iter().zip(names) {
-        let program = program(&format!("ironclad-{daemon}")).unwrap().display().to_string();
-        let path = project(&config).display().to_string();
+        let program = binary_path(&format!("ironclad-{daemon}")).unwrap().display().to_string();
+        let path = repo_path(&config).display().to_string();
         host::output(&program, &["--config", &path, "--check"]).unwrap();
-        let unit = project(&format!("deploy/systemd/ironclad-{daemon}.service"));
+
+        let unit = repo_path(&format!("deploy/systemd/ironclad-{daemon}.service"));
         let unit = std::fs::read_to_string(unit).unwrap();
         let start =
             format!("ExecStart=/usr/bin/ironclad-{daemon} --config /etc/ironclad/{daemon}.toml\n");

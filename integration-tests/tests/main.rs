@@ -1,6 +1,6 @@
-//! Tests that start real daemons, each by its name; `ironclad`'s programs have to be built before.
+//! Integration tests that start real daemons. Build the workspace binaries first.
 //!
-//! Some of them start this program again inside a virtual machine.
+//! Some tests run this executable again inside a VM.
 #![allow(clippy::disallowed_methods)] // tests as a whole
 
 mod api_server;
@@ -28,6 +28,7 @@ fn main() -> ExitCode {
         Some(install::BOOT) => return install::main(),
         _ => {}
     }
+
     let trials = [
         api_server::trials(),
         chaos::trials(),
@@ -40,5 +41,6 @@ fn main() -> ExitCode {
         scripts::trials(),
         volumes::trials(),
     ];
+
     integration_tests::host::run(trials.into_iter().flatten().collect())
 }

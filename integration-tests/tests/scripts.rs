@@ -1,4 +1,5 @@
-//! Plays the files of `stories/` against real clusters; the README there has their language.
+//! Runs the scripted tests in `stories/` against real clusters. The README there describes the
+//! language.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -7,102 +8,115 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail, ensure};
 use http_body_util::BodyExt as _;
 use hyper::Method;
-use integration_tests::apiservers::{Rest, Target};
-use integration_tests::processes::project;
-use integration_tests::{Cluster, host, program};
+use integration_tests::apiservers::{RestClient, Target};
+use integration_tests::processes::repo_path;
+use integration_tests::{Cluster, binary_path, host};
 use libtest_mimic::Trial;
 use serde_json::Value;
 
-const SOON: Duration = Duration::from_secs(45);
-const STILL: Duration = Duration::from_secs(1);
-const PAUSE: Duration = Duration::from_millis(100);
-/// What the commands of `RUN` come after.
-const PROFILE: &str = r#"exec 2>&1
+const SOON_TIMEOUT: Duration = Duration::from_secs(45);
+const STILL_DURATION: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Shell prelude for `RUN` steps.
+const SHELL_PRELUDE: &str = r#"exec 2>&1
 kubectl() { command kubectl --kubeconfig $dir/admin.kubeconfig --cache-dir $dir/cache -n $ns "$@"; }
 ironclad() { verb=$1; shift; $program $verb --data-dir $dir -n $ns "$@"; }
 "#;
 
 pub(crate) fn trials() -> Vec<Trial> {
     let mut trials = Vec::new();
-    let kubectl = host::answers("kubectl", &["version", "--client"]);
+    let kubectl = host::command_succeeds("kubectl", &["version", "--client"]);
     for (dir, prefix) in [("control-plane", "root_story"), ("node", "root_node_story")] {
-        let files = project("integration-tests/stories").join(dir).read_dir();
+        let files = repo_path("integration-tests/stories").join(dir).read_dir();
         for file in files.expect("the stories are there").flatten().map(|file| file.path()) {
             let name = format!("{prefix}_{}", file.file_stem().unwrap_or_default().display());
             if name.ends_with("_kubectl") && !kubectl {
-                eprintln!("lacking: kubectl, so {name} is left out");
+                eprintln!("kubectl is not installed, skipping {name}");
                 continue;
             }
-            let test = move || host::block_on(tell(&file, dir == "node"));
-            trials.push(host::trial_lacking(&host::lacks(), name, test));
+
+            let test = move || host::block_on(run_script(&file, dir == "node"));
+            trials.push(host::trial_unless_missing(&host::missing_prerequisites(), name, test));
         }
     }
+
     trials
 }
 
-async fn tell(file: &Path, node: bool) -> anyhow::Result<()> {
+async fn run_script(file: &Path, node: bool) -> anyhow::Result<()> {
     let cluster = if node { Cluster::with_node()? } else { Cluster::new()? };
     std::fs::create_dir_all(cluster.dir())?;
     std::fs::write(cluster.dir().join("ingress.toml"), "external_names = true")?;
     cluster.up()?;
-    let mut teller = Teller::new(&cluster).await?;
+
+    let mut runner = ScriptRunner::new(&cluster).await?;
     if node {
         let archive = std::fs::File::create(cluster.dir().join("sh.tar"))?;
         node_agent::images::import::pack("sh:1", Path::new("/bin/busybox"), "sh")?
             .write(archive)?;
-        teller.tell("RUN $program image load --data-dir $dir $dir/sh.tar").await?;
+        runner.run_steps("RUN $program image load --data-dir $dir $dir/sh.tar").await?;
     }
+
     let text = format!("\n{}", std::fs::read_to_string(file)?);
     let mut chapters = text.split("\n## ");
-    teller.tell(chapters.next().unwrap_or_default()).await?;
-    let told = chapters.enumerate().map(async |(number, chapter)| {
+    runner.run_steps(chapters.next().unwrap_or_default()).await?;
+
+    let outcome = chapters.enumerate().map(async |(number, chapter)| {
         let (title, steps) = chapter.split_once('\n').unwrap_or((chapter, ""));
         let own = "POST namespaces {metadata: {name: $ns}}\nsoon GET serviceaccounts/default";
-        let told = teller.clone().tell(&format!("let ns chapter-{number}\n{own}\n{steps}")).await;
-        told.err().map(|error| format!("## {title}\n{error:#}\n"))
+        let outcome =
+            runner.clone().run_steps(&format!("let ns chapter-{number}\n{own}\n{steps}")).await;
+        outcome.err().map(|error| format!("## {title}\n{error:#}\n"))
     });
-    let failed: Vec<_> = futures::future::join_all(told).await.into_iter().flatten().collect();
+
+    let failed: Vec<_> = futures::future::join_all(outcome).await.into_iter().flatten().collect();
     ensure!(failed.is_empty(), "\n{}", failed.join("\n"));
     ensure!(!cluster.log()?.contains("panicked"), "{}", cluster.log()?);
     Ok(())
 }
 
 #[derive(Clone)]
-struct Teller {
+struct ScriptRunner {
     target: Target,
-    rest: Rest,
-    /// What comes before each plural in a path.
-    places: BTreeMap<String, String>,
+    rest: RestClient,
+    /// The API path prefix of each resource, by plural name.
+    path_prefixes: BTreeMap<String, String>,
     variables: BTreeMap<String, String>,
 }
 
-impl Teller {
+impl ScriptRunner {
     async fn new(cluster: &Cluster) -> anyhow::Result<Self> {
         let target = Target::new(&cluster.address(), &cluster.dir().join("pki"), "admin", "h2")?;
         let rest = target.rest().await?;
-        let (_, all) = rest.ask(Method::GET, "/apis", "").await?;
+        let (_, all) = rest.request(Method::GET, "/apis", "").await?;
         let path =
             |group: &Value| format!("/apis/{}", text(&group["preferredVersion"]["groupVersion"]));
-        let mut places = BTreeMap::new();
+        let mut path_prefixes = BTreeMap::new();
+
         for group in
             std::iter::once("/api/v1".to_owned()).chain(items(&all["groups"]).iter().map(path))
         {
-            for kind in items(&rest.ask(Method::GET, &group, "").await?.1["resources"]) {
+            for kind in items(&rest.request(Method::GET, &group, "").await?.1["resources"]) {
                 let within = if kind["namespaced"] == true { "/namespaces/$ns" } else { "" };
-                places.entry(text(&kind["name"])).or_insert_with(|| format!("{group}{within}/"));
+                path_prefixes
+                    .entry(text(&kind["name"]))
+                    .or_insert_with(|| format!("{group}{within}/"));
             }
         }
+
         let known = [
             ("ns", "default".into()),
             ("dir", cluster.dir().to_owned()),
-            ("program", program("ironclad")?),
+            ("program", binary_path("ironclad")?),
         ];
+
         let variables =
             known.map(|(name, value)| (name.to_owned(), value.display().to_string())).into();
-        Ok(Self { target, rest, places, variables })
+        Ok(Self { target, rest, path_prefixes, variables })
     }
 
-    async fn tell(&mut self, steps: &str) -> anyhow::Result<()> {
+    async fn run_steps(&mut self, steps: &str) -> anyhow::Result<()> {
         let steps = steps.replace("\n ", " ");
         for step in steps.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
             self.step(step).await.with_context(|| step.to_owned())?;
@@ -112,31 +126,33 @@ impl Teller {
 
     async fn step(&mut self, step: &str) -> anyhow::Result<()> {
         let began = Instant::now();
-        match word(step) {
+        match split_word(step) {
             ("let", rest) => {
-                let (name, value) = word(rest);
-                self.variables.insert(name.to_owned(), self.filled(value));
+                let (name, value) = split_word(rest);
+                self.variables.insert(name.to_owned(), self.substitute(value));
             }
             ("reconnect", "") => self.rest = self.target.rest().await?,
             ("soon", step) => {
-                while let Err(error) = self.once(step).await {
-                    ensure!(began.elapsed() < SOON, error);
-                    tokio::time::sleep(PAUSE + began.elapsed() / 10).await;
+                while let Err(error) = self.execute(step).await {
+                    ensure!(began.elapsed() < SOON_TIMEOUT, error);
+                    tokio::time::sleep(POLL_INTERVAL + began.elapsed() / 10).await;
                 }
             }
             ("still", step) => {
-                while began.elapsed() < STILL {
-                    tokio::time::sleep(PAUSE).await;
-                    self.once(step).await?;
+                while began.elapsed() < STILL_DURATION {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                    self.execute(step).await?;
                 }
             }
-            _ => self.once(step).await?,
+            _ => self.execute(step).await?,
         }
+
         Ok(())
     }
 
-    /// The text with the values of its variables. What is none stays, for shells and strategic patches.
-    fn filled(&self, text: &str) -> String {
+    /// Substitutes variables in `text`. Unknown names are kept, for shell variables and strategic
+    /// merge directives.
+    fn substitute(&self, text: &str) -> String {
         let mut pieces = text.split('$');
         let first = pieces.next().unwrap_or_default().to_owned();
         pieces.fold(first, |done, piece| {
@@ -148,39 +164,45 @@ impl Teller {
         })
     }
 
-    async fn once(&mut self, step: &str) -> anyhow::Result<()> {
-        let step = self.filled(step);
+    async fn execute(&mut self, step: &str) -> anyhow::Result<()> {
+        let step = self.substitute(step);
         let (request, wanted) = step.split_once(" -> ").unwrap_or((&step, ""));
-        let (code, answer) = tokio::time::timeout(SOON, self.ask(request)).await??;
-        let said = || String::from_utf8_lossy(&answer).trim_end().into();
-        let whole = serde_json::from_slice(&answer).ok().filter(Value::is_object);
-        let (answer, (wanted, pattern)) = (whole.unwrap_or_else(said), word(wanted));
-        let right = if wanted.is_empty() {
+        let (code, response) = tokio::time::timeout(SOON_TIMEOUT, self.send(request)).await??;
+        let as_text = || String::from_utf8_lossy(&response).trim_end().into();
+        let whole = serde_json::from_slice(&response).ok().filter(Value::is_object);
+        let response = whole.unwrap_or_else(as_text);
+        let (wanted, pattern) = split_word(wanted);
+
+        let code_matches = if wanted.is_empty() {
             matches!(code, 0 | 200..300)
         } else {
             code == wanted.parse::<i32>()?
         };
-        ensure!(right, "\n  {code} {:.2000}", text(&answer));
-        if pattern.is_empty() { Ok(()) } else { self.compare(&yaml(pattern)?, &answer, "") }
+        ensure!(code_matches, "\n  {code} {:.2000}", text(&response));
+        if pattern.is_empty() { Ok(()) } else { self.compare(&yaml(pattern)?, &response, "") }
     }
 
-    async fn ask(&self, mut request: &str) -> anyhow::Result<(i32, Vec<u8>)> {
+    async fn send(&self, mut request: &str) -> anyhow::Result<(i32, Vec<u8>)> {
         let mut rest = self.rest.clone();
-        if let ("as", after) = word(request) {
+        if let ("as", after) = split_word(request) {
             let names;
-            (names, request) = word(after);
+            (names, request) = split_word(after);
+
             for (at, name) in names.split(',').enumerate() {
-                rest =
-                    rest.with(if at == 0 { "impersonate-user" } else { "impersonate-group" }, name);
+                rest = rest.with_header(
+                    if at == 0 { "impersonate-user" } else { "impersonate-group" },
+                    name,
+                );
             }
         }
-        let (verb, request) = word(request);
-        let patch = |form| (Method::PATCH, rest.with("content-type", form));
+
+        let (verb, request) = split_word(request);
+        let patch = |form| (Method::PATCH, rest.with_header("content-type", form));
         let (method, rest) = match verb {
             "RUN" => {
                 let mut shell = tokio::process::Command::new("sh");
                 let ran = shell
-                    .args(["-c", &(self.filled(PROFILE) + request)])
+                    .args(["-c", &(self.substitute(SHELL_PRELUDE) + request)])
                     .kill_on_drop(true)
                     .output()
                     .await?;
@@ -189,19 +211,25 @@ impl Teller {
             "STRATEGIC" => patch("application/strategic-merge-patch+json"),
             "JSONPATCH" => patch("application/json-patch+json"),
             "APPLY" => patch("application/apply-patch+yaml"),
-            "TABLE" => {
-                (Method::GET, rest.with("accept", "application/json;as=Table;v=v1;g=meta.k8s.io"))
-            }
+            "TABLE" => (
+                Method::GET,
+                rest.with_header("accept", "application/json;as=Table;v=v1;g=meta.k8s.io"),
+            ),
             _ => (verb.parse()?, rest),
         };
-        let (path, body) = word(request);
-        let place = match path.split(['/', '?']).next().unwrap_or_default() {
+
+        let (path, body) = split_word(request);
+        let prefix = match path.split(['/', '?']).next().unwrap_or_default() {
             "" => String::new(),
-            plural => self.filled(self.places.get(plural).context("no such kind")?),
+            plural => self.substitute(self.path_prefixes.get(plural).context("no such kind")?),
         };
+
         let body = if body.is_empty() { String::new() } else { yaml(body)?.to_string() };
-        let answer = rest.open(method, &(place + path), body).await?;
-        Ok((answer.status().as_u16().into(), answer.into_body().collect().await?.to_bytes().into()))
+        let response = rest.open(method, &(prefix + path), body).await?;
+        Ok((
+            response.status().as_u16().into(),
+            response.into_body().collect().await?.to_bytes().into(),
+        ))
     }
 
     fn compare(&mut self, pattern: &Value, found: &Value, at: &str) -> anyhow::Result<()> {
@@ -234,6 +262,7 @@ impl Teller {
             }
             _ => pattern == found,
         };
+
         if !fits {
             bail!("\n  {at} is not {pattern} but {:.3000}", found.to_string());
         }
@@ -241,8 +270,8 @@ impl Teller {
     }
 }
 
-/// The first word, and what follows it.
-fn word(text: &str) -> (&str, &str) {
+/// Splits off the first word.
+fn split_word(text: &str) -> (&str, &str) {
     let (first, rest) = text.split_once(' ').unwrap_or((text, ""));
     (first, rest.trim())
 }

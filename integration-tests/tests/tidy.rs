@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use integration_tests::imports;
-use integration_tests::processes::project;
+use integration_tests::processes::repo_path;
 use integration_tests::source::{Source, files, sources};
 
 /// Each crate, and the workspace crates that it may depend on.
@@ -49,39 +49,30 @@ const CRATES: &[(&str, &[&str])] = &[
 ///
 /// This list may only shrink. Do not add a module to it: move the shared item instead.
 const REMAINING_CYCLES: &[(&str, &str)] = &[
-    ("crates/api", "catalog cel columns crd defaults meta quota rules selector strategy"),
-    ("crates/api", "codec error object schema"),
+    (
+        "crates/api",
+        "apiextensions catalog conversion defaults printers quota strategy validation warnings",
+    ),
+    ("crates/apimachinery", "codec error schema value"),
     (
         "crates/apiserver",
-        "admission aggregate bootstrap custom hooks http layers metrics nodes presence \
-         registry request",
+        "admission authentication authorization config controllers egress endpoints metrics registry request",
     ),
-    (
-        "crates/cli",
-        "board cluster identity install join layout leave member members node ownership \
-         process purge rejoin servers status target token up",
-    ),
-    ("crates/client", "batch transport"),
-    ("crates/daemon", "context health serve"),
+    ("crates/cel", "eval functions lexer library parser"),
+    ("crates/client", "batch client"),
+    ("crates/daemon", "context health net"),
     (
         "crates/node-agent",
-        "attach claims config containerd devices drivers image_gc images log_links machine \
-         node pins plugins pod pressure probes probing pulls report reserve runtime serve \
-         shutdown start statics stats tasks termination volumes worker",
+        "cm config eviction host images logs node_shutdown node_status plugin_manager pod pod_workers prober runtime server static_pods stats status_manager volumes",
     ),
-    ("crates/proxy", "config conntrack ipvs mode network nft relay routes"),
-    ("crates/proxy", "model service_limits"),
-    ("crates/scheduler", "answer bind"),
-    ("crates/scheduler", "ask attach devices filters near profile scores snapshot spread volumes"),
-    ("crates/scheduler", "place preempt"),
-    ("crates/store", "applied log members node replica snapshot"),
-    ("crates/store", "auth mvcc"),
-    ("crates/store", "engine etcd metrics peer"),
-    ("crates/store", "join salvage startup tools"),
+    ("crates/proxy", "config linux network_policy pod_network proxier"),
+    ("crates/scheduler", "explain schedule_one"),
+    ("crates/scheduler", "framework plugins"),
+    ("crates/store", "api apply cmd config membership metrics raft server storage"),
 ];
 
-/// Foreign types, and the only files that may name them.
-const FOREIGN: &[(&str, &[&str])] = &[
+/// Third-party types, and the only files that may use them.
+const CONFINED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("raft::", &["crates/store/src/raft/node.rs"]),
     ("sled::", &["crates/store/src/storage/backend.rs"]),
     ("nftnl", &["crates/proxy/src/proxier/nftables.rs"]),
@@ -92,51 +83,56 @@ const FOREIGN: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// Names that say nothing.
-const EMPTY_NAMES: &[&str] = &["common", "core", "util", "utils", "helpers", "misc", "types"];
-/// Where such a name is one of Kubernetes' own.
-const NAMES_OF_KUBERNETES: &[&str] = &[
+/// Module names that are too generic.
+const GENERIC_NAMES: &[&str] = &["common", "core", "util", "utils", "helpers", "misc", "types"];
+
+/// Files where such a name is a Kubernetes term.
+const GENERIC_NAME_EXCEPTIONS: &[&str] = &[
     "crates/api/src/catalog/core",
     "crates/api/src/printers/core",
     "crates/api/src/validation/core",
 ];
 
-fn refuse(what: &str, found: &[String]) {
+fn assert_no_violations(what: &str, found: &[String]) {
     assert!(found.is_empty(), "{what}:\n{}", found.join("\n"));
 }
 
 #[test]
-fn crates_depend_only_on_what_they_may() {
+fn crate_dependencies_are_allowed() {
     let known = |name: &str| CRATES.iter().find(|(known, _)| *known == name);
     let mut found = Vec::new();
     for manifest in files("crates", "Cargo.toml") {
         let name = manifest.split('/').nth(1).unwrap();
-        let Some((_, may)) = known(name) else {
+        let Some((_, allowed)) = known(name) else {
             found.push(format!("{name} is a new crate: give it a row here"));
             continue;
         };
-        let text = std::fs::read_to_string(project(&manifest)).unwrap();
+
+        let text = std::fs::read_to_string(repo_path(&manifest)).unwrap();
         let mut section = "";
         for line in text.lines() {
             if line.starts_with('[') {
                 section = line;
             }
+
             let on = line.split(['.', ' ', '=']).next().unwrap_or_default();
             let ours = line.contains("workspace = true") && known(on).is_some();
             let production = section == "[dependencies]" || section == "[build-dependencies]";
-            if ours && production && !may.contains(&on) {
+
+            if ours && production && !allowed.contains(&on) {
                 found.push(format!("{name} depends on {on}"));
             }
         }
     }
-    refuse("crate edges that nobody decided on", &found);
+
+    assert_no_violations("crate dependencies that are not listed in CRATES", &found);
 }
 
 #[test]
 fn top_level_modules_have_no_new_import_cycles() {
     let sources = sources();
     let mut crates: BTreeMap<&str, Vec<&Source>> = BTreeMap::new();
-    for source in sources.iter().filter(|source| source.is_product()) {
+    for source in sources.iter().filter(|source| source.is_production()) {
         if source.path.contains("/src/") {
             crates.entry(source.folder()).or_default().push(source);
         }
@@ -160,57 +156,66 @@ fn top_level_modules_have_no_new_import_cycles() {
 }
 
 #[test]
-fn foreign_types_stay_in_their_file() {
+fn third_party_types_stay_in_their_module() {
     let mut found = Vec::new();
-    for source in sources().iter().filter(|source| source.is_product()) {
-        for (name, files) in FOREIGN {
+    for source in sources().iter().filter(|source| source.is_production()) {
+        for (name, files) in CONFINED_DEPENDENCIES {
             let code = |line: &&str| !line.trim_start().starts_with("//");
-            // `raft::` is not `ironclad_raft::` nor a module of ours called so.
+
+            // Do not match `ironclad_raft::` or one of our own modules named `raft`.
             let named = |line: &str| {
                 line.match_indices(name).any(|(at, _)| {
                     let before = line[..at].chars().next_back();
                     before.is_none_or(|c| !c.is_alphanumeric() && c != '_' && c != ':')
                 })
             };
+
             if !files.contains(&source.path.as_str()) && source.lines().filter(code).any(named) {
                 found.push(format!("{} names {name}", source.path));
             }
         }
     }
-    refuse("foreign types outside their file", &found);
+
+    assert_no_violations("third-party types used outside their module", &found);
 }
 
 #[test]
-fn every_module_says_what_it_is() {
-    let silent = sources().into_iter().filter(|source| !source.text.starts_with("//!"));
-    // Code that cargo generates or includes is none of ours.
-    refuse("modules without a header", &silent.map(|source| source.path).collect::<Vec<_>>());
+fn every_module_has_a_header() {
+    let without_header = sources().into_iter().filter(|source| !source.text.starts_with("//!"));
+
+    // Generated and included code is not checked.
+    assert_no_violations(
+        "modules without a header",
+        &without_header.map(|source| source.path).collect::<Vec<_>>(),
+    );
 }
 
 #[test]
-fn names_say_something() {
+fn module_names_are_not_generic() {
     let mut found = Vec::new();
     for source in sources() {
         let parts = source.path.trim_end_matches(".rs").split('/');
-        let empty = parts.into_iter().any(|part| EMPTY_NAMES.contains(&part));
-        if empty && !NAMES_OF_KUBERNETES.iter().any(|prefix| source.path.starts_with(prefix)) {
+        let empty = parts.into_iter().any(|part| GENERIC_NAMES.contains(&part));
+        if empty && !GENERIC_NAME_EXCEPTIONS.iter().any(|prefix| source.path.starts_with(prefix)) {
             found.push(source.path.clone());
         }
     }
-    refuse("names that say nothing", &found);
+
+    assert_no_violations("generic module names", &found);
 }
 
 #[test]
-fn no_file_names_a_machine() {
-    // Joined here, so that this file does not find itself.
+fn no_file_has_host_specific_paths() {
+    // The patterns are assembled here so that this file does not match itself.
     let roots =
         ["/wo|rk/", "/ro|ot/", "/ho|me/", "/tm|p/wt", "/Us|ers/"].map(|r| r.replace('|', ""));
     let mut found = Vec::new();
+
     for ending in
         [".rs", ".toml", ".md", ".sh", ".service", ".yaml", ".proto", ".jsonl", "justfile"]
     {
         for path in files("", ending) {
-            let Ok(text) = std::fs::read_to_string(project(&path)) else { continue };
+            let Ok(text) = std::fs::read_to_string(repo_path(&path)) else { continue };
             let at_root = |root: &String| {
                 text.match_indices(root.as_str()).any(|(at, _)| {
                     let before = text[..at].chars().next_back();
@@ -220,5 +225,6 @@ fn no_file_names_a_machine() {
             found.extend(roots.iter().filter(|r| at_root(r)).map(|root| format!("{path}: {root}")));
         }
     }
-    refuse("paths of somebody's machine", &found);
+
+    assert_no_violations("host-specific absolute paths", &found);
 }

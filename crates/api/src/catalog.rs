@@ -1,12 +1,15 @@
-//! The table of resources: what is served, under which names, and by which rules.
+//! The catalog of served API resources: their names, verbs, subresources and per-kind hooks.
 //!
-//! A built-in kind is a row in `catalog/<group>.rs`; a custom one is the same `Resource`, made at run time. Knows
-//! nothing of requests and storage beyond the key prefix.
+//! Each built-in kind is a `ResourceDef` in `catalog/<group>.rs`. A custom resource is the same
+//! `Resource` type, built at run time from its CRD. The catalog knows nothing about requests, and
+//! only the key prefix about storage.
+//!
+//! Upstream spreads this over `runtime.Scheme` and the REST strategies in `pkg/registry`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
-use crate::printers::{self, Cells, Column};
+use crate::printers::{self, CellsFn, Column};
 use apimachinery::error::{FieldErrors, ResourceName};
 use apimachinery::schema::{self, Ref, Str, Type};
 use apimachinery::value::Value;
@@ -25,217 +28,226 @@ mod rbac;
 mod resource;
 mod storage;
 
-/// Validates an object: on create without, on update with the old one. The object has its defaults.
-pub type Rules = fn(new: &Value, old: Option<&Value>, errs: &mut FieldErrors);
-/// Completes an object beyond what its schema's defaults do.
-pub type Defaults = fn(&mut Value);
-/// Takes from the old object what an update may not change.
-pub type Keep = fn(new: &mut Value, old: &Value);
-/// Turns an object of this version into the storage version, or back.
-pub type Convert = fn(&mut Value);
-/// Warnings for a valid object: deprecated fields, duplicates.
-pub type Warnings = fn(new: &Value, old: Option<&Value>, out: &mut Vec<String>);
+/// Validates a defaulted object. `old` is `None` on create and the stored object on update.
+pub type ValidateFn = fn(new: &Value, old: Option<&Value>, errs: &mut FieldErrors);
 
-/// What a verb list may hold.
+/// Applies the defaults that the schema cannot express.
+pub type DefaultFn = fn(&mut Value);
+
+/// Copies the fields that an update may not change from the old object (`PrepareForUpdate`
+/// upstream).
+pub type PrepareForUpdateFn = fn(new: &mut Value, old: &Value);
+
+/// Converts an object in place, to or from its storage version.
+pub type ConvertFn = fn(&mut Value);
+
+/// Collects API warnings for a valid object, such as deprecated fields and duplicates.
+pub type WarningsFn = fn(new: &Value, old: Option<&Value>, out: &mut Vec<String>);
+
+/// The verbs of a fully featured resource.
 pub const ALL_VERBS: &[&str] =
     &["create", "delete", "deletecollection", "get", "list", "patch", "update", "watch"];
 
-/// How names of a kind are checked.
+/// How `metadata.name` is validated for a kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NameRule {
     /// DNS subdomain (most kinds).
     Subdomain,
     /// DNS label (namespaces).
     Label,
-    /// Anything that can stand in a path (RBAC).
+    /// Any valid URL path segment (RBAC).
     PathSegment,
     /// An IP address in canonical form.
     Ip,
-    /// Checked by the kind's own rule.
-    Free,
+    /// The kind's own validator checks the name.
+    KindSpecific,
 }
 
-/// When `metadata.generation` counts up.
+/// Which changes increment `metadata.generation`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Generation {
-    /// Never; stays absent.
+    /// The kind has no generation.
     None,
-    /// With each change of anything but metadata and status.
+    /// Any change outside `metadata` and `status`.
     Spec,
-    /// The same, but a new object has none.
+    /// Like `Spec`, but the generation is unset on create.
     SpecFromZero,
-    /// As `Spec`, and with changes of annotations (deployments).
+    /// Like `Spec`, plus annotation changes (Deployments).
     SpecAndAnnotations,
-    /// As `Spec`, and with changes of labels (EndpointSlices).
+    /// Like `Spec`, plus label changes (EndpointSlices).
     SpecAndLabels,
 }
 
-/// Where `scale` finds its numbers.
+/// The field paths that back the `scale` subresource.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScalePaths {
-    /// e.g. `.spec.replicas`
+    /// Path of the desired replica count, such as `.spec.replicas`.
     pub spec_replicas: Str,
-    /// e.g. `.status.replicas`
+    /// Path of the observed replica count, such as `.status.replicas`.
     pub status_replicas: Str,
-    /// e.g. `.status.selector` or `.spec.selector`; empty for none
+    /// Path of the label selector, such as `.status.selector`. Empty if there is none.
     pub selector: Str,
 }
 
 /// A subresource as discovery lists it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Subresource {
-    /// Last path segment.
+    /// The last URL path segment, such as `status`.
     pub name: Str,
-    /// Group, version and kind of its objects; empty group and version mean the parent's.
+    /// API group of the subresource's objects. An empty group and version mean the parent's.
     pub group: Str,
-    /// See `group`.
+    /// API version of the subresource's objects.
     pub version: Str,
-    /// See `group`.
+    /// Kind of the subresource's objects.
     pub kind: Str,
-    /// Verbs it has.
+    /// The supported verbs.
     pub verbs: Vec<Str>,
 }
 
 /// A field that `fieldSelector` may name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SelectableField {
-    /// The label, as `spec.nodeName`.
+    /// The field label, such as `spec.nodeName`.
     pub label: Str,
-    /// Where it is in the object; the first present path counts (`a.b|c.d` in the rows).
+    /// Candidate paths in the object; the first one present is used. A `ResourceDef` writes them as
+    /// `a.b|c.d`.
     pub paths: Vec<Vec<Str>>,
 }
 
-/// One served resource.
+/// One version of a served API resource, built-in or custom.
 #[derive(Clone, Debug)]
 pub struct Resource {
     /// API group, empty for core.
     pub group: Str,
-    /// Version, as `v1`.
+    /// API version, such as `v1`.
     pub version: Str,
-    /// Kind, as `Pod`.
+    /// Kind, such as `Pod`.
     pub kind: Str,
-    /// Kind of a list.
+    /// List kind, such as `PodList`.
     pub list_kind: Str,
-    /// Name in paths.
+    /// Plural name used in URLs, such as `pods`.
     pub plural: Str,
-    /// Name of one.
+    /// Singular name, such as `pod`.
     pub singular: Str,
-    /// As `po`.
+    /// Short names for kubectl, such as `po`.
     pub short_names: Vec<Str>,
-    /// As `all`.
+    /// Categories for kubectl, such as `all`.
     pub categories: Vec<Str>,
-    /// Lives in namespaces.
+    /// Whether the resource is namespaced rather than cluster-scoped.
     pub namespaced: bool,
-    /// Verbs served.
+    /// The supported verbs.
     pub verbs: Vec<Str>,
     /// Subresources in name order.
     pub subresources: Vec<Subresource>,
-    /// Paths for `scale`.
+    /// Field paths of the `scale` subresource, if there is one.
     pub scale: Option<ScalePaths>,
     /// Whether objects are stored (reviews and bindings are not).
     pub stored: bool,
-    /// Version whose form is stored.
+    /// The version in which objects are stored.
     pub storage_version: Str,
-    /// Group whose form is stored (core for events).
+    /// The group in which objects are stored (the core group for `events.k8s.io`).
     pub storage_group: Str,
-    /// To the stored form.
-    pub to_storage: Option<Convert>,
-    /// From the stored form.
-    pub from_storage: Option<Convert>,
+    /// Converts an object to the storage version. `None` if this is the storage version.
+    pub to_storage: Option<ConvertFn>,
+    /// Converts an object from the storage version. `None` if this is the storage version.
+    pub from_storage: Option<ConvertFn>,
     /// Key prefix below `/registry/`.
     pub storage_prefix: Str,
-    /// The object's type.
+    /// The schema of the object.
     pub schema: Ref<Type>,
-    /// Fields selectors may name.
+    /// The fields that field selectors may use.
     pub selectable: Vec<SelectableField>,
-    /// Table columns.
+    /// Column definitions for Table output.
     pub columns: Vec<Column>,
-    /// Table cells; custom kinds find theirs by the columns' paths.
-    pub cells: Option<Cells>,
-    /// Fields that may not change, as dotted paths.
+    /// Computes a Table row. `None` for custom resources, whose columns use JSONPath.
+    pub cells: Option<CellsFn>,
+    /// Immutable fields, as dotted paths.
     pub immutable: Vec<Str>,
-    /// How names are checked.
+    /// How `metadata.name` is validated.
     pub name_rule: NameRule,
-    /// When generation counts.
+    /// Which changes increment `metadata.generation`.
     pub generation: Generation,
-    /// Objects have a `status` that only the status subresource writes.
-    pub status_reset: bool,
-    /// Creation drops a status that was sent (nodes keep theirs).
+    /// Whether `status` can be written only through the status subresource.
+    pub has_status_subresource: bool,
+    /// Whether create discards the submitted status. Nodes keep it.
     pub resets_status_on_create: bool,
-    /// What creation does beyond the common: runs with identity set and status reset.
-    pub on_create: Option<Defaults>,
-    /// What an update keeps from the old object beyond the common.
-    pub on_update: Option<Keep>,
-    /// PUT on a name that does not exist creates.
+    /// Kind-specific `PrepareForCreate` hook. It runs after system metadata is set and status is
+    /// reset.
+    pub on_create: Option<DefaultFn>,
+    /// Kind-specific `PrepareForUpdate` hook.
+    pub on_update: Option<PrepareForUpdateFn>,
+    /// Whether a PUT to a missing object creates it (`AllowCreateOnUpdate`).
     pub create_on_update: bool,
-    /// An update must carry a resourceVersion.
-    pub update_needs_version: bool,
-    /// Completes objects.
-    pub defaults: Option<Defaults>,
-    /// Checks objects.
-    pub rules: Option<Rules>,
-    /// Checks a write to `status` beyond the schema.
-    pub status_rules: Option<Rules>,
-    /// Warns about objects.
-    pub warnings: Option<Warnings>,
-    /// A warning that goes with every request for it; empty for none.
+    /// Whether an update must specify a `resourceVersion`.
+    pub update_requires_resource_version: bool,
+    /// Kind-specific defaulting.
+    pub defaults: Option<DefaultFn>,
+    /// Kind-specific validation.
+    pub validator: Option<ValidateFn>,
+    /// Validation of status updates, in addition to the schema.
+    pub status_validator: Option<ValidateFn>,
+    /// Kind-specific API warnings.
+    pub warnings: Option<WarningsFn>,
+    /// The deprecation warning sent with every response. Empty if the resource is not deprecated.
     pub deprecation: Str,
-    /// Made at run time.
+    /// Whether the resource is defined by a CRD.
     pub custom: bool,
-    /// How stored objects become what is shown; `None` where they are shown as they are stored.
-    pub form: Option<Arc<Form>>,
-    /// An object of this kind that says nothing: what new ones are compared with. Made when it is first needed.
-    pub(crate) blank: OnceLock<Value>,
+    /// How stored custom resources are converted on read. `None` if they are served as stored.
+    pub conversion: Option<Arc<CustomConversion>>,
+    /// A lazily built empty object of this kind, used as the baseline for newly created objects.
+    pub(crate) empty_object: OnceLock<Value>,
 }
 
-/// How objects of a custom resource are shown that were stored otherwise: in another version, or before there were the
-/// defaults of today.
+/// How to serve custom resources that were stored in another version, or before the CRD had its
+/// current schema and defaults.
 #[derive(Clone, Debug)]
-pub struct Form {
-    /// Whether it has defaults.
-    pub fills: bool,
-    /// The revision of the definition: what was stored before may have fields that it no longer knows.
-    pub since: i64,
-    /// The generation of the definition.
+pub struct CustomConversion {
+    /// Whether the schema has defaults to apply on read.
+    pub has_defaults: bool,
+    /// The store revision of the CRD. Objects written earlier may have fields that need pruning.
+    pub crd_revision: i64,
+    /// The `metadata.generation` of the CRD.
     pub generation: i64,
-    /// Names the state of the definition and the version.
+    /// Identifies this state of the CRD together with the served version.
     pub id: String,
-    /// The webhook that converts between versions (`spec.conversion.webhook`); `Null` where they differ in name only.
+    /// The conversion webhook (`spec.conversion.webhook`). `Null` if the versions differ only in
+    /// `apiVersion`.
     pub webhook: Value,
 }
 
 impl Resource {
-    /// `group/version` or `v1`.
+    /// Returns the `apiVersion`: `group/version`, or only the version for the core group.
     pub fn api_version(&self) -> String {
         api_version(&self.group, &self.version)
     }
 
-    /// `apiVersion` of the stored form.
+    /// Returns the `apiVersion` of stored objects.
     pub fn storage_api_version(&self) -> String {
         api_version(&self.storage_group, &self.storage_version)
     }
 
-    /// An object of this built-in row as it is in another row of the same objects.
+    /// Converts an object of this built-in resource to `to`, another version of the same resource.
     pub fn convert(&self, object: &Value, to: &Resource) -> Value {
         let mut object = object.clone();
         for step in [self.to_storage, to.from_storage].into_iter().flatten() {
             step(&mut object);
         }
+
         object.set("apiVersion", to.api_version());
         object
     }
 
-    /// Group and plural for messages.
+    /// Returns the group and plural name, for error messages.
     pub fn resource_name(&self) -> ResourceName {
         ResourceName::new(self.group.as_ref(), self.plural.as_ref())
     }
 
-    /// Group and kind for messages.
+    /// Returns the group and kind, for error messages.
     pub fn kind_name(&self) -> ResourceName {
         ResourceName::new(self.group.as_ref(), self.kind.as_ref())
     }
 
-    /// What upstream's code calls the kind, as `core.Pod`.
+    /// Returns the name of upstream's internal Go type, such as `core.Pod`.
     pub fn internal_name(&self) -> String {
         match self.group.split('.').next() {
             _ if self.custom => "unstructured.Unstructured".to_owned(),
@@ -244,12 +256,12 @@ impl Resource {
         }
     }
 
-    /// The subresource of this name.
+    /// Looks up a subresource by name.
     pub fn subresource(&self, name: &str) -> Option<&Subresource> {
         self.subresources.iter().find(|s| s.name == name)
     }
 
-    /// Whether it offers more field labels than name and namespace.
+    /// Returns whether field selectors support more than name and namespace.
     pub fn has_own_field_labels(&self) -> bool {
         self.selectable.iter().any(|f| !f.label.starts_with("metadata."))
     }
@@ -260,7 +272,7 @@ impl Resource {
     }
 }
 
-/// `group/version`, or the version alone for core.
+/// Formats an `apiVersion`: `group/version`, or only the version for the core group.
 pub fn api_version(group: &str, version: &str) -> String {
     if group.is_empty() { version.to_owned() } else { [group, "/", version].concat() }
 }
@@ -274,117 +286,130 @@ pub struct Group {
     pub versions: Vec<Str>,
 }
 
-/// All resources served at one moment. Cheap to clone and never changed in place.
+/// An immutable snapshot of all served resources. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Catalog {
-    rows: Vec<Arc<Resource>>,
+    resources: Vec<Arc<Resource>>,
     groups: Vec<Group>,
     by_plural: BTreeMap<Str, Vec<usize>>,
     by_kind: BTreeMap<Str, Vec<usize>>,
 }
 
 impl Catalog {
-    /// The built-in resources.
+    /// Creates a catalog of the built-in resources.
     pub fn builtin() -> Self {
-        let mut rows = Vec::with_capacity(96);
-        for part in [
-            core::ROWS,
-            networking::REGISTRATION,
-            apps::ROWS,
+        let mut resources = Vec::with_capacity(96);
+        for definitions in [
+            core::RESOURCES,
+            networking::API_REGISTRATION,
+            apps::RESOURCES,
             policy::EVENTS,
-            auth::ROWS,
-            autoscaling::ROWS,
-            batch::ROWS,
+            auth::RESOURCES,
+            autoscaling::RESOURCES,
+            batch::RESOURCES,
             networking::CERTIFICATES,
-            networking::ROWS,
-            policy::ROWS,
-            rbac::ROWS,
-            storage::ROWS,
-            admissionregistration::ROWS,
-            apiextensions::ROWS,
+            networking::RESOURCES,
+            policy::RESOURCES,
+            rbac::RESOURCES,
+            storage::RESOURCES,
+            admissionregistration::RESOURCES,
+            apiextensions::RESOURCES,
             policy::SCHEDULING,
             policy::COORDINATION,
             policy::NODE,
             networking::DISCOVERY,
-            resource::ROWS,
+            resource::RESOURCES,
             policy::FLOWCONTROL,
         ] {
-            rows.extend(part.iter().map(|row| Arc::new(row.resource())));
+            resources.extend(definitions.iter().map(|row| Arc::new(row.to_resource())));
         }
-        Self::of(rows)
+
+        Self::from_resources(resources)
     }
 
-    /// This catalog with the resource metrics API.
+    /// Returns a copy of the catalog that also serves `metrics.k8s.io`.
     #[must_use]
     pub fn with_metrics(&self) -> Self {
-        let mut rows = self.rows.clone();
-        rows.extend(metrics::ROWS.iter().map(|row| Arc::new(row.resource())));
-        Self::of(rows)
+        let mut resources = self.resources.clone();
+        resources.extend(metrics::RESOURCES.iter().map(|row| Arc::new(row.to_resource())));
+        Self::from_resources(resources)
     }
 
-    fn of(rows: Vec<Arc<Resource>>) -> Self {
-        let mut catalog = Self { rows, ..Self::default() };
-        for (i, row) in catalog.rows.iter().enumerate() {
-            catalog.by_plural.entry(row.plural.clone()).or_default().push(i);
-            catalog.by_kind.entry(row.kind.clone()).or_default().push(i);
-            match catalog.groups.iter_mut().find(|g| g.name == row.group) {
-                None => catalog
-                    .groups
-                    .push(Group { name: row.group.clone(), versions: vec![row.version.clone()] }),
-                Some(g) if !g.versions.contains(&row.version) => {
-                    g.versions.push(row.version.clone());
+    fn from_resources(resources: Vec<Arc<Resource>>) -> Self {
+        let mut catalog = Self { resources, ..Self::default() };
+        for (i, resource) in catalog.resources.iter().enumerate() {
+            catalog.by_plural.entry(resource.plural.clone()).or_default().push(i);
+            catalog.by_kind.entry(resource.kind.clone()).or_default().push(i);
+
+            match catalog.groups.iter_mut().find(|g| g.name == resource.group) {
+                None => catalog.groups.push(Group {
+                    name: resource.group.clone(),
+                    versions: vec![resource.version.clone()],
+                }),
+                Some(g) if !g.versions.contains(&resource.version) => {
+                    g.versions.push(resource.version.clone());
                 }
                 Some(_) => {}
             }
         }
+
         for group in catalog.groups.iter_mut().filter(|g| !g.name.is_empty()) {
             group.versions.sort_by(|a, b| apimachinery::names::compare_versions(a, b));
         }
+
         catalog
     }
 
-    /// This catalog with `rows` in place of all custom rows.
-    pub fn with_custom(&self, rows: Vec<Resource>) -> Self {
+    /// Returns a copy of the catalog with its custom resources replaced by `resources`.
+    pub fn with_custom(&self, resources: Vec<Resource>) -> Self {
         let mut all: Vec<Arc<Resource>> =
-            self.rows.iter().filter(|r| !r.custom).map(Arc::clone).collect();
-        all.extend(rows.into_iter().filter(|row| !self.shadows(row)).map(Arc::new));
-        Self::of(all)
+            self.resources.iter().filter(|r| !r.custom).map(Arc::clone).collect();
+        all.extend(resources.into_iter().filter(|row| !self.shadows(row)).map(Arc::new));
+        Self::from_resources(all)
     }
 
-    /// Whether a built-in resource has the name or the kind of a custom one, which is not served then.
+    /// Returns whether a built-in resource has the same plural or kind as `custom`, which is then
+    /// not served.
     pub fn shadows(&self, custom: &Resource) -> bool {
-        let mut own = self.rows.iter().filter(|row| !row.custom && row.group == custom.group);
-        own.any(|row| row.plural == custom.plural || row.kind == custom.kind)
+        let mut builtin =
+            self.resources.iter().filter(|row| !row.custom && row.group == custom.group);
+        builtin.any(|row| row.plural == custom.plural || row.kind == custom.kind)
     }
 
-    /// The resource with this path name.
+    /// Looks up a resource by group, version and plural name.
     pub fn find(&self, group: &str, version: &str, plural: &str) -> Option<&Arc<Resource>> {
-        self.among(self.by_plural.get(plural)?, group, version)
+        self.find_in_group_version(self.by_plural.get(plural)?, group, version)
     }
 
-    /// The resource of this kind.
+    /// Looks up a resource by group, version and kind.
     pub fn find_kind(&self, group: &str, version: &str, kind: &str) -> Option<&Arc<Resource>> {
-        self.among(self.by_kind.get(kind)?, group, version)
+        self.find_in_group_version(self.by_kind.get(kind)?, group, version)
     }
 
-    fn among(&self, rows: &[usize], group: &str, version: &str) -> Option<&Arc<Resource>> {
-        rows.iter()
-            .map(|i| &self.rows[*i])
+    fn find_in_group_version(
+        &self,
+        indices: &[usize],
+        group: &str,
+        version: &str,
+    ) -> Option<&Arc<Resource>> {
+        indices
+            .iter()
+            .map(|i| &self.resources[*i])
             .rfind(|row| row.group == group && row.version == version)
     }
 
-    /// The resource of this kind in any version, the preferred first.
+    /// Looks up a resource by group and plural name, in the most preferred version that serves it.
     pub fn find_any_version(&self, group: &str, plural: &str) -> Option<&Arc<Resource>> {
         let versions = &self.groups.iter().find(|g| g.name == group)?.versions;
         versions.iter().find_map(|v| self.find(group, v, plural))
     }
 
-    /// All resources in discovery order.
+    /// Returns all resources in discovery order.
     pub fn all(&self) -> &[Arc<Resource>] {
-        &self.rows
+        &self.resources
     }
 
-    /// Groups in discovery order.
+    /// Returns the API groups in discovery order.
     pub fn groups(&self) -> &[Group] {
         &self.groups
     }
@@ -394,66 +419,69 @@ impl Catalog {
         self.groups.iter().any(|g| g.name == group && g.versions.iter().any(|v| v == version))
     }
 
-    /// The resources of one group and version.
-    pub fn of_version<'a>(
+    /// Iterates over the resources of one group version.
+    pub fn resources_in_version<'a>(
         &'a self,
         group: &'a str,
         version: &'a str,
     ) -> impl Iterator<Item = &'a Arc<Resource>> {
-        self.rows.iter().filter(move |r| r.group == group && r.version == version)
+        self.resources.iter().filter(move |r| r.group == group && r.version == version)
     }
 }
 
-/// A row for a kind that appears only as the body of a subresource (`Eviction`, `TokenRequest`, `Scale`), so that such
-/// a body is read like any object.
-pub fn body_row(group: &str, version: &str, kind: &str) -> Option<Resource> {
-    const BODIES: &[Row] = &[
-        Row::namespaced(("policy", "v1"), "Eviction", "evictions"),
-        Row::namespaced(("authentication.k8s.io", "v1"), "TokenRequest", "tokenrequests"),
-        Row::namespaced(("autoscaling", "v1"), "Scale", "scales"),
+/// Returns a `Resource` for a kind that appears only as the body of a subresource (`Eviction`,
+/// `TokenRequest`, `Scale`), so that the body can be decoded like any other object.
+pub fn subresource_body_resource(group: &str, version: &str, kind: &str) -> Option<Resource> {
+    const BODIES: &[ResourceDef] = &[
+        ResourceDef::namespaced(("policy", "v1"), "Eviction", "evictions"),
+        ResourceDef::namespaced(("authentication.k8s.io", "v1"), "TokenRequest", "tokenrequests"),
+        ResourceDef::namespaced(("autoscaling", "v1"), "Scale", "scales"),
     ];
-    let same = |row: &&Row| row.group == group && row.version == version && row.kind == kind;
-    BODIES.iter().find(same).map(Row::resource)
+
+    let is_match =
+        |row: &&ResourceDef| row.group == group && row.version == version && row.kind == kind;
+    BODIES.iter().find(is_match).map(ResourceDef::to_resource)
 }
 
-/// The constant form of a built-in row; `resource()` makes the `Resource`.
+/// The `const` definition of a built-in resource, with builder methods. `to_resource` turns it into
+/// a `Resource`.
 #[derive(Clone, Copy)]
-pub(crate) struct Row {
+pub(crate) struct ResourceDef {
     group: &'static str,
     version: &'static str,
     kind: &'static str,
     plural: &'static str,
     singular: &'static str,
     namespaced: bool,
-    short: &'static [&'static str],
+    short_names: &'static [&'static str],
     categories: &'static [&'static str],
     verbs: &'static [&'static str],
     subresources: &'static [(&'static str, &'static str, &'static [&'static str])],
     scale: Option<(&'static str, &'static str, &'static str)>,
-    prefix: &'static str,
+    storage_prefix: &'static str,
     selectable: &'static [(&'static str, &'static str)],
-    columns: (&'static str, Cells),
+    columns: (&'static str, CellsFn),
     name_rule: NameRule,
     generation: Generation,
     stored: bool,
-    status_reset: bool,
+    has_status_subresource: bool,
     create_on_update: bool,
-    update_needs_version: bool,
+    update_requires_resource_version: bool,
     resets_status_on_create: bool,
-    on_create: Option<Defaults>,
-    on_update: Option<Keep>,
+    on_create: Option<DefaultFn>,
+    on_update: Option<PrepareForUpdateFn>,
     storage: (&'static str, &'static str),
-    convert: Option<(Convert, Convert)>,
-    defaults: Option<Defaults>,
-    rules: Option<Rules>,
-    status_rules: Option<Rules>,
+    convert: Option<(ConvertFn, ConvertFn)>,
+    defaults: Option<DefaultFn>,
+    validator: Option<ValidateFn>,
+    status_validator: Option<ValidateFn>,
     deprecation: &'static str,
-    warnings: Option<Warnings>,
+    warnings: Option<WarningsFn>,
 }
 
-const RW: &[&str] = &["get", "patch", "update"];
+const READ_WRITE_VERBS: &[&str] = &["get", "patch", "update"];
 
-impl Row {
+impl ResourceDef {
     /// A namespaced kind with all verbs.
     pub(crate) const fn namespaced(
         gv: (&'static str, &'static str),
@@ -467,28 +495,28 @@ impl Row {
             plural,
             singular: "",
             namespaced: true,
-            short: &[],
+            short_names: &[],
             categories: &[],
             verbs: ALL_VERBS,
             subresources: &[],
             scale: None,
-            prefix: plural,
+            storage_prefix: plural,
             selectable: &[],
-            columns: (printers::PLAIN, printers::plain),
+            columns: (printers::DEFAULT_COLUMNS, printers::print_default),
             name_rule: NameRule::Subdomain,
             generation: Generation::None,
             stored: true,
-            status_reset: false,
+            has_status_subresource: false,
             create_on_update: false,
-            update_needs_version: false,
+            update_requires_resource_version: false,
             resets_status_on_create: true,
             on_create: None,
             on_update: None,
             storage: gv,
             convert: None,
             defaults: None,
-            rules: None,
-            status_rules: None,
+            validator: None,
+            status_validator: None,
             deprecation: "",
             warnings: None,
         }
@@ -505,14 +533,14 @@ impl Row {
         row
     }
 
-    /// Where the name of one is not the kind's in small letters.
+    /// Sets the singular name, if it is not the lowercased kind.
     pub(crate) const fn singular(mut self, name: &'static str) -> Self {
         self.singular = name;
         self
     }
 
-    pub(crate) const fn short(mut self, names: &'static [&'static str]) -> Self {
-        self.short = names;
+    pub(crate) const fn short_names(mut self, names: &'static [&'static str]) -> Self {
+        self.short_names = names;
         self
     }
 
@@ -526,8 +554,8 @@ impl Row {
         self
     }
 
-    /// Subresources as (name, `group/version/Kind` or `Kind`, verbs).
-    pub(crate) const fn sub(
+    /// Sets the subresources, each as (name, `group/version/Kind` or `Kind`, verbs).
+    pub(crate) const fn subresources(
         mut self,
         list: &'static [(&'static str, &'static str, &'static [&'static str])],
     ) -> Self {
@@ -535,9 +563,9 @@ impl Row {
         self
     }
 
-    /// `status` is reset on main writes and written through its subresource.
-    pub(crate) const fn status(mut self) -> Self {
-        self.status_reset = true;
+    /// Makes `status` writable only through the status subresource.
+    pub(crate) const fn with_status(mut self) -> Self {
+        self.has_status_subresource = true;
         self
     }
 
@@ -551,8 +579,8 @@ impl Row {
         self
     }
 
-    pub(crate) const fn prefix(mut self, prefix: &'static str) -> Self {
-        self.prefix = prefix;
+    pub(crate) const fn storage_prefix(mut self, prefix: &'static str) -> Self {
+        self.storage_prefix = prefix;
         self
     }
 
@@ -564,13 +592,14 @@ impl Row {
         self
     }
 
-    /// Table columns as one line of text, and the function for cells.
-    pub(crate) const fn columns(mut self, line: &'static str, cells: Cells) -> Self {
+    /// Sets the Table columns, in the format of `parse_columns`, and the function that computes the
+    /// cells.
+    pub(crate) const fn columns(mut self, line: &'static str, cells: CellsFn) -> Self {
         self.columns = (line, cells);
         self
     }
 
-    pub(crate) const fn names(mut self, rule: NameRule) -> Self {
+    pub(crate) const fn name_rule(mut self, rule: NameRule) -> Self {
         self.name_rule = rule;
         self
     }
@@ -580,15 +609,15 @@ impl Row {
         self
     }
 
-    /// Answered, never stored.
-    pub(crate) const fn transient(mut self) -> Self {
+    /// Marks a create-only resource that is never stored, such as a review.
+    pub(crate) const fn create_only(mut self) -> Self {
         self.stored = false;
         self.verbs = &["create"];
         self
     }
 
-    /// Answered from what is measured, never stored.
-    pub(crate) const fn measured(mut self) -> Self {
+    /// Marks a read-only resource that is served from live metrics and never stored.
+    pub(crate) const fn metrics_only(mut self) -> Self {
         self.stored = false;
         self.verbs = &["get", "list"];
         self
@@ -599,70 +628,71 @@ impl Row {
         self
     }
 
-    pub(crate) const fn update_needs_version(mut self) -> Self {
-        self.update_needs_version = true;
+    pub(crate) const fn update_requires_resource_version(mut self) -> Self {
+        self.update_requires_resource_version = true;
         self
     }
 
-    /// Creation keeps the status that was sent.
+    /// Keeps the submitted status on create.
     pub(crate) const fn keeps_status(mut self) -> Self {
         self.resets_status_on_create = false;
         self
     }
 
-    pub(crate) const fn on_create(mut self, f: Defaults) -> Self {
+    pub(crate) const fn on_create(mut self, f: DefaultFn) -> Self {
         self.on_create = Some(f);
         self
     }
 
-    pub(crate) const fn on_update(mut self, f: Keep) -> Self {
+    pub(crate) const fn on_update(mut self, f: PrepareForUpdateFn) -> Self {
         self.on_update = Some(f);
         self
     }
 
-    /// Stored in the form of another group and version.
+    /// Stores objects in another group version, using the given conversions.
     pub(crate) const fn stored_as(
         mut self,
         gv: (&'static str, &'static str),
-        to: Convert,
-        from: Convert,
+        to: ConvertFn,
+        from: ConvertFn,
     ) -> Self {
         self.storage = gv;
         self.convert = Some((to, from));
         self
     }
 
-    pub(crate) const fn defaults(mut self, f: Defaults) -> Self {
+    pub(crate) const fn defaults(mut self, f: DefaultFn) -> Self {
         self.defaults = Some(f);
         self
     }
 
-    pub(crate) const fn rules(mut self, f: Rules) -> Self {
-        self.rules = Some(f);
+    pub(crate) const fn validator(mut self, f: ValidateFn) -> Self {
+        self.validator = Some(f);
         self
     }
 
-    /// Checks what is written through `status`.
-    pub(crate) const fn status_rules(mut self, f: Rules) -> Self {
-        self.status_rules = Some(f);
+    /// Sets the validator for status updates.
+    pub(crate) const fn status_validator(mut self, f: ValidateFn) -> Self {
+        self.status_validator = Some(f);
         self
     }
 
-    /// Every answer carries this warning.
+    /// Adds this deprecation warning to every response.
     pub(crate) const fn deprecated(mut self, warning: &'static str) -> Self {
         self.deprecation = warning;
         self
     }
 
-    pub(crate) const fn warnings(mut self, f: Warnings) -> Self {
+    pub(crate) const fn warnings(mut self, f: WarningsFn) -> Self {
         self.warnings = Some(f);
         self
     }
 
-    fn resource(&self) -> Resource {
-        let schema = schema::of_kind(self.group, self.version, self.kind);
-        let schema = schema.expect("the schema tables have every kind");
+    fn to_resource(&self) -> Resource {
+        let schema = schema::type_for_kind(self.group, self.version, self.kind);
+        let schema = schema.expect("every built-in kind has a generated schema");
         let singular = self.singular.to_owned();
+
         Resource {
             group: self.group.into(),
             version: self.version.into(),
@@ -670,11 +700,11 @@ impl Row {
             list_kind: format!("{}List", self.kind).into(),
             plural: self.plural.into(),
             singular: if singular.is_empty() { self.kind.to_lowercase() } else { singular }.into(),
-            short_names: strs(self.short),
-            categories: strs(self.categories),
+            short_names: to_static_strs(self.short_names),
+            categories: to_static_strs(self.categories),
             namespaced: self.namespaced,
-            verbs: strs(self.verbs),
-            subresources: self.subresources.iter().map(subresource).collect(),
+            verbs: to_static_strs(self.verbs),
+            subresources: self.subresources.iter().map(build_subresource).collect(),
             scale: self.scale.map(|(spec, status, selector)| ScalePaths {
                 spec_replicas: spec.into(),
                 status_replicas: status.into(),
@@ -685,28 +715,28 @@ impl Row {
             storage_version: self.storage.1.into(),
             to_storage: self.convert.map(|c| c.0),
             from_storage: self.convert.map(|c| c.1),
-            storage_prefix: self.prefix.into(),
+            storage_prefix: self.storage_prefix.into(),
             schema: Ref::Static(schema),
             selectable: self.selectable_fields(),
-            columns: printers::parse(self.columns.0),
+            columns: printers::parse_columns(self.columns.0),
             cells: Some(self.columns.1),
             immutable: Vec::new(),
             name_rule: self.name_rule,
             generation: self.generation,
-            status_reset: self.status_reset,
+            has_status_subresource: self.has_status_subresource,
             create_on_update: self.create_on_update,
-            update_needs_version: self.update_needs_version,
+            update_requires_resource_version: self.update_requires_resource_version,
             resets_status_on_create: self.resets_status_on_create,
             on_create: self.on_create,
             on_update: self.on_update,
             defaults: self.defaults,
-            rules: self.rules,
-            status_rules: self.status_rules,
+            validator: self.validator,
+            status_validator: self.status_validator,
             deprecation: self.deprecation.into(),
             warnings: self.warnings,
             custom: false,
-            form: None,
-            blank: OnceLock::new(),
+            conversion: None,
+            empty_object: OnceLock::new(),
         }
     }
 
@@ -716,6 +746,7 @@ impl Row {
         } else {
             &[("metadata.name", "")]
         };
+
         let field = |(label, paths): &(&'static str, &'static str)| SelectableField {
             label: (*label).into(),
             paths: (if paths.is_empty() { label } else { paths })
@@ -727,21 +758,24 @@ impl Row {
     }
 }
 
-fn strs(list: &[&'static str]) -> Vec<Str> {
+fn to_static_strs(list: &[&'static str]) -> Vec<Str> {
     list.iter().map(|s| Str::Borrowed(s)).collect()
 }
 
-fn subresource(row: &(&'static str, &'static str, &'static [&'static str])) -> Subresource {
-    let parts: Vec<&'static str> = row.1.split('/').collect();
+fn build_subresource(
+    definition: &(&'static str, &'static str, &'static [&'static str]),
+) -> Subresource {
+    let parts: Vec<&'static str> = definition.1.split('/').collect();
     let (group, version, kind) = match parts.as_slice() {
         [group, version, kind] => (*group, *version, *kind),
-        _ => ("", "", row.1),
+        _ => ("", "", definition.1),
     };
+
     Subresource {
-        name: row.0.into(),
+        name: definition.0.into(),
         group: group.into(),
         version: version.into(),
         kind: kind.into(),
-        verbs: strs(row.2),
+        verbs: to_static_strs(definition.2),
     }
 }

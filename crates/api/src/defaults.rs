@@ -1,91 +1,100 @@
-//! Completes objects: defaults of the schema, then those of the kind, then the canonical form.
+//! Defaulting: applies the kind's and the schema's defaults, and puts objects in canonical form.
 //!
-//! The canonical form is what a Go server would write back: optional values that are empty disappear unless absence
-//! and emptiness differ (pointers), required ones are always there.
+//! The canonical form is what a Go server would serialize. Empty `omitempty` fields are dropped
+//! unless they are pointers, and the other fields are always present.
 
 use crate::catalog::Resource;
-use apimachinery::schema::{Field, Place, Shape, Type};
+use apimachinery::schema::{Field, FieldCursor, Shape, Type};
 use apimachinery::value::{Map, Value};
 
 pub mod kinds;
 pub mod pod;
 
-/// Applies all defaults of `resource` and brings the object into canonical form.
-pub fn apply(object: &mut Value, resource: &Resource) {
-    fill(object, resource, Empties::Written);
+/// Applies all defaults of `resource` to a decoded object and canonicalizes it.
+pub fn apply_defaults(object: &mut Value, resource: &Resource) {
+    apply_with_mode(object, resource, EmptyFieldMode::KeepExplicitLists);
 }
 
-/// The same for an object as it will be stored.
-pub fn finish(object: &mut Value, resource: &Resource) {
-    fill(object, resource, Empties::Default);
+/// Like `apply_defaults`, for an object that is about to be stored: explicit empty lists are
+/// dropped too.
+pub fn finalize_for_storage(object: &mut Value, resource: &Resource) {
+    apply_with_mode(object, resource, EmptyFieldMode::Default);
 }
 
-fn fill(object: &mut Value, resource: &Resource, empties: Empties) {
+fn apply_with_mode(object: &mut Value, resource: &Resource, mode: EmptyFieldMode) {
     if resource.custom {
-        custom(object, &resource.schema);
+        default_custom_object(object, &resource.schema);
         return;
     }
+
     if let Some(f) = resource.defaults {
         f(object);
     }
-    complete(object, &resource.schema, empties);
+    canonicalize_object(object, &resource.schema, mode);
 }
 
-/// An object of type `ty` with nothing set, as a server makes it before reading: without defaults.
-pub fn zero(ty: &Type) -> Value {
+/// Returns the Go zero value of `ty`, without defaults.
+pub fn zero_object(ty: &Type) -> Value {
     let mut v = Value::object();
-    complete(&mut v, ty, Empties::Zero);
+    canonicalize_object(&mut v, ty, EmptyFieldMode::Zero);
     v
 }
 
-/// Brings an object of type `ty` into canonical form, schema defaults included.
+/// Canonicalizes an object of type `ty` and applies its schema defaults.
 pub fn canonicalize(object: &mut Value, ty: &Type) {
-    complete(object, ty, Empties::Default);
+    canonicalize_object(object, ty, EmptyFieldMode::Default);
 }
 
-/// What becomes of values that are absent or empty.
+/// How absent and empty fields are treated.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Empties {
-    /// Their zero value.
+enum EmptyFieldMode {
+    /// They get their zero value.
     Zero,
-    /// Their default.
+    /// They get their default.
     Default,
-    /// The same, but an empty list that somebody wrote where one is always shown stays until it is stored: its writer
-    /// owns it.
-    Written,
+    /// Like `Default`, but an explicit empty list in a non-`omitempty` field is kept until storage,
+    /// so that its field manager owns it.
+    KeepExplicitLists,
 }
 
-fn complete(object: &mut Value, ty: &Type, empties: Empties) {
+fn canonicalize_object(object: &mut Value, ty: &Type, mode: EmptyFieldMode) {
     let Value::Object(map) = object else { return };
-    // A type has many more fields than an object has members.
-    let mut last = Place::default();
+
+    // Iterate over the object, because it has far fewer members than its type has fields.
+    let mut cursor = FieldCursor::default();
     map.retain(|key, v| {
-        let Some(field) = ty.next_field(key, &mut last) else { return true };
-        walk(v, &field.shape, empties);
-        let written = empties == Empties::Written && field.keep && v.as_array().is_some();
-        let empty = (v.is_null() && !field.keep) || (!field.pointer && v.is_empty() && !written);
+        let Some(field) = ty.next_field(key, &mut cursor) else { return true };
+        canonicalize_value(v, &field.shape, mode);
+
+        let explicit_list =
+            mode == EmptyFieldMode::KeepExplicitLists && field.keep && v.as_array().is_some();
+        let empty =
+            (v.is_null() && !field.keep) || (!field.pointer && v.is_empty() && !explicit_list);
+
         !empty
     });
-    for field in ty.fields.filled() {
-        if (field.keep || empties != Empties::Zero) && !map.contains_key(&field.name) {
-            settle_absent(map, field, empties);
+
+    for field in ty.fields.always_present() {
+        if (field.keep || mode != EmptyFieldMode::Zero) && !map.contains_key(&field.name) {
+            fill_absent_field(map, field, mode);
         }
     }
 }
 
-/// A value that is absent or was empty becomes its default or its zero value.
-fn settle_absent(map: &mut Map, field: &Field, empties: Empties) {
-    if empties != Empties::Zero && !field.default.is_empty() {
+/// Sets an absent or emptied field to its default or zero value.
+fn fill_absent_field(map: &mut Map, field: &Field, mode: EmptyFieldMode) {
+    if mode != EmptyFieldMode::Zero && !field.default.is_empty() {
         if let Ok(v) = apimachinery::codec::json::parse(field.default.as_bytes()) {
             map.insert(field.name.as_ref(), v);
         }
         return;
     }
+
     let zero = match &field.shape {
         _ if field.pointer => Value::Null,
         Shape::Object(ty) => {
             let mut v = Value::object();
-            complete(&mut v, ty, empties);
+            canonicalize_object(&mut v, ty, mode);
             v
         }
         Shape::String => Value::from(""),
@@ -96,75 +105,83 @@ fn settle_absent(map: &mut Map, field: &Field, empties: Empties) {
         Shape::Quantity => Value::from("0"),
         _ => Value::Null,
     };
+
     map.insert(field.name.as_ref(), zero);
 }
 
-fn walk(value: &mut Value, shape: &Shape, empties: Empties) {
-    // What is still text is as it was stored: complete.
+fn canonicalize_value(value: &mut Value, shape: &Shape, mode: EmptyFieldMode) {
+    // Raw JSON comes from storage and is already canonical.
     match (shape, value) {
-        (Shape::Object(ty), v @ Value::Object(_)) => complete(v, ty, empties),
+        (Shape::Object(ty), v @ Value::Object(_)) => canonicalize_object(v, ty, mode),
         (Shape::SchemaOr(_), Value::Array(items)) => {
-            items.iter_mut().for_each(|v| walk(v, shape, empties))
+            items.iter_mut().for_each(|v| canonicalize_value(v, shape, mode))
         }
         (Shape::SchemaOr(_), v) => {
-            complete(v, apimachinery::codec::protobuf::schema_type(), empties)
+            canonicalize_object(v, apimachinery::codec::protobuf::json_schema_props_type(), mode)
         }
-        (Shape::List(item), Value::Array(items)) if is_deep(&item.shape) => {
-            items.iter_mut().for_each(|v| walk(v, &item.shape, empties));
+        (Shape::List(item), Value::Array(items)) if is_composite(&item.shape) => {
+            items.iter_mut().for_each(|v| canonicalize_value(v, &item.shape, mode));
         }
-        (Shape::Map(item), Value::Object(map)) if is_deep(&item.shape) => {
-            map.iter_mut().for_each(|(_, v)| walk(v, &item.shape, empties));
+        (Shape::Map(item), Value::Object(map)) if is_composite(&item.shape) => {
+            map.iter_mut().for_each(|(_, v)| canonicalize_value(v, &item.shape, mode));
         }
         _ => {}
     }
 }
 
-fn is_deep(shape: &Shape) -> bool {
+fn is_composite(shape: &Shape) -> bool {
     matches!(shape, Shape::Object(_) | Shape::List(_) | Shape::Map(_) | Shape::SchemaOr(_))
 }
 
-/// Defaults of a custom schema: for absent members, and for `null` where that is no value. Without a default such a `null` goes.
-fn custom(object: &mut Value, ty: &Type) {
+/// Applies CRD schema defaults to absent fields and non-nullable nulls. A non-nullable null without
+/// a default is pruned.
+fn default_custom_object(object: &mut Value, ty: &Type) {
     let Value::Object(map) = object else { return };
     for field in ty.fields.iter() {
-        let stays = match map.get_mut(&field.name) {
-            Some(value) => custom_value(value, field),
+        let keep = match map.get_mut(&field.name) {
+            Some(value) => default_custom_value(value, field),
             None => {
-                if let Some(mut value) = custom_default(field) {
-                    custom_value(&mut value, field);
+                if let Some(mut value) = schema_default(field) {
+                    default_custom_value(&mut value, field);
                     map.insert(field.name.as_ref(), value);
                 }
                 true
             }
         };
-        if !stays {
+
+        if !keep {
             map.remove(&field.name);
         }
     }
 }
 
-fn custom_default(field: &apimachinery::schema::Field) -> Option<Value> {
+fn schema_default(field: &apimachinery::schema::Field) -> Option<Value> {
     let text = Some(field.default.as_bytes()).filter(|text| !text.is_empty())?;
     apimachinery::codec::json::parse(text).ok()
 }
 
-/// Fills in a value and all below it; whether it is one then.
-fn custom_value(value: &mut Value, field: &apimachinery::schema::Field) -> bool {
+/// Applies defaults to a value and its descendants. Returns `false` if the value is a null that
+/// must be pruned.
+fn default_custom_value(value: &mut Value, field: &apimachinery::schema::Field) -> bool {
     if value.is_null() && !field.nullable {
-        let Some(default) = custom_default(field) else { return false };
+        let Some(default) = schema_default(field) else { return false };
         *value = default;
     }
-    match (&field.shape, value.open()) {
-        // The metadata of an object, or of one within it.
+
+    match (&field.shape, value.parsed_mut()) {
+        // This is the `metadata` of the root or of an embedded resource.
         (Shape::Object(ty), value) if !ty.custom => canonicalize(value, ty),
-        (Shape::Object(ty), value) => custom(value, ty),
+        (Shape::Object(ty), value) => default_custom_object(value, ty),
         (Shape::List(item), Value::Array(items)) => {
             for value in items {
-                custom_value(value, item);
+                default_custom_value(value, item);
             }
         }
-        (Shape::Map(item), Value::Object(map)) => map.retain(|_, value| custom_value(value, item)),
+        (Shape::Map(item), Value::Object(map)) => {
+            map.retain(|_, value| default_custom_value(value, item))
+        }
         _ => {}
     }
+
     true
 }

@@ -4,43 +4,46 @@
 
 use crate::catalog::Resource;
 use apimachinery::error::{ApiError, Result};
-use apimachinery::selector::SELECTOR_BYTES_MAX;
+use apimachinery::selector::MAX_SELECTOR_BYTES;
 use apimachinery::value::Value;
 
 /// One requirement on a field.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FieldRequirement {
-    /// Field label, as `spec.nodeName`.
+    /// The field label, such as `spec.nodeName`.
     pub field: String,
-    /// Wanted value.
+    /// The value to compare with.
     pub value: String,
-    /// `=` rather than `!=`.
+    /// `true` for `=`, `false` for `!=`.
     pub equals: bool,
 }
 
-/// A field selector: all requirements must hold.
+/// A field selector. It matches if all its requirements do.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FieldSelector {
-    /// Requirements in the order written.
+    /// The requirements in the order written.
     pub requirements: Vec<FieldRequirement>,
 }
 
 impl FieldSelector {
-    /// Reads `a=b,c!=d`; `\` escapes `,`, `=` and itself.
+    /// Parses a selector such as `a=b,c!=d`. A backslash escapes `,`, `=` and itself.
     pub fn parse(text: &str) -> Result<Self> {
-        if text.len() > SELECTOR_BYTES_MAX {
+        if text.len() > MAX_SELECTOR_BYTES {
             return Err(ApiError::bad_request("field selector is too long"));
         }
+
         let mut requirements = Vec::new();
         for term in split_terms(text) {
             if term.is_empty() {
                 continue;
             }
+
             let bad = || {
                 ApiError::BadRequest(format!(
                     "invalid selector: '{text}'; can't understand '{term}'"
                 ))
             };
+
             let (field, op, value) = split_operator(term).ok_or_else(bad)?;
             requirements.push(FieldRequirement {
                 field: field.to_owned(),
@@ -48,18 +51,20 @@ impl FieldSelector {
                 equals: op != "!=",
             });
         }
+
         Ok(Self { requirements })
     }
 
-    /// Refuses fields that `resource` doesn't offer.
-    pub fn check(&self, resource: &Resource) -> Result<()> {
+    /// Rejects field labels that `resource` does not support.
+    pub fn validate(&self, resource: &Resource) -> Result<()> {
         for r in &self.requirements {
             if resource.selectable.iter().any(|f| f.label == r.field) {
                 continue;
             }
-            // Kinds that offer more than their name have their own, shorter message.
-            let own = resource.custom || resource.has_own_field_labels();
-            return Err(ApiError::BadRequest(if own {
+
+            // Kinds with their own selectable fields use a different message upstream.
+            let has_custom_labels = resource.custom || resource.has_own_field_labels();
+            return Err(ApiError::BadRequest(if has_custom_labels {
                 format!("field label not supported: {}", r.field)
             } else {
                 format!(
@@ -69,22 +74,24 @@ impl FieldSelector {
                 )
             }));
         }
+
         Ok(())
     }
 
-    /// Whether the object's fields fulfil all requirements.
+    /// Returns whether the object matches.
     pub fn matches(&self, resource: &Resource, object: &Value) -> bool {
         self.requirements
             .iter()
-            .all(|r| (field_text(resource, object, &r.field) == r.value) == r.equals)
+            .all(|r| (field_value(resource, object, &r.field) == r.value) == r.equals)
     }
 
-    /// The value a field must have, if the selector pins it (for reads by name).
-    pub fn pinned(&self, field: &str) -> Option<&str> {
+    /// Returns the value that the selector requires a field to equal, if any. Used for reads by
+    /// name.
+    pub fn requires_exact_match(&self, field: &str) -> Option<&str> {
         self.requirements.iter().find(|r| r.equals && r.field == field).map(|r| r.value.as_str())
     }
 
-    /// Whether it has no requirements.
+    /// Returns whether the selector has no requirements.
     pub fn is_empty(&self) -> bool {
         self.requirements.is_empty()
     }
@@ -92,7 +99,9 @@ impl FieldSelector {
 
 fn split_terms(text: &str) -> Vec<&str> {
     let mut out = Vec::new();
-    let (mut start, mut escaped) = (0, false);
+    let mut start = 0;
+    let mut escaped = false;
+
     for (i, c) in text.char_indices() {
         match c {
             _ if escaped => escaped = false,
@@ -104,6 +113,7 @@ fn split_terms(text: &str) -> Vec<&str> {
             _ => {}
         }
     }
+
     out.push(&text[start..]);
     out
 }
@@ -127,14 +137,16 @@ fn unescape(text: &str) -> Option<String> {
             c => out.push(c),
         }
     }
+
     Some(out)
 }
 
-/// The text of a selectable field in an object.
-pub fn field_text(resource: &Resource, object: &Value, label: &str) -> String {
+/// Returns the value of a selectable field as a string.
+pub fn field_value(resource: &Resource, object: &Value, label: &str) -> String {
     let Some(field) = resource.selectable.iter().find(|f| f.label == label) else {
         return String::new();
     };
+
     for path in &field.paths {
         let found = path.iter().try_fold(object, |v, key| v.get(key));
         match found {
@@ -147,7 +159,8 @@ pub fn field_text(resource: &Resource, object: &Value, label: &str) -> String {
             _ => {}
         }
     }
-    // What is absent reads as the zero value of its type.
+
+    // An absent field reads as the zero value of its type.
     match field.paths.first().and_then(|p| shape_at(resource, p)) {
         Some("bool") => "false".to_owned(),
         Some("int") => "0".to_owned(),
@@ -167,6 +180,7 @@ fn shape_at(resource: &Resource, path: &[apimachinery::schema::Str]) -> Option<&
             _ => return None,
         }
     }
+
     None
 }
 
@@ -177,7 +191,7 @@ mod tests {
     #[test]
     fn field_selectors_parse() {
         let s = FieldSelector::parse("a=b\\,c,d!=e").unwrap();
-        assert_eq!(s.pinned("a"), Some("b,c"));
+        assert_eq!(s.requires_exact_match("a"), Some("b,c"));
         assert!(!s.requirements[1].equals);
         assert!(FieldSelector::parse("abc").is_err());
     }

@@ -1,16 +1,15 @@
-//! What a Kubernetes object is: kinds, schemas, codecs, patches, selectors; pure code.
+//! The Kubernetes API model: built-in resources, defaulting, validation and update strategies.
 //!
-//! - `object` is the tree all else walks, `meta` its metadata, `schema` what its fields are.
-//! - `catalog` is the table of resources; a row names schema, columns, rules.
-//! - `codec` reads and writes JSON, YAML and protobuf; `defaults` completes what was read.
-//! - `rules` validate, `strategy` says what a write may touch.
-//! - `patch` has the four patches and the record of who owns which field.
-//! - `cel` evaluates expressions of clients.
-//! - `selector`, `quantity`, `intstr`, `time` and `name` parse the small formats.
-//! - `columns` makes table rows, `openapi` and `crd` schemas for clients and from clients.
-//! - `error` is what any of it fails with.
+//! - `catalog` lists the served resources with their schema, table columns and validators.
+//! - `defaults` applies defaults to decoded objects, and `conversion` converts between versions.
+//! - `validation` checks objects, and `strategy` decides which fields a write may change.
+//! - `openapi` generates the OpenAPI documents, and `crd` handles CustomResourceDefinition schemas.
+//! - `pod_security` and `quota` evaluate the Pod Security Standards and ResourceQuota usage.
 //!
-//! There is no clock, no randomness and no I/O here: times and random bytes are arguments.
+//! The object tree, codecs, patches and selectors are in the `apimachinery` crate, and the
+//! expression language is in `cel`.
+//!
+//! This crate has no clock, randomness or I/O: callers pass in timestamps and random bytes.
 
 pub mod apiextensions;
 pub mod catalog;

@@ -1,6 +1,6 @@
-//! Builds the OpenAPI v3 documents from catalogue and schema.
+//! Generates the OpenAPI v3 documents from the resource catalog and the schemas.
 //!
-//! Pure functions; who serves them caches the result and its hash.
+//! These are pure functions. The API server caches the results and their hashes.
 
 use std::collections::BTreeMap;
 
@@ -11,97 +11,99 @@ use apimachinery::value::{Map, Value};
 
 mod gnostic;
 mod swagger;
-pub use gnostic::encoded;
-pub use swagger::swagger;
+
+pub use gnostic::v2_protobuf;
+pub use swagger::v2_document;
 
 const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1";
-const SCHEMAS: &str = "#/components/schemas/";
+const SCHEMA_REF_PREFIX: &str = "#/components/schemas/";
 
-/// What `kubectl explain` says of fields that all objects have. Clients look for how these begin.
-const TEXTS: [(&str, &str); 14] = [
-    (
-        "annotations",
-        "Annotations are notes that programs keep with an object; nothing selects by them.",
-    ),
-    ("apiVersion", "APIVersion defines in which version of the API the object is written."),
+/// The `kubectl explain` descriptions of the fields that all objects share. Clients match on how
+/// these begin.
+const COMMON_FIELD_DESCRIPTIONS: [(&str, &str); 14] = [
+    ("annotations", "Annotations hold arbitrary metadata for tools. Selectors cannot match them."),
+    ("apiVersion", "APIVersion defines the API group and version that the object is written in."),
     (
         "creationTimestamp",
-        "CreationTimestamp is a timestamp that says when the server made the object.",
+        "CreationTimestamp is a timestamp that the server sets when it creates the object.",
     ),
-    ("deletionGracePeriodSeconds", "How long the object may take to end after it was asked to."),
-    ("deletionTimestamp", "When the object is to be gone, once somebody has deleted it."),
-    ("finalizers", "Whoever has to clean up before the object may go."),
-    ("generateName", "What the name begins with, if the server is to choose the rest."),
-    ("kind", "Kind says what the object is, as `Pod`."),
-    ("labels", "Labels say what the object belongs to; selectors go by them."),
-    ("metadata", "Standard object's metadata: its name, labels and what else all objects have."),
-    (
-        "name",
-        "Name is what tells the object from others of its kind, in its namespace if it has one.",
-    ),
-    ("namespace", "Namespace is where the object lives; some kinds have none."),
-    ("ownerReferences", "Objects this one belongs to, and goes with."),
-    ("uid", "UID is the object's own, and never another one's, not even under the same name."),
+    ("deletionGracePeriodSeconds", "Seconds that the object has to terminate after deletion."),
+    ("deletionTimestamp", "The deadline for graceful deletion. Set by a delete request."),
+    ("finalizers", "Cleanup steps that must finish before the object is removed."),
+    ("generateName", "A name prefix to which the server appends a random suffix."),
+    ("kind", "Kind is the object's type, such as `Pod`."),
+    ("labels", "Labels are key-value pairs that selectors match."),
+    ("metadata", "Standard object's metadata, such as the name and labels."),
+    ("name", "Name identifies the object among those of its kind and namespace."),
+    ("namespace", "Namespace contains the object. Cluster-scoped kinds have none."),
+    ("ownerReferences", "The object's owners. It is garbage collected once all of them are gone."),
+    ("uid", "UID is unique across all objects, including earlier ones with the same name."),
 ];
 
-fn text_of(field: &str) -> Option<&'static str> {
-    TEXTS.iter().find(|(name, _)| *name == field).map(|(_, text)| *text)
+fn common_field_description(field: &str) -> Option<&'static str> {
+    COMMON_FIELD_DESCRIPTIONS.iter().find(|(name, _)| *name == field).map(|(_, text)| *text)
 }
 
-/// The path of a group and version: `api/v1` or `apis/apps/v1`.
-pub fn path_of(group: &str, version: &str) -> String {
+/// Returns the path of a group version: `api/v1` or `apis/apps/v1`.
+pub fn group_version_path(group: &str, version: &str) -> String {
     if group.is_empty() { format!("api/{version}") } else { format!("apis/{group}/{version}") }
 }
 
-/// The v3 index: each document's path and relative URL. `hash` gives the hash of the document at a path.
-pub fn index(catalog: &Catalog, hash: &dyn Fn(&str) -> String) -> Value {
+/// Builds the v3 discovery index, which maps each path to its document's URL. `hash` returns the
+/// hash of the document at a path.
+pub fn v3_index(catalog: &Catalog, hash: &dyn Fn(&str) -> String) -> Value {
     let mut paths = Map::new();
     let mut add = |path: &str| {
         let url = format!("/openapi/v3/{path}?hash={}", hash(path));
         paths.insert(path, json!({ "serverRelativeURL": url }));
     };
+
     for fixed in [".well-known/openid-configuration", "api", "apis", "openid/v1/jwks", "version"] {
         add(fixed);
     }
+
     for group in catalog.groups() {
         if !group.name.is_empty() {
             add(&format!("apis/{}", group.name));
         }
         for version in &group.versions {
-            add(&path_of(&group.name, version));
+            add(&group_version_path(&group.name, version));
         }
     }
+
     json!({ "paths": serde_json::Value::from(&Value::Object(paths)) })
 }
 
-/// The document of one group and version.
-pub fn document(catalog: &Catalog, group: &str, version: &str) -> Value {
-    let mut parts = Parts::default();
-    let base = format!("/{}", path_of(group, version));
-    parts.paths.insert(format!("{base}/"), json!({"get": {"operationId": "getAPIResources"}}));
-    for resource in catalog.of_version(group, version) {
-        parts.resource(&base, resource);
+/// Builds the OpenAPI v3 document of one group version.
+pub fn v3_document(catalog: &Catalog, group: &str, version: &str) -> Value {
+    let mut builder = DocumentBuilder::default();
+    let base = format!("/{}", group_version_path(group, version));
+    builder.paths.insert(format!("{base}/"), json!({"get": {"operationId": "getAPIResources"}}));
+
+    for resource in catalog.resources_in_version(group, version) {
+        builder.add_resource(&base, resource);
     }
     for name in ["Status", "DeleteOptions", "Patch", "APIResourceList"] {
-        parts.need(&format!("{META}.{name}"));
+        builder.add_type(&format!("{META}.{name}"));
     }
-    parts.finish()
+
+    builder.finish()
 }
 
-/// The documents of paths that are no group and version (`version`, `api`, …): empty of operations.
-pub fn plain_document(path: &str) -> Value {
-    let mut parts = Parts::default();
-    parts.paths.insert(format!("/{path}/"), json!({"get": {}}));
-    parts.finish()
+/// Builds the stub document for a path that is not a group version, such as `version` or `api`.
+pub fn stub_document(path: &str) -> Value {
+    let mut builder = DocumentBuilder::default();
+    builder.paths.insert(format!("/{path}/"), json!({"get": {}}));
+    builder.finish()
 }
 
 #[derive(Default)]
-struct Parts {
+struct DocumentBuilder {
     paths: BTreeMap<String, Value>,
     schemas: BTreeMap<String, Value>,
 }
 
-impl Parts {
+impl DocumentBuilder {
     fn finish(self) -> Value {
         let mut out =
             json!({"openapi": "3.0.0", "info": {"title": "Kubernetes", "version": "v1.36.0"}});
@@ -110,42 +112,54 @@ impl Parts {
         out
     }
 
-    /// Adds a built-in type and all it refers to.
-    fn need(&mut self, name: &str) {
+    /// Adds a built-in type and every type that it references.
+    fn add_type(&mut self, name: &str) {
         if self.schemas.contains_key(name) {
             return;
         }
-        if let Some(special) = special(name) {
+
+        if let Some(special) = special_schema(name) {
             self.schemas.insert(name.to_owned(), special);
-        } else if let Some(ty) = schema::find(name) {
+        } else if let Some(ty) = schema::find_type(name) {
+            // Insert a placeholder first, to stop the recursion on self-referential types.
             self.schemas.insert(name.to_owned(), Value::Null);
-            let v = type_schema(ty, &mut |n| self.need(n));
+            let v = type_schema(ty, &mut |n| self.add_type(n));
             self.schemas.insert(name.to_owned(), v);
         }
     }
 
-    fn resource(&mut self, base: &str, r: &Resource) {
-        let name = if r.custom {
-            let name = format!("{}.{}.{}", reversed(&r.group), r.version, r.kind);
-            self.custom(&name, r);
+    /// Adds the schemas and the paths of a resource and its subresources.
+    fn add_resource(&mut self, base: &str, resource: &Resource) {
+        let name = if resource.custom {
+            let name = format!(
+                "{}.{}.{}",
+                reverse_domain(&resource.group),
+                resource.version,
+                resource.kind
+            );
+            self.add_custom_resource(&name, resource);
+
             name
         } else {
-            self.need(&r.schema.name);
-            self.need(&format!("{}List", r.schema.name));
-            r.schema.name.to_string()
+            self.add_type(&resource.schema.name);
+            self.add_type(&format!("{}List", resource.schema.name));
+            resource.schema.name.to_string()
         };
+
         let list = format!("{name}List");
-        let plain = format!("{base}/{}", r.plural);
-        let (collection, item) = if r.namespaced {
-            let path = format!("{base}/namespaces/{{namespace}}/{}", r.plural);
+        let plain = format!("{base}/{}", resource.plural);
+        let (collection, item) = if resource.namespaced {
+            let path = format!("{base}/namespaces/{{namespace}}/{}", resource.plural);
             (path.clone(), format!("{path}/{{name}}"))
         } else {
             (plain.clone(), format!("{plain}/{{name}}"))
         };
-        let op = |verb, suffix: &str| operation(r, verb, suffix, &name, &list);
-        let mut on_list = Map::new();
-        let mut on_item = Map::new();
-        for (verb, method, of_item) in [
+
+        let op = |verb, suffix: &str| build_operation(resource, verb, suffix, &name, &list);
+        let mut collection_ops = Map::new();
+        let mut item_ops = Map::new();
+
+        for (verb, method, is_item_op) in [
             ("list", "get", false),
             ("create", "post", false),
             ("deletecollection", "delete", false),
@@ -154,32 +168,37 @@ impl Parts {
             ("patch", "patch", true),
             ("delete", "delete", true),
         ] {
-            if r.has_verb(verb) {
-                let target = if of_item { &mut on_item } else { &mut on_list };
+            if resource.has_verb(verb) {
+                let target = if is_item_op { &mut item_ops } else { &mut collection_ops };
                 target.insert(method, op(verb, ""));
             }
         }
+
         let parameters = |item: bool| {
             let mut list = Vec::new();
-            if r.namespaced {
+            if resource.namespaced {
                 list.push(parameter("namespace", "path", "string"));
             }
             if item {
                 list.insert(0, parameter("name", "path", "string"));
             }
+
             Value::Array(list)
         };
-        on_list.insert("parameters", parameters(false));
-        self.paths.insert(collection, Value::Object(on_list));
-        if !on_item.is_empty() {
-            on_item.insert("parameters", parameters(true));
-            self.paths.insert(item.clone(), Value::Object(on_item));
+        collection_ops.insert("parameters", parameters(false));
+        self.paths.insert(collection, Value::Object(collection_ops));
+
+        if !item_ops.is_empty() {
+            item_ops.insert("parameters", parameters(true));
+            self.paths.insert(item.clone(), Value::Object(item_ops));
         }
-        if r.namespaced && r.has_verb("list") {
+
+        if resource.namespaced && resource.has_verb("list") {
             let all = json!({"get": serde_json::Value::from(&op("listall", ""))});
             self.paths.insert(plain, all);
         }
-        for s in &r.subresources {
+
+        for s in &resource.subresources {
             let mut ops = Map::new();
             for (verb, method) in [
                 ("get", "get"),
@@ -192,48 +211,58 @@ impl Parts {
                     ops.insert(method, op(verb, &s.name));
                 }
             }
+
             ops.insert("parameters", parameters(true));
             self.paths.insert(format!("{item}/{}", s.name), Value::Object(ops));
         }
     }
 
-    fn custom(&mut self, name: &str, r: &Resource) {
-        self.need(&format!("{META}.ObjectMeta"));
-        self.need(&format!("{META}.ListMeta"));
-        let gvk = gvk(&r.group, &r.version, &r.kind);
-        let mut v = r.schema.openapi.clone();
-        if !v.has("type") {
-            v.set("type", "object");
+    /// Adds the schemas of a custom resource and its list.
+    fn add_custom_resource(&mut self, name: &str, resource: &Resource) {
+        self.add_type(&format!("{META}.ObjectMeta"));
+        self.add_type(&format!("{META}.ListMeta"));
+
+        let gvk = gvk(&resource.group, &resource.version, &resource.kind);
+        let mut schema = resource.schema.openapi.clone();
+        if !schema.has("type") {
+            schema.set("type", "object");
         }
-        if v["properties"].is_null() && !v.has("x-kubernetes-preserve-unknown-fields") {
-            v.set("properties", Value::object());
+        if schema["properties"].is_null() && !schema.has("x-kubernetes-preserve-unknown-fields") {
+            schema.set("properties", Value::object());
         }
+
         for key in ["apiVersion", "kind"] {
-            v.set_at(&["properties", key], json!({"type": "string", "description": text_of(key)}));
+            schema.set_at(
+                &["properties", key],
+                json!({"type": "string", "description": common_field_description(key)}),
+            );
         }
+
         let meta = json!({
-            "allOf": [{"$ref": format!("{SCHEMAS}{META}.ObjectMeta")}], "description": text_of("metadata"),
+            "allOf": [{"$ref": format!("{SCHEMA_REF_PREFIX}{META}.ObjectMeta")}], "description": common_field_description("metadata"),
         });
-        v.set_at(&["properties", "metadata"], meta);
-        v.set("x-kubernetes-group-version-kind", vec![gvk]);
-        self.schemas.insert(name.to_owned(), v);
+        schema.set_at(&["properties", "metadata"], meta);
+        schema.set("x-kubernetes-group-version-kind", vec![gvk]);
+        self.schemas.insert(name.to_owned(), schema);
+
         let mut list = json!({
             "type": "object",
             "required": ["items"],
             "properties": {
                 "apiVersion": {"type": "string"},
                 "kind": {"type": "string"},
-                "items": {"type": "array", "items": {"$ref": format!("{SCHEMAS}{name}")}},
-                "metadata": {"allOf": [{"$ref": format!("{SCHEMAS}{META}.ListMeta")}]},
+                "items": {"type": "array", "items": {"$ref": format!("{SCHEMA_REF_PREFIX}{name}")}},
+                "metadata": {"allOf": [{"$ref": format!("{SCHEMA_REF_PREFIX}{META}.ListMeta")}]},
             },
         });
-        let list_gvk = self::gvk(&r.group, &r.version, &r.list_kind);
+
+        let list_gvk = self::gvk(&resource.group, &resource.version, &resource.list_kind);
         list.set("x-kubernetes-group-version-kind", vec![list_gvk]);
         self.schemas.insert(format!("{name}List"), list);
     }
 }
 
-fn reversed(group: &str) -> String {
+fn reverse_domain(group: &str) -> String {
     group.rsplit('.').collect::<Vec<_>>().join(".")
 }
 
@@ -241,16 +270,18 @@ fn gvk(group: &str, version: &str, kind: &str) -> Value {
     json!({"group": group, "version": version, "kind": kind})
 }
 
-fn parameter(name: &str, place: &str, kind: &str) -> Value {
-    let mut p = json!({"name": name, "in": place, "schema": {"type": kind, "uniqueItems": true}});
-    if place == "path" {
+fn parameter(name: &str, location: &str, kind: &str) -> Value {
+    let mut p =
+        json!({"name": name, "in": location, "schema": {"type": kind, "uniqueItems": true}});
+    if location == "path" {
         p.set("required", true);
     }
+
     p
 }
 
-/// Types whose JSON form is not their fields.
-fn special(name: &str) -> Option<Value> {
+/// Returns the schema of a type with custom JSON marshalling.
+fn special_schema(name: &str) -> Option<Value> {
     Some(match name.rsplit('.').next()? {
         "Quantity" => json!({"oneOf": [{"type": "string"}, {"type": "number"}]}),
         "IntOrString" => {
@@ -266,24 +297,28 @@ fn special(name: &str) -> Option<Value> {
     })
 }
 
-/// The OpenAPI form of a built-in type; `need` hears of each type it refers to.
-pub fn type_schema(ty: &Type, need: &mut dyn FnMut(&str)) -> Value {
+/// Builds the OpenAPI schema of a built-in type. `on_reference` is called for each type that it
+/// references.
+pub fn type_schema(ty: &Type, on_reference: &mut dyn FnMut(&str)) -> Value {
     let mut out = json!({"type": "object"});
     let mut required: Vec<&Field> = ty.fields.iter().filter(|f| f.required).collect();
     required.sort_by(|a, b| a.numbers.cmp(&b.numbers));
+
     if !required.is_empty() {
         let names: Vec<Value> = required.iter().map(|f| Value::from(f.name.as_ref())).collect();
         out.set("required", names);
     }
+
     let mut properties = Map::with_capacity(ty.fields.len());
     let common = ty.name.ends_with(".ObjectMeta") || ty.gvk.is_some();
     for f in ty.fields.iter() {
-        let mut field = field_schema(f, need);
-        if let Some(text) = text_of(&f.name).filter(|_| common) {
+        let mut field = field_schema(f, on_reference);
+        if let Some(text) = common_field_description(&f.name).filter(|_| common) {
             field.set("description", text);
         }
         properties.insert(f.name.as_ref(), field);
     }
+
     if !properties.is_empty() {
         out.set("properties", properties);
     }
@@ -293,71 +328,80 @@ pub fn type_schema(ty: &Type, need: &mut dyn FnMut(&str)) -> Value {
     if let Some((group, version, kind)) = &ty.gvk {
         out.set("x-kubernetes-group-version-kind", vec![gvk(group, version, kind)]);
     }
+
     out
 }
 
-fn field_schema(f: &Field, need: &mut dyn FnMut(&str)) -> Value {
-    let mut v = shape_schema(&f.shape, &f.name, need);
-    let reference = v.has("$ref");
+fn field_schema(field: &Field, on_reference: &mut dyn FnMut(&str)) -> Value {
+    let mut schema = shape_schema(&field.shape, &field.name, on_reference);
+    let reference = schema.has("$ref");
     if reference {
         let mut all = Value::object();
-        all.set("allOf", vec![v]);
-        v = all;
+        all.set("allOf", vec![schema]);
+        schema = all;
     }
-    if !f.default.is_empty() {
-        v.set(
+
+    if !field.default.is_empty() {
+        schema.set(
             "default",
-            apimachinery::codec::json::parse(f.default.as_bytes()).unwrap_or_default(),
+            apimachinery::codec::json::parse(field.default.as_bytes()).unwrap_or_default(),
         );
-    } else if f.keep {
-        match &f.shape {
-            Shape::Object(_) if !f.pointer => v.set("default", Value::object()),
-            Shape::String if f.required => v.set("default", ""),
-            Shape::Bool if f.required => v.set("default", false),
-            Shape::Int32 | Shape::Int64 if f.required => v.set("default", 0_i64),
+    } else if field.keep {
+        match &field.shape {
+            Shape::Object(_) if !field.pointer => schema.set("default", Value::object()),
+            Shape::String if field.required => schema.set("default", ""),
+            Shape::Bool if field.required => schema.set("default", false),
+            Shape::Int32 | Shape::Int64 if field.required => schema.set("default", 0_i64),
             _ => {}
         }
     }
-    if !f.values.is_empty() {
-        let values: Vec<Value> = f.values.iter().map(|s| Value::from(s.as_ref())).collect();
-        v.set("enum", values);
+
+    if !field.values.is_empty() {
+        let values: Vec<Value> = field.values.iter().map(|s| Value::from(s.as_ref())).collect();
+        schema.set("enum", values);
     }
-    match &f.list {
+
+    match &field.list {
         ListType::Map(keys) => {
-            v.set("x-kubernetes-list-type", "map");
+            schema.set("x-kubernetes-list-type", "map");
             let keys: Vec<Value> = keys.iter().map(|k| Value::from(k.as_ref())).collect();
-            v.set("x-kubernetes-list-map-keys", keys);
+            schema.set("x-kubernetes-list-map-keys", keys);
         }
-        ListType::Set => v.set("x-kubernetes-list-type", "set"),
-        ListType::Atomic if f.declared_atomic => v.set("x-kubernetes-list-type", "atomic"),
+        ListType::Set => schema.set("x-kubernetes-list-type", "set"),
+        ListType::Atomic if field.declared_atomic => schema.set("x-kubernetes-list-type", "atomic"),
         ListType::Atomic => {}
     }
-    if f.atomic {
-        v.set("x-kubernetes-map-type", "atomic");
-    } else if f.granular {
-        v.set("x-kubernetes-map-type", "granular");
+
+    if field.atomic {
+        schema.set("x-kubernetes-map-type", "atomic");
+    } else if field.granular {
+        schema.set("x-kubernetes-map-type", "granular");
     }
-    let strategy = match (f.patch_merge, f.patch_retain_keys) {
+
+    let strategy = match (field.patch_merge, field.patch_retain_keys) {
         (true, true) => "merge,retainKeys",
         (true, false) => "merge",
         (false, true) => "retainKeys",
-        (false, false) if f.patch_replace => "replace",
+        (false, false) if field.patch_replace => "replace",
         (false, false) => "",
     };
+
     if !strategy.is_empty() {
-        v.set("x-kubernetes-patch-strategy", strategy);
+        schema.set("x-kubernetes-patch-strategy", strategy);
     }
-    if !f.merge_key.is_empty() {
-        v.set("x-kubernetes-patch-merge-key", f.merge_key.as_ref());
+    if !field.merge_key.is_empty() {
+        schema.set("x-kubernetes-patch-merge-key", field.merge_key.as_ref());
     }
-    v
+
+    schema
 }
 
-fn shape_schema(shape: &Shape, name: &str, need: &mut dyn FnMut(&str)) -> Value {
+fn shape_schema(shape: &Shape, name: &str, on_reference: &mut dyn FnMut(&str)) -> Value {
     let mut reference = |target: &str| {
-        need(target);
-        json!({ "$ref": format!("{SCHEMAS}{target}") })
+        on_reference(target);
+        json!({ "$ref": format!("{SCHEMA_REF_PREFIX}{target}") })
     };
+
     match shape {
         Shape::String | Shape::Duration => json!({"type": "string"}),
         Shape::Bool => json!({"type": "boolean"}),
@@ -376,27 +420,35 @@ fn shape_schema(shape: &Shape, name: &str, need: &mut dyn FnMut(&str)) -> Value 
         Shape::Object(ty) => reference(&ty.name),
         Shape::List(item) => {
             let mut v = json!({"type": "array"});
-            v.set("items", shape_schema(&item.shape, "", need));
+            v.set("items", shape_schema(&item.shape, "", on_reference));
             v
         }
         Shape::Map(item) => {
             let mut v = json!({"type": "object"});
-            v.set("additionalProperties", shape_schema(&item.shape, "", need));
+            v.set("additionalProperties", shape_schema(&item.shape, "", on_reference));
             v
         }
     }
 }
 
-const MEDIA: [&str; 3] =
+const MEDIA_TYPES: [&str; 3] =
     ["application/json", "application/yaml", "application/vnd.kubernetes.protobuf"];
 
-fn content(schema: &str, kinds: &[&str]) -> Value {
-    let body = json!({"schema": {"$ref": format!("{SCHEMAS}{schema}")}});
-    Value::Object(kinds.iter().map(|k| (*k, body.clone())).collect())
+fn content(schema: &str, media_types: &[&str]) -> Value {
+    let body = json!({"schema": {"$ref": format!("{SCHEMA_REF_PREFIX}{schema}")}});
+    Value::Object(media_types.iter().map(|k| (*k, body.clone())).collect())
 }
 
-fn operation(r: &Resource, verb: &str, subresource: &str, name: &str, list: &str) -> Value {
-    let (word, action) = match verb {
+/// Builds the OpenAPI operation for one verb. The pseudo-verb `listall` lists across all
+/// namespaces.
+fn build_operation(
+    resource: &Resource,
+    verb: &str,
+    subresource: &str,
+    name: &str,
+    list: &str,
+) -> Value {
+    let (id_prefix, action) = match verb {
         "get" => ("read", "get"),
         "list" | "listall" => ("list", "list"),
         "create" => ("create", if subresource.is_empty() { "post" } else { "connect" }),
@@ -405,6 +457,7 @@ fn operation(r: &Resource, verb: &str, subresource: &str, name: &str, list: &str
         "deletecollection" => ("delete", "deletecollection"),
         _ => ("delete", "delete"),
     };
+
     let action = if verb == "create"
         && !matches!(subresource, "" | "exec" | "attach" | "portforward" | "proxy")
     {
@@ -412,37 +465,43 @@ fn operation(r: &Resource, verb: &str, subresource: &str, name: &str, list: &str
     } else {
         action
     };
-    let group: String = match r.group.as_ref() {
+
+    let group: String = match resource.group.as_ref() {
         "" => "Core".to_owned(),
-        g => g.strip_suffix(".k8s.io").unwrap_or(g).split('.').map(capital).collect(),
+        g => g.strip_suffix(".k8s.io").unwrap_or(g).split('.').map(capitalize).collect(),
     };
-    let scope = if r.namespaced && verb != "listall" { "Namespaced" } else { "" };
+
+    let scope = if resource.namespaced && verb != "listall" { "Namespaced" } else { "" };
     let collection = if verb == "deletecollection" { "Collection" } else { "" };
-    let everywhere = if verb == "listall" { "ForAllNamespaces" } else { "" };
+    let all_namespaces = if verb == "listall" { "ForAllNamespaces" } else { "" };
+
     let id = format!(
-        "{word}{group}{}{collection}{scope}{}{}{everywhere}",
-        capital(&r.version),
-        r.kind,
-        capital(subresource)
+        "{id_prefix}{group}{}{collection}{scope}{}{}{all_namespaces}",
+        capitalize(&resource.version),
+        resource.kind,
+        capitalize(subresource)
     );
+
     let mut op = json!({"operationId": id, "x-kubernetes-action": action});
-    let sub = r.subresource(subresource).filter(|s| !s.kind.is_empty());
+    let sub = resource.subresource(subresource).filter(|s| !s.kind.is_empty());
     let kind = match sub {
         Some(s) if !s.version.is_empty() => gvk(&s.group, &s.version, &s.kind),
-        Some(s) => gvk(&r.group, &r.version, &s.kind),
-        None => gvk(&r.group, &r.version, &r.kind),
+        Some(s) => gvk(&resource.group, &resource.version, &s.kind),
+        None => gvk(&resource.group, &resource.version, &resource.kind),
     };
     op.set("x-kubernetes-group-version-kind", kind);
-    op.set("parameters", parameters(verb));
-    let answer = match verb {
+    op.set("parameters", query_parameters(verb));
+
+    let response_type = match verb {
         "list" | "listall" => list,
         "deletecollection" | "delete" => "io.k8s.apimachinery.pkg.apis.meta.v1.Status",
         _ => name,
     };
+
     let body = match verb {
         "create" | "update" => Some(content(name, &["*/*"])),
         "patch" => {
-            let kinds: &[&str] = if r.custom {
+            let media_types: &[&str] = if resource.custom {
                 &[
                     "application/apply-patch+yaml",
                     "application/json-patch+json",
@@ -456,32 +515,36 @@ fn operation(r: &Resource, verb: &str, subresource: &str, name: &str, list: &str
                     "application/strategic-merge-patch+json",
                 ]
             };
-            Some(content(&format!("{META}.Patch"), kinds))
+
+            Some(content(&format!("{META}.Patch"), media_types))
         }
         "delete" | "deletecollection" => Some(content(&format!("{META}.DeleteOptions"), &["*/*"])),
         _ => None,
     };
+
     if let Some(body) = body {
         op.set_at(&["requestBody", "content"], body);
     }
+
     let mut responses = Map::new();
     let codes: &[&str] = if verb == "create" { &["200", "201", "202"] } else { &["200"] };
     for code in codes {
-        let mut answer_body = json!({"description": "OK"});
-        answer_body.set("content", content(answer, &MEDIA));
-        responses.insert(*code, answer_body);
+        let mut response = json!({"description": "OK"});
+        response.set("content", content(response_type, &MEDIA_TYPES));
+        responses.insert(*code, response);
     }
+
     responses.insert("401", json!({"description": "Unauthorized"}));
     op.set("responses", responses);
     op
 }
 
-fn capital(s: &str) -> String {
+fn capitalize(s: &str) -> String {
     let mut chars = s.chars();
     chars.next().map(|c| c.to_ascii_uppercase().to_string() + chars.as_str()).unwrap_or_default()
 }
 
-fn parameters(verb: &str) -> Value {
+fn query_parameters(verb: &str) -> Value {
     let names: &[(&str, &str)] = match verb {
         "list" | "listall" => &[
             ("allowWatchBookmarks", "boolean"),
@@ -518,6 +581,7 @@ fn parameters(verb: &str) -> Value {
         ],
         _ => &[("pretty", "string")],
     };
+
     Value::Array(names.iter().map(|(n, t)| parameter(n, "query", t)).collect())
 }
 
@@ -526,13 +590,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn documents_are_closed() {
+    fn every_schema_reference_resolves() {
         let catalog = Catalog::builtin();
         for g in catalog.groups() {
             for v in &g.versions {
-                let doc = document(&catalog, &g.name, v);
+                let doc = v3_document(&catalog, &g.name, v);
                 let text = doc.to_string();
-                for part in text.split(SCHEMAS).skip(1) {
+                for part in text.split(SCHEMA_REF_PREFIX).skip(1) {
                     let name = part.split('"').next().unwrap();
                     assert!(doc["components"]["schemas"].has(name), "{name}");
                 }
@@ -541,16 +605,18 @@ mod tests {
     }
 
     #[test]
-    fn fields_carry_their_merge_rules() {
-        let doc = document(&Catalog::builtin(), "", "v1");
+    fn fields_carry_list_and_patch_extensions() {
+        let doc = v3_document(&Catalog::builtin(), "", "v1");
         let ports =
             &doc["components"]["schemas"]["io.k8s.api.core.v1.Container"]["properties"]["ports"];
+
         assert_eq!(
             *ports,
             json!({"items": {"$ref": "#/components/schemas/io.k8s.api.core.v1.ContainerPort"}, "type": "array",
                 "x-kubernetes-list-map-keys": ["containerPort", "protocol"], "x-kubernetes-list-type": "map",
                 "x-kubernetes-patch-merge-key": "containerPort", "x-kubernetes-patch-strategy": "merge"})
         );
+
         let log =
             &doc["paths"]["/api/v1/namespaces/{namespace}/pods/{name}/log"]["get"]["operationId"];
         assert_eq!(log.text(), "readCoreV1NamespacedPodLog");

@@ -1,10 +1,12 @@
-//! Table columns and cells, as `kubectl get` shows them.
+//! Server-side printing: the `Table` columns and cells that `kubectl get` shows.
 //!
-//! A built-in row names its columns in one line of text and one function for its cells; a custom one has a JSONPath
-//! per column.
+//! A built-in resource lists its columns in one string and has one function for its cells. A custom
+//! resource has a JSONPath per column.
+//!
+//! Upstream: `pkg/printers/internalversion`.
 
 use crate::catalog::Resource;
-use apimachinery::jsonpath::Path;
+use apimachinery::jsonpath::JsonPath;
 use apimachinery::schema::Str;
 use apimachinery::time::{self, Timestamp};
 use apimachinery::value::{Map, Value};
@@ -14,91 +16,96 @@ pub mod core;
 pub mod other_groups;
 pub mod workloads;
 
-/// The cells of an object, one for each column.
-pub type Cells = fn(&Value, Timestamp) -> Vec<Value>;
+/// Computes the cells of an object at the given time, one per column.
+pub type CellsFn = fn(&Value, Timestamp) -> Vec<Value>;
 
-/// One column of a table.
+/// A `TableColumnDefinition`.
 #[derive(Clone, Debug)]
 pub struct Column {
-    /// Heading.
+    /// The column heading.
     pub name: Str,
-    /// `string`, `integer`, `date`, …
+    /// The OpenAPI type, such as `string`, `integer` or `date`.
     pub kind: Str,
     /// `name` for the name column.
     pub format: Str,
-    /// What it means.
+    /// A human-readable description.
     pub description: Str,
-    /// 0 is always shown, more only in wide output.
+    /// 0 is always shown. Higher values appear only in wide output.
     pub priority: i64,
-    /// Where a custom column finds its cell.
-    pub path: Option<Path>,
+    /// The JSONPath of a custom resource's column.
+    pub path: Option<JsonPath>,
 }
 
-/// Reads columns from their line: `Name, Ready, Desired:integer, IP*`, where `*` marks wide ones and `!` further names.
-pub fn parse(line: &'static str) -> Vec<Column> {
-    line.split(", ").filter(|c| !c.is_empty()).map(column).collect()
+/// Parses a column list such as `Name, Ready, Desired:integer, IP*`. A trailing `*` marks a wide
+/// column, and `!` gives a column the `name` format.
+pub fn parse_columns(line: &'static str) -> Vec<Column> {
+    line.split(", ").filter(|c| !c.is_empty()).map(parse_column).collect()
 }
 
-fn column(text: &'static str) -> Column {
+fn parse_column(text: &'static str) -> Column {
     let (text, wide) = match text.strip_suffix('*') {
         Some(text) => (text, 1),
         None => (text, 0),
     };
-    let (text, named) = match text.strip_suffix('!') {
+
+    let (text, is_name) = match text.strip_suffix('!') {
         Some(text) => (text, true),
         None => (text, text == "Name"),
     };
+
     let (name, kind) = text.split_once(':').unwrap_or((text, "string"));
     Column {
         name: name.into(),
         kind: kind.into(),
-        format: if named { "name".into() } else { "".into() },
+        format: if is_name { "name".into() } else { "".into() },
         description: "".into(),
         priority: wide,
         path: None,
     }
 }
 
-/// Columns of kinds that have none of their own.
-pub(crate) const PLAIN: &str = "Name, Created At:date";
+/// The columns of kinds that define none.
+pub(crate) const DEFAULT_COLUMNS: &str = "Name, Created At:date";
 
-/// Cells for `PLAIN`.
-pub(crate) fn plain(v: &Value, _: Timestamp) -> Vec<Value> {
-    vec![meta::name(v).into(), v["metadata"]["creationTimestamp"].clone()]
+/// Returns the cells for `DEFAULT_COLUMNS`.
+pub(crate) fn print_default(obj: &Value, _: Timestamp) -> Vec<Value> {
+    vec![meta::name(obj).into(), obj["metadata"]["creationTimestamp"].clone()]
 }
 
-/// Definitions of the columns of `resource`, as `Table.columnDefinitions`.
-pub fn definitions(resource: &Resource) -> Value {
-    let one = |c: &Column| {
+/// Returns the `Table.columnDefinitions` of `resource`.
+pub fn column_definitions(resource: &Resource) -> Value {
+    let to_definition = |c: &Column| {
         let mut m = Map::with_capacity(5);
         m.insert("name", c.name.as_ref());
         m.insert("type", c.kind.as_ref());
         m.insert("format", c.format.as_ref());
         m.insert("description", c.description.as_ref());
         m.insert("priority", c.priority);
+
         Value::Object(m)
     };
-    Value::Array(resource.columns.iter().map(one).collect())
+    Value::Array(resource.columns.iter().map(to_definition).collect())
 }
 
-/// The cells of one object.
-pub fn cells(resource: &Resource, object: &Value, now: Timestamp) -> Vec<Value> {
+/// Returns the cells of one object.
+pub fn table_cells(resource: &Resource, object: &Value, now: Timestamp) -> Vec<Value> {
     match resource.cells {
         Some(f) => f(object, now),
         None if resource.custom => {
             resource.columns.iter().map(|c| custom_cell(c, object, now)).collect()
         }
-        None => plain(object, now),
+        None => print_default(object, now),
     }
 }
 
-fn custom_cell(c: &Column, object: &Value, now: Timestamp) -> Value {
-    let Some(path) = &c.path else {
+fn custom_cell(column: &Column, object: &Value, now: Timestamp) -> Value {
+    let Some(path) = &column.path else {
         return Value::from(meta::name(object));
     };
+
     let found = path.find(object);
     let Some(first) = found.first() else { return Value::Null };
-    match (c.kind.as_ref(), *first) {
+    match (column.kind.as_ref(), *first) {
         ("integer", Value::Int(_)) | ("number", Value::Int(_) | Value::Float(_)) => {
             (*first).clone()
         }
@@ -115,64 +122,78 @@ fn custom_cell(c: &Column, object: &Value, now: Timestamp) -> Value {
     }
 }
 
-/// A whole row: cells and the object as the client asked for it (`metadata`, `object` or `none`).
-pub fn row(resource: &Resource, object: &Value, now: Timestamp, include: Include) -> Value {
+/// Builds a `TableRow`: the cells, plus as much of the object as `include` asks for.
+pub fn table_row(
+    resource: &Resource,
+    object: &Value,
+    now: Timestamp,
+    include: IncludeObject,
+) -> Value {
     let mut row = Map::with_capacity(2);
-    row.insert("cells", cells(resource, object, now));
+    row.insert("cells", table_cells(resource, object, now));
+
     match include {
-        Include::None => {}
-        Include::Metadata => {
-            row.insert("object", meta::partial(object));
+        IncludeObject::None => {}
+        IncludeObject::Metadata => {
+            row.insert("object", meta::to_partial_object_metadata(object));
         }
-        Include::Object => {
+        IncludeObject::Object => {
             row.insert("object", object.clone());
         }
     }
+
     Value::Object(row)
 }
 
-/// How much of the object goes into a row.
+/// The `includeObject` policy: how much of the object a row carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Include {
-    /// Nothing.
+pub enum IncludeObject {
+    /// No object.
     None,
-    /// Its metadata (the default).
+    /// The object's `PartialObjectMetadata` (the default).
     Metadata,
-    /// All of it.
+    /// The whole object.
     Object,
 }
 
-/// A table without rows.
-pub fn table(resource: &Resource, metadata: Value, rows: Vec<Value>, with_columns: bool) -> Value {
-    let columns = if with_columns { definitions(resource) } else { Value::Array(Vec::new()) };
-    let mut t = json!({"apiVersion": "meta.k8s.io/v1", "kind": "Table"});
-    t.set("metadata", metadata);
-    t.set("columnDefinitions", columns);
-    t.set("rows", rows);
-    t
+/// Builds a `Table`. The column definitions are empty unless `with_columns` is set.
+pub fn build_table(
+    resource: &Resource,
+    metadata: Value,
+    rows: Vec<Value>,
+    with_columns: bool,
+) -> Value {
+    let columns =
+        if with_columns { column_definitions(resource) } else { Value::Array(Vec::new()) };
+    let mut table = json!({"apiVersion": "meta.k8s.io/v1", "kind": "Table"});
+    table.set("metadata", metadata);
+    table.set("columnDefinitions", columns);
+    table.set("rows", rows);
+
+    table
 }
 
-/// Age by creation time.
-fn age(v: &Value, now: Timestamp) -> Value {
-    Value::from(time::age(meta::creation_timestamp(v), now))
+/// Returns the Age cell.
+fn age_cell(obj: &Value, now: Timestamp) -> Value {
+    Value::from(time::age(meta::creation_timestamp(obj), now))
 }
 
-/// The text, or `fallback` where there is none.
-fn or(v: &Value, fallback: &str) -> Value {
-    match v {
-        Value::Str(s) if !s.is_empty() => v.clone(),
-        Value::Int(_) | Value::Float(_) | Value::Bool(_) => Value::from(v.to_string()),
+/// Formats a scalar as a cell, or returns `fallback` if it is empty or missing.
+fn cell_or(value: &Value, fallback: &str) -> Value {
+    match value {
+        Value::Str(s) if !s.is_empty() => value.clone(),
+        Value::Int(_) | Value::Float(_) | Value::Bool(_) => Value::from(value.to_string()),
         _ => Value::from(fallback),
     }
 }
 
-/// A number, 0 where there is none.
-fn int(v: &Value) -> Value {
-    Value::Int(v.as_int().unwrap_or(0))
+/// Returns an integer cell, 0 if the value is missing.
+fn int_cell(value: &Value) -> Value {
+    Value::Int(value.as_int().unwrap_or(0))
 }
 
-/// Names of containers and their images, joined by commas.
-fn containers(spec: &Value) -> (Value, Value) {
+/// Returns the Containers and Images cells of a pod spec.
+fn container_cells(spec: &Value) -> (Value, Value) {
     let join = |key: &str| {
         let parts: Vec<&str> = spec["containers"].items().iter().map(|c| c[key].text()).collect();
         Value::from(parts.join(","))
@@ -180,20 +201,22 @@ fn containers(spec: &Value) -> (Value, Value) {
     (join("name"), join("image"))
 }
 
-/// A label selector as people write it; `<none>` for an empty one.
-fn selector(v: &Value) -> Value {
-    if v.is_null() {
+/// Formats a label selector, or `<none>` if it is empty.
+fn selector_cell(value: &Value) -> Value {
+    if value.is_null() {
         return Value::from("<none>");
     }
-    match apimachinery::selector::LabelSelector::from_object(v) {
+
+    match apimachinery::selector::LabelSelector::from_object(value) {
         Ok(s) if s.requirements.is_empty() => Value::from("<none>"),
         Ok(s) => Value::from(s.to_string()),
         Err(_) => Value::from("<error>"),
     }
 }
 
-/// A map of labels as `a=b,c=d`; `<none>` for an empty one.
-fn label_map(v: &Value) -> Value {
-    let parts: Vec<String> = v.members().map(|(k, v)| format!("{k}={}", v.text())).collect();
+/// Formats labels as `a=b,c=d`, or `<none>` if there are none.
+fn labels_cell(value: &Value) -> Value {
+    let parts: Vec<String> =
+        value.members().map(|(k, value)| format!("{k}={}", value.text())).collect();
     if parts.is_empty() { Value::from("<none>") } else { Value::from(parts.join(",")) }
 }

@@ -1,6 +1,7 @@
-//! What an object uses of a namespace's quotas, and which of them count it. Pure.
+//! ResourceQuota evaluators: computes an object's usage and matches quota scopes.
 //!
-//! Specified by <https://kubernetes.io/docs/concepts/policy/resource-quotas/>.
+//! See <https://kubernetes.io/docs/concepts/policy/resource-quotas/>. Upstream:
+//! `pkg/quota/v1/evaluator/core`.
 
 use std::collections::BTreeMap;
 
@@ -8,11 +9,11 @@ use apimachinery::meta;
 use apimachinery::quantity::Quantity;
 use apimachinery::value::Value;
 
-/// Amounts by resource name.
+/// Quantities by quota resource name.
 pub type Usage = BTreeMap<String, Quantity>;
 
-/// Kinds that are counted by their bare name as well.
-const PLAIN: [&str; 7] = [
+/// Core resources that are counted under their bare name as well as under `count/`.
+const LEGACY_COUNTED: [&str; 7] = [
     "configmaps",
     "persistentvolumeclaims",
     "pods",
@@ -21,41 +22,49 @@ const PLAIN: [&str; 7] = [
     "secrets",
     "services",
 ];
-/// What every container has to name if a quota limits it.
-const DEMANDED: [&str; 6] =
+
+/// Resources that every container must specify if a quota limits them.
+const REQUIRED_RESOURCES: [&str; 6] =
     ["cpu", "limits.cpu", "limits.memory", "memory", "requests.cpu", "requests.memory"];
 
-/// After the name of a device class: how many of its devices are claimed.
-const DEVICES: &str = ".deviceclass.resource.k8s.io/devices";
-/// The most that a request for all devices can get.
-const DEVICES_MAX: i64 = 32;
+/// The suffix after a DeviceClass name, for the number of claimed devices.
+const DEVICE_CLASS_SUFFIX: &str = ".deviceclass.resource.k8s.io/devices";
 
-/// What an object of this resource uses.
-pub fn usage(group: &str, plural: &str, object: &Value) -> Usage {
+/// The maximum number of devices that a request with `allocationMode: All` can get.
+const MAX_ALLOCATED_DEVICES: i64 = 32;
+
+/// Returns the quota usage of an object.
+pub fn object_usage(group: &str, plural: &str, object: &Value) -> Usage {
     let mut used = Usage::new();
     let count = if group.is_empty() { plural.to_owned() } else { format!("{plural}.{group}") };
-    used.insert(format!("count/{count}"), Quantity::of(1));
-    if group.is_empty() && PLAIN.contains(&plural) {
-        used.insert(plural.to_owned(), Quantity::of(1));
+    used.insert(format!("count/{count}"), Quantity::from_int(1));
+
+    if group.is_empty() && LEGACY_COUNTED.contains(&plural) {
+        used.insert(plural.to_owned(), Quantity::from_int(1));
     }
+
     match (group, plural) {
-        ("", "pods") => pod(object, &mut used),
-        ("", "services") => service(&object["spec"], &mut used),
-        ("", "persistentvolumeclaims") => claim(object, &mut used),
-        ("resource.k8s.io", "resourceclaims") => devices(&object["spec"], &mut used),
+        ("", "pods") => add_pod_usage(object, &mut used),
+        ("", "services") => add_service_usage(&object["spec"], &mut used),
+        ("", "persistentvolumeclaims") => add_pvc_usage(object, &mut used),
+        ("resource.k8s.io", "resourceclaims") => {
+            add_resource_claim_usage(&object["spec"], &mut used)
+        }
         _ => {}
     }
+
     used
 }
 
-fn pod(pod: &Value, used: &mut Usage) {
-    if matches!(pod["status"]["phase"].text(), "Succeeded" | "Failed") {
-        // Only its object is left.
+fn add_pod_usage(pod_obj: &Value, used: &mut Usage) {
+    if matches!(pod_obj["status"]["phase"].text(), "Succeeded" | "Failed") {
+        // A terminal pod counts only towards `count/pods`.
         used.remove("pods");
         return;
     }
+
     for (which, prefix) in [("requests", "requests."), ("limits", "limits.")] {
-        for (key, amount) in pod_total(&pod["spec"], which) {
+        for (key, amount) in pod_total(&pod_obj["spec"], which) {
             let standard = matches!(key.as_str(), "cpu" | "memory" | "ephemeral-storage");
             if which == "requests" && (standard || key.starts_with("hugepages-")) {
                 used.insert(key.clone(), amount);
@@ -67,75 +76,93 @@ fn pod(pod: &Value, used: &mut Usage) {
     }
 }
 
-/// What a pod is counted with: its containers' `which` (`requests` or `limits`), or what it says as a whole, and its overhead.
+/// Returns a pod's effective `requests` or `limits`, as selected by `which`: the container total or
+/// the pod-level value, plus overhead.
 pub fn pod_total(spec: &Value, which: &str) -> Usage {
     let mut total = containers_total(spec, which);
-    total.extend(amounts(&spec["resources"][which]));
-    for (key, more) in amounts(&spec["overhead"]) {
-        // What has no limit gets none by its overhead.
+    total.extend(parse_resource_list(&spec["resources"][which]));
+
+    for (key, overhead) in parse_resource_list(&spec["overhead"]) {
+        // Overhead is added only to limits that are set.
         if which == "requests" || total.contains_key(&key) {
             let sum = total.entry(key).or_insert(Quantity::ZERO);
-            *sum = sum.plus(more);
+            *sum = sum.plus(overhead);
         }
     }
+
     total
 }
 
-/// What containers ask for together: the sum of those that run side by side, or the most that starting takes (KEP-753).
+/// Returns the container total: the larger of the sum of all long-running containers and the peak
+/// during initialization (KEP-753).
 pub fn containers_total(spec: &Value, which: &str) -> Usage {
-    let (mut total, mut starting) = (Usage::new(), Usage::new());
+    let mut total = Usage::new();
+    let mut init_peak = Usage::new();
     for c in spec["initContainers"].items() {
-        for (key, amount) in amounts(&c["resources"][which]) {
-            let with_others = total.get(&key).map_or(amount, |others| amount.plus(*others));
-            let most = starting.entry(key.clone()).or_insert(Quantity::ZERO);
-            *most = with_others.max(*most);
+        for (key, amount) in parse_resource_list(&c["resources"][which]) {
+            let with_sidecars = total.get(&key).map_or(amount, |sidecars| amount.plus(*sidecars));
+            let peak = init_peak.entry(key.clone()).or_insert(Quantity::ZERO);
+            *peak = with_sidecars.max(*peak);
+
             if c["restartPolicy"].text() == "Always" {
-                total.insert(key, with_others);
+                total.insert(key, with_sidecars);
             }
         }
     }
+
     for (key, amount) in
-        spec["containers"].items().iter().flat_map(|c| amounts(&c["resources"][which]))
+        spec["containers"].items().iter().flat_map(|c| parse_resource_list(&c["resources"][which]))
     {
         let sum = total.entry(key).or_insert(Quantity::ZERO);
         *sum = sum.plus(amount);
     }
-    for (key, most) in starting {
+
+    for (key, peak) in init_peak {
         let sum = total.entry(key).or_insert(Quantity::ZERO);
-        *sum = most.max(*sum);
+        *sum = peak.max(*sum);
     }
+
     total
 }
 
-fn amounts(list: &Value) -> impl Iterator<Item = (String, Quantity)> + '_ {
+fn parse_resource_list(list: &Value) -> impl Iterator<Item = (String, Quantity)> + '_ {
     list.members().filter_map(|(key, v)| Some((key.to_owned(), Quantity::parse(v.text()).ok()?)))
 }
 
-fn service(spec: &Value, used: &mut Usage) {
+fn add_service_usage(spec: &Value, used: &mut Usage) {
     let ports = i64::try_from(spec["ports"].items().len()).unwrap_or(i64::MAX);
     let node_ports = match spec["type"].text() {
         "NodePort" => ports,
         "LoadBalancer" => {
-            used.insert("services.loadbalancers".into(), Quantity::of(1));
-            let without = spec["allocateLoadBalancerNodePorts"].as_bool() == Some(false);
-            let given =
+            used.insert("services.loadbalancers".into(), Quantity::from_int(1));
+            let allocation_disabled =
+                spec["allocateLoadBalancerNodePorts"].as_bool() == Some(false);
+            let explicit =
                 spec["ports"].items().iter().filter(|p| p["nodePort"].as_int().unwrap_or(0) > 0);
-            if without { i64::try_from(given.count()).unwrap_or(i64::MAX) } else { ports }
+
+            if allocation_disabled {
+                i64::try_from(explicit.count()).unwrap_or(i64::MAX)
+            } else {
+                ports
+            }
         }
         _ => 0,
     };
-    used.insert("services.nodeports".into(), Quantity::of(node_ports));
+
+    used.insert("services.nodeports".into(), Quantity::from_int(node_ports));
 }
 
-fn claim(claim: &Value, used: &mut Usage) {
-    let spec = &claim["spec"];
-    let beta = meta::annotation(claim, "volume.beta.kubernetes.io/storage-class");
+fn add_pvc_usage(pvc: &Value, used: &mut Usage) {
+    let spec = &pvc["spec"];
+    let beta = meta::annotation(pvc, "volume.beta.kubernetes.io/storage-class");
     let class = beta.unwrap_or(spec["storageClassName"].text());
     let size = Quantity::parse(spec["resources"]["requests"]["storage"].text()).ok();
     let suffix = format!("{class}.storageclass.storage.k8s.io");
+
     if !class.is_empty() {
-        used.insert(format!("{suffix}/persistentvolumeclaims"), Quantity::of(1));
+        used.insert(format!("{suffix}/persistentvolumeclaims"), Quantity::from_int(1));
     }
+
     if let Some(size) = size {
         used.insert("requests.storage".into(), size);
         if !class.is_empty() {
@@ -144,29 +171,36 @@ fn claim(claim: &Value, used: &mut Usage) {
     }
 }
 
-/// Each request counts with the most that it may get of each class.
-fn devices(spec: &Value, used: &mut Usage) {
+/// Adds the usage of a ResourceClaim. Each request counts with the most devices that it can get
+/// from each class.
+fn add_resource_claim_usage(spec: &Value, used: &mut Usage) {
     for request in spec["devices"]["requests"].items() {
-        let mut most = BTreeMap::new();
-        for way in request["firstAvailable"].items().iter().chain(request.get("exactly")) {
-            let count = most.entry(way["deviceClassName"].text()).or_insert(0);
-            *count = way["count"].as_int().filter(|n| *n > 0).unwrap_or(DEVICES_MAX).max(*count);
+        let mut peak = BTreeMap::new();
+        for alternative in request["firstAvailable"].items().iter().chain(request.get("exactly")) {
+            let count = peak.entry(alternative["deviceClassName"].text()).or_insert(0);
+            *count = alternative["count"]
+                .as_int()
+                .filter(|n| *n > 0)
+                .unwrap_or(MAX_ALLOCATED_DEVICES)
+                .max(*count);
         }
-        for (class, count) in most {
-            let sum = used.entry(format!("{class}{DEVICES}")).or_insert(Quantity::ZERO);
-            *sum = sum.plus(Quantity::of(count));
+
+        for (class, count) in peak {
+            let sum = used.entry(format!("{class}{DEVICE_CLASS_SUFFIX}")).or_insert(Quantity::ZERO);
+            *sum = sum.plus(Quantity::from_int(count));
         }
     }
 }
 
-/// The resource that a quota's name counts: group and plural.
-pub fn counted(name: &str) -> (&str, &str) {
+/// Returns the API group and plural of the resource that a quota resource name tracks.
+pub fn tracked_resource(name: &str) -> (&str, &str) {
     if let Some(count) = name.strip_prefix("count/") {
         return count.split_once('.').map_or(("", count), |(plural, group)| (group, plural));
     }
-    if name.ends_with(DEVICES) {
+    if name.ends_with(DEVICE_CLASS_SUFFIX) {
         return ("resource.k8s.io", "resourceclaims");
     }
+
     let storage = name == "requests.storage"
         || name.ends_with(".storageclass.storage.k8s.io/requests.storage");
     if storage || name.ends_with("persistentvolumeclaims") {
@@ -175,16 +209,17 @@ pub fn counted(name: &str) -> (&str, &str) {
     if name.starts_with("services") {
         return ("", "services");
     }
-    if PLAIN.contains(&name) { ("", name) } else { ("", "pods") }
+
+    if LEGACY_COUNTED.contains(&name) { ("", name) } else { ("", "pods") }
 }
 
-/// Whether a quota's scopes take in this object.
-pub fn covers(quota: &Value, plural: &str, object: &Value) -> bool {
+/// Returns whether the object matches all scopes of the quota.
+pub fn matches_scopes(quota: &Value, plural: &str, object: &Value) -> bool {
     let spec = &quota["spec"];
-    let plain =
+    let scopes_match =
         spec["scopes"].items().iter().all(|s| in_scope(s.text(), plural, object, &Value::Null));
     let selector = spec["scopeSelector"]["matchExpressions"].items();
-    plain && selector.iter().all(|s| in_scope(s["scopeName"].text(), plural, object, s))
+    scopes_match && selector.iter().all(|s| in_scope(s["scopeName"].text(), plural, object, s))
 }
 
 fn in_scope(scope: &str, plural: &str, object: &Value, selector: &Value) -> bool {
@@ -192,15 +227,18 @@ fn in_scope(scope: &str, plural: &str, object: &Value, selector: &Value) -> bool
     let pod = plural == "pods";
     let best_effort = || crate::validation::core::pod::qos_class(spec) == "BestEffort";
     let deadline = spec["activeDeadlineSeconds"].as_int().is_some_and(|s| s >= 0);
+
     match scope {
         "Terminating" => pod && deadline,
         "NotTerminating" => pod && !deadline,
         "BestEffort" => pod && best_effort(),
         "NotBestEffort" => pod && !best_effort(),
-        "PriorityClass" => pod && selects(selector, spec["priorityClassName"].text()),
-        "CrossNamespacePodAffinity" => pod && crosses(spec),
+        "PriorityClass" => {
+            pod && scope_selector_matches(selector, spec["priorityClassName"].text())
+        }
+        "CrossNamespacePodAffinity" => pod && has_cross_namespace_affinity(spec),
         "VolumeAttributesClass" => {
-            // While it changes its class, a claim counts for both.
+            // While a PVC changes its class, it counts towards both.
             let status = &object["status"];
             let classes = [
                 &spec["volumeAttributesClassName"],
@@ -208,14 +246,16 @@ fn in_scope(scope: &str, plural: &str, object: &Value, selector: &Value) -> bool
                 &status["modifyVolumeStatus"]["targetVolumeAttributesClassName"],
             ]
             .map(Value::text);
+
             let mut named = classes.iter().filter(|class| !class.is_empty() || classes == [""; 3]);
-            plural == "persistentvolumeclaims" && named.any(|class| selects(selector, class))
+            plural == "persistentvolumeclaims"
+                && named.any(|class| scope_selector_matches(selector, class))
         }
         _ => false,
     }
 }
 
-fn selects(selector: &Value, value: &str) -> bool {
+fn scope_selector_matches(selector: &Value, value: &str) -> bool {
     let listed = selector["values"].items().iter().any(|v| v.text() == value);
     match selector["operator"].text() {
         "In" => !value.is_empty() && listed,
@@ -225,8 +265,8 @@ fn selects(selector: &Value, value: &str) -> bool {
     }
 }
 
-/// Whether a pod's affinity looks at other namespaces.
-fn crosses(spec: &Value) -> bool {
+/// Returns whether a pod has a cross-namespace affinity or anti-affinity term.
+fn has_cross_namespace_affinity(spec: &Value) -> bool {
     let terms = ["podAffinity", "podAntiAffinity"].into_iter().flat_map(|kind| {
         let affinity = &spec["affinity"][kind];
         let required = affinity["requiredDuringSchedulingIgnoredDuringExecution"].items().iter();
@@ -236,38 +276,41 @@ fn crosses(spec: &Value) -> bool {
     terms.into_iter().any(|t| !t["namespaces"].is_empty() || t.has("namespaceSelector"))
 }
 
-/// What containers of a pod leave open although a quota limits it, in words; `None` when all is said.
-pub fn unsaid(hard: &Value, spec: &Value) -> Option<String> {
+/// Returns the error message for containers that omit a request or limit that the quota requires,
+/// or `None` if none does.
+pub fn missing_requirements(hard: &Value, spec: &Value) -> Option<String> {
     let mut missing: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     let lists = ["containers", "initContainers"].into_iter().flat_map(|list| spec[list].items());
     for container in lists {
-        for name in DEMANDED.into_iter().filter(|name| hard.has(name)) {
+        for name in REQUIRED_RESOURCES.into_iter().filter(|name| hard.has(name)) {
             let (which, key) = name.split_once('.').unwrap_or(("requests", name));
-            let said = |of: &Value| of["resources"][which].has(key);
-            if !said(container) && !said(spec) {
+            let specifies = |holder: &Value| holder["resources"][which].has(key);
+            if !specifies(container) && !specifies(spec) {
                 missing.entry(name).or_default().push(container["name"].text());
             }
         }
     }
-    let each = missing.into_iter().map(|(name, mut containers)| {
+
+    let parts = missing.into_iter().map(|(name, mut containers)| {
         containers.sort_unstable();
         containers.dedup();
         format!("{name} for: {}", containers.join(","))
     });
-    let each: Vec<String> = each.collect();
-    (!each.is_empty()).then(|| format!("must specify {}", each.join("; ")))
+
+    let parts: Vec<String> = parts.collect();
+    (!parts.is_empty()).then(|| format!("must specify {}", parts.join("; ")))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn shown(used: &Usage) -> String {
+    fn format_usage(used: &Usage) -> String {
         used.iter().map(|(k, q)| format!("{k}={q}")).collect::<Vec<_>>().join(",")
     }
 
     #[test]
-    fn each_kind_uses_what_it_asks_for() {
+    fn usage_is_computed_per_kind() {
         let cases = [
             (
                 "",
@@ -294,25 +337,26 @@ mod tests {
             ),
             ("apps", "deployments", apimachinery::json!({}), "count/deployments.apps=1"),
         ];
-        for (group, plural, object, wanted) in cases {
-            assert_eq!(shown(&usage(group, plural, &object)), wanted);
+
+        for (group, plural, object, expected) in cases {
+            assert_eq!(format_usage(&object_usage(group, plural, &object)), expected);
         }
     }
 
     #[test]
-    fn a_pod_asks_for_its_containers_or_for_what_starting_takes() {
+    fn pod_total_includes_init_peak_and_overhead() {
         let spec = apimachinery::json!({
             "containers": [{"resources": {"requests": {"cpu": "1"}}}, {"resources": {"requests": {"cpu": "500m"}}}],
             "initContainers": [{"restartPolicy": "Always", "resources": {"requests": {"cpu": "100m"}}},
                 {"resources": {"requests": {"cpu": "3"}}}],
             "overhead": {"cpu": "10m"}
         });
-        assert_eq!(shown(&pod_total(&spec, "requests")), "cpu=3110m");
+        assert_eq!(format_usage(&pod_total(&spec, "requests")), "cpu=3110m");
     }
 
     #[test]
-    fn names_say_what_they_count() {
-        for (name, wanted) in [
+    fn quota_names_map_to_resources() {
+        for (name, expected) in [
             ("count/jobs.batch", ("batch", "jobs")),
             ("count/secrets", ("", "secrets")),
             ("g.storageclass.storage.k8s.io/requests.storage", ("", "persistentvolumeclaims")),
@@ -320,12 +364,12 @@ mod tests {
             ("configmaps", ("", "configmaps")),
             ("limits.cpu", ("", "pods")),
         ] {
-            assert_eq!(counted(name), wanted, "{name}");
+            assert_eq!(tracked_resource(name), expected, "{name}");
         }
     }
 
     #[test]
-    fn scopes_tell_pods_apart() {
+    fn scopes_select_pods() {
         let pod = apimachinery::json!({"spec": {"activeDeadlineSeconds": 5, "priorityClassName": "high", "containers": [{}]}});
         let cases = [
             (apimachinery::json!({"spec": {}}), true),
@@ -337,16 +381,21 @@ mod tests {
                 false,
             ),
         ];
-        for (quota, wanted) in cases {
-            assert_eq!(covers(&quota, "pods", &pod), wanted, "{quota}");
+
+        for (quota, expected) in cases {
+            assert_eq!(matches_scopes(&quota, "pods", &pod), expected, "{quota}");
         }
+
         let hard = apimachinery::json!({"cpu": "1", "limits.memory": "1", "pods": "1"});
         let spec = apimachinery::json!({"containers": [{"name": "c", "resources": {"requests": {"cpu": "1"}}}]});
-        assert_eq!(unsaid(&hard, &spec).as_deref(), Some("must specify limits.memory for: c"));
+        assert_eq!(
+            missing_requirements(&hard, &spec).as_deref(),
+            Some("must specify limits.memory for: c")
+        );
     }
 
     #[test]
-    fn a_claim_counts_for_the_class_that_it_has_and_the_one_that_it_wants() {
+    fn pvc_matches_current_and_target_attributes_class() {
         let claim = apimachinery::json!({"spec": {"volumeAttributesClassName": "b"}, "status": {"currentVolumeAttributesClassName": "a"}});
         let counts = |selector| {
             in_scope("VolumeAttributesClass", "persistentvolumeclaims", &claim, &selector)

@@ -1,24 +1,27 @@
 //! Protobuf round trips of every built-in kind, and a generator of fully populated objects.
 
-use apimachinery::codec::protobuf::{decode, encode, open};
+use apimachinery::codec::protobuf::{decode, decode_envelope, encode};
 use apimachinery::json;
-use apimachinery::schema::{self, Or, Shape};
+use apimachinery::schema::{self, SchemaOr, Shape};
 use apimachinery::value::Value;
 
 #[test]
-fn the_zeros_that_go_writes_leave_every_level_of_a_schema() {
+fn zero_values_are_dropped_from_nested_schemas() {
     let mut sent =
         json!({"items": {"format": "", "minimum": 0, "additionalProperties": {"nullable": false}}});
     crate::defaults::canonicalize(
         &mut sent,
-        schema::find("io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaProps")
-            .unwrap(),
+        schema::find_type(
+            "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaProps",
+        )
+        .unwrap(),
     );
+
     assert_eq!(sent, json!({"items": {"minimum": 0, "additionalProperties": {}}}));
 }
 
-/// A value of a shape with something in every field below it, as deep as that goes without repeating itself.
-fn whole(shape: &Shape, depth: usize) -> Option<Value> {
+/// Returns a sample value with every field populated, down to `depth` levels.
+fn populated_value(shape: &Shape, depth: usize) -> Option<Value> {
     Some(match shape {
         Shape::String => Value::from("text"),
         Shape::Bool => Value::Bool(true),
@@ -33,50 +36,55 @@ fn whole(shape: &Shape, depth: usize) -> Option<Value> {
         Shape::IntOrString => Value::from("25%"),
         Shape::RawObject => json!({"apiVersion": "a/v1", "kind": "K", "x": {"y": [1, "z"]}}),
         Shape::Json => json!({"any": ["thing", 1, true]}),
-        Shape::SchemaOr(Or::Array) => {
+        Shape::SchemaOr(SchemaOr::Array) => {
             json!([{"type": "string"}, {"items": {"type": "string"}}])
         }
-        Shape::SchemaOr(Or::Bool) => json!({"additionalProperties": false, "title": "A"}),
-        Shape::SchemaOr(Or::StringArray) => json!(["a", "b"]),
+        Shape::SchemaOr(SchemaOr::Bool) => json!({"additionalProperties": false, "title": "A"}),
+        Shape::SchemaOr(SchemaOr::StringArray) => json!(["a", "b"]),
         Shape::Object(ty) => {
-            // Schemas are made of schemas, many times over.
-            let below = if ty.short_name() == "JSONSchemaProps" { 1 } else { depth };
-            return (depth > 0).then(|| whole_type(ty, below.min(depth) - 1));
+            // `JSONSchemaProps` is highly recursive, so limit its depth.
+            let child_depth = if ty.short_name() == "JSONSchemaProps" { 1 } else { depth };
+            return (depth > 0).then(|| populated_object(ty, child_depth.min(depth) - 1));
         }
-        Shape::List(item) => Value::Array(vec![whole(&item.shape, depth)?]),
+        Shape::List(item) => Value::Array(vec![populated_value(&item.shape, depth)?]),
         Shape::Map(item) => {
             let mut map = Value::object();
-            map.set("key", whole(&item.shape, depth)?);
+            map.set("key", populated_value(&item.shape, depth)?);
             map
         }
     })
 }
 
-pub(crate) fn whole_type(ty: &schema::Type, depth: usize) -> Value {
+pub(crate) fn populated_object(ty: &schema::Type, depth: usize) -> Value {
     let mut v = Value::object();
     for field in ty.fields.iter().filter(|f| f.numbers.iter().any(|n| *n != 0)) {
-        if let Some(inner) = whole(&field.shape, depth) {
+        if let Some(inner) = populated_value(&field.shape, depth) {
             v.set(&field.name, inner);
         }
     }
+
     v
 }
 
 #[test]
-fn every_kind_survives_with_all_its_fields() {
+fn every_kind_round_trips_all_fields() {
     let catalog = crate::catalog::Catalog::builtin().with_metrics();
     assert!(catalog.all().len() > 60);
-    for row in catalog.all() {
-        let mut object = whole_type(&row.schema, 9);
-        object.set("apiVersion", row.api_version());
-        object.set("kind", row.kind.as_ref());
-        let bytes = encode(&object, &row.schema);
-        let envelope = open(&bytes).unwrap();
-        assert_eq!(envelope.kind, row.kind);
-        let mut got = decode(envelope.raw, &row.schema).unwrap();
-        got.set("apiVersion", row.api_version());
-        got.set("kind", row.kind.as_ref());
-        let differs = crate::validation::difference(&object, &got);
-        assert!(got == object, "{} {differs:.2000}", row.kind);
+
+    for resource in catalog.all() {
+        let mut object = populated_object(&resource.schema, 9);
+        object.set("apiVersion", resource.api_version());
+        object.set("kind", resource.kind.as_ref());
+
+        let bytes = encode(&object, &resource.schema);
+        let envelope = decode_envelope(&bytes).unwrap();
+        assert_eq!(envelope.kind, resource.kind);
+
+        let mut got = decode(envelope.raw, &resource.schema).unwrap();
+        got.set("apiVersion", resource.api_version());
+        got.set("kind", resource.kind.as_ref());
+
+        let diff = crate::validation::diff(&object, &got);
+        assert!(got == object, "{} {diff:.2000}", resource.kind);
     }
 }

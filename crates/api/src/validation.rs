@@ -1,6 +1,8 @@
-//! Validation: of metadata for all kinds, and one function per kind in the modules below.
+//! API object validation: `ObjectMeta` for all kinds, plus one validator per kind in the
+//! submodules.
 //!
-//! All errors of an object are gathered; texts are those clients know.
+//! Validators collect all errors of an object, and the messages match upstream's
+//! `pkg/apis/*/validation`.
 
 pub mod admissionregistration;
 pub mod apiextensions;
@@ -20,7 +22,7 @@ pub mod rbac;
 pub mod resource;
 pub mod storage;
 
-pub use core::affinity::node_affinity;
+pub use core::affinity::validate_node_affinity;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -29,65 +31,72 @@ use crate::catalog::Resource;
 use apimachinery::error::FieldErrors;
 use apimachinery::value::Value;
 
-/// The path of a field. It is put together when something is wrong with the field, which is rare.
-pub type At<'a> = fmt::Arguments<'a>;
+/// A field path. It is formatted lazily, only when there is an error to report.
+pub type FieldPath<'a> = fmt::Arguments<'a>;
 
-/// What changing an immutable field is told.
-pub const IMMUTABLE: &str = "field is immutable";
+/// The error message for a change to an immutable field.
+pub const FIELD_IMMUTABLE: &str = "field is immutable";
 
-/// Checks a new object (with defaults).
+/// Validates a defaulted object on create.
 pub fn validate_create(resource: &Resource, new: &Value) -> FieldErrors {
     let mut errs = FieldErrors::new();
-    meta::validate(resource, new, &mut errs);
-    if let Some(f) = resource.rules {
+    meta::validate_object_meta(resource, new, &mut errs);
+
+    if let Some(f) = resource.validator {
         f(new, None, &mut errs);
     }
     if resource.custom {
-        crate::apiextensions::validate(resource, new, None, &mut errs);
+        crate::apiextensions::validate_custom_resource(resource, new, None, &mut errs);
     }
+
     errs
 }
 
-/// Checks an update of the main resource.
+/// Validates an update of the main resource.
 pub fn validate_update(resource: &Resource, new: &Value, old: &Value) -> FieldErrors {
     let mut errs = FieldErrors::new();
     let metadata = |errs: &mut FieldErrors| {
-        meta::validate(resource, new, errs);
-        meta::validate_update(new, old, errs);
+        meta::validate_object_meta(resource, new, errs);
+        meta::validate_object_meta_update(new, old, errs);
     };
     metadata(&mut errs);
+
     if !errs.is_empty() {
-        // Once for all kinds and once by the kind itself, as upstream reports them.
+        // Upstream reports these errors twice: once generically and once in the kind's validator.
         metadata(&mut errs);
     }
-    immutable_fields(resource, new, old, &mut errs);
-    if let Some(f) = resource.rules {
+
+    validate_immutable_fields(resource, new, old, &mut errs);
+    if let Some(f) = resource.validator {
         f(new, Some(old), &mut errs);
     }
     if resource.custom {
-        crate::apiextensions::validate(resource, new, Some(old), &mut errs);
+        crate::apiextensions::validate_custom_resource(resource, new, Some(old), &mut errs);
     }
+
     errs
 }
 
-/// Checks an update through the status subresource.
+/// Validates an update through the status subresource.
 pub fn validate_status_update(resource: &Resource, new: &Value, old: &Value) -> FieldErrors {
     let mut errs = FieldErrors::new();
     for _ in 0..2 {
-        meta::validate(resource, new, &mut errs);
-        meta::validate_update(new, old, &mut errs);
+        meta::validate_object_meta(resource, new, &mut errs);
+        meta::validate_object_meta_update(new, old, &mut errs);
     }
-    if let Some(f) = resource.status_rules {
+
+    if let Some(f) = resource.status_validator {
         f(new, Some(old), &mut errs);
     }
     if resource.custom {
-        crate::apiextensions::validate(resource, new, Some(old), &mut errs);
+        crate::apiextensions::validate_custom_resource(resource, new, Some(old), &mut errs);
     }
+
     errs
 }
 
-/// Warnings about an object that is written.
-pub fn warnings(resource: &Resource, new: &Value, old: Option<&Value>) -> Vec<String> {
+/// Returns the API warnings for a created or updated object.
+pub fn collect_warnings(resource: &Resource, new: &Value, old: Option<&Value>) -> Vec<String> {
     let mut out: Vec<String> = Vec::new();
     if let Some(f) = resource.warnings {
         f(new, old, &mut out);
@@ -95,101 +104,131 @@ pub fn warnings(resource: &Resource, new: &Value, old: Option<&Value>) -> Vec<St
     out
 }
 
-fn immutable_fields(resource: &Resource, new: &Value, old: &Value, errs: &mut FieldErrors) {
+fn validate_immutable_fields(
+    resource: &Resource,
+    new: &Value,
+    old: &Value,
+    errs: &mut FieldErrors,
+) {
     for path in &resource.immutable {
         let keys: Vec<&str> = path.split('.').collect();
-        let (a, b) = (new.at(&keys), old.at(&keys));
+        let a = new.at(&keys);
+        let b = old.at(&keys);
+
         if a != b {
-            errs.invalid(path.as_ref(), a.cloned().unwrap_or_default(), IMMUTABLE);
+            errs.invalid(path.as_ref(), a.cloned().unwrap_or_default(), FIELD_IMMUTABLE);
         }
     }
 }
 
-/// A value as upstream shows those that it keeps in its own structs: with the names of their fields.
-pub(crate) fn internal(v: &Value) -> Value {
-    match v.opened() {
-        Value::Array(items) => Value::Array(items.iter().map(internal).collect()),
+/// Capitalizes field names, because upstream's messages print internal Go structs.
+pub(crate) fn to_go_field_names(v: &Value) -> Value {
+    match v.parsed() {
+        Value::Array(items) => Value::Array(items.iter().map(to_go_field_names).collect()),
         Value::Object(map) => {
             let mut out = apimachinery::value::Map::with_capacity(map.len());
             for (key, value) in map.iter() {
                 let (first, rest) = key.split_at(key.chars().next().map_or(0, char::len_utf8));
-                out.insert(format!("{}{rest}", first.to_uppercase()), internal(value));
+                out.insert(format!("{}{rest}", first.to_uppercase()), to_go_field_names(value));
             }
+
             Value::Object(out)
         }
         other => other.clone(),
     }
 }
 
-/// What changed between two values, for messages: the lines between their common beginning and end.
-pub(crate) fn difference(old: &Value, new: &Value) -> String {
+/// Returns a diff of two values for error messages: one hunk between their common prefix and
+/// suffix.
+pub(crate) fn diff(old: &Value, new: &Value) -> String {
     let lines = |v: &Value| -> Vec<String> {
         let mut out = Vec::new();
-        leaves(v, String::new(), &mut out);
+        flatten_leaves(v, String::new(), &mut out);
         out
     };
-    let (a, b) = (lines(old), lines(new));
+
+    let a = lines(old);
+    let b = lines(new);
     let start = a.iter().zip(&b).take_while(|(x, y)| x == y).count();
-    let (a, b) = (&a[start..], &b[start..]);
+    let a = &a[start..];
+    let b = &b[start..];
     let end = a.iter().rev().zip(b.iter().rev()).take_while(|(x, y)| x == y).count();
-    let (a, b) = (&a[..a.len() - end], &b[..b.len() - end]);
+    let a = &a[..a.len() - end];
+    let b = &b[..b.len() - end];
     let mut out = format!("\n@@ -{0},{1} +{0},{2} @@", start + 1, a.len(), b.len());
+
     for (sign, lines) in [('-', a), ('+', b)] {
         for line in lines {
             out.push_str(&format!("\n{sign}{line}"));
         }
     }
+
     out
 }
 
-fn leaves(v: &Value, path: String, out: &mut Vec<String>) {
-    match v.opened() {
+fn flatten_leaves(v: &Value, path: String, out: &mut Vec<String>) {
+    match v.parsed() {
         Value::Object(map) if !map.is_empty() => {
-            map.iter().for_each(|(key, inner)| leaves(inner, format!("{path}.{key}"), out));
+            map.iter().for_each(|(key, inner)| flatten_leaves(inner, format!("{path}.{key}"), out));
         }
         Value::Array(items) if !items.is_empty() => {
             let each = items.iter().enumerate();
-            each.for_each(|(i, inner)| leaves(inner, format!("{path}[{i}]"), out));
+            each.for_each(|(i, inner)| flatten_leaves(inner, format!("{path}[{i}]"), out));
         }
         other => out.push(format!("{path}: {other}")),
     }
 }
 
-/// The value must be one of these; an empty one is missing.
-pub(crate) fn one_of(path: At<'_>, v: &Value, known: &[&str], errs: &mut FieldErrors) {
+/// Validates a required enum: an empty value is reported as "Required value".
+pub(crate) fn validate_required_enum(
+    path: FieldPath<'_>,
+    v: &Value,
+    supported: &[&str],
+    errs: &mut FieldErrors,
+) {
     match v.text() {
         "" => errs.required(path, ""),
-        text if !known.contains(&text) => errs.not_supported(path, v.clone(), known),
+        text if !supported.contains(&text) => errs.not_supported(path, v.clone(), supported),
         _ => {}
     }
 }
 
-/// The value must be one of these if it is set.
-pub(crate) fn one_of_if_set(path: At<'_>, v: &Value, known: &[&str], errs: &mut FieldErrors) {
-    if !v.is_null() && !known.contains(&v.text()) {
-        errs.not_supported(path, v.clone(), known);
+/// Validates an optional enum.
+pub(crate) fn validate_optional_enum(
+    path: FieldPath<'_>,
+    v: &Value,
+    supported: &[&str],
+    errs: &mut FieldErrors,
+) {
+    if !v.is_null() && !supported.contains(&v.text()) {
+        errs.not_supported(path, v.clone(), supported);
     }
 }
 
-/// The value must be one of these; nothing is none of them.
-pub(crate) fn among(path: At<'_>, v: &Value, known: &[&str], errs: &mut FieldErrors) {
-    if !known.contains(&v.text()) {
-        errs.not_supported(path, v.text(), known);
+/// Validates an enum: an empty value is reported as "Unsupported value".
+pub(crate) fn validate_enum(
+    path: FieldPath<'_>,
+    v: &Value,
+    supported: &[&str],
+    errs: &mut FieldErrors,
+) {
+    if !supported.contains(&v.text()) {
+        errs.not_supported(path, v.text(), supported);
     }
 }
 
-/// The items of a list by their names; of two with one name the first.
-pub fn by_name(list: &Value) -> BTreeMap<&str, &Value> {
+/// Indexes the items of a list by `name`. The first duplicate wins.
+pub fn index_by_name(list: &Value) -> BTreeMap<&str, &Value> {
     list.items().iter().rev().map(|item| (item["name"].text(), item)).collect()
 }
 
-/// What the items of a list have for `key`.
-pub(crate) fn texts<'v>(list: &'v [Value], key: &str) -> BTreeSet<&'v str> {
+/// Collects the string values of `key` across a list.
+pub(crate) fn field_values<'v>(list: &'v [Value], key: &str) -> BTreeSet<&'v str> {
     list.iter().map(|item| item[key].text()).collect()
 }
 
-/// An integer must not be below zero.
-pub(crate) fn non_negative(path: At<'_>, v: &Value, errs: &mut FieldErrors) {
+/// Validates that an integer is not negative.
+pub(crate) fn validate_non_negative(path: FieldPath<'_>, v: &Value, errs: &mut FieldErrors) {
     if v.as_int().is_some_and(|n| n < 0) {
         errs.invalid(path, v.clone(), NON_NEGATIVE);
     }
@@ -197,15 +236,20 @@ pub(crate) fn non_negative(path: At<'_>, v: &Value, errs: &mut FieldErrors) {
 
 pub(crate) const NON_NEGATIVE: &str = "must be greater than or equal to 0";
 
-/// Each reason a name check gives becomes an error.
-pub(crate) fn reasons(path: At<'_>, value: &str, reasons: Vec<String>, errs: &mut FieldErrors) {
-    for r in reasons {
+/// Adds an "Invalid value" error for each message from a name validator.
+pub(crate) fn add_invalid(
+    path: FieldPath<'_>,
+    value: &str,
+    messages: Vec<String>,
+    errs: &mut FieldErrors,
+) {
+    for r in messages {
         errs.invalid(path, value, r);
     }
 }
 
-/// A port number.
-pub(crate) fn port_number(path: At<'_>, v: &Value, errs: &mut FieldErrors) {
+/// Validates a port number.
+pub(crate) fn validate_port_number(path: FieldPath<'_>, v: &Value, errs: &mut FieldErrors) {
     if !v.as_int().is_some_and(|n| (1..=65535).contains(&n)) {
         let shown = if v.is_null() { Value::Int(0) } else { v.clone() };
         errs.invalid(path, shown, PORT_RANGE);
@@ -214,47 +258,53 @@ pub(crate) fn port_number(path: At<'_>, v: &Value, errs: &mut FieldErrors) {
 
 pub(crate) const PORT_RANGE: &str = "must be between 1 and 65535, inclusive";
 
-/// A port by number or name.
-pub(crate) fn port(path: At<'_>, v: &Value, errs: &mut FieldErrors) {
+/// Validates a port number or port name.
+pub(crate) fn validate_port_num_or_name(path: FieldPath<'_>, v: &Value, errs: &mut FieldErrors) {
     match v.as_str() {
-        Some(name) => reasons(path, name, apimachinery::names::port_name(name), errs),
-        None => port_number(path, v, errs),
+        Some(name) => add_invalid(path, name, apimachinery::names::validate_port_name(name), errs),
+        None => validate_port_number(path, v, errs),
     }
 }
 
-/// A domain and a path below it, as `acme.io/foo`.
-pub(crate) fn domain_path(at: At<'_>, text: &str, errs: &mut FieldErrors) {
+/// Validates a domain-prefixed path, such as `acme.io/foo`.
+pub(crate) fn validate_domain_prefixed_path(
+    field_path: FieldPath<'_>,
+    text: &str,
+    errs: &mut FieldErrors,
+) {
     if text.is_empty() {
-        errs.required(at, "");
+        errs.required(field_path, "");
         return;
     }
+
     match text.split_once('/') {
         Some((domain, path)) if !domain.is_empty() && !path.is_empty() => {
-            for wrong in apimachinery::names::dns_subdomain(domain) {
-                errs.invalid(at, domain, wrong);
+            for message in apimachinery::names::validate_dns_subdomain(domain) {
+                errs.invalid(field_path, domain, message);
             }
         }
         _ => {
             let why = "must be a domain-prefixed path (such as \"acme.io/foo\")";
-            errs.invalid(at, text, why);
+            errs.invalid(field_path, text, why);
         }
     }
 }
 
-/// A label selector in object form.
-pub(crate) fn label_selector(path: At<'_>, v: &Value, errs: &mut FieldErrors) {
+/// Validates a `LabelSelector`.
+pub(crate) fn validate_label_selector(path: FieldPath<'_>, v: &Value, errs: &mut FieldErrors) {
     if v.is_null() {
         return;
     }
-    labels(format_args!("{path}.matchLabels"), &v["matchLabels"], errs);
-    for (i, e) in v["matchExpressions"].items().iter().enumerate() {
-        let at = format_args!("{path}.matchExpressions[{i}]");
-        let values = e["values"].items();
-        match e["operator"].text() {
+
+    validate_labels(format_args!("{path}.matchLabels"), &v["matchLabels"], errs);
+    for (i, expr) in v["matchExpressions"].items().iter().enumerate() {
+        let field_path = format_args!("{path}.matchExpressions[{i}]");
+        let values = expr["values"].items();
+        match expr["operator"].text() {
             "In" | "NotIn" => {
                 if values.is_empty() {
                     errs.required(
-                        format!("{at}.values"),
+                        format!("{field_path}.values"),
                         "must be specified when `operator` is 'In' or 'NotIn'",
                     );
                 }
@@ -262,36 +312,53 @@ pub(crate) fn label_selector(path: At<'_>, v: &Value, errs: &mut FieldErrors) {
             "Exists" | "DoesNotExist" => {
                 if !values.is_empty() {
                     errs.forbidden(
-                        format!("{at}.values"),
+                        format!("{field_path}.values"),
                         "may not be specified when `operator` is 'Exists' or 'DoesNotExist'",
                     );
                 }
             }
             _ => errs.invalid(
-                format!("{at}.operator"),
-                e["operator"].text(),
+                format!("{field_path}.operator"),
+                expr["operator"].text(),
                 "not a valid selector operator",
             ),
         }
-        let key = e["key"].text();
-        reasons(format_args!("{at}.key"), key, apimachinery::names::qualified(key), errs);
+
+        let key = expr["key"].text();
+        add_invalid(
+            format_args!("{field_path}.key"),
+            key,
+            apimachinery::names::validate_qualified_name(key),
+            errs,
+        );
+
         for (j, v) in values.iter().enumerate() {
-            let at = format_args!("{at}.values[{j}]");
-            reasons(at, v.text(), apimachinery::names::label_value(v.text()), errs);
+            let field_path = format_args!("{field_path}.values[{j}]");
+            add_invalid(
+                field_path,
+                v.text(),
+                apimachinery::names::validate_label_value(v.text()),
+                errs,
+            );
         }
     }
 }
 
-/// Labels as a map; the field is the map itself.
-pub(crate) fn labels(path: At<'_>, v: &Value, errs: &mut FieldErrors) {
+/// Validates a label map. Errors are reported on the map itself.
+pub(crate) fn validate_labels(path: FieldPath<'_>, v: &Value, errs: &mut FieldErrors) {
     for (key, value) in v.members() {
-        reasons(path, key, apimachinery::names::qualified(key), errs);
-        reasons(path, value.text(), apimachinery::names::label_value(value.text()), errs);
+        add_invalid(path, key, apimachinery::names::validate_qualified_name(key), errs);
+        add_invalid(
+            path,
+            value.text(),
+            apimachinery::names::validate_label_value(value.text()),
+            errs,
+        );
     }
 }
 
-/// Whether a selector selects everything.
-pub(crate) fn selects_all(v: &Value) -> bool {
+/// Returns whether a label selector is empty and so selects everything.
+pub(crate) fn is_empty_selector(v: &Value) -> bool {
     v["matchLabels"].is_empty() && v["matchExpressions"].is_empty()
 }
 
@@ -301,25 +368,26 @@ pub(crate) fn selector_matches(selector: &Value, labels: &Value) -> bool {
         .is_ok_and(|s| s.matches_labels(labels))
 }
 
-/// An integer or a percentage, neither below zero.
-pub(crate) fn int_or_percent(path: At<'_>, v: &Value, errs: &mut FieldErrors) {
+/// Validates a non-negative integer or percentage.
+pub(crate) fn validate_int_or_percent(path: FieldPath<'_>, v: &Value, errs: &mut FieldErrors) {
     if v.is_null() {
         return;
     }
+
     match v.as_str() {
-        Some(_) if apimachinery::intstr::percent(v).is_none() => errs.invalid(
+        Some(_) if apimachinery::intstr::parse_percent(v).is_none() => errs.invalid(
             path,
             v.clone(),
             "a valid percent string must be a numeric string followed by an ending '%' (e.g. '1%',  or '93%', \
              regex used for validation is '[0-9]+%')",
         ),
-        _ => non_negative(path, v, errs),
+        _ => validate_non_negative(path, v, errs),
     }
 }
 
-/// A percentage above 100 is refused.
-pub(crate) fn not_above_100_percent(path: At<'_>, v: &Value, errs: &mut FieldErrors) {
-    if apimachinery::intstr::percent(v).is_some_and(|p| p > 100) {
+/// Rejects a percentage above 100.
+pub(crate) fn validate_max_100_percent(path: FieldPath<'_>, v: &Value, errs: &mut FieldErrors) {
+    if apimachinery::intstr::parse_percent(v).is_some_and(|p| p > 100) {
         errs.invalid(path, v.clone(), "must not be greater than 100%");
     }
 }
@@ -329,80 +397,94 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_are_shown_as_upstream_keeps_them() {
+    fn go_field_names_are_capitalized() {
         let value = apimachinery::json!({"matchLabels": [{"a": 1}], "b": "c"});
-        assert_eq!(internal(&value).to_string(), r#"{"B":"c","MatchLabels":[{"A":1}]}"#);
+        assert_eq!(to_go_field_names(&value).to_string(), r#"{"B":"c","MatchLabels":[{"A":1}]}"#);
     }
 
-    /// All that becomes of an object on its way through a write, as text: with what is stored as a tree, or as it is read.
-    fn passage(row: &Resource, old: &Value) -> Vec<String> {
+    /// Runs an object through the whole write path and returns every intermediate result as text,
+    /// so that raw JSON and parsed inputs can be compared.
+    fn run_write_path(resource: &Resource, old: &Value) -> Vec<String> {
         let patch =
             apimachinery::json!({"metadata": {"labels": {"a": "b"}}, "status": {"phase": "x"}});
         let mut merged = old.clone();
         apimachinery::patch::merge::apply(&mut merged, patch.clone());
+
         let strategic =
-            apimachinery::patch::strategic::apply(old.clone(), &patch, &row.schema).unwrap();
-        let mut all = vec![format!("{:?}", validate_create(row, old))];
+            apimachinery::patch::strategic::apply(old.clone(), &patch, &resource.schema).unwrap();
+        let mut all = vec![format!("{:?}", validate_create(resource, old))];
+
         for new in [merged, strategic] {
-            let mut new = apimachinery::codec::conform(new, &row.schema).unwrap().value;
-            crate::defaults::apply(&mut new, row);
-            let writer = crate::managedfields::Writer {
+            let mut new = apimachinery::codec::normalize(new, &resource.schema).unwrap().value;
+            crate::defaults::apply_defaults(&mut new, resource);
+
+            let writer = crate::managedfields::FieldManager {
                 manager: "m",
                 subresource: "",
                 now: jiff::Timestamp::UNIX_EPOCH,
             };
-            crate::managedfields::track_update(Some(old), &mut new, row, writer);
+            crate::managedfields::track_update(Some(old), &mut new, resource, writer);
+
             let mut status = new.clone();
-            crate::strategy::prepare_for_status_update(&mut status, old, row);
-            crate::strategy::prepare_for_update(&mut new, old, row);
-            all.push(format!("{:?}", validate_update(row, &new, old)));
-            all.push(format!("{:?}", validate_status_update(row, &status, old)));
-            all.push(format!("{:?}", warnings(row, &new, Some(old))));
-            let cells = crate::printers::cells(row, &new, jiff::Timestamp::UNIX_EPOCH);
+            crate::strategy::prepare_for_status_update(&mut status, old, resource);
+            crate::strategy::prepare_for_update(&mut new, old, resource);
+            all.push(format!("{:?}", validate_update(resource, &new, old)));
+            all.push(format!("{:?}", validate_status_update(resource, &status, old)));
+            all.push(format!("{:?}", collect_warnings(resource, &new, Some(old))));
+
+            let cells = crate::printers::table_cells(resource, &new, jiff::Timestamp::UNIX_EPOCH);
             all.push(Value::from(cells).to_string());
             all.extend([status.to_string(), new.to_string()]);
-            for convert in [row.to_storage, row.from_storage].into_iter().flatten() {
+
+            for convert in [resource.to_storage, resource.from_storage].into_iter().flatten() {
                 convert(&mut new);
             }
+
             all.push(new.to_string());
-            let bytes = apimachinery::codec::protobuf::encode(&status, &row.schema);
+            let bytes = apimachinery::codec::protobuf::encode(&status, &resource.schema);
             all.push(String::from_utf8_lossy(&bytes).into_owned());
         }
+
         all
     }
 
     #[test]
-    fn what_is_stored_passes_as_its_tree_does() {
-        for row in crate::catalog::Catalog::builtin().all() {
-            let mut object = crate::tests::whole_type(&row.schema, 9);
-            object.set("apiVersion", row.api_version());
-            object.set("kind", row.kind.as_ref());
-            crate::defaults::finish(&mut object, row);
+    fn raw_json_and_parsed_objects_behave_alike() {
+        for resource in crate::catalog::Catalog::builtin().all() {
+            let mut object = crate::tests::populated_object(&resource.schema, 9);
+            object.set("apiVersion", resource.api_version());
+            object.set("kind", resource.kind.as_ref());
+            crate::defaults::finalize_for_storage(&mut object, resource);
+
             let bytes = object.to_bytes();
             let stored = apimachinery::codec::json::parse_stored(&bytes).unwrap();
             let tree = apimachinery::codec::json::parse(&bytes).unwrap();
-            for (as_text, as_tree) in passage(row, &stored).iter().zip(passage(row, &tree)) {
-                assert_eq!(*as_text, as_tree, "{}", row.kind);
+
+            for (as_text, as_tree) in
+                run_write_path(resource, &stored).iter().zip(run_write_path(resource, &tree))
+            {
+                assert_eq!(*as_text, as_tree, "{}", resource.kind);
             }
         }
     }
 
     #[test]
-    fn text_that_is_copied_into_a_spec_is_checked() {
+    fn raw_json_copied_into_spec_is_validated() {
         let catalog = crate::catalog::Catalog::builtin();
-        let row = catalog.find_kind("", "v1", "Pod").unwrap();
+        let resource = catalog.find_kind("", "v1", "Pod").unwrap();
         let mut pod = apimachinery::json!({"metadata": {"name": "p", "namespace": "n"}, "status": {"phase": "Pending"},
             "spec": {"containers": [{"name": "c", "image": "i"}]}});
-        crate::defaults::apply(&mut pod, row);
+        crate::defaults::apply_defaults(&mut pod, resource);
+
         let old = apimachinery::codec::json::parse_stored(&pod.to_bytes()).unwrap();
         let patch = apimachinery::json!([{"op": "copy", "from": "/status", "path": "/spec"}]);
         let new = apimachinery::patch::json::apply(old.clone(), &patch).unwrap();
-        assert!(validate_update(row, &new, &old).iter().any(|e| e.field == "spec.containers"));
+        assert!(validate_update(resource, &new, &old).iter().any(|e| e.field == "spec.containers"));
     }
 
-    /// A rule that compared each item with all others would take minutes here.
+    /// A validator with quadratic complexity would take minutes here.
     #[test]
-    fn long_lists_are_looked_through_once() {
+    fn validation_is_linear_in_list_length() {
         let many = |item: &dyn Fn(i64) -> Value| (0..20_000).map(item).collect::<Vec<Value>>();
         let container = apimachinery::json!({"name": "c", "image": "i",
             "env": many(&|i| apimachinery::json!({"name": format!("E{i}"), "value": ""})),
@@ -414,30 +496,30 @@ mod tests {
                 "tolerations": many(&|i| apimachinery::json!({"key": format!("k{i}"), "operator": "Exists"})),
                 "volumes": many(&|i| apimachinery::json!({"name": format!("v{i}"), "emptyDir": {}}))}});
         let catalog = crate::catalog::Catalog::builtin();
-        let row = catalog.find_kind("", "v1", "Pod").unwrap();
-        crate::defaults::apply(&mut pod, row);
-        assert_eq!(validate_create(row, &pod).iter().next(), None);
-        assert_eq!(warnings(row, &pod, None), [""; 0]);
+        let resource = catalog.find_kind("", "v1", "Pod").unwrap();
+        crate::defaults::apply_defaults(&mut pod, resource);
+        assert_eq!(validate_create(resource, &pod).iter().next(), None);
+        assert_eq!(collect_warnings(resource, &pod, None), [""; 0]);
         let patched =
-            apimachinery::patch::strategic::apply(pod.clone(), &pod, &row.schema).unwrap();
+            apimachinery::patch::strategic::apply(pod.clone(), &pod, &resource.schema).unwrap();
         assert!(patched == pod);
-        assert_eq!(validate_update(row, &patched, &pod).iter().next(), None);
+        assert_eq!(validate_update(resource, &patched, &pod).iter().next(), None);
 
-        // Two long lists of which one speaks of the other.
+        // Two long lists, one of which refers to the other.
         let containers = many(&|i| apimachinery::json!({"name": format!("c{i}"), "image": "i"}));
         let mut pod = apimachinery::json!({"metadata": {"name": "p", "namespace": "n"}, "spec": {"containers": containers}});
         for i in 0..4000 {
             let key = format!("container.apparmor.security.beta.kubernetes.io/{i}");
             pod.set_at(&["metadata", "annotations", &key], "unconfined");
         }
-        crate::defaults::apply(&mut pod, row);
-        assert_eq!(validate_create(row, &pod).len(), 4000);
+        crate::defaults::apply_defaults(&mut pod, resource);
+        assert_eq!(validate_create(resource, &pod).len(), 4000);
     }
 
     #[test]
-    fn a_difference_shows_what_lies_between() {
+    fn diff_shows_only_changed_lines() {
         let old = apimachinery::json!({"a": 1, "b": {"c": 2}, "d": 3});
         let new = apimachinery::json!({"a": 1, "b": {"c": 4}, "d": 3});
-        assert_eq!(difference(&old, &new), "\n@@ -2,1 +2,1 @@\n-.b.c: 2\n+.b.c: 4");
+        assert_eq!(diff(&old, &new), "\n@@ -2,1 +2,1 @@\n-.b.c: 2\n+.b.c: 4");
     }
 }

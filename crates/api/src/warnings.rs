@@ -1,55 +1,58 @@
-//! Warnings about objects that are taken: what is deprecated, hidden or overlaps.
+//! API warnings for valid objects: deprecated fields, shadowed values and overlapping definitions.
+//!
+//! Upstream: `pkg/api/pod/warnings.go` and each strategy's `WarningsOnCreate`.
 
 pub(crate) mod volume_paths;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::validation::At;
+use crate::validation::FieldPath;
 use apimachinery::meta;
 use apimachinery::quantity::Quantity;
 use apimachinery::value::Value;
 
-/// Pod. Those that change one are mostly no people.
-pub fn pod(new: &Value, old: Option<&Value>, out: &mut Vec<String>) {
-    host_name("the Pod's hostname", new, old, out);
+/// Collects the warnings for a Pod. Updates are skipped, because they mostly come from controllers.
+pub fn pod_warnings(new: &Value, old: Option<&Value>, out: &mut Vec<String>) {
+    warn_name_not_dns_label("the Pod's hostname", new, old, out);
     if old.is_none() {
-        pod_like(format_args!(""), new, out);
+        warn_pod_spec_and_meta(format_args!(""), new, out);
     }
 }
 
-/// A workload whose template is at `spec.template`; one that did not change is not spoken of again.
-pub fn template(new: &Value, old: Option<&Value>, out: &mut Vec<String>) {
+/// Collects the warnings for a workload's `spec.template`, on create or if the generation changed.
+pub fn workload_warnings(new: &Value, old: Option<&Value>, out: &mut Vec<String>) {
     if old.is_none_or(|old| meta::generation(old) != meta::generation(new)) {
-        pod_like(format_args!("spec.template."), &new["spec"]["template"], out);
+        warn_pod_spec_and_meta(format_args!("spec.template."), &new["spec"]["template"], out);
     }
 }
 
-/// The same for one whose pods are named after it.
-pub fn naming_template(new: &Value, old: Option<&Value>, out: &mut Vec<String>) {
-    host_name(NAMES_OF_PODS, new, old, out);
-    template(new, old, out);
+/// Like `workload_warnings`, for a workload whose pods are named after it.
+pub fn named_workload_warnings(new: &Value, old: Option<&Value>, out: &mut Vec<String>) {
+    warn_name_not_dns_label(POD_NAMES_AND_HOSTNAMES, new, old, out);
+    workload_warnings(new, old, out);
 }
 
-const NAMES_OF_PODS: &str = "Pod names and hostnames";
+const POD_NAMES_AND_HOSTNAMES: &str = "Pod names and hostnames";
 
-fn host_name(used_in: &str, new: &Value, old: Option<&Value>, out: &mut Vec<String>) {
-    let wrong = apimachinery::names::dns_label(meta::name(new));
-    if old.is_none() && !wrong.is_empty() {
+fn warn_name_not_dns_label(used_in: &str, new: &Value, old: Option<&Value>, out: &mut Vec<String>) {
+    let messages = apimachinery::names::validate_dns_label(meta::name(new));
+    if old.is_none() && !messages.is_empty() {
         out.push(format!(
             "metadata.name: this is used in {used_in}, which can result in surprising behavior; a DNS label is \
              recommended: [{}]",
-            wrong.join(" ")
+            messages.join(" ")
         ));
     }
 }
 
-/// Secret. Whether certificate and key belong together is not looked at.
-pub fn secret(new: &Value, _: Option<&Value>, out: &mut Vec<String>) {
+/// Collects the warnings for a TLS Secret. Whether the certificate matches the key is not checked.
+pub fn secret_warnings(new: &Value, _: Option<&Value>, out: &mut Vec<String>) {
     use base64::Engine as _;
     let lacks_pem = |key: &str| {
         let bytes = base64::engine::general_purpose::STANDARD.decode(new["data"][key].text());
         bytes.is_ok_and(|bytes| !String::from_utf8_lossy(&bytes).contains("-----BEGIN "))
     };
+
     let mut parts = [("tls.crt", "certificate"), ("tls.key", "key")].into_iter();
     if new["type"].text() == "kubernetes.io/tls"
         && let Some((_, what)) = parts.find(|(key, _)| lacks_pem(key))
@@ -58,14 +61,14 @@ pub fn secret(new: &Value, _: Option<&Value>, out: &mut Vec<String>) {
     }
 }
 
-/// PodTemplate.
-pub fn pod_template(new: &Value, _: Option<&Value>, out: &mut Vec<String>) {
-    pod_like(format_args!("template."), &new["template"], out);
+/// Collects the warnings for a PodTemplate.
+pub fn pod_template_warnings(new: &Value, _: Option<&Value>, out: &mut Vec<String>) {
+    warn_pod_spec_and_meta(format_args!("template."), &new["template"], out);
 }
 
-/// StatefulSet.
-pub fn stateful_set(new: &Value, old: Option<&Value>, out: &mut Vec<String>) {
-    template(new, old, out);
+/// Collects the warnings for a StatefulSet.
+pub fn stateful_set_warnings(new: &Value, old: Option<&Value>, out: &mut Vec<String>) {
+    workload_warnings(new, old, out);
     let limit = &new["spec"]["revisionHistoryLimit"];
     if limit.as_int().is_some_and(|n| n < 0) {
         out.push(
@@ -73,25 +76,27 @@ pub fn stateful_set(new: &Value, old: Option<&Value>, out: &mut Vec<String>) {
                 .to_owned(),
         );
     }
+
     for (i, claim) in new["spec"]["volumeClaimTemplates"].items().iter().enumerate() {
-        claim_spec(format_args!("spec.volumeClaimTemplates[{i}].Spec"), &claim["spec"], out);
+        warn_pvc_spec(format_args!("spec.volumeClaimTemplates[{i}].Spec"), &claim["spec"], out);
     }
 }
 
-/// PersistentVolumeClaim.
-pub fn claim(new: &Value, _: Option<&Value>, out: &mut Vec<String>) {
+/// Collects the warnings for a PersistentVolumeClaim.
+pub fn pvc_warnings(new: &Value, _: Option<&Value>, out: &mut Vec<String>) {
     let key = "volume.beta.kubernetes.io/storage-class";
     if meta::annotation(new, key).is_some() {
         out.push(format!(
             "metadata.annotations[{key}]: deprecated since v1.8; use \"storageClassName\" attribute instead"
         ));
     }
-    claim_spec(format_args!("spec"), &new["spec"], out);
+
+    warn_pvc_spec(format_args!("spec"), &new["spec"], out);
 }
 
-fn claim_spec(path: At<'_>, spec: &Value, out: &mut Vec<String>) {
+fn warn_pvc_spec(path: FieldPath<'_>, spec: &Value, out: &mut Vec<String>) {
     for list in ["limits", "requests"] {
-        fraction(
+        warn_fractional_bytes(
             format_args!("{path}.resources.{list}"),
             &spec["resources"][list],
             &["storage"],
@@ -100,13 +105,14 @@ fn claim_spec(path: At<'_>, spec: &Value, out: &mut Vec<String>) {
     }
 }
 
-/// CronJob.
-pub fn cron_job(new: &Value, old: Option<&Value>, out: &mut Vec<String>) {
-    host_name(NAMES_OF_PODS, new, old, out);
+/// Collects the warnings for a CronJob.
+pub fn cron_job_warnings(new: &Value, old: Option<&Value>, out: &mut Vec<String>) {
+    warn_name_not_dns_label(POD_NAMES_AND_HOSTNAMES, new, old, out);
     if old.is_none_or(|old| meta::generation(old) != meta::generation(new)) {
         let template = &new["spec"]["jobTemplate"]["spec"]["template"];
-        pod_like(format_args!("spec.jobTemplate.spec.template."), template, out);
+        warn_pod_spec_and_meta(format_args!("spec.jobTemplate.spec.template."), template, out);
     }
+
     if new["spec"]["schedule"].text().contains("TZ") {
         out.push(
             "CRON_TZ or TZ used in schedule \"CRON_TZ or TZ\" is not officially supported, see \
@@ -116,66 +122,76 @@ pub fn cron_job(new: &Value, old: Option<&Value>, out: &mut Vec<String>) {
     }
 }
 
-/// Service.
-pub fn service(new: &Value, _: Option<&Value>, out: &mut Vec<String>) {
+/// Collects the warnings for a Service.
+pub fn service_warnings(new: &Value, _: Option<&Value>, out: &mut Vec<String>) {
     let spec = &new["spec"];
     let hints = "service.kubernetes.io/topology-aware-hints";
     if meta::annotation(new, hints).is_some() {
         let newer = "service.kubernetes.io/topology-mode";
         out.push(format!("annotation {hints} is deprecated, please use {newer} instead"));
     }
+
     for list in ["clusterIPs", "externalIPs"] {
         for (i, ip) in spec[list].items().iter().enumerate() {
-            address(format_args!("spec.{list}[{i}]"), ip.text(), out);
+            warn_non_canonical_ip(format_args!("spec.{list}[{i}]"), ip.text(), out);
         }
     }
-    address(format_args!("spec.loadBalancerIP"), spec["loadBalancerIP"].text(), out);
-    let (kind, external) = (spec["type"].text(), !spec["externalIPs"].is_empty());
+
+    warn_non_canonical_ip(format_args!("spec.loadBalancerIP"), spec["loadBalancerIP"].text(), out);
+    let kind = spec["type"].text();
+    let external = !spec["externalIPs"].is_empty();
     let headless = kind == "ClusterIP" && spec["clusterIP"].text() == "None";
-    let mut warn = |holds: bool, text: &str| {
-        if holds {
+
+    let mut warn = |applies: bool, text: &str| {
+        if applies {
             out.push(text.to_owned());
         }
     };
+
     warn(
         headless && !spec["loadBalancerIP"].text().is_empty(),
         "spec.loadBalancerIP is ignored for headless services",
     );
+
     warn(headless && external, "spec.externalIPs is ignored for headless services");
     warn(
         headless && spec["sessionAffinity"].text() != "None",
         "spec.SessionAffinity is ignored for headless services",
     );
+
     warn(
         external && !headless && kind != "ExternalName",
         "spec.externalIPs is deprecated and may no longer be implemented in some clusters",
     );
+
     warn(
         external && kind == "ExternalName",
         "spec.externalIPs is ignored when spec.type is \"ExternalName\"",
     );
+
     warn(
         kind != "ExternalName" && !spec["externalName"].text().is_empty(),
         "spec.externalName is ignored when spec.type is not \"ExternalName\"",
     );
+
     warn(
         spec["trafficDistribution"].text() == "PreferClose",
         "spec.trafficDistribution: \"PreferClose\" is deprecated; use \"PreferSameZone\"",
     );
 }
 
-/// StorageClass.
-pub fn storage_class(new: &Value, _: Option<&Value>, out: &mut Vec<String>) {
+/// Collects the warnings for a StorageClass.
+pub fn storage_class_warnings(new: &Value, _: Option<&Value>, out: &mut Vec<String>) {
     for (i, term) in new["allowedTopologies"].items().iter().enumerate() {
         for (j, e) in term["matchLabelExpressions"].items().iter().enumerate() {
-            let at = format_args!("allowedTopologies[{i}].matchLabelExpressions[{j}].key");
-            deprecated_label(at, e["key"].text(), " is", out);
+            let field_path = format_args!("allowedTopologies[{i}].matchLabelExpressions[{j}].key");
+            warn_deprecated_label(field_path, e["key"].text(), " is", out);
         }
     }
 }
 
-/// PersistentVolume.
-pub fn volume(new: &Value, _: Option<&Value>, out: &mut Vec<String>) {
+/// Collects the warnings for a PersistentVolume.
+pub fn pv_warnings(new: &Value, _: Option<&Value>, out: &mut Vec<String>) {
     let spec = &new["spec"];
     let key = "volume.beta.kubernetes.io/storage-class";
     if meta::annotation(new, key).is_some() {
@@ -183,12 +199,14 @@ pub fn volume(new: &Value, _: Option<&Value>, out: &mut Vec<String>) {
             "metadata.annotations[{key}]: deprecated since v1.8; use \"storageClassName\" attribute instead"
         ));
     }
+
     let key = "volume.beta.kubernetes.io/mount-options";
     if meta::annotation(new, key).is_some() {
         out.push(format!(
             "metadata.annotations[{key}]: deprecated since v1.31; use \"mountOptions\" attribute instead"
         ));
     }
+
     if spec["persistentVolumeReclaimPolicy"].text() == "Recycle" {
         out.push(
             "spec.persistentVolumeReclaimPolicy: The Recycle reclaim policy is deprecated. Instead, the recommended \
@@ -196,19 +214,25 @@ pub fn volume(new: &Value, _: Option<&Value>, out: &mut Vec<String>) {
                 .to_owned(),
         );
     }
+
     let terms = &spec["nodeAffinity"]["required"]["nodeSelectorTerms"];
-    node_terms(format_args!("spec.nodeAffinity.required.nodeSelectorTerms"), terms, out);
-    old_volumes(format_args!("spec"), spec, out);
+    warn_node_selector_terms(
+        format_args!("spec.nodeAffinity.required.nodeSelectorTerms"),
+        terms,
+        out,
+    );
+
+    warn_deprecated_volumes(format_args!("spec"), spec, out);
 }
 
-fn old_volumes(at: At<'_>, volume: &Value, out: &mut Vec<String>) {
-    for (key, text) in OLD_VOLUMES.iter().filter(|(key, _)| volume.has(key)) {
+fn warn_deprecated_volumes(field_path: FieldPath<'_>, volume: &Value, out: &mut Vec<String>) {
+    for (key, text) in DEPRECATED_VOLUMES.iter().filter(|(key, _)| volume.has(key)) {
         let shown = if *key == "storageos" { "storageOS" } else { key };
-        out.push(format!("{at}.{shown}: {text}"));
+        out.push(format!("{field_path}.{shown}: {text}"));
     }
 }
 
-const OLD_VOLUMES: [(&str, &str); 9] = [
+const DEPRECATED_VOLUMES: [(&str, &str); 9] = [
     ("photonPersistentDisk", "deprecated in v1.11, non-functional in v1.16+"),
     ("gitRepo", "deprecated in v1.11, and disabled by default in v1.33+"),
     ("scaleIO", "deprecated in v1.16, non-functional in v1.22+"),
@@ -219,7 +243,7 @@ const OLD_VOLUMES: [(&str, &str); 9] = [
     ("cephfs", "deprecated in v1.28, non-functional in v1.31+"),
     ("rbd", "deprecated in v1.28, non-functional in v1.31+"),
 ];
-const OLD_LABELS: [(&str, &str); 8] = [
+const DEPRECATED_NODE_LABELS: [(&str, &str); 8] = [
     ("app.kubernetes.io/created-by", "deprecated since v1.9"),
     ("beta.kubernetes.io/arch", "deprecated since v1.14; use \"kubernetes.io/arch\" instead"),
     (
@@ -241,7 +265,7 @@ const OLD_LABELS: [(&str, &str); 8] = [
         "deprecated since v1.22; use Taints and Tolerations instead",
     ),
 ];
-const OLD_ANNOTATIONS: [(&str, &str); 3] = [
+const DEPRECATED_ANNOTATIONS: [(&str, &str); 3] = [
     (
         "scheduler.alpha.kubernetes.io/critical-pod",
         "non-functional in v1.16+; use the \"priorityClassName\" field instead",
@@ -256,41 +280,62 @@ const OLD_ANNOTATIONS: [(&str, &str); 3] = [
     ),
 ];
 
-/// A label of nodes that has a newer name; `is` stands between the label and the word on it.
-fn deprecated_label(at: At<'_>, label: &str, is: &str, out: &mut Vec<String>) {
-    let Some((old, text)) = OLD_LABELS.iter().find(|(old, _)| *old == label) else { return };
-    let shown = if is.is_empty() { String::new() } else { format!("{old}{is} ") };
-    out.push(format!("{at}: {shown}{text}"));
+/// Warns about a deprecated node label. If `verb` is not empty, the message starts with the label
+/// and that verb.
+fn warn_deprecated_label(
+    field_path: FieldPath<'_>,
+    label: &str,
+    verb: &str,
+    out: &mut Vec<String>,
+) {
+    let Some((old, text)) = DEPRECATED_NODE_LABELS.iter().find(|(old, _)| *old == label) else {
+        return;
+    };
+    let shown = if verb.is_empty() { String::new() } else { format!("{old}{verb} ") };
+    out.push(format!("{field_path}: {shown}{text}"));
 }
 
-/// RuntimeClass.
-pub fn runtime_class(new: &Value, _: Option<&Value>, out: &mut Vec<String>) {
+/// Collects the warnings for a RuntimeClass.
+pub fn runtime_class_warnings(new: &Value, _: Option<&Value>, out: &mut Vec<String>) {
     for (key, _) in new["scheduling"]["nodeSelector"].members() {
-        deprecated_label(format_args!("scheduling.nodeSelector"), key, "", out);
+        warn_deprecated_label(format_args!("scheduling.nodeSelector"), key, "", out);
     }
 }
 
-fn node_terms(at: At<'_>, terms: &Value, out: &mut Vec<String>) {
+fn warn_node_selector_terms(field_path: FieldPath<'_>, terms: &Value, out: &mut Vec<String>) {
     for (i, term) in terms.items().iter().enumerate() {
-        node_term(format_args!("{at}[{i}]"), term, false, out);
+        warn_node_selector_term(format_args!("{field_path}[{i}]"), term, false, out);
     }
 }
 
-/// `values` where those are not checked otherwise.
-fn node_term(at: At<'_>, term: &Value, values: bool, out: &mut Vec<String>) {
+/// Warns about a node selector term. `check_values` is set where validation does not check the
+/// values.
+fn warn_node_selector_term(
+    field_path: FieldPath<'_>,
+    term: &Value,
+    check_values: bool,
+    out: &mut Vec<String>,
+) {
     for (j, e) in term["matchExpressions"].items().iter().enumerate() {
-        let at = format_args!("{at}.matchExpressions[{j}]");
-        deprecated_label(format_args!("{at}.key"), e["key"].text(), " is", out);
-        for (k, value) in e["values"].items().iter().enumerate().filter(|_| values) {
-            let (at, value) = (format_args!("{at}.values[{k}]"), value.text());
-            let wrong = apimachinery::names::label_value(value);
-            out.extend(wrong.iter().map(|why| format!("{at}: {value} is invalid, {why}")));
+        let field_path = format_args!("{field_path}.matchExpressions[{j}]");
+        warn_deprecated_label(format_args!("{field_path}.key"), e["key"].text(), " is", out);
+
+        for (k, value) in e["values"].items().iter().enumerate().filter(|_| check_values) {
+            let field_path = format_args!("{field_path}.values[{k}]");
+            let value = value.text();
+            let messages = apimachinery::names::validate_label_value(value);
+
+            out.extend(
+                messages
+                    .iter()
+                    .map(|message| format!("{field_path}: {value} is invalid, {message}")),
+            );
         }
     }
 }
 
-/// Node.
-pub fn node(new: &Value, _: Option<&Value>, out: &mut Vec<String>) {
+/// Collects the warnings for a Node.
+pub fn node_warnings(new: &Value, _: Option<&Value>, out: &mut Vec<String>) {
     if !new["spec"]["externalID"].text().is_empty() {
         out.push(
             "spec.externalID: this field is deprecated, and is unused by Kubernetes".to_owned(),
@@ -298,21 +343,26 @@ pub fn node(new: &Value, _: Option<&Value>, out: &mut Vec<String>) {
     }
 }
 
-/// EndpointSlice.
-pub fn endpoint_slice(new: &Value, old: Option<&Value>, out: &mut Vec<String>) {
+/// Collects the warnings for an EndpointSlice.
+pub fn endpoint_slice_warnings(new: &Value, old: Option<&Value>, out: &mut Vec<String>) {
     if old.is_none() && new["addressType"].text() == "FQDN" {
         out.push("spec.addressType: FQDN endpoints are deprecated".to_owned());
     }
 }
 
-/// Bytes come whole.
-fn fraction(at: At<'_>, list: &Value, keys: &[&str], out: &mut Vec<String>) {
+/// Warns about fractional byte quantities.
+fn warn_fractional_bytes(
+    field_path: FieldPath<'_>,
+    list: &Value,
+    keys: &[&str],
+    out: &mut Vec<String>,
+) {
     for key in keys {
-        let broken = Quantity::parse(list[*key].text()).is_ok_and(|q| !q.is_whole());
-        if list.has(key) && broken {
+        let fractional = Quantity::parse(list[*key].text()).is_ok_and(|q| !q.is_integer());
+        if list.has(key) && fractional {
             let shown = list[*key].text();
             out.push(format!(
-                "{at}[{key}]: fractional byte value {shown:?} is invalid, must be an integer"
+                "{field_path}[{key}]: fractional byte value {shown:?} is invalid, must be an integer"
             ));
         }
     }
@@ -321,183 +371,232 @@ fn fraction(at: At<'_>, list: &Value, keys: &[&str], out: &mut Vec<String>) {
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
 
-fn node_affinity(at: At<'_>, nodes: &Value, out: &mut Vec<String>) {
+fn warn_node_affinity(field_path: FieldPath<'_>, nodes: &Value, out: &mut Vec<String>) {
     let terms = &nodes[REQUIRED]["nodeSelectorTerms"];
-    node_terms(format_args!("{at}.{REQUIRED}.nodeSelectorTerms"), terms, out);
+    warn_node_selector_terms(format_args!("{field_path}.{REQUIRED}.nodeSelectorTerms"), terms, out);
+
     for (i, term) in nodes[PREFERRED].items().iter().enumerate() {
-        node_term(format_args!("{at}.{PREFERRED}[{i}].preference"), &term["preference"], true, out);
+        warn_node_selector_term(
+            format_args!("{field_path}.{PREFERRED}[{i}].preference"),
+            &term["preference"],
+            true,
+            out,
+        );
     }
 }
 
-/// A pod, or the template at `path` (which ends in a dot).
-fn pod_like(path: At<'_>, holder: &Value, out: &mut Vec<String>) {
-    let at = format_args!("{path}spec");
+/// Collects the warnings for a pod, or for the template at `path`, which ends in a dot.
+fn warn_pod_spec_and_meta(path: FieldPath<'_>, holder: &Value, out: &mut Vec<String>) {
+    let field_path = format_args!("{path}spec");
     let spec = &holder["spec"];
     for (key, _) in spec["nodeSelector"].members() {
-        deprecated_label(format_args!("{at}.nodeSelector[{key}]"), key, "", out);
+        warn_deprecated_label(format_args!("{field_path}.nodeSelector[{key}]"), key, "", out);
     }
-    node_affinity(
-        format_args!("{at}.affinity.nodeAffinity"),
+
+    warn_node_affinity(
+        format_args!("{field_path}.affinity.nodeAffinity"),
         &spec["affinity"]["nodeAffinity"],
         out,
     );
+
     for (i, c) in spec["topologySpreadConstraints"].items().iter().enumerate() {
-        let field = format_args!("{at}.topologySpreadConstraints[{i}]");
-        deprecated_label(format_args!("{field}.topologyKey"), c["topologyKey"].text(), " is", out);
+        let field = format_args!("{field_path}.topologySpreadConstraints[{i}]");
+        warn_deprecated_label(
+            format_args!("{field}.topologyKey"),
+            c["topologyKey"].text(),
+            " is",
+            out,
+        );
+
         if c["labelSelector"].is_null() {
             out.push(format!(
                 "{field}.labelSelector: a null labelSelector results in matching no pod"
             ));
         }
     }
-    for (key, text) in OLD_ANNOTATIONS {
+
+    for (key, text) in DEPRECATED_ANNOTATIONS {
         if meta::annotation(holder, key).is_some() {
             out.push(format!("{path}metadata.annotations[{key}]: {text}"));
         }
     }
-    pod_volumes(at, spec, out);
-    volume_paths::volumes(spec, out);
-    duplicates(format_args!("{at}.hostAliases"), &spec["hostAliases"], "ip", out);
-    duplicates(format_args!("{at}.imagePullSecrets"), &spec["imagePullSecrets"], "name", out);
+
+    warn_pod_volumes(field_path, spec, out);
+    volume_paths::warn_overlapping_volume_paths(spec, out);
+    warn_duplicates(format_args!("{field_path}.hostAliases"), &spec["hostAliases"], "ip", out);
+
+    warn_duplicates(
+        format_args!("{field_path}.imagePullSecrets"),
+        &spec["imagePullSecrets"],
+        "name",
+        out,
+    );
+
     for (i, secret) in spec["imagePullSecrets"].items().iter().enumerate() {
         if secret["name"].text().is_empty() {
-            out.push(format!("{at}.imagePullSecrets[{i}].name: invalid empty name \"\""));
+            out.push(format!("{field_path}.imagePullSecrets[{i}].name: invalid empty name \"\""));
         }
     }
+
     let bytes = ["memory", "ephemeral-storage"];
-    fraction(format_args!("{at}.overhead"), &spec["overhead"], &bytes, out);
-    profiles(path, holder, out);
-    each_container(at, spec, &mut |at, c| container(at, c, out));
-    ports(at, spec, out);
-    port_names(at, spec, out);
-    let grace_s = &spec["terminationGracePeriodSeconds"];
-    if grace_s.as_int().is_some_and(|s| s < 0) {
+    warn_fractional_bytes(format_args!("{field_path}.overhead"), &spec["overhead"], &bytes, out);
+    warn_profile_annotations(path, holder, out);
+    visit_containers(field_path, spec, &mut |field_path, c| warn_container(field_path, c, out));
+    warn_port_conflicts(field_path, spec, out);
+    warn_duplicate_port_names(field_path, spec, out);
+
+    let grace = &spec["terminationGracePeriodSeconds"];
+    if grace.as_int().is_some_and(|s| s < 0) {
         out.push(format!(
-            "{at}.terminationGracePeriodSeconds: must be >= 0; negative values are invalid and will be treated as 1"
+            "{field_path}.terminationGracePeriodSeconds: must be >= 0; negative values are invalid and will be treated as 1"
         ));
     }
+
     for kind in ["podAffinity", "podAntiAffinity"] {
-        let of = &spec["affinity"][kind];
+        let affinity = &spec["affinity"][kind];
         for (list, key) in [(REQUIRED, ""), (PREFERRED, "podAffinityTerm")] {
-            for (i, term) in of[list].items().iter().enumerate() {
+            for (i, term) in affinity[list].items().iter().enumerate() {
                 let (term, dot) = if key.is_empty() { (term, "") } else { (&term[key], ".") };
                 if term["labelSelector"].is_null() {
                     out.push(format!(
-                        "{at}.affinity.{kind}.{list}[{i}]{dot}{key}.labelSelector: a null labelSelector results in \
+                        "{field_path}.affinity.{kind}.{list}[{i}]{dot}{key}.labelSelector: a null labelSelector results in \
                          matching no pod"
                     ));
                 }
             }
         }
     }
+
     for (i, server) in spec["dnsConfig"]["nameservers"].items().iter().enumerate() {
-        address(format_args!("{at}.dnsConfig.nameservers[{i}]"), server.text(), out);
+        warn_non_canonical_ip(
+            format_args!("{field_path}.dnsConfig.nameservers[{i}]"),
+            server.text(),
+            out,
+        );
     }
+
     for (i, alias) in spec["hostAliases"].items().iter().enumerate() {
-        address(format_args!("{at}.hostAliases[{i}].ip"), alias["ip"].text(), out);
+        warn_non_canonical_ip(
+            format_args!("{field_path}.hostAliases[{i}].ip"),
+            alias["ip"].text(),
+            out,
+        );
     }
 }
 
-/// Profiles were annotations before they were fields.
-fn profiles(path: At<'_>, holder: &Value, out: &mut Vec<String>) {
+/// Warns about the legacy seccomp and AppArmor annotations.
+fn warn_profile_annotations(path: FieldPath<'_>, holder: &Value, out: &mut Vec<String>) {
     let spec = &holder["spec"];
     let mut warn = |key: String, text: &str| {
         if meta::annotation(holder, &key).is_some() {
             out.push(format!("{path}metadata.annotations[{key}]: {text}"));
         }
     };
+
     let seccomp = "non-functional in v1.27+; use the \"seccompProfile\" field instead";
     if !spec["securityContext"].has("seccompProfile") {
         warn("seccomp.security.alpha.kubernetes.io/pod".to_owned(), seccomp);
     }
-    each_container(format_args!(""), spec, &mut |_, c| {
-        let (name, security) = (c["name"].text(), &c["securityContext"]);
+
+    visit_containers(format_args!(""), spec, &mut |_, c| {
+        let name = c["name"].text();
+        let security = &c["securityContext"];
         if !security.has("seccompProfile") {
             warn(format!("container.seccomp.security.alpha.kubernetes.io/{name}"), seccomp);
         }
-        let whole = &spec["securityContext"];
-        if !security.has("appArmorProfile") && !whole.has("appArmorProfile") {
+
+        let pod_context = &spec["securityContext"];
+        if !security.has("appArmorProfile") && !pod_context.has("appArmorProfile") {
             let text = "deprecated since v1.30; use the \"appArmorProfile\" field instead";
             warn(format!("container.apparmor.security.beta.kubernetes.io/{name}"), text);
         }
     });
 }
 
-/// An IPv6 address has one way in which it is written.
-fn address(at: At<'_>, text: &str, out: &mut Vec<String>) {
+/// Warns about an IPv6 address that is not in RFC 5952 canonical form.
+fn warn_non_canonical_ip(field_path: FieldPath<'_>, text: &str, out: &mut Vec<String>) {
     let Ok(ip) = text.parse::<std::net::Ipv6Addr>() else { return };
     if ip.to_string() != text {
         out.push(format!(
-            "{at}: IPv6 address {text:?} should be in RFC 5952 canonical format ({:?})",
+            "{field_path}: IPv6 address {text:?} should be in RFC 5952 canonical format ({:?})",
             ip.to_string()
         ));
     }
 }
 
-fn pod_volumes(at: At<'_>, spec: &Value, out: &mut Vec<String>) {
+fn warn_pod_volumes(field_path: FieldPath<'_>, spec: &Value, out: &mut Vec<String>) {
     for (i, volume) in spec["volumes"].items().iter().enumerate() {
-        let at = format_args!("{at}.volumes[{i}]");
-        old_volumes(at, volume, out);
+        let field_path = format_args!("{field_path}.volumes[{i}]");
+        warn_deprecated_volumes(field_path, volume, out);
         let claim = &volume["ephemeral"]["volumeClaimTemplate"]["spec"];
-        claim_spec(format_args!("{at}.ephemeral.volumeClaimTemplate.spec"), claim, out);
+        warn_pvc_spec(format_args!("{field_path}.ephemeral.volumeClaimTemplate.spec"), claim, out);
     }
 }
 
-fn duplicates(path: At<'_>, list: &Value, key: &str, out: &mut Vec<String>) {
-    let mut before = BTreeSet::new();
+fn warn_duplicates(path: FieldPath<'_>, list: &Value, key: &str, out: &mut Vec<String>) {
+    let mut seen = BTreeSet::new();
     for (i, item) in list.items().iter().enumerate() {
-        if !before.insert(item[key].text()) {
+        if !seen.insert(item[key].text()) {
             out.push(format!("{path}[{i}].{key}: duplicate {key} {:?}", item[key].text()));
         }
     }
 }
 
-fn each_container(at: At<'_>, spec: &Value, visit: &mut dyn FnMut(At<'_>, &Value)) {
+fn visit_containers(
+    field_path: FieldPath<'_>,
+    spec: &Value,
+    visit: &mut dyn FnMut(FieldPath<'_>, &Value),
+) {
     for list in ["initContainers", "containers", "ephemeralContainers"] {
         for (i, c) in spec[list].items().iter().enumerate() {
-            visit(format_args!("{at}.{list}[{i}]"), c);
+            visit(format_args!("{field_path}.{list}[{i}]"), c);
         }
     }
 }
 
-fn container(at: At<'_>, c: &Value, out: &mut Vec<String>) {
+fn warn_container(field_path: FieldPath<'_>, c: &Value, out: &mut Vec<String>) {
     for list in ["limits", "requests"] {
-        let field = format_args!("{at}.resources.{list}");
-        fraction(field, &c["resources"][list], &["memory"], out);
+        let field = format_args!("{field_path}.resources.{list}");
+        warn_fractional_bytes(field, &c["resources"][list], &["memory"], out);
     }
+
     for list in ["limits", "requests"] {
-        let field = format_args!("{at}.resources.{list}");
-        fraction(field, &c["resources"][list], &["ephemeral-storage"], out);
+        let field = format_args!("{field_path}.resources.{list}");
+        warn_fractional_bytes(field, &c["resources"][list], &["ephemeral-storage"], out);
     }
-    let mut before = BTreeSet::new();
+
+    let mut seen = BTreeSet::new();
     for (j, e) in c["env"].items().iter().enumerate() {
         let name = e["name"].text();
-        // A value that builds on the earlier one does not hide it.
-        let whole = format!("$({name})");
-        let hides =
-            e.has("valueFrom") || e["value"].text() == whole || !e["value"].text().contains(&whole);
-        if !before.insert(name) && hides {
+
+        // A value that extends the earlier definition does not hide it.
+        let reference = format!("$({name})");
+        let hides = e.has("valueFrom")
+            || e["value"].text() == reference
+            || !e["value"].text().contains(&reference);
+
+        if !seen.insert(name) && hides {
             out.push(format!(
-                "{at}.env[{j}]: hides previous definition of {name:?}, which may be \
+                "{field_path}.env[{j}]: hides previous definition of {name:?}, which may be \
                  dropped when using apply"
             ));
         }
     }
 }
 
-/// No more is said of one thing when so much was said already: an answer has room for some of it.
-pub(crate) const ENOUGH: usize = 1000;
+/// The number of warnings at which quadratic checks stop. A response can carry only some of them
+/// anyway.
+pub(crate) const MAX_WARNINGS: usize = 1000;
 
-/// Ports of all containers share the pod's address.
-fn ports(at: At<'_>, spec: &Value, out: &mut Vec<String>) {
+/// Warns about duplicate and overlapping ports. All containers share the pod's network namespace.
+fn warn_port_conflicts(field_path: FieldPath<'_>, spec: &Value, out: &mut Vec<String>) {
     let mut seen: BTreeMap<String, Vec<(String, Value)>> = BTreeMap::new();
-    each_container(at, spec, &mut |at, c| {
+    visit_containers(field_path, spec, &mut |field_path, c| {
         for (i, port) in c["ports"].items().iter().enumerate() {
-            let field = format_args!("{at}.ports[{i}]");
-            let (text, host) = (
-                |key: &str| port[key].text().to_owned(),
-                |p: &Value| p["hostPort"].as_int().unwrap_or(0),
-            );
+            let field = format_args!("{field_path}.ports[{i}]");
+            let text = |key: &str| port[key].text().to_owned();
+            let host = |p: &Value| p["hostPort"].as_int().unwrap_or(0);
+
             if !port["hostIP"].text().is_empty() && host(port) == 0 {
                 out.push(format!(
                     "{field}: hostIP set without hostPort: {{Name:{} HostPort:0 ContainerPort:{} Protocol:{} HostIP:{}}}",
@@ -507,35 +606,41 @@ fn ports(at: At<'_>, spec: &Value, out: &mut Vec<String>) {
                     text("hostIP")
                 ));
             }
-            let place = format!("{}/{}", port["protocol"].text(), port["containerPort"]);
-            let same = seen.entry(place).or_default();
-            for (other, o) in same.iter().take(ENOUGH.saturating_sub(out.len())) {
+
+            let port_key = format!("{}/{}", port["protocol"].text(), port["containerPort"]);
+            let same = seen.entry(port_key).or_default();
+            for (other, other_port) in same.iter().take(MAX_WARNINGS.saturating_sub(out.len())) {
                 let ip = |p: &Value| p["hostIP"].text().to_owned();
-                let text = if ip(o) == ip(port) && host(o) == host(port) {
+                let text = if ip(other_port) == ip(port) && host(other_port) == host(port) {
                     "duplicate"
-                } else if host(o) == 0 || host(port) == 0 {
+                } else if host(other_port) == 0 || host(port) == 0 {
                     "overlapping"
-                } else if host(o) == host(port) && (ip(o).is_empty() || ip(port).is_empty()) {
+                } else if host(other_port) == host(port)
+                    && (ip(other_port).is_empty() || ip(port).is_empty())
+                {
                     "dangerously ambiguous"
                 } else {
                     continue;
                 };
                 out.push(format!("{field}: {text} port definition with {other}"));
             }
+
             same.push((field.to_string(), port.clone()));
         }
     });
 }
 
-/// Whoever asks for a port by name gets the first.
-fn port_names(at: At<'_>, spec: &Value, out: &mut Vec<String>) {
+/// Warns about duplicate port names, because lookups by name use the first.
+fn warn_duplicate_port_names(field_path: FieldPath<'_>, spec: &Value, out: &mut Vec<String>) {
     let mut seen: BTreeMap<String, String> = BTreeMap::new();
-    each_container(at, spec, &mut |at, c| {
+    visit_containers(field_path, spec, &mut |field_path, c| {
         for (i, port) in c["ports"].items().iter().enumerate() {
-            let (field, name) = (format!("{at}.ports[{i}]"), port["name"].text());
+            let field = format!("{field_path}.ports[{i}]");
+            let name = port["name"].text();
             if name.is_empty() {
                 continue;
             }
+
             match seen.get(name) {
                 Some(first) => out.push(format!(
                     "{field}: duplicate port name {name:?} with {first}, services and probes that select ports by \
@@ -552,7 +657,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pods_are_warned_of_what_is_old_or_twice() {
+    fn pod_warnings_cover_deprecated_and_duplicate_fields() {
         let new = apimachinery::json!({"metadata": {"name": "a.b"}, "spec": {
             "nodeSelector": {"beta.kubernetes.io/os": "linux"},
             "hostAliases": [{"ip": "1.1.1.1"}, {"ip": "1.1.1.1"}],
@@ -564,9 +669,11 @@ mod tests {
                 {"ports": [{"containerPort": 80, "protocol": "TCP"}]}
             ]
         }});
+
         let mut out = Vec::new();
-        pod(&new, None, &mut out);
-        let wanted = [
+        pod_warnings(&new, None, &mut out);
+
+        let expected = [
             "metadata.name: this is used in the Pod's hostname, which can result in surprising behavior; a DNS label is recommended: [must not contain dots]",
             "spec.nodeSelector[beta.kubernetes.io/os]: deprecated since v1.14; use \"kubernetes.io/os\" instead",
             "spec.volumes[0].gitRepo: deprecated in v1.11, and disabled by default in v1.33+",
@@ -575,23 +682,24 @@ mod tests {
             "spec.containers[0].env[2]: hides previous definition of \"A\", which may be dropped when using apply",
             "spec.containers[1].ports[0]: duplicate port definition with spec.containers[0].ports[0]",
         ];
-        assert_eq!(out, wanted);
+        assert_eq!(out, expected);
     }
 
     #[test]
-    fn a_certificate_or_key_that_is_no_pem_is_told_of() {
+    fn tls_secret_without_pem_produces_warning() {
         const PEM: &str = "LS0tLS1CRUdJTiBY";
         for (cert, key, lacking) in [("YQ==", "", "certificate"), (PEM, "", "key"), (PEM, PEM, "")]
         {
-            let (data, mut out) =
-                (apimachinery::json!({"tls.crt": cert, "tls.key": key}), Vec::new());
-            secret(
+            let data = apimachinery::json!({"tls.crt": cert, "tls.key": key});
+            let mut out = Vec::new();
+            secret_warnings(
                 &apimachinery::json!({"type": "kubernetes.io/tls", "data": data}),
                 None,
                 &mut out,
             );
-            let wanted = format!("tls: failed to find any PEM data in {lacking} input");
-            assert_eq!(out.pop(), Some(wanted).filter(|_| !lacking.is_empty()));
+
+            let expected = format!("tls: failed to find any PEM data in {lacking} input");
+            assert_eq!(out.pop(), Some(expected).filter(|_| !lacking.is_empty()));
         }
     }
 }

@@ -1,4 +1,6 @@
-//! Object encodings: JSON, YAML and protobuf, all driven by the schema.
+//! Schema-driven serializers for JSON, YAML and protobuf.
+//!
+//! Upstream: `k8s.io/apimachinery/pkg/runtime/serializer`.
 
 pub mod json;
 mod normalize;
@@ -6,83 +8,86 @@ pub mod protobuf;
 pub mod raw_json;
 pub mod yaml;
 
-pub use normalize::{conform, conform_named};
+pub use normalize::{normalize, normalize_patched};
 
 use crate::error::ApiError;
 use crate::schema::Type;
 use crate::value::Value;
 
-/// A decoded body and what a strict reader would object to.
+/// A decoded body and its strict decoding errors.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Decoded {
     /// The object, unknown fields pruned.
     pub value: Value,
-    /// Complaints in the order found, as `unknown field "spec.foo"` or `duplicate field "data.a"`; the texts of
-    /// warnings, and joined by `, ` of the strict error.
-    pub strict: Vec<String>,
+    /// Strict decoding errors in the order found, such as `unknown field "spec.foo"` or `duplicate
+    /// field "data.a"`. Depending on `fieldValidation`, they become warnings or one error.
+    pub strict_errors: Vec<String>,
 }
 
-/// The deepest nesting a body may have.
-pub const DEPTH_MAX: usize = 256;
+/// Maximum nesting depth of a request body.
+pub const MAX_DEPTH: usize = 256;
 
-/// Bytes of memory that copies of parts of one document may still take: a few of them can double it again and again.
-pub(crate) struct Copies(usize);
+/// The memory, in bytes, that copies within one document (YAML aliases, JSON Patch `copy`) may
+/// still use. Without a limit, a few copies can grow a document exponentially.
+pub(crate) struct ExpansionBudget(usize);
 
-impl Copies {
+impl ExpansionBudget {
     pub(crate) fn new() -> Self {
         Self(32 << 20)
     }
 
-    /// Counts a value that is to stand at `depth`; false if that is too much, or too deep.
-    pub(crate) fn allow(&mut self, value: &Value, depth: usize) -> bool {
+    /// Charges for inserting `value` at `depth`. Returns `false` if the budget or the depth limit
+    /// is exceeded.
+    pub(crate) fn try_charge(&mut self, value: &Value, depth: usize) -> bool {
         let keys: usize = value.members().map(|(key, _)| size_of::<Value>() + key.len()).sum();
         self.0 = self.0.saturating_sub(size_of::<Value>() + value.text().len() + keys);
         let mut parts = value.items().iter().chain(value.members().map(|(_, member)| member));
-        self.0 > 0 && depth < DEPTH_MAX && parts.all(|part| self.allow(part, depth + 1))
+        self.0 > 0 && depth < MAX_DEPTH && parts.all(|part| self.try_charge(part, depth + 1))
     }
 }
-/// The largest body a request may have.
-pub const BODY_BYTES_MAX: usize = 3 * 1024 * 1024;
 
-/// Why a body was not decoded.
+/// Maximum size of a request body.
+pub const MAX_BODY_BYTES: usize = 3 * 1024 * 1024;
+
+/// An error from decoding a request body.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DecodeError {
-    /// It is not JSON (or YAML).
+    /// The body is not valid JSON or YAML.
     Syntax(String),
-    /// A field has the wrong type or form.
+    /// A field has an invalid value for its type.
     Type(String),
-    /// A value of another type than the field's.
+    /// A value's JSON type does not match the field's type.
     Mismatch {
-        /// What it is, as `string` or `number 1.5`.
-        found: String,
-        /// The fields that lead there, as `spec.containers.name`.
+        /// The actual value, such as `string` or `number 1.5`.
+        actual: String,
+        /// The field path without indexes, such as `spec.containers.name`.
         path: String,
-        /// The type that has the last of them.
-        of: String,
-        /// The field's type, as upstream's code calls it.
-        wanted: String,
+        /// The name of the Go struct that contains the field.
+        struct_name: String,
+        /// The field's Go type.
+        expected: String,
     },
 }
 
 impl DecodeError {
-    /// What is wrong, in a sentence.
+    /// Returns the error message, worded as Go's `encoding/json` does.
     pub fn message(&self) -> String {
         match self {
             Self::Syntax(m) | Self::Type(m) => m.clone(),
-            Self::Mismatch { found, path, wanted, .. } if path.is_empty() => {
-                format!("json: cannot unmarshal {found} into Go value of type {wanted}")
+            Self::Mismatch { actual, path, expected, .. } if path.is_empty() => {
+                format!("json: cannot unmarshal {actual} into Go value of type {expected}")
             }
-            Self::Mismatch { found, path, of, wanted } => {
+            Self::Mismatch { actual, path, struct_name, expected } => {
                 format!(
-                    "json: cannot unmarshal {found} into Go struct field {of}.{path} of type {wanted}"
+                    "json: cannot unmarshal {actual} into Go struct field {struct_name}.{path} of type {expected}"
                 )
             }
         }
     }
 
-    /// The same of a value of type `ty`, which tells what has the field that is wrong.
-    fn within(mut self, ty: &Type) -> Self {
-        if let Self::Mismatch { path, of, .. } = &mut self {
+    /// Fills in `struct_name` by following the error's path from the root type `ty`.
+    fn with_struct_name(mut self, ty: &Type) -> Self {
+        if let Self::Mismatch { path, struct_name, .. } = &mut self {
             let mut owner = ty;
             let fields: Vec<&str> = path.split('.').collect();
             for name in &fields[..fields.len() - 1] {
@@ -90,22 +95,24 @@ impl DecodeError {
                 let Some(inner) = field.and_then(|field| field.shape.object()) else { break };
                 owner = inner;
             }
-            // Nobody's: read before it is known what kind the object is of.
-            let unknown = matches!(path.as_str(), "kind" | "apiVersion");
-            *of = if unknown { "" } else { owner.short_name() }.to_owned();
+
+            // Upstream reads these two into an anonymous struct, before the kind is known.
+            let is_type_meta = matches!(path.as_str(), "kind" | "apiVersion");
+            *struct_name = if is_type_meta { "" } else { owner.short_name() }.to_owned();
         }
+
         self
     }
 
-    /// The answer to a request with this body, which should have been of this kind.
-    pub fn for_body(&self, version: &str, kind: &str, body: &[u8]) -> ApiError {
-        const HEAD: &str = r#"struct { APIVersion string "json:\"apiVersion,omitempty\""; Kind string "json:\"kind,omitempty\"" }"#;
+    /// Returns the BadRequest error for a request body that should have been of the given kind.
+    pub fn to_api_error(&self, version: &str, kind: &str, body: &[u8]) -> ApiError {
+        const TYPE_META_GO_TYPE: &str = r#"struct { APIVersion string "json:\"apiVersion,omitempty\""; Kind string "json:\"kind,omitempty\"" }"#;
         let unrecognized = match self {
             Self::Syntax(m) => m.clone(),
-            Self::Mismatch { found, path, .. } if path.is_empty() => {
-                format!("json: cannot unmarshal {found} into Go value of type {HEAD}")
+            Self::Mismatch { actual, path, .. } if path.is_empty() => {
+                format!("json: cannot unmarshal {actual} into Go value of type {TYPE_META_GO_TYPE}")
             }
-            Self::Mismatch { of, .. } if of.is_empty() => self.message(),
+            Self::Mismatch { struct_name, .. } if struct_name.is_empty() => self.message(),
             Self::Type(_) | Self::Mismatch { .. } => {
                 let detail = self.message();
                 return ApiError::BadRequest(format!(
@@ -113,51 +120,53 @@ impl DecodeError {
                 ));
             }
         };
+
         ApiError::BadRequest(format!(
             "the object provided is unrecognized (must be of type {kind}): couldn't get version/kind; json parse error: \
              {unrecognized} ({})",
-            summary(body)
+            summarize_body(body)
         ))
     }
 }
 
-/// Why a whole document cannot be what upstream's code wants it to be.
-pub fn misread(got: &Value, wanted: &str) -> String {
-    json::mismatch::<&str>(got, false, &[], wanted).map_or_else(|e| e.message(), |_| String::new())
+/// Returns Go's unmarshal error for a whole document that is not of the `expected` Go type.
+pub fn unmarshal_error_message(got: &Value, expected: &str) -> String {
+    json::type_mismatch::<&str>(got, false, &[], expected)
+        .map_or_else(|e| e.message(), |_| String::new())
 }
 
-/// A value as upstream's code prints it: `map[a:1 b:[x y]]`.
-pub fn go_text(value: &Value) -> String {
-    let all = |parts: Vec<String>| parts.join(" ");
-    match value.opened() {
+/// Formats a value as Go's `%v` does: `map[a:1 b:[x y]]`.
+pub fn format_go_value(value: &Value) -> String {
+    let join = |parts: Vec<String>| parts.join(" ");
+    match value.parsed() {
         Value::Null => "<nil>".to_owned(),
         Value::Str(text) => text.to_string(),
-        Value::Array(items) => format!("[{}]", all(items.iter().map(go_text).collect())),
+        Value::Array(items) => format!("[{}]", join(items.iter().map(format_go_value).collect())),
         Value::Object(map) => {
-            let members = map.iter().map(|(key, v)| format!("{key}:{}", go_text(v)));
-            format!("map[{}]", all(members.collect()))
+            let members = map.iter().map(|(key, v)| format!("{key}:{}", format_go_value(v)));
+            format!("map[{}]", join(members.collect()))
         }
         scalar => scalar.to_string(),
     }
 }
 
-/// What is shown of a body that is no object of ours.
-pub fn summary(body: &[u8]) -> String {
-    let shown = &body[..body.len().min(SHOWN_BYTES)];
-    let text = match shown {
+/// Returns the start of an unrecognized body for error messages, as text or hex.
+pub fn summarize_body(body: &[u8]) -> String {
+    let head = &body[..body.len().min(SUMMARY_BYTES)];
+    let text = match head {
         [] => "<empty>".to_owned(),
-        [b'{', ..] => String::from_utf8_lossy(shown).into_owned(),
-        _ => shown.iter().map(|byte| format!("{byte:02x}")).collect(),
+        [b'{', ..] => String::from_utf8_lossy(head).into_owned(),
+        _ => head.iter().map(|byte| format!("{byte:02x}")).collect(),
     };
-    if shown.len() < body.len() { text + " ..." } else { text }
+    if head.len() < body.len() { text + " ..." } else { text }
 }
 
-const SHOWN_BYTES: usize = 30;
+const SUMMARY_BYTES: usize = 30;
 
-/// The answer to a strict request whose body has complaints.
-pub fn strict_error(version: &str, kind: &str, complaints: &[String]) -> ApiError {
+/// Returns the BadRequest error for a body that fails `fieldValidation=Strict`.
+pub fn strict_error(version: &str, kind: &str, errors: &[String]) -> ApiError {
     ApiError::BadRequest(format!(
         "{kind} in version \"{version}\" cannot be handled as a {kind}: strict decoding error: {}",
-        complaints.join(", ")
+        errors.join(", ")
     ))
 }

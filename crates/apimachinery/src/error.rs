@@ -1,50 +1,53 @@
-//! Everything an API request can fail with, and the one table from failures to `Status` objects.
+//! API errors and field validation errors, and their conversion to `Status` objects.
 //!
-//! Variants carry data; text is rendered in `to_status` only.
+//! Variants carry data, and the text is rendered only when the `Status` is built.
+//!
+//! Upstream: `k8s.io/apimachinery/pkg/api/errors` and `pkg/util/validation/field`.
 
 use std::collections::HashSet;
 use std::fmt;
 
 use crate::value::{Map, Value};
 
-/// Why one field was refused.
+/// The type and details of a field validation error. A trailing `String` is the detail message,
+/// which may be empty.
 #[derive(Clone, Debug, PartialEq)]
 pub enum FieldReason {
-    /// A value was needed and is missing.
+    /// A required value is missing.
     Required(String),
-    /// The value breaks a rule.
+    /// The value is invalid.
     Invalid(Value, String),
-    /// As `Invalid`, with the value as text that is shown as it is.
+    /// Like `Invalid`, with the value already formatted. An empty string omits the value.
     InvalidAs(String, String),
-    /// The value is none of those that are known.
+    /// The value is not one of the listed supported values.
     NotSupported(Value, Vec<String>),
     /// The field may not be set here.
     Forbidden(String),
-    /// The value occurs twice; perhaps with a word on why that matters.
+    /// The value must be unique but is not.
     Duplicate(Value, String),
-    /// What the value names does not exist; perhaps with a word on where it was sought.
+    /// The value refers to something that does not exist.
     NotFound(Value, String),
-    /// More bytes than allowed.
+    /// The value exceeds this number of bytes.
     TooLong(usize),
-    /// More items than allowed.
+    /// The list has too many items: the actual and the maximum count.
     TooMany(usize, usize),
     /// The value has the wrong type.
     TypeInvalid(Value, String),
-    /// The server failed at checking the field.
+    /// An internal error occurred while validating the field.
     Internal(String),
 }
 
-/// One refused field.
+/// A validation error for one field (`field.Error` upstream).
 #[derive(Clone, Debug, PartialEq)]
 pub struct FieldError {
-    /// The field, as `spec.containers[0].image`.
+    /// The field path, such as `spec.containers[0].image`.
     pub field: String,
     /// What is wrong with it.
     pub reason: FieldReason,
 }
 
 impl FieldError {
-    /// The cause's reason word.
+    /// Returns the `reason` of the corresponding `StatusCause`.
     pub fn reason_name(&self) -> &'static str {
         match self.reason {
             FieldReason::Required(_) => "FieldValueRequired",
@@ -60,40 +63,48 @@ impl FieldError {
         }
     }
 
-    /// The cause's message, without the field.
+    /// Returns the error message without the field path.
     pub fn message(&self) -> String {
         match &self.reason {
-            FieldReason::Required(d) => with_detail("Required value", d),
-            FieldReason::Forbidden(d) => with_detail("Forbidden", d),
-            FieldReason::Internal(d) => with_detail("Internal error", d),
-            FieldReason::Invalid(Value::Str(text), d) => {
-                with_detail(&format!("Invalid value: {}", quoted(text)), d)
+            FieldReason::Required(detail) => with_detail("Required value", detail),
+            FieldReason::Forbidden(detail) => with_detail("Forbidden", detail),
+            FieldReason::Internal(detail) => with_detail("Internal error", detail),
+            FieldReason::Invalid(Value::Str(text), detail) => {
+                with_detail(&format!("Invalid value: {}", quote_unescaped(text)), detail)
             }
-            FieldReason::Invalid(v, d) => with_detail(&format!("Invalid value: {v}"), d),
-            FieldReason::InvalidAs(text, d) if text.is_empty() => with_detail("Invalid value", d),
-            FieldReason::InvalidAs(text, d) => with_detail(&format!("Invalid value: {text}"), d),
-            FieldReason::TypeInvalid(v, d) => with_detail(&format!("Invalid value: {v}"), d),
-            FieldReason::Duplicate(v, d) => with_detail(&format!("Duplicate value: {v}"), d),
-            FieldReason::NotFound(v, d) => with_detail(&format!("Not found: {v}"), d),
+            FieldReason::Invalid(v, detail) => with_detail(&format!("Invalid value: {v}"), detail),
+            FieldReason::InvalidAs(text, detail) if text.is_empty() => {
+                with_detail("Invalid value", detail)
+            }
+            FieldReason::InvalidAs(text, detail) => {
+                with_detail(&format!("Invalid value: {text}"), detail)
+            }
+            FieldReason::TypeInvalid(v, detail) => {
+                with_detail(&format!("Invalid value: {v}"), detail)
+            }
+            FieldReason::Duplicate(v, detail) => {
+                with_detail(&format!("Duplicate value: {v}"), detail)
+            }
+            FieldReason::NotFound(v, detail) => with_detail(&format!("Not found: {v}"), detail),
             FieldReason::TooLong(max) => {
                 format!("Too long: may not be more than {max} bytes")
             }
             FieldReason::TooMany(n, max) => {
                 format!("Too many: {n}: must have at most {max} items")
             }
-            FieldReason::NotSupported(v, known) => {
-                let list: Vec<String> = known.iter().map(|k| format!("\"{k}\"")).collect();
+            FieldReason::NotSupported(v, supported) => {
+                let list: Vec<String> = supported.iter().map(|k| format!("\"{k}\"")).collect();
                 format!("Unsupported value: {v}: supported values: {}", list.join(", "))
             }
         }
     }
 }
 
-/// A text in quotes, with the signs of markup as they are.
-fn quoted(text: &str) -> String {
+/// Quotes a string as JSON, but leaves `<`, `>` and `&` unescaped.
+fn quote_unescaped(text: &str) -> String {
     let mut out = Value::from(text).to_string();
-    for (escaped, sign) in [("\\u003c", "<"), ("\\u003e", ">"), ("\\u0026", "&")] {
-        out = out.replace(escaped, sign);
+    for (escaped, literal) in [("\\u003c", "<"), ("\\u003e", ">"), ("\\u0026", "&")] {
+        out = out.replace(escaped, literal);
     }
     out
 }
@@ -102,62 +113,63 @@ fn with_detail(head: &str, detail: &str) -> String {
     if detail.is_empty() { head.to_owned() } else { format!("{head}: {detail}") }
 }
 
-/// How much is said of one object before rules stop to show whole lists.
-const SHOWN_BYTES_MAX: usize = 1 << 20;
+/// The total message size after which `is_full` returns `true`.
+const MAX_MESSAGE_BYTES: usize = 1 << 20;
 
-/// The refused fields of one object, gathered while it is validated.
+/// The validation errors of one object (`field.ErrorList` upstream).
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct FieldErrors {
     list: Vec<FieldError>,
-    /// Of all messages together.
+    /// Total size of all messages.
     bytes: usize,
 }
 
 impl FieldErrors {
-    /// None so far.
+    /// Creates an empty list.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Whether nothing was refused.
+    /// Returns whether there are no errors.
     pub fn is_empty(&self) -> bool {
         self.list.is_empty()
     }
 
-    /// How many fields were refused.
+    /// Returns the number of errors.
     pub fn len(&self) -> usize {
         self.list.len()
     }
 
-    /// Whether so much was refused that no client reads more of it. Rules that show a whole list for each item stop here.
+    /// Returns whether the messages exceed `MAX_MESSAGE_BYTES`. Validators that print a whole list
+    /// per item stop at this point, to avoid quadratic output.
     pub fn is_full(&self) -> bool {
-        self.bytes > SHOWN_BYTES_MAX
+        self.bytes > MAX_MESSAGE_BYTES
     }
 
-    /// The refused fields in the order they were found.
+    /// Iterates over the errors in the order they were added.
     pub fn iter(&self) -> impl Iterator<Item = &FieldError> {
         self.list.iter()
     }
 
-    /// Adds one.
+    /// Adds an error.
     pub fn push(&mut self, field: impl fmt::Display, reason: FieldReason) {
         let error = FieldError { field: field.to_string(), reason };
         self.bytes += error.message().len();
         self.list.push(error);
     }
 
-    /// Adds another list.
+    /// Appends all errors from `other`.
     pub fn extend(&mut self, other: FieldErrors) {
         self.bytes += other.bytes;
         self.list.extend(other.list);
     }
 
-    /// A value is missing.
+    /// Adds a "Required value" error.
     pub fn required(&mut self, field: impl fmt::Display, detail: impl Into<String>) {
         self.push(field, FieldReason::Required(detail.into()));
     }
 
-    /// A value breaks a rule.
+    /// Adds an "Invalid value" error.
     pub fn invalid(
         &mut self,
         field: impl fmt::Display,
@@ -167,63 +179,63 @@ impl FieldErrors {
         self.push(field, FieldReason::Invalid(value.into(), detail.into()));
     }
 
-    /// A field may not be set.
+    /// Adds a "Forbidden" error.
     pub fn forbidden(&mut self, field: impl fmt::Display, detail: impl Into<String>) {
         self.push(field, FieldReason::Forbidden(detail.into()));
     }
 
-    /// A value is none of those known.
+    /// Adds an "Unsupported value" error that lists the supported values.
     pub fn not_supported(
         &mut self,
         field: impl fmt::Display,
         value: impl Into<Value>,
-        known: &[&str],
+        supported: &[&str],
     ) {
-        let known = known.iter().map(|s| (*s).to_owned()).collect();
-        self.push(field, FieldReason::NotSupported(value.into(), known));
+        let supported = supported.iter().map(|s| (*s).to_owned()).collect();
+        self.push(field, FieldReason::NotSupported(value.into(), supported));
     }
 
-    /// A value occurs twice.
+    /// Adds a "Duplicate value" error.
     pub fn duplicate(&mut self, field: impl fmt::Display, value: impl Into<Value>) {
         self.push(field, FieldReason::Duplicate(value.into(), String::new()));
     }
 
-    /// A value names nothing.
+    /// Adds a "Not found" error.
     pub fn not_found(&mut self, field: impl fmt::Display, value: impl Into<Value>) {
         self.push(field, FieldReason::NotFound(value.into(), String::new()));
     }
 
-    /// A value has too many bytes.
+    /// Adds a "Too long" error. `max` is in bytes.
     pub fn too_long(&mut self, field: impl fmt::Display, max: usize) {
         self.push(field, FieldReason::TooLong(max));
     }
 
-    /// A list has too many items.
+    /// Adds a "Too many" error for a list of `n` items.
     pub fn too_many(&mut self, field: impl fmt::Display, n: usize, max: usize) {
         self.push(field, FieldReason::TooMany(n, max));
     }
 }
 
-/// One field that an apply would take from another manager.
+/// A server-side apply conflict: a field that another manager owns.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ApplyConflict {
-    /// The other manager's name as clients see it, e.g. `"kubectl" using apps/v1`.
+    /// The conflicting manager as shown to clients, such as `"kubectl" using apps/v1`.
     pub manager: String,
-    /// The field, as `.spec.replicas`.
+    /// The field path, such as `.spec.replicas`.
     pub field: String,
 }
 
-/// Group and plural of a resource, for messages.
+/// An API group with a resource or kind name, for error messages (`schema.GroupResource` upstream).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ResourceName {
     /// API group, empty for core.
     pub group: String,
-    /// Plural name; `kind` for option types.
+    /// The plural resource name, or the kind in `Invalid` errors.
     pub resource: String,
 }
 
 impl ResourceName {
-    /// Names a resource.
+    /// Creates a group-qualified name.
     pub fn new(group: impl Into<String>, resource: impl Into<String>) -> Self {
         Self { group: group.into(), resource: resource.into() }
     }
@@ -239,165 +251,169 @@ impl fmt::Display for ResourceName {
     }
 }
 
-/// Why a request failed.
+/// An error returned by the API server, convertible to a `Status` object.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ApiError {
-    /// 400: the request cannot be understood.
+    /// 400: the request is malformed.
     BadRequest(String),
-    /// 401: nobody known.
+    /// 401: authentication failed.
     Unauthorized,
     /// 403: `message` is what follows `<resource> "<name>" is forbidden: `.
     Forbidden {
-        /// What was asked for.
+        /// The requested resource.
         resource: ResourceName,
-        /// Object name, empty when there is none yet.
+        /// The object name. Empty if it has none yet.
         name: String,
-        /// Why not.
+        /// The reason for the denial.
         message: String,
         /// Causes as `(reason, message, field)`.
         causes: Vec<(String, String, String)>,
     },
-    /// An admission policy's refusal, in the words of 403.
+    /// An admission policy denied the request. The message is worded like `Forbidden`.
     Denied {
-        /// What was asked for.
+        /// The requested resource.
         resource: ResourceName,
-        /// Object name, empty when there is none yet.
+        /// The object name. Empty if it has none yet.
         name: String,
-        /// Which policy, and why.
+        /// Names the policy and the reason.
         message: String,
-        /// HTTP code of the reason that the policy gives.
+        /// The HTTP status code for the policy's `reason`.
         code: u16,
     },
-    /// 403 on a path that is no resource.
+    /// 403 for a non-resource URL.
     ForbiddenPath(String),
     /// 404: no such object.
     NotFound {
-        /// Which resource.
+        /// The requested resource.
         resource: ResourceName,
-        /// Which name.
+        /// The object name.
         name: String,
     },
     /// 404: no such path or resource type.
     NoSuchPath,
-    /// 405.
+    /// 405: the resource does not support the method.
     MethodNotAllowed,
-    /// 406.
+    /// 406: none of the accepted media types is available.
     NotAcceptable(String),
-    /// 409: the name is taken.
+    /// 409: an object with this name exists.
     AlreadyExists {
-        /// Which resource.
+        /// The requested resource.
         resource: ResourceName,
-        /// Which name.
+        /// The object name.
         name: String,
-        /// Whether what has the name is being deleted.
-        going: bool,
+        /// Whether the existing object is being deleted.
+        terminating: bool,
     },
-    /// 409: a generated name is taken; the client may try again.
+    /// 409: a name from `generateName` collided. The client may retry.
     GeneratedNameTaken {
-        /// Which resource.
+        /// The requested resource.
         resource: ResourceName,
-        /// Which name.
+        /// The generated name.
         name: String,
     },
     /// 409: `message` follows `Operation cannot be fulfilled on <resource> "<name>": `.
     Conflict {
-        /// Which resource.
+        /// The requested resource.
         resource: ResourceName,
-        /// Which name.
+        /// The object name.
         name: String,
-        /// Why not.
+        /// The cause of the conflict.
         message: String,
     },
-    /// 409: fields belong to others.
+    /// 409: server-side apply conflicts with other field managers.
     ApplyConflicts(Vec<ApplyConflict>),
     /// 410: the resource version is too old.
     Expired(String),
-    /// 410 for a page of a list whose past is gone.
-    ExpiredPage {
-        /// With what to ask for the rest as it is now.
-        rest: String,
+    /// 410: the revision of a paginated list has been compacted.
+    ExpiredContinue {
+        /// A continue token that resumes the list at the current revision.
+        continue_token: String,
     },
-    /// 410 without a fresh start being possible by a new list.
+    /// 410 with reason `Gone`: relisting does not help.
     Gone(String),
-    /// 413.
+    /// 413: the request body is too large.
     TooLarge(String),
-    /// 415.
+    /// 415: the request's content type is not supported.
     UnsupportedMediaType,
     /// 415: a strategic merge patch of a custom resource.
     UnsupportedPatchType,
-    /// 422: fields were refused. `kind` holds group and kind.
+    /// 422: the object failed validation.
     Invalid {
         /// Group and kind, both empty for a patch that cannot be applied.
         kind: ResourceName,
-        /// Object name.
+        /// The object name.
         name: String,
-        /// The fields.
+        /// The validation errors.
         errors: FieldErrors,
     },
-    /// 422 without fields: a patch does not fit the object.
+    /// 422 without field errors: a patch cannot be applied to the object.
     Unprocessable(String),
-    /// 429: try later.
+    /// 429: the request was throttled.
     TooManyRequests {
-        /// What to tell.
+        /// The message for the client.
         message: String,
-        /// Seconds to wait.
+        /// The `Retry-After` delay in seconds.
         retry_after_s: u32,
     },
-    /// 429: a disruption budget is in the way.
+    /// 429: an eviction would violate a PodDisruptionBudget.
     DisruptionBudget {
-        /// What the budget lacks.
-        why: String,
-        /// When to try again; 0 where nobody knows.
+        /// The message of the `DisruptionBudget` status cause.
+        cause_message: String,
+        /// The `Retry-After` delay in seconds, or 0 for none.
         retry_after_s: u32,
     },
-    /// 500 with a message clients may see, no reason.
+    /// 500 with the message as given and an empty `reason`.
     Unexpected(String),
-    /// 500, `InternalError`.
+    /// 500 with reason `InternalError`.
     Internal(String),
-    /// 503.
+    /// 503: the service is unavailable.
     Unavailable(String),
-    /// 504.
+    /// 504: the request timed out.
     Timeout {
-        /// What to tell.
+        /// The message for the client.
         message: String,
-        /// Seconds to wait, if trying again helps.
+        /// The `Retry-After` delay in seconds, if a retry may succeed.
         retry_after_s: Option<u32>,
     },
-    /// 504: the resource version lies in the future.
+    /// 504: the requested resource version is newer than the store's.
     VersionTooLarge {
-        /// What was asked for.
-        asked: u64,
-        /// What there is.
+        /// The requested resource version.
+        requested: u64,
+        /// The current resource version.
         current: u64,
     },
-    /// A `Status` made elsewhere, e.g. by a webhook or a node.
+    /// A `Status` from another component, such as a webhook or a node, passed through unchanged.
     Status(Box<Value>),
 }
 
-/// What most conflicts say.
-pub const MODIFIED: &str =
+/// The message of an optimistic concurrency conflict (`OptimisticLockErrorMsg` upstream).
+pub const OPTIMISTIC_LOCK_MESSAGE: &str =
     "the object has been modified; please apply your changes to the latest version and try again";
 
-/// Result of anything a request does.
+/// The result of an API operation.
 pub type Result<T> = std::result::Result<T, ApiError>;
 
 impl ApiError {
-    /// A request that cannot be understood.
+    /// Creates a `BadRequest` error.
     pub fn bad_request(message: impl Into<String>) -> Self {
         Self::BadRequest(message.into())
     }
 
-    /// Refused fields of an object of this group and kind.
+    /// Creates an `Invalid` error for an object of this group and kind.
     pub fn invalid(group: &str, kind: &str, name: &str, errors: FieldErrors) -> Self {
         Self::Invalid { kind: ResourceName::new(group, kind), name: name.to_owned(), errors }
     }
 
-    /// A write that lost the race.
+    /// Creates the `Conflict` error for a write with a stale `resourceVersion`.
     pub fn modified(resource: ResourceName, name: &str) -> Self {
-        Self::Conflict { resource, name: name.to_owned(), message: MODIFIED.to_owned() }
+        Self::Conflict {
+            resource,
+            name: name.to_owned(),
+            message: OPTIMISTIC_LOCK_MESSAGE.to_owned(),
+        }
     }
 
-    /// HTTP code and `Status.reason`.
+    /// Returns the HTTP status code and `Status.reason`.
     pub fn status(&self) -> (u16, &'static str) {
         match self {
             Self::BadRequest(_) => (400, "BadRequest"),
@@ -412,7 +428,7 @@ impl ApiError {
             Self::NotAcceptable(_) => (406, "NotAcceptable"),
             Self::AlreadyExists { .. } | Self::GeneratedNameTaken { .. } => (409, "AlreadyExists"),
             Self::Conflict { .. } | Self::ApplyConflicts(_) => (409, "Conflict"),
-            Self::Expired(_) | Self::ExpiredPage { .. } => (410, "Expired"),
+            Self::Expired(_) | Self::ExpiredContinue { .. } => (410, "Expired"),
             Self::Gone(_) => (410, "Gone"),
             Self::TooLarge(_) => (413, "RequestEntityTooLarge"),
             Self::UnsupportedMediaType | Self::UnsupportedPatchType => {
@@ -434,7 +450,7 @@ impl ApiError {
         }
     }
 
-    /// Seconds after which the client may try again (`Retry-After`).
+    /// Returns the `Retry-After` delay in seconds, if any.
     pub fn retry_after_s(&self) -> Option<u32> {
         match self {
             Self::TooManyRequests { retry_after_s, .. } => Some(*retry_after_s),
@@ -450,7 +466,7 @@ impl ApiError {
         }
     }
 
-    /// The sentence a person reads.
+    /// Returns the human-readable `Status.message`.
     pub fn message(&self) -> String {
         match self {
             Self::BadRequest(m)
@@ -465,7 +481,7 @@ impl ApiError {
             Self::DisruptionBudget { .. } => {
                 "Cannot evict pod as it would violate the pod's disruption budget.".to_owned()
             }
-            Self::ExpiredPage { .. } => {
+            Self::ExpiredContinue { .. } => {
                 "The provided continue parameter is too old to display a consistent list result. You can start a new \
                  list without the continue parameter, or use the continue token in this response to retrieve the \
                  remainder of the results. Continuing with the provided token results in an inconsistent list - objects \
@@ -486,8 +502,8 @@ impl ApiError {
             Self::MethodNotAllowed => {
                 "the server does not allow this method on the requested resource".to_owned()
             }
-            Self::AlreadyExists { resource, name, going } => {
-                let head = if *going { "object is being deleted: " } else { "" };
+            Self::AlreadyExists { resource, name, terminating } => {
+                let head = if *terminating { "object is being deleted: " } else { "" };
                 format!("{head}{resource} \"{name}\" already exists")
             }
             Self::GeneratedNameTaken { resource, name } => format!(
@@ -506,74 +522,89 @@ impl ApiError {
             }
             Self::Invalid { kind, name, errors } => invalid_message(kind, name, errors),
             Self::Timeout { message, .. } => format!("Timeout: {message}"),
-            Self::VersionTooLarge { asked, current } => {
-                format!("Timeout: Too large resource version: {asked}, current: {current}")
+            Self::VersionTooLarge { requested, current } => {
+                format!("Timeout: Too large resource version: {requested}, current: {current}")
             }
             Self::Status(v) => v["message"].text().to_owned(),
         }
     }
 
-    /// The `Status` object a client receives.
+    /// Returns the `Status` object that is sent to the client.
     pub fn to_status(&self) -> Value {
         if let Self::Status(v) = self {
             return (**v).clone();
         }
+
         let (code, reason) = self.status();
         let mut out = Map::with_capacity(8);
         out.insert("apiVersion", "v1");
         out.insert("code", i64::from(code));
+
         if let Some(details) = self.details() {
             out.insert("details", details);
         }
+
         out.insert("kind", "Status");
         out.insert("message", self.message());
+
         let mut metadata = Value::object();
-        if let Self::ExpiredPage { rest } = self {
-            metadata.set("continue", rest.as_str());
+        if let Self::ExpiredContinue { continue_token } = self {
+            metadata.set("continue", continue_token.as_str());
         }
+
         out.insert("metadata", metadata);
         if !reason.is_empty() {
             out.insert("reason", reason);
         }
+
         out.insert("status", "Failure");
         Value::Object(out)
     }
 
     fn details(&self) -> Option<Value> {
-        let mut d = Map::new();
+        let mut details = Map::new();
         match self {
             Self::Forbidden { resource, name, causes, .. } => {
-                name_details(&mut d, resource, name);
-                set_causes(&mut d, causes.iter().map(|(r, m, f)| cause(r, m, f)).collect());
+                set_name_details(&mut details, resource, name);
+                set_causes(
+                    &mut details,
+                    causes.iter().map(|(r, m, f)| status_cause(r, m, f)).collect(),
+                );
             }
             Self::Denied { resource, name, message, .. } => {
-                name_details(&mut d, resource, name);
-                set_causes(&mut d, vec![cause("", message, "")]);
+                set_name_details(&mut details, resource, name);
+                set_causes(&mut details, vec![status_cause("", message, "")]);
             }
             Self::NotFound { resource, name }
             | Self::AlreadyExists { resource, name, .. }
             | Self::GeneratedNameTaken { resource, name }
-            | Self::Conflict { resource, name, .. } => name_details(&mut d, resource, name),
+            | Self::Conflict { resource, name, .. } => {
+                set_name_details(&mut details, resource, name)
+            }
             Self::ApplyConflicts(list) => {
                 let causes = list.iter().map(|c| {
                     let message = format!("conflict with {}", c.manager);
-                    cause("FieldManagerConflict", &message, &c.field)
+                    status_cause("FieldManagerConflict", &message, &c.field)
                 });
-                set_causes(&mut d, causes.collect());
+                set_causes(&mut details, causes.collect());
             }
             Self::Invalid { kind, name, errors } => {
-                name_details(&mut d, kind, name);
-                let causes = errors.iter().map(|e| cause(e.reason_name(), &e.message(), &e.field));
-                set_causes(&mut d, causes.collect());
+                set_name_details(&mut details, kind, name);
+                let causes =
+                    errors.iter().map(|e| status_cause(e.reason_name(), &e.message(), &e.field));
+                set_causes(&mut details, causes.collect());
             }
-            Self::DisruptionBudget { why, .. } => {
-                set_causes(&mut d, vec![cause("DisruptionBudget", why, "")]);
+            Self::DisruptionBudget { cause_message, .. } => {
+                set_causes(&mut details, vec![status_cause("DisruptionBudget", cause_message, "")]);
             }
             Self::VersionTooLarge { .. } => {
                 let message = "Too large resource version";
-                set_causes(&mut d, vec![cause("ResourceVersionTooLarge", message, "")]);
+                set_causes(
+                    &mut details,
+                    vec![status_cause("ResourceVersionTooLarge", message, "")],
+                );
             }
-            Self::Internal(m) => set_causes(&mut d, vec![cause("", m, "")]),
+            Self::Internal(m) => set_causes(&mut details, vec![status_cause("", m, "")]),
             Self::TooManyRequests { .. }
             | Self::Timeout { retry_after_s: Some(_), .. }
             | Self::MethodNotAllowed
@@ -583,44 +614,48 @@ impl ApiError {
             | Self::Unprocessable(_) => {}
             _ => return None,
         }
+
         if let Some(seconds) = self.retry_after_s() {
-            d.insert("retryAfterSeconds", seconds);
+            details.insert("retryAfterSeconds", seconds);
         }
-        Some(Value::Object(d))
+
+        Some(Value::Object(details))
     }
 }
 
-fn name_details(d: &mut Map, resource: &ResourceName, name: &str) {
+fn set_name_details(details: &mut Map, resource: &ResourceName, name: &str) {
     for (key, value) in
         [("group", resource.group.as_str()), ("kind", &resource.resource), ("name", name)]
     {
         if !value.is_empty() {
-            d.insert(key, value);
+            details.insert(key, value);
         }
     }
 }
 
-fn set_causes(d: &mut Map, causes: Vec<Value>) {
+fn set_causes(details: &mut Map, causes: Vec<Value>) {
     if !causes.is_empty() {
-        d.insert("causes", causes);
+        details.insert("causes", causes);
     }
 }
 
-fn cause(reason: &str, message: &str, field: &str) -> Value {
+fn status_cause(reason: &str, message: &str, field: &str) -> Value {
     let mut c = Map::new();
     for (key, value) in [("field", field), ("message", message), ("reason", reason)] {
         if !value.is_empty() {
             c.insert(key, value);
         }
     }
+
     Value::Object(c)
 }
 
 fn invalid_message(kind: &ResourceName, name: &str, errors: &FieldErrors) -> String {
-    let mut before = HashSet::new();
-    let all = errors.iter().map(|e| format!("{}: {}", e.field, e.message()));
-    let all: Vec<String> = all.filter(|text| before.insert(text.clone())).collect();
-    let list = match all.as_slice() {
+    let mut seen = HashSet::new();
+    let messages = errors.iter().map(|e| format!("{}: {}", e.field, e.message()));
+    let messages: Vec<String> = messages.filter(|text| seen.insert(text.clone())).collect();
+
+    let list = match messages.as_slice() {
         [] => return format!("{kind} \"{name}\" is invalid"),
         [one] => one.clone(),
         many => format!("[{}]", many.join(", ")),
@@ -635,14 +670,17 @@ fn conflicts_message(list: &[ApplyConflict]) -> String {
             one.manager, one.field
         );
     }
+
     let mut managers: Vec<&str> = list.iter().map(|c| c.manager.as_str()).collect();
     managers.sort_unstable();
     managers.dedup();
+
     let mut parts = Vec::new();
     for m in managers {
         parts.push(format!("conflicts with {m}:"));
         parts.extend(list.iter().filter(|c| c.manager == m).map(|c| format!("- {}", c.field)));
     }
+
     format!("Apply failed with {} conflicts: {}", list.len(), parts.join("\n"))
 }
 

@@ -1,13 +1,13 @@
-//! The part of JSONPath that printer columns, scale paths and selectable fields use.
+//! The JSONPath subset used by CRD printer columns, scale paths and selectable fields.
 
 use crate::value::Value;
 
-/// The most steps one path may have.
-const STEPS_MAX: usize = 64;
+/// Maximum number of steps in a path.
+const MAX_STEPS: usize = 64;
 
-/// A parsed path.
+/// A parsed JSONPath expression.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Path {
+pub struct JsonPath {
     steps: Vec<Step>,
 }
 
@@ -15,8 +15,8 @@ pub struct Path {
 enum Step {
     Member(String),
     Index(i64),
-    All,
-    /// Items of a list whose member at a path compares so.
+    Wildcard,
+    /// Selects the list items whose member at `path` satisfies the comparison.
     Filter {
         path: Vec<String>,
         op: Compare,
@@ -31,55 +31,62 @@ enum Compare {
     Exists,
 }
 
-impl Path {
-    /// Parses `.spec.replicas`, `.status.conditions[?(@.type=="Ready")].status`, `.a['b.c'][0]`, `.list[*].x`; the
-    /// whole may stand in braces.
+impl JsonPath {
+    /// Parses a path such as `.spec.replicas`, `.status.conditions[?(@.type=="Ready")].status`,
+    /// `.a['b.c'][0]` or `.list[*].x`. Enclosing braces are optional.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let bad = || format!("unrecognized JSONPath {text:?}");
+        let syntax_error = || format!("unrecognized JSONPath {text:?}");
         let inner = text.strip_prefix('{').and_then(|t| t.strip_suffix('}')).unwrap_or(text);
         let mut rest = inner.strip_prefix('$').unwrap_or(inner);
         let mut steps = Vec::new();
+
         while !rest.is_empty() {
-            if steps.len() >= STEPS_MAX {
-                return Err(bad());
+            if steps.len() >= MAX_STEPS {
+                return Err(syntax_error());
             }
+
             if let Some(after) = rest.strip_prefix('[') {
-                let end = bracket_end(after).ok_or_else(bad)?;
-                steps.push(bracket(&after[..end]).ok_or_else(bad)?);
+                let end = bracket_end(after).ok_or_else(syntax_error)?;
+                steps.push(parse_bracket(&after[..end]).ok_or_else(syntax_error)?);
                 rest = &after[end + 1..];
             } else {
                 let after = rest.strip_prefix('.').unwrap_or(rest);
-                let (name, next) = member(after);
+                let (name, next) = split_member(after);
                 match name.as_str() {
                     "" if next.starts_with('[') || next.is_empty() => {}
-                    "" => return Err(bad()),
-                    "*" => steps.push(Step::All),
+                    "" => return Err(syntax_error()),
+                    "*" => steps.push(Step::Wildcard),
                     _ => steps.push(Step::Member(name)),
                 }
+
                 if next.len() == rest.len() {
-                    return Err(bad());
+                    return Err(syntax_error());
                 }
+
                 rest = next;
             }
         }
+
         Ok(Self { steps })
     }
 
-    /// All values the path finds.
+    /// Returns all values that the path selects.
     pub fn find<'a>(&self, value: &'a Value) -> Vec<&'a Value> {
-        let mut here = vec![value];
+        let mut matches = vec![value];
         for step in &self.steps {
-            here = here.into_iter().flat_map(|v| take(step, v)).collect();
+            matches = matches.into_iter().flat_map(|v| apply_step(step, v)).collect();
         }
-        here
+        matches
     }
 
-    /// The member names of a path without brackets, for those who write to it.
-    pub fn members(&self) -> Option<Vec<&str>> {
-        let name = |s: &'_ Step| matches!(s, Step::Member(_));
-        if !self.steps.iter().all(name) {
+    /// Returns the field names of a path that has only member steps, so that callers can write to
+    /// it. `None` for any other path.
+    pub fn field_names(&self) -> Option<Vec<&str>> {
+        let is_member = |s: &'_ Step| matches!(s, Step::Member(_));
+        if !self.steps.iter().all(is_member) {
             return None;
         }
+
         let names = self.steps.iter().filter_map(|s| match s {
             Step::Member(n) => Some(n.as_str()),
             _ => None,
@@ -88,8 +95,8 @@ impl Path {
     }
 }
 
-/// A name up to `.` or `[`; a backslash takes the next character as it is.
-fn member(text: &str) -> (String, &str) {
+/// Splits off a member name, up to `.` or `[`. A backslash escapes the next character.
+fn split_member(text: &str) -> (String, &str) {
     let mut name = String::new();
     let mut chars = text.char_indices();
     while let Some((i, c)) = chars.next() {
@@ -103,12 +110,14 @@ fn member(text: &str) -> (String, &str) {
             c => name.push(c),
         }
     }
+
     (name, "")
 }
 
-/// Where the bracket closes, quotes and parentheses respected.
+/// Returns the offset of the closing bracket, skipping quoted and parenthesized text.
 fn bracket_end(text: &str) -> Option<usize> {
-    let (mut quote, mut depth) = (None, 0_i32);
+    let mut quote = None;
+    let mut depth = 0_i32;
     for (i, c) in text.char_indices() {
         match (quote, c) {
             (Some(q), c) if c == q => quote = None,
@@ -120,18 +129,19 @@ fn bracket_end(text: &str) -> Option<usize> {
             _ => {}
         }
     }
+
     None
 }
 
 fn unquote(text: &str) -> Option<&str> {
-    let by = |q: char| text.strip_prefix(q).and_then(|t| t.strip_suffix(q));
-    by('\'').or_else(|| by('"'))
+    let strip_quotes = |q: char| text.strip_prefix(q).and_then(|t| t.strip_suffix(q));
+    strip_quotes('\'').or_else(|| strip_quotes('"'))
 }
 
-fn bracket(text: &str) -> Option<Step> {
+fn parse_bracket(text: &str) -> Option<Step> {
     let text = text.trim();
     if text == "*" {
-        return Some(Step::All);
+        return Some(Step::Wildcard);
     }
     if let Some(name) = unquote(text) {
         return Some(Step::Member(name.to_owned()));
@@ -139,6 +149,7 @@ fn bracket(text: &str) -> Option<Step> {
     if let Ok(i) = text.parse() {
         return Some(Step::Index(i));
     }
+
     let condition = text.strip_prefix("?(")?.strip_suffix(')')?.trim();
     let (left, op, right) = match condition.split_once("==") {
         Some((l, r)) => (l, Compare::Equal, r),
@@ -147,9 +158,11 @@ fn bracket(text: &str) -> Option<Step> {
             None => (condition, Compare::Exists, ""),
         },
     };
+
     let path = left.trim().strip_prefix('@')?;
     let path = path.split('.').filter(|p| !p.is_empty()).map(str::to_owned).collect();
     let right = right.trim();
+
     let value = match unquote(right) {
         Some(s) => Value::from(s),
         None if right.is_empty() => Value::Null,
@@ -158,16 +171,16 @@ fn bracket(text: &str) -> Option<Step> {
     Some(Step::Filter { path, op, value })
 }
 
-fn take<'a>(step: &Step, v: &'a Value) -> Vec<&'a Value> {
-    match (step, v.opened()) {
+fn apply_step<'a>(step: &Step, v: &'a Value) -> Vec<&'a Value> {
+    match (step, v.parsed()) {
         (Step::Member(name), v) => v.get(name).into_iter().collect(),
         (Step::Index(i), Value::Array(a)) => {
             let len = i64::try_from(a.len()).unwrap_or(i64::MAX);
             let i = if *i < 0 { i.saturating_add(len) } else { *i };
             usize::try_from(i).ok().and_then(|i| a.get(i)).into_iter().collect()
         }
-        (Step::All, Value::Array(a)) => a.iter().collect(),
-        (Step::All, Value::Object(m)) => m.values().collect(),
+        (Step::Wildcard, Value::Array(a)) => a.iter().collect(),
+        (Step::Wildcard, Value::Object(m)) => m.values().collect(),
         (Step::Filter { path, op, value }, Value::Array(a)) => {
             let keep = |item: &&Value| {
                 let found = path.iter().try_fold(*item, |v, k| v.get(k));
@@ -190,7 +203,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn finds_values() {
+    fn jsonpath_selects_values() {
         let v = json!({"a": {"b.c": [{"t": "x", "v": 1}, {"t": "y", "v": 2}]}});
         for (path, want) in [
             (".a['b.c'][0].v", "[1]"),
@@ -200,16 +213,17 @@ mod tests {
             (".nothing.here", "[]"),
         ] {
             let found: Vec<Value> =
-                Path::parse(path).unwrap().find(&v).into_iter().cloned().collect();
+                JsonPath::parse(path).unwrap().find(&v).into_iter().cloned().collect();
             assert_eq!(Value::Array(found).to_string(), want, "{path}");
         }
-        assert!(Path::parse(".a[").is_err());
+
+        assert!(JsonPath::parse(".a[").is_err());
     }
 
     proptest! {
         #[test]
         fn never_panics(text in "[a.\\[\\]'\"?(@)=*{}$0-]{0,16}") {
-            if let Ok(p) = Path::parse(&text) {
+            if let Ok(p) = JsonPath::parse(&text) {
                 p.find(&json!({"a": [{"a": 1}]}));
             }
         }

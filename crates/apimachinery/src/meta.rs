@@ -1,88 +1,89 @@
-//! Metadata of an object: readers and writers over the tree.
+//! Accessors for `ObjectMeta` and status conditions on untyped objects.
 
 use crate::value::Value;
 
-/// `metadata.name`, empty if absent.
-pub fn name(v: &Value) -> &str {
-    v["metadata"]["name"].text()
+/// Returns `metadata.name`, or an empty string.
+pub fn name(obj: &Value) -> &str {
+    obj["metadata"]["name"].text()
 }
 
-/// `metadata.generateName`, empty if absent.
-pub fn generate_name(v: &Value) -> &str {
-    v["metadata"]["generateName"].text()
+/// Returns `metadata.generateName`, or an empty string.
+pub fn generate_name(obj: &Value) -> &str {
+    obj["metadata"]["generateName"].text()
 }
 
-/// `metadata.namespace`, empty if absent.
-pub fn namespace(v: &Value) -> &str {
-    v["metadata"]["namespace"].text()
+/// Returns `metadata.namespace`, or an empty string.
+pub fn namespace(obj: &Value) -> &str {
+    obj["metadata"]["namespace"].text()
 }
 
-/// `metadata.uid`, empty if absent.
-pub fn uid(v: &Value) -> &str {
-    v["metadata"]["uid"].text()
+/// Returns `metadata.uid`, or an empty string.
+pub fn uid(obj: &Value) -> &str {
+    obj["metadata"]["uid"].text()
 }
 
-/// `metadata.resourceVersion`, empty if absent.
-pub fn resource_version(v: &Value) -> &str {
-    v["metadata"]["resourceVersion"].text()
+/// Returns `metadata.resourceVersion`, or an empty string.
+pub fn resource_version(obj: &Value) -> &str {
+    obj["metadata"]["resourceVersion"].text()
 }
 
-/// `metadata.generation`, 0 if absent.
-pub fn generation(v: &Value) -> i64 {
-    v["metadata"]["generation"].as_int().unwrap_or(0)
+/// Returns `metadata.generation`, or 0.
+pub fn generation(obj: &Value) -> i64 {
+    obj["metadata"]["generation"].as_int().unwrap_or(0)
 }
 
-/// `metadata.deletionTimestamp`, if set.
-pub fn deletion_timestamp(v: &Value) -> Option<&str> {
-    v.str_at(&["metadata", "deletionTimestamp"])
+/// Returns `metadata.deletionTimestamp`, if set.
+pub fn deletion_timestamp(obj: &Value) -> Option<&str> {
+    obj.str_at(&["metadata", "deletionTimestamp"])
 }
 
-/// `metadata.creationTimestamp`, if set.
-pub fn creation_timestamp(v: &Value) -> Option<&str> {
-    v.str_at(&["metadata", "creationTimestamp"])
+/// Returns `metadata.creationTimestamp`, if set.
+pub fn creation_timestamp(obj: &Value) -> Option<&str> {
+    obj.str_at(&["metadata", "creationTimestamp"])
 }
 
-/// Labels, in key order.
-pub fn labels(v: &Value) -> impl Iterator<Item = (&str, &str)> {
-    v["metadata"]["labels"].members().map(|(k, v)| (k, v.text()))
+/// Iterates over the labels in key order.
+pub fn labels(object: &Value) -> impl Iterator<Item = (&str, &str)> {
+    object["metadata"]["labels"].members().map(|(k, object)| (k, object.text()))
 }
 
-/// One label.
-pub fn label<'a>(v: &'a Value, key: &str) -> Option<&'a str> {
-    v.str_at(&["metadata", "labels", key])
+/// Returns the value of a label.
+pub fn label<'a>(obj: &'a Value, key: &str) -> Option<&'a str> {
+    obj.str_at(&["metadata", "labels", key])
 }
 
-/// One annotation.
-pub fn annotation<'a>(v: &'a Value, key: &str) -> Option<&'a str> {
-    v.str_at(&["metadata", "annotations", key])
+/// Returns the value of an annotation.
+pub fn annotation<'a>(obj: &'a Value, key: &str) -> Option<&'a str> {
+    obj.str_at(&["metadata", "annotations", key])
 }
 
-/// Finalizers in order.
-pub fn finalizers(v: &Value) -> impl Iterator<Item = &str> {
-    v["metadata"]["finalizers"].items().iter().filter_map(Value::as_str)
+/// Iterates over the finalizers.
+pub fn finalizers(obj: &Value) -> impl Iterator<Item = &str> {
+    obj["metadata"]["finalizers"].items().iter().filter_map(Value::as_str)
 }
 
-/// Owner references.
-pub fn owner_references(v: &Value) -> &[Value] {
-    v["metadata"]["ownerReferences"].items()
+/// Returns `metadata.ownerReferences`.
+pub fn owner_references(obj: &Value) -> &[Value] {
+    obj["metadata"]["ownerReferences"].items()
 }
 
-/// The owner that controls the object.
-pub fn controller(v: &Value) -> Option<&Value> {
-    owner_references(v).iter().find(|o| o["controller"].as_bool() == Some(true))
+/// Returns the owner reference that has `controller: true`.
+pub fn controller(obj: &Value) -> Option<&Value> {
+    owner_references(obj).iter().find(|o| o["controller"].as_bool() == Some(true))
 }
 
-/// The condition of this type.
-pub fn condition<'a>(v: &'a Value, kind: &str) -> Option<&'a Value> {
-    v["status"]["conditions"].items().iter().find(|c| c["type"].text() == kind)
+/// Returns the status condition whose `type` is `kind`.
+pub fn condition<'a>(obj: &'a Value, kind: &str) -> Option<&'a Value> {
+    obj["status"]["conditions"].items().iter().find(|c| c["type"].text() == kind)
 }
 
 /// Sets or replaces the condition of the same type.
-pub fn set_condition(v: &mut Value, condition: Value) {
-    let list = v.make_object().entry("status").make_object().entry("conditions");
+pub fn set_condition(obj: &mut Value, condition: Value) {
+    let list = obj.make_object().entry("status").make_object().entry("conditions");
     if !matches!(list, Value::Array(_)) {
         *list = Value::Array(Vec::new());
     }
+
     let Some(list) = list.as_array_mut() else { return };
     match list.iter_mut().find(|c| c["type"] == condition["type"]) {
         Some(old) => *old = condition,
@@ -90,15 +91,15 @@ pub fn set_condition(v: &mut Value, condition: Value) {
     }
 }
 
-/// The object's metadata, to change.
-pub fn metadata_mut(v: &mut Value) -> &mut Value {
-    v.make_object().entry("metadata")
+/// Returns `metadata` for modification, inserting it if it is absent.
+pub fn metadata_mut(obj: &mut Value) -> &mut Value {
+    obj.make_object().entry("metadata")
 }
 
-/// Sets one metadata field, or drops it when `value` is empty.
-pub fn set(v: &mut Value, field: &str, value: impl Into<Value>) {
+/// Sets one metadata field, or removes it if `value` is empty.
+pub fn set_field(obj: &mut Value, field: &str, value: impl Into<Value>) {
     let value = value.into();
-    let meta = metadata_mut(v).make_object();
+    let meta = metadata_mut(obj).make_object();
     if value.is_empty() {
         meta.remove(field);
     } else {
@@ -106,37 +107,43 @@ pub fn set(v: &mut Value, field: &str, value: impl Into<Value>) {
     }
 }
 
-/// Whether two objects differ in nothing but this member of their metadata.
-pub fn same_but(a: &Value, b: &Value, field: &str) -> bool {
-    let others = |(k, _): &(&str, &Value)| *k != "metadata";
-    let kept = |(k, _): &(&str, &Value)| *k != field;
-    // Most writes change the smaller part.
-    a["metadata"].members().filter(kept).eq(b["metadata"].members().filter(kept))
-        && a.members().filter(others).eq(b.members().filter(others))
+/// Returns whether two objects are equal apart from this metadata field.
+pub fn equal_except_field(a: &Value, b: &Value, field: &str) -> bool {
+    let not_metadata = |(k, _): &(&str, &Value)| *k != "metadata";
+    let not_ignored = |(k, _): &(&str, &Value)| *k != field;
+    // Compare metadata first: it is smaller, and most writes change it.
+    a["metadata"].members().filter(not_ignored).eq(b["metadata"].members().filter(not_ignored))
+        && a.members().filter(not_metadata).eq(b.members().filter(not_metadata))
 }
 
-/// `apiVersion` and `kind`.
-pub fn type_meta(v: &Value) -> (&str, &str) {
-    (v["apiVersion"].text(), v["kind"].text())
+/// Returns `apiVersion` and `kind`.
+pub fn type_meta(obj: &Value) -> (&str, &str) {
+    (obj["apiVersion"].text(), obj["kind"].text())
 }
 
-/// The object as `PartialObjectMetadata`.
-pub fn partial(v: &Value) -> Value {
+/// Converts the object to `PartialObjectMetadata`.
+pub fn to_partial_object_metadata(obj: &Value) -> Value {
     let mut out = crate::value::Map::with_capacity(3);
     out.insert("apiVersion", "meta.k8s.io/v1");
     out.insert("kind", "PartialObjectMetadata");
-    let mut metadata = v["metadata"].clone();
-    // Upstream keeps this count in a field and shows it as an annotation of whole objects only.
-    let count = TEMPLATE_GENERATION;
-    if metadata.remove_at(&["annotations", count]).is_some() && metadata["annotations"].is_empty() {
+
+    let mut metadata = obj["metadata"].clone();
+
+    // Upstream stores the DaemonSet template generation in a field, and exposes the annotation only
+    // on full objects.
+    let template_generation = TEMPLATE_GENERATION_ANNOTATION;
+    if metadata.remove_at(&["annotations", template_generation]).is_some()
+        && metadata["annotations"].is_empty()
+    {
         metadata.remove("annotations");
     }
+
     out.insert("metadata", metadata);
     Value::Object(out)
 }
 
-/// Where daemon sets count the changes of their template.
-pub const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
+/// The annotation that counts changes to a DaemonSet's pod template.
+pub const TEMPLATE_GENERATION_ANNOTATION: &str = "deprecated.daemonset.template.generation";
 
 /// Splits `apiVersion` into group and version.
 pub fn split_api_version(text: &str) -> (&str, &str) {

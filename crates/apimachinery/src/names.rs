@@ -1,10 +1,13 @@
-//! The forms names may have: DNS labels and subdomains, qualified names, path segments; and generated names.
+//! Name validation (DNS labels and subdomains, qualified names, path segments and so on) and name
+//! generation.
 //!
-//! Each check gives the reasons a text is refused, in the words clients know.
+//! Each validator returns upstream's error messages, or an empty list if the name is valid.
+//!
+//! Upstream: `k8s.io/apimachinery/pkg/util/validation`.
 
-/// Letters of generated name endings.
-const SUFFIX_LETTERS: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
-const GENERATED_PREFIX_MAX: usize = 63 - 5;
+/// The alphabet of `generateName` suffixes.
+const SUFFIX_ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
+const MAX_GENERATED_PREFIX_LEN: usize = 63 - 5;
 
 const LABEL_MESSAGE: &str = "a lowercase RFC 1123 label must consist of lower case alphanumeric characters or '-', and \
 must start and end with an alphanumeric character (e.g. 'my-name',  or '123-abc', regex used for validation is \
@@ -41,53 +44,57 @@ fn too_long_characters(max: usize) -> String {
     format!("must be no more than {max} characters")
 }
 
-fn lower_alnum(b: u8) -> bool {
+fn is_lower_alnum(b: u8) -> bool {
     b.is_ascii_lowercase() || b.is_ascii_digit()
 }
 
 fn is_label(s: &str) -> bool {
     let b = s.as_bytes();
     !b.is_empty()
-        && b.iter().all(|b| lower_alnum(*b) || *b == b'-')
-        && b.first().copied().is_some_and(lower_alnum)
-        && b.last().copied().is_some_and(lower_alnum)
+        && b.iter().all(|b| is_lower_alnum(*b) || *b == b'-')
+        && b.first().copied().is_some_and(is_lower_alnum)
+        && b.last().copied().is_some_and(is_lower_alnum)
 }
 
-/// Why `s` is no DNS label (RFC 1123).
-pub fn dns_label(s: &str) -> Vec<String> {
-    let mut out = Vec::new();
+/// Validates an RFC 1123 DNS label.
+pub fn validate_dns_label(s: &str) -> Vec<String> {
+    let mut errors = Vec::new();
     if s.len() > 63 {
-        out.push(too_long_characters(63));
+        errors.push(too_long_characters(63));
     }
+
     if !is_label(s) {
         let only_dots = s.split('.').all(is_label);
-        out.push(if only_dots { "must not contain dots" } else { LABEL_MESSAGE }.to_owned());
+        errors.push(if only_dots { "must not contain dots" } else { LABEL_MESSAGE }.to_owned());
     }
-    out
+
+    errors
 }
 
-/// Why `s` is no DNS label that starts with a letter (RFC 1035).
-pub fn dns_label_1035(s: &str) -> Vec<String> {
-    let mut out = Vec::new();
+/// Validates an RFC 1035 DNS label, which must start with a letter.
+pub fn validate_dns1035_label(s: &str) -> Vec<String> {
+    let mut errors = Vec::new();
     if s.len() > 63 {
-        out.push(too_long_characters(63));
+        errors.push(too_long_characters(63));
     }
     if !is_label(s) || !s.as_bytes()[0].is_ascii_lowercase() {
-        out.push(LABEL_1035_MESSAGE.to_owned());
+        errors.push(LABEL_1035_MESSAGE.to_owned());
     }
-    out
+
+    errors
 }
 
-/// Why `s` is no DNS subdomain (RFC 1123).
-pub fn dns_subdomain(s: &str) -> Vec<String> {
-    let mut out = Vec::new();
+/// Validates an RFC 1123 DNS subdomain.
+pub fn validate_dns_subdomain(s: &str) -> Vec<String> {
+    let mut errors = Vec::new();
     if s.len() > 253 {
-        out.push(too_long_characters(253));
+        errors.push(too_long_characters(253));
     }
     if !s.split('.').all(is_label) {
-        out.push(SUBDOMAIN_MESSAGE.to_owned());
+        errors.push(SUBDOMAIN_MESSAGE.to_owned());
     }
-    out
+
+    errors
 }
 
 const SEARCH_MESSAGE: &str = "a lowercase RFC 1123 subdomain must consist of lower case alphanumeric characters, '_', \
@@ -98,33 +105,33 @@ const HEADER_MESSAGE: &str = "a valid HTTP header must consist of alphanumeric c
 const SYSCTL_MESSAGE: &str = "must have at most 253 characters and match regex \
 ^([a-z0-9]([-_a-z0-9]*[a-z0-9])?[\\./])*[a-z0-9]([-_a-z0-9]*[a-z0-9])?$";
 
-/// A label that may have underscores inside.
+/// Returns whether `s` is a DNS label, allowing inner underscores.
 fn is_loose_label(s: &str) -> bool {
     let edge = |b: Option<&u8>| b.is_some_and(|b| b.is_ascii_lowercase() || b.is_ascii_digit());
     let inner = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-' || b == b'_';
     edge(s.as_bytes().first()) && edge(s.as_bytes().last()) && s.bytes().all(inner)
 }
 
-/// Why `s` is no name of an HTTP header.
-pub fn header(s: &str) -> Vec<String> {
-    let good = !s.is_empty() && s.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
-    if good { Vec::new() } else { vec![HEADER_MESSAGE.to_owned()] }
+/// Validates an HTTP header name.
+pub fn validate_http_header_name(s: &str) -> Vec<String> {
+    let valid = !s.is_empty() && s.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
+    if valid { Vec::new() } else { vec![HEADER_MESSAGE.to_owned()] }
 }
 
-/// Why `s` is no search domain of a resolver.
-pub fn search_domain(s: &str) -> Vec<String> {
-    let good = s.split('.').all(|part| is_loose_label(part.strip_prefix('_').unwrap_or(part)));
-    if good && s.len() <= 253 { Vec::new() } else { vec![SEARCH_MESSAGE.to_owned()] }
+/// Validates a DNS search domain.
+pub fn validate_search_domain(s: &str) -> Vec<String> {
+    let valid = s.split('.').all(|part| is_loose_label(part.strip_prefix('_').unwrap_or(part)));
+    if valid && s.len() <= 253 { Vec::new() } else { vec![SEARCH_MESSAGE.to_owned()] }
 }
 
-/// Why `s` is no kernel parameter.
-pub fn sysctl(s: &str) -> Vec<String> {
-    let good = s.split(['.', '/']).all(is_loose_label);
-    if good && s.len() <= 253 { Vec::new() } else { vec![SYSCTL_MESSAGE.to_owned()] }
+/// Validates a sysctl name.
+pub fn validate_sysctl_name(s: &str) -> Vec<String> {
+    let valid = s.split(['.', '/']).all(is_loose_label);
+    if valid && s.len() <= 253 { Vec::new() } else { vec![SYSCTL_MESSAGE.to_owned()] }
 }
 
-/// Why `s` cannot stand in a path.
-pub fn path_segment(s: &str) -> Vec<String> {
+/// Validates a name that is used as a URL path segment.
+pub fn validate_path_segment(s: &str) -> Vec<String> {
     if s == "." || s == ".." {
         return vec![format!("may not be '{s}'")];
     }
@@ -140,9 +147,9 @@ fn is_name_part(s: &str) -> bool {
         && b[b.len() - 1].is_ascii_alphanumeric()
 }
 
-/// Why `s` is no qualified name (`example.com/my-name` or `my-name`).
-pub fn qualified(s: &str) -> Vec<String> {
-    let mut out = Vec::new();
+/// Validates a qualified name, such as `example.com/my-name` or `my-name`.
+pub fn validate_qualified_name(s: &str) -> Vec<String> {
+    let mut errors = Vec::new();
     let mut parts = s.split('/');
     let (name, prefix) = match (parts.next().unwrap_or(""), parts.next(), parts.next()) {
         (name, None, _) => (name, None),
@@ -155,52 +162,58 @@ pub fn qualified(s: &str) -> Vec<String> {
             )];
         }
     };
+
     match prefix {
-        Some("") => out.push("prefix part must be non-empty".to_owned()),
-        Some(prefix) => {
-            out.extend(dns_subdomain(prefix).into_iter().map(|m| format!("prefix part {m}")))
-        }
+        Some("") => errors.push("prefix part must be non-empty".to_owned()),
+        Some(prefix) => errors
+            .extend(validate_dns_subdomain(prefix).into_iter().map(|m| format!("prefix part {m}"))),
         None => {}
     }
+
     if name.is_empty() {
-        out.push("name part must be non-empty".to_owned());
+        errors.push("name part must be non-empty".to_owned());
     } else if name.len() > 63 {
-        out.push(format!("name part {}", too_long(63)));
+        errors.push(format!("name part {}", too_long(63)));
     }
+
     if !is_name_part(name) {
-        out.push(format!("name part {QUALIFIED_MESSAGE}"));
+        errors.push(format!("name part {QUALIFIED_MESSAGE}"));
     }
-    out
+
+    errors
 }
 
-/// Why `s` is no label value.
-pub fn label_value(s: &str) -> Vec<String> {
-    let mut out = Vec::new();
+/// Validates a label value.
+pub fn validate_label_value(s: &str) -> Vec<String> {
+    let mut errors = Vec::new();
     if s.len() > 63 {
-        out.push(too_long(63));
+        errors.push(too_long(63));
     }
     if !s.is_empty() && !is_name_part(s) {
-        out.push(LABEL_VALUE_MESSAGE.to_owned());
+        errors.push(LABEL_VALUE_MESSAGE.to_owned());
     }
-    out
+
+    errors
 }
 
-/// Why `s` is no key of a ConfigMap or Secret.
-pub fn config_key(s: &str) -> Vec<String> {
-    let mut out = Vec::new();
+/// Validates a ConfigMap or Secret key.
+pub fn validate_config_key(s: &str) -> Vec<String> {
+    let mut errors = Vec::new();
     if s.len() > 253 {
-        out.push(too_long_characters(253));
+        errors.push(too_long_characters(253));
     }
+
     if s.is_empty()
         || !s.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.'))
     {
-        out.push(CONFIG_KEY_MESSAGE.to_owned());
+        errors.push(CONFIG_KEY_MESSAGE.to_owned());
     }
-    out.extend(dots(s));
-    out
+
+    errors.extend(check_dot_prefix(s));
+    errors
 }
 
-fn dots(s: &str) -> Option<String> {
+fn check_dot_prefix(s: &str) -> Option<String> {
     match s {
         "." => Some("must not be '.'".to_owned()),
         ".." => Some("must not be '..'".to_owned()),
@@ -209,86 +222,95 @@ fn dots(s: &str) -> Option<String> {
     }
 }
 
-/// The reason of a condition.
-pub fn condition_reason(s: &str) -> Vec<String> {
+/// Validates the `reason` of a condition.
+pub fn validate_condition_reason(s: &str) -> Vec<String> {
     let word = |b: u8| b.is_ascii_alphanumeric() || b == b'_';
     let starts = s.starts_with(|c: char| c.is_ascii_alphabetic());
     let inner = s.bytes().all(|b| word(b) || matches!(b, b',' | b':'));
+
     if starts && inner && s.bytes().next_back().is_some_and(word) {
         return Vec::new();
     }
+
     vec![REASON_MESSAGE.to_owned()]
 }
 
-/// A UUID as Kubernetes writes it.
-pub fn uuid(s: &str) -> Vec<String> {
+/// Validates a lowercase UUID in 8-4-4-4-12 format.
+pub fn validate_uuid(s: &str) -> Vec<String> {
     let digit = |(i, b): (usize, u8)| match i {
         8 | 13 | 18 | 23 => b == b'-',
         _ => matches!(b, b'0'..=b'9' | b'a'..=b'f'),
     };
+
     if s.len() == 36 && s.bytes().enumerate().all(digit) {
         return Vec::new();
     }
     vec!["must be a lowercase UUID in 8-4-4-4-12 format".to_owned()]
 }
 
-/// Why `s` is no identifier as in C.
-pub fn identifier(s: &str) -> Vec<String> {
-    let good = s.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_');
-    if good && s.bytes().next().is_some_and(|b| !b.is_ascii_digit()) {
+/// Validates a C identifier.
+pub fn validate_c_identifier(s: &str) -> Vec<String> {
+    let valid = s.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_');
+    if valid && s.bytes().next().is_some_and(|b| !b.is_ascii_digit()) {
         return Vec::new();
     }
     vec![IDENTIFIER_MESSAGE.to_owned()]
 }
 
-/// Why `s` is no name of an environment variable.
-pub fn env_name(s: &str) -> Vec<String> {
+/// Validates an environment variable name.
+pub fn validate_env_var_name(s: &str) -> Vec<String> {
     if s.is_empty() || !s.bytes().all(|b| (0x20..0x7F).contains(&b) && b != b'=') {
         return vec![ENV_NAME_MESSAGE.to_owned()];
     }
     Vec::new()
 }
 
-/// Why `s` is no port name.
-pub fn port_name(s: &str) -> Vec<String> {
+/// Validates an IANA service name, as used for port names.
+pub fn validate_port_name(s: &str) -> Vec<String> {
     let b = s.as_bytes();
-    let mut out = Vec::new();
+    let mut errors = Vec::new();
     if b.len() > 15 {
-        out.push(too_long_characters(15));
+        errors.push(too_long_characters(15));
     }
-    if b.is_empty() || !b.iter().all(|c| lower_alnum(*c) || *c == b'-') {
-        out.push(
+
+    if b.is_empty() || !b.iter().all(|c| is_lower_alnum(*c) || *c == b'-') {
+        errors.push(
             "must contain only alpha-numeric characters (a-z, 0-9), and hyphens (-)".to_owned(),
         );
     }
+
     if !b.iter().any(u8::is_ascii_lowercase) {
-        out.push("must contain at least one letter (a-z)".to_owned());
+        errors.push("must contain at least one letter (a-z)".to_owned());
     }
     if s.contains("--") {
-        out.push("must not contain consecutive hyphens".to_owned());
+        errors.push("must not contain consecutive hyphens".to_owned());
     }
     if b.first() == Some(&b'-') || b.last() == Some(&b'-') {
-        out.push("must not begin or end with a hyphen".to_owned());
+        errors.push("must not begin or end with a hyphen".to_owned());
     }
-    out
+
+    errors
 }
 
-/// A name from `generateName` and five random bytes.
+/// Builds a name from a `generateName` prefix and five random bytes, truncating it to 63
+/// characters.
 pub fn generate(prefix: &str, random: [u8; 5]) -> String {
-    let mut end = prefix.len().min(GENERATED_PREFIX_MAX);
+    let mut end = prefix.len().min(MAX_GENERATED_PREFIX_LEN);
     while !prefix.is_char_boundary(end) {
         end -= 1;
     }
-    let mut out = prefix[..end].to_owned();
-    out.extend(
-        random.iter().map(|b| SUFFIX_LETTERS[usize::from(*b) % SUFFIX_LETTERS.len()] as char),
+
+    let mut name = prefix[..end].to_owned();
+    name.extend(
+        random.iter().map(|b| SUFFIX_ALPHABET[usize::from(*b) % SUFFIX_ALPHABET.len()] as char),
     );
-    out
+
+    name
 }
 
-/// Orders API versions, the preferred first: v2, v1, v1beta2, v1alpha1, then others by name.
+/// Orders API versions by priority: v2, v1, v1beta2, v1alpha1, then all others alphabetically.
 pub fn compare_versions(a: &str, b: &str) -> std::cmp::Ordering {
-    match (rank(a), rank(b)) {
+    match (version_priority(a), version_priority(b)) {
         (Some(a), Some(b)) => b.cmp(&a),
         (Some(_), None) => std::cmp::Ordering::Less,
         (None, Some(_)) => std::cmp::Ordering::Greater,
@@ -296,17 +318,20 @@ pub fn compare_versions(a: &str, b: &str) -> std::cmp::Ordering {
     }
 }
 
-fn rank(v: &str) -> Option<(u8, u32, u32)> {
+/// Returns (stability, major, minor) for a Kubernetes-style version. Higher values are preferred.
+fn version_priority(v: &str) -> Option<(u8, u32, u32)> {
     let rest = v.strip_prefix('v')?;
     let digits = rest.bytes().take_while(u8::is_ascii_digit).count();
     let major = rest[..digits].parse().ok()?;
     let stage = &rest[digits..];
+
     if stage.is_empty() {
         return Some((2, major, 0));
     }
     if let Some(n) = stage.strip_prefix("beta") {
         return Some((1, major, n.parse().ok()?));
     }
+
     Some((0, major, stage.strip_prefix("alpha")?.parse().ok()?))
 }
 
@@ -315,20 +340,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_checked() {
-        assert!(dns_subdomain("a.b-c.d1").is_empty());
-        assert_eq!(dns_subdomain("a..b").len(), 1);
-        assert_eq!(dns_label("a.b").len(), 1);
-        assert!(qualified("example.com/My_name").is_empty());
-        assert_eq!(qualified("").len(), 2);
-        assert_eq!(qualified("a/b/c").len(), 1);
-        assert!(label_value("").is_empty());
-        assert_eq!(label_value("has space").len(), 1);
-        assert_eq!(config_key("..").len(), 1);
+    fn name_validators_report_expected_error_counts() {
+        assert!(validate_dns_subdomain("a.b-c.d1").is_empty());
+        assert_eq!(validate_dns_subdomain("a..b").len(), 1);
+        assert_eq!(validate_dns_label("a.b").len(), 1);
+        assert!(validate_qualified_name("example.com/My_name").is_empty());
+        assert_eq!(validate_qualified_name("").len(), 2);
+        assert_eq!(validate_qualified_name("a/b/c").len(), 1);
+        assert!(validate_label_value("").is_empty());
+        assert_eq!(validate_label_value("has space").len(), 1);
+        assert_eq!(validate_config_key("..").len(), 1);
     }
 
     #[test]
-    fn versions_order() {
+    fn versions_sort_by_kube_priority() {
         let mut v = ["v1alpha1", "v1", "foo", "v2beta1", "v10", "v2"];
         v.sort_by(|a, b| compare_versions(a, b));
         assert_eq!(v, ["v10", "v2", "v1", "v2beta1", "v1alpha1", "foo"]);

@@ -1,22 +1,30 @@
-//! What nodes declare that they can do, in `status.declaredFeatures` (KEP-5328): the features of Kubernetes 1.36 that are not alpha
-//! and that a pod may need.
+//! Node declared features (`status.declaredFeatures`, KEP-5328).
+//!
+//! Lists the non-alpha features of Kubernetes 1.36 that a pod may require from its node.
 
 use crate::value::Value;
 
-/// All containers of a pod start again when one ends. The only one that decides where pods go.
-pub const RESTARTS_ALL: &str = "RestartAllContainersOnContainerExits";
-const RESIZES_POD: &str = "InPlacePodLevelResourcesVerticalScaling";
-const RESIZES_INIT: &str = "InPlacePodVerticalScalingInitContainers";
+/// The `RestartAllContainers` restart rule action. This is the only feature that affects
+/// scheduling.
+pub const RESTART_ALL_CONTAINERS: &str = "RestartAllContainersOnContainerExits";
+const POD_LEVEL_RESIZE: &str = "InPlacePodLevelResourcesVerticalScaling";
+const INIT_CONTAINER_RESIZE: &str = "InPlacePodVerticalScalingInitContainers";
 
-/// What our nodes declare, sorted as the API wants it.
-pub const ALL: [&str; 3] = [RESIZES_POD, RESIZES_INIT, RESTARTS_ALL];
+/// The features that our nodes declare, sorted as the API requires.
+pub const DECLARED_FEATURES: [&str; 3] =
+    [POD_LEVEL_RESIZE, INIT_CONTAINER_RESIZE, RESTART_ALL_CONTAINERS];
 
-/// The features that a node needs to resize a pod from the spec `old` to `new`.
-pub fn for_resize(old: &Value, new: &Value) -> impl Iterator<Item = &'static str> {
-    let mut inits = old["initContainers"].items().iter().zip(new["initContainers"].items());
-    let init = inits.any(|(old, new)| {
+/// Returns the features that a node needs to resize a pod from spec `old` to spec `new`.
+pub fn required_for_resize(old: &Value, new: &Value) -> impl Iterator<Item = &'static str> {
+    let mut init_containers =
+        old["initContainers"].items().iter().zip(new["initContainers"].items());
+    let init_resized = init_containers.any(|(old, new)| {
         old["restartPolicy"].text() != "Always" && old["resources"] != new["resources"]
     });
-    let needs = [(old["resources"] != new["resources"], RESIZES_POD), (init, RESIZES_INIT)];
+
+    let needs = [
+        (old["resources"] != new["resources"], POD_LEVEL_RESIZE),
+        (init_resized, INIT_CONTAINER_RESIZE),
+    ];
     needs.into_iter().filter_map(|(needed, feature)| needed.then_some(feature))
 }

@@ -1,9 +1,11 @@
 //! Resource quantities: exact decimal numbers with SI or binary suffixes.
+//!
+//! Upstream: `k8s.io/apimachinery/pkg/api/resource`.
 
 use std::cmp::Ordering;
 use std::fmt;
 
-/// Which suffixes a quantity was written with; kept for its canonical text.
+/// The suffix style of a quantity, which its canonical form preserves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
     /// `1e3`
@@ -14,94 +16,96 @@ pub enum Format {
     Decimal,
 }
 
-/// A quantity, exact to a billionth.
+/// A resource quantity with nano (10^-9) precision.
 #[derive(Clone, Copy, Debug)]
 pub struct Quantity {
-    /// Billionths.
+    /// The value in units of 10^-9.
     nanos: i128,
     format: Format,
 }
 
-/// What a malformed quantity is told.
+/// The error message for a malformed quantity.
 pub const PARSE_ERROR: &str =
     "quantities must match the regular expression '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'";
 
 const NANO: i128 = 1_000_000_000;
 
 impl Quantity {
-    /// Nothing.
+    /// Zero.
     pub const ZERO: Self = Self { nanos: 0, format: Format::Decimal };
 
-    /// A whole number.
-    pub const fn of(n: i64) -> Self {
+    /// Creates a quantity from an integer.
+    pub const fn from_int(n: i64) -> Self {
         Self { nanos: n as i128 * NANO, format: Format::Decimal }
     }
 
-    /// Thousandths.
-    pub const fn of_milli(n: i64) -> Self {
+    /// Creates a quantity from milli-units.
+    pub const fn from_milli(n: i64) -> Self {
         Self { nanos: n as i128 * (NANO / 1000), format: Format::Decimal }
     }
 
-    /// Reads `100m`, `1.5Gi`, `1e3`, …
+    /// Parses a quantity such as `100m`, `1.5Gi` or `1e3`.
     pub fn parse(text: &str) -> Result<Self, &'static str> {
         let body = text.strip_prefix(['+', '-']).unwrap_or(text);
         let digits = body.bytes().take_while(|b| b.is_ascii_digit() || *b == b'.').count();
         let (number, suffix) = body.split_at(digits);
         let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+
         if (whole.is_empty() && fraction.is_empty()) || fraction.contains('.') {
             return Err(PARSE_ERROR);
         }
+
         let (format, base, exponent) = suffix_scale(suffix).ok_or(PARSE_ERROR)?;
-        let nanos = scale(whole, fraction, base, exponent);
+        let nanos = to_nanos(whole, fraction, base, exponent);
         let nanos = if text.starts_with('-') { -nanos } else { nanos };
         Ok(Self { nanos, format })
     }
 
-    /// The value rounded up to a whole number.
+    /// Returns the value rounded up to an integer.
     pub fn value(self) -> i64 {
         clamp(div_up(self.nanos, NANO))
     }
 
-    /// The value in thousandths, rounded up.
+    /// Returns the value in milli-units, rounded up.
     pub fn milli_value(self) -> i64 {
         clamp(div_up(self.nanos, NANO / 1000))
     }
 
-    /// As a float.
+    /// Returns the approximate value as a float.
     pub fn as_f64(self) -> f64 {
         self.nanos as f64 / NANO as f64
     }
 
-    /// Whether it is zero.
+    /// Returns whether the value is zero.
     pub fn is_zero(self) -> bool {
         self.nanos == 0
     }
 
-    /// Whether it is below zero.
+    /// Returns whether the value is negative.
     pub fn is_negative(self) -> bool {
         self.nanos < 0
     }
 
-    /// Whether it is a whole number.
-    pub fn is_whole(self) -> bool {
+    /// Returns whether the value is an integer.
+    pub fn is_integer(self) -> bool {
         self.nanos % NANO == 0
     }
 
-    /// Rounded up to thousandths.
+    /// Rounds up to a multiple of one milli-unit.
     #[must_use]
     pub fn round_up_to_milli(self) -> Self {
         let unit = NANO / 1000;
         Self { nanos: div_up(self.nanos, unit) * unit, format: self.format }
     }
 
-    /// The sum; keeps this one's format unless this is zero.
+    /// Returns the saturating sum, in the format of `self` unless that is zero.
     #[must_use]
     pub fn plus(self, other: Self) -> Self {
         let format = if self.nanos == 0 { other.format } else { self.format };
         Self { nanos: self.nanos.saturating_add(other.nanos), format }
     }
 
-    /// The difference; keeps this one's format.
+    /// Returns the saturating difference, in the format of `self` unless that is zero.
     #[must_use]
     pub fn minus(self, other: Self) -> Self {
         let format = if self.nanos == 0 { other.format } else { self.format };
@@ -109,16 +113,16 @@ impl Quantity {
     }
 }
 
-/// Whether this is how most quantities are written, which is their canonical form: one to three digits, no zero in front,
+/// Fast check for the most common canonical quantities: one to three digits without a leading zero,
 /// and a common suffix.
-pub(crate) fn is_short(text: &str) -> bool {
+pub(crate) fn is_trivially_canonical(text: &str) -> bool {
     let digits = text.bytes().take_while(u8::is_ascii_digit).count();
     (1..=3).contains(&digits)
         && !text.starts_with('0')
         && matches!(&text[digits..], "" | "m" | "k" | "M" | "G" | "Ki" | "Mi" | "Gi")
 }
 
-/// Format, base and exponent of a suffix.
+/// Returns the format, base and exponent of a suffix.
 fn suffix_scale(suffix: &str) -> Option<(Format, u32, i32)> {
     Some(match suffix {
         "Ki" => (Format::Binary, 2, 10),
@@ -144,55 +148,67 @@ fn suffix_scale(suffix: &str) -> Option<(Format, u32, i32)> {
             {
                 return None;
             }
+
             (Format::Exponent, 10, exponent.parse().ok()?)
         }
     })
 }
 
-/// As many billionths as 64 bits hold ones.
-const CAP: i128 = i64::MAX as i128 * NANO;
-/// More digits than this are more than [`CAP`].
-const CAP_DIGITS: usize = 28;
+/// The largest magnitude, `i64::MAX`, in nano-units.
+const MAX_NANOS: i128 = i64::MAX as i128 * NANO;
 
-/// Digits times base^exponent in billionths, rounded up, capped at [`CAP`].
-fn scale(whole: &str, fraction: &str, base: u32, exponent: i32) -> i128 {
-    let (whole, fraction) = (whole.trim_start_matches('0'), fraction.trim_end_matches('0'));
-    if base == 2 { binary(whole, fraction, exponent) } else { decimal(whole, fraction, exponent) }
+/// A number with more digits than this exceeds `MAX_NANOS`.
+const MAX_NANOS_DIGITS: usize = 28;
+
+/// Returns the digits times base^exponent in nano-units, rounded up and capped at `MAX_NANOS`.
+fn to_nanos(whole: &str, fraction: &str, base: u32, exponent: i32) -> i128 {
+    let whole = whole.trim_start_matches('0');
+    let fraction = fraction.trim_end_matches('0');
+    if base == 2 {
+        binary_to_nanos(whole, fraction, exponent)
+    } else {
+        decimal_to_nanos(whole, fraction, exponent)
+    }
 }
 
-fn decimal(whole: &str, fraction: &str, exponent: i32) -> i128 {
+fn decimal_to_nanos(whole: &str, fraction: &str, exponent: i32) -> i128 {
     let places = i32::try_from(fraction.len()).unwrap_or(i32::MAX);
     let shift = exponent.saturating_add(9).saturating_sub(places);
     let zeros = usize::try_from(shift).unwrap_or(0);
-    // What lies behind the last billionth only rounds up.
-    let behind = usize::try_from(shift.saturating_neg()).unwrap_or(0);
+
+    // Digits below nano precision only affect rounding.
+    let dropped = usize::try_from(shift.saturating_neg()).unwrap_or(0);
     let digits = || whole.bytes().chain(fraction.bytes()).skip_while(|digit| *digit == b'0');
     let count = digits().count();
-    let kept = count.saturating_sub(behind);
-    if kept > 0 && kept.saturating_add(zeros) > CAP_DIGITS {
-        return CAP;
+    let kept = count.saturating_sub(dropped);
+
+    if kept > 0 && kept.saturating_add(zeros) > MAX_NANOS_DIGITS {
+        return MAX_NANOS;
     }
+
     let tens = if kept > 0 { zeros } else { 0 };
-    let n = number(digits().take(kept)) * 10_i128.pow(tens as u32);
-    (n + i128::from(digits().skip(kept).any(|digit| digit != b'0'))).min(CAP)
+    let n = parse_digits(digits().take(kept)) * 10_i128.pow(tens as u32);
+    (n + i128::from(digits().skip(kept).any(|digit| digit != b'0'))).min(MAX_NANOS)
 }
 
-/// The number that at most [`CAP_DIGITS`] digits write.
-fn number(digits: impl Iterator<Item = u8>) -> i128 {
+/// Parses at most `MAX_NANOS_DIGITS` decimal digits.
+fn parse_digits(digits: impl Iterator<Item = u8>) -> i128 {
     digits.fold(0, |n, digit| n * 10 + i128::from(digit - b'0'))
 }
 
-fn binary(whole: &str, fraction: &str, exponent: i32) -> i128 {
+fn binary_to_nanos(whole: &str, fraction: &str, exponent: i32) -> i128 {
     const PLACES: usize = 12;
-    if whole.len() > CAP_DIGITS - 9 {
-        return CAP;
+    if whole.len() > MAX_NANOS_DIGITS - 9 {
+        return MAX_NANOS;
     }
-    // More places than these cannot matter beyond rounding up.
+
+    // Further decimal places only affect rounding.
     let (kept, lost) = fraction.split_at(fraction.len().min(PLACES));
     let digits = whole.bytes().chain(kept.bytes().chain(std::iter::repeat(b'0')).take(PLACES));
-    let Some(n) = number(digits).checked_mul(1 << exponent) else { return CAP };
+    let Some(n) = parse_digits(digits).checked_mul(1 << exponent) else { return MAX_NANOS };
     let n = n.saturating_add(i128::from(!lost.is_empty()));
-    div_up(n, 1000).min(CAP)
+
+    div_up(n, 1000).min(MAX_NANOS)
 }
 
 fn div_up(n: i128, d: i128) -> i128 {
@@ -224,39 +240,47 @@ impl Ord for Quantity {
 }
 
 impl fmt::Display for Quantity {
-    /// The canonical form: the largest suffix that leaves a whole number.
+    /// Writes the canonical form, using the largest suffix that leaves an integer.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         const DECIMAL: [&str; 10] = ["n", "u", "m", "", "k", "M", "G", "T", "P", "E"];
         const BINARY: [&str; 7] = ["", "Ki", "Mi", "Gi", "Ti", "Pi", "Ei"];
+
         if self.nanos == 0 {
             return f.write_str("0");
         }
+
         // Binary suffixes need a whole number of at least 1024, otherwise the decimal form is used.
         if self.format == Format::Binary
             && self.nanos % NANO == 0
             && self.nanos.unsigned_abs() >= 1024 * NANO as u128
         {
-            let (mut n, mut i) = (self.nanos / NANO, 0);
+            let mut n = self.nanos / NANO;
+            let mut i = 0;
             while n % 1024 == 0 && i < 6 {
                 n /= 1024;
                 i += 1;
             }
+
             return write!(f, "{n}{}", BINARY[i]);
         }
-        let (mut n, mut i) = (self.nanos, 0);
+
+        let mut n = self.nanos;
+        let mut i = 0;
         while n % 1000 == 0 && i < 9 {
             n /= 1000;
             i += 1;
         }
+
         if self.format == Format::Exponent && i != 3 {
             return write!(f, "{n}e{}", (i as i32 - 3) * 3);
         }
+
         write!(f, "{n}{}", DECIMAL[i])
     }
 }
 
-/// The canonical text of a quantity, `None` if it is malformed.
-pub fn canonical(text: &str) -> Option<String> {
+/// Returns the canonical form of a quantity string, or `None` if it is malformed.
+pub fn canonicalize(text: &str) -> Option<String> {
     Quantity::parse(text).ok().map(|q| q.to_string())
 }
 
@@ -265,7 +289,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn canonical_forms() {
+    fn quantities_have_upstream_canonical_form() {
         for (text, want) in [
             ("100m", "100m"),
             ("0.1", "100m"),
@@ -296,15 +320,16 @@ mod tests {
             ("1e9999", "9223372036854775807"),
             ("9Ei", "9223372036854775807"),
         ] {
-            assert_eq!(canonical(text).as_deref(), Some(want), "{text}");
+            assert_eq!(canonicalize(text).as_deref(), Some(want), "{text}");
         }
+
         for bad in ["", "x", "1.2.3", "1 ", "1ki", "1e", "--1", "1mm"] {
-            assert_eq!(canonical(bad), None, "{bad}");
+            assert_eq!(canonicalize(bad), None, "{bad}");
         }
     }
 
     #[test]
-    fn order_and_sum() {
+    fn quantities_compare_and_add() {
         let q = |s| Quantity::parse(s).unwrap();
         assert!(q("1Gi") > q("1G"));
         assert_eq!(q("1").plus(q("500m")).to_string(), "1500m");

@@ -1,23 +1,24 @@
-//! What the fields of an object are: one structure for built-in types (static, from the text tables) and for
-//! custom ones (built at run time).
+//! The schema model for API objects. Built-in types are static tables generated from
+//! `schema/*.txt`, and custom resource types are built at run time.
 //!
-//! Codecs, defaults, pruning, strategic merge, apply and OpenAPI all walk it.
+//! The codecs, defaulting, pruning, strategic merge patch, server-side apply and OpenAPI all use
+//! it.
 
 use std::borrow::Cow;
 use std::ops::Deref;
 use std::sync::Arc;
 
-use crate::value::{Value, alike};
+use crate::value::{Value, equal_same_len};
 
-/// A string that is static in the tables and owned in a custom schema.
+/// A string that is static in built-in schemas and owned in CRD schemas.
 pub type Str = Cow<'static, str>;
 
-/// A reference into the static tables or to a part of a custom schema.
+/// A reference to a static built-in schema node or a shared CRD schema node.
 #[derive(Debug)]
 pub enum Ref<T: 'static> {
-    /// Built in.
+    /// Part of a built-in schema.
     Static(&'static T),
-    /// Made at run time.
+    /// Part of a schema built at run time.
     Shared(Arc<T>),
 }
 
@@ -47,7 +48,7 @@ impl<T> From<T> for Ref<T> {
     }
 }
 
-/// The form of a value.
+/// The type of a field's value.
 #[derive(Clone, Debug)]
 pub enum Shape {
     /// A string.
@@ -58,49 +59,49 @@ pub enum Shape {
     Int32,
     /// A 64-bit integer.
     Int64,
-    /// A double.
+    /// A double-precision floating-point number.
     Float,
-    /// Base64 text; bytes in protobuf.
+    /// Base64 in JSON, raw bytes in protobuf.
     Bytes,
-    /// RFC 3339 with seconds.
+    /// An RFC 3339 timestamp with second precision.
     Time,
-    /// RFC 3339 with microseconds.
+    /// An RFC 3339 timestamp with microsecond precision.
     MicroTime,
-    /// Seconds, as `1.5s`.
+    /// A duration in seconds, such as `1.5s`.
     Duration,
     /// A quantity such as `100m`.
     Quantity,
     /// An integer or a string.
     IntOrString,
-    /// Any object, kept as it is (RawExtension, FieldsV1).
+    /// An arbitrary object that is preserved as it is (`RawExtension`, `FieldsV1`).
     RawObject,
-    /// Any JSON (a schema's default, enum and example).
+    /// Arbitrary JSON, such as a schema's `default`, `enum` and `example`.
     Json,
-    /// A schema, or something simpler in its place.
-    SchemaOr(Or),
-    /// A custom number: an integer or a float.
+    /// A `JSONSchemaProps`, or one of its alternatives.
+    SchemaOr(SchemaOr),
+    /// A CRD `number`: an integer or a float.
     Number,
     /// An object with known fields.
     Object(Ref<Type>),
     /// A list.
     List(Ref<Field>),
-    /// A map from strings.
+    /// A map with string keys.
     Map(Ref<Field>),
 }
 
-/// What may stand where a schema does, each with a message of its own in protobuf.
+/// The alternative in a `JSONSchemaPropsOr*` union. Each has its own protobuf message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Or {
-    /// Several schemas.
+pub enum SchemaOr {
+    /// A list of schemas.
     Array,
-    /// Whether anything is allowed.
+    /// A boolean that allows or forbids any value.
     Bool,
-    /// Names of properties.
+    /// A list of property names.
     StringArray,
 }
 
-impl Or {
-    /// The name of the two together.
+impl SchemaOr {
+    /// Returns the OpenAPI name of the union type.
     pub fn type_name(self) -> String {
         format!(
             "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaPropsOr{self:?}"
@@ -109,7 +110,7 @@ impl Or {
 }
 
 impl Shape {
-    /// The type of the object, or of those in the list or map.
+    /// Returns the object type, looking through lists and maps.
     pub fn object(&self) -> Option<&Type> {
         match self {
             Self::Object(ty) => Some(ty),
@@ -119,60 +120,60 @@ impl Shape {
     }
 }
 
-/// How a list is merged.
+/// How server-side apply merges a list (`x-kubernetes-list-type`).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum ListType {
-    /// As a whole.
+    /// The list is replaced as a whole.
     #[default]
     Atomic,
-    /// By value.
+    /// Items are identified by value.
     Set,
-    /// By key fields.
+    /// Items are identified by these key fields.
     Map(Cow<'static, [Str]>),
 }
 
 /// A field of a type, or the element of a list or map.
 #[derive(Clone, Debug)]
 pub struct Field {
-    /// JSON name; empty for an element.
+    /// The JSON name. Empty for a list or map element.
     pub name: Str,
-    /// Protobuf numbers: of the field, before it those of the messages it is nested in where JSON is flat; a single 0
-    /// when it has none.
+    /// The protobuf field number, preceded by those of the enclosing messages if the field is
+    /// inlined in JSON. A single 0 if it has none.
     pub numbers: Cow<'static, [u32]>,
-    /// What it holds.
+    /// The type of the value.
     pub shape: Shape,
-    /// Required by OpenAPI.
+    /// Whether OpenAPI lists the field as required.
     pub required: bool,
-    /// A Go pointer: a zero value differs from an absent one and is kept.
+    /// Whether this is a Go pointer, so that a zero value differs from an absent one and is kept.
     pub pointer: bool,
-    /// Written even when empty.
+    /// Whether the field is serialized even when empty (no `omitempty`).
     pub keep: bool,
-    /// `null` is a value of its own (custom schemas).
+    /// Whether `null` is a valid value (CRD schemas).
     pub nullable: bool,
-    /// Merge rule of a list.
+    /// The list type, for server-side apply.
     pub list: ListType,
-    /// The schema says `atomic` in so many words.
+    /// Whether the list is explicitly declared `atomic`.
     pub declared_atomic: bool,
-    /// A map or object that is owned and replaced as a whole.
+    /// Whether the map or object is owned and replaced as a whole.
     pub atomic: bool,
-    /// Not atomic here although its type is.
+    /// Whether the field overrides an atomic type to be granular.
     pub granular: bool,
-    /// Strategic merge: lists are merged (by `merge_key` or as a set).
+    /// Strategic merge patch: the list is merged, by `merge_key` or as a set.
     pub patch_merge: bool,
-    /// Strategic merge: absent members are dropped.
+    /// Strategic merge patch: the `retainKeys` strategy, which drops unlisted members.
     pub patch_retain_keys: bool,
-    /// Strategic merge: an object is replaced as a whole.
+    /// Strategic merge patch: the object is replaced as a whole.
     pub patch_replace: bool,
-    /// Strategic merge: the key of a merged list.
+    /// Strategic merge patch: the merge key of the list.
     pub merge_key: Str,
-    /// Default as JSON text; empty for none.
+    /// The default as JSON text. Empty if there is none.
     pub default: Str,
-    /// Values the field may take, as OpenAPI lists them.
+    /// The OpenAPI `enum` values.
     pub values: Cow<'static, [Str]>,
 }
 
 impl Field {
-    /// A plain optional field.
+    /// Creates an optional field with no other attributes.
     pub const fn new(name: Str, shape: Shape) -> Self {
         Self {
             name,
@@ -198,33 +199,37 @@ impl Field {
 
 /// The fields of a type, sorted by name.
 ///
-/// They are asked for by name for every member of every object that is read, and far apart in memory: their names' marks
-/// lie side by side and are looked through first.
+/// Decoding looks up every member of every object by name, and `Field`s are large. Lookups
+/// therefore scan a compact array of name fingerprints first.
 #[derive(Clone, Debug)]
 pub struct Fields {
     list: Cow<'static, [Field]>,
+    /// The `mark` fingerprint of each field's name.
     marks: Cow<'static, [u32]>,
-    /// Where those are that an object may have without anybody having written them.
+    /// The indexes of the fields that are present even if no client set them.
     filled: Cow<'static, [u16]>,
 }
 
-/// Where the last field was found. Members mostly come in the order of the fields, so the next one is not far.
+/// The position after the last field found. Members usually arrive in field order, so the next
+/// lookup starts here.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Place(usize);
+pub struct FieldCursor(usize);
 
-/// A number that tells most names of a type apart: the length and the bytes at the ends and in the middle.
+/// Returns a fingerprint that distinguishes most field names: the length and the first, middle and
+/// last bytes.
 const fn mark(name: &str) -> u32 {
     let name = name.as_bytes();
     let n = name.len();
     if n == 0 {
         return 0;
     }
+
     u32::from_le_bytes([n as u8, name[0], name[n / 2], name[n - 1]])
 }
 
 impl Fields {
-    /// Fields in any order.
-    pub fn of(mut list: Vec<Field>) -> Self {
+    /// Creates the table from fields in any order.
+    pub fn from_unsorted(mut list: Vec<Field>) -> Self {
         list.sort_by(|a, b| a.name.cmp(&b.name));
         let marks = list.iter().map(|f| mark(&f.name)).collect();
         let filled = (0_u16..).zip(&list).filter(|(_, f)| f.keep || !f.default.is_empty());
@@ -232,22 +237,28 @@ impl Fields {
         Self { list: Cow::Owned(list), marks: Cow::Owned(marks), filled: Cow::Owned(filled) }
     }
 
-    fn find(&self, name: &str, last: &mut Place) -> Option<&Field> {
-        let (wanted, marks) = (mark(name), self.marks.as_ref());
-        let from = last.0.min(marks.len());
+    fn find(&self, name: &str, cursor: &mut FieldCursor) -> Option<&Field> {
+        let fingerprint = mark(name);
+        let marks = self.marks.as_ref();
+        let from = cursor.0.min(marks.len());
+
         for i in (from..marks.len()).chain(0..from) {
-            let same =
-                |own: &str| own.len() == name.len() && alike(own.as_bytes(), name.as_bytes());
-            if marks[i] == wanted && same(&self.list[i].name) {
-                *last = Place(i + 1);
+            let same = |candidate: &str| {
+                candidate.len() == name.len()
+                    && equal_same_len(candidate.as_bytes(), name.as_bytes())
+            };
+
+            if marks[i] == fingerprint && same(&self.list[i].name) {
+                *cursor = FieldCursor(i + 1);
                 return Some(&self.list[i]);
             }
         }
+
         None
     }
 
-    /// Fields that are always written, or have a default.
-    pub fn filled(&self) -> impl Iterator<Item = &Field> {
+    /// Iterates over the fields that are always serialized or have a default.
+    pub fn always_present(&self) -> impl Iterator<Item = &Field> {
         self.filled.iter().map(|i| &self.list[usize::from(*i)])
     }
 }
@@ -263,36 +274,38 @@ impl Deref for Fields {
 /// An object type.
 #[derive(Clone, Debug)]
 pub struct Type {
-    /// Full name, as `io.k8s.api.apps.v1.Deployment`.
+    /// The OpenAPI name, such as `io.k8s.api.apps.v1.Deployment`.
     pub name: Str,
-    /// What it may have.
+    /// The declared fields.
     pub fields: Fields,
-    /// Unknown fields are kept.
+    /// Whether unknown fields are preserved (`x-kubernetes-preserve-unknown-fields`).
     pub preserve_unknown: bool,
-    /// `apiVersion`, `kind` and `metadata` stand inside (x-kubernetes-embedded-resource).
+    /// Whether the object has its own `apiVersion`, `kind` and `metadata`
+    /// (`x-kubernetes-embedded-resource`).
     pub embedded: bool,
-    /// The whole object is owned and replaced as one.
+    /// Whether the object is owned and replaced as a whole.
     pub atomic: bool,
-    /// Group, version and kind if the type is an object of its own (the first, if of several).
+    /// The group, version and kind of a top-level type. The first one, if it has several.
     pub gvk: Option<(Str, Str, Str)>,
-    /// Made from a custom resource definition: types are checked by `crd::validate`, not while decoding.
+    /// Whether the type comes from a CRD. Its values are then type-checked by
+    /// `validate_custom_resource` instead of during decoding.
     pub custom: bool,
-    /// The OpenAPI text of a custom resource, for validation; `Null` for built-in types.
+    /// The OpenAPI schema of a custom resource, for validation. `Null` for built-in types.
     pub openapi: Value,
 }
 
 impl Type {
-    /// The field named `name`.
+    /// Looks up a field by name.
     pub fn field(&self, name: &str) -> Option<&Field> {
-        self.fields.find(name, &mut Place::default())
+        self.fields.find(name, &mut FieldCursor::default())
     }
 
-    /// The same for one member after the other.
-    pub fn next_field(&self, name: &str, last: &mut Place) -> Option<&Field> {
-        self.fields.find(name, last)
+    /// Like `field`, but faster for consecutive members, which share the `cursor`.
+    pub fn next_field(&self, name: &str, cursor: &mut FieldCursor) -> Option<&Field> {
+        self.fields.find(name, cursor)
     }
 
-    /// The last part of the name.
+    /// Returns the last component of the name, such as `Deployment`.
     pub fn short_name(&self) -> &str {
         self.name.rsplit('.').next().unwrap_or("")
     }
@@ -300,18 +313,18 @@ impl Type {
 
 include!(concat!(env!("OUT_DIR"), "/schema.rs"));
 
-/// All built-in types, sorted by name.
-pub fn all() -> &'static [Type] {
+/// Returns all built-in types, sorted by name.
+pub fn builtin_types() -> &'static [Type] {
     &TYPES
 }
 
-/// The built-in type of a kind.
-pub fn of_kind(group: &str, version: &str, kind: &str) -> Option<&'static Type> {
+/// Looks up the built-in type of a kind.
+pub fn type_for_kind(group: &str, version: &str, kind: &str) -> Option<&'static Type> {
     let same = |gvk: &(Str, Str, Str)| (&*gvk.0, &*gvk.1, &*gvk.2) == (group, version, kind);
     TYPES.iter().find(|ty| ty.gvk.as_ref().is_some_and(same))
 }
 
-/// The built-in type with this full name.
-pub fn find(name: &str) -> Option<&'static Type> {
+/// Looks up a built-in type by its OpenAPI name.
+pub fn find_type(name: &str) -> Option<&'static Type> {
     TYPES.binary_search_by(|t| t.name.as_ref().cmp(name)).ok().map(|i| &TYPES[i])
 }

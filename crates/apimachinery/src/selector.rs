@@ -1,40 +1,42 @@
-//! Label and field selectors: parsed once, matched often.
+//! Label and field selectors.
+//!
+//! Upstream: `k8s.io/apimachinery/pkg/labels` and `pkg/fields`.
 
 use crate::error::{ApiError, Result};
 use crate::names;
 use crate::value::Value;
 
-/// The longest selector text read.
-pub const SELECTOR_BYTES_MAX: usize = 256 * 1024;
+/// Maximum length of a selector string.
+pub const MAX_SELECTOR_BYTES: usize = 256 * 1024;
 
-/// How one requirement compares.
+/// The operator of a label requirement, with its operands.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Op {
-    /// Value is one of these.
+    /// The label has one of these values.
     In(Vec<String>),
-    /// Value is none of these, or absent.
+    /// The label is absent or has none of these values.
     NotIn(Vec<String>),
-    /// Present.
+    /// The label is present.
     Exists,
-    /// Absent.
+    /// The label is absent.
     DoesNotExist,
-    /// An integer above.
+    /// The label is an integer greater than this.
     GreaterThan(i64),
-    /// An integer below.
+    /// The label is an integer less than this.
     LessThan(i64),
 }
 
 /// One requirement on a label.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Requirement {
-    /// Label key.
+    /// The label key.
     pub key: String,
-    /// Comparison.
+    /// The operator and its values.
     pub op: Op,
 }
 
 impl Requirement {
-    fn holds(&self, value: Option<&str>) -> bool {
+    fn matches(&self, value: Option<&str>) -> bool {
         let number = || value.and_then(|v| v.parse::<i64>().ok());
         match &self.op {
             Op::In(list) => value.is_some_and(|v| list.iter().any(|x| x == v)),
@@ -47,32 +49,35 @@ impl Requirement {
     }
 }
 
-/// A label selector: all requirements must hold.
+/// A label selector. It matches if all its requirements do.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct LabelSelector {
-    /// Requirements, by key.
+    /// The requirements, sorted by key.
     pub requirements: Vec<Requirement>,
-    /// Matches nothing at all (an absent selector object).
-    pub nothing: bool,
+    /// Whether the selector matches nothing, as a null `LabelSelector` does.
+    pub matches_nothing: bool,
 }
 
 impl LabelSelector {
-    /// Reads the query form, `a=b,c in (d,e),!f`.
+    /// Parses the string form, such as `a=b,c in (d,e),!f`.
     pub fn parse(text: &str) -> Result<Self> {
-        if text.len() > SELECTOR_BYTES_MAX {
+        if text.len() > MAX_SELECTOR_BYTES {
             return Err(ApiError::bad_request("label selector is too long"));
         }
-        let mut parser = Parser { tokens: tokens(text), at: 0 };
-        let mut requirements = parser.all()?;
+
+        let mut parser = Parser { tokens: tokenize(text), pos: 0 };
+        let mut requirements = parser.parse_requirements()?;
         requirements.sort_by(|a, b| a.key.cmp(&b.key));
-        Ok(Self { requirements, nothing: false })
+        Ok(Self { requirements, matches_nothing: false })
     }
 
-    /// Reads the object form with matchLabels and matchExpressions; an absent one matches nothing, an empty one all.
+    /// Converts a `metav1.LabelSelector`. A null selector matches nothing, and an empty one matches
+    /// everything.
     pub fn from_object(v: &Value) -> Result<Self> {
         if v.is_null() {
-            return Ok(Self { requirements: Vec::new(), nothing: true });
+            return Ok(Self { requirements: Vec::new(), matches_nothing: true });
         }
+
         let mut out = Self::from_map(&v["matchLabels"]);
         for e in v["matchExpressions"].items() {
             let values = || e["values"].items().iter().map(|v| v.text().to_owned()).collect();
@@ -89,47 +94,50 @@ impl LabelSelector {
             };
             out.requirements.push(Requirement { key: e["key"].text().to_owned(), op });
         }
+
         out.requirements.sort_by(|a, b| a.key.cmp(&b.key));
         Ok(out)
     }
 
-    /// Reads a plain map of labels (services, replication controllers); an empty one matches all.
+    /// Converts a plain label map, as in Services and ReplicationControllers. An empty map matches
+    /// everything.
     pub fn from_map(v: &Value) -> Self {
         let requirements = v
             .members()
             .map(|(k, v)| Requirement { key: k.to_owned(), op: Op::In(vec![v.text().to_owned()]) });
-        Self { requirements: requirements.collect(), nothing: false }
+        Self { requirements: requirements.collect(), matches_nothing: false }
     }
 
-    /// Whether these labels fulfil all requirements. `get` finds a label by key.
+    /// Returns whether the labels match. `get` looks up a label by key.
     pub fn matches_with<'a>(&self, get: impl Fn(&str) -> Option<&'a str>) -> bool {
-        !self.nothing && self.requirements.iter().all(|r| r.holds(get(&r.key)))
+        !self.matches_nothing && self.requirements.iter().all(|r| r.matches(get(&r.key)))
     }
 
-    /// Whether the object's labels fulfil all requirements.
+    /// Returns whether the object's labels match.
     pub fn matches(&self, object: &Value) -> bool {
         let labels = &object["metadata"]["labels"];
         self.matches_with(|key| labels.get(key).and_then(Value::as_str))
     }
 
-    /// Whether a map of labels fulfils all requirements.
+    /// Returns whether a label map matches.
     pub fn matches_labels(&self, labels: &Value) -> bool {
         self.matches_with(|key| labels.get(key).and_then(Value::as_str))
     }
 
-    /// Whether it has no requirements.
+    /// Returns whether the selector matches everything.
     pub fn is_empty(&self) -> bool {
-        self.requirements.is_empty() && !self.nothing
+        self.requirements.is_empty() && !self.matches_nothing
     }
 }
 
 impl std::fmt::Display for LabelSelector {
-    /// The query form.
+    /// Writes the string form.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         for (i, r) in self.requirements.iter().enumerate() {
             if i > 0 {
                 f.write_str(",")?;
             }
+
             let key = &r.key;
             match &r.op {
                 Op::In(v) if v.len() == 1 => write!(f, "{key}={}", v[0])?,
@@ -142,6 +150,7 @@ impl std::fmt::Display for LabelSelector {
                 Op::LessThan(n) => write!(f, "{key}<{n}")?,
             }
         }
+
         Ok(())
     }
 }
@@ -149,76 +158,81 @@ impl std::fmt::Display for LabelSelector {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Token<'a> {
     Word(&'a str),
-    Sign(&'a str),
+    Symbol(&'a str),
 }
 
-fn tokens(text: &str) -> Vec<Token<'_>> {
-    const SIGNS: [&str; 10] = ["==", "!=", "=", "!", "(", ")", ",", ">", "<", "\0"];
+fn tokenize(text: &str) -> Vec<Token<'_>> {
+    const SYMBOLS: [&str; 10] = ["==", "!=", "=", "!", "(", ")", ",", ">", "<", "\0"];
     let mut out = Vec::new();
     let mut rest = text.trim_start();
+
     while !rest.is_empty() {
-        if let Some(sign) = SIGNS.iter().find(|s| rest.starts_with(**s)) {
-            out.push(Token::Sign(&rest[..sign.len()]));
-            rest = rest[sign.len()..].trim_start();
+        if let Some(symbol) = SYMBOLS.iter().find(|s| rest.starts_with(**s)) {
+            out.push(Token::Symbol(&rest[..symbol.len()]));
+            rest = rest[symbol.len()..].trim_start();
             continue;
         }
+
         let end =
             rest.find(|c: char| c.is_whitespace() || "=!(),<>".contains(c)).unwrap_or(rest.len());
         out.push(Token::Word(&rest[..end.max(1).min(rest.len())]));
         rest = rest[end.max(1).min(rest.len())..].trim_start();
     }
+
     out
 }
 
 struct Parser<'a> {
     tokens: Vec<Token<'a>>,
-    at: usize,
+    pos: usize,
 }
 
 impl<'a> Parser<'a> {
     fn peek(&self) -> Option<Token<'a>> {
-        self.tokens.get(self.at).copied()
+        self.tokens.get(self.pos).copied()
     }
 
     fn next(&mut self) -> Option<Token<'a>> {
         let t = self.peek();
-        self.at += 1;
+        self.pos += 1;
         t
     }
 
-    fn take(&mut self, sign: &str) -> bool {
-        let found = self.peek() == Some(Token::Sign(sign));
-        self.at += usize::from(found);
+    fn eat(&mut self, symbol: &str) -> bool {
+        let found = self.peek() == Some(Token::Symbol(symbol));
+        self.pos += usize::from(found);
         found
     }
 
     fn expected(&self, got: Option<Token<'_>>, what: &str) -> ApiError {
         let got = match got {
-            Some(Token::Word(w) | Token::Sign(w)) => w,
+            Some(Token::Word(w) | Token::Symbol(w)) => w,
             None => "",
         };
         ApiError::BadRequest(format!("found '{got}', expected: {what}"))
     }
 
-    fn all(&mut self) -> Result<Vec<Requirement>> {
+    fn parse_requirements(&mut self) -> Result<Vec<Requirement>> {
         let mut out = Vec::new();
         if self.peek().is_none() {
             return Ok(out);
         }
+
         loop {
             match self.peek() {
-                Some(Token::Word(_) | Token::Sign("!")) => {
-                    out.push(self.requirement().map_err(|error| {
+                Some(Token::Word(_) | Token::Symbol("!")) => {
+                    out.push(self.parse_requirement().map_err(|error| {
                         let text = format!("unable to parse requirement: {}", error.message());
                         ApiError::BadRequest(text)
                     })?);
                 }
                 other => return Err(self.expected(other, "!, identifier, or 'end of string'")),
             }
+
             match self.next() {
                 None => return Ok(out),
-                Some(Token::Sign(",")) => {
-                    if !matches!(self.peek(), Some(Token::Word(_) | Token::Sign("!"))) {
+                Some(Token::Symbol(",")) => {
+                    if !matches!(self.peek(), Some(Token::Word(_) | Token::Symbol("!"))) {
                         return Err(self.expected(self.peek(), "identifier after ','"));
                     }
                 }
@@ -227,93 +241,102 @@ impl<'a> Parser<'a> {
         }
     }
 
-    fn requirement(&mut self) -> Result<Requirement> {
-        let absent = self.take("!");
+    fn parse_requirement(&mut self) -> Result<Requirement> {
+        let absent = self.eat("!");
         let key = match self.next() {
             Some(Token::Word(w)) => w.to_owned(),
             other => return Err(self.expected(other, "identifier")),
         };
         check_key(&key)?;
+
         if absent {
             return Ok(Requirement { key, op: Op::DoesNotExist });
         }
+
         let op = match self.peek() {
-            None | Some(Token::Sign(",")) => Op::Exists,
-            Some(Token::Sign(sign @ ("=" | "==" | "!="))) => {
-                self.at += 1;
-                let value = self.value(&key)?;
-                if sign == "!=" { Op::NotIn(vec![value]) } else { Op::In(vec![value]) }
+            None | Some(Token::Symbol(",")) => Op::Exists,
+            Some(Token::Symbol(symbol @ ("=" | "==" | "!="))) => {
+                self.pos += 1;
+                let value = self.parse_value(&key)?;
+                if symbol == "!=" { Op::NotIn(vec![value]) } else { Op::In(vec![value]) }
             }
-            Some(Token::Sign(sign @ (">" | "<"))) => {
-                self.at += 1;
-                let value = self.value(&key)?;
+            Some(Token::Symbol(symbol @ (">" | "<"))) => {
+                self.pos += 1;
+                let value = self.parse_value(&key)?;
                 let n = value.parse().map_err(|_| {
                     ApiError::BadRequest(format!(
                         "values[0]: Invalid value: {value:?}: for 'Gt', 'Lt' operators, \
                          the value must be an integer"
                     ))
                 })?;
-                if sign == ">" { Op::GreaterThan(n) } else { Op::LessThan(n) }
+                if symbol == ">" { Op::GreaterThan(n) } else { Op::LessThan(n) }
             }
             Some(Token::Word("in")) => {
-                self.at += 1;
-                Op::In(self.values(&key)?)
+                self.pos += 1;
+                Op::In(self.parse_value_set(&key)?)
             }
             Some(Token::Word("notin")) => {
-                self.at += 1;
-                Op::NotIn(self.values(&key)?)
+                self.pos += 1;
+                Op::NotIn(self.parse_value_set(&key)?)
             }
             other => {
                 return Err(self.expected(other, "in, notin, =, ==, !=, gt, lt"));
             }
         };
+
         Ok(Requirement { key, op })
     }
 
-    fn value(&mut self, key: &str) -> Result<String> {
+    fn parse_value(&mut self, key: &str) -> Result<String> {
         let value = match self.peek() {
             Some(Token::Word(w)) => {
-                self.at += 1;
+                self.pos += 1;
                 w.to_owned()
             }
-            None | Some(Token::Sign(",")) => String::new(),
+            None | Some(Token::Symbol(",")) => String::new(),
             other => return Err(self.expected(other, "identifier")),
         };
         check_value(key, 0, &value)?;
+
         Ok(value)
     }
 
-    fn values(&mut self, key: &str) -> Result<Vec<String>> {
-        if !self.take("(") {
+    fn parse_value_set(&mut self, key: &str) -> Result<Vec<String>> {
+        if !self.eat("(") {
             let got = self.expected(self.peek(), "'('").message();
             return Err(ApiError::BadRequest(got.replace(", expected", " expected")));
         }
+
         let mut out = Vec::new();
-        if self.take(")") {
+        if self.eat(")") {
             out.push(String::new());
             return Ok(out);
         }
+
         loop {
             match self.peek() {
                 Some(Token::Word(w)) => {
-                    self.at += 1;
+                    self.pos += 1;
                     out.push(w.to_owned());
                 }
-                Some(Token::Sign("," | ")")) => out.push(String::new()),
+                Some(Token::Symbol("," | ")")) => out.push(String::new()),
                 other if out.is_empty() => {
                     return Err(self.expected(other, "',', ')' or identifier"));
                 }
                 other => return Err(self.expected(other, "',', or identifier")),
             }
+
             match self.next() {
-                Some(Token::Sign(",")) => {}
-                Some(Token::Sign(")")) => break,
+                Some(Token::Symbol(",")) => {}
+                Some(Token::Symbol(")")) => break,
                 other => return Err(self.expected(other, "',' or ')'")),
             }
         }
+
         for (i, v) in out.iter().enumerate() {
             check_value(key, i, v)?;
         }
+
         out.sort();
         out.dedup();
         Ok(out)
@@ -321,7 +344,7 @@ impl<'a> Parser<'a> {
 }
 
 fn check_key(key: &str) -> Result<()> {
-    let errs = names::qualified(key);
+    let errs = names::validate_qualified_name(key);
     if errs.is_empty() {
         return Ok(());
     }
@@ -329,10 +352,11 @@ fn check_key(key: &str) -> Result<()> {
 }
 
 fn check_value(key: &str, i: usize, value: &str) -> Result<()> {
-    let errs = names::label_value(value);
+    let errs = names::validate_label_value(value);
     if errs.is_empty() {
         return Ok(());
     }
+
     Err(ApiError::BadRequest(format!(
         "values[{i}][{key}]: Invalid value: {value:?}: {}",
         errs.join("; ")
@@ -346,7 +370,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn labels_match() {
+    fn label_selectors_match() {
         let labels = json!({"a": "b", "n": "5"});
         for (text, want) in [
             ("a=b", true),
@@ -370,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_label_selectors_are_refused() {
+    fn malformed_label_selectors_are_rejected() {
         for (text, want) in [
             ("(", "found '(', expected: !, identifier, or 'end of string'"),
             ("a,", "found '', expected: identifier after ','"),

@@ -1,11 +1,12 @@
-//! The object tree: a small JSON value with sorted maps, integers and floats kept apart.
+//! `Value`, the untyped JSON tree that represents API objects (like upstream's `unstructured`).
 //!
-//! Owns the in-memory form every other module walks and its canonical bytes. Knows no kinds and no schema.
+//! Object keys are sorted, and integers are distinct from floats. This module also defines the
+//! canonical JSON encoding. It knows nothing about kinds or schemas.
 
 mod map;
 
 pub use map::Map;
-pub(crate) use map::{alike, before};
+pub(crate) use map::{equal_same_len, key_less_than};
 
 use std::fmt;
 use std::ops::Index;
@@ -14,7 +15,7 @@ use std::sync::{Arc, OnceLock};
 use compact_str::CompactString;
 use serde::ser::{Serialize, SerializeMap, SerializeSeq, Serializer};
 
-/// One JSON value.
+/// A JSON value.
 #[derive(Clone, Debug, Default)]
 pub enum Value {
     /// `null`.
@@ -32,30 +33,35 @@ pub enum Value {
     Array(Vec<Value>),
     /// An object.
     Object(Map),
-    /// An object that nobody has looked into yet. All methods do; who matches on variants calls [`Value::opened`] before.
-    Unread(Arc<Unread>),
+    /// An object kept as unparsed JSON. Methods parse it on demand; call `parsed` before matching
+    /// on variants.
+    Raw(Arc<RawJson>),
 }
 
-/// An object as its canonical JSON, and its tree once somebody asked for it. Most writes change a small part of an object:
-/// the rest of it stays text from the store to the store.
+/// An object held as canonical JSON and parsed lazily.
+///
+/// Most writes change a small part of an object, so the rest goes from the store back to the store
+/// without being parsed.
 #[derive(Debug)]
-pub struct Unread {
+pub struct RawJson {
     text: Box<str>,
     tree: OnceLock<Value>,
 }
 
-impl Unread {
+impl RawJson {
     fn tree(&self) -> &Value {
         self.tree
             .get_or_init(|| crate::codec::json::parse(self.text.as_bytes()).unwrap_or_default())
     }
 
-    /// The string at a path, if there is one; `None` where only the tree can tell.
-    fn string(&self, path: &[&str]) -> Option<Option<&str>> {
-        let special = |key: &&str| key.bytes().any(|b| SPECIAL[usize::from(b)]);
+    /// Looks up a string by scanning the text. The outer `None` means that the caller must use the
+    /// parsed tree, the inner one that the path is absent.
+    fn scan_string(&self, path: &[&str]) -> Option<Option<&str>> {
+        let special = |key: &&str| key.bytes().any(|b| NEEDS_ESCAPE[usize::from(b)]);
         if self.tree.get().is_some() || path.iter().any(special) {
             return None;
         }
+
         let mut text = &*self.text;
         for key in path {
             let mut members = crate::codec::raw_json::members(text.as_bytes());
@@ -64,34 +70,46 @@ impl Unread {
             };
             text = text.get(value)?;
         }
+
         let inner = text.strip_prefix('"').and_then(|text| text.strip_suffix('"'));
         inner.filter(|inner| !inner.contains('\\')).map(Some)
     }
 
-    /// The text with another value for a member; `None` where the tree does it better.
-    fn with(&self, key: &str, value: &Value) -> Option<String> {
-        let (text, key) = (self.text.as_bytes(), key.as_bytes());
-        let (mut from, mut to) = (1, 1);
-        for (name, at) in crate::codec::raw_json::members(text) {
+    /// Returns the text with one member set, or `None` if the caller must use the parsed tree.
+    fn with_member(&self, key: &str, value: &Value) -> Option<String> {
+        let text = self.text.as_bytes();
+        let key = key.as_bytes();
+
+        // Find the byte range to replace: the old value, or an empty range at the sorted insertion
+        // point.
+        let mut from = 1;
+        let mut to = 1;
+        for (name, range) in crate::codec::raw_json::members(text) {
             if name.contains(&b'\\') {
                 return None;
             }
             if name > key {
                 break;
             }
-            (from, to) = if name == key { (at.start, at.end) } else { (at.end, at.end) };
+
+            (from, to) =
+                if name == key { (range.start, range.end) } else { (range.end, range.end) };
         }
-        let mut out = Vec::with_capacity(text.len() + TYPICAL_BYTES);
+
+        let mut out = Vec::with_capacity(text.len() + TYPICAL_OBJECT_BYTES);
         out.extend_from_slice(&text[..from]);
+
         if from == to {
             out.extend_from_slice(if from > 1 { b",\"" } else { b"\"" });
             out.extend_from_slice(key);
             out.extend_from_slice(b"\":");
         }
+
         value.write_to(&mut out);
         let first = from == 1 && text.get(1) != Some(&b'}');
         out.extend_from_slice(if first { b"," } else { b"" });
         out.extend_from_slice(&text[to..]);
+
         String::from_utf8(out).ok()
     }
 }
@@ -106,9 +124,9 @@ impl PartialEq for Value {
             (Self::Str(a), Self::Str(b)) => a == b,
             (Self::Array(a), Self::Array(b)) => a == b,
             (Self::Object(a), Self::Object(b)) => a == b,
-            (Self::Unread(a), Self::Unread(b)) => Arc::ptr_eq(a, b) || a.text == b.text,
-            (Self::Unread(text), tree @ Self::Object(_))
-            | (tree @ Self::Object(_), Self::Unread(text)) => text.tree() == tree,
+            (Self::Raw(a), Self::Raw(b)) => Arc::ptr_eq(a, b) || a.text == b.text,
+            (Self::Raw(text), tree @ Self::Object(_))
+            | (tree @ Self::Object(_), Self::Raw(text)) => text.tree() == tree,
             _ => false,
         }
     }
@@ -116,52 +134,53 @@ impl PartialEq for Value {
 
 static NULL: Value = Value::Null;
 
-/// Most objects are no longer than this.
-const TYPICAL_BYTES: usize = 4096;
+/// The initial serialization buffer size, which fits most objects.
+const TYPICAL_OBJECT_BYTES: usize = 4096;
 
 impl Value {
-    /// An empty object.
+    /// Creates an empty object.
     pub const fn object() -> Self {
         Self::Object(Map::new())
     }
 
-    /// An object of which there is the canonical JSON.
-    pub fn unread(text: impl Into<Box<str>>) -> Self {
-        Self::Unread(Arc::new(Unread { text: text.into(), tree: OnceLock::new() }))
+    /// Wraps the canonical JSON of an object without parsing it.
+    pub fn from_raw_json(text: impl Into<Box<str>>) -> Self {
+        Self::Raw(Arc::new(RawJson { text: text.into(), tree: OnceLock::new() }))
     }
 
-    /// The JSON of an object that nobody changed since it was read.
-    pub fn as_unread(&self) -> Option<&str> {
+    /// Returns the raw JSON of an object that has not been modified since it was read.
+    pub fn as_raw_json(&self) -> Option<&str> {
         match self {
-            Self::Unread(text) => Some(&text.text),
+            Self::Raw(text) => Some(&text.text),
             _ => None,
         }
     }
 
-    /// The tree of an object that was text; anything else as it is.
-    pub fn opened(&self) -> &Self {
+    /// Returns the parsed tree of a raw JSON object. Any other value is returned as it is.
+    pub fn parsed(&self) -> &Self {
         match self {
-            Self::Unread(text) => text.tree(),
+            Self::Raw(text) => text.tree(),
             _ => self,
         }
     }
 
-    /// The same, to change.
-    pub fn open(&mut self) -> &mut Self {
-        if let Self::Unread(text) = self {
+    /// Replaces a raw JSON object by its parsed tree, and returns it for modification.
+    pub fn parsed_mut(&mut self) -> &mut Self {
+        if let Self::Raw(text) = self {
             text.tree();
-            let own = Arc::get_mut(text).and_then(|own| own.tree.take());
-            *self = own.unwrap_or_else(|| text.tree().clone());
+            let owned = Arc::get_mut(text).and_then(|owned| owned.tree.take());
+            *self = owned.unwrap_or_else(|| text.tree().clone());
         }
+
         self
     }
 
-    /// Whether this is `null`.
+    /// Returns whether the value is `null`.
     pub fn is_null(&self) -> bool {
         matches!(self, Self::Null)
     }
 
-    /// The string inside.
+    /// Returns the string, if the value is one.
     pub fn as_str(&self) -> Option<&str> {
         match self {
             Self::Str(s) => Some(s),
@@ -169,7 +188,7 @@ impl Value {
         }
     }
 
-    /// The integer inside.
+    /// Returns the integer, if the value is one.
     pub fn as_int(&self) -> Option<i64> {
         match self {
             Self::Int(i) => Some(*i),
@@ -177,7 +196,7 @@ impl Value {
         }
     }
 
-    /// The number inside, as a float.
+    /// Returns any number as a float.
     pub fn as_float(&self) -> Option<f64> {
         match self {
             Self::Int(i) => Some(*i as f64),
@@ -186,7 +205,7 @@ impl Value {
         }
     }
 
-    /// The boolean inside.
+    /// Returns the boolean, if the value is one.
     pub fn as_bool(&self) -> Option<bool> {
         match self {
             Self::Bool(b) => Some(*b),
@@ -194,7 +213,7 @@ impl Value {
         }
     }
 
-    /// The array inside.
+    /// Returns the array, if the value is one.
     pub fn as_array(&self) -> Option<&[Value]> {
         match self {
             Self::Array(a) => Some(a),
@@ -202,7 +221,7 @@ impl Value {
         }
     }
 
-    /// The array inside, to change.
+    /// Returns the array for modification, if the value is one.
     pub fn as_array_mut(&mut self) -> Option<&mut Vec<Value>> {
         match self {
             Self::Array(a) => Some(a),
@@ -210,28 +229,28 @@ impl Value {
         }
     }
 
-    /// The object inside.
+    /// Returns the object, if the value is one.
     pub fn as_object(&self) -> Option<&Map> {
-        match self.opened() {
+        match self.parsed() {
             Self::Object(m) => Some(m),
             _ => None,
         }
     }
 
-    /// The object inside, to change.
+    /// Returns the object for modification, if the value is one.
     pub fn as_object_mut(&mut self) -> Option<&mut Map> {
-        match self.open() {
+        match self.parsed_mut() {
             Self::Object(m) => Some(m),
             _ => None,
         }
     }
 
-    /// The items of an array; none for anything else.
+    /// Returns the items of an array, or an empty slice for any other value.
     pub fn items(&self) -> &[Value] {
         self.as_array().unwrap_or(&[])
     }
 
-    /// The items of an array, to change; none for anything else.
+    /// Returns the items of an array for modification, or an empty slice for any other value.
     pub fn items_mut(&mut self) -> &mut [Value] {
         match self {
             Self::Array(a) => a,
@@ -239,100 +258,103 @@ impl Value {
         }
     }
 
-    /// The members of an object; none for anything else.
+    /// Iterates over the members of an object. Empty for any other value.
     pub fn members(&self) -> impl DoubleEndedIterator<Item = (&str, &Value)> {
         self.as_object().into_iter().flat_map(Map::iter)
     }
 
-    /// The string inside, empty for anything else.
+    /// Returns the string, or `""` for any other value.
     pub fn text(&self) -> &str {
         self.as_str().unwrap_or("")
     }
 
-    /// The member named `key` of an object.
+    /// Returns the member `key` of an object.
     pub fn get(&self, key: &str) -> Option<&Value> {
         self.as_object().and_then(|m| m.get(key))
     }
 
-    /// The member named `key` of an object, to change.
+    /// Returns the member `key` of an object for modification.
     pub fn get_mut(&mut self, key: &str) -> Option<&mut Value> {
         self.as_object_mut().and_then(|m| m.get_mut(key))
     }
 
-    /// Whether `key` is a member and not `null`.
+    /// Returns whether the member `key` is present and not `null`.
     pub fn has(&self, key: &str) -> bool {
         self.get(key).is_some_and(|v| !v.is_null())
     }
 
-    /// The value at a path of member names.
+    /// Returns the value at a path of member names.
     pub fn at(&self, path: &[&str]) -> Option<&Value> {
         path.iter().try_fold(self, |v, key| v.get(key))
     }
 
-    /// The value at a path of member names, to change.
+    /// Returns the value at a path of member names for modification.
     pub fn at_mut(&mut self, path: &[&str]) -> Option<&mut Value> {
         path.iter().try_fold(self, |v, key| v.get_mut(key))
     }
 
-    /// The string at a path. What is text stays so.
+    /// Returns the string at a path. Raw JSON is scanned instead of parsed where possible.
     pub fn str_at(&self, path: &[&str]) -> Option<&str> {
-        let mut here = self;
+        let mut current = self;
         for (i, key) in path.iter().enumerate() {
-            if let Self::Unread(text) = here
-                && let Some(found) = text.string(&path[i..])
+            if let Self::Raw(text) = current
+                && let Some(found) = text.scan_string(&path[i..])
             {
                 return found;
             }
-            here = here.get(key)?;
+
+            current = current.get(key)?;
         }
-        here.as_str()
+
+        current.as_str()
     }
 
-    /// The integer at a path.
+    /// Returns the integer at a path.
     pub fn int_at(&self, path: &[&str]) -> Option<i64> {
         self.at(path).and_then(Value::as_int)
     }
 
-    /// The boolean at a path.
+    /// Returns the boolean at a path.
     pub fn bool_at(&self, path: &[&str]) -> Option<bool> {
         self.at(path).and_then(Value::as_bool)
     }
 
-    /// Sets the value at a path, making objects on the way (whatever else stood there is replaced).
+    /// Sets the value at a path. Missing or non-object parents are replaced by objects.
     pub fn set_at(&mut self, path: &[&str], value: impl Into<Value>) {
-        let mut here = self;
+        let mut current = self;
         for key in path {
-            here = here.make_object().entry(key);
+            current = current.make_object().entry(key);
         }
-        *here = value.into();
+        *current = value.into();
     }
 
-    /// Takes the value at a path out.
+    /// Removes and returns the value at a path.
     pub fn remove_at(&mut self, path: &[&str]) -> Option<Value> {
         let (last, parents) = path.split_last()?;
         self.at_mut(parents)?.as_object_mut()?.remove(last)
     }
 
-    /// Turns this into an object if it is none, and gives its members.
+    /// Replaces a non-object by an empty object, and returns the object's map.
     pub fn make_object(&mut self) -> &mut Map {
-        if !matches!(self.open(), Self::Object(_)) {
+        if !matches!(self.parsed_mut(), Self::Object(_)) {
             *self = Self::object();
         }
+
         match self {
             Self::Object(m) => m,
-            _ => unreachable!("just made an object"),
+            _ => unreachable!("the value was just replaced by an object"),
         }
     }
 
-    /// Turns `null` into an empty object; gives the value if it is an object now.
+    /// Replaces `null` by an empty object, and returns the value if it is now an object.
     pub fn make_object_if_null(&mut self) -> Option<&mut Value> {
         if self.is_null() {
             *self = Self::object();
         }
-        matches!(self.open(), Self::Object(_)).then_some(self)
+        matches!(self.parsed_mut(), Self::Object(_)).then_some(self)
     }
 
-    /// Turns this into an object if it is none, and gives it.
+    /// Replaces a non-object by an empty object, and returns `self`.
     pub fn make_object_in_place(&mut self) -> &mut Value {
         self.make_object();
         self
@@ -356,21 +378,23 @@ impl Value {
     pub fn set_without_parsing(&mut self, key: &str, value: impl Into<Value>) {
         let value = value.into();
         let text = match self {
-            Self::Unread(text) => text.with(key, &value),
+            Self::Raw(text) => text.with_member(key, &value),
             _ => None,
         };
+
         match text {
-            Some(text) => *self = Self::unread(text),
+            Some(text) => *self = Self::from_raw_json(text),
             None => self.set(key, value),
         }
     }
 
-    /// Takes member `key` out.
+    /// Removes and returns the member `key`.
     pub fn remove(&mut self, key: &str) -> Option<Value> {
         self.as_object_mut().and_then(|m| m.remove(key))
     }
 
-    /// Whether this is what Go would call empty: null, false, zero, or a string, list or map without content.
+    /// Returns whether Go's `omitempty` would drop the value: null, false, zero, or an empty
+    /// string, list or map.
     pub fn is_empty(&self) -> bool {
         match self {
             Self::Null => true,
@@ -380,13 +404,13 @@ impl Value {
             Self::Str(s) => s.is_empty(),
             Self::Array(a) => a.is_empty(),
             Self::Object(m) => m.is_empty(),
-            Self::Unread(text) => &*text.text == "{}",
+            Self::Raw(text) => &*text.text == "{}",
         }
     }
 
-    /// The canonical JSON: sorted keys, no spaces, Go's escapes and float forms.
+    /// Serializes to canonical JSON: sorted keys, no whitespace, and Go's escapes and float format.
     pub fn to_bytes(&self) -> Vec<u8> {
-        let mut out = Vec::with_capacity(TYPICAL_BYTES);
+        let mut out = Vec::with_capacity(TYPICAL_OBJECT_BYTES);
         self.write_to(&mut out);
         out
     }
@@ -408,6 +432,7 @@ impl Value {
                     }
                     item.write_to(out);
                 }
+
                 out.push(b']');
             }
             Self::Object(map) => {
@@ -416,13 +441,15 @@ impl Value {
                     if i > 0 {
                         out.push(b',');
                     }
+
                     write_string(key, out);
                     out.push(b':');
                     value.write_to(out);
                 }
+
                 out.push(b'}');
             }
-            Self::Unread(text) => out.extend_from_slice(text.text.as_bytes()),
+            Self::Raw(text) => out.extend_from_slice(text.text.as_bytes()),
         }
     }
 }
@@ -430,28 +457,34 @@ impl Value {
 /// Writes an integer in decimal.
 fn write_int(i: i64, out: &mut Vec<u8>) {
     let mut buf = [0_u8; 20];
-    let mut at = buf.len();
+    let mut pos = buf.len();
     let mut rest = i.unsigned_abs();
+
     loop {
-        at -= 1;
-        buf[at] = b'0' + (rest % 10) as u8;
+        pos -= 1;
+        buf[pos] = b'0' + (rest % 10) as u8;
         rest /= 10;
+
         if rest == 0 {
             break;
         }
     }
+
     if i < 0 {
         out.push(b'-');
     }
-    out.extend_from_slice(&buf[at..]);
+
+    out.extend_from_slice(&buf[pos..]);
 }
 
-/// A float as Go's encoding/json writes it, but for a zero below zero: it would be read back as an integer without a sign.
+/// Formats a float as Go's `encoding/json` does, except that negative zero becomes `0`, since `-0`
+/// would parse back as that integer.
 pub fn format_float(f: f64) -> String {
     let abs = f.abs();
     if abs == 0.0 {
         return "0".to_owned();
     }
+
     if !(1e-6..1e21).contains(&abs) {
         let s = format!("{f:e}");
         return match s.split_once('e') {
@@ -459,28 +492,31 @@ pub fn format_float(f: f64) -> String {
             _ => s,
         };
     }
+
     format!("{f}")
 }
 
-/// Writes a quoted JSON string with the escapes Go uses, those for HTML included.
+/// Writes a quoted JSON string with Go's escapes, including those for HTML.
 pub fn write_string(s: &str, out: &mut Vec<u8>) {
     out.push(b'"');
-    if s.bytes().any(|b| SPECIAL[usize::from(b)]) {
+    if s.bytes().any(|b| NEEDS_ESCAPE[usize::from(b)]) {
         write_escaped(s, out);
     } else {
         out.extend_from_slice(s.as_bytes());
     }
+
     out.push(b'"');
 }
 
-/// Bytes that are escaped, or may begin what is.
-const SPECIAL: [bool; 256] = {
+/// Bytes that need escaping, plus 0xE2, which starts U+2028 and U+2029.
+const NEEDS_ESCAPE: [bool; 256] = {
     let mut special = [false; 256];
     let mut b = 0;
     while b < 256 {
         special[b] = b < 0x20 || matches!(b as u8, b'"' | b'\\' | b'<' | b'>' | b'&' | 0xE2);
         b += 1;
     }
+
     special
 };
 
@@ -488,16 +524,19 @@ fn write_escaped(s: &str, out: &mut Vec<u8>) {
     const HEX: &[u8; 16] = b"0123456789abcdef";
     let bytes = s.as_bytes();
     let mut start = 0;
+
     for (i, &b) in bytes.iter().enumerate() {
         let separator = b == 0xE2
             && bytes.get(i + 1) == Some(&0x80)
             && matches!(bytes.get(i + 2), Some(0xA8 | 0xA9));
+
         if b >= 0x20 && !matches!(b, b'"' | b'\\' | b'<' | b'>' | b'&') && !separator {
             continue;
         }
         if start < i {
             out.extend_from_slice(&bytes[start..i]);
         }
+
         start = i + 1;
         match b {
             b'"' => out.extend_from_slice(b"\\\""),
@@ -518,6 +557,7 @@ fn write_escaped(s: &str, out: &mut Vec<u8>) {
             }
         }
     }
+
     out.extend_from_slice(&bytes[start..]);
 }
 
@@ -558,7 +598,7 @@ impl Serialize for Value {
                 }
                 out.end()
             }
-            Self::Unread(text) => text.tree().serialize(s),
+            Self::Raw(text) => text.tree().serialize(s),
         }
     }
 }
@@ -591,7 +631,7 @@ impl From<&Value> for serde_json::Value {
             Value::Object(m) => {
                 Self::Object(m.iter().map(|(k, v)| (k.to_owned(), Self::from(v))).collect())
             }
-            Value::Unread(text) => Self::from(text.tree()),
+            Value::Raw(text) => Self::from(text.tree()),
         }
     }
 }
@@ -603,6 +643,7 @@ macro_rules! from {
         }
     )*};
 }
+
 from! {
     bool => |v| Self::Bool(v);
     i64 => |v| Self::Int(v);
@@ -631,7 +672,7 @@ macro_rules! json {
 #[doc(hidden)]
 pub use serde_json as serde_json_for_macro;
 
-/// Any tree, for tests of properties.
+/// A proptest strategy for arbitrary values.
 #[cfg(test)]
 pub(crate) fn arbitrary() -> impl proptest::strategy::Strategy<Value = Value> {
     use proptest::prelude::*;
@@ -644,6 +685,7 @@ pub(crate) fn arbitrary() -> impl proptest::strategy::Strategy<Value = Value> {
             .prop_map(Value::Float),
         ".{0,8}".prop_map(Value::from),
     ];
+
     leaf.prop_recursive(4, 32, 4, |inner| {
         prop_oneof![
             prop::collection::vec(inner.clone(), 0..4).prop_map(Value::Array),
@@ -665,7 +707,7 @@ mod tests {
     }
 
     #[test]
-    fn floats_look_like_go() {
+    fn floats_format_like_go() {
         for (f, want) in [
             (1e21, "1e+21"),
             (0.1, "0.1"),
@@ -680,37 +722,39 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn a_member_set_in_text_is_as_in_a_tree(
+        fn set_without_parsing_matches_set(
             names in proptest::collection::btree_map("[a-d\"]{1,2}", "\\PC{0,3}", 0..5),
             key in "[a-d]{1,2}",
         ) {
             let mut tree = Value::object();
             names.iter().for_each(|(name, value)| tree.set(name, value.as_str()));
-            let mut text = Value::unread(tree.to_string());
+            let mut text = Value::from_raw_json(tree.to_string());
             text.set_without_parsing(&key, 7_i64);
             tree.set(&key, 7_i64);
             proptest::prop_assert_eq!(text.to_string(), tree.to_string());
-            proptest::prop_assert!(text.as_unread().is_some() || names.keys().any(|n| n.contains('"')));
+            proptest::prop_assert!(text.as_raw_json().is_some() || names.keys().any(|n| n.contains('"')));
         }
     }
 
     #[test]
-    fn what_nobody_looks_into_stays_text() {
+    fn raw_json_is_parsed_only_on_demand() {
         let tree = json!({"a": {"b": "x", "c": "\n", "n": 1}, "l": [1]});
-        let mut v = Value::unread(tree.to_string());
-        let Value::Unread(text) = v.clone() else { panic!("a tree") };
+        let mut v = Value::from_raw_json(tree.to_string());
+        let Value::Raw(text) = v.clone() else { panic!("expected raw JSON") };
+
         for (path, want) in [(&["a", "b"][..], Some("x")), (&["a", "z"], None), (&["z"], None)] {
             assert_eq!(v.str_at(path), want);
         }
+
         assert_eq!((v.is_empty(), v.clone() == v, v == Value::Null), (false, true, false));
         assert!(text.tree.get().is_none());
-        assert_eq!(Value::unread(json!({"<": "x"}).to_string()).str_at(&["<"]), Some("x"));
+        assert_eq!(Value::from_raw_json(json!({"<": "x"}).to_string()).str_at(&["<"]), Some("x"));
         assert_eq!((v.str_at(&["a", "c"]), v.str_at(&["a", "n"])), (Some("\n"), None));
         assert!(text.tree.get().is_some());
         assert_eq!((&v, &v["a"]), (&tree, &tree["a"]));
         v.set("l", true);
         assert_eq!((v["l"].clone(), text.tree()), (Value::Bool(true), &tree));
-        assert!(v.as_unread().is_none());
+        assert!(v.as_raw_json().is_none());
     }
 
     #[test]
@@ -721,7 +765,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_make_their_way() {
+    fn set_at_creates_parent_objects() {
         let mut v = Value::Null;
         v.set_at(&["metadata", "labels", "a.b/c"], "x");
         assert_eq!(v.str_at(&["metadata", "labels", "a.b/c"]), Some("x"));

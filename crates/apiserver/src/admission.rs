@@ -1,5 +1,8 @@
-//! Admission, in upstream's order: built-in plugins may change an object, then policies and webhooks; then all of them may
-//! refuse it.
+//! Admission control, in upstream's order. The mutating phase runs the built-in plugins, then
+//! MutatingAdmissionPolicy and mutating webhooks. The validating phase then runs their validating
+//! counterparts.
+//!
+//! Upstream: `k8s.io/apiserver/pkg/admission` and `plugin/pkg/admission`.
 
 use api::catalog::Resource;
 use apimachinery::error::ApiError;
@@ -18,8 +21,9 @@ pub(crate) mod plugins;
 mod policy;
 mod webhook;
 
-/// By what admission and authorization judge requests, as the cache has it: whole groups, and resources of others.
-const JUDGING: &[(&str, Option<&str>)] = &[
+/// The resources that admission and authorization read from the watch cache, as (group, resource).
+/// `None` means the whole group.
+const POLICY_INPUTS: &[(&str, Option<&str>)] = &[
     ("", Some("limitranges")),
     ("", Some("namespaces")),
     ("", Some("resourcequotas")),
@@ -32,51 +36,53 @@ const JUDGING: &[(&str, Option<&str>)] = &[
     ("storage.k8s.io", Some("storageclasses")),
 ];
 
-/// Whether other requests are judged by the objects of a resource.
-pub(crate) fn judges_by(resource: &Resource) -> bool {
-    JUDGING.iter().any(|(group, plural)| {
+/// Returns whether objects of this resource affect the admission or authorization of other
+/// requests.
+pub(crate) fn is_policy_input(resource: &Resource) -> bool {
+    POLICY_INPUTS.iter().any(|(group, plural)| {
         *group == resource.group && plural.is_none_or(|plural| plural == resource.plural)
     })
 }
 
-/// A write under review.
-pub(crate) struct Review<'a> {
+/// The write that admission is evaluating. Upstream: `admission.Attributes`.
+pub(crate) struct AdmissionAttributes<'a> {
     pub(crate) api: &'a Api,
     pub(crate) request: &'a Request,
     pub(crate) resource: &'a Resource,
-    /// The object as it would be stored; for a deletion, as it is.
+    /// The object as it would be stored. For a delete, the existing object.
     pub(crate) object: &'a mut Value,
     pub(crate) old: Option<&'a Value>,
 }
 
-impl Review<'_> {
-    /// Whether a new object of this resource is reviewed (not one of its subresources).
-    fn creates(&self, group: &str, plural: &str) -> bool {
-        self.old.is_none() && self.is(group, plural)
+impl AdmissionAttributes<'_> {
+    /// Returns whether this is a create of the given resource, not of a subresource.
+    fn is_create_of(&self, group: &str, plural: &str) -> bool {
+        self.old.is_none() && self.is_resource(group, plural)
     }
 
-    /// Whether an object of this resource is reviewed (not one of its subresources).
-    fn is(&self, group: &str, plural: &str) -> bool {
+    /// Returns whether the request targets the given resource, not a subresource.
+    fn is_resource(&self, group: &str, plural: &str) -> bool {
         self.request.subresource.is_empty()
             && self.resource.group == group
             && self.resource.plural == plural
     }
 
-    /// Whether an update leaves what is asked for as it was.
-    fn keeps_spec(&self) -> bool {
+    /// Returns whether this is an update that leaves `spec` unchanged.
+    fn is_spec_unchanged(&self) -> bool {
         self.old.is_some_and(|old| old["spec"] == self.object["spec"])
     }
 
-    fn deletes(&self) -> bool {
+    fn is_delete(&self) -> bool {
         matches!(self.request.action, Action::Delete(_) | Action::DeleteCollection { .. })
     }
 
-    /// 403 in the words of admission.
+    /// Builds a 403 error in the format of upstream's `admission.NewForbidden`.
     fn forbidden(&self, message: impl Into<String>) -> ApiError {
         let name = match apimachinery::meta::name(self.object) {
             "" => apimachinery::meta::generate_name(self.object),
             name => name,
         };
+
         ApiError::Forbidden {
             resource: self.resource.resource_name(),
             name: name.to_owned(),
@@ -86,94 +92,113 @@ impl Review<'_> {
     }
 }
 
-/// Lets everyone change the object who may.
+/// Runs the mutating admission phase, including reinvocation.
 ///
 /// # Errors
-/// The first refusal.
-pub(crate) async fn mutate(review: &mut Review<'_>) -> Result<(), ApiError> {
-    built_in(review).await?;
-    let mut chain = chain::Chain::default();
-    if chain.run(review).await? {
-        built_in(review).await?;
-        chain.again(review).await?;
-        api::defaults::apply(review.object, review.resource);
+///
+/// Returns the first rejection.
+pub(crate) async fn mutate(attrs: &mut AdmissionAttributes<'_>) -> Result<(), ApiError> {
+    run_mutating_plugins(attrs).await?;
+    let mut chain = chain::MutationChain::default();
+    if chain.run(attrs).await? {
+        run_mutating_plugins(attrs).await?;
+        chain.reinvoke(attrs).await?;
+        api::defaults::apply_defaults(attrs.object, attrs.resource);
     }
-    // A patch comes here with what it made of the object.
-    decode::owners_once(
-        review.object,
+
+    // Admission may have added duplicate owner references, and a patched object has not been
+    // checked for them yet.
+    decode::dedup_owner_references(
+        attrs.object,
         " after mutating admission happens",
-        &review.request.warnings,
+        &attrs.request.warnings,
     );
+
     Ok(())
 }
 
-/// Asks those who were not built in about what is sent to a subresource that has a kind of its own, `resource`: a binding, an
-/// eviction, a scale, what a client wants who connects to a pod. What follows from it for other objects, nobody is asked about.
+/// Runs policies and webhooks on the body of a subresource that has its own kind, `resource`: a
+/// Binding, an Eviction, a Scale or connect options. The resulting writes to other objects do not
+/// pass through them again.
 ///
 /// # Errors
-/// The first refusal.
-pub(crate) async fn sent(
+///
+/// Returns the first rejection.
+pub(crate) async fn admit_subresource(
     api: &Api,
     request: &Request,
     resource: &Resource,
     object: &mut Value,
     old: Option<&Value>,
 ) -> Result<(), ApiError> {
-    let review = &mut Review { api, request, resource, object, old };
-    let mut chain = chain::Chain::default();
-    if chain.run(review).await? {
-        chain.again(review).await?;
+    let attrs = &mut AdmissionAttributes { api, request, resource, object, old };
+    let mut chain = chain::MutationChain::default();
+    if chain.run(attrs).await? {
+        chain.reinvoke(attrs).await?;
     }
-    policy::validate(review).await?;
-    webhook::validate(review).await
+
+    policy::validate(attrs).await?;
+    webhook::validate(attrs).await
 }
 
-/// Runs the plugins that may change the object.
-async fn built_in(review: &mut Review<'_>) -> Result<(), ApiError> {
-    namespace_lifecycle::admit(review).await?;
-    node_restriction::admit(review)?;
-    limit_ranger::mutate(review);
-    service_account::mutate(review).await?;
-    pods::taint_new_nodes(review);
-    let names = |class| review.object["spec"].has(class);
-    if review.creates("", "pods") && (names("runtimeClassName") || names("priorityClassName")) {
-        // It may have been made a moment ago.
-        review.api.catch_up().await?;
+/// Runs the built-in mutating plugins: NamespaceLifecycle, NodeRestriction, LimitRanger,
+/// ServiceAccount, TaintNodesByCondition, Priority, DefaultTolerationSeconds, DefaultStorageClass,
+/// DefaultIngressClass, StorageObjectInUseProtection, RuntimeClass and PodTopologyLabels.
+async fn run_mutating_plugins(attrs: &mut AdmissionAttributes<'_>) -> Result<(), ApiError> {
+    namespace_lifecycle::admit(attrs).await?;
+    node_restriction::admit(attrs)?;
+    limit_ranger::mutate(attrs);
+    service_account::mutate(attrs).await?;
+    pods::taint_new_nodes(attrs);
+
+    let spec_has = |class| attrs.object["spec"].has(class);
+    if attrs.is_create_of("", "pods")
+        && (spec_has("runtimeClassName") || spec_has("priorityClassName"))
+    {
+        // The class may have just been created, so wait for the watch cache.
+        attrs.api.wait_until_fresh().await?;
     }
-    pods::priority(review)?;
-    pods::default_tolerations(review);
-    classes::defaults(review);
-    classes::protect(review);
-    classes::runtime(review)?;
-    pods::topology_labels(review);
+
+    pods::resolve_priority(attrs)?;
+    pods::add_default_tolerations(attrs);
+    classes::set_default_class(attrs);
+    classes::add_protection_finalizer(attrs);
+    classes::apply_runtime_class(attrs)?;
+    pods::add_topology_labels(attrs);
+
     Ok(())
 }
 
-/// Lets everyone refuse what is written who may.
+/// Runs the validating admission phase: the built-in plugins, then ValidatingAdmissionPolicy, then
+/// ValidatingAdmissionWebhook.
 ///
 /// # Errors
-/// The first refusal.
-pub(crate) async fn validate(review: &mut Review<'_>) -> Result<(), ApiError> {
-    if review.deletes() {
-        namespace_lifecycle::admit_deletion(review)?;
-        pods::keep_system_priorities(review)?;
-        node_restriction::admit(review)?;
-        // Whoever may change objects hears of deletions, too.
-        chain::Chain::default().run(review).await?;
-        policy::validate(review).await?;
-        return webhook::validate(review).await;
+///
+/// Returns the first rejection.
+pub(crate) async fn validate(attrs: &mut AdmissionAttributes<'_>) -> Result<(), ApiError> {
+    if attrs.is_delete() {
+        namespace_lifecycle::admit_deletion(attrs)?;
+        pods::protect_system_priority_classes(attrs)?;
+        node_restriction::admit(attrs)?;
+
+        // Mutating webhooks are called for deletes too.
+        chain::MutationChain::default().run(attrs).await?;
+        policy::validate(attrs).await?;
+        return webhook::validate(attrs).await;
     }
-    limit_ranger::validate(review)?;
-    pod_security::validate(review)?;
-    pods::one_default_priority(review)?;
-    classes::validate_resize(review)?;
-    pods::validate_resize(review)?;
-    classes::validate_runtime(review)?;
-    certificates::validate(review)?;
-    cluster_dns::validate(review).await?;
-    dra::validate(review)?;
-    rbac_escalation::validate(review)?;
-    policy::author_reads_params(review).await?;
-    policy::validate(review).await?;
-    webhook::validate(review).await
+
+    limit_ranger::validate(attrs)?;
+    pod_security::validate(attrs)?;
+    pods::validate_single_default_priority(attrs)?;
+    classes::validate_claim_resize(attrs)?;
+    pods::validate_pod_resize(attrs)?;
+    classes::validate_runtime_class(attrs)?;
+    certificates::validate(attrs)?;
+    cluster_dns::validate(attrs).await?;
+    dra::validate(attrs)?;
+    rbac_escalation::validate(attrs)?;
+    policy::authorize_param_access(attrs).await?;
+    policy::validate(attrs).await?;
+
+    webhook::validate(attrs).await
 }

@@ -1,4 +1,4 @@
-//! Whether a user may do something: the Node authorizer for what belongs to a node's own pods, then RBAC.
+//! Authorization: `system:masters`, then the Node authorizer, then RBAC.
 
 pub(crate) mod node;
 pub(crate) mod node_component;
@@ -11,131 +11,158 @@ use apimachinery::value::Value;
 use arc_swap::ArcSwap;
 use auth::User;
 
-use crate::storage::cacher::Cache;
+use crate::storage::cacher::WatchCache;
 use node_component::NodeBinding;
-use rbac::{Attributes, Objects, Policy};
+use rbac::{Attributes, RbacObjects, RbacPolicy};
 
-const SHELVES: [&str; 4] = ["clusterroles", "roles", "clusterrolebindings", "rolebindings"];
+const RBAC_RESOURCES: [&str; 4] = ["clusterroles", "roles", "clusterrolebindings", "rolebindings"];
 
-/// Decides from the cache's roles and bindings.
+/// Authorizes requests using the RBAC objects in the watch cache.
 #[derive(Debug)]
 pub(crate) struct Authorizer {
-    cache: Arc<Cache>,
-    policy: ArcSwap<Indexed>,
+    cache: Arc<WatchCache>,
+    policy: ArcSwap<CachedPolicy>,
 }
 
 #[derive(Debug, Default)]
-struct Indexed {
-    /// The shelves' revisions at which the policy was made.
-    at: [i64; 4],
-    policy: Policy,
+struct CachedPolicy {
+    /// The revisions of the four RBAC resources that the policy was built from.
+    revisions: [i64; 4],
+    policy: RbacPolicy,
 }
 
 impl Authorizer {
-    /// An authorizer over `cache`.
-    pub(crate) fn new(cache: Arc<Cache>) -> Self {
+    /// Creates an authorizer that reads from `cache`.
+    pub(crate) fn new(cache: Arc<WatchCache>) -> Self {
         Self { cache, policy: ArcSwap::default() }
     }
 
-    /// Runs `with` on the policy as it stands now.
-    pub(crate) fn with_policy<T>(&self, with: impl FnOnce(&Policy) -> T) -> T {
-        let at = SHELVES.map(|name| self.cache.shelf(name).changed());
-        let indexed = self.policy.load();
-        if indexed.at == at {
-            return with(&indexed.policy);
+    /// Calls `inspect` with the current RBAC policy, rebuilding it if any RBAC object changed.
+    pub(crate) fn with_policy<T>(&self, inspect: impl FnOnce(&RbacPolicy) -> T) -> T {
+        let revisions = RBAC_RESOURCES.map(|name| self.cache.resource(name).last_change_revision());
+        let cached = self.policy.load();
+        if cached.revisions == revisions {
+            return inspect(&cached.policy);
         }
+
         let read = |name| -> Vec<Value> {
-            let shelf = self.cache.shelf(name);
-            shelf.list("", "").into_iter().map(|(_, entry)| entry.parse()).collect()
+            let resource_cache = self.cache.resource(name);
+            resource_cache.list("", "").into_iter().map(|(_, entry)| entry.parse()).collect()
         };
-        let [cluster_roles, roles, cluster_role_bindings, role_bindings] = SHELVES.map(read);
-        let objects = Objects { cluster_roles, roles, cluster_role_bindings, role_bindings };
-        let indexed = Arc::new(Indexed { at, policy: Policy::new(&objects) });
-        self.policy.store(indexed.clone());
-        with(&indexed.policy)
+
+        let [cluster_roles, roles, cluster_role_bindings, role_bindings] = RBAC_RESOURCES.map(read);
+        let objects = RbacObjects { cluster_roles, roles, cluster_role_bindings, role_bindings };
+        let cached = Arc::new(CachedPolicy { revisions, policy: RbacPolicy::new(&objects) });
+        self.policy.store(cached.clone());
+
+        inspect(&cached.policy)
     }
 
-    /// Whether `user` may do what is asked.
-    pub(crate) fn allows(&self, user: &User, ask: &Attributes<'_>) -> bool {
-        if self.has_lost_its_node(user, ask) {
+    /// Returns whether `user` may perform the request.
+    pub(crate) fn allows(&self, user: &User, attributes: &Attributes<'_>) -> bool {
+        if self.is_node_binding_revoked(user, attributes) {
             return false;
         }
 
         user.in_group(auth::identity::MASTERS)
-            || user.node().is_some_and(|node| self.node_allows(node, ask))
-            || self.with_policy(|policy| policy.allows(user, ask))
+            || user.node().is_some_and(|node| self.node_allows(node, attributes))
+            || self.with_policy(|policy| policy.allows(user, attributes))
     }
 
-    /// Whether `user` may do what is asked, and what RBAC says of it.
-    pub(crate) fn explain(&self, user: &User, ask: &Attributes<'_>) -> (bool, Option<String>) {
-        if self.has_lost_its_node(user, ask) {
+    /// Returns whether `user` may perform the request, and the reason if an RBAC binding allows it.
+    pub(crate) fn explain(
+        &self,
+        user: &User,
+        attributes: &Attributes<'_>,
+    ) -> (bool, Option<String>) {
+        if self.is_node_binding_revoked(user, attributes) {
             return (false, None);
         }
 
         if user.in_group(auth::identity::MASTERS)
-            || user.node().is_some_and(|node| self.node_allows(node, ask))
+            || user.node().is_some_and(|node| self.node_allows(node, attributes))
         {
             return (true, None);
         }
-        let source = self.with_policy(|policy| policy.source(user, ask));
+        let source = self.with_policy(|policy| policy.allowing_binding(user, attributes));
         (source.is_some(), source.map(|source| format!("RBAC: allowed by {source}")))
     }
 
-    /// The same as a result.
+    /// Authorizes a request.
     ///
     /// # Errors
-    /// 403 in Kubernetes' words.
-    pub(crate) fn check(&self, user: &User, ask: &Attributes<'_>) -> Result<(), ApiError> {
-        if self.allows(user, ask) { Ok(()) } else { Err(forbidden(user, ask)) }
+    ///
+    /// Returns 403 with upstream's message.
+    pub(crate) fn check(&self, user: &User, attributes: &Attributes<'_>) -> Result<(), ApiError> {
+        if self.allows(user, attributes) { Ok(()) } else { Err(forbidden(user, attributes)) }
     }
 
-    /// The same for a request that may have a selector: one object is meant where that says so by name.
-    pub(crate) fn check_selection(&self, user: &User, ask: Attributes<'_>) -> Result<(), ApiError> {
-        let selects =
-            ask.name.is_empty() && matches!(ask.verb, "list" | "watch" | "deletecollection");
-        let fields =
-            selects.then(|| api::field_selector::FieldSelector::parse(ask.fields).ok()).flatten();
-        let name = fields.as_ref().and_then(|all| all.pinned("metadata.name")).unwrap_or(ask.name);
-        self.check(user, &Attributes { name, ..ask })
+    /// Authorizes a request that may have a field selector. A selector on `metadata.name` counts as
+    /// naming that object.
+    pub(crate) fn check_with_selector(
+        &self,
+        user: &User,
+        attributes: Attributes<'_>,
+    ) -> Result<(), ApiError> {
+        let is_collection = attributes.name.is_empty()
+            && matches!(attributes.verb, "list" | "watch" | "deletecollection");
+        let fields = is_collection
+            .then(|| api::field_selector::FieldSelector::parse(attributes.fields).ok())
+            .flatten();
+
+        let name = fields
+            .as_ref()
+            .and_then(|selector| selector.requires_exact_match("metadata.name"))
+            .unwrap_or(attributes.name);
+        self.check(user, &Attributes { name, ..attributes })
     }
 
     /// Returns whether `user` holds a proxy or DNS certificate of a Node that does not exist.
-    fn has_lost_its_node(&self, user: &User, ask: &Attributes<'_>) -> bool {
-        NodeBinding::for_request(&self.cache, user, ask).is_some_and(|mut node| !node.is_valid())
+    fn is_node_binding_revoked(&self, user: &User, attributes: &Attributes<'_>) -> bool {
+        NodeBinding::for_request(&self.cache, user, attributes)
+            .is_some_and(|mut node| !node.is_valid())
     }
 
-    /// What a node may do: what its pods' needs say, else what its role says.
-    fn node_allows(&self, node: &str, ask: &Attributes<'_>) -> bool {
-        if let Some(decided) = node::decide(&self.cache, node, ask) {
-            return decided;
+    /// The Node authorizer: decides from the node's pods, and falls back to the `system:node`
+    /// ClusterRole.
+    fn node_allows(&self, node: &str, attributes: &Attributes<'_>) -> bool {
+        if let Some(decision) = node::authorize_node(&self.cache, node, attributes) {
+            return decision;
         }
+
         self.with_policy(|policy| {
             let rules = policy.role("", "system:node").unwrap_or_default();
-            rules.iter().any(|rule| rule.allows(ask))
+            rules.iter().any(|rule| rule.allows(attributes))
         })
     }
 }
 
-/// The refusal, as Kubernetes words it.
-pub(crate) fn forbidden(user: &User, ask: &Attributes<'_>) -> ApiError {
-    if ask.resource.is_empty() {
+/// Builds the 403 error with upstream's message.
+pub(crate) fn forbidden(user: &User, attributes: &Attributes<'_>) -> ApiError {
+    if attributes.resource.is_empty() {
         return ApiError::ForbiddenPath(format!(
             "User {:?} cannot {} path {:?}",
-            user.name, ask.verb, ask.path
+            user.name, attributes.verb, attributes.path
         ));
     }
-    let slash = if ask.subresource.is_empty() { "" } else { "/" };
-    let place = if ask.namespace.is_empty() {
+
+    let slash = if attributes.subresource.is_empty() { "" } else { "/" };
+    let scope = if attributes.namespace.is_empty() {
         "at the cluster scope".to_owned()
     } else {
-        format!("in the namespace {:?}", ask.namespace)
+        format!("in the namespace {:?}", attributes.namespace)
     };
+
     ApiError::Forbidden {
-        resource: ResourceName::new(ask.group, ask.resource),
-        name: ask.name.to_owned(),
+        resource: ResourceName::new(attributes.group, attributes.resource),
+        name: attributes.name.to_owned(),
         message: format!(
-            "User {:?} cannot {} resource \"{}{slash}{}\" in API group {:?} {place}",
-            user.name, ask.verb, ask.resource, ask.subresource, ask.group
+            "User {:?} cannot {} resource \"{}{slash}{}\" in API group {:?} {scope}",
+            user.name,
+            attributes.verb,
+            attributes.resource,
+            attributes.subresource,
+            attributes.group
         ),
         causes: Vec::new(),
     }

@@ -1,4 +1,4 @@
-//! Settings of the API server.
+//! API server settings.
 
 use daemon::net::tls::TlsFiles;
 use serde::{Deserialize, Serialize};
@@ -7,36 +7,39 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// Address and port of the API.
+    /// The address and port to serve on. kube-apiserver: `--bind-address` and `--secure-port`.
     pub listen: String,
-    /// Address under which pods reach this server (endpoint of the `kubernetes` Service); empty: `listen`'s.
+    /// The address published as the endpoint of the `kubernetes` Service. Empty uses `listen`.
+    /// kube-apiserver: `--advertise-address`.
     pub advertise: String,
-    /// Certificate, key, and the authority of client certificates.
+    /// The serving certificate and key, and the CA that verifies client certificates.
     pub tls: TlsFiles,
-    /// The store.
+    /// The connection to the store.
     pub store: StoreConfig,
-    /// Range of Services' cluster IPs, of IPv4 or IPv6, or one of each with a comma between; Services get the first one's family
-    /// unless they ask for another.
+    /// The CIDR for Service cluster IPs: IPv4, IPv6, or one of each separated by a comma. The first
+    /// is the default IP family. kube-apiserver: `--service-cluster-ip-range`.
     pub service_cidr: String,
-    /// Range of node ports.
+    /// The port range for NodePort Services. kube-apiserver: `--service-node-port-range`.
     pub node_ports: String,
-    /// Service-account tokens.
+    /// Service account and static token settings.
     pub tokens: TokenConfig,
-    /// Serve `metrics.k8s.io` from the node agents; false where a metrics server is registered for it.
+    /// Serve `metrics.k8s.io` from the node agents. Disable this if metrics-server is installed.
     pub metrics_api: bool,
-    /// Certificate with which node agents are called, and their authority.
+    /// The client certificate for calls to node agents, and the CA that verifies them.
+    /// kube-apiserver: `--kubelet-client-certificate`.
     pub node: TlsFiles,
 }
 
-/// Where the store is.
+/// Settings for the connection to the store.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct StoreConfig {
-    /// URLs of an etcd v3 store, comma-separated.
+    /// Comma-separated URLs of an etcd v3 compatible store. kube-apiserver: `--etcd-servers`.
     pub endpoints: String,
-    /// Certificates towards it, for `https` URLs.
+    /// The client certificate and CA for `https` endpoints.
     pub tls: TlsFiles,
-    /// Seconds after which history is forgotten, 0 for never; watches and pages that begin before it are too old.
+    /// The compaction interval in seconds, or 0 to disable compaction. Watches and continue tokens
+    /// from compacted revisions expire. kube-apiserver: `--etcd-compaction-interval`.
     pub compaction_interval_s: u64,
 }
 
@@ -50,15 +53,17 @@ impl Default for StoreConfig {
     }
 }
 
-/// How tokens are signed and known.
+/// Settings for service account tokens and static tokens.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct TokenConfig {
-    /// File of the key that signs service-account tokens (PKCS#8 PEM, RSA).
+    /// Path to the RSA key (PKCS#8 PEM) that signs service account tokens. kube-apiserver:
+    /// `--service-account-signing-key-file`.
     pub key: String,
-    /// Who issues them.
+    /// The issuer of service account tokens. kube-apiserver: `--service-account-issuer`.
     pub issuer: String,
-    /// File of static tokens: `token,user,uid[,"group,…"]`; empty for none.
+    /// Path to a static token file with lines of `token,user,uid[,"group,…"]`, or empty for none.
+    /// kube-apiserver: `--token-auth-file`.
     pub file: String,
 }
 
@@ -89,13 +94,18 @@ impl Default for TokenConfig {
 }
 
 impl daemon::Config for Config {
-    fn check(&mut self) -> anyhow::Result<()> {
-        crate::registry::resources::service::Network::parse(&self.service_cidr, &self.node_ports)?;
+    fn validate(&mut self) -> anyhow::Result<()> {
+        crate::registry::resources::service::ServiceNetwork::parse(
+            &self.service_cidr,
+            &self.node_ports,
+        )?;
+
         anyhow::ensure!(
             self.listen.parse::<std::net::SocketAddr>().is_ok(),
-            "listen: {:?} is no address and port like 0.0.0.0:6443",
+            "listen: {:?} is not an address and port such as 0.0.0.0:6443",
             self.listen
         );
+
         Ok(())
     }
 }

@@ -1,4 +1,5 @@
-//! What reads bytes from outside, for the project's fuzz targets alone: none of these may panic, whatever it is given.
+//! Entry points for the fuzz targets. They exercise the parsers of untrusted input, and must not
+//! panic on any input.
 
 use std::io::Cursor;
 
@@ -13,24 +14,32 @@ use crate::endpoints::rest::{negotiation, options};
 use crate::endpoints::streaming::{portforward, remotecommand, spdy, upgrade};
 use crate::registry::list;
 
-/// A request as far as it is options: a line with the path and its query, one of what is accepted, one of the content's
-/// type, then the body.
+/// Fuzzes request parsing. The input is three lines (path with query, `Accept`, `Content-Type`)
+/// followed by the body.
 pub fn request(data: &[u8]) {
     let mut lines = data.splitn(4, |byte| *byte == b'\n');
     let mut text = || std::str::from_utf8(lines.next().unwrap_or_default()).unwrap_or_default();
-    let (uri, accept, content) = (text(), text(), text());
+    let uri = text();
+    let accept = text();
+    let content_type = text();
     let body = Bytes::copy_from_slice(lines.next().unwrap_or_default());
-    let _accepted = (negotiation::accept(Some(accept), false), negotiation::patch(Some(content)));
+
+    let _accepted = (
+        negotiation::negotiate_response(Some(accept), false),
+        negotiation::patch_type(Some(content_type)),
+    );
+
     let Ok(request) = http::Request::builder().uri(uri).body(()) else { return };
     let parts = request.into_parts().0;
     let _target = request_info::parse(parts.uri.path());
     let query = Query::new(parts.uri.query().unwrap_or_default());
-    let _write = options::write(&parts, &query);
-    let _delete = options::delete(&query, body, Some(content));
-    let _ports = portforward::ports(&query);
-    if let Ok(watch) = options::watch(&query) {
-        let _wanted = list::check(&watch.list);
-        let _place = list::Continue::read(&watch.list.continue_token);
+    let _write = options::write_options(&parts, &query);
+    let _delete = options::delete_options(&query, body, Some(content_type));
+    let _ports = portforward::parse_ports(&query);
+
+    if let Ok(watch) = options::watch_options(&query) {
+        let _validated = list::validate_list_options(&watch.list);
+        let _token = list::ContinueToken::decode(&watch.list.continue_token);
         let _selected = (
             apimachinery::selector::LabelSelector::parse(&watch.list.labels),
             api::field_selector::FieldSelector::parse(&watch.list.fields),
@@ -38,20 +47,22 @@ pub fn request(data: &[u8]) {
     }
 }
 
-/// Frames of a WebSocket from a client, and what its channels mean in a session.
+/// Fuzzes WebSocket framing and remote command messages.
 pub fn websocket(data: &[u8]) {
-    wait(async {
+    block_on(async {
         let config = Some(upgrade::websocket_config());
-        let mut socket = WebSocketStream::from_raw_socket(only(data), Role::Server, config).await;
+        let mut socket =
+            WebSocketStream::from_raw_socket(replay_connection(data), Role::Server, config).await;
+
         while let Some(Ok(message)) = socket.next().await {
-            let _input = remotecommand::from_client(&message);
+            let _input = remotecommand::parse_client_message(&message);
         }
     });
 }
 
-/// Frames of SPDY from a client that opens streams and writes to them.
+/// Fuzzes SPDY framing.
 pub fn spdy(data: &[u8]) {
-    wait(async {
+    block_on(async {
         let handle = async |mut streams: tokio::sync::mpsc::Receiver<spdy::Stream>| {
             let mut readers = tokio::task::JoinSet::new();
             while let Some(mut stream) = streams.recv().await {
@@ -59,16 +70,17 @@ pub fn spdy(data: &[u8]) {
                 readers.spawn(async move { while stream.input.recv().await.is_some() {} });
             }
         };
-        let _end = spdy::serve(only(data), handle).await;
+
+        let _end = spdy::serve(replay_connection(data), handle).await;
     });
 }
 
-/// A connection that says this and ends, and that takes everything.
-fn only(data: &[u8]) -> tokio::io::Join<Cursor<&[u8]>, tokio::io::Sink> {
+/// Returns a connection that yields `data` and then EOF, and discards all writes.
+fn replay_connection(data: &[u8]) -> tokio::io::Join<Cursor<&[u8]>, tokio::io::Sink> {
     tokio::io::join(Cursor::new(data), tokio::io::sink())
 }
 
-fn wait(task: impl Future<Output = ()>) {
+fn block_on(task: impl Future<Output = ()>) {
     if let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() {
         runtime.block_on(task);
     }

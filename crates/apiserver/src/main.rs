@@ -1,7 +1,7 @@
 //! The `ironclad-apiserver` daemon.
 
-/// Objects are trees of small allocations that live as long as one request: in glibc's allocator they cost a quarter of the
-/// processor time.
+/// API objects are trees of small, short-lived allocations. With glibc's allocator they cost a
+/// quarter of the CPU time.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

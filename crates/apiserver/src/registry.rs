@@ -1,7 +1,8 @@
-//! The verbs, once for all kinds.
+//! The generic registry: one implementation of each API verb for all resources. Upstream:
+//! `k8s.io/apiserver/pkg/registry/generic/registry`.
 //!
-//! [`Api::call`] is what both doors come to: it authorizes the request and runs its verb. A verb reads from the
-//! cache, decides with the pure functions of `api`, and commits one conditional transaction.
+//! `Api::call` authorizes a request and runs its verb. A verb reads from the watch cache, computes
+//! the result with the pure functions of the `api` crate, and commits one conditional transaction.
 
 use std::sync::Arc;
 
@@ -16,12 +17,12 @@ use futures::future::BoxFuture;
 use crate::authentication::Authenticator;
 use crate::authorization::Authorizer;
 use crate::authorization::rbac::Attributes;
-use crate::egress::node_client::Nodes;
+use crate::egress::node_client::NodeConnections;
 use crate::endpoints::discovery::cache;
-use crate::request::{Action, OWN, Outcome, Request, Warnings};
+use crate::request::{APISERVER_USER, Action, Outcome, Request, Warnings};
 use crate::storage::cacher::entry::Entry;
-use crate::storage::cacher::reflector::Newest;
-use crate::storage::cacher::{Cache, Shelf};
+use crate::storage::cacher::reflector::ProgressRequester;
+use crate::storage::cacher::{ResourceCache, WatchCache};
 use crate::storage::etcd::{Etcd, StoreError};
 use crate::storage::keys;
 use resources::resource_metrics;
@@ -37,33 +38,34 @@ pub(crate) mod subresource;
 pub(crate) mod update;
 pub(crate) mod watch;
 
-/// The registry and all it stands on.
+/// The API server's shared state: the registry and everything that it depends on.
 #[derive(Debug)]
 pub(crate) struct Api {
     pub(crate) catalog: ArcSwap<Catalog>,
-    /// The revision up to which the catalog shows the definitions of custom resources.
-    pub(crate) defined: tokio::sync::watch::Sender<i64>,
-    pub(crate) cache: Arc<Cache>,
+    /// The revision up to which the catalog reflects the CRDs.
+    pub(crate) catalog_revision: tokio::sync::watch::Sender<i64>,
+    pub(crate) cache: Arc<WatchCache>,
     pub(crate) etcd: Etcd,
-    pub(crate) newest: Newest,
+    pub(crate) latest_revision: ProgressRequester,
     pub(crate) authorizer: Arc<Authorizer>,
     pub(crate) authenticator: Authenticator,
-    pub(crate) network: resources::service::Network,
-    pub(crate) nodes: Nodes,
+    pub(crate) service_network: resources::service::ServiceNetwork,
+    pub(crate) nodes: NodeConnections,
     pub(crate) clock: Clock,
-    pub(crate) leases: commit::Leases,
-    /// Apart, since who has the turn for an object may need one for a claim too.
-    pub(crate) claim_turns: create::Turns,
-    pub(crate) object_turns: create::Turns,
+    pub(crate) event_lease_cache: commit::EventLeaseCache,
+    /// Separate from `object_locks`, because a writer that holds an object's lock may also need an
+    /// allocation lock.
+    pub(crate) allocation_locks: create::StripedLock,
+    pub(crate) object_locks: create::StripedLock,
     pub(crate) metrics: crate::metrics::Metrics,
-    pub(crate) bodies: crate::endpoints::rest::Bodies,
-    pub(crate) chunks: crate::endpoints::rest::Chunks,
-    pub(crate) documents: cache::Documents,
-    pub(crate) readings: resource_metrics::Readings,
-    pub(crate) aggregate: crate::endpoints::aggregator::Aggregate,
+    pub(crate) body_budget: crate::endpoints::rest::BodyBudget,
+    pub(crate) encoded_events: crate::endpoints::rest::EncodedEventCache,
+    pub(crate) discovery_cache: cache::DiscoveryCache,
+    pub(crate) usage_samples: resource_metrics::SampleCache,
+    pub(crate) aggregator: crate::endpoints::aggregator::Aggregator,
 }
 
-/// The store's failure as the client hears of it.
+/// Converts a storage error to an API error.
 pub(crate) fn store_error(error: StoreError) -> ApiError {
     match error {
         StoreError::Compacted => ApiError::Expired(
@@ -73,19 +75,20 @@ pub(crate) fn store_error(error: StoreError) -> ApiError {
         ),
         StoreError::TooLarge => ApiError::TooLarge("etcdserver: request is too large".into()),
         StoreError::Full => ApiError::Internal(
-            "etcdserver: mvcc: database space exceeded: the store's disk is full, or its quota used up. Make room, and writes go on"
+            "etcdserver: mvcc: database space exceeded: the store's disk is full or its \
+                 quota is exhausted. Free up space to resume writes"
                 .into(),
         ),
-        StoreError::Future => ApiError::Internal("revision in the future".into()),
+        StoreError::FutureRevision => ApiError::Internal("revision in the future".into()),
         StoreError::Timeout | StoreError::Unavailable(_) => {
-            tracing::warn!(%error, "store did not answer");
+            tracing::warn!(%error, "store request failed");
             ApiError::Unavailable("the store is not available at the moment; try again".into())
         }
     }
 }
 
 impl Request {
-    /// What the request is, to whom it may concern.
+    /// Returns the request's authorization attributes.
     pub(crate) fn attributes(&self) -> Attributes<'_> {
         Attributes {
             verb: self.action.verb(),
@@ -103,20 +106,22 @@ impl Request {
         }
     }
 
-    /// To read an object, or a part of it.
-    pub(crate) fn read(
+    /// Builds a `get` request for an object or subresource.
+    pub(crate) fn new_get(
         user: Arc<User>,
         resource: Arc<Resource>,
         subresource: &str,
         namespace: &str,
         name: &str,
     ) -> Self {
-        // Or what a user may do in a namespace of its own would hold for objects that are in none.
+        // Drop the namespace for cluster-scoped resources. Otherwise a user's namespaced
+        // permissions would apply to them.
         let namespace = match (resource.namespaced, &*resource.group, &*resource.plural) {
             (true, ..) => namespace,
             (false, "", "namespaces") => name,
             (false, ..) => "",
         };
+
         Self {
             user,
             resource,
@@ -128,35 +133,36 @@ impl Request {
         }
     }
 
-    /// One of this server itself.
-    pub(crate) fn own(
+    /// Builds a request made by the API server itself.
+    pub(crate) fn internal(
         resource: Arc<Resource>,
         subresource: &str,
         (namespace, name): (&str, &str),
         action: Action,
     ) -> Self {
-        let user = Arc::new(User::authenticated(OWN, &[auth::identity::MASTERS]));
-        Self { action, ..Self::read(user, resource, subresource, namespace, name) }
+        let user = Arc::new(User::authenticated(APISERVER_USER, &[auth::identity::MASTERS]));
+        Self { action, ..Self::new_get(user, resource, subresource, namespace, name) }
     }
 
-    /// A write that follows from this one: nobody is asked about it any more.
-    pub(crate) fn following(&self) -> Self {
+    /// Builds the request for a write that results from this one. Policies and webhooks skip it.
+    pub(crate) fn derived(&self) -> Self {
         Self { action: Action::Get { version: String::new() }, ..self.clone() }
     }
 
-    /// The object's key within its shelf.
+    /// Returns the object's key in its resource cache.
     pub(crate) fn key(&self) -> String {
-        shelf_key(&self.resource, &self.namespace, &self.name)
+        cache_key(&self.resource, &self.namespace, &self.name)
     }
 
-    /// 404 for the object the request names.
+    /// Builds the 404 error for the requested object.
     pub(crate) fn not_found(&self) -> ApiError {
         ApiError::NotFound { resource: self.resource.resource_name(), name: self.name.clone() }
     }
 }
 
-/// `namespace/name`, or `name`.
-pub(crate) fn shelf_key(resource: &Resource, namespace: &str, name: &str) -> String {
+/// Returns an object's key in its resource cache: `namespace/name`, or `name` if it is
+/// cluster-scoped.
+pub(crate) fn cache_key(resource: &Resource, namespace: &str, name: &str) -> String {
     if resource.namespaced { format!("{namespace}/{name}") } else { name.to_owned() }
 }
 
@@ -164,50 +170,57 @@ impl Api {
     /// Authorizes a request and runs it.
     ///
     /// # Errors
-    /// What Kubernetes answers.
+    ///
+    /// Returns the API error for the client.
     pub(crate) async fn call(&self, request: Request) -> Result<Outcome, ApiError> {
-        self.counted(&request, self.run(&request)).await
+        self.authorize_and_observe(&request, self.run(&request)).await
     }
 
-    /// Authorizes a request, lets `work` do it, and counts the answer.
-    pub(crate) async fn counted(
+    /// Authorizes a request, awaits `work` if it is allowed, and records request metrics.
+    pub(crate) async fn authorize_and_observe(
         &self,
         request: &Request,
         work: impl Future<Output = Result<Outcome, ApiError>>,
     ) -> Result<Outcome, ApiError> {
-        let began = self.clock.monotonic();
-        let answer = match self.authorizer.check_selection(&request.user, request.attributes()) {
+        let started = self.clock.monotonic();
+        let result = match self.authorizer.check_with_selector(&request.user, request.attributes())
+        {
             Ok(()) => work.await,
-            Err(refused) => Err(refused),
+            Err(denied) => Err(denied),
         };
-        let code = match &answer {
+
+        let code = match &result {
             Ok(Outcome::Object { created: true, .. }) => 201,
             Ok(_) => 200,
             Err(error) => error.status().0,
         };
-        let took = self.clock.monotonic().saturating_sub(began);
-        self.metrics.answered(request, request.action.verb(), code, took);
-        answer
+
+        let latency = self.clock.monotonic().saturating_sub(started);
+        self.metrics.observe_request(request, request.action.verb(), code, latency);
+        result
     }
 
-    /// Runs a request that was authorized. Each verb is boxed by itself: a read needs little of the room of a write.
+    /// Runs an authorized request. Each verb is boxed separately, because a read's future is much
+    /// smaller than a write's.
     pub(crate) fn run<'a>(
         &'a self,
         request: &'a Request,
     ) -> BoxFuture<'a, Result<Outcome, ApiError>> {
         let resource = &request.resource;
-        let takes = |verb| resource.has_verb(verb) || resource.custom;
+        let supports = |verb| resource.has_verb(verb) || resource.custom;
         match &request.action {
-            _ if !request.subresource.is_empty() => Box::pin(self.subresource(request)),
-            action if !takes(action.verb()) => Box::pin(async { Err(ApiError::MethodNotAllowed) }),
-            _ if !resource.stored && resource.group == resource_metrics::GROUP => {
-                Box::pin(self.used(request))
+            _ if !request.subresource.is_empty() => Box::pin(self.run_subresource(request)),
+            action if !supports(action.verb()) => {
+                Box::pin(async { Err(ApiError::MethodNotAllowed) })
+            }
+            _ if !resource.stored && resource.group == resource_metrics::METRICS_GROUP => {
+                Box::pin(self.serve_resource_metrics(request))
             }
             _ if !resource.stored && resource.plural == "bindings" => {
-                Box::pin(self.bind_request(request))
+                Box::pin(self.create_binding(request))
             }
-            _ if !resource.stored => Box::pin(resources::reviews::answer(self, request)),
-            Action::Get { version } => Box::pin(self.read(request, version)),
+            _ if !resource.stored => Box::pin(resources::reviews::create_review(self, request)),
+            Action::Get { version } => Box::pin(self.get(request, version)),
             Action::List(options) => Box::pin(self.list(request, options).map_ok(Outcome::List)),
             Action::Watch(options) => Box::pin(self.watch(request, options)),
             Action::Create { body, options } => Box::pin(self.create(request, body, options)),
@@ -222,69 +235,74 @@ impl Api {
         }
     }
 
-    /// The shelf of a resource.
-    pub(crate) fn shelf(&self, resource: &Resource) -> Arc<Shelf> {
-        self.cache.shelf(&resource.storage_prefix)
+    /// Returns the watch cache of a resource.
+    pub(crate) fn resource_cache(&self, resource: &Resource) -> Arc<ResourceCache> {
+        self.cache.resource(&resource.storage_prefix)
     }
 
-    /// A built-in resource of the present catalog.
+    /// Looks up a built-in resource in the current catalog. Panics if there is none.
     pub(crate) fn resource(&self, group: &str, version: &str, plural: &str) -> Arc<Resource> {
         let catalog = self.catalog.load();
         catalog.find(group, version, plural).cloned().unwrap_or_else(|| {
-            // Only asked for rows that the catalog is built with.
+            // Callers pass only resources that every catalog contains.
             panic!("no built-in resource {plural}.{version}.{group}")
         })
     }
 
-    /// Waits until the cache shows everything acknowledged before this call.
-    pub(crate) async fn catch_up(&self) -> Result<i64, ApiError> {
-        let newest = self.newest.revision().await.map_err(store_error)?;
-        if self.cache.wait(newest).await {
-            return Ok(newest);
+    /// Waits until the watch cache reflects every write acknowledged before this call, and returns
+    /// that revision.
+    pub(crate) async fn wait_until_fresh(&self) -> Result<i64, ApiError> {
+        let latest_revision = self.latest_revision.revision().await.map_err(store_error)?;
+        if self.cache.wait_for_revision(latest_revision).await {
+            return Ok(latest_revision);
         }
+
         Err(ApiError::Timeout {
             message: "the watch cache is behind the store".into(),
             retry_after_s: Some(1),
         })
     }
 
-    /// Waits until the cache has reached the resourceVersion a reader asks for; "" means the newest.
-    pub(crate) async fn reach(&self, version: &str) -> Result<i64, ApiError> {
+    /// Waits until the watch cache reaches the requested `resourceVersion`. An empty one means the
+    /// latest.
+    pub(crate) async fn wait_for_resource_version(&self, version: &str) -> Result<i64, ApiError> {
         if version.is_empty() {
-            return self.catch_up().await;
+            return self.wait_until_fresh().await;
         }
-        self.reach_revision(list::parse_version(version)?).await
+        self.wait_for_revision(list::parse_version(version)?).await
     }
 
-    /// The same for a number; 504 if that is yet to come.
-    pub(crate) async fn reach_revision(&self, asked: i64) -> Result<i64, ApiError> {
-        if asked > 0 && !self.cache.wait(asked).await {
-            let (asked, current) = (asked.unsigned_abs(), self.cache.revision().unsigned_abs());
-            return Err(ApiError::VersionTooLarge { asked, current });
+    /// Waits until the watch cache reaches a revision. Returns 504 if it does not in time.
+    pub(crate) async fn wait_for_revision(&self, asked: i64) -> Result<i64, ApiError> {
+        if asked > 0 && !self.cache.wait_for_revision(asked).await {
+            let asked = asked.unsigned_abs();
+            let current = self.cache.revision().unsigned_abs();
+            return Err(ApiError::VersionTooLarge { requested: asked, current });
         }
+
         Ok(self.cache.revision())
     }
 
-    /// An object as everyone would read it now, if it is there.
-    pub(crate) async fn find(
+    /// Reads an object with a consistent read from the watch cache.
+    pub(crate) async fn get_consistent(
         &self,
         resource: &Resource,
         namespace: &str,
         name: &str,
     ) -> Result<Option<Arc<Entry>>, ApiError> {
-        self.catch_up().await?;
-        Ok(self.shelf(resource).get(&shelf_key(resource, namespace, name)))
+        self.wait_until_fresh().await?;
+        Ok(self.resource_cache(resource).get(&cache_key(resource, namespace, name)))
     }
 
-    /// An object straight from the store.
-    pub(crate) async fn stored(
+    /// Reads an object directly from the store.
+    pub(crate) async fn get_from_store(
         &self,
         resource: &Resource,
         namespace: &str,
         name: &str,
     ) -> Result<Option<Arc<Entry>>, ApiError> {
-        let key = keys::object(resource, namespace, name);
+        let key = keys::object_key(resource, namespace, name);
         let (found, _) = self.etcd.get(&key).await.map_err(store_error)?;
-        Ok(found.as_ref().map(Entry::of))
+        Ok(found.as_ref().map(Entry::from_stored))
     }
 }

@@ -1,4 +1,5 @@
-//! What both doors ask of the registry, and what it answers.
+//! The transport-independent request and outcome types that the REST and gRPC front ends exchange
+//! with the registry.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -12,8 +13,8 @@ use parking_lot::Mutex;
 
 use crate::registry::watch::Watcher;
 
-/// The user that is this server itself.
-pub(crate) const OWN: &str = "system:apiserver";
+/// The user name of the API server's own requests.
+pub(crate) const APISERVER_USER: &str = "system:apiserver";
 
 /// The encoding of a body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,14 +24,14 @@ pub(crate) enum Format {
     Protobuf,
 }
 
-/// An object or patch as it came.
+/// An undecoded object or patch.
 #[derive(Debug, Clone)]
 pub(crate) struct Body {
     pub(crate) bytes: Bytes,
     pub(crate) format: Format,
 }
 
-/// What to do about unknown and duplicate fields.
+/// How to handle unknown and duplicate fields (`fieldValidation`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum FieldValidation {
     Ignore,
@@ -39,21 +40,21 @@ pub(crate) enum FieldValidation {
     Strict,
 }
 
-/// Options of every write.
+/// The options common to create, update and patch.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct WriteOptions {
-    /// Do everything but store.
+    /// Run every step except persisting the result.
     pub(crate) dry_run: bool,
-    /// `fieldManager`, or what the client's user agent begins with.
+    /// The `fieldManager`, defaulted from the client's user agent.
     pub(crate) manager: String,
-    /// Whether the manager was named by the client.
+    /// Whether the client set `fieldManager` explicitly.
     pub(crate) manager_given: bool,
     pub(crate) validation: FieldValidation,
-    /// What is applied need not repeat its name, as it must at the REST door.
+    /// Whether an apply configuration may omit its name. gRPC allows that, and REST does not.
     pub(crate) named_by_key: bool,
 }
 
-/// How a patch is written.
+/// The format of a patch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PatchType {
     Json,
@@ -62,7 +63,7 @@ pub(crate) enum PatchType {
     Apply,
 }
 
-/// Which objects of a resource, and from which time.
+/// The selectors, pagination and `resourceVersion` of a list.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ListOptions {
     pub(crate) labels: String,
@@ -73,7 +74,7 @@ pub(crate) struct ListOptions {
     pub(crate) version_match: String,
 }
 
-/// How a watch goes on.
+/// The options of a watch.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct WatchOptions {
     pub(crate) list: ListOptions,
@@ -82,21 +83,21 @@ pub(crate) struct WatchOptions {
     pub(crate) timeout: Option<Duration>,
 }
 
-/// Options of a deletion.
+/// The options of a delete.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct DeleteOptions {
     pub(crate) uid: Option<String>,
     pub(crate) version: Option<String>,
-    pub(crate) grace_s: Option<i64>,
+    pub(crate) grace_period_seconds: Option<i64>,
     pub(crate) propagation: Option<String>,
-    /// The older form of the policy.
+    /// The deprecated `orphanDependents` flag.
     pub(crate) orphan: Option<bool>,
     pub(crate) dry_run: bool,
-    /// `dryRun` as it was written.
+    /// The raw `dryRun` values, kept for validation.
     pub(crate) dry_run_given: Vec<String>,
 }
 
-/// What is to be done.
+/// An API verb with its body and options.
 #[derive(Debug, Clone)]
 pub(crate) enum Action {
     Get { version: String },
@@ -110,7 +111,7 @@ pub(crate) enum Action {
 }
 
 impl Action {
-    /// The verb that policies name.
+    /// Returns the verb as RBAC names it.
     pub(crate) fn verb(&self) -> &'static str {
         match self {
             Self::Get { .. } => "get",
@@ -125,7 +126,7 @@ impl Action {
     }
 }
 
-/// A request for a resource, whichever door it came through.
+/// A resource request from either front end.
 #[derive(Debug, Clone)]
 pub(crate) struct Request {
     pub(crate) user: Arc<User>,
@@ -138,8 +139,8 @@ pub(crate) struct Request {
     pub(crate) warnings: Warnings,
 }
 
-/// What the client should hear beside the answer, an error or not. Requests that follow from one another share it, and what
-/// is decided twice may be said twice.
+/// The warnings to return with the response, whether it succeeds or fails. Derived requests share
+/// them, and retries may add duplicates.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Warnings(Arc<Mutex<Vec<String>>>);
 
@@ -148,23 +149,24 @@ impl Warnings {
         self.0.lock().extend(texts);
     }
 
-    /// Each text once, in the order in which they were said.
+    /// Returns the warnings without duplicates, in the order they were added.
     pub(crate) fn all(&self) -> Vec<String> {
-        let mut before = HashSet::new();
-        self.0.lock().iter().filter(|text| before.insert(*text)).cloned().collect()
+        let mut seen = HashSet::new();
+        self.0.lock().iter().filter(|text| seen.insert(*text)).cloned().collect()
     }
 }
 
-/// One object in an answer.
+/// One object in a response.
 #[derive(Debug, Clone)]
 pub(crate) struct Object {
-    /// JSON with its resourceVersion.
+    /// The object's JSON, including its `resourceVersion`.
     pub(crate) json: Bytes,
-    /// Its kind's row, where that is not the request's (scale, status answers, reviews).
+    /// The object's group and kind, if they differ from the request's, as for `Scale` and
+    /// `TokenRequest`.
     pub(crate) kind: Option<(String, String)>,
 }
 
-/// A list, all of one revision.
+/// A list of objects at one revision.
 #[derive(Debug)]
 pub(crate) struct List {
     pub(crate) revision: i64,
@@ -173,21 +175,21 @@ pub(crate) struct List {
     pub(crate) remaining: Option<i64>,
 }
 
-/// What came of a request.
+/// The result of a successful request.
 #[derive(Debug)]
 pub(crate) enum Outcome {
-    /// An object; whether it is new.
+    /// An object, and whether the request created it.
     Object { object: Object, created: bool },
-    /// A list.
+    /// One page of a list.
     List(List),
-    /// A watch.
+    /// An open watch.
     Watch(Box<Watcher>),
-    /// A `Status` of success, with its code.
+    /// A success `Status` and its HTTP code.
     Status { status: Value, code: u16 },
 }
 
 impl Outcome {
-    /// An object of the request's kind, as JSON with its resourceVersion.
+    /// Wraps the JSON of an object of the request's kind.
     pub(crate) fn object(json: Bytes, created: bool) -> Self {
         Self::Object { object: Object { json, kind: None }, created }
     }

@@ -1,6 +1,6 @@
-//! Where objects are kept: the store behind its etcd API, and the watch cache in front of it.
+//! The storage layer: the etcd v3 client and the watch cache in front of it.
 //!
-//! Only this module knows how keys are laid out and what stored bytes look like.
+//! This module defines the key layout and the stored encoding.
 
 mod batch;
 pub(crate) mod cacher;

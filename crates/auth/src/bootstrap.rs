@@ -1,7 +1,7 @@
-//! Bootstrap tokens: a Secret `bootstrap-token-ID` of `kube-system`, by which a machine and a cluster trust each other before
-//! the machine has a certificate.
+//! Bootstrap tokens: `kube-system/bootstrap-token-ID` Secrets that establish mutual trust before a
+//! joining node has a certificate.
 //!
-//! Specified by <https://kubernetes.io/docs/reference/access-authn-authz/bootstrap-tokens/>.
+//! See <https://kubernetes.io/docs/reference/access-authn-authz/bootstrap-tokens/>.
 
 use anyhow::{Context as _, anyhow};
 use aws_lc_rs::aead::{AES_256_GCM, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
@@ -10,43 +10,49 @@ use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use jsonwebtoken::{Algorithm, EncodingKey};
 
-/// The type of such Secrets.
+/// The Secret type of bootstrap tokens.
 pub const SECRET_TYPE: &str = "bootstrap.kubernetes.io/token";
-/// What their names begin with; the token's id follows.
+
+/// Prefix of the Secret's name. The token ID follows it.
 pub const SECRET_PREFIX: &str = "bootstrap-token-";
-/// Our own key of such a Secret, in place of `token-secret`: its [`hash`]. Who has a token can be any node, and so act as any pod;
-/// who only reads Secrets should not.
+
+/// Ironclad's alternative to the `token-secret` key, holding only its `hash_secret`. A token can
+/// obtain node credentials, which permission to read Secrets should not grant.
 pub const SECRET_HASH: &str = "token-secret-sha256";
 
-/// What a token's secret can be known by, but not found from.
+/// Returns the SHA-256 of a token secret, as unpadded base64url.
 #[must_use]
-pub fn hash(secret: &str) -> String {
+pub fn hash_secret(secret: &str) -> String {
     BASE64_URL_SAFE_NO_PAD.encode(digest(&SHA256, secret.as_bytes()))
 }
 
-/// Signs `content` with a token: a JWS (RFC 7515) by HMAC-SHA256 whose payload is left out, as kubeadm checks it.
+/// Signs `content` with a token as a detached HS256 JWS (RFC 7515), the form that kubeadm verifies.
 ///
 /// # Errors
-/// When the crypto library fails.
+///
+/// Fails if the crypto library fails.
 pub fn sign_detached(content: &[u8], id: &str, secret: &str) -> anyhow::Result<String> {
     let head = serde_json::json!({"alg": "HS256", "kid": id}).to_string();
     let head = BASE64_URL_SAFE_NO_PAD.encode(head);
     let signed = format!("{head}.{}", BASE64_URL_SAFE_NO_PAD.encode(content));
     let key = EncodingKey::from_secret(secret.as_bytes());
     let signature = jsonwebtoken::crypto::sign(signed.as_bytes(), &key, Algorithm::HS256)?;
+
     Ok(format!("{head}..{signature}"))
 }
 
-/// Whether two secrets are one, in a time that tells nothing of where they differ.
+/// Compares two secrets in constant time.
 #[must_use]
-pub fn same(a: &str, b: &str) -> bool {
+pub fn constant_time_eq(a: &str, b: &str) -> bool {
     aws_lc_rs::constant_time::verify_slices_are_equal(a.as_bytes(), b.as_bytes()).is_ok()
 }
 
-/// Encrypts `text`, so that it can be in a Secret whose readers are not to have it. `key` has to be random: it is not stretched.
+/// Encrypts `text` with AES-256-GCM for storage in a Secret. `key` must be random, because it is
+/// hashed but not stretched.
 ///
 /// # Errors
-/// When the crypto library fails.
+///
+/// Fails if the crypto library fails.
 pub fn seal(text: &str, key: &str) -> anyhow::Result<Vec<u8>> {
     let mut sealed = text.as_bytes().to_vec();
     let nonce = cipher(key)?.seal_in_place_append_tag(Aad::empty(), &mut sealed);
@@ -55,29 +61,38 @@ pub fn seal(text: &str, key: &str) -> anyhow::Result<Vec<u8>> {
     Ok([nonce.as_slice(), sealed.as_slice()].concat())
 }
 
-/// The opposite of [`seal`].
+/// Decrypts the output of `seal`.
 ///
 /// # Errors
-/// When the key is another, or `sealed` was changed.
+///
+/// Fails if the key is wrong or the data was modified.
 pub fn unseal(sealed: &[u8], key: &str) -> anyhow::Result<String> {
-    let (nonce, rest) = sealed.split_first_chunk::<NONCE_LEN>().context("nothing is sealed")?;
-    let (nonce, mut rest) = (Nonce::assume_unique_for_key(*nonce), rest.to_vec());
+    let (nonce, rest) =
+        sealed.split_first_chunk::<NONCE_LEN>().context("the encrypted data is truncated")?;
+    let nonce = Nonce::assume_unique_for_key(*nonce);
+    let mut rest = rest.to_vec();
     let text = cipher(key)?.open_in_place(nonce, Aad::empty(), &mut rest);
-    Ok(String::from_utf8(text.map_err(|_| anyhow!("the key does not fit"))?.to_vec())?)
+
+    Ok(String::from_utf8(
+        text.map_err(|_| anyhow!("decryption failed: the key is wrong or the data is corrupt"))?
+            .to_vec(),
+    )?)
 }
 
 fn cipher(key: &str) -> anyhow::Result<RandomizedNonceKey> {
     let key = digest(&SHA256, key.as_bytes());
-    RandomizedNonceKey::new(&AES_256_GCM, key.as_ref()).map_err(|_| anyhow!("cannot make a key"))
+    RandomizedNonceKey::new(&AES_256_GCM, key.as_ref())
+        .map_err(|_| anyhow!("cannot derive the encryption key"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// The signature was made by OpenSSL: `printf HEAD.PAYLOAD | openssl dgst -sha256 -hmac SECRET -binary`.
+    /// The expected signature comes from `printf HEAD.PAYLOAD | openssl dgst -sha256 -hmac SECRET
+    /// -binary`.
     #[test]
-    fn a_signature_is_what_others_make() {
+    fn detached_jws_matches_openssl() {
         let jws = sign_detached(b"apiVersion: v1\n", "abcdef", "0123456789abcdef").unwrap();
         assert_eq!(
             jws,
@@ -86,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn only_its_key_opens_what_is_sealed() {
+    fn unseal_requires_right_key_and_intact_data() {
         let mut sealed = seal("PRIVATE", "key").unwrap();
         assert_ne!(sealed, seal("PRIVATE", "key").unwrap());
         assert!(!String::from_utf8_lossy(&sealed).contains("PRIVATE"));

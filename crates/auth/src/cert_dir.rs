@@ -1,4 +1,4 @@
-//! The certificates and keys of a cluster in one directory, made where they are missing.
+//! The PKI directory of a cluster. Creates missing certificates and keys, and renews expiring ones.
 
 use std::fs::{self, OpenOptions, Permissions};
 use std::io::Write as _;
@@ -6,18 +6,20 @@ use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use crate::identity::MASTERS;
-use crate::pki::{Authority, LEAF_LIFE, Pair, PkiError, Subject, life};
-use crate::token::{Signer, TokenError};
+use crate::pki::{
+    CertKeyPair, CertificateAuthority, LEAF_VALIDITY, PkiError, Subject, validity_period,
+};
+use crate::token::{TokenError, TokenSigner};
 
-/// Why the directory could not be completed.
+/// An error while reading or populating the PKI directory.
 #[derive(Debug, thiserror::Error)]
-pub enum ClusterError {
-    /// A file.
+pub enum CertDirError {
+    /// A file could not be read or written.
     #[error("{path}: {error}")]
     File {
-        /// Which.
+        /// The path of the file.
         path: PathBuf,
-        /// Why.
+        /// The I/O error.
         error: std::io::Error,
     },
     /// The CA's certificate or key is missing from a directory that has been used before.
@@ -34,15 +36,15 @@ pub enum ClusterError {
         /// What is wrong with the files.
         error: PkiError,
     },
-    /// A certificate.
+    /// A certificate could not be issued or parsed.
     #[error(transparent)]
     Pki(#[from] PkiError),
-    /// The token key.
+    /// The service account signing key could not be generated.
     #[error(transparent)]
     Token(#[from] TokenError),
 }
 
-/// The users that are parts of a cluster, by file name.
+/// The client certificates of the cluster's components: file name, user and group.
 pub const COMPONENTS: [(&str, &str, Option<&str>); 6] = [
     ("admin", "kubernetes-admin", Some(MASTERS)),
     ("scheduler", "system:kube-scheduler", None),
@@ -52,7 +54,7 @@ pub const COMPONENTS: [(&str, &str, Option<&str>); 6] = [
     ("ingress", "system:serviceaccount:kube-system:ingress", None),
 ];
 
-/// Names under which every API server serves.
+/// Subject alternative names in every API server certificate.
 pub const API_HOSTS: [&str; 6] = [
     "localhost",
     "127.0.0.1",
@@ -62,94 +64,107 @@ pub const API_HOSTS: [&str; 6] = [
     "kubernetes.default.svc.cluster.local",
 ];
 
-/// A directory of certificates and keys.
+/// A directory of certificates and keys, with its CA.
 #[derive(Debug)]
-pub struct Cluster {
+pub struct CertDir {
     dir: PathBuf,
-    authority: Authority,
+    certificate_authority: CertificateAuthority,
     now: i64,
 }
 
-impl Cluster {
+impl CertDir {
     /// Opens the PKI directory `dir`. Creates it, with a new CA, only if it has never been used.
     /// `now` is in Unix seconds.
     ///
     /// # Errors
-    /// Returns [`ClusterError::MissingCa`] or [`ClusterError::InvalidCa`] instead of replacing a CA,
-    /// and [`ClusterError::File`] if a file cannot be read or written.
-    pub fn open(dir: &Path, now: i64) -> Result<Self, ClusterError> {
-        fs::create_dir_all(dir).map_err(|e| at(dir, e))?;
-        fs::set_permissions(dir, Permissions::from_mode(0o700)).map_err(|e| at(dir, e))?;
+    ///
+    /// Returns `MissingCa` or `InvalidCa` instead of replacing a CA, and `File` if a file cannot be
+    /// read or written.
+    pub fn open(dir: &Path, now: i64) -> Result<Self, CertDirError> {
+        fs::create_dir_all(dir).map_err(|e| file_error(dir, e))?;
+        fs::set_permissions(dir, Permissions::from_mode(0o700)).map_err(|e| file_error(dir, e))?;
 
-        let authority = match read_pair(dir, "ca")? {
-            Some(pair) => Authority::load(&pair)
-                .map_err(|error| ClusterError::InvalidCa { dir: dir.to_owned(), error })?,
+        let certificate_authority = match read_pair(dir, "ca")? {
+            Some(pair) => CertificateAuthority::load(&pair)
+                .map_err(|error| CertDirError::InvalidCa { dir: dir.to_owned(), error })?,
             None => create_ca(dir, now)?,
         };
 
-        Ok(Self { dir: dir.to_owned(), authority, now })
+        Ok(Self { dir: dir.to_owned(), certificate_authority, now })
     }
 
-    /// A file of the directory.
+    /// Returns the path of a file in the directory.
     #[must_use]
     pub fn path(&self, file: &str) -> PathBuf {
         self.dir.join(file)
     }
 
-    /// The authority's certificate as PEM.
+    /// Returns the CA certificate as PEM.
     #[must_use]
     pub fn ca(&self) -> &str {
-        &self.authority.pair().cert
+        &self.certificate_authority.pair().cert
     }
 
-    /// The certificate of `name`, issued for `subject` if there is none yet or most of its time is over. A server whose hosts
-    /// may have changed asks with `renew`.
+    /// Returns the certificate and key called `name`. Issues them for `subject` if they are
+    /// missing, past 70% of their validity, or `renew` is set, as it is for servers whose hosts may
+    /// have changed.
     ///
     /// # Errors
-    /// When it cannot be made or written.
-    pub fn pair(&self, name: &str, subject: &Subject, renew: bool) -> Result<Pair, ClusterError> {
+    ///
+    /// Fails if the certificate cannot be issued or written.
+    pub fn ensure_certificate(
+        &self,
+        name: &str,
+        subject: &Subject,
+        renew: bool,
+    ) -> Result<CertKeyPair, CertDirError> {
         if !renew
             && let Some(pair) = read_pair(&self.dir, name)?
-            && !self.is_due(&pair)
+            && !self.needs_renewal(&pair)
         {
             return Ok(pair);
         }
-        let pair = self.authority.issue(subject, self.now, LEAF_LIFE)?;
+
+        let pair = self.certificate_authority.issue(subject, self.now, LEAF_VALIDITY)?;
         write_pair(&self.dir, name, &pair)?;
         Ok(pair)
     }
 
-    fn is_due(&self, pair: &Pair) -> bool {
-        // What cannot be read is of no use either.
-        due(&pair.cert).is_none_or(|due| due <= self.now)
+    fn needs_renewal(&self, pair: &CertKeyPair) -> bool {
+        // Replace a certificate that cannot be parsed.
+        renewal_time(&pair.cert).is_none_or(|due| due <= self.now)
     }
 
-    /// When the next of the certificates here is to be renewed, in seconds since 1970.
+    /// Returns the next renewal time among the directory's certificates, in Unix seconds.
     #[must_use]
-    pub fn next_due(&self) -> Option<i64> {
+    pub fn next_renewal(&self) -> Option<i64> {
         let files = std::fs::read_dir(&self.dir).ok()?.flatten();
-        let all = files.filter_map(|file| due(&std::fs::read_to_string(file.path()).ok()?));
+        let all =
+            files.filter_map(|file| renewal_time(&std::fs::read_to_string(file.path()).ok()?));
         all.filter(|due| *due > self.now).min()
     }
 
-    /// The certificates of all [`COMPONENTS`], and the key that signs tokens, as files.
+    /// Ensures that the certificates of all `COMPONENTS` and the service account signing key exist.
     ///
     /// # Errors
-    /// When one cannot be made or written.
-    pub fn components(&self) -> Result<(), ClusterError> {
+    ///
+    /// Fails if one cannot be generated or written.
+    pub fn ensure_component_credentials(&self) -> Result<(), CertDirError> {
         for (file, user, group) in COMPONENTS {
-            self.pair(file, &Subject::client(user, group), false)?;
+            self.ensure_certificate(file, &Subject::client(user, group), false)?;
         }
+
         let key = self.path("sa.key");
         if !key.exists() {
-            write_file(&key, &Signer::generate_key()?)?;
+            write_file(&key, &TokenSigner::generate_key()?)?;
         }
+
         Ok(())
     }
 }
 
 /// Creates the CA in `dir`, unless there is any trace of an earlier one.
-fn create_ca(dir: &Path, now: i64) -> Result<Authority, ClusterError> {
+fn create_ca(dir: &Path, now: i64) -> Result<CertificateAuthority, CertDirError> {
     let cert = dir.join("ca.crt");
     let key = dir.join("ca.key");
 
@@ -158,58 +173,63 @@ fn create_ca(dir: &Path, now: i64) -> Result<Authority, ClusterError> {
     let in_progress = dir.join("ca.creating");
     let is_leftover = |path: &Path| path == key && in_progress.exists();
 
-    for entry in fs::read_dir(dir).map_err(|error| at(dir, error))? {
-        let path = entry.map_err(|error| at(dir, error))?.path();
+    for entry in fs::read_dir(dir).map_err(|error| file_error(dir, error))? {
+        let path = entry.map_err(|error| file_error(dir, error))?.path();
         let is_credential = path.extension().is_some_and(|kind| kind == "crt" || kind == "key");
         if is_credential && !is_leftover(&path) {
-            return Err(ClusterError::MissingCa(if cert.exists() { key } else { cert }));
+            return Err(CertDirError::MissingCa(if cert.exists() { key } else { cert }));
         }
     }
 
-    let authority = Authority::generate("ironclad-ca", now)?;
+    let certificate_authority = CertificateAuthority::generate("ironclad-ca", now)?;
     write_file(&in_progress, "")?;
-    write_pair(dir, "ca", authority.pair())?;
-    fs::remove_file(&in_progress).map_err(|error| at(&in_progress, error))?;
-    Ok(authority)
+    write_pair(dir, "ca", certificate_authority.pair())?;
+    fs::remove_file(&in_progress).map_err(|error| file_error(&in_progress, error))?;
+    Ok(certificate_authority)
 }
 
-fn due(cert: &str) -> Option<i64> {
-    life(cert).ok().map(|(from, until)| from + (until - from) / 10 * 7)
+fn renewal_time(cert: &str) -> Option<i64> {
+    validity_period(cert).ok().map(|(from, until)| from + (until - from) / 10 * 7)
 }
 
-fn at(path: &Path, error: std::io::Error) -> ClusterError {
-    ClusterError::File { path: path.to_owned(), error }
+fn file_error(path: &Path, error: std::io::Error) -> CertDirError {
+    CertDirError::File { path: path.to_owned(), error }
 }
 
-/// The certificate and key called `name` in `dir`, if both are there.
+/// Reads `name.crt` and `name.key` from `dir`. Returns `None` unless both exist.
 ///
 /// # Errors
-/// When they cannot be read.
-pub fn read_pair(dir: &Path, name: &str) -> Result<Option<Pair>, ClusterError> {
-    let (cert, key) = (dir.join(format!("{name}.crt")), dir.join(format!("{name}.key")));
+///
+/// Fails if a file cannot be read.
+pub fn read_pair(dir: &Path, name: &str) -> Result<Option<CertKeyPair>, CertDirError> {
+    let cert = dir.join(format!("{name}.crt"));
+    let key = dir.join(format!("{name}.key"));
     if !cert.exists() || !key.exists() {
         return Ok(None);
     }
-    Ok(Some(Pair {
-        cert: fs::read_to_string(&cert).map_err(|e| at(&cert, e))?,
-        key: fs::read_to_string(&key).map_err(|e| at(&key, e))?,
+
+    Ok(Some(CertKeyPair {
+        cert: fs::read_to_string(&cert).map_err(|e| file_error(&cert, e))?,
+        key: fs::read_to_string(&key).map_err(|e| file_error(&key, e))?,
     }))
 }
 
-/// Writes a certificate and its key into `dir`, where [`read_pair`] finds them.
+/// Writes `name.crt` and `name.key` to `dir`.
 ///
 /// # Errors
-/// When a file cannot be written.
-pub fn write_pair(dir: &Path, name: &str, pair: &Pair) -> Result<(), ClusterError> {
+///
+/// Fails if a file cannot be written.
+pub fn write_pair(dir: &Path, name: &str, pair: &CertKeyPair) -> Result<(), CertDirError> {
     write_file(&dir.join(format!("{name}.key")), &pair.key)?;
     write_file(&dir.join(format!("{name}.crt")), &pair.cert)
 }
 
-/// Writes a file that only its owner reads, whole or not at all.
+/// Atomically writes a file with mode 0600.
 ///
 /// # Errors
-/// When it cannot be written.
-pub fn write_file(path: &Path, text: &str) -> Result<(), ClusterError> {
+///
+/// Fails if the file cannot be written or synced.
+pub fn write_file(path: &Path, text: &str) -> Result<(), CertDirError> {
     let temporary = path.with_extension("new");
     let result = OpenOptions::new()
         .write(true)
@@ -227,7 +247,8 @@ pub fn write_file(path: &Path, text: &str) -> Result<(), ClusterError> {
             let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
             fs::File::open(dir.unwrap_or(Path::new(".")))?.sync_all()
         });
-    result.map_err(|e| at(path, e))
+
+    result.map_err(|e| file_error(path, e))
 }
 
 #[cfg(test)]
@@ -235,21 +256,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_is_made_once_and_kept() {
+    fn cert_dir_is_reused_and_certificates_renewed() {
         let dir = tempfile::tempdir().unwrap();
-        let first = Cluster::open(dir.path(), 1_790_000_000).unwrap();
-        first.components().unwrap();
-        let second = Cluster::open(dir.path(), 1_790_000_001).unwrap();
+        let first = CertDir::open(dir.path(), 1_790_000_000).unwrap();
+        first.ensure_component_credentials().unwrap();
+
+        let second = CertDir::open(dir.path(), 1_790_000_001).unwrap();
         assert_eq!(first.ca(), second.ca());
+
         let admin = Subject::client("x", None);
         assert_eq!(
-            first.pair("admin", &admin, false).unwrap(),
-            second.pair("admin", &admin, false).unwrap()
+            first.ensure_certificate("admin", &admin, false).unwrap(),
+            second.ensure_certificate("admin", &admin, false).unwrap()
         );
-        let year_later = Cluster::open(dir.path(), 1_790_000_000 + 300 * 86_400).unwrap();
-        let renewed = year_later.pair("admin", &admin, false).unwrap();
-        assert_ne!(renewed, second.pair("x", &admin, false).unwrap());
-        assert!(life(&renewed.cert).unwrap().1 > 1_790_000_000 + 366 * 86_400);
+
+        let year_later = CertDir::open(dir.path(), 1_790_000_000 + 300 * 86_400).unwrap();
+        let renewed = year_later.ensure_certificate("admin", &admin, false).unwrap();
+        assert_ne!(renewed, second.ensure_certificate("x", &admin, false).unwrap());
+        assert!(validity_period(&renewed.cert).unwrap().1 > 1_790_000_000 + 366 * 86_400);
+
         let mode = fs::metadata(first.path("ca.key")).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
     }
@@ -258,13 +283,13 @@ mod tests {
     fn missing_ca_files_are_never_replaced() {
         for missing in [&["ca.key"][..], &["ca.crt"], &["ca.crt", "ca.key"]] {
             let dir = tempfile::tempdir().unwrap();
-            let cluster = Cluster::open(dir.path(), 1_790_000_000).unwrap();
-            cluster.pair("admin", &Subject::client("admin", None), false).unwrap();
+            let cluster = CertDir::open(dir.path(), 1_790_000_000).unwrap();
+            cluster.ensure_certificate("admin", &Subject::client("admin", None), false).unwrap();
             for name in missing {
                 fs::remove_file(dir.path().join(name)).unwrap();
             }
 
-            let error = Cluster::open(dir.path(), 1_790_000_000).unwrap_err();
+            let error = CertDir::open(dir.path(), 1_790_000_000).unwrap_err();
 
             assert!(error.to_string().contains(&format!("{} is missing", missing[0])), "{error}");
             assert!(missing.iter().all(|name| !dir.path().join(name).exists()));
@@ -274,13 +299,13 @@ mod tests {
     #[test]
     fn key_of_another_ca_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
-        Cluster::open(dir.path(), 1_790_000_000).unwrap();
-        let other = Authority::generate("other", 1_790_000_000).unwrap();
+        CertDir::open(dir.path(), 1_790_000_000).unwrap();
+        let other = CertificateAuthority::generate("other", 1_790_000_000).unwrap();
         write_file(&dir.path().join("ca.key"), &other.pair().key).unwrap();
 
-        let error = Cluster::open(dir.path(), 1_790_000_000).unwrap_err();
+        let error = CertDir::open(dir.path(), 1_790_000_000).unwrap_err();
 
-        assert!(matches!(error, ClusterError::InvalidCa { .. }), "{error}");
+        assert!(matches!(error, CertDirError::InvalidCa { .. }), "{error}");
     }
 
     #[test]
@@ -290,7 +315,7 @@ mod tests {
             fs::write(dir.path().join(name), "").unwrap();
         }
 
-        Cluster::open(dir.path(), 1_790_000_000).unwrap();
+        CertDir::open(dir.path(), 1_790_000_000).unwrap();
 
         assert!(!dir.path().join("ca.creating").exists());
     }

@@ -1,4 +1,4 @@
-//! Requests for certificates (PKCS#10): what they ask for, and signing them.
+//! Creates, parses and signs PKCS#10 certificate signing requests (CSRs).
 
 use std::time::Duration;
 
@@ -11,23 +11,23 @@ use rustls_pki_types::pem::PemObject as _;
 use x509_parser::certification_request::X509CertificationRequest;
 use x509_parser::prelude::FromDer as _;
 
-use crate::pki::{Authority, PkiError, Subject, lifetime};
+use crate::pki::{CertificateAuthority, PkiError, Subject, set_validity};
 
-/// A request whose signature was checked.
+/// A CSR with a verified signature.
 #[derive(Debug)]
 pub struct CertificateRequest {
     /// Common name.
     pub name: String,
     /// Organizations.
     pub groups: Vec<String>,
-    /// Alternative names that are DNS names or addresses.
+    /// Subject alternative names that are DNS names or IP addresses.
     pub hosts: Vec<String>,
-    /// Alternative names of other sorts: mail addresses and URIs.
-    pub others: usize,
+    /// The number of other subject alternative names, such as email addresses and URIs.
+    pub other_san_count: usize,
     params: CertificateSigningRequestParams,
 }
 
-/// What a certificate may be used for, as requests of the API name it, and as certificates say it.
+/// Maps the usages of the certificates API to X.509 key usages.
 const KEY_USAGES: [(&str, KeyUsagePurpose); 9] = [
     ("digital signature", KeyUsagePurpose::DigitalSignature),
     ("signing", KeyUsagePurpose::DigitalSignature),
@@ -49,10 +49,12 @@ const EXTENDED_USAGES: [(&str, ExtendedKeyUsagePurpose); 6] = [
 ];
 
 impl CertificateRequest {
-    /// Reads a request and checks that who made it has the key.
+    /// Parses a PEM CSR and verifies its signature.
     ///
     /// # Errors
-    /// When the text holds no request, its signature is wrong, or it asks for what is not known here.
+    ///
+    /// Fails if the CSR is malformed, its signature is invalid, or it requests an unsupported
+    /// extension.
     pub fn parse(pem: &[u8]) -> Result<Self, PkiError> {
         let bad = |error: &dyn std::fmt::Display| PkiError::Pem(error.to_string());
         let der = CertificateSigningRequestDer::from_pem_slice(pem).map_err(|e| bad(&e))?;
@@ -65,52 +67,59 @@ impl CertificateRequest {
         let name = subject.iter_common_name().next().map(text).transpose()?.unwrap_or_default();
         let groups = subject.iter_organization().map(text).collect::<Result<_, _>>()?;
         let names = &params.params.subject_alt_names;
+
         let host = |san: &SanType| match san {
             SanType::DnsName(name) => Some(name.as_str().to_owned()),
             SanType::IpAddress(address) => Some(address.to_string()),
             _ => None,
         };
+
         let hosts: Vec<String> = names.iter().filter_map(host).collect();
-        Ok(Self { name, groups, others: names.len() - hosts.len(), hosts, params })
+        Ok(Self { name, groups, other_san_count: names.len() - hosts.len(), hosts, params })
     }
 }
 
-/// A new key, and the request for a certificate of `subject` with it; both as PEM.
+/// Generates a key and a CSR for `subject`. Returns both as PEM, key first.
 ///
 /// # Errors
-/// When a host cannot stand in a certificate.
-pub fn make(subject: &Subject) -> Result<(String, String), PkiError> {
+///
+/// Fails if a host is not a valid subject alternative name.
+pub fn generate_csr(subject: &Subject) -> Result<(String, String), PkiError> {
     let key = KeyPair::generate()?;
     let mut params = CertificateParams::new(subject.hosts.clone())?;
     params.distinguished_name = DistinguishedName::new();
+
     if let Some(group) = &subject.group {
         params.distinguished_name.push(DnType::OrganizationName, group.as_str());
     }
+
     params.distinguished_name.push(DnType::CommonName, subject.name.as_str());
     Ok((key.serialize_pem(), params.serialize_request(&key)?.pem()?))
 }
 
-impl Authority {
-    /// Signs a request for these usages (words of the API) and returns the certificate as PEM. Of what it asks for, name,
-    /// groups and alternative names are granted.
+impl CertificateAuthority {
+    /// Signs a CSR with the given API usages and returns the certificate as PEM. Only the name,
+    /// groups and subject alternative names are taken from the request.
     ///
     /// # Errors
-    /// When a usage is not known, or there are more groups than can be written.
+    ///
+    /// Fails if a usage is unsupported or there are more than two groups.
     pub fn sign(
         &self,
         request: &CertificateRequest,
         usages: &[String],
         now: i64,
-        life: Duration,
+        duration: Duration,
     ) -> Result<String, PkiError> {
         let mut signed = request.params.clone();
         let params = &mut signed.params;
-        params.distinguished_name = name(request)?;
+        params.distinguished_name = distinguished_name(request)?;
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = Vec::new();
         params.extended_key_usages = Vec::new();
         params.custom_extensions = Vec::<CustomExtension>::new();
         params.use_authority_key_identifier_extension = true;
+
         for usage in usages {
             let key = KEY_USAGES.iter().find(|(word, _)| word == usage);
             let extended = EXTENDED_USAGES.iter().find(|(word, _)| word == usage);
@@ -121,29 +130,34 @@ impl Authority {
                     }
                 }
                 (_, Some((_, purpose))) => params.extended_key_usages.push(purpose.clone()),
-                _ => return Err(PkiError::Pem(format!("usage {usage:?} is not offered"))),
+                _ => return Err(PkiError::Pem(format!("unsupported key usage {usage:?}"))),
             }
         }
-        lifetime(params, now, life)?;
+
+        set_validity(params, now, duration)?;
         Ok(signed.signed_by(self.issuer())?.pem())
     }
 }
 
-/// The subject: rcgen writes no attribute twice, so that a second organization goes by its number.
-fn name(request: &CertificateRequest) -> Result<DistinguishedName, PkiError> {
+/// Builds the subject. `rcgen` cannot repeat an attribute, so a second organization is written by
+/// OID.
+fn distinguished_name(request: &CertificateRequest) -> Result<DistinguishedName, PkiError> {
     const ORGANIZATION: &[u64] = &[2, 5, 4, 10];
     let mut name = DistinguishedName::new();
     let mut kinds =
         [DnType::OrganizationName, DnType::CustomDnType(ORGANIZATION.to_vec())].into_iter();
+
     for group in &request.groups {
         let kind = kinds.next().ok_or_else(|| {
             PkiError::Name(format!("{}: more than two organizations", request.groups.join(", ")))
         })?;
         name.push(kind, group.as_str());
     }
+
     if !request.name.is_empty() {
         name.push(DnType::CommonName, request.name.as_str());
     }
+
     Ok(name)
 }
 
@@ -164,7 +178,7 @@ mod tests {
             name: "jane".into(),
             groups: groups.iter().map(ToString::to_string).collect(),
             hosts: Vec::new(),
-            others: 0,
+            other_san_count: 0,
             params: CertificateSigningRequestParams::from_pem(
                 &CertificateParams::default()
                     .serialize_request(&KeyPair::generate().unwrap())
@@ -174,34 +188,37 @@ mod tests {
             )
             .unwrap(),
         };
-        params.distinguished_name = name(&wanted).unwrap();
+
+        params.distinguished_name = distinguished_name(&wanted).unwrap();
         params.serialize_request(&KeyPair::generate().unwrap()).unwrap().pem().unwrap()
     }
 
     #[test]
-    fn a_signed_request_is_a_user_with_groups() {
+    fn signed_csr_keeps_user_and_groups() {
         let request =
             CertificateRequest::parse(pem(&["dev", "ops"], &["a.example", "10.0.0.1"]).as_bytes())
                 .unwrap();
-        assert_eq!((request.name.as_str(), request.others), ("jane", 0));
+        assert_eq!((request.name.as_str(), request.other_san_count), ("jane", 0));
         assert_eq!(request.hosts, ["a.example", "10.0.0.1"]);
         assert_eq!(request.groups, ["dev", "ops"]);
-        let authority = Authority::generate("ca", NOW).unwrap();
+
+        let ca = CertificateAuthority::generate("ca", NOW).unwrap();
         let usages = ["client auth".to_owned(), "digital signature".to_owned()];
-        let cert = authority.sign(&request, &usages, NOW, Duration::from_secs(3600)).unwrap();
+        let cert = ca.sign(&request, &usages, NOW, Duration::from_secs(3600)).unwrap();
         let user = User::from_certificate(&der(&cert).unwrap()).unwrap();
         assert_eq!(user.name, "jane");
         assert!(user.in_group("dev") && user.in_group("ops"), "{user:?}");
     }
 
     #[test]
-    fn what_is_no_request_or_was_changed_is_refused() {
+    fn malformed_or_tampered_csr_is_rejected() {
         assert!(CertificateRequest::parse(b"-----BEGIN NOTHING-----").is_err());
         let good = pem(&[], &[]);
         let der = CertificateSigningRequestDer::from_pem_slice(good.as_bytes()).unwrap();
         let mut bytes = der.to_vec();
         *bytes.last_mut().unwrap() ^= 1;
         use base64::Engine as _;
+
         let coded = base64::engine::general_purpose::STANDARD.encode(bytes);
         let bad = format!(
             "-----BEGIN CERTIFICATE REQUEST-----\n{coded}\n-----END CERTIFICATE REQUEST-----\n"
@@ -210,11 +227,10 @@ mod tests {
     }
 
     #[test]
-    fn unknown_usages_are_refused() {
+    fn unknown_usages_are_rejected() {
         let request = CertificateRequest::parse(pem(&[], &[]).as_bytes()).unwrap();
-        let authority = Authority::generate("ca", NOW).unwrap();
-        let refused =
-            authority.sign(&request, &["ipsec user".into()], NOW, Duration::from_secs(60));
+        let ca = CertificateAuthority::generate("ca", NOW).unwrap();
+        let refused = ca.sign(&request, &["ipsec user".into()], NOW, Duration::from_secs(60));
         assert!(refused.is_err());
     }
 }

@@ -1,32 +1,34 @@
-//! A user as Kubernetes knows one: a name, groups and whatever else the authenticator said.
+//! The authenticated identity of a request: user name, UID, groups and extra attributes.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-/// Every user that proved who it is.
+/// The group of all authenticated users.
 pub const AUTHENTICATED: &str = "system:authenticated";
-/// Every user that did not.
+
+/// The group of anonymous requests.
 pub const UNAUTHENTICATED: &str = "system:unauthenticated";
-/// The group that may do anything.
+
+/// The superuser group.
 pub const MASTERS: &str = "system:masters";
 
-/// Who makes a request (`authentication.k8s.io` `UserInfo`).
+/// The user that makes a request. Corresponds to `UserInfo` in `authentication.k8s.io`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {
-    /// Unique name.
+    /// The unique user name.
     pub name: String,
-    /// Unique over time, where the authenticator has such a thing.
+    /// An identifier that is never reused. Empty if the authenticator provides none.
     pub uid: String,
-    /// Groups, `system:authenticated` included.
+    /// The user's groups, including `system:authenticated`.
     pub groups: Vec<String>,
-    /// Whatever else the authenticator said.
+    /// Additional attributes from the authenticator.
     pub extra: BTreeMap<String, Vec<String>>,
 }
 
 impl User {
-    /// The user of a request without credentials.
+    /// Returns the user of a request without credentials.
     #[must_use]
     pub fn anonymous() -> Self {
         Self {
@@ -36,7 +38,7 @@ impl User {
         }
     }
 
-    /// A user that proved to be `name`, in `groups` and the group of all such users.
+    /// Returns the user `name` in `groups` and `system:authenticated`.
     #[must_use]
     pub fn authenticated(name: &str, groups: &[&str]) -> Self {
         let mut groups: Vec<String> = groups.iter().map(ToString::to_string).collect();
@@ -46,22 +48,22 @@ impl User {
         Self { name: name.into(), groups, ..Self::default() }
     }
 
-    /// A service account.
+    /// Returns the user of a ServiceAccount.
     #[must_use]
     pub fn service_account(namespace: &str, name: &str) -> Self {
-        let own = format!("system:serviceaccounts:{namespace}");
-        let groups = ["system:serviceaccounts", own.as_str()];
+        let namespace_group = format!("system:serviceaccounts:{namespace}");
+        let groups = ["system:serviceaccounts", namespace_group.as_str()];
         Self::authenticated(&format!("system:serviceaccount:{namespace}:{name}"), &groups)
     }
 
-    /// Whether the user is in `group`.
+    /// Returns whether the user is in `group`.
     #[must_use]
     pub fn in_group(&self, group: &str) -> bool {
         self.groups.iter().any(|g| g == group)
     }
 
-    /// The user a verified client certificate stands for: its common name, and its organizations
-    /// as groups. `None` for a certificate without a common name.
+    /// Returns the user of a verified client certificate: the common name, with the organizations
+    /// as groups. Returns `None` if there is no common name.
     #[must_use]
     pub fn from_certificate(der: &[u8]) -> Option<Self> {
         let (_, certificate) = X509Certificate::from_der(der).ok()?;
@@ -69,10 +71,11 @@ impl User {
         let name = subject.iter_common_name().next()?.as_str().ok()?;
         let groups: Vec<&str> =
             subject.iter_organization().filter_map(|o| o.as_str().ok()).collect();
+
         Some(Self::authenticated(name, &groups))
     }
 
-    /// The node this user is, if it is one (`system:node:<name>` in group `system:nodes`).
+    /// Returns the node name if the user is `system:node:<name>` in the group `system:nodes`.
     #[must_use]
     pub fn node(&self) -> Option<&str> {
         self.name.strip_prefix("system:node:").filter(|_| self.in_group("system:nodes"))

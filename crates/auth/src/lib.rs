@@ -1,9 +1,7 @@
-//! Identity: who a certificate or token stands for, and how the cluster makes them.
+//! Authentication primitives: the cluster CA, certificates, CSRs, service account tokens and
+//! bootstrap tokens.
 //!
-//! [`pki`] is the cluster's own authority and the certificates it issues; [`token`] signs and checks
-//! service-account tokens and reads static token files; [`request`] makes, reads and signs requests for certificates;
-//! [`identity`] is the user that comes out of either; [`cluster`] keeps all of it in one directory; [`bootstrap`] has the
-//! tokens by which machines join, and [`pin`] the way in which they know the cluster. Nothing here decides what a user may do.
+//! This crate establishes who a user is. Authorization belongs to the API server.
 
 pub mod bootstrap;
 pub mod cert_dir;

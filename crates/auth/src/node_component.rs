@@ -9,11 +9,13 @@ use crate::User;
 
 /// User name of the proxy.
 pub const PROXY_USER: &str = "system:kube-proxy";
+
 /// User name of the DNS server.
 pub const DNS_USER: &str = "system:serviceaccount:kube-system:dns";
 
 /// Group that the API server adds for a [legacy certificate](is_legacy_certificate).
 pub const LEGACY_GROUP: &str = "ironclad:legacy-node-components";
+
 /// Annotation on a Node whose release no longer depends on legacy certificates.
 pub const BOUND_CREDENTIALS_ANNOTATION: &str = "ironclad.io/node-bound-credentials";
 
@@ -55,20 +57,21 @@ pub fn is_legacy_certificate(der: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::csr::{CertificateRequest, make};
-    use crate::pki::{Authority, LEAF_LIFE, Subject, der};
+    use crate::csr::{CertificateRequest, generate_csr};
+    use crate::pki::{CertificateAuthority, LEAF_VALIDITY, Subject, der};
 
     const NOW: i64 = 1_790_000_000;
 
     #[test]
     fn only_unbound_certificates_from_the_csr_signer_are_legacy() {
-        let ca = Authority::generate("ca", NOW).unwrap();
+        let ca = CertificateAuthority::generate("ca", NOW).unwrap();
         let signed = |name: &str, group: Option<&str>| {
-            let (_, pem) = make(&Subject::client(name, group)).unwrap();
+            let (_, pem) = generate_csr(&Subject::client(name, group)).unwrap();
             let request = CertificateRequest::parse(pem.as_bytes()).unwrap();
-            der(&ca.sign(&request, &["client auth".into()], NOW, LEAF_LIFE).unwrap()).unwrap()
+            der(&ca.sign(&request, &["client auth".into()], NOW, LEAF_VALIDITY).unwrap()).unwrap()
         };
-        let control_plane = ca.issue(&Subject::client(PROXY_USER, None), NOW, LEAF_LIFE).unwrap();
+        let control_plane =
+            ca.issue(&Subject::client(PROXY_USER, None), NOW, LEAF_VALIDITY).unwrap();
 
         assert!(is_legacy_certificate(&signed(PROXY_USER, None)));
         assert!(is_legacy_certificate(&signed(DNS_USER, None)));

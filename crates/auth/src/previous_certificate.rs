@@ -17,10 +17,11 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use crate::User;
-use crate::pki::{Pair, der};
+use crate::pki::{CertKeyPair, der};
 
 /// Annotation with the earlier certificate, as PEM.
 pub const CERTIFICATE_ANNOTATION: &str = "ironclad.io/previous-certificate";
+
 /// Annotation with the earlier key's signature of the request, as base64.
 pub const SIGNATURE_ANNOTATION: &str = "ironclad.io/previous-key-signature";
 
@@ -60,7 +61,10 @@ pub struct PreviousCertificate {
 ///
 /// # Errors
 /// [`ProofError::UnusableKey`] if the key cannot be parsed or cannot sign.
-pub fn prove(previous: &Pair, request_pem: &[u8]) -> Result<BTreeMap<String, String>, ProofError> {
+pub fn prove(
+    previous: &CertKeyPair,
+    request_pem: &[u8],
+) -> Result<BTreeMap<String, String>, ProofError> {
     let signature = sign(&previous.key, &[SIGNATURE_CONTEXT, request_pem].concat())?;
 
     // Encoded again, because the file may hold more than the certificate and CSRs are not secret.
@@ -126,7 +130,7 @@ pub fn subject_alt_names(certificate_der: &[u8]) -> Vec<String> {
 /// Returns whether the key of `pair` belongs to its certificate. The two are separate files, so a
 /// crash during renewal can leave a new key beside the old certificate.
 #[must_use]
-pub fn key_matches(pair: &Pair) -> bool {
+pub fn key_matches(pair: &CertKeyPair) -> bool {
     let Ok(certificate_der) = der(&pair.cert) else { return false };
     let Ok(certificate) = parse(&certificate_der) else { return false };
 
@@ -162,18 +166,18 @@ fn is_signed_by(signer: &X509Certificate<'_>, message: &[u8], signature: &[u8]) 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pki::{Authority, LEAF_LIFE, Subject};
+    use crate::pki::{CertificateAuthority, LEAF_VALIDITY, Subject};
 
     const LONG_AGO: i64 = 1_000_000_000;
 
-    fn issue(ca: &Authority) -> Pair {
+    fn issue(ca: &CertificateAuthority) -> CertKeyPair {
         let subject = Subject::client("system:node:n1", Some("system:nodes"));
-        ca.issue(&subject.serving(["n1", "10.0.0.1", "fd00::1"]), LONG_AGO, LEAF_LIFE).unwrap()
+        ca.issue(&subject.serving(["n1", "10.0.0.1", "fd00::1"]), LONG_AGO, LEAF_VALIDITY).unwrap()
     }
 
     #[test]
     fn expired_certificate_proves_possession_of_its_key() {
-        let ca = Authority::generate("ca", LONG_AGO).unwrap();
+        let ca = CertificateAuthority::generate("ca", LONG_AGO).unwrap();
         let proof = prove(&issue(&ca), b"request").unwrap();
 
         let previous = verify(&proof, b"request", &ca.pair().cert).unwrap();
@@ -184,12 +188,12 @@ mod tests {
 
     #[test]
     fn replayed_and_forged_proofs_are_rejected() {
-        let ca = Authority::generate("ca", LONG_AGO).unwrap();
-        let rejection = |pair: &Pair, request: &[u8]| {
+        let ca = CertificateAuthority::generate("ca", LONG_AGO).unwrap();
+        let rejection = |pair: &CertKeyPair, request: &[u8]| {
             verify(&prove(pair, b"request").unwrap(), request, &ca.pair().cert).unwrap_err()
         };
-        let other_key = Pair { key: issue(&ca).key, ..issue(&ca) };
-        let other_ca = issue(&Authority::generate("ca", LONG_AGO).unwrap());
+        let other_key = CertKeyPair { key: issue(&ca).key, ..issue(&ca) };
+        let other_ca = issue(&CertificateAuthority::generate("ca", LONG_AGO).unwrap());
 
         assert!(key_matches(&other_ca) && !key_matches(&other_key));
         assert_eq!(rejection(&issue(&ca), b"another request"), ProofError::BadSignature);

@@ -1,8 +1,8 @@
-//! Trust in a server of which only its authority's fingerprint is known: how a machine meets a cluster for the first time.
+//! Public key pinning of the cluster CA, by which a joining node first trusts the API server.
 //!
-//! The fingerprint is kubeadm's `--discovery-token-ca-cert-hash`: SHA-256 of the authority's public key (its
-//! `SubjectPublicKeyInfo`). Our servers show their authority's certificate behind their own, so that one handshake is
-//! enough: nothing is ever asked of a server that has not been checked.
+//! The fingerprint is the SHA-256 of the CA's `SubjectPublicKeyInfo`, as in kubeadm's
+//! `--discovery-token-ca-cert-hash`. Ironclad servers include the CA in their certificate chain, so
+//! one handshake suffices and no request goes to an unverified server.
 
 use std::io::{Read as _, Write as _};
 use std::net::{TcpStream, ToSocketAddrs as _};
@@ -24,18 +24,19 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 use crate::pki::{PkiError, der};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+const IO_TIMEOUT: Duration = Duration::from_secs(10);
 const PEM_COLUMNS: usize = 64;
 
-/// The fingerprint of an authority, `sha256:` and 64 digits.
+/// Returns the fingerprint of a CA certificate: `sha256:` and 64 hex digits.
 ///
 /// # Errors
-/// When the text holds no certificate.
+///
+/// Fails if `pem` contains no certificate.
 pub fn fingerprint(pem: &str) -> Result<String, PkiError> {
-    of(&der(pem)?).ok_or_else(|| PkiError::Pem("no certificate".to_owned()))
+    spki_fingerprint(&der(pem)?).ok_or_else(|| PkiError::Pem("no certificate".to_owned()))
 }
 
-fn of(certificate: &[u8]) -> Option<String> {
+fn spki_fingerprint(certificate: &[u8]) -> Option<String> {
     let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
     let digest = aws_lc_rs::digest::digest(
         &aws_lc_rs::digest::SHA256,
@@ -44,38 +45,44 @@ fn of(certificate: &[u8]) -> Option<String> {
     Some(digest.as_ref().iter().fold("sha256:".to_owned(), |text, b| format!("{text}{b:02x}")))
 }
 
-/// The authority (PEM) with this fingerprint that vouches for the server at `host:port`.
+/// Connects to `host:port` and returns the CA certificate with this fingerprint, as PEM.
 ///
 /// # Errors
-/// When nobody answers there, or somebody that this authority does not vouch for.
-pub fn authority(host: &str, port: u16, fingerprint: &str) -> anyhow::Result<String> {
+///
+/// Fails if the server is unreachable or its certificate was not issued by that CA.
+pub fn fetch_pinned_ca(host: &str, port: u16, fingerprint: &str) -> anyhow::Result<String> {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let pinned = Arc::new(Pinned {
+    let pinned = Arc::new(PinnedCaVerifier {
         fingerprint: fingerprint.to_lowercase(),
         provider: provider.clone(),
         found: OnceLock::new(),
     });
+
     let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
-        .dangerous() // as a verifier of our own could be; this one trusts less than the usual one
+        .dangerous() // Required for any custom verifier. This one is stricter than the default.
         .with_custom_certificate_verifier(pinned.clone())
         .with_no_client_auth();
-    let place = format!("{host}:{port}");
-    let address = place.to_socket_addrs().with_context(|| format!("look up {host}"))?.next();
+
+    let endpoint = format!("{host}:{port}");
+    let address = endpoint.to_socket_addrs().with_context(|| format!("look up {host}"))?.next();
     let address = address.with_context(|| format!("{host} has no address"))?;
     let mut socket = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)
-        .with_context(|| format!("connect to {place}"))?;
-    socket.set_read_timeout(Some(ANSWER_TIMEOUT))?;
-    socket.set_write_timeout(Some(ANSWER_TIMEOUT))?;
+        .with_context(|| format!("connect to {endpoint}"))?;
+
+    socket.set_read_timeout(Some(IO_TIMEOUT))?;
+    socket.set_write_timeout(Some(IO_TIMEOUT))?;
+
     let name = ServerName::try_from(host.to_owned()).with_context(|| format!("server {host:?}"))?;
     let mut connection = ClientConnection::new(Arc::new(config), name)?;
     let mut stream = rustls::Stream::new(&mut connection, &mut socket);
-    // The handshake is made on the way; nobody listens to an empty request, nor do we to its answer.
-    stream.write_all(b"\r\n").with_context(|| format!("TLS with {place}"))?;
-    let _whatever_it_says = stream.read(&mut [0; 1]);
+
+    // Writing drives the handshake. The empty request and any response are ignored.
+    stream.write_all(b"\r\n").with_context(|| format!("TLS with {endpoint}"))?;
+    let _response = stream.read(&mut [0; 1]);
     match pinned.found.get() {
-        Some(authority) => Ok(pem(authority)),
-        None => bail!("{place} has shown no certificate"),
+        Some(ca) => Ok(pem(ca)),
+        None => bail!("{endpoint} presented no certificate"),
     }
 }
 
@@ -86,15 +93,15 @@ fn pem(der: &[u8]) -> String {
     format!("-----BEGIN CERTIFICATE-----\n{lines}-----END CERTIFICATE-----\n")
 }
 
-/// Takes certificates from one authority, which the server itself must show.
+/// Accepts only certificates issued by the pinned CA, which the server must include in its chain.
 #[derive(Debug)]
-struct Pinned {
+struct PinnedCaVerifier {
     fingerprint: String,
     provider: Arc<CryptoProvider>,
     found: OnceLock<CertificateDer<'static>>,
 }
 
-impl ServerCertVerifier for Pinned {
+impl ServerCertVerifier for PinnedCaVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -103,21 +110,25 @@ impl ServerCertVerifier for Pinned {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let pinned = |c: &&CertificateDer<'_>| of(c).is_some_and(|f| f == self.fingerprint);
-        let Some(authority) = intermediates.iter().find(pinned) else {
+        let pinned =
+            |c: &&CertificateDer<'_>| spki_fingerprint(c).is_some_and(|f| f == self.fingerprint);
+        let Some(ca) = intermediates.iter().find(pinned) else {
             return Err(Error::General(format!(
-                "the server shows no authority with the fingerprint {}",
+                "the server presented no CA certificate with the fingerprint {}",
                 self.fingerprint
             )));
         };
+
         let mut roots = RootCertStore::empty();
-        roots.add(authority.clone().into_owned())?;
-        let usual =
+        roots.add(ca.clone().into_owned())?;
+
+        let standard =
             WebPkiServerVerifier::builder_with_provider(Arc::new(roots), self.provider.clone());
-        let usual = usual.build().map_err(|error| Error::General(error.to_string()))?;
+        let standard = standard.build().map_err(|error| Error::General(error.to_string()))?;
         let verified =
-            usual.verify_server_cert(end_entity, &[], server_name, ocsp_response, now)?;
-        self.found.get_or_init(|| authority.clone().into_owned());
+            standard.verify_server_cert(end_entity, &[], server_name, ocsp_response, now)?;
+
+        self.found.get_or_init(|| ca.clone().into_owned());
         Ok(verified)
     }
 
@@ -127,8 +138,8 @@ impl ServerCertVerifier for Pinned {
         cert: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let known = &self.provider.signature_verification_algorithms;
-        rustls::crypto::verify_tls12_signature(message, cert, signed, known)
+        let algorithms = &self.provider.signature_verification_algorithms;
+        rustls::crypto::verify_tls12_signature(message, cert, signed, algorithms)
     }
 
     fn verify_tls13_signature(
@@ -137,8 +148,8 @@ impl ServerCertVerifier for Pinned {
         cert: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let known = &self.provider.signature_verification_algorithms;
-        rustls::crypto::verify_tls13_signature(message, cert, signed, known)
+        let algorithms = &self.provider.signature_verification_algorithms;
+        rustls::crypto::verify_tls13_signature(message, cert, signed, algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -155,44 +166,48 @@ mod tests {
     use rustls::{ServerConfig, ServerConnection};
 
     use super::*;
-    use crate::pki::{Authority, LEAF_LIFE, Subject};
+    use crate::pki::{CertificateAuthority, LEAF_VALIDITY, Subject};
 
     /// Serves one handshake with a certificate for `hosts`, and returns the port.
-    fn serve(authority: &Authority, hosts: &[&str], now: i64) -> u16 {
+    fn serve(ca: &CertificateAuthority, hosts: &[&str], now: i64) -> u16 {
         let subject = Subject::client("server", None).serving(hosts.iter().copied());
-        let pair = authority.issue(&subject, now, LEAF_LIFE).unwrap();
+        let pair = ca.issue(&subject, now, LEAF_VALIDITY).unwrap();
         let chain = CertificateDer::pem_slice_iter(pair.cert.as_bytes());
         let chain = chain.collect::<Result<Vec<_>, _>>().unwrap();
         let key = PrivateKeyDer::from_pem_slice(pair.key.as_bytes()).unwrap();
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+
         let config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_no_client_auth()
             .with_single_cert(chain, key)
             .unwrap();
+
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         std::thread::spawn(move || {
             let (mut socket, _) = listener.accept().unwrap();
             let mut connection = ServerConnection::new(Arc::new(config)).unwrap();
-            let _refused = connection.complete_io(&mut socket);
+            let _result = connection.complete_io(&mut socket);
         });
+
         port
     }
 
     #[test]
-    fn only_the_server_of_the_authority_that_was_told_is_trusted() {
-        #[allow(clippy::disallowed_methods)] // certificates are checked by the real date
+    fn only_servers_of_pinned_ca_are_trusted() {
+        #[allow(clippy::disallowed_methods)] // TLS validates certificates against the real time.
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap();
         let now = i64::try_from(now.as_secs()).unwrap();
-        let ours = Authority::generate("ours", now).unwrap();
-        let other = Authority::generate("other", now).unwrap();
-        let told = fingerprint(&ours.pair().cert).unwrap();
-        let found = authority("127.0.0.1", serve(&ours, &["127.0.0.1"], now), &told).unwrap();
-        assert_eq!(fingerprint(&found).unwrap(), told);
+        let ours = CertificateAuthority::generate("ours", now).unwrap();
+        let other = CertificateAuthority::generate("other", now).unwrap();
+        let pin = fingerprint(&ours.pair().cert).unwrap();
+        let found = fetch_pinned_ca("127.0.0.1", serve(&ours, &["127.0.0.1"], now), &pin).unwrap();
+
+        assert_eq!(fingerprint(&found).unwrap(), pin);
         for port in [serve(&other, &["127.0.0.1"], now), serve(&ours, &["10.0.0.1"], now)] {
-            assert!(authority("127.0.0.1", port, &told).is_err());
+            assert!(fetch_pinned_ca("127.0.0.1", port, &pin).is_err());
         }
     }
 }

@@ -4,5 +4,6 @@
 
 /// Namespace of the ConfigMap.
 pub const CONFIG_MAP_NAMESPACE: &str = "kube-system";
+
 /// Name of the ConfigMap.
 pub const CONFIG_MAP_NAME: &str = "ironclad-apiserver-names";

@@ -1,370 +1,411 @@
-//! The types of an expression, as far as they can be told without values: an operator that fits neither side, or a field that
-//! no object has, is found when a rule is written and not when it is needed.
+//! The CEL type checker. It reports mismatched operands and undefined fields when a rule is written
+//! instead of when it runs.
 //!
-//! What cannot be told is `dyn`, which fits everything: this says less than the language's own checker, and never more.
+//! A type that cannot be inferred is `dyn`, which is compatible with everything. The checker
+//! therefore rejects a subset of what cel-go's checker rejects.
 
 use std::borrow::Cow;
 use std::fmt;
 
-use crate::escaping::escaped;
-use crate::parser::{Expr, Kind, Loop, Member, Op, at};
+use crate::escaping::escape_field_name;
+use crate::parser::{Comprehension, ComprehensionKind, Expr, Member, Op, error_at};
 use crate::{Program, Result, Val};
 use apimachinery::schema::{self, Shape};
 use apimachinery::value::Value;
 
-const TIME: Type<'_> = Type::Plain("timestamp");
-const DURATION: Type<'_> = Type::Plain("duration");
-const BOOL: Type<'_> = Type::Plain("bool");
-const INT: Type<'_> = Type::Plain("int");
-const TEXT: Type<'_> = Type::Plain("string");
+const TIME: Type<'_> = Type::Primitive("timestamp");
+const DURATION: Type<'_> = Type::Primitive("duration");
+const BOOL: Type<'_> = Type::Primitive("bool");
+const INT: Type<'_> = Type::Primitive("int");
+const STRING: Type<'_> = Type::Primitive("string");
 
-/// Functions of strings, and what they give.
-const OF_TEXT: &[(&str, Type<'_>)] = &[
-    ("charAt", TEXT),
+/// String member functions and their result types.
+const STRING_METHODS: &[(&str, Type<'_>)] = &[
+    ("charAt", STRING),
     ("endsWith", BOOL),
-    ("lowerAscii", TEXT),
+    ("lowerAscii", STRING),
     ("matches", BOOL),
-    ("replace", TEXT),
+    ("replace", STRING),
     ("startsWith", BOOL),
-    ("substring", TEXT),
-    ("trim", TEXT),
-    ("upperAscii", TEXT),
+    ("substring", STRING),
+    ("trim", STRING),
+    ("upperAscii", STRING),
 ];
 
-/// What an expression gives, or a variable holds.
+/// The static type of an expression or variable.
 #[derive(Clone, Debug)]
 pub enum Type<'s> {
-    /// `dyn`: whatever it is, it fits.
-    Any,
-    /// One without parts, by its name.
-    Plain(&'static str),
-    /// A list, and what is in it.
+    /// `dyn`, which is compatible with every type.
+    Dyn,
+    /// A primitive type, by name.
+    Primitive(&'static str),
+    /// A list and its element type.
     List(Box<Type<'s>>),
-    /// A map from strings, and what is in it.
+    /// A map with string keys, and its value type.
     Map(Box<Type<'s>>),
-    /// An object of a custom resource, by its schema.
+    /// An object described by a CRD schema.
     Custom(&'s Value),
     /// An object of a built-in type.
-    Built(&'s schema::Type),
+    Builtin(&'s schema::Type),
 }
 
 impl fmt::Display for Type<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Any => f.write_str("dyn"),
-            Self::Plain(name) => f.write_str(name),
-            Self::List(of) => write!(f, "list({of})"),
-            Self::Map(of) => write!(f, "map(string, {of})"),
-            Self::Custom(_) | Self::Built(_) => f.write_str("object"),
+            Self::Dyn => f.write_str("dyn"),
+            Self::Primitive(name) => f.write_str(name),
+            Self::List(ty) => write!(f, "list({ty})"),
+            Self::Map(ty) => write!(f, "map(string, {ty})"),
+            Self::Custom(_) | Self::Builtin(_) => f.write_str("object"),
         }
     }
 }
 
 impl<'s> Type<'s> {
-    /// That of what a custom resource's schema describes.
+    /// Returns the CEL type for a CRD schema node.
     #[must_use]
-    pub fn custom(s: &'s Value) -> Self {
-        match (s["type"].text(), s["format"].text()) {
-            _ if s["x-kubernetes-int-or-string"].as_bool() == Some(true) => Self::Any,
+    pub fn from_crd_schema(schema: &'s Value) -> Self {
+        match (schema["type"].text(), schema["format"].text()) {
+            _ if schema["x-kubernetes-int-or-string"].as_bool() == Some(true) => Self::Dyn,
             ("string", "date" | "date-time") => TIME,
             ("string", "duration") => DURATION,
-            ("string", "byte") => Self::Any,
-            ("string", _) => TEXT,
+            ("string", "byte") => Self::Dyn,
+            ("string", _) => STRING,
             ("boolean", _) => BOOL,
             ("integer", _) => INT,
-            ("number", _) => Self::Plain("double"),
-            ("array", _) => Self::List(Self::custom(&s["items"]).into()),
-            ("object", _) => match &s["additionalProperties"] {
-                rest @ Value::Object(_) => Self::Map(Self::custom(rest).into()),
-                _ => Self::Custom(s),
+            ("number", _) => Self::Primitive("double"),
+            ("array", _) => Self::List(Self::from_crd_schema(&schema["items"]).into()),
+            ("object", _) => match &schema["additionalProperties"] {
+                value_schema @ Value::Object(_) => {
+                    Self::Map(Self::from_crd_schema(value_schema).into())
+                }
+                _ => Self::Custom(schema),
             },
-            _ => Self::Any,
+            _ => Self::Dyn,
         }
     }
 
-    fn built(shape: &'s Shape) -> Self {
+    fn from_shape(shape: &'s Shape) -> Self {
         match shape {
-            Shape::String | Shape::Quantity => TEXT,
+            Shape::String | Shape::Quantity => STRING,
             Shape::Bool => BOOL,
             Shape::Int32 | Shape::Int64 => INT,
-            Shape::Float => Self::Plain("double"),
+            Shape::Float => Self::Primitive("double"),
             Shape::Time | Shape::MicroTime => TIME,
-            Shape::Object(of) => Self::Built(of),
-            Shape::List(of) => Self::List(Self::built(&of.shape).into()),
-            Shape::Map(of) => Self::Map(Self::built(&of.shape).into()),
-            _ => Self::Any,
+            Shape::Object(ty) => Self::Builtin(ty),
+            Shape::List(ty) => Self::List(Self::from_shape(&ty.shape).into()),
+            Shape::Map(ty) => Self::Map(Self::from_shape(&ty.shape).into()),
+            _ => Self::Dyn,
         }
     }
 
-    /// That of a part with this name; none where there is no such part.
+    /// Returns the type of a field, or `None` if there is no such field.
     fn field(&self, name: &str) -> Option<Self> {
         match self {
-            Self::Any => Some(Self::Any),
-            Self::Map(of) => Some((**of).clone()),
-            Self::Custom(s) => {
-                let mut known = s["properties"].members();
-                let known = known.find(|(key, _)| escaped(key) == name || *key == name);
-                match (known, name) {
-                    (Some((_, s)), _) => Some(Self::custom(s)),
-                    (None, "apiVersion" | "kind") => Some(TEXT),
-                    (None, "metadata") => Some(Self::Any),
+            Self::Dyn => Some(Self::Dyn),
+            Self::Map(ty) => Some((**ty).clone()),
+            Self::Custom(schema) => {
+                let mut entry = schema["properties"].members();
+                let entry = entry.find(|(key, _)| escape_field_name(key) == name || *key == name);
+                match (entry, name) {
+                    (Some((_, schema)), _) => Some(Self::from_crd_schema(schema)),
+                    (None, "apiVersion" | "kind") => Some(STRING),
+                    (None, "metadata") => Some(Self::Dyn),
                     _ => None,
                 }
             }
-            Self::Built(of) if of.preserve_unknown => Some(Self::Any),
-            Self::Built(of) => {
-                // A word of the language has another name where it is a field.
-                let own = name.strip_prefix("__").and_then(|name| name.strip_suffix("__"));
-                of.field(own.unwrap_or(name)).map(|field| Self::built(&field.shape))
+            Self::Builtin(ty) if ty.preserve_unknown => Some(Self::Dyn),
+            Self::Builtin(ty) => {
+                // Fields named after CEL reserved words are escaped as `__name__`.
+                let unescaped = name.strip_prefix("__").and_then(|name| name.strip_suffix("__"));
+                ty.field(unescaped.unwrap_or(name)).map(|field| Self::from_shape(&field.shape))
             }
             _ => None,
         }
     }
 
-    fn fits(&self, other: &Self) -> bool {
+    fn is_compatible_with(&self, other: &Self) -> bool {
         match (self, other) {
-            (Self::Any | Self::Plain("null"), _) | (_, Self::Any | Self::Plain("null")) => true,
-            (Self::Plain(a), Self::Plain(b)) => a == b,
-            (Self::List(a), Self::List(b)) | (Self::Map(a), Self::Map(b)) => a.fits(b),
-            (Self::Plain(_) | Self::List(_), _) | (_, Self::Plain(_) | Self::List(_)) => false,
+            (Self::Dyn | Self::Primitive("null"), _) | (_, Self::Dyn | Self::Primitive("null")) => {
+                true
+            }
+            (Self::Primitive(a), Self::Primitive(b)) => a == b,
+            (Self::List(a), Self::List(b)) | (Self::Map(a), Self::Map(b)) => {
+                a.is_compatible_with(b)
+            }
+            (Self::Primitive(_) | Self::List(_), _) | (_, Self::Primitive(_) | Self::List(_)) => {
+                false
+            }
             _ => true,
         }
     }
 
     fn is_number(&self) -> bool {
-        matches!(self, Self::Plain("int" | "uint" | "double"))
+        matches!(self, Self::Primitive("int" | "uint" | "double"))
     }
 
-    /// That of several values.
-    fn common(types: impl IntoIterator<Item = Self>) -> Self {
+    /// Returns the type shared by all `types`, or `dyn` if they differ.
+    fn common_type(types: impl IntoIterator<Item = Self>) -> Self {
         let mut types = types.into_iter();
-        let Some(first) = types.next() else { return Self::Any };
-        if types.all(|other| first.fits(&other)) { first } else { Self::Any }
+        let Some(first) = types.next() else { return Self::Dyn };
+        if types.all(|other| first.is_compatible_with(&other)) { first } else { Self::Dyn }
     }
 }
 
 impl Program {
-    /// The type of the expression's value, with variables of these types. `text` is the expression, for errors to point at.
+    /// Type-checks the expression with the given variable types and returns its result type. `text`
+    /// is the source, used for error positions.
     ///
     /// # Errors
-    /// The first operator, function or field that fits no value of its type.
+    ///
+    /// Returns the first operator, function or field that does not match its operand types.
     pub fn type_of<'s>(&self, text: &str, variables: &[(&str, Type<'s>)]) -> Result<Type<'s>> {
-        let names = variables.iter().map(|(name, of)| ((*name).into(), of.clone())).collect();
-        Checker { text, names }.of(&self.0)
+        let bindings = variables.iter().map(|(name, ty)| ((*name).into(), ty.clone())).collect();
+        Checker { text, bindings }.check(&self.0)
     }
 }
 
 struct Checker<'a, 's> {
     text: &'a str,
-    names: Vec<(Cow<'a, str>, Type<'s>)>,
+    bindings: Vec<(Cow<'a, str>, Type<'s>)>,
 }
 
 impl<'a, 's> Checker<'a, 's> {
-    fn of(&mut self, expr: &'a Expr) -> Result<Type<'s>> {
+    fn check(&mut self, expr: &'a Expr) -> Result<Type<'s>> {
         Ok(match expr {
-            Expr::Value(val) => literal(val),
-            Expr::Name(name) => {
-                let known = self.names.iter().rev().find(|(known, _)| *known == **name);
-                known.map_or(Type::Any, |(_, of)| of.clone())
+            Expr::Literal(val) => literal_type(val),
+            Expr::Ident(name) => {
+                let entry = self.bindings.iter().rev().find(|(entry, _)| *entry == **name);
+                entry.map_or(Type::Dyn, |(_, ty)| ty.clone())
             }
-            Expr::Member(of, members) => {
-                let mut of = self.of(of)?;
+            Expr::Member(ty, members) => {
+                let mut ty = self.check(ty)?;
                 for member in members {
-                    of = self.member(&of, member)?;
+                    ty = self.check_member(&ty, member)?;
                 }
-                of
+                ty
             }
-            Expr::Has { of, name, at } => {
-                let of = self.of(of)?;
-                self.field(&of, name, *at)?;
+            Expr::Has { operand: ty, name, offset: at } => {
+                let ty = self.check(ty)?;
+                self.check_field(&ty, name, *at)?;
                 BOOL
             }
             Expr::Call { name, args } => {
-                self.all(args)?;
+                self.check_all(args)?;
                 match &**name {
                     "size" | "int" => INT,
-                    "string" => TEXT,
+                    "string" => STRING,
                     "bool" | "matches" => BOOL,
-                    "double" => Type::Plain("double"),
-                    _ => Type::Any,
+                    "double" => Type::Primitive("double"),
+                    _ => Type::Dyn,
                 }
             }
-            Expr::Unary(sign, of) => {
-                let of = self.of(of)?;
-                if *sign == '!' { BOOL } else { of }
+            Expr::Unary(sign, ty) => {
+                let ty = self.check(ty)?;
+                if *sign == '!' { BOOL } else { ty }
             }
-            Expr::Logic(_, sides) => {
-                self.all(sides)?;
+            Expr::Logical(_, operands) => {
+                self.check_all(operands)?;
                 BOOL
             }
-            Expr::Chain(first, rest) => {
-                let mut left = self.of(first)?;
-                for (place, op, right) in rest {
-                    let right = self.of(right)?;
-                    left = match operator(*op, &left, &right) {
+            Expr::BinaryChain(first, rest) => {
+                let mut left = self.check(first)?;
+                for (offset, op, right) in rest {
+                    let right = self.check(right)?;
+                    left = match binary_result_type(*op, &left, &right) {
                         Some(result) => result,
-                        None => return self.no_overload(*place, sign(*op), &[left, right]),
+                        None => {
+                            return self.no_overload(*offset, operator_name(*op), &[left, right]);
+                        }
                     };
                 }
+
                 left
             }
-            Expr::Choice(choices, last) => {
-                let mut results = vec![self.of(last)?];
-                for [test, one] in choices {
-                    self.of(test)?;
-                    results.push(self.of(one)?);
+            Expr::Conditional(choices, last) => {
+                let mut results = vec![self.check(last)?];
+                for [test, branch] in choices {
+                    self.check(test)?;
+                    results.push(self.check(branch)?);
                 }
-                Type::common(results)
+
+                Type::common_type(results)
             }
-            Expr::List(items) => Type::List(Type::common(self.all(items)?).into()),
+            Expr::List(items) => Type::List(Type::common_type(self.check_all(items)?).into()),
             Expr::Map(entries) => {
                 for (key, _) in entries {
-                    self.of(key)?;
+                    self.check(key)?;
                 }
-                let values = entries.iter().map(|(_, value)| self.of(value));
-                Type::Map(Type::common(values.collect::<Result<Vec<_>>>()?).into())
+                let values = entries.iter().map(|(_, value)| self.check(value));
+                Type::Map(Type::common_type(values.collect::<Result<Vec<_>>>()?).into())
             }
             Expr::Bind { name, value, body } => {
-                let value = self.of(value)?;
-                self.with(name, value, |checker| checker.of(body))?
+                let value = self.check(value)?;
+                self.with_binding(name, value, |checker| checker.check(body))?
             }
         })
     }
 
-    fn all(&mut self, exprs: &'a [Expr]) -> Result<Vec<Type<'s>>> {
-        exprs.iter().map(|expr| self.of(expr)).collect()
+    fn check_all(&mut self, exprs: &'a [Expr]) -> Result<Vec<Type<'s>>> {
+        exprs.iter().map(|expr| self.check(expr)).collect()
     }
 
-    fn with<T>(&mut self, name: &'a str, of: Type<'s>, then: impl FnOnce(&mut Self) -> T) -> T {
-        self.names.push((name.into(), of));
-        let result = then(self);
-        self.names.pop();
+    fn with_binding<T>(
+        &mut self,
+        name: &'a str,
+        ty: Type<'s>,
+        body: impl FnOnce(&mut Self) -> T,
+    ) -> T {
+        self.bindings.push((name.into(), ty));
+        let result = body(self);
+        self.bindings.pop();
         result
     }
 
-    fn field(&self, of: &Type<'s>, name: &str, place: usize) -> Result<Type<'s>> {
-        match (of.field(name), of) {
-            (Some(found), _) => Ok(found),
-            (None, Type::Custom(_) | Type::Built(_)) => {
-                at(self.text, place, &format!("undefined field '{name}'"))
+    fn check_field(&self, ty: &Type<'s>, name: &str, offset: usize) -> Result<Type<'s>> {
+        match (ty.field(name), ty) {
+            (Some(field_type), _) => Ok(field_type),
+            (None, Type::Custom(_) | Type::Builtin(_)) => {
+                error_at(self.text, offset, &format!("undefined field '{name}'"))
             }
-            _ => at(self.text, place, &format!("type '{of}' does not support field selection")),
+            _ => error_at(
+                self.text,
+                offset,
+                &format!("type '{ty}' does not support field selection"),
+            ),
         }
     }
 
-    fn member(&mut self, of: &Type<'s>, member: &'a Member) -> Result<Type<'s>> {
+    fn check_member(&mut self, ty: &Type<'s>, member: &'a Member) -> Result<Type<'s>> {
         match member {
-            Member::Field { maybe: true, .. } => Ok(Type::Any),
-            Member::Field { name, at, .. } => self.field(of, name, *at),
-            Member::Item { key, maybe } => {
-                self.of(key)?;
-                Ok(match of {
-                    Type::List(of) | Type::Map(of) if !maybe => (**of).clone(),
-                    _ => Type::Any,
+            Member::Field { optional: true, .. } => Ok(Type::Dyn),
+            Member::Field { name, offset: at, .. } => self.check_field(ty, name, *at),
+            Member::Index { key, optional: maybe } => {
+                self.check(key)?;
+                Ok(match ty {
+                    Type::List(ty) | Type::Map(ty) if !maybe => (**ty).clone(),
+                    _ => Type::Dyn,
                 })
             }
-            Member::Call { name, args, at } => {
-                let args = self.all(args)?;
-                match OF_TEXT.iter().find(|(known, _)| **known == **name) {
-                    Some(_) if !of.fits(&TEXT) => {
+            Member::Call { name, args, offset: at } => {
+                let args = self.check_all(args)?;
+                match STRING_METHODS.iter().find(|(entry, _)| **entry == **name) {
+                    Some(_) if !ty.is_compatible_with(&STRING) => {
                         let args: Vec<String> = args.iter().map(Type::to_string).collect();
-                        let why = format!(
-                            "found no matching overload for '{name}' applied to '{of}.({})'",
+                        let message = format!(
+                            "found no matching overload for '{name}' applied to '{ty}.({})'",
                             args.join(", ")
                         );
-                        crate::parser::at(self.text, *at, &why)
+                        crate::parser::error_at(self.text, *at, &message)
                     }
                     Some((_, result)) => Ok(result.clone()),
                     None if **name == *"size" => Ok(INT),
-                    None => Ok(Type::Any),
+                    None => Ok(Type::Dyn),
                 }
             }
-            Member::Loop(each) => self.each(of, each),
+            Member::Comprehension(comprehension) => self.check_comprehension(ty, comprehension),
         }
     }
 
-    fn each(&mut self, over: &Type<'s>, each: &'a Loop) -> Result<Type<'s>> {
-        let (key, value) = match over {
-            _ if matches!(each.kind, Kind::Maybe(_)) => (Type::Any, Type::Any),
-            Type::List(of) => (INT, (**of).clone()),
-            Type::Map(of) => (TEXT, (**of).clone()),
-            _ => (Type::Any, Type::Any),
-        };
-        let item = if matches!(over, Type::Map(_)) { &key } else { &value }.clone();
-        let outer = self.names.len();
-        match &each.second {
-            Some(second) => {
-                self.names.extend([((&*each.name).into(), key), ((&**second).into(), value)]);
+    fn check_comprehension(
+        &mut self,
+        range: &Type<'s>,
+        comprehension: &'a Comprehension,
+    ) -> Result<Type<'s>> {
+        let (key, value) = match range {
+            _ if matches!(comprehension.kind, ComprehensionKind::OptMap(_)) => {
+                (Type::Dyn, Type::Dyn)
             }
-            None => self.names.push(((&*each.name).into(), item.clone())),
+            Type::List(ty) => (INT, (**ty).clone()),
+            Type::Map(ty) => (STRING, (**ty).clone()),
+            _ => (Type::Dyn, Type::Dyn),
+        };
+
+        let item = if matches!(range, Type::Map(_)) { &key } else { &value }.clone();
+        let outer = self.bindings.len();
+        match &comprehension.value_var {
+            Some(second) => {
+                self.bindings
+                    .extend([((&*comprehension.name).into(), key), ((&**second).into(), value)]);
+            }
+            None => self.bindings.push(((&*comprehension.name).into(), item.clone())),
         }
-        each.test.iter().try_for_each(|test| self.of(test).map(drop))?;
-        let made = each.item.as_ref().map_or(Ok(item), |item| self.of(item))?;
-        self.names.truncate(outer);
-        Ok(match each.kind {
-            Kind::Each => Type::List(made.into()),
-            Kind::Sorted => over.clone(),
-            Kind::Keyed | Kind::Merged | Kind::Maybe(_) => Type::Any,
-            Kind::All | Kind::Exists | Kind::ExistsOne => BOOL,
+
+        comprehension.predicate.iter().try_for_each(|test| self.check(test).map(drop))?;
+        let result_item =
+            comprehension.transform.as_ref().map_or(Ok(item), |item| self.check(item))?;
+        self.bindings.truncate(outer);
+
+        Ok(match comprehension.kind {
+            ComprehensionKind::TransformList => Type::List(result_item.into()),
+            ComprehensionKind::SortBy => range.clone(),
+            ComprehensionKind::TransformMap
+            | ComprehensionKind::TransformMapEntry
+            | ComprehensionKind::OptMap(_) => Type::Dyn,
+            ComprehensionKind::All | ComprehensionKind::Exists | ComprehensionKind::ExistsOne => {
+                BOOL
+            }
         })
     }
 
-    fn no_overload<T>(&self, place: usize, name: &str, of: &[Type<'s>]) -> Result<T> {
-        let of: Vec<String> = of.iter().map(Type::to_string).collect();
-        let of = of.join(", ");
-        at(
+    fn no_overload<T>(&self, offset: usize, name: &str, ty: &[Type<'s>]) -> Result<T> {
+        let ty: Vec<String> = ty.iter().map(Type::to_string).collect();
+        let ty = ty.join(", ");
+        error_at(
             self.text,
-            place,
-            &format!("found no matching overload for '{name}' applied to '({of})'"),
+            offset,
+            &format!("found no matching overload for '{name}' applied to '({ty})'"),
         )
     }
 }
 
-fn literal<'s>(val: &Val) -> Type<'s> {
+fn literal_type<'s>(val: &Val) -> Type<'s> {
     match val {
-        Val::Null => Type::Plain("null"),
+        Val::Null => Type::Primitive("null"),
         Val::Bool(_)
         | Val::Int(_)
         | Val::Uint(_)
         | Val::Double(_)
-        | Val::Text(_)
-        | Val::Bytes(_) => Type::Plain(val.kind()),
-        _ => Type::Any,
+        | Val::String(_)
+        | Val::Bytes(_) => Type::Primitive(val.type_name()),
+        _ => Type::Dyn,
     }
 }
 
-/// What an operator gives for these two; none where it takes no such two.
-fn operator<'s>(op: Op, a: &Type<'s>, b: &Type<'s>) -> Option<Type<'s>> {
+/// Returns the result type of a binary operator, or `None` if no overload matches.
+fn binary_result_type<'s>(op: Op, a: &Type<'s>, b: &Type<'s>) -> Option<Type<'s>> {
     let numbers = a.is_number() && b.is_number();
-    let both = |name: &'static str| [a, b].iter().all(|of| of.fits(&Type::Plain(name)));
-    let any = matches!(a, Type::Any) || matches!(b, Type::Any);
-    let result = |fits: bool, result: Type<'s>| fits.then_some(result);
+    let both =
+        |name: &'static str| [a, b].iter().all(|ty| ty.is_compatible_with(&Type::Primitive(name)));
+    let any = matches!(a, Type::Dyn) || matches!(b, Type::Dyn);
+    let result = |ok: bool, result: Type<'s>| ok.then_some(result);
+
     match op {
-        Op::Equal | Op::NotEqual => result(a.fits(b), BOOL),
+        Op::Equal | Op::NotEqual => result(a.is_compatible_with(b), BOOL),
         Op::In => match b {
-            Type::List(of) => result(a.fits(of), BOOL),
-            Type::Any | Type::Map(_) => Some(BOOL),
+            Type::List(ty) => result(a.is_compatible_with(ty), BOOL),
+            Type::Dyn | Type::Map(_) => Some(BOOL),
             _ => None,
         },
         Op::Less | Op::LessOrEqual | Op::Greater | Op::GreaterOrEqual => {
-            let plain = matches!((a, b), (Type::Plain(_), Type::Plain(_)));
-            result(any || numbers || (plain && a.fits(b)), BOOL)
+            let plain = matches!((a, b), (Type::Primitive(_), Type::Primitive(_)));
+            result(any || numbers || (plain && a.is_compatible_with(b)), BOOL)
         }
-        _ if any => Some(Type::Any),
-        Op::Plus if both("duration") => Some(DURATION),
-        Op::Plus if both("string") || both("bytes") => Some(a.clone()),
-        Op::Plus | Op::Minus if matches!(a, Type::Plain("timestamp" | "duration")) => {
-            result(matches!(b, Type::Plain("timestamp" | "duration")), Type::Any)
+        _ if any => Some(Type::Dyn),
+        Op::Add if both("duration") => Some(DURATION),
+        Op::Add if both("string") || both("bytes") => Some(a.clone()),
+        Op::Add | Op::Subtract if matches!(a, Type::Primitive("timestamp" | "duration")) => {
+            result(matches!(b, Type::Primitive("timestamp" | "duration")), Type::Dyn)
         }
-        Op::Plus if matches!((a, b), (Type::List(_), Type::List(_))) => {
-            Some(if a.fits(b) { a.clone() } else { Type::List(Type::Any.into()) })
+        Op::Add if matches!((a, b), (Type::List(_), Type::List(_))) => {
+            Some(if a.is_compatible_with(b) { a.clone() } else { Type::List(Type::Dyn.into()) })
         }
-        _ => result(numbers && a.fits(b), a.clone()),
+        _ => result(numbers && a.is_compatible_with(b), a.clone()),
     }
 }
 
-/// An operator as the language's errors name it.
-fn sign(op: Op) -> &'static str {
+/// Returns the operator's name as CEL error messages print it.
+fn operator_name(op: Op) -> &'static str {
     match op {
         Op::Or => "_||_",
         Op::And => "_&&_",
@@ -375,10 +416,10 @@ fn sign(op: Op) -> &'static str {
         Op::Equal => "_==_",
         Op::NotEqual => "_!=_",
         Op::In => "@in",
-        Op::Plus => "_+_",
-        Op::Minus => "_-_",
-        Op::Times => "_*_",
-        Op::Over => "_/_",
+        Op::Add => "_+_",
+        Op::Subtract => "_-_",
+        Op::Multiply => "_*_",
+        Op::Divide => "_/_",
         Op::Modulo => "_%_",
     }
 }
@@ -388,24 +429,25 @@ mod tests {
     use super::*;
     use apimachinery::json;
 
-    fn found(text: &str) -> String {
+    fn infer(text: &str) -> String {
         let schema = json!({"type": "object", "properties": {
             "n": {"type": "integer"}, "d": {"type": "number"}, "s": {"type": "string"}, "b": {"type": "boolean"},
             "l": {"type": "array", "items": {"type": "object", "properties": {"x": {"type": "string"}}}},
             "m": {"type": "object", "additionalProperties": {"type": "integer"}},
             "t": {"type": "string", "format": "date-time"}, "any": {"x-kubernetes-int-or-string": true},
         }});
-        let pod = Type::Built(schema::find("io.k8s.api.core.v1.Pod").unwrap());
+
+        let pod = Type::Builtin(schema::find_type("io.k8s.api.core.v1.Pod").unwrap());
         let program = Program::compile(text, &["self", "pod"]).unwrap();
-        match program.type_of(text, &[("self", Type::custom(&schema)), ("pod", pod)]) {
-            Ok(of) => of.to_string(),
+        match program.type_of(text, &[("self", Type::from_crd_schema(&schema)), ("pod", pod)]) {
+            Ok(ty) => ty.to_string(),
             Err(error) => error.to_string().lines().next().unwrap_or_default().to_owned(),
         }
     }
 
     #[test]
-    fn types_are_told_where_they_can_be() {
-        for (text, wanted) in [
+    fn checker_infers_result_types() {
+        for (text, expected) in [
             ("self.n > 1 && self.d >= 1", "bool"),
             ("self.n + 1", "int"),
             ("self.l.map(i, i.x)", "list(string)"),
@@ -422,18 +464,19 @@ mod tests {
             ("pod.metadata.labels['a']", "string"),
             ("self.metadata.name.size()", "int"),
         ] {
-            assert_eq!(found(text), wanted, "{text}");
+            assert_eq!(infer(text), expected, "{text}");
         }
     }
 
     #[test]
-    fn what_never_fits_is_found_where_it_stands() {
-        let overload = |at: usize, name: &str, of: &str| {
+    fn checker_reports_type_errors_with_position() {
+        let overload = |at: usize, name: &str, ty: &str| {
             format!(
-                "ERROR: <input>:1:{at}: found no matching overload for '{name}' applied to '{of}'"
+                "ERROR: <input>:1:{at}: found no matching overload for '{name}' applied to '{ty}'"
             )
         };
-        for (text, wanted) in [
+
+        for (text, expected) in [
             ("self.n > '1'", overload(8, "_>_", "(int, string)")),
             ("'n is ' + self.n", overload(9, "_+_", "(string, int)")),
             ("self.s in [1, 2]", overload(8, "@in", "(string, list(int))")),
@@ -446,7 +489,7 @@ mod tests {
                 "ERROR: <input>:1:7: type 'int' does not support field selection".to_owned(),
             ),
         ] {
-            assert_eq!(found(text), wanted, "{text}");
+            assert_eq!(infer(text), expected, "{text}");
         }
     }
 }

@@ -2,13 +2,14 @@
 //!
 //! Upstream: `k8s.io/apiserver/pkg/cel/escaping.go`.
 
-/// The name by which expressions know a field.
-pub fn escaped(name: &str) -> String {
-    if crate::is_word(name) {
+/// Escapes a property name into a CEL identifier.
+pub fn escape_field_name(name: &str) -> String {
+    if crate::is_reserved_word(name) {
         return format!("__{name}__");
     }
-    // First the one that the others' words begin with.
-    let signs =
+
+    // Escape `__` first, because the other escape sequences contain it.
+    let escapes =
         [("__", "__underscores__"), (".", "__dot__"), ("-", "__dash__"), ("/", "__slash__")];
-    signs.iter().fold(name.to_owned(), |name, (sign, word)| name.replace(sign, word))
+    escapes.iter().fold(name.to_owned(), |name, (from, to)| name.replace(from, to))
 }

@@ -1,4 +1,5 @@
-//! The functions: those of the language, and Kubernetes' libraries for strings, lists, quantities and versions.
+//! The CEL standard functions, and the Kubernetes libraries for strings, lists, optionals,
+//! quantities and semantic versions.
 
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -6,12 +7,12 @@ use std::sync::Arc;
 use regex::Regex;
 use semver::Version;
 
-use crate::eval::{Steps, no_overload};
+use crate::eval::{CostBudget, no_overload};
 use crate::library::{self, authz};
 use crate::{Error, Result, Val, fail};
 use apimachinery::quantity::Quantity;
 
-/// Names, whether they stand behind a value, and the fewest and most arguments.
+/// Function signatures as (name, is a member function, minimum arguments, maximum arguments).
 const FUNCTIONS: &[(&str, bool, usize, usize)] = &[
     ("size", false, 1, 1),
     ("size", true, 0, 0),
@@ -77,64 +78,78 @@ const FUNCTIONS: &[(&str, bool, usize, usize)] = &[
     ("value", true, 0, 0),
 ];
 
-/// What using a pattern costs, in characters.
-const PATTERN_COST: usize = 500;
-/// What asking who may do something costs: a few questions are enough for one expression.
-const CHECK_COST: usize = 200_000;
+/// The cost of one regular expression match, in bytes processed.
+const REGEX_MATCH_COST: usize = 500;
 
-/// Whether there is such a function for so many arguments.
-pub(super) fn known(name: &str, member: bool, args: usize) -> bool {
+/// The cost of one authorization check, in bytes processed. It limits an expression to a few
+/// checks.
+const AUTHZ_CHECK_COST: usize = 200_000;
+
+/// Returns whether a function with this name, call style and number of arguments is declared.
+pub(super) fn is_declared(name: &str, member: bool, args: usize) -> bool {
     FUNCTIONS.iter().chain(library::FUNCTIONS).chain(authz::FUNCTIONS).any(
-        |(known, on, least, most)| {
-            *known == name && *on == member && (*least..=*most).contains(&args)
+        |(declared, is_member, min_args, max_args)| {
+            *declared == name && *is_member == member && (*min_args..=*max_args).contains(&args)
         },
     ) || (!member && args == 0 && library::is_format(name))
 }
 
-/// Calls a function, of a value if there is one.
-pub(super) fn call(name: &str, on: Option<&Val>, args: &[Val], steps: &mut Steps) -> Result<Val> {
-    steps.read(cost(name, on, args))?;
-    if let ("matches" | "find" | "findAll", Some(Val::Text(pattern))) =
-        (name, args.get(usize::from(on.is_none())))
+/// Calls a function and charges its cost. `receiver` is `None` for a global function.
+pub(super) fn call(
+    name: &str,
+    receiver: Option<&Val>,
+    args: &[Val],
+    budget: &mut CostBudget,
+) -> Result<Val> {
+    budget.charge_size(call_cost(name, receiver, args))?;
+    if let ("matches" | "find" | "findAll", Some(Val::String(pattern))) =
+        (name, args.get(usize::from(receiver.is_none())))
     {
-        steps.compile(pattern)?;
+        budget.charge_regex(pattern)?;
     }
-    let other = match on {
-        None => library::free(name, args, steps),
-        Some(on) => library::member(name, on, args),
+
+    let library_result = match receiver {
+        None => library::call_global(name, args, budget),
+        Some(receiver) => library::call_member(name, receiver, args),
     };
-    if let Some(result) = other {
+
+    if let Some(result) = library_result {
         return result;
     }
-    match (on, args) {
-        (None, [first]) if name == "size" => call(name, Some(first), &[], steps),
-        (None, _) => free(name, args),
-        (Some(Val::Text(text)), _) => of_text(name, text, args),
+
+    match (receiver, args) {
+        (None, [first]) if name == "size" => call(name, Some(first), &[], budget),
+        (None, _) => call_global(name, args),
+        (Some(Val::String(text)), _) => call_string_method(name, text, args),
         (Some(Val::List(list)), [val]) if name == "indexOf" || name == "lastIndexOf" => {
-            let found = steps.position(list, val, name == "lastIndexOf")?;
-            Ok(found.map_or(Val::Int(-1), count))
+            let found = budget.position(list, val, name == "lastIndexOf")?;
+            Ok(found.map_or(Val::Int(-1), int_from_usize))
         }
         (Some(Val::List(list)), []) if name == "distinct" => {
-            let mut kept = Vec::new();
+            let mut unique = Vec::new();
             for val in list.iter() {
-                kept.extend(steps.position(&kept, val, false)?.is_none().then(|| val.clone()));
+                unique.extend(budget.position(&unique, val, false)?.is_none().then(|| val.clone()));
             }
-            Ok(Val::List(kept.into()))
+            Ok(Val::List(unique.into()))
         }
         (Some(Val::List(list)), [] | [Val::Int(0..)]) if name == "flatten" => {
             let mut flat = Vec::new();
-            flatten(list, args.first().and_then(Val::whole).unwrap_or(1), &mut flat, steps)?;
+            flatten(list, args.first().and_then(Val::as_integer).unwrap_or(1), &mut flat, budget)?;
             Ok(Val::List(flat.into()))
         }
-        (Some(Val::List(list)), _) => of_list(name, list, args),
-        (Some(Val::Map(map)), []) if name == "size" => Ok(count(map.of.len())),
-        (Some(Val::Bytes(bytes)), []) if name == "size" => Ok(count(bytes.len())),
-        (Some(Val::Optional(val)), _) => of_optional(name, val.as_ref(), args),
-        (Some(on @ (Val::Quantity(_) | Val::Version(_))), [other]) => match name {
-            "isLessThan" => order(on, other).map(|order| Val::Bool(order == Ordering::Less)),
-            "isGreaterThan" => order(on, other).map(|order| Val::Bool(order == Ordering::Greater)),
-            "compareTo" => order(on, other).map(|order| Val::Int(order as i64)),
-            _ => of_quantity(name, on, args),
+        (Some(Val::List(list)), _) => call_list_method(name, list, args),
+        (Some(Val::Map(map)), []) if name == "size" => Ok(int_from_usize(map.entries.len())),
+        (Some(Val::Bytes(bytes)), []) if name == "size" => Ok(int_from_usize(bytes.len())),
+        (Some(Val::Optional(val)), _) => call_optional_method(name, val.as_ref(), args),
+        (Some(receiver @ (Val::Quantity(_) | Val::Version(_))), [library_result]) => match name {
+            "isLessThan" => compare_values(receiver, library_result)
+                .map(|order| Val::Bool(order == Ordering::Less)),
+            "isGreaterThan" => compare_values(receiver, library_result)
+                .map(|order| Val::Bool(order == Ordering::Greater)),
+            "compareTo" => {
+                compare_values(receiver, library_result).map(|order| Val::Int(order as i64))
+            }
+            _ => call_quantity_method(name, receiver, args),
         },
         (Some(Val::Version(version)), []) => {
             let part = match name {
@@ -145,211 +160,239 @@ pub(super) fn call(name: &str, on: Option<&Val>, args: &[Val], steps: &mut Steps
             };
             i64::try_from(part).map(Val::Int).or_else(|_| fail("integer overflow"))
         }
-        (Some(on), _) => of_quantity(name, on, args),
+        (Some(receiver), _) => call_quantity_method(name, receiver, args),
     }
 }
 
-/// How much a call reads, and writes at most.
-fn cost(name: &str, on: Option<&Val>, args: &[Val]) -> usize {
+/// Returns an upper bound on the bytes or items that a call reads and writes.
+fn call_cost(name: &str, receiver: Option<&Val>, args: &[Val]) -> usize {
     let size = |val: Option<&Val>| val.map_or(0, Val::size);
-    let own = size(on);
-    let made = match (name, on) {
-        ("replace", _) => size(args.get(1)).saturating_mul(own + 1),
+    let receiver_size = size(receiver);
+    let output_size = match (name, receiver) {
+        ("replace", _) => size(args.get(1)).saturating_mul(receiver_size + 1),
         ("join", Some(Val::List(list))) => {
-            let by = size(args.first());
-            list.iter().fold(0, |sum: usize, part| sum.saturating_add(part.size() + by))
+            let separator = size(args.first());
+            list.iter().fold(0, |sum: usize, part| sum.saturating_add(part.size() + separator))
         }
-        // Each part is a value of its own.
-        ("split", _) => own.saturating_mul(10),
-        ("matches" | "find" | "findAll", _) => PATTERN_COST,
-        ("check", _) => CHECK_COST,
+        // Each substring is allocated as a separate value.
+        ("split", _) => receiver_size.saturating_mul(10),
+        ("matches" | "find" | "findAll", _) => REGEX_MATCH_COST,
+        ("check", _) => AUTHZ_CHECK_COST,
         ("lists.range", _) => {
-            let n = args.first().and_then(Val::whole).unwrap_or(0).max(0);
+            let n = args.first().and_then(Val::as_integer).unwrap_or(0).max(0);
             usize::try_from(n * 10).unwrap_or(usize::MAX)
         }
         _ => 0,
     };
-    args.iter().fold(own.saturating_add(made), |sum, arg| sum.saturating_add(arg.size()))
+
+    args.iter()
+        .fold(receiver_size.saturating_add(output_size), |sum, arg| sum.saturating_add(arg.size()))
 }
 
-pub(super) fn count(n: usize) -> Val {
+pub(super) fn int_from_usize(n: usize) -> Val {
     Val::Int(i64::try_from(n).unwrap_or(i64::MAX))
 }
 
-fn order(a: &Val, b: &Val) -> Result<Ordering> {
-    a.order(b).map_or_else(no_overload, Ok)
+fn compare_values(a: &Val, b: &Val) -> Result<Ordering> {
+    a.compare(b).map_or_else(no_overload, Ok)
 }
 
-/// Values in the order of their keys, which stand first.
-pub(super) fn sorted(mut keyed: Vec<(Val, Val)>) -> Result<Val> {
-    // All of one type, and none that compares with nothing: the order must be total.
+/// Sorts (key, value) pairs by key and returns the values.
+pub(super) fn sort_by_keys(mut keyed: Vec<(Val, Val)>) -> Result<Val> {
+    // Sorting needs a total order, so reject mixed types and incomparable keys.
     for (key, _) in &keyed {
-        if key.kind() != keyed[0].0.kind() || key.order(&keyed[0].0).is_none() {
+        if key.type_name() != keyed[0].0.type_name() || key.compare(&keyed[0].0).is_none() {
             return no_overload();
         }
     }
-    keyed.sort_by(|(a, _), (b, _)| a.order(b).unwrap_or(Ordering::Equal));
+
+    keyed.sort_by(|(a, _), (b, _)| a.compare(b).unwrap_or(Ordering::Equal));
     Ok(Val::List(keyed.into_iter().map(|(_, val)| val).collect()))
 }
 
-fn flatten(list: &[Val], depth: i128, flat: &mut Vec<Val>, steps: &mut Steps) -> Result<()> {
-    steps.take(list.len())?;
+fn flatten(list: &[Val], depth: i128, flat: &mut Vec<Val>, budget: &mut CostBudget) -> Result<()> {
+    budget.charge(list.len())?;
     for val in list {
         match val {
-            Val::List(inner) if depth > 0 => flatten(inner, depth - 1, flat, steps)?,
+            Val::List(inner) if depth > 0 => flatten(inner, depth - 1, flat, budget)?,
             _ => flat.push(val.clone()),
         }
     }
+
     Ok(())
 }
 
-fn pattern(text: &str) -> Result<std::rc::Rc<Regex>> {
+fn compile_regex(text: &str) -> Result<std::rc::Rc<Regex>> {
     let pattern = crate::re2::compile(text);
     pattern.map_err(|error| Error(format!("error parsing regexp: {error}")))
 }
 
-fn number<T>(parsed: Option<T>, from: &Val, to: &str) -> Result<T> {
-    parsed.ok_or_else(|| Error(format!("type conversion error from '{}' to '{to}'", from.kind())))
+/// Turns a failed conversion into a CEL type conversion error.
+fn converted_or_error<T>(parsed: Option<T>, from: &Val, to: &str) -> Result<T> {
+    parsed.ok_or_else(|| {
+        Error(format!("type conversion error from '{}' to '{to}'", from.type_name()))
+    })
 }
 
-fn free(name: &str, args: &[Val]) -> Result<Val> {
+fn call_global(name: &str, args: &[Val]) -> Result<Val> {
     let [first, rest @ ..] = args else { return Ok(Val::Optional(None)) };
+
     #[allow(clippy::cast_possible_truncation)] // bounds are checked
-    let whole = |n: &f64| Some(n.trunc()).filter(|n| n.abs() < 9.2e18).map(|n| n as i128);
+    let truncate = |n: &f64| Some(n.trunc()).filter(|n| n.abs() < 9.2e18).map(|n| n as i128);
     match (name, first) {
         ("dyn", _) => Ok(first.clone()),
         ("optional.of", _) => Ok(Val::Optional(Some(Arc::new(first.clone())))),
         ("optional.ofNonZeroValue", _) => {
             let is_zero = match first {
-                Val::Text(_) | Val::Bytes(_) | Val::List(_) => first.size() == 0,
-                Val::Map(map) => map.of.is_empty(),
-                _ => matches!(first, Val::Null | Val::Bool(false)) || first.double() == Some(0.0),
+                Val::String(_) | Val::Bytes(_) | Val::List(_) => first.size() == 0,
+                Val::Map(map) => map.entries.is_empty(),
+                _ => {
+                    matches!(first, Val::Null | Val::Bool(false)) || first.as_double() == Some(0.0)
+                }
             };
             Ok(Val::Optional((!is_zero).then(|| first.clone().into())))
         }
         ("lists.range", Val::Int(n)) => Ok(Val::List((0..*n).map(Val::Int).collect())),
         ("int" | "uint", _) => {
             let n = match first {
-                Val::Double(n) => whole(n),
-                Val::Text(text) => text.parse().ok(),
-                _ => first.whole(),
+                Val::Double(n) => truncate(n),
+                Val::String(text) => text.parse().ok(),
+                _ => first.as_integer(),
             };
+
             if name == "int" {
-                number(n.and_then(|n| i64::try_from(n).ok()), first, "int").map(Val::Int)
+                converted_or_error(n.and_then(|n| i64::try_from(n).ok()), first, "int")
+                    .map(Val::Int)
             } else {
-                number(n.and_then(|n| u64::try_from(n).ok()), first, "uint").map(Val::Uint)
+                converted_or_error(n.and_then(|n| u64::try_from(n).ok()), first, "uint")
+                    .map(Val::Uint)
             }
         }
-        ("double", Val::Text(text)) => number(text.parse().ok(), first, "double").map(Val::Double),
-        ("double", _) => number(first.double(), first, "double").map(Val::Double),
-        ("bool", Val::Bool(_)) | ("string", Val::Text(_)) | ("bytes", Val::Bytes(_)) => {
+        ("double", Val::String(text)) => {
+            converted_or_error(text.parse().ok(), first, "double").map(Val::Double)
+        }
+        ("double", _) => converted_or_error(first.as_double(), first, "double").map(Val::Double),
+        ("bool", Val::Bool(_)) | ("string", Val::String(_)) | ("bytes", Val::Bytes(_)) => {
             Ok(first.clone())
         }
-        ("bool", Val::Text(text)) => {
-            let read = match &**text {
+        ("bool", Val::String(text)) => {
+            let parsed = match &**text {
                 "true" | "TRUE" | "True" | "t" | "T" | "1" => Some(true),
                 "false" | "FALSE" | "False" | "f" | "F" | "0" => Some(false),
                 _ => None,
             };
-            number(read, first, "bool").map(Val::Bool)
+            converted_or_error(parsed, first, "bool").map(Val::Bool)
         }
-        ("jsonpatch.escapeKey", Val::Text(text)) => {
+        ("jsonpatch.escapeKey", Val::String(text)) => {
             Ok(Val::text(&text.replace('~', "~0").replace('/', "~1")))
         }
-        ("bytes", Val::Text(text)) => Ok(Val::Bytes(text.as_bytes().into())),
+        ("bytes", Val::String(text)) => Ok(Val::Bytes(text.as_bytes().into())),
         ("string", Val::Bytes(bytes)) => {
-            number(std::str::from_utf8(bytes).ok(), first, "string").map(Val::text)
+            converted_or_error(std::str::from_utf8(bytes).ok(), first, "string").map(Val::text)
         }
         ("string", Val::Bool(b)) => Ok(Val::text(&b.to_string())),
         ("string", Val::Double(n)) => Ok(Val::text(&n.to_string())),
         ("string", Val::Quantity(q)) => Ok(Val::text(&q.to_string())),
         ("string", Val::Version(v)) => Ok(Val::text(&v.to_string())),
-        ("string", _) => number(first.whole(), first, "string").map(|n| Val::text(&n.to_string())),
-        ("matches", Val::Text(text)) => of_text("matches", text, rest),
-        ("quantity", Val::Text(text)) => {
+        ("string", _) => converted_or_error(first.as_integer(), first, "string")
+            .map(|n| Val::text(&n.to_string())),
+        ("matches", Val::String(text)) => call_string_method("matches", text, rest),
+        ("quantity", Val::String(text)) => {
             Quantity::parse(text).map(Val::Quantity).map_err(|e| Error(e.to_owned()))
         }
-        ("isQuantity", Val::Text(text)) => Ok(Val::Bool(Quantity::parse(text).is_ok())),
-        ("semver" | "isSemver", Val::Text(text)) => {
-            let normal = matches!(rest, [Val::Bool(true)]);
-            let version = Version::parse(&if normal { normalized(text) } else { text.to_string() });
+        ("isQuantity", Val::String(text)) => Ok(Val::Bool(Quantity::parse(text).is_ok())),
+        ("semver" | "isSemver", Val::String(text)) => {
+            let normalize = matches!(rest, [Val::Bool(true)]);
+            let version =
+                Version::parse(&if normalize { normalize_semver(text) } else { text.to_string() });
+
             if name == "isSemver" {
                 return Ok(Val::Bool(version.is_ok()));
             }
+
             version.map(|v| Val::Version(Arc::new(v))).map_err(|e| Error(e.to_string()))
         }
         _ => no_overload(),
     }
 }
 
-/// `v1.02` as `1.2.0`.
-fn normalized(text: &str) -> String {
+/// Normalizes a version for `semver(s, true)`: `v1.02` becomes `1.2.0`.
+fn normalize_semver(text: &str) -> String {
     let text = text.strip_prefix('v').unwrap_or(text);
     let end = text.find(['-', '+']).unwrap_or(text.len());
     let (numbers, rest) = text.split_at(end);
+
     let trimmed = |part: &str| match part.trim_start_matches('0') {
         "" if !part.is_empty() => "0".to_owned(),
         part => part.to_owned(),
     };
+
     let mut parts: Vec<String> = numbers.split('.').map(trimmed).collect();
     while parts.len() < 3 {
         parts.push("0".to_owned());
     }
+
     format!("{}{rest}", parts.join("."))
 }
 
-fn of_text(name: &str, text: &Arc<str>, args: &[Val]) -> Result<Val> {
-    let chars = || text.chars().count();
+fn call_string_method(name: &str, text: &Arc<str>, args: &[Val]) -> Result<Val> {
+    let char_count = || text.chars().count();
     match (name, args) {
-        ("size", []) => Ok(count(chars())),
+        ("size", []) => Ok(int_from_usize(char_count())),
         ("lowerAscii", []) => Ok(Val::text(&text.to_ascii_lowercase())),
         ("upperAscii", []) => Ok(Val::text(&text.to_ascii_uppercase())),
         ("trim", []) => Ok(Val::text(text.trim())),
-        ("matches", [Val::Text(other)]) => Ok(Val::Bool(pattern(other)?.is_match(text))),
-        ("find", [Val::Text(other)]) => {
-            Ok(Val::text(pattern(other)?.find(text).map_or("", |found| found.as_str())))
+        ("matches", [Val::String(other)]) => Ok(Val::Bool(compile_regex(other)?.is_match(text))),
+        ("find", [Val::String(other)]) => {
+            Ok(Val::text(compile_regex(other)?.find(text).map_or("", |found| found.as_str())))
         }
-        ("findAll", [Val::Text(other), rest @ ..]) => {
-            let most = match rest {
-                [Val::Int(most)] => usize::try_from(*most).unwrap_or(usize::MAX),
+        ("findAll", [Val::String(other), rest @ ..]) => {
+            let limit = match rest {
+                [Val::Int(limit)] => usize::try_from(*limit).unwrap_or(usize::MAX),
                 _ => usize::MAX,
             };
-            let pattern = pattern(other)?;
+
+            let pattern = compile_regex(other)?;
             Ok(Val::List(
-                pattern.find_iter(text).take(most).map(|f| Val::text(f.as_str())).collect(),
+                pattern.find_iter(text).take(limit).map(|f| Val::text(f.as_str())).collect(),
             ))
         }
-        ("startsWith", [Val::Text(other)]) => Ok(Val::Bool(text.starts_with(&**other))),
-        ("endsWith", [Val::Text(other)]) => Ok(Val::Bool(text.ends_with(&**other))),
-        ("contains", [Val::Text(other)]) => Ok(Val::Bool(text.contains(&**other))),
-        ("indexOf" | "lastIndexOf", [Val::Text(other)]) => {
+        ("startsWith", [Val::String(other)]) => Ok(Val::Bool(text.starts_with(&**other))),
+        ("endsWith", [Val::String(other)]) => Ok(Val::Bool(text.ends_with(&**other))),
+        ("contains", [Val::String(other)]) => Ok(Val::Bool(text.contains(&**other))),
+        ("indexOf" | "lastIndexOf", [Val::String(other)]) => {
             let found = if name == "indexOf" { text.find(&**other) } else { text.rfind(&**other) };
-            Ok(found.map_or(Val::Int(-1), |at| count(text[..at].chars().count())))
+            Ok(found.map_or(Val::Int(-1), |index| int_from_usize(text[..index].chars().count())))
         }
-        ("replace", [Val::Text(from), Val::Text(to)]) => Ok(Val::text(&text.replace(&**from, to))),
-        ("replace", [Val::Text(from), Val::Text(to), Val::Int(most)]) => {
-            let most = usize::try_from(*most).unwrap_or(usize::MAX);
-            Ok(Val::text(&text.replacen(&**from, to, most)))
+        ("replace", [Val::String(from), Val::String(to)]) => {
+            Ok(Val::text(&text.replace(&**from, to)))
         }
-        ("split", [Val::Text(by)]) => Ok(Val::List(text.split(&**by).map(Val::text).collect())),
-        ("split", [Val::Text(by), Val::Int(most)]) => {
-            let most = usize::try_from(*most).unwrap_or(usize::MAX);
-            Ok(Val::List(text.splitn(most, &**by).map(Val::text).collect()))
+        ("replace", [Val::String(from), Val::String(to), Val::Int(limit)]) => {
+            let limit = usize::try_from(*limit).unwrap_or(usize::MAX);
+            Ok(Val::text(&text.replacen(&**from, to, limit)))
         }
-        ("charAt", [Val::Int(at)]) => match usize::try_from(*at) {
-            Ok(at) if at <= chars() => {
-                Ok(Val::text(&text.chars().skip(at).take(1).collect::<String>()))
+        ("split", [Val::String(separator)]) => {
+            Ok(Val::List(text.split(&**separator).map(Val::text).collect()))
+        }
+        ("split", [Val::String(separator), Val::Int(limit)]) => {
+            let limit = usize::try_from(*limit).unwrap_or(usize::MAX);
+            Ok(Val::List(text.splitn(limit, &**separator).map(Val::text).collect()))
+        }
+        ("charAt", [Val::Int(index)]) => match usize::try_from(*index) {
+            Ok(index) if index <= char_count() => {
+                Ok(Val::text(&text.chars().skip(index).take(1).collect::<String>()))
             }
-            _ => fail(format!("index out of range: {at}")),
+            _ => fail(format!("index out of range: {index}")),
         },
         ("substring", [Val::Int(from), rest @ ..]) => {
             let to = match rest {
                 [Val::Int(to)] => usize::try_from(*to).ok(),
-                [] => Some(chars()),
+                [] => Some(char_count()),
                 _ => return no_overload(),
             };
+
             match (usize::try_from(*from), to) {
-                (Ok(from), Some(to)) if from <= to && to <= chars() => {
+                (Ok(from), Some(to)) if from <= to && to <= char_count() => {
                     let part: String = text.chars().skip(from).take(to - from).collect();
                     Ok(Val::text(&part))
                 }
@@ -360,67 +403,71 @@ fn of_text(name: &str, text: &Arc<str>, args: &[Val]) -> Result<Val> {
     }
 }
 
-fn of_list(name: &str, list: &[Val], args: &[Val]) -> Result<Val> {
-    let best = |wanted: Ordering| {
+fn call_list_method(name: &str, list: &[Val], args: &[Val]) -> Result<Val> {
+    let extremum = |direction: Ordering| {
         let mut items = list.iter();
         let first = items.next().cloned();
         let first = first.ok_or_else(|| Error(format!("{name} called on empty list")))?;
-        items.try_fold(first, |best, val| {
-            Ok(if order(val, &best)? == wanted { val.clone() } else { best })
+        items.try_fold(first, |extremum, val| {
+            Ok(if compare_values(val, &extremum)? == direction { val.clone() } else { extremum })
         })
     };
+
     match (name, args) {
-        ("size", []) => Ok(count(list.len())),
+        ("size", []) => Ok(int_from_usize(list.len())),
         ("first", []) => Ok(Val::Optional(list.first().cloned().map(Arc::new))),
         ("last", []) => Ok(Val::Optional(list.last().cloned().map(Arc::new))),
-        ("sort", []) => sorted(list.iter().map(|val| (val.clone(), val.clone())).collect()),
+        ("sort", []) => sort_by_keys(list.iter().map(|val| (val.clone(), val.clone())).collect()),
         ("reverse", []) => Ok(Val::List(list.iter().rev().cloned().collect())),
         ("slice", [Val::Int(from), Val::Int(to)]) => {
-            let ends = usize::try_from(*from).ok().zip(usize::try_from(*to).ok());
-            match ends.and_then(|(from, to)| list.get(from..to)) {
+            let bounds = usize::try_from(*from).ok().zip(usize::try_from(*to).ok());
+            match bounds.and_then(|(from, to)| list.get(from..to)) {
                 Some(part) => Ok(Val::List(part.iter().cloned().collect())),
                 None => fail(format!("cannot slice({from}, {to}), list is length {}", list.len())),
             }
         }
-        ("min", []) => best(Ordering::Less),
-        ("max", []) => best(Ordering::Greater),
+        ("min", []) => extremum(Ordering::Less),
+        ("max", []) => extremum(Ordering::Greater),
         ("sum", []) => match list.first() {
             Some(Val::Double(_)) => {
-                let sum: Option<f64> = list.iter().map(Val::double).sum();
+                let sum: Option<f64> = list.iter().map(Val::as_double).sum();
                 sum.map_or_else(no_overload, |sum| Ok(Val::Double(sum)))
             }
             _ => {
-                let sum: Option<i128> = list.iter().map(Val::whole).sum();
+                let sum: Option<i128> = list.iter().map(Val::as_integer).sum();
                 let sum = sum.map_or_else(no_overload, Ok)?;
                 i64::try_from(sum).map(Val::Int).or_else(|_| fail("integer overflow"))
             }
         },
         ("isSorted", []) => {
             for pair in list.windows(2) {
-                if order(&pair[0], &pair[1])? == Ordering::Greater {
+                if compare_values(&pair[0], &pair[1])? == Ordering::Greater {
                     return Ok(Val::Bool(false));
                 }
             }
+
             Ok(Val::Bool(true))
         }
         ("join", _) => {
-            let by = match args {
-                [Val::Text(by)] => &**by,
+            let separator = match args {
+                [Val::String(separator)] => &**separator,
                 [] => "",
                 _ => return no_overload(),
             };
+
             let text = |val: &Val| match val {
-                Val::Text(text) => Ok(text.to_string()),
+                Val::String(text) => Ok(text.to_string()),
                 _ => no_overload(),
             };
+
             let parts = list.iter().map(text).collect::<Result<Vec<_>>>()?;
-            Ok(Val::text(&parts.join(by)))
+            Ok(Val::text(&parts.join(separator)))
         }
         _ => no_overload(),
     }
 }
 
-fn of_optional(name: &str, val: Option<&Arc<Val>>, args: &[Val]) -> Result<Val> {
+fn call_optional_method(name: &str, val: Option<&Arc<Val>>, args: &[Val]) -> Result<Val> {
     match (name, val, args) {
         ("hasValue", _, []) => Ok(Val::Bool(val.is_some())),
         ("value", Some(val), []) | ("orValue", Some(val), [_]) => Ok(Val::clone(val)),
@@ -431,10 +478,10 @@ fn of_optional(name: &str, val: Option<&Arc<Val>>, args: &[Val]) -> Result<Val> 
     }
 }
 
-fn of_quantity(name: &str, on: &Val, args: &[Val]) -> Result<Val> {
-    let Val::Quantity(own) = on else { return no_overload() };
+fn call_quantity_method(name: &str, receiver: &Val, args: &[Val]) -> Result<Val> {
+    let Val::Quantity(quantity) = receiver else { return no_overload() };
     match (name, args) {
-        ("sign", []) => Ok(Val::Int(match (own.is_zero(), own.is_negative()) {
+        ("sign", []) => Ok(Val::Int(match (quantity.is_zero(), quantity.is_negative()) {
             (true, _) => 0,
             (false, negative) => {
                 if negative {
@@ -444,17 +491,18 @@ fn of_quantity(name: &str, on: &Val, args: &[Val]) -> Result<Val> {
                 }
             }
         })),
-        ("isInteger", []) => Ok(Val::Bool(own.is_whole())),
-        ("asInteger", []) if own.is_whole() => Ok(Val::Int(own.value())),
+        ("isInteger", []) => Ok(Val::Bool(quantity.is_integer())),
+        ("asInteger", []) if quantity.is_integer() => Ok(Val::Int(quantity.value())),
         ("asInteger", []) => fail("cannot convert value to integer"),
-        ("asApproximateFloat", []) => Ok(Val::Double(own.as_f64())),
+        ("asApproximateFloat", []) => Ok(Val::Double(quantity.as_f64())),
         ("add" | "sub", [other]) => {
             let other = match other {
                 Val::Quantity(other) => *other,
                 Val::Int(n) => Quantity::parse(&n.to_string()).map_err(|e| Error(e.to_owned()))?,
                 _ => return no_overload(),
             };
-            let result = if name == "add" { own.plus(other) } else { own.minus(other) };
+
+            let result = if name == "add" { quantity.plus(other) } else { quantity.minus(other) };
             Ok(Val::Quantity(result))
         }
         _ => no_overload(),

@@ -1,11 +1,15 @@
-//! The Common Expression Language, as far as Kubernetes' selectors of devices use it: compiled once, asked often.
+//! The Common Expression Language (CEL), as used by CRD validation rules, admission policies and
+//! DRA device selectors.
 //!
-//! Specified by <https://github.com/google/cel-spec>, with the libraries of
-//! <https://kubernetes.io/docs/reference/using-api/cel/> for strings, lists, quantities and versions. An expression is
-//! checked for the names and functions it uses when it is read; [`Program::type_of`] also says what can never fit.
+//! Implements <https://github.com/google/cel-spec> with the Kubernetes libraries described at
+//! <https://kubernetes.io/docs/reference/using-api/cel/>.
+//!
+//! `Program::compile` parses an expression and checks its variable and function names,
+//! `Program::type_of` type-checks it, and `Program::run` evaluates it. Compile once and evaluate
+//! many times.
 //!
 //! ```
-//! use api::cel::{Program, Val};
+//! use cel::{Program, Val};
 //! let program = Program::compile("size >= 2 && name.startsWith('a')", &["size", "name"]).unwrap();
 //! assert_eq!(program.run(&[("size", Val::Int(3)), ("name", Val::text("abc"))]), Ok(Val::Bool(true)));
 //! ```
@@ -35,9 +39,9 @@ mod parser;
 pub mod re2;
 
 pub use checker::Type;
-pub use library::authz::{Authorizer, Judge, Question};
+pub use library::authz::{AuthorizeFn, Authorizer, AuthzCheck};
 
-/// What an expression works with.
+/// A CEL runtime value. Corresponds to `ref.Val` in cel-go.
 #[derive(Clone, Debug)]
 pub enum Val {
     /// `null`.
@@ -48,242 +52,260 @@ pub enum Val {
     Int(i64),
     /// An unsigned integer, `1u`.
     Uint(u64),
-    /// Any other number.
+    /// A double-precision floating-point number.
     Double(f64),
     /// A string.
-    Text(Arc<str>),
+    String(Arc<str>),
     /// Bytes, `b'…'`.
     Bytes(Arc<[u8]>),
     /// A list.
-    List(Items),
+    List(ListValue),
     /// A map or an object.
-    Map(Arc<Entries>),
-    /// Something that may be missing, as `a.?b` gives it.
+    Map(Arc<MapValue>),
+    /// An optional value, as produced by `a.?b`.
     Optional(Option<Arc<Val>>),
-    /// An amount of a resource.
+    /// A Kubernetes resource quantity.
     Quantity(Quantity),
     /// A semantic version.
     Version(Arc<Version>),
-    /// A moment.
-    Time(Timestamp),
-    /// A length of time.
+    /// A timestamp.
+    Timestamp(Timestamp),
+    /// A duration.
     Duration(SignedDuration),
-    /// An address.
+    /// An IP address.
     Ip(IpAddr),
-    /// A network: an address in it, and how many bits all its addresses share.
-    Net(IpAddr, u8),
+    /// A CIDR: the address and the prefix length.
+    Cidr(IpAddr, u8),
     /// A URL.
     Url(Arc<library::Url>),
-    /// A format that texts may have, as `dns1123Label`.
+    /// A named string format, such as `dns1123Label`.
     Format(&'static str),
-    /// What `type()` says.
+    /// A type, as returned by `type()`.
     Type(&'static str),
-    /// Whom policies ask who may do what.
+    /// The `authorizer` variable of admission policies, or a check being built from it.
     Authorizer(Arc<Authorizer>),
-    /// What he answers: whether, and why.
+    /// An authorization decision: whether the request is allowed, and the reason.
     Decision(bool, Arc<str>),
 }
 
 /// The items of a list.
 #[derive(Clone, Debug)]
-pub struct Items {
-    of: Arc<[Val]>,
-    /// No item is there twice, and the same in another order are the same list.
+pub struct ListValue {
+    items: Arc<[Val]>,
+    /// Whether the list has set semantics: items are unique, and equality ignores their order.
     pub unordered: bool,
 }
 
-impl std::ops::Deref for Items {
+impl std::ops::Deref for ListValue {
     type Target = [Val];
 
     fn deref(&self) -> &[Val] {
-        &self.of
+        &self.items
     }
 }
 
-impl FromIterator<Val> for Items {
+impl FromIterator<Val> for ListValue {
     fn from_iter<I: IntoIterator<Item = Val>>(items: I) -> Self {
-        Self { of: items.into_iter().collect(), unordered: false }
+        Self { items: items.into_iter().collect(), unordered: false }
     }
 }
 
-impl From<Vec<Val>> for Items {
+impl From<Vec<Val>> for ListValue {
     fn from(items: Vec<Val>) -> Self {
-        Self { of: items.into(), unordered: false }
+        Self { items: items.into(), unordered: false }
     }
 }
 
 /// The entries of a map.
 #[derive(Clone, Debug, Default)]
-pub struct Entries {
-    of: BTreeMap<Key, Val>,
-    /// What is not there is an empty map, not an error.
-    open: bool,
+pub struct MapValue {
+    entries: BTreeMap<MapKey, Val>,
+    /// Whether a missing key yields an empty map instead of an error.
+    default_to_empty: bool,
 }
 
-/// What a map is asked by.
+/// A map key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Key {
+pub enum MapKey {
     /// `true` or `false`.
     Bool(bool),
-    /// A whole number, signed or not.
+    /// A signed or unsigned integer.
     Int(i128),
     /// A string.
-    Text(Arc<str>),
+    String(Arc<str>),
 }
 
-/// Why an expression can't be used, or has no value.
+/// A compilation or evaluation error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Error(pub String);
 
 type Result<T> = std::result::Result<T, Error>;
 
-fn fail<T>(why: impl Into<String>) -> Result<T> {
-    Err(Error(why.into()))
+fn fail<T>(message: impl Into<String>) -> Result<T> {
+    Err(Error(message.into()))
 }
 
-/// An expression that was read.
+/// A compiled expression.
 #[derive(Debug)]
 pub struct Program(parser::Expr);
 
-/// An expression that is kept, or why it is none.
-pub type Read = Arc<Result<Program>>;
+/// A shared compilation result from the program cache.
+pub type CachedProgram = Arc<Result<Program>>;
 
-/// The most parts and characters that become an object: more than the largest that is stored.
-const VALUE_SIZE_MAX: usize = 2 << 20;
-/// Expressions that are kept; beyond, all are read anew.
-const PROGRAMS_MAX: usize = 4096;
-static PROGRAMS: LazyLock<Mutex<HashMap<String, Read>>> = LazyLock::new(Mutex::default);
+/// Maximum number of nodes plus bytes in a value converted to JSON. Exceeds the largest storable
+/// object.
+const MAX_JSON_SIZE: usize = 2 << 20;
 
-/// Whether a name is a word of the language.
-pub fn is_word(name: &str) -> bool {
+/// Capacity of the program cache. The cache is cleared when it is full.
+const PROGRAM_CACHE_CAPACITY: usize = 4096;
+static PROGRAM_CACHE: LazyLock<Mutex<HashMap<String, CachedProgram>>> =
+    LazyLock::new(Mutex::default);
+
+/// Returns whether `name` is a CEL keyword or reserved word.
+pub fn is_reserved_word(name: &str) -> bool {
     ["true", "false", "null", "in"].contains(&name) || parser::RESERVED.contains(&name)
 }
 
-/// An expression that may use these variables, read once for as long as it is asked for.
-pub fn read(text: &str, variables: &'static [&'static str]) -> Read {
+/// Compiles an expression that may use `variables`, or returns the cached result.
+pub fn compile_cached(text: &str, variables: &'static [&'static str]) -> CachedProgram {
     let key = format!("{} {text}", variables.join(","));
-    let mut programs = PROGRAMS.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Some(known) = programs.get(&key) {
-        return known.clone();
+    let mut programs = PROGRAM_CACHE.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some(cached) = programs.get(&key) {
+        return cached.clone();
     }
-    if programs.len() >= PROGRAMS_MAX {
+    if programs.len() >= PROGRAM_CACHE_CAPACITY {
         programs.clear();
     }
-    let read: Read = Arc::new(Program::compile(text, variables));
-    programs.insert(key, read.clone());
-    read
+
+    let compiled: CachedProgram = Arc::new(Program::compile(text, variables));
+    programs.insert(key, compiled.clone());
+    compiled
 }
 
 impl Program {
-    /// Reads an expression that may use these variables.
+    /// Compiles an expression that may use `variables`.
     ///
     /// # Errors
-    /// Says where it is no expression, or which name or function is unknown.
+    ///
+    /// Fails on a syntax error, or on an undeclared variable or function.
     pub fn compile(text: &str, variables: &[&str]) -> Result<Self> {
         parser::parse(text, variables).map(Self)
     }
 
-    /// The value of the expression with these variables.
+    /// Evaluates the expression with the given variable bindings.
     ///
     /// # Errors
-    /// When operators or functions do not fit their values, something is missing, or it takes too many steps.
+    ///
+    /// Fails if no overload matches, a key is missing, or the cost limit is exceeded.
     pub fn run(&self, variables: &[(&str, Val)]) -> Result<Val> {
-        eval::run(&self.0, variables)
+        eval::evaluate(&self.0, variables)
     }
 }
 
 impl Val {
-    /// A string.
+    /// Creates a string value.
     #[must_use]
     pub fn text(text: &str) -> Self {
-        Self::Text(text.into())
+        Self::String(text.into())
     }
 
-    /// A text of an OpenAPI format as expressions see it: a moment, a length of time, or the text.
+    /// Converts a string with an OpenAPI `format` to a timestamp or duration. Any other string
+    /// stays a string.
     #[must_use]
-    pub fn formatted(text: &str, format: &str) -> Self {
-        let found = match format {
-            "date-time" => apimachinery::time::parse(text).map(Self::Time),
-            "date" => apimachinery::time::parse(&format!("{text}T00:00:00Z")).map(Self::Time),
-            "duration" => library::duration(text).map(Self::Duration),
+    pub fn from_formatted_string(text: &str, format: &str) -> Self {
+        let parsed = match format {
+            "date-time" => apimachinery::time::parse(text).map(Self::Timestamp),
+            "date" => apimachinery::time::parse(&format!("{text}T00:00:00Z")).map(Self::Timestamp),
+            "duration" => library::parse_duration(text).map(Self::Duration),
             _ => None,
         };
-        found.unwrap_or_else(|| Self::text(text))
+        parsed.unwrap_or_else(|| Self::text(text))
     }
 
-    /// A semantic version; `None` for what is none.
+    /// Parses a semantic version. Returns `None` if it is invalid.
     #[must_use]
-    pub fn version(text: &str) -> Option<Self> {
+    pub fn parse_version(text: &str) -> Option<Self> {
         Version::parse(text).ok().map(|version| Self::Version(Arc::new(version)))
     }
 
-    /// A map; `open` if what is not there is an empty map.
+    /// Creates a map. If `default_to_empty` is set, a missing key yields an empty map.
     #[must_use]
-    pub fn map(entries: impl IntoIterator<Item = (String, Val)>, open: bool) -> Self {
-        let of = entries.into_iter().map(|(key, val)| (Key::Text(key.into()), val)).collect();
-        Self::Map(Arc::new(Entries { of, open }))
+    pub fn map(entries: impl IntoIterator<Item = (String, Val)>, default_to_empty: bool) -> Self {
+        let by_key =
+            entries.into_iter().map(|(key, val)| (MapKey::String(key.into()), val)).collect();
+        Self::Map(Arc::new(MapValue { entries: by_key, default_to_empty }))
     }
 
-    /// The same as an object's value.
+    /// Converts the value to JSON.
     ///
     /// # Errors
-    /// When a map has other keys than strings, something is not there, or it is larger than any object.
-    pub fn value(&self) -> Result<Value> {
-        self.written(&mut { VALUE_SIZE_MAX })
+    ///
+    /// Fails on a non-string map key, an empty optional, or a result larger than any storable
+    /// object.
+    pub fn to_json(&self) -> Result<Value> {
+        self.to_json_bounded(&mut { MAX_JSON_SIZE })
     }
 
-    /// `left` is how much may still be written: parts of a value may be used again and again.
-    fn written(&self, left: &mut usize) -> Result<Value> {
-        match left.checked_sub(1 + self.size()) {
-            Some(rest) => *left = rest,
+    /// Converts to JSON within the `remaining` size budget. Values can share subtrees, so the
+    /// output may be far larger than the input.
+    fn to_json_bounded(&self, remaining: &mut usize) -> Result<Value> {
+        match remaining.checked_sub(1 + self.size()) {
+            Some(rest) => *remaining = rest,
             None => return fail("the value is too large"),
         }
+
         Ok(match self {
             Self::Null => Value::Null,
             Self::Bool(b) => Value::Bool(*b),
             Self::Int(n) => Value::Int(*n),
             Self::Uint(n) => Value::Int(i64::try_from(*n).or_else(|_| fail("integer overflow"))?),
             Self::Double(n) => Value::Float(*n),
-            Self::Text(text) => Value::from(&**text),
+            Self::String(text) => Value::from(&**text),
             Self::Bytes(bytes) => Value::from(STANDARD.encode(bytes)),
-            Self::List(items) => {
-                Value::Array(items.iter().map(|item| item.written(left)).collect::<Result<_>>()?)
-            }
+            Self::List(items) => Value::Array(
+                items.iter().map(|item| item.to_json_bounded(remaining)).collect::<Result<_>>()?,
+            ),
             Self::Map(map) => {
-                let entry = |(key, val): (&Key, &Self)| match key {
-                    Key::Text(key) => Ok((key.to_string(), val.written(left)?)),
+                let entry = |(key, val): (&MapKey, &Self)| match key {
+                    MapKey::String(key) => Ok((key.to_string(), val.to_json_bounded(remaining)?)),
                     _ => fail("keys of objects are strings"),
                 };
+
                 Value::Object(
-                    map.of.iter().map(entry).collect::<Result<Vec<_>>>()?.into_iter().collect(),
+                    map.entries
+                        .iter()
+                        .map(entry)
+                        .collect::<Result<Vec<_>>>()?
+                        .into_iter()
+                        .collect(),
                 )
             }
-            Self::Optional(Some(val)) => val.written(left)?,
+            Self::Optional(Some(val)) => val.to_json_bounded(remaining)?,
             Self::Optional(None) => return fail("optional.none() dereference"),
-            other => Value::from(library::shown(other)),
+            other => Value::from(library::format_value(other)),
         })
     }
 
-    /// What `type()` says of it, and errors do.
-    fn kind(&self) -> &'static str {
+    /// Returns the type name used by `type()` and in error messages.
+    fn type_name(&self) -> &'static str {
         match self {
             Self::Null => "null_type",
             Self::Bool(_) => "bool",
             Self::Int(_) => "int",
             Self::Uint(_) => "uint",
             Self::Double(_) => "double",
-            Self::Text(_) => "string",
+            Self::String(_) => "string",
             Self::Bytes(_) => "bytes",
             Self::List(_) => "list",
             Self::Map(_) => "map",
             Self::Optional(_) => "optional_type",
             Self::Quantity(_) => "kubernetes.Quantity",
             Self::Version(_) => "kubernetes.Semver",
-            Self::Time(_) => "google.protobuf.Timestamp",
+            Self::Timestamp(_) => "google.protobuf.Timestamp",
             Self::Duration(_) => "google.protobuf.Duration",
             Self::Ip(_) => "net.IP",
-            Self::Net(..) => "net.CIDR",
+            Self::Cidr(..) => "net.CIDR",
             Self::Url(_) => "kubernetes.URL",
             Self::Format(_) => "kubernetes.NamedFormat",
             Self::Type(_) => "type",
@@ -292,39 +314,39 @@ impl Val {
         }
     }
 
-    /// How it compares with another; `None` where the two have no order.
-    fn order(&self, other: &Self) -> Option<Ordering> {
+    /// Compares two values. Returns `None` if they are not comparable.
+    fn compare(&self, other: &Self) -> Option<Ordering> {
         Some(match (self, other) {
             (Self::Bool(a), Self::Bool(b)) => a.cmp(b),
-            (Self::Text(a), Self::Text(b)) => a.cmp(b),
+            (Self::String(a), Self::String(b)) => a.cmp(b),
             (Self::Bytes(a), Self::Bytes(b)) => a.cmp(b),
             (Self::Quantity(a), Self::Quantity(b)) => a.cmp(b),
             (Self::Version(a), Self::Version(b)) => a.cmp_precedence(b),
-            (Self::Time(a), Self::Time(b)) => a.cmp(b),
+            (Self::Timestamp(a), Self::Timestamp(b)) => a.cmp(b),
             (Self::Duration(a), Self::Duration(b)) => a.cmp(b),
             (Self::Ip(a), Self::Ip(b)) => a.cmp(b),
-            (Self::Net(a, n), Self::Net(b, m)) => (a, n).cmp(&(b, m)),
+            (Self::Cidr(a, n), Self::Cidr(b, m)) => (a, n).cmp(&(b, m)),
             (Self::Type(a), Self::Type(b)) | (Self::Format(a), Self::Format(b)) => a.cmp(b),
             (Self::Url(a), Self::Url(b)) => return (a == b).then_some(Ordering::Equal),
             (Self::Double(_), _) | (_, Self::Double(_)) => {
-                return self.double()?.partial_cmp(&other.double()?);
+                return self.as_double()?.partial_cmp(&other.as_double()?);
             }
-            _ => self.whole()?.cmp(&other.whole()?),
+            _ => self.as_integer()?.cmp(&other.as_integer()?),
         })
     }
 
-    /// Characters, bytes or items; nothing for what is of one size.
+    /// Returns the number of bytes or items, or 0 for a fixed-size value.
     fn size(&self) -> usize {
         match self {
-            Self::Text(text) => text.len(),
+            Self::String(text) => text.len(),
             Self::Bytes(bytes) => bytes.len(),
             Self::List(list) => list.len(),
-            Self::Map(map) => map.of.len(),
+            Self::Map(map) => map.entries.len(),
             _ => 0,
         }
     }
 
-    fn whole(&self) -> Option<i128> {
+    fn as_integer(&self) -> Option<i128> {
         match self {
             Self::Int(n) => Some((*n).into()),
             Self::Uint(n) => Some((*n).into()),
@@ -332,21 +354,21 @@ impl Val {
         }
     }
 
-    #[allow(clippy::cast_precision_loss)] // as the language compares numbers of two kinds
-    fn double(&self) -> Option<f64> {
+    #[allow(clippy::cast_precision_loss)] // CEL compares mixed numeric types as doubles.
+    fn as_double(&self) -> Option<f64> {
         match self {
             Self::Double(n) => Some(*n),
-            _ => self.whole().map(|n| n as f64),
+            _ => self.as_integer().map(|n| n as f64),
         }
     }
 
-    fn key(&self) -> Result<Key> {
+    fn to_map_key(&self) -> Result<MapKey> {
         match self {
-            Self::Bool(b) => Ok(Key::Bool(*b)),
-            Self::Text(text) => Ok(Key::Text(text.clone())),
-            _ => match self.whole() {
-                Some(n) => Ok(Key::Int(n)),
-                None => fail(format!("unsupported key type: {}", self.kind())),
+            Self::Bool(b) => Ok(MapKey::Bool(*b)),
+            Self::String(text) => Ok(MapKey::String(text.clone())),
+            _ => match self.as_integer() {
+                Some(n) => Ok(MapKey::Int(n)),
+                None => fail(format!("unsupported key type: {}", self.type_name())),
             },
         }
     }
@@ -354,7 +376,7 @@ impl Val {
 
 impl PartialEq for Val {
     fn eq(&self, other: &Self) -> bool {
-        eval::same(self, other)
+        eval::values_equal(self, other)
     }
 }
 
@@ -367,7 +389,7 @@ impl From<&Value> for Val {
             Value::Float(n) => Self::Double(*n),
             Value::Str(text) => Self::text(text),
             Value::Array(items) => Self::List(items.iter().map(Self::from).collect()),
-            Value::Unread(_) => value.opened().into(),
+            Value::Raw(_) => value.parsed().into(),
             Value::Object(map) => {
                 Self::map(map.iter().map(|(key, value)| (key.to_owned(), value.into())), false)
             }
@@ -375,8 +397,8 @@ impl From<&Value> for Val {
     }
 }
 
-impl Key {
-    fn val(&self) -> Val {
+impl MapKey {
+    fn to_val(&self) -> Val {
         match self {
             Self::Bool(b) => Val::Bool(*b),
             Self::Int(n) => match (i64::try_from(*n), u64::try_from(*n)) {
@@ -384,17 +406,17 @@ impl Key {
                 (_, Ok(n)) => Val::Uint(n),
                 _ => Val::Null,
             },
-            Self::Text(text) => Val::Text(text.clone()),
+            Self::String(text) => Val::String(text.clone()),
         }
     }
 }
 
-impl fmt::Display for Key {
+impl fmt::Display for MapKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Bool(b) => write!(f, "{b}"),
             Self::Int(n) => write!(f, "{n}"),
-            Self::Text(text) => f.write_str(text),
+            Self::String(text) => f.write_str(text),
         }
     }
 }

@@ -1,4 +1,7 @@
-//! Kubernetes' libraries beyond strings, lists and quantities: times, addresses, URLs, named formats, sets and formatted text.
+//! CEL library functions for timestamps, durations, IP addresses, CIDRs, URLs, named formats, sets
+//! and `string.format`.
+//!
+//! Upstream: `k8s.io/apiserver/pkg/cel/library` and cel-go's `ext` package.
 
 pub mod authz;
 
@@ -8,12 +11,12 @@ use std::sync::Arc;
 use jiff::tz::{Offset, TimeZone};
 use jiff::{SignedDuration, Timestamp};
 
-use crate::eval::{Steps, no_overload};
+use crate::eval::{CostBudget, no_overload};
 use crate::parser::Op;
 use crate::{Error, Result, Val, fail};
 use apimachinery::{names, time};
 
-/// Names, whether they stand behind a value, and the fewest and most arguments.
+/// Function signatures as (name, is a member function, minimum arguments, maximum arguments).
 pub(super) const FUNCTIONS: &[(&str, bool, usize, usize)] = &[
     ("duration", false, 1, 1),
     ("timestamp", false, 1, 1),
@@ -60,33 +63,35 @@ pub(super) const FUNCTIONS: &[(&str, bool, usize, usize)] = &[
     ("sets.intersects", false, 2, 2),
 ];
 
-/// Says what is wrong with a text.
-type Check = fn(&str) -> Vec<String>;
+/// Validates a string and returns the error messages.
+type FormatValidator = fn(&str) -> Vec<String>;
 
-/// What a text of each named format has to be; `format.dns1123Label()` names one as well.
-const FORMATS: [(&str, Check); 12] = [
-    ("dns1123Label", names::dns_label),
-    ("dns1123Subdomain", names::dns_subdomain),
-    ("dns1035Label", names::dns_label_1035),
-    ("dns1123LabelPrefix", |text| names::dns_label(&completed(text))),
-    ("dns1123SubdomainPrefix", |text| names::dns_subdomain(&completed(text))),
-    ("dns1035LabelPrefix", |text| names::dns_label_1035(&completed(text))),
-    ("qualifiedName", names::qualified),
-    ("labelValue", names::label_value),
-    ("uri", |text| fault(url(text).is_none(), "must be a URI")),
-    ("uuid", |text| fault(!is_uuid(text), "does not match the UUID pattern")),
-    ("date", |text| fault(time::parse(&format!("{text}T00:00:00Z")).is_none(), "invalid date")),
-    ("datetime", |text| fault(time::parse(text).is_none(), "invalid datetime")),
+/// The named formats and their validators. Each is also available as a function, such as
+/// `format.dns1123Label()`.
+const FORMATS: [(&str, FormatValidator); 12] = [
+    ("dns1123Label", names::validate_dns_label),
+    ("dns1123Subdomain", names::validate_dns_subdomain),
+    ("dns1035Label", names::validate_dns1035_label),
+    ("dns1123LabelPrefix", |text| names::validate_dns_label(&mask_trailing_dash(text))),
+    ("dns1123SubdomainPrefix", |text| names::validate_dns_subdomain(&mask_trailing_dash(text))),
+    ("dns1035LabelPrefix", |text| names::validate_dns1035_label(&mask_trailing_dash(text))),
+    ("qualifiedName", names::validate_qualified_name),
+    ("labelValue", names::validate_label_value),
+    ("uri", |text| error_if(parse_url(text).is_none(), "must be a URI")),
+    ("uuid", |text| error_if(!is_uuid(text), "does not match the UUID pattern")),
+    ("date", |text| error_if(time::parse(&format!("{text}T00:00:00Z")).is_none(), "invalid date")),
+    ("datetime", |text| error_if(time::parse(text).is_none(), "invalid datetime")),
 ];
 
-/// The beginning of a name may end with a dash.
-fn completed(prefix: &str) -> String {
+/// Replaces a trailing dash, which is allowed in a `generateName` prefix, so that the prefix
+/// validates as a name.
+fn mask_trailing_dash(prefix: &str) -> String {
     let front = prefix.strip_suffix('-').filter(|front| !front.is_empty());
     front.map_or_else(|| prefix.to_owned(), |front| format!("{front}a"))
 }
 
-fn fault(wrong: bool, text: &str) -> Vec<String> {
-    wrong.then(|| text.to_owned()).into_iter().collect()
+fn error_if(invalid: bool, message: &str) -> Vec<String> {
+    invalid.then(|| message.to_owned()).into_iter().collect()
 }
 
 fn is_uuid(text: &str) -> bool {
@@ -98,17 +103,20 @@ fn is_uuid(text: &str) -> bool {
         })
 }
 
-/// Whether `format.name()` names a format.
+/// Returns whether `name` is a format function, such as `format.uuid`.
 pub(super) fn is_format(name: &str) -> bool {
     let name = name.strip_prefix("format.");
-    name.is_some_and(|name| FORMATS.iter().any(|(known, _)| *known == name))
+    name.is_some_and(|name| FORMATS.iter().any(|(format_name, _)| *format_name == name))
 }
 
-fn format_of(name: &str) -> Option<Val> {
-    FORMATS.iter().find(|(known, _)| *known == name).map(|(known, _)| Val::Format(known))
+fn lookup_format(name: &str) -> Option<Val> {
+    FORMATS
+        .iter()
+        .find(|(format_name, _)| *format_name == name)
+        .map(|(format_name, _)| Val::Format(format_name))
 }
 
-/// A URL in its parts.
+/// A parsed URL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Url {
     scheme: String,
@@ -117,31 +125,35 @@ pub struct Url {
     query: String,
 }
 
-/// A URL with a scheme, or a path from the root.
-fn url(text: &str) -> Option<Url> {
-    let valid = |host: &str| {
+/// Parses an absolute URL or an absolute path.
+fn parse_url(text: &str) -> Option<Url> {
+    let is_valid_host = |host: &str| {
         !host.contains([' ', '{', '}', '|', '\\', '^', '`'])
             && !text.contains(|c: char| c.is_ascii_control())
     };
+
     let (front, query) = text.split_once('?').unwrap_or((text, ""));
     let (scheme, rest) = match front.split_once("://") {
         Some((scheme, rest)) => (scheme, rest),
         None if front.starts_with('/') => ("", front),
         None => return None,
     };
-    let lettered =
+
+    let is_valid_scheme =
         |text: &str| text.bytes().all(|b| b.is_ascii_alphanumeric() || b"+-.".contains(&b));
     let (host, path) = match scheme {
         "" => ("", rest),
         _ => rest.split_at(rest.find('/').unwrap_or(rest.len())),
     };
+
     let host = host.rsplit_once('@').map_or(host, |(_, host)| host);
     let [scheme, host, path, query] = [scheme, host, path, query].map(str::to_owned);
-    (valid(&host) && lettered(&scheme)).then_some(Url { scheme, host, path, query })
+    (is_valid_host(&host) && is_valid_scheme(&scheme)).then_some(Url { scheme, host, path, query })
 }
 
 impl Url {
-    fn port(&self) -> (&str, &str) {
+    /// Splits the authority into host name and port. The port is empty if absent.
+    fn split_host_port(&self) -> (&str, &str) {
         match self.host.rsplit_once(':') {
             Some((name, port)) if !port.contains(']') => (name, port),
             _ => (&self.host, ""),
@@ -149,8 +161,8 @@ impl Url {
     }
 }
 
-/// As Go writes durations: `1h30m`, `-1.5s`, `300ms`.
-pub(super) fn duration(text: &str) -> Option<SignedDuration> {
+/// Parses a duration in Go syntax: `1h30m`, `-1.5s`, `300ms`.
+pub(super) fn parse_duration(text: &str) -> Option<SignedDuration> {
     const UNITS: [(&str, f64); 8] = [
         ("ns", 1.0),
         ("us", 1e3),
@@ -161,119 +173,144 @@ pub(super) fn duration(text: &str) -> Option<SignedDuration> {
         ("m", 6e10),
         ("h", 3.6e12),
     ];
+
     let (negative, mut rest) = match text.strip_prefix('-') {
         Some(rest) => (true, rest),
         None => (false, text.strip_prefix('+').unwrap_or(text)),
     };
+
     if rest == "0" {
         return Some(SignedDuration::ZERO);
     }
+
     let mut nanos = 0.0;
     while !rest.is_empty() {
         let end = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
         let number: f64 = rest[..end].parse().ok()?;
         rest = &rest[end..];
+
         let end = rest.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(rest.len());
         nanos += number * UNITS.iter().find(|(unit, _)| *unit == &rest[..end])?.1;
         rest = &rest[end..];
     }
+
     #[allow(clippy::cast_possible_truncation)] // bounds are checked
     let nanos = (!text.is_empty() && nanos < 9.2e18).then_some(nanos as i64)?;
     Some(SignedDuration::from_nanos(if negative { -nanos } else { nanos }))
 }
 
-/// `10.0.0.0/8`, and how long an address is.
-fn cidr(text: &str) -> Option<(IpAddr, u8)> {
+/// Parses a CIDR such as `10.0.0.0/8` into its address and prefix length.
+fn parse_cidr(text: &str) -> Option<(IpAddr, u8)> {
     let (address, length) = text.split_once('/')?;
     let address: IpAddr = address.parse().ok()?;
     let length = length.parse().ok().filter(|n| *n <= if address.is_ipv4() { 32 } else { 128 })?;
     Some((address, length))
 }
 
-fn bits(address: IpAddr) -> u128 {
+/// Returns the address left-aligned in 128 bits, so that one mask works for both IP families.
+fn address_bits(address: IpAddr) -> u128 {
     match address {
         IpAddr::V4(v4) => u128::from(v4.to_bits()) << 96,
         IpAddr::V6(v6) => v6.to_bits(),
     }
 }
 
-fn masked((address, length): (IpAddr, u8)) -> IpAddr {
+fn mask_address((address, length): (IpAddr, u8)) -> IpAddr {
     let mask = u128::MAX.checked_shl(128 - u32::from(length)).unwrap_or(0);
-    let bits = bits(address) & mask;
+    let bits = address_bits(address) & mask;
     match address {
         IpAddr::V4(_) => IpAddr::V4(u32::try_from(bits >> 96).unwrap_or_default().into()),
         IpAddr::V6(_) => IpAddr::V6(bits.into()),
     }
 }
 
-fn within(net: (IpAddr, u8), address: IpAddr) -> bool {
-    net.0.is_ipv4() == address.is_ipv4() && masked((address, net.1)) == masked(net)
+fn cidr_contains(cidr: (IpAddr, u8), address: IpAddr) -> bool {
+    cidr.0.is_ipv4() == address.is_ipv4() && mask_address((address, cidr.1)) == mask_address(cidr)
 }
 
-/// Calls one that stands alone; `None` for what is not in here.
-pub(super) fn free(name: &str, args: &[Val], steps: &mut Steps) -> Option<Result<Val>> {
-    let [first, rest @ ..] = args else { return format_of(name.strip_prefix("format.")?).map(Ok) };
-    let wrong = |what: &str| fail(format!("{what}: {}", shown(first)));
+/// Calls a global function. Returns `None` if this library does not define it.
+pub(super) fn call_global(
+    name: &str,
+    args: &[Val],
+    budget: &mut CostBudget,
+) -> Option<Result<Val>> {
+    let [first, rest @ ..] = args else {
+        return lookup_format(name.strip_prefix("format.")?).map(Ok);
+    };
+
+    let invalid_arg = |what: &str| fail(format!("{what}: {}", format_value(first)));
     Some(match (name, first, rest) {
-        ("type", ..) => Ok(Val::Type(first.kind())),
-        ("duration", Val::Duration(_), _) | ("timestamp", Val::Time(_), _) => Ok(first.clone()),
-        ("duration", Val::Text(text), _) => {
-            duration(text).map_or_else(|| wrong("invalid duration"), |d| Ok(Val::Duration(d)))
+        ("type", ..) => Ok(Val::Type(first.type_name())),
+        ("duration", Val::Duration(_), _) | ("timestamp", Val::Timestamp(_), _) => {
+            Ok(first.clone())
         }
-        ("timestamp", Val::Text(text), _) => {
-            time::parse(text).map_or_else(|| wrong("invalid timestamp"), |t| Ok(Val::Time(t)))
-        }
+        ("duration", Val::String(text), _) => parse_duration(text)
+            .map_or_else(|| invalid_arg("invalid duration"), |d| Ok(Val::Duration(d))),
+        ("timestamp", Val::String(text), _) => time::parse(text)
+            .map_or_else(|| invalid_arg("invalid timestamp"), |t| Ok(Val::Timestamp(t))),
         ("timestamp", Val::Int(seconds), _) => match Timestamp::from_second(*seconds) {
-            Ok(time) => Ok(Val::Time(time)),
-            Err(_) => wrong("invalid timestamp"),
+            Ok(time) => Ok(Val::Timestamp(time)),
+            Err(_) => invalid_arg("invalid timestamp"),
         },
-        ("int", Val::Time(time), _) => Ok(Val::Int(time.as_second())),
-        ("string", Val::Duration(_) | Val::Time(_) | Val::Ip(_) | Val::Net(..), _) => {
-            Ok(Val::text(&shown(first)))
+        ("int", Val::Timestamp(time), _) => Ok(Val::Int(time.as_second())),
+        ("string", Val::Duration(_) | Val::Timestamp(_) | Val::Ip(_) | Val::Cidr(..), _) => {
+            Ok(Val::text(&format_value(first)))
         }
-        ("ip", Val::Text(text), _) => {
-            text.parse().map_or_else(|_| wrong("IP Address is invalid"), |ip| Ok(Val::Ip(ip)))
+        ("ip", Val::String(text), _) => {
+            text.parse().map_or_else(|_| invalid_arg("IP Address is invalid"), |ip| Ok(Val::Ip(ip)))
         }
-        ("isIP", Val::Text(text), _) => Ok(Val::Bool(text.parse::<IpAddr>().is_ok())),
-        ("ip.isCanonical", Val::Text(text), _) => match text.parse::<IpAddr>() {
+        ("isIP", Val::String(text), _) => Ok(Val::Bool(text.parse::<IpAddr>().is_ok())),
+        ("ip.isCanonical", Val::String(text), _) => match text.parse::<IpAddr>() {
             Ok(ip) => Ok(Val::Bool(ip.to_string() == **text)),
-            Err(_) => wrong("IP Address is invalid"),
+            Err(_) => invalid_arg("IP Address is invalid"),
         },
-        ("cidr", Val::Text(text), _) => cidr(text)
-            .map_or_else(|| wrong("network address parse error"), |(ip, n)| Ok(Val::Net(ip, n))),
-        ("isCIDR", Val::Text(text), _) => Ok(Val::Bool(cidr(text).is_some())),
-        ("url", Val::Text(text), _) => {
-            url(text).map_or_else(|| wrong("URL parse error"), |url| Ok(Val::Url(Arc::new(url))))
+        ("cidr", Val::String(text), _) => parse_cidr(text).map_or_else(
+            || invalid_arg("network address parse error"),
+            |(ip, n)| Ok(Val::Cidr(ip, n)),
+        ),
+        ("isCIDR", Val::String(text), _) => Ok(Val::Bool(parse_cidr(text).is_some())),
+        ("url", Val::String(text), _) => parse_url(text)
+            .map_or_else(|| invalid_arg("URL parse error"), |url| Ok(Val::Url(Arc::new(url)))),
+        ("isURL", Val::String(text), _) => Ok(Val::Bool(parse_url(text).is_some())),
+        ("format.named", Val::String(text), _) => {
+            Ok(Val::Optional(lookup_format(text).map(Arc::new)))
         }
-        ("isURL", Val::Text(text), _) => Ok(Val::Bool(url(text).is_some())),
-        ("format.named", Val::Text(text), _) => Ok(Val::Optional(format_of(text).map(Arc::new))),
-        (_, Val::List(a), [Val::List(b)]) => sets(name, a, b, steps)?,
+        (_, Val::List(a), [Val::List(b)]) => call_sets_function(name, a, b, budget)?,
         _ => return None,
     })
 }
 
-fn sets(name: &str, a: &[Val], b: &[Val], steps: &mut Steps) -> Option<Result<Val>> {
-    let mut has = |list: &[Val], all: &[Val], wanted: bool| -> Result<bool> {
+fn call_sets_function(
+    name: &str,
+    a: &[Val],
+    b: &[Val],
+    budget: &mut CostBudget,
+) -> Option<Result<Val>> {
+    let mut all_membership_is = |list: &[Val], all: &[Val], expected: bool| -> Result<bool> {
         for val in all {
-            if steps.position(list, val, false)?.is_some() != wanted {
+            if budget.position(list, val, false)?.is_some() != expected {
                 return Ok(false);
             }
         }
+
         Ok(true)
     };
+
     let result = match name {
-        "sets.contains" => has(a, b, true),
-        "sets.equivalent" => has(a, b, true).and_then(|all| Ok(all && has(b, a, true)?)),
-        "sets.intersects" => has(a, b, false).map(|none| !none),
+        "sets.contains" => all_membership_is(a, b, true),
+        "sets.equivalent" => {
+            all_membership_is(a, b, true).and_then(|all| Ok(all && all_membership_is(b, a, true)?))
+        }
+        "sets.intersects" => all_membership_is(a, b, false).map(|none| !none),
         _ => return None,
     };
     Some(result.map(Val::Bool))
 }
 
-/// Calls one that stands behind a value; `None` for what is not in here.
-pub(super) fn member(name: &str, on: &Val, args: &[Val]) -> Option<Result<Val>> {
-    Some(match (on, args) {
-        (Val::Time(time), _) => part_of_time(name, *time, args),
+/// Calls a member function. Returns `None` if this library does not define it.
+pub(super) fn call_member(name: &str, receiver: &Val, args: &[Val]) -> Option<Result<Val>> {
+    Some(match (receiver, args) {
+        (Val::Timestamp(time), _) => timestamp_component(name, *time, args),
         (Val::Duration(duration), []) => {
             let millis = duration.as_millis();
             let parts = match name {
@@ -285,56 +322,61 @@ pub(super) fn member(name: &str, on: &Val, args: &[Val]) -> Option<Result<Val>> 
             };
             i64::try_from(parts).map(Val::Int).or_else(|_| fail("integer overflow"))
         }
-        (Val::Ip(ip), []) => of_ip(name, *ip)?,
-        (Val::Net(ip, length), _) => of_net(name, (*ip, *length), args)?,
+        (Val::Ip(ip), []) => call_ip_method(name, *ip)?,
+        (Val::Cidr(ip, length), _) => call_cidr_method(name, (*ip, *length), args)?,
         (Val::Url(url), []) => Ok(Val::text(match name {
             "getScheme" => &url.scheme,
             "getHost" => &url.host,
-            "getHostname" => url.port().0.trim_matches(['[', ']']),
-            "getPort" => url.port().1,
+            "getHostname" => url.split_host_port().0.trim_matches(['[', ']']),
+            "getPort" => url.split_host_port().1,
             "getEscapedPath" => &url.path,
-            "getQuery" => return Some(Ok(queries(&url.query))),
+            "getQuery" => return Some(Ok(parse_query(&url.query))),
             _ => return None,
         })),
         (Val::Authorizer(authorizer), _) => authorizer.call(name, args),
-        (Val::Decision(allowed, reason), []) => authz::said(*allowed, reason, name),
-        (Val::Format(format), [Val::Text(text)]) if name == "validate" => {
-            let check = FORMATS.iter().find(|(known, _)| known == format)?.1;
-            let faults: Vec<Val> = check(text).iter().map(|fault| Val::text(fault)).collect();
-            let faults = (!faults.is_empty()).then(|| Arc::new(Val::List(faults.into())));
-            Ok(Val::Optional(faults))
+        (Val::Decision(allowed, reason), []) => authz::call_decision_method(*allowed, reason, name),
+        (Val::Format(format), [Val::String(text)]) if name == "validate" => {
+            let check = FORMATS.iter().find(|(format_name, _)| format_name == format)?.1;
+            let messages: Vec<Val> = check(text).iter().map(|message| Val::text(message)).collect();
+            let messages = (!messages.is_empty()).then(|| Arc::new(Val::List(messages.into())));
+            Ok(Val::Optional(messages))
         }
-        (Val::Text(text), [Val::List(values)]) if name == "format" => formatted(text, values),
+        (Val::String(text), [Val::List(values)]) if name == "format" => format_string(text, values),
         _ => return None,
     })
 }
 
-fn queries(query: &str) -> Val {
-    let mut all: Vec<(String, Vec<Val>)> = Vec::new();
+fn parse_query(query: &str) -> Val {
+    let mut params: Vec<(String, Vec<Val>)> = Vec::new();
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
         let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-        match all.iter_mut().find(|(known, _)| known == key) {
+        match params.iter_mut().find(|(key_name, _)| key_name == key) {
             Some((_, values)) => values.push(Val::text(value)),
-            None => all.push((key.to_owned(), vec![Val::text(value)])),
+            None => params.push((key.to_owned(), vec![Val::text(value)])),
         }
     }
-    Val::map(all.into_iter().map(|(key, values)| (key, Val::List(values.into()))), false)
+
+    Val::map(params.into_iter().map(|(key, values)| (key, Val::List(values.into()))), false)
 }
 
-fn part_of_time(name: &str, time: Timestamp, args: &[Val]) -> Result<Val> {
+/// Implements the timestamp accessors, such as `getHours`. The optional argument is a UTC offset or
+/// a time zone name.
+fn timestamp_component(name: &str, time: Timestamp, args: &[Val]) -> Result<Val> {
     let zone = match args {
-        [Val::Text(zone)] => {
+        [Val::String(zone)] => {
             let offset = || {
                 let (hours, minutes) = zone.trim_start_matches(['+', '-']).split_once(':')?;
                 let seconds = hours.parse::<i32>().ok()? * 3600 + minutes.parse::<i32>().ok()? * 60;
                 Offset::from_seconds(if zone.starts_with('-') { -seconds } else { seconds }).ok()
             };
+
             let named = || TimeZone::get(zone).ok();
-            let found = offset().map(TimeZone::fixed).or_else(named);
-            found.ok_or_else(|| Error(format!("unknown time zone {zone}")))?
+            let time_zone = offset().map(TimeZone::fixed).or_else(named);
+            time_zone.ok_or_else(|| Error(format!("unknown time zone {zone}")))?
         }
         _ => TimeZone::UTC,
     };
+
     let time = time.to_zoned(zone);
     Ok(Val::Int(i64::from(match name {
         "getFullYear" => time.year(),
@@ -351,132 +393,151 @@ fn part_of_time(name: &str, time: Timestamp, args: &[Val]) -> Result<Val> {
     })))
 }
 
-fn of_ip(name: &str, ip: IpAddr) -> Option<Result<Val>> {
-    let near = match ip {
+fn call_ip_method(name: &str, ip: IpAddr) -> Option<Result<Val>> {
+    let link_local_unicast = match ip {
         IpAddr::V4(v4) => v4.is_link_local(),
         IpAddr::V6(v6) => v6.is_unicast_link_local(),
     };
-    let near_group = match ip {
+
+    let link_local_multicast = match ip {
         IpAddr::V4(v4) => v4.octets()[..3] == [224, 0, 0],
         IpAddr::V6(v6) => v6.segments()[0] & 0xff0f == 0xff02,
     };
+
     let broadcast = matches!(ip, IpAddr::V4(v4) if v4.is_broadcast());
-    let local = ip.is_unspecified() || ip.is_loopback() || ip.is_multicast() || near || broadcast;
+    let not_global = ip.is_unspecified()
+        || ip.is_loopback()
+        || ip.is_multicast()
+        || link_local_unicast
+        || broadcast;
+
     Some(Ok(Val::Bool(match name {
         "family" => return Some(Ok(Val::Int(if ip.is_ipv4() { 4 } else { 6 }))),
         "isUnspecified" => ip.is_unspecified(),
         "isLoopback" => ip.is_loopback(),
-        "isLinkLocalMulticast" => near_group,
-        "isLinkLocalUnicast" => near,
-        "isGlobalUnicast" => !local,
+        "isLinkLocalMulticast" => link_local_multicast,
+        "isLinkLocalUnicast" => link_local_unicast,
+        "isGlobalUnicast" => !not_global,
         _ => return None,
     })))
 }
 
-fn of_net(name: &str, net: (IpAddr, u8), args: &[Val]) -> Option<Result<Val>> {
+fn call_cidr_method(name: &str, cidr: (IpAddr, u8), args: &[Val]) -> Option<Result<Val>> {
     Some(Ok(match (name, args) {
-        ("ip", []) => Val::Ip(net.0),
-        ("masked", []) => Val::Net(masked(net), net.1),
-        ("prefixLength", []) => Val::Int(net.1.into()),
-        ("containsIP", [Val::Ip(ip)]) => Val::Bool(within(net, *ip)),
-        ("containsIP", [Val::Text(text)]) => match text.parse() {
-            Ok(ip) => Val::Bool(within(net, ip)),
+        ("ip", []) => Val::Ip(cidr.0),
+        ("masked", []) => Val::Cidr(mask_address(cidr), cidr.1),
+        ("prefixLength", []) => Val::Int(cidr.1.into()),
+        ("containsIP", [Val::Ip(ip)]) => Val::Bool(cidr_contains(cidr, *ip)),
+        ("containsIP", [Val::String(text)]) => match text.parse() {
+            Ok(ip) => Val::Bool(cidr_contains(cidr, ip)),
             Err(_) => return Some(fail(format!("IP Address is invalid: {text}"))),
         },
-        ("containsCIDR", [Val::Net(ip, n)]) => Val::Bool(*n >= net.1 && within(net, *ip)),
-        ("containsCIDR", [Val::Text(text)]) => match cidr(text) {
-            Some((ip, n)) => Val::Bool(n >= net.1 && within(net, ip)),
+        ("containsCIDR", [Val::Cidr(ip, n)]) => Val::Bool(*n >= cidr.1 && cidr_contains(cidr, *ip)),
+        ("containsCIDR", [Val::String(text)]) => match parse_cidr(text) {
+            Some((ip, n)) => Val::Bool(n >= cidr.1 && cidr_contains(cidr, ip)),
             None => return Some(fail(format!("network address parse error: {text}"))),
         },
         _ => return None,
     }))
 }
 
-/// Sums and differences of times.
-pub(super) fn arithmetic(op: Op, a: &Val, b: &Val) -> Result<Val> {
+/// Adds or subtracts timestamps and durations.
+pub(super) fn time_arithmetic(op: Op, a: &Val, b: &Val) -> Result<Val> {
     let overflow = || Error("timestamp overflow".to_owned());
     match (a, op, b) {
-        (Val::Time(time), Op::Plus, Val::Duration(by))
-        | (Val::Duration(by), Op::Plus, Val::Time(time)) => {
-            time.checked_add(*by).map(Val::Time).map_err(|_| overflow())
+        (Val::Timestamp(time), Op::Add, Val::Duration(delta))
+        | (Val::Duration(delta), Op::Add, Val::Timestamp(time)) => {
+            time.checked_add(*delta).map(Val::Timestamp).map_err(|_| overflow())
         }
-        (Val::Time(time), Op::Minus, Val::Duration(by)) => {
-            time.checked_sub(*by).map(Val::Time).map_err(|_| overflow())
+        (Val::Timestamp(time), Op::Subtract, Val::Duration(delta)) => {
+            time.checked_sub(*delta).map(Val::Timestamp).map_err(|_| overflow())
         }
-        (Val::Time(a), Op::Minus, Val::Time(b)) => Ok(Val::Duration(a.duration_since(*b))),
-        (Val::Duration(a), Op::Plus, Val::Duration(b)) => {
+        (Val::Timestamp(a), Op::Subtract, Val::Timestamp(b)) => {
+            Ok(Val::Duration(a.duration_since(*b)))
+        }
+        (Val::Duration(a), Op::Add, Val::Duration(b)) => {
             a.checked_add(*b).map(Val::Duration).ok_or_else(overflow)
         }
-        (Val::Duration(a), Op::Minus, Val::Duration(b)) => {
+        (Val::Duration(a), Op::Subtract, Val::Duration(b)) => {
             a.checked_sub(*b).map(Val::Duration).ok_or_else(overflow)
         }
         _ => no_overload(),
     }
 }
 
-/// A value as text, as `%s` and messages show it.
-pub(super) fn shown(val: &Val) -> String {
-    let list = |all: Vec<String>| all.join(", ");
+/// Formats a value for `%s` and for error messages.
+pub(super) fn format_value(val: &Val) -> String {
+    let join = |parts: Vec<String>| parts.join(", ");
     match val {
         Val::Null => "null".to_owned(),
         Val::Bool(b) => b.to_string(),
         Val::Double(n) => n.to_string(),
-        Val::Text(text) => text.to_string(),
+        Val::String(text) => text.to_string(),
         Val::Bytes(bytes) => String::from_utf8_lossy(bytes).into_owned(),
-        Val::List(items) => format!("[{}]", list(items.iter().map(shown).collect())),
+        Val::List(items) => format!("[{}]", join(items.iter().map(format_value).collect())),
         Val::Map(map) => {
-            let entry = |(key, val): (&crate::Key, &Val)| format!("{key}: {}", shown(val));
-            format!("{{{}}}", list(map.of.iter().map(entry).collect()))
+            let entry =
+                |(key, val): (&crate::MapKey, &Val)| format!("{key}: {}", format_value(val));
+            format!("{{{}}}", join(map.entries.iter().map(entry).collect()))
         }
         Val::Quantity(quantity) => quantity.to_string(),
         Val::Version(version) => version.to_string(),
         Val::Duration(duration) => format!("{}s", duration.as_secs_f64()),
-        Val::Time(time) => time.to_string(),
+        Val::Timestamp(time) => time.to_string(),
         Val::Ip(ip) => ip.to_string(),
-        Val::Net(ip, length) => format!("{ip}/{length}"),
+        Val::Cidr(ip, length) => format!("{ip}/{length}"),
         Val::Type(name) | Val::Format(name) => (*name).to_owned(),
-        Val::Authorizer(_) => val.kind().to_owned(),
+        Val::Authorizer(_) => val.type_name().to_owned(),
         Val::Decision(allowed, _) => allowed.to_string(),
         Val::Url(url) => format!("{}://{}{}", url.scheme, url.host, url.path),
-        Val::Optional(Some(val)) => shown(val),
+        Val::Optional(Some(val)) => format_value(val),
         Val::Optional(None) => "none".to_owned(),
-        Val::Int(_) | Val::Uint(_) => val.whole().unwrap_or_default().to_string(),
+        Val::Int(_) | Val::Uint(_) => val.as_integer().unwrap_or_default().to_string(),
     }
 }
 
-/// `'%s has %d'.format([a, 1])`.
-fn formatted(text: &str, values: &[Val]) -> Result<Val> {
-    let (mut out, mut rest, mut values) = (String::new(), text, values.iter());
-    while let Some(at) = rest.find('%') {
-        out.push_str(&rest[..at]);
-        rest = &rest[at + 1..];
+/// Implements `string.format`, as in `'%s has %d'.format([a, 1])`.
+fn format_string(text: &str, values: &[Val]) -> Result<Val> {
+    let mut out = String::new();
+    let mut rest = text;
+    let mut values = values.iter();
+
+    while let Some(index) = rest.find('%') {
+        out.push_str(&rest[..index]);
+        rest = &rest[index + 1..];
+
         let end = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
         let precision = rest[..end].strip_prefix('.').and_then(|digits| digits.parse().ok());
         let precision = precision.unwrap_or(6_usize).min(100);
         let clause = rest[end..].chars().next();
         rest = &rest[end + clause.map_or(0, char::len_utf8)..];
+
         if clause == Some('%') {
             out.push('%');
             continue;
         }
+
         let val = values.next().ok_or_else(|| Error("index out of range".to_owned()))?;
-        let whole = || val.whole().map_or_else(no_overload, Ok);
-        let double = || val.double().map_or_else(no_overload, Ok);
+        let integer = || val.as_integer().map_or_else(no_overload, Ok);
+        let double = || val.as_double().map_or_else(no_overload, Ok);
+
         out.push_str(&match clause {
-            Some('s') => shown(val),
-            Some('d') => whole()?.to_string(),
-            Some('x') => format!("{:x}", whole()?),
-            Some('X') => format!("{:X}", whole()?),
-            Some('o') => format!("{:o}", whole()?),
-            Some('b') => format!("{:b}", whole()?),
+            Some('s') => format_value(val),
+            Some('d') => integer()?.to_string(),
+            Some('x') => format!("{:x}", integer()?),
+            Some('X') => format!("{:X}", integer()?),
+            Some('o') => format!("{:o}", integer()?),
+            Some('b') => format!("{:b}", integer()?),
             Some('f') => format!("{:.precision$}", double()?),
             Some('e') => format!("{:.precision$e}", double()?),
             other => return fail(format!("unrecognized formatting clause {other:?}")),
         });
-        if out.len() > crate::VALUE_SIZE_MAX {
+
+        if out.len() > crate::MAX_JSON_SIZE {
             return fail("the value is too large");
         }
     }
+
     out.push_str(rest);
     Ok(Val::text(&out))
 }

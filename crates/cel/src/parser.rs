@@ -1,35 +1,38 @@
-//! Text to tree. Macros (`has`, `all`, `map` …) become nodes of their own, names and functions are looked up.
+//! The CEL parser. It expands macros (`has`, `all`, `map` and so on) into their own nodes, and
+//! resolves variable and function names.
 
 use crate::lexer::{self, Token};
 use crate::{Result, Val, fail, functions};
 
-/// How deep expressions may be nested in brackets, as upstream's parser has it.
-const DEPTH_MAX: usize = 250;
+/// Maximum nesting depth, the same as in cel-go's parser.
+const MAX_DEPTH: usize = 250;
 
-/// An expression. Chains (`a && b && c`, `a + b - c`, `a.b[c].d()`) are flat lists, so that long ones are no deep tree.
+/// A node of the syntax tree. Chains (`a && b && c`, `a + b - c`, `a.b[c].d()`) are flat lists, so
+/// that a long chain does not make a deep tree.
 #[derive(Debug)]
 pub(super) enum Expr {
-    Value(Box<Val>),
-    Name(Box<str>),
-    /// Something and its members, each of what stands before it.
+    Literal(Box<Val>),
+    Ident(Box<str>),
+    /// An operand followed by a chain of selections, indexes and calls.
     Member(Box<Expr>, Vec<Member>),
-    /// `has(of.name)`.
+    /// `has(operand.name)`.
     Has {
-        of: Box<Expr>,
+        operand: Box<Expr>,
         name: Box<str>,
-        at: usize,
+        offset: usize,
     },
     Call {
         name: Box<str>,
         args: Vec<Expr>,
     },
     Unary(char, Box<Expr>),
-    /// `a || b || c` if true, else `a && b && c`.
-    Logic(bool, Vec<Expr>),
-    /// The first, and what each operator does to what is left of it; before it, where it stands.
-    Chain(Box<Expr>, Vec<(usize, Op, Expr)>),
-    /// `test ? one : test ? one : other`.
-    Choice(Vec<[Expr; 2]>, Box<Expr>),
+    /// `a || b || c` if the flag is `true`, otherwise `a && b && c`.
+    Logical(bool, Vec<Expr>),
+    /// Left-associative binary operations: the first operand, then (operator offset, operator,
+    /// right operand).
+    BinaryChain(Box<Expr>, Vec<(usize, Op, Expr)>),
+    /// Chained conditionals: the `[condition, result]` pairs, then the final else branch.
+    Conditional(Vec<[Expr; 2]>, Box<Expr>),
     List(Vec<Expr>),
     Map(Vec<(Expr, Expr)>),
     /// `cel.bind(name, value, body)`.
@@ -40,17 +43,17 @@ pub(super) enum Expr {
     },
 }
 
-/// What may follow an expression.
+/// A postfix operation.
 #[derive(Debug)]
 pub(super) enum Member {
-    /// `.name`, or `.?name`, and where it stands.
-    Field { name: Box<str>, maybe: bool, at: usize },
+    /// `.name` or `.?name`, with its source offset.
+    Field { name: Box<str>, optional: bool, offset: usize },
     /// `[key]`, or `[?key]`.
-    Item { key: Expr, maybe: bool },
-    /// `.name(args)`, and where its bracket stands.
-    Call { name: Box<str>, args: Vec<Expr>, at: usize },
-    /// `.all(name, …)` and its like.
-    Loop(Loop),
+    Index { key: Expr, optional: bool },
+    /// `.name(args)`, with the source offset of the opening parenthesis.
+    Call { name: Box<str>, args: Vec<Expr>, offset: usize },
+    /// A comprehension macro, such as `.all(name, …)`.
+    Comprehension(Comprehension),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -64,50 +67,52 @@ pub(super) enum Op {
     Equal,
     NotEqual,
     In,
-    Plus,
-    Minus,
-    Times,
-    Over,
+    Add,
+    Subtract,
+    Multiply,
+    Divide,
     Modulo,
 }
 
-/// `.kind(name, …)`.
+/// A comprehension macro: `.kind(name, …)`.
 #[derive(Debug)]
-pub(super) struct Loop {
-    pub(super) kind: Kind,
+pub(super) struct Comprehension {
+    pub(super) kind: ComprehensionKind,
     pub(super) name: Box<str>,
-    /// Where there are two names the first is the place or key, and this the item.
-    pub(super) second: Option<Box<str>>,
-    /// Which items; all where there is none.
-    pub(super) test: Option<Expr>,
-    /// What becomes of them (`map`).
-    pub(super) item: Option<Expr>,
+    /// The second iteration variable. If it is present, the first holds the index or key and this
+    /// one the value.
+    pub(super) value_var: Option<Box<str>>,
+    /// The filter predicate. `None` selects every item.
+    pub(super) predicate: Option<Expr>,
+    /// The transformation applied to each item, as in `map`.
+    pub(super) transform: Option<Expr>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum ComprehensionKind {
     All,
     Exists,
     ExistsOne,
     /// `map`, `filter` and `transformList`.
-    Each,
-    /// `transformMap`: under the same keys.
-    Keyed,
-    /// `transformMapEntry`: maps that are made one.
-    Merged,
-    /// The items in the order of what is made of them.
-    Sorted,
-    /// What is made of an optional value; whether that is optional itself.
-    Maybe(bool),
+    TransformList,
+    /// `transformMap`: transforms the values and keeps the keys.
+    TransformMap,
+    /// `transformMapEntry`: merges the resulting maps.
+    TransformMapEntry,
+    /// `sortBy`: sorts the items by the transformed value.
+    SortBy,
+    /// `optMap`, or `optFlatMap` if `true`.
+    OptMap(bool),
 }
 
-/// Types that `type()` is compared with.
-const KINDS: [&str; 9] =
+/// Type identifiers, for comparison with the result of `type()`.
+const TYPE_NAMES: [&str; 9] =
     ["bool", "int", "uint", "double", "string", "bytes", "list", "map", "null_type"];
-/// Types of which mutating policies write objects.
-const TYPES: [&str; 2] = ["Object", "JSONPatch"];
 
-/// Words that are no names.
+/// Types that a MutatingAdmissionPolicy may construct.
+const CONSTRUCTIBLE_TYPES: [&str; 2] = ["Object", "JSONPatch"];
+
+/// Reserved words, which cannot be identifiers.
 pub(super) const RESERVED: [&str; 17] = [
     "as",
     "break",
@@ -129,52 +134,55 @@ pub(super) const RESERVED: [&str; 17] = [
 ];
 
 pub(super) fn parse(text: &str, variables: &[&str]) -> Result<Expr> {
-    let tokens = lexer::tokens(text)?;
-    let names = variables.iter().map(|name| (*name).to_owned()).collect();
-    let mut parser = Parser { text, tokens: tokens.into_iter(), names, depth: 0 };
-    let expr = parser.expr()?;
+    let tokens = lexer::tokenize(text)?;
+    let scope = variables.iter().map(|name| (*name).to_owned()).collect();
+    let mut parser = Parser { text, tokens: tokens.into_iter(), scope, depth: 0 };
+    let expr = parser.parse_expr()?;
+
     match parser.tokens.next() {
         None => Ok(expr),
-        Some((at, token)) => parser.unexpected(at, Some(&token)),
+        Some((offset, token)) => parser.unexpected(offset, Some(&token)),
     }
 }
 
-/// An error with its place, as `<input>:1:5`, and a line that points there.
-pub(super) fn at<T>(text: &str, at: usize, why: &str) -> Result<T> {
-    let before = &text[..at.min(text.len())];
+/// Returns an error in cel-go's format: the position, such as `<input>:1:5`, then the source line
+/// with a caret.
+pub(super) fn error_at<T>(text: &str, offset: usize, message: &str) -> Result<T> {
+    let before = &text[..offset.min(text.len())];
     let line = before.matches('\n').count() + 1;
     let column = before.rsplit('\n').next().unwrap_or_default().chars().count() + 1;
-    let shown = text.lines().nth(line - 1).unwrap_or_default();
+    let source_line = text.lines().nth(line - 1).unwrap_or_default();
     let dots = ".".repeat(column - 1);
-    fail(format!("ERROR: <input>:{line}:{column}: {why}\n | {shown}\n | {dots}^"))
+
+    fail(format!("ERROR: <input>:{line}:{column}: {message}\n | {source_line}\n | {dots}^"))
 }
 
-/// Loops, and how many names they give to each item; either one or two where that is 0.
-const LOOPS: [(&str, Kind, usize); 12] = [
-    ("all", Kind::All, 0),
-    ("exists", Kind::Exists, 0),
-    ("exists_one", Kind::ExistsOne, 0),
-    ("existsOne", Kind::ExistsOne, 0),
-    ("map", Kind::Each, 1),
-    ("filter", Kind::Each, 1),
-    ("sortBy", Kind::Sorted, 1),
-    ("optMap", Kind::Maybe(false), 1),
-    ("optFlatMap", Kind::Maybe(true), 1),
-    ("transformList", Kind::Each, 2),
-    ("transformMap", Kind::Keyed, 2),
-    ("transformMapEntry", Kind::Merged, 2),
+/// The comprehension macros and their number of iteration variables. 0 means either one or two.
+const COMPREHENSION_MACROS: [(&str, ComprehensionKind, usize); 12] = [
+    ("all", ComprehensionKind::All, 0),
+    ("exists", ComprehensionKind::Exists, 0),
+    ("exists_one", ComprehensionKind::ExistsOne, 0),
+    ("existsOne", ComprehensionKind::ExistsOne, 0),
+    ("map", ComprehensionKind::TransformList, 1),
+    ("filter", ComprehensionKind::TransformList, 1),
+    ("sortBy", ComprehensionKind::SortBy, 1),
+    ("optMap", ComprehensionKind::OptMap(false), 1),
+    ("optFlatMap", ComprehensionKind::OptMap(true), 1),
+    ("transformList", ComprehensionKind::TransformList, 2),
+    ("transformMap", ComprehensionKind::TransformMap, 2),
+    ("transformMapEntry", ComprehensionKind::TransformMapEntry, 2),
 ];
 
 struct Parser<'a> {
     text: &'a str,
     tokens: std::vec::IntoIter<(usize, Token)>,
-    /// What may be named here.
-    names: Vec<String>,
+    /// The variables in scope.
+    scope: Vec<String>,
     depth: usize,
 }
 
-/// Operators of two sides by how strongly they bind, weakest first.
-const BINARY: [&[(&str, Op)]; 5] = [
+/// Binary operators by precedence, lowest first.
+const BINARY_OPERATORS: [&[(&str, Op)]; 5] = [
     &[("||", Op::Or)],
     &[("&&", Op::And)],
     &[
@@ -186,17 +194,17 @@ const BINARY: [&[(&str, Op)]; 5] = [
         ("!=", Op::NotEqual),
         ("in", Op::In),
     ],
-    &[("+", Op::Plus), ("-", Op::Minus)],
-    &[("*", Op::Times), ("/", Op::Over), ("%", Op::Modulo)],
+    &[("+", Op::Add), ("-", Op::Subtract)],
+    &[("*", Op::Multiply), ("/", Op::Divide), ("%", Op::Modulo)],
 ];
 
 impl Parser<'_> {
-    fn here(&self) -> usize {
-        self.peek().map_or(self.text.len(), |(at, _)| *at)
+    fn current_offset(&self) -> usize {
+        self.peek().map_or(self.text.len(), |(offset, _)| *offset)
     }
 
-    fn takes(&mut self, sign: &str) -> bool {
-        let found = matches!(self.peek(), Some((_, Token::Sign(s))) if *s == sign);
+    fn eat(&mut self, punct: &str) -> bool {
+        let found = matches!(self.peek(), Some((_, Token::Punct(s))) if *s == punct);
         found.then(|| self.tokens.next()).is_some()
     }
 
@@ -204,335 +212,414 @@ impl Parser<'_> {
         self.tokens.as_slice().first()
     }
 
-    fn wants(&mut self, sign: &str) -> Result<()> {
-        if self.takes(sign) {
+    fn expect(&mut self, punct: &str) -> Result<()> {
+        if self.eat(punct) {
             return Ok(());
         }
-        let at = self.here();
+
+        let offset = self.current_offset();
         let next = self.tokens.next().map(|(_, token)| token);
-        self.unexpected(at, next.as_ref())
+        self.unexpected(offset, next.as_ref())
     }
 
-    fn unexpected<T>(&self, place: usize, token: Option<&Token>) -> Result<T> {
-        at(self.text, place, &format!("Syntax error: unexpected '{}'", shown(token)))
+    fn unexpected<T>(&self, position: usize, token: Option<&Token>) -> Result<T> {
+        error_at(
+            self.text,
+            position,
+            &format!("Syntax error: unexpected '{}'", describe_token(token)),
+        )
     }
 
-    /// Something stands where a value should begin, or where `close` could end a list of them.
-    fn no_value<T>(&self, place: usize, token: Option<&Token>, close: &str) -> Result<T> {
+    /// Reports a token where an expression, or the `close` bracket of a list, was expected.
+    fn expected_expression<T>(
+        &self,
+        position: usize,
+        token: Option<&Token>,
+        close: &str,
+    ) -> Result<T> {
         let close = if close == ")" { " ')'," } else { "" };
-        let why = format!(
+        let message = format!(
             "Syntax error: mismatched input '{}' expecting {{'[', '{{', '(',{close} '.', '-', '!', 'true', 'false', \
              'null', NUM_FLOAT, NUM_INT, NUM_UINT, STRING, BYTES, IDENTIFIER}}",
-            shown(token)
+            describe_token(token)
         );
-        at(self.text, place, &why)
+        error_at(self.text, position, &message)
     }
 
-    fn expr(&mut self) -> Result<Expr> {
-        if self.depth == DEPTH_MAX {
-            return fail(format!("expression recursion limit exceeded: {DEPTH_MAX}"));
+    fn parse_expr(&mut self) -> Result<Expr> {
+        if self.depth == MAX_DEPTH {
+            return fail(format!("expression recursion limit exceeded: {MAX_DEPTH}"));
         }
+
         self.depth += 1;
-        let mut choices = Vec::new();
+        let mut branches = Vec::new();
         let last = loop {
-            let test = self.operators()?;
-            if !self.takes("?") {
-                break test;
+            let predicate = self.parse_binary()?;
+            if !self.eat("?") {
+                break predicate;
             }
-            let one = self.operators()?;
-            self.wants(":")?;
-            choices.push([test, one]);
+
+            let branch = self.parse_binary()?;
+            self.expect(":")?;
+            branches.push([predicate, branch]);
         };
         self.depth -= 1;
-        Ok(if choices.is_empty() { last } else { Expr::Choice(choices, Box::new(last)) })
+
+        Ok(if branches.is_empty() { last } else { Expr::Conditional(branches, Box::new(last)) })
     }
 
-    /// Operands and the operators between them. A list of what is still open stands in for one call for each level.
-    fn operators(&mut self) -> Result<Expr> {
-        let mut open: Vec<(Expr, usize, (usize, Op))> = Vec::new();
+    /// Parses binary operators by precedence. An explicit stack replaces one recursive call per
+    /// precedence level.
+    fn parse_binary(&mut self) -> Result<Expr> {
+        let mut pending: Vec<(Expr, usize, (usize, Op))> = Vec::new();
         loop {
-            let mut right = self.unary()?;
-            let place = self.here();
-            let next = self.operator();
-            let weaker = next.map(|(level, _)| level);
-            while let Some((left, _, op)) =
-                open.pop_if(|(_, level, _)| weaker.is_none_or(|weaker| weaker <= *level))
+            let mut right = self.parse_unary()?;
+            let position = self.current_offset();
+            let next = self.eat_operator();
+            let next_level = next.map(|(level, _)| level);
+
+            while let Some((left, _, op)) = pending
+                .pop_if(|(_, level, _)| next_level.is_none_or(|next_level| next_level <= *level))
             {
-                right = joined(left, op, right);
+                right = combine(left, op, right);
             }
+
             let Some((level, op)) = next else { return Ok(right) };
-            open.push((right, level, (place, op)));
+            pending.push((right, level, (position, op)));
         }
     }
 
-    /// The operator that stands here, with how strongly it binds.
-    fn operator(&mut self) -> Option<(usize, Op)> {
-        let (_, Token::Sign(sign)) = self.peek()? else { return None };
-        let mut all = BINARY.iter().enumerate().flat_map(|(level, ops)| ops.iter().zip([level; 7]));
-        let ((_, op), level) = all.find(|((known, _), _)| known == sign)?;
+    /// Consumes the binary operator at the current position and returns it with its precedence.
+    fn eat_operator(&mut self) -> Option<(usize, Op)> {
+        let (_, Token::Punct(punct)) = self.peek()? else { return None };
+        let mut all =
+            BINARY_OPERATORS.iter().enumerate().flat_map(|(level, ops)| ops.iter().zip([level; 7]));
+        let ((_, op), level) = all.find(|((candidate, _), _)| candidate == punct)?;
         self.tokens.next();
+
         Some((level, *op))
     }
 
-    fn unary(&mut self) -> Result<Expr> {
-        let sign = ["!", "-"].into_iter().find(|sign| self.takes(sign));
-        let mut signs = usize::from(sign.is_some());
-        while sign.is_some_and(|sign| self.takes(sign)) {
-            signs += 1;
+    fn parse_unary(&mut self) -> Result<Expr> {
+        let punct = ["!", "-"].into_iter().find(|punct| self.eat(punct));
+        let mut count = usize::from(punct.is_some());
+        while punct.is_some_and(|punct| self.eat(punct)) {
+            count += 1;
         }
-        let expr = self.member()?;
-        if let Expr::Value(val) = &expr
+
+        let expr = self.parse_postfix()?;
+        if let Expr::Literal(val) = &expr
             && matches!(**val, Val::Int(i64::MIN))
         {
-            if sign != Some("-") {
+            if punct != Some("-") {
                 return fail("invalid int literal: 9223372036854775808");
             }
-            signs -= 1;
+            count -= 1;
         }
-        // Two of them undo each other.
-        Ok(match sign.and_then(|sign| sign.chars().next()) {
-            Some(sign) if signs % 2 == 1 => Expr::Unary(sign, Box::new(expr)),
+
+        // Two identical unary operators cancel out.
+        Ok(match punct.and_then(|punct| punct.chars().next()) {
+            Some(punct) if count % 2 == 1 => Expr::Unary(punct, Box::new(expr)),
             _ => expr,
         })
     }
 
-    fn member(&mut self) -> Result<Expr> {
-        let first = self.primary()?;
+    fn parse_postfix(&mut self) -> Result<Expr> {
+        let first = self.parse_primary()?;
         let mut members = Vec::new();
-        while self.next_member(&mut members)? {}
+        while self.parse_member(&mut members)? {}
         Ok(if members.is_empty() { first } else { Expr::Member(Box::new(first), members) })
     }
 
-    /// Reads one more, if there is one.
-    fn next_member(&mut self, members: &mut Vec<Member>) -> Result<bool> {
-        let at = self.here();
-        let (dot, maybe) = (self.takes("."), self.takes(".?"));
-        if dot || maybe {
-            let name = self.name()?;
-            let bracket = self.here();
-            members.push(if dot && self.takes("(") {
-                self.call_of(at, bracket, name)?
+    /// Parses one postfix operation. Returns `false` if there is none.
+    fn parse_member(&mut self, members: &mut Vec<Member>) -> Result<bool> {
+        let offset = self.current_offset();
+        let dot = self.eat(".");
+        let optional = self.eat(".?");
+
+        if dot || optional {
+            let name = self.parse_ident()?;
+            let bracket = self.current_offset();
+            members.push(if dot && self.eat("(") {
+                self.parse_member_call(offset, bracket, name)?
             } else {
-                Member::Field { name: name.into(), maybe, at }
+                Member::Field { name: name.into(), optional, offset }
             });
+
             return Ok(true);
         }
-        let (item, maybe) = (self.takes("["), self.takes("[?"));
-        if item || maybe {
-            let key = self.expr()?;
-            self.wants("]")?;
-            members.push(Member::Item { key, maybe });
+
+        let index = self.eat("[");
+        let optional = self.eat("[?");
+        if index || optional {
+            let key = self.parse_expr()?;
+            self.expect("]")?;
+            members.push(Member::Index { key, optional });
         }
-        Ok(item || maybe)
+
+        Ok(index || optional)
     }
 
-    fn name(&mut self) -> Result<String> {
+    fn parse_ident(&mut self) -> Result<String> {
         match self.tokens.next() {
-            Some((_, Token::Name(name))) => Ok(name),
-            Some((at, token)) => self.unexpected(at, Some(&token)),
+            Some((_, Token::Ident(name))) => Ok(name),
+            Some((offset, token)) => self.unexpected(offset, Some(&token)),
             None => self.unexpected(self.text.len(), None),
         }
     }
 
-    fn primary(&mut self) -> Result<Expr> {
-        // A name from the outermost scope: there is but one.
-        self.takes(".");
-        let place = self.here();
+    fn parse_primary(&mut self) -> Result<Expr> {
+        // A leading dot selects the root container, which is the only one.
+        self.eat(".");
+        let position = self.current_offset();
         match self.tokens.next().map(|(_, token)| token) {
-            Some(Token::Value(val)) => Ok(Expr::Value(val)),
-            Some(Token::Sign("(")) => self.enclosed(),
-            Some(Token::Sign("[")) => self.list("]").map(Expr::List),
-            Some(Token::Sign("{")) => self.map(),
-            Some(Token::Name(name)) => self.named(place, name),
-            token => self.no_value(place, token.as_ref(), ""),
+            Some(Token::Literal(val)) => Ok(Expr::Literal(val)),
+            Some(Token::Punct("(")) => self.parse_parenthesized(),
+            Some(Token::Punct("[")) => self.parse_list("]").map(Expr::List),
+            Some(Token::Punct("{")) => self.parse_map(),
+            Some(Token::Ident(name)) => self.parse_ident_expr(position, name),
+            token => self.expected_expression(position, token.as_ref(), ""),
         }
     }
 
-    fn enclosed(&mut self) -> Result<Expr> {
-        let expr = self.expr();
+    fn parse_parenthesized(&mut self) -> Result<Expr> {
+        let expr = self.parse_expr();
         if expr.is_ok() {
-            self.wants(")")?;
+            self.expect(")")?;
         }
         expr
     }
 
-    /// What begins with a name.
-    fn named(&mut self, place: usize, mut name: String) -> Result<Expr> {
+    /// Parses an expression that starts with an identifier.
+    fn parse_ident_expr(&mut self, position: usize, mut name: String) -> Result<Expr> {
         if RESERVED.contains(&name.as_str()) {
-            return at(self.text, place, &format!("reserved identifier: {name}"));
+            return error_at(self.text, position, &format!("reserved identifier: {name}"));
         }
-        if TYPES.contains(&name.as_str()) && self.names.contains(&name) {
-            return self.typed();
+        if CONSTRUCTIBLE_TYPES.contains(&name.as_str()) && self.scope.contains(&name) {
+            return self.parse_object_literal();
         }
-        let spaces = ["cel", "optional", "math", "jsonpatch", "sets", "lists", "format", "ip"];
-        if spaces.contains(&name.as_str()) && !self.names.contains(&name) && self.takes(".") {
-            name = format!("{name}.{}", self.name()?);
+
+        let namespaces = ["cel", "optional", "math", "jsonpatch", "sets", "lists", "format", "ip"];
+        if namespaces.contains(&name.as_str()) && !self.scope.contains(&name) && self.eat(".") {
+            name = format!("{name}.{}", self.parse_ident()?);
         }
-        if self.takes("(") {
-            return self.call(place, &name);
+        if self.eat("(") {
+            return self.parse_call(position, &name);
         }
-        if self.names.contains(&name) {
-            return Ok(Expr::Name(name.into()));
+        if self.scope.contains(&name) {
+            return Ok(Expr::Ident(name.into()));
         }
-        if let Some(kind) = KINDS.iter().find(|kind| **kind == name) {
-            return Ok(Expr::Value(Val::Type(kind).into()));
+
+        if let Some(kind) = TYPE_NAMES.iter().find(|kind| **kind == name) {
+            return Ok(Expr::Literal(Val::Type(kind).into()));
         }
-        at(self.text, place, &format!("undeclared reference to '{name}' (in container '')"))
+
+        error_at(
+            self.text,
+            position,
+            &format!("undeclared reference to '{name}' (in container '')"),
+        )
     }
 
-    /// The rest of `Object.spec{field: value, …}`. What stands before the bracket says where the object belongs, and is not
-    /// needed.
-    fn typed(&mut self) -> Result<Expr> {
-        while self.takes(".") {
-            self.name()?;
+    /// Parses the rest of `Object.spec{field: value, …}` as a map. The type path is ignored.
+    fn parse_object_literal(&mut self) -> Result<Expr> {
+        while self.eat(".") {
+            self.parse_ident()?;
         }
-        self.wants("{")?;
+
+        self.expect("{")?;
         let mut fields = Vec::new();
-        while !self.takes("}") {
-            let name = self.name()?;
-            self.wants(":")?;
-            fields.push((Expr::Value(Box::new(Val::text(&name))), self.expr()?));
-            if !self.takes(",") {
-                self.wants("}")?;
+        while !self.eat("}") {
+            let name = self.parse_ident()?;
+            self.expect(":")?;
+            fields.push((Expr::Literal(Box::new(Val::text(&name))), self.parse_expr()?));
+
+            if !self.eat(",") {
+                self.expect("}")?;
                 break;
             }
         }
+
         Ok(Expr::Map(fields))
     }
 
-    /// Expressions up to a bracket that closes them.
-    fn list(&mut self, close: &str) -> Result<Vec<Expr>> {
+    /// Parses comma-separated expressions up to the `close` bracket.
+    fn parse_list(&mut self, close: &str) -> Result<Vec<Expr>> {
         let mut list = Vec::new();
-        while !self.takes(close) {
+        while !self.eat(close) {
             if self.peek().is_none() {
-                return self.no_value(
+                return self.expected_expression(
                     self.text.len(),
                     None,
                     if list.is_empty() { close } else { "" },
                 );
             }
-            list.push(self.expr()?);
-            if !self.takes(",") {
-                self.wants(close)?;
+
+            list.push(self.parse_expr()?);
+            if !self.eat(",") {
+                self.expect(close)?;
                 break;
             }
         }
+
         Ok(list)
     }
 
-    fn map(&mut self) -> Result<Expr> {
+    fn parse_map(&mut self) -> Result<Expr> {
         let mut map = Vec::new();
-        while !self.takes("}") {
-            let key = self.expr()?;
-            self.wants(":")?;
-            map.push((key, self.expr()?));
-            if !self.takes(",") {
-                self.wants("}")?;
+        while !self.eat("}") {
+            let key = self.parse_expr()?;
+            self.expect(":")?;
+            map.push((key, self.parse_expr()?));
+
+            if !self.eat(",") {
+                self.expect("}")?;
                 break;
             }
         }
+
         Ok(Expr::Map(map))
     }
 
-    /// A call whose bracket is open: a macro if it has one's name and form.
-    fn call(&mut self, place: usize, name: &str) -> Result<Expr> {
+    /// Parses a global call or macro, after its opening parenthesis.
+    fn parse_call(&mut self, position: usize, name: &str) -> Result<Expr> {
         if name == "cel.bind" {
-            return self.bind();
+            return self.parse_bind();
         }
-        let mut args = self.list(")")?;
+
+        let mut args = self.parse_list(")")?;
         if name == "has" {
-            if let (Some(Expr::Member(of, mut members)), []) = (args.pop(), &*args)
-                && let Some(Member::Field { name, maybe: false, at }) = members.pop()
+            if let (Some(Expr::Member(operand, mut members)), []) = (args.pop(), &*args)
+                && let Some(Member::Field { name, optional: false, offset }) = members.pop()
             {
-                let of = if members.is_empty() { of } else { Expr::Member(of, members).into() };
-                return Ok(Expr::Has { of, name, at });
+                let operand = if members.is_empty() {
+                    operand
+                } else {
+                    Expr::Member(operand, members).into()
+                };
+                return Ok(Expr::Has { operand, name, offset });
             }
-            return at(self.text, place, "invalid argument to has() macro");
+
+            return error_at(self.text, position, "invalid argument to has() macro");
         }
-        self.known(place, name, false, args.len())?;
+
+        self.check_declared(position, name, false, args.len())?;
         Ok(Expr::Call { name: name.into(), args })
     }
 
-    fn known(&self, place: usize, name: &str, member: bool, args: usize) -> Result<()> {
-        if functions::known(name, member, args) {
+    fn check_declared(&self, position: usize, name: &str, member: bool, args: usize) -> Result<()> {
+        if functions::is_declared(name, member, args) {
             return Ok(());
         }
-        at(self.text, place, &format!("undeclared reference to '{name}' (in container '')"))
+
+        error_at(
+            self.text,
+            position,
+            &format!("undeclared reference to '{name}' (in container '')"),
+        )
     }
 
-    /// The rest of `cel.bind(name, value, body)`.
-    fn bind(&mut self) -> Result<Expr> {
-        let variable = self.name()?;
-        self.wants(",")?;
-        let value = Box::new(self.expr()?);
-        self.wants(",")?;
-        self.names.push(variable);
-        let body = Box::new(self.expr()?);
-        let name = self.names.pop().unwrap_or_default().into();
-        self.wants(")")?;
+    /// Parses the rest of `cel.bind(name, value, body)`.
+    fn parse_bind(&mut self) -> Result<Expr> {
+        let variable = self.parse_ident()?;
+        self.expect(",")?;
+
+        let value = Box::new(self.parse_expr()?);
+        self.expect(",")?;
+        self.scope.push(variable);
+
+        let body = Box::new(self.parse_expr()?);
+        let name = self.scope.pop().unwrap_or_default().into();
+        self.expect(")")?;
         Ok(Expr::Bind { name, value, body })
     }
 
-    /// The rest of `.name(…)`: a loop, or the call of a function.
-    fn call_of(&mut self, place: usize, bracket: usize, name: String) -> Result<Member> {
-        let Some((_, kind, names)) = LOOPS.iter().find(|(known, ..)| *known == name) else {
-            let args = self.list(")")?;
-            self.known(place, &name, true, args.len())?;
-            return Ok(Member::Call { name: name.into(), args, at: bracket });
+    /// Parses the rest of `.name(…)`, which is a comprehension or a member call.
+    fn parse_member_call(
+        &mut self,
+        position: usize,
+        bracket: usize,
+        name: String,
+    ) -> Result<Member> {
+        let Some((_, kind, var_count)) =
+            COMPREHENSION_MACROS.iter().find(|(candidate, ..)| *candidate == name)
+        else {
+            let args = self.parse_list(")")?;
+            self.check_declared(position, &name, true, args.len())?;
+            return Ok(Member::Call { name: name.into(), args, offset: bracket });
         };
-        let first = self.name()?;
-        self.wants(",")?;
+
+        let first = self.parse_ident()?;
+        self.expect(",")?;
+
         let next = self.tokens.as_slice();
-        let another = matches!(next, [(_, Token::Name(_)), (_, Token::Sign(",")), ..]);
-        let second = (*names == 2 || (*names == 0 && another)).then(|| self.name()).transpose()?;
-        if second.is_some() {
-            self.wants(",")?;
+        let has_second_var = matches!(next, [(_, Token::Ident(_)), (_, Token::Punct(",")), ..]);
+        let value_var = (*var_count == 2 || (*var_count == 0 && has_second_var))
+            .then(|| self.parse_ident())
+            .transpose()?;
+
+        if value_var.is_some() {
+            self.expect(",")?;
         }
-        let outer = self.names.len();
-        self.names.extend(std::iter::once(first.clone()).chain(second.clone()));
-        let args = self.list(")")?;
-        self.names.truncate(outer);
+
+        let outer = self.scope.len();
+        self.scope.extend(std::iter::once(first.clone()).chain(value_var.clone()));
+
+        let args = self.parse_list(")")?;
+        self.scope.truncate(outer);
+
         let mut args = args.into_iter();
-        let (test, item) = match (name.as_str(), args.next(), args.next()) {
-            ("map" | "sortBy" | "optMap" | "optFlatMap", item, None) if item.is_some() => {
-                (None, item)
+        let (predicate, transform) = match (name.as_str(), args.next(), args.next()) {
+            ("map" | "sortBy" | "optMap" | "optFlatMap", transform, None)
+                if transform.is_some() =>
+            {
+                (None, transform)
             }
-            ("map", test, item) => (test, item),
-            (_, item, None) if *names == 2 && item.is_some() => (None, item),
-            (_, test, item) if *names == 2 => (test, item),
-            (_, test, None) if test.is_some() => (test, None),
-            _ => return at(self.text, place, &format!("invalid arguments of {name}()")),
+            ("map", predicate, transform) => (predicate, transform),
+            (_, transform, None) if *var_count == 2 && transform.is_some() => (None, transform),
+            (_, predicate, transform) if *var_count == 2 => (predicate, transform),
+            (_, predicate, None) if predicate.is_some() => (predicate, None),
+            _ => return error_at(self.text, position, &format!("invalid arguments of {name}()")),
         };
-        if args.next().is_some() || (test.is_none() && item.is_none()) {
-            return at(self.text, place, &format!("invalid arguments of {name}()"));
+
+        if args.next().is_some() || (predicate.is_none() && transform.is_none()) {
+            return error_at(self.text, position, &format!("invalid arguments of {name}()"));
         }
-        let (name, second) = (first.into(), second.map(Into::into));
-        Ok(Member::Loop(Loop { kind: *kind, name, second, test, item }))
+
+        let name = first.into();
+        let value_var = value_var.map(Into::into);
+        Ok(Member::Comprehension(Comprehension {
+            kind: *kind,
+            name,
+            value_var,
+            predicate,
+            transform,
+        }))
     }
 }
 
-/// A token as errors name it.
-fn shown(token: Option<&Token>) -> String {
+/// Describes a token for error messages.
+fn describe_token(token: Option<&Token>) -> String {
     match token {
         None => "<EOF>".to_owned(),
-        Some(Token::Sign(sign)) => (*sign).to_owned(),
-        Some(Token::Name(name)) => name.clone(),
-        Some(Token::Value(val)) => format!("a {} literal", val.kind()),
+        Some(Token::Punct(punct)) => (*punct).to_owned(),
+        Some(Token::Ident(name)) => name.clone(),
+        Some(Token::Literal(val)) => format!("a {} literal", val.type_name()),
     }
 }
 
-/// Two operands as one expression: a chain that is left of an operator grows by it.
-fn joined(left: Expr, (place, op): (usize, Op), right: Expr) -> Expr {
+/// Combines two operands, extending the left one if it is already a chain.
+fn combine(left: Expr, (position, op): (usize, Op), right: Expr) -> Expr {
     match (op, left) {
-        (Op::Or | Op::And, Expr::Logic(or, mut sides)) if or == (op == Op::Or) => {
-            sides.push(right);
-            Expr::Logic(or, sides)
+        (Op::Or | Op::And, Expr::Logical(or, mut operands)) if or == (op == Op::Or) => {
+            operands.push(right);
+            Expr::Logical(or, operands)
         }
-        (Op::Or | Op::And, left) => Expr::Logic(op == Op::Or, vec![left, right]),
-        (_, Expr::Chain(first, mut rest)) => {
-            rest.push((place, op, right));
-            Expr::Chain(first, rest)
+        (Op::Or | Op::And, left) => Expr::Logical(op == Op::Or, vec![left, right]),
+        (_, Expr::BinaryChain(first, mut rest)) => {
+            rest.push((position, op, right));
+            Expr::BinaryChain(first, rest)
         }
-        (_, left) => Expr::Chain(Box::new(left), vec![(place, op, right)]),
+        (_, left) => Expr::BinaryChain(Box::new(left), vec![(position, op, right)]),
     }
 }

@@ -1,4 +1,7 @@
-//! Regular expressions of schemas and CEL, which are written for [RE2](https://github.com/google/re2/wiki/Syntax).
+//! Regular expressions in RE2 syntax, as used by CRD schemas and CEL, translated for the `regex`
+//! crate.
+//!
+//! See <https://github.com/google/re2/wiki/Syntax>.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -6,60 +9,70 @@ use std::rc::Rc;
 
 use regex::{Error, Regex, RegexBuilder};
 
-/// How large one may be when compiled, and how many a thread keeps.
-const BYTES_MAX: usize = 4 << 20;
-const KEPT_MAX: usize = 64;
+/// Maximum size of a compiled expression.
+const MAX_COMPILED_BYTES: usize = 4 << 20;
+
+/// Capacity of the per-thread cache, which is cleared when it is full.
+const CACHE_CAPACITY: usize = 64;
 
 thread_local! {
-    /// Compiling takes a thousand times as long as matching.
-    static KEPT: RefCell<HashMap<String, Result<Rc<Regex>, Error>>> = RefCell::default();
+    /// Compiling takes about a thousand times as long as matching.
+    static CACHE: RefCell<HashMap<String, Result<Rc<Regex>, Error>>> = RefCell::default();
 }
 
-/// The expression that `text` stands for.
+/// Compiles an RE2 pattern, or returns the cached result.
 ///
 /// # Errors
-/// When it is none, or too large.
+///
+/// Fails if the pattern is invalid or too large.
 pub fn compile(text: &str) -> Result<Rc<Regex>, Error> {
-    KEPT.with_borrow_mut(|kept| {
-        if let Some(known) = kept.get(text) {
-            return known.clone();
+    CACHE.with_borrow_mut(|cache| {
+        if let Some(cached) = cache.get(text) {
+            return cached.clone();
         }
-        if kept.len() >= KEPT_MAX {
-            kept.clear();
+        if cache.len() >= CACHE_CAPACITY {
+            cache.clear();
         }
-        let compiled = RegexBuilder::new(&translated(text))
+
+        let compiled = RegexBuilder::new(&translate_re2(text))
             .octal(true)
-            .size_limit(BYTES_MAX)
+            .size_limit(MAX_COMPILED_BYTES)
             .build()
             .map(Rc::new);
-        kept.insert(text.to_owned(), compiled.clone());
+        cache.insert(text.to_owned(), compiled.clone());
+
         compiled
     })
 }
 
-/// The same in the dialect of `regex`, whose classes are Unicode's and which gives a meaning to more signs.
-fn translated(text: &str) -> String {
-    let (mut out, mut rest) = (String::new(), text);
-    // Where in `out` the members of the open class begin.
-    let mut class = None;
-    while let Some(sign) = rest.chars().next() {
+/// Translates RE2 syntax to that of `regex`, whose Perl classes match Unicode and which has more
+/// metacharacters.
+fn translate_re2(text: &str) -> String {
+    let mut out = String::new();
+    let mut rest = text;
+
+    // The offset in `out` at which the members of the open character class start.
+    let mut class_start = None;
+    while let Some(ch) = rest.chars().next() {
         if let Some(quoted) = rest.strip_prefix(r"\Q") {
             let plain;
             (plain, rest) = quoted.split_once(r"\E").unwrap_or((quoted, ""));
             out += &regex::escape(plain);
             continue;
         }
-        let one = sign.len_utf8();
-        let through = |end: &str| rest.find(end).map_or(one, |at| at + end.len());
-        let length = match sign {
+
+        let ch_len = ch.len_utf8();
+        let through = |end: &str| rest.find(end).map_or(ch_len, |at| at + end.len());
+        let length = match ch {
             '\\' if [r"\p{", r"\P{", r"\x{"].iter().any(|named| rest.starts_with(named)) => {
                 through("}")
             }
-            '\\' => one + rest[one..].chars().next().map_or(0, char::len_utf8),
-            '[' if class.is_some() && rest.starts_with("[:") => through(":]"),
-            '[' if class.is_none() && rest.starts_with("[^") => 2,
-            _ => one,
+            '\\' => ch_len + rest[ch_len..].chars().next().map_or(0, char::len_utf8),
+            '[' if class_start.is_some() && rest.starts_with("[:") => through(":]"),
+            '[' if class_start.is_none() && rest.starts_with("[^") => 2,
+            _ => ch_len,
         };
+
         let token;
         (token, rest) = rest.split_at(length);
         out += match token {
@@ -71,24 +84,26 @@ fn translated(text: &str) -> String {
             r"\W" => "[[:^word:]]",
             r"\<" | r"\>" => &token[1..],
             "{" if !rest.starts_with(|next: char| next.is_ascii_digit()) => r"\{",
-            "[" if class.is_some() => r"\[",
+            "[" if class_start.is_some() => r"\[",
             "&" => r"\&",
             "~" => r"\~",
             _ => token,
         };
-        match (token, class) {
-            ("[" | "[^", None) => class = Some(out.len()),
-            ("]", Some(first)) if out.len() > first + 1 => class = None,
+
+        match (token, class_start) {
+            ("[" | "[^", None) => class_start = Some(out.len()),
+            ("]", Some(first)) if out.len() > first + 1 => class_start = None,
             _ => {}
         }
     }
+
     out
 }
 
 #[cfg(test)]
 mod tests {
     #[test]
-    fn patterns_mean_what_they_mean_to_re2() {
+    fn patterns_have_re2_semantics() {
         for (pattern, good, bad) in [
             (r"^\w{1,253}$", "a_1", "é"),
             (r"^[\w-.]+$", "a-b.c", "a b"),

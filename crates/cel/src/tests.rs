@@ -1,4 +1,4 @@
-//! Expressions and their values.
+//! End-to-end tests of CEL compilation and evaluation.
 
 use proptest::prelude::*;
 
@@ -14,7 +14,7 @@ fn run(text: &str) -> Result<Val> {
 }
 
 #[test]
-fn expressions_have_the_values_that_the_language_says() {
+fn standard_expressions_evaluate_per_spec() {
     for text in [
         "1 + 2 * 3 == 7 && (1 + 2) * 3 == 9",
         "-9223372036854775808 < 0 && 0x10 == 16 && 7 / 2 == 3 && -7 % 3 == -1",
@@ -57,14 +57,15 @@ fn expressions_have_the_values_that_the_language_says() {
 }
 
 #[test]
-fn what_is_no_expression_says_where() {
+fn compile_errors_report_position() {
     let values = "'.', '-', '!', 'true', 'false', 'null', NUM_FLOAT, NUM_INT, NUM_UINT, STRING, BYTES, IDENTIFIER}";
     let no_value =
         format!("mismatched input '<EOF>' expecting {{'[', '{{', '(', {values}\n | 1 +\n | ...^");
     let no_argument = format!(
         "mismatched input '<EOF>' expecting {{'[', '{{', '(', ')', {values}\n | bad(\n | ....^"
     );
-    for (text, wanted) in [
+
+    for (text, expected) in [
         (
             "other == 1",
             "1:1: undeclared reference to 'other' (in container '')\n | other == 1\n | ^",
@@ -80,13 +81,13 @@ fn what_is_no_expression_says_where() {
         ("'a", "1:1: Syntax error: unterminated string\n | 'a\n | ^"),
         ("has(device)", "1:1: invalid argument to has() macro\n | has(device)\n | ^"),
     ] {
-        assert_eq!(run(text), Err(Error(format!("ERROR: <input>:{wanted}"))), "{text}");
+        assert_eq!(run(text), Err(Error(format!("ERROR: <input>:{expected}"))), "{text}");
     }
 }
 
 #[test]
-fn what_does_not_work_says_why() {
-    for (text, wanted) in [
+fn runtime_errors_report_cause() {
+    for (text, expected) in [
         ("device.none == 1", "no such key: none"),
         ("device.tags[2]", "index out of bounds: 2"),
         ("1 + 'a'", "no such overload"),
@@ -95,12 +96,12 @@ fn what_does_not_work_says_why() {
         ("1 / 0", "division by zero"),
         ("open.known.y", "no such key: y"),
     ] {
-        assert_eq!(run(text), Err(Error(wanted.to_owned())), "{text}");
+        assert_eq!(run(text), Err(Error(expected.to_owned())), "{text}");
     }
 }
 
 #[test]
-fn libraries_know_times_addresses_urls_and_formats() {
+fn time_ip_url_and_format_libraries_work() {
     for text in [
         "duration('1h30m') > duration('89m') && duration('-1.5s') + duration('1500ms') == duration('0s')",
         "timestamp('2024-02-29T12:00:00Z') - duration('24h') == timestamp('2024-02-28T13:00:00+01:00')",
@@ -122,9 +123,9 @@ fn libraries_know_times_addresses_urls_and_formats() {
     }
 }
 
-/// Rules of widely used definitions (Gateway API and others), in their own words.
+/// The rules are copied from widely used CRDs, such as Gateway API.
 #[test]
-fn rules_that_others_write_are_read() {
+fn real_world_crd_rules_compile() {
     for text in [
         r#"(self.type in ['Exact','PathPrefix']) ? self.value.matches(r"""^(?:[-A-Za-z0-9/._~!$&'()*+,;=:@]|[%][0-9a-fA-F]{2})+$""") : true"#,
         "self.all(l, l.protocol in ['HTTP', 'TCP', 'UDP'] ? !has(l.tls) : true)",
@@ -137,27 +138,28 @@ fn rules_that_others_write_are_read() {
         "(self.size() == 0 || isIP(self)) ? true : !format.dns1123Subdomain().validate(self).hasValue()",
         "oldSelf.hasValue() || self.?x.orValue('') != \"\"",
     ] {
-        let read = Program::compile(text, &["self", "oldSelf"]);
-        assert!(read.is_ok(), "{text}: {read:?}");
+        let compiled = Program::compile(text, &["self", "oldSelf"]);
+        assert!(compiled.is_ok(), "{text}: {compiled:?}");
     }
 }
 
 #[test]
-fn objects_are_written_by_those_who_may() {
+fn object_literals_require_declared_types() {
     let text = "Object{metadata: Object.metadata{labels: {'a': 'b'}}, list: [JSONPatch{op: 'add', \
                 path: '/x/' + jsonpatch.escapeKey('a/b~')}], n: 1}";
-    let made = Program::compile(text, &["Object", "JSONPatch"]).unwrap().run(&[]).unwrap();
-    let wanted = json!({"list": [{"op": "add", "path": "/x/a~1b~0"}], "metadata": {"labels": {"a": "b"}}, "n": 1});
-    assert_eq!(made.value(), Ok(wanted));
+    let result = Program::compile(text, &["Object", "JSONPatch"]).unwrap().run(&[]).unwrap();
+    let expected = json!({"list": [{"op": "add", "path": "/x/a~1b~0"}], "metadata": {"labels": {"a": "b"}}, "n": 1});
+    assert_eq!(result.to_json(), Ok(expected));
     assert!(run(text).is_err());
-    // Each list holds the one before it eight times.
+
+    // Each list contains the previous one eight times.
     let grown =
         (0..12).fold("[1]".to_owned(), |list, _| format!("cel.bind(a, {list}, [a,a,a,a,a,a,a,a])"));
-    assert_eq!(run(&grown).unwrap().value(), fail("the value is too large"));
+    assert_eq!(run(&grown).unwrap().to_json(), fail("the value is too large"));
 }
 
 #[test]
-fn expressions_that_are_too_deep_or_too_long_are_given_up() {
+fn depth_and_cost_limits_are_enforced() {
     let deep = format!("{}1{}", "(".repeat(5000), ")".repeat(5000));
     assert!(run(&deep).unwrap_err().0.contains("recursion limit"));
     let list = format!("[{}]", "1,".repeat(200));
@@ -165,17 +167,17 @@ fn expressions_that_are_too_deep_or_too_long_are_given_up() {
     assert!(run(&long).unwrap_err().0.contains("cost limit"));
 }
 
-/// As long as an expression may be in Kubernetes.
-const LENGTH_MAX: usize = 10 * 1024;
+/// The maximum length of an expression in Kubernetes.
+const MAX_EXPRESSION_LENGTH: usize = 10 * 1024;
 
-/// So often that the whole is as long as may be.
-fn longest(before: &str, middle: &str, after: &str) -> String {
-    let n = (LENGTH_MAX - middle.len()) / (before.len() + after.len());
+/// Repeats `before` and `after` around `middle` up to the maximum expression length.
+fn pad_to_max_length(before: &str, middle: &str, after: &str) -> String {
+    let n = (MAX_EXPRESSION_LENGTH - middle.len()) / (before.len() + after.len());
     format!("{}{middle}{}", before.repeat(n), after.repeat(n))
 }
 
 #[test]
-fn chains_are_as_long_as_an_expression_may_be() {
+fn maximum_length_chains_evaluate() {
     for (before, middle, after) in [
         ("!", "true", ""),
         ("-", "1", ""),
@@ -188,18 +190,19 @@ fn chains_are_as_long_as_an_expression_may_be() {
         ("", "[1]", ".filter(a, true)"),
         ("false ? 1 : ", "2", ""),
     ] {
-        let text = longest(before, middle, after);
+        let text = pad_to_max_length(before, middle, after);
         assert!(run(&text).is_ok(), "{before}{middle}{after}: {:?}", run(&text));
     }
 }
 
-/// A tree is read, walked and given up by recursion: one that is as deep as may be has to fit on the stack of a test,
-/// which has 2 MiB, without optimisation.
+/// Parsing, evaluation and drop are recursive. The deepest allowed tree must fit on a test thread's
+/// 2 MiB stack in a debug build.
 #[test]
-fn nested_expressions_fit_on_a_stack() {
+fn deep_nesting_does_not_overflow_stack() {
     let nested = |n: usize| format!("{}true{}", "(".repeat(n), ")".repeat(n));
     assert_eq!(run(&nested(249)), Ok(Val::Bool(true)));
     assert!(run(&nested(250)).unwrap_err().0.contains("recursion limit exceeded: 250"));
+
     for (before, middle, after) in [
         ("!(", "true", ")"),
         ("[", "1", "]"),
@@ -216,13 +219,13 @@ fn nested_expressions_fit_on_a_stack() {
         for n in [50, 120, 249, 400] {
             let _value = run(&format!("{}{middle}{}", before.repeat(n), after.repeat(n)));
         }
-        let _value = run(&longest(before, middle, after));
+        let _value = run(&pad_to_max_length(before, middle, after));
     }
 }
 
-/// Values that double in size or in parts with each step would fill the memory, or take for ever to compare.
+/// Values that double at each step would exhaust memory or take forever to compare.
 #[test]
-fn values_that_grow_are_given_up() {
+fn exponential_growth_hits_cost_limit() {
     for text in [
         "[1]".to_owned()
             + &".map(a, [a, a])".repeat(60)
@@ -240,15 +243,15 @@ fn values_that_grow_are_given_up() {
 }
 
 proptest! {
-    /// Whatever is written, there is a value or an error.
+    /// Any input yields a value or an error.
     #[test]
-    fn nothing_panics(text in "[a-z0-9 ().,?:\\[\\]{}'\"+*/%<>=!&|\\\\-]{0,40}") {
+    fn arbitrary_input_never_panics(text in "[a-z0-9 ().,?:\\[\\]{}'\"+*/%<>=!&|\\\\-]{0,40}") {
         let _unused = run(&text);
     }
 
-    /// Numbers are read as they are written, and compare as they do elsewhere.
+    /// Integer literals parse and compare as they do in Rust.
     #[test]
-    fn numbers_are_numbers(a: i64, b: i64) {
+    fn integer_comparison_matches_rust(a: i64, b: i64) {
         prop_assert_eq!(run(&format!("{a} < {b}")), Ok(Val::Bool(a < b)));
         prop_assert_eq!(run(&format!("{a} == {b}")), Ok(Val::Bool(a == b)));
     }

@@ -1,18 +1,18 @@
-//! `ironclad describe`: objects in detail, with their events.
+//! `ironclad describe`: shows objects in detail, with their events.
 //!
-//! What belongs together is gathered here; [`page`] makes text of it, without I/O.
+//! This module fetches the objects and related resources. `page` and `pod` format them.
 
 use anyhow::bail;
 use apimachinery::value::Value;
 use client::client::Scope;
 use wire::apiserver::ResourceKind;
 
-use crate::target::{Session, Target, block, items, kind_of, parse, selector};
+use crate::target::{ClusterFlags, Session, block_on, items, kind_of, parse_object, pod_selector};
 
 mod page;
 mod pod;
 
-use page::Page;
+use page::PrefixWriter;
 
 /// Arguments of `describe`.
 #[derive(Debug, clap::Args)]
@@ -23,44 +23,47 @@ use page::Page;
   ironclad describe pods -l app=web")]
 pub(crate) struct Args {
     #[command(flatten)]
-    target: Target,
-    /// A kind (several with commas) and names, or kind/name each
+    target: ClusterFlags,
+    /// Resource types (comma-separated) followed by names, or TYPE/NAME pairs
     #[arg(required = true, value_name = "KIND [NAME…] | KIND/NAME…")]
     objects: Vec<String>,
-    /// In every namespace
+    /// Search all namespaces
     #[arg(long, short = 'A')]
     all_namespaces: bool,
-    /// Only objects with these labels
+    /// Filter by label selector, such as app=web
     #[arg(long, short = 'l', value_name = "SELECTOR", default_value = "")]
     selector: String,
-    /// Leave out the events
+    /// Do not show events
     #[arg(long)]
     no_events: bool,
 }
 
 /// Runs `describe`.
 pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
-    block(async {
+    block_on(async {
         let session = Session::open(&args.target)?;
         let mut pages = Vec::new();
-        for (row, name) in session.meant(&args.objects).await? {
+        for (resource, name) in session.resolve_args(&args.objects).await? {
             let objects = match name {
-                Some(name) => vec![session.get(&row, &name).await?],
+                Some(name) => vec![session.get(&resource, &name).await?],
                 None => {
-                    let scope = session.scope(&row, args.all_namespaces);
+                    let scope = session.scope(&resource, args.all_namespaces);
                     let scope = Scope { labels: args.selector.clone(), ..scope };
-                    let (found, _) = session.client.list_raw(&kind_of(&row), &scope).await?;
-                    found.iter().map(parse).collect::<anyhow::Result<_>>()?
+                    let (found, _) = session.client.list_raw(&kind_of(&resource), &scope).await?;
+                    found.iter().map(parse_object).collect::<anyhow::Result<_>>()?
                 }
             };
+
             for object in &objects {
-                pages.push(describe(args, &session, &row, object).await?);
+                pages.push(describe(args, &session, &resource, object).await?);
             }
         }
+
         if pages.is_empty() {
             bail!("No resources found");
         }
-        crate::tell(&pages.join("\n\n"));
+
+        crate::print_stdout(&pages.join("\n\n"));
         Ok(())
     })
 }
@@ -68,68 +71,81 @@ pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
 async fn describe(
     args: &Args,
     session: &Session,
-    row: &ResourceKind,
+    resource: &ResourceKind,
     object: &Value,
 ) -> anyhow::Result<String> {
-    let mut page = Page::new(daemon::Clock::system().now());
+    let mut page = PrefixWriter::new(daemon::Clock::system().now());
     let namespace = apimachinery::meta::namespace(object).to_owned();
-    let near = Scope { namespace, ..Scope::default() };
-    match (row.kind.as_str(), row.resource.as_ref().map_or("", |r| r.group.as_str())) {
-        ("Pod", "") => pod::pod(&mut page, object),
+    let same_namespace = Scope { namespace, ..Scope::default() };
+
+    match (resource.kind.as_str(), resource.resource.as_ref().map_or("", |r| r.group.as_str())) {
+        ("Pod", "") => pod::describe_pod(&mut page, object),
         ("Deployment", "apps") => {
-            let labels = selector(object).unwrap_or_default();
-            let sets = session.list("replicasets.apps", &Scope { labels, ..near.clone() }).await?;
-            pod::deployment(&mut page, object, &sets);
+            let labels = pod_selector(object).unwrap_or_default();
+            let sets = session
+                .list("replicasets.apps", &Scope { labels, ..same_namespace.clone() })
+                .await?;
+            pod::describe_deployment(&mut page, object, &sets);
         }
         ("Service", "") => {
             let labels = format!("kubernetes.io/service-name={}", apimachinery::meta::name(object));
-            let scope = Scope { labels, ..near.clone() };
+            let scope = Scope { labels, ..same_namespace.clone() };
             let slices = session.list("endpointslices.discovery.k8s.io", &scope).await?;
-            page::service(&mut page, object, &slices);
+            page::describe_service(&mut page, object, &slices);
         }
         ("Node", "") => {
             let fields = format!("spec.nodeName={}", apimachinery::meta::name(object));
             let scope = Scope { fields, ..Scope::default() };
             let pods = session.list("pods", &scope).await?;
-            page::node(&mut page, object, &pods);
+            page::describe_node(&mut page, object, &pods);
         }
-        _ => page::generic(&mut page, object),
+        _ => page::describe_generic(&mut page, object),
     }
-    if !args.no_events && row.kind != "Event" {
+
+    if !args.no_events && resource.kind != "Event" {
         let (_, kind) = apimachinery::meta::type_meta(object);
         let fields = format!(
             "involvedObject.kind={kind},involvedObject.name={}",
             apimachinery::meta::name(object)
         );
-        let mut events = session.list("events", &Scope { fields, ..near }).await?;
+
+        let mut events = session.list("events", &Scope { fields, ..same_namespace }).await?;
         let uid = apimachinery::meta::uid(object);
-        // A node's events carry its name in place of the uid.
+
+        // Node events may carry the node's name in place of its UID.
         events.retain(|event| {
-            let about = event.str_at(&["involvedObject", "uid"]).unwrap_or_default();
-            about.is_empty() || about == uid || about == apimachinery::meta::name(object)
+            let involved_uid = event.str_at(&["involvedObject", "uid"]).unwrap_or_default();
+            involved_uid.is_empty()
+                || involved_uid == uid
+                || involved_uid == apimachinery::meta::name(object)
         });
+
         page.events(events);
     }
-    Ok(page.text())
+
+    Ok(page.render())
 }
 
-/// Names and values of a map as `a=b`.
-fn pairs(object: &Value, path: &[&str]) -> Vec<String> {
+/// Formats the map at `path` as `key=value` entries.
+fn key_value_pairs(object: &Value, path: &[&str]) -> Vec<String> {
     let map = object.at(path);
-    map.into_iter().flat_map(Value::members).map(|(k, v)| format!("{k}={}", plain(v))).collect()
+    map.into_iter()
+        .flat_map(Value::members)
+        .map(|(k, v)| format!("{k}={}", plain_text(v)))
+        .collect()
 }
 
-/// Text as it is, anything else as JSON.
-fn plain(value: &Value) -> String {
+/// Formats a string as is, and any other value as JSON.
+fn plain_text(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
-/// The text at `path`, or `<none>`.
-fn text(object: &Value, path: &[&str]) -> String {
-    object.at(path).map(plain).filter(|t| !t.is_empty()).unwrap_or_else(|| "<none>".to_owned())
+/// Returns the text at `path`, or `<none>`.
+fn text_or_none(object: &Value, path: &[&str]) -> String {
+    object.at(path).map(plain_text).filter(|t| !t.is_empty()).unwrap_or_else(|| "<none>".to_owned())
 }
 
-/// The texts of a list, joined.
-fn joined(object: &Value, path: &[&str], by: &str) -> String {
-    items(object, path).iter().map(plain).collect::<Vec<_>>().join(by)
+/// Joins the items of the list at `path`.
+fn join_items(object: &Value, path: &[&str], separator: &str) -> String {
+    items(object, path).iter().map(plain_text).collect::<Vec<_>>().join(separator)
 }

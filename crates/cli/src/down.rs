@@ -8,7 +8,7 @@ use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use crate::layout::Layout;
+use crate::layout::DataDir;
 use crate::ownership::{MARKER_FILE, Marker};
 use crate::{install, leave, purge};
 
@@ -32,52 +32,54 @@ pub(crate) struct Args {
 
 /// Runs the command.
 pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
-    let layout = Layout::new(args.data_dir.as_deref());
+    let data_dir = DataDir::new(args.data_dir.as_deref());
     if args.purge {
-        return stop_and_purge(&layout, args.purge_options);
+        return stop_and_purge(&data_dir, args.purge_options);
     }
 
-    match layout.running() {
-        Some(pid) => stop(&layout, pid)?,
-        None => say!("No cluster runs from {}.", layout.dir().display()),
+    match data_dir.running_pid() {
+        Some(pid) => stop(&data_dir, pid)?,
+        None => say!("No cluster is running in {}.", data_dir.dir().display()),
     }
     Ok(())
 }
 
-fn stop_and_purge(layout: &Layout, options: purge::Options) -> anyhow::Result<()> {
-    let dir = layout.dir().display();
+fn stop_and_purge(data_dir: &DataDir, options: purge::Options) -> anyhow::Result<()> {
+    let dir = data_dir.dir().display();
 
-    let Some(marker) = Marker::find(layout.dir())? else {
-        let is_empty = match layout.dir().read_dir() {
+    let Some(marker) = Marker::find(data_dir.dir())? else {
+        let is_empty = match data_dir.dir().read_dir() {
             Ok(mut entries) => entries.next().is_none(),
-            Err(_) => !layout.dir().exists(),
+            Err(_) => !data_dir.dir().exists(),
         };
+
         ensure!(
             is_empty,
             "{dir} is not an Ironclad data directory: it has no {MARKER_FILE} file. Nothing was \
              deleted. Check --data-dir."
         );
+
         say!("Nothing to purge in {dir}.");
         return Ok(());
     };
 
     ensure!(
-        !install::is_managed_by_systemd(layout),
+        !install::is_managed_by_systemd(data_dir),
         "the cluster in {dir} runs as systemd services, which would restart it. Use 'ironclad \
          uninstall --purge' instead."
     );
 
     // Leave while still running: the removal may need this member's vote.
-    leave::leave_control_plane(layout, options.force)?;
-    if let Some(pid) = layout.running() {
-        stop(layout, pid)?;
+    leave::leave_control_plane(data_dir, options.force)?;
+    if let Some(pid) = data_dir.running_pid() {
+        stop(data_dir, pid)?;
     }
 
-    purge::run(layout, &marker, options)
+    purge::run(data_dir, &marker, options)
 }
 
 /// Sends SIGTERM to the cluster's process and waits until it has exited.
-fn stop(layout: &Layout, pid: Pid) -> anyhow::Result<()> {
+fn stop(data_dir: &DataDir, pid: Pid) -> anyhow::Result<()> {
     match kill(pid, Signal::SIGTERM) {
         // A member that has just left the control plane exits by itself.
         Ok(()) | Err(Errno::ESRCH) => {}
@@ -86,11 +88,14 @@ fn stop(layout: &Layout, pid: Pid) -> anyhow::Result<()> {
 
     for _ in 0..STOP_TIMEOUT.as_millis() / POLL_INTERVAL.as_millis() {
         std::thread::sleep(POLL_INTERVAL);
-        if layout.running().is_none() {
+        if data_dir.running_pid().is_none() {
             say!("Stopped the cluster (process {pid}).");
             return Ok(());
         }
     }
 
-    bail!("process {pid} did not exit within {STOP_TIMEOUT:?}. See {}", layout.log().display())
+    bail!(
+        "process {pid} did not exit within {STOP_TIMEOUT:?}. See {}",
+        data_dir.log_file().display()
+    )
 }

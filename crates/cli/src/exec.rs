@@ -1,4 +1,4 @@
-//! `ironclad exec` and `attach`: a terminal or pipes into a container.
+//! `ironclad exec` and `ironclad attach`: connect a terminal or pipes to a container.
 
 use std::os::fd::AsFd as _;
 use std::process::ExitCode;
@@ -13,7 +13,7 @@ use wire::apiserver::exec_input::{Input, Resize, Start};
 use wire::apiserver::exec_output::Output;
 use wire::apiserver::{ExecInput, ExecOutput};
 
-use crate::target::{Session, Target, block, default_container};
+use crate::target::{ClusterFlags, Session, block_on, default_container};
 
 const CHUNK_BYTES: usize = 32 << 10;
 const MESSAGES_QUEUED: usize = 16;
@@ -26,10 +26,10 @@ const MESSAGES_QUEUED: usize = 16;
   echo hello | ironclad exec -i web-0 -- cat
 
 The exit code is the command's.")]
-pub(crate) struct Exec {
+pub(crate) struct ExecArgs {
     #[command(flatten)]
-    common: Common,
-    /// The command and its arguments
+    common: StreamArgs,
+    /// The command to run, with its arguments
     #[arg(last = true, required = true, value_name = "COMMAND")]
     command: Vec<String>,
 }
@@ -37,64 +37,65 @@ pub(crate) struct Exec {
 /// Arguments of `attach`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  ironclad attach -it shell")]
-pub(crate) struct Attach {
+pub(crate) struct AttachArgs {
     #[command(flatten)]
-    common: Common,
+    common: StreamArgs,
 }
 
 #[derive(Debug, clap::Args)]
-struct Common {
+struct StreamArgs {
     #[command(flatten)]
-    target: Target,
-    /// A pod's name, or kind/name of what has pods
+    target: ClusterFlags,
+    /// A pod name, or TYPE/NAME of a workload
     #[arg(value_name = "POD | KIND/NAME")]
     object: String,
-    /// The container [default: the first]
+    /// Container name [default: the first container]
     #[arg(long, short)]
     container: Option<String>,
-    /// Pass standard input on
+    /// Pass standard input to the container
     #[arg(long, short = 'i')]
     stdin: bool,
-    /// Standard input is a terminal
+    /// Allocate a TTY
     #[arg(long, short)]
     tty: bool,
 }
 
-/// The terminal, passing every key on; as it was before when dropped.
-struct Raw(Termios);
+/// Puts the terminal in raw mode, and restores it when dropped.
+struct RawModeGuard(Termios);
 
-impl Raw {
-    fn start() -> anyhow::Result<Self> {
+impl RawModeGuard {
+    fn enable() -> anyhow::Result<Self> {
         let stdin = std::io::stdin();
-        let before = tcgetattr(stdin.as_fd()).context("read the terminal's settings")?;
-        let mut raw = before.clone();
+        let original = tcgetattr(stdin.as_fd()).context("read the terminal's settings")?;
+        let mut raw = original.clone();
         raw.make_raw();
         tcsetattr(stdin.as_fd(), OptionalActions::Now, &raw).context("set up the terminal")?;
-        Ok(Self(before))
+
+        Ok(Self(original))
     }
 }
 
-impl Drop for Raw {
+impl Drop for RawModeGuard {
     fn drop(&mut self) {
         if let Err(error) = tcsetattr(std::io::stdin().as_fd(), OptionalActions::Now, &self.0) {
-            eprintln!("the terminal could not be set back: {error}");
+            eprintln!("failed to restore the terminal settings: {error}");
         }
     }
 }
 
 /// Runs `exec`.
-pub(crate) fn exec(args: &Exec) -> anyhow::Result<ExitCode> {
-    block(run(&args.common, Some(&args.command)))
+pub(crate) fn exec(args: &ExecArgs) -> anyhow::Result<ExitCode> {
+    block_on(run(&args.common, Some(&args.command)))
 }
 
 /// Runs `attach`.
-pub(crate) fn attach(args: &Attach) -> anyhow::Result<ExitCode> {
-    block(run(&args.common, None))
+pub(crate) fn attach(args: &AttachArgs) -> anyhow::Result<ExitCode> {
+    block_on(run(&args.common, None))
 }
 
-async fn run(args: &Common, command: Option<&Vec<String>>) -> anyhow::Result<ExitCode> {
+async fn run(args: &StreamArgs, command: Option<&Vec<String>>) -> anyhow::Result<ExitCode> {
     let session = Session::open(&args.target)?;
-    let pod = session.pod(std::slice::from_ref(&args.object)).await?;
+    let pod = session.resolve_pod(std::slice::from_ref(&args.object)).await?;
     let phase = pod.str_at(&["status", "phase"]).unwrap_or_default();
     if matches!(phase, "Succeeded" | "Failed") {
         bail!("cannot exec into a container in a completed pod; current phase is {phase}");
@@ -115,9 +116,9 @@ async fn run(args: &Common, command: Option<&Vec<String>>) -> anyhow::Result<Exi
         stderr: !tty,
         tty: tty || (args.tty && !args.stdin),
     };
-    let (send, inputs) = mpsc::channel(MESSAGES_QUEUED);
-    send.send(message(Input::Start(start))).await.context("start")?;
-    let _raw = if tty { Some(Raw::start()?) } else { None };
+    let (sender, inputs) = mpsc::channel(MESSAGES_QUEUED);
+    sender.send(message(Input::Start(start))).await.context("start")?;
+    let _raw = if tty { Some(RawModeGuard::enable()?) } else { None };
     let mut nodes = session.nodes();
     let stream = ReceiverStream::new(inputs);
     let outputs = match command {
@@ -127,14 +128,15 @@ async fn run(args: &Common, command: Option<&Vec<String>>) -> anyhow::Result<Exi
     let outputs = outputs.map_err(client::Error::from)?.into_inner();
     let ctx = daemon::Context::new(tokio_util::sync::CancellationToken::new());
     if args.stdin {
-        ctx.tasks.job(pass_input(send.clone()));
+        ctx.tasks.spawn(forward_stdin(sender.clone()));
     }
     if tty {
-        ctx.tasks.job(pass_size(send.clone()));
+        ctx.tasks.spawn(forward_terminal_size(sender.clone()));
     }
-    // Kept open, since the end of the messages is the end of the session.
-    let code = show(outputs).await?;
-    drop(send);
+
+    // Keep the sender open: closing the stream ends the session.
+    let code = copy_output(outputs).await?;
+    drop(sender);
 
     match (code, command) {
         (None, Some(_)) => bail!("the session ended without an exit code; output may be missing"),
@@ -150,30 +152,34 @@ fn message(input: Input) -> ExecInput {
     ExecInput { input: Some(input) }
 }
 
-async fn pass_input(send: mpsc::Sender<ExecInput>) {
-    let (mut stdin, mut buffer) = (tokio::io::stdin(), vec![0; CHUNK_BYTES]);
+async fn forward_stdin(sender: mpsc::Sender<ExecInput>) {
+    let mut stdin = tokio::io::stdin();
+    let mut buffer = vec![0; CHUNK_BYTES];
     loop {
         let input = match stdin.read(&mut buffer).await {
             Ok(0) | Err(_) => Input::StdinClosed(true),
             Ok(n) => Input::Stdin(buffer[..n].to_vec().into()),
         };
+
         let last = matches!(input, Input::StdinClosed(_));
-        if send.send(message(input)).await.is_err() || last {
+        if sender.send(message(input)).await.is_err() || last {
             return;
         }
     }
 }
 
-/// Tells the size of the terminal, now and whenever it changes.
-async fn pass_size(send: mpsc::Sender<ExecInput>) {
+/// Sends the terminal size now and on every resize.
+async fn forward_terminal_size(sender: mpsc::Sender<ExecInput>) {
     let Ok(mut changed) = signal(SignalKind::window_change()) else { return };
     loop {
         if let Ok(size) = tcgetwinsize(std::io::stdin().as_fd()) {
-            let (width, height) = (size.ws_col.into(), size.ws_row.into());
-            if send.send(message(Input::Resize(Resize { width, height }))).await.is_err() {
+            let width = size.ws_col.into();
+            let height = size.ws_row.into();
+            if sender.send(message(Input::Resize(Resize { width, height }))).await.is_err() {
                 return;
             }
         }
+
         if changed.recv().await.is_none() {
             return;
         }
@@ -181,8 +187,9 @@ async fn pass_size(send: mpsc::Sender<ExecInput>) {
 }
 
 /// Copies the session's output to stdout and stderr, and returns the exit code if one arrives.
-async fn show(mut outputs: tonic::Streaming<ExecOutput>) -> anyhow::Result<Option<i32>> {
-    let (mut stdout, mut stderr) = (tokio::io::stdout(), tokio::io::stderr());
+async fn copy_output(mut outputs: tonic::Streaming<ExecOutput>) -> anyhow::Result<Option<i32>> {
+    let mut stdout = tokio::io::stdout();
+    let mut stderr = tokio::io::stderr();
     while let Some(output) = outputs.message().await.map_err(client::Error::from)? {
         match output.output {
             Some(Output::Stdout(data)) => {
@@ -197,5 +204,6 @@ async fn show(mut outputs: tonic::Streaming<ExecOutput>) -> anyhow::Result<Optio
             None => {}
         }
     }
+
     Ok(None)
 }

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use auth::cert_dir::{Cluster, ClusterError};
+use auth::cert_dir::{CertDir, CertDirError};
 use bytes::Bytes;
 use daemon::{Backoff, Channel, Context, PermanentError};
 use wire::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -16,11 +16,12 @@ use wire::etcdserverpb::kv_client::KvClient;
 use wire::etcdserverpb::request_op::Request;
 use wire::etcdserverpb::{Compare, PutRequest, RangeRequest, RequestOp, TxnRequest};
 
-use crate::layout::Layout;
+use crate::layout::DataDir;
 use crate::ownership::Marker;
 
 /// The store key that holds the cluster ID. It is outside `/registry/`, which holds API objects.
 const CLUSTER_ID_KEY: &[u8] = b"/ironclad/cluster-id";
+
 /// A key that every cluster has once its API server has started.
 const KUBE_SYSTEM_KEY: &[u8] = b"/registry/namespaces/kube-system";
 
@@ -40,9 +41,10 @@ pub(crate) enum StoreLocation {
 ///
 /// # Errors
 /// Returns a [`PermanentError`] that names what is missing and says how to recover.
-pub(crate) fn check_local_state(layout: &Layout, store: StoreLocation) -> anyhow::Result<()> {
-    let is_data_dir = Marker::find(layout.dir())?.is_some();
-    if let Some(foreign) = [layout.servers(), layout.kubeconfig()].iter().find(|path| path.exists())
+pub(crate) fn check_local_state(data_dir: &DataDir, store: StoreLocation) -> anyhow::Result<()> {
+    let is_data_dir = Marker::find(data_dir.dir())?.is_some();
+    if let Some(foreign) =
+        [data_dir.servers(), data_dir.kubeconfig()].iter().find(|path| path.exists())
         && !is_data_dir
     {
         bail!(PermanentError(format!(
@@ -51,8 +53,8 @@ pub(crate) fn check_local_state(layout: &Layout, store: StoreLocation) -> anyhow
         )));
     }
 
-    let has_run = has_run_before(layout);
-    let has_data = store::has_data(&layout.store());
+    let has_run = has_run_before(data_dir);
+    let has_data = store::has_data(&data_dir.store());
 
     if store == StoreLocation::Local && has_run && !has_data {
         bail!(PermanentError(format!(
@@ -61,45 +63,49 @@ pub(crate) fn check_local_state(layout: &Layout, store: StoreLocation) -> anyhow
              --store-endpoints as before if the cluster uses an external etcd. To start over, run \
              'ironclad down --purge'; if other control-plane hosts are running, then join them \
              again with the command that 'ironclad token create --control-plane' prints there.",
-            layout.store().display()
+            data_dir.store().display()
         )));
     }
 
-    if has_run || has_data || layout.member().exists() {
-        check_keys(layout)?;
+    if has_run || has_data || data_dir.member().exists() {
+        check_keys(data_dir)?;
     }
     Ok(())
 }
 
 /// Returns whether a cluster has been served from this data directory.
-fn has_run_before(layout: &Layout) -> bool {
+fn has_run_before(data_dir: &DataDir) -> bool {
     // Clusters from releases without an ID have the other two files. `ironclad install` writes the
     // kubeconfig before the store's first start, so there it proves nothing.
-    layout.cluster_id().exists()
-        || layout.servers().exists()
-        || (layout.kubeconfig().exists() && layout.installed_pki().is_none())
+    data_dir.cluster_id().exists()
+        || data_dir.servers().exists()
+        || (data_dir.kubeconfig().exists() && data_dir.installed_pki().is_none())
 }
 
 /// Checks that the keys of an existing cluster are present. Leaf certificates can be reissued.
-fn check_keys(layout: &Layout) -> anyhow::Result<()> {
-    let mut required = ["ca.crt", "ca.key", "sa.key"].map(|name| layout.pki().join(name)).to_vec();
+fn check_keys(data_dir: &DataDir) -> anyhow::Result<()> {
+    let mut required =
+        ["ca.crt", "ca.key", "sa.key"].map(|name| data_dir.pki().join(name)).to_vec();
 
-    let members = std::fs::read_to_string(layout.store_members()).unwrap_or_default();
-    if !members.is_empty() || layout.member().exists() || crate::servers::known(layout).len() > 1 {
-        required.extend(["ca.crt", "ca.key"].map(|name| layout.store_pki().join(name)));
+    let members = std::fs::read_to_string(data_dir.store_members()).unwrap_or_default();
+    if !members.is_empty()
+        || data_dir.member().exists()
+        || crate::servers::saved_urls(data_dir).len() > 1
+    {
+        required.extend(["ca.crt", "ca.key"].map(|name| data_dir.store_pki().join(name)));
     }
 
     match required.iter().find(|path| !path.exists()) {
-        Some(missing) => Err(missing_key(layout, missing).into()),
+        Some(missing) => Err(missing_key(data_dir, missing).into()),
         None => Ok(()),
     }
 }
 
-fn missing_key(layout: &Layout, missing: &Path) -> PermanentError {
-    let pki = layout.pki();
-    let store = layout.store();
+fn missing_key(data_dir: &DataDir, missing: &Path) -> PermanentError {
+    let pki = data_dir.pki();
+    let store = data_dir.store();
 
-    let otherwise = if crate::leave::recorded_members(layout).len() > 1 {
+    let otherwise = if crate::leave::recorded_members(data_dir).len() > 1 {
         "Or replace this host: run 'ironclad node remove NODE' on another control-plane host, then \
          'ironclad down --purge --force' here, and join again."
             .to_owned()
@@ -122,9 +128,9 @@ fn missing_key(layout: &Layout, missing: &Path) -> PermanentError {
 }
 
 /// Opens a PKI directory. A missing or invalid CA is reported as a [`PermanentError`].
-pub(crate) fn open_pki(dir: &Path, ctx: &Context) -> anyhow::Result<Cluster> {
-    Cluster::open(dir, ctx.clock.now().as_second()).map_err(|error| match error {
-        ClusterError::MissingCa(_) | ClusterError::InvalidCa { .. } => {
+pub(crate) fn open_pki(dir: &Path, ctx: &Context) -> anyhow::Result<CertDir> {
+    CertDir::open(dir, ctx.clock.now().as_second()).map_err(|error| match error {
+        CertDirError::MissingCa(_) | CertDirError::InvalidCa { .. } => {
             PermanentError(error.to_string()).into()
         }
         error => error.into(),
@@ -134,8 +140,8 @@ pub(crate) fn open_pki(dir: &Path, ctx: &Context) -> anyhow::Result<Cluster> {
 /// Rejects `--accept-data-loss` on one of several control-plane hosts.
 ///
 /// The store checks this too, but the lost data may include the addition of the other members.
-pub(crate) fn check_data_loss_is_acceptable(layout: &Layout) -> anyhow::Result<()> {
-    if crate::leave::recorded_members(layout).len() > 1 {
+pub(crate) fn check_data_loss_is_acceptable(data_dir: &DataDir) -> anyhow::Result<()> {
+    if crate::leave::recorded_members(data_dir).len() > 1 {
         bail!(PermanentError(
             "--accept-data-loss cannot be used on one of several control-plane hosts, because this \
              host could become a second cluster. Run 'ironclad down --purge' and join again; the \
@@ -143,6 +149,7 @@ pub(crate) fn check_data_loss_is_acceptable(layout: &Layout) -> anyhow::Result<(
                 .to_owned()
         ));
     }
+
     Ok(())
 }
 
@@ -162,12 +169,12 @@ pub(crate) enum EmptyStore {
 /// # Errors
 /// Returns a [`PermanentError`] if the store is empty or belongs to another cluster.
 pub(crate) async fn verify(
-    layout: &Layout,
+    data_dir: &DataDir,
     store: Channel,
     empty_store: EmptyStore,
     ctx: &Context,
 ) -> anyhow::Result<()> {
-    let path = layout.cluster_id();
+    let path = data_dir.cluster_id();
     let local_id = match std::fs::read_to_string(&path) {
         Ok(text) => Some(text.trim().to_owned()).filter(|id| !id.is_empty()),
         Err(error) if error.kind() == ErrorKind::NotFound => None,
@@ -207,7 +214,7 @@ pub(crate) async fn verify(
                 "the store holds the data of cluster {stored_id}, but the certificates in {} belong \
                  to cluster {local_id}. Restore the store and the PKI from the same cluster. To \
                  serve this data with these certificates anyway, delete {}.",
-                layout.pki().display(),
+                data_dir.pki().display(),
                 path.display()
             )))
         }
@@ -236,6 +243,7 @@ async fn get(
                 Ok(response) => return response.into_inner().kvs.pop(),
                 Err(error) => tracing::info!(error = error.message(), "waiting for the store"),
             }
+
             tokio::time::sleep(backoff.delay()).await;
         }
     };

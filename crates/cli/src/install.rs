@@ -1,7 +1,7 @@
-//! `ironclad install` and `uninstall`: the daemons as services of systemd.
+//! `ironclad install` and `ironclad uninstall`: runs the daemons as systemd services.
 //!
-//! What belongs to a service is a table of files. Installing again brings up to date what has changed, one service after the
-//! other, and goes on only when that one is ready: this is how a machine is upgraded.
+//! Installing again upgrades the host. It replaces the files that changed and restarts services one
+//! at a time, waiting for each to become ready.
 
 mod control_plane;
 mod place;
@@ -13,90 +13,94 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, bail, ensure};
 
 use crate::identity::{self, StoreLocation};
-use crate::join::Invitation;
-use crate::layout::Layout;
-use crate::member::Member;
-use crate::node::{self, IMAGES};
+use crate::join::JoinFlags;
+use crate::layout::DataDir;
+use crate::member::NodeCredentials;
+use crate::node::{self, INSTALLED_IMAGES_DIR};
 use crate::ownership::Marker;
 use crate::rejoin::rejoin_if_expired;
 use crate::{address, join, leave, purge, status, target};
 
-const PROGRAMS: &str = "/usr/bin";
-const SETTINGS: &str = "/etc/ironclad";
-const UNITS: &str = "/etc/systemd/system";
-const DATA: &str = "/var/lib/ironclad";
-const LOGS: &str = "/var/log/ironclad";
-/// What differs from machine to machine, for all services.
-const ENVIRONMENT: &str = "/etc/ironclad/environment";
-/// There while not all services have started with what they share.
-const OWED: &str = "/etc/ironclad/restart-owed";
-const DISCOVER: &str = "discover-ironclad.timer";
-const TIMERS: [&str; 2] = ["renew-ironclad.timer", DISCOVER];
+const BIN_DIR: &str = "/usr/bin";
+const CONFIG_DIR: &str = "/etc/ironclad";
+const UNIT_DIR: &str = "/etc/systemd/system";
+const DATA_DIR: &str = "/var/lib/ironclad";
+const LOG_DIR: &str = "/var/log/ironclad";
+
+/// The environment file with host-specific settings for all services.
+const ENVIRONMENT_FILE: &str = "/etc/ironclad/environment";
+
+/// Marker file that exists until all services have restarted after a change to shared files.
+const RESTART_PENDING_FILE: &str = "/etc/ironclad/restart-owed";
+const DISCOVER_TIMER: &str = "discover-ironclad.timer";
+const TIMERS: [&str; 2] = ["renew-ironclad.timer", DISCOVER_TIMER];
 const NODE_NAME: &str = "IRONCLAD_NODE_AGENT__NODE_NAME";
 const NODE_IP: &str = "IRONCLAD_NODE_AGENT__NODE_IP";
-const IMAGE_PROGRAMS: [&str; 2] = ["ironclad-pause", "ironclad-demo"];
+const IMAGE_BINARIES: [&str; 2] = ["ironclad-pause", "ironclad-demo"];
 
 /// Arguments of `install`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Without --server it makes a new cluster, each of whose daemons is a service. With what \
-`ironclad token create` prints, this machine joins one, with a service for each daemon that it needs.
-
-Run it again, from a newer build, to upgrade: pods run on."
+    after_help = "Without --server, creates a new cluster with one systemd service per daemon. With the \
+         flags that `ironclad token create` prints, joins this host to an existing \
+         cluster.\n\nTo upgrade, run the command again from a newer build. Pods keep running."
 )]
 pub(crate) struct Args {
-    /// Only these daemons, such as `scheduler`
+    /// Install only these daemons, such as `scheduler`
     #[arg(value_name = "DAEMON", value_parser = DAEMONS.map(|daemon| daemon.name))]
     only: Vec<String>,
     #[command(flatten)]
-    invitation: Invitation,
-    /// One service, `ironclad`, for all daemons, also those of a cluster that `ironclad up` has made here
+    invitation: JoinFlags,
+    /// Run all daemons in a single `ironclad` service; also converts a cluster created by `ironclad
+    /// up`
     #[arg(long, conflicts_with_all = ["address", "only"])]
     one_process: bool,
-    /// Only renew the certificates that are due, and restart the daemons that run with them: a timer does it daily
+    /// Only renew expiring certificates and restart the affected daemons (a timer does this daily)
     #[arg(long, conflicts_with_all = ["server", "address", "only", "one_process"])]
     certificates: bool,
-    /// Only write down the API servers that this machine can turn to, and renew a worker's certificates: a timer does it every minute
+    /// Only refresh the list of API servers and renew a worker's certificates (a timer does this
+    /// every minute)
     #[arg(long, exclusive = true)]
     discover: bool,
-    /// Address under which others reach this machine, or one of each family [default: found out]
+    /// IP address of this host, or one per IP family [default: detected]
     #[arg(long, value_name = "IP,…", value_delimiter = ',', conflicts_with = "control_plane")]
     address: Vec<IpAddr>,
-    /// Range of a new cluster's Services, of IPv4 or IPv6, or one of each with a comma between [default: 10.96.0.0/16]
+    /// Service CIDR of a new cluster: IPv4, IPv6, or both separated by a comma [default:
+    /// 10.96.0.0/16]
     #[arg(long, value_name = "CIDR")]
     service_cidr: Option<String>,
-    /// Range of its pods, of the same families [default: 10.244.0.0/16]
+    /// Pod CIDR of a new cluster, of the same IP families [default: 10.244.0.0/16]
     #[arg(long, value_name = "CIDR")]
     pod_cidr: Option<String>,
     #[command(flatten)]
-    place: Place,
+    place: InstallTarget,
 }
 
 /// Arguments of `uninstall`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Remove {
+pub(crate) struct UninstallArgs {
     /// Also leave the control plane, stop all pods, and delete configuration, certificates and data
     #[arg(long)]
     purge: bool,
     #[command(flatten)]
     purge_options: purge::Options,
     #[command(flatten)]
-    place: Place,
+    place: InstallTarget,
 }
 
-/// Where it is installed, and whether it is.
+/// The host or disk image to install to.
 #[derive(Debug, clap::Args)]
-struct Place {
-    /// The root of an image that is not running, in place of this machine
+struct InstallTarget {
+    /// Operate on the offline disk image mounted at this directory instead of this host
     #[arg(long, value_name = "DIR")]
     root: Option<PathBuf>,
-    /// Only say what would be done
+    /// Print what would be done without changing anything
     #[arg(long)]
     dry_run: bool,
 }
 
-/// A daemon, and the texts that make a service of it.
-struct Daemon {
+/// A daemon with its default configuration file and systemd unit.
+struct DaemonSpec {
     name: &'static str,
     settings: &'static str,
     unit: &'static str,
@@ -104,7 +108,7 @@ struct Daemon {
 
 macro_rules! daemon {
     ($name:literal) => {
-        Daemon {
+        DaemonSpec {
             name: $name,
             settings: include_str!(concat!("../../../deploy/config/", $name, ".toml")),
             unit: include_str!(concat!("../../../deploy/systemd/ironclad-", $name, ".service")),
@@ -112,8 +116,8 @@ macro_rules! daemon {
     };
 }
 
-/// In the order in which they need each other.
-const DAEMONS: [Daemon; 8] = [
+/// All daemons, in dependency order.
+const DAEMONS: [DaemonSpec; 8] = [
     daemon!("store"),
     daemon!("apiserver"),
     daemon!("scheduler"),
@@ -130,7 +134,7 @@ macro_rules! drop_in {
     };
 }
 
-/// What the units of several daemons have in common, and the timers.
+/// The shared systemd drop-ins, and the timer units.
 const DROP_INS: [(&str, &str); 7] = [
     drop_in!("discover-ironclad.service"),
     drop_in!("discover-ironclad.timer"),
@@ -140,60 +144,70 @@ const DROP_INS: [(&str, &str); 7] = [
     drop_in!("ironclad-.service.d/sandbox.conf"),
     drop_in!("ironclad-node-agent.service.d/sandbox.conf"),
 ];
-/// The unit of a machine that runs all it has to in one process.
-const JOINED: &str = include_str!("../../../deploy/systemd/ironclad.service");
-const JOIN: &str = "ExecStart=/usr/bin/ironclad join";
-const UP: &str = "ExecStart=/usr/bin/ironclad up";
 
-/// A file that is installed.
-struct File {
+/// The unit of a host that runs all daemons in one process.
+const SINGLE_SERVICE_UNIT: &str = include_str!("../../../deploy/systemd/ironclad.service");
+const EXEC_START_JOIN: &str = "ExecStart=/usr/bin/ironclad join";
+const EXEC_START_UP: &str = "ExecStart=/usr/bin/ironclad up";
+
+/// A file to install.
+struct InstalledFile {
     to: String,
-    from: Source,
+    from: FileSource,
 }
 
-enum Source {
-    /// A program beside this one, or of our images.
-    Program(PathBuf),
+enum FileSource {
+    /// An executable: a daemon next to this binary, or the binary of a built-in image.
+    Binary(PathBuf),
     Text(String),
-    /// Settings, which stay as somebody has written them.
-    Settings(String),
+    /// A configuration file, which is never overwritten.
+    Config(String),
 }
 
-impl File {
-    fn program(name: &str) -> anyhow::Result<Self> {
-        let own = std::env::current_exe().context("find this program")?;
-        let from = own.with_file_name(name);
-        ensure!(from.exists(), "{} is missing: build all programs (--bins)", from.display());
-        Ok(Self { to: format!("{PROGRAMS}/{name}"), from: Source::Program(from) })
+impl InstalledFile {
+    fn binary(name: &str) -> anyhow::Result<Self> {
+        let current_exe = std::env::current_exe().context("find the path of this executable")?;
+        let from = current_exe.with_file_name(name);
+        ensure!(
+            from.exists(),
+            "{} is missing. Build all binaries with 'cargo build --bins'",
+            from.display()
+        );
+
+        Ok(Self { to: format!("{BIN_DIR}/{name}"), from: FileSource::Binary(from) })
     }
 
     fn text(to: String, text: &str) -> Self {
-        Self { to, from: Source::Text(text.to_owned()) }
+        Self { to, from: FileSource::Text(text.to_owned()) }
     }
 }
 
-impl Daemon {
+impl DaemonSpec {
     fn service(&self) -> String {
         format!("ironclad-{}", self.name)
     }
 
-    fn files(&self, cluster: &proxy::Config) -> anyhow::Result<[File; 3]> {
+    fn files(&self, cluster: &proxy::Config) -> anyhow::Result<[InstalledFile; 3]> {
         Ok([
-            File { to: self.settings_file(), from: Source::Settings(self.settings(cluster)?) },
-            File::program(&self.service())?,
-            File::text(unit(&self.service()), self.unit),
+            InstalledFile {
+                to: self.settings_file(),
+                from: FileSource::Config(self.render_config(cluster)?),
+            },
+            InstalledFile::binary(&self.service())?,
+            InstalledFile::text(unit_path(&self.service()), self.unit),
         ])
     }
 
     fn settings_file(&self) -> String {
-        format!("{SETTINGS}/{}.toml", self.name)
+        format!("{CONFIG_DIR}/{}.toml", self.name)
     }
 
-    /// Its settings for a cluster with these networks.
-    fn settings(&self, cluster: &proxy::Config) -> anyhow::Result<String> {
+    /// Renders the daemon's default configuration for the cluster's CIDRs.
+    fn render_config(&self, cluster: &proxy::Config) -> anyhow::Result<String> {
         let dns = node::service_address(&cluster.service_cidr, node::DNS_OFFSET)?;
         let any = cluster.service_cidr.contains(':').then_some(IpAddr::V6(Ipv6Addr::UNSPECIFIED));
         let listen = if self.name == "dns" { Some(dns) } else { any };
+
         let value = |key: &str, old: &str| match key {
             "pod_cidr" => cluster.pod_cidr.clone(),
             "service_cidr" => cluster.service_cidr.clone(),
@@ -206,10 +220,12 @@ impl Daemon {
             },
             _ => old.to_owned(),
         };
+
         let line = |line: &str| {
             let parts = line
                 .split_once(" = \"")
                 .and_then(|(key, rest)| rest.split_once('"').map(|(old, rest)| (key, old, rest)));
+
             match parts {
                 Some((key, old, rest)) => format!("{key} = \"{}\"{rest}\n", value(key, old)),
                 None => format!("{line}\n"),
@@ -219,181 +235,228 @@ impl Daemon {
     }
 }
 
-fn unit(service: &str) -> String {
-    format!("{UNITS}/{service}.service")
+fn unit_path(service: &str) -> String {
+    format!("{UNIT_DIR}/{service}.service")
 }
 
-/// Whether the daemons of this data directory are services.
-pub(crate) fn is_installed(layout: &Layout) -> bool {
-    layout.dir() == Path::new(DATA) && Path::new(&unit("ironclad-node-agent")).exists()
+/// Returns whether the daemons of this data directory are installed as separate services.
+pub(crate) fn is_installed(data_dir: &DataDir) -> bool {
+    data_dir.dir() == Path::new(DATA_DIR) && Path::new(&unit_path("ironclad-node-agent")).exists()
 }
 
 /// Returns whether systemd runs this data directory, as one service or as one for each daemon.
-pub(crate) fn is_managed_by_systemd(layout: &Layout) -> bool {
-    let has_single_unit = layout.dir() == Path::new(DATA) && Path::new(&unit("ironclad")).exists();
-    has_single_unit || is_installed(layout)
+pub(crate) fn is_managed_by_systemd(data_dir: &DataDir) -> bool {
+    let has_single_unit =
+        data_dir.dir() == Path::new(DATA_DIR) && Path::new(&unit_path("ironclad")).exists();
+    has_single_unit || is_installed(data_dir)
 }
 
-/// What all services of a machine use.
-fn shared() -> anyhow::Result<Vec<File>> {
+/// Returns the binaries that all services use.
+fn shared_binaries() -> anyhow::Result<Vec<InstalledFile>> {
     let images = PathBuf::from(node::images_dir());
-    let mut files = vec![File::program("ironclad")?];
-    for name in IMAGE_PROGRAMS {
+    let mut files = vec![InstalledFile::binary("ironclad")?];
+    for name in IMAGE_BINARIES {
         let from = images.join(name);
-        ensure!(from.exists(), "{name} is not built: see \"Installing\" in docs/operations.md");
-        files.push(File { to: format!("{IMAGES}/{name}"), from: Source::Program(from) });
+        ensure!(from.exists(), "{name} is not built: see docs/operations/install.md");
+        files.push(InstalledFile {
+            to: format!("{INSTALLED_IMAGES_DIR}/{name}"),
+            from: FileSource::Binary(from),
+        });
     }
+
     Ok(files)
 }
 
 /// Runs `install`.
 pub(crate) fn install(args: &Args) -> anyhow::Result<()> {
     let place = &args.place;
-    let layout = place.layout();
+    let data_dir = place.data_dir();
     daemon::net::tls::install_provider();
-    if worker::has_units(place)? || worker::joins(args) {
-        return worker::install(args, &layout);
+
+    if worker::is_installed_worker(place)? || worker::is_joining(args) {
+        return worker::install(args, &data_dir);
     }
     if args.discover {
-        return target::block(control_plane::remember_servers(&layout));
+        return target::block_on(control_plane::remember_servers(&data_dir));
     }
-    place.check()?;
-    let has_units = match Member::open(&layout)? {
+
+    place.check_prerequisites()?;
+    let has_units = match NodeCredentials::open(&data_dir)? {
         Some(member) => {
-            member.place.initial_cluster.is_some()
-                && layout.installed_pki().is_some()
-                && !place.at(&unit("ironclad")).exists()
+            member.config.initial_cluster.is_some()
+                && data_dir.installed_pki().is_some()
+                && !place.resolve(&unit_path("ironclad")).exists()
         }
         None if args.invitation.control_plane => {
             ensure!(
                 place.root.is_none(),
-                "a machine joins the control plane by its address: not as an image"
+                "--control-plane cannot be used with --root, because joining the control \
+                     plane needs the host's address"
             );
+
             if !args.one_process && !place.dry_run {
-                enroll(args, &layout)?;
+                enroll(args, &data_dir)?;
             }
             !args.one_process
         }
         None => args.invitation.server.is_none(),
     };
+
     if !has_units {
-        ensure!(args.only.is_empty(), "all daemons are one service here");
-        return joined(args, &layout);
+        ensure!(
+            args.only.is_empty(),
+            "cannot select daemons: this host runs all of them in a single service"
+        );
+        return install_joined_service(args, &data_dir);
     }
-    // A machine that had joined another cluster may have left its unit.
-    let service = std::fs::read_to_string(place.at(&unit("ironclad"))).ok();
-    let service = service.filter(|unit| unit.contains(UP));
+
+    // Ignore a unit that is left over from joining another cluster.
+    let service = std::fs::read_to_string(place.resolve(&unit_path("ironclad"))).ok();
+    let service = service.filter(|unit| unit.contains(EXEC_START_UP));
     if args.one_process || service.is_some() {
-        ensure!(args.only.is_empty(), "all daemons are one service here");
-        return in_one(args, &layout, service.as_deref());
+        ensure!(
+            args.only.is_empty(),
+            "cannot select daemons: this host runs all of them in a single service"
+        );
+        return install_single_service(args, &data_dir, service.as_deref());
     }
+
     if !args.only.is_empty() {
         let chosen = DAEMONS.iter().filter(|daemon| args.only.iter().any(|n| n == daemon.name));
         let cluster = place.networks()?;
-        return chosen.into_iter().try_for_each(|daemon| place.renew(daemon, &cluster, false));
+        return chosen
+            .into_iter()
+            .try_for_each(|daemon| place.upgrade_daemon(daemon, &cluster, false));
     }
-    if layout.pki().exists() && layout.installed_pki().is_none() {
+
+    if data_dir.pki().exists() && data_dir.installed_pki().is_none() {
         bail!(
-            "a cluster of `ironclad up` is in {}: --one-process makes a service of it, `ironclad down --purge` removes it",
-            layout.dir().display()
+            "{} contains a cluster created by 'ironclad up'. Pass --one-process to run it \
+                 as a service, or delete it with 'ironclad down --purge'",
+            data_dir.dir().display()
         );
     }
-    apart(args, &layout)
+
+    install_separate_services(args, &data_dir)
 }
 
-/// Joins a cluster, with certificates and keys where the services look for them.
-fn enroll(args: &Args, layout: &Layout) -> anyhow::Result<()> {
-    ensure!(!layout.kubeconfig().exists(), "a cluster of its own is in {DATA}");
-    let pki = args.place.at(SETTINGS).join("pki");
-    for dir in [layout.dir(), pki.as_path()] {
+/// Joins a cluster and stores the credentials where the services expect them.
+fn enroll(args: &Args, data_dir: &DataDir) -> anyhow::Result<()> {
+    ensure!(
+        !data_dir.kubeconfig().exists(),
+        "{DATA_DIR} already contains a cluster. Delete it with 'ironclad down --purge' before \
+         joining another"
+    );
+
+    let pki = args.place.resolve(CONFIG_DIR).join("pki");
+    for dir in [data_dir.dir(), pki.as_path()] {
         std::fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
     }
-    // An empty directory would make a machine that was refused look installed.
-    join::enroll(&args.invitation, layout).inspect_err(|_| drop(std::fs::remove_dir(&pki)))
+
+    // Remove the empty directory on failure, or the host would look installed.
+    join::enroll(&args.invitation, data_dir).inspect_err(|_| drop(std::fs::remove_dir(&pki)))
 }
 
-/// Installs what the daemons' services share; whether they have to start again for it.
-fn put_common(place: &Place) -> anyhow::Result<bool> {
-    place.put_all(&shared()?)?;
-    place.put_all(&DROP_INS.map(|(name, text)| File::text(format!("{UNITS}/{name}"), text)))
+/// Installs the shared binaries and drop-ins. Returns whether the services must restart.
+fn install_shared_files(place: &InstallTarget) -> anyhow::Result<bool> {
+    place.install_files(&shared_binaries()?)?;
+    place.install_files(
+        &DROP_INS.map(|(name, text)| InstalledFile::text(format!("{UNIT_DIR}/{name}"), text)),
+    )
 }
 
-/// A service for each daemon.
-fn apart(args: &Args, layout: &Layout) -> anyhow::Result<()> {
+/// Installs one service per daemon.
+fn install_separate_services(args: &Args, data_dir: &DataDir) -> anyhow::Result<()> {
     let place = &args.place;
     let cluster = args.networks()?;
-    let before = std::fs::read_to_string(place.at(ENVIRONMENT)).unwrap_or_default();
-    let known = |key: &str| variable(&before, key);
+    let before = std::fs::read_to_string(place.resolve(ENVIRONMENT_FILE)).unwrap_or_default();
+    let known = |key: &str| environment_value(&before, key);
     let node = args.invitation.node_name.clone().or(known(NODE_NAME).map(str::to_owned));
-    let node = node.or(Member::open(layout)?.map(|member| member.place.node));
-    let node = node.unwrap_or_else(address::node_name);
-    let mut own = args.address.clone();
-    if own.is_empty() {
-        let known = known(NODE_IP).into_iter().flat_map(|own| own.split(','));
-        own = known.filter_map(|own| own.parse().ok()).collect();
-        // The machine has moved. A timer does not decide that: the address may be away only for the moment.
-        if place.root.is_none() && !args.certificates && !own.iter().copied().all(address::is_own) {
-            own.clear();
+    let node = node.or(NodeCredentials::open(data_dir)?.map(|member| member.config.node));
+    let node = node.unwrap_or_else(address::default_node_name);
+    let mut addresses = args.address.clone();
+    if addresses.is_empty() {
+        let known = known(NODE_IP).into_iter().flat_map(|addresses| addresses.split(','));
+        addresses = known.filter_map(|addresses| addresses.parse().ok()).collect();
+
+        // The host's address changed. The timer does not act on this, because the address may be
+        // gone only briefly.
+        if place.root.is_none()
+            && !args.certificates
+            && !addresses.iter().copied().all(address::is_local_address)
+        {
+            addresses.clear();
         }
     }
-    // An image's machine will have others than this.
-    if own.is_empty() && place.root.is_none() {
-        own = address::own(&cluster.service_cidr);
+
+    // An image will boot on a host with other addresses.
+    if addresses.is_empty() && place.root.is_none() {
+        addresses = address::host_addresses(&cluster.service_cidr);
     }
-    let first = *own.first().context("the machine's address is not known: --address")?;
-    // A store that has settings from before, or by hand, stays what they make it.
-    let open = known(control_plane::PEER_LISTEN).is_some()
-        || layout.member().exists()
-        || !place.at(&DAEMONS[0].settings_file()).exists();
+    let first =
+        *addresses.first().context("cannot determine this host's IP address. Pass --address")?;
+
+    // Leave the networking of an older or hand-written store configuration unchanged.
+    let manages_store_network = known(control_plane::PEER_LISTEN).is_some()
+        || data_dir.member().exists()
+        || !place.resolve(&DAEMONS[0].settings_file()).exists();
 
     if !place.dry_run {
         // The store's configuration file may name another directory, which the store checks itself.
         let has_default_store = place
             .settings::<store::Config>("store")
-            .is_ok_and(|store| Path::new(&store.data_dir) == Path::new(DATA).join("store"));
-        let location =
-            if open && has_default_store { StoreLocation::Local } else { StoreLocation::External };
-        identity::check_local_state(layout, location)?;
-        layout.prepare()?;
+            .is_ok_and(|store| Path::new(&store.data_dir) == Path::new(DATA_DIR).join("store"));
+
+        let location = if manages_store_network && has_default_store {
+            StoreLocation::Local
+        } else {
+            StoreLocation::External
+        };
+        identity::check_local_state(data_dir, location)?;
+        data_dir.prepare()?;
     }
 
     let mut more = Vec::new();
-    if open && !place.dry_run {
-        daemon::private_files::create_dir(&place.at(SETTINGS).join("pki"))
-            .context("create the directory of certificates")?;
-        more = control_plane::variables(layout, first)?;
+    if manages_store_network && !place.dry_run {
+        daemon::private_files::create_dir(&place.resolve(CONFIG_DIR).join("pki"))
+            .context("create the PKI directory")?;
+        more = control_plane::store_environment(data_dir, first)?;
     }
     if args.certificates {
-        let renewed = place.certificates(&node, &own, &cluster, false)?;
-        return place.in_turn(renewed, |daemon, owed| match owed && place.root.is_none() {
-            true => place.systemctl(&["try-restart", &daemon.service()]),
-            false => Ok(()),
+        let renewed = place.ensure_certificates(&node, &addresses, &cluster, false)?;
+        return place.for_each_daemon(renewed, |daemon, restart_pending| {
+            match restart_pending && place.root.is_none() {
+                true => place.systemctl(&["try-restart", &daemon.service()]),
+                false => Ok(()),
+            }
         });
     }
-    let mut changed = put_common(place)?;
-    let moved = place
-        .put(&File::text(ENVIRONMENT.to_owned(), &environment(&before, &node, &own, &more)))?;
-    changed |= place.certificates(&node, &own, &cluster, moved)?;
-    place.in_turn(changed || moved, |daemon, owed| {
-        place.renew(daemon, &cluster, owed)?;
-        if daemon.name == "store" && open && place.is_live() {
-            target::block(control_plane::admit(layout, first))?;
+    let mut changed = install_shared_files(place)?;
+    let environment_changed = place.install_file(&InstalledFile::text(
+        ENVIRONMENT_FILE.to_owned(),
+        &render_environment(&before, &node, &addresses, &more),
+    ))?;
+    changed |= place.ensure_certificates(&node, &addresses, &cluster, environment_changed)?;
+    place.for_each_daemon(changed || environment_changed, |daemon, restart_pending| {
+        place.upgrade_daemon(daemon, &cluster, restart_pending)?;
+        if daemon.name == "store" && manages_store_network && place.is_live() {
+            target::block_on(control_plane::wait_until_voting(data_dir, first))?;
         }
         Ok(())
     })?;
-    TIMERS.iter().try_for_each(|timer| place.start(timer, false))?;
+    TIMERS.iter().try_for_each(|timer| place.start_service(timer, false))?;
     if !place.is_live() {
         return Ok(());
     }
-    target::block(status::wait(layout, Some(&node)))?;
-    target::block(control_plane::announce(place, first))?;
-    say!("The cluster is ready. Try:\n  export KUBECONFIG={}", layout.kubeconfig().display());
+    target::block_on(status::wait_until_ready(data_dir, Some(&node)))?;
+    target::block_on(control_plane::publish_cluster_info(place, first))?;
+    say!("The cluster is ready. Try:\n  export KUBECONFIG={}", data_dir.kubeconfig().display());
     say!("  kubectl get nodes");
     Ok(())
 }
 
 impl Args {
-    /// The networks of the cluster: those that it has, or is to have.
+    /// Returns the cluster's CIDRs. Fails if the flags would change those of an existing cluster.
     fn networks(&self) -> anyhow::Result<proxy::Config> {
         let before = self.place.networks()?;
         let mut wanted = before.clone();
@@ -403,120 +466,160 @@ impl Args {
         if let Some(cidr) = &self.service_cidr {
             wanted.service_cidr.clone_from(cidr);
         }
-        daemon::Config::check(&mut wanted)?;
+
+        daemon::Config::validate(&mut wanted)?;
         let same =
             (&wanted.pod_cidr, &wanted.service_cidr) == (&before.pod_cidr, &before.service_cidr);
-        let settled = self.place.at(&format!("{SETTINGS}/proxy.toml")).exists();
-        ensure!(same || !settled, "the cluster keeps the ranges that are in {SETTINGS}");
+        let is_configured = self.place.resolve(&format!("{CONFIG_DIR}/proxy.toml")).exists();
+
+        ensure!(
+            same || !is_configured,
+            "cannot change the pod or Service CIDR of an existing cluster. The current values \
+             are in {CONFIG_DIR}"
+        );
+
         Ok(wanted)
     }
 }
 
-/// The one service of a cluster's first machine; `before` is its unit, if it has one.
-fn in_one(args: &Args, layout: &Layout, before: Option<&str>) -> anyhow::Result<()> {
+/// Installs the single service of a cluster's first host. `before` is its existing unit.
+fn install_single_service(
+    args: &Args,
+    data_dir: &DataDir,
+    before: Option<&str>,
+) -> anyhow::Result<()> {
     let place = &args.place;
-    let apart = place.at(&unit(&DAEMONS[0].service())).exists();
+    let has_separate_services = place.resolve(&unit_path(&DAEMONS[0].service())).exists();
     ensure!(
-        !apart,
-        "each daemon of this cluster is a service: `ironclad uninstall --purge` removes it"
+        !has_separate_services,
+        "cannot use --one-process: this cluster runs one service per daemon. Delete it \
+             first with 'ironclad uninstall --purge'"
     );
+
     args.networks()?;
     let given = [
         ("--service-cidr", &args.service_cidr),
         ("--pod-cidr", &args.pod_cidr),
         ("--node-name", &args.invitation.node_name),
     ];
-    let words =
+
+    let flags =
         given.iter().filter_map(|(name, value)| Some(format!(" {name} {}", value.as_ref()?)));
-    let words: String = words.collect();
+    let flags: String = flags.collect();
     let plain = |c: char| c.is_ascii_alphanumeric() || " -.:/,".contains(c);
     let split = given.iter().filter_map(|(_, value)| value.as_ref()).any(|v| v.contains(' '));
-    ensure!(words.chars().all(plain) && !split, "no spaces or signs in names and ranges:{words}");
-    let known = before.and_then(|unit| unit.lines().find(|line| line.starts_with(UP)));
-    ensure!(known.is_none() || words.is_empty(), "the cluster keeps what it began with");
-    let start = known.map_or_else(|| format!("{UP}{words}"), str::to_owned);
-    place.start_one(&JOINED.replace(JOIN, &start))?;
+
+    ensure!(
+        flags.chars().all(plain) && !split,
+        "node names and CIDRs must not contain spaces or special characters:{flags}"
+    );
+
+    let known = before.and_then(|unit| unit.lines().find(|line| line.starts_with(EXEC_START_UP)));
+    ensure!(
+        known.is_none() || flags.is_empty(),
+        "cannot change the CIDRs or node name of an existing cluster"
+    );
+
+    let start = known.map_or_else(|| format!("{EXEC_START_UP}{flags}"), str::to_owned);
+    place.start_single_service(&SINGLE_SERVICE_UNIT.replace(EXEC_START_JOIN, &start))?;
+
     if !place.is_live() {
         return Ok(());
     }
+
     let node = args.invitation.node_name.as_deref().unwrap_or_default();
-    target::block(status::wait(layout, Some(node)))?;
-    say!("The cluster is ready. `ironclad token create --control-plane` prints how others join.");
+    target::block_on(status::wait_until_ready(data_dir, Some(node)))?;
+    say!(
+        "The cluster is ready. To add control-plane hosts, run 'ironclad token create \
+         --control-plane'."
+    );
+
     Ok(())
 }
 
-/// The service of a machine that has joined, or joins now.
-fn joined(args: &Args, layout: &Layout) -> anyhow::Result<()> {
+/// Installs the single service of a joined host, joining first if needed.
+fn install_joined_service(args: &Args, data_dir: &DataDir) -> anyhow::Result<()> {
     let place = &args.place;
-    if !layout.member().exists() && !place.dry_run {
-        join::enroll(&args.invitation, layout)?;
+    if !data_dir.member().exists() && !place.dry_run {
+        join::enroll(&args.invitation, data_dir)?;
     }
-    if !place.dry_run && rejoin_if_expired(&args.invitation, layout)? && place.is_live() {
+    if !place.dry_run && rejoin_if_expired(&args.invitation, data_dir)? && place.is_live() {
         place.systemctl(&["try-restart", "ironclad"])?;
     }
-    place.start_one(JOINED)
+
+    place.start_single_service(SINGLE_SERVICE_UNIT)
 }
 
-/// The value of a variable in what [`environment`] has made.
-fn variable<'a>(environment: &'a str, key: &str) -> Option<&'a str> {
+/// Returns the value of a variable in an environment file.
+fn environment_value<'a>(environment: &'a str, key: &str) -> Option<&'a str> {
     environment.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('='))
 }
 
-/// The variables of all services: what somebody has written `before`, who this machine is, and `more`.
-fn environment(before: &str, node: &str, own: &[IpAddr], more: &[(String, String)]) -> String {
-    let first = own.first().map(ToString::to_string).unwrap_or_default();
-    let own = node::list(own);
-    let ours = [
+/// Renders the environment file: user-defined lines from `before`, then `more`, then this host's
+/// identity.
+fn render_environment(
+    before: &str,
+    node: &str,
+    addresses: &[IpAddr],
+    more: &[(String, String)],
+) -> String {
+    let first = addresses.first().map(ToString::to_string).unwrap_or_default();
+    let addresses = node::join_addresses(addresses);
+    let managed = [
         (NODE_NAME, node),
-        (NODE_IP, &own),
+        (NODE_IP, &addresses),
         ("IRONCLAD_PROXY__NODE_NAME", node),
-        ("IRONCLAD_PROXY__NODE_IP", &own),
+        ("IRONCLAD_PROXY__NODE_IP", &addresses),
         ("IRONCLAD_APISERVER__ADVERTISE", &first),
     ];
+
     let more = more.iter().map(|(key, value)| (key.as_str(), value.as_str()));
-    let ours: Vec<_> = more.chain(ours).collect();
-    let other = |line: &&str| !ours.iter().any(|(key, _)| line.split('=').next() == Some(key));
+    let managed: Vec<_> = more.chain(managed).collect();
+    let other = |line: &&str| !managed.iter().any(|(key, _)| line.split('=').next() == Some(key));
     let kept = before.lines().filter(other).map(str::to_owned);
-    let lines = kept.chain(ours.iter().map(|(key, value)| format!("{key}={value}")));
+    let lines = kept.chain(managed.iter().map(|(key, value)| format!("{key}={value}")));
+
     lines.map(|line| line + "\n").collect()
 }
 
 /// Runs `uninstall`.
-pub(crate) fn uninstall(args: &Remove) -> anyhow::Result<()> {
+pub(crate) fn uninstall(args: &UninstallArgs) -> anyhow::Result<()> {
     let place = &args.place;
-    let layout = place.layout();
+    let data_dir = place.data_dir();
 
     // Leave while the store is still running: the removal may need its vote.
     if args.purge && place.is_live() {
-        leave::leave_control_plane(&layout, args.purge_options.force)?;
+        leave::leave_control_plane(&data_dir, args.purge_options.force)?;
     }
 
-    let names = DAEMONS.iter().map(Daemon::service).chain(["ironclad".to_owned()]);
-    let mut files = vec![format!("{UNITS}/ironclad-.service.d"), IMAGES.to_owned()];
-    files.push(format!("{UNITS}/ironclad-node-agent.service.d"));
-    files.extend(DROP_INS.map(|(name, _)| format!("{UNITS}/{name}")));
+    let names = DAEMONS.iter().map(DaemonSpec::service).chain(["ironclad".to_owned()]);
+    let mut files =
+        vec![format!("{UNIT_DIR}/ironclad-.service.d"), INSTALLED_IMAGES_DIR.to_owned()];
+    files.push(format!("{UNIT_DIR}/ironclad-node-agent.service.d"));
+    files.extend(DROP_INS.map(|(name, _)| format!("{UNIT_DIR}/{name}")));
     let now = if place.root.is_none() { &["--now"][..] } else { &[] };
-    for timer in TIMERS.into_iter().filter(|timer| place.at(UNITS).join(timer).exists()) {
+    for timer in TIMERS.into_iter().filter(|timer| place.resolve(UNIT_DIR).join(timer).exists()) {
         place.systemctl(&[&["disable", "--quiet"], now, &[timer]].concat())?;
     }
-    // Who needs others goes first.
+
+    // Stop services in reverse dependency order.
     for name in names.rev() {
-        if place.at(&unit(&name)).exists() {
+        if place.resolve(&unit_path(&name)).exists() {
             place.systemctl(&[&["disable", "--quiet"], now, &[&name]].concat())?;
-            files.push(unit(&name));
+            files.push(unit_path(&name));
         }
-        files.push(format!("{PROGRAMS}/{name}"));
+        files.push(format!("{BIN_DIR}/{name}"));
     }
 
     if args.purge {
-        purge_data(place, &layout, args.purge_options)?;
+        purge_data(place, &data_dir, args.purge_options)?;
 
-        files.extend(DAEMONS.iter().map(Daemon::settings_file));
-        files.extend([ENVIRONMENT, OWED, LOGS].map(str::to_owned));
-        files.push(format!("{SETTINGS}/pki"));
+        files.extend(DAEMONS.iter().map(DaemonSpec::settings_file));
+        files.extend([ENVIRONMENT_FILE, RESTART_PENDING_FILE, LOG_DIR].map(str::to_owned));
+        files.push(format!("{CONFIG_DIR}/pki"));
     }
 
-    for file in files.iter().map(|file| place.at(file)).filter(|file| file.exists()) {
+    for file in files.iter().map(|file| place.resolve(file)).filter(|file| file.exists()) {
         if place.dry_run {
             say!("would remove {}", file.display());
             continue;
@@ -529,9 +632,9 @@ pub(crate) fn uninstall(args: &Remove) -> anyhow::Result<()> {
         }
     }
 
-    let settings = place.at(SETTINGS);
+    let settings = place.resolve(CONFIG_DIR);
     if args.purge && !place.dry_run {
-        purge::remove_if_empty(&settings).with_context(|| format!("cannot delete {SETTINGS}"))?;
+        purge::remove_if_empty(&settings).with_context(|| format!("cannot delete {CONFIG_DIR}"))?;
         if settings.exists() {
             say!("Kept {}, which has files that Ironclad did not create.", settings.display());
         }
@@ -541,24 +644,28 @@ pub(crate) fn uninstall(args: &Remove) -> anyhow::Result<()> {
         place.systemctl(&["daemon-reload"])?;
     }
     if !args.purge {
-        say!("{SETTINGS}, {DATA} and containers are still there: --purge removes them");
+        say!("Kept {CONFIG_DIR}, {DATA_DIR} and containers. Use --purge to delete them.");
     }
     Ok(())
 }
 
 /// Purges the data directory of an installation, if it has one.
-fn purge_data(place: &Place, layout: &Layout, options: purge::Options) -> anyhow::Result<()> {
-    let Some(marker) = Marker::find(layout.dir())? else {
+fn purge_data(
+    place: &InstallTarget,
+    data_dir: &DataDir,
+    options: purge::Options,
+) -> anyhow::Result<()> {
+    let Some(marker) = Marker::find(data_dir.dir())? else {
         return Ok(());
     };
 
     if place.dry_run {
-        say!("would delete the cluster's data in {}", layout.dir().display());
+        say!("would delete the cluster's data in {}", data_dir.dir().display());
         Ok(())
     } else if place.is_live() {
-        purge::run(layout, &marker, options)
+        purge::run(data_dir, &marker, options)
     } else {
-        purge::delete_files(layout, &marker, options)
+        purge::delete_files(data_dir, &marker, options)
     }
 }
 
@@ -567,17 +674,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings_are_those_of_the_cluster() {
-        let usual = proxy::Config::default();
+    fn daemon_configs_use_cluster_cidrs() {
+        let defaults = proxy::Config::default();
         for daemon in &DAEMONS {
-            assert_eq!(daemon.settings(&usual).unwrap(), daemon.settings, "{}", daemon.name);
+            assert_eq!(
+                daemon.render_config(&defaults).unwrap(),
+                daemon.settings,
+                "{}",
+                daemon.name
+            );
         }
-        let (pod_cidr, service_cidr) =
-            ("fd00:244::/56,10.1.0.0/16".to_owned(), "fd00:96::/112,10.2.0.0/16".to_owned());
-        let six = proxy::Config { pod_cidr, service_cidr, ..usual };
+
+        let pod_cidr = "fd00:244::/56,10.1.0.0/16".to_owned();
+        let service_cidr = "fd00:96::/112,10.2.0.0/16".to_owned();
+        let dual_stack = proxy::Config { pod_cidr, service_cidr, ..defaults };
+
         let has = |name: &str, line: &str| {
             let daemon = DAEMONS.iter().find(|daemon| daemon.name == name).unwrap();
-            let settings = daemon.settings(&six).unwrap();
+            let settings = daemon.render_config(&dual_stack).unwrap();
             assert!(settings.contains(line), "{name}: {settings}");
         };
         has("controller-manager", "pod_cidr = \"fd00:244::/56,10.1.0.0/16\"\n");
@@ -589,12 +703,14 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_that_moves_keeps_what_somebody_has_set() {
-        let (here, there) = ([[192, 0, 2, 1].into()], [[192, 0, 2, 9].into()]);
-        let first = environment("", "a", &here, &[]);
-        assert_eq!(environment(&first, "a", &here, &[]), first);
+    fn address_change_preserves_user_variables() {
+        let here = [[192, 0, 2, 1].into()];
+        let there = [[192, 0, 2, 9].into()];
+        let first = render_environment("", "a", &here, &[]);
+        assert_eq!(render_environment(&first, "a", &here, &[]), first);
+
         let more = format!("{first}IRONCLAD_DNS__LOG__FILTER=debug\n");
-        let moved = environment(&more, "a", &there, &[]);
+        let moved = render_environment(&more, "a", &there, &[]);
         assert!(moved.starts_with("IRONCLAD_DNS__LOG__FILTER=debug\n"), "{moved}");
         assert!(moved.contains("ADVERTISE=192.0.2.9\n") && !moved.contains("192.0.2.1"), "{moved}");
         assert_eq!(moved.lines().count(), 6);

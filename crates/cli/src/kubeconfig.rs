@@ -8,7 +8,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow, ensure};
-use auth::pki::Pair;
+use auth::pki::CertKeyPair;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use daemon::net::tls::ClientTls;
@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 
 /// Name of the cluster entry, and of the context, that Ironclad maintains.
 const CLUSTER_NAME: &str = "ironclad";
+
 /// Name of the user entry that Ironclad maintains.
 const ADMIN_NAME: &str = "admin";
 
@@ -36,7 +37,12 @@ pub(crate) struct Connection {
 /// Writes the cluster and administrator entries into the kubeconfig at `path`, with mode 0600.
 ///
 /// Other entries, contexts and the current context are preserved.
-pub(crate) fn write(path: &Path, server: &str, ca: &str, admin: &Pair) -> anyhow::Result<()> {
+pub(crate) fn write(
+    path: &Path,
+    server: &str,
+    ca: &str,
+    admin: &CertKeyPair,
+) -> anyhow::Result<()> {
     let before = Kubeconfig::load(path).map(|kubeconfig| kubeconfig.document).ok();
     let mut config =
         before.clone().unwrap_or_else(|| json!({"apiVersion": "v1", "kind": "Config"}));
@@ -80,7 +86,7 @@ fn entry_mut<'a>(config: &'a mut Value, kind: &str, name: &str) -> &'a mut Value
 }
 
 /// Returns a kubeconfig without credentials, as the `cluster-info` ConfigMap holds it.
-pub(crate) fn bare(server: &str, ca: &str) -> Value {
+pub(crate) fn without_credentials(server: &str, ca: &str) -> Value {
     json!({
         "apiVersion": "v1",
         "kind": "Config",
@@ -269,7 +275,7 @@ users:
     #[test]
     fn write_renews_the_admin_certificate_and_preserves_user_edits() {
         let (_dir, path) = edited_kubeconfig();
-        let renewed = Pair { cert: "new cert".into(), key: "new key".into() };
+        let renewed = CertKeyPair { cert: "new cert".into(), key: "new key".into() };
 
         write(&path, "https://127.0.0.1:7443", "ca", &renewed).unwrap();
 

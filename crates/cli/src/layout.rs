@@ -1,4 +1,4 @@
-//! Where things lie below a cluster's data directory.
+//! The layout of a cluster's data directory.
 
 use std::path::{Path, PathBuf};
 
@@ -12,13 +12,14 @@ pub(crate) const LOCAL_PATH_DIRECTORY: &str = "local-path";
 
 /// A cluster's data directory.
 #[derive(Debug, Clone)]
-pub(crate) struct Layout(PathBuf);
+pub(crate) struct DataDir(PathBuf);
 
-impl Layout {
-    /// The directory given, or the usual one: /var/lib/ironclad for root, else below the home directory.
+impl DataDir {
+    /// Uses the given directory, or the default: `/var/lib/ironclad` for root and
+    /// `~/.local/share/ironclad` otherwise.
     pub(crate) fn new(given: Option<&Path>) -> Self {
         let dir = match given {
-            // Daemons and containerd are told absolute paths.
+            // The daemons and containerd need absolute paths.
             Some(given) => std::path::absolute(given).unwrap_or_else(|_| given.to_owned()),
             None if nix::unistd::geteuid().is_root() => "/var/lib/ironclad".into(),
             None => {
@@ -37,7 +38,7 @@ impl Layout {
     pub(crate) fn prepare(&self) -> anyhow::Result<()> {
         ownership::claim(&self.0)?;
 
-        for path in [self.pki(), self.kubeconfig(), self.member(), self.log()] {
+        for path in [self.pki(), self.kubeconfig(), self.member(), self.log_file()] {
             daemon::private_files::restrict_tree(&path)
                 .with_context(|| format!("cannot restrict the mode of {}", path.display()))?;
         }
@@ -48,24 +49,25 @@ impl Layout {
         &self.0
     }
 
-    /// Certificates and keys.
+    /// Returns the directory of certificates and keys.
     pub(crate) fn pki(&self) -> PathBuf {
         self.installed_pki().unwrap_or_else(|| self.0.join("pki"))
     }
 
-    /// Where each daemon is a service, they are beside the settings, of this machine or of an image.
+    /// Returns `/etc/ironclad/pki` of this host or image, if the daemons are installed as separate
+    /// services.
     pub(crate) fn installed_pki(&self) -> Option<PathBuf> {
         let root = self.0.ancestors().nth(3).filter(|_| self.0.ends_with("var/lib/ironclad"))?;
         Some(root.join("etc/ironclad/pki"))
             .filter(|dir| dir.exists() && !self.0.join("pki").exists())
     }
 
-    /// The store's log and state.
+    /// Returns the directory of the store's WAL and data.
     pub(crate) fn store(&self) -> PathBuf {
         self.0.join("store")
     }
 
-    /// Certificates and keys of the store's members.
+    /// Returns the directory of the store members' certificates and keys.
     pub(crate) fn store_pki(&self) -> PathBuf {
         self.pki().join("store")
     }
@@ -80,93 +82,99 @@ impl Layout {
         self.0.join("store-members")
     }
 
-    /// The node agent's files, containerd's among them.
+    /// Returns the directory of the node agent and its containerd.
     pub(crate) fn node(&self) -> PathBuf {
         self.0.join("node")
     }
 
-    /// Settings of a daemon, which people may put there.
+    /// Loads a daemon's configuration, including the optional `NAME.toml` in the data directory.
     pub(crate) fn settings<C: daemon::Config>(&self, name: &str) -> anyhow::Result<C> {
         let file = Some(self.0.join(format!("{name}.toml"))).filter(|file| file.exists());
         Ok(daemon::config::load(name, &daemon::config::Args { file, ..Default::default() })?.daemon)
     }
 
-    /// The cgroup of this cluster's pods: Kubernetes' own name in the usual directory, else one per directory, so that
-    /// clusters side by side keep out of each other's way.
+    /// Returns the pod cgroup root: `kubepods` for the default directory, and a per-directory name
+    /// otherwise, so that several clusters can share a host.
     pub(crate) fn cgroup_root(&self) -> String {
-        const USUAL: &str = "/var/lib/ironclad";
+        const DEFAULT_DIR: &str = "/var/lib/ironclad";
         let name = self.0.display().to_string();
-        if name == USUAL {
+        if name == DEFAULT_DIR {
             return "kubepods".to_owned();
         }
+
         format!("kubepods-{}", name.trim_matches('/').replace('/', "-"))
     }
 
-    /// The kubeconfig of the cluster's administrator.
+    /// Returns the path of the admin kubeconfig.
     pub(crate) fn kubeconfig(&self) -> PathBuf {
         self.0.join("admin.kubeconfig")
     }
 
-    /// The URLs of all API servers, one a line.
+    /// Returns the file that lists API server URLs, one per line.
     pub(crate) fn servers(&self) -> PathBuf {
         self.0.join("servers")
     }
 
-    /// The ranges of addresses that the cluster was last started with.
-    pub(crate) fn ranges(&self) -> PathBuf {
+    /// Returns the file that records the CIDRs of the last start.
+    pub(crate) fn cidrs_file(&self) -> PathBuf {
         self.0.join("ranges.json")
     }
 
-    /// Where the cluster is that this machine has joined.
+    /// Returns the file that describes the cluster that this host has joined.
     pub(crate) fn member(&self) -> PathBuf {
         self.0.join("member.json")
     }
 
-    /// The name of this machine's node: the given one, the one that it had, or the machine's.
+    /// Returns and saves the node name: the given one, the saved one, or the hostname.
     ///
     /// # Errors
-    /// When it cannot be kept for the next start.
+    ///
+    /// Fails if the name cannot be saved.
     pub(crate) fn node_name(&self, given: Option<&str>) -> std::io::Result<String> {
         let file = self.0.join("node-name");
         let known = given.map(ToOwned::to_owned).or_else(|| std::fs::read_to_string(&file).ok());
-        let name = known.unwrap_or_else(address::node_name);
+        let name = known.unwrap_or_else(address::default_node_name);
         std::fs::write(file, &name)?;
         Ok(name)
     }
 
-    /// The number of the process that runs the cluster.
-    pub(crate) fn pid(&self) -> PathBuf {
+    /// Returns the path of the PID file.
+    pub(crate) fn pid_file(&self) -> PathBuf {
         self.0.join("ironclad.pid")
     }
 
-    /// What the process logs when it was started with --detach.
-    pub(crate) fn log(&self) -> PathBuf {
+    /// Returns the log file of a process started with `--detach`.
+    pub(crate) fn log_file(&self) -> PathBuf {
         self.0.join("ironclad.log")
     }
 
-    /// The running cluster's process, if it is one: it has a lock on the file with its number.
-    pub(crate) fn running(&self) -> Option<nix::unistd::Pid> {
-        let file = std::fs::File::open(self.pid()).ok()?;
+    /// Returns the PID of the running cluster process, which holds a lock on the PID file.
+    pub(crate) fn running_pid(&self) -> Option<nix::unistd::Pid> {
+        let file = std::fs::File::open(self.pid_file()).ok()?;
         let pid: i32 = std::io::read_to_string(&file).ok()?.trim().parse().ok()?;
-        // What is left of a killed one has no program any more.
+
+        // A killed process no longer has an executable link.
         if std::fs::read_link(format!("/proc/{pid}/exe")).is_err() {
             wait_for_threads(pid);
             return None;
         }
-        // The number says little: a machine that is started again gives the same ones away, also to our other processes.
+
+        // The PID alone proves nothing, because PIDs are reused after a reboot.
         let lock = file.try_lock_shared();
         matches!(lock, Err(std::fs::TryLockError::WouldBlock))
             .then_some(nix::unistd::Pid::from_raw(pid))
     }
 }
 
-/// A killed process of ours has its ports and locks until its last thread is gone, which may be waiting for the disk. Waits ten seconds at most.
+/// Waits up to ten seconds for the threads of a killed process, which hold its ports and locks
+/// while blocked on disk I/O.
 fn wait_for_threads(pid: i32) {
     let is_dying = || {
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
         status.starts_with("Name:\tironclad")
             && !(status.contains("State:\tZ") && status.contains("Threads:\t1\n"))
     };
+
     for _ in (0..1000).take_while(|_| is_dying()) {
         std::thread::sleep(std::time::Duration::from_millis(10));
     }
@@ -177,13 +185,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_number_from_before_a_power_cut_is_no_cluster_whoever_has_it_now() {
+    fn stale_pid_file_without_lock_is_not_running() {
         let dir = tempfile::tempdir().unwrap();
-        let layout = Layout::new(Some(dir.path()));
-        std::fs::write(layout.pid(), std::process::id().to_string()).unwrap();
-        assert_eq!(layout.running(), None);
-        let file = std::fs::File::open(layout.pid()).unwrap();
+        let data_dir = DataDir::new(Some(dir.path()));
+        std::fs::write(data_dir.pid_file(), std::process::id().to_string()).unwrap();
+        assert_eq!(data_dir.running_pid(), None);
+
+        let file = std::fs::File::open(data_dir.pid_file()).unwrap();
         file.lock().unwrap();
-        assert_eq!(layout.running(), Some(nix::unistd::getpid()));
+        assert_eq!(data_dir.running_pid(), Some(nix::unistd::getpid()));
     }
 }

@@ -11,12 +11,13 @@ use daemon::Channel;
 use wire::etcdserverpb::cluster_client::ClusterClient;
 use wire::etcdserverpb::{Member, MemberListRequest, MemberRemoveRequest};
 
-use crate::layout::Layout;
+use crate::layout::DataDir;
 use crate::members::{self, host};
 use crate::{servers, target};
 
 /// How long one member may take to respond to one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
+
 /// How often the removal is tried. An election, or a member that has just been stopped, makes the
 /// first attempt fail.
 const ATTEMPTS: usize = 3;
@@ -26,16 +27,16 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 ///
 /// # Errors
 /// Fails if there are other members and the removal cannot be committed, unless `force` is set.
-pub(crate) fn leave_control_plane(layout: &Layout, force: bool) -> anyhow::Result<()> {
+pub(crate) fn leave_control_plane(data_dir: &DataDir, force: bool) -> anyhow::Result<()> {
     daemon::net::tls::install_provider();
 
-    let result = match members::own_address(layout) {
-        Some(own_address) => target::block(leave(layout, &own_address)),
-        None if store::has_data(&layout.store()) && recorded_members(layout).len() > 1 => {
+    let result = match members::own_address(data_dir) {
+        Some(own_address) => target::block_on(leave(data_dir, &own_address)),
+        None if store::has_data(&data_dir.store()) && recorded_members(data_dir).len() > 1 => {
             Err(anyhow!(
                 "its certificates in {} are missing; restore them, or run 'ironclad node remove \
                  NODE' on another control-plane host and use --force here",
-                layout.store_pki().display()
+                data_dir.store_pki().display()
             ))
         }
         None => Ok(()),
@@ -56,11 +57,11 @@ pub(crate) fn leave_control_plane(layout: &Layout, force: bool) -> anyhow::Resul
     }
 }
 
-async fn leave(layout: &Layout, own_address: &str) -> anyhow::Result<()> {
+async fn leave(data_dir: &DataDir, own_address: &str) -> anyhow::Result<()> {
     // A running store knows the membership even without a quorum.
-    let mut others = match list_members(layout, own_address, Consistency::Local).await {
+    let mut others = match list_members(data_dir, own_address, Consistency::Local).await {
         Ok(members) => members.iter().map(|member| address(member).to_owned()).collect(),
-        Err(_) => recorded_members(layout),
+        Err(_) => recorded_members(data_dir),
     };
     others.remove(own_address);
     if others.is_empty() {
@@ -75,7 +76,7 @@ async fn leave(layout: &Layout, own_address: &str) -> anyhow::Result<()> {
 
         // This host is asked last: it exits as soon as it is removed, perhaps before it responds.
         for via in others.iter().map(String::as_str).chain([own_address]) {
-            match remove_via(layout, via, own_address).await {
+            match remove_via(data_dir, via, own_address).await {
                 Ok(()) => return Ok(()),
                 Err(error) if via == own_address => drop(error),
                 Err(error) => last_error = Some(anyhow!("{via}: {}", error.root_cause())),
@@ -87,8 +88,8 @@ async fn leave(layout: &Layout, own_address: &str) -> anyhow::Result<()> {
 }
 
 /// Asks the member at `via` to remove the member at `own_address`, if it has not been removed yet.
-async fn remove_via(layout: &Layout, via: &str, own_address: &str) -> anyhow::Result<()> {
-    let members = list_members(layout, via, Consistency::Quorum).await?;
+async fn remove_via(data_dir: &DataDir, via: &str, own_address: &str) -> anyhow::Result<()> {
+    let members = list_members(data_dir, via, Consistency::Quorum).await?;
 
     let Some(own) = members.iter().find(|member| address(member) == own_address) else {
         return Ok(());
@@ -102,7 +103,7 @@ async fn remove_via(layout: &Layout, via: &str, own_address: &str) -> anyhow::Re
     // The leader checks this too, but takes several seconds to notice that a member has stopped.
     let probes = remaining_voters
         .iter()
-        .map(|member| list_members(layout, address(member), Consistency::Quorum));
+        .map(|member| list_members(data_dir, address(member), Consistency::Quorum));
     let healthy = futures::future::join_all(probes).await.iter().flatten().count();
     ensure!(
         healthy > remaining_voters.len() / 2,
@@ -110,7 +111,7 @@ async fn remove_via(layout: &Layout, via: &str, own_address: &str) -> anyhow::Re
         remaining_voters.len()
     );
 
-    let mut client = connect(layout, via)?;
+    let mut client = connect(data_dir, via)?;
     with_timeout(client.member_remove(MemberRemoveRequest { id: own.id })).await?;
     say!("Removed this host ({own_address}) from the control plane.");
     Ok(())
@@ -124,17 +125,17 @@ enum Consistency {
 }
 
 async fn list_members(
-    layout: &Layout,
+    data_dir: &DataDir,
     via: &str,
     consistency: Consistency,
 ) -> anyhow::Result<Vec<Member>> {
     let request = MemberListRequest { linearizable: consistency == Consistency::Quorum };
-    let mut client = connect(layout, via)?;
+    let mut client = connect(data_dir, via)?;
     Ok(with_timeout(client.member_list(request)).await?.into_inner().members)
 }
 
-fn connect(layout: &Layout, address: &str) -> anyhow::Result<ClusterClient<Channel>> {
-    Ok(ClusterClient::new(members::channel(layout, address)?))
+fn connect(data_dir: &DataDir, address: &str) -> anyhow::Result<ClusterClient<Channel>> {
+    Ok(ClusterClient::new(members::channel(data_dir, address)?))
 }
 
 async fn with_timeout<T>(call: impl Future<Output = tonic::Result<T>>) -> anyhow::Result<T> {
@@ -148,17 +149,17 @@ fn address(member: &Member) -> &str {
 }
 
 /// Returns the addresses of the members that this host knew when it last ran.
-pub(crate) fn recorded_members(layout: &Layout) -> BTreeSet<String> {
-    if let Ok(addresses) = std::fs::read_to_string(layout.store_members()) {
+pub(crate) fn recorded_members(data_dir: &DataDir) -> BTreeSet<String> {
+    if let Ok(addresses) = std::fs::read_to_string(data_dir.store_members()) {
         return addresses.lines().map(str::to_owned).collect();
     }
 
     // Older releases and separate daemons do not write that file. The API servers run on the same
     // hosts as the members, and a host that joined knows the members of that time.
-    let mut urls = servers::known(layout);
-    let joined = crate::member::Member::open(layout).ok().flatten();
+    let mut urls = servers::saved_urls(data_dir);
+    let joined = crate::member::NodeCredentials::open(data_dir).ok().flatten();
     let initial_cluster =
-        joined.and_then(|member| member.place.initial_cluster).unwrap_or_default();
+        joined.and_then(|member| member.config.initial_cluster).unwrap_or_default();
     let peer_urls = initial_cluster.split(',').filter_map(|entry| entry.split_once('='));
     urls.extend(peer_urls.map(|(_name, url)| url.to_owned()));
 
@@ -166,20 +167,20 @@ pub(crate) fn recorded_members(layout: &Layout) -> BTreeSet<String> {
 }
 
 /// Keeps the list of members on disk up to date until shutdown, for a purge of the stopped host.
-pub(crate) async fn record_members(store: store::Store, layout: Layout, ctx: daemon::Context) {
-    let mut members = store.engine().members.subscribe();
+pub(crate) async fn record_members(store: store::Store, data_dir: DataDir, ctx: daemon::Context) {
+    let mut members = store.server().members.subscribe();
 
     loop {
         let addresses: Vec<String> = members
             .borrow_and_update()
-            .all
+            .members
             .iter()
             .map(|member| address(member).to_owned())
             .collect();
 
         // A single member may still be registered under a former address, which is not a peer.
         let contents = if addresses.len() > 1 { addresses.join("\n") } else { String::new() };
-        let path = layout.store_members();
+        let path = data_dir.store_members();
         if std::fs::read_to_string(&path).ok().as_ref() != Some(&contents)
             && let Err(error) = auth::cert_dir::write_file(&path, &contents)
         {

@@ -1,4 +1,4 @@
-//! `ironclad logs`: what containers have written.
+//! `ironclad logs`: prints container logs.
 
 use std::io::Write as _;
 use std::time::Duration;
@@ -9,11 +9,11 @@ use client::client::Scope;
 use futures::future::try_join_all;
 use wire::apiserver::LogsRequest;
 
-use crate::target::{Session, Target, block, default_container, items};
+use crate::target::{ClusterFlags, Session, block_on, default_container, items};
 
 /// Arguments of `logs`.
 #[derive(Debug, clap::Args)]
-#[allow(clippy::struct_excessive_bools)] // a command line
+#[allow(clippy::struct_excessive_bools)] // Each bool is a command-line flag.
 #[command(after_help = "Examples:
   ironclad logs web-0
   ironclad logs deploy/web -c proxy -f --tail 20
@@ -21,58 +21,58 @@ use crate::target::{Session, Target, block, default_container, items};
   ironclad logs -l app=web --all-containers --prefix --since 10m")]
 pub(crate) struct Args {
     #[command(flatten)]
-    target: Target,
-    /// A pod's name, or kind/name of what has pods
+    target: ClusterFlags,
+    /// A pod name, or TYPE/NAME of a workload
     #[arg(value_name = "POD | KIND/NAME")]
     object: Option<String>,
-    /// The container's name, after the pod's
+    /// Container name, as an alternative to --container
     #[arg(value_name = "CONTAINER")]
     word: Option<String>,
-    /// The container [default: the first]
+    /// Container name [default: the first container]
     #[arg(long, short)]
     container: Option<String>,
-    /// Every container, init containers as well
+    /// Print the logs of all containers, including init containers
     #[arg(long)]
     all_containers: bool,
-    /// Every pod with these labels
+    /// Print the logs of all pods that match this label selector
     #[arg(long, short = 'l', value_name = "SELECTOR")]
     selector: Option<String>,
-    /// Go on as it is written
+    /// Stream new log lines
     #[arg(long, short)]
     follow: bool,
-    /// With --follow, go on with each next run of the container, until its pod ends
+    /// With --follow, keep streaming across container restarts until the pod terminates
     #[arg(long, requires = "follow", conflicts_with = "previous")]
     restarts: bool,
-    /// The container as it ran before
+    /// Print the logs of the previous container instance
     #[arg(long, short)]
     previous: bool,
-    /// How many lines from the end; -1 for all [default: all, with a selector 10]
+    /// Number of recent lines to print, or -1 for all [default: all, or 10 with --selector]
     #[arg(long, allow_hyphen_values = true)]
     tail: Option<i64>,
-    /// Only lines of the last 5s, 2m or 3h
-    #[arg(long, value_name = "DURATION", value_parser = super::duration)]
+    /// Print only lines newer than a duration, such as 5s, 2m or 3h
+    #[arg(long, value_name = "DURATION", value_parser = super::parse_duration)]
     since: Option<Duration>,
-    /// Only lines after this moment (RFC 3339)
+    /// Print only lines after this time (RFC 3339)
     #[arg(long, value_name = "TIME", conflicts_with = "since")]
     since_time: Option<String>,
-    /// The time before each line
+    /// Prefix each line with its timestamp
     #[arg(long)]
     timestamps: bool,
-    /// The pod and container before each line
+    /// Prefix each line with the pod and container name
     #[arg(long)]
     prefix: bool,
-    /// The most bytes
+    /// Maximum number of bytes to print
     #[arg(long, value_name = "BYTES")]
     limit_bytes: Option<i64>,
 }
 
 /// Runs `logs`.
 pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
-    block(async {
+    block_on(async {
         let session = Session::open(&args.target)?;
         let pods = match (&args.object, &args.selector) {
             (Some(object), None) => {
-                let pod = session.pod(std::slice::from_ref(object)).await?;
+                let pod = session.resolve_pod(std::slice::from_ref(object)).await?;
                 if object.contains('/') && !object.starts_with("po") {
                     eprintln!("Using pod/{}", apimachinery::meta::name(&pod));
                 }
@@ -86,31 +86,37 @@ pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
             (None, None) => bail!("expected 'logs (POD | TYPE/NAME) [CONTAINER_NAME]'"),
             _ => bail!("only a selector (-l) or a POD name is allowed"),
         };
+
         if pods.is_empty() {
             eprintln!("No resources found in {} namespace.", session.namespace);
         }
-        let mut asked = Vec::new();
+
+        let mut requests = Vec::new();
         for pod in &pods {
-            for container in containers(args, pod) {
-                asked.push(ask(args, pod, container));
+            for container in selected_containers(args, pod) {
+                requests.push(logs_request(args, pod, container));
             }
         }
+
         if args.follow {
-            let all = asked.into_iter().map(|ask| follow(args, &session, ask));
+            let all = requests.into_iter().map(|request| follow_logs(args, &session, request));
             return try_join_all(all).await.map(drop);
         }
-        for ask in asked {
-            print(args, &session, ask).await?;
+
+        for request in requests {
+            print_logs(args, &session, request).await?;
         }
+
         Ok(())
     })
 }
 
-fn containers(args: &Args, pod: &Value) -> Vec<String> {
+fn selected_containers(args: &Args, pod: &Value) -> Vec<String> {
     if !args.all_containers {
         let named = args.container.as_deref().or(args.word.as_deref());
         return vec![default_container(pod, named)];
     }
+
     ["initContainers", "containers", "ephemeralContainers"]
         .iter()
         .flat_map(|list| items(pod, &["spec", list]))
@@ -118,7 +124,7 @@ fn containers(args: &Args, pod: &Value) -> Vec<String> {
         .collect()
 }
 
-fn ask(args: &Args, pod: &Value, container: String) -> LogsRequest {
+fn logs_request(args: &Args, pod: &Value, container: String) -> LogsRequest {
     let tail = args.tail.or_else(|| args.selector.as_ref().map(|_| 10));
     LogsRequest {
         namespace: apimachinery::meta::namespace(pod).to_owned(),
@@ -135,47 +141,65 @@ fn ask(args: &Args, pod: &Value, container: String) -> LogsRequest {
     }
 }
 
-async fn follow(args: &Args, session: &Session, mut ask: LogsRequest) -> anyhow::Result<()> {
+async fn follow_logs(
+    args: &Args,
+    session: &Session,
+    mut request: LogsRequest,
+) -> anyhow::Result<()> {
     if !args.restarts {
-        return print(args, session, ask).await;
+        return print_logs(args, session, request).await;
     }
-    let (pods, mut last) = (session.named("pods").await?, String::new());
+
+    let pods = session.resolve_resource("pods").await?;
+    let mut last = String::new();
     loop {
         let next = |pod: Option<&Value>| {
             let Some(pod) = pod else { return Ok(Some(None)) };
             let lists =
                 ["initContainerStatuses", "containerStatuses", "ephemeralContainerStatuses"];
             let mut all = lists.iter().flat_map(|list| items(pod, &["status", list]));
-            let own = all.find(|status| status["name"].text() == ask.container);
-            let run =
-                own.and_then(|status| status["containerID"].as_str()).filter(|id| *id != last);
+            let container_status = all.find(|status| status["name"].text() == request.container);
+            let container_id = container_status
+                .and_then(|status| status["containerID"].as_str())
+                .filter(|id| *id != last);
             let ended = matches!(pod["status"]["phase"].text(), "Succeeded" | "Failed");
-            Ok((ended || run.is_some()).then(|| run.map(str::to_owned)))
+
+            Ok((ended || container_id.is_some()).then(|| container_id.map(str::to_owned)))
         };
-        let Some(run) = crate::rollout::follow(session, &pods, &ask.pod, next).await? else {
+
+        let Some(container_id) =
+            crate::rollout::watch_until(session, &pods, &request.pod, next).await?
+        else {
             return Ok(());
         };
-        print(args, session, ask.clone()).await?;
-        (last, ask.tail_lines) = (run, None);
+
+        print_logs(args, session, request.clone()).await?;
+        (last, request.tail_lines) = (container_id, None);
     }
 }
 
-async fn print(args: &Args, session: &Session, ask: LogsRequest) -> anyhow::Result<()> {
-    let prefix =
-        if args.prefix { format!("[pod/{}/{}] ", ask.pod, ask.container) } else { String::new() };
-    let mut chunks = session.nodes().logs(ask).await.map_err(client::Error::from)?.into_inner();
-    let mut fresh = true;
+async fn print_logs(args: &Args, session: &Session, request: LogsRequest) -> anyhow::Result<()> {
+    let prefix = if args.prefix {
+        format!("[pod/{}/{}] ", request.pod, request.container)
+    } else {
+        String::new()
+    };
+
+    let mut chunks = session.nodes().logs(request).await.map_err(client::Error::from)?.into_inner();
+    let mut at_line_start = true;
     while let Some(chunk) = chunks.message().await.map_err(client::Error::from)? {
-        // Several logs followed at once are still whole within a chunk.
+        // Lock per chunk, so that concurrent logs do not interleave within one.
         let mut out = std::io::stdout().lock();
         for line in chunk.data.split_inclusive(|byte| *byte == b'\n') {
-            if fresh {
+            if at_line_start {
                 out.write_all(prefix.as_bytes()).context("write")?;
             }
-            fresh = line.ends_with(b"\n");
+            at_line_start = line.ends_with(b"\n");
             out.write_all(line).context("write")?;
         }
+
         out.flush().context("write")?;
     }
+
     Ok(())
 }

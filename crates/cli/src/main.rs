@@ -1,4 +1,4 @@
-//! `ironclad`: the whole cluster in one process, and a client for it.
+//! The `ironclad` command: runs a cluster in one process, and is a kubectl-like client for it.
 
 use std::io::Write as _;
 use std::process::ExitCode;
@@ -6,14 +6,15 @@ use std::time::Duration;
 
 use clap::{Parser, Subcommand};
 
-/// As the API server has it, which is the busiest part.
+/// The same allocator as the standalone API server, which is the busiest component.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Prints a line, as [`tell`] does.
+/// Prints a line through `print_stdout`.
 macro_rules! say {
-    ($($arg:tt)*) => { $crate::tell(&format!("{}\n", format_args!($($arg)*))) };
+    ($($arg:tt)*) => { $crate::print_stdout(&format!("{}\n", format_args!($($arg)*))) };
 }
+
 use say;
 
 mod address;
@@ -52,21 +53,16 @@ mod token;
 mod up;
 mod why;
 
-/// Kubernetes in one small process, and a client for it.
+/// Run and manage an Ironclad Kubernetes cluster
 #[derive(Debug, Parser)]
 #[command(name = "ironclad", version, about, max_term_width = 100)]
-#[command(after_help = "A first walk:
-  ironclad up --detach
-  ironclad apply -f docs/examples/hello.yaml
-  ironclad rollout status -n hello deploy/hello
-  ironclad get pods -A -o wide
-  ironclad logs -n hello deploy/hello -f
-  ironclad down --purge
-
-More machines:
-  ironclad token create          prints the command by which they join
-
-kubectl works as well: export KUBECONFIG=/var/lib/ironclad/admin.kubeconfig")]
+#[command(
+    after_help = "Getting started:\n  ironclad up --detach\n  ironclad apply -f docs/examples/hello.yaml\n  \
+     ironclad rollout status -n hello deploy/hello\n  ironclad get pods -A -o wide\n  ironclad \
+     logs -n hello deploy/hello -f\n  ironclad down --purge\n\nAdding nodes:\n  ironclad token \
+     create          Print the join command for other hosts\n\nUsing kubectl:\n  export \
+     KUBECONFIG=/var/lib/ironclad/admin.kubeconfig"
+)]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -74,73 +70,77 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Start a cluster on this machine
+    /// Start a cluster on this host
     Up(up::Args),
-    /// Make this machine a node of a cluster that runs elsewhere
+    /// Join this host to an existing cluster
     Join(join::Args),
-    /// Have systemd run the daemons on this machine, or newer ones
+    /// Install or upgrade Ironclad as systemd services
     Install(install::Args),
-    /// Take them out of systemd again
-    Uninstall(install::Remove),
-    /// See how the control plane is
+    /// Remove Ironclad's systemd services
+    Uninstall(install::UninstallArgs),
+    /// Show control plane status
     #[command(subcommand)]
-    Cluster(overview::Cluster),
-    /// Take nodes out of use, and back
+    Cluster(overview::ClusterCommand),
+    /// Cordon, drain, uncordon or remove nodes
     #[command(subcommand)]
-    Node(nodes::Nodes),
-    /// Keep the tokens by which machines join
+    Node(nodes::NodeCommand),
+    /// Create, list or delete join tokens
     #[command(subcommand)]
-    Token(token::Token),
+    Token(token::TokenCommand),
     /// Stop the cluster on this host; --purge also deletes its data
     Down(down::Args),
-    /// Show how it is
+    /// Show cluster status
     Status(status::Args),
-    /// Make the cluster have the objects of files
-    Apply(manifests::Apply),
-    /// Show objects
+    /// Apply manifests from files
+    Apply(manifests::ApplyArgs),
+    /// List or print resources
     Get(get::Args),
-    /// Show objects in detail, with their events
+    /// Show details and events of resources
     Describe(describe::Args),
-    /// Delete objects, of files or by name
-    Delete(manifests::Delete),
-    /// Tell why a pod is on its node, or on none, and what would help
+    /// Delete resources by name, label or file
+    Delete(manifests::DeleteArgs),
+    /// Explain why a pod is on its node, or why it cannot be scheduled
     Why(why::Args),
-    /// Show what containers have written
+    /// Print container logs
     Logs(logs::Args),
     /// Run a command in a container
-    Exec(exec::Exec),
-    /// Connect to what a container reads and writes
-    Attach(exec::Attach),
-    /// Change how many pods a workload has
-    Scale(rollout::Scale),
-    /// See a new template come, take it back, or start all pods again
+    Exec(exec::ExecArgs),
+    /// Attach to a running container
+    Attach(exec::AttachArgs),
+    /// Set the number of replicas of a workload
+    Scale(rollout::ScaleArgs),
+    /// Watch, undo or restart a rollout
     #[command(subcommand)]
-    Rollout(rollout::Rollout),
-    /// Wait until objects are as they should be
-    Wait(rollout::Wait),
-    /// List, load, pull and remove the images that nodes have
+    Rollout(rollout::RolloutCommand),
+    /// Wait for a condition on resources
+    Wait(rollout::WaitArgs),
+    /// List, load, pull or remove images on nodes
     #[command(subcommand)]
-    Image(image::Image),
-    /// Have a CSI driver create, attach, detach and delete volumes; runs in its pod
+    Image(image::ImageCommand),
+    /// Run the provisioner, attacher and resizer for a CSI driver
     CsiController(csi::Args),
-    /// Try the cluster out with nodes that only seem to be there
+    /// Add simulated nodes for load testing
     #[command(subcommand)]
-    Simulate(simulate::Simulate),
+    Simulate(simulate::SimulateCommand),
 }
 
-/// A duration as Go and kubectl write it: `90s`, `1m30s`, `2h`; a bare number is seconds.
-fn duration(text: &str) -> Result<Duration, String> {
+/// Parses a Go-style duration such as `90s`, `1m30s` or `2h`. A bare number means seconds.
+fn parse_duration(text: &str) -> Result<Duration, String> {
     if let Ok(seconds) = text.parse() {
         return Ok(Duration::from_secs(seconds));
     }
-    let bad = || format!("{text:?} is no duration; write 90s, 1m30s or 2h");
-    let (mut total, mut number) = (Duration::ZERO, String::new());
+
+    let bad = || format!("invalid duration {text:?}: use a form such as 90s, 1m30s or 2h");
+    let mut total = Duration::ZERO;
+    let mut number = String::new();
     let mut chars = text.chars().peekable();
+
     while let Some(c) = chars.next() {
         if c.is_ascii_digit() || c == '.' {
             number.push(c);
             continue;
         }
+
         let unit = match (c, chars.peek()) {
             ('m', Some('s')) => {
                 chars.next();
@@ -151,41 +151,46 @@ fn duration(text: &str) -> Result<Duration, String> {
             ('h', _) => 3600.0,
             _ => return Err(bad()),
         };
+
         let count: f64 = number.parse().map_err(|_| bad())?;
         total += Duration::try_from_secs_f64(count * unit).map_err(|_| bad())?;
         number.clear();
     }
+
     if number.is_empty() && !text.is_empty() { Ok(total) } else { Err(bad()) }
 }
 
-/// Prints text. Whoever reads it may have seen enough: then nobody is left to work for.
-fn tell(text: &str) {
+/// Writes to standard output. Exits the process on failure, with code 0 if the reader closed the
+/// pipe.
+fn print_stdout(text: &str) {
     let mut out = std::io::stdout().lock();
     if let Err(error) = out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
-        let enough = error.kind() == std::io::ErrorKind::BrokenPipe;
-        std::process::exit(i32::from(!enough));
+        let reader_closed = error.kind() == std::io::ErrorKind::BrokenPipe;
+        std::process::exit(i32::from(!reader_closed));
     }
 }
 
-/// Says what went wrong, in kubectl's words where the server said it.
-fn complain(error: &anyhow::Error) {
+/// Prints an error. API errors use kubectl's format.
+fn print_error(error: &anyhow::Error) {
     let Some(client::Error::Api { reason, message, .. }) = error.downcast_ref() else {
         eprintln!("error: {error:#}");
         return;
     };
-    // What the error was wrapped in says what we were doing.
-    let doing: Vec<String> =
+
+    // The error's context says which operation failed.
+    let context: Vec<String> =
         error.chain().map(ToString::to_string).filter(|text| text != message).collect();
-    let doing: String = doing.iter().map(|text| format!("{text}: ")).collect();
+    let context: String = context.iter().map(|text| format!("{text}: ")).collect();
+
     match (reason.as_str(), message.split_once(" is invalid: ")) {
-        ("Invalid", Some((what, causes))) => {
-            // `Deployment.apps "web"` as people write it.
-            let (kind, name) = what.split_once(' ').unwrap_or((what, ""));
+        ("Invalid", Some((object, causes))) => {
+            // Shorten `Deployment.apps "web"` to `Deployment "web"`.
+            let (kind, name) = object.split_once(' ').unwrap_or((object, ""));
             let kind = kind.split('.').next().unwrap_or(kind);
-            eprintln!("{doing}The {kind} {name} is invalid: {causes}");
+            eprintln!("{context}The {kind} {name} is invalid: {causes}");
         }
-        ("", _) => eprintln!("Error from server: {doing}{message}"),
-        (reason, _) => eprintln!("Error from server ({reason}): {doing}{message}"),
+        ("", _) => eprintln!("Error from server: {context}{message}"),
+        (reason, _) => eprintln!("Error from server ({reason}): {context}{message}"),
     }
 }
 
@@ -193,34 +198,34 @@ fn main() -> ExitCode {
     daemon::private_files::tighten_umask();
     process::restore_name();
 
-    let done = |result: anyhow::Result<()>| result.map(|()| ExitCode::SUCCESS);
+    let exit_success = |result: anyhow::Result<()>| result.map(|()| ExitCode::SUCCESS);
     let result = match Cli::parse().command {
-        Command::Up(args) => done(up::main(args)),
-        Command::Join(args) => done(join::main(&args)),
-        Command::Install(args) => done(install::install(&args)),
-        Command::Uninstall(args) => done(install::uninstall(&args)),
-        Command::Cluster(command) => done(overview::main(&command)),
-        Command::Node(command) => done(nodes::main(&command)),
-        Command::Token(command) => done(token::main(&command)),
-        Command::Down(args) => done(down::main(&args)),
-        Command::Status(args) => done(status::main(&args)),
-        Command::Apply(args) => done(manifests::apply(&args)),
-        Command::Get(args) => done(get::main(&args)),
-        Command::Describe(args) => done(describe::main(&args)),
-        Command::Why(args) => done(why::main(&args)),
-        Command::Delete(args) => done(manifests::delete(&args)),
-        Command::Logs(args) => done(logs::main(&args)),
+        Command::Up(args) => exit_success(up::main(args)),
+        Command::Join(args) => exit_success(join::main(&args)),
+        Command::Install(args) => exit_success(install::install(&args)),
+        Command::Uninstall(args) => exit_success(install::uninstall(&args)),
+        Command::Cluster(command) => exit_success(overview::main(&command)),
+        Command::Node(command) => exit_success(nodes::main(&command)),
+        Command::Token(command) => exit_success(token::main(&command)),
+        Command::Down(args) => exit_success(down::main(&args)),
+        Command::Status(args) => exit_success(status::main(&args)),
+        Command::Apply(args) => exit_success(manifests::apply(&args)),
+        Command::Get(args) => exit_success(get::main(&args)),
+        Command::Describe(args) => exit_success(describe::main(&args)),
+        Command::Why(args) => exit_success(why::main(&args)),
+        Command::Delete(args) => exit_success(manifests::delete(&args)),
+        Command::Logs(args) => exit_success(logs::main(&args)),
         Command::Exec(args) => exec::exec(&args),
         Command::Attach(args) => exec::attach(&args),
-        Command::Scale(args) => done(rollout::scale(&args)),
-        Command::Rollout(command) => done(rollout::rollout(&command)),
-        Command::Wait(args) => done(rollout::wait(&args)),
-        Command::Image(command) => done(image::main(&command)),
-        Command::CsiController(args) => done(csi::main(&args)),
-        Command::Simulate(command) => done(simulate::main(&command)),
+        Command::Scale(args) => exit_success(rollout::scale(&args)),
+        Command::Rollout(command) => exit_success(rollout::rollout(&command)),
+        Command::Wait(args) => exit_success(rollout::wait(&args)),
+        Command::Image(command) => exit_success(image::main(&command)),
+        Command::CsiController(args) => exit_success(csi::main(&args)),
+        Command::Simulate(command) => exit_success(simulate::main(&command)),
     };
     result.unwrap_or_else(|error| {
-        complain(&error);
+        print_error(&error);
         daemon::exit_code(&error)
     })
 }
@@ -235,13 +240,14 @@ mod tests {
     }
 
     #[test]
-    fn durations_are_read_as_go_writes_them() {
+    fn go_durations_are_parsed() {
         for (text, ms) in [("90s", 90_000), ("1m30s", 90_000), ("1.5h", 5_400_000), ("5", 5000)] {
-            assert_eq!(duration(text), Ok(Duration::from_millis(ms)), "{text}");
+            assert_eq!(parse_duration(text), Ok(Duration::from_millis(ms)), "{text}");
         }
-        assert_eq!(duration("250ms"), Ok(Duration::from_millis(250)));
+
+        assert_eq!(parse_duration("250ms"), Ok(Duration::from_millis(250)));
         for bad in ["", "s", "5x", "1m3", "-5s"] {
-            assert!(duration(bad).is_err(), "{bad}");
+            assert!(parse_duration(bad).is_err(), "{bad}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `ironclad apply` and `delete`: the objects of files, and objects by name.
+//! `ironclad apply` and `ironclad delete`.
 
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
@@ -6,22 +6,22 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use apimachinery::value::Value;
-use client::client::Delete as How;
+use client::client::DeleteOptions as How;
 use client::{Key, Kind, Patch};
 use wire::apiserver::ResourceKind;
 
-use crate::target::{Session, Target, block, items, kind_of, singular};
+use crate::target::{ClusterFlags, Session, block_on, items, kind_of, qualified_singular};
 
-/// How often it is seen to whether something is gone.
-const LOOK_PERIOD: Duration = Duration::from_millis(100);
+/// Poll interval while waiting for a deletion.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Files of objects.
+/// The flags that select manifest files.
 #[derive(Debug, clap::Args)]
-struct Files {
-    /// A YAML or JSON file, or a directory of them; - reads standard input
+struct ManifestFiles {
+    /// YAML or JSON file, directory of them, or - for standard input
     #[arg(long, short, value_name = "FILE|DIR|-")]
     filename: Vec<PathBuf>,
-    /// Directories within directories as well
+    /// Process directories recursively
     #[arg(long, short = 'R')]
     recursive: bool,
 }
@@ -29,84 +29,82 @@ struct Files {
 /// Arguments of `apply`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Objects are applied on the server (as `kubectl apply --server-side`), as the \
-manager `ironclad`; fields that
-others own are taken from them. What a later file no longer has is removed from the object.
-
-Examples:
-  ironclad apply -f web.yaml
-  ironclad apply -R -f manifests/
-  render | ironclad apply -f -"
+    after_help = "Uses server-side apply with the field manager `ironclad`, and takes ownership of \
+         conflicting\nfields. Fields that are removed from a manifest are removed from the \
+         object.\n\nExamples:\n  ironclad apply -f web.yaml\n  ironclad apply -R -f \
+         manifests/\n  render | ironclad apply -f -"
 )]
-pub(crate) struct Apply {
+pub(crate) struct ApplyArgs {
     #[command(flatten)]
-    target: Target,
+    target: ClusterFlags,
     #[command(flatten)]
-    files: Files,
-    /// Fail where another manager owns a field, instead of taking it
+    files: ManifestFiles,
+    /// Fail on conflicts with other field managers instead of taking ownership
     #[arg(long)]
     no_force: bool,
 }
 
 /// Arguments of `delete`.
 #[derive(Debug, clap::Args)]
-#[allow(clippy::struct_excessive_bools)] // a command line
+#[allow(clippy::struct_excessive_bools)] // Each bool is a command-line flag.
 #[command(after_help = "Examples:
   ironclad delete -f web.yaml
   ironclad delete pod web-0 web-1
   ironclad delete deploy/web svc/web --wait=false
   ironclad delete pods -l app=web --now")]
-pub(crate) struct Delete {
+pub(crate) struct DeleteArgs {
     #[command(flatten)]
-    target: Target,
+    target: ClusterFlags,
     #[command(flatten)]
-    files: Files,
-    /// A kind and names, or kind/name each
+    files: ManifestFiles,
+    /// A resource type followed by names, or TYPE/NAME pairs
     #[arg(value_name = "KIND NAME… | KIND/NAME…")]
     objects: Vec<String>,
-    /// All with these labels
+    /// Delete the objects that match this label selector
     #[arg(long, short = 'l', value_name = "SELECTOR")]
     selector: Option<String>,
-    /// All of the kind in the namespace
+    /// Delete all objects of the type in the namespace
     #[arg(long)]
     all: bool,
-    /// Return only once they are gone
+    /// Wait until the objects are deleted
     #[arg(long, default_value = "true", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "true", action = clap::ArgAction::Set)]
     wait: bool,
-    /// How long to wait for each
-    #[arg(long, value_name = "DURATION", value_parser = super::duration)]
+    /// Maximum time to wait for each object
+    #[arg(long, value_name = "DURATION", value_parser = super::parse_duration)]
     timeout: Option<Duration>,
-    /// Seconds a pod may take to end [default: its own]
+    /// Seconds that pods get to terminate [default: the pod's own grace period]
     #[arg(long, value_name = "SECONDS")]
     grace_period: Option<i64>,
-    /// End pods at once, as --grace-period=1
+    /// Terminate pods immediately (same as --grace-period=1)
     #[arg(long)]
     now: bool,
-    /// Remove the object without waiting for the node to confirm
+    /// Remove the object without waiting for the node to confirm termination
     #[arg(long)]
     force: bool,
-    /// What happens to what it owns
+    /// Deletion propagation policy for dependents
     #[arg(long, default_value = "background", value_name = "MODE")]
     #[arg(value_parser = ["background", "foreground", "orphan"])]
     cascade: String,
-    /// Say nothing of what is not there
+    /// Do not fail if an object does not exist
     #[arg(long)]
     ignore_not_found: bool,
 }
 
-impl Files {
-    /// The objects of all files, with the file each came from.
+impl ManifestFiles {
+    /// Returns the objects of all files, each with its file name.
     fn objects(&self) -> anyhow::Result<Vec<(String, Value)>> {
         let mut found = Vec::new();
         for path in &self.filename {
             for file in self.expand(path)? {
                 let text = read(&file)?;
-                let shown = file.display().to_string();
-                let objects = documents(&text).with_context(|| format!("error parsing {shown}"))?;
-                found.extend(objects.into_iter().map(|object| (shown.clone(), object)));
+                let file_name = file.display().to_string();
+                let objects =
+                    parse_documents(&text).with_context(|| format!("error parsing {file_name}"))?;
+                found.extend(objects.into_iter().map(|object| (file_name.clone(), object)));
             }
         }
+
         Ok(found)
     }
 
@@ -114,6 +112,7 @@ impl Files {
         if !path.is_dir() {
             return Ok(vec![path.to_owned()]);
         }
+
         let entries =
             std::fs::read_dir(path).with_context(|| format!("read {}", path.display()))?;
         let mut entries = entries
@@ -121,6 +120,7 @@ impl Files {
             .collect::<Result<Vec<_>, _>>()
             .with_context(|| format!("read {}", path.display()))?;
         entries.sort();
+
         let mut files = Vec::new();
         for entry in entries {
             if entry.is_dir() {
@@ -131,6 +131,7 @@ impl Files {
                 files.push(entry);
             }
         }
+
         Ok(files)
     }
 }
@@ -139,164 +140,189 @@ fn read(path: &Path) -> anyhow::Result<String> {
     if path.as_os_str() != "-" {
         return std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()));
     }
+
     let mut text = String::new();
     std::io::stdin().read_to_string(&mut text).context("read standard input")?;
     Ok(text)
 }
 
-/// The objects of YAML documents; those of a list one by one.
-fn documents(text: &str) -> anyhow::Result<Vec<Value>> {
+/// Parses a multi-document YAML stream, and flattens lists.
+fn parse_documents(text: &str) -> anyhow::Result<Vec<Value>> {
     let mut found = Vec::new();
     for document in format!("\n{text}").split("\n---") {
         let lines = document.lines().map(str::trim);
         if lines.clone().all(|l| l.is_empty() || l.starts_with('#')) {
             continue;
         }
+
         let decoded = apimachinery::codec::yaml::parse(document.as_bytes())
             .map_err(|error| anyhow::anyhow!("{}", error.message()))?;
         let kind = apimachinery::meta::type_meta(&decoded.value).1;
+
         if kind.ends_with("List") && decoded.value.has("items") {
             found.extend(items(&decoded.value, &["items"]).iter().cloned());
         } else {
             found.push(decoded.value);
         }
     }
+
     Ok(found)
 }
 
-/// Where an object of a file belongs.
-fn place(session: &Session, row: &ResourceKind, object: &Value) -> Key {
-    let own = apimachinery::meta::namespace(object);
-    let namespace = match (row.namespaced, own) {
+/// Returns the key of a manifest's object, defaulting its namespace.
+fn object_key(session: &Session, resource: &ResourceKind, object: &Value) -> Key {
+    let declared = apimachinery::meta::namespace(object);
+    let namespace = match (resource.namespaced, declared) {
         (false, _) => "",
         (true, "") => session.namespace.as_str(),
-        (true, own) => own,
+        (true, declared) => declared,
     };
     Key::new(namespace, apimachinery::meta::name(object))
 }
 
 /// Runs `apply`.
-pub(crate) fn apply(args: &Apply) -> anyhow::Result<()> {
+pub(crate) fn apply(args: &ApplyArgs) -> anyhow::Result<()> {
     if args.files.filename.is_empty() {
-        bail!("must specify one of -f and its files");
+        bail!("no manifests given. Pass a file or directory with -f");
     }
-    block(async {
+
+    block_on(async {
         let session = Session::open(&args.target)?;
         let mut failed = None;
         for (file, object) in args.files.objects()? {
-            // The others are applied all the same; the last failure is the command's.
+            // Continue after a failure. The last error becomes the command's result.
             if let Err(error) = apply_one(&session, &object, !args.no_force).await {
                 let error = error.context(format!("error when applying {file:?}"));
-                failed.replace(error).iter().for_each(crate::complain);
+                failed.replace(error).iter().for_each(crate::print_error);
             }
         }
+
         failed.map_or(Ok(()), Err)
     })
 }
 
 async fn apply_one(session: &Session, object: &Value, force: bool) -> anyhow::Result<()> {
-    let row = session.row_of(object).await?;
-    let (kind, key) = (kind_of(&row), place(session, &row, object));
+    let resource = session.resource_for_object(object).await?;
+    let kind = kind_of(&resource);
+    let key = object_key(session, &resource, object);
+
     let before = match session.client.get_raw(&kind, &key.namespace, &key.name).await {
         Ok(before) => Some(before.revision),
         Err(error) if error.is_not_found() => None,
         Err(error) => return Err(error.into()),
     };
+
     let mut object = object.clone();
-    if row.namespaced {
-        apimachinery::meta::set(&mut object, "namespace", key.namespace.as_str());
+    if resource.namespaced {
+        apimachinery::meta::set_field(&mut object, "namespace", key.namespace.as_str());
     }
+
     let body = serde_json::Value::from(&object);
     let after = session.client.patch_raw(&kind, &key, "", Patch::Apply { body, force }).await?;
     for warning in &after.warnings {
         eprintln!("Warning: {warning}");
     }
-    let what = match before {
+
+    let outcome = match before {
         None => "created",
         Some(revision) if revision == after.revision => "unchanged",
         Some(_) => "configured",
     };
-    crate::say!("{}/{} {what}", singular(&row), key.name);
+    crate::say!("{}/{} {outcome}", qualified_singular(&resource), key.name);
+
     Ok(())
 }
 
 /// Runs `delete`.
-pub(crate) fn delete(args: &Delete) -> anyhow::Result<()> {
-    block(async {
+pub(crate) fn delete(args: &DeleteArgs) -> anyhow::Result<()> {
+    block_on(async {
         let session = Session::open(&args.target)?;
-        let meant = doomed(args, &session).await?;
-        let (mut failed, mut waiting) = (None, Vec::new());
-        for (row, key) in meant {
-            match session.client.delete_raw(&kind_of(&row), &key, how(args)).await {
+        let targets = deletion_targets(args, &session).await?;
+        let mut failed = None;
+        let mut waiting = Vec::new();
+
+        for (resource, key) in targets {
+            match session.client.delete_raw(&kind_of(&resource), &key, delete_options(args)).await {
                 Ok(last) => {
                     let manner = if args.force { " force deleted" } else { " deleted" };
-                    crate::say!("{} {:?}{manner}", singular(&row), key.name);
-                    waiting.push((kind_of(&row), key, last.uid));
+                    crate::say!("{} {:?}{manner}", qualified_singular(&resource), key.name);
+                    waiting.push((kind_of(&resource), key, last.uid));
                 }
                 Err(error) if error.is_not_found() && args.ignore_not_found => {}
-                Err(error) => failed.replace(error.into()).iter().for_each(crate::complain),
+                Err(error) => failed.replace(error.into()).iter().for_each(crate::print_error),
             }
         }
+
         if args.wait {
             for (kind, key, uid) in waiting {
-                gone(&session, &kind, &key, &uid, args.timeout).await?;
+                wait_for_deletion(&session, &kind, &key, &uid, args.timeout).await?;
             }
         }
+
         failed.map_or(Ok(()), Err)
     })
 }
 
-fn how(args: &Delete) -> How {
+fn delete_options(args: &DeleteArgs) -> How {
     let seconds = match (args.force, args.now) {
         (true, _) => Some(0),
         (false, true) => Some(1),
         (false, false) => args.grace_period,
     };
+
     let propagation = match args.cascade.as_str() {
         "orphan" => "Orphan",
         "foreground" => "Foreground",
         _ => "Background",
     };
-    How { grace_period_s: seconds, propagation, ..How::default() }
+    How { grace_period_seconds: seconds, propagation, ..How::default() }
 }
 
-/// What is to be deleted, last things of a file first.
-async fn doomed(args: &Delete, session: &Session) -> anyhow::Result<Vec<(ResourceKind, Key)>> {
+/// Returns the objects to delete. Those from files are in reverse order.
+async fn deletion_targets(
+    args: &DeleteArgs,
+    session: &Session,
+) -> anyhow::Result<Vec<(ResourceKind, Key)>> {
     let mut found = Vec::new();
     for (_, object) in args.files.objects()?.into_iter().rev() {
-        let row = session.row_of(&object).await?;
-        let key = place(session, &row, &object);
-        found.push((row, key));
+        let resource = session.resource_for_object(&object).await?;
+        let key = object_key(session, &resource, &object);
+        found.push((resource, key));
     }
+
     if args.objects.is_empty() {
         if args.files.filename.is_empty() {
             bail!("You must provide one or more resources by argument or filename.");
         }
         return Ok(found);
     }
-    for (row, name) in session.meant(&args.objects).await? {
-        let mut scope = session.scope(&row, false);
+
+    for (resource, name) in session.resolve_args(&args.objects).await? {
+        let mut scope = session.scope(&resource, false);
         if let Some(name) = name {
-            found.push((row, Key::new(scope.namespace, name)));
+            found.push((resource, Key::new(scope.namespace, name)));
             continue;
         }
+
         if args.selector.is_none() && !args.all {
             bail!("resource(s) were provided, but no name was specified");
         }
+
         scope.labels = args.selector.clone().unwrap_or_default();
-        let (objects, _) = session.client.list_raw(&kind_of(&row), &scope).await?;
+        let (objects, _) = session.client.list_raw(&kind_of(&resource), &scope).await?;
         if objects.is_empty() {
             crate::say!("No resources found");
         }
         for object in objects {
-            found.push((row.clone(), Key::new(object.namespace, object.name)));
+            found.push((resource.clone(), Key::new(object.namespace, object.name)));
         }
     }
+
     Ok(found)
 }
 
-/// Returns once the object, and not another of its name, is gone.
-pub(crate) async fn gone(
+/// Waits until the object with this UID no longer exists.
+pub(crate) async fn wait_for_deletion(
     session: &Session,
     kind: &Kind,
     key: &Key,
@@ -311,9 +337,11 @@ pub(crate) async fn gone(
                 Err(error) if error.is_not_found() => return Ok(()),
                 Err(error) => return Err(anyhow::Error::from(error)),
             }
-            tokio::time::sleep(LOOK_PERIOD).await;
+
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
+
     match timeout {
         None => wait.await,
         Some(timeout) => tokio::time::timeout(timeout, wait).await.unwrap_or_else(|_| {
@@ -327,15 +355,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn documents_are_taken_apart() {
+    fn multi_document_yaml_and_lists_are_split() {
         let text =
             "# c\n---\nkind: A\n---\n\n# nothing\n---\nkind: BList\nitems:\n- kind: B\n- kind: B\n";
-        let kinds: Vec<String> = documents(text)
+        let kinds: Vec<String> = parse_documents(text)
             .unwrap()
             .iter()
             .map(|object| apimachinery::meta::type_meta(object).1.to_owned())
             .collect();
         assert_eq!(kinds, ["A", "B", "B"]);
-        assert!(documents("a: [").is_err());
+        assert!(parse_documents("a: [").is_err());
     }
 }

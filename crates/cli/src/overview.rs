@@ -1,4 +1,4 @@
-//! `ironclad cluster status`: the control plane's machines, who leads, and how long certificates hold.
+//! `ironclad cluster status`: shows control-plane hosts, leaders and certificate expiry.
 
 use anyhow::Context as _;
 use client::Client;
@@ -7,78 +7,83 @@ use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, Pod};
 
-use crate::board::{NodeLine, PodLine, nodes_line, pods_line};
-use crate::layout::Layout;
-use crate::members::{self, Member};
+use crate::board::{NodeSummary, PodSummary, nodes_line, pods_line};
+use crate::layout::DataDir;
+use crate::members::{self, MemberReport};
 use crate::table::Table;
-use crate::target::{Session, Target, block};
+use crate::target::{ClusterFlags, Session, block_on};
 
-/// Where schedulers and controller managers agree who works.
-const LEADERS: [(&str, &str); 2] =
+/// The leader election Leases and their display names.
+const LEADER_LEASES: [(&str, &str); 2] =
     [("kube-scheduler", "scheduler"), ("kube-controller-manager", "controllers")];
 
 /// The `cluster` commands.
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Cluster {
-    /// Show the control plane's machines, who leads, and how long certificates hold
-    Status(Status),
+pub(crate) enum ClusterCommand {
+    /// Show control-plane hosts, leaders and certificate expiry
+    Status(StatusArgs),
 }
 
 /// Arguments of `cluster status`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct Status {
+pub(crate) struct StatusArgs {
     #[command(flatten)]
-    target: Target,
+    target: ClusterFlags,
 }
 
 /// Runs the command.
-pub(crate) fn main(Cluster::Status(args): &Cluster) -> anyhow::Result<()> {
-    let layout = Layout::new(args.target.data_dir.as_deref());
-    block(async {
+pub(crate) fn main(ClusterCommand::Status(args): &ClusterCommand) -> anyhow::Result<()> {
+    let data_dir = DataDir::new(args.target.data_dir.as_deref());
+    block_on(async {
         let client = Session::open(&args.target)?.client;
-        let members = members::all(&layout).await?;
-        let leaders = leaders(&client).await?;
+        let members = members::member_reports(&data_dir).await?;
+        let leaders = lease_holders(&client).await?;
         let heading =
-            ["MACHINE", "STORE", "LEADS", "VERSION", "HEALTH"].map(str::to_owned).to_vec();
-        let rows = members.iter().map(|member| row(member, &leaders));
+            ["HOST", "STORE", "LEADER OF", "VERSION", "HEALTH"].map(str::to_owned).to_vec();
+        let rows = members.iter().map(|member| member_row(member, &leaders));
         let rows: Vec<Vec<String>> = std::iter::once(heading).chain(rows).collect();
+
         if members.is_empty() {
-            crate::say!("One machine, which others cannot reach.");
+            crate::say!("Single-host control plane that other hosts cannot join.");
         } else {
-            crate::tell(&Table::default().lines(&rows));
+            crate::print_stdout(&Table::default().format_rows(&rows));
         }
+
         let (nodes, _) = client.list::<Node>(&Scope::default()).await?;
         let (pods, _) = client.list::<Pod>(&Scope::default()).await?;
-        crate::say!("\n{}", nodes_line(&nodes.iter().map(NodeLine::from).collect::<Vec<_>>()));
-        crate::say!("{}", pods_line(&pods.iter().map(PodLine::from).collect::<Vec<_>>()));
-        let (file, end) = soonest(&layout)?;
-        let days = (end - daemon::Clock::system().now().as_second()) / 86_400;
-        let date = Timestamp::from_second(end)?.strftime("%Y-%m-%d");
-        crate::say!("certificates hold until {date} ({days} days; the first to end is {file})");
+        crate::say!("\n{}", nodes_line(&nodes.iter().map(NodeSummary::from).collect::<Vec<_>>()));
+        crate::say!("{}", pods_line(&pods.iter().map(PodSummary::from).collect::<Vec<_>>()));
+
+        let (file, expiry) = earliest_expiry(&data_dir)?;
+        let days = (expiry - daemon::Clock::system().now().as_second()) / 86_400;
+        let date = Timestamp::from_second(expiry)?.strftime("%Y-%m-%d");
+        crate::say!("certificates are valid until {date} ({days} days; {file} expires first)");
+
         Ok(())
     })
 }
 
-/// Who holds each lease: addresses, as `up` and `join` call themselves there.
-async fn leaders(client: &Client) -> anyhow::Result<Vec<(&'static str, String)>> {
+/// Returns the holder of each Lease. `up` and `join` use the host's address as the identity.
+async fn lease_holders(client: &Client) -> anyhow::Result<Vec<(&'static str, String)>> {
     let mut found = Vec::new();
-    for (lease, part) in LEADERS {
+    for (lease, component) in LEADER_LEASES {
         match client.get::<Lease>("kube-system", lease).await {
             Ok(lease) => {
                 let holder = lease.spec.and_then(|spec| spec.holder_identity);
-                found.push((part, holder.unwrap_or_default()));
+                found.push((component, holder.unwrap_or_default()));
             }
-            // A cluster of one machine may do without.
+            // A single-host cluster may run without leader election.
             Err(error) if error.is_not_found() => {}
-            Err(error) => return Err(error).context("ask who leads"),
+            Err(error) => return Err(error).context("read the leader election Leases"),
         }
     }
+
     Ok(found)
 }
 
-fn row(member: &Member, leaders: &[(&str, String)]) -> Vec<String> {
+fn member_row(member: &MemberReport, leaders: &[(&str, String)]) -> Vec<String> {
     let led = leaders.iter().filter(|(_, holder)| *holder == member.address);
-    let led: Vec<&str> = led.map(|(part, _)| *part).collect();
+    let led: Vec<&str> = led.map(|(component, _)| *component).collect();
     let (store, version, health) = match &member.state {
         Ok(state) if state.errors.is_empty() => {
             (state.role, state.version.clone(), "ok".to_owned())
@@ -89,18 +94,19 @@ fn row(member: &Member, leaders: &[(&str, String)]) -> Vec<String> {
     vec![member.address.clone(), store.to_owned(), led.join(", "), version, health]
 }
 
-/// The certificate below `pki` that ends first, and when.
-fn soonest(layout: &Layout) -> anyhow::Result<(String, i64)> {
-    let mut ends = Vec::new();
-    for dir in [layout.pki(), layout.store_pki()] {
+/// Returns the file name and expiry time of the certificate that expires first.
+fn earliest_expiry(data_dir: &DataDir) -> anyhow::Result<(String, i64)> {
+    let mut expiries = Vec::new();
+    for dir in [data_dir.pki(), data_dir.store_pki()] {
         for entry in std::fs::read_dir(&dir).into_iter().flatten().flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
             if name.ends_with(".crt") {
                 let text = std::fs::read_to_string(entry.path())?;
-                ends.push((auth::pki::life(&text)?.1, name));
+                expiries.push((auth::pki::validity_period(&text)?.1, name));
             }
         }
     }
-    let (end, name) = ends.into_iter().min().context("there is no certificate")?;
-    Ok((name, end))
+
+    let (expiry, name) = expiries.into_iter().min().context("no certificates found")?;
+    Ok((name, expiry))
 }

@@ -120,7 +120,8 @@ fn holds_unmarked_cluster(dir: &Path) -> bool {
 
     let was_started = serde_json::from_str::<(String, String, Vec<String>)>(&read("ranges.json"))
         .is_ok_and(|(service_cidr, _, _)| service_cidr.contains('/'));
-    let has_joined = serde_json::from_str::<crate::member::Place>(&read("member.json")).is_ok();
+    let has_joined =
+        serde_json::from_str::<crate::member::JoinConfig>(&read("member.json")).is_ok();
     let ran_a_node = dir.join("node/network/services").is_file()
         || read("node/containerd/config.toml").contains("ironclad/pause");
     let has_state = has_own_contents(dir, "store") && has_own_contents(dir, "pki");
@@ -149,6 +150,7 @@ mod tests {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, contents).unwrap();
         }
+
         dir
     }
 

@@ -1,4 +1,5 @@
-//! The process that runs daemons of a data directory: in the foreground or behind, each started again when it ends.
+//! Process supervision for `ironclad up` and `ironclad join`: foreground or detached execution, and
+//! restarts of failed daemons.
 
 use std::ffi::OsString;
 use std::io::IsTerminal as _;
@@ -8,118 +9,146 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use daemon::telemetry::{Format, Log};
+use daemon::telemetry::{Format, LogConfig};
 use daemon::{Backoff, Context, PermanentError};
 use tokio_util::sync::CancellationToken;
 
-use crate::board::Board;
-use crate::layout::Layout;
+use crate::board::Progress;
+use crate::layout::DataDir;
 
-/// How long --detach waits for what it has started.
+/// How long `--detach` waits for readiness.
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long daemons may take to end.
-const END_TIMEOUT: Duration = Duration::from_secs(15);
-/// And then their threads.
+
+/// How long daemons may take to shut down.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// How long their threads may then take to exit.
 const THREADS_TIMEOUT: Duration = Duration::from_secs(5);
-const RESTART_FIRST: Duration = Duration::from_millis(200);
-const RESTART_MOST: Duration = Duration::from_secs(30);
+const DAEMON_INITIAL_BACKOFF: Duration = Duration::from_millis(200);
+const DAEMON_MAX_BACKOFF: Duration = Duration::from_secs(30);
 
-/// How many seconds went by before this process took the place of one that had failed, if it did.
-const WAITED: &str = "IRONCLAD_WAITED_S";
-const WAIT_FIRST_S: u64 = 5;
-const WAIT_MOST_S: u64 = 60;
+/// Set after a restart by `exec`: the number of seconds that the previous process waited.
+const RESTART_DELAY_VARIABLE: &str = "IRONCLAD_WAITED_S";
+const MIN_RESTART_DELAY_SECONDS: u64 = 5;
+const MAX_RESTART_DELAY_SECONDS: u64 = 60;
 
-/// Runs `work` as the process of a data directory until it ends or is told to. Logs what `filter` lets through. What fails
-/// after it has started is begun anew, as a service would be: a disk that was full may have room again.
+/// Runs `work` as the data directory's process until it finishes or is signalled. `filter` is the
+/// log filter.
+///
+/// A failure after startup re-executes the process, as systemd would, because its cause (such as a
+/// full disk) may be temporary.
 pub(crate) fn run<W>(
-    layout: &Layout,
+    data_dir: &DataDir,
     filter: &str,
     work: impl FnOnce(Context) -> W,
 ) -> anyhow::Result<()>
 where
     W: Future<Output = anyhow::Result<()>>,
 {
-    // What is drawn on a terminal and what is logged would be drawn over each other.
-    let drawn = std::io::stdout().is_terminal() && std::io::stderr().is_terminal();
-    let file = if drawn { layout.log().display().to_string() } else { String::new() };
-    daemon::telemetry::start(&Log { filter: filter.to_owned(), format: Format::Text, file })?;
+    // On a terminal, log to a file so that log lines do not corrupt the progress display.
+    let is_interactive = std::io::stdout().is_terminal() && std::io::stderr().is_terminal();
+    let file =
+        if is_interactive { data_dir.log_file().display().to_string() } else { String::new() };
+    daemon::telemetry::init(&LogConfig { filter: filter.to_owned(), format: Format::Text, file })?;
     daemon::net::tls::install_provider();
-    // Who takes the place of another has its number, and perhaps a full disk.
-    if std::env::var_os(WAITED).is_none() {
-        std::fs::write(layout.pid(), format!("{}\n", std::process::id()))
-            .with_context(|| format!("write {}", layout.pid().display()))?;
+
+    // A re-executed process keeps its PID, and the disk may be full.
+    if std::env::var_os(RESTART_DELAY_VARIABLE).is_none() {
+        std::fs::write(data_dir.pid_file(), format!("{}\n", std::process::id()))
+            .with_context(|| format!("write {}", data_dir.pid_file().display()))?;
     }
-    // It says that the number is still ours.
-    let held = std::fs::File::open(layout.pid()).and_then(|file| file.lock().map(|()| file));
-    let _held = held.with_context(|| format!("lock {}", layout.pid().display()))?;
+
+    // The lock shows that the PID file is current.
+    let pid_lock =
+        std::fs::File::open(data_dir.pid_file()).and_then(|file| file.lock().map(|()| file));
+    let _pid_lock = pid_lock.with_context(|| format!("lock {}", data_dir.pid_file().display()))?;
     let runtime = daemon::runtime()?;
-    let ended = runtime.block_on(async {
+
+    let outcome = runtime.block_on(async {
         let ctx = Context::new(CancellationToken::new());
         ctx.health.starting();
-        ctx.tasks.job(daemon::systemd::tell(ctx.clone()));
+        ctx.tasks.spawn(daemon::systemd::run_notifier(ctx.clone()));
+
         let stop = ctx.shutdown.clone();
-        let told = CancellationToken::new();
-        let telling = told.clone();
-        ctx.tasks.job(async move {
+        let signalled = CancellationToken::new();
+        let on_signal = signalled.clone();
+
+        ctx.tasks.spawn(async move {
             tokio::select! {
-                () = daemon::signalled() => {
-                    telling.cancel();
+                () = daemon::wait_for_shutdown_signal() => {
+                    on_signal.cancel();
                     stop.cancel();
                 }
                 () = stop.cancelled() => {}
             }
         });
-        let ended = to_its_end(work(ctx.clone()), &ctx).await;
-        let waited = std::env::var(WAITED).ok().and_then(|text| text.parse::<u64>().ok());
+
+        let outcome = run_with_shutdown_timeout(work(ctx.clone()), &ctx).await;
+        let waited =
+            std::env::var(RESTART_DELAY_VARIABLE).ok().and_then(|text| text.parse::<u64>().ok());
         let waited = if ctx.health.has_started() { Some(0) } else { waited };
-        match (ended, waited) {
+
+        match (outcome, waited) {
             (Err(error), _) if PermanentError::is_cause_of(&error) => Err(error),
-            (Err(error), Some(waited)) if !told.is_cancelled() => again(error, waited).await,
-            (ended, _) => ended,
+            (Err(error), Some(waited)) if !signalled.is_cancelled() => {
+                restart_process(error, waited).await
+            }
+            (outcome, _) => outcome,
         }
     });
+
     runtime.shutdown_timeout(THREADS_TIMEOUT);
-    // Gone already if `down --purge` was quicker.
-    let _ = std::fs::remove_file(layout.pid());
-    ended
+
+    // `down --purge` may already have removed the file.
+    let _ = std::fs::remove_file(data_dir.pid_file());
+    outcome
 }
 
-/// Runs `work`. Once shutdown has begun, it and its tasks are given [`END_TIMEOUT`].
-async fn to_its_end(
+/// Runs `work`. Once shutdown begins, it and its tasks get `SHUTDOWN_TIMEOUT` to finish.
+async fn run_with_shutdown_timeout(
     work: impl Future<Output = anyhow::Result<()>>,
     ctx: &Context,
 ) -> anyhow::Result<()> {
-    let whole = async {
-        let ended = work.await;
-        // Who is stopped while it starts has not waited for what it began.
-        if ctx.shutdown.is_cancelled() { ctx.tasks.join().await.and(ended) } else { ended }
+    let completion = async {
+        let outcome = work.await;
+        // If `work` was interrupted during startup, it has not joined its tasks.
+        if ctx.shutdown.is_cancelled() { ctx.tasks.join().await.and(outcome) } else { outcome }
     };
+
     let overdue = async {
         ctx.shutdown.cancelled().await;
-        tokio::time::sleep(END_TIMEOUT).await;
+        tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
     };
+
     tokio::select! {
-        ended = whole => ended,
+        outcome = completion => outcome,
         () = overdue => {
-            let late = format!("some daemons did not end within {END_TIMEOUT:?}");
-            Err(ctx.tasks.failure().unwrap_or_else(|| anyhow::anyhow!(late)))
+            let message = format!("some daemons did not shut down within {SHUTDOWN_TIMEOUT:?}");
+            Err(ctx.tasks.take_failure().unwrap_or_else(|| anyhow::anyhow!(message)))
         }
     }
 }
 
-/// Becomes a new process after a while, longer than the one `waited` before; unless we are told to end.
-async fn again(error: anyhow::Error, waited: u64) -> anyhow::Result<()> {
-    let wait = (waited * 2).clamp(WAIT_FIRST_S, WAIT_MOST_S);
-    tracing::error!(error = format!("{error:#}"), wait_s = wait, "failed, and starts again");
+/// Re-executes the process after a backoff longer than the last one, unless a signal arrives first.
+async fn restart_process(error: anyhow::Error, waited: u64) -> anyhow::Result<()> {
+    let wait = (waited * 2).clamp(MIN_RESTART_DELAY_SECONDS, MAX_RESTART_DELAY_SECONDS);
+    tracing::error!(
+        error = format!("{error:#}"),
+        wait_s = wait,
+        "cluster process failed, restarting"
+    );
+
     tokio::select! {
-        () = daemon::signalled() => return Err(error),
+        () = daemon::wait_for_shutdown_signal() => return Err(error),
         () = tokio::time::sleep(daemon::jitter(Duration::from_secs(wait))) => {}
     }
-    let mut own = self_command();
+
+    let mut command = self_command();
+
     // The operator accepted one loss, not every future one.
     let args = std::env::args_os().skip(1).filter(|arg| arg != "--accept-data-loss");
-    own.args(args).env(WAITED, wait.to_string());
-    Err(own.exec()).context("start again")
+    command.args(args).env(RESTART_DELAY_VARIABLE, wait.to_string());
+    Err(command.exec()).context("restart the process")
 }
 
 /// Returns a command that runs this very binary, without arguments.
@@ -160,22 +189,24 @@ pub(crate) fn without_options(
     kept
 }
 
-/// Starts ourselves again in a session of our own, without --detach, and returns when `ready` does.
+/// Starts this command again in the background without `--detach`, and waits for `ready`.
 pub(crate) fn detach(
-    layout: &Layout,
+    data_dir: &DataDir,
     ready: impl Future<Output = anyhow::Result<()>>,
 ) -> anyhow::Result<()> {
-    let log = daemon::private_files::append(&layout.log())
-        .with_context(|| format!("open {}", layout.log().display()))?;
-    let own = std::env::args_os().skip(1).filter(|arg| arg != "--detach");
+    let log = daemon::private_files::append(&data_dir.log_file())
+        .with_context(|| format!("open {}", data_dir.log_file().display()))?;
+    let arguments = std::env::args_os().skip(1).filter(|arg| arg != "--detach");
     let mut command = self_command();
-    command.args(own).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-    // A group of its own: what stops our terminal does not stop the daemons.
+    command.args(arguments).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+
+    // A separate process group keeps terminal signals from reaching the daemons.
     command.process_group(0);
     let mut child = command.spawn().context("start the daemons")?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+
     runtime.block_on(async {
-        let ended = async {
+        let outcome = async {
             loop {
                 if let Some(status) = child.try_wait()? {
                     return anyhow::Ok(status);
@@ -183,67 +214,75 @@ pub(crate) fn detach(
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
+
         tokio::select! {
             ready = tokio::time::timeout(READY_TIMEOUT, ready) => match ready {
                 Ok(ready) => ready,
                 Err(_) => {
-                    // The board's words for a daemon that does not stay up.
-                    let why = last(layout, " ended: ");
-                    bail!("not ready after {READY_TIMEOUT:?}{why}; see {}", layout.log().display())
+                    // The progress output uses this text for a daemon that crashed.
+                    let detail = last_log_line(data_dir, " exited: ");
+                    bail!("not ready after {READY_TIMEOUT:?}{detail}; see {}", data_dir.log_file().display())
                 }
             },
-            ended = ended => {
-                let status = ended?;
-                if PermanentError::is_exit_status(status) && let Some(reason) = exit_reason(layout) {
+            outcome = outcome => {
+                let status = outcome?;
+                if PermanentError::is_exit_status(status) && let Some(reason) = exit_reason(data_dir) {
                     bail!(PermanentError(reason));
                 }
 
-                let why = last(layout, "error: ");
-                bail!("it ended at once with {status}{why}; see {}", layout.log().display())
+                let detail = last_log_line(data_dir, "error: ");
+                bail!("Ironclad exited during startup with {status}{detail}; see {}", data_dir.log_file().display())
             }
         }
     })
 }
 
 /// Returns the error message that the detached process printed as it exited.
-fn exit_reason(layout: &Layout) -> Option<String> {
-    let log = std::fs::read_to_string(layout.log()).ok()?;
+fn exit_reason(data_dir: &DataDir) -> Option<String> {
+    let log = std::fs::read_to_string(data_dir.log_file()).ok()?;
     log.lines().rev().find_map(|line| line.strip_prefix("error: ")).map(str::to_owned)
 }
 
-/// The last line of the log with these words in it, in brackets.
-fn last(layout: &Layout, words: &str) -> String {
-    let log = std::fs::read_to_string(layout.log()).unwrap_or_default();
-    let line = log.lines().rfind(|line| line.contains(words));
+/// Returns the last log line that contains `needle`, in parentheses, or an empty string.
+fn last_log_line(data_dir: &DataDir, needle: &str) -> String {
+    let log = std::fs::read_to_string(data_dir.log_file()).unwrap_or_default();
+    let line = log.lines().rfind(|line| line.contains(needle));
     line.map(|line| format!(" ({line})")).unwrap_or_default()
 }
 
-/// Runs a daemon in this process, and again whenever it ends before we do: with backoff if it failed.
-pub(crate) fn supervise<F, R>(name: &'static str, board: &Board, ctx: &Context, run: F)
+/// Runs a daemon in this process, and restarts it with backoff whenever it exits before shutdown.
+pub(crate) fn supervise<F, R>(name: &'static str, progress: &Progress, ctx: &Context, run: F)
 where
     F: Fn(Context) -> R + Send + Sync + 'static,
     R: Future<Output = anyhow::Result<()>> + Send + 'static,
 {
-    let (outer, board, run) = (ctx.clone(), board.clone(), Arc::new(run));
-    ctx.tasks.part(name, async move {
-        let mut backoff = Backoff::new(RESTART_FIRST, RESTART_MOST);
+    let outer = ctx.clone();
+    let progress = progress.clone();
+    let run = Arc::new(run);
+
+    ctx.tasks.spawn_critical(name, async move {
+        let mut backoff = Backoff::new(DAEMON_INITIAL_BACKOFF, DAEMON_MAX_BACKOFF);
         loop {
             let inner = outer.child();
-            board.running(name);
-            // In a task of its own, so that a panic ends the daemon and not the others.
-            let running = inner.tasks.job(run(inner.clone()));
-            let ended = tokio::select! {
-                ended = running => ended.map_err(anyhow::Error::from).and_then(|result| result),
+            progress.running(name);
+
+            // Use a separate task, so that a panic stops only this daemon.
+            let running = inner.tasks.spawn(run(inner.clone()));
+            let outcome = tokio::select! {
+                outcome = running => outcome.map_err(anyhow::Error::from).and_then(|result| result),
                 () = inner.shutdown.cancelled() => Ok(()),
             };
             inner.shutdown.cancel();
+
             let joined = inner.tasks.join().await;
             if outer.shutdown.is_cancelled() {
                 return Ok(());
             }
-            let error = ended.and(joined).err().map(|e| format!("{e:#}")).unwrap_or_default();
-            board.ended(name, &error);
-            tracing::error!(daemon = name, error, "daemon ended, starting it again");
+
+            let error = outcome.and(joined).err().map(|e| format!("{e:#}")).unwrap_or_default();
+            progress.exited(name, &error);
+            tracing::error!(daemon = name, error, "daemon exited, restarting");
+
             tokio::select! {
                 () = outer.shutdown.cancelled() => return Ok(()),
                 () = tokio::time::sleep(backoff.delay()) => {}

@@ -1,6 +1,6 @@
 //! Deletes a stopped cluster's files, for `down --purge` and `uninstall --purge`.
 //!
-//! Only entries that Ironclad created are deleted (see [`crate::ownership`]). Symlinks and mount
+//! Only entries that Ironclad created are deleted (see the `ownership` module). Symlinks and mount
 //! points inside the data directory are never followed, and whatever remains is listed.
 
 use std::io::{self, ErrorKind};
@@ -10,7 +10,7 @@ use std::{fmt, fs};
 use anyhow::Context as _;
 use daemon::mounts::{MountTable, remove_tree};
 
-use crate::layout::Layout;
+use crate::layout::DataDir;
 use crate::ownership::{MARKER_FILE, Marker, OWN_DIRECTORIES, OWN_FILES};
 
 /// The local-path provisioner names each volume's directory `pvc-<uid of the PVC>`.
@@ -56,23 +56,23 @@ struct Kept {
 
 /// Removes the containers, network configuration and files of a stopped cluster, and prints what
 /// was kept. It is safe to repeat after an interruption.
-pub(crate) fn run(layout: &Layout, marker: &Marker, options: Options) -> anyhow::Result<()> {
+pub(crate) fn run(data_dir: &DataDir, marker: &Marker, options: Options) -> anyhow::Result<()> {
     // The files that identify an unmarked cluster are about to be deleted, so an interrupted purge
     // needs the marker. A full disk must not prevent the purge.
-    let _best_effort = marker.write(layout.dir());
+    let _best_effort = marker.write(data_dir.dir());
 
-    crate::node::release_host(layout)?;
-    delete_files(layout, marker, options)
+    crate::node::release_host(data_dir)?;
+    delete_files(data_dir, marker, options)
 }
 
 /// Like [`run`], but only deletes files. This suits an image, where nothing is running.
 pub(crate) fn delete_files(
-    layout: &Layout,
+    data_dir: &DataDir,
     marker: &Marker,
     options: Options,
 ) -> anyhow::Result<()> {
-    let dir = layout.dir().display();
-    let kept = Purge::run(layout.dir(), marker, options)
+    let dir = data_dir.dir().display();
+    let kept = Purge::run(data_dir.dir(), marker, options)
         .with_context(|| format!("cannot delete the cluster's files in {dir}"))?;
 
     if kept.is_empty() {
@@ -84,8 +84,8 @@ pub(crate) fn delete_files(
     for Kept { reason, path } in &kept {
         say!("  {} ({reason})", path.display());
     }
-    if store::has_data(&layout.store()) {
-        say!("Empty {} yourself before you start a new cluster here.", layout.store().display());
+    if store::has_data(&data_dir.store()) {
+        say!("Empty {} yourself before you start a new cluster here.", data_dir.store().display());
     }
     if kept.iter().any(|kept| kept.reason == Reason::Volume) {
         say!("To delete the volumes too: ironclad down --purge --delete-volumes --data-dir {dir}");
@@ -189,6 +189,7 @@ impl<'a> Purge<'a> {
                 self.keep(path, Reason::NotOurs);
             }
         }
+
         Ok(())
     }
 
@@ -203,6 +204,7 @@ impl<'a> Purge<'a> {
         } else if dir.is_dir() {
             return fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect();
         }
+
         Ok(Vec::new())
     }
 

@@ -4,27 +4,31 @@
 
 use anyhow::ensure;
 
-use crate::join::{self, Invitation};
-use crate::layout::Layout;
-use crate::member::Member;
+use crate::join::{self, JoinFlags};
+use crate::layout::DataDir;
+use crate::member::NodeCredentials;
 
 /// Enrolls the worker again if it needs that and `invitation` has a token. Returns whether it did.
-pub(crate) fn rejoin_if_expired(invitation: &Invitation, layout: &Layout) -> anyhow::Result<bool> {
+pub(crate) fn rejoin_if_expired(
+    invitation: &JoinFlags,
+    data_dir: &DataDir,
+) -> anyhow::Result<bool> {
     // Control-plane hosts have the CA's key and issue their own certificates.
-    let worker = Member::open(layout)?.filter(|member| member.place.initial_cluster.is_none());
+    let worker =
+        NodeCredentials::open(data_dir)?.filter(|member| member.config.initial_cluster.is_none());
     let Some(worker) = worker else { return Ok(false) };
     if invitation.server.is_none() || worker.check_node_certificate().is_ok() {
         return Ok(false);
     }
 
-    let name = &worker.place.node;
+    let name = &worker.config.node;
     ensure!(
         !invitation.control_plane && invitation.node_name.as_ref().is_none_or(|new| new == name),
         "{} belongs to the worker {name:?}. To change its name or role, run 'ironclad down \
          --purge' first",
-        layout.dir().display()
+        data_dir.dir().display()
     );
 
-    join::enroll(invitation, layout)?;
+    join::enroll(invitation, data_dir)?;
     Ok(true)
 }

@@ -1,34 +1,39 @@
-//! The cluster's API servers as this machine knows them, so that it can turn to another when one is lost.
+//! Tracks the URLs of the cluster's API servers, so that this host can fail over between them.
 
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-use client::{Cache, Client, Select};
+use client::{Cache, Client, InformerSpec};
 use daemon::{Channel, Context};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
 use crate::address;
 use crate::join::API_PORT;
-use crate::layout::Layout;
+use crate::layout::DataDir;
 
-/// How long a command waits for one machine before it asks the next.
+/// Connect timeout for each API server that a command probes.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Tells the URLs of the API servers whenever they change, until shutdown.
-pub(crate) async fn follow(
+/// Calls `on_change` with the API server URLs whenever they change, until shutdown.
+pub(crate) async fn watch_urls(
     channel: Channel,
     ctx: Context,
-    mut tell: impl FnMut(Vec<String>) -> anyhow::Result<()>,
+    mut on_change: impl FnMut(Vec<String>) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let only = Select::all().namespace("default").fields("metadata.name=kubernetes");
-    let cache =
-        Cache::builder(Client::new(channel, "ironclad")).kind::<EndpointSlice>(only).start(&ctx);
+    let selection = InformerSpec::all().namespace("default").fields("metadata.name=kubernetes");
+    let cache = Cache::builder(Client::new(channel, "ironclad"))
+        .kind::<EndpointSlice>(selection)
+        .start(&ctx);
     let mut changes = cache.changes();
+
     loop {
         let slice = cache.get::<EndpointSlice>("default", "kubernetes");
-        if let Some(urls) = slice.map(|slice| urls(&slice)).filter(|urls| !urls.is_empty()) {
-            tell(urls)?;
+        if let Some(urls) =
+            slice.map(|slice| urls_from_slice(&slice)).filter(|urls| !urls.is_empty())
+        {
+            on_change(urls)?;
         }
+
         tokio::select! {
             () = ctx.shutdown.cancelled() => return Ok(()),
             changed = changes.changed() => changed?,
@@ -36,39 +41,41 @@ pub(crate) async fn follow(
     }
 }
 
-/// The URLs in the slice of the Service `kubernetes`.
-pub(crate) fn urls(slice: &EndpointSlice) -> Vec<String> {
+/// Returns the URLs in the EndpointSlice of the `kubernetes` Service.
+pub(crate) fn urls_from_slice(slice: &EndpointSlice) -> Vec<String> {
     let port = slice.ports.iter().flatten().find_map(|port| port.port);
     let port = port.unwrap_or(i32::from(API_PORT));
     let addresses = slice.endpoints.iter().flatten().flat_map(|e| e.addresses.iter());
-    addresses.map(|ip| format!("https://{}:{port}", address::in_url(ip))).collect()
+    addresses.map(|ip| format!("https://{}:{port}", address::url_host(ip))).collect()
 }
 
-/// Writes them down for commands. The cluster does not depend on it, and goes on if the disk is full.
-pub(crate) fn remember(layout: &Layout, urls: &[String]) {
-    if let Err(error) = auth::cert_dir::write_file(&layout.servers(), &urls.join("\n")) {
-        tracing::info!(%error, "API servers not written down");
+/// Saves the URLs for CLI commands. A failure is only logged, because the cluster does not depend
+/// on the file.
+pub(crate) fn save_urls(data_dir: &DataDir, urls: &[String]) {
+    if let Err(error) = auth::cert_dir::write_file(&data_dir.servers(), &urls.join("\n")) {
+        tracing::info!(%error, "failed to save the list of API servers");
     }
 }
 
-/// What was written down; nothing before the first start.
-pub(crate) fn known(layout: &Layout) -> Vec<String> {
-    std::fs::read_to_string(layout.servers())
+/// Returns the saved URLs. The list is empty before the first start.
+pub(crate) fn saved_urls(data_dir: &DataDir) -> Vec<String> {
+    std::fs::read_to_string(data_dir.servers())
         .unwrap_or_default()
         .lines()
         .map(str::to_owned)
         .collect()
 }
 
-/// Puts the first of `urls` that takes a connection in front. A channel finds that out only by a call that fails, and a command
-/// does not call again.
+/// Rotates `urls` so that the first reachable one leads. A channel fails over only after a failed
+/// call, and CLI commands do not retry.
 pub(crate) fn reachable_first(urls: &mut [String]) {
-    let answers = |url: &String| {
+    let is_reachable = |url: &String| {
         let address = url.trim_start_matches("https://").parse::<SocketAddr>();
-        // A name is left to the channel.
+        // Host names are not probed.
         address
             .map_or(true, |address| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).is_ok())
     };
-    let first = urls.iter().position(answers).unwrap_or(0);
+
+    let first = urls.iter().position(is_reachable).unwrap_or(0);
     urls.rotate_left(first);
 }

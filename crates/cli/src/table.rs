@@ -1,48 +1,52 @@
-//! Text in columns, as kubectl lays it out, and the small templates of `-o jsonpath`. Pure.
+//! kubectl-style table output and the `-o jsonpath` template renderer.
 
 use anyhow::bail;
-use apimachinery::jsonpath::Path;
+use apimachinery::jsonpath::JsonPath;
 use apimachinery::value::Value;
 
-/// Blanks between columns.
-const GAP: usize = 3;
-/// How narrow a column may be, with its gap.
-const NARROWEST: usize = 6;
+/// Number of spaces between columns.
+const COLUMN_GAP: usize = 3;
 
-/// Rows under headings. Widths are kept, so that rows printed later stand under those before.
+/// Minimum column width, including the gap.
+const MIN_COLUMN_WIDTH: usize = 6;
+
+/// A table printer. It remembers column widths, so that rows printed later stay aligned.
 #[derive(Debug, Default)]
 pub(crate) struct Table {
     widths: Vec<usize>,
 }
 
 impl Table {
-    /// The rows as lines.
-    pub(crate) fn lines(&mut self, rows: &[Vec<String>]) -> String {
+    /// Formats rows as aligned lines.
+    pub(crate) fn format_rows(&mut self, rows: &[Vec<String>]) -> String {
         for row in rows {
             for (i, cell) in row.iter().enumerate() {
                 if self.widths.len() <= i {
-                    self.widths.push(NARROWEST);
+                    self.widths.push(MIN_COLUMN_WIDTH);
                 }
-                self.widths[i] = self.widths[i].max(one_line(cell).chars().count() + GAP);
+                self.widths[i] = self.widths[i].max(first_line(cell).chars().count() + COLUMN_GAP);
             }
         }
+
         let mut out = String::new();
         for row in rows {
             let mut line = String::new();
             for (cell, width) in row.iter().zip(&self.widths) {
-                let cell = one_line(cell);
+                let cell = first_line(cell);
                 line.push_str(&cell);
                 line.extend(std::iter::repeat_n(' ', width - cell.chars().count()));
             }
+
             out.push_str(line.trim_end());
             out.push('\n');
         }
+
         out
     }
 }
 
-/// A cell up to its first line break.
-fn one_line(cell: &str) -> String {
+/// Truncates a cell at its first line break.
+fn first_line(cell: &str) -> String {
     match cell.find(['\n', '\r', '\u{c}']) {
         Some(at) => format!("{}...", &cell[..at]),
         None => cell.to_owned(),
@@ -50,48 +54,53 @@ fn one_line(cell: &str) -> String {
 }
 
 /// Renders a template such as `{.metadata.name}{"\n"}` or `{range .items[*]}{.metadata.name} {end}`.
-pub(crate) fn template(text: &str, value: &Value) -> anyhow::Result<String> {
+pub(crate) fn render_jsonpath(text: &str, value: &Value) -> anyhow::Result<String> {
     let mut out = String::new();
     let rest = render(text, value, &mut out)?;
     if !rest.is_empty() {
         bail!("jsonpath: {{end}} without {{range}} in {text:?}");
     }
+
     Ok(out)
 }
 
-/// Renders up to `{end}` or the end of the text; returns what follows.
+/// Renders up to `{end}` or the end of the text, and returns the rest.
 fn render<'a>(mut text: &'a str, value: &Value, out: &mut String) -> anyhow::Result<&'a str> {
     while let Some(open) = text.find('{') {
         out.push_str(&text[..open]);
-        let Some(close) = closing(&text[open..]) else {
+        let Some(close) = closing_brace(&text[open..]) else {
             bail!("jsonpath: unclosed action in {text:?}");
         };
+
         let action = text[open + 1..open + close].trim();
         text = &text[open + close + 1..];
+
         if action == "end" {
             return Ok(if text.is_empty() { " " } else { text });
         }
+
         if let Some(path) = action.strip_prefix("range ") {
-            text = range(path.trim(), text, value, out)?;
+            text = render_range(path.trim(), text, value, out)?;
         } else if let Some(quoted) = action.strip_prefix(['"', '\'']) {
             let inner = &quoted[..quoted.len().saturating_sub(1)];
             out.push_str(&inner.replace("\\n", "\n").replace("\\t", "\t"));
         } else {
-            let found: Vec<String> = find(action, value)?.into_iter().map(plain).collect();
+            let found: Vec<String> = find(action, value)?.into_iter().map(plain_text).collect();
             out.push_str(&found.join(" "));
         }
     }
+
     out.push_str(text);
     Ok("")
 }
 
-fn range<'a>(
+fn render_range<'a>(
     path: &str,
     body: &'a str,
     value: &Value,
     out: &mut String,
 ) -> anyhow::Result<&'a str> {
-    // What follows is found by rendering once, even when there is nothing to render.
+    // Render once into a scratch buffer to find the matching `{end}`, even if the range is empty.
     let after = render(body, &Value::Null, &mut String::new())?;
     if after.is_empty() {
         bail!("jsonpath: {{range}} without {{end}}");
@@ -99,6 +108,7 @@ fn range<'a>(
     for item in find(path, value)? {
         render(body, item, out)?;
     }
+
     Ok(if after == " " { "" } else { after })
 }
 
@@ -107,16 +117,17 @@ fn find<'a>(path: &str, value: &'a Value) -> anyhow::Result<Vec<&'a Value>> {
     if path.is_empty() {
         return Ok(vec![value]);
     }
-    let parsed = Path::parse(path).map_err(|error| anyhow::anyhow!("{error}"))?;
+
+    let parsed = JsonPath::parse(path).map_err(|error| anyhow::anyhow!("{error}"))?;
     Ok(parsed.find(value))
 }
 
-fn plain(value: &Value) -> String {
+fn plain_text(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
-/// Where the brace that `text` begins with closes, quotes respected.
-fn closing(text: &str) -> Option<usize> {
+/// Returns the index of the brace that closes the one at the start of `text`, skipping quoted text.
+fn closing_brace(text: &str) -> Option<usize> {
     let mut quote = None;
     for (i, c) in text.char_indices() {
         match (quote, c) {
@@ -127,6 +138,7 @@ fn closing(text: &str) -> Option<usize> {
             _ => {}
         }
     }
+
     None
 }
 
@@ -135,16 +147,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn columns_stand_under_each_other_and_stay_there() {
+    fn columns_stay_aligned_across_calls() {
         let row = |cells: &[&str]| cells.iter().map(ToString::to_string).collect::<Vec<_>>();
         let mut table = Table::default();
-        let text = table.lines(&[row(&["NAME", "A"]), row(&["web-0", "two\nlines"])]);
+        let text = table.format_rows(&[row(&["NAME", "A"]), row(&["web-0", "two\nlines"])]);
         assert_eq!(text, "NAME    A\nweb-0   two...\n");
-        assert_eq!(table.lines(&[row(&["a", "b"])]), "a       b\n");
+        assert_eq!(table.format_rows(&[row(&["a", "b"])]), "a       b\n");
     }
 
     #[test]
-    fn templates_say_what_kubectl_says() {
+    fn jsonpath_templates_match_kubectl() {
         let text = r#"{"items":[{"metadata":{"name":"a"},"n":1},{"metadata":{"name":"b"},"n":2}]}"#;
         let value = apimachinery::codec::json::parse(text.as_bytes()).unwrap();
         for (given, want) in [
@@ -156,10 +168,11 @@ mod tests {
             ("{range .nothing[*]}x{end}", ""),
             ("{.missing}", ""),
         ] {
-            assert_eq!(template(given, &value).unwrap(), want, "{given}");
+            assert_eq!(render_jsonpath(given, &value).unwrap(), want, "{given}");
         }
+
         for bad in ["{.a", "{range .items[*]}x", "x{end}y"] {
-            assert!(template(bad, &value).is_err(), "{bad}");
+            assert!(render_jsonpath(bad, &value).is_err(), "{bad}");
         }
     }
 }

@@ -1,4 +1,5 @@
-//! What a command is about: which cluster, which namespace, which kinds and objects.
+//! The context of a client command: the cluster connection, the namespace, and the resolution of
+//! resource arguments.
 
 use std::path::PathBuf;
 
@@ -13,20 +14,20 @@ use wire::apiserver::node_client::NodeClient;
 use wire::apiserver::placement_client::PlacementClient;
 
 use crate::kubeconfig::Connection;
-use crate::layout::Layout;
-use crate::member::Member;
+use crate::layout::DataDir;
+use crate::member::NodeCredentials;
 use crate::{kubeconfig, servers};
 
-/// The largest message of a stream.
+/// Maximum size of a streamed message.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
-/// Which cluster and namespace.
+/// The flags that select the cluster and namespace.
 #[derive(Debug, Clone, clap::Args)]
-pub(crate) struct Target {
-    /// Where the cluster keeps everything [default: /var/lib/ironclad for root]
+pub(crate) struct ClusterFlags {
+    /// Data directory of the cluster [default: /var/lib/ironclad for root]
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
-    /// Namespace [default: that of the kubeconfig's current context, or "default"]
+    /// Namespace [default: from the kubeconfig's current context, or "default"]
     #[arg(long, short)]
     pub(crate) namespace: Option<String>,
 }
@@ -37,45 +38,49 @@ pub(crate) struct Session {
     pub(crate) client: Client,
     pub(crate) namespace: String,
     channel: Channel,
-    /// What the server serves, asked for once and again when something is missing.
+    /// Cached discovery results, refreshed when a lookup fails.
     kinds: RwLock<Vec<ResourceKind>>,
 }
 
-/// Runs a command's work.
-pub(crate) fn block<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+/// Runs a command's future on a new single-threaded runtime.
+pub(crate) fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let work: std::pin::Pin<Box<dyn Future<Output = anyhow::Result<T>> + '_>> = Box::pin(work);
     let result = runtime.block_on(work);
-    // A read of standard input may never end.
+
+    // Do not wait for blocking tasks, because a read of standard input may never return.
     runtime.shutdown_background();
     result
 }
 
-/// A way to the API of a data directory's cluster: to this machine's server, or to another if that is away.
-pub(crate) fn channel(layout: &Layout) -> anyhow::Result<Channel> {
-    connect(&kubeconfig::read_admin(&kubeconfig_path(layout)?)?, servers::known(layout))
+/// Connects as the administrator to this host's API server, or to another one if it is down.
+pub(crate) fn admin_channel(data_dir: &DataDir) -> anyhow::Result<Channel> {
+    connect(&kubeconfig::read_admin(&kubeconfig_path(data_dir)?)?, servers::saved_urls(data_dir))
 }
 
-/// The same to this machine's server alone, to see how it is.
-pub(crate) fn own_channel(layout: &Layout) -> anyhow::Result<Channel> {
-    connect(&kubeconfig::read_admin(&kubeconfig_path(layout)?)?, Vec::new())
+/// Connects as the administrator to this host's API server only, for health checks.
+pub(crate) fn local_admin_channel(data_dir: &DataDir) -> anyhow::Result<Channel> {
+    connect(&kubeconfig::read_admin(&kubeconfig_path(data_dir)?)?, Vec::new())
 }
 
 /// Returns the path of the data directory's kubeconfig, or explains why there is none.
-fn kubeconfig_path(layout: &Layout) -> anyhow::Result<PathBuf> {
-    if !layout.kubeconfig().exists() {
-        let dir = layout.dir().display();
-        bail!(match Member::open(layout)? {
+fn kubeconfig_path(data_dir: &DataDir) -> anyhow::Result<PathBuf> {
+    if !data_dir.kubeconfig().exists() {
+        let dir = data_dir.dir().display();
+        bail!(match NodeCredentials::open(data_dir)? {
             Some(member) => format!(
-                "{dir} is that of node {}, which may not administer its cluster: run this where the cluster was started",
-                member.place.node
+                "{dir} belongs to worker node {}, which has no admin credentials. Run this \
+                     command on a control-plane host",
+                member.config.node
             ),
             None => format!(
-                "no cluster is in {dir}: `ironclad up` starts one, --data-dir names another"
+                "no cluster found in {dir}. Start one with 'ironclad up', or select \
+                     another directory with --data-dir"
             ),
         });
     }
-    Ok(layout.kubeconfig())
+
+    Ok(data_dir.kubeconfig())
 }
 
 /// Connects to the connection's server, or to one of this cluster's `known_servers` if it is down.
@@ -90,40 +95,40 @@ fn connect(connection: &Connection, known_servers: Vec<String>) -> anyhow::Resul
 
     let channel = daemon::net::channel::connect(&urls.join(","), Some(&connection.tls))?;
     match &connection.token {
-        Some(token) => daemon::net::channel::bearing(channel, token),
+        Some(token) => daemon::net::channel::with_bearer_token(channel, token),
         None => Ok(channel),
     }
 }
 
-/// The form in which the client names a kind.
-pub(crate) fn kind_of(row: &ResourceKind) -> Kind {
-    let resource = row.resource.clone().unwrap_or_default();
+/// Returns the group, version and resource of a discovery entry.
+pub(crate) fn kind_of(discovered: &ResourceKind) -> Kind {
+    let resource = discovered.resource.clone().unwrap_or_default();
     Kind { group: resource.group, version: resource.version, resource: resource.resource }
 }
 
-/// `deployment.apps`, as messages name a kind.
-pub(crate) fn singular(row: &ResourceKind) -> String {
-    match row.resource.as_ref().map_or("", |r| r.group.as_str()) {
-        "" => row.singular.clone(),
-        group => format!("{}.{group}", row.singular),
+/// Returns the singular name with its group, such as `deployment.apps`.
+pub(crate) fn qualified_singular(discovered: &ResourceKind) -> String {
+    match discovered.resource.as_ref().map_or("", |r| r.group.as_str()) {
+        "" => discovered.singular.clone(),
+        group => format!("{}.{group}", discovered.singular),
     }
 }
 
-/// An object that came over the wire.
-pub(crate) fn parse(object: &wire::apiserver::Object) -> anyhow::Result<Value> {
+/// Parses an object's JSON.
+pub(crate) fn parse_object(object: &wire::apiserver::Object) -> anyhow::Result<Value> {
     apimachinery::codec::json::parse(&object.json).map_err(|error| anyhow::anyhow!("{error}"))
 }
 
-/// `items` of a list, or of nothing.
+/// Returns the list at `path`, or an empty slice.
 pub(crate) fn items<'a>(value: &'a Value, path: &[&str]) -> &'a [Value] {
     value.at(path).map(Value::items).unwrap_or_default()
 }
 
 impl Session {
-    pub(crate) fn open(target: &Target) -> anyhow::Result<Self> {
-        let layout = Layout::new(target.data_dir.as_deref());
-        let connection = kubeconfig::read_current_context(&kubeconfig_path(&layout)?)?;
-        let channel = connect(&connection, servers::known(&layout))?;
+    pub(crate) fn open(target: &ClusterFlags) -> anyhow::Result<Self> {
+        let data_dir = DataDir::new(target.data_dir.as_deref());
+        let connection = kubeconfig::read_current_context(&kubeconfig_path(&data_dir)?)?;
+        let channel = connect(&connection, servers::saved_urls(&data_dir))?;
         let namespace = target.namespace.clone().or(connection.namespace);
 
         Ok(Self {
@@ -134,67 +139,75 @@ impl Session {
         })
     }
 
-    /// The streams of nodes.
+    /// Returns a client for logs, exec and attach streams.
     pub(crate) fn nodes(&self) -> NodeClient<Channel> {
         NodeClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    /// What schedulers answer.
+    /// Returns a client for the scheduler's placement explanations.
     pub(crate) fn placement(&self) -> PlacementClient<Channel> {
         PlacementClient::new(self.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    /// The first kind that `wanted` accepts, of its group's best version.
-    async fn kind(
+    /// Returns the first resource in discovery order that satisfies `wanted`.
+    async fn find_resource(
         &self,
         wanted: impl Fn(&ResourceKind) -> bool,
     ) -> anyhow::Result<Option<ResourceKind>> {
-        for ask_again in [false, true] {
-            if ask_again || self.kinds.read().await.is_empty() {
+        for refresh in [false, true] {
+            if refresh || self.kinds.read().await.is_empty() {
                 *self.kinds.write().await = self.client.resources().await?;
             }
+
             let kinds = self.kinds.read().await;
             if let Some(first) = kinds.iter().find(|k| wanted(k)) {
                 return Ok(Some(first.clone()));
             }
         }
+
         Ok(None)
     }
 
-    /// The kind that a person means: by plural, singular, short name or kind, with or without version and group.
-    pub(crate) async fn named(&self, word: &str) -> anyhow::Result<ResourceKind> {
-        let found = self.kind(|k| names(k, word)).await?;
+    /// Resolves a resource by plural, singular, short name or kind, optionally with version and
+    /// group.
+    pub(crate) async fn resolve_resource(&self, word: &str) -> anyhow::Result<ResourceKind> {
+        let found = self.find_resource(|k| is_named(k, word)).await?;
         found.with_context(|| format!("the server doesn't have a resource type {word:?}"))
     }
 
-    /// The kind of an object.
-    pub(crate) async fn row_of(&self, object: &Value) -> anyhow::Result<ResourceKind> {
+    /// Resolves the resource of a manifest from its `apiVersion` and `kind`.
+    pub(crate) async fn resource_for_object(&self, object: &Value) -> anyhow::Result<ResourceKind> {
         let (api_version, kind) = apimachinery::meta::type_meta(object);
         if kind.is_empty() || api_version.is_empty() {
-            bail!("an object needs apiVersion and kind");
+            bail!("the object must have apiVersion and kind");
         }
+
         let (group, version) = apimachinery::meta::split_api_version(api_version);
         let same = |k: &ResourceKind| {
             let resource = k.resource.as_ref();
             k.kind == kind && resource.is_some_and(|r| r.group == group && r.version == version)
         };
-        let found = self.kind(same).await?;
+
+        let found = self.find_resource(same).await?;
         found.with_context(|| format!("no matches for kind {kind:?} in version {api_version:?}"))
     }
 
-    /// The kinds that a comma-separated list means; a category stands for all its kinds.
-    async fn kinds(&self, words: &str) -> anyhow::Result<Vec<ResourceKind>> {
+    /// Resolves a comma-separated list of resources. A category expands to all of its resources.
+    async fn resolve_resources(&self, words: &str) -> anyhow::Result<Vec<ResourceKind>> {
         let mut found = Vec::new();
         for word in words.split(',').filter(|w| !w.is_empty()) {
             if self.kinds.read().await.is_empty() {
                 *self.kinds.write().await = self.client.resources().await?;
             }
+
             let kinds = self.kinds.read().await.clone();
             let of_category: Vec<ResourceKind> =
                 kinds.into_iter().filter(|k| k.categories.iter().any(|c| c == word)).collect();
+
             if of_category.is_empty() {
-                found.push(self.named(word).await?);
+                found.push(self.resolve_resource(word).await?);
             }
+
             for kind in of_category {
                 let same = |k: &ResourceKind| k.kind == kind.kind && group(k) == group(&kind);
                 if !found.iter().any(same) {
@@ -202,25 +215,28 @@ impl Session {
                 }
             }
         }
+
         Ok(found)
     }
 
-    /// The objects that the words of a command line mean: kinds and names, or `kind/name` each. No name means all.
-    pub(crate) async fn meant(
+    /// Resolves arguments of the form `TYPE NAME...` or `TYPE/NAME...`. A missing name means all
+    /// objects.
+    pub(crate) async fn resolve_args(
         &self,
         words: &[String],
     ) -> anyhow::Result<Vec<(ResourceKind, Option<String>)>> {
-        let mut meant = Vec::new();
-        for (kind, name) in split(words)? {
-            for row in self.kinds(&kind).await? {
-                meant.push((row, name.clone()));
+        let mut targets = Vec::new();
+        for (kind, name) in split_args(words)? {
+            for discovered in self.resolve_resources(&kind).await? {
+                targets.push((discovered, name.clone()));
             }
         }
-        Ok(meant)
+
+        Ok(targets)
     }
 
-    /// Exactly one object; a bare name is one of `default`.
-    pub(crate) async fn one(
+    /// Resolves arguments to exactly one object. A bare name is of the resource `default`.
+    pub(crate) async fn resolve_one(
         &self,
         words: &[String],
         default: &str,
@@ -228,79 +244,94 @@ impl Session {
         if let ([word], false) = (words, default.is_empty())
             && !word.contains('/')
         {
-            return Ok((self.named(default).await?, word.clone()));
+            return Ok((self.resolve_resource(default).await?, word.clone()));
         }
-        match self.meant(words).await?.as_slice() {
-            [(row, Some(name))] => Ok((row.clone(), name.clone())),
+
+        match self.resolve_args(words).await?.as_slice() {
+            [(discovered, Some(name))] => Ok((discovered.clone(), name.clone())),
             [(_, None)] => bail!("resource name may not be empty"),
             _ => bail!("expected exactly one object, as kind/name"),
         }
     }
 
-    /// Where objects of a kind are looked for.
-    pub(crate) fn scope(&self, row: &ResourceKind, all: bool) -> Scope {
-        let namespace = if all || !row.namespaced { String::new() } else { self.namespace.clone() };
+    /// Returns the request scope for a resource: the session's namespace, unless it is
+    /// cluster-scoped or `all` is set.
+    pub(crate) fn scope(&self, discovered: &ResourceKind, all: bool) -> Scope {
+        let namespace =
+            if all || !discovered.namespaced { String::new() } else { self.namespace.clone() };
         Scope { namespace, ..Scope::default() }
     }
 
     /// Reads one object.
-    pub(crate) async fn get(&self, row: &ResourceKind, name: &str) -> anyhow::Result<Value> {
-        let namespace = self.scope(row, false).namespace;
-        parse(&self.client.get_raw(&kind_of(row), &namespace, name).await?)
+    pub(crate) async fn get(&self, discovered: &ResourceKind, name: &str) -> anyhow::Result<Value> {
+        let namespace = self.scope(discovered, false).namespace;
+        parse_object(&self.client.get_raw(&kind_of(discovered), &namespace, name).await?)
     }
 
-    /// Lists objects of the kind called `word`.
+    /// Lists the objects of the resource called `word`.
     pub(crate) async fn list(&self, word: &str, scope: &Scope) -> anyhow::Result<Vec<Value>> {
-        let row = self.named(word).await?;
-        let (objects, _) = self.client.list_raw(&kind_of(&row), scope).await?;
-        objects.iter().map(parse).collect()
+        let discovered = self.resolve_resource(word).await?;
+        let (objects, _) = self.client.list_raw(&kind_of(&discovered), scope).await?;
+        objects.iter().map(parse_object).collect()
     }
 
-    /// The pod that a command is about: one itself, or the first that belongs to a workload or Service.
-    pub(crate) async fn pod(&self, words: &[String]) -> anyhow::Result<Value> {
-        let (row, name) = self.one(words, "pods").await?;
-        let object = self.get(&row, &name).await?;
-        if row.kind == "Pod" {
+    /// Resolves arguments to a pod: the named pod, or one selected by a workload or Service.
+    pub(crate) async fn resolve_pod(&self, words: &[String]) -> anyhow::Result<Value> {
+        let (discovered, name) = self.resolve_one(words, "pods").await?;
+        let object = self.get(&discovered, &name).await?;
+        if discovered.kind == "Pod" {
             return Ok(object);
         }
-        let labels = selector(&object).with_context(|| {
-            format!("cannot get the pods of {}/{name}: it selects none", singular(&row))
+
+        let labels = pod_selector(&object).with_context(|| {
+            format!(
+                "cannot get the pods of {}/{name}: it has no selector",
+                qualified_singular(&discovered)
+            )
         })?;
-        let scope = Scope { labels, ..self.scope(&row, false) };
+
+        let scope = Scope { labels, ..self.scope(&discovered, false) };
         let mut pods = self.list("pods", &scope).await?;
-        // The one most likely to have something to say: running before waiting, older before younger.
+
+        // Prefer pods that are not terminating, then running pods, then older ones.
         pods.sort_by_key(|pod| {
             let running = pod.str_at(&["status", "phase"]) == Some("Running");
-            let made = apimachinery::meta::creation_timestamp(pod).unwrap_or_default().to_owned();
-            (apimachinery::meta::deletion_timestamp(pod).is_some(), !running, made)
+            let created =
+                apimachinery::meta::creation_timestamp(pod).unwrap_or_default().to_owned();
+            (apimachinery::meta::deletion_timestamp(pod).is_some(), !running, created)
         });
+
         let Some(first) = pods.into_iter().next() else {
-            bail!("{}/{name} has no pods", singular(&row));
+            bail!("{}/{name} has no pods", qualified_singular(&discovered));
         };
+
         Ok(first)
     }
 }
 
-fn group(row: &ResourceKind) -> &str {
-    row.resource.as_ref().map_or("", |r| r.group.as_str())
+fn group(discovered: &ResourceKind) -> &str {
+    discovered.resource.as_ref().map_or("", |r| r.group.as_str())
 }
 
-/// Whether a word such as `pods`, `Pod`, `po`, `deployments.apps` or `deployments.v1.apps` names a kind.
-fn names(row: &ResourceKind, word: &str) -> bool {
+/// Returns whether a word such as `pods`, `Pod`, `po`, `deployments.apps` or `deployments.v1.apps`
+/// names the resource.
+fn is_named(discovered: &ResourceKind, word: &str) -> bool {
     let word = word.to_lowercase();
-    let resource = row.resource.clone().unwrap_or_default();
+    let resource = discovered.resource.clone().unwrap_or_default();
     let (name, rest) = word.split_once('.').unwrap_or((&word, ""));
     let versioned = format!("{}.{}", resource.version, resource.group);
-    let fits = rest.is_empty() || rest == resource.group || rest == versioned.trim_end_matches('.');
-    let plain = resource.resource == name
-        || row.singular == name
-        || row.kind.to_lowercase() == name
-        || row.short_names.iter().any(|s| s == name);
-    fits && plain
+    let group_matches =
+        rest.is_empty() || rest == resource.group || rest == versioned.trim_end_matches('.');
+
+    let name_matches = resource.resource == name
+        || discovered.singular == name
+        || discovered.kind.to_lowercase() == name
+        || discovered.short_names.iter().any(|s| s == name);
+    group_matches && name_matches
 }
 
-/// The words of a command line as kinds (still comma-separated) and names.
-fn split(words: &[String]) -> anyhow::Result<Vec<(String, Option<String>)>> {
+/// Splits arguments into resource types (still comma-separated) and names.
+fn split_args(words: &[String]) -> anyhow::Result<Vec<(String, Option<String>)>> {
     let slashed = words.iter().filter(|w| w.contains('/')).count();
     if slashed == 0 {
         let Some((kinds, names)) = words.split_first() else {
@@ -309,8 +340,10 @@ fn split(words: &[String]) -> anyhow::Result<Vec<(String, Option<String>)>> {
         if names.is_empty() {
             return Ok(vec![(kinds.clone(), None)]);
         }
+
         return Ok(names.iter().map(|name| (kinds.clone(), Some(name.clone()))).collect());
     }
+
     let pair = |word: &String| match word.split_once('/') {
         Some((kind, name)) if !kind.is_empty() && !name.is_empty() && !name.contains('/') => {
             Ok((kind.to_owned(), Some(name.to_owned())))
@@ -324,32 +357,37 @@ fn split(words: &[String]) -> anyhow::Result<Vec<(String, Option<String>)>> {
     words.iter().map(pair).collect()
 }
 
-/// The label selector by which an object finds its pods, in its text form.
-pub(crate) fn selector(object: &Value) -> Option<String> {
+/// Returns an object's pod selector as a string.
+pub(crate) fn pod_selector(object: &Value) -> Option<String> {
     let selector = object.at(&["spec", "selector"])?;
     if !selector.has("matchLabels") && !selector.has("matchExpressions") {
-        // A Service and a ReplicationController have the labels themselves.
+        // Services and ReplicationControllers use a plain label map.
         let labels: Vec<String> =
             selector.members().map(|(k, v)| format!("{k}={}", v.text())).collect();
         return (!labels.is_empty()).then(|| labels.join(","));
     }
+
     let parsed = apimachinery::selector::LabelSelector::from_object(selector).ok()?;
     Some(parsed.to_string()).filter(|s| !s.is_empty())
 }
 
-/// The container that a command is about where none was named; told on standard error where there was a choice.
+/// Returns the named container or the pod's default one. Prints a note to standard error if there
+/// were several to choose from.
 pub(crate) fn default_container(pod: &Value, named: Option<&str>) -> String {
     if let Some(name) = named {
         return name.to_owned();
     }
+
     let names: Vec<&str> =
         items(pod, &["spec", "containers"]).iter().filter_map(|c| c.str_at(&["name"])).collect();
     let annotated = apimachinery::meta::annotation(pod, "kubectl.kubernetes.io/default-container");
     let chosen = annotated.filter(|name| names.contains(name)).or(names.first().copied());
     let chosen = chosen.unwrap_or_default();
+
     if names.len() > 1 && annotated.is_none() {
         eprintln!("Defaulted container {chosen:?} out of: {}", names.join(", "));
     }
+
     chosen.to_owned()
 }
 
@@ -359,7 +397,7 @@ mod tests {
 
     fn words(text: &str) -> String {
         let words: Vec<String> = text.split(' ').map(str::to_owned).collect();
-        match split(&words) {
+        match split_args(&words) {
             Ok(pairs) => pairs
                 .iter()
                 .map(|(kind, name)| format!("{kind}/{}", name.as_deref().unwrap_or("*")))
@@ -370,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn words_mean_kinds_and_names() {
+    fn arguments_split_into_types_and_names() {
         for (text, want) in [
             ("pods", "pods/*"),
             ("pods,svc", "pods,svc/*"),
@@ -384,32 +422,35 @@ mod tests {
     }
 
     #[test]
-    fn kinds_have_several_names() {
+    fn resources_match_all_name_forms() {
         let resource = wire::apiserver::Resource {
             group: "apps".into(),
             version: "v1".into(),
             resource: "deployments".into(),
         };
-        let row = ResourceKind {
+
+        let discovered = ResourceKind {
             resource: Some(resource),
             kind: "Deployment".into(),
             singular: "deployment".into(),
             short_names: vec!["deploy".into()],
             ..ResourceKind::default()
         };
+
         for word in ["deploy", "Deployment", "deployments.apps", "deployment.v1.apps"] {
-            assert!(names(&row, word), "{word}");
+            assert!(is_named(&discovered, word), "{word}");
         }
         for word in ["deployments.batch", "deployments.v2.apps", "pods"] {
-            assert!(!names(&row, word), "{word}");
+            assert!(!is_named(&discovered, word), "{word}");
         }
     }
 
     #[test]
     fn selectors_of_workloads_and_services() {
         let read =
-            |text: &str| selector(&apimachinery::codec::json::parse(text.as_bytes()).unwrap());
+            |text: &str| pod_selector(&apimachinery::codec::json::parse(text.as_bytes()).unwrap());
         assert_eq!(read(r#"{"spec":{"selector":{"a":"b"}}}"#).as_deref(), Some("a=b"));
+
         let labels = r#"{"spec":{"selector":{"matchLabels":{"a":"b"}}}}"#;
         assert_eq!(read(labels).as_deref(), Some("a=b"));
         assert_eq!(read(r#"{"spec":{"selector":{}}}"#), None);

@@ -1,4 +1,4 @@
-//! `ironclad up`: all daemons in one process, and the wait until the node is ready.
+//! `ironclad up`: starts a cluster with all daemons in one process.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -6,126 +6,137 @@ use std::path::PathBuf;
 use anyhow::{Context as _, bail};
 use daemon::PermanentError;
 
-use crate::board::Board;
+use crate::board::Progress;
 use crate::identity::{self, StoreLocation};
 use crate::join::API_PORT;
-use crate::layout::Layout;
-use crate::member::{Member, Place};
+use crate::layout::DataDir;
+use crate::member::{JoinConfig, NodeCredentials};
 use crate::{cluster, node, process, status};
 
 /// Arguments of `up`.
 #[derive(Debug, Clone, clap::Args)]
-#[allow(clippy::struct_excessive_bools)] // a command line
+#[allow(clippy::struct_excessive_bools)] // Each bool is a command-line flag.
 pub(crate) struct Args {
-    /// Where the cluster keeps everything [default: /var/lib/ironclad for root]
+    /// Data directory of the cluster [default: /var/lib/ironclad for root]
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
-    /// Return once the node is ready; the cluster goes on in the background
+    /// Run in the background and return once the node is ready
     #[arg(long)]
     detach: bool,
-    /// A control plane without a node on this machine
+    /// Run only the control plane, without a node on this host
     #[arg(long)]
     pub(crate) no_node: bool,
-    /// Only the store and the API server
+    /// Run only the store and the API server
     #[arg(long)]
     pub(crate) api_only: bool,
-    /// Range of the Services' addresses, of IPv4 or IPv6, or one of each with a comma between [default: as last time, or 10.96.0.0/16]
+    /// Service CIDR: IPv4, IPv6, or both separated by a comma [default: the previous value, or
+    /// 10.96.0.0/16]
     #[arg(long, value_name = "CIDR", default_value = "", hide_default_value = true)]
     pub(crate) service_cidr: String,
-    /// Range of the pods' addresses, of the same families [default: as last time, or 10.244.0.0/16]
+    /// Pod CIDR, of the same IP families [default: the previous value, or 10.244.0.0/16]
     #[arg(long, value_name = "CIDR", default_value = "", hide_default_value = true)]
     pub(crate) pod_cidr: String,
-    /// Addresses for Services of type LoadBalancer: ranges like 192.0.2.64/27 or 192.0.2.10-192.0.2.20 [default: as last time, or the nodes' own]
+    /// Address pools for LoadBalancer Services, such as 192.0.2.64/27 or 192.0.2.10-192.0.2.20
+    /// [default: the previous value, or the node IPs]
     #[arg(long, value_name = "RANGE,…", value_delimiter = ',')]
     pub(crate) load_balancer_pools: Vec<String>,
-    /// Address and port of the API
+    /// Address and port on which the API server listens
     #[arg(long, value_name = "ADDR:PORT", default_value = "0.0.0.0:6443")]
     pub(crate) api_listen: SocketAddr,
-    /// An etcd v3 store to use in place of our own: URLs, comma-separated
+    /// Use an external etcd at these comma-separated URLs instead of the built-in store
     #[arg(long, value_name = "URL,…")]
     pub(crate) store_endpoints: Option<String>,
-    /// A containerd to use in place of one of our own
+    /// Use an existing containerd at this socket instead of starting one
     #[arg(long, value_name = "SOCKET")]
     pub(crate) containerd_address: Option<PathBuf>,
-    /// How this node serves Services: nftables, ipvs or userspace
-    #[arg(long, value_name = "MODE", default_value = "nftables", value_parser = node::mode)]
-    pub(crate) proxy_mode: proxy::Mode,
-    /// File of static tokens: token,user,uid[,"group,…"]
+    /// Service proxy mode: nftables, ipvs or userspace
+    #[arg(long, value_name = "MODE", default_value = "nftables", value_parser = node::parse_proxy_mode)]
+    pub(crate) proxy_mode: proxy::ProxyMode,
+    /// Static token file with lines of token,user,uid[,"group,…"]
     #[arg(long, value_name = "FILE")]
     pub(crate) token_file: Option<PathBuf>,
-    /// How pods are placed: a KubeSchedulerConfiguration, as kube-scheduler reads it
+    /// Scheduler configuration file (KubeSchedulerConfiguration)
     #[arg(long, value_name = "FILE")]
     pub(crate) scheduler_profiles: Option<PathBuf>,
-    /// Name of this node [default: the one it had here, or the machine's]
+    /// Name of this node [default: the previous name, or the hostname]
     #[arg(long, value_name = "NAME")]
     pub(crate) node_name: Option<String>,
     /// Start even if the store has lost acknowledged writes, and continue with the remaining data
     #[arg(long)]
     pub(crate) accept_data_loss: bool,
-    /// What is logged, as a tracing filter
+    /// Log filter, such as info or warn,store=debug
     #[arg(long, value_name = "FILTER", default_value = "info")]
     log: String,
 }
 
 impl Args {
-    /// Those of a machine that has joined the control plane of others.
-    pub(crate) fn joined(
-        place: &Place,
+    /// Returns the arguments for a host that has joined an existing control plane.
+    pub(crate) fn for_joined_host(
+        config: &JoinConfig,
         containerd_address: Option<PathBuf>,
-        proxy_mode: proxy::Mode,
+        proxy_mode: proxy::ProxyMode,
     ) -> Self {
         Self {
             data_dir: None,
             detach: false,
             no_node: false,
             api_only: false,
-            service_cidr: place.service_cidr.clone(),
-            pod_cidr: place.pod_cidr.clone(),
-            load_balancer_pools: place.load_balancer_pools.clone(),
+            service_cidr: config.service_cidr.clone(),
+            pod_cidr: config.pod_cidr.clone(),
+            load_balancer_pools: config.load_balancer_pools.clone(),
             api_listen: (Ipv4Addr::UNSPECIFIED, API_PORT).into(),
             store_endpoints: None,
             containerd_address,
             proxy_mode,
             token_file: None,
             scheduler_profiles: None,
-            node_name: Some(place.node.clone()),
+            node_name: Some(config.node.clone()),
             accept_data_loss: false,
             log: String::new(),
         }
     }
 
-    /// Where no ranges are given, takes those that the cluster's objects have their addresses from.
-    fn recall(&mut self, layout: &Layout) -> anyhow::Result<()> {
-        let (file, usual) = (layout.ranges(), proxy::Config::default());
+    /// Fills in the CIDRs and pools that were not given from the previous start, or from the
+    /// defaults.
+    fn load_saved_cidrs(&mut self, data_dir: &DataDir) -> anyhow::Result<()> {
+        let file = data_dir.cidrs_file();
+        let defaults = proxy::Config::default();
         let (services, pods, pools) = match std::fs::read(&file) {
             Ok(text) => {
                 serde_json::from_slice(&text).with_context(|| format!("read {}", file.display()))?
             }
-            Err(_) => (usual.service_cidr, usual.pod_cidr, Vec::new()),
+            Err(_) => (defaults.service_cidr, defaults.pod_cidr, Vec::new()),
         };
+
         for (given, before) in [(&mut self.service_cidr, services), (&mut self.pod_cidr, pods)] {
             if given.is_empty() {
                 *given = before;
             }
         }
+
         if self.load_balancer_pools.is_empty() {
             self.load_balancer_pools = pools;
         }
+
         self.load_balancer_pools.retain(|pool| !pool.is_empty());
         Ok(())
     }
 
-    /// Writes them down for [`Args::recall`]; not again, as the disk may be full.
-    fn remember(&self, layout: &Layout) -> std::io::Result<()> {
+    /// Saves the CIDRs and pools for `load_saved_cidrs`. Skips the write if nothing changed,
+    /// because the disk may be full.
+    fn save_cidrs(&self, data_dir: &DataDir) -> std::io::Result<()> {
         let text =
             serde_json::to_vec(&(&self.service_cidr, &self.pod_cidr, &self.load_balancer_pools))?;
-        let (file, unfinished) = (layout.ranges(), layout.ranges().with_extension("new"));
+        let file = data_dir.cidrs_file();
+        let temporary = data_dir.cidrs_file().with_extension("new");
+
         if std::fs::read(&file).is_ok_and(|before| before == text) {
             return Ok(());
         }
-        std::fs::write(&unfinished, text)?;
-        std::fs::File::open(&unfinished)?.sync_data()?;
-        std::fs::rename(unfinished, file)
+
+        std::fs::write(&temporary, text)?;
+        std::fs::File::open(&temporary)?.sync_data()?;
+        std::fs::rename(temporary, file)
     }
 
     pub(crate) fn store_location(&self) -> StoreLocation {
@@ -139,63 +150,67 @@ impl Args {
 
 /// Runs the command.
 pub(crate) fn main(mut args: Args) -> anyhow::Result<()> {
-    let layout = Layout::new(args.data_dir.as_deref());
-    if let Some(pid) = layout.running() {
+    let data_dir = DataDir::new(args.data_dir.as_deref());
+    if let Some(pid) = data_dir.running_pid() {
         if args.detach {
-            say!("The cluster in {} is running already (process {pid}).", layout.dir().display());
+            say!("The cluster in {} is already running (process {pid}).", data_dir.dir().display());
             return Ok(());
         }
-        bail!("the cluster in {} is running already (process {pid})", layout.dir().display());
+        bail!("the cluster in {} is already running (process {pid})", data_dir.dir().display());
     }
-    args.recall(&layout)?;
-    // A range that is none is refused before anything is made.
-    let (pod_cidr, service_cidr) = (args.pod_cidr.clone(), args.service_cidr.clone());
+    args.load_saved_cidrs(&data_dir)?;
+
+    // Reject invalid CIDRs before creating anything.
+    let pod_cidr = args.pod_cidr.clone();
+    let service_cidr = args.service_cidr.clone();
     let pools = args.load_balancer_pools.clone();
-    let mut dealt = controller_manager::Config {
+    let mut controller_config = controller_manager::Config {
         pod_cidr: pod_cidr.clone(),
         load_balancer_pools: pools,
         ..controller_manager::Config::default()
     };
-    daemon::Config::check(&mut dealt)?;
+    daemon::Config::validate(&mut controller_config)?;
     let mode = args.proxy_mode;
-    let mut served = proxy::Config { pod_cidr, service_cidr, mode, ..proxy::Config::default() };
-    daemon::Config::check(&mut served)?;
+    let mut proxy_config =
+        proxy::Config { pod_cidr, service_cidr, mode, ..proxy::Config::default() };
+    daemon::Config::validate(&mut proxy_config)?;
 
-    reject_joined_host(&layout)?;
-    identity::check_local_state(&layout, args.store_location())?;
-    layout.prepare()?;
-    args.remember(&layout).context("write down the ranges")?;
-    if args.detach { detach(&args, &layout) } else { run(&args, &layout) }
+    reject_joined_host(&data_dir)?;
+    identity::check_local_state(&data_dir, args.store_location())?;
+    data_dir.prepare()?;
+    args.save_cidrs(&data_dir).context("save the cluster's CIDRs")?;
+    if args.detach { detach(&args, &data_dir) } else { run(&args, &data_dir) }
 }
 
 /// Stops `up` from bootstrapping a new cluster on a host that has joined one.
-fn reject_joined_host(layout: &Layout) -> anyhow::Result<()> {
-    if let Some(member) = Member::open(layout)?
-        && !store::has_data(&layout.store())
+fn reject_joined_host(data_dir: &DataDir) -> anyhow::Result<()> {
+    if let Some(member) = NodeCredentials::open(data_dir)?
+        && !store::has_data(&data_dir.store())
     {
         bail!(PermanentError(format!(
             "{} belongs to node {} of the cluster at {}. Start it with 'ironclad join', or use \
              another --data-dir for a new cluster.",
-            layout.dir().display(),
-            member.place.node,
-            member.place.servers.join(", ")
+            data_dir.dir().display(),
+            member.config.node,
+            member.config.servers.join(", ")
         )));
     }
+
     Ok(())
 }
 
-fn run(args: &Args, layout: &Layout) -> anyhow::Result<()> {
-    process::run(layout, &args.log, async |ctx| {
-        let board = Board::new(&ctx.clock);
-        ctx.tasks.job(board.clone().show(layout.clone(), args.wants_node(), ctx.child()));
-        cluster::run(args, None, layout, &board, ctx).await
+fn run(args: &Args, data_dir: &DataDir) -> anyhow::Result<()> {
+    process::run(data_dir, &args.log, async |ctx| {
+        let progress = Progress::new(&ctx.clock);
+        ctx.tasks.spawn(progress.clone().show(data_dir.clone(), args.wants_node(), ctx.child()));
+        cluster::run(args, None, data_dir, &progress, ctx).await
     })
 }
 
-fn detach(args: &Args, layout: &Layout) -> anyhow::Result<()> {
+fn detach(args: &Args, data_dir: &DataDir) -> anyhow::Result<()> {
     let node = args.wants_node().then_some(args.node_name.as_deref().unwrap_or_default());
-    process::detach(layout, status::wait(layout, node))?;
-    say!("The cluster is ready. Try:\n  export KUBECONFIG={}", layout.kubeconfig().display());
+    process::detach(data_dir, status::wait_until_ready(data_dir, node))?;
+    say!("The cluster is ready. Try:\n  export KUBECONFIG={}", data_dir.kubeconfig().display());
     say!("  kubectl get nodes");
     Ok(())
 }

@@ -1,6 +1,8 @@
-//! The API server over gRPC, with the generated stubs alone: `objects SERVER CA CERT KEY`, for example
-//! `objects https://127.0.0.1:6443 pki/ca.crt pki/admin.crt pki/admin.key`. `docs/grpc.md` tells more, and
-//! `docs/examples/objects.py` does the same in Python.
+//! Calls the API server over gRPC using only the generated stubs.
+//!
+//! Usage: `objects SERVER CA CERT KEY`, for example `objects https://127.0.0.1:6443 pki/ca.crt
+//! pki/admin.crt pki/admin.key`. See `docs/grpc.md` for details and `docs/examples/objects.py` for
+//! the Python equivalent.
 
 use anyhow::{Context as _, bail};
 use daemon::net::tls::ClientTls;
@@ -14,8 +16,8 @@ use wire::apiserver::{
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    let [server, ca, cert, key] = words.as_slice() else {
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let [server, ca, cert, key] = args.as_slice() else {
         bail!("usage: objects SERVER CA CERT KEY");
     };
     daemon::net::tls::install_provider();
@@ -24,8 +26,8 @@ async fn main() -> anyhow::Result<()> {
     let tls = ClientTls { ca: read(ca)?, identity, server_name: None };
     let mut objects = ObjectsClient::new(daemon::net::channel::connect(server, Some(&tls))?);
 
-    // A list comes in chunks, all at one revision.
-    let request = ListRequest { key: Some(key_of("namespaces", "", "")), ..Default::default() };
+    // A list is streamed in chunks, all at the same revision.
+    let request = ListRequest { key: Some(core_key("namespaces", "", "")), ..Default::default() };
     let mut chunks = objects.list(request).await?.into_inner();
     while let Some(chunk) = chunks.message().await? {
         for object in chunk.items {
@@ -33,8 +35,8 @@ async fn main() -> anyhow::Result<()> {
         }
     }
 
-    // Server-side apply: we own the fields we name, and make the object if there is none.
-    let greeting = key_of("configmaps", "default", "greeting");
+    // Server-side apply takes ownership of the given fields and creates the object if needed.
+    let greeting = core_key("configmaps", "default", "greeting");
     let apply = |text: &str| {
         let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "data": {"text": text}});
         PatchRequest {
@@ -46,11 +48,11 @@ async fn main() -> anyhow::Result<()> {
         }
     };
     let first = objects.patch(apply("hello")).await?.into_inner();
-    println!("applied {}", text(&first.json)?);
+    println!("applied {}", config_map_text(&first.json)?);
 
-    // A watch from that revision on sees what comes after it.
+    // A watch delivers the changes after the given revision.
     let watch = WatchRequest {
-        key: Some(key_of("configmaps", "default", "")),
+        key: Some(core_key("configmaps", "default", "")),
         field_selector: "metadata.name=greeting".into(),
         revision: first.revision,
         ..Default::default()
@@ -59,41 +61,42 @@ async fn main() -> anyhow::Result<()> {
     objects.patch(apply("good evening")).await?;
     objects.delete(DeleteRequest { key: Some(greeting.clone()), ..Default::default() }).await?;
     while let Some(event) = events.message().await? {
-        let object = event.object.clone().context("an event without an object")?;
+        let object = event.object.clone().context("watch event has no object")?;
         match event.r#type() {
             watch_event::Type::Bookmark => {}
             watch_event::Type::Deleted => {
                 println!("deleted {}", object.name);
                 break;
             }
-            _ => println!("changed to {}", text(&object.json)?),
+            _ => println!("changed to {}", config_map_text(&object.json)?),
         }
     }
 
-    // What goes wrong carries the Kubernetes Status as JSON.
+    // Errors carry the Kubernetes Status as JSON.
     let request = GetRequest { key: Some(greeting), ..Default::default() };
-    let error = objects.get(request).await.err().context("it is still there")?;
+    let error =
+        objects.get(request).await.err().context("the ConfigMap still exists after deletion")?;
     let status = error.metadata().get_bin("ironclad-status-bin").context("no status")?;
     let status: serde_json::Value = serde_json::from_slice(&status.to_bytes()?)?;
     let reason = status["reason"].as_str().context("no reason")?;
-    println!("{} {reason}", name(error.code()));
+    println!("{} {reason}", grpc_code_name(error.code()));
     Ok(())
 }
 
-/// A core kind as paths name it, and which object or objects of it.
-fn key_of(resource: &str, namespace: &str, name: &str) -> Key {
+/// Returns the key of an object or collection in the core API group.
+fn core_key(resource: &str, namespace: &str, name: &str) -> Key {
     let resource =
         Resource { version: "v1".into(), resource: resource.into(), ..Default::default() };
     Key { resource: Some(resource), namespace: namespace.into(), name: name.into() }
 }
 
-fn text(json: &[u8]) -> anyhow::Result<String> {
+fn config_map_text(json: &[u8]) -> anyhow::Result<String> {
     let object: serde_json::Value = serde_json::from_slice(json)?;
     Ok(object["data"]["text"].as_str().context("no text")?.to_owned())
 }
 
-/// The code as other languages write it.
-fn name(code: tonic::Code) -> String {
+/// Returns the canonical name of a gRPC code, such as `NOT_FOUND`.
+fn grpc_code_name(code: tonic::Code) -> String {
     let mut name = String::new();
     for letter in format!("{code:?}").chars() {
         if letter.is_uppercase() && !name.is_empty() {
@@ -101,5 +104,6 @@ fn name(code: tonic::Code) -> String {
         }
         name.push(letter.to_ascii_uppercase());
     }
+
     name
 }

@@ -2,10 +2,11 @@
 
 use wire::apiserver::{BatchReply, ItemReply};
 
-use crate::client::{Error, Result, item};
+use crate::client::{Error, Result, batch_item_result};
 
 /// Size limit of one call. The API server accepts messages of up to 4 MiB.
 const CALL_BYTES_MAX: usize = 3 << 20;
+
 /// Upper estimate of an item's key, UID and options. It also keeps the number of items in a call
 /// below the API server's limit of 10,000.
 const ITEM_OVERHEAD_BYTES: usize = 1 << 10;
@@ -30,7 +31,7 @@ where
     for chunk in split(items, payload_bytes) {
         let count = chunk.len();
         match send(chunk).await {
-            Ok(reply) => results.extend(reply.items.into_iter().map(item)),
+            Ok(reply) => results.extend(reply.items.into_iter().map(batch_item_result)),
             Err(error) if count == total => return Err(error),
             // Do not wait for one timeout per chunk when the server is unreachable.
             Err(error @ Error::Transport(_)) => {
@@ -56,6 +57,7 @@ fn split<T>(items: Vec<T>, payload_bytes: fn(&T) -> usize) -> Vec<Vec<T>> {
             chunks.push(std::mem::take(&mut chunk));
             chunk_bytes = 0;
         }
+
         chunk_bytes += bytes;
         chunk.push(item);
     }

@@ -1,15 +1,17 @@
-//! Typed calls to the API server's object service.
+//! The typed client for the API server's gRPC object service. It corresponds to client-go's
+//! clientset and dynamic client.
 //!
-//! [`Client`] is cheap to clone. Every call has a deadline; a watch has none, but ends when the
-//! connection does. Namespaces are `""` for cluster-scoped kinds.
+//! `Client` is cheap to clone. Every request has a deadline, except watches, which end with the
+//! connection. Pass `""` as the namespace for cluster-scoped kinds.
+//!
+//! Errors carry the server's Status. Inspect them with `Error::is_not_found`, `Error::is_conflict`
+//! and similar methods.
 //!
 //! ```ignore
 //! let client = Client::new(channel, "scheduler");
 //! let pod: Pod = client.get("default", "web").await?;
 //! client.patch::<Pod>("default", "web", "", Patch::Merge(json!({"metadata": {"labels": {"a": "b"}}}))).await?;
 //! ```
-//!
-//! Errors carry the server's Status: ask [`Error::is_not_found`], [`Error::is_conflict`] and so on.
 
 use std::time::Duration;
 
@@ -29,30 +31,32 @@ pub use crate::object::Object;
 
 /// The metadata key under which a gRPC error carries the Kubernetes Status as JSON.
 pub const STATUS_KEY: &str = "ironclad-status-bin";
-const CALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// The largest reply that is read, in bytes.
-const REPLY_BYTES_MAX: usize = 64 << 20;
-/// How many objects one chunk of a list asks for.
-const LIST_CHUNK_OBJECTS: i64 = 500;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Maximum size of a response, in bytes.
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
+
+/// Number of objects requested per page of a list.
+const LIST_PAGE_SIZE: i64 = 500;
 
 /// Namespace and name of an object; the namespace is empty for cluster-scoped kinds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Key {
-    /// The namespace, or empty.
+    /// The namespace, or empty for a cluster-scoped object.
     pub namespace: String,
-    /// The name.
+    /// The object's `metadata.name`.
     pub name: String,
 }
 
 impl Key {
-    /// A key from its two parts.
+    /// Creates a key from a namespace and a name.
     pub fn new(namespace: impl Into<String>, name: impl Into<String>) -> Self {
         Self { namespace: namespace.into(), name: name.into() }
     }
 
-    /// The key of an object.
+    /// Returns the key of the object with this metadata.
     #[must_use]
-    pub fn of(meta: &ObjectMeta) -> Self {
+    pub fn from_meta(meta: &ObjectMeta) -> Self {
         Self {
             namespace: meta.namespace.clone().unwrap_or_default(),
             name: meta.name.clone().unwrap_or_default(),
@@ -70,7 +74,8 @@ impl std::fmt::Display for Key {
     }
 }
 
-/// A kind as paths name it, for callers that learn their kinds at run time.
+/// A group, version and resource, for callers that discover kinds at run time. Upstream:
+/// `GroupVersionResource`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Kind {
     /// API group, empty for core.
@@ -82,7 +87,7 @@ pub struct Kind {
 }
 
 impl Kind {
-    /// The kind of a typed object.
+    /// Returns the group, version and resource of `T`.
     #[must_use]
     pub fn of<T: Resource>() -> Self {
         Self {
@@ -115,8 +120,8 @@ impl std::fmt::Display for Kind {
     }
 }
 
-/// Calls a method of the service. Boxed, since the transport's own future does not prove `Send`
-/// for every lifetime its callers could have.
+/// Calls a gRPC method. The future is boxed because the compiler cannot prove tonic's future `Send`
+/// for every caller lifetime.
 macro_rules! call {
     ($client:expr, $method:ident, $request:expr) => {{
         let mut objects = $client.objects.clone();
@@ -125,31 +130,31 @@ macro_rules! call {
     }};
 }
 
-/// Why a call did not do what was asked.
+/// An error from an API request.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Error {
-    /// The server answered with a Status.
+    /// The server responded with a failure Status.
     #[error("{message}")]
     Api {
-        /// The HTTP code.
+        /// The HTTP status code.
         code: u16,
         /// The machine-readable reason, such as `NotFound`.
         reason: String,
-        /// The text a person reads.
+        /// The human-readable message.
         message: String,
-        /// How long to wait before trying again, where the server said so.
+        /// How long to wait before retrying, if the server specified it.
         retry_after: Option<Duration>,
     },
     /// The server could not be reached, or the connection broke.
     #[error("API server: {0}")]
     Transport(String),
-    /// The server's object is not of the expected type, or ours cannot be written.
+    /// An object could not be encoded or decoded.
     #[error("object: {0}")]
     Codec(String),
 }
 
 impl Error {
-    /// The reason of the Status, empty for other errors.
+    /// Returns the reason of the Status, or an empty string for other errors.
     #[must_use]
     pub fn reason(&self) -> &str {
         match self {
@@ -158,7 +163,7 @@ impl Error {
         }
     }
 
-    /// The HTTP code of the Status, 0 for other errors.
+    /// Returns the HTTP code of the Status, or 0 for other errors.
     #[must_use]
     pub fn code(&self) -> u16 {
         match self {
@@ -167,45 +172,45 @@ impl Error {
         }
     }
 
-    /// No such object.
+    /// Returns whether the object does not exist.
     #[must_use]
     pub fn is_not_found(&self) -> bool {
         self.reason() == "NotFound"
     }
 
-    /// The object has changed since it was read, or a precondition failed.
+    /// Returns whether the object changed since it was read, or a precondition failed.
     #[must_use]
     pub fn is_conflict(&self) -> bool {
         self.reason() == "Conflict"
     }
 
-    /// An object of this name exists.
+    /// Returns whether an object with this name already exists.
     #[must_use]
     pub fn is_already_exists(&self) -> bool {
         self.reason() == "AlreadyExists"
     }
 
-    /// The revision to watch from is gone: list again.
+    /// Returns whether the requested revision has expired (410 Gone), so the caller must relist.
     #[must_use]
     pub fn is_expired(&self) -> bool {
         self.code() == 410
     }
 
-    /// We may not do this.
+    /// Returns whether the request was forbidden.
     #[must_use]
     pub fn is_forbidden(&self) -> bool {
         self.reason() == "Forbidden"
     }
 
-    /// The object is refused as it is; trying again without a change is of no use.
+    /// Returns whether the request was rejected as invalid. Retrying it unchanged will not help.
     #[must_use]
     pub fn is_invalid(&self) -> bool {
         matches!(self.code(), 400 | 422)
     }
 
-    /// The namespace is going away: nothing can be created in it.
+    /// Returns whether a create was rejected because the namespace is terminating.
     #[must_use]
-    pub fn is_terminating(&self) -> bool {
+    pub fn is_namespace_terminating(&self) -> bool {
         self.is_forbidden() && self.to_string().contains("because it is being terminated")
     }
 }
@@ -216,6 +221,7 @@ impl From<tonic::Status> for Error {
         if let Some(error) = attached.and_then(|json| from_status_json(&json)) {
             return error;
         }
+
         let (code, reason) = match status.code() {
             tonic::Code::NotFound => (404, "NotFound"),
             tonic::Code::AlreadyExists => (409, "AlreadyExists"),
@@ -227,6 +233,7 @@ impl From<tonic::Status> for Error {
             tonic::Code::OutOfRange => (410, "Expired"),
             code => return Self::Transport(format!("{code:?}: {}", status.message())),
         };
+
         let message = status.message().to_owned();
         Self::Api { code, reason: reason.to_owned(), message, retry_after: None }
     }
@@ -243,10 +250,10 @@ fn from_status_json(json: &[u8]) -> Option<Error> {
     })
 }
 
-/// The result of a call.
+/// The result of an API request.
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// One of the four patches.
+/// A patch body and its type.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Patch {
     /// JSON merge patch.
@@ -255,16 +262,17 @@ pub enum Patch {
     Strategic(serde_json::Value),
     /// JSON patch: a list of operations.
     Json(serde_json::Value),
-    /// Server-side apply of the fields we own; `force` takes them from others.
+    /// Server-side apply.
     Apply {
-        /// The object with the fields we own.
+        /// The fields that the field manager wants to own.
         body: serde_json::Value,
-        /// Take fields that others own.
+        /// Take ownership of conflicting fields from other managers.
         force: bool,
     },
 }
 
-/// Which objects a list or watch returns. The default is all of them, without managed fields.
+/// Selects the objects and fields that a list or watch returns. The default is all objects, without
+/// managed fields.
 #[derive(Clone, Debug, Default)]
 pub struct Scope {
     /// One namespace, or all when empty.
@@ -273,9 +281,9 @@ pub struct Scope {
     pub labels: String,
     /// Field selector in its text form.
     pub fields: String,
-    /// Dotted paths of the fields wanted; empty for all.
+    /// Dotted paths of the fields to return. Empty means all fields.
     pub projection: Vec<String>,
-    /// The cells of a table as well.
+    /// Also return the object's table cells.
     pub cells: bool,
 }
 
@@ -289,20 +297,21 @@ impl Scope {
     }
 }
 
-/// Preconditions and manner of a deletion.
+/// Preconditions and options for a delete.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Delete {
-    /// Only the object with this uid; empty for any.
+pub struct DeleteOptions {
+    /// The UID precondition. Empty matches any object.
     pub uid: String,
-    /// Only at this revision; empty for any.
+    /// The `resourceVersion` precondition. Empty matches any version.
     pub resource_version: String,
-    /// Grace in seconds; none for the object's own.
-    pub grace_period_s: Option<i64>,
-    /// `Orphan`, `Background`, `Foreground`, or empty for the kind's own.
+    /// The grace period in seconds. `None` uses the object's default.
+    pub grace_period_seconds: Option<i64>,
+    /// The propagation policy: `Orphan`, `Background`, `Foreground`, or empty for the kind's
+    /// default.
     pub propagation: &'static str,
 }
 
-/// The API server, as one component sees it.
+/// A client for the API server that writes as one field manager.
 #[derive(Clone)]
 pub struct Client {
     objects: ObjectsClient<Channel>,
@@ -316,99 +325,109 @@ impl std::fmt::Debug for Client {
 }
 
 impl Client {
-    /// A client over `channel`, writing as `field_manager` (the component's name).
+    /// Creates a client over `channel`. `field_manager` is usually the component's name.
     #[must_use]
     pub fn new(channel: Channel, field_manager: &str) -> Self {
-        let objects = ObjectsClient::new(channel).max_decoding_message_size(REPLY_BYTES_MAX);
+        let objects = ObjectsClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
         Self { objects, field_manager: field_manager.to_owned() }
     }
 
-    /// The component's name.
+    /// Returns the field manager used for writes.
     #[must_use]
     pub fn field_manager(&self) -> &str {
         &self.field_manager
     }
 
-    /// Reads one object, newest state.
+    /// Gets the latest version of an object.
     ///
     /// # Errors
-    /// `NotFound`, and whatever else the server says.
+    /// `NotFound`, or any other API or transport error.
     pub async fn get<T: Object>(&self, namespace: &str, name: &str) -> Result<T> {
         parse(&self.get_raw(&Kind::of::<T>(), namespace, name).await?)
     }
 
-    /// Reads one object of any kind.
+    /// Gets an object of any kind, without decoding it.
     ///
     /// # Errors
-    /// `NotFound`, and whatever else the server says.
+    /// `NotFound`, or any other API or transport error.
     pub async fn get_raw(&self, kind: &Kind, namespace: &str, name: &str) -> Result<pb::Object> {
         let key = kind.key(namespace, name);
         let request = pb::GetRequest { key, ..Default::default() };
-        call!(self, get, timed(request))
+        call!(self, get, with_deadline(request))
     }
 
-    /// Reads the scale of an object of any kind that has one.
+    /// Gets the `scale` subresource of an object.
     ///
     /// # Errors
-    /// `NotFound`, and whatever else the server says.
+    /// `NotFound`, or any other API or transport error.
     pub async fn get_scale(&self, kind: &Kind, key: &Key) -> Result<pb::Object> {
         let key = kind.key(&key.namespace, &key.name);
         let request = pb::GetRequest { key, subresource: "scale".into(), ..Default::default() };
-        call!(self, get, timed(request))
+        call!(self, get, with_deadline(request))
     }
 
-    /// Reads those parts of one object that `scope` names; its selectors are not looked at.
+    /// Gets an object using the namespace and projection of `scope`. The selectors are ignored.
     ///
     /// # Errors
-    /// `NotFound`, and whatever else the server says.
-    pub async fn get_part(&self, kind: &Kind, name: &str, scope: &Scope) -> Result<pb::Object> {
+    /// `NotFound`, or any other API or transport error.
+    pub async fn get_projected(
+        &self,
+        kind: &Kind,
+        name: &str,
+        scope: &Scope,
+    ) -> Result<pb::Object> {
         let key = kind.key(&scope.namespace, name);
         let request = pb::GetRequest { key, projection: scope.projection(), ..Default::default() };
-        call!(self, get, timed(request))
+        call!(self, get, with_deadline(request))
     }
 
-    /// Reads all objects in `scope`, and the revision they are at.
+    /// Lists the objects in `scope` and returns them with the list's revision.
     ///
     /// # Errors
-    /// Whatever the server says.
+    /// Any API, transport or decoding error.
     pub async fn list<T: Object>(&self, scope: &Scope) -> Result<(Vec<T>, i64)> {
         let (objects, revision) = self.list_raw(&Kind::of::<T>(), scope).await?;
         Ok((objects.iter().map(parse).collect::<Result<_>>()?, revision))
     }
 
-    /// Reads all objects of any kind in `scope`, and the revision they are at.
+    /// Like `list`, for any kind and without decoding. Follows continue tokens.
     ///
     /// # Errors
-    /// Whatever the server says.
+    /// Any API or transport error.
     pub async fn list_raw(&self, kind: &Kind, scope: &Scope) -> Result<(Vec<pb::Object>, i64)> {
-        let (mut objects, mut revision, mut token) = (Vec::new(), 0, String::new());
+        let mut objects = Vec::new();
+        let mut revision = 0;
+        let mut token = String::new();
+
         loop {
             let request = pb::ListRequest {
                 key: kind.key(&scope.namespace, ""),
                 label_selector: scope.labels.clone(),
                 field_selector: scope.fields.clone(),
-                limit: LIST_CHUNK_OBJECTS,
+                limit: LIST_PAGE_SIZE,
                 continue_token: std::mem::take(&mut token),
                 projection: scope.projection(),
                 ..Default::default()
             };
-            let mut stream = call!(self, list, timed(request))?;
+
+            let mut stream = call!(self, list, with_deadline(request))?;
             while let Some(chunk) = stream.message().await? {
                 revision = chunk.revision;
                 objects.extend(chunk.items);
                 token = chunk.continue_token;
             }
+
             if token.is_empty() {
                 return Ok((objects, revision));
             }
         }
     }
 
-    /// Watches a kind from after `revision`; 0 sends the present state first. Prefer a
-    /// [`crate::Cache`], which resumes.
+    /// Watches for changes after `revision`. Revision 0 sends all existing objects first. Prefer a
+    /// `Cache`, which resumes broken watches.
     ///
     /// # Errors
-    /// When the watch cannot be started.
+    /// If the watch cannot be started.
     pub async fn watch_raw(
         &self,
         kind: &Kind,
@@ -422,23 +441,24 @@ impl Client {
             revision,
             projection: scope.projection(),
         };
-        // No deadline on the request itself: it would end the stream.
+
+        // A request deadline would terminate the stream, so none is set.
         call!(self, watch, tonic::Request::new(request))
     }
 
-    /// Creates an object; the name may be left to `generateName`.
+    /// Creates an object, which may use `generateName`.
     ///
     /// # Errors
-    /// `AlreadyExists`, `Invalid`, and whatever else the server says.
+    /// `AlreadyExists`, `Invalid`, or any other API or transport error.
     pub async fn create<T: Object>(&self, object: &T) -> Result<T> {
-        let key = Key::of(object.metadata());
-        parse(&self.create_raw(&Kind::of::<T>(), &key.namespace, "", "", json(object)?).await?)
+        let key = Key::from_meta(object.metadata());
+        parse(&self.create_raw(&Kind::of::<T>(), &key.namespace, "", "", to_json(object)?).await?)
     }
 
-    /// Creates an object of any kind, or posts `body` to a subresource of object `name`.
+    /// Creates an object of any kind, or posts `body` to a subresource of the object `name`.
     ///
     /// # Errors
-    /// `AlreadyExists`, `Invalid`, and whatever else the server says.
+    /// `AlreadyExists`, `Invalid`, or any other API or transport error.
     pub async fn create_raw(
         &self,
         kind: &Kind,
@@ -447,66 +467,71 @@ impl Client {
         subresource: &str,
         body: Bytes,
     ) -> Result<pb::Object> {
-        let mut request = self.creation(kind, namespace, body);
+        let mut request = self.create_request(kind, namespace, body);
         request.key = kind.key(namespace, name);
         subresource.clone_into(&mut request.subresource);
-        call!(self, create, timed(request))
+        call!(self, create, with_deadline(request))
     }
 
-    /// One item of [`Client::create_many`]: `body` is the object.
+    /// Builds one item for `create_many`. `body` is the object as JSON.
     #[must_use]
-    pub fn creation(&self, kind: &Kind, namespace: &str, body: Bytes) -> pb::CreateRequest {
-        let (key, options) = (kind.key(namespace, ""), self.options());
+    pub fn create_request(&self, kind: &Kind, namespace: &str, body: Bytes) -> pb::CreateRequest {
+        let key = kind.key(namespace, "");
+        let options = self.write_options();
         pb::CreateRequest { key, subresource: String::new(), json: body, options }
     }
 
-    /// Creates many objects; one result per item, in order: the name, uid and revision that it got.
+    /// Creates objects in a batch. Returns one result per item, in order, with the assigned name,
+    /// UID and revision.
     ///
     /// # Errors
-    /// When the call as a whole fails.
+    /// If the request fails as a whole.
     pub async fn create_many(
         &self,
         items: Vec<pb::CreateRequest>,
     ) -> Result<Vec<Result<pb::ItemReply>>> {
-        let send =
-            |items| async { call!(self, create_many, timed(pb::CreateManyRequest { items })) };
+        let send = |items| async {
+            call!(self, create_many, with_deadline(pb::CreateManyRequest { items }))
+        };
         send_in_chunks(items, |item| item.json.len(), send).await
     }
 
-    /// Posts `body` to a subresource of `name`, such as `token` of a service account.
+    /// Posts `body` to a subresource, such as the `token` of a ServiceAccount.
     ///
     /// # Errors
-    /// Whatever the server says.
+    /// Any API, transport or decoding error.
     pub async fn post<T, B, R>(&self, key: &Key, subresource: &str, body: &B) -> Result<R>
     where
         T: Object,
         B: Serialize,
         R: DeserializeOwned,
     {
-        let (kind, body) = (Kind::of::<T>(), json(body)?);
+        let kind = Kind::of::<T>();
+        let body = to_json(body)?;
         let reply = self.create_raw(&kind, &key.namespace, &key.name, subresource, body).await?;
         serde_json::from_slice(&reply.json).map_err(|e| Error::Codec(e.to_string()))
     }
 
-    /// Replaces an object. Prefer patches: a typed object lacks the fields its type lacks.
+    /// Replaces an object. Prefer a patch, because an update drops the fields that the Rust type
+    /// does not know.
     ///
     /// # Errors
-    /// `Conflict` when it has changed since it was read, and whatever else the server says.
+    /// `Conflict` if the object changed since it was read, or any other API or transport error.
     pub async fn update<T: Object>(&self, object: &T, subresource: &str) -> Result<T> {
-        let key = Key::of(object.metadata());
+        let key = Key::from_meta(object.metadata());
         let request = pb::UpdateRequest {
             key: Kind::of::<T>().key(&key.namespace, &key.name),
             subresource: subresource.to_owned(),
-            json: json(object)?,
-            options: self.options(),
+            json: to_json(object)?,
+            options: self.write_options(),
         };
-        parse(&call!(self, update, timed(request))?)
+        parse(&call!(self, update, with_deadline(request))?)
     }
 
-    /// Patches an object, or the named subresource of it.
+    /// Patches an object or one of its subresources.
     ///
     /// # Errors
-    /// `NotFound`, `Conflict` and whatever else the server says.
+    /// `NotFound`, `Conflict`, or any other API or transport error.
     pub async fn patch<T: Object>(
         &self,
         namespace: &str,
@@ -521,7 +546,7 @@ impl Client {
     /// Patches an object of any kind.
     ///
     /// # Errors
-    /// `NotFound`, `Conflict` and whatever else the server says.
+    /// `NotFound`, `Conflict`, or any other API or transport error.
     pub async fn patch_raw(
         &self,
         kind: &Kind,
@@ -530,108 +555,122 @@ impl Client {
         patch: Patch,
     ) -> Result<pb::Object> {
         use pb::patch_request::Type;
-        let (form, body, force) = match patch {
+        let (patch_type, body, force) = match patch {
             Patch::Merge(body) => (Type::Merge, body, false),
             Patch::Strategic(body) => (Type::Strategic, body, false),
             Patch::Json(body) => (Type::Json, body, false),
             Patch::Apply { body, force } => (Type::Apply, body, force),
         };
+
         let request = pb::PatchRequest {
             key: kind.key(&key.namespace, &key.name),
             subresource: subresource.to_owned(),
-            r#type: form.into(),
-            body: json(&body)?,
+            r#type: patch_type.into(),
+            body: to_json(&body)?,
             force,
-            options: self.options(),
+            options: self.write_options(),
         };
-        call!(self, patch, timed(request))
+        call!(self, patch, with_deadline(request))
     }
 
     /// Deletes an object.
     ///
     /// # Errors
-    /// `NotFound`, `Conflict` when a precondition fails, and whatever else the server says.
-    pub async fn delete<T: Object>(&self, namespace: &str, name: &str, how: Delete) -> Result<()> {
-        self.delete_raw(&Kind::of::<T>(), &Key::new(namespace, name), how).await.map(drop)
+    /// `NotFound`, `Conflict` if a precondition fails, or any other API or transport error.
+    pub async fn delete<T: Object>(
+        &self,
+        namespace: &str,
+        name: &str,
+        options: DeleteOptions,
+    ) -> Result<()> {
+        self.delete_raw(&Kind::of::<T>(), &Key::new(namespace, name), options).await.map(drop)
     }
 
-    /// Deletes an object of any kind; the reply is its last state.
+    /// Deletes an object of any kind and returns its last state.
     ///
     /// # Errors
-    /// `NotFound`, `Conflict` when a precondition fails, and whatever else the server says.
-    pub async fn delete_raw(&self, kind: &Kind, key: &Key, how: Delete) -> Result<pb::Object> {
+    /// `NotFound`, `Conflict` if a precondition fails, or any other API or transport error.
+    pub async fn delete_raw(
+        &self,
+        kind: &Kind,
+        key: &Key,
+        options: DeleteOptions,
+    ) -> Result<pb::Object> {
         let request = pb::DeleteRequest {
             key: kind.key(&key.namespace, &key.name),
-            uid: how.uid,
-            resource_version: how.resource_version,
-            grace_period_seconds: how.grace_period_s,
-            propagation_policy: how.propagation.to_owned(),
+            uid: options.uid,
+            resource_version: options.resource_version,
+            grace_period_seconds: options.grace_period_seconds,
+            propagation_policy: options.propagation.to_owned(),
             dry_run: false,
         };
-        call!(self, delete, timed(request))
+        call!(self, delete, with_deadline(request))
     }
 
-    /// Deletes all objects of a kind in `scope`; returns how many.
+    /// Deletes all objects of a kind in `scope` and returns their number.
     ///
     /// # Errors
-    /// Whatever the server says.
-    pub async fn delete_all_raw(&self, kind: &Kind, scope: &Scope) -> Result<i64> {
+    /// Any API or transport error.
+    pub async fn delete_collection_raw(&self, kind: &Kind, scope: &Scope) -> Result<i64> {
         let request = pb::DeleteCollectionRequest {
             key: kind.key(&scope.namespace, ""),
             label_selector: scope.labels.clone(),
             field_selector: scope.fields.clone(),
             ..Default::default()
         };
-        Ok(call!(self, delete_collection, timed(request))?.deleted)
+        Ok(call!(self, delete_collection, with_deadline(request))?.deleted)
     }
 
-    /// Binds pods to nodes; one result per binding, in order: the revision it made.
+    /// Binds pods to nodes. Returns one result per binding, in order, with the revision of the
+    /// write.
     ///
     /// # Errors
-    /// When the call as a whole fails.
+    /// If the request fails as a whole.
     pub async fn bind(&self, items: Vec<pb::Binding>) -> Result<Vec<Result<i64>>> {
-        let send = |items| async { call!(self, bind, timed(pb::BindRequest { items })) };
+        let send = |items| async { call!(self, bind, with_deadline(pb::BindRequest { items })) };
         let replies = send_in_chunks(items, |_| 0, send).await?;
         Ok(replies.into_iter().map(|reply| Ok(reply?.revision)).collect())
     }
 
-    /// Merge-patches the status of many objects; one result per item, in order: the revision it
-    /// made. See [`status_patch`].
+    /// Merge-patches the status of several objects. Returns one result per item, in order, with the
+    /// revision of the write. Build the items with `status_patch`.
     ///
     /// # Errors
-    /// When the call as a whole fails.
+    /// If the request fails as a whole.
     pub async fn update_status(&self, items: Vec<pb::StatusPatch>) -> Result<Vec<Result<i64>>> {
-        let send =
-            |items| async { call!(self, update_status, timed(pb::UpdateStatusRequest { items })) };
+        let send = |items| async {
+            call!(self, update_status, with_deadline(pb::UpdateStatusRequest { items }))
+        };
         let replies = send_in_chunks(items, |item| item.merge_patch.len(), send).await?;
         Ok(replies.into_iter().map(|reply| Ok(reply?.revision)).collect())
     }
 
-    /// The kinds the server serves.
+    /// Returns the resources that the server serves (discovery).
     ///
     /// # Errors
-    /// Whatever the server says.
+    /// Any API or transport error.
     pub async fn resources(&self) -> Result<Vec<pb::ResourceKind>> {
-        let request = timed(pb::ResourcesRequest { changed: false });
+        let request = with_deadline(pb::ResourcesRequest { changed: false });
         Ok(call!(self, resources, request)?.kinds)
     }
 
-    /// The same, each with the revision at which an object of it was last `changed`, if we may watch all of them.
+    /// Like `resources`, but also sets `changed` to the revision of the last write, for each
+    /// resource that the caller may watch in full.
     ///
     /// # Errors
-    /// Whatever the server says.
+    /// Any API or transport error.
     pub async fn last_changes(&self) -> Result<Vec<pb::ResourceKind>> {
-        let request = timed(pb::ResourcesRequest { changed: true });
+        let request = with_deadline(pb::ResourcesRequest { changed: true });
         Ok(call!(self, resources, request)?.kinds)
     }
 
-    fn options(&self) -> Option<pb::Options> {
+    fn write_options(&self) -> Option<pb::Options> {
         Some(pb::Options { field_manager: self.field_manager.clone(), ..Default::default() })
     }
 }
 
-/// One item of [`Client::update_status`]: `merge_patch` is the whole patch, as `{"status": …}`.
-/// An empty `resource_version` makes it unconditional.
+/// Builds one item for `Client::update_status`. `merge_patch` has the form `{"status": …}`. An
+/// empty `resource_version` makes the patch unconditional.
 #[must_use]
 pub fn status_patch(
     kind: &Kind,
@@ -649,48 +688,50 @@ pub fn status_patch(
     }
 }
 
-/// Reads an object that came over the wire, with its revision in the metadata.
+/// Decodes an object and sets its `resourceVersion` from the revision.
 ///
 /// # Errors
-/// When the JSON is not of the type.
+/// If the JSON does not match the type.
 pub fn parse<T: Object>(object: &pb::Object) -> Result<T> {
     let mut typed = T::read(&object.json).map_err(|e| {
         Error::Codec(format!("{} {}/{}: {e}", T::KIND, object.namespace, object.name))
     })?;
+
     if object.revision != 0 {
         typed.metadata_mut().resource_version = Some(object.revision.to_string());
     }
     Ok(typed)
 }
 
-fn json(value: &impl Serialize) -> Result<Bytes> {
+fn to_json(value: &impl Serialize) -> Result<Bytes> {
     serde_json::to_vec(value).map(Bytes::from).map_err(|e| Error::Codec(e.to_string()))
 }
 
-pub(crate) fn item(reply: pb::ItemReply) -> Result<pb::ItemReply> {
+pub(crate) fn batch_item_result(reply: pb::ItemReply) -> Result<pb::ItemReply> {
     if reply.status.is_empty() {
         return Ok(reply);
     }
-    let unreadable = || Error::Codec("status of a batch item".to_owned());
+    let unreadable = || Error::Codec("malformed Status in batch response".to_owned());
     Err(from_status_json(&reply.status).unwrap_or_else(unreadable))
 }
 
-fn timed<T>(message: T) -> tonic::Request<T> {
+fn with_deadline<T>(message: T) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
-    request.set_timeout(CALL_TIMEOUT);
+    request.set_timeout(REQUEST_TIMEOUT);
     request
 }
 
 type Reply<T> = std::result::Result<tonic::Response<T>, tonic::Status>;
 
-/// Awaits a call with our own deadline, which also holds where the transport knows none.
+/// Awaits a request under a client-side deadline, which also covers transports that ignore gRPC
+/// timeouts.
 fn unary<T: 'static>(
     call: impl Future<Output = Reply<T>> + Send + 'static,
 ) -> BoxFuture<'static, Result<T>> {
     async move {
-        match tokio::time::timeout(CALL_TIMEOUT, call).await {
+        match tokio::time::timeout(REQUEST_TIMEOUT, call).await {
             Ok(reply) => Ok(reply?.into_inner()),
-            Err(_) => Err(Error::Transport("no answer in time".to_owned())),
+            Err(_) => Err(Error::Transport("request timed out".to_owned())),
         }
     }
     .boxed()
@@ -701,18 +742,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_attached_status_wins_over_the_grpc_code() {
+    fn attached_status_overrides_grpc_code() {
         let mut status = tonic::Status::unknown("x");
         let json = br#"{"kind":"Status","code":410,"reason":"Expired","message":"too old"}"#;
         let value = tonic::metadata::MetadataValue::from_bytes(json);
         status.metadata_mut().insert_bin(STATUS_KEY, value);
+
         let error = Error::from(status);
         assert!(error.is_expired());
         assert_eq!(error.to_string(), "too old");
     }
 
     #[test]
-    fn grpc_codes_stand_in_where_no_status_came() {
+    fn grpc_code_is_mapped_without_attached_status() {
         assert!(Error::from(tonic::Status::not_found("x")).is_not_found());
         assert!(Error::from(tonic::Status::aborted("x")).is_conflict());
         assert!(matches!(Error::from(tonic::Status::unavailable("x")), Error::Transport(_)));

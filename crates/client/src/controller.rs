@@ -1,4 +1,13 @@
-//! A controller is two functions and a list of triggers; this is the loop that runs all of them.
+//! The `Controller` trait and the reconcile loop that runs every controller.
+//!
+//! A controller consists of a list of triggers, an `observe` function that reads the cache, and a
+//! pure `reconcile` function that returns a `Plan`. Pass `DynController::new` to `run` to start
+//! one. The loop stops when leadership is lost or the process shuts down.
+//!
+//! A key is not reconciled again until the cache has observed the writes of its last plan, so a
+//! stale cache never causes an action to be repeated.
+//!
+//! Upstream: `sigs.k8s.io/controller-runtime/pkg/controller`.
 //!
 //! ```ignore
 //! impl Controller for ReplicaSets {
@@ -12,9 +21,6 @@
 //! let (cache, executor) = (cache.clone(), executor.clone());
 //! ctx.tasks.job(controller::run(controller::Row::of::<ReplicaSets>(), cache, executor, ctx.clone(), leading.clone()));
 //! ```
-//!
-//! `leading` ends the loop (leadership lost, or shutdown). A key is not decided again until the
-//! cache has seen what its last plan wrote, so plans never repeat an action out of staleness.
 
 use std::time::Duration;
 
@@ -26,132 +32,145 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use tokio_util::sync::CancellationToken;
 
 use crate::client::{Error, Key};
-use crate::informer::{Cache, Changed};
-use crate::plan::{Done, Executor, Plan};
-use crate::workqueue::{Line, Queue};
+use crate::informer::{Cache, Delta};
+use crate::plan::{Executor, Plan, PlanResult};
+use crate::workqueue::{Lane, Queue};
 
-/// How long a key waits for the cache to show what its plan wrote. A write whose event never
-/// comes (an object that a selector hides) must not block its key for ever.
-const EXPECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a key waits for the cache to observe its writes. A write whose event never arrives,
+/// because a selector hides the object, must not block the key forever.
+const EXPECTATIONS_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// One controller.
+/// A reconciler for one kind of object.
 pub trait Controller: Send + Sync + 'static {
-    /// Its name in logs, as upstream names it without `-controller`.
+    /// The name used in logs: upstream's name without the `-controller` suffix.
     const NAME: &'static str;
-    /// What it decides from.
-    type Seen: Send + Sync;
-    /// Which changes make it decide again. The first [`Wake::own`] names the kind of its keys.
-    const WAKES: &'static [Wake];
-    /// How many keys are worked on at a time; one where a decision must see what the one before it did.
-    const KEYS_MAX: usize = 16;
 
-    /// Reads from the cache what is to be decided about `key`; none when it is gone.
-    fn observe(cache: &Cache, key: &Key) -> Option<Self::Seen>;
+    /// The cached state that `reconcile` reads.
+    type State: Send + Sync;
 
-    /// Decides. Pure: no clock, no I/O.
-    fn reconcile(seen: &Self::Seen, now: Timestamp) -> Plan;
+    /// The changes that enqueue keys. The first `Trigger::own` determines the kind that the keys
+    /// refer to.
+    const TRIGGERS: &'static [Trigger];
 
-    /// What to write down when the server refused a part of the last plan: `seen` is what there is since. Pure.
-    fn refused(_seen: &Self::Seen, _why: &Error, _now: Timestamp) -> Plan {
+    /// Maximum number of keys reconciled concurrently. Use 1 if each reconcile must see the effects
+    /// of the previous one.
+    const MAX_CONCURRENT_RECONCILES: usize = 16;
+
+    /// Reads the state for `key` from the cache. Returns `None` if the object no longer exists.
+    fn observe(cache: &Cache, key: &Key) -> Option<Self::State>;
+
+    /// Computes the actions to apply. Must be pure: no clock and no I/O.
+    fn reconcile(seen: &Self::State, now: Timestamp) -> Plan;
+
+    /// Computes what to record, such as a condition, after an action of the last plan failed. The
+    /// state is read again after the failure. Must be pure.
+    fn on_error(_state: &Self::State, _error: &Error, _now: Timestamp) -> Plan {
         Plan::new()
     }
 }
 
-/// A change that wakes keys of a controller.
+/// Maps changes of one kind to the keys that a controller reconciles. Corresponds to `For`, `Owns`
+/// and `Watches` in controller-runtime.
 #[derive(Clone, Copy)]
-pub struct Wake {
+pub struct Trigger {
     kind: &'static str,
-    how: How,
+    mapper: KeyMapper,
 }
 
-/// Names the keys that a change wakes.
-pub type WakeKeys = fn(&Cache, &Changed<'_>) -> Vec<Key>;
+/// Returns the keys to enqueue for a change.
+pub type MapFn = fn(&Cache, &Delta<'_>) -> Vec<Key>;
 
 #[derive(Clone, Copy)]
-enum How {
-    Own(fn(&Changed<'_>) -> bool),
+enum KeyMapper {
+    Own(fn(&Delta<'_>) -> bool),
     OwnerOf,
-    Keys(WakeKeys),
+    Keys(MapFn),
 }
 
-impl Wake {
-    /// A change of an object of `kind` wakes its own key.
+impl Trigger {
+    /// Enqueues the key of each changed object of `kind`.
     #[must_use]
     pub const fn own(kind: &'static str) -> Self {
         Self::own_if(kind, |_| true)
     }
 
-    /// The same for changes that `matters` picks, where most objects of the kind are nothing to the controller.
+    /// Like `own`, but only for changes that match `predicate`. Use it if most objects of the kind
+    /// are irrelevant.
     #[must_use]
-    pub const fn own_if(kind: &'static str, matters: fn(&Changed<'_>) -> bool) -> Self {
-        Self { kind, how: How::Own(matters) }
+    pub const fn own_if(kind: &'static str, predicate: fn(&Delta<'_>) -> bool) -> Self {
+        Self { kind, mapper: KeyMapper::Own(predicate) }
     }
 
-    /// A change of an object of `kind` wakes its controlling owner, if that is of our kind.
+    /// Enqueues the controller owner of each changed object of `kind`, if the owner is of the
+    /// reconciled kind.
     #[must_use]
     pub const fn owner_of(kind: &'static str) -> Self {
-        Self { kind, how: How::OwnerOf }
+        Self { kind, mapper: KeyMapper::OwnerOf }
     }
 
-    /// A change of an object of `kind` wakes the keys that `keys` finds, from both the state
-    /// before and after.
+    /// Enqueues the keys that `keys` returns for each change of `kind`. The function should
+    /// consider both the old and the new object.
     #[must_use]
-    pub const fn keys(kind: &'static str, keys: WakeKeys) -> Self {
-        Self { kind, how: How::Keys(keys) }
+    pub const fn keys(kind: &'static str, keys: MapFn) -> Self {
+        Self { kind, mapper: KeyMapper::Keys(keys) }
     }
 }
 
-impl std::fmt::Debug for Wake {
+impl std::fmt::Debug for Trigger {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Wake({})", self.kind)
+        write!(f, "Trigger({})", self.kind)
     }
 }
 
-/// A [`Controller`] without its type, so that there is one loop for all.
+/// A type-erased `Controller`, so that one loop can run all controllers.
 #[derive(Clone, Copy, Debug)]
-pub struct Row {
-    /// Its [`Controller::NAME`].
+pub struct DynController {
+    /// The value of `Controller::NAME`.
     pub name: &'static str,
-    wakes: &'static [Wake],
-    keys_max: usize,
-    /// Observes and reconciles a key, or says what follows from a refusal; none where there is nothing to see.
-    pub decide: fn(&Cache, &Key, Option<&Error>, Timestamp) -> Option<Plan>,
+    triggers: &'static [Trigger],
+    max_concurrent_reconciles: usize,
+    /// Observes a key and calls `reconcile`, or `on_error` if an error is given. Returns `None` if
+    /// the object no longer exists.
+    pub reconcile: fn(&Cache, &Key, Option<&Error>, Timestamp) -> Option<Plan>,
 }
 
-impl Row {
-    /// The row of a controller.
+impl DynController {
+    /// Erases the type of controller `C`.
     #[must_use]
-    pub const fn of<C: Controller>() -> Self {
+    pub const fn new<C: Controller>() -> Self {
         Self {
             name: C::NAME,
-            wakes: C::WAKES,
-            keys_max: C::KEYS_MAX,
-            decide: |cache, key, refused, now| {
-                let seen = C::observe(cache, key)?;
-                Some(
-                    refused.map_or_else(
-                        || C::reconcile(&seen, now),
-                        |why| C::refused(&seen, why, now),
-                    ),
-                )
+            triggers: C::TRIGGERS,
+            max_concurrent_reconciles: C::MAX_CONCURRENT_RECONCILES,
+            reconcile: |cache, key, last_error, now| {
+                let state = C::observe(cache, key)?;
+                Some(last_error.map_or_else(
+                    || C::reconcile(&state, now),
+                    |error| C::on_error(&state, error, now),
+                ))
             },
         }
     }
 
-    /// All keys that it decides about.
+    /// Returns the keys of all cached objects of the reconciled kind.
     #[must_use]
     pub fn keys(&self, cache: &Cache) -> Vec<Key> {
-        cache.keys(own_kind(self.wakes))
+        cache.keys(primary_kind(self.triggers))
     }
 
-    /// Calls `wake` with each key that a change concerns from now on.
-    pub fn listen(&self, cache: &Cache, wake: impl Fn(Line, Key) + Clone + Send + Sync + 'static) {
-        let own = own_kind(self.wakes);
-        for &Wake { kind, how } in self.wakes {
-            let (wake, seen) = (wake.clone(), cache.clone());
-            cache.on_change_of(kind, move |change| {
-                for key in woken(how, own, &seen, change) {
-                    wake(Line::of(&change.key.namespace, is_asked(change)), key);
+    /// Registers event handlers that call `enqueue` for each affected key.
+    pub fn add_event_handlers(
+        &self,
+        cache: &Cache,
+        enqueue: impl Fn(Lane, Key) + Clone + Send + Sync + 'static,
+    ) {
+        let own = primary_kind(self.triggers);
+        for &Trigger { kind, mapper } in self.triggers {
+            let enqueue = enqueue.clone();
+            let handler_cache = cache.clone();
+            cache.on_change_by_kind(kind, move |change| {
+                for key in keys_for_change(mapper, own, &handler_cache, change) {
+                    enqueue(Lane::new(&change.key.namespace, is_spec_change(change)), key);
                 }
             });
         }
@@ -161,60 +180,68 @@ impl Row {
 /// Runs a controller until `leading` is cancelled.
 ///
 /// # Panics
-/// When the cache lacks a kind of `WAKES`, or none is [`Wake::own`].
+/// If the cache lacks a kind named in `TRIGGERS`, or if there is no `Trigger::own`.
 pub async fn run(
-    controller: Row,
+    controller: DynController,
     cache: Cache,
     executor: Executor,
     ctx: Context,
     leading: CancellationToken,
 ) {
     let queue = Queue::new(ctx.clock.clone());
-    let waiting = queue.clone();
-    controller.listen(&cache, move |line, key| waiting.add_to(line, key));
+    let handler_queue = queue.clone();
+    controller.add_event_handlers(&cache, move |lane, key| handler_queue.add_to(lane, key));
+
     tokio::select! {
         () = leading.cancelled() => return,
-        () = cache.synced() => {}
+        () = cache.wait_for_sync() => {}
     }
+
     for key in controller.keys(&cache) {
         queue.add(key);
     }
+
     tracing::info!(controller = controller.name, "controller started");
-    let mut working = FuturesUnordered::new();
+    let mut in_flight = FuturesUnordered::new();
     loop {
         tokio::select! {
             () = leading.cancelled() => break,
-            key = queue.next(), if working.len() < controller.keys_max => {
-                working.push(work(&controller, &cache, &executor, &queue, &ctx.clock, key));
+            key = queue.next(), if in_flight.len() < controller.max_concurrent_reconciles => {
+                in_flight.push(process_key(&controller, &cache, &executor, &queue, &ctx.clock, key));
             }
-            Some(()) = working.next() => {}
+            Some(()) = in_flight.next() => {}
         }
     }
 }
 
-/// Whether somebody wants something else of an object that was there, and not only its status has changed.
-fn is_asked(change: &Changed<'_>) -> bool {
+/// Returns whether an update changed `metadata.generation`, that is, more than the status.
+fn is_spec_change(change: &Delta<'_>) -> bool {
     let generation = |meta: &ObjectMeta| meta.generation;
     change.old.zip(change.new).is_some_and(|(old, new)| generation(old) != generation(new))
 }
 
-fn own_kind(wakes: &[Wake]) -> &'static str {
-    let own = wakes.iter().find(|wake| matches!(wake.how, How::Own(_)));
-    own.expect("a controller has a kind of its own").kind
+fn primary_kind(triggers: &[Trigger]) -> &'static str {
+    let own = triggers.iter().find(|trigger| matches!(trigger.mapper, KeyMapper::Own(_)));
+    own.expect("a controller must have a Trigger::own").kind
 }
 
-fn woken(how: How, own: &str, cache: &Cache, change: &Changed<'_>) -> Vec<Key> {
-    match how {
-        How::Own(matters) => matters(change).then(|| change.key.clone()).into_iter().collect(),
-        How::Keys(keys) => keys(cache, change),
-        How::OwnerOf => {
+fn keys_for_change(mapper: KeyMapper, own: &str, cache: &Cache, change: &Delta<'_>) -> Vec<Key> {
+    match mapper {
+        KeyMapper::Own(predicate) => {
+            predicate(change).then(|| change.key.clone()).into_iter().collect()
+        }
+        KeyMapper::Keys(keys) => keys(cache, change),
+        KeyMapper::OwnerOf => {
             let mut keys: Vec<Key> = Vec::new();
             for meta in [change.old, change.new].into_iter().flatten() {
                 let owners = meta.owner_references.iter().flatten();
-                let ours = owners.filter(|o| o.controller == Some(true) && o.kind == own);
+                let controllers = owners.filter(|o| o.controller == Some(true) && o.kind == own);
                 let namespace = &change.key.namespace;
-                keys.extend(ours.map(|owner| Key::new(namespace.clone(), owner.name.clone())));
+                keys.extend(
+                    controllers.map(|owner| Key::new(namespace.clone(), owner.name.clone())),
+                );
             }
+
             keys.sort();
             keys.dedup();
             keys
@@ -222,70 +249,86 @@ fn woken(how: How, own: &str, cache: &Cache, change: &Changed<'_>) -> Vec<Key> {
     }
 }
 
-async fn work(
-    controller: &Row,
+/// Reconciles one key, applies the plan, and requeues the key if needed.
+async fn process_key(
+    controller: &DynController,
     cache: &Cache,
     executor: &Executor,
     queue: &Queue<Key>,
     clock: &Clock,
     key: Key,
 ) {
-    let decide = || (controller.decide)(cache, &key, None, clock.now());
-    let Some(plan) = decide() else {
+    let reconcile = || (controller.reconcile)(cache, &key, None, clock.now());
+    let Some(plan) = reconcile() else {
         queue.forget(&key);
         queue.done(&key);
         return;
     };
-    if plan.if_current
-        && !(catch_up(controller, cache, executor).await && decide().as_ref() == Some(&plan))
+
+    if plan.needs_fresh_cache
+        && !(catch_up(controller, cache, executor).await && reconcile().as_ref() == Some(&plan))
     {
         queue.retry(&key);
         queue.done(&key);
         return;
     }
+
     let requeue_after = plan.requeue_after;
-    let done = if plan.is_empty() { Done::default() } else { executor.run(plan).await };
-    shown(controller, cache, &key, &done).await;
-    match done.error {
+    let result = if plan.is_empty() { PlanResult::default() } else { executor.run(plan).await };
+    wait_for_writes(controller, cache, &key, &result).await;
+
+    match result.error {
         None => queue.forget(&key),
         Some(error) => {
-            // A conflict is part of life: the next look has it right.
+            // Conflicts are routine: the retry sees the newer object.
             if error.is_conflict() || error.is_already_exists() {
-                tracing::debug!(controller = controller.name, %key, %error, "plan overtaken");
+                tracing::debug!(controller = controller.name, %key, %error, "reconcile conflicted, requeuing");
             } else {
-                tracing::info!(controller = controller.name, %key, %error, "plan failed, trying again");
-                let plan = (controller.decide)(cache, &key, Some(&error), clock.now());
+                tracing::info!(controller = controller.name, %key, %error, "reconcile failed, requeuing");
+                let plan = (controller.reconcile)(cache, &key, Some(&error), clock.now());
                 if let Some(plan) = plan.filter(|plan| !plan.is_empty()) {
-                    shown(controller, cache, &key, &executor.run(plan).await).await;
+                    wait_for_writes(controller, cache, &key, &executor.run(plan).await).await;
                 }
             }
+
             queue.retry(&key);
         }
     }
+
     if let Some(delay) = requeue_after {
         queue.add_after(key.clone(), delay);
     }
+
     queue.done(&key);
 }
 
-/// Whether the kinds that wake the controller have caught up with the server in time.
-async fn catch_up(controller: &Row, cache: &Cache, executor: &Executor) -> bool {
-    let kinds: Vec<&str> = controller.wakes.iter().map(|wake| wake.kind).collect();
-    let end = tokio::time::timeout(EXPECT_TIMEOUT, cache.catch_up(&executor.client, &kinds)).await;
-    let is_current = matches!(end, Ok(Ok(())));
+/// Waits for the watched kinds to catch up with the server. Returns `false` on timeout or error.
+async fn catch_up(controller: &DynController, cache: &Cache, executor: &Executor) -> bool {
+    let kinds: Vec<&str> = controller.triggers.iter().map(|trigger| trigger.kind).collect();
+    let result =
+        tokio::time::timeout(EXPECTATIONS_TIMEOUT, cache.catch_up(&executor.client, &kinds)).await;
+    let is_current = matches!(result, Ok(Ok(())));
+
     if !is_current {
-        tracing::info!(controller = controller.name, ?end, "cache may be behind, trying again");
+        tracing::info!(controller = controller.name, ?result, "cache may be stale, requeuing");
     }
+
     is_current
 }
 
-/// Waits until the cache shows what was written.
-async fn shown(controller: &Row, cache: &Cache, key: &Key, done: &Done) {
-    if done.expect.is_empty() {
+/// Waits until the cache has observed the writes of a plan.
+async fn wait_for_writes(
+    controller: &DynController,
+    cache: &Cache,
+    key: &Key,
+    result: &PlanResult,
+) {
+    if result.expectations.is_empty() {
         return;
     }
-    let seen = cache.reached(&done.expect);
-    if tokio::time::timeout(EXPECT_TIMEOUT, seen).await.is_err() {
-        tracing::warn!(controller = controller.name, %key, "cache has not shown what was written");
+
+    let observed = cache.wait_for_expectations(&result.expectations);
+    if tokio::time::timeout(EXPECTATIONS_TIMEOUT, observed).await.is_err() {
+        tracing::warn!(controller = controller.name, %key, "timed out waiting for the cache to observe writes");
     }
 }

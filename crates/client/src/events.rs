@@ -1,13 +1,16 @@
-//! Records events about objects: the same event again raises a count instead of making another.
+//! The event recorder. Repeated events increment the count of the existing Event instead of
+//! creating another.
+//!
+//! `record` never blocks. Events pass through a bounded channel and are dropped, with a log
+//! message, if the API server cannot keep up. As upstream, each object may emit a burst of 25
+//! events and then one every five minutes.
+//!
+//! Upstream: `k8s.io/client-go/tools/record`.
 //!
 //! ```ignore
 //! let events = Recorder::start(client, "default-scheduler", &node_name_or_empty, &ctx);
 //! events.record(act::reference(&pod), "Warning", "FailedScheduling", message);
 //! ```
-//!
-//! `record` never waits: events go through a bounded channel and are dropped, with a log line,
-//! when the API server does not keep up. One object may cause a burst of 25 events, then one in
-//! five minutes, as upstream.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, Hash};
@@ -23,254 +26,318 @@ use tokio::sync::mpsc;
 
 use crate::client::{Client, Error, Kind, Patch};
 
-const CHANNEL_EVENTS_MAX: usize = 1024;
-/// How many that wait are looked at together.
-const TOGETHER: usize = 64;
-/// How many different events are remembered for counting, and how many objects for rate limits.
-const REMEMBERED_MAX: usize = 4096;
+const MAX_QUEUED_EVENTS: usize = 1024;
+
+/// Maximum number of queued events processed in one batch.
+const BATCH_SIZE: usize = 64;
+
+/// Capacity of the deduplication cache and of the per-object rate limiter cache.
+const MAX_CACHE_ENTRIES: usize = 4096;
 const BURST_EVENTS: f64 = 25.0;
-const REFILL: Duration = Duration::from_secs(300);
-/// The longest text the API takes, in bytes.
+const REFILL_INTERVAL: Duration = Duration::from_secs(300);
+
+/// The longest message that the API accepts, in bytes.
 const MESSAGE_BYTES_MAX: usize = 1024;
 
-/// Records events. Clones share it.
+/// Records Kubernetes events. Clones share the same queue.
 #[derive(Clone, Debug)]
 pub struct Recorder {
-    send: mpsc::Sender<Said>,
+    sender: mpsc::Sender<PendingEvent>,
     clock: Clock,
     component: Arc<str>,
 }
 
 #[derive(Debug)]
-struct Said {
+struct PendingEvent {
     component: Arc<str>,
-    about: ObjectReference,
-    severity: &'static str,
+    involved_object: ObjectReference,
+    event_type: &'static str,
     reason: String,
     message: String,
-    at: Timestamp,
+    timestamp: Timestamp,
 }
 
 impl Recorder {
-    /// Starts recording as `component`, on `host` where events come from a node.
+    /// Starts a recorder with `component` as the event source. `host` is the node name, or empty
+    /// for control plane components.
     #[must_use]
     pub fn start(client: Client, component: &str, host: &str, ctx: &Context) -> Self {
-        let (send, mut receive) = mpsc::channel::<Said>(CHANNEL_EVENTS_MAX);
-        let mut book = Book::new(host);
-        let (shutdown, clock) = (ctx.shutdown.clone(), ctx.clock.clone());
-        let recorder = Self { send, clock: ctx.clock.clone(), component: component.into() };
-        ctx.tasks.job(async move {
-            let mut heard = Vec::new();
+        let (sender, mut receiver) = mpsc::channel::<PendingEvent>(MAX_QUEUED_EVENTS);
+        let mut correlator = EventCorrelator::new(host);
+        let shutdown = ctx.shutdown.clone();
+        let clock = ctx.clock.clone();
+        let recorder = Self { sender, clock: ctx.clock.clone(), component: component.into() };
+
+        ctx.tasks.spawn(async move {
+            let mut batch = Vec::new();
             loop {
                 let count = tokio::select! {
                     () = shutdown.cancelled() => return,
-                    count = receive.recv_many(&mut heard, TOGETHER) => count,
+                    count = receiver.recv_many(&mut batch, BATCH_SIZE) => count,
                 };
+
                 if count == 0 {
                     return;
                 }
-                let writes = book.enter_all(heard.drain(..), clock.monotonic());
-                let (new, raised): (Vec<_>, Vec<_>) =
-                    writes.into_iter().partition(|write| matches!(write, Write::Create(_)));
-                send_new(&client, new).await;
-                for write in raised {
-                    raise(&client, &mut book, write).await;
+
+                let writes = correlator.correlate_batch(batch.drain(..), clock.monotonic());
+                let (new, updates): (Vec<_>, Vec<_>) =
+                    writes.into_iter().partition(|write| matches!(write, EventWrite::Create(_)));
+                create_events(&client, new).await;
+
+                for write in updates {
+                    patch_event_count(&client, &mut correlator, write).await;
                 }
             }
         });
+
         recorder
     }
 
-    /// A recorder that forgets everything, for tests.
+    /// Returns a recorder that discards all events, for tests.
     #[must_use]
-    pub fn silent() -> Self {
-        Self { send: mpsc::channel(1).0, clock: Clock::system(), component: "".into() }
+    pub fn discard() -> Self {
+        Self { sender: mpsc::channel(1).0, clock: Clock::system(), component: "".into() }
     }
 
-    /// The same recorder for what is said by another part.
+    /// Returns a copy that records events as `component`.
     #[must_use]
-    pub fn named(&self, component: &str) -> Self {
+    pub fn for_component(&self, component: &str) -> Self {
         Self { component: component.into(), ..self.clone() }
     }
 
-    /// Records an event; `severity` is `Normal` or `Warning`.
+    /// Records an event. `event_type` is `Normal` or `Warning`.
     pub fn record(
         &self,
-        about: ObjectReference,
-        severity: &'static str,
+        involved_object: ObjectReference,
+        event_type: &'static str,
         reason: &str,
         message: impl Into<String>,
     ) {
-        let (reason, message, at) = (reason.to_owned(), message.into(), self.clock.now());
-        let name = about.name.clone().unwrap_or_default();
+        let reason = reason.to_owned();
+        let message = message.into();
+        let timestamp = self.clock.now();
+        let name = involved_object.name.clone().unwrap_or_default();
         let component = self.component.clone();
-        if self.send.try_send(Said { component, about, severity, reason, message, at }).is_err() {
+
+        if self
+            .sender
+            .try_send(PendingEvent {
+                component,
+                involved_object,
+                event_type,
+                reason,
+                message,
+                timestamp,
+            })
+            .is_err()
+        {
             tracing::debug!(name, "event dropped");
         }
     }
 }
 
-/// Many at once: those of a thousand new pods come within a second.
-async fn send_new(client: &Client, writes: Vec<Write>) {
+/// Creates events in one batch, because a thousand new pods emit theirs within a second.
+async fn create_events(client: &Client, writes: Vec<EventWrite>) {
     let items = writes.into_iter().filter_map(|write| {
-        let Write::Create(event) = write else { return None };
+        let EventWrite::Create(event) = write else { return None };
         let namespace = event.metadata.namespace.clone().unwrap_or_default();
         let json = serde_json::to_vec(&event).expect("an API type is always JSON");
-        Some(client.creation(&Kind::of::<Event>(), &namespace, json.into()))
+        Some(client.create_request(&Kind::of::<Event>(), &namespace, json.into()))
     });
+
     let items: Vec<_> = items.collect();
     if items.is_empty() {
         return;
     }
+
     let replies = client.create_many(items).await.unwrap_or_else(|error| vec![Err(error)]);
     for error in replies.into_iter().filter_map(Result::err) {
-        tracing::debug!(%error, "event not recorded");
+        tracing::debug!(%error, "failed to record event");
     }
 }
 
-async fn raise(client: &Client, book: &mut Book, write: Write) {
-    let Write::Raise { namespace, name, patch } = &write else { return };
+async fn patch_event_count(client: &Client, correlator: &mut EventCorrelator, write: EventWrite) {
+    let EventWrite::UpdateCount { namespace, name, patch } = &write else { return };
     match client.patch::<Event>(namespace, name, "", Patch::Merge(patch.clone())).await {
         Ok(_) => {}
-        // It has aged out of the API: the next one is made anew.
-        Err(Error::Api { .. }) => book.forget(&write),
-        Err(error) => tracing::debug!(%error, "event not recorded"),
+        // The Event has expired, so the next occurrence creates a new one.
+        Err(Error::Api { .. }) => correlator.forget(&write),
+        Err(error) => tracing::debug!(%error, "failed to record event"),
     }
 }
 
-/// What is to be written.
+/// The API write that an event results in.
 #[derive(Debug)]
-enum Write {
+enum EventWrite {
     Create(Box<Event>),
-    Raise { namespace: String, name: String, patch: serde_json::Value },
+    UpdateCount { namespace: String, name: String, patch: serde_json::Value },
 }
 
 #[derive(Debug)]
-struct Entry {
+struct EventLog {
     name: String,
     count: i32,
 }
 
 #[derive(Debug)]
-struct Bucket {
+struct TokenBucket {
     tokens: f64,
-    filled: Duration,
+    last_refill: Duration,
 }
 
-/// What was used lately, by a hash of what it is about. When it is full, the older half is forgotten.
+/// An approximate LRU cache keyed by hash. When it is full, the older half is evicted.
 #[derive(Debug)]
-struct Lately<V> {
-    all: HashMap<u64, (u64, V)>,
-    uses: u64,
+struct LruCache<V> {
+    items: HashMap<u64, (u64, V)>,
+    access_count: u64,
 }
 
-impl<V> Lately<V> {
+impl<V> LruCache<V> {
     fn new() -> Self {
-        Self { all: HashMap::new(), uses: 0 }
+        Self { items: HashMap::new(), access_count: 0 }
     }
 
-    /// What is remembered of something, or else `first`.
-    fn of(&mut self, about: impl Hash, first: V) -> &mut V {
-        self.uses += 1;
-        if self.all.len() >= REMEMBERED_MAX {
-            let median = self.uses - REMEMBERED_MAX as u64 / 2;
-            self.all.retain(|_, (used, _)| *used >= median);
+    /// Returns the value for `id`, inserting `initial` if there is none.
+    fn get_or_insert(&mut self, id: impl Hash, initial: V) -> &mut V {
+        self.access_count += 1;
+        if self.items.len() >= MAX_CACHE_ENTRIES {
+            let median = self.access_count - MAX_CACHE_ENTRIES as u64 / 2;
+            self.items.retain(|_, (last_access, _)| *last_access >= median);
         }
-        let key = self.all.hasher().hash_one(about);
-        let (used, value) = self.all.entry(key).or_insert((0, first));
-        *used = self.uses;
+
+        let key = self.items.hasher().hash_one(id);
+        let (last_access, value) = self.items.entry(key).or_insert((0, initial));
+        *last_access = self.access_count;
         value
     }
 }
 
-/// The events written so far: pure.
+/// Deduplicates and rate-limits events without doing I/O. Upstream: `EventCorrelator`.
 #[derive(Debug)]
-struct Book {
+struct EventCorrelator {
     host: String,
-    entries: Lately<Entry>,
-    buckets: Lately<Bucket>,
+    entries: LruCache<EventLog>,
+    buckets: LruCache<TokenBucket>,
 }
 
-impl Book {
+impl EventCorrelator {
     fn new(host: &str) -> Self {
-        Self { host: host.to_owned(), entries: Lately::new(), buckets: Lately::new() }
+        Self { host: host.to_owned(), entries: LruCache::new(), buckets: LruCache::new() }
     }
 
-    /// What is to be written of some. What was said several times meanwhile has its last count written, not each.
-    fn enter_all(&mut self, all: impl Iterator<Item = Said>, now: Duration) -> Vec<Write> {
-        let mut writes: Vec<Write> = Vec::new();
-        for write in all.filter_map(|said| self.enter(said, now)) {
-            if let Write::Raise { name, .. } = &write {
-                writes.retain(|w| !matches!(w, Write::Raise { name: other, .. } if other == name));
+    /// Returns the writes for a batch of events. An event that repeats within the batch gets one
+    /// count update, with the final count.
+    fn correlate_batch(
+        &mut self,
+        events: impl Iterator<Item = PendingEvent>,
+        now: Duration,
+    ) -> Vec<EventWrite> {
+        let mut writes: Vec<EventWrite> = Vec::new();
+        for write in events.filter_map(|pending| self.correlate(pending, now)) {
+            if let EventWrite::UpdateCount { name, .. } = &write {
+                writes.retain(
+                    |w| !matches!(w, EventWrite::UpdateCount { name: other, .. } if other == name),
+                );
             }
+
             writes.push(write);
         }
+
         writes
     }
 
-    fn enter(&mut self, mut said: Said, now: Duration) -> Option<Write> {
-        if !self.allowed(&said.about, now) {
+    /// Returns the write for one event, or `None` if it is rate-limited.
+    fn correlate(&mut self, mut pending: PendingEvent, now: Duration) -> Option<EventWrite> {
+        if !self.try_acquire_token(&pending.involved_object, now) {
             return None;
         }
-        truncate(&mut said.message);
-        // The time in nanoseconds, and our own count: two events of one moment differ.
-        let unique = said.at.as_nanosecond().unsigned_abs() + u128::from(self.entries.uses);
-        // The same is said of an object again, whatever else has changed of it.
-        let ObjectReference { kind, namespace, name, uid, field_path, .. } = &said.about;
-        let what =
-            (kind, namespace, name, uid, field_path, said.severity, &said.reason, &said.message);
+
+        truncate(&mut pending.message);
+
+        // Add a counter to the timestamp so that simultaneous events get different names.
+        let unique = pending.timestamp.as_nanosecond().unsigned_abs()
+            + u128::from(self.entries.access_count);
+
+        // The deduplication key omits `resourceVersion`, so repeats match even if the object
+        // changed.
+        let ObjectReference { kind, namespace, name, uid, field_path, .. } =
+            &pending.involved_object;
+        let dedup_key = (
+            kind,
+            namespace,
+            name,
+            uid,
+            field_path,
+            pending.event_type,
+            &pending.reason,
+            &pending.message,
+        );
+
         let name = format!("{}.{unique:x}", name.as_deref().unwrap_or_default());
-        let entry = self.entries.of(what, Entry { name, count: 0 });
+        let entry = self.entries.get_or_insert(dedup_key, EventLog { name, count: 0 });
         entry.count += 1;
+
         let namespace = namespace.as_deref().filter(|ns| !ns.is_empty()).unwrap_or("default");
-        let (namespace, name) = (namespace.to_owned(), entry.name.clone());
+        let namespace = namespace.to_owned();
+        let name = entry.name.clone();
+
         if entry.count == 1 {
-            return Some(Write::Create(Box::new(self.event(said, namespace, name))));
+            return Some(EventWrite::Create(Box::new(self.build_event(pending, namespace, name))));
         }
-        let patch = json!({"count": entry.count, "lastTimestamp": Time(said.at)});
-        Some(Write::Raise { namespace, name, patch })
+
+        let patch = json!({"count": entry.count, "lastTimestamp": Time(pending.timestamp)});
+        Some(EventWrite::UpdateCount { namespace, name, patch })
     }
 
-    fn event(&self, said: Said, namespace: String, name: String) -> Event {
+    fn build_event(&self, pending: PendingEvent, namespace: String, name: String) -> Event {
         Event {
             metadata: ObjectMeta {
                 name: Some(name),
                 namespace: Some(namespace),
                 ..Default::default()
             },
-            involved_object: said.about,
-            reason: Some(said.reason),
-            message: Some(said.message),
+            involved_object: pending.involved_object,
+            reason: Some(pending.reason),
+            message: Some(pending.message),
             source: Some(EventSource {
-                component: Some(said.component.to_string()),
+                component: Some(pending.component.to_string()),
                 host: (!self.host.is_empty()).then(|| self.host.clone()),
             }),
-            first_timestamp: Some(Time(said.at)),
-            last_timestamp: Some(Time(said.at)),
+            first_timestamp: Some(Time(pending.timestamp)),
+            last_timestamp: Some(Time(pending.timestamp)),
             count: Some(1),
-            type_: Some(said.severity.to_owned()),
-            reporting_component: Some(said.component.to_string()),
+            type_: Some(pending.event_type.to_owned()),
+            reporting_component: Some(pending.component.to_string()),
             reporting_instance: Some(self.host.clone()),
             ..Default::default()
         }
     }
 
-    fn forget(&mut self, write: &Write) {
-        if let Write::Raise { name, .. } = write {
-            self.entries.all.retain(|_, (_, entry)| entry.name != *name);
+    fn forget(&mut self, write: &EventWrite) {
+        if let EventWrite::UpdateCount { name, .. } = write {
+            self.entries.items.retain(|_, (_, entry)| entry.name != *name);
         }
     }
 
-    fn allowed(&mut self, about: &ObjectReference, now: Duration) -> bool {
-        let full = Bucket { tokens: BURST_EVENTS, filled: now };
-        let bucket = self.buckets.of((&about.kind, &about.namespace, &about.name), full);
-        let gained = now.saturating_sub(bucket.filled).as_secs_f64() / REFILL.as_secs_f64();
+    /// Takes a token from the object's bucket. Returns `false` if the bucket is empty.
+    fn try_acquire_token(&mut self, involved_object: &ObjectReference, now: Duration) -> bool {
+        let full = TokenBucket { tokens: BURST_EVENTS, last_refill: now };
+        let bucket = self.buckets.get_or_insert(
+            (&involved_object.kind, &involved_object.namespace, &involved_object.name),
+            full,
+        );
+
+        let gained =
+            now.saturating_sub(bucket.last_refill).as_secs_f64() / REFILL_INTERVAL.as_secs_f64();
         bucket.tokens = (bucket.tokens + gained).min(BURST_EVENTS);
-        bucket.filled = now;
+        bucket.last_refill = now;
+
         let allowed = bucket.tokens >= 1.0;
         if allowed {
             bucket.tokens -= 1.0;
         }
+
         allowed
     }
 }
@@ -287,67 +354,93 @@ fn truncate(message: &mut String) {
 mod tests {
     use super::*;
 
-    fn said(message: &str) -> Said {
-        let about = ObjectReference {
+    fn pending_event(message: &str) -> PendingEvent {
+        let involved_object = ObjectReference {
             kind: Some("Pod".into()),
             name: Some("web".into()),
             namespace: Some("d".into()),
             ..Default::default()
         };
-        let (reason, at) = ("Pulled".to_owned(), Timestamp::UNIX_EPOCH);
+
+        let reason = "Pulled".to_owned();
+        let timestamp = Timestamp::UNIX_EPOCH;
         let component = "kubelet".into();
-        Said { component, about, severity: "Normal", reason, message: message.to_owned(), at }
+
+        PendingEvent {
+            component,
+            involved_object,
+            event_type: "Normal",
+            reason,
+            message: message.to_owned(),
+            timestamp,
+        }
     }
 
     #[test]
-    fn the_same_event_again_raises_the_count() {
-        let mut book = Book::new("n1");
-        let Some(Write::Create(first)) = book.enter(said("a"), Duration::ZERO) else {
-            panic!("the first is made")
+    fn repeated_event_increments_count() {
+        let mut correlator = EventCorrelator::new("n1");
+        let Some(EventWrite::Create(first)) =
+            correlator.correlate(pending_event("a"), Duration::ZERO)
+        else {
+            panic!("the first event should be created")
         };
-        let mut again = said("a");
-        again.about.resource_version = Some("2".into());
-        let Some(Write::Raise { name, patch, .. }) = book.enter(again, Duration::ZERO) else {
-            panic!("the second is counted")
+
+        let mut repeat = pending_event("a");
+        repeat.involved_object.resource_version = Some("2".into());
+
+        let Some(EventWrite::UpdateCount { name, patch, .. }) =
+            correlator.correlate(repeat, Duration::ZERO)
+        else {
+            panic!("the second event should increment the count")
         };
+
         assert_eq!((Some(&name), &patch["count"]), (first.metadata.name.as_ref(), &json!(2)));
-        assert!(matches!(book.enter(said("b"), Duration::ZERO), Some(Write::Create(_))));
+        assert!(matches!(
+            correlator.correlate(pending_event("b"), Duration::ZERO),
+            Some(EventWrite::Create(_))
+        ));
     }
 
     #[test]
-    fn of_many_counts_at_once_the_last_is_written() {
-        let mut book = Book::new("n1");
-        let writes = book.enter_all(["a", "b", "a", "a"].map(said).into_iter(), Duration::ZERO);
-        let [Write::Create(_), Write::Create(_), Write::Raise { patch, .. }] = &writes[..] else {
+    fn batch_writes_only_final_count() {
+        let mut correlator = EventCorrelator::new("n1");
+        let writes = correlator
+            .correlate_batch(["a", "b", "a", "a"].map(pending_event).into_iter(), Duration::ZERO);
+        let [EventWrite::Create(_), EventWrite::Create(_), EventWrite::UpdateCount { patch, .. }] =
+            &writes[..]
+        else {
             panic!("{writes:?}")
         };
+
         assert_eq!(patch["count"], 3);
     }
 
     #[test]
-    fn one_object_may_not_flood() {
-        let mut book = Book::new("n1");
-        let entered =
-            (0..40).filter(|i| book.enter(said(&i.to_string()), Duration::ZERO).is_some());
-        assert_eq!(entered.count(), 25);
-        assert!(book.enter(said("later"), REFILL).is_some());
+    fn events_are_rate_limited_per_object() {
+        let mut correlator = EventCorrelator::new("n1");
+        let accepted = (0..40).filter(|i| {
+            correlator.correlate(pending_event(&i.to_string()), Duration::ZERO).is_some()
+        });
+        assert_eq!(accepted.count(), 25);
+        assert!(correlator.correlate(pending_event("later"), REFILL_INTERVAL).is_some());
     }
 
     #[test]
-    fn long_texts_are_cut_at_a_character() {
+    fn long_message_is_truncated_at_char_boundary() {
         let mut text = "ä".repeat(600);
         truncate(&mut text);
         assert!(text.len() <= MESSAGE_BYTES_MAX && text.ends_with("ä..."));
     }
 
     #[test]
-    fn of_very_many_objects_only_the_latest_are_remembered() {
-        let mut lately = Lately::new();
-        for object in 1..=3 * REMEMBERED_MAX {
-            *lately.of(0_usize, 0) += 1;
-            lately.of(object, 0);
+    fn lru_cache_keeps_recently_used_entries() {
+        let mut cache = LruCache::new();
+        for object in 1..=3 * MAX_CACHE_ENTRIES {
+            *cache.get_or_insert(0_usize, 0) += 1;
+            cache.get_or_insert(object, 0);
         }
-        assert!(lately.all.len() <= REMEMBERED_MAX);
-        assert_eq!(*lately.of(0_usize, 0), 3 * REMEMBERED_MAX);
+
+        assert!(cache.items.len() <= MAX_CACHE_ENTRIES);
+        assert_eq!(*cache.get_or_insert(0_usize, 0), 3 * MAX_CACHE_ENTRIES);
     }
 }

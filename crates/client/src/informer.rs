@@ -1,4 +1,13 @@
-//! What the API server has, kept here: one watch per kind, objects parsed once, found by indexes.
+//! Shared informers: a local, indexed cache of API objects, fed by one watch per kind.
+//!
+//! Build a `Cache` with `Cache::builder`, adding an `InformerSpec` for each kind, and call
+//! `wait_for_sync` before reading. Use `changes` or `on_change` to react to updates.
+//!
+//! A broken watch resumes from the last revision seen. If that revision has expired (410 Gone), the
+//! informer relists and reports missing objects as deleted. Reads never wait for the server.
+//! Reading a kind that was not registered is a programming error and panics.
+//!
+//! Upstream: `SharedInformer` and `Reflector` in `k8s.io/client-go/tools/cache`.
 //!
 //! ```ignore
 //! let cache = Cache::builder(client)
@@ -11,10 +20,6 @@
 //! let mut changes = cache.changes();                 // tokio watch: something changed
 //! cache.on_change::<Pod>(|change| …);                // or: told of each change, synchronously
 //! ```
-//!
-//! A broken watch resumes after the last revision seen; a revision the server no longer has (410)
-//! makes it start over, and what has gone meanwhile is reported as deleted. Reads never wait.
-//! Asking for a kind that was not selected is a mistake of ours and panics.
 
 pub(crate) mod store;
 
@@ -32,563 +37,603 @@ use wire::apiserver as pb;
 use wire::apiserver::watch_event::Type;
 
 use crate::client::{Client, Error, Key, Kind, Object, Scope};
-use store::{Applied, IndexBy, Kept, Store};
+use store::{CachedObject, IndexFn, Store, StoreChange};
 
-const RETRY_FIRST: Duration = Duration::from_millis(50);
-const RETRY_MOST: Duration = Duration::from_secs(10);
-/// An object of a [`Select::many`] that nobody asks for stays parsed for this long, or up to twice.
-const COOL_AFTER: Duration = Duration::from_secs(5);
+const INITIAL_WATCH_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_WATCH_BACKOFF: Duration = Duration::from_secs(10);
 
-/// Which objects of a kind a cache keeps, and how they are found.
-pub struct Select<T> {
+/// In a `InformerSpec::compact` informer, an unused object stays parsed for between one and two of
+/// these intervals.
+const EVICT_PARSED_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Configures the informer for one kind: its selectors, projection and indexes.
+pub struct InformerSpec<T> {
     scope: Scope,
-    indexes: Vec<(&'static str, IndexBy)>,
+    indexes: Vec<(&'static str, IndexFn)>,
     trim: fn(&mut T),
-    many: bool,
+    compact: bool,
 }
 
-impl<T: Object> Select<T> {
-    /// All objects of the kind.
+impl<T: Object> InformerSpec<T> {
+    /// Caches all objects of the kind.
     #[must_use]
     pub fn all() -> Self {
-        Self { scope: Scope::default(), indexes: Vec::new(), trim: |_| {}, many: false }
+        Self { scope: Scope::default(), indexes: Vec::new(), trim: |_| {}, compact: false }
     }
 
-    /// The same where there may be very many, most of them left alone: these are kept as text, and parsed again when asked for.
+    /// Caches all objects of a kind that is numerous and rarely read. Idle objects are kept as JSON
+    /// and parsed again on demand.
     #[must_use]
-    pub fn many() -> Self {
-        Self { many: true, ..Self::all() }
+    pub fn compact() -> Self {
+        Self { compact: true, ..Self::all() }
     }
 
-    /// Only those of one namespace.
+    /// Restricts the informer to one namespace.
     #[must_use]
     pub fn namespace(mut self, namespace: &str) -> Self {
         namespace.clone_into(&mut self.scope.namespace);
         self
     }
 
-    /// Only those that a label selector picks.
+    /// Restricts the informer with a label selector.
     #[must_use]
     pub fn labels(mut self, selector: &str) -> Self {
         selector.clone_into(&mut self.scope.labels);
         self
     }
 
-    /// Only those that a field selector picks.
+    /// Restricts the informer with a field selector.
     #[must_use]
     pub fn fields(mut self, selector: &str) -> Self {
         selector.clone_into(&mut self.scope.fields);
         self
     }
 
-    /// Only these dotted paths of each object.
+    /// Asks the server to send only these dotted field paths of each object.
     #[must_use]
     pub fn project(mut self, paths: &[&str]) -> Self {
         self.scope.projection = paths.iter().map(ToString::to_string).collect();
         self
     }
 
-    /// What `trim` takes out of an object is not kept: where a projection does not reach, as into lists.
+    /// Applies `trim` to each object before caching it. Use this to drop data that a projection
+    /// cannot address, such as fields inside lists.
     #[must_use]
     pub fn trim(mut self, trim: fn(&mut T)) -> Self {
         self.trim = trim;
         self
     }
 
-    /// Objects are found under each value that `by` gives.
+    /// Adds an index. An object is indexed under each value that `index_fn` returns.
     #[must_use]
-    pub fn index(mut self, name: &'static str, by: fn(&T) -> Vec<String>) -> Self {
-        let by = move |object: &dyn Kept| (object as &dyn Any).downcast_ref().map(by);
-        self.indexes.push((name, Box::new(move |object| by(object).unwrap_or_default())));
+    pub fn index(mut self, name: &'static str, index_fn: fn(&T) -> Vec<String>) -> Self {
+        let index_fn =
+            move |object: &dyn CachedObject| (object as &dyn Any).downcast_ref().map(index_fn);
+        self.indexes.push((name, Box::new(move |object| index_fn(object).unwrap_or_default())));
         self
     }
 
-    pub(crate) fn store(self) -> Store {
+    pub(crate) fn into_store(self) -> Store {
         let read = move |json: &[u8], revision: i64| {
-            let mut object = T::read(json).or_else(|_| T::read(&mended(json)?))?;
+            let mut object =
+                T::read(json).or_else(|_| T::read(&drop_conditions_without_time(json)?))?;
             object.metadata_mut().resource_version = Some(revision.to_string());
             (self.trim)(&mut object);
-            Ok(Arc::new(object) as Arc<dyn Kept>)
+            Ok(Arc::new(object) as Arc<dyn CachedObject>)
         };
         Store::new(self.indexes, Box::new(read))
     }
 
-    fn slot(mut self) -> Slot {
-        Slot {
+    fn into_informer(mut self) -> Informer {
+        Informer {
             name: T::KIND,
             kind: Kind::of::<T>(),
             scope: std::mem::take(&mut self.scope),
-            many: self.many,
-            store: RwLock::new(self.store()),
-            listeners: RwLock::default(),
-            begun: RwLock::default(),
+            compact: self.compact,
+            store: RwLock::new(self.into_store()),
+            handlers: RwLock::default(),
+            watch_start_handlers: RwLock::default(),
         }
     }
 }
 
-/// The API takes conditions of a Service that have no time; their type does not.
-fn mended(json: &[u8]) -> serde_json::Result<Vec<u8>> {
+/// Removes conditions without a `lastTransitionTime`. The API accepts them on a Service, but the
+/// Rust type requires the field.
+fn drop_conditions_without_time(json: &[u8]) -> serde_json::Result<Vec<u8>> {
     let mut object: serde_json::Value = serde_json::from_slice(json)?;
-    if let Some(all) = object.pointer_mut("/status/conditions").and_then(|all| all.as_array_mut()) {
-        all.retain(|condition| condition["lastTransitionTime"].is_string());
+    if let Some(conditions) =
+        object.pointer_mut("/status/conditions").and_then(|conditions| conditions.as_array_mut())
+    {
+        conditions.retain(|condition| condition["lastTransitionTime"].is_string());
     }
+
     serde_json::to_vec(&object)
 }
 
-/// An object as the type that it was selected as.
-fn typed<T: Object>(object: Arc<dyn Kept>) -> Arc<T> {
+/// Downcasts a cached object to the type it was registered with.
+fn downcast_object<T: Object>(object: Arc<dyn CachedObject>) -> Arc<T> {
     let any: Arc<dyn Any + Send + Sync> = object;
     any.downcast().unwrap_or_else(|_| panic!("{} is cached as another type", T::KIND))
 }
 
-/// Index function: the uid of the owner that controls an object. Other owners only keep it from the garbage collector.
+/// Index function: the UID of the controller owner. Other owners matter only to the garbage
+/// collector.
 pub fn owner_uids<T: Object>(object: &T) -> Vec<String> {
     let owners = object.metadata().owner_references.iter().flatten();
     owners.filter(|owner| owner.controller == Some(true)).map(|owner| owner.uid.clone()).collect()
 }
 
-/// Index function: namespace and name, with a slash between, of the Service whose endpoints a slice has.
+/// Index function: `namespace/name` of the Service that an EndpointSlice belongs to.
 #[must_use]
-pub fn service_of(slice: &EndpointSlice) -> Vec<String> {
+pub fn service_key_index(slice: &EndpointSlice) -> Vec<String> {
     let labels = slice.metadata.labels.as_ref();
     let name = labels.and_then(|labels| labels.get("kubernetes.io/service-name"));
     let namespace = slice.metadata.namespace.as_deref().unwrap_or_default();
     name.map(|name| format!("{namespace}/{name}")).into_iter().collect()
 }
 
-/// Index function: the namespace.
-pub fn namespace_of<T: Object>(object: &T) -> Vec<String> {
+/// Index function: the namespace of the object.
+pub fn namespace_index<T: Object>(object: &T) -> Vec<String> {
     object.metadata().namespace.iter().cloned().collect()
 }
 
-/// A change to one object. Both sides are there for a modification.
-pub struct Changed<'a> {
+/// An add, update or delete of one cached object. An update has both `old` and `new`.
+pub struct Delta<'a> {
     /// The kind's name, such as `Pod`.
     pub kind: &'static str,
-    /// Which object.
+    /// The namespace and name of the object.
     pub key: &'a Key,
-    /// Metadata before.
+    /// The metadata before the change. `None` for an add.
     pub old: Option<&'a ObjectMeta>,
-    /// Metadata after.
+    /// The metadata after the change. `None` for a delete.
     pub new: Option<&'a ObjectMeta>,
-    objects: &'a Applied,
+    objects: &'a StoreChange,
 }
 
-impl Changed<'_> {
-    /// The object before, when it is a `T`.
+impl Delta<'_> {
+    /// Returns the object before the change, if there is one and it is a `T`.
     #[must_use]
     pub fn old_as<T: Object>(&self) -> Option<&T> {
         (self.objects.old.as_deref()? as &dyn Any).downcast_ref()
     }
 
-    /// The object after, when it is a `T`.
+    /// Returns the object after the change, if there is one and it is a `T`.
     #[must_use]
     pub fn new_as<T: Object>(&self) -> Option<&T> {
         (self.objects.new.as_deref()? as &dyn Any).downcast_ref()
     }
 
-    /// The object after as the cache holds it, when it is a `T`.
+    /// Like `new_as`, but returns the `Arc` that the cache holds.
     #[must_use]
     pub fn new_shared<T: Object>(&self) -> Option<Arc<T>> {
-        self.new_as::<T>().and(self.objects.new.clone()).map(typed)
+        self.new_as::<T>().and(self.objects.new.clone()).map(downcast_object)
     }
 
-    /// The newest there is of the object, when it is a `T`.
+    /// Returns the new object, or the old one for a delete, if it is a `T`.
     #[must_use]
-    pub fn any_as<T: Object>(&self) -> Option<&T> {
+    pub fn latest_as<T: Object>(&self) -> Option<&T> {
         self.new_as().or_else(|| self.old_as())
     }
 }
 
-/// What a plan's action left behind that the cache has not seen yet.
+/// A write that the cache is expected to observe. Similar to upstream's `ControllerExpectations`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Expect {
-    /// The kind written.
+pub struct Expectation {
+    /// The kind of the written object.
     pub kind: Kind,
-    /// The object written.
+    /// The namespace and name of the written object.
     pub key: Key,
-    /// The uid it has, where known.
+    /// The UID of the object, or empty if unknown.
     pub uid: String,
-    /// The revision the write made.
+    /// The revision of the write.
     pub revision: i64,
-    /// It was deleted: wait until it is gone or marked for deletion.
+    /// The write was a delete, so the object must be absent or have a deletion timestamp.
     pub deleted: bool,
 }
 
-type Listener = Box<dyn Fn(&Changed<'_>) + Send + Sync>;
-type Begun = Box<dyn Fn() + Send + Sync>;
+type EventHandler = Box<dyn Fn(&Delta<'_>) + Send + Sync>;
+type WatchStartHandler = Box<dyn Fn() + Send + Sync>;
 
-/// The cached objects of one kind.
-struct Slot {
+/// The watch, store and event handlers of one kind.
+struct Informer {
     name: &'static str,
     kind: Kind,
     scope: Scope,
-    many: bool,
+    compact: bool,
     store: RwLock<Store>,
-    listeners: RwLock<Vec<Listener>>,
-    begun: RwLock<Vec<Begun>>,
+    handlers: RwLock<Vec<EventHandler>>,
+    watch_start_handlers: RwLock<Vec<WatchStartHandler>>,
 }
 
 #[derive(Default)]
-struct Shared {
-    /// Counts how often a kind was read as a whole.
+struct Notifiers {
+    /// Incremented when an informer completes a list.
     listed: watch::Sender<u64>,
-    /// Counts changes of objects.
+    /// Incremented when an object changes.
     changes: watch::Sender<u64>,
-    /// Counts every event, bookmarks too.
+    /// Incremented on every watch event, including bookmarks.
     progress: watch::Sender<u64>,
 }
 
-/// Cached objects of several kinds. Clones share them.
+/// A set of informers, one per kind. Clones share the same state.
 #[derive(Clone)]
 pub struct Cache {
-    slots: Arc<BTreeMap<&'static str, Arc<Slot>>>,
-    shared: Arc<Shared>,
+    informers: Arc<BTreeMap<&'static str, Arc<Informer>>>,
+    notifiers: Arc<Notifiers>,
 }
 
 impl std::fmt::Debug for Cache {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_list().entries(self.slots.keys()).finish()
+        f.debug_list().entries(self.informers.keys()).finish()
     }
 }
 
-/// Collects the kinds of a cache.
+/// Collects the informers of a `Cache`.
 pub struct CacheBuilder {
     client: Client,
-    slots: BTreeMap<&'static str, Arc<Slot>>,
+    informers: BTreeMap<&'static str, Arc<Informer>>,
 }
 
 impl CacheBuilder {
-    /// Adds a kind, in place of what was selected of it before.
+    /// Adds an informer, replacing any earlier one for the same kind.
     #[must_use]
-    pub fn kind<T: Object>(mut self, select: Select<T>) -> Self {
-        self.slots.insert(T::KIND, Arc::new(select.slot()));
+    pub fn kind<T: Object>(mut self, spec: InformerSpec<T>) -> Self {
+        self.informers.insert(T::KIND, Arc::new(spec.into_informer()));
         self
     }
 
-    /// Starts the watches as parts of the daemon. A listener registered afterwards may miss the
-    /// first events: look at what is there once it is registered, as [`crate::controller`] does.
+    /// Starts the watches as supervised tasks.
+    ///
+    /// A handler registered afterwards may miss the first events, so list the cache after
+    /// registering it, as `crate::controller` does.
     #[must_use]
     pub fn start(self, ctx: &Context) -> Cache {
-        let (client, cache) = (self.client.clone(), self.fixed());
-        for slot in cache.slots.values() {
-            slot.clone().start(client.clone(), cache.shared.clone(), ctx);
+        let client = self.client.clone();
+        let cache = self.build_without_watches();
+        for informer in cache.informers.values() {
+            informer.clone().start(client.clone(), cache.notifiers.clone(), ctx);
         }
+
         cache
     }
 
-    /// Without watches: for simulations, which tell it by [`Cache::hear`].
+    /// Builds the cache without starting watches. Simulations feed it with `Cache::apply_event`.
     #[must_use]
-    pub fn fixed(self) -> Cache {
-        Cache { slots: Arc::new(self.slots), ..Cache::fixed() }
+    pub fn build_without_watches(self) -> Cache {
+        Cache { informers: Arc::new(self.informers), ..Cache::fake() }
     }
 }
 
 impl Cache {
-    /// A cache to be filled through `client`.
+    /// Returns a builder for a cache that watches through `client`.
     #[must_use]
     pub fn builder(client: Client) -> CacheBuilder {
-        CacheBuilder { client, slots: BTreeMap::new() }
+        CacheBuilder { client, informers: BTreeMap::new() }
     }
 
-    /// A cache without watches that holds `objects` of one kind: for tests of `observe`
-    /// functions. Add more kinds with [`Cache::with`].
+    /// Creates an empty cache without watches, for testing `observe` functions. Add kinds with
+    /// `Cache::with_objects`.
     #[must_use]
-    pub fn fixed() -> Self {
-        Self { slots: Arc::default(), shared: Arc::default() }
+    pub fn fake() -> Self {
+        Self { informers: Arc::default(), notifiers: Arc::default() }
     }
 
-    /// Adds a kind with these objects to a [`Cache::fixed`].
+    /// Adds a kind and its objects to a `Cache::fake`.
     #[must_use]
-    pub fn with<T: Object>(self, select: Select<T>, objects: Vec<T>) -> Self {
-        let trim = select.trim;
-        let mut slot = select.slot();
-        let store = slot.store.get_mut();
-        store.begin(true);
+    pub fn with_objects<T: Object>(self, spec: InformerSpec<T>, objects: Vec<T>) -> Self {
+        let trim = spec.trim;
+        let mut informer = spec.into_informer();
+        let store = informer.store.get_mut();
+        store.begin_watch(true);
+
         for mut object in objects {
             trim(&mut object);
             store.put(Arc::new(object), None, 0);
         }
+
         store.end_relist(0);
-        let mut slots = (*self.slots).clone();
-        slots.insert(T::KIND, Arc::new(slot));
-        Self { slots: Arc::new(slots), shared: self.shared }
+        let mut informers = (*self.informers).clone();
+        informers.insert(T::KIND, Arc::new(informer));
+        Self { informers: Arc::new(informers), notifiers: self.notifiers }
     }
 
-    /// Takes an event as if the watch of the kind of this name had brought it.
-    pub fn hear(&self, kind: &str, event: pb::WatchEvent) {
-        self.slot(kind).apply(event, &self.shared);
+    /// Applies `event` as if it had arrived on the watch of `kind`.
+    pub fn apply_event(&self, kind: &str, event: pb::WatchEvent) {
+        self.informer(kind).apply(event, &self.notifiers);
     }
 
-    /// One object.
+    /// Returns the object with this namespace and name.
     #[must_use]
     pub fn get<T: Object>(&self, namespace: &str, name: &str) -> Option<Arc<T>> {
-        self.at(&Key::new(namespace, name))
+        self.get_by_key(&Key::new(namespace, name))
     }
 
-    /// One object by its key.
+    /// Returns the object with this key.
     #[must_use]
-    pub fn at<T: Object>(&self, key: &Key) -> Option<Arc<T>> {
-        self.slot(T::KIND).store.read().get(key).map(typed)
+    pub fn get_by_key<T: Object>(&self, key: &Key) -> Option<Arc<T>> {
+        self.informer(T::KIND).store.read().get(key).map(downcast_object)
     }
 
-    /// All objects of a kind, in key order.
+    /// Returns all objects of a kind, in key order.
     #[must_use]
     pub fn list<T: Object>(&self) -> Vec<Arc<T>> {
-        self.slot(T::KIND).store.read().all().into_iter().map(typed).collect()
+        self.informer(T::KIND).store.read().all().into_iter().map(downcast_object).collect()
     }
 
-    /// How many objects of a kind there are.
+    /// Returns the number of cached objects of a kind.
     #[must_use]
     pub fn count<T: Object>(&self) -> usize {
-        self.slot(T::KIND).store.read().len()
+        self.informer(T::KIND).store.read().len()
     }
 
-    /// The objects found under `value` in an index, in key order.
+    /// Returns the objects indexed under `value`, in key order.
     ///
     /// # Panics
-    /// When the kind was selected without this index.
+    /// If the informer has no such index.
     #[must_use]
-    pub fn find<T: Object>(&self, index: &str, value: &str) -> Vec<Arc<T>> {
-        let found = self.slot(T::KIND).store.read().find(index, value);
-        let found =
-            found.unwrap_or_else(|| panic!("{} has no index {index:?} in this cache", T::KIND));
-        found.into_iter().map(typed).collect()
+    pub fn by_index<T: Object>(&self, index: &str, value: &str) -> Vec<Arc<T>> {
+        let objects = self.informer(T::KIND).store.read().find(index, value);
+        let objects =
+            objects.unwrap_or_else(|| panic!("{} has no index {index:?} in this cache", T::KIND));
+        objects.into_iter().map(downcast_object).collect()
     }
 
-    /// How many there are under `value` in an index, without a look at them.
+    /// Returns the number of objects indexed under `value`, without parsing them.
     ///
     /// # Panics
-    /// When the kind was selected without this index.
+    /// If the informer has no such index.
     #[must_use]
-    pub fn count_at<T: Object>(&self, index: &str, value: &str) -> usize {
-        let count = self.slot(T::KIND).store.read().count(index, value);
+    pub fn count_by_index<T: Object>(&self, index: &str, value: &str) -> usize {
+        let count = self.informer(T::KIND).store.read().count(index, value);
         count.unwrap_or_else(|| panic!("{} has no index {index:?} in this cache", T::KIND))
     }
 
-    /// The values of an index under which there are objects, in order.
+    /// Returns the values that have at least one object in an index, sorted.
     ///
     /// # Panics
-    /// When the kind was selected without this index.
+    /// If the informer has no such index.
     #[must_use]
-    pub fn values<T: Object>(&self, index: &str) -> Vec<String> {
-        let values = self.slot(T::KIND).store.read().values(index);
+    pub fn index_values<T: Object>(&self, index: &str) -> Vec<String> {
+        let values = self.informer(T::KIND).store.read().values(index);
         values.unwrap_or_else(|| panic!("{} has no index {index:?} in this cache", T::KIND))
     }
 
-    /// The revision up to which a kind has been seen.
+    /// Returns the last revision that the informer for `T` has observed.
     #[must_use]
     pub fn revision<T: Object>(&self) -> i64 {
-        self.slot(T::KIND).store.read().revision()
+        self.informer(T::KIND).store.read().revision()
     }
 
-    /// Whether a kind of this name is in the cache.
+    /// Returns whether the cache has an informer for `kind`.
     #[must_use]
-    pub fn has(&self, kind: &str) -> bool {
-        self.slots.contains_key(kind)
+    pub fn has_kind(&self, kind: &str) -> bool {
+        self.informers.contains_key(kind)
     }
 
-    /// The keys of all objects of the kind of this name.
+    /// Returns the keys of all cached objects of `kind`.
     #[must_use]
     pub fn keys(&self, kind: &str) -> Vec<Key> {
-        self.slot(kind).store.read().keys()
+        self.informer(kind).store.read().keys()
     }
 
-    /// Whether every kind has been read once.
+    /// Returns whether every informer has completed its initial list.
     #[must_use]
     pub fn is_synced(&self) -> bool {
-        self.slots.values().all(|slot| slot.store.read().synced())
+        self.informers.values().all(|informer| informer.store.read().has_synced())
     }
 
-    /// Waits until every kind has been read once.
-    pub async fn synced(&self) {
-        until(&self.shared.listed, || self.is_synced()).await;
+    /// Waits until every informer has completed its initial list.
+    pub async fn wait_for_sync(&self) {
+        wait_until(&self.notifiers.listed, || self.is_synced()).await;
     }
 
-    /// Waits until the cache has seen all of `expected`. Kinds that are not here are passed over.
-    pub async fn reached(&self, expected: &[Expect]) {
-        // The last one first: with it most others have come.
-        for expect in expected.iter().rev() {
-            if let Some(slot) = self.slots.values().find(|slot| slot.kind == expect.kind) {
-                until(&self.shared.progress, || slot.reached(expect)).await;
+    /// Waits until the cache has observed all `expected` writes. Kinds without an informer are
+    /// skipped.
+    pub async fn wait_for_expectations(&self, expected: &[Expectation]) {
+        // Start with the last write: once it has arrived, most others have too.
+        for expectation in expected.iter().rev() {
+            if let Some(informer) =
+                self.informers.values().find(|informer| informer.kind == expectation.kind)
+            {
+                wait_until(&self.notifiers.progress, || informer.has_observed(expectation)).await;
             }
         }
     }
 
-    /// Waits until the kinds of these names show everything that was written before this call. Where only some objects of a
-    /// kind are selected that may take until the watch's next bookmark.
+    /// Waits until the informers for `kinds` reflect every write made before this call. A filtered
+    /// informer may have to wait for its next bookmark.
     ///
     /// # Errors
-    /// When the server does not say how far it is.
+    /// If the server's latest revisions cannot be fetched.
     pub async fn catch_up(&self, client: &Client, kinds: &[&str]) -> Result<(), Error> {
-        let served = client.last_changes().await?;
-        for slot in kinds.iter().map(|kind| self.slot(kind)) {
-            let resource = slot.kind.key("", "").and_then(|key| key.resource);
-            let changed =
-                served.iter().find(|it| it.resource == resource).map_or(0, |it| it.changed);
-            until(&self.shared.progress, || slot.store.read().revision() >= changed).await;
+        let last_changes = client.last_changes().await?;
+        for informer in kinds.iter().map(|kind| self.informer(kind)) {
+            let resource = informer.kind.key("", "").and_then(|key| key.resource);
+            let changed = last_changes
+                .iter()
+                .find(|entry| entry.resource == resource)
+                .map_or(0, |entry| entry.changed);
+
+            wait_until(&self.notifiers.progress, || informer.store.read().revision() >= changed)
+                .await;
         }
+
         Ok(())
     }
 
-    /// Told (as a counter) whenever objects have changed. Look at the cache, not at the number.
+    /// Returns a receiver that is notified whenever an object changes. The counter value has no
+    /// meaning.
     #[must_use]
     pub fn changes(&self) -> watch::Receiver<u64> {
-        self.shared.changes.subscribe()
+        self.notifiers.changes.subscribe()
     }
 
-    /// Calls `listener` for each change of a kind, from the task that watches; it must not block.
-    pub fn on_change<T: Object>(&self, listener: impl Fn(&Changed<'_>) + Send + Sync + 'static) {
-        self.slot(T::KIND).listeners.write().push(Box::new(listener));
+    /// Registers an event handler for a kind. It runs on the watch task and must not block.
+    pub fn on_change<T: Object>(&self, handler: impl Fn(&Delta<'_>) + Send + Sync + 'static) {
+        self.informer(T::KIND).handlers.write().push(Box::new(handler));
     }
 
-    /// As [`Cache::on_change`], for the kind of this name.
-    pub fn on_change_of(
+    /// Like `on_change`, but takes the kind by name.
+    pub fn on_change_by_kind(
         &self,
         kind: &str,
-        listener: impl Fn(&Changed<'_>) + Send + Sync + 'static,
+        handler: impl Fn(&Delta<'_>) + Send + Sync + 'static,
     ) {
-        self.slot(kind).listeners.write().push(Box::new(listener));
+        self.informer(kind).handlers.write().push(Box::new(handler));
     }
 
-    /// Calls `listener` each time that the watch of a kind begins, also after it broke off: until then nothing was heard.
-    pub fn on_begin<T: Object>(&self, listener: impl Fn() + Send + Sync + 'static) {
-        self.slot(T::KIND).begun.write().push(Box::new(listener));
+    /// Calls `handler` whenever the watch of a kind starts or restarts. No events were delivered
+    /// while it was down.
+    pub fn on_watch_start<T: Object>(&self, handler: impl Fn() + Send + Sync + 'static) {
+        self.informer(T::KIND).watch_start_handlers.write().push(Box::new(handler));
     }
 
-    fn slot(&self, kind: &str) -> &Arc<Slot> {
-        self.slots.get(kind).unwrap_or_else(|| panic!("kind {kind} is not in this cache"))
+    fn informer(&self, kind: &str) -> &Arc<Informer> {
+        self.informers.get(kind).unwrap_or_else(|| panic!("kind {kind} is not in this cache"))
     }
 }
 
-/// Waits until it is `done`, which is asked whenever `counter` changes.
-async fn until(counter: &watch::Sender<u64>, done: impl Fn() -> bool) {
+/// Waits until `done` returns true, checking it whenever `counter` changes.
+async fn wait_until(counter: &watch::Sender<u64>, done: impl Fn() -> bool) {
     let mut counter = counter.subscribe();
     while !done() && counter.changed().await.is_ok() {}
 }
 
-impl Slot {
-    fn reached(&self, expect: &Expect) -> bool {
+impl Informer {
+    fn has_observed(&self, expectation: &Expectation) -> bool {
         let store = self.store.read();
-        if store.revision() < expect.revision {
+        if store.revision() < expectation.revision {
             return false;
         }
-        !expect.deleted
-            || store.get(&expect.key).is_none_or(|object| {
+
+        !expectation.deleted
+            || store.get(&expectation.key).is_none_or(|object| {
                 let meta = object.meta();
                 meta.deletion_timestamp.is_some()
-                    || (!expect.uid.is_empty() && meta.uid.as_ref() != Some(&expect.uid))
+                    || (!expectation.uid.is_empty() && meta.uid.as_ref() != Some(&expectation.uid))
             })
     }
 
-    fn start(self: Arc<Self>, client: Client, shared: Arc<Shared>, ctx: &Context) {
+    fn start(self: Arc<Self>, client: Client, notifiers: Arc<Notifiers>, ctx: &Context) {
         let shutdown = ctx.shutdown.clone();
-        ctx.tasks.part(self.name, async move {
+        ctx.tasks.spawn_critical(self.name, async move {
             tokio::select! {
                 () = shutdown.cancelled() => {}
-                () = self.follow(&client, &shared) => {}
-                () = self.cool(), if self.many => {}
+                () = self.run_reflector(&client, &notifiers) => {}
+                () = self.evict_parsed_loop(), if self.compact => {}
             }
-            // Listeners hold clones of the cache that holds us.
-            self.listeners.write().clear();
-            self.begun.write().clear();
+
+            // Handlers hold clones of the cache, so drop them to break the reference cycle.
+            self.handlers.write().clear();
+            self.watch_start_handlers.write().clear();
             Ok(())
         });
     }
 
-    async fn cool(&self) {
+    /// Periodically drops the parsed form of idle objects.
+    async fn evict_parsed_loop(&self) {
         loop {
-            tokio::time::sleep(COOL_AFTER).await;
-            self.store.write().cool();
+            tokio::time::sleep(EVICT_PARSED_INTERVAL).await;
+            self.store.write().evict_parsed();
         }
     }
 
-    /// Watches for ever: resumes where it broke off, starts over when it cannot.
-    async fn follow(&self, client: &Client, shared: &Shared) {
-        let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MOST);
+    /// Watches forever. Resumes from the last revision, and relists if it has expired.
+    async fn run_reflector(&self, client: &Client, notifiers: &Notifiers) {
+        let mut backoff = Backoff::new(INITIAL_WATCH_BACKOFF, MAX_WATCH_BACKOFF);
         loop {
-            let from = Some(self.store.read()).filter(|s| s.synced()).map_or(0, |s| s.revision());
-            let end = self.watch(client, shared, from, &mut backoff).await;
+            let from =
+                Some(self.store.read()).filter(|s| s.has_synced()).map_or(0, |s| s.revision());
+            let result = self.watch(client, notifiers, from, &mut backoff).await;
             let wait = backoff.delay();
-            match end {
+
+            match result {
                 Err(error) if error.is_expired() => {
-                    tracing::info!(kind = self.name, from, "watch expired, starting over");
-                    let end = self.watch(client, shared, 0, &mut backoff).await;
-                    tracing::debug!(kind = self.name, ?end, "watch ended");
+                    tracing::info!(kind = self.name, from, "watch expired, relisting");
+                    let result = self.watch(client, notifiers, 0, &mut backoff).await;
+                    tracing::debug!(kind = self.name, ?result, "watch ended");
                 }
                 Err(error) => {
-                    tracing::info!(kind = self.name, from, %error, "watch broke");
+                    tracing::info!(kind = self.name, from, %error, "watch failed");
                 }
                 Ok(()) => tracing::debug!(kind = self.name, from, "watch ended"),
             }
+
             tokio::time::sleep(wait).await;
         }
     }
 
+    /// Runs one watch until it ends. A `from` revision of 0 starts with a full list.
     async fn watch(
         &self,
         client: &Client,
-        shared: &Shared,
+        notifiers: &Notifiers,
         from: i64,
         backoff: &mut Backoff,
     ) -> Result<(), Error> {
         let mut stream = client.watch_raw(&self.kind, &self.scope, from).await?;
-        self.store.write().begin(from == 0);
-        self.begun.read().iter().for_each(|listener| listener());
+        self.store.write().begin_watch(from == 0);
+        self.watch_start_handlers.read().iter().for_each(|handler| handler());
+
         while let Some(event) = stream.message().await? {
             backoff.reset();
-            self.apply(event, shared);
+            self.apply(event, notifiers);
         }
+
         Ok(())
     }
 
-    fn apply(&self, event: pb::WatchEvent, shared: &Shared) {
+    fn apply(&self, event: pb::WatchEvent, notifiers: &Notifiers) {
         let kind = event.r#type();
         let object = event.object.unwrap_or_default();
         let revision = object.revision;
         let mut changes = Vec::new();
+
         match kind {
-            Type::Bookmark => self.store.write().progress(revision),
+            Type::Bookmark => self.store.write().advance_revision(revision),
             Type::Deleted => {
                 let key = Key::new(object.namespace.clone(), object.name.clone());
                 changes.extend(self.store.write().remove(&key, revision));
             }
             Type::Added | Type::Modified => {
-                let read = (self.store.read().read)(&object.json, revision);
-                let json = self.many.then_some(&*object.json);
+                let read = (self.store.read().decode)(&object.json, revision);
+                let json = self.compact.then_some(&*object.json);
                 match read {
                     Ok(parsed) => changes.extend(self.store.write().put(parsed, json, revision)),
                     Err(error) => {
-                        tracing::warn!(kind = self.name, object.name, %error, "object passed over")
+                        tracing::warn!(kind = self.name, object.name, %error, "skipping object that failed to decode")
                     }
                 }
             }
         }
+
         if event.initial_done {
             changes.extend(self.store.write().end_relist(revision));
         }
         for change in &changes {
-            self.tell(change);
+            self.notify_handlers(change);
         }
         if event.initial_done {
-            shared.listed.send_modify(|n| *n += 1);
+            notifiers.listed.send_modify(|n| *n += 1);
         }
-        shared.progress.send_modify(|n| *n += 1);
+
+        notifiers.progress.send_modify(|n| *n += 1);
         if !changes.is_empty() || event.initial_done {
-            shared.changes.send_modify(|n| *n += 1);
+            notifiers.changes.send_modify(|n| *n += 1);
         }
     }
 
-    fn tell(&self, applied: &Applied) {
-        let change = Changed {
+    fn notify_handlers(&self, applied: &StoreChange) {
+        let change = Delta {
             kind: self.name,
             key: &applied.key,
             old: applied.old.as_ref().map(|o| o.meta()),
             new: applied.new.as_ref().map(|o| o.meta()),
             objects: applied,
         };
-        for listener in self.listeners.read().iter() {
-            listener(&change);
+
+        for handler in self.handlers.read().iter() {
+            handler(&change);
         }
     }
 }

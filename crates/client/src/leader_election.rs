@@ -1,14 +1,18 @@
-//! Leader election on a coordination.k8s.io Lease, as Kubernetes' own components do it.
+//! Leader election with a `coordination.k8s.io` Lease.
+//!
+//! `run_as_leader` starts the work whenever the lease is acquired and cancels its token when the
+//! lease is lost. The work must finish before the lease is acquired again. On shutdown the lease is
+//! released, so the next leader does not have to wait for it to expire.
+//!
+//! Other clocks are not trusted: another holder's lease expires when it has not changed for its
+//! duration, measured on the local clock.
+//!
+//! Upstream: `k8s.io/client-go/tools/leaderelection`.
 //!
 //! ```ignore
 //! let election = Election::new("kube-system", "ironclad-scheduler", &identity);
 //! lease::lead(&client, &election, &ctx, |leading| async move { … until leading.cancelled() … }).await;
 //! ```
-//!
-//! The work is started whenever the lease is held, with a token that is cancelled when it is lost,
-//! and awaited before the lease is sought again. At shutdown the lease is given back, so that the
-//! next leader need not wait for it to run out. Foreign clocks are not trusted: another holder's
-//! lease runs out when it has not changed for its duration on our clock.
 
 use std::time::Duration;
 
@@ -21,77 +25,85 @@ use tokio_util::sync::CancellationToken;
 
 use crate::client::{Client, Error, Kind, Scope, parse};
 
-/// What is sought and by whom.
+/// The lease, identity and timing of a leader election.
 #[derive(Clone, Debug)]
-pub struct Election {
+pub struct LeaderElectionConfig {
     /// Namespace of the lease.
     pub namespace: String,
     /// Name of the lease.
     pub name: String,
-    /// Who we are; unique per process, or at least among those that run at the same time.
+    /// The holder identity. It must be unique among the running candidates.
     pub identity: String,
-    /// How long a lease holds without renewal.
-    pub duration: Duration,
-    /// How long the holder tries to renew before it gives up.
-    pub deadline: Duration,
-    /// How often it is renewed or sought.
-    pub period: Duration,
+    /// How long a lease stays valid without renewal.
+    pub lease_duration: Duration,
+    /// How long the leader keeps trying to renew before it gives up leadership.
+    pub renew_deadline: Duration,
+    /// The interval between attempts to acquire the lease.
+    pub retry_period: Duration,
 }
 
-impl Election {
-    /// An election with upstream's times: 15 s, 10 s, 2 s. Without an identity it is made of host and process.
+impl LeaderElectionConfig {
+    /// Creates a configuration with upstream's defaults: 15 s lease duration, 10 s renew deadline
+    /// and 2 s retry period. An empty `identity` defaults to hostname and PID.
     #[must_use]
     pub fn new(namespace: &str, name: &str, identity: &str) -> Self {
-        let process = || {
+        let default_identity = || {
             let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
             format!("{}_{}", host.trim(), std::process::id())
         };
+
         Self {
             namespace: namespace.to_owned(),
             name: name.to_owned(),
-            identity: if identity.is_empty() { process() } else { identity.to_owned() },
-            duration: Duration::from_secs(15),
-            deadline: Duration::from_secs(10),
-            period: Duration::from_secs(2),
+            identity: if identity.is_empty() { default_identity() } else { identity.to_owned() },
+            lease_duration: Duration::from_secs(15),
+            renew_deadline: Duration::from_secs(10),
+            retry_period: Duration::from_secs(2),
         }
     }
 }
 
-/// What to do about a lease.
+/// The next step for a candidate.
 #[derive(Debug, PartialEq)]
-enum Step {
-    /// There is none: make one.
+enum LeaseAction {
+    /// The lease does not exist and must be created.
     Create(Box<Lease>),
-    /// It is ours or has run out: patch it.
-    Take(Value),
-    /// Somebody else holds it.
+    /// The lease is ours or has expired. The value holds the fields to update.
+    Update(Value),
+    /// Another candidate holds the lease.
     Wait,
 }
 
-/// What was last seen of a foreign lease, and when it last changed on our clock.
+/// The last observed lease spec, and the local monotonic time at which it changed.
 #[derive(Debug, Default)]
-struct Observed {
+struct ObservedLease {
     spec: Option<LeaseSpec>,
-    since: Duration,
+    observed_at: Duration,
 }
 
-impl Observed {
-    fn look(&mut self, lease: &Lease, monotonic: Duration) {
+impl ObservedLease {
+    fn observe(&mut self, lease: &Lease, monotonic: Duration) {
         if self.spec != lease.spec {
             self.spec.clone_from(&lease.spec);
-            self.since = monotonic;
+            self.observed_at = monotonic;
         }
     }
 
     fn age(&self, monotonic: Duration) -> Duration {
-        monotonic.saturating_sub(self.since)
+        monotonic.saturating_sub(self.observed_at)
     }
 }
 
-fn decide(lease: Option<&Lease>, age: Duration, election: &Election, now: Timestamp) -> Step {
-    let seconds = i32::try_from(election.duration.as_secs()).unwrap_or(i32::MAX);
+/// Chooses the next step. `age` is the time since the lease was last seen to change.
+fn next_lease_action(
+    lease: Option<&Lease>,
+    age: Duration,
+    election: &LeaderElectionConfig,
+    now: Timestamp,
+) -> LeaseAction {
+    let seconds = i32::try_from(election.lease_duration.as_secs()).unwrap_or(i32::MAX);
     let Some(lease) = lease else {
-        return Step::Create(Box::new(Lease {
+        return LeaseAction::Create(Box::new(Lease {
             metadata: ObjectMeta {
                 name: Some(election.name.clone()),
                 namespace: Some(election.namespace.clone()),
@@ -107,6 +119,7 @@ fn decide(lease: Option<&Lease>, age: Duration, election: &Election, now: Timest
             }),
         }));
     };
+
     let spec = lease.spec.clone().unwrap_or_default();
     let holder = spec.holder_identity.unwrap_or_default();
     let mut change = json!({
@@ -114,24 +127,32 @@ fn decide(lease: Option<&Lease>, age: Duration, election: &Election, now: Timest
         "leaseDurationSeconds": seconds,
         "renewTime": MicroTime(now),
     });
+
     if holder != election.identity {
-        let held = u64::try_from(spec.lease_duration_seconds.unwrap_or(seconds)).unwrap_or(0);
-        if !holder.is_empty() && age < Duration::from_secs(held) {
-            return Step::Wait;
+        let duration_seconds =
+            u64::try_from(spec.lease_duration_seconds.unwrap_or(seconds)).unwrap_or(0);
+        if !holder.is_empty() && age < Duration::from_secs(duration_seconds) {
+            return LeaseAction::Wait;
         }
+
         change["acquireTime"] = json!(MicroTime(now));
         change["leaseTransitions"] = json!(spec.lease_transitions.unwrap_or(0) + 1);
     }
+
     let version = &lease.metadata.resource_version;
-    Step::Take(json!({"metadata": {"resourceVersion": version}, "spec": change}))
+    LeaseAction::Update(json!({"metadata": {"resourceVersion": version}, "spec": change}))
 }
 
-/// Leads whenever it can: runs `work` while the lease is held, until shutdown.
+/// Takes part in the election until shutdown, running `work` whenever the lease is held.
 ///
 /// # Panics
-/// When `work` does, after the lease is given up.
-pub async fn lead<F, W>(client: &Client, election: &Election, ctx: &Context, mut work: F)
-where
+/// If `work` panics. The lease is released first.
+pub async fn run_as_leader<F, W>(
+    client: &Client,
+    election: &LeaderElectionConfig,
+    ctx: &Context,
+    mut work: F,
+) where
     F: FnMut(CancellationToken) -> W,
     W: Future<Output = ()> + Send + 'static,
 {
@@ -139,155 +160,193 @@ where
         if !acquire(client, election, ctx).await {
             break;
         }
-        tracing::info!(lease = election.name, identity = election.identity, "leading");
+
+        tracing::info!(
+            lease = election.name,
+            identity = election.identity,
+            "acquired leader lease"
+        );
+
         let leading = ctx.shutdown.child_token();
-        let working = ctx.tasks.job(work(leading.clone()));
+        let working = ctx.tasks.spawn(work(leading.clone()));
         let holding = async {
-            hold(client, election, ctx).await;
+            renew_loop(client, election, ctx).await;
             leading.cancel();
             Ok(())
         };
+
         if let Err(error) = tokio::try_join!(working, holding) {
-            // Who does nothing must not keep the others from it.
+            // The work has died, so let another candidate take over.
             leading.cancel();
             release(client, election).await;
             std::panic::resume_unwind(error.try_into_panic().unwrap_or_else(|end| Box::new(end)));
         }
+
         if !ctx.shutdown.is_cancelled() {
-            tracing::warn!(lease = election.name, "lost the lease");
+            tracing::warn!(lease = election.name, "lost leader lease");
         }
     }
+
     release(client, election).await;
 }
 
-/// Seeks the lease; false at shutdown.
-async fn acquire(client: &Client, election: &Election, ctx: &Context) -> bool {
-    let mut observed = Observed::default();
-    let (freed, mut told) = tokio::sync::watch::channel(());
-    let listening = listen(client, election, freed);
-    tokio::pin!(listening);
+/// Retries until the lease is acquired. Returns `false` on shutdown.
+async fn acquire(client: &Client, election: &LeaderElectionConfig, ctx: &Context) -> bool {
+    let mut observed = ObservedLease::default();
+    let (released_tx, mut released_rx) = tokio::sync::watch::channel(());
+    let release_watch = watch_for_release(client, election, released_tx);
+    tokio::pin!(release_watch);
+
     loop {
-        match attempt(client, election, ctx, &mut observed).await {
+        match try_acquire_or_renew(client, election, ctx, &mut observed).await {
             Ok(true) => return true,
             Ok(false) => {}
-            Err(error) => tracing::debug!(lease = election.name, %error, "cannot seek the lease"),
+            Err(error) => {
+                tracing::debug!(lease = election.name, %error, "failed to acquire leader lease")
+            }
         }
+
         tokio::select! {
             () = ctx.shutdown.cancelled() => return false,
-            () = tokio::time::sleep(jitter(election.period)) => {}
-            () = &mut listening => {}
-            Ok(()) = told.changed() => {}
+            () = tokio::time::sleep(jitter(election.retry_period)) => {}
+            () = &mut release_watch => {}
+            Ok(()) = released_rx.changed() => {}
         }
     }
 }
 
-/// Tells when the lease is given back, so that nobody waits for the next attempt. Never ends: without a watch there are
-/// still the attempts.
-async fn listen(client: &Client, election: &Election, freed: tokio::sync::watch::Sender<()>) {
+/// Signals when the lease is released, so that the candidate need not wait for its next attempt.
+/// Never returns; if the watch fails, polling still acquires the lease.
+async fn watch_for_release(
+    client: &Client,
+    election: &LeaderElectionConfig,
+    released_tx: tokio::sync::watch::Sender<()>,
+) {
     let scope = Scope {
         namespace: election.namespace.clone(),
         fields: format!("metadata.name={}", election.name),
         ..Scope::default()
     };
+
     loop {
         if let Ok(mut events) = client.watch_raw(&Kind::of::<Lease>(), &scope, 0).await {
             while let Ok(Some(event)) = events.message().await {
                 let lease = event.object.and_then(|object| parse::<Lease>(&object).ok());
                 let holder = lease.and_then(|lease| lease.spec?.holder_identity);
                 if holder.is_some_and(|holder| holder.is_empty()) {
-                    freed.send_replace(());
+                    released_tx.send_replace(());
                 }
             }
         }
-        tokio::time::sleep(jitter(election.period)).await;
+
+        tokio::time::sleep(jitter(election.retry_period)).await;
     }
 }
 
-/// Renews the lease until it is lost or the daemon ends: three times within the deadline, as each time is a write.
-async fn hold(client: &Client, election: &Election, ctx: &Context) {
-    let mut pause = election.deadline / 3;
+/// Renews the lease until it is lost or the process shuts down. Each renewal is a write, so it
+/// renews only three times per renew deadline.
+async fn renew_loop(client: &Client, election: &LeaderElectionConfig, ctx: &Context) {
+    let mut pause = election.renew_deadline / 3;
     let mut renewed = ctx.clock.monotonic();
-    let mut observed = Observed::default();
+    let mut observed = ObservedLease::default();
+
     loop {
         tokio::select! {
             () = ctx.shutdown.cancelled() => return,
             () = tokio::time::sleep(jitter(pause)) => {}
         }
-        let left = election.deadline.saturating_sub(ctx.clock.monotonic().saturating_sub(renewed));
+
+        let remaining =
+            election.renew_deadline.saturating_sub(ctx.clock.monotonic().saturating_sub(renewed));
         let started = ctx.clock.monotonic();
-        let attempt = attempt(client, election, ctx, &mut observed);
-        // After a failure soon again, or two lost answers would cost the lease.
-        pause = election.period / 4;
-        match tokio::time::timeout(left, attempt).await {
-            Ok(Ok(true)) => (renewed, pause) = (started, election.deadline / 3),
+        let attempt = try_acquire_or_renew(client, election, ctx, &mut observed);
+
+        // Retry quickly after a failure, or two lost responses would forfeit the lease.
+        pause = election.retry_period / 4;
+        match tokio::time::timeout(remaining, attempt).await {
+            Ok(Ok(true)) => (renewed, pause) = (started, election.renew_deadline / 3),
             Ok(Ok(false)) => return,
             Ok(Err(error)) => {
-                tracing::info!(lease = election.name, %error, "cannot renew the lease");
+                tracing::info!(lease = election.name, %error, "failed to renew leader lease");
             }
             Err(_) => {}
         }
-        if ctx.clock.monotonic().saturating_sub(renewed) >= election.deadline {
+
+        if ctx.clock.monotonic().saturating_sub(renewed) >= election.renew_deadline {
             return;
         }
     }
 }
 
-/// One attempt to take or renew; false when somebody else holds it.
-async fn attempt(
+/// Tries once to acquire or renew the lease. Returns `false` if another candidate holds it.
+async fn try_acquire_or_renew(
     client: &Client,
-    election: &Election,
+    election: &LeaderElectionConfig,
     ctx: &Context,
-    observed: &mut Observed,
+    observed: &mut ObservedLease,
 ) -> Result<bool, Error> {
     let lease = match client.get::<Lease>(&election.namespace, &election.name).await {
         Ok(lease) => Some(lease),
         Err(error) if error.is_not_found() => None,
         Err(error) => return Err(error),
     };
+
     let monotonic = ctx.clock.monotonic();
     if let Some(lease) = &lease {
-        observed.look(lease, monotonic);
+        observed.observe(lease, monotonic);
     }
-    let result = match decide(lease.as_ref(), observed.age(monotonic), election, ctx.clock.now()) {
-        Step::Wait => return Ok(false),
-        Step::Create(lease) => client.create(&*lease).await.map(drop),
-        Step::Take(change) => write(client, lease.unwrap_or_default(), &change).await,
-    };
+
+    let result =
+        match next_lease_action(lease.as_ref(), observed.age(monotonic), election, ctx.clock.now())
+        {
+            LeaseAction::Wait => return Ok(false),
+            LeaseAction::Create(lease) => client.create(&*lease).await.map(drop),
+            LeaseAction::Update(change) => {
+                update_lease(client, lease.unwrap_or_default(), &change).await
+            }
+        };
+
     match result {
         Ok(()) => Ok(true),
-        // Another was quicker; look again in a moment.
+        // Another candidate won the race.
         Err(error) if error.is_conflict() || error.is_already_exists() => Ok(false),
         Err(error) => Err(error),
     }
 }
 
-/// Writes a lease with these fields changed, as a whole: the default roles let components update leases, and not patch them.
-async fn write(client: &Client, lease: Lease, change: &Value) -> Result<(), Error> {
+/// Updates the whole Lease with the fields in `change`. The default RBAC roles allow components to
+/// update leases but not to patch them.
+async fn update_lease(client: &Client, lease: Lease, change: &Value) -> Result<(), Error> {
     let mut object = json!(lease);
     for part in ["metadata", "spec"] {
         for (field, value) in change[part].as_object().into_iter().flatten() {
             object[part][field] = value.clone();
         }
     }
+
     let lease: Lease =
         serde_json::from_value(object).map_err(|error| Error::Codec(error.to_string()))?;
     client.update(&lease, "").await.map(drop)
 }
 
-async fn release(client: &Client, election: &Election) {
-    let given_back = async {
+async fn release(client: &Client, election: &LeaderElectionConfig) {
+    let release_request = async {
         let lease = client.get::<Lease>(&election.namespace, &election.name).await?;
         let holder = lease.spec.as_ref().and_then(|s| s.holder_identity.as_ref());
         if holder == Some(&election.identity) {
             let change = json!({"spec": {"holderIdentity": "", "leaseDurationSeconds": 1}});
-            write(client, lease, &change).await?;
+            update_lease(client, lease, &change).await?;
         }
+
         Ok::<(), Error>(())
     };
-    match tokio::time::timeout(election.period, given_back).await {
+
+    match tokio::time::timeout(election.retry_period, release_request).await {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => tracing::debug!(lease = election.name, %error, "lease not given back"),
-        Err(_) => tracing::debug!(lease = election.name, "lease not given back in time"),
+        Ok(Err(error)) => {
+            tracing::debug!(lease = election.name, %error, "failed to release leader lease")
+        }
+        Err(_) => tracing::debug!(lease = election.name, "timed out releasing leader lease"),
     }
 }
 
@@ -303,33 +362,42 @@ mod tests {
         .unwrap()
     }
 
-    fn take(lease: &Lease, age_s: u64) -> Step {
-        let election = Election::new("n", "l", "me");
-        decide(Some(lease), Duration::from_secs(age_s), &election, Timestamp::UNIX_EPOCH)
+    fn action_at_age(lease: &Lease, age_s: u64) -> LeaseAction {
+        let election = LeaderElectionConfig::new("n", "l", "me");
+        next_lease_action(Some(lease), Duration::from_secs(age_s), &election, Timestamp::UNIX_EPOCH)
     }
 
     #[test]
-    fn a_held_lease_is_waited_for_until_it_runs_out() {
-        assert_eq!(take(&lease("other"), 14), Step::Wait);
-        let Step::Take(patch) = take(&lease("other"), 15) else { panic!("it has run out") };
+    fn held_lease_is_acquired_only_after_expiry() {
+        assert_eq!(action_at_age(&lease("other"), 14), LeaseAction::Wait);
+        let LeaseAction::Update(patch) = action_at_age(&lease("other"), 15) else {
+            panic!("the lease should have expired")
+        };
+
         assert_eq!(patch["spec"]["leaseTransitions"], 3);
         assert_eq!(patch["metadata"]["resourceVersion"], "4");
     }
 
     #[test]
-    fn our_own_lease_is_renewed_without_a_transition() {
-        let Step::Take(patch) = take(&lease("me"), 0) else { panic!("it is ours") };
+    fn renewal_does_not_count_as_transition() {
+        let LeaseAction::Update(patch) = action_at_age(&lease("me"), 0) else {
+            panic!("the holder should renew its lease")
+        };
+
         assert!(patch["spec"].get("leaseTransitions").is_none());
-        assert!(matches!(take(&lease(""), 0), Step::Take(_)), "given back");
+        assert!(
+            matches!(action_at_age(&lease(""), 0), LeaseAction::Update(_)),
+            "a released lease should be acquired"
+        );
     }
 
     #[test]
-    fn age_counts_from_the_last_change_we_saw() {
-        let mut observed = Observed::default();
-        observed.look(&lease("other"), Duration::from_secs(100));
-        observed.look(&lease("other"), Duration::from_secs(110));
+    fn lease_age_counts_from_last_observed_change() {
+        let mut observed = ObservedLease::default();
+        observed.observe(&lease("other"), Duration::from_secs(100));
+        observed.observe(&lease("other"), Duration::from_secs(110));
         assert_eq!(observed.age(Duration::from_secs(112)), Duration::from_secs(12));
-        observed.look(&lease("third"), Duration::from_secs(113));
+        observed.observe(&lease("third"), Duration::from_secs(113));
         assert_eq!(observed.age(Duration::from_secs(113)), Duration::ZERO);
     }
 }

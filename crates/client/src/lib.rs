@@ -1,15 +1,18 @@
-//! Talking to the API server: how every daemon observes and acts.
+//! The Kubernetes client library used by every component. It corresponds to client-go and
+//! controller-runtime.
 //!
-//! - [`transport`]: [`Client`], the typed calls; [`Error`], what the server refused and why.
-//! - [`cache`]: [`Cache`], one watch per kind kept as parsed objects with indexes.
-//! - [`queue`]: a keyed work queue that deduplicates, delays and backs off.
-//! - [`controller`]: the trait of two functions, and the loop that runs it.
-//! - [`act`]: [`Action`], [`Plan`] and their only executor.
-//! - [`fit`]: which nodes a pod allows.
-//! - [`lease`]: leader election. [`events`]: the event recorder.
+//! - `client`: the typed API `Client` and its `Error`.
+//! - `informer`: the shared informer `Cache`, with one watch per kind and indexes.
+//! - `workqueue`: a rate-limited work queue that deduplicates and delays keys.
+//! - `controller`: the `Controller` trait and the reconcile loop.
+//! - `plan`: `Action`, `Plan` and the `Executor` that applies them.
+//! - `scheduling_helpers`: node selector, node affinity, toleration and host port matching.
+//! - `leader_election`: Lease-based leader election.
+//! - `events`: the event recorder.
 //!
-//! A daemon makes a `Client` over a [`daemon::Channel`], starts a `Cache` of the kinds it reads,
-//! and either runs controllers on it or waits for [`Cache::changes`] and looks again.
+//! A component creates a `Client` over a `daemon::Channel` and starts a `Cache` of the kinds it
+//! reads. It then runs controllers on the cache, or waits on `Cache::changes` and reads the cache
+//! again.
 
 mod batch;
 pub mod client;
@@ -23,7 +26,7 @@ pub mod scheduling_helpers;
 pub mod workqueue;
 
 pub use client::{Client, Error, Key, Kind, Patch};
-pub use controller::{Controller, Wake};
+pub use controller::{Controller, Trigger};
 pub use events::Recorder;
-pub use informer::{Cache, Select};
+pub use informer::{Cache, InformerSpec};
 pub use plan::{Action, Executor, Plan};

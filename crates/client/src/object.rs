@@ -1,4 +1,4 @@
-//! The kinds that daemons keep.
+//! The `Object` trait, implemented for the API kinds that components use.
 
 use k8s_openapi::api::admissionregistration::v1 as admissionregistration;
 use k8s_openapi::api::apps::v1 as apps;
@@ -25,36 +25,36 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-/// What the daemons keep of a kind: a k8s-openapi type with metadata.
+/// A `k8s-openapi` type with object metadata that can be read, written and cached.
 pub trait Object:
     Resource + Metadata<Ty = ObjectMeta> + Serialize + DeserializeOwned + Clone + Send + Sync + 'static
 {
-    /// Reads the object from JSON.
+    /// Deserializes the object from JSON.
     ///
     /// # Errors
-    /// When the JSON is not of the type.
+    /// If the JSON does not match the type.
     fn read(json: &[u8]) -> serde_json::Result<Self> {
-        serde_json::from_str(text(json)?)
+        serde_json::from_str(as_utf8(json)?)
     }
 
-    /// The object as a value.
+    /// Serializes the object to a JSON value.
     fn body(&self) -> Value {
         serde_json::to_value(self).expect("an API type is always JSON")
     }
 }
 
-/// Checked as a whole, which is quicker than string by string.
-fn text(json: &[u8]) -> serde_json::Result<&str> {
+/// Validates UTF-8 for the whole input at once, which is faster than per string.
+fn as_utf8(json: &[u8]) -> serde_json::Result<&str> {
     str::from_utf8(json).map_err(serde::de::Error::custom)
 }
 
-// The code that reads a Pod is large. Written out here it is compiled once; what a trait provides is compiled again in every crate
-// that reads one.
+// The deserializer of a type like Pod is large. Explicit impls are compiled once, here; default
+// trait methods would be compiled again in every crate that uses them.
 macro_rules! objects {
     ($($group:ident: $($kind:ident)*;)*) => {
         $($(impl Object for $group::$kind {
             fn read(json: &[u8]) -> serde_json::Result<Self> {
-                serde_json::from_str(text(json)?)
+                serde_json::from_str(as_utf8(json)?)
             }
 
             fn body(&self) -> Value {

@@ -1,7 +1,12 @@
-//! What a decision wants done, and the one place that does it.
+//! The API writes that a reconcile requests, and the executor that applies them.
 //!
-//! A reconcile function returns a [`Plan`]; the loop in [`crate::controller`] hands it to the
-//! [`Executor`]. Nothing else holds a client that writes.
+//! A reconcile function returns a `Plan`, which the loop in `crate::controller` passes to the
+//! `Executor`. Controllers never hold a client that can write.
+//!
+//! Patches and deletes have a UID precondition, and status updates also have a `resourceVersion`
+//! precondition. The first failure aborts the plan, because later actions may depend on earlier
+//! ones, and the key is reconciled again. A create that is rejected because its namespace is
+//! terminating does not count as a failure.
 //!
 //! ```ignore
 //! Plan::new()
@@ -11,10 +16,6 @@
 //!     .status(&rs, json!({"replicas": 3}))
 //!     .requeue_after(Duration::from_secs(30))
 //! ```
-//!
-//! Patches and deletions hold for the uid they were decided for; statuses for its revision too.
-//! The first failure ends the plan, since later actions may rest on earlier ones; the loop decides
-//! again with what is then there. That a namespace which is being deleted takes nothing new is no failure.
 
 use std::borrow::Cow;
 use std::future::ready;
@@ -29,96 +30,100 @@ use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use serde_json::{Value, json};
 
-use crate::client::{Client, Delete, Error, Key, Kind, Object, Patch, status_patch};
+use crate::client::{Client, DeleteOptions, Error, Key, Kind, Object, Patch, status_patch};
 use crate::events::Recorder;
-use crate::informer::Expect;
+use crate::informer::Expectation;
 
-/// How many deletions of one plan are under way at a time.
-const CALLS_MAX: usize = 32;
-/// Creations in the first call of many; each call after it has twice as many, up to so many or so many bytes. The server
-/// makes as many at a time: even where a webhook takes its ten seconds for each, the call ends before its deadline.
-const CREATIONS_FIRST: usize = 8;
-const CREATIONS_MAX: usize = 128;
-const CREATIONS_BYTES_MAX: usize = 1 << 20;
-/// Such calls under way at a time: one is written while the server works on the other.
-const CREATIONS_CALLS_MAX: usize = 2;
+/// Maximum number of concurrent requests for one plan.
+const MAX_CONCURRENT_REQUESTS: usize = 32;
 
-/// One thing to do.
+/// Size of the first batch of creates. Batches double (slow start) up to `MAX_CREATE_BATCH_SIZE`
+/// objects or `MAX_CREATE_BATCH_BYTES`. The server processes a whole batch concurrently, so a batch
+/// meets its deadline even if a webhook takes ten seconds per object.
+const INITIAL_CREATE_BATCH_SIZE: usize = 8;
+const MAX_CREATE_BATCH_SIZE: usize = 128;
+const MAX_CREATE_BATCH_BYTES: usize = 1 << 20;
+
+/// Maximum number of create batches in flight: one is sent while the server processes the other.
+const MAX_CONCURRENT_CREATE_BATCHES: usize = 2;
+
+/// One step of a `Plan`: an API write or an event.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Action {
-    /// What is done.
+    /// The operation to perform.
     pub op: Op,
-    announce: Option<Announce>,
-    /// Who must be there and stay, with its uid.
+    outcome_events: Option<OutcomeEvents>,
+    /// Kind, key and UID of an owner that must exist and must not be terminating.
     owner: Option<Box<(Kind, Key, String)>>,
 }
 
-/// The kinds of action.
+/// The operation that an `Action` performs.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Op {
-    /// Create an object.
+    /// Creates an object.
     Create {
-        /// Its kind.
+        /// The kind of the object.
         kind: Kind,
-        /// Its namespace.
+        /// The namespace of the object. Empty if it is cluster-scoped.
         namespace: String,
-        /// Its name, or its `generateName` followed by `*`, for people.
+        /// The name for display: `metadata.name`, or `generateName` followed by `*`.
         name: String,
-        /// The object; replicas share it.
+        /// The object. Identical replicas share one value.
         body: Arc<Value>,
     },
-    /// Patch an object or a subresource.
+    /// Patches an object or one of its subresources.
     Patch {
-        /// Its kind.
+        /// The kind of the object.
         kind: Kind,
-        /// Which.
+        /// The namespace and name of the object.
         key: Key,
-        /// The subresource, or empty.
+        /// The subresource, or empty for the object itself.
         subresource: String,
-        /// The change, with the uid as precondition inside.
+        /// The patch. Merge patches include the UID as a precondition.
         patch: Patch,
     },
-    /// Merge into the status of an object.
+    /// Merge-patches the status of an object.
     Status {
-        /// Its kind.
+        /// The kind of the object.
         kind: Kind,
-        /// Which.
+        /// The namespace and name of the object.
         key: Key,
-        /// Only of this uid.
+        /// The UID precondition.
         uid: String,
-        /// Only at this revision; empty for any.
+        /// The `resourceVersion` precondition. Empty matches any version.
         resource_version: String,
-        /// `{"status": …}`
+        /// The merge patch, of the form `{"status": …}`.
         patch: Value,
     },
-    /// Delete an object.
+    /// Deletes an object.
     Delete {
-        /// Its kind.
+        /// The kind of the object.
         kind: Kind,
-        /// Which.
+        /// The namespace and name of the object.
         key: Key,
-        /// Preconditions and manner.
-        how: Delete,
+        /// Preconditions, grace period and propagation policy.
+        options: DeleteOptions,
     },
-    /// Record an event.
+    /// Records an event.
     Event {
-        /// What it is about.
-        about: ObjectReference,
+        /// The object that the event is about.
+        involved_object: ObjectReference,
         /// `Normal` or `Warning`.
-        severity: &'static str,
+        event_type: &'static str,
         /// The machine-readable reason.
         reason: String,
-        /// The text.
+        /// The human-readable message.
         message: String,
     },
 }
 
-/// Events that tell how an action ended; `{}` stands for the object's name or the error.
+/// The events that report the outcome of an action, each as reason and message. `{}` in a message
+/// is replaced by the object's name or the error.
 #[derive(Clone, Debug, PartialEq)]
-struct Announce {
-    about: ObjectReference,
-    done: (&'static str, Cow<'static, str>),
-    failed: Option<(&'static str, Cow<'static, str>)>,
+struct OutcomeEvents {
+    involved_object: ObjectReference,
+    on_success: (&'static str, Cow<'static, str>),
+    on_failure: Option<(&'static str, Cow<'static, str>)>,
 }
 
 impl Action {
@@ -136,122 +141,144 @@ impl Action {
         Self::from(op)
     }
 
-    /// Deletes exactly this object, with the kind's own grace and propagation.
+    /// Deletes `object` with a UID precondition and the default grace period and propagation
+    /// policy.
     #[must_use]
     pub fn delete<T: Object>(object: &T) -> Self {
-        Self::delete_with(object, Delete::default())
+        Self::delete_with(object, DeleteOptions::default())
     }
 
-    /// Deletes exactly this object; the uid is filled in.
+    /// Deletes `object` with the given options and a UID precondition.
     #[must_use]
-    pub fn delete_with<T: Object>(object: &T, mut how: Delete) -> Self {
+    pub fn delete_with<T: Object>(object: &T, mut options: DeleteOptions) -> Self {
         let meta = object.metadata();
-        how.uid = meta.uid.clone().unwrap_or_default();
-        Self::from(Op::Delete { kind: Kind::of::<T>(), key: Key::of(meta), how })
+        options.uid = meta.uid.clone().unwrap_or_default();
+        Self::from(Op::Delete { kind: Kind::of::<T>(), key: Key::from_meta(meta), options })
     }
 
-    /// Merge-patches exactly this object.
+    /// Applies a JSON merge patch to `object`, with a UID precondition.
     #[must_use]
-    pub fn merge<T: Object>(object: &T, change: Value) -> Self {
-        Self::patch(object, "", Patch::Merge(change))
+    pub fn merge<T: Object>(object: &T, patch_body: Value) -> Self {
+        Self::patch(object, "", Patch::Merge(patch_body))
     }
 
-    /// Strategic-merge-patches exactly this object.
+    /// Applies a strategic merge patch to `object`, with a UID precondition.
     #[must_use]
-    pub fn strategic<T: Object>(object: &T, change: Value) -> Self {
-        Self::patch(object, "", Patch::Strategic(change))
+    pub fn strategic<T: Object>(object: &T, patch_body: Value) -> Self {
+        Self::patch(object, "", Patch::Strategic(patch_body))
     }
 
-    /// Patches exactly this object or a subresource of it; the uid is put into the patch (JSON
-    /// patches test for what they need themselves).
+    /// Patches `object` or one of its subresources. Merge patches get a UID precondition; JSON
+    /// patches must contain their own `test` operations.
     #[must_use]
     pub fn patch<T: Object>(object: &T, subresource: &str, mut patch: Patch) -> Self {
         let meta = object.metadata();
         let precondition = json!({"metadata": {"uid": meta.uid}});
         match &mut patch {
-            Patch::Merge(body) | Patch::Strategic(body) => overlay(body, precondition),
+            Patch::Merge(body) | Patch::Strategic(body) => merge_json(body, precondition),
             Patch::Apply { .. } | Patch::Json(_) => {}
         }
-        let (kind, key) = (Kind::of::<T>(), Key::of(meta));
+
+        let kind = Kind::of::<T>();
+        let key = Key::from_meta(meta);
         Self::from(Op::Patch { kind, key, subresource: subresource.to_owned(), patch })
     }
 
-    /// Replaces fields only if the object is still at the revision it was read at.
+    /// Applies a JSON merge patch with a `resourceVersion` precondition.
     #[must_use]
-    pub fn merge_if_unchanged<T: Object>(object: &T, mut change: Value) -> Self {
+    pub fn merge_if_unchanged<T: Object>(object: &T, mut patch_body: Value) -> Self {
         let version = &object.metadata().resource_version;
-        overlay(&mut change, json!({"metadata": {"resourceVersion": version}}));
-        Self::merge(object, change)
+        merge_json(&mut patch_body, json!({"metadata": {"resourceVersion": version}}));
+        Self::merge(object, patch_body)
     }
 
-    /// Server-side applies `object` as the component, forcing conflicts.
+    /// Applies `object` with server-side apply, forcing conflicts. The component is the field
+    /// manager.
     #[must_use]
     pub fn apply<T: Object>(object: &T) -> Self {
-        let key = Key::of(object.metadata());
+        let key = Key::from_meta(object.metadata());
         let body = object.body();
         let patch = Patch::Apply { body, force: true };
         Self::from(Op::Patch { kind: Kind::of::<T>(), key, subresource: String::new(), patch })
     }
 
-    /// Merges `status` into the status of exactly this object at exactly its revision.
+    /// Merge-patches the status of `object`, with UID and `resourceVersion` preconditions.
     #[must_use]
     pub fn status<T: Object>(object: &T, status: Value) -> Self {
         let meta = object.metadata();
         Self::from(Op::Status {
             kind: Kind::of::<T>(),
-            key: Key::of(meta),
+            key: Key::from_meta(meta),
             uid: meta.uid.clone().unwrap_or_default(),
             resource_version: meta.resource_version.clone().unwrap_or_default(),
             patch: json!({ "status": status }),
         })
     }
 
-    /// Sets the replicas of an object of any kind that has a scale.
+    /// Sets the replica count through the `scale` subresource.
     #[must_use]
     pub fn scale(kind: Kind, key: Key, replicas: i64) -> Self {
         let patch = Patch::Merge(json!({"spec": {"replicas": replicas}}));
         Self::from(Op::Patch { kind, key, subresource: "scale".to_owned(), patch })
     }
 
-    /// Records an event about `about`; `severity` is `Normal` or `Warning`.
+    /// Records an event. `event_type` is `Normal` or `Warning`.
     #[must_use]
     pub fn event<T: Object>(
-        about: &T,
-        severity: &'static str,
+        involved_object: &T,
+        event_type: &'static str,
         reason: &str,
         message: impl Into<String>,
     ) -> Self {
-        let (about, reason) = (reference(about), reason.to_owned());
-        Self::from(Op::Event { about, severity, reason, message: message.into() })
+        let involved_object = object_reference(involved_object);
+        let reason = reason.to_owned();
+        Self::from(Op::Event { involved_object, event_type, reason, message: message.into() })
     }
 
-    /// Not if `owner` is being deleted, by the server's own word: a cache may hear of its orphans first. Not for creations.
+    /// Makes the action fail with a conflict if a live read shows that `owner` is being deleted.
+    /// The cache may see orphaned dependents before it sees the owner's deletion. Not supported for
+    /// creates.
     #[must_use]
-    pub fn unless_leaving<T: Object>(mut self, owner: &T) -> Self {
+    pub fn unless_owner_terminating<T: Object>(mut self, owner: &T) -> Self {
         let meta = owner.metadata();
-        self.owner =
-            Some(Box::new((Kind::of::<T>(), Key::of(meta), meta.uid.clone().unwrap_or_default())));
+        self.owner = Some(Box::new((
+            Kind::of::<T>(),
+            Key::from_meta(meta),
+            meta.uid.clone().unwrap_or_default(),
+        )));
+
         self
     }
 
-    /// Once done, records an event about `about`; `{}` in the message is the object's name.
+    /// Records a `Normal` event on success. `{}` in the message is replaced by the name of the
+    /// written object.
     #[must_use]
-    pub fn announce<T: Object>(
+    pub fn with_event<T: Object>(
         mut self,
-        about: &T,
+        involved_object: &T,
         reason: &'static str,
         message: impl Into<Cow<'static, str>>,
     ) -> Self {
-        let done = (reason, message.into());
-        self.announce = Some(Announce { about: reference(about), done, failed: None });
+        let on_success = (reason, message.into());
+        self.outcome_events = Some(OutcomeEvents {
+            involved_object: object_reference(involved_object),
+            on_success,
+            on_failure: None,
+        });
+
         self
     }
 
-    /// If it fails, records a warning where [`Action::announce`] would; `{}` is the error.
+    /// Records a `Warning` event on failure, for the object given to `with_event`. `{}` in the
+    /// message is replaced by the error.
     #[must_use]
-    pub fn or_warn(mut self, reason: &'static str, message: impl Into<Cow<'static, str>>) -> Self {
-        if let Some(announce) = &mut self.announce {
-            announce.failed = Some((reason, message.into()));
+    pub fn with_failure_event(
+        mut self,
+        reason: &'static str,
+        message: impl Into<Cow<'static, str>>,
+    ) -> Self {
+        if let Some(outcome_events) = &mut self.outcome_events {
+            outcome_events.on_failure = Some((reason, message.into()));
         }
         self
     }
@@ -259,7 +286,7 @@ impl Action {
 
 impl From<Op> for Action {
     fn from(op: Op) -> Self {
-        Self { op, announce: None, owner: None }
+        Self { op, outcome_events: None, owner: None }
     }
 }
 
@@ -277,27 +304,28 @@ impl std::fmt::Display for Action {
             }
             Op::Status { kind, key, .. } => write!(f, "status {kind} {key}"),
             Op::Delete { kind, key, .. } => write!(f, "delete {kind} {key}"),
-            Op::Event { about, reason, .. } => {
-                let name = about.name.as_deref().unwrap_or_default();
+            Op::Event { involved_object, reason, .. } => {
+                let name = involved_object.name.as_deref().unwrap_or_default();
                 write!(f, "event {name} {reason}")
             }
         }
     }
 }
 
-/// What a decision wants done, in order.
+/// The result of a reconcile: the actions to apply, and when to requeue.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Plan {
-    /// The actions.
+    /// The actions, in order.
     pub actions: Vec<Action>,
-    /// Decide again after this long even if nothing changes.
+    /// Reconciles the key again after this delay, even if nothing changes.
     pub requeue_after: Option<Duration>,
-    /// See [`Plan::if_current`].
-    pub if_current: bool,
+    /// Whether the plan must be confirmed against an up-to-date cache. See
+    /// `Plan::require_fresh_cache`.
+    pub needs_fresh_cache: bool,
 }
 
 impl Plan {
-    /// Nothing to do.
+    /// Creates an empty plan.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -312,59 +340,66 @@ impl Plan {
 
     /// Adds an action for each item.
     #[must_use]
-    pub fn each<I: IntoIterator>(mut self, items: I, f: impl FnMut(I::Item) -> Action) -> Self {
+    pub fn push_each<I: IntoIterator>(
+        mut self,
+        items: I,
+        f: impl FnMut(I::Item) -> Action,
+    ) -> Self {
         self.actions.extend(items.into_iter().map(f));
         self
     }
 
     /// Adds an action if there is one.
     #[must_use]
-    pub fn maybe(mut self, action: Option<Action>) -> Self {
+    pub fn push_optional(mut self, action: Option<Action>) -> Self {
         self.actions.extend(action);
         self
     }
 
-    /// Merges `status` into the status of `object`, unless it already is what it would become.
+    /// Adds a merge patch of the status of `object`, unless the patch would change nothing.
     #[must_use]
     pub fn status<T: Object>(self, object: &T, status: Value) -> Self {
-        let present = object.body();
-        if merged_is_same(present.get("status").unwrap_or(&Value::Null), &status) {
+        let current = object.body();
+        if is_noop_merge_patch(current.get("status").unwrap_or(&Value::Null), &status) {
             return self;
         }
         self.push(Action::status(object, status))
     }
 
-    /// Decides again after `delay` at the latest.
+    /// Requeues the key after at most `delay`.
     #[must_use]
     pub fn requeue_after(mut self, delay: Duration) -> Self {
         self.requeue_after = Some(self.requeue_after.map_or(delay, |d| d.min(delay)));
         self
     }
 
-    /// For what follows from an object's not being in the cache, and cannot be taken back: watches of two kinds keep no order
-    /// between them. It is done only if it still follows once the kinds that wake the controller have caught up with the server.
+    /// Applies the plan only if reconciling gives the same result after the watched kinds have
+    /// caught up with the server.
+    ///
+    /// Use this for irreversible actions that follow from an object being absent from the cache,
+    /// because watches of different kinds are not ordered.
     #[must_use]
-    pub fn if_current(self) -> Self {
-        Self { if_current: !self.is_empty(), ..self }
+    pub fn require_fresh_cache(self) -> Self {
+        Self { needs_fresh_cache: !self.is_empty(), ..self }
     }
 
-    /// Only what it writes to statuses: also right where something else was refused.
+    /// Keeps only the status updates, which stay valid if another action was rejected.
     #[must_use]
-    pub fn statuses(mut self) -> Self {
+    pub fn retain_status_updates(mut self) -> Self {
         self.actions.retain(|action| matches!(action.op, Op::Status { .. }));
         self
     }
 
-    /// Whether nothing is to be done.
+    /// Returns whether the plan has no actions.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.actions.is_empty()
     }
 }
 
-/// A reference to an object, for events.
+/// Returns an `ObjectReference` to `object`, for use in events.
 #[must_use]
-pub fn reference<T: Object>(object: &T) -> ObjectReference {
+pub fn object_reference<T: Object>(object: &T) -> ObjectReference {
     let meta = object.metadata();
     ObjectReference {
         api_version: Some(T::API_VERSION.to_owned()),
@@ -377,9 +412,9 @@ pub fn reference<T: Object>(object: &T) -> ObjectReference {
     }
 }
 
-/// An owner reference to `owner` as its controller.
+/// Returns a controller owner reference to `owner`. Upstream: `metav1.NewControllerRef`.
 #[must_use]
-pub fn controlled_by<T: Object>(owner: &T) -> OwnerReference {
+pub fn controller_ref<T: Object>(owner: &T) -> OwnerReference {
     let meta = owner.metadata();
     OwnerReference {
         api_version: T::API_VERSION.to_owned(),
@@ -391,55 +426,56 @@ pub fn controlled_by<T: Object>(owner: &T) -> OwnerReference {
     }
 }
 
-/// Whether merging `patch` into `present` changes nothing.
+/// Returns whether the merge patch `patch` would leave `current` unchanged.
 #[must_use]
-pub fn merged_is_same(present: &Value, patch: &Value) -> bool {
-    match (present, patch) {
+pub fn is_noop_merge_patch(current: &Value, patch: &Value) -> bool {
+    match (current, patch) {
         (Value::Null, Value::Object(patch)) => patch.values().all(Value::is_null),
-        (Value::Object(present), Value::Object(patch)) => patch.iter().all(|(name, value)| {
-            let held = present.get(name).unwrap_or(&Value::Null);
-            // No field, an empty list and null are one to the API.
+        (Value::Object(current), Value::Object(patch)) => patch.iter().all(|(name, value)| {
+            let current_value = current.get(name).unwrap_or(&Value::Null);
+            // The API treats an absent field, an empty list and null as equal.
             let empty = |v: &Value| v.is_null() || v.as_array().is_some_and(Vec::is_empty);
-            merged_is_same(held, value) || (empty(held) && empty(value))
+            is_noop_merge_patch(current_value, value) || (empty(current_value) && empty(value))
         }),
-        (present, patch) => present == patch,
+        (current, patch) => current == patch,
     }
 }
 
-/// Puts the members of `extra` into `body`, objects within objects.
-fn overlay(body: &mut Value, extra: Value) {
+/// Recursively merges the members of `extra` into `body`.
+fn merge_json(body: &mut Value, extra: Value) {
     match (body, extra) {
         (Value::Object(body), Value::Object(extra)) => {
             for (name, value) in extra {
-                overlay(body.entry(name).or_insert(Value::Null), value);
+                merge_json(body.entry(name).or_insert(Value::Null), value);
             }
         }
         (body, extra) => *body = extra,
     }
 }
 
-/// Whether `next` may be done together with `group`, in any order. What replaces a thing, or needs one of another kind, waits.
-fn side_by_side(group: &[Action], next: &Action) -> bool {
+/// Returns whether `next` may run concurrently with `group`. An action that replaces an object, or
+/// may depend on an object of another kind, has to wait.
+fn can_run_concurrently(group: &[Action], next: &Action) -> bool {
     match (group.last().map(|last| &last.op), &next.op) {
-        (Some(Op::Create { kind: before, .. }), Op::Create { kind, .. }) => before == kind,
+        (Some(Op::Create { kind: previous, .. }), Op::Create { kind, .. }) => previous == kind,
         (Some(Op::Create { .. } | Op::Delete { .. }), Op::Delete { .. }) => true,
-        (_, Op::Patch { kind, key, .. }) => group.iter().all(|before| {
-            matches!(&before.op, Op::Patch { kind: other, key: patched, .. } if other == kind && patched != key)
+        (_, Op::Patch { kind, key, .. }) => group.iter().all(|previous| {
+            matches!(&previous.op, Op::Patch { kind: other, key: patched, .. } if other == kind && patched != key)
         }),
         _ => false,
     }
 }
 
-/// What became of a plan.
+/// The outcome of applying a `Plan`.
 #[derive(Debug, Default)]
-pub struct Done {
-    /// What the cache has to see before the same key is decided again.
-    pub expect: Vec<Expect>,
-    /// The first failure.
+pub struct PlanResult {
+    /// The writes that the cache must observe before the key is reconciled again.
+    pub expectations: Vec<Expectation>,
+    /// The first error, if an action failed.
     pub error: Option<Error>,
 }
 
-/// Runs plans.
+/// Applies plans through the API server.
 #[derive(Clone, Debug)]
 pub struct Executor {
     pub(crate) client: Client,
@@ -447,205 +483,254 @@ pub struct Executor {
 }
 
 impl Executor {
-    /// An executor that writes through `client` and records through `events`.
+    /// Creates an executor that writes through `client` and records events through `events`.
     #[must_use]
     pub fn new(client: Client, events: Recorder) -> Self {
         Self { client, events }
     }
 
-    /// The same executor, recording as `component`.
+    /// Returns a copy that records events as `component`.
     #[must_use]
-    pub fn named(&self, component: &str) -> Self {
-        Self { client: self.client.clone(), events: self.events.named(component) }
+    pub fn for_component(&self, component: &str) -> Self {
+        Self { client: self.client.clone(), events: self.events.for_component(component) }
     }
 
-    /// Does what `plan` says. Neighbouring creations go together, neighbouring deletions run side by side, and so do patches of
-    /// several objects of one kind, at most eight at a time; everything else in order. Nothing is begun after a failure:
-    /// what refuses one pod of a thousand refuses the others too.
-    pub async fn run(&self, plan: Plan) -> Done {
-        let mut done = Done::default();
-        let mut rest = plan.actions.into_iter().peekable();
-        while let Some(first) = rest.next() {
+    /// Applies `plan`.
+    ///
+    /// Adjacent creates are batched. Adjacent deletes, and adjacent patches of different objects of
+    /// one kind, run concurrently, up to `MAX_CONCURRENT_REQUESTS` at a time. Everything else runs
+    /// in order. No action starts after a failure, because whatever rejects one pod is likely to
+    /// reject the others.
+    pub async fn run(&self, plan: Plan) -> PlanResult {
+        let mut plan_result = PlanResult::default();
+        let mut remaining = plan.actions.into_iter().peekable();
+        while let Some(first) = remaining.next() {
             let mut group = vec![first];
-            while let Some(next) = rest.next_if(|next| side_by_side(&group, next)) {
+            while let Some(next) = remaining.next_if(|next| can_run_concurrently(&group, next)) {
                 group.push(next);
             }
+
             if group.len() > 1 && group.iter().all(|a| matches!(a.op, Op::Create { .. })) {
-                self.create(group, &mut done).await;
-                if done.error.is_some() {
+                self.create_in_batches(group, &mut plan_result).await;
+                if plan_result.error.is_some() {
                     break;
                 }
                 continue;
             }
+
             let failed = AtomicBool::new(false);
             let calls = futures::stream::iter(group)
                 .take_while(|_| ready(!failed.load(Ordering::Relaxed)))
                 .map(|action| async {
-                    let result = self.act(action).await;
+                    let result = self.apply_action(action).await;
                     failed.fetch_or(result.is_err(), Ordering::Relaxed);
                     result
                 });
-            let results: Vec<_> = calls.buffered(CALLS_MAX).collect().await;
+
+            let results: Vec<_> = calls.buffered(MAX_CONCURRENT_REQUESTS).collect().await;
             for result in results {
                 match result {
-                    Ok(expect) => done.expect.extend(expect),
-                    Err(error) => drop(done.error.get_or_insert(error)),
+                    Ok(expect) => plan_result.expectations.extend(expect),
+                    Err(error) => drop(plan_result.error.get_or_insert(error)),
                 }
             }
-            if done.error.is_some() {
+
+            if plan_result.error.is_some() {
                 break;
             }
         }
-        done
+
+        plan_result
     }
 
-    async fn create(&self, all: Vec<Action>, done: &mut Done) {
-        let (mut rest, mut most) = (all.into_iter().peekable(), CREATIONS_FIRST);
-        // Replicas are encoded once.
-        let (mut last, mut text) = (Arc::new(Value::Null), Bytes::new());
+    /// Sends creates in batches of growing size, like upstream's `slowStartBatch`.
+    async fn create_in_batches(&self, actions: Vec<Action>, plan_result: &mut PlanResult) {
+        let mut remaining = actions.into_iter().peekable();
+        let mut batch_size = INITIAL_CREATE_BATCH_SIZE;
+
+        // Identical replicas are serialized only once.
+        let mut last = Arc::new(Value::Null);
+        let mut encoded = Bytes::new();
         let mut calls = std::iter::from_fn(|| {
-            let (mut items, mut made, mut bytes) = (Vec::new(), Vec::new(), 0);
+            let mut items = Vec::new();
+            let mut pending = Vec::new();
+            let mut bytes = 0;
+
             while let Some(action) =
-                rest.next_if(|_| items.len() < most && bytes < CREATIONS_BYTES_MAX)
+                remaining.next_if(|_| items.len() < batch_size && bytes < MAX_CREATE_BATCH_BYTES)
             {
-                tracing::debug!(%action, "acting");
+                tracing::debug!(%action, "applying action");
                 let Op::Create { kind, namespace, body, .. } = action.op else { continue };
                 if !Arc::ptr_eq(&last, &body) {
-                    text = Bytes::from(body.to_string());
+                    encoded = Bytes::from(body.to_string());
                     last = body;
                 }
-                bytes += text.len();
-                items.push(self.client.creation(&kind, &namespace, text.clone()));
-                made.push((kind, namespace, action.announce));
+
+                bytes += encoded.len();
+                items.push(self.client.create_request(&kind, &namespace, encoded.clone()));
+                pending.push((kind, namespace, action.outcome_events));
             }
-            most = CREATIONS_MAX.min(2 * most);
-            (!items.is_empty()).then_some((items, made))
+
+            batch_size = MAX_CREATE_BATCH_SIZE.min(2 * batch_size);
+            (!items.is_empty()).then_some((items, pending))
         });
+
         let failed = AtomicBool::new(false);
-        let call = |(items, made): (_, Vec<_>)| async {
+        let call = |(items, pending): (_, Vec<_>)| async {
             let replies = self.client.create_many(items).await;
             let replies = replies.unwrap_or_else(|error| vec![Err(error)]);
             failed.fetch_or(replies.iter().any(Result::is_err), Ordering::Relaxed);
-            made.into_iter().zip(replies).collect::<Vec<_>>()
+            pending.into_iter().zip(replies).collect::<Vec<_>>()
         };
-        // Alone, since what refuses these refuses the others too.
+
+        // Send the first batch alone: if it is rejected, the rest would be too.
         let first = calls.next().map(&call);
         let others = futures::stream::iter(calls)
             .take_while(|_| ready(!failed.load(Ordering::Relaxed)))
             .map(&call)
-            .buffered(CREATIONS_CALLS_MAX);
-        let mut answers = pin!(futures::stream::iter(first).then(|first| first).chain(others));
-        while let Some(answers) = answers.next().await {
-            for ((kind, namespace, announce), reply) in answers {
-                let result = reply.map(|made| {
-                    let (key, uid) = (Key::new(namespace, made.name), made.uid);
-                    Some(Expect { kind, key, uid, revision: made.revision, deleted: false })
+            .buffered(MAX_CONCURRENT_CREATE_BATCHES);
+
+        let mut responses = pin!(futures::stream::iter(first).then(|first| first).chain(others));
+        while let Some(responses) = responses.next().await {
+            for ((kind, namespace, outcome_events), reply) in responses {
+                let result = reply.map(|pending| {
+                    let key = Key::new(namespace, pending.name);
+                    let uid = pending.uid;
+                    Some(Expectation { kind, key, uid, revision: pending.revision, deleted: false })
                 });
-                let result = result.map_err(Failed::from);
-                if let Some(announce) = announce {
-                    self.tell(announce, &result);
+
+                let result = result.map_err(ActionError::from);
+                if let Some(outcome_events) = outcome_events {
+                    self.record_outcome_event(outcome_events, &result);
                 }
+
                 match result {
-                    Ok(expect) => done.expect.extend(expect),
-                    Err(failed) if failed.error.is_terminating() => {}
-                    Err(failed) => drop(done.error.get_or_insert(failed.error)),
+                    Ok(expect) => plan_result.expectations.extend(expect),
+                    Err(failed) if failed.error.is_namespace_terminating() => {}
+                    Err(failed) => drop(plan_result.error.get_or_insert(failed.error)),
                 }
             }
         }
     }
 
-    async fn act(&self, action: Action) -> Result<Option<Expect>, Error> {
-        tracing::debug!(action = %action, "acting");
+    /// Applies one action, including its owner check and its events.
+    async fn apply_action(&self, action: Action) -> Result<Option<Expectation>, Error> {
+        tracing::debug!(action = %action, "applying action");
         if let Some((kind, key, uid)) = action.owner.as_deref() {
             let owner = self.client.get_raw(kind, &key.namespace, &key.name).await?;
             let read = serde_json::from_slice::<Value>(&owner.json);
             if owner.uid != *uid
                 || !read.is_ok_and(|o| o["metadata"]["deletionTimestamp"].is_null())
             {
-                let (reason, message) = ("Conflict".to_owned(), format!("{kind} {key} is leaving"));
+                let reason = "Conflict".to_owned();
+                let message = format!("{kind} {key} is being deleted");
                 return Err(Error::Api { code: 409, reason, message, retry_after: None });
             }
         }
-        let result = self.call(action.op).await;
-        if let Some(announce) = action.announce {
-            self.tell(announce, &result);
+
+        let result = self.send_request(action.op).await;
+        if let Some(outcome_events) = action.outcome_events {
+            self.record_outcome_event(outcome_events, &result);
         }
+
         match result {
-            // Already gone is what a deletion wants; a status of what is gone has no reader.
-            Err(Failed { error, gone_is_fine: true }) if error.is_not_found() => Ok(None),
-            Err(Failed { error, .. }) if error.is_terminating() => Ok(None),
+            // NotFound is success for a delete, and makes a status update unnecessary.
+            Err(ActionError { error, ignore_not_found: true }) if error.is_not_found() => Ok(None),
+            Err(ActionError { error, .. }) if error.is_namespace_terminating() => Ok(None),
             Err(failed) => Err(failed.error),
             Ok(expect) => Ok(expect),
         }
     }
 
-    async fn call(&self, op: Op) -> Result<Option<Expect>, Failed> {
+    async fn send_request(&self, op: Op) -> Result<Option<Expectation>, ActionError> {
         let client = &self.client;
         let expect = match op {
             Op::Create { kind, namespace, body, .. } => {
                 let body = Bytes::from(body.to_string());
-                let made = client.create_raw(&kind, &namespace, "", "", body).await?;
-                let key = Key::new(made.namespace, made.name);
-                Expect { kind, key, uid: made.uid, revision: made.revision, deleted: false }
+                let created = client.create_raw(&kind, &namespace, "", "", body).await?;
+                let key = Key::new(created.namespace, created.name);
+
+                Expectation {
+                    kind,
+                    key,
+                    uid: created.uid,
+                    revision: created.revision,
+                    deleted: false,
+                }
             }
             Op::Patch { kind, key, subresource, patch } => {
                 let new = client.patch_raw(&kind, &key, &subresource, patch).await?;
-                Expect { kind, key, uid: new.uid, revision: new.revision, deleted: false }
+                Expectation { kind, key, uid: new.uid, revision: new.revision, deleted: false }
             }
             Op::Status { kind, key, uid, resource_version, patch } => {
                 let item = status_patch(&kind, &key, &uid, &resource_version, &patch);
-                let reply = client.update_status(vec![item]).await.map_err(Failed::gone_is_fine)?;
-                let no_reply = || Error::Codec("reply without an item".to_owned());
+                let reply = client
+                    .update_status(vec![item])
+                    .await
+                    .map_err(ActionError::ignore_not_found)?;
+
+                let no_reply = || Error::Codec("batch response has no item".to_owned());
                 let revision =
-                    reply.into_iter().next().ok_or_else(no_reply).map_err(Failed::from)?;
-                let revision = revision.map_err(Failed::gone_is_fine)?;
-                Expect { kind, key, uid, revision, deleted: false }
+                    reply.into_iter().next().ok_or_else(no_reply).map_err(ActionError::from)?;
+                let revision = revision.map_err(ActionError::ignore_not_found)?;
+
+                Expectation { kind, key, uid, revision, deleted: false }
             }
-            Op::Delete { kind, key, how } => {
-                let uid = how.uid.clone();
-                let reply = client.delete_raw(&kind, &key, how).await;
-                let last = reply.map_err(Failed::gone_is_fine)?;
-                Expect { kind, key, uid, revision: last.revision, deleted: true }
+            Op::Delete { kind, key, options } => {
+                let uid = options.uid.clone();
+                let reply = client.delete_raw(&kind, &key, options).await;
+                let last = reply.map_err(ActionError::ignore_not_found)?;
+                Expectation { kind, key, uid, revision: last.revision, deleted: true }
             }
-            Op::Event { about, severity, reason, message } => {
-                self.events.record(about, severity, &reason, message);
+            Op::Event { involved_object, event_type, reason, message } => {
+                self.events.record(involved_object, event_type, &reason, message);
                 return Ok(None);
             }
         };
+
         Ok(Some(expect))
     }
 
-    fn tell(&self, announce: Announce, result: &Result<Option<Expect>, Failed>) {
+    fn record_outcome_event(
+        &self,
+        outcome_events: OutcomeEvents,
+        result: &Result<Option<Expectation>, ActionError>,
+    ) {
         match result {
             Ok(expect) => {
                 let name = expect.as_ref().map_or("", |e| e.key.name.as_str());
-                let (reason, message) = announce.done;
-                self.events.record(announce.about, "Normal", reason, message.replace("{}", name));
+                let (reason, message) = outcome_events.on_success;
+                self.events.record(
+                    outcome_events.involved_object,
+                    "Normal",
+                    reason,
+                    message.replace("{}", name),
+                );
             }
-            Err(Failed { error, .. }) if error.is_terminating() => {}
-            Err(Failed { error, .. }) => {
-                let Some((reason, message)) = announce.failed else { return };
+            Err(ActionError { error, .. }) if error.is_namespace_terminating() => {}
+            Err(ActionError { error, .. }) => {
+                let Some((reason, message)) = outcome_events.on_failure else { return };
                 let message = message.replace("{}", &error.to_string());
-                self.events.record(announce.about, "Warning", reason, message);
+                self.events.record(outcome_events.involved_object, "Warning", reason, message);
             }
         }
     }
 }
 
-struct Failed {
+struct ActionError {
     error: Error,
-    gone_is_fine: bool,
+    ignore_not_found: bool,
 }
 
-impl Failed {
-    fn gone_is_fine(error: Error) -> Self {
-        Self { error, gone_is_fine: true }
+impl ActionError {
+    fn ignore_not_found(error: Error) -> Self {
+        Self { error, ignore_not_found: true }
     }
 }
 
-impl From<Error> for Failed {
+impl From<Error> for ActionError {
     fn from(error: Error) -> Self {
-        Self { error, gone_is_fine: false }
+        Self { error, ignore_not_found: false }
     }
 }
 
@@ -665,7 +750,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_that_is_there_already_is_no_action() {
+    fn unchanged_status_adds_no_action() {
         let same = json!({"phase": "Running", "message": null, "conditions": []});
         assert!(Plan::new().status(&pod(), same).is_empty());
         let plan = Plan::new().status(&pod(), json!({"phase": "Failed"}));
@@ -673,16 +758,19 @@ mod tests {
     }
 
     #[test]
-    fn patches_carry_the_uid_they_were_decided_for() {
+    fn patches_include_uid_precondition() {
         let action =
             Action::merge_if_unchanged(&pod(), json!({"metadata": {"labels": {"x": "y"}}}));
-        let Op::Patch { patch: Patch::Merge(body), .. } = action.op else { panic!("a merge") };
+        let Op::Patch { patch: Patch::Merge(body), .. } = action.op else {
+            panic!("expected a merge patch")
+        };
+
         let want = json!({"metadata": {"labels": {"x": "y"}, "uid": "u1", "resourceVersion": "7"}});
         assert_eq!(body, want);
     }
 
     #[test]
-    fn the_shortest_delay_counts() {
+    fn requeue_after_keeps_shortest_delay() {
         let plan = Plan::new()
             .requeue_after(Duration::from_secs(9))
             .requeue_after(Duration::from_secs(3))

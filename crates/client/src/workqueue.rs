@@ -1,11 +1,13 @@
-//! A keyed work queue: a key waits at most once, is worked on by one worker at a time, and comes
-//! back later when asked or, with doubling delays, after failures.
+//! A rate-limited work queue. A key is queued at most once, is processed by one worker at a time,
+//! and can be requeued after a delay or with exponential backoff.
 //!
-//! Keys wait in lines that take turns ([`Line`]): a burst in one namespace, or of new objects, does not hold up the change
-//! that somebody waits for.
+//! Keys wait in lanes that are served round-robin (see `Lane`), so a burst of new objects or a busy
+//! namespace does not delay a user's change.
 //!
-//! `add` from anywhere; a worker loops `next().await`, works, then calls `done` (and `retry` or
-//! `forget` first). A key added while it is worked on comes again after `done`.
+//! A worker calls `next`, processes the key, calls `retry` or `forget`, and then `done`. A key that
+//! is added while it is being processed is requeued by `done`.
+//!
+//! Upstream: `k8s.io/client-go/util/workqueue`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -16,243 +18,256 @@ use daemon::{Clock, jitter};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-const RETRY_FIRST: Duration = Duration::from_millis(5);
-const RETRY_MOST: Duration = Duration::from_secs(1000);
-/// Doublings after which the delay cannot grow any more.
-const DOUBLINGS_MAX: u32 = 18;
+const BASE_RETRY_DELAY: Duration = Duration::from_millis(5);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(1000);
 
-/// Where a key waits. Lines take turns, so that a thousand keys in one hold up nobody in another.
+/// Caps the backoff exponent. `MAX_RETRY_DELAY` is reached by then.
+const MAX_BACKOFF_EXPONENT: u32 = 18;
+
+/// Identifies a FIFO lane of the queue. Lanes are served round-robin, so a backlog in one does not
+/// delay the others.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Line {
-    /// Somebody changed what he wants of an object that was there: he waits for it.
-    asked: bool,
-    /// A number for the namespace.
-    place: u64,
+pub struct Lane {
+    /// The spec of an existing object changed, so a user is probably waiting for the result.
+    spec_changed: bool,
+    /// Hash of the namespace.
+    namespace_hash: u64,
 }
 
-impl Line {
-    /// The line of a namespace, or that of changes of what is wanted there.
+impl Lane {
+    /// Returns the lane for a namespace. Spec changes get a separate lane.
     #[must_use]
-    pub fn of(namespace: &str, asked: bool) -> Self {
+    pub fn new(namespace: &str, spec_changed: bool) -> Self {
         let mut hasher = DefaultHasher::new();
         namespace.hash(&mut hasher);
-        Self { asked, place: hasher.finish() }
+        Self { spec_changed, namespace_hash: hasher.finish() }
     }
 }
 
-/// The queue without its clock: every call is told the time.
+/// The queue's state machine. It has no clock: callers pass the monotonic time.
 #[derive(Debug)]
-pub struct Pending<K> {
-    /// What is in each line; a key that has moved to another is passed over.
-    lines: BTreeMap<Line, VecDeque<K>>,
-    /// The lines that are not empty, the next one first.
-    turns: VecDeque<Line>,
-    waiting: BTreeMap<K, Line>,
-    later: BTreeMap<K, Duration>,
-    /// The same, by when they are due.
-    agenda: BTreeSet<(Duration, K)>,
-    /// Where a key goes that was added while it is worked on.
-    running: BTreeMap<K, Option<Line>>,
+pub struct QueueState<K> {
+    /// The keys in each lane. An entry is stale, and skipped, if its key has moved to another lane.
+    lanes: BTreeMap<Lane, VecDeque<K>>,
+    /// The non-empty lanes in round-robin order.
+    active_lanes: VecDeque<Lane>,
+    queued: BTreeMap<K, Lane>,
+    delayed: BTreeMap<K, Duration>,
+    /// The entries of `delayed`, ordered by due time.
+    delayed_by_due: BTreeSet<(Duration, K)>,
+    /// The keys being processed, each with the lane to requeue it in if it was added in the
+    /// meantime.
+    processing: BTreeMap<K, Option<Lane>>,
     failures: BTreeMap<K, u32>,
 }
 
-impl<K> Default for Pending<K> {
+impl<K> Default for QueueState<K> {
     fn default() -> Self {
         Self {
-            lines: BTreeMap::new(),
-            turns: VecDeque::new(),
-            waiting: BTreeMap::new(),
-            later: BTreeMap::new(),
-            agenda: BTreeSet::new(),
-            running: BTreeMap::new(),
+            lanes: BTreeMap::new(),
+            active_lanes: VecDeque::new(),
+            queued: BTreeMap::new(),
+            delayed: BTreeMap::new(),
+            delayed_by_due: BTreeSet::new(),
+            processing: BTreeMap::new(),
             failures: BTreeMap::new(),
         }
     }
 }
 
-impl<K: Ord + Clone> Pending<K> {
-    /// The key needs work now.
+impl<K: Ord + Clone> QueueState<K> {
+    /// Enqueues `key` in the default lane.
     pub fn add(&mut self, key: K) {
-        self.add_to(Line::default(), key);
+        self.add_to(Lane::default(), key);
     }
 
-    /// The key needs work now. One that is asked for goes to the line of those, wherever it waits.
-    pub fn add_to(&mut self, line: Line, key: K) {
-        if let Some(again) = self.running.get_mut(&key) {
-            *again = Some(again.map_or(line, |known| known.max(line)));
+    /// Enqueues `key` in `lane`. A key that is already queued moves only if `lane` is for spec
+    /// changes and its current lane is not.
+    pub fn add_to(&mut self, lane: Lane, key: K) {
+        if let Some(requeue_lane) = self.processing.get_mut(&key) {
+            *requeue_lane = Some(requeue_lane.map_or(lane, |current| current.max(lane)));
             return;
         }
-        match self.waiting.get_mut(&key) {
-            Some(known) if known.asked || !line.asked => return,
-            Some(known) => *known = line,
-            None => drop(self.waiting.insert(key.clone(), line)),
+
+        match self.queued.get_mut(&key) {
+            Some(current) if current.spec_changed || !lane.spec_changed => return,
+            Some(current) => *current = lane,
+            None => drop(self.queued.insert(key.clone(), lane)),
         }
-        let keys = self.lines.entry(line).or_default();
+
+        let keys = self.lanes.entry(lane).or_default();
         if keys.is_empty() {
-            self.turns.push_back(line);
+            self.active_lanes.push_back(lane);
         }
+
         keys.push_back(key);
     }
 
-    /// The key needs work at `due`, or earlier when it was promised earlier.
+    /// Schedules `key` to be enqueued at `due`, unless it is already scheduled earlier.
     pub fn add_at(&mut self, key: K, due: Duration) {
-        if self.later.get(&key).is_some_and(|promised| *promised <= due) {
+        if self.delayed.get(&key).is_some_and(|scheduled| *scheduled <= due) {
             return;
         }
-        if let Some(promised) = self.later.insert(key.clone(), due) {
-            self.agenda.remove(&(promised, key.clone()));
+        if let Some(scheduled) = self.delayed.insert(key.clone(), due) {
+            self.delayed_by_due.remove(&(scheduled, key.clone()));
         }
-        self.agenda.insert((due, key));
+
+        self.delayed_by_due.insert((due, key));
     }
 
-    /// The next key to work on at `now`.
+    /// Returns the next key that is ready at `now` and marks it as being processed.
     pub fn take(&mut self, now: Duration) -> Option<K> {
         while self.next_due().is_some_and(|due| due <= now)
-            && let Some((_, key)) = self.agenda.pop_first()
+            && let Some((_, key)) = self.delayed_by_due.pop_first()
         {
-            self.later.remove(&key);
+            self.delayed.remove(&key);
             self.add(key);
         }
+
         loop {
-            let line = self.turns.pop_front()?;
-            let keys = self.lines.get_mut(&line)?;
+            let lane = self.active_lanes.pop_front()?;
+            let keys = self.lanes.get_mut(&lane)?;
             let key = keys.pop_front()?;
+
             if keys.is_empty() {
-                self.lines.remove(&line);
+                self.lanes.remove(&lane);
             } else {
-                self.turns.push_back(line);
+                self.active_lanes.push_back(lane);
             }
-            if self.waiting.get(&key) == Some(&line) {
-                self.waiting.remove(&key);
-                self.running.insert(key.clone(), None);
+
+            if self.queued.get(&key) == Some(&lane) {
+                self.queued.remove(&key);
+                self.processing.insert(key.clone(), None);
                 return Some(key);
             }
         }
     }
 
-    /// When the first delayed key is due.
+    /// Returns when the earliest delayed key is due.
     #[must_use]
     pub fn next_due(&self) -> Option<Duration> {
-        self.agenda.first().map(|(due, _)| *due)
+        self.delayed_by_due.first().map(|(due, _)| *due)
     }
 
-    /// The work on a key has ended.
+    /// Marks `key` as processed, and requeues it if it was added in the meantime.
     pub fn done(&mut self, key: &K) {
-        if let Some(Some(line)) = self.running.remove(key) {
-            self.add_to(line, key.clone());
+        if let Some(Some(lane)) = self.processing.remove(key) {
+            self.add_to(lane, key.clone());
         }
     }
 
-    /// The work failed: how long to wait before the next attempt.
-    pub fn failed(&mut self, key: &K) -> Duration {
+    /// Records a failure and returns the delay before the next attempt.
+    pub fn next_backoff(&mut self, key: &K) -> Duration {
         let failures = self.failures.entry(key.clone()).or_insert(0);
-        let delay = RETRY_FIRST * 2_u32.pow((*failures).min(DOUBLINGS_MAX));
+        let delay = BASE_RETRY_DELAY * 2_u32.pow((*failures).min(MAX_BACKOFF_EXPONENT));
         *failures += 1;
-        delay.min(RETRY_MOST)
+        delay.min(MAX_RETRY_DELAY)
     }
 
-    /// The work succeeded: the next failure waits briefly again.
+    /// Resets the backoff of `key`.
     pub fn forget(&mut self, key: &K) {
         self.failures.remove(key);
     }
 
-    /// How many keys wait to be worked on now.
+    /// Returns the number of keys that are ready to be processed.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.waiting.len()
+        self.queued.len()
     }
 
-    /// Whether none waits to be worked on now.
+    /// Returns whether no key is ready to be processed.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.waiting.is_empty()
+        self.queued.is_empty()
     }
 }
 
-/// A shared queue. Clones share it.
+/// A work queue that can be shared between tasks. Clones refer to the same queue.
 #[derive(Clone, Debug)]
 pub struct Queue<K> {
-    pending: Arc<Mutex<Pending<K>>>,
-    wake: Arc<Notify>,
+    state: Arc<Mutex<QueueState<K>>>,
+    notify: Arc<Notify>,
     clock: Clock,
 }
 
 impl<K: Ord + Clone> Queue<K> {
-    /// An empty queue.
+    /// Creates an empty queue.
     #[must_use]
     pub fn new(clock: Clock) -> Self {
-        Self { pending: Arc::default(), wake: Arc::default(), clock }
+        Self { state: Arc::default(), notify: Arc::default(), clock }
     }
 
-    /// The key needs work now.
+    /// Enqueues `key` in the default lane.
     pub fn add(&self, key: K) {
-        self.pending.lock().add(key);
-        self.wake.notify_one();
+        self.state.lock().add(key);
+        self.notify.notify_one();
     }
 
-    /// The key needs work now, in its turn among those of `line`.
-    pub fn add_to(&self, line: Line, key: K) {
-        self.pending.lock().add_to(line, key);
-        self.wake.notify_one();
+    /// Enqueues `key` in `lane`.
+    pub fn add_to(&self, lane: Lane, key: K) {
+        self.state.lock().add_to(lane, key);
+        self.notify.notify_one();
     }
 
-    /// The key needs work after `delay`.
+    /// Enqueues `key` after `delay`.
     pub fn add_after(&self, key: K, delay: Duration) {
         let due = self.clock.monotonic() + delay;
-        self.pending.lock().add_at(key, due);
-        self.wake.notify_one();
+        self.state.lock().add_at(key, due);
+        self.notify.notify_one();
     }
 
-    /// The work failed: it comes again after a delay that doubles with each failure.
+    /// Requeues `key` with exponential backoff. Upstream: `AddRateLimited`.
     pub fn retry(&self, key: &K) {
-        let delay = jitter(self.pending.lock().failed(key));
+        let delay = jitter(self.state.lock().next_backoff(key));
         self.add_after(key.clone(), delay);
     }
 
-    /// The work succeeded.
+    /// Resets the backoff of `key` after a success.
     pub fn forget(&self, key: &K) {
-        self.pending.lock().forget(key);
+        self.state.lock().forget(key);
     }
 
-    /// The work on a key has ended; call it after every [`Queue::next`].
+    /// Marks `key` as processed. Must be called once for every key that `next` returns.
     pub fn done(&self, key: &K) {
-        self.pending.lock().done(key);
-        self.wake.notify_one();
+        self.state.lock().done(key);
+        self.notify.notify_one();
     }
 
-    /// How many keys wait.
+    /// Returns the number of keys that are ready to be processed.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.pending.lock().len()
+        self.state.lock().len()
     }
 
-    /// Whether no key waits.
+    /// Returns whether no key is ready to be processed.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.pending.lock().is_empty()
+        self.state.lock().is_empty()
     }
 
-    /// Waits for the next key. Dropping the future loses no key.
+    /// Waits for the next key. This method is cancel safe.
     pub async fn next(&self) -> K {
         loop {
             let now = self.clock.monotonic();
-            let (key, due, more) = {
-                let mut pending = self.pending.lock();
-                let key = pending.take(now);
-                (key, pending.next_due(), !pending.is_empty())
+            let (key, due, has_more) = {
+                let mut state = self.state.lock();
+                let key = state.take(now);
+                (key, state.next_due(), !state.is_empty())
             };
+
             if let Some(key) = key {
-                if more {
-                    self.wake.notify_one(); // another worker may take the next one
+                if has_more {
+                    self.notify.notify_one(); // Another worker may take the next key.
                 }
                 return key;
             }
+
             match due {
                 Some(due) => tokio::select! {
-                    () = self.wake.notified() => {}
+                    () = self.notify.notified() => {}
                     () = tokio::time::sleep(due.saturating_sub(now)) => {}
                 },
-                None => self.wake.notified().await,
+                None => self.notify.notified().await,
             }
         }
     }
@@ -262,70 +277,78 @@ impl<K: Ord + Clone> Queue<K> {
 mod tests {
     use super::*;
 
-    const S: Duration = Duration::from_secs(1);
+    const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn a_key_waits_once_and_is_not_worked_on_twice_at_a_time() {
-        let mut q = Pending::default();
-        q.add("a");
-        q.add("a");
-        assert_eq!(q.take(S), Some("a"));
-        q.add("a");
-        assert_eq!(q.take(S), None, "still running");
-        q.done(&"a");
-        assert_eq!(q.take(S), Some("a"));
-        q.done(&"a");
-        assert_eq!(q.take(S), None);
+    fn key_is_deduplicated_and_never_processed_concurrently() {
+        let mut queue = QueueState::default();
+        queue.add("a");
+        queue.add("a");
+        assert_eq!(queue.take(SECOND), Some("a"));
+        queue.add("a");
+        assert_eq!(queue.take(SECOND), None, "still running");
+        queue.done(&"a");
+        assert_eq!(queue.take(SECOND), Some("a"));
+        queue.done(&"a");
+        assert_eq!(queue.take(SECOND), None);
     }
 
     #[test]
-    fn the_earliest_promise_counts() {
-        let mut q = Pending::default();
-        q.add_at("a", 5 * S);
-        q.add_at("a", 3 * S);
-        q.add_at("a", 9 * S);
-        assert_eq!((q.take(2 * S), q.next_due()), (None, Some(3 * S)));
-        assert_eq!(q.take(3 * S), Some("a"));
-        assert_eq!(q.next_due(), None);
+    fn delayed_key_uses_earliest_due_time() {
+        let mut queue = QueueState::default();
+        queue.add_at("a", 5 * SECOND);
+        queue.add_at("a", 3 * SECOND);
+        queue.add_at("a", 9 * SECOND);
+        assert_eq!((queue.take(2 * SECOND), queue.next_due()), (None, Some(3 * SECOND)));
+        assert_eq!(queue.take(3 * SECOND), Some("a"));
+        assert_eq!(queue.next_due(), None);
     }
 
     #[test]
-    fn failures_wait_longer_until_forgotten() {
-        let mut q = Pending::<&str>::default();
-        let waits: Vec<u128> = (0..4).map(|_| q.failed(&"a").as_millis()).collect();
+    fn backoff_doubles_until_forget() {
+        let mut queue = QueueState::<&str>::default();
+        let waits: Vec<u128> = (0..4).map(|_| queue.next_backoff(&"a").as_millis()).collect();
         assert_eq!(waits, [5, 10, 20, 40]);
-        q.forget(&"a");
-        assert_eq!(q.failed(&"a").as_millis(), 5);
+        queue.forget(&"a");
+        assert_eq!(queue.next_backoff(&"a").as_millis(), 5);
+
         for _ in 0..40 {
-            q.failed(&"a");
+            queue.next_backoff(&"a");
         }
-        assert_eq!(q.failed(&"a"), RETRY_MOST);
+
+        assert_eq!(queue.next_backoff(&"a"), MAX_RETRY_DELAY);
     }
 
     #[test]
-    fn a_burst_holds_up_neither_a_change_nor_another_namespace() {
-        let mut q = Pending::default();
-        (0..1000).for_each(|n| q.add_to(Line::of("busy", false), n));
-        q.add_to(Line::of("quiet", false), 2000);
-        q.add_to(Line::of("busy", true), 3000);
-        let first: Vec<i32> = (0..4).filter_map(|_| q.take(S)).collect();
+    fn burst_does_not_delay_other_lanes() {
+        let mut queue = QueueState::default();
+        (0..1000).for_each(|n| queue.add_to(Lane::new("busy", false), n));
+        queue.add_to(Lane::new("quiet", false), 2000);
+        queue.add_to(Lane::new("busy", true), 3000);
+
+        let first: Vec<i32> = (0..4).filter_map(|_| queue.take(SECOND)).collect();
         assert_eq!(first, [0, 2000, 3000, 1]);
-        assert_eq!(q.len(), 998);
+        assert_eq!(queue.len(), 998);
     }
 
     #[test]
-    fn a_key_that_is_asked_for_leaves_its_line_and_is_taken_once() {
-        let mut q = Pending::default();
-        (0..9).for_each(|n| q.add_to(Line::of("n", false), n));
-        q.add_to(Line::of("n", true), 7);
-        q.add_to(Line::of("n", false), 7);
-        let all: Vec<i32> = (0..20).filter_map(|_| q.take(S)).collect();
+    fn spec_change_moves_key_to_priority_lane_once() {
+        let mut queue = QueueState::default();
+        (0..9).for_each(|n| queue.add_to(Lane::new("n", false), n));
+        queue.add_to(Lane::new("n", true), 7);
+        queue.add_to(Lane::new("n", false), 7);
+
+        let all: Vec<i32> = (0..20).filter_map(|_| queue.take(SECOND)).collect();
         assert_eq!(all, [0, 7, 1, 2, 3, 4, 5, 6, 8]);
-        q.add_to(Line::of("n", false), 7);
-        q.add_to(Line::of("n", true), 7);
-        q.add_to(Line::of("n", false), 6);
-        q.done(&6);
-        q.done(&7);
-        assert_eq!((q.take(S), q.take(S), q.take(S)), (Some(6), Some(7), None));
+        queue.add_to(Lane::new("n", false), 7);
+        queue.add_to(Lane::new("n", true), 7);
+        queue.add_to(Lane::new("n", false), 6);
+        queue.done(&6);
+        queue.done(&7);
+
+        assert_eq!(
+            (queue.take(SECOND), queue.take(SECOND), queue.take(SECOND)),
+            (Some(6), Some(7), None)
+        );
     }
 }

@@ -1,11 +1,12 @@
-//! The cache, the controller loop and leader election against an API server in memory.
+//! Tests the informer cache, the controller loop and leader election against an in-memory API
+//! server.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use client::{
-    Action, Cache, Client, Controller, Executor, Key, Plan, Recorder, Select, Wake, controller,
-    informer, leader_election, plan,
+    Action, Cache, Client, Controller, Executor, InformerSpec, Key, Plan, Recorder, Trigger,
+    controller, informer, leader_election, plan,
 };
 use daemon::Context;
 use jiff::Timestamp;
@@ -15,174 +16,208 @@ use serde_json::json;
 use testkit::fake_api::FakeApi;
 use tokio_util::sync::CancellationToken;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-struct Sets;
+struct TestController;
 
-struct Seen {
+struct ReplicaSetState {
     set: Arc<ReplicaSet>,
     pods: Vec<Arc<Pod>>,
 }
 
-impl Controller for Sets {
+impl Controller for TestController {
     const NAME: &'static str = "sets";
-    type Seen = Seen;
-    const WAKES: &'static [Wake] = &[Wake::own("ReplicaSet"), Wake::owner_of("Pod")];
+    type State = ReplicaSetState;
+    const TRIGGERS: &'static [Trigger] = &[Trigger::own("ReplicaSet"), Trigger::owner_of("Pod")];
 
-    fn observe(cache: &Cache, key: &Key) -> Option<Seen> {
-        let set = cache.at::<ReplicaSet>(key)?;
-        let pods = cache.find::<Pod>("owner", set.metadata.uid.as_deref().unwrap_or_default());
-        Some(Seen { set, pods })
+    fn observe(cache: &Cache, key: &Key) -> Option<ReplicaSetState> {
+        let set = cache.get_by_key::<ReplicaSet>(key)?;
+        let pods = cache.by_index::<Pod>("owner", set.metadata.uid.as_deref().unwrap_or_default());
+        Some(ReplicaSetState { set, pods })
     }
 
-    fn reconcile(seen: &Seen, _: Timestamp) -> Plan {
-        let wanted = seen.set.spec.as_ref().and_then(|s| s.replicas).unwrap_or(1);
-        let wanted = usize::try_from(wanted).unwrap_or(0);
+    fn reconcile(state: &ReplicaSetState, _: Timestamp) -> Plan {
+        let replicas = state.set.spec.as_ref().and_then(|s| s.replicas).unwrap_or(1);
+        let replicas = usize::try_from(replicas).unwrap_or(0);
         let mut pod = Pod::default();
-        pod.metadata.namespace.clone_from(&seen.set.metadata.namespace);
-        pod.metadata.generate_name = seen.set.metadata.name.as_ref().map(|n| format!("{n}-"));
-        pod.metadata.owner_references = Some(vec![plan::controlled_by(&*seen.set)]);
+        pod.metadata.namespace.clone_from(&state.set.metadata.namespace);
+        pod.metadata.generate_name = state.set.metadata.name.as_ref().map(|n| format!("{n}-"));
+        pod.metadata.owner_references = Some(vec![plan::controller_ref(&*state.set)]);
+
         Plan::new()
-            .each(seen.pods.len()..wanted, |_| Action::create(&pod))
-            .each(seen.pods.iter().skip(wanted), |pod| Action::delete(&**pod))
-            .status(&*seen.set, json!({"replicas": seen.pods.len()}))
+            .push_each(state.pods.len()..replicas, |_| Action::create(&pod))
+            .push_each(state.pods.iter().skip(replicas), |pod| Action::delete(&**pod))
+            .status(&*state.set, json!({"replicas": state.pods.len()}))
     }
 }
 
-fn start(api: &FakeApi) -> (Cache, Context, Client) {
+fn start_cache(api: &FakeApi) -> (Cache, Context, Client) {
     let ctx = Context::new(CancellationToken::new());
     let client = Client::new(api.channel(), "test");
     let cache = Cache::builder(client.clone())
-        .kind(Select::<ReplicaSet>::all())
-        .kind(Select::<Pod>::all().index("owner", informer::owner_uids))
+        .kind(InformerSpec::<ReplicaSet>::all())
+        .kind(InformerSpec::<Pod>::all().index("owner", informer::owner_uids))
         .start(&ctx);
     (cache, ctx, client)
 }
 
-fn run_sets(api: &FakeApi) -> Context {
-    let (cache, ctx, client) = start(api);
-    let executor = Executor::new(client, Recorder::silent());
+fn start_controller(api: &FakeApi) -> Context {
+    let (cache, ctx, client) = start_cache(api);
+    let executor = Executor::new(client, Recorder::discard());
     let leading = ctx.shutdown.clone();
-    ctx.tasks.job(controller::run(
-        controller::Row::of::<Sets>(),
+
+    ctx.tasks.spawn(controller::run(
+        controller::DynController::new::<TestController>(),
         cache,
         executor,
         ctx.clone(),
         leading,
     ));
+
     ctx
 }
 
-fn put_set(api: &FakeApi, replicas: i32) {
+fn put_replica_set(api: &FakeApi, replicas: i32) {
     let meta = json!({"name": "web", "namespace": "d"});
     api.put("apps", "replicasets", json!({"metadata": meta, "spec": {"replicas": replicas}}));
 }
 
-async fn settles(api: &FakeApi, pods: usize) {
-    let done = api.until(|api| {
+async fn wait_for_replicas(api: &FakeApi, pods: usize) {
+    let done = api.wait_for(|api| {
         let set = api.get("apps", "replicasets", "d", "web").unwrap_or_default();
         api.all("", "pods").len() == pods && set["status"]["replicas"] == json!(pods)
     });
-    tokio::time::timeout(PATIENCE, done).await.expect("it settles");
+    tokio::time::timeout(TEST_TIMEOUT, done).await.expect("the ReplicaSet should converge");
 }
 
 #[tokio::test]
-async fn a_controller_settles_without_overshooting() {
+async fn controller_converges_without_duplicate_writes() {
     let api = FakeApi::new();
-    let ctx = run_sets(&api);
-    put_set(&api, 5);
-    settles(&api, 5).await;
+    let ctx = start_controller(&api);
+    put_replica_set(&api, 5);
+    wait_for_replicas(&api, 5).await;
+
     assert_eq!(
         api.revision(),
         1 + 5 + 2,
-        "a set, five pods, a status before and after: nothing twice"
+        "expected one write for the ReplicaSet, five for pods and two for status"
     );
-    put_set(&api, 2);
-    settles(&api, 2).await;
+
+    put_replica_set(&api, 2);
+    wait_for_replicas(&api, 2).await;
     api.remove("", "pods", "d", "web-2");
-    settles(&api, 2).await;
+    wait_for_replicas(&api, 2).await;
     ctx.shutdown.cancel();
-    ctx.tasks.join().await.expect("parts end cleanly");
+    ctx.tasks.join().await.expect("tasks should shut down cleanly");
 }
 
 #[tokio::test]
-async fn a_controller_survives_lost_watches_and_lost_history() {
+async fn controller_recovers_from_broken_and_expired_watches() {
     let api = FakeApi::new();
-    let ctx = run_sets(&api);
-    put_set(&api, 3);
-    settles(&api, 3).await;
-    api.cut();
-    put_set(&api, 4);
-    settles(&api, 4).await;
+    let ctx = start_controller(&api);
+    put_replica_set(&api, 3);
+    wait_for_replicas(&api, 3).await;
+    api.close_watches();
+    put_replica_set(&api, 4);
+    wait_for_replicas(&api, 4).await;
     api.expire();
-    api.cut();
-    put_set(&api, 1);
-    settles(&api, 1).await;
+    api.close_watches();
+    put_replica_set(&api, 1);
+    wait_for_replicas(&api, 1).await;
     ctx.shutdown.cancel();
 }
 
 #[tokio::test]
-async fn a_relist_reports_what_went_unseen() {
+async fn relist_removes_objects_deleted_while_disconnected() {
     let api = FakeApi::new();
     api.put("", "pods", json!({"metadata": {"name": "a", "namespace": "d"}}));
     api.put("", "pods", json!({"metadata": {"name": "b", "namespace": "d"}}));
-    let (cache, ctx, _client) = start(&api);
-    cache.synced().await;
+
+    let (cache, ctx, _client) = start_cache(&api);
+    cache.wait_for_sync().await;
     assert_eq!(cache.count::<Pod>(), 2);
-    api.cut();
+    api.close_watches();
     api.remove("", "pods", "d", "a");
     api.expire();
+
     let mut changes = cache.changes();
     while cache.count::<Pod>() != 1 {
-        let changed = tokio::time::timeout(PATIENCE, changes.changed()).await;
-        changed.expect("in time").expect("the cache lives");
+        let changed = tokio::time::timeout(TEST_TIMEOUT, changes.changed()).await;
+        changed
+            .expect("the relist should finish in time")
+            .expect("the cache should still be running");
     }
+
     assert!(cache.get::<Pod>("d", "b").is_some());
     ctx.shutdown.cancel();
 }
 
 #[tokio::test]
-async fn errors_say_what_they_are() {
+async fn client_errors_expose_status_reason() {
     let api = FakeApi::new();
     let client = Client::new(api.channel(), "test");
-    assert!(client.get::<Pod>("d", "none").await.expect_err("there is none").is_not_found());
+    assert!(
+        client.get::<Pod>("d", "none").await.expect_err("the pod should not exist").is_not_found()
+    );
+
     let pod: Pod =
         serde_json::from_value(json!({"metadata": {"name": "a", "namespace": "d"}})).expect("pod");
-    let made = client.create(&pod).await.expect("created");
-    assert_eq!(made.metadata.resource_version.as_deref(), Some("1"));
-    assert!(client.create(&pod).await.expect_err("there is one").is_already_exists());
-    let how = client::client::Delete { uid: "other".into(), ..Default::default() };
-    assert!(client.delete::<Pod>("d", "a", how).await.expect_err("not that one").is_conflict());
+    let created = client.create(&pod).await.expect("created");
+    assert_eq!(created.metadata.resource_version.as_deref(), Some("1"));
+    assert!(
+        client.create(&pod).await.expect_err("the pod should already exist").is_already_exists()
+    );
+
+    let options = client::client::DeleteOptions { uid: "other".into(), ..Default::default() };
+    assert!(
+        client
+            .delete::<Pod>("d", "a", options)
+            .await
+            .expect_err("the UID precondition should fail")
+            .is_conflict()
+    );
 }
 
 #[tokio::test]
-async fn one_leads_and_hands_over() {
+async fn leader_hands_over_lease_on_shutdown() {
     let api = FakeApi::new();
     let client = Client::new(api.channel(), "test");
-    let (led, mut leaders) = tokio::sync::mpsc::unbounded_channel();
+    let (leader_tx, mut leaders) = tokio::sync::mpsc::unbounded_channel();
     let mut contexts = Vec::new();
+
     for name in ["one", "two"] {
         let ctx = Context::new(CancellationToken::new());
-        let (client, led, ctx2) = (client.clone(), led.clone(), ctx.clone());
-        ctx.tasks.job(async move {
-            let mut election = leader_election::Election::new("kube-system", "test", name);
-            // Who waits is told: it does not depend on the next attempt.
-            election.period = Duration::from_secs(600);
-            leader_election::lead(&client, &election, &ctx2, |leading| {
-                let led = led.clone();
+        let client = client.clone();
+        let leader_tx = leader_tx.clone();
+        let ctx2 = ctx.clone();
+
+        ctx.tasks.spawn(async move {
+            let mut election =
+                leader_election::LeaderElectionConfig::new("kube-system", "test", name);
+
+            // A long retry period proves that the release is noticed by watching, not by polling.
+            election.retry_period = Duration::from_secs(600);
+            leader_election::run_as_leader(&client, &election, &ctx2, |leading| {
+                let leader_tx = leader_tx.clone();
                 async move {
-                    led.send(name).expect("the test listens");
+                    leader_tx.send(name).expect("the receiver should be open");
                     leading.cancelled().await;
                 }
             })
             .await;
         });
+
         contexts.push((name, ctx));
     }
-    let first = leaders.recv().await.expect("one leads");
-    let (_, ctx) = contexts.iter().find(|(name, _)| *name == first).expect("it is one of them");
+
+    let first = leaders.recv().await.expect("one candidate should become leader");
+    let (_, ctx) =
+        contexts.iter().find(|(name, _)| *name == first).expect("the leader should be a candidate");
     ctx.shutdown.cancel();
-    let second = tokio::time::timeout(PATIENCE, leaders.recv()).await.expect("given back");
+
+    let second = tokio::time::timeout(TEST_TIMEOUT, leaders.recv())
+        .await
+        .expect("the lease should be released");
     assert_ne!(second, Some(first));
     contexts.iter().for_each(|(_, ctx)| ctx.shutdown.cancel());
 }

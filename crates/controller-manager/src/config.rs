@@ -1,7 +1,7 @@
 //! Settings of the controller manager.
 
 use anyhow::Context as _;
-use auth::pki::{Authority, Pair};
+use auth::pki::{CertKeyPair, CertificateAuthority};
 use daemon::net::tls::TlsFiles;
 use serde::{Deserialize, Serialize};
 
@@ -11,48 +11,55 @@ use serde::{Deserialize, Serialize};
 pub struct Config {
     /// URL of the API server.
     pub server: String,
-    /// Our certificate and the server's authority.
+    /// Client certificate and key, and the API server's CA certificate.
     pub tls: TlsFiles,
-    /// Range of pod addresses, dealt out to nodes: of IPv4, of IPv6, or of both with a comma between.
+    /// Cluster CIDR from which node pod CIDRs are allocated: IPv4, IPv6, or both separated by a
+    /// comma. Upstream: `--cluster-cidr`.
     pub pod_cidr: String,
-    /// Addresses for Services of type LoadBalancer, which the nodes on their network announce: ranges like `192.0.2.64/27`,
-    /// `192.0.2.10-192.0.2.20` or `fd00:7::/112`. Empty: such Services get the nodes' own addresses.
+    /// Address pools for LoadBalancer Services, such as `192.0.2.64/27`, `192.0.2.10-192.0.2.20` or
+    /// `fd00:7::/112`. Nodes on the same network announce the addresses. If empty, these Services
+    /// use the node IPs.
     pub load_balancer_pools: Vec<String>,
-    /// Whether work waits until this process holds the lease; off where there is only one.
+    /// Acquire the leader lease before running controllers. Disable only with a single instance.
+    /// Upstream: `--leader-elect`.
     pub leader_elect: bool,
-    /// Who we are among those that seek the lease; empty for one name per process. Who is started again under its name goes
-    /// on at once.
+    /// Leader election identity. If empty, each process generates its own. A process that restarts
+    /// with the same identity takes over its lease immediately.
     pub identity: String,
-    /// Where nodes keep the volumes of the built-in storage class `local-path`; empty: there is no such class.
+    /// Node directory for volumes of the built-in `local-path` StorageClass. If empty, the class is
+    /// not created.
     pub local_path: String,
-    /// The authority with which requests for certificates are signed.
-    pub signing: Signing,
+    /// CA that signs CertificateSigningRequests.
+    pub signing: SigningConfig,
 }
 
-/// Files of an authority; empty where nothing is to be signed.
+/// CA files for signing CertificateSigningRequests. Leave both empty to disable signing.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Signing {
-    /// Its certificate.
+pub struct SigningConfig {
+    /// Path of the CA certificate. Upstream: `--cluster-signing-cert-file`.
     pub cert: String,
-    /// Its key.
+    /// Path of the CA private key. Upstream: `--cluster-signing-key-file`.
     pub key: String,
 }
 
-impl Signing {
-    /// The authority, if there is one.
+impl SigningConfig {
+    /// Loads the signing CA, or returns `None` if signing is disabled.
     ///
     /// # Errors
-    /// When its files cannot be read.
-    pub fn authority(&self) -> anyhow::Result<Option<Authority>> {
+    ///
+    /// Fails if the files cannot be read or parsed.
+    pub fn load_ca(&self) -> anyhow::Result<Option<CertificateAuthority>> {
         if self.cert.is_empty() && self.key.is_empty() {
             return Ok(None);
         }
+
         let read = |what: &str, path: &str| {
             std::fs::read_to_string(path).with_context(|| format!("signing.{what}: read {path:?}"))
         };
-        let pair = Pair { cert: read("cert", &self.cert)?, key: read("key", &self.key)? };
-        Ok(Some(Authority::load(&pair).context("signing: read the authority")?))
+        let pair = CertKeyPair { cert: read("cert", &self.cert)?, key: read("key", &self.key)? };
+
+        Ok(Some(CertificateAuthority::load(&pair).context("signing: cannot load the CA")?))
     }
 }
 
@@ -66,14 +73,14 @@ impl Default for Config {
             leader_elect: true,
             identity: String::new(),
             local_path: "/var/lib/ironclad/local-path".into(),
-            signing: Signing::default(),
+            signing: SigningConfig::default(),
         }
     }
 }
 
 impl daemon::Config for Config {
-    fn check(&mut self) -> anyhow::Result<()> {
-        crate::controllers::service_lb::Pools::parse(&self.load_balancer_pools)?;
+    fn validate(&mut self) -> anyhow::Result<()> {
+        crate::controllers::service_lb::AddressPools::parse(&self.load_balancer_pools)?;
         crate::controllers::node_ipam::parse(&self.pod_cidr).map(drop)
     }
 }

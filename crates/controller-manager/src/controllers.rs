@@ -30,16 +30,17 @@ pub mod taint_eviction;
 pub mod ttl;
 pub mod volume;
 
-/// An object after a merge patch.
+/// Returns a copy of `object` with a JSON merge patch applied.
 #[cfg(test)]
-fn merged<T: serde::Serialize + serde::de::DeserializeOwned>(
+fn apply_merge_patch<T: serde::Serialize + serde::de::DeserializeOwned>(
     object: &T,
-    change: &serde_json::Value,
+    patch: &serde_json::Value,
 ) -> T {
     let tree = |value: &serde_json::Value| {
         apimachinery::codec::json::parse(value.to_string().as_bytes()).unwrap()
     };
     let mut object = tree(&serde_json::json!(object));
-    apimachinery::patch::merge::apply(&mut object, tree(change));
+    apimachinery::patch::merge::apply(&mut object, tree(patch));
+
     serde_json::from_slice(&object.to_bytes()).unwrap()
 }

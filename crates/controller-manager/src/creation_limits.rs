@@ -17,6 +17,7 @@ use crate::pod_control::{is_active, phase};
 
 /// Estimated memory for the objects that one reconcile creates.
 const BATCH_BYTES_MAX: usize = 4 << 20;
+
 /// Memory that `serde_json` takes for a value, and for the first B-tree node of an object.
 const VALUE_BYTES: usize = 32;
 const OBJECT_BYTES: usize = 640;
@@ -73,6 +74,7 @@ impl CreationBatch {
         {
             taken.push(self.add(action));
         }
+
         taken
     }
 }

@@ -1,13 +1,15 @@
-//! The history of a template as ControllerRevisions: which there are, which one is the template of now, and which may
-//! go. What DaemonSets and StatefulSets have in common; pure.
+//! ControllerRevision history for DaemonSets and StatefulSets.
 //!
-//! `kubectl rollout history` and `undo` read them: `data` is a strategic patch that puts the template in place.
+//! A revision's `data` is a strategic merge patch that restores the template. `kubectl rollout
+//! history` and `kubectl rollout undo` read it.
+//!
+//! Upstream: `pkg/controller/history`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use client::client::Object;
-use client::plan::controlled_by;
+use client::plan::controller_ref;
 use client::{Action, Plan};
 use k8s_openapi::api::apps::v1::ControllerRevision;
 use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
@@ -16,26 +18,26 @@ use serde_json::{Value, json};
 
 use crate::pod_control::template_hash;
 
-/// The label of a revision's hash, on the revision and on its pods.
-pub const HASH: &str = "controller-revision-hash";
+/// The revision hash label on ControllerRevisions and pods.
+pub const REVISION_HASH_LABEL: &str = "controller-revision-hash";
 
-/// The newest revision of an owner.
+/// The revision that matches an owner's current template.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Newest {
-    /// Its name.
+pub struct UpdateRevision {
+    /// The name of the ControllerRevision.
     pub name: String,
-    /// Its hash.
+    /// The value of its hash label.
     pub hash: String,
 }
 
-/// The patch that puts a template in place.
-fn data(template: &PodTemplateSpec) -> Value {
+/// Returns the patch that restores a template.
+fn template_patch(template: &PodTemplateSpec) -> Value {
     let mut template = json!(template);
     template["$patch"] = json!("replace");
     json!({"spec": {"template": template}})
 }
 
-/// The template that a revision holds.
+/// Returns the pod template stored in a revision.
 #[must_use]
 pub fn template(revision: &ControllerRevision) -> Option<PodTemplateSpec> {
     let mut template = revision.data.as_ref()?.0.get("spec")?.get("template")?.clone();
@@ -43,65 +45,75 @@ pub fn template(revision: &ControllerRevision) -> Option<PodTemplateSpec> {
     serde_json::from_value(template).ok()
 }
 
-/// The hash of a revision.
+/// Returns a revision's hash label.
 #[must_use]
 pub fn hash(revision: &ControllerRevision) -> &str {
     let labels = revision.metadata.labels.as_ref();
-    labels.and_then(|l| l.get(HASH)).map_or("", String::as_str)
+    labels.and_then(|l| l.get(REVISION_HASH_LABEL)).map_or("", String::as_str)
 }
 
-/// The hash of the revision that a pod was made from.
+/// Returns the revision hash label of a pod.
 #[must_use]
-pub fn hash_of(pod: &Pod) -> &str {
-    pod.metadata.labels.as_ref().and_then(|l| l.get(HASH)).map_or("", String::as_str)
+pub fn pod_revision_hash(pod: &Pod) -> &str {
+    pod.metadata.labels.as_ref().and_then(|l| l.get(REVISION_HASH_LABEL)).map_or("", String::as_str)
 }
 
-/// Makes the template of now the newest revision: finds it among `revisions` (the owner's own), renumbers it if it is
-/// an older one, or creates it. `None`: the name is taken by something else (`taken`), count a collision.
-pub fn sync<T: Object>(
+/// Makes `pod_template` the newest of the owner's `revisions`, by renumbering a matching revision
+/// or creating one. Returns `None` if the name is in use, in which case the caller increments the
+/// collision count.
+pub fn sync_revisions<T: Object>(
     plan: Plan,
     owner: &T,
-    of: &PodTemplateSpec,
+    pod_template: &PodTemplateSpec,
     revisions: &[Arc<ControllerRevision>],
     collisions: Option<i32>,
-    taken: impl Fn(&str) -> bool,
-) -> (Plan, Option<Newest>) {
+    is_name_taken: impl Fn(&str) -> bool,
+) -> (Plan, Option<UpdateRevision>) {
     let highest = revisions.iter().map(|r| r.revision).max().unwrap_or(0);
-    let wanted = data(of);
+    let wanted = template_patch(pod_template);
     let same = |r: &&Arc<ControllerRevision>| r.data.as_ref().is_some_and(|d| d.0 == wanted);
+
     if let Some(known) = revisions.iter().filter(same).max_by_key(|r| r.revision) {
         let plan = if known.revision == highest {
             plan
         } else {
             plan.push(Action::merge(&**known, json!({"revision": highest + 1})))
         };
+
         let name = known.metadata.name.clone().unwrap_or_default();
-        return (plan, Some(Newest { name, hash: hash(known).to_owned() }));
+        return (plan, Some(UpdateRevision { name, hash: hash(known).to_owned() }));
     }
-    let hash = template_hash(of, collisions);
+
+    let hash = template_hash(pod_template, collisions);
     let meta = owner.metadata();
     let name = format!("{}-{hash}", meta.name.as_deref().unwrap_or_default());
-    // One of ours may have the name too: somebody who copies revisions names them as he likes.
-    let ours = revisions.iter().any(|r| r.metadata.name.as_ref() == Some(&name));
-    if ours || taken(&name) {
+
+    // An owned revision can also have the name, if it was copied by hand.
+    let owned_has_name = revisions.iter().any(|r| r.metadata.name.as_ref() == Some(&name));
+    if owned_has_name || is_name_taken(&name) {
         return (plan, None);
     }
+
     let mut revision = ControllerRevision { revision: highest + 1, ..Default::default() };
     revision.data = Some(RawExtension(wanted));
     revision.metadata.name = Some(name.clone());
     revision.metadata.namespace.clone_from(&meta.namespace);
-    let mut labels = of.metadata.as_ref().and_then(|m| m.labels.clone()).unwrap_or_default();
-    labels.insert(HASH.to_owned(), hash.clone());
+
+    let mut labels =
+        pod_template.metadata.as_ref().and_then(|m| m.labels.clone()).unwrap_or_default();
+    labels.insert(REVISION_HASH_LABEL.to_owned(), hash.clone());
     revision.metadata.labels = Some(labels);
     revision.metadata.annotations.clone_from(&meta.annotations);
+
     if let Some(annotations) = &mut revision.metadata.annotations {
         annotations.remove("kubectl.kubernetes.io/last-applied-configuration");
     }
-    revision.metadata.owner_references = Some(vec![controlled_by(owner)]);
-    (plan.push(Action::create(&revision)), Some(Newest { name, hash }))
+
+    revision.metadata.owner_references = Some(vec![controller_ref(owner)]);
+    (plan.push(Action::create(&revision)), Some(UpdateRevision { name, hash }))
 }
 
-/// Deletes the oldest revisions beyond `limit` that no pod needs: those whose hashes are not `live`.
+/// Deletes the oldest revisions beyond `limit` whose hashes are not in `live`.
 pub fn prune(
     plan: Plan,
     revisions: &[Arc<ControllerRevision>],
@@ -112,19 +124,19 @@ pub fn prune(
     let mut old: Vec<_> = revisions.iter().filter(|r| !live.contains(hash(r))).collect();
     old.sort_by_key(|r| r.revision);
     let extra = old.len().saturating_sub(limit);
-    plan.each(old.into_iter().take(extra), |revision| Action::delete(&**revision))
+    plan.push_each(old.into_iter().take(extra), |revision| Action::delete(&**revision))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Upstream's tools and tests compare these bytes with their own, whose keys are sorted.
+    /// Upstream tools compare these bytes with their own encoding, which sorts keys.
     #[test]
     fn a_revision_holds_its_template_as_go_writes_it() {
         let template = json!({"spec": {"containers": [{"name": "c", "image": "i"}]}});
         assert_eq!(
-            data(&serde_json::from_value(template).unwrap()).to_string(),
+            template_patch(&serde_json::from_value(template).unwrap()).to_string(),
             r#"{"spec":{"template":{"$patch":"replace","spec":{"containers":[{"image":"i","name":"c"}]}}}}"#
         );
     }

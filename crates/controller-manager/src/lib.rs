@@ -1,18 +1,19 @@
-//! All controllers, leader elected.
+//! The controller manager: runs all built-in controllers under leader election.
 //!
-//! A controller is two functions, `observe` and `reconcile`, and a list of what wakes it (`client::Controller`); the
-//! list of them is [`CONTROLLERS`]. Two that work on all kinds run loops of their own: [`controllers::garbage`] and
-//! [`controllers::namespace`]. [`pods`] is what several of them need to know of pods, [`revisions`] the history that
-//! DaemonSets and StatefulSets keep.
+//! Most controllers implement `client::Controller` (`observe`, `reconcile` and a list of triggers)
+//! and are registered in `CONTROLLERS`. The rest, such as the garbage collector and the namespace
+//! controller, run their own loops.
+//!
+//! Upstream: `cmd/kube-controller-manager`.
 
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use client::controller::{self, Row};
-use client::informer::{CacheBuilder, namespace_of, owner_uids, service_of};
-use client::leader_election::{Election, lead};
-use client::{Cache, Client, Executor, Recorder, Select};
-use daemon::{Channel, Context, Running};
+use client::controller::{self, DynController};
+use client::informer::{CacheBuilder, namespace_index, owner_uids, service_key_index};
+use client::leader_election::{LeaderElectionConfig, run_as_leader};
+use client::{Cache, Client, Executor, InformerSpec, Recorder};
+use daemon::{Channel, Context, DaemonFuture};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use k8s_openapi::api::admissionregistration::v1::ValidatingAdmissionPolicy;
@@ -45,127 +46,152 @@ pub mod history;
 pub mod pod_control;
 mod transform;
 
-pub use config::{Config, Signing};
-use pod_control::orphaned;
+pub use config::{Config, SigningConfig};
+use pod_control::index_orphans;
 
-use controllers::admission_policy_status::PolicyStatus;
-use controllers::clusterrole_aggregation::RoleAggregation;
-use controllers::cronjob::CronJobs;
-use controllers::csr::CertificateSigning;
-use controllers::daemonset::DaemonSets;
-use controllers::deployment::Deployments;
-use controllers::device_taint_eviction::DeviceEviction;
-use controllers::disruption::Disruptions;
-use controllers::disruption::stale::StaleDisruptions;
-use controllers::endpoints::{EndpointsLeft, EndpointsObjects};
-use controllers::endpointslice::mirroring::EndpointsMirror;
-use controllers::endpointslice::{EndpointSlices, hints};
-use controllers::job::Jobs;
-use controllers::job::orphans::StrayPods;
-use controllers::node_ipam::{self, NodeRanges, range_of};
-use controllers::node_lifecycle::{NodeLifecycle, Pulses};
-use controllers::replicaset::{ReplicaSets, ReplicationControllers};
-use controllers::resource_claim::{ClaimRelease, PodClaims};
-use controllers::resource_quota::Dirty;
-use controllers::service_lb::{Balancer, Pools};
-use controllers::serviceaccount::{RootCas, ServiceAccounts};
-use controllers::servicecidr::ServiceCidrs;
-use controllers::statefulset::StatefulSets;
-use controllers::taint_eviction::{PodEviction, troubled};
-use controllers::ttl::NodeTtl;
-use controllers::volume::attach_detach::VolumeAttachments;
-use controllers::volume::ephemeral::EphemeralVolumes;
-use controllers::volume::expand::VolumeExpander;
+use controllers::admission_policy_status::ValidatingAdmissionPolicyStatusController;
+use controllers::clusterrole_aggregation::ClusterRoleAggregationController;
+use controllers::cronjob::CronJobController;
+use controllers::csr::CsrSigningController;
+use controllers::daemonset::DaemonSetController;
+use controllers::deployment::DeploymentController;
+use controllers::device_taint_eviction::DeviceTaintEvictionController;
+use controllers::disruption::DisruptionController;
+use controllers::disruption::stale::StalePodDisruptionController;
+use controllers::endpoints::{EndpointController, EndpointsCleanupController};
+use controllers::endpointslice::mirroring::EndpointSliceMirroringController;
+use controllers::endpointslice::{EndpointSliceController, hints};
+use controllers::job::JobController;
+use controllers::job::orphans::OrphanedJobPodController;
+use controllers::node_ipam::{self, NodeIpamController, index_by_pod_cidr};
+use controllers::node_lifecycle::{NodeHealthTracker, NodeLifecycleController};
+use controllers::replicaset::{ReplicaSetController, ReplicationManager};
+use controllers::resource_claim::{ResourceClaimController, ResourceClaimReleaseController};
+use controllers::resource_quota::DirtyQuotas;
+use controllers::service_lb::{AddressPools, ServiceLbController};
+use controllers::serviceaccount::{RootCaPublisher, ServiceAccountController};
+use controllers::servicecidr::ServiceCidrController;
+use controllers::statefulset::StatefulSetController;
+use controllers::taint_eviction::{TaintEvictionController, index_unhealthy_nodes};
+use controllers::ttl::TtlController;
+use controllers::volume::attach_detach::AttachDetachController;
+use controllers::volume::ephemeral::EphemeralVolumeController;
+use controllers::volume::expand::ExpandController;
 use controllers::volume::persistent_volume::{
-    VolumeBinder, VolumeReclaim, claim_of, free_in, not_bound,
+    PersistentVolumeBinder, PersistentVolumeReclaimer, index_by_claim, index_free_by_class,
+    index_unbound_claims,
 };
 use controllers::volume::protection::{
-    ClaimProtection, ClassProtection, VolumeProtection, claims_of,
+    PvProtectionController, PvcProtectionController, VacProtectionController, pod_pvc_keys,
 };
 
 const COMPONENT: &str = "kube-controller-manager";
 
-/// Those that decide about one object at a time.
-pub const CONTROLLERS: &[Row] = &[
-    Row::of::<Deployments>(),
-    Row::of::<ReplicaSets>(),
-    Row::of::<ReplicationControllers>(),
-    Row::of::<DaemonSets>(),
-    Row::of::<StatefulSets>(),
-    Row::of::<Jobs>(),
-    Row::of::<CronJobs>(),
-    Row::of::<Disruptions>(),
-    Row::of::<StaleDisruptions>(),
-    Row::of::<StrayPods>(),
-    Row::of::<EndpointSlices>(),
-    Row::of::<EndpointsObjects>(),
-    Row::of::<EndpointsLeft>(),
-    Row::of::<EndpointsMirror>(),
-    Row::of::<Balancer>(),
-    Row::of::<ServiceAccounts>(),
-    Row::of::<RootCas>(),
-    Row::of::<ServiceCidrs>(),
-    Row::of::<NodeRanges>(),
-    Row::of::<NodeLifecycle>(),
-    Row::of::<NodeTtl>(),
-    Row::of::<PodEviction>(),
-    Row::of::<ClaimProtection>(),
-    Row::of::<VolumeProtection>(),
-    Row::of::<ClassProtection>(),
-    Row::of::<RoleAggregation>(),
-    Row::of::<CertificateSigning>(),
-    Row::of::<VolumeBinder>(),
-    Row::of::<VolumeReclaim>(),
-    Row::of::<VolumeExpander>(),
-    Row::of::<VolumeAttachments>(),
-    Row::of::<EphemeralVolumes>(),
-    Row::of::<PodClaims>(),
-    Row::of::<ClaimRelease>(),
-    Row::of::<DeviceEviction>(),
-    Row::of::<PolicyStatus>(),
+/// The controllers that reconcile one object at a time.
+pub const CONTROLLERS: &[DynController] = &[
+    DynController::new::<DeploymentController>(),
+    DynController::new::<ReplicaSetController>(),
+    DynController::new::<ReplicationManager>(),
+    DynController::new::<DaemonSetController>(),
+    DynController::new::<StatefulSetController>(),
+    DynController::new::<JobController>(),
+    DynController::new::<CronJobController>(),
+    DynController::new::<DisruptionController>(),
+    DynController::new::<StalePodDisruptionController>(),
+    DynController::new::<OrphanedJobPodController>(),
+    DynController::new::<EndpointSliceController>(),
+    DynController::new::<EndpointController>(),
+    DynController::new::<EndpointsCleanupController>(),
+    DynController::new::<EndpointSliceMirroringController>(),
+    DynController::new::<ServiceLbController>(),
+    DynController::new::<ServiceAccountController>(),
+    DynController::new::<RootCaPublisher>(),
+    DynController::new::<ServiceCidrController>(),
+    DynController::new::<NodeIpamController>(),
+    DynController::new::<NodeLifecycleController>(),
+    DynController::new::<TtlController>(),
+    DynController::new::<TaintEvictionController>(),
+    DynController::new::<PvcProtectionController>(),
+    DynController::new::<PvProtectionController>(),
+    DynController::new::<VacProtectionController>(),
+    DynController::new::<ClusterRoleAggregationController>(),
+    DynController::new::<CsrSigningController>(),
+    DynController::new::<PersistentVolumeBinder>(),
+    DynController::new::<PersistentVolumeReclaimer>(),
+    DynController::new::<ExpandController>(),
+    DynController::new::<AttachDetachController>(),
+    DynController::new::<EphemeralVolumeController>(),
+    DynController::new::<ResourceClaimController>(),
+    DynController::new::<ResourceClaimReleaseController>(),
+    DynController::new::<DeviceTaintEvictionController>(),
+    DynController::new::<ValidatingAdmissionPolicyStatusController>(),
 ];
 
-/// Runs the controllers over a socket to the API server.
+/// Connects to the API server over TLS and runs the controllers until shutdown.
 ///
 /// # Errors
-/// When the configuration cannot be used.
+///
+/// Fails if the configuration is invalid.
 pub async fn run(config: Config, ctx: Context) -> anyhow::Result<()> {
-    let tls = config.tls.client()?.context("tls.ca: the API server's authority is needed")?;
+    let tls = config
+        .tls
+        .client()?
+        .context("tls.ca is required: set it to the API server's CA certificate")?;
+
     let channel = daemon::net::channel::connect(&config.server, Some(&tls))?;
     let ca = tls.ca.clone();
     start(&config, channel, &ca, ctx).await
 }
 
-/// Runs the controllers over `channel`; `ca` is published to every namespace.
+/// Runs the controllers over `channel`. `ca` is the root CA that is published to every namespace.
 ///
 /// # Errors
-/// When the configuration cannot be used.
-pub fn start<'a>(config: &'a Config, channel: Channel, ca: &'a str, ctx: Context) -> Running<'a> {
-    Box::pin(control(config, channel, ca, ctx))
+///
+/// Fails if the configuration is invalid.
+pub fn start<'a>(
+    config: &'a Config,
+    channel: Channel,
+    ca: &'a str,
+    ctx: Context,
+) -> DaemonFuture<'a> {
+    Box::pin(run_with_leader_election(config, channel, ca, ctx))
 }
 
-async fn control(config: &Config, channel: Channel, ca: &str, ctx: Context) -> anyhow::Result<()> {
-    node_ipam::publish(node_ipam::parse(&config.pod_cidr)?);
-    Pools::parse(&config.load_balancer_pools)?.publish();
-    controllers::serviceaccount::publish(ca);
-    controllers::volume::persistent_volume::publish(&config.local_path);
-    controllers::csr::publish(config.signing.authority()?);
+async fn run_with_leader_election(
+    config: &Config,
+    channel: Channel,
+    ca: &str,
+    ctx: Context,
+) -> anyhow::Result<()> {
+    node_ipam::set_cluster_cidrs(node_ipam::parse(&config.pod_cidr)?);
+    AddressPools::parse(&config.load_balancer_pools)?.install();
+    controllers::serviceaccount::set_root_ca(ca);
+    controllers::volume::persistent_volume::set_local_path_root(&config.local_path);
+    controllers::csr::set_signing_ca(config.signing.load_ca()?);
+
     let client = Client::new(channel, COMPONENT);
     ctx.health.started();
+
     if !config.leader_elect {
-        work(client, ctx.clone(), ctx.shutdown.clone()).await;
+        run_controllers(client, ctx.clone(), ctx.shutdown.clone()).await;
         return Ok(());
     }
-    let election = Election::new("kube-system", "kube-controller-manager", &config.identity);
-    let inner = ctx.clone();
+
+    let election =
+        LeaderElectionConfig::new("kube-system", "kube-controller-manager", &config.identity);
+    let leader_ctx = ctx.clone();
     let leader = client.clone();
-    lead(&client, &election, &ctx, move |leading| work(leader.clone(), inner.clone(), leading))
-        .await;
+
+    run_as_leader(&client, &election, &ctx, move |leading| {
+        run_controllers(leader.clone(), leader_ctx.clone(), leading)
+    })
+    .await;
+
     Ok(())
 }
 
-/// As whom upstream's controller of this name records events.
-fn source(controller: &str) -> String {
+/// Returns the event source component that upstream uses for this controller.
+fn event_source(controller: &str) -> String {
     match controller {
         "replicationcontroller" => "replication-controller",
         "disruption" => "controllermanager",
@@ -188,29 +214,38 @@ fn source(controller: &str) -> String {
     .to_owned()
 }
 
-/// All controllers, until `leading` ends.
-async fn work(client: Client, ctx: Context, leading: CancellationToken) {
-    // The watches end with leadership.
-    let inner = ctx.until(leading.clone());
-    let cache = kinds(&client).start(&inner);
+/// Runs all controllers until `leading` is cancelled.
+async fn run_controllers(client: Client, ctx: Context, leading: CancellationToken) {
+    // Stop the informers when leadership is lost.
+    let leader_ctx = ctx.scoped(leading.clone());
+    let cache = shared_informers(&client).start(&leader_ctx);
     let executor =
-        Executor::new(client.clone(), Recorder::start(client.clone(), COMPONENT, "", &inner));
-    Pulses::listen(&cache, &inner.clock);
-    controllers::daemonset::forget_nodes();
+        Executor::new(client.clone(), Recorder::start(client.clone(), COMPONENT, "", &leader_ctx));
+    NodeHealthTracker::start(&cache, &leader_ctx.clock);
+    controllers::daemonset::invalidate_node_eligibility();
+
     let controllers = CONTROLLERS.iter().map(|row| {
-        let executor = executor.named(&source(row.name));
-        controller::run(*row, cache.clone(), executor, inner.clone(), leading.clone()).boxed()
+        let executor = executor.for_component(&event_source(row.name));
+        controller::run(*row, cache.clone(), executor, leader_ctx.clone(), leading.clone()).boxed()
     });
-    // Unlike a join, this asks only those that were woken.
+
+    // Unlike `join!`, `FuturesUnordered` polls only the futures that were woken.
     let all = FuturesUnordered::from_iter(controllers);
-    // Some wait for a cache that is not filled any more once leadership has ended.
-    let others = leading.run_until_cancelled(loops(&client, &cache, &executor, &inner, &leading));
+
+    // Some loops wait for cache sync, which never completes once leadership is lost.
+    let others = leading.run_until_cancelled(run_standalone_controllers(
+        &client,
+        &cache,
+        &executor,
+        &leader_ctx,
+        &leading,
+    ));
     all.push(others.map(drop).boxed());
     all.count().await;
 }
 
-/// The controllers whose work is no decision about one object.
-async fn loops(
+/// Runs the controllers that have their own loops instead of a per-object work queue.
+async fn run_standalone_controllers(
     client: &Client,
     cache: &Cache,
     executor: &Executor,
@@ -223,112 +258,127 @@ async fn loops(
         bootstrap, csr, disruption, garbage_collector, namespace, pod_autoscaler, podgc,
         resource_quota, storage_version_migrator,
     };
+
     let migrations: Arc<tokio::sync::Notify> = Arc::default();
-    let counted: Arc<Dirty> = Arc::default();
-    let (client, cache, executor) = (|| client.clone(), || cache.clone(), || executor.clone());
-    let (ctx, leading) = (|| ctx.clone(), || leading.clone());
-    let scaler = executor().named("horizontal-pod-autoscaler");
+    let dirty_quotas: Arc<DirtyQuotas> = Arc::default();
+    let client = || client.clone();
+    let cache = || cache.clone();
+    let executor = || executor.clone();
+    let ctx = || ctx.clone();
+    let leading = || leading.clone();
+    let scaler = executor().for_component("horizontal-pod-autoscaler");
+
     tokio::join!(
-        resource_quota::run(client(), cache(), counted.clone(), leading()),
+        resource_quota::run(client(), cache(), dirty_quotas.clone(), leading()),
         pod_autoscaler::run(client(), cache(), scaler, ctx(), leading()),
-        csr::approve(client(), cache(), ctx(), leading()),
-        persistent_volume::create_class(client(), cache()),
+        csr::run_approver(client(), cache(), ctx(), leading()),
+        persistent_volume::ensure_local_path_class(client(), cache()),
         podgc::run(client(), cache(), executor(), ctx(), leading()),
         disruption::scale::run(client(), leading()),
         bootstrap::run(client(), executor(), ctx(), leading()),
         tokens::run(client(), cache(), ctx(), leading()),
         storage_version_migrator::run(client(), executor(), ctx(), migrations.clone(), leading()),
-        garbage_collector::run(client(), ctx(), counted, migrations, leading()),
+        garbage_collector::run(client(), ctx(), dirty_quotas, migrations, leading()),
         namespace::run(client(), cache(), ctx(), leading()),
     );
 }
 
-/// The kinds that controllers read, and how they find them.
+/// Configures the informers and indexes that the controllers share.
 #[must_use]
-pub fn kinds(client: &Client) -> CacheBuilder {
+pub fn shared_informers(client: &Client) -> CacheBuilder {
     Cache::builder(client.clone())
-        .kind::<Deployment>(Select::all().index("namespace", namespace_of))
+        .kind::<Deployment>(InformerSpec::all().index("namespace", namespace_index))
         .kind::<ReplicaSet>(
-            Select::all()
+            InformerSpec::all()
                 .index("owner", owner_uids)
-                .index("namespace", namespace_of)
-                .index("orphans", orphaned),
+                .index("namespace", namespace_index)
+                .index("orphans", index_orphans),
         )
-        .kind::<ReplicationController>(Select::all().index("namespace", namespace_of))
-        .kind::<DaemonSet>(Select::all().index("namespace", namespace_of))
-        .kind::<StatefulSet>(Select::all().index("namespace", namespace_of))
-        .kind::<PodDisruptionBudget>(Select::all().index("namespace", namespace_of))
-        .kind::<CronJob>(Select::all())
-        .kind::<Job>(Select::all().index("owner", owner_uids).index("namespace", namespace_of))
+        .kind::<ReplicationController>(InformerSpec::all().index("namespace", namespace_index))
+        .kind::<DaemonSet>(InformerSpec::all().index("namespace", namespace_index))
+        .kind::<StatefulSet>(InformerSpec::all().index("namespace", namespace_index))
+        .kind::<PodDisruptionBudget>(InformerSpec::all().index("namespace", namespace_index))
+        .kind::<CronJob>(InformerSpec::all())
+        .kind::<Job>(
+            InformerSpec::all().index("owner", owner_uids).index("namespace", namespace_index),
+        )
         .kind::<ControllerRevision>(
-            Select::all().index("owner", owner_uids).index("namespace", namespace_of),
+            InformerSpec::all().index("owner", owner_uids).index("namespace", namespace_index),
         )
-        .kind::<Pod>(indexed_pods())
+        .kind::<Pod>(pod_informer())
         .kind::<Service>(
-            Select::all().index("namespace", namespace_of).index("shares", hints::by_shares),
+            InformerSpec::all()
+                .index("namespace", namespace_index)
+                .index("shares", hints::index_auto_topology),
         )
-        .kind::<EndpointSlice>(Select::all().index("service", service_of))
-        .kind::<Endpoints>(Select::all())
-        .kind::<Namespace>(Select::all())
-        .kind::<ServiceAccount>(Select::all())
-        .kind::<ConfigMap>(Select::all().fields("metadata.name=kube-root-ca.crt"))
+        .kind::<EndpointSlice>(InformerSpec::all().index("service", service_key_index))
+        .kind::<Endpoints>(InformerSpec::all())
+        .kind::<Namespace>(InformerSpec::all())
+        .kind::<ServiceAccount>(InformerSpec::all())
+        .kind::<ConfigMap>(InformerSpec::all().fields("metadata.name=kube-root-ca.crt"))
         .kind::<Node>(
-            Select::many()
-                .project(&transform::NODE)
-                .index("range", range_of)
-                .index("troubled", troubled)
-                .index("weight", hints::weight_of),
+            InformerSpec::compact()
+                .project(&transform::NODE_FIELDS)
+                .index("range", index_by_pod_cidr)
+                .index("troubled", index_unhealthy_nodes)
+                .index("weight", hints::index_by_zone_cpu),
         )
         .kind::<PersistentVolumeClaim>(
-            Select::all()
-                .trim(transform::claim)
-                .index("unbound", not_bound)
-                .index("namespace", namespace_of),
+            InformerSpec::all()
+                .trim(transform::normalize_claim)
+                .index("unbound", index_unbound_claims)
+                .index("namespace", namespace_index),
         )
         .kind::<PersistentVolume>(
-            Select::all().trim(transform::volume).index("claim", claim_of).index("free", free_in),
+            InformerSpec::all()
+                .trim(transform::normalize_volume)
+                .index("claim", index_by_claim)
+                .index("free", index_free_by_class),
         )
-        .kind::<ServiceCIDR>(Select::all())
-        .kind::<IPAddress>(Select::all())
-        .kind::<StorageClass>(Select::all())
-        .kind::<VolumeAttributesClass>(Select::all())
+        .kind::<ServiceCIDR>(InformerSpec::all())
+        .kind::<IPAddress>(InformerSpec::all())
+        .kind::<StorageClass>(InformerSpec::all())
+        .kind::<VolumeAttributesClass>(InformerSpec::all())
         .kind::<VolumeAttachment>(
-            Select::all()
-                .index("node", controllers::volume::attach_detach::node_of)
-                .index("volume", controllers::volume::attach_detach::volume_of),
+            InformerSpec::all()
+                .index("node", controllers::volume::attach_detach::index_by_node)
+                .index("volume", controllers::volume::attach_detach::index_by_volume),
         )
-        .kind::<CSIDriver>(Select::all())
-        .kind::<ResourceClaim>(Select::all().index("owner", owner_uids))
-        .kind::<ResourceClaimTemplate>(Select::all())
+        .kind::<CSIDriver>(InformerSpec::all())
+        .kind::<ResourceClaim>(InformerSpec::all().index("owner", owner_uids))
+        .kind::<ResourceClaimTemplate>(InformerSpec::all())
         .kind::<ResourceSlice>(
-            Select::all().index("pool", controllers::device_taint_eviction::pool_of),
+            InformerSpec::all().index("pool", controllers::device_taint_eviction::index_by_pool),
         )
-        .kind::<ValidatingAdmissionPolicy>(Select::all())
-        .kind::<ClusterRole>(Select::all())
-        .kind::<ResourceQuota>(Select::all())
-        .kind::<HorizontalPodAutoscaler>(Select::all())
-        .kind::<APIService>(Select::all())
-        .kind::<CertificateSigningRequest>(Select::all())
-        .kind::<Lease>(Select::many().namespace("kube-node-lease").project(&["spec.renewTime"]))
+        .kind::<ValidatingAdmissionPolicy>(InformerSpec::all())
+        .kind::<ClusterRole>(InformerSpec::all())
+        .kind::<ResourceQuota>(InformerSpec::all())
+        .kind::<HorizontalPodAutoscaler>(InformerSpec::all())
+        .kind::<APIService>(InformerSpec::all())
+        .kind::<CertificateSigningRequest>(InformerSpec::all())
+        .kind::<Lease>(
+            InformerSpec::compact().namespace("kube-node-lease").project(&["spec.renewTime"]),
+        )
 }
 
-/// Pods, and all the ways in which controllers look for them.
-fn indexed_pods() -> Select<Pod> {
+/// Configures the pod informer and its indexes.
+fn pod_informer() -> InformerSpec<Pod> {
     let node = |pod: &Pod| -> Vec<String> {
         pod.spec.iter().filter_map(|s| s.node_name.clone()).collect()
     };
-    Select::many()
-        .project(&transform::POD)
-        .trim(transform::trim)
+
+    InformerSpec::compact()
+        .project(&transform::POD_FIELDS)
+        .trim(transform::trim_pod)
         .index("owner", owner_uids)
-        .index("namespace", namespace_of)
-        .index("orphans", orphaned)
-        .index("label", pod_control::labels_of)
+        .index("namespace", namespace_index)
+        .index("orphans", index_orphans)
+        .index("label", pod_control::index_by_label)
         .index("node", node)
-        .index("stage", controllers::podgc::stage_of)
-        .index("claim", claims_of)
-        .index("claims-on", controllers::volume::attach_detach::claims_on)
-        .index("resource-claim", controllers::resource_claim::used_by)
+        .index("stage", controllers::podgc::index_by_gc_stage)
+        .index("claim", pod_pvc_keys)
+        .index("claims-on", controllers::volume::attach_detach::index_pvc_pods_by_node)
+        .index("resource-claim", controllers::resource_claim::index_by_resource_claim)
 }
 
 #[cfg(test)]
@@ -338,10 +388,16 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn all_end_with_leadership_though_no_cache_was_ever_filled() {
-        let nobody = daemon::net::channel::connect("http://127.0.0.1:1", None).unwrap();
-        let (ctx, leading) = (Context::new(CancellationToken::new()), CancellationToken::new());
-        let mut all = Box::pin(work(Client::new(nobody, COMPONENT), ctx, leading.clone()));
+    async fn controllers_stop_on_leadership_loss_before_cache_sync() {
+        let unreachable_server = daemon::net::channel::connect("http://127.0.0.1:1", None).unwrap();
+        let ctx = Context::new(CancellationToken::new());
+        let leading = CancellationToken::new();
+
+        let mut all = Box::pin(run_controllers(
+            Client::new(unreachable_server, COMPONENT),
+            ctx,
+            leading.clone(),
+        ));
         assert!(all.as_mut().now_or_never().is_none());
         leading.cancel();
         tokio::time::timeout(Duration::from_secs(20), all).await.unwrap();

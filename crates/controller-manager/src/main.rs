@@ -1,7 +1,7 @@
 //! The `ironclad-controller-manager` daemon.
 
-/// Objects are trees of small allocations that live as long as one request: in glibc's allocator they cost a quarter of the
-/// processor time.
+/// Objects are trees of small, short-lived allocations, on which glibc's allocator spends a quarter
+/// of the CPU time.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -1,11 +1,13 @@
-//! What several controllers need to know of pods: pure.
+//! Pod helpers shared by the controllers: status, selectors, adoption and deletion order.
+//!
+//! Upstream: `controller_utils.go` and `controller_ref_manager.go` in `pkg/controller`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use client::client::Object;
-use client::informer::Changed;
-use client::plan::controlled_by;
+use client::informer::Delta;
+use client::plan::controller_ref;
 use client::{Action, Cache, Key, Patch, Plan};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodCondition, PodTemplateSpec};
@@ -15,18 +17,18 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::json;
 
-/// The label that tells the pods of one revision of a Deployment from those of another.
-pub const TEMPLATE_HASH: &str = "pod-template-hash";
+/// The label that identifies the ReplicaSet of a Deployment's pod.
+pub const POD_TEMPLATE_HASH_LABEL: &str = "pod-template-hash";
 
-/// The condition of this type.
+/// Returns the pod's condition of the given type.
 #[must_use]
 pub fn condition<'a>(pod: &'a Pod, kind: &str) -> Option<&'a PodCondition> {
     pod.status.as_ref()?.conditions.as_ref()?.iter().find(|c| c.type_ == kind)
 }
 
-/// Says in the pod's status why it is taken away, and that it failed where a phase is given.
+/// Returns the patch that sets the `DisruptionTarget` condition, and the phase if one is given.
 #[must_use]
-pub fn disrupted(
+pub fn mark_disruption_target(
     pod: &Pod,
     reason: &str,
     message: &str,
@@ -42,97 +44,105 @@ pub fn disrupted(
         "lastTransitionTime": at,
         "observedGeneration": pod.metadata.generation,
     }]});
+
     if let Some(phase) = phase {
         status["phase"] = json!(phase);
     }
+
     Action::patch(pod, "status", Patch::Strategic(json!({ "status": status })))
 }
 
-/// Whether the pod's Ready condition is true.
+/// Returns whether the pod's Ready condition is true.
 #[must_use]
 pub fn is_ready(pod: &Pod) -> bool {
     condition(pod, "Ready").is_some_and(|c| c.status == "True")
 }
 
-/// Seconds until a ready pod counts as available (0: it does now); `None` for one that is not ready.
+/// Returns the seconds until a ready pod is available (0 if it already is), or `None` if it is not
+/// ready.
 #[must_use]
-pub fn available_in(pod: &Pod, min_ready_s: i32, now: Timestamp) -> Option<i64> {
+pub fn seconds_until_available(pod: &Pod, min_ready_s: i32, now: Timestamp) -> Option<i64> {
     let ready = condition(pod, "Ready").filter(|c| c.status == "True")?;
     let since = ready.last_transition_time.as_ref().map_or(now, |t| t.0);
     Some((i64::from(min_ready_s) - (now.as_second() - since.as_second())).max(0))
 }
 
-/// `spec.nodeName`, empty if absent.
+/// Returns `spec.nodeName`, or an empty string.
 #[must_use]
-pub fn node_of(pod: &Pod) -> &str {
+pub fn node_name_of(pod: &Pod) -> &str {
     pod.spec.as_ref().and_then(|s| s.node_name.as_deref()).unwrap_or_default()
 }
 
-/// `status.phase`, empty if absent.
+/// Returns `status.phase`, or an empty string.
 #[must_use]
 pub fn phase(pod: &Pod) -> &str {
     pod.status.as_ref().and_then(|s| s.phase.as_deref()).unwrap_or_default()
 }
 
-/// Whether the pod has ended for good.
+/// Returns whether the pod's phase is `Succeeded` or `Failed`.
 #[must_use]
-pub fn is_ended(pod: &Pod) -> bool {
+pub fn is_terminal(pod: &Pod) -> bool {
     matches!(phase(pod), "Succeeded" | "Failed")
 }
 
-/// Whether the pod counts for its owner: neither ended nor on its way out.
+/// Returns whether the pod is neither terminal nor terminating.
 #[must_use]
 pub fn is_active(pod: &Pod) -> bool {
-    !is_ended(pod) && pod.metadata.deletion_timestamp.is_none()
+    !is_terminal(pod) && pod.metadata.deletion_timestamp.is_none()
 }
 
-/// The restarts of the container that restarted most.
-fn restarts(pod: &Pod) -> i32 {
+/// Returns the highest restart count among the pod's containers.
+fn max_restart_count(pod: &Pod) -> i32 {
     let statuses = pod.status.iter().flat_map(|s| s.container_statuses.iter().flatten());
     statuses.map(|c| c.restart_count).max().unwrap_or(0)
 }
 
-/// Orders pods so that those come first whose deletion is missed least (upstream's `ActivePods`): not on a node,
-/// pending, not ready, of low deletion cost, on a node with many of the others, ready for a short time, often restarted, young.
+/// Sorts pods so that the best candidates for deletion come first: unscheduled, pending, not ready,
+/// lower deletion cost, on a more crowded node, ready more recently, more restarts, newer.
+/// Upstream: `ActivePodsWithRanks`.
 pub fn rank_for_deletion(pods: &mut [&Pod]) {
     let cost = |pod: &Pod| -> i64 {
         let annotations = pod.metadata.annotations.as_ref();
         let text = annotations.and_then(|a| a.get("controller.kubernetes.io/pod-deletion-cost"));
         text.and_then(|t| t.parse().ok()).unwrap_or(0)
     };
+
     let phase_rank = |pod: &Pod| match phase(pod) {
         "Pending" => 0,
         "Unknown" => 1,
         _ => 2,
     };
-    let on_node = |pod: &Pod| !node_of(pod).is_empty();
+
+    let on_node = |pod: &Pod| !node_name_of(pod).is_empty();
     let ready_since = |pod: &Pod| {
         condition(pod, "Ready").and_then(|c| c.last_transition_time.as_ref()).map(|t| t.0)
     };
     let created = |pod: &Pod| pod.metadata.creation_timestamp.as_ref().map(|t| t.0);
     let mut on_nodes: BTreeMap<&str, usize> = BTreeMap::new();
-    pods.iter().for_each(|pod| *on_nodes.entry(node_of(pod)).or_default() += 1);
+
+    pods.iter().for_each(|pod| *on_nodes.entry(node_name_of(pod)).or_default() += 1);
     pods.sort_by(|a, b| {
         (on_node(a), phase_rank(a), is_ready(a), cost(a))
             .cmp(&(on_node(b), phase_rank(b), is_ready(b), cost(b)))
-            .then_with(|| on_nodes[node_of(b)].cmp(&on_nodes[node_of(a)]))
+            .then_with(|| on_nodes[node_name_of(b)].cmp(&on_nodes[node_name_of(a)]))
             .then_with(|| ready_since(b).cmp(&ready_since(a)))
-            .then_with(|| restarts(b).cmp(&restarts(a)))
+            .then_with(|| max_restart_count(b).cmp(&max_restart_count(a)))
             .then_with(|| created(b).cmp(&created(a)))
             .then_with(|| a.metadata.name.cmp(&b.metadata.name))
     });
 }
 
-/// Whether labels fulfil a selector; an absent selector selects nothing.
+/// Returns whether `labels` match `selector`. A missing selector matches nothing.
 #[must_use]
-pub fn selects(
+pub fn selector_matches(
     selector: Option<&LabelSelector>,
     labels: Option<&BTreeMap<String, String>>,
 ) -> bool {
     let Some(selector) = selector else { return false };
     let get = |key: &str| labels.and_then(|l| l.get(key));
     let plain = selector.match_labels.iter().flatten().all(|(k, v)| get(k) == Some(v));
-    let holds = |r: &LabelSelectorRequirement| {
+
+    let requirement_matches = |r: &LabelSelectorRequirement| {
         let value = get(&r.key);
         let values = r.values.as_deref().unwrap_or_default();
         match r.operator.as_str() {
@@ -143,120 +153,135 @@ pub fn selects(
             _ => false,
         }
     };
-    plain && selector.match_expressions.iter().flatten().all(holds)
+    plain && selector.match_expressions.iter().flatten().all(requirement_matches)
 }
 
-/// The way to take the objects (pods, ReplicaSets) that are selected and controlled by nobody for `owner`'s own, and to let
-/// go of those that it no longer selects; and those that are its own until then.
-pub fn claim<T: Object, O: Object>(
+/// Plans the adoption of `orphans` and the release of owned objects that no longer match
+/// `selector`. Also returns the owned objects that still match.
+pub fn claim_objects<T: Object, O: Object>(
     plan: Plan,
     owner: &T,
     selector: Option<&LabelSelector>,
-    own: &[Arc<O>],
+    owned: &[Arc<O>],
     orphans: &[Arc<O>],
 ) -> (Plan, Vec<Arc<O>>) {
-    let (kept, lost): (Vec<_>, Vec<_>) =
-        own.iter().cloned().partition(|one| selects(selector, one.metadata().labels.as_ref()));
+    let (kept, released): (Vec<_>, Vec<_>) = owned
+        .iter()
+        .cloned()
+        .partition(|object| selector_matches(selector, object.metadata().labels.as_ref()));
+
     if owner.metadata().deletion_timestamp.is_some() {
         return (plan, kept);
     }
-    let plan = plan.each(orphans, |one| {
-        let owners = json!({"metadata": {"ownerReferences": [controlled_by(owner)]}});
-        Action::strategic(&**one, owners).unless_leaving(owner)
+
+    let plan = plan.push_each(orphans, |object| {
+        let owners = json!({"metadata": {"ownerReferences": [controller_ref(owner)]}});
+        Action::strategic(&**object, owners).unless_owner_terminating(owner)
     });
-    let plan = plan.each(lost, |one| {
+
+    let plan = plan.push_each(released, |object| {
         let owners = json!([{"$patch": "delete", "uid": owner.metadata().uid}]);
-        Action::strategic(&*one, json!({"metadata": {"ownerReferences": owners}}))
+        Action::strategic(&*object, json!({"metadata": {"ownerReferences": owners}}))
     });
     (plan, kept)
 }
 
-/// The `generateName` of an owner's pods: with a dash, unless the name is as long as names may be.
-pub(crate) fn prefix(owner: &str) -> String {
+/// Returns the `generateName` for an owner's pods: its name and a dash, truncated to 253
+/// characters.
+pub(crate) fn pod_name_prefix(owner: &str) -> String {
     format!("{owner}-").chars().take(253).collect()
 }
 
-/// What is made from a template gets only this of its metadata, which may have been pasted from a live object.
+/// Returns the labels, annotations and finalizers of a template. Other metadata is dropped, because
+/// it may have been copied from a live object.
 #[must_use]
-pub fn inherited(template: Option<ObjectMeta>) -> ObjectMeta {
+pub fn metadata_from_template(template: Option<ObjectMeta>) -> ObjectMeta {
     let ObjectMeta { labels, annotations, finalizers, .. } = template.unwrap_or_default();
     ObjectMeta { annotations, finalizers, labels, ..ObjectMeta::default() }
 }
 
-/// Whether an object has a controller.
+/// Returns whether an object has a controller owner reference.
 pub fn is_controlled(meta: &ObjectMeta) -> bool {
     meta.owner_references.iter().flatten().any(|owner| owner.controller == Some(true))
 }
 
-/// Index function: the namespace of an object that nobody controls.
-pub fn orphaned<O: Object>(one: &O) -> Vec<String> {
-    let meta = one.metadata();
+/// Indexes objects without a controller by namespace.
+pub fn index_orphans<O: Object>(object: &O) -> Vec<String> {
+    let meta = object.metadata();
     if is_controlled(meta) { Vec::new() } else { meta.namespace.iter().cloned().collect() }
 }
 
-/// The objects of kind `T` in the namespace of a changed `O` that select it, if nobody controls it: they may take it over.
-pub fn adopters<T: Object, O: Object>(
+/// Returns the objects of kind `T` that could adopt the changed object, if it has no controller.
+pub fn potential_adopters<T: Object, O: Object>(
     cache: &Cache,
-    changed: &Changed<'_>,
+    changed: &Delta<'_>,
     selects: fn(&T, &O) -> bool,
 ) -> Vec<Key> {
-    let Some(one) = changed.any_as::<O>().filter(|one| !is_controlled(one.metadata())) else {
+    let Some(object) = changed.latest_as::<O>().filter(|object| !is_controlled(object.metadata()))
+    else {
         return Vec::new();
     };
-    let owners = cache.find::<T>("namespace", &changed.key.namespace);
-    let wanted = owners.iter().filter(|owner| selects(owner, one));
-    wanted.map(|owner| Key::of(owner.metadata())).collect()
+
+    let owners = cache.by_index::<T>("namespace", &changed.key.namespace);
+    let wanted = owners.iter().filter(|owner| selects(owner, object));
+    wanted.map(|owner| Key::from_meta(owner.metadata())).collect()
 }
 
-/// The pods of a namespace that a selector selects and that nobody controls.
-pub fn orphans(cache: &Cache, namespace: &str, selector: Option<&LabelSelector>) -> Vec<Arc<Pod>> {
-    let mut orphans = cache.find::<Pod>("orphans", namespace);
-    orphans.retain(|pod| is_active(pod) && selects(selector, pod.metadata.labels.as_ref()));
+/// Returns the active pods in a namespace that match `selector` and have no controller.
+pub fn adoptable_pods(
+    cache: &Cache,
+    namespace: &str,
+    selector: Option<&LabelSelector>,
+) -> Vec<Arc<Pod>> {
+    let mut orphans = cache.by_index::<Pod>("orphans", namespace);
+    orphans
+        .retain(|pod| is_active(pod) && selector_matches(selector, pod.metadata.labels.as_ref()));
     orphans
 }
 
-/// Index function: each label of a pod, as `namespace/key=value`.
-pub(crate) fn labels_of(pod: &Pod) -> Vec<String> {
+/// Indexes pods by each label, as `namespace/key=value`.
+pub(crate) fn index_by_label(pod: &Pod) -> Vec<String> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let labels = pod.metadata.labels.iter().flatten();
     labels.map(|(key, value)| format!("{namespace}/{key}={value}")).collect()
 }
 
-/// The pods of a namespace that a selector has to be tried on: those with the rarest of the labels that it requires, or all if
-/// it requires none. Each pod that is looked at has to be parsed.
-pub(crate) fn candidates<'a>(
+/// Returns the pods that may match a selector: those with the rarest required label, or the whole
+/// namespace if none is required. This limits how many pods must be parsed.
+pub(crate) fn candidate_pods<'a>(
     cache: &Cache,
     namespace: &str,
     required: impl Iterator<Item = (&'a String, &'a String)>,
 ) -> Vec<Arc<Pod>> {
     let labels = required.map(|(key, value)| format!("{namespace}/{key}={value}"));
-    match labels.min_by_key(|label| cache.count_at::<Pod>("label", label)) {
-        Some(rarest) => cache.find("label", &rarest),
-        None => cache.find("namespace", namespace),
+    match labels.min_by_key(|label| cache.count_by_index::<Pod>("label", label)) {
+        Some(rarest) => cache.by_index("label", &rarest),
+        None => cache.by_index("namespace", namespace),
     }
 }
 
-/// A count, or a share of `whole` in percent, rounded up; `or` if there is none or it can't be read.
+/// Resolves a count, or a percentage of `total` rounded up. Returns `default` if the value is
+/// missing or malformed.
 #[must_use]
-pub fn share(of: Option<&IntOrString>, whole: i32, or: i32) -> i32 {
-    match of {
+pub fn scaled_int_or_percent(value: Option<&IntOrString>, total: i32, default: i32) -> i32 {
+    match value {
         Some(IntOrString::Int(count)) => *count,
         Some(IntOrString::String(text)) => {
             let percent = text.trim_end_matches('%').parse::<i64>().ok();
-            let share = percent.map(|p| (p * i64::from(whole) + 99) / 100);
-            share.and_then(|n| i32::try_from(n).ok()).unwrap_or(or)
+            let share = percent.map(|p| (p * i64::from(total) + 99) / 100);
+            share.and_then(|n| i32::try_from(n).ok()).unwrap_or(default)
         }
-        None => or,
+        None => default,
     }
 }
 
-/// Whether a selector selects an object.
+/// Returns whether `selector` matches an object's labels.
 #[must_use]
-pub fn picks<O: Object>(selector: Option<&LabelSelector>, one: &O) -> bool {
-    selects(selector, one.metadata().labels.as_ref())
+pub fn selects_object<O: Object>(selector: Option<&LabelSelector>, object: &O) -> bool {
+    selector_matches(selector, object.metadata().labels.as_ref())
 }
 
-/// A selector as queries have it, like `app=web,tier in (a,b)`.
+/// Formats a selector for a query, such as `app=web,tier in (a,b)`.
 #[must_use]
 pub fn selector_query(selector: Option<&LabelSelector>) -> String {
     let Some(selector) = selector else { return String::new() };
@@ -273,25 +298,27 @@ pub fn selector_query(selector: Option<&LabelSelector>) -> String {
     plain.chain(other).collect::<Vec<_>>().join(",")
 }
 
-/// Letters that cannot form words, as generated names use them.
-const SAFE: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
+/// The alphabet of generated names. It has no vowels, to avoid forming words.
+const NAME_ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
 
-/// A short name for a pod template: the same for the same template and collision count.
+/// Returns a short, stable hash of a pod template and collision count (32-bit FNV-1a).
 #[must_use]
 pub fn template_hash(template: &PodTemplateSpec, collisions: Option<i32>) -> String {
     let mut hash: u32 = 0x811c_9dc5;
-    let mut eat = |bytes: &[u8]| {
+    let mut update = |bytes: &[u8]| {
         for byte in bytes {
             hash = (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193);
         }
     };
-    // A struct of the API is always JSON, and its maps are sorted.
-    eat(&serde_json::to_vec(template).unwrap_or_default());
+
+    // API types always serialize, and their maps are sorted.
+    update(&serde_json::to_vec(template).unwrap_or_default());
     if let Some(collisions) = collisions {
-        eat(&collisions.to_le_bytes());
+        update(&collisions.to_le_bytes());
     }
+
     let digits = hash.to_string();
-    digits.bytes().map(|b| SAFE[usize::from(b) % SAFE.len()] as char).collect()
+    digits.bytes().map(|b| NAME_ALPHABET[usize::from(b) % NAME_ALPHABET.len()] as char).collect()
 }
 
 #[cfg(test)]
@@ -299,7 +326,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn selectors_select_as_the_api_says() {
+    fn label_selectors_match() {
         let labels = BTreeMap::from([("app".to_owned(), "web".to_owned())]);
         let requirement = |operator: &str| LabelSelector {
             match_labels: None,
@@ -309,10 +336,10 @@ mod tests {
                 values: Some(vec!["web".into()]),
             }]),
         };
-        assert!(selects(Some(&requirement("In")), Some(&labels)));
-        assert!(!selects(Some(&requirement("NotIn")), Some(&labels)));
-        assert!(selects(Some(&LabelSelector::default()), None));
-        assert!(!selects(None, Some(&labels)));
+        assert!(selector_matches(Some(&requirement("In")), Some(&labels)));
+        assert!(!selector_matches(Some(&requirement("NotIn")), Some(&labels)));
+        assert!(selector_matches(Some(&LabelSelector::default()), None));
+        assert!(!selector_matches(None, Some(&labels)));
     }
 
     #[test]
@@ -323,27 +350,30 @@ mod tests {
     }
 
     #[test]
-    fn pods_that_no_node_has_go_first() {
-        let mut placed = Pod::default();
-        placed.spec.get_or_insert_default().node_name = Some("n".into());
-        let loose = Pod::default();
-        let mut pods = vec![&placed, &loose];
+    fn unscheduled_pods_are_deleted_first() {
+        let mut scheduled = Pod::default();
+        scheduled.spec.get_or_insert_default().node_name = Some("n".into());
+
+        let unscheduled = Pod::default();
+        let mut pods = vec![&scheduled, &unscheduled];
         rank_for_deletion(&mut pods);
         assert!(pods[0].spec.is_none());
     }
 
     #[test]
-    fn only_pods_with_the_rarest_label_are_looked_at() {
+    fn candidates_use_rarest_label() {
         let pod = |namespace: &str, app: &str| -> Pod {
             let labels = json!({"all": "yes", "app": app});
             let metadata = json!({"namespace": namespace, "name": app, "labels": labels});
             serde_json::from_value(json!({"metadata": metadata})).unwrap()
         };
-        let select = client::Select::<Pod>::all()
-            .index("namespace", client::informer::namespace_of)
-            .index("label", labels_of);
-        let cache =
-            Cache::fixed().with(select, vec![pod("a", "web"), pod("a", "db"), pod("b", "web")]);
+
+        let select = client::InformerSpec::<Pod>::all()
+            .index("namespace", client::informer::namespace_index)
+            .index("label", index_by_label);
+        let cache = Cache::fake()
+            .with_objects(select, vec![pod("a", "web"), pod("a", "db"), pod("b", "web")]);
+
         for (required, count) in [
             (json!({}), 2),
             (json!({"all": "yes"}), 2),
@@ -351,7 +381,7 @@ mod tests {
             (json!({"app": "other"}), 0),
         ] {
             let required: BTreeMap<String, String> = serde_json::from_value(required).unwrap();
-            assert_eq!(candidates(&cache, "a", required.iter()).len(), count, "{required:?}");
+            assert_eq!(candidate_pods(&cache, "a", required.iter()).len(), count, "{required:?}");
         }
     }
 }

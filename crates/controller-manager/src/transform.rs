@@ -1,10 +1,11 @@
-//! What the controllers keep of pods and nodes: what they read. There are many of both, and most of each is for others.
+//! Informer projections and transforms. They drop the pod and node fields that no controller reads,
+//! to save memory.
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-/// The parts of a node that are read. Not its images and versions.
-pub(crate) const NODE: [&str; 7] = [
+/// The Node fields that are cached.
+pub(crate) const NODE_FIELDS: [&str; 7] = [
     "metadata",
     "spec",
     "status.addresses",
@@ -14,8 +15,8 @@ pub(crate) const NODE: [&str; 7] = [
     "status.volumesInUse",
 ];
 
-/// The parts of a pod that are read; [`trim`] takes more out of it.
-pub(crate) const POD: [&str; 35] = [
+/// The Pod fields that are cached. `trim_pod` removes more.
+pub(crate) const POD_FIELDS: [&str; 35] = [
     "metadata",
     "spec.affinity.nodeAffinity",
     "spec.containers.name",
@@ -39,7 +40,7 @@ pub(crate) const POD: [&str; 35] = [
     "status.conditions.reason",
     "status.conditions.status",
     "status.conditions.type",
-    // Running or waiting is the pod's to know; how a container ended counts.
+    // Controllers need only the terminated state of containers.
     "status.containerStatuses.name",
     "status.containerStatuses.restartCount",
     "status.containerStatuses.state.terminated",
@@ -54,35 +55,44 @@ pub(crate) const POD: [&str; 35] = [
     "status.startTime",
 ];
 
-/// Takes out what no path leads to: volumes without claims, and what `kubectl apply` remembers.
-pub(crate) fn trim(pod: &mut Pod) {
+/// Drops what a projection cannot: volumes without claims and the last-applied-configuration
+/// annotation.
+pub(crate) fn trim_pod(pod: &mut Pod) {
     if let Some(annotations) = &mut pod.metadata.annotations {
         annotations.remove("kubectl.kubernetes.io/last-applied-configuration");
     }
+
     if let Some(volumes) = pod.spec.as_mut().and_then(|spec| spec.volumes.as_mut()) {
         volumes.retain(|v| v.persistent_volume_claim.is_some() || v.ephemeral.is_some());
         volumes.shrink_to_fit();
     }
-    // Lists are read with room for four, and these have large items.
+
+    // Deserialized vectors reserve space for four items, and these items are large.
     pod.spec.iter_mut().for_each(|spec| spec.containers.shrink_to_fit());
     let statuses = pod.status.iter_mut().flat_map(|status| &mut status.container_statuses);
     statuses.for_each(Vec::shrink_to_fit);
 }
 
-/// A storage class that is named the old way goes before the field, and is kept in its place.
-fn classify(meta: &ObjectMeta, class: &mut Option<String>) {
+/// Copies the beta storage class annotation, which takes precedence, into `storageClassName`.
+fn apply_beta_storage_class(meta: &ObjectMeta, class: &mut Option<String>) {
     let annotations = meta.annotations.as_ref();
     if let Some(name) = annotations.and_then(|a| a.get("volume.beta.kubernetes.io/storage-class")) {
         *class = Some(name.clone());
     }
 }
 
-pub(crate) fn claim(claim: &mut PersistentVolumeClaim) {
-    classify(&claim.metadata, &mut claim.spec.get_or_insert_default().storage_class_name);
+pub(crate) fn normalize_claim(claim: &mut PersistentVolumeClaim) {
+    apply_beta_storage_class(
+        &claim.metadata,
+        &mut claim.spec.get_or_insert_default().storage_class_name,
+    );
 }
 
-pub(crate) fn volume(volume: &mut PersistentVolume) {
-    classify(&volume.metadata, &mut volume.spec.get_or_insert_default().storage_class_name);
+pub(crate) fn normalize_volume(volume: &mut PersistentVolume) {
+    apply_beta_storage_class(
+        &volume.metadata,
+        &mut volume.spec.get_or_insert_default().storage_class_name,
+    );
 }
 
 #[cfg(test)]
@@ -92,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_read_stays() {
+    fn projection_keeps_fields_that_controllers_read() {
         let pod = json!({
             "metadata": {"name": "p"},
             "spec": {"nodeName": "n", "containers": [{"name": "c", "image": "i", "env": [{"name": "E"}],
@@ -101,14 +111,19 @@ mod tests {
             "status": {"phase": "Running", "containerStatuses": [{"name": "c", "image": "i", "imageID": "i",
                 "ready": true, "restartCount": 3, "state": {"terminated": {"exitCode": 2}}}]},
         });
-        let mut keep = apimachinery::codec::raw_json::Keep::default();
-        POD.iter().for_each(|path| keep.set(&path.split('.').collect::<Vec<_>>(), true));
-        let mut pod: Pod = serde_json::from_slice(&keep.copy(pod.to_string().as_bytes())).unwrap();
-        trim(&mut pod);
+
+        let mut keep = apimachinery::codec::raw_json::FieldFilter::default();
+        POD_FIELDS.iter().for_each(|path| keep.set(&path.split('.').collect::<Vec<_>>(), true));
+
+        let mut pod: Pod =
+            serde_json::from_slice(&keep.project(pod.to_string().as_bytes())).unwrap();
+        trim_pod(&mut pod);
+
         let kept = json!(pod);
         let container = json!({"name": "c", "ports": [{"containerPort": 80}], "resources": {"requests": {"cpu": "1"}}});
         assert_eq!(kept["spec"]["containers"][0], container);
         assert_eq!(kept["spec"]["volumes"].as_array().unwrap().len(), 1);
+
         let status = &kept["status"]["containerStatuses"][0];
         assert_eq!((&status["restartCount"], &status["image"]), (&json!(3), &json!("")));
         assert_eq!(status["state"]["terminated"]["exitCode"], 2);

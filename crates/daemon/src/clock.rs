@@ -1,5 +1,5 @@
-//! Time, as an argument: the system's clock, or one that a test moves by hand.
-#![allow(clippy::disallowed_methods)] // the one place that reads the machine's clock
+//! An injectable clock, plus jitter and exponential backoff. Upstream: `k8s.io/utils/clock`.
+#![allow(clippy::disallowed_methods)] // This is the only module that may read the system clock.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,81 +18,85 @@ enum Source {
 }
 
 impl Clock {
-    /// The machine's own clock.
+    /// Returns a clock that reads the system time.
     #[must_use]
     pub fn system() -> Self {
         Self(Source::System { start: Instant::now() })
     }
 
-    /// A clock that stands at `now` until it is advanced.
+    /// Returns a fake clock that stays at `now` until it is advanced.
     #[must_use]
     pub fn manual(now: Timestamp) -> Self {
         Self(Source::Manual(Arc::new(Mutex::new((now, Duration::ZERO)))))
     }
 
-    /// The time of day.
+    /// Returns the wall-clock time.
     #[must_use]
     pub fn now(&self) -> Timestamp {
         match &self.0 {
             Source::System { .. } => Timestamp::now(),
-            Source::Manual(at) => at.lock().0,
+            Source::Manual(state) => state.lock().0,
         }
     }
 
-    /// Time since this clock was made; never goes back.
+    /// Returns the monotonic time since this clock was created.
     #[must_use]
     pub fn monotonic(&self) -> Duration {
         match &self.0 {
             Source::System { start } => start.elapsed(),
-            Source::Manual(at) => at.lock().1,
+            Source::Manual(state) => state.lock().1,
         }
     }
 
-    /// Moves a manual clock forward. The system's clock takes no orders.
-    pub fn advance(&self, by: Duration) {
-        if let Source::Manual(at) = &self.0 {
-            let mut at = at.lock();
-            let later =
-                jiff::SignedDuration::try_from(by).ok().and_then(|d| at.0.checked_add(d).ok());
+    /// Advances a manual clock. Has no effect on the system clock.
+    pub fn advance(&self, duration: Duration) {
+        if let Source::Manual(state) = &self.0 {
+            let mut state = state.lock();
+            let later = jiff::SignedDuration::try_from(duration)
+                .ok()
+                .and_then(|d| state.0.checked_add(d).ok());
+
             if let Some(later) = later {
-                at.0 = later;
+                state.0 = later;
             }
-            at.1 += by;
+
+            state.1 += duration;
         }
     }
 }
 
-/// A duration spread by up to a quarter, so that many clients do not retry in step.
+/// Randomizes a duration by up to 25% in either direction, so that clients do not retry in
+/// lockstep.
 #[must_use]
 pub fn jitter(base: Duration) -> Duration {
     base.mul_f64(rand::random_range(0.75..1.25))
 }
 
-/// Waits between attempts: doubles from `first` to `most`, with jitter; `reset` after a success.
+/// Exponential backoff with jitter. Call `reset` after a success.
 #[derive(Debug, Clone)]
 pub struct Backoff {
-    first: Duration,
-    most: Duration,
+    initial: Duration,
+    max: Duration,
     next: Duration,
 }
 
 impl Backoff {
-    /// Starts at `first` and never waits much longer than `most`.
+    /// Creates a backoff that doubles from `initial` up to `max`, before jitter.
     #[must_use]
-    pub fn new(first: Duration, most: Duration) -> Self {
-        Self { first, most, next: first }
+    pub fn new(initial: Duration, max: Duration) -> Self {
+        Self { initial, max, next: initial }
     }
 
-    /// How long to wait before the next attempt.
+    /// Returns the delay before the next attempt and doubles the following one.
     pub fn delay(&mut self) -> Duration {
-        let now = self.next;
-        self.next = (self.next * 2).min(self.most);
-        jitter(now)
+        let current = self.next;
+        self.next = (self.next * 2).min(self.max);
+        jitter(current)
     }
 
-    /// The last attempt succeeded.
+    /// Resets the delay to its initial value.
     pub fn reset(&mut self) {
-        self.next = self.first;
+        self.next = self.initial;
     }
 }
 
@@ -101,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_manual_clock_moves_only_when_told() {
+    fn manual_clock_moves_only_when_advanced() {
         let clock = Clock::manual(Timestamp::UNIX_EPOCH);
         clock.advance(Duration::from_secs(90));
         assert_eq!(clock.now().as_second(), 90);

@@ -1,4 +1,5 @@
-//! One configuration struct per daemon: defaults, then a TOML file, then the environment, then `--set`.
+//! Loads a daemon's configuration. In increasing precedence, the sources are the defaults, a TOML
+//! file, environment variables and `--set` flags.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -7,65 +8,65 @@ use config::{Environment, File, FileFormat};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::telemetry::Log;
+use crate::telemetry::LogConfig;
 
-/// A daemon's settings. Derive `serde(default, deny_unknown_fields)`, so that a misspelt key is an
-/// error that names it.
+/// A daemon's settings. Use `serde(default, deny_unknown_fields)`, so that a misspelled key is
+/// reported by name.
 pub trait Config: Serialize + DeserializeOwned + Default + Send + 'static {
-    /// Turns strings into checked values, once.
+    /// Validates and normalizes the settings after loading.
     ///
     /// # Errors
-    /// A sentence that names the key and says what it may be.
-    fn check(&mut self) -> anyhow::Result<()> {
+    /// If a value is invalid. The message must name the key and its allowed values.
+    fn validate(&mut self) -> anyhow::Result<()> {
         Ok(())
     }
 }
 
-/// The command line every daemon has, and no more.
+/// The command-line arguments common to all daemons.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Args {
-    /// `--config FILE`
+    /// The path given with `--config`.
     pub file: Option<PathBuf>,
-    /// `--set key=value`, in order
+    /// The `--set key=value` overrides, in order.
     pub set: Vec<(String, String)>,
-    /// What to do.
+    /// Whether to run the daemon or only print something.
     pub action: Action,
 }
 
-/// What the command line asks for.
+/// The action selected on the command line.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub enum Action {
     /// Run the daemon.
     #[default]
     Run,
-    /// Print the resulting configuration and stop.
+    /// Print the effective configuration and exit.
     Print,
-    /// Check the configuration and stop.
+    /// Validate the configuration and exit.
     Check,
-    /// Print the version and stop.
+    /// Print the version and exit.
     Version,
-    /// Print the help and stop.
+    /// Print the help and exit.
     Help,
 }
 
-/// A configuration that cannot be used, in words that name the file and key.
+/// An invalid command line or configuration. The message names the source and key.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// The command line itself is wrong.
+    /// The command line is invalid.
     #[error("{0}; see --help")]
     Usage(String),
     /// A source holds an unknown key or a value of the wrong type.
     #[error("configuration: {0}")]
     Source(#[from] config::ConfigError),
-    /// A value is of the right type but not usable.
+    /// A value has the right type but failed validation.
     #[error("configuration: {0:#}")]
     Value(anyhow::Error),
 }
 
-/// Reads the command line (without the program's name).
+/// Parses the command-line arguments, excluding the binary name.
 ///
 /// # Errors
-/// On flags that no daemon has.
+/// If a flag is unknown or its value is missing or malformed.
 pub fn parse_args(args: impl IntoIterator<Item = String>) -> Result<Args, ConfigError> {
     let mut parsed = Args::default();
     let mut args = args.into_iter();
@@ -76,12 +77,14 @@ pub fn parse_args(args: impl IntoIterator<Item = String>) -> Result<Args, Config
             }
             _ => (arg, None),
         };
+
         let mut value = || {
             inline
                 .clone()
                 .or_else(|| args.next())
                 .ok_or(ConfigError::Usage(format!("{flag} needs a value")))
         };
+
         match flag.as_str() {
             "--config" => parsed.file = Some(value()?.into()),
             "--set" => {
@@ -98,48 +101,51 @@ pub fn parse_args(args: impl IntoIterator<Item = String>) -> Result<Args, Config
             other => return Err(ConfigError::Usage(format!("unknown argument {other:?}"))),
         }
     }
+
     Ok(parsed)
 }
 
-/// The settings every daemon has, and its own.
+/// A daemon's own settings together with those common to all daemons.
 #[derive(Debug, Default, Serialize)]
-pub struct Whole<C> {
-    /// What is logged.
-    pub log: Log,
-    /// Where health is served.
+pub struct FullConfig<C> {
+    /// Logging settings.
+    pub log: LogConfig,
+    /// Health and metrics endpoint settings.
     pub health: HealthListen,
-    /// The daemon's own settings, beside the others in the file.
+    /// The daemon's own settings, at the top level of the file.
     #[serde(flatten)]
     pub daemon: C,
 }
 
-/// Where health and metrics are served.
+/// Settings for the health and metrics endpoints.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct HealthListen {
-    /// Address of `/healthz`, `/readyz` and `/metrics`, loopback only; empty for nowhere.
+    /// Loopback address on which to serve `/healthz`, `/readyz` and `/metrics`. Empty disables
+    /// them.
     pub listen: String,
 }
 
-/// Puts the configuration of daemon `name` together.
+/// Loads the configuration of the daemon `name` from all sources.
 ///
 /// # Errors
-/// Names the source and key that is unknown, of the wrong type or unusable.
-pub fn load<C: Config>(name: &str, args: &Args) -> Result<Whole<C>, ConfigError> {
+/// If a key is unknown, has the wrong type or fails validation.
+pub fn load<C: Config>(name: &str, args: &Args) -> Result<FullConfig<C>, ConfigError> {
     load_with(name, args, None)
 }
 
-/// As [`load`], with these variables in place of the process's, if given.
+/// Like `load`, but reads `variables`, if given, instead of the process environment.
 fn load_with<C: Config>(
     name: &str,
     args: &Args,
     variables: Option<HashMap<String, String>>,
-) -> Result<Whole<C>, ConfigError> {
+) -> Result<FullConfig<C>, ConfigError> {
     let prefix = format!("IRONCLAD_{}", name.to_uppercase().replace('-', "_"));
     let mut builder = config::Config::builder();
     if let Some(file) = &args.file {
         builder = builder.add_source(File::from(file.as_path()).format(FileFormat::Toml));
     }
+
     builder = builder.add_source(
         Environment::with_prefix(&prefix)
             .prefix_separator("__")
@@ -147,18 +153,21 @@ fn load_with<C: Config>(
             .ignore_empty(true)
             .source(variables),
     );
+
     for (key, value) in &args.set {
         builder = builder.set_override(key, value.as_str())?;
     }
-    // Split by hand: a flattened struct would neither refuse unknown keys nor read numbers from
-    // the environment's strings.
+
+    // Split the table manually: with `serde(flatten)`, unknown keys would be accepted and numbers
+    // would not be parsed from environment strings.
     let mut table = builder.build()?.cache.into_table()?;
     let log = table.remove("log").map(config::Value::try_deserialize).transpose()?;
     let health = table.remove("health").map(config::Value::try_deserialize).transpose()?;
     let rest = config::Value::new(None, config::ValueKind::Table(table));
     let mut daemon: C = rest.try_deserialize()?;
-    daemon.check().map_err(ConfigError::Value)?;
-    Ok(Whole { log: log.unwrap_or_default(), health: health.unwrap_or_default(), daemon })
+
+    daemon.validate().map_err(ConfigError::Value)?;
+    Ok(FullConfig { log: log.unwrap_or_default(), health: health.unwrap_or_default(), daemon })
 }
 
 #[cfg(test)]
@@ -196,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn set_beats_the_defaults_and_the_rest_stays() {
+    fn set_flag_overrides_only_given_key() {
         let args = args(&["--set", "client.streams_max=9"]);
         let sample = load::<Sample>("sample", &args).unwrap().daemon;
         assert_eq!((sample.client.streams_max, sample.client.listen.as_str()), (9, "127.0.0.1:1"));
@@ -204,31 +213,32 @@ mod tests {
     }
 
     #[test]
-    fn the_environment_is_read_as_the_help_says() {
+    fn environment_variables_set_nested_keys() {
         let set = [
             ("IRONCLAD_A_DAEMON__DATA_DIR", "/y"),
             ("IRONCLAD_A_DAEMON__CLIENT__STREAMS_MAX", "8"),
         ];
+
         let set = set.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
         let sample = load_with::<Sample>("a-daemon", &Args::default(), Some(set)).unwrap().daemon;
         assert_eq!((sample.data_dir.as_str(), sample.client.streams_max), ("/y", 8));
     }
 
     #[test]
-    fn an_unknown_key_is_refused_by_name() {
+    fn unknown_key_error_names_key() {
         let error = load::<Sample>("sample", &args(&["--set", "client.listne=x"])).unwrap_err();
         assert!(error.to_string().contains("listne"), "{error}");
     }
 
     #[test]
-    fn a_wrong_type_is_refused_by_name() {
+    fn wrong_type_error_names_key() {
         let error =
             load::<Sample>("sample", &args(&["--set=client.streams_max=many"])).unwrap_err();
         assert!(error.to_string().contains("streams_max"), "{error}");
     }
 
     #[test]
-    fn unknown_flags_are_refused() {
+    fn unknown_flags_are_rejected() {
         assert!(parse_args(["--frobnicate".to_owned()]).is_err());
     }
 }

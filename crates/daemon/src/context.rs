@@ -1,4 +1,4 @@
-//! What a daemon is handed by whoever starts it, and what it gives back.
+//! The `Context` that is passed to a daemon, and the future that it returns.
 
 use std::pin::Pin;
 
@@ -9,27 +9,27 @@ use crate::health::Health;
 use crate::metrics::Metrics;
 use crate::tasks::Tasks;
 
-/// A daemon at work. Boxed by the crate that wrote it: the code of a bare future is made in every program that awaits it, and a
-/// daemon is the most of ours.
-pub type Running<'a, T = ()> = Pin<Box<dyn Future<Output = anyhow::Result<T>> + Send + 'a>>;
+/// The future of a running daemon. It is boxed in the crate that defines it, because an unboxed
+/// future is compiled again in every binary that awaits it.
+pub type DaemonFuture<'a, T = ()> = Pin<Box<dyn Future<Output = anyhow::Result<T>> + Send + 'a>>;
 
-/// The surroundings of one daemon. Clones share everything.
+/// The shared runtime facilities of one daemon. Clones share all state.
 #[derive(Clone, Debug)]
 pub struct Context {
-    /// Where its parts and jobs run.
+    /// Spawns and supervises the daemon's tasks.
     pub tasks: Tasks,
-    /// Cancelled when it must end.
+    /// Cancelled when the daemon must shut down.
     pub shutdown: CancellationToken,
-    /// Time.
+    /// The source of time.
     pub clock: Clock,
-    /// Its metrics.
+    /// The metrics registry.
     pub metrics: Metrics,
-    /// Whether it is ready.
+    /// The readiness state.
     pub health: Health,
 }
 
 impl Context {
-    /// Fresh surroundings with the system's clock.
+    /// Creates a context with the system clock.
     #[must_use]
     pub fn new(shutdown: CancellationToken) -> Self {
         Self {
@@ -41,14 +41,15 @@ impl Context {
         }
     }
 
-    /// The same for work that ends before the daemon, as a leader's does. `over` is a child of its shutdown.
+    /// Returns a context for work that may stop before the daemon does, such as a leader's. `scope`
+    /// must be a child of the shutdown token.
     #[must_use]
-    pub fn until(&self, over: CancellationToken) -> Self {
-        Self { tasks: self.tasks.until(over.clone()), shutdown: over, ..self.clone() }
+    pub fn scoped(&self, scope: CancellationToken) -> Self {
+        Self { tasks: self.tasks.scoped(scope.clone()), shutdown: scope, ..self.clone() }
     }
 
-    /// The surroundings of a daemon that lives inside this one: its own tasks and readiness,
-    /// ended with us, the same clock and metrics.
+    /// Returns a context for a daemon embedded in this one. It has its own tasks and readiness,
+    /// shares the clock and metrics, and shuts down with its parent.
     #[must_use]
     pub fn child(&self) -> Self {
         let shutdown = self.shutdown.child_token();

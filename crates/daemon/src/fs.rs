@@ -1,7 +1,9 @@
-//! The disk as a log and its snapshots need it: the machine's own, or one that a test breaks.
+//! The file system abstraction used by the WAL and snapshots. Tests substitute a fault-injecting
+//! implementation.
 //!
-//! Small on purpose: everything here has a meaning across a power cut. What was written is there
-//! afterwards only if its file was synced, and its name only if its directory was.
+//! The interface is deliberately small, so that every operation has defined crash semantics. Data
+//! survives a power failure only if its file was synced, and a file name only if its directory was
+//! synced.
 
 use std::fmt::Debug;
 use std::fs::{File, OpenOptions};
@@ -11,101 +13,103 @@ use std::path::{Path, PathBuf};
 
 use crate::private_files;
 
-/// Where files are kept.
+/// A file system with explicit durability.
 pub trait Disk: Clone + Debug + Send + Sync + 'static {
     /// An open file.
     type File: DiskFile;
 
-    /// Creates an empty file, or empties the one that is there, for reading and writing.
+    /// Creates or truncates a file and opens it for reading and writing.
     ///
     /// # Errors
-    /// When the disk refuses.
+    /// Returns the I/O error.
     fn create(&self, path: &Path) -> io::Result<Self::File>;
 
     /// Opens a file for reading.
     ///
     /// # Errors
-    /// When it is not there, or the disk refuses.
+    /// If the file does not exist or cannot be opened.
     fn open(&self, path: &Path) -> io::Result<Self::File>;
 
-    /// Opens a file to change it in place.
+    /// Opens an existing file for reading and writing.
     ///
     /// # Errors
-    /// When it is not there, or the disk refuses.
-    fn edit(&self, path: &Path) -> io::Result<Self::File>;
+    /// If the file does not exist or cannot be opened.
+    fn open_read_write(&self, path: &Path) -> io::Result<Self::File>;
 
-    /// Gives a file another name, in one step.
+    /// Renames a file atomically.
     ///
     /// # Errors
-    /// When the disk refuses.
+    /// Returns the I/O error.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
     /// Removes a file.
     ///
     /// # Errors
-    /// When the disk refuses.
+    /// Returns the I/O error.
     fn remove(&self, path: &Path) -> io::Result<()>;
 
-    /// The files and directories in `dir` in the order of their names; none if it is not there.
+    /// Returns the entries of `dir` sorted by name, or an empty list if it does not exist.
     ///
     /// # Errors
-    /// When the disk refuses.
+    /// Returns any other I/O error.
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>>;
 
-    /// Makes a directory and those above it, so that they survive a power cut.
+    /// Durably creates a directory and its missing parents.
     ///
     /// # Errors
-    /// When the disk refuses.
+    /// Returns the I/O error.
     fn create_dir(&self, dir: &Path) -> io::Result<()>;
 
-    /// Makes the names in a directory survive a power cut.
+    /// Syncs a directory, making its entries durable.
     ///
     /// # Errors
-    /// When the disk refuses.
+    /// Returns the I/O error.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
-    /// Bytes that can still be written below `dir`.
+    /// Returns the available space, in bytes, on the file system that contains `dir`.
     ///
     /// # Errors
-    /// When the disk refuses.
+    /// Returns the I/O error.
     fn free_bytes(&self, dir: &Path) -> io::Result<u64>;
 
     /// Reads a whole file.
     ///
     /// # Errors
-    /// When it is not there, or the disk refuses.
+    /// If the file does not exist or cannot be read.
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
         self.open(path)?.read_to_end(&mut bytes)?;
         Ok(bytes)
     }
 
-    /// Replaces a small file, so that a power cut leaves the old or the new one.
+    /// Atomically and durably replaces a small file. After a crash, it has either the old or the
+    /// new contents.
     ///
     /// # Errors
-    /// When the disk refuses; the old one is still there then.
+    /// Returns the I/O error. The old file is intact unless the rename has happened.
     fn replace(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
-        let unfinished = path.with_extension("unfinished");
-        let mut file = self.create(&unfinished)?;
+        let temp_path = path.with_extension("unfinished");
+        let mut file = self.create(&temp_path)?;
         file.write_all(bytes)?;
         file.sync()?;
-        self.rename(&unfinished, path)?;
+        self.rename(&temp_path, path)?;
+
         path.parent().map_or(Ok(()), |dir| self.sync_dir(dir))
     }
 }
 
 /// An open file.
 pub trait DiskFile: Read + Write + Debug + Send {
-    /// Writes all of `bytes` at a place.
+    /// Writes all of `bytes` at `offset`.
     ///
     /// # Errors
-    /// When the disk refuses; a part may be written then.
+    /// Returns the I/O error. Some bytes may have been written.
     fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()>;
 
-    /// Makes everything written survive a power cut. The file's name is its directory's business.
+    /// Makes the file's contents durable. Its name is durable only after `Disk::sync_dir`.
     ///
     /// # Errors
-    /// When the disk refuses; nothing is known about what was written since the last sync then.
+    /// Returns the I/O error. The state of all writes since the last sync is then unknown.
     fn sync(&self) -> io::Result<()>;
 }
 
@@ -126,7 +130,7 @@ impl Disk for SystemDisk {
         File::open(path)
     }
 
-    fn edit(&self, path: &Path) -> io::Result<File> {
+    fn open_read_write(&self, path: &Path) -> io::Result<File> {
         OpenOptions::new().read(true).write(true).open(path)
     }
 
@@ -143,6 +147,7 @@ impl Disk for SystemDisk {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             items => items?,
         };
+
         let paths: io::Result<Vec<PathBuf>> = items.map(|item| Ok(item?.path())).collect();
         let mut paths = paths?;
         paths.sort();
@@ -166,14 +171,14 @@ impl Disk for SystemDisk {
     }
 
     fn free_bytes(&self, dir: &Path) -> io::Result<u64> {
-        let found = nix::sys::statvfs::statvfs(dir)?;
-        Ok(found.blocks_available() * found.fragment_size())
+        let stats = nix::sys::statvfs::statvfs(dir)?;
+        Ok(stats.blocks_available() * stats.fragment_size())
     }
 }
 
 impl DiskFile for File {
-    fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
-        self.write_all_at(bytes, at)
+    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        self.write_all_at(bytes, offset)
     }
 
     fn sync(&self) -> io::Result<()> {

@@ -11,89 +11,96 @@ use tokio::sync::watch;
 
 use crate::context::Context;
 
-/// What a process of its own lacks until it says that it has started.
-const START: &str = "start";
+/// The readiness check that fails until a standalone process has finished starting.
+const STARTUP_CHECK: &str = "start";
 
-/// What keeps a daemon from being ready, by name. A daemon with nothing missing is ready.
+/// The names of the failing readiness checks. The daemon is ready when there are none.
 #[derive(Clone, Debug, Default)]
 pub struct Health(Arc<watch::Sender<Vec<&'static str>>>);
 
 impl Health {
-    /// `part` is not ready yet, or no longer.
-    pub fn missing(&self, part: &'static str) {
-        self.0.send_modify(|parts| {
-            if !parts.contains(&part) {
-                parts.push(part);
+    /// Marks the readiness check `check` as failing.
+    pub fn set_not_ready(&self, check: &'static str) {
+        self.0.send_modify(|checks| {
+            if !checks.contains(&check) {
+                checks.push(check);
             }
         });
     }
 
-    /// `part` is ready.
-    pub fn ready(&self, part: &'static str) {
-        self.0.send_modify(|parts| parts.retain(|missing| *missing != part));
+    /// Marks the readiness check `check` as passing.
+    pub fn set_ready(&self, check: &'static str) {
+        self.0.send_modify(|checks| checks.retain(|failing| *failing != check));
     }
 
-    /// The process has not started yet: it says when it has.
+    /// Marks the process as not ready until `started` is called.
     pub fn starting(&self) {
-        self.missing(START);
+        self.set_not_ready(STARTUP_CHECK);
     }
 
-    /// The daemon does its work from now on: whoever waits for it may go on.
+    /// Marks startup as complete.
     pub fn started(&self) {
-        self.ready(START);
+        self.set_ready(STARTUP_CHECK);
     }
 
-    /// Whether it has said so.
+    /// Returns whether startup is complete.
     #[must_use]
     pub fn has_started(&self) -> bool {
-        !self.0.borrow().contains(&START)
+        !self.0.borrow().contains(&STARTUP_CHECK)
     }
 
-    /// Returns once nothing is missing.
-    pub(crate) async fn complete(&self) {
-        let mut parts = self.0.subscribe();
+    /// Waits until all readiness checks pass.
+    pub(crate) async fn wait_until_ready(&self) {
+        let mut checks = self.0.subscribe();
         // We hold the sender, so the channel stays open.
-        let _complete = parts.wait_for(Vec::is_empty).await;
+        let _ready = checks.wait_for(Vec::is_empty).await;
     }
 
-    /// The parts that are not ready.
+    /// Returns the names of the failing readiness checks.
     #[must_use]
-    pub fn lacks(&self) -> Vec<&'static str> {
+    pub fn failing_checks(&self) -> Vec<&'static str> {
         self.0.borrow().clone()
     }
 }
 
-/// Serves health and metrics on `address` as a part of the daemon.
+/// Serves the health and metrics endpoints on `address` in a supervised task.
 ///
 /// # Errors
-/// When the address is taken or is not loopback.
+/// If the address is in use or is not a loopback address.
 pub async fn start(address: &str, ctx: &Context) -> anyhow::Result<()> {
     let listener = crate::net::server::bind(address, false).await?;
     let context = ctx.clone();
     let service = tower::service_fn(move |request: Request<Incoming>| {
-        let answer = answer(request.uri().path(), &context);
-        async move { Ok::<_, Infallible>(answer) }
+        let response = handle_request(request.uri().path(), &context);
+        async move { Ok::<_, Infallible>(response) }
     });
-    ctx.tasks.part("health", crate::net::server::serve(listener, None, service, ctx.clone()));
+
+    ctx.tasks
+        .spawn_critical("health", crate::net::server::serve(listener, None, service, ctx.clone()));
     Ok(())
 }
 
-fn answer(path: &str, ctx: &Context) -> Response<Full<Bytes>> {
+fn handle_request(path: &str, ctx: &Context) -> Response<Full<Bytes>> {
     let (code, body) = match path {
         "/healthz" | "/livez" => (StatusCode::OK, "ok".to_owned()),
         "/readyz" => {
-            let lacks = ctx.health.lacks();
-            if lacks.is_empty() {
+            let failing_checks = ctx.health.failing_checks();
+            if failing_checks.is_empty() {
                 (StatusCode::OK, "ok".to_owned())
             } else {
-                (StatusCode::INTERNAL_SERVER_ERROR, format!("not ready: {}\n", lacks.join(", ")))
+                (
+                    StatusCode::INTERNAL_SERVER_ERROR,
+                    format!("not ready: {}\n", failing_checks.join(", ")),
+                )
             }
         }
         "/metrics" => (StatusCode::OK, ctx.metrics.render()),
         _ => (StatusCode::NOT_FOUND, "not found\n".to_owned()),
     };
+
     let mut response = Response::new(Full::new(Bytes::from(body)));
     *response.status_mut() = code;
+
     let text = header::HeaderValue::from_static("text/plain; charset=utf-8");
     response.headers_mut().insert(header::CONTENT_TYPE, text);
     response

@@ -1,10 +1,12 @@
-//! What every process of Ironclad needs, so that a daemon's `main.rs` only names its `run`.
+//! The runtime shared by all Ironclad daemons, so that each `main.rs` only has to name its `run`
+//! function.
 //!
-//! [`start`] reads the configuration ([`config`]), starts logs ([`telemetry`]) and health
-//! ([`health`]), waits for signals, drains, and turns the end into an exit code. A daemon gets a
-//! [`Context`]: where to spawn ([`Tasks`]), when to stop, what time it is ([`Clock`]), where its
-//! metrics go ([`Metrics`]). [`disk`] is what survives a power cut. [`channel`] and [`serve`] are the two ends of every connection, over
-//! TLS ([`tls`]) or in memory.
+//! `start` loads the configuration, sets up logging and health endpoints, handles signals, drains
+//! tasks and returns an exit code. Each daemon receives a `Context` with its task supervisor,
+//! shutdown token, clock and metrics registry.
+//!
+//! `fs` abstracts crash-safe file operations. `net::channel` and `net::server` are the client and
+//! server ends of a connection, either over TLS or in memory.
 
 pub mod clock;
 pub mod config;
@@ -23,11 +25,11 @@ pub mod telemetry;
 
 pub use clock::{Backoff, Clock, jitter};
 pub use config::Config;
-pub use context::{Context, Running};
+pub use context::{Context, DaemonFuture};
 pub use fs::{Disk, DiskFile, SystemDisk};
 pub use metrics::Metrics;
 pub use net::channel::Channel;
 pub use net::reflection::reflection_service;
 pub use permanent::{PermanentError, exit_code};
-pub use start::{runtime, signalled, start};
+pub use start::{runtime, start, wait_for_shutdown_signal};
 pub use tasks::Tasks;

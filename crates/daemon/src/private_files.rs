@@ -10,6 +10,7 @@ use std::path::Path;
 
 /// Mode of a private file.
 pub const FILE_MODE: u32 = 0o600;
+
 /// Mode of a private directory.
 pub const DIRECTORY_MODE: u32 = 0o700;
 

@@ -1,4 +1,4 @@
-//! From the command line to the exit code, the same for every daemon.
+//! The `main` function shared by all daemons, from argument parsing to the exit code.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -7,16 +7,18 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-use crate::config::{Action, Args, Config, Whole, load, parse_args};
+use crate::config::{Action, Args, Config, FullConfig, load, parse_args};
 use crate::context::Context;
 use crate::telemetry;
 
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// Containers inherit it, and some programs go through all files that they may have.
-const FILES_MAX: u64 = 1 << 20;
-const FILES_EXPECTED: i32 = 4096;
 
-/// Runs daemon `name` until a signal or failure; the whole of its `main`.
+/// Upper bound for the open file limit. Containers inherit the limit, and some programs iterate
+/// over every possible descriptor.
+const MAX_OPEN_FILES: u64 = 1 << 20;
+const INITIAL_FD_TABLE_SIZE: i32 = 4096;
+
+/// Runs the daemon `name` until it receives a signal or fails. Call this from `main`.
 pub fn start<C, F, R>(name: &'static str, run: F) -> ExitCode
 where
     C: Config,
@@ -26,7 +28,7 @@ where
     crate::private_files::tighten_umask();
 
     let parsed = parse_args(std::env::args().skip(1));
-    match parsed.map_err(anyhow::Error::from).and_then(|args| act(name, &args, run)) {
+    match parsed.map_err(anyhow::Error::from).and_then(|args| run_action(name, &args, run)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("ironclad-{name}: {error:#}");
@@ -35,7 +37,7 @@ where
     }
 }
 
-fn act<C, F, R>(name: &'static str, args: &Args, run: F) -> anyhow::Result<()>
+fn run_action<C, F, R>(name: &'static str, args: &Args, run: F) -> anyhow::Result<()>
 where
     C: Config,
     F: FnOnce(C, Context) -> R,
@@ -48,29 +50,36 @@ where
         Action::Print => print!("{}", toml::to_string_pretty(&load::<C>(name, args)?)?),
         Action::Run => {
             let config = load::<C>(name, args)?;
-            telemetry::start(&config.log)?;
+            telemetry::init(&config.log)?;
             return runtime()?.block_on(supervise(config, run));
         }
     }
+
     Ok(())
 }
 
-/// The threads of a daemon, in a process that is ready for many connections.
+/// Raises the open file limit and builds the Tokio runtime.
 ///
 /// # Errors
-/// When the machine has no room for them.
+/// If the limit cannot be set or the runtime cannot be created.
 pub fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
-    // Shells and systemd allow 1,024 files until a program asks for more.
-    let (allowed, most) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    setrlimit(Resource::RLIMIT_NOFILE, allowed.max(most.min(FILES_MAX)), most)?;
-    // Once there are threads, each doubling of the table of files stops the caller for tens of milliseconds (`synchronize_rcu`).
-    if let Err(error) = rustix::io::fcntl_dupfd_cloexec(std::io::stderr(), FILES_EXPECTED - 1) {
-        tracing::debug!(%error, "the table of files stays small");
+    // Shells and systemd set a soft limit of 1,024 open files.
+    let (soft_limit, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    setrlimit(Resource::RLIMIT_NOFILE, soft_limit.max(hard_limit.min(MAX_OPEN_FILES)), hard_limit)?;
+
+    // Grow the descriptor table before starting threads. In a multithreaded process, each doubling
+    // blocks for tens of milliseconds in `synchronize_rcu`.
+    if let Err(error) =
+        rustix::io::fcntl_dupfd_cloexec(std::io::stderr(), INITIAL_FD_TABLE_SIZE - 1)
+    {
+        tracing::debug!(%error, "failed to grow the file descriptor table");
     }
+
     tokio::runtime::Builder::new_multi_thread().enable_all().build()
 }
 
-async fn supervise<C, F, R>(config: Whole<C>, run: F) -> anyhow::Result<()>
+/// Runs the daemon with health endpoints and signal handling, then waits for its tasks.
+async fn supervise<C, F, R>(config: FullConfig<C>, run: F) -> anyhow::Result<()>
 where
     C: Config,
     F: FnOnce(C, Context) -> R,
@@ -78,19 +87,19 @@ where
 {
     let ctx = Context::new(CancellationToken::new());
     ctx.health.starting();
-    ctx.tasks.job(crate::systemd::tell(ctx.clone()));
+    ctx.tasks.spawn(crate::systemd::run_notifier(ctx.clone()));
     if !config.health.listen.is_empty() {
         crate::health::start(&config.health.listen, &ctx).await?;
     }
     let stop = ctx.shutdown.clone();
-    ctx.tasks.job(async move {
+    ctx.tasks.spawn(async move {
         tokio::select! {
-            () = signalled() => stop.cancel(),
+            () = wait_for_shutdown_signal() => stop.cancel(),
             () = stop.cancelled() => {}
         }
     });
-    let ended = run(config.daemon, ctx.clone()).await;
-    if ended.is_ok() {
+    let run_result = run(config.daemon, ctx.clone()).await;
+    if run_result.is_ok() {
         ctx.shutdown.cancelled().await;
     }
     ctx.shutdown.cancel();
@@ -99,15 +108,16 @@ where
     // A task's permanent failure is the cause of whatever `run` reported as it was interrupted.
     match joined.unwrap_or(Ok(())) {
         Err(error) if crate::PermanentError::is_cause_of(&error) => Err(error),
-        joined => ended.and(joined),
+        joined => run_result.and(joined),
     }
 }
 
-/// Returns when the process is asked to end: SIGTERM or SIGINT.
-pub async fn signalled() {
+/// Waits for SIGTERM or SIGINT.
+pub async fn wait_for_shutdown_signal() {
     let Ok(mut terminate) = signal(SignalKind::terminate()) else {
         return std::future::pending().await;
     };
+
     tokio::select! {
         _ = terminate.recv() => {}
         _ = tokio::signal::ctrl_c() => {}
@@ -117,14 +127,13 @@ pub async fn signalled() {
 fn print_help(name: &str) {
     let env = name.to_uppercase().replace('-', "_");
     println!(
-        "ironclad-{name}, a daemon of Ironclad\n\n\
-         Usage: ironclad-{name} [--config FILE] [--set KEY=VALUE]...\n\n\
-         \x20 --config FILE      settings as TOML\n\
-         \x20 --set KEY=VALUE    one setting, such as log.filter=debug; may be repeated\n\
-         \x20 --print-config     print the settings that result, as TOML, and stop\n\
-         \x20 --check            check the settings and stop\n\
-         \x20 --version, --help\n\n\
-         A setting is taken from, in rising order: its default, the file, the environment\n\
-         (IRONCLAD_{env}__KEY, with __ between levels), --set. Unknown keys are errors."
+        "ironclad-{name}, an Ironclad daemon\n\nUsage: ironclad-{name} [--config FILE] \
+             [--set KEY=VALUE]...\n\n  --config FILE      Read settings from a TOML file\n  \
+             --set KEY=VALUE    Override one setting, such as log.filter=debug (repeatable)\n  \
+             --print-config     Print the effective settings as TOML and exit\n  \
+             --check            Validate the settings and exit\n  --version, --help\n\nIn \
+             increasing precedence, settings come from the defaults, the file, the \
+             environment\n(IRONCLAD_{env}__KEY, with __ between levels) and --set. Unknown keys \
+             are errors."
     );
 }

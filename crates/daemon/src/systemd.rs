@@ -1,4 +1,5 @@
-//! What systemd is told of a service: that it is ready, that it is alive, that it ends. Without systemd nobody listens.
+//! systemd notifications (`sd_notify`): readiness, watchdog and stopping. They do nothing outside
+//! systemd.
 
 use std::time::Duration;
 
@@ -6,30 +7,32 @@ use sd_notify::NotifyState;
 
 use crate::context::Context;
 
-/// Tells of this process until shutdown. That it is alive is told by a task like all others: where none gets its turn, systemd
-/// starts the service again.
-pub async fn tell(ctx: Context) {
+/// Reports the process state to systemd until shutdown. Watchdog pings come from an ordinary task,
+/// so systemd restarts the service if the runtime stalls.
+pub async fn run_notifier(ctx: Context) {
     let ready = async {
-        ctx.health.complete().await;
-        say(&NotifyState::Ready);
+        ctx.health.wait_until_ready().await;
+        send_state(&NotifyState::Ready);
         std::future::pending::<()>().await;
     };
-    let alive = async {
+
+    let watchdog = async {
         let period = sd_notify::watchdog_enabled().map_or(Duration::MAX, |limit| limit / 2);
         loop {
             tokio::time::sleep(period).await;
-            say(&NotifyState::Watchdog);
+            send_state(&NotifyState::Watchdog);
         }
     };
+
     tokio::select! {
-        () = ctx.shutdown.cancelled() => say(&NotifyState::Stopping),
+        () = ctx.shutdown.cancelled() => send_state(&NotifyState::Stopping),
         () = ready => {}
-        () = alive => {}
+        () = watchdog => {}
     }
 }
 
-fn say(state: &NotifyState<'_>) {
+fn send_state(state: &NotifyState<'_>) {
     if let Err(error) = sd_notify::notify(std::slice::from_ref(state)) {
-        tracing::warn!(%error, %state, "systemd was not told");
+        tracing::warn!(%error, %state, "failed to notify systemd");
     }
 }

@@ -1,7 +1,9 @@
-//! Named tasks, none of them orphans: a part that ends before its daemon ends the daemon.
+//! Task supervision. Every task is tracked, and a critical task that exits early shuts down its
+//! daemon.
 //!
-//! All are boxed first: the runtime's code for a task is made once per type, and is a twentieth of ours when each is its own.
-#![allow(clippy::disallowed_methods)] // the one place that spawns
+//! Futures are boxed before spawning. Tokio's task code is instantiated per future type and would
+//! otherwise make up a twentieth of the binary.
+#![allow(clippy::disallowed_methods)] // This is the module through which tasks are spawned.
 
 use std::sync::Arc;
 
@@ -11,62 +13,63 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// The tasks of one daemon. Clones share them.
+/// Spawns and tracks the tasks of one daemon. Clones share the same set.
 #[derive(Clone, Debug)]
 pub struct Tasks {
     tracker: TaskTracker,
     shutdown: CancellationToken,
-    /// From when on parts may end.
-    over: CancellationToken,
+    /// Once this is cancelled, critical tasks may exit without causing a failure.
+    scope: CancellationToken,
     failure: Arc<Mutex<Option<anyhow::Error>>>,
 }
 
 impl Tasks {
-    /// No tasks yet; `shutdown` is cancelled by the first part that fails.
+    /// Creates an empty set. The first critical task that fails cancels `shutdown`.
     #[must_use]
     pub fn new(shutdown: CancellationToken) -> Self {
         Self {
             tracker: TaskTracker::new(),
-            over: shutdown.clone(),
+            scope: shutdown.clone(),
             shutdown,
             failure: Arc::default(),
         }
     }
 
-    pub(crate) fn until(&self, over: CancellationToken) -> Self {
-        Self { over, ..self.clone() }
+    pub(crate) fn scoped(&self, scope: CancellationToken) -> Self {
+        Self { scope, ..self.clone() }
     }
 
-    /// Spawns a part of the daemon, which runs until shutdown. If it ends earlier, with an error,
-    /// a panic or without one, the daemon ends.
-    pub fn part<F>(&self, name: &'static str, part: F)
+    /// Spawns a task that must run until shutdown. If it returns, fails or panics earlier, the
+    /// daemon shuts down.
+    pub fn spawn_critical<F>(&self, name: &'static str, task: F)
     where
         F: Future<Output = anyhow::Result<()>> + Send + 'static,
     {
-        self.watched(name, Box::pin(part));
+        self.spawn_supervised(name, Box::pin(task));
     }
 
-    /// Spawns a part that never ends by itself: at shutdown it is dropped wherever it waits.
-    pub fn endless<F>(&self, name: &'static str, part: F)
+    /// Spawns a critical task that loops forever. It is cancelled on shutdown.
+    pub fn spawn_loop<F>(&self, name: &'static str, task: F)
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let over = self.over.clone();
-        self.part(name, async move {
-            over.run_until_cancelled(part).await;
+        let scope = self.scope.clone();
+        self.spawn_critical(name, async move {
+            scope.run_until_cancelled(task).await;
             Ok(())
         });
     }
 
-    fn watched(&self, name: &'static str, part: BoxFuture<'static, anyhow::Result<()>>) {
-        let Self { shutdown, over, failure, .. } = self.clone();
+    fn spawn_supervised(&self, name: &'static str, task: BoxFuture<'static, anyhow::Result<()>>) {
+        let Self { shutdown, scope, failure, .. } = self.clone();
         self.tracker.spawn(async move {
-            let end = std::panic::AssertUnwindSafe(part).catch_unwind().await;
-            if over.is_cancelled() && !matches!(end, Err(_) | Ok(Err(_))) {
+            let result = std::panic::AssertUnwindSafe(task).catch_unwind().await;
+            if scope.is_cancelled() && !matches!(result, Err(_) | Ok(Err(_))) {
                 return;
             }
-            let error = match end {
-                Ok(Ok(())) => anyhow::anyhow!("{name} ended by itself"),
+
+            let error = match result {
+                Ok(Ok(())) => anyhow::anyhow!("{name} exited unexpectedly"),
                 Ok(Err(error)) => error.context(name),
                 Err(_) => anyhow::anyhow!("{name} panicked"),
             };
@@ -75,18 +78,18 @@ impl Tasks {
         });
     }
 
-    /// Spawns a job that may end at any time, such as one connection or one call.
-    pub fn job<F>(&self, job: F) -> tokio::task::JoinHandle<F::Output>
+    /// Spawns a task that may finish at any time, such as a connection or request handler.
+    pub fn spawn<F>(&self, task: F) -> tokio::task::JoinHandle<F::Output>
     where
         F: Future + Send + 'static,
         F::Output: Send + 'static,
     {
-        let job: BoxFuture<'static, F::Output> = Box::pin(job);
-        self.tracker.spawn(job)
+        let task: BoxFuture<'static, F::Output> = Box::pin(task);
+        self.tracker.spawn(task)
     }
 
-    /// Runs blocking work (disk, subprocess) off the async threads.
-    pub fn blocking<T, F>(&self, work: F) -> tokio::task::JoinHandle<T>
+    /// Runs blocking work, such as disk I/O or a subprocess, on the blocking thread pool.
+    pub fn spawn_blocking<T, F>(&self, work: F) -> tokio::task::JoinHandle<T>
     where
         F: FnOnce() -> T + Send + 'static,
         T: Send + 'static,
@@ -95,19 +98,19 @@ impl Tasks {
         self.tracker.spawn_blocking(work)
     }
 
-    /// Waits for all tasks to end after shutdown, and returns the first failure of a part.
+    /// Waits for all tasks to finish after shutdown.
     ///
     /// # Errors
-    /// What the part that failed first returned.
+    /// The error of the first critical task that failed.
     pub async fn join(&self) -> anyhow::Result<()> {
         self.tracker.close();
         self.tracker.wait().await;
-        self.failure().map_or(Ok(()), Err)
+        self.take_failure().map_or(Ok(()), Err)
     }
 
-    /// Takes the first failure of a part, if there was one.
+    /// Takes the error of the first critical task that failed, if any.
     #[must_use]
-    pub fn failure(&self) -> Option<anyhow::Error> {
+    pub fn take_failure(&self) -> Option<anyhow::Error> {
         self.failure.lock().take()
     }
 }
@@ -117,29 +120,31 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_part_that_ends_early_ends_the_daemon() {
+    async fn early_exit_of_critical_task_shuts_down_daemon() {
         let token = CancellationToken::new();
         let tasks = Tasks::new(token.clone());
-        tasks.part("loop", async { Ok(()) });
+        tasks.spawn_critical("loop", async { Ok(()) });
         token.cancelled().await;
+
         let error = tasks.join().await.unwrap_err();
-        assert_eq!(error.to_string(), "loop ended by itself");
+        assert_eq!(error.to_string(), "loop exited unexpectedly");
     }
 
     #[tokio::test]
-    async fn a_panic_is_a_failure_and_not_the_end_of_the_process() {
+    async fn panic_in_critical_task_is_reported_as_error() {
         let token = CancellationToken::new();
         let tasks = Tasks::new(token.clone());
-        tasks.part("loop", async { panic!("planted") });
+        tasks.spawn_critical("loop", async { panic!("planted") });
         token.cancelled().await;
         assert!(tasks.join().await.is_err());
     }
 
     #[tokio::test]
-    async fn a_leaders_parts_end_without_the_daemon() {
+    async fn scoped_tasks_stop_without_daemon_shutdown() {
         let shutdown = CancellationToken::new();
-        let (tasks, leading) = (Tasks::new(shutdown.clone()), shutdown.child_token());
-        tasks.until(leading.clone()).endless("watch", std::future::pending());
+        let tasks = Tasks::new(shutdown.clone());
+        let leading = shutdown.child_token();
+        tasks.scoped(leading.clone()).spawn_loop("watch", std::future::pending());
         leading.cancel();
         tasks.join().await.unwrap();
         assert!(!shutdown.is_cancelled());

@@ -1,4 +1,4 @@
-//! Logs: `tracing` to standard error or a file, as text or JSON.
+//! Logging with `tracing`, to standard error or a file, as text or JSON.
 
 use std::io::IsTerminal as _;
 
@@ -9,39 +9,39 @@ use tracing_subscriber::fmt::writer::BoxMakeWriter;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
-/// What is logged and how.
+/// Logging settings.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Log {
+pub struct LogConfig {
     /// A `tracing` filter, such as `info` or `info,apiserver=debug`.
     pub filter: String,
-    /// `text` or `json`.
+    /// Log format: `text` or `json`.
     pub format: Format,
-    /// The file it is appended to; empty for standard error.
+    /// File to append logs to. Empty logs to standard error.
     pub file: String,
 }
 
-/// The form of a log line.
+/// The format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Format {
-    /// For people.
+    /// Human-readable text.
     Text,
-    /// For collectors.
+    /// One JSON object per line, for log collectors.
     Json,
 }
 
-impl Default for Log {
+impl Default for LogConfig {
     fn default() -> Self {
         Self { filter: "info".into(), format: Format::Text, file: String::new() }
     }
 }
 
-/// Starts logging for the whole process; the first call counts.
+/// Initializes logging for the process. Only the first call has an effect.
 ///
 /// # Errors
-/// When the filter cannot be parsed, or the file not be written.
-pub fn start(log: &Log) -> anyhow::Result<()> {
+/// If the filter is invalid or the log file cannot be opened.
+pub fn init(log: &LogConfig) -> anyhow::Result<()> {
     let filter = EnvFilter::try_new(&log.filter)
         .map_err(|error| anyhow::anyhow!("log.filter {:?}: {error}", log.filter))?;
     let writer = match log.file.as_str() {
@@ -51,10 +51,12 @@ pub fn start(log: &Log) -> anyhow::Result<()> {
             BoxMakeWriter::new(file.with_context(|| format!("log.file {path:?}"))?)
         }
     };
+
     let colours = log.file.is_empty() && std::io::stderr().is_terminal();
     let layer = tracing_subscriber::fmt::layer().with_ansi(colours).with_writer(writer);
     let registry = tracing_subscriber::registry().with(filter);
-    // A second daemon in the same process finds the subscriber set, which is what we want.
+
+    // Several daemons can share a process, so the subscriber may already be set.
     let _already_set = match log.format {
         Format::Text => registry.with(layer).try_init(),
         Format::Json => registry.with(layer.json()).try_init(),

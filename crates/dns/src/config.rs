@@ -1,4 +1,4 @@
-//! Settings of the cluster's DNS.
+//! Configuration of the cluster DNS server.
 
 use std::net::SocketAddr;
 
@@ -12,19 +12,21 @@ use serde::{Deserialize, Serialize};
 pub struct Config {
     /// URL of the API server.
     pub server: String,
-    /// Our certificate and the server's authority.
+    /// Client certificate and the API server's CA.
     pub tls: TlsFiles,
-    /// Address and port served over UDP and TCP; the address must be one of this machine's (`ironclad-proxy` adds it).
+    /// Address and port to serve on, over UDP and TCP. The address must be local. `ironclad-proxy`
+    /// adds it to the host.
     pub listen: String,
-    /// Whether the Service `kube-dns` in `kube-system` is to be kept at the address of `listen`.
+    /// Maintain the `kube-dns` Service in `kube-system` at the `listen` address.
     pub publish: bool,
-    /// The cluster's domain.
+    /// The cluster domain. Kubelet: `clusterDomain`.
     pub domain: String,
-    /// Servers asked about other names, as `address` or `address:port`; empty for those of `resolv_conf`.
+    /// Upstream resolvers for other names, as `address` or `address:port`. Defaults to those in
+    /// `resolv_conf`.
     pub upstream: Vec<String>,
-    /// Servers asked about the names in a domain of their own, each as `corp.example=10.0.0.53`.
+    /// Stub domains with their resolvers, each as `corp.example=10.0.0.53`.
     pub stubs: Vec<String>,
-    /// Where this machine's own servers are listed; empty for none.
+    /// Path of the `resolv.conf` that lists the default upstream resolvers. Empty for none.
     pub resolv_conf: String,
 }
 
@@ -44,87 +46,95 @@ impl Default for Config {
 }
 
 impl Config {
-    /// Where we listen.
+    /// Parses the `listen` setting.
     ///
     /// # Errors
-    /// Says what the text should be.
+    /// Fails if it is not an address and port.
     pub fn address(&self) -> anyhow::Result<SocketAddr> {
         self.listen.parse().with_context(|| {
-            format!("listen: {:?} is no address and port such as 10.96.0.10:53", self.listen)
+            format!("listen: {:?} must be an address and port such as 10.96.0.10:53", self.listen)
         })
     }
 
-    /// Who is asked about which names.
+    /// Returns the resolvers for each domain.
     ///
     /// # Errors
-    /// When one of `upstream` or `stubs` cannot be read.
-    pub fn servers(&self) -> anyhow::Result<crate::server::Servers> {
-        let mut all = crate::server::Servers::from([(String::new(), self.upstreams()?)]);
+    /// Fails if `upstream` or `stubs` has an invalid entry.
+    pub fn resolvers_by_domain(&self) -> anyhow::Result<crate::server::ResolversByDomain> {
+        let mut all = crate::server::ResolversByDomain::from([(String::new(), self.upstreams()?)]);
         for text in &self.stubs {
-            let stub =
-                text.split_once('=').and_then(|(domain, address)| Some((domain, server(address)?)));
+            let stub = text
+                .split_once('=')
+                .and_then(|(domain, address)| Some((domain, parse_resolver(address)?)));
             let (domain, server) =
                 stub.with_context(|| format!("stubs: {text:?} is not domain=address"))?;
             all.entry(domain.trim_matches('.').to_ascii_lowercase()).or_default().push(server);
         }
+
         Ok(all)
     }
 
-    /// The servers that other names are asked of, never ourselves.
+    /// Returns the default upstream resolvers, excluding this server itself.
     ///
     /// # Errors
-    /// When one of `upstream` cannot be read.
+    /// Fails if `upstream` has an invalid entry or `resolv_conf` is unreadable.
     pub fn upstreams(&self) -> anyhow::Result<Vec<SocketAddr>> {
-        let own = self.address()?;
-        let mut found = Vec::new();
+        let listen = self.address()?;
+        let mut resolvers = Vec::new();
         for text in &self.upstream {
-            found.push(server(text).with_context(|| format!("upstream: {text:?} is no address"))?);
+            resolvers.push(
+                parse_resolver(text)
+                    .with_context(|| format!("upstream: {text:?} is not a valid address"))?,
+            );
         }
+
         if self.upstream.is_empty() && !self.resolv_conf.is_empty() {
-            found = match std::fs::read_to_string(&self.resolv_conf) {
-                Ok(text) => servers(&text),
+            resolvers = match std::fs::read_to_string(&self.resolv_conf) {
+                Ok(text) => parse_resolv_conf(&text),
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
                 Err(error) => {
                     return Err(error).with_context(|| format!("read {}", self.resolv_conf));
                 }
             };
         }
-        found.retain(|server| {
-            let same_address =
-                server.ip() == own.ip() || (own.ip().is_unspecified() && server.ip().is_loopback());
-            !(same_address && server.port() == own.port())
+
+        resolvers.retain(|server| {
+            let same_address = server.ip() == listen.ip()
+                || (listen.ip().is_unspecified() && server.ip().is_loopback());
+            !(same_address && server.port() == listen.port())
         });
-        Ok(found)
+
+        Ok(resolvers)
     }
 }
 
-fn server(text: &str) -> Option<SocketAddr> {
+fn parse_resolver(text: &str) -> Option<SocketAddr> {
     const PORT: u16 = 53;
     let address = text.parse().map(|ip| SocketAddr::new(ip, PORT));
     address.or_else(|_| text.parse()).ok()
 }
 
-/// The servers that a `resolv.conf` names.
-fn servers(text: &str) -> Vec<SocketAddr> {
+/// Parses the `nameserver` lines of a `resolv.conf`.
+fn parse_resolv_conf(text: &str) -> Vec<SocketAddr> {
     let lines = text.lines().map(str::split_whitespace);
     lines
-        .filter_map(
-            |mut words| {
-                if words.next() == Some("nameserver") { server(words.next()?) } else { None }
-            },
-        )
+        .filter_map(|mut fields| {
+            if fields.next() == Some("nameserver") { parse_resolver(fields.next()?) } else { None }
+        })
         .collect()
 }
 
 impl daemon::Config for Config {
-    fn check(&mut self) -> anyhow::Result<()> {
+    fn validate(&mut self) -> anyhow::Result<()> {
         let ip = self.address()?.ip();
         let special = ip.is_unspecified() || ip.is_loopback();
         anyhow::ensure!(
             !(self.publish && special),
-            "publish: pods cannot reach {ip}; listen at an address of the Services' range, or set publish=false"
+            "publish: pods cannot reach {ip}; listen on an address in the Service CIDR, or \
+                 set publish=false"
         );
-        self.servers()?;
+
+        self.resolvers_by_domain()?;
         anyhow::ensure!(!self.domain.trim_matches('.').is_empty(), "domain: must not be empty");
         Ok(())
     }
@@ -137,12 +147,13 @@ mod tests {
     #[test]
     fn servers_are_read_from_resolv_conf() {
         let text = "# one\nsearch a b\nnameserver 192.0.2.1\nnameserver fd00::1\nnameserver x\n";
-        let found: Vec<String> = servers(text).iter().map(ToString::to_string).collect();
-        assert_eq!(found, ["192.0.2.1:53", "[fd00::1]:53"]);
+        let resolvers: Vec<String> =
+            parse_resolv_conf(text).iter().map(ToString::to_string).collect();
+        assert_eq!(resolvers, ["192.0.2.1:53", "[fd00::1]:53"]);
     }
 
     #[test]
-    fn we_do_not_ask_ourselves() {
+    fn own_address_is_excluded_from_upstreams() {
         let config = Config {
             listen: "0.0.0.0:53".into(),
             upstream: vec!["127.0.0.1".into(), "192.0.2.1:5353".into()],
@@ -152,10 +163,10 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_address_is_named() {
+    fn validation_error_names_the_setting() {
         for (listen, key) in [("here", "listen:"), ("127.0.0.1:53", "publish:")] {
             let mut config = Config { listen: listen.into(), ..Config::default() };
-            let error = daemon::Config::check(&mut config).unwrap_err();
+            let error = daemon::Config::validate(&mut config).unwrap_err();
             assert!(error.to_string().starts_with(key), "{error}");
         }
     }

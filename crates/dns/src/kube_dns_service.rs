@@ -1,6 +1,7 @@
-//! The Service by which a cluster's DNS is known: `kube-dns` in `kube-system`, as tools look for it.
+//! The `kube-dns` Service in `kube-system`, by which tools discover the cluster DNS.
 //!
-//! Every node answers at the Service's own address, so the one endpoint is that address: a query never leaves its node.
+//! Every node serves the Service's cluster IP locally, so that IP is the only endpoint and queries
+//! never leave the node.
 
 use std::net::SocketAddr;
 
@@ -12,10 +13,12 @@ use serde_json::json;
 pub(crate) const NAMESPACE: &str = "kube-system";
 pub(crate) const NAME: &str = "kube-dns";
 
-/// What makes the Service and its endpoint as they should be, for a server that listens at `address`.
+/// Returns the plan that applies the Service and its EndpointSlice for a server at `address`.
 pub(crate) fn plan(address: SocketAddr) -> Plan {
-    let (ip, port) = (address.ip().to_string(), address.port());
+    let ip = address.ip().to_string();
+    let port = address.port();
     let labels = json!({"k8s-app": NAME, "kubernetes.io/cluster-service": "true", "kubernetes.io/name": "CoreDNS"});
+
     let service = json!({
         "apiVersion": "v1", "kind": "Service",
         "metadata": {"namespace": NAMESPACE, "name": NAME, "labels": labels},
@@ -24,6 +27,7 @@ pub(crate) fn plan(address: SocketAddr) -> Plan {
             {"name": "dns-tcp", "protocol": "TCP", "port": port, "targetPort": port},
         ]},
     });
+
     let slice = json!({
         "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
         "metadata": {"namespace": NAMESPACE, "name": NAME, "labels": {
@@ -36,7 +40,9 @@ pub(crate) fn plan(address: SocketAddr) -> Plan {
             {"name": "dns-tcp", "protocol": "TCP", "port": port},
         ],
     });
-    let service: Service = serde_json::from_value(service).expect("a Service as written above");
-    let slice: EndpointSlice = serde_json::from_value(slice).expect("a slice as written above");
+
+    let service: Service = serde_json::from_value(service).expect("the literal is a valid Service");
+    let slice: EndpointSlice =
+        serde_json::from_value(slice).expect("the literal is a valid EndpointSlice");
     Plan::new().push(Action::apply(&service)).push(Action::apply(&slice))
 }

@@ -1,7 +1,7 @@
-//! Cluster DNS.
+//! The cluster DNS server, a replacement for CoreDNS with its `kubernetes` plugin.
 //!
-//! [`zone`] says what the names of Services, their endpoints and pods mean, purely; [`serve`] answers packets with it and
-//! asks other servers about other names. The watches feed the zone one changed Service at a time.
+//! `zone` holds the records of Services, endpoints and pods. `server` serves them over UDP and TCP
+//! and forwards other names upstream. Informers update the zone one Service at a time.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use client::informer::service_of;
-use client::{Cache, Client, Executor, Recorder, Select};
-use daemon::{Backoff, Channel, Context, Running};
+use client::informer::service_key_index;
+use client::{Cache, Client, Executor, InformerSpec, Recorder};
+use daemon::{Backoff, Channel, Context, DaemonFuture};
 use k8s_openapi::api::core::v1::{Namespace, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use parking_lot::{Mutex, RwLock};
@@ -24,102 +24,116 @@ pub mod zone;
 
 pub use config::Config;
 pub use metrics::Metrics;
-use zone::{Owner, Zone};
+use zone::{RecordOwner, Zone};
 
-const SERVICE_OF: &str = "service";
-const RETRY_FIRST: Duration = Duration::from_millis(100);
-const RETRY_MOST: Duration = Duration::from_secs(30);
+const SERVICE_INDEX: &str = "service";
+const RETRY_INITIAL: Duration = Duration::from_millis(100);
+const RETRY_MAX: Duration = Duration::from_secs(30);
 
-/// Runs the DNS server with a socket to the API server.
+/// Connects to the API server and runs the DNS server.
 ///
 /// # Errors
-/// When the configuration cannot be used.
+/// Fails if the configuration is invalid.
 pub async fn run(config: Config, ctx: Context) -> anyhow::Result<()> {
-    let tls = config.tls.client()?.context("tls.ca: the API server's authority is needed")?;
+    let tls =
+        config.tls.client()?.context("tls.ca: the API server's CA certificate is required")?;
     let channel = daemon::net::channel::connect(&config.server, Some(&tls))?;
     start(&config, channel, ctx).await
 }
 
-/// Runs the DNS server with `channel` to the API server, until shutdown.
+/// Runs the DNS server until shutdown, with an existing connection to the API server.
 ///
 /// # Errors
-/// When the address cannot be bound.
-pub fn start(config: &Config, channel: Channel, ctx: Context) -> Running<'_> {
-    Box::pin(answer(config, channel, ctx))
+/// Fails if the listen address cannot be bound.
+pub fn start(config: &Config, channel: Channel, ctx: Context) -> DaemonFuture<'_> {
+    Box::pin(run_server(config, channel, ctx))
 }
 
-async fn answer(config: &Config, channel: Channel, ctx: Context) -> anyhow::Result<()> {
+async fn run_server(config: &Config, channel: Channel, ctx: Context) -> anyhow::Result<()> {
     let zone = Arc::new(RwLock::new(Zone::new(&config.domain)));
     let client = Client::new(channel, "kube-dns");
     let cache = Cache::builder(client.clone())
-        .kind::<Namespace>(Select::all().project(&["metadata.name"]))
-        .kind::<Service>(Select::all())
-        .kind::<EndpointSlice>(Select::all().index(SERVICE_OF, service_of))
+        .kind::<Namespace>(InformerSpec::all().project(&["metadata.name"]))
+        .kind::<Service>(InformerSpec::all())
+        .kind::<EndpointSlice>(InformerSpec::all().index(SERVICE_INDEX, service_key_index))
         .start(&ctx);
+
     let mut changes = cache.changes();
-    let dirty = watch(&cache);
+    let dirty = track_changes(&cache);
     tokio::select! {
         () = ctx.shutdown.cancelled() => return Ok(()),
-        () = cache.synced() => {}
+        () = cache.wait_for_sync() => {}
     }
+
     changes.mark_unchanged();
     mark_all(&cache, &dirty);
-    update(&cache, &dirty, &zone);
+    update_zone(&cache, &dirty, &zone);
+
     let metrics = Metrics::new(&ctx.metrics);
     let listen = config.address()?;
-    let address = server::start(listen, zone.clone(), config.servers()?, metrics, &ctx).await?;
-    tracing::info!(%address, domain = config.domain, "names are served");
+    let address =
+        server::start(listen, zone.clone(), config.resolvers_by_domain()?, metrics, &ctx).await?;
+    tracing::info!(%address, domain = config.domain, "serving DNS");
     ctx.health.started();
+
     if config.publish {
-        let executor = Executor::new(client, Recorder::silent());
-        ctx.tasks.part("DNS Service", publish(cache.clone(), executor, address, ctx.clone()));
+        let executor = Executor::new(client, Recorder::discard());
+        ctx.tasks.spawn_critical(
+            "DNS Service",
+            reconcile_dns_service(cache.clone(), executor, address, ctx.clone()),
+        );
     }
+
     loop {
         tokio::select! {
             () = ctx.shutdown.cancelled() => return Ok(()),
             changed = changes.changed() => {
                 if changed.is_err() {
-                    return Ok(()); // the cache is gone, and we with it
+                    return Ok(()); // The cache stops only during shutdown.
                 }
-                update(&cache, &dirty, &zone);
+                update_zone(&cache, &dirty, &zone);
             }
         }
     }
 }
 
-/// Keeps the Service of `address` there: made at the start, and again if somebody deletes it.
-async fn publish(
+/// Applies the `kube-dns` Service at startup, and again whenever it is deleted.
+async fn reconcile_dns_service(
     cache: Cache,
     executor: Executor,
     address: SocketAddr,
     ctx: Context,
 ) -> anyhow::Result<()> {
     let mut changes = cache.changes();
-    let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MOST);
+    let mut backoff = Backoff::new(RETRY_INITIAL, RETRY_MAX);
     let mut first = true;
+
     loop {
         let mut wait = None;
         changes.mark_unchanged();
+
         if first
             || cache.get::<Service>(kube_dns_service::NAMESPACE, kube_dns_service::NAME).is_none()
         {
-            let done = executor.run(kube_dns_service::plan(address)).await;
-            if let Some(error) = done.error {
-                tracing::info!(%error, "Service of the cluster's DNS not written, trying again");
+            let outcome = executor.run(kube_dns_service::plan(address)).await;
+            if let Some(error) = outcome.error {
+                tracing::info!(%error, "failed to apply the kube-dns Service, will retry");
                 wait = Some(backoff.delay());
             } else {
-                cache.reached(&done.expect).await;
+                cache.wait_for_expectations(&outcome.expectations).await;
                 first = false;
                 backoff.reset();
             }
         }
+
         let changed = async {
             match wait {
                 Some(wait) => tokio::time::sleep(wait).await,
-                // A closed channel means that the cache is gone, and we with it.
+                // The channel closes only when the cache stops during shutdown.
                 None => drop(changes.changed().await),
             }
         };
+
         tokio::select! {
             () = ctx.shutdown.cancelled() => return Ok(()),
             () = changed => {}
@@ -127,34 +141,37 @@ async fn publish(
     }
 }
 
-/// Owners whose records are to be made again; at most as many as there are Services and namespaces.
-type Dirty = Arc<Mutex<BTreeSet<Owner>>>;
+/// The Services and namespaces whose records must be rebuilt.
+type DirtyOwners = Arc<Mutex<BTreeSet<RecordOwner>>>;
 
-/// Notes whose records each change touches.
-fn watch(cache: &Cache) -> Dirty {
-    let dirty = Dirty::default();
+/// Registers event handlers that mark changed Services and namespaces as dirty.
+fn track_changes(cache: &Cache) -> DirtyOwners {
+    let dirty = DirtyOwners::default();
     let services = dirty.clone();
     cache.on_change::<Service>(move |change| {
         services.lock().insert((change.key.namespace.to_string(), change.key.name.to_string()));
     });
+
     let namespaces = dirty.clone();
     cache.on_change::<Namespace>(move |change| {
         namespaces.lock().insert((change.key.name.to_string(), String::new()));
     });
+
     let slices = dirty.clone();
     cache.on_change::<EndpointSlice>(move |change| {
         let both = [change.old_as::<EndpointSlice>(), change.new_as::<EndpointSlice>()];
-        for path in both.into_iter().flatten().flat_map(service_of) {
+        for path in both.into_iter().flatten().flat_map(service_key_index) {
             if let Some((namespace, name)) = path.split_once('/') {
                 slices.lock().insert((namespace.to_owned(), name.to_owned()));
             }
         }
     });
+
     dirty
 }
 
-/// What came before the listeners did is looked at as well.
-fn mark_all(cache: &Cache, dirty: &Dirty) {
+/// Marks everything dirty, to cover objects that arrived before the handlers were registered.
+fn mark_all(cache: &Cache, dirty: &DirtyOwners) {
     let mut dirty = dirty.lock();
     for key in cache.keys("Service") {
         dirty.insert((key.namespace.to_string(), key.name.to_string()));
@@ -164,7 +181,7 @@ fn mark_all(cache: &Cache, dirty: &Dirty) {
     }
 }
 
-fn update(cache: &Cache, dirty: &Dirty, zone: &RwLock<Zone>) {
+fn update_zone(cache: &Cache, dirty: &DirtyOwners, zone: &RwLock<Zone>) {
     let owners = std::mem::take(&mut *dirty.lock());
     for (namespace, name) in owners {
         if name.is_empty() {
@@ -172,8 +189,9 @@ fn update(cache: &Cache, dirty: &Dirty, zone: &RwLock<Zone>) {
             zone.write().set_namespace(&namespace, exists);
             continue;
         }
+
         let service = cache.get::<Service>(&namespace, &name);
-        let slices = cache.find::<EndpointSlice>(SERVICE_OF, &format!("{namespace}/{name}"));
+        let slices = cache.by_index::<EndpointSlice>(SERVICE_INDEX, &format!("{namespace}/{name}"));
         let slices: Vec<&EndpointSlice> = slices.iter().map(AsRef::as_ref).collect();
         zone.write().set_service(&namespace, &name, service.as_deref(), &slices);
     }

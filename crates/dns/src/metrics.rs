@@ -1,4 +1,4 @@
-//! What the DNS server counts.
+//! Prometheus metrics of the DNS server.
 
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -20,13 +20,13 @@ impl Metrics {
     #[must_use]
     pub fn new(registry: &daemon::Metrics) -> Self {
         let metrics = Self::default();
-        let help = "Answers given, by response code";
+        let help = "Number of DNS responses, by response code";
         registry.register("coredns_dns_responses", help, metrics.responses.clone());
         metrics
     }
 
-    /// Counts an answer with this response code.
-    pub(crate) fn answered(&self, rcode: &'static str) {
+    /// Counts a response with this response code.
+    pub(crate) fn record_response(&self, rcode: &'static str) {
         self.responses.get_or_create(&Labels { rcode }).inc();
     }
 }

@@ -1,6 +1,6 @@
-//! Questions in, answers out: the zone served over UDP and TCP, other names asked of other servers.
+//! The DNS protocol server: serves the zone over UDP and TCP and forwards other names.
 //!
-//! The only module that names hickory.
+//! This is the only module that uses hickory.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -22,31 +22,34 @@ use parking_lot::RwLock;
 use tokio::net::{TcpListener, UdpSocket};
 
 use crate::metrics::Metrics;
-use crate::zone::{Answer, Data, Query, Record, Wanted, Zone, answer};
+use crate::zone::{LookupResult, Query, QueryType, Record, RecordValue, Zone, lookup};
 
 mod forward;
 
-pub use forward::Servers;
-use forward::Upstream;
+use forward::Forwarder;
+pub use forward::ResolversByDomain;
 
-/// How long answers may be kept; short, since pods come and go.
+/// TTL of cluster records in seconds. It is short because endpoints change often.
 const TTL_S: u32 = 5;
-/// The largest UDP answer, which passes every network in one piece.
+
+/// Maximum UDP response size, chosen to avoid IP fragmentation.
 const UDP_BYTES_MAX: u16 = 1232;
-/// A TCP client that says nothing for so long is let go.
+
+/// Idle timeout of TCP connections.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// Answers waiting to be written to one TCP client.
-const TCP_ANSWERS_MAX: usize = 32;
 
-/// Serves `zone` on `listen`, and returns the address it got once it can be asked there.
+/// Maximum number of responses queued per TCP connection.
+const TCP_RESPONSES_MAX: usize = 32;
+
+/// Starts serving `zone` on `listen` and returns the bound address.
 ///
 /// # Errors
-/// When the address cannot be bound.
+/// Fails if the address cannot be bound.
 pub async fn start(
     listen: SocketAddr,
     zone: Arc<RwLock<Zone>>,
-    upstreams: Servers,
+    upstreams: ResolversByDomain,
     metrics: Metrics,
     ctx: &Context,
 ) -> anyhow::Result<SocketAddr> {
@@ -54,69 +57,77 @@ pub async fn start(
     let address = udp.local_addr().context("address of the socket")?;
     let tcp =
         TcpListener::bind(address).await.with_context(|| format!("listen on tcp {address}"))?;
-    let handler = Handler {
+
+    let handler = DnsHandler {
         zone,
-        upstream: Upstream::new(upstreams, ctx.clock.clone()),
-        turn: AtomicUsize::new(0),
+        upstream: Forwarder::new(upstreams, ctx.clock.clone()),
+        rotation: AtomicUsize::new(0),
         metrics,
     };
+
     let mut server = Server::new(handler);
     server.register_socket(udp);
-    server.register_listener(tcp, IDLE_TIMEOUT, TCP_ANSWERS_MAX);
+    server.register_listener(tcp, IDLE_TIMEOUT, TCP_RESPONSES_MAX);
+
     let shutdown = ctx.shutdown.clone();
-    ctx.tasks.part("dns server", async move {
+    ctx.tasks.spawn_critical("dns server", async move {
         tokio::select! {
             end = server.block_until_done() => return end.context("serve"),
             () = shutdown.cancelled() => {}
         }
-        // Clients that are still connected after that are cut off.
+
+        // Connections still open after the timeout are closed.
         let _ = tokio::time::timeout(DRAIN_TIMEOUT, server.shutdown_gracefully()).await;
         Ok(())
     });
+
     Ok(address)
 }
 
-struct Handler {
+struct DnsHandler {
     zone: Arc<RwLock<Zone>>,
-    upstream: Upstream,
-    turn: AtomicUsize,
+    upstream: Forwarder,
+    rotation: AtomicUsize,
     metrics: Metrics,
 }
 
-/// What is sent back.
+/// The contents of a DNS response.
 #[derive(Clone, Default)]
-struct Sections {
+struct ResponseSections {
     code: ResponseCode,
-    ours: bool,
+    authoritative: bool,
     answers: Vec<Packed>,
     authority: Vec<Packed>,
     additional: Vec<Packed>,
 }
 
-impl Sections {
+impl ResponseSections {
     fn failed(code: ResponseCode) -> Self {
         Self { code, ..Self::default() }
     }
 }
 
 #[async_trait::async_trait]
-impl RequestHandler for Handler {
+impl RequestHandler for DnsHandler {
     async fn handle_request<R: ResponseHandler, T: Time>(
         &self,
         request: &Request,
         mut out: R,
     ) -> ResponseInfo {
-        let sections = self.sections(request).await;
-        self.metrics.answered(label(sections.code));
+        let sections = self.resolve(request).await;
+        self.metrics.record_response(rcode_label(sections.code));
+
         let mut metadata = Metadata::response_from_request(&request.metadata);
-        metadata.authoritative = sections.ours;
+        metadata.authoritative = sections.authoritative;
         metadata.recursion_available = !self.upstream.servers.is_empty();
         metadata.response_code = sections.code;
-        let edns = request.edns.as_ref().map(|asked| {
+
+        let edns = request.edns.as_ref().map(|requested| {
             let mut edns = Edns::new();
-            edns.set_max_payload(asked.max_payload().clamp(512, UDP_BYTES_MAX));
+            edns.set_max_payload(requested.max_payload().clamp(512, UDP_BYTES_MAX));
             edns
         });
+
         let response = MessageResponseBuilder::new(&request.queries, edns.as_ref()).build(
             metadata,
             &sections.answers,
@@ -124,81 +135,95 @@ impl RequestHandler for Handler {
             std::iter::empty::<&Packed>(),
             &sections.additional,
         );
+
         match out.send_response(response).await {
             Ok(sent) => sent,
             Err(error) => {
-                tracing::debug!(%error, client = %request.src(), "answer not sent");
+                tracing::debug!(%error, client = %request.src(), "failed to send response");
                 Header { metadata, counts: HeaderCounts::default() }.into()
             }
         }
     }
 }
 
-impl Handler {
-    async fn sections(&self, request: &Request) -> Sections {
+impl DnsHandler {
+    async fn resolve(&self, request: &Request) -> ResponseSections {
         if request.metadata.op_code != OpCode::Query {
-            return Sections::failed(ResponseCode::NotImp);
+            return ResponseSections::failed(ResponseCode::NotImp);
         }
+
         let Ok(info) = request.request_info() else {
-            return Sections::failed(ResponseCode::FormErr);
+            return ResponseSections::failed(ResponseCode::FormErr);
         };
+
         let question = info.query;
         if question.query_class() != DNSClass::IN {
-            return Sections::failed(ResponseCode::Refused);
+            return ResponseSections::failed(ResponseCode::Refused);
         }
-        let name = plain(&Name::from(question.name()));
-        let turn = self.turn.fetch_add(1, Ordering::Relaxed);
-        let query = Query { name: &name, wanted: wanted(question.query_type()), turn };
-        let (answer, start) = {
+
+        let name = normalize_name(&Name::from(question.name()));
+        let rotation = self.rotation.fetch_add(1, Ordering::Relaxed);
+        let query = Query { name: &name, query_type: query_type(question.query_type()), rotation };
+
+        let (answer, soa) = {
             let zone = self.zone.read();
-            let answer = answer(&zone, &query);
-            // Only a "no" tells how long it may be kept.
-            let asked = |records: &[Record]| {
-                records.is_empty() || records.iter().any(|record| record.data == Data::Soa)
+            let answer = lookup(&zone, &query);
+
+            // Build the SOA record only for negative responses and SOA queries.
+            let queried_name = |records: &[Record]| {
+                records.is_empty() || records.iter().any(|record| record.data == RecordValue::Soa)
             };
-            let told = matches!(&answer, Answer::Ours(reply) if asked(&reply.answers));
-            let start = if told { start_of(&zone) } else { None };
-            (answer, start)
+            let wants_soa = matches!(&answer, LookupResult::Authoritative(reply) if queried_name(&reply.answers));
+            let soa = if wants_soa { soa_record(&zone) } else { None };
+
+            (answer, soa)
         };
+
         let reply = match answer {
-            Answer::Ours(reply) => reply,
-            Answer::Elsewhere => {
-                return self.upstream.answer(question.original().clone()).await;
+            LookupResult::Authoritative(reply) => reply,
+            LookupResult::Forward => {
+                return self.upstream.resolve(question.original().clone()).await;
             }
         };
-        let asked = question.original().name();
-        let pack = |record: &Record| {
-            let owner = if record.name == name { asked.clone() } else { parse(&record.name)? };
+
+        let queried_name = question.original().name();
+        let to_wire = |record: &Record| {
+            let owner =
+                if record.name == name { queried_name.clone() } else { parse_name(&record.name)? };
             let data = match &record.data {
-                Data::Soa => start.clone()?.data,
-                data => packed(data)?,
+                RecordValue::Soa => soa.clone()?.data,
+                data => to_rdata(data)?,
             };
             Some(Packed::from_rdata(owner, TTL_S, data))
         };
-        let code = if reply.exists || reply.follow.is_some() {
+
+        let code = if reply.exists || reply.external_cname.is_some() {
             ResponseCode::NoError
         } else {
             ResponseCode::NXDomain
         };
-        let mut sections = Sections {
+
+        let mut sections = ResponseSections {
             code,
-            ours: true,
-            answers: reply.answers.iter().filter_map(pack).collect(),
+            authoritative: true,
+            answers: reply.answers.iter().filter_map(to_wire).collect(),
             authority: Vec::new(),
-            additional: reply.additional.iter().filter_map(pack).collect(),
+            additional: reply.additional.iter().filter_map(to_wire).collect(),
         };
-        if let Some(target) = reply.follow.as_deref().and_then(parse) {
-            let further =
-                self.upstream.answer(Question::query(target, question.query_type())).await;
-            sections.answers.extend(further.answers);
+
+        if let Some(target) = reply.external_cname.as_deref().and_then(parse_name) {
+            let upstream_response =
+                self.upstream.resolve(Question::query(target, question.query_type())).await;
+            sections.answers.extend(upstream_response.answers);
         } else if sections.answers.is_empty() {
-            sections.authority.extend(start);
+            sections.authority.extend(soa);
         }
+
         sections
     }
 }
 
-fn label(code: ResponseCode) -> &'static str {
+fn rcode_label(code: ResponseCode) -> &'static str {
     match code {
         ResponseCode::NoError => "NOERROR",
         ResponseCode::NXDomain => "NXDOMAIN",
@@ -210,59 +235,62 @@ fn label(code: ResponseCode) -> &'static str {
     }
 }
 
-/// A name as the zone has it.
-fn plain(name: &Name) -> String {
+/// Normalizes a name for the zone: lowercase, without the trailing dot.
+fn normalize_name(name: &Name) -> String {
     name.to_ascii().trim_end_matches('.').to_ascii_lowercase()
 }
 
-fn parse(name: &str) -> Option<Name> {
+fn parse_name(name: &str) -> Option<Name> {
     match Name::from_str_relaxed(format!("{name}.")) {
         Ok(name) => Some(name),
         Err(error) => {
-            tracing::debug!(name, %error, "a name that no packet can hold");
+            tracing::debug!(name, %error, "invalid DNS name");
             None
         }
     }
 }
 
-fn wanted(kind: RecordType) -> Wanted {
+fn query_type(kind: RecordType) -> QueryType {
     match kind {
-        RecordType::A => Wanted::A,
-        RecordType::AAAA => Wanted::Aaaa,
-        RecordType::SRV => Wanted::Srv,
-        RecordType::PTR => Wanted::Ptr,
-        RecordType::CNAME => Wanted::Cname,
-        RecordType::TXT => Wanted::Txt,
-        RecordType::SOA => Wanted::Soa,
-        RecordType::NS => Wanted::Ns,
-        RecordType::ANY => Wanted::Any,
-        _ => Wanted::Other,
+        RecordType::A => QueryType::A,
+        RecordType::AAAA => QueryType::Aaaa,
+        RecordType::SRV => QueryType::Srv,
+        RecordType::PTR => QueryType::Ptr,
+        RecordType::CNAME => QueryType::Cname,
+        RecordType::TXT => QueryType::Txt,
+        RecordType::SOA => QueryType::Soa,
+        RecordType::NS => QueryType::Ns,
+        RecordType::ANY => QueryType::Any,
+        _ => QueryType::Other,
     }
 }
 
-fn packed(data: &Data) -> Option<RData> {
+fn to_rdata(data: &RecordValue) -> Option<RData> {
     const PRIORITY: u16 = 0;
     const WEIGHT: u16 = 100;
     Some(match data {
-        Data::A(address) => RData::A(A(*address)),
-        Data::Aaaa(address) => RData::AAAA(AAAA(*address)),
-        Data::Srv { port, target } => RData::SRV(SRV::new(PRIORITY, WEIGHT, *port, parse(target)?)),
-        Data::Ptr(name) => RData::PTR(PTR(parse(name)?)),
-        Data::Cname(name) => RData::CNAME(CNAME(parse(name)?)),
-        Data::Txt(text) => RData::TXT(TXT::new(vec![text.clone()])),
-        Data::Ns(name) => RData::NS(NS(parse(name)?)),
-        Data::Soa => return None,
+        RecordValue::A(address) => RData::A(A(*address)),
+        RecordValue::Aaaa(address) => RData::AAAA(AAAA(*address)),
+        RecordValue::Srv { port, target } => {
+            RData::SRV(SRV::new(PRIORITY, WEIGHT, *port, parse_name(target)?))
+        }
+        RecordValue::Ptr(name) => RData::PTR(PTR(parse_name(name)?)),
+        RecordValue::Cname(name) => RData::CNAME(CNAME(parse_name(name)?)),
+        RecordValue::Txt(text) => RData::TXT(TXT::new(vec![text.clone()])),
+        RecordValue::Ns(name) => RData::NS(NS(parse_name(name)?)),
+        RecordValue::Soa => return None,
     })
 }
 
-/// The record that says how long a "no" may be kept.
-fn start_of(zone: &Zone) -> Option<Packed> {
+/// Builds the SOA record, which also sets the negative caching TTL.
+fn soa_record(zone: &Zone) -> Option<Packed> {
     const REFRESH_S: i32 = 7200;
     const RETRY_S: i32 = 1800;
     const EXPIRE_S: i32 = 86400;
-    let contact = parse(&format!("hostmaster.{}", zone.domain()))?;
+
+    let contact = parse_name(&format!("hostmaster.{}", zone.domain()))?;
     let data = SOA::new(
-        parse(&zone.server())?,
+        parse_name(&zone.name_server())?,
         contact,
         zone.serial(),
         REFRESH_S,
@@ -270,5 +298,5 @@ fn start_of(zone: &Zone) -> Option<Packed> {
         EXPIRE_S,
         TTL_S,
     );
-    Some(Packed::from_rdata(parse(zone.domain())?, TTL_S, RData::SOA(data)))
+    Some(Packed::from_rdata(parse_name(zone.domain())?, TTL_S, RData::SOA(data)))
 }

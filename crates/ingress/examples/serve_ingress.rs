@@ -1,12 +1,13 @@
-//! The Ingress controller in front of one pod, with a cluster that is only said to be there, for `bench.sh` beside this:
-//! `serve_ingress HTTP_ADDRESS HTTPS_ADDRESS POD_PORT CERTIFICATE KEY`.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods)] // a benchmark
+//! Runs the Ingress controller against a fake API server with one backend, for `bench.sh`.
+//!
+//! Usage: `serve_ingress HTTP_ADDRESS HTTPS_ADDRESS POD_PORT CERTIFICATE KEY`.
+#![allow(clippy::unwrap_used, clippy::disallowed_methods)] // This is a benchmark.
 
 use serde_json::json;
 use testkit::fake_api::FakeApi;
 use tokio_util::sync::CancellationToken;
 
-/// The daemon's.
+/// The same allocator as the daemon's.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -16,15 +17,20 @@ fn main() {
 
 async fn serve() {
     let arguments: Vec<String> = std::env::args().collect();
-    let [_, http, https, port, cert, key] = arguments.as_slice() else { panic!("see the source") };
+    let [_, http, https, port, cert, key] = arguments.as_slice() else {
+        panic!("usage: serve_ingress HTTP_ADDRESS HTTPS_ADDRESS POD_PORT CERTIFICATE KEY")
+    };
+
     let api = FakeApi::new();
     let spec = json!({"ports": [{"name": "http", "port": 80}]});
     api.put("", "services", json!({"metadata": {"namespace": "ns", "name": "web"}, "spec": spec}));
+
     api.put("discovery.k8s.io", "endpointslices", json!({
         "metadata": {"namespace": "ns", "name": "web-1", "labels": {"kubernetes.io/service-name": "web"}},
         "addressType": "IPv4", "ports": [{"name": "http", "port": port.parse::<u16>().unwrap()}],
         "endpoints": [{"addresses": ["127.0.0.1"]}],
     }));
+
     let file = |path: &str| k8s_openapi::ByteString(std::fs::read(path).unwrap());
     api.put(
         "",
@@ -34,6 +40,7 @@ async fn serve() {
             "data": {"tls.crt": file(cert), "tls.key": file(key)},
         }),
     );
+
     let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
     let paths = json!([{"pathType": "Prefix", "path": "/", "backend": backend}]);
     api.put("networking.k8s.io", "ingresses", json!({
@@ -41,12 +48,14 @@ async fn serve() {
         "spec": {"tls": [{"hosts": ["localhost"], "secretName": "cert"}],
             "rules": [{"host": "localhost", "http": {"paths": paths}}]},
     }));
+
     let config = ingress::Config {
         http: http.clone(),
         https: https.clone(),
         addresses: vec!["192.0.2.1".into()],
         ..ingress::Config::default()
     };
+
     let ctx = daemon::Context::new(CancellationToken::new());
     ingress::start(&config, api.channel(), ctx).await.unwrap();
 }

@@ -1,4 +1,4 @@
-//! The certificates that Ingresses name, chosen by the host that a client asks for.
+//! TLS certificates from the Secrets that Ingresses reference, selected by SNI.
 
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
@@ -14,32 +14,40 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 
-/// In place of a host, for a certificate that names none: it is shown where no other fits.
-const ANY: &str = "*";
+/// The key of the default certificate, which comes from a TLS entry without hosts.
+const DEFAULT_HOST: &str = "*";
 
-/// Certificates by host, as Ingresses write it. Clones share them; a new set is used from the next connection on.
+/// A cloneable handle to the certificates by host pattern. Updates apply to new connections.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Certificates(Arc<ArcSwap<HashMap<String, Arc<CertifiedKey>>>>);
+pub(crate) struct CertificateStore(Arc<ArcSwap<HashMap<String, Arc<CertifiedKey>>>>);
 
-impl Certificates {
-    /// Takes those that `ingresses` name among the Secrets of `cache`. One that cannot be used is told, and left out.
-    pub(crate) fn set(&self, ingresses: &[Arc<Ingress>], cache: &Cache) {
-        let (mut hosts, mut unnamed) = (HashMap::new(), HashMap::new());
-        // The first that names a host has the last word.
+impl CertificateStore {
+    /// Loads the certificates that `ingresses` reference. Invalid ones are logged and skipped.
+    pub(crate) fn update(&self, ingresses: &[Arc<Ingress>], cache: &Cache) {
+        let mut hosts = HashMap::new();
+        let mut implicit = HashMap::new();
+
+        // Iterate in reverse, so that the oldest Ingress wins a conflict.
         for ingress in ingresses.iter().rev() {
-            let place = ingress.metadata.namespace.as_deref().unwrap_or_default();
+            let namespace = ingress.metadata.namespace.as_deref().unwrap_or_default();
+
             // Entries can repeat a Secret thousands of times, so each is parsed once.
             let mut parsed = HashMap::new();
             let mut key_for_rules = None;
             for tls in ingress.spec.iter().flat_map(|spec| spec.tls.iter().flatten()) {
                 let Some(name) = &tls.secret_name else { continue };
-                let Some(secret) = cache.get::<Secret>(place, name) else { continue };
+                let Some(secret) = cache.get::<Secret>(namespace, name) else { continue };
                 let key = parsed.entry(name).or_insert_with(|| {
                     let warn = |error: &anyhow::Error| {
                         let error = format!("{error:#}");
-                        tracing::warn!(namespace = place, name, error, "certificate of no use");
+                        tracing::warn!(
+                            namespace = namespace,
+                            name,
+                            error,
+                            "ignoring invalid TLS Secret"
+                        );
                     };
-                    certified(&secret).inspect_err(warn).ok()
+                    load_from_secret(&secret).inspect_err(warn).ok()
                 });
                 let Some(key) = key else { continue };
 
@@ -52,24 +60,25 @@ impl Certificates {
 
             if let Some(key) = key_for_rules {
                 let rules = ingress.spec.iter().flat_map(|spec| spec.rules.iter().flatten());
-                let own = rules.filter_map(|rule| Some(rule.host.as_ref()?.to_lowercase()));
-                unnamed.extend(own.map(|host| (host, key.clone())));
-                hosts.insert(ANY.to_owned(), key);
+                let rule_hosts = rules.filter_map(|rule| Some(rule.host.as_ref()?.to_lowercase()));
+                implicit.extend(rule_hosts.map(|host| (host, key.clone())));
+                hosts.insert(DEFAULT_HOST.to_owned(), key);
             }
         }
-        // One without hosts is first for those of its own Ingress that have no other.
-        unnamed.retain(|host: &String, _| find(&hosts, host).is_none());
-        hosts.extend(unnamed);
+
+        // An entry without hosts covers its own Ingress's hosts that have no other certificate.
+        implicit.retain(|host: &String, _| find(&hosts, host).is_none());
+        hosts.extend(implicit);
         self.0.store(Arc::new(hosts));
     }
 
-    /// The certificate for a host, by its name or by a wildcard.
+    /// Returns the certificate for a host, by exact name or wildcard.
     pub(crate) fn find(&self, host: &str) -> Option<Arc<CertifiedKey>> {
         find(&self.0.load(), &host.to_lowercase())
     }
 
-    /// The TLS side of a server that shows them.
-    pub(crate) fn config(&self) -> Arc<ServerConfig> {
+    /// Returns a TLS server configuration that uses these certificates.
+    pub(crate) fn server_config(&self) -> Arc<ServerConfig> {
         daemon::net::tls::install_provider();
         let builder = ServerConfig::builder().with_no_client_auth();
         let mut config = builder.with_cert_resolver(Arc::new(self.clone()));
@@ -83,45 +92,53 @@ fn find(hosts: &HashMap<String, Arc<CertifiedKey>>, host: &str) -> Option<Arc<Ce
     hosts.get(host).or_else(|| hosts.get(&wildcard()?)).cloned()
 }
 
-impl ResolvesServerCert for Certificates {
+impl ResolvesServerCert for CertificateStore {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let named = hello.server_name().and_then(|host| self.find(host));
-        named.or_else(|| self.find(ANY)).or_else(|| MAKESHIFT.clone())
+        named.or_else(|| self.find(DEFAULT_HOST)).or_else(|| FALLBACK_CERTIFICATE.clone())
     }
 }
 
-/// Shown where there is no other, such as before one is issued: a client that does not check gets through, the others can say why not.
-static MAKESHIFT: LazyLock<Option<Arc<CertifiedKey>>> = LazyLock::new(|| {
-    let make = || {
-        let made = rcgen::generate_simple_self_signed(["ingress.local".to_owned()])?;
-        pair(made.cert.pem().as_bytes(), made.signing_key.serialize_pem().as_bytes())
+/// A self-signed fallback, for example until a certificate is issued. Clients that skip
+/// verification can connect, and others report a clear error.
+static FALLBACK_CERTIFICATE: LazyLock<Option<Arc<CertifiedKey>>> = LazyLock::new(|| {
+    let generate = || {
+        let generated = rcgen::generate_simple_self_signed(["ingress.local".to_owned()])?;
+        parse_key_pair(
+            generated.cert.pem().as_bytes(),
+            generated.signing_key.serialize_pem().as_bytes(),
+        )
     };
-    make().inspect_err(|error| tracing::warn!(%error, "no makeshift certificate")).ok()
+
+    generate()
+        .inspect_err(|error| tracing::warn!(%error, "failed to generate the fallback certificate"))
+        .ok()
 });
 
-/// A Secret of any type may have a certificate. Nothing else of it is kept in memory.
-pub(crate) fn trim(secret: &mut Secret) {
+/// Strips a cached Secret down to its certificate and key. Secrets of any type may have them.
+pub(crate) fn strip_secret(secret: &mut Secret) {
     (secret.metadata.annotations, secret.metadata.managed_fields) = (None, None);
     if let Some(data) = &mut secret.data {
         data.retain(|key, _| key == "tls.crt" || key == "tls.key");
     }
 }
 
-fn certified(secret: &Secret) -> anyhow::Result<Arc<CertifiedKey>> {
+fn load_from_secret(secret: &Secret) -> anyhow::Result<Arc<CertifiedKey>> {
     let part = |key: &str| {
         let data = secret.data.as_ref().and_then(|data| data.get(key));
         data.map(|bytes| bytes.0.as_slice()).with_context(|| format!("no {key}"))
     };
-    pair(part("tls.crt")?, part("tls.key")?)
+    parse_key_pair(part("tls.crt")?, part("tls.key")?)
 }
 
-fn pair(chain: &[u8], key: &[u8]) -> anyhow::Result<Arc<CertifiedKey>> {
+fn parse_key_pair(chain: &[u8], key: &[u8]) -> anyhow::Result<Arc<CertifiedKey>> {
     let chain = CertificateDer::pem_slice_iter(chain).collect::<Result<Vec<_>, _>>();
     let key = PrivateKeyDer::from_pem_slice(key).context("tls.key")?;
     let key = rustls::crypto::aws_lc_rs::sign::any_supported_type(&key).context("tls.key")?;
     let certified = CertifiedKey::new(chain.context("tls.crt")?, key);
+
     match certified.keys_match() {
-        // rustls reads none of version 1, which clients take.
+        // rustls cannot parse X.509 v1 certificates, but clients accept them.
         Ok(()) | Err(rustls::Error::InvalidCertificate(_)) => Ok(Arc::new(certified)),
         Err(error) => Err(error).context("tls.crt and tls.key"),
     }

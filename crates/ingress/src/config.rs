@@ -12,17 +12,18 @@ use serde::{Deserialize, Serialize};
 pub struct Config {
     /// URL of the API server.
     pub server: String,
-    /// Our certificate and the server's authority.
+    /// Client certificate and the API server's CA.
     pub tls: TlsFiles,
-    /// Address and port of plain HTTP. Nothing is listened on before the first Ingress.
+    /// Address and port for HTTP. The controller binds it only once an Ingress exists.
     pub http: String,
     /// Address and port of HTTPS.
     pub https: String,
-    /// Addresses that Ingresses show as theirs; empty for those of the API servers.
+    /// IP addresses to report in Ingress status. Defaults to the API servers' addresses.
     pub addresses: Vec<String>,
     /// Whether each request is logged.
     pub access_log: bool,
-    /// Whether a backend may be a Service of type ExternalName, which can publish whatever this machine reaches (CVE-2021-25740).
+    /// Allow ExternalName Services as backends. They can expose anything that this host can reach
+    /// (CVE-2021-25740).
     pub external_names: bool,
 }
 
@@ -41,12 +42,13 @@ impl Default for Config {
 }
 
 impl daemon::Config for Config {
-    fn check(&mut self) -> anyhow::Result<()> {
+    fn validate(&mut self) -> anyhow::Result<()> {
         for (key, text) in [("http", &self.http), ("https", &self.https)] {
             text.parse::<SocketAddr>().with_context(|| {
-                format!("{key}: {text:?} is no address and port like 0.0.0.0:80")
+                format!("{key}: {text:?} must be an address and port like 0.0.0.0:80")
             })?;
         }
+
         for address in &self.addresses {
             address.parse::<IpAddr>().with_context(|| format!("addresses: {address:?}"))?;
         }

@@ -1,8 +1,8 @@
-//! The cluster's edge: Ingresses served over HTTP and TLS.
+//! The built-in Ingress controller: a reverse proxy for HTTP and HTTPS.
 //!
-//! [`routes`] says purely which pods a request is for, `forward` passes it on with the `headers` for a pod over the connections of `pods`,
-//! `certificates` has what is shown for each host.
-//! Routes and certificates are replaced as a whole when something changes; requests under way go on as they are.
+//! `routes` maps a request to a backend. `proxy` forwards it, with rewritten `headers`, over
+//! connections from `pool`. `certificates` selects the TLS certificate by SNI. Routes and
+//! certificates are swapped atomically, without affecting requests in flight.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use client::{Cache, Client, Patch, Select};
-use daemon::{Backoff, Channel, Context, Running};
+use client::{Cache, Client, InformerSpec, Patch};
+use daemon::{Backoff, Channel, Context, DaemonFuture};
 use http::Request;
 use hyper::body::Incoming;
 use k8s_openapi::api::core::v1::{Secret, Service};
@@ -33,176 +33,220 @@ mod replay_body;
 pub mod routes;
 mod workers;
 
-use certificates::Certificates;
+use certificates::CertificateStore;
 pub use config::Config;
-use proxy::{Front, Visit};
-use routes::{Routes, World, is_ours};
+use proxy::{ClientConnection, IngressProxy};
+use routes::{ClusterView, RoutingTable, is_owned_ingress};
 
-const RETRY_FIRST: Duration = Duration::from_millis(200);
-const RETRY_MOST: Duration = Duration::from_secs(30);
-/// A status that could not be written is tried again after this.
-const RETRY_STATUS: Duration = Duration::from_secs(5);
-/// Changes that come within this time are taken together.
-const GATHER: Duration = Duration::from_millis(10);
+const RETRY_INITIAL: Duration = Duration::from_millis(200);
+const RETRY_MAX: Duration = Duration::from_secs(30);
 
-/// Runs the controller with a socket to the API server.
+/// Retry delay after a failed status update.
+const STATUS_RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// Changes within this window are batched into one update.
+const BATCH_WINDOW: Duration = Duration::from_millis(10);
+
+/// Connects to the API server and runs the controller.
 ///
 /// # Errors
-/// When the configuration cannot be used.
+/// Fails if the configuration is invalid.
 pub async fn run(config: Config, ctx: Context) -> anyhow::Result<()> {
-    let tls = config.tls.client()?.context("tls.ca: the API server's authority is needed")?;
+    let tls =
+        config.tls.client()?.context("tls.ca: the API server's CA certificate is required")?;
     let channel = daemon::net::channel::connect(&config.server, Some(&tls))?;
     start(&config, channel, ctx).await
 }
 
-/// Runs the controller with `channel` to the API server, until shutdown. As long as no Ingress is for us, it takes no port and
-/// follows nothing else.
+/// Runs the controller until shutdown. It binds no port and watches only Ingresses and
+/// IngressClasses until an Ingress belongs to it.
 ///
 /// # Errors
-/// When nothing is heard of the cluster any more.
-pub fn start(config: &Config, channel: Channel, ctx: Context) -> Running<'_> {
-    Box::pin(route(config, channel, ctx))
+/// Fails if an informer stops.
+pub fn start(config: &Config, channel: Channel, ctx: Context) -> DaemonFuture<'_> {
+    Box::pin(run_controller(config, channel, ctx))
 }
 
-async fn route(config: &Config, channel: Channel, ctx: Context) -> anyhow::Result<()> {
+async fn run_controller(config: &Config, channel: Channel, ctx: Context) -> anyhow::Result<()> {
     let client = Client::new(channel, "ironclad-ingress");
-    let asked = Cache::builder(client.clone())
-        .kind::<Ingress>(Select::all())
-        .kind::<IngressClass>(Select::all())
+    let ingress_cache = Cache::builder(client.clone())
+        .kind::<Ingress>(InformerSpec::all())
+        .kind::<IngressClass>(InformerSpec::all())
         .start(&ctx);
-    let mut changes = asked.changes();
+
+    let mut changes = ingress_cache.changes();
     tokio::select! {
         () = ctx.shutdown.cancelled() => return Ok(()),
-        () = asked.synced() => {}
+        () = ingress_cache.wait_for_sync() => {}
     }
+
     ctx.health.started();
-    while ours(&asked).is_empty() {
+    while owned_ingresses(&ingress_cache).is_empty() {
         tokio::select! {
             () = ctx.shutdown.cancelled() => return Ok(()),
             changed = changes.changed() => changed?,
         }
     }
+
     let cache = Cache::builder(client.clone())
-        .kind::<Ingress>(predicates::ingresses())
-        .kind::<IngressClass>(Select::all())
-        .kind::<Service>(Select::all())
-        .kind::<EndpointSlice>(Select::all())
-        .kind::<Secret>(Select::all().trim(certificates::trim))
+        .kind::<Ingress>(predicates::indexed_ingresses())
+        .kind::<IngressClass>(InformerSpec::all())
+        .kind::<Service>(InformerSpec::all())
+        .kind::<EndpointSlice>(InformerSpec::all())
+        .kind::<Secret>(InformerSpec::all().trim(certificates::strip_secret))
         .start(&ctx);
+
     let (wake, mut changes) = tokio::sync::watch::channel(());
-    predicates::follow(&cache, &wake);
+    predicates::notify_on_change(&cache, &wake);
     tokio::select! {
         () = ctx.shutdown.cancelled() => return Ok(()),
-        () = cache.synced() => {}
+        () = cache.wait_for_sync() => {}
     }
-    let certificates = Certificates::default();
-    let front = Front::new(certificates.clone(), config.access_log, &ctx);
-    update(config, &cache, &front, &certificates);
-    let cores = workers::start(&ctx)?;
+
+    let certificates = CertificateStore::default();
+    let proxy = IngressProxy::new(certificates.clone(), config.access_log, &ctx);
+    update_routes(config, &cache, &proxy, &certificates);
+
+    let workers = workers::start(&ctx)?;
     for (address, secure) in [(&config.http, false), (&config.https, true)] {
-        let tls = secure.then(|| certificates.config());
-        let listening = listen(address.parse()?, tls, front.apart(), cores.clone(), ctx.clone());
-        ctx.tasks.part(if secure { "https" } else { "http" }, listening);
+        let tls = secure.then(|| certificates.server_config());
+        let listening =
+            listen(address.parse()?, tls, proxy.for_worker(), workers.clone(), ctx.clone());
+        ctx.tasks.spawn_critical(if secure { "https" } else { "http" }, listening);
     }
+
     let mut published = BTreeSet::new();
     while !ctx.shutdown.is_cancelled() {
         changes.mark_unchanged();
-        update(config, &cache, &front, &certificates);
-        let failed = !publish(config, &cache, &client, &mut published).await;
+        update_routes(config, &cache, &proxy, &certificates);
+
+        let failed = !update_status(config, &cache, &client, &mut published).await;
         tokio::select! {
-            () = tokio::time::sleep(RETRY_STATUS), if failed => {}
+            () = tokio::time::sleep(STATUS_RETRY_DELAY), if failed => {}
             () = ctx.shutdown.cancelled() => {}
             changed = changes.changed() => {
                 changed?;
-                tokio::time::sleep(GATHER).await;
+                tokio::time::sleep(BATCH_WINDOW).await;
             }
         }
     }
+
     Ok(())
 }
 
-fn ours(cache: &Cache) -> Vec<Arc<Ingress>> {
+fn owned_ingresses(cache: &Cache) -> Vec<Arc<Ingress>> {
     let classes = cache.list::<IngressClass>();
-    let mut ours = cache.list::<Ingress>();
-    ours.retain(|ingress| is_ours(ingress, &classes));
-    // The oldest first: a newcomer takes nothing away from it.
-    ours.sort_by_key(|ingress| ingress.metadata.creation_timestamp.clone());
-    ours
+    let mut owned = cache.list::<Ingress>();
+    owned.retain(|ingress| is_owned_ingress(ingress, &classes));
+
+    // Sort oldest first, so that a newer Ingress cannot take over existing hosts and paths.
+    owned.sort_by_key(|ingress| ingress.metadata.creation_timestamp.clone());
+    owned
 }
 
-fn update(config: &Config, cache: &Cache, front: &Front, certificates: &Certificates) {
-    let ingresses = ours(cache);
-    certificates.set(&ingresses, cache);
-    let world = World {
+fn update_routes(
+    config: &Config,
+    cache: &Cache,
+    proxy: &IngressProxy,
+    certificates: &CertificateStore,
+) {
+    let ingresses = owned_ingresses(cache);
+    certificates.update(&ingresses, cache);
+
+    let cluster = ClusterView {
         services: &cache.list(),
         slices: &cache.list(),
         external_names: config.external_names,
     };
-    front.set(Routes::new(&ingresses, &world));
+    proxy.set_routes(RoutingTable::new(&ingresses, &cluster));
 }
 
-/// Serves one port, on each core by itself. Another program may have it, and may let go of it.
+/// Serves one port on all workers. Retries while another process holds the port.
 async fn listen(
     address: SocketAddr,
     tls: Option<Arc<rustls::ServerConfig>>,
-    front: Front,
-    cores: Vec<Handle>,
+    proxy: IngressProxy,
+    workers: Vec<Handle>,
     ctx: Context,
 ) -> anyhow::Result<()> {
-    let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MOST);
+    let mut backoff = Backoff::new(RETRY_INITIAL, RETRY_MAX);
     let listeners = loop {
-        // What is public is said in the clear on purpose.
-        match workers::bind(&cores, address) {
+        // Plain HTTP on a public address is intended here.
+        match workers::bind(&workers, address) {
             Ok(listeners) => break listeners,
-            Err(error) => tracing::warn!(%address, %error, "Ingresses are not served here yet"),
+            Err(error) => {
+                tracing::warn!(%address, %error, "failed to bind ingress port, will retry")
+            }
         }
+
         tokio::select! {
             () = ctx.shutdown.cancelled() => return Ok(()),
             () = tokio::time::sleep(backoff.delay()) => {}
         }
     };
-    tracing::info!(%address, secure = tls.is_some(), "Ingresses are served");
-    let fronts: Arc<[_]> =
-        cores.iter().map(|core| (core.clone(), Arc::new(front.apart()))).collect();
-    for (here, listener) in listeners.into_iter().enumerate() {
-        let _there = cores[here].enter();
-        let (fronts, tls, own) = (fronts.clone(), tls.clone(), ctx.clone());
-        ctx.tasks.part("Ingresses of one core", async move {
-            let take = |stream, peer| {
-                // Each client's connection holds the front of its core.
-                let chosen =
-                    workers::choose(here, fronts.iter().map(|(_, front)| Arc::strong_count(front)));
-                let (core, front) = &fronts[chosen];
-                let _there = core.enter();
-                match if chosen == here { Ok(stream) } else { workers::bring(stream) } {
-                    Ok(stream) => visit(stream, peer, tls.clone(), front.clone(), &own),
-                    Err(error) => tracing::warn!(%error, "a connection was not moved to its core"),
+
+    tracing::info!(%address, secure = tls.is_some(), "serving Ingresses");
+    let proxies: Arc<[_]> =
+        workers.iter().map(|worker| (worker.clone(), Arc::new(proxy.for_worker()))).collect();
+
+    for (current, listener) in listeners.into_iter().enumerate() {
+        let _runtime_guard = workers[current].enter();
+        let proxies = proxies.clone();
+        let tls = tls.clone();
+        let worker_ctx = ctx.clone();
+
+        ctx.tasks.spawn_critical("ingress worker", async move {
+            let dispatch = |stream, peer| {
+                // Each connection holds a reference to its worker's proxy, so the count measures
+                // load.
+                let chosen = workers::choose_worker(
+                    current,
+                    proxies.iter().map(|(_, proxy)| Arc::strong_count(proxy)),
+                );
+
+                let (worker, proxy) = &proxies[chosen];
+                let _runtime_guard = worker.enter();
+                match if chosen == current {
+                    Ok(stream)
+                } else {
+                    workers::move_to_current_runtime(stream)
+                } {
+                    Ok(stream) => {
+                        serve_connection(stream, peer, tls.clone(), proxy.clone(), &worker_ctx)
+                    }
+                    Err(error) => {
+                        tracing::warn!(%error, "failed to move a connection to its worker")
+                    }
                 }
             };
-            daemon::net::server::accept(listener, &own, take).await;
+
+            daemon::net::server::accept_loop(listener, &worker_ctx, dispatch).await;
             Ok(())
         });
     }
+
     ctx.shutdown.cancelled().await;
     Ok(())
 }
 
-/// Serves one client's connection, on the current core.
-fn visit(
+/// Serves one client connection on the current worker.
+fn serve_connection(
     stream: TcpStream,
     peer: SocketAddr,
     tls: Option<Arc<rustls::ServerConfig>>,
-    front: Arc<Front>,
+    proxy: Arc<IngressProxy>,
     ctx: &Context,
 ) {
-    let visit = Arc::new(Visit::new(front, peer.ip(), tls.is_some()));
+    let connection = Arc::new(ClientConnection::new(proxy, peer.ip(), tls.is_some()));
     let service = hyper::service::service_fn(move |request: Request<Incoming>| {
         let (mut head, body) = request.into_parts();
-        let (visit, body) = (visit.clone(), body.into());
-        // Boxed, or the connection would hand all of it on by copying.
-        Box::pin(async move { Ok(visit.answer(&mut head, body).await) })
+        let connection = connection.clone();
+        let body = body.into();
+        // Box the future, which is large and would otherwise be copied repeatedly.
+        Box::pin(async move { Ok(connection.handle_request(&mut head, body).await) })
     });
-    daemon::net::server::serve_one(
+
+    daemon::net::server::serve_connection(
         stream,
         peer,
         tls,
@@ -212,9 +256,10 @@ fn visit(
     );
 }
 
-/// Writes into each Ingress where it is served, and takes that back from one whose class is no longer ours. `published` has the uids
-/// of those that we have written to: another controller may show the same addresses. Says whether all was written.
-async fn publish(
+/// Writes `status.loadBalancer` of our Ingresses, and clears it on those that changed class.
+/// `published` holds the UIDs that we wrote, because another controller may report the same
+/// addresses. Returns whether all updates succeeded.
+async fn update_status(
     config: &Config,
     cache: &Cache,
     client: &Client,
@@ -227,35 +272,45 @@ async fn publish(
     {
         wanted.extend(servers.endpoints.iter().flatten().flat_map(|e| e.addresses.iter().cloned()));
     }
-    let (classes, before) = (cache.list::<IngressClass>(), std::mem::take(published));
+
+    let classes = cache.list::<IngressClass>();
+    let before = std::mem::take(published);
     for ingress in cache.list::<Ingress>() {
         let status = ingress.status.as_ref().and_then(|status| status.load_balancer.as_ref());
-        let shown = status.iter().flat_map(|s| s.ingress.iter().flatten());
-        let shown: BTreeSet<String> = shown.filter_map(|point| point.ip.clone()).collect();
+        let current_ips = status.iter().flat_map(|s| s.ingress.iter().flatten());
+        let current_ips: BTreeSet<String> =
+            current_ips.filter_map(|entry| entry.ip.clone()).collect();
         let uid = ingress.metadata.uid.clone().unwrap_or_default();
-        let served = is_ours(&ingress, &classes);
-        let left = before.contains(&uid) && shown == wanted;
-        if !served && !left {
+        let served = is_owned_ingress(&ingress, &classes);
+        let was_ours = before.contains(&uid) && current_ips == wanted;
+
+        if !served && !was_ours {
             continue;
         }
+
         if served {
             published.insert(uid.clone());
-            if shown == wanted {
+            if current_ips == wanted {
                 continue;
             }
         }
-        let points: Vec<_> = wanted.iter().filter(|_| served).map(|ip| json!({"ip": ip})).collect();
-        let change = json!({"status": {"loadBalancer": {"ingress": points}}});
+
+        let entries: Vec<_> =
+            wanted.iter().filter(|_| served).map(|ip| json!({"ip": ip})).collect();
+        let change = json!({"status": {"loadBalancer": {"ingress": entries}}});
         let meta = &ingress.metadata;
-        let (namespace, name) = (meta.namespace.as_deref(), meta.name.as_deref());
-        let (namespace, name) = (namespace.unwrap_or_default(), name.unwrap_or_default());
-        let written =
-            client.patch::<Ingress>(namespace, name, "status", Patch::Merge(change)).await;
-        if let Err(error) = written {
+        let namespace = meta.namespace.as_deref();
+        let name = meta.name.as_deref();
+        let namespace = namespace.unwrap_or_default();
+        let name = name.unwrap_or_default();
+        let result = client.patch::<Ingress>(namespace, name, "status", Patch::Merge(change)).await;
+
+        if let Err(error) = result {
             published.insert(uid);
-            tracing::info!(namespace, name, %error, "status not written, trying again");
+            tracing::info!(namespace, name, %error, "failed to update Ingress status, will retry");
             complete = false;
         }
     }
+
     complete
 }

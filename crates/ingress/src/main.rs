@@ -1,6 +1,6 @@
 //! The `ironclad-ingress` daemon.
 
-/// A request is many small allocations.
+/// mimalloc is faster for the many small allocations of a request.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -1,4 +1,4 @@
-//! What the Ingress controller counts.
+//! Prometheus metrics of the Ingress controller.
 
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -19,14 +19,14 @@ pub(crate) struct Metrics {
 impl Metrics {
     pub(crate) fn new(registry: &daemon::Metrics) -> Self {
         let metrics = Self::default();
-        let help = "Requests answered, by Ingress and HTTP status";
+        let help = "Number of requests, by Ingress and HTTP status";
         registry.register("ingress_requests", help, metrics.requests.clone());
         metrics
     }
 
-    pub(crate) fn answered(&self, ingress: &str, status: u16, last: &mut Last) {
-        last.0.take_if(|(labels, _)| labels.status != status || labels.ingress != ingress);
-        let (_, counter) = last.0.get_or_insert_with(|| {
+    pub(crate) fn record_request(&self, ingress: &str, status: u16, cached: &mut CachedCounter) {
+        cached.0.take_if(|(labels, _)| labels.status != status || labels.ingress != ingress);
+        let (_, counter) = cached.0.get_or_insert_with(|| {
             let labels = Labels { ingress: ingress.to_owned(), status };
             let counter = self.requests.get_or_create_owned(&labels);
             (labels, counter)
@@ -35,6 +35,6 @@ impl Metrics {
     }
 }
 
-/// The counter that a connection needed last, and most likely needs again.
+/// Caches the counter that a connection used last, to avoid a label lookup.
 #[derive(Debug, Default)]
-pub(crate) struct Last(Option<(Labels, Counter)>);
+pub(crate) struct CachedCounter(Option<(Labels, Counter)>);

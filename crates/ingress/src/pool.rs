@@ -1,7 +1,8 @@
-//! Connections to pods, kept for the next request. Each core has its own.
+//! The pool of keep-alive connections to backends. Each worker has its own.
 //!
-//! They are kept by address: hyper's own pool goes by URLs, and costs a proxy a fifth of its time. Each is a task: requests
-//! that came together are then sent together, and wake their pod once. Polled by whoever waits for it, one was slower.
+//! Connections are keyed by socket address, because hyper's URL-keyed pool costs about a fifth of
+//! the proxy's time. Each connection runs as its own task, which batches concurrent requests and
+//! measured faster than polling it inline.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -25,248 +26,302 @@ use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep};
 
-use crate::headers::{self, Origin};
-use crate::replay_body::Lent;
+use crate::headers::{self, RequestOrigin};
+use crate::replay_body::ReplayBody;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Connections that are kept to one pod.
+
+/// Maximum idle connections per endpoint.
 const IDLE_MAX: usize = 256;
-/// They are kept for this long, or up to twice.
+
+/// Sweep interval. An idle connection lives for one to two intervals.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// What a pod may send ahead of one client of HTTP/2, and of all: so much more that slow ones hold up nobody else.
+
+/// HTTP/2 flow control windows. The connection window is far larger, so that a slow client does not
+/// block others.
 const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
 
-/// Connections that wait for a request, the last used last.
-#[allow(clippy::vec_box)] // each is moved a dozen times a request
-type Idle = Arc<Mutex<BTreeMap<SocketAddr, Vec<Box<Kept>>>>>;
-/// The same for HTTP/2, where one serves all requests; each with whether it was used since the last sweep.
-type Shared = Arc<Mutex<BTreeMap<SocketAddr, (http2::SendRequest<Lent>, bool)>>>;
-/// Addresses of external hosts and ports, until the next sweep.
-type Names = Arc<Mutex<BTreeMap<(String, u16), Vec<SocketAddr>>>>;
+/// Idle HTTP/1.1 connections by endpoint, most recently used last.
+#[allow(clippy::vec_box)] // A connection is moved many times per request, so boxing is cheaper.
+type IdleConnections = Arc<Mutex<BTreeMap<SocketAddr, Vec<Box<PooledConnection>>>>>;
 
-/// Why a pod has not answered.
+/// The HTTP/2 connection to each endpoint, and whether it was used since the last sweep.
+type Http2Connections = Arc<Mutex<BTreeMap<SocketAddr, (http2::SendRequest<ReplayBody>, bool)>>>;
+
+/// Resolved ExternalName addresses, cached until the next sweep.
+type DnsCache = Arc<Mutex<BTreeMap<(String, u16), Vec<SocketAddr>>>>;
+
+/// The reason that a backend request failed.
 #[derive(Debug)]
-pub(crate) enum Failure {
-    /// It has not seen the request, so another one may.
-    Unreached(BoxError),
-    /// It may have.
-    Broken(BoxError),
-    /// Its time is over.
-    Late,
+pub(crate) enum BackendError {
+    /// The request was not sent, so another endpoint can be tried.
+    Connect(BoxError),
+    /// The backend may have received the request.
+    Exchange(BoxError),
+    /// The backend did not respond in time.
+    Timeout,
 }
 
-/// A client's request, as any pod can be asked it.
-pub(crate) struct Asked<'a> {
+/// A client's request, in a form that can be sent to any endpoint.
+pub(crate) struct BackendRequest<'a> {
     pub(crate) head: &'a Parts,
-    pub(crate) origin: Origin<'a>,
-    pub(crate) body: Lent,
-    /// How long an answer may take to begin.
+    pub(crate) origin: RequestOrigin<'a>,
+    pub(crate) body: ReplayBody,
+    /// Timeout for the response headers.
     pub(crate) timeout: Duration,
 }
 
-impl Asked<'_> {
-    fn request(&self, uri: Uri) -> Request<Lent> {
+impl BackendRequest<'_> {
+    fn request(&self, uri: Uri) -> Request<ReplayBody> {
         let mut request = Request::new(self.body.clone());
         *request.method_mut() = self.head.method.clone();
         *request.uri_mut() = uri;
-        *request.headers_mut() = headers::for_pod(&self.head.headers, &self.origin);
+        *request.headers_mut() = headers::backend_request_headers(&self.head.headers, &self.origin);
         request
     }
 
-    /// Polls `answer` until `timer` ends. An upload takes as long as it takes, and puts that off.
+    /// Polls `response` until `timer` fires. Upload progress extends the deadline.
     fn poll<F: Future>(
         &self,
-        answer: Pin<&mut F>,
+        response: Pin<&mut F>,
         mut timer: Pin<&mut Sleep>,
         cx: &mut TaskContext<'_>,
-    ) -> Poll<Result<F::Output, Failure>> {
-        let answer = answer.poll(cx);
-        while answer.is_pending() && timer.as_mut().poll(cx).is_ready() {
-            match self.body.moved().map(|moved| moved + self.timeout) {
+    ) -> Poll<Result<F::Output, BackendError>> {
+        let response = response.poll(cx);
+        while response.is_pending() && timer.as_mut().poll(cx).is_ready() {
+            match self.body.last_progress().map(|moved| moved + self.timeout) {
                 Some(later) if later > timer.deadline() => timer.as_mut().reset(later),
-                _ => return Poll::Ready(Err(Failure::Late)),
+                _ => return Poll::Ready(Err(BackendError::Timeout)),
             }
         }
-        answer.map(Ok)
+
+        response.map(Ok)
     }
 }
 
-/// A connection of HTTP/1.1 that can serve one request after the other.
-struct Kept {
-    sender: SendRequest<Lent>,
-    /// For each of them: putting a timer off costs less than setting one.
+/// A reusable HTTP/1.1 connection.
+struct PooledConnection {
+    sender: SendRequest<ReplayBody>,
+    /// The request timer, reused because resetting is cheaper than creating one.
     timer: Pin<Box<Sleep>>,
     /// Whether it was used since the last sweep.
     used: bool,
 }
 
-/// The connections of one core.
-pub(crate) struct Pods {
-    idle: Idle,
-    shared: Shared,
-    names: Names,
+/// The backend connections of one worker.
+pub(crate) struct ConnectionPool {
+    idle: IdleConnections,
+    shared: Http2Connections,
+    dns_cache: DnsCache,
     ctx: Context,
 }
 
-impl Pods {
+impl ConnectionPool {
     pub(crate) fn new(ctx: &Context) -> Self {
-        let (idle, shared, names) = (Idle::default(), Shared::default(), Names::default());
-        ctx.tasks.endless("idle connections", sweep(idle.clone(), shared.clone(), names.clone()));
-        Self { idle, shared, names, ctx: ctx.clone() }
+        let idle = IdleConnections::default();
+        let shared = Http2Connections::default();
+        let dns_cache = DnsCache::default();
+        ctx.tasks
+            .spawn_loop("idle connections", sweep(idle.clone(), shared.clone(), dns_cache.clone()));
+
+        Self { idle, shared, dns_cache, ctx: ctx.clone() }
     }
 
-    /// The addresses of an external host. As in EndpointSlices none is loopback or link-local: what listens there trusts this machine.
+    /// Resolves an ExternalName. As in EndpointSlices, loopback and link-local addresses are
+    /// excluded, because services there trust this host.
     pub(crate) async fn resolve(&self, name: &(String, u16)) -> Vec<SocketAddr> {
-        if let Some(known) = self.names.lock().get(name) {
-            return known.clone();
+        if let Some(cached) = self.dns_cache.lock().get(name) {
+            return cached.clone();
         }
+
         let mut found: Vec<_> = match tokio::net::lookup_host(name.clone()).await {
             Ok(found) => found.collect(),
             Err(error) => {
-                tracing::info!(host = name.0, %error, "external name not resolved");
+                tracing::info!(host = name.0, %error, "failed to resolve ExternalName");
                 return Vec::new();
             }
         };
+
         found.retain(|address| match address.ip().to_canonical() {
             ip if ip.is_loopback() || ip.is_unspecified() => false,
             IpAddr::V4(ip) => !ip.is_link_local(),
             IpAddr::V6(ip) => !ip.is_unicast_link_local(),
         });
-        self.names.lock().insert(name.clone(), found.clone());
+
+        self.dns_cache.lock().insert(name.clone(), found.clone());
         found
     }
 
-    /// Sends a request over HTTP/1.1; returns with the head of the answer.
-    pub(crate) async fn http1(
+    /// Sends a request over HTTP/1.1 and waits for the response headers.
+    pub(crate) async fn send_http1(
         &self,
-        pod: SocketAddr,
-        asked: &Asked<'_>,
-    ) -> Result<Response<Passed>, Failure> {
-        // A pod may close a connection just when it is used again. What may be asked twice is asked again then (RFC 9112, 9.3.1).
-        let harmless = asked.head.method.is_idempotent() && asked.body.is_end_stream();
-        let mut old = self.kept(pod);
+        endpoint: SocketAddr,
+        backend_request: &BackendRequest<'_>,
+    ) -> Result<Response<PooledBody>, BackendError> {
+        // The backend may close an idle connection just as it is reused. Retry if that is safe (RFC
+        // 9112, section 9.3.1).
+        let is_retryable =
+            backend_request.head.method.is_idempotent() && backend_request.body.is_end_stream();
+        let mut old = self.take_idle(endpoint);
+
         loop {
-            let (is_old, mut kept) = match old.take() {
-                Some(kept) => (true, kept),
-                None => (false, Box::pin(self.connect(pod)).await.map_err(Failure::Unreached)?),
-            };
-            let path = asked.head.uri.path_and_query().cloned().map(Uri::from).unwrap_or_default();
-            let mut answer = pin!(kept.sender.try_send_request(asked.request(path)));
-            kept.timer.as_mut().reset(Instant::now() + asked.timeout);
-            match poll_fn(|cx| asked.poll(answer.as_mut(), kept.timer.as_mut(), cx)).await? {
-                Ok(answer) => {
-                    let back = Some((self.idle.clone(), pod, kept));
-                    return Ok(answer.map(|body| Passed { body, back }));
+            let (is_reused, mut pooled) = match old.take() {
+                Some(pooled) => (true, pooled),
+                None => {
+                    (false, Box::pin(self.connect(endpoint)).await.map_err(BackendError::Connect)?)
                 }
-                Err(error) if is_old && (harmless || error.message().is_some()) => {}
-                Err(error) => return Err(Failure::Broken(error.into_error().into())),
+            };
+
+            let path = backend_request
+                .head
+                .uri
+                .path_and_query()
+                .cloned()
+                .map(Uri::from)
+                .unwrap_or_default();
+
+            let mut response = pin!(pooled.sender.try_send_request(backend_request.request(path)));
+            pooled.timer.as_mut().reset(Instant::now() + backend_request.timeout);
+
+            match poll_fn(|cx| backend_request.poll(response.as_mut(), pooled.timer.as_mut(), cx))
+                .await?
+            {
+                Ok(response) => {
+                    let return_to = Some((self.idle.clone(), endpoint, pooled));
+                    return Ok(response.map(|body| PooledBody { body, return_to }));
+                }
+                Err(error) if is_reused && (is_retryable || error.message().is_some()) => {}
+                Err(error) => return Err(BackendError::Exchange(error.into_error().into())),
             }
         }
     }
 
-    /// The same over HTTP/2 without TLS.
-    pub(crate) async fn http2(
+    /// Sends a request over cleartext HTTP/2 (h2c).
+    pub(crate) async fn send_http2(
         &self,
-        pod: SocketAddr,
-        asked: &Asked<'_>,
-    ) -> Result<Response<Passed>, Failure> {
-        let mut request = asked.request(Uri::default());
+        endpoint: SocketAddr,
+        backend_request: &BackendRequest<'_>,
+    ) -> Result<Response<PooledBody>, BackendError> {
+        let mut request = backend_request.request(Uri::default());
         let host = request.headers_mut().remove(header::HOST);
         let uri = Uri::builder()
             .scheme("http")
             .authority(host.as_ref().map(http::HeaderValue::as_bytes).unwrap_or_default())
-            .path_and_query(asked.head.uri.path_and_query().map_or("/", |path| path.as_str()))
+            .path_and_query(
+                backend_request.head.uri.path_and_query().map_or("/", |path| path.as_str()),
+            )
             .build();
-        *request.uri_mut() = uri.map_err(|error| Failure::Broken(error.into()))?;
+        *request.uri_mut() = uri.map_err(|error| BackendError::Exchange(error.into()))?;
         *request.version_mut() = Version::HTTP_2;
-        let mut timer = pin!(tokio::time::sleep(asked.timeout));
-        // That a pod has asked for a new connection (GOAWAY) shows only with the next request.
+
+        let mut timer = pin!(tokio::time::sleep(backend_request.timeout));
+
+        // A GOAWAY is noticed only on the next request, so allow one reconnect.
         for _ in 0..2 {
-            let mut sender = self.share(pod).await.map_err(Failure::Unreached)?;
-            let mut answer = pin!(sender.try_send_request(request));
-            request = match poll_fn(|cx| asked.poll(answer.as_mut(), timer.as_mut(), cx)).await? {
-                Ok(answer) => return Ok(answer.map(|body| Passed { body, back: None })),
-                Err(mut error) => error
-                    .take_message()
-                    .ok_or_else(|| Failure::Broken(error.into_error().into()))?,
-            };
-            self.shared.lock().remove(&pod);
+            let mut sender = self.http2_sender(endpoint).await.map_err(BackendError::Connect)?;
+            let mut response = pin!(sender.try_send_request(request));
+            request =
+                match poll_fn(|cx| backend_request.poll(response.as_mut(), timer.as_mut(), cx))
+                    .await?
+                {
+                    Ok(response) => {
+                        return Ok(response.map(|body| PooledBody { body, return_to: None }));
+                    }
+                    Err(mut error) => error
+                        .take_message()
+                        .ok_or_else(|| BackendError::Exchange(error.into_error().into()))?,
+                };
+
+            self.shared.lock().remove(&endpoint);
         }
-        Err(Failure::Unreached("it closes each connection".into()))
+
+        Err(BackendError::Connect("the backend keeps closing the connection".into()))
     }
 
-    async fn share(&self, pod: SocketAddr) -> Result<http2::SendRequest<Lent>, BoxError> {
-        if let Some((sender, used)) = self.shared.lock().get_mut(&pod)
+    async fn http2_sender(
+        &self,
+        endpoint: SocketAddr,
+    ) -> Result<http2::SendRequest<ReplayBody>, BoxError> {
+        if let Some((sender, used)) = self.shared.lock().get_mut(&endpoint)
             && !sender.is_closed()
         {
             *used = true;
             return Ok(sender.clone());
         }
+
         let mut http2 = http2::Builder::new(TokioExecutor::new());
         http2.initial_stream_window_size(STREAM_WINDOW_BYTES);
         http2.initial_connection_window_size(CONNECTION_WINDOW_BYTES);
-        let (sender, connection) = http2.handshake(dial(pod).await?).await?;
-        self.ctx.tasks.job(connection);
-        self.shared.lock().insert(pod, (sender.clone(), true));
+
+        let (sender, connection) = http2.handshake(dial(endpoint).await?).await?;
+        self.ctx.tasks.spawn(connection);
+        self.shared.lock().insert(endpoint, (sender.clone(), true));
         Ok(sender)
     }
 
-    fn kept(&self, pod: SocketAddr) -> Option<Box<Kept>> {
+    fn take_idle(&self, endpoint: SocketAddr) -> Option<Box<PooledConnection>> {
         let mut idle = self.idle.lock();
-        let kept = idle.get_mut(&pod)?;
-        // One that is not ready is closed, or will be when its last exchange is over.
-        std::iter::from_fn(|| kept.pop()).find(|kept| kept.sender.is_ready())
+        let connections = idle.get_mut(&endpoint)?;
+        // A connection that is not ready is closed or closing.
+        std::iter::from_fn(|| connections.pop()).find(|connections| connections.sender.is_ready())
     }
 
-    async fn connect(&self, pod: SocketAddr) -> Result<Box<Kept>, BoxError> {
-        // Most requests are a head alone, for which `send` is cheaper than `writev`.
+    async fn connect(&self, endpoint: SocketAddr) -> Result<Box<PooledConnection>, BoxError> {
+        // Most requests have no body, for which `send` is cheaper than `writev`.
         let (sender, connection) =
-            http1::Builder::new().writev(false).handshake(dial(pod).await?).await?;
-        // Its errors reach whoever asks.
-        self.ctx.tasks.job(connection.with_upgrades());
-        Ok(Box::new(Kept { sender, timer: Box::pin(tokio::time::sleep(IDLE_TIMEOUT)), used: true }))
+            http1::Builder::new().writev(false).handshake(dial(endpoint).await?).await?;
+
+        // Connection errors surface through the sender.
+        self.ctx.tasks.spawn(connection.with_upgrades());
+        Ok(Box::new(PooledConnection {
+            sender,
+            timer: Box::pin(tokio::time::sleep(IDLE_TIMEOUT)),
+            used: true,
+        }))
     }
 }
 
-async fn dial(pod: SocketAddr) -> Result<TokioIo<TcpStream>, BoxError> {
-    let stream = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(pod)).await??;
+async fn dial(endpoint: SocketAddr) -> Result<TokioIo<TcpStream>, BoxError> {
+    let stream = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(endpoint)).await??;
     stream.set_nodelay(true)?;
     Ok(TokioIo::new(stream))
 }
 
-/// Closes connections that nobody uses, also those to pods that are gone.
-async fn sweep(idle: Idle, shared: Shared, names: Names) {
+/// Periodically closes unused connections, including those to removed endpoints.
+async fn sweep(idle: IdleConnections, shared: Http2Connections, dns_cache: DnsCache) {
     loop {
         tokio::time::sleep(IDLE_TIMEOUT).await;
-        names.lock().clear();
+        dns_cache.lock().clear();
         shared.lock().retain(|_, (_, used)| std::mem::take(used));
-        idle.lock().retain(|_, kept| {
-            kept.retain_mut(|kept| std::mem::take(&mut kept.used));
-            !kept.is_empty()
+
+        idle.lock().retain(|_, connections| {
+            connections.retain_mut(|connections| std::mem::take(&mut connections.used));
+            !connections.is_empty()
         });
     }
 }
 
-/// The body of a pod's answer. After it, its connection is free for another request.
-pub(crate) struct Passed {
+/// A response body that returns its connection to the pool when dropped.
+pub(crate) struct PooledBody {
     body: Incoming,
-    back: Option<(Idle, SocketAddr, Box<Kept>)>,
+    return_to: Option<(IdleConnections, SocketAddr, Box<PooledConnection>)>,
 }
 
-impl Drop for Passed {
+impl Drop for PooledBody {
     fn drop(&mut self) {
-        let Some((idle, pod, mut kept)) = self.back.take() else { return };
+        let Some((idle, endpoint, mut pooled)) = self.return_to.take() else { return };
         let mut idle = idle.lock();
-        let others = idle.entry(pod).or_default();
+        let others = idle.entry(endpoint).or_default();
+
         if others.len() < IDLE_MAX {
-            kept.used = true;
-            others.push(kept);
+            pooled.used = true;
+            others.push(pooled);
         }
     }
 }
 
-impl Body for Passed {
+impl Body for PooledBody {
     type Data = Bytes;
     type Error = hyper::Error;
 

@@ -1,42 +1,49 @@
-//! Which changes matter: most Secrets and EndpointSlices of a cluster are named by no Ingress.
+//! Event predicates that ignore the Secrets and EndpointSlices that no Ingress references.
 
-use client::informer::service_of;
-use client::{Cache, Key, Select};
+use client::informer::service_key_index;
+use client::{Cache, InformerSpec, Key};
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::Ingress;
 use tokio::sync::watch;
 
-/// Indexes of Ingresses by what they name, as `namespace/name`.
-const SECRET: &str = "secret";
-const SERVICE: &str = "service";
+/// Names of the indexes of Ingresses by referenced object, keyed as `namespace/name`.
+const SECRET_INDEX: &str = "secret";
+const SERVICE_INDEX: &str = "service";
 
-/// All Ingresses, with the indexes that are needed here.
-pub(crate) fn ingresses() -> Select<Ingress> {
-    Select::<Ingress>::all().index(SECRET, secrets_of).index(SERVICE, services_of)
+/// Selects all Ingresses, indexed by their Secrets and Services.
+pub(crate) fn indexed_ingresses() -> InformerSpec<Ingress> {
+    InformerSpec::<Ingress>::all().index(SECRET_INDEX, secrets_of).index(SERVICE_INDEX, services_of)
 }
 
-/// Tells `changed` when routes, certificates or our addresses may have to change. What an Ingress names only later is read when
-/// that Ingress comes.
-pub(crate) fn follow(cache: &Cache, changed: &watch::Sender<()>) {
-    // Any Service, since an ExternalName may lead to it.
+/// Notifies `changed` when routes, certificates or status addresses may be affected. Objects that
+/// become referenced later are read when their Ingress changes.
+pub(crate) fn notify_on_change(cache: &Cache, changed: &watch::Sender<()>) {
+    // Every Service matters, because an ExternalName can point to any of them.
     for kind in ["Ingress", "IngressClass", "Service"] {
         let wake = changed.clone();
-        cache.on_change_of(kind, move |_| wake.send_replace(()));
+        cache.on_change_by_kind(kind, move |_| wake.send_replace(()));
     }
-    let (seen, wake) = (cache.clone(), changed.clone());
+
+    let cache_handle = cache.clone();
+    let wake = changed.clone();
     cache.on_change::<Secret>(move |change| {
-        if seen.count_at::<Ingress>(SECRET, &change.key.to_string()) > 0 {
+        if cache_handle.count_by_index::<Ingress>(SECRET_INDEX, &change.key.to_string()) > 0 {
             wake.send_replace(());
         }
     });
-    let (seen, wake) = (cache.clone(), changed.clone());
+
+    let cache_handle = cache.clone();
+    let wake = changed.clone();
     let api_servers = Key::new("default", "kubernetes");
+
     cache.on_change::<EndpointSlice>(move |change| {
         let both = [change.old_as::<EndpointSlice>(), change.new_as::<EndpointSlice>()];
-        let mut services = both.into_iter().flatten().flat_map(service_of);
-        let named = services.any(|service| seen.count_at::<Ingress>(SERVICE, &service) > 0);
-        if named || *change.key == api_servers {
+        let mut services = both.into_iter().flatten().flat_map(service_key_index);
+        let is_referenced = services
+            .any(|service| cache_handle.count_by_index::<Ingress>(SERVICE_INDEX, &service) > 0);
+
+        if is_referenced || *change.key == api_servers {
             wake.send_replace(());
         }
     });
@@ -55,6 +62,7 @@ fn services_of(ingress: &Ingress) -> Vec<String> {
     let rules = spec.rules.iter().flatten().filter_map(|rule| rule.http.as_ref());
     let backends = rules.flat_map(|http| &http.paths).map(|path| &path.backend);
     let services = backends.chain(&spec.default_backend).filter_map(|to| to.service.as_ref());
+
     services.map(|service| format!("{namespace}/{}", service.name)).collect()
 }
 
@@ -63,12 +71,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_ingress_is_found_by_all_that_it_names() {
+    fn ingress_is_indexed_by_all_references() {
         let ingress = serde_json::json!({"metadata": {"namespace": "ns"}, "spec": {
             "tls": [{"secretName": "cert"}, {}],
             "defaultBackend": {"service": {"name": "rest"}},
             "rules": [{}, {"http": {"paths": [{"pathType": "Prefix", "backend": {"service": {"name": "web"}}}]}}],
         }});
+
         let ingress: Ingress = serde_json::from_value(ingress).unwrap();
         assert_eq!(secrets_of(&ingress), ["ns/cert"]);
         assert_eq!(services_of(&ingress), ["ns/web", "ns/rest"]);

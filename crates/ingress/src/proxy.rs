@@ -1,4 +1,4 @@
-//! Passes a request on to a pod, and its answer back.
+//! The reverse proxy: routes a request, forwards it to an endpoint and returns the response.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -14,207 +14,242 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 
-use crate::certificates::Certificates;
-use crate::headers::{self, Origin};
-use crate::metrics::{Last, Metrics};
-use crate::pool::{Asked, Failure, Passed, Pods};
-use crate::rate_limit::Limits;
-use crate::replay_body::Lent;
-use crate::routes::{Backend, Routes};
+use crate::certificates::CertificateStore;
+use crate::headers::{self, RequestOrigin};
+use crate::metrics::{CachedCounter, Metrics};
+use crate::pool::{BackendError, BackendRequest, ConnectionPool, PooledBody};
+use crate::rate_limit::RateLimiter;
+use crate::replay_body::ReplayBody;
+use crate::routes::{Backend, RoutingTable};
 
-/// Pods that are tried for one request, as long as none has taken the connection.
-const TRIES: usize = 3;
+/// Maximum number of endpoints tried when connecting fails.
+const CONNECT_ATTEMPTS_MAX: usize = 3;
 
-/// A pod's, or our own.
-type Answer = Response<Either<Passed, Full<Bytes>>>;
+/// A response from a backend or from the proxy itself.
+type ProxyResponse = Response<Either<PooledBody, Full<Bytes>>>;
 
-/// Everything that a request meets.
-pub(crate) struct Front {
-    parts: Arc<Parts>,
-    pods: Pods,
+/// The shared routing state, with one worker's connection pool.
+pub(crate) struct IngressProxy {
+    shared: Arc<SharedState>,
+    pool: ConnectionPool,
 }
 
-struct Parts {
-    routes: ArcSwap<Routes>,
-    certificates: Certificates,
-    limits: Limits,
+struct SharedState {
+    routes: ArcSwap<RoutingTable>,
+    certificates: CertificateStore,
+    limits: RateLimiter,
     metrics: Metrics,
     access_log: bool,
     ctx: Context,
 }
 
-fn say(status: StatusCode, text: &str) -> Answer {
-    let mut answer = Response::new(Either::Right(Full::from(format!("{text}\n"))));
-    *answer.status_mut() = status;
-    answer
+fn text_response(status: StatusCode, text: &str) -> ProxyResponse {
+    let mut response = Response::new(Either::Right(Full::from(format!("{text}\n"))));
+    *response.status_mut() = status;
+    response
 }
 
-/// The host that a client asks for, as it wrote it.
-fn named(head: &Head) -> HeaderValue {
+/// Returns the requested host as sent, from the URI authority or the `Host` header.
+fn requested_host(head: &Head) -> HeaderValue {
     let authority = head.uri.authority().and_then(|all| all.as_str().parse().ok());
     let named = authority.or_else(|| head.headers.get(header::HOST).cloned());
     named.unwrap_or(HeaderValue::from_static(""))
 }
 
-fn without_port(named: &HeaderValue) -> &str {
-    let host = named.to_str().unwrap_or_default();
-    let without = host.trim_end_matches(|sign: char| sign.is_ascii_digit()).strip_suffix(':');
+fn without_port(authority: &HeaderValue) -> &str {
+    let host = authority.to_str().unwrap_or_default();
+    let without =
+        host.trim_end_matches(|character: char| character.is_ascii_digit()).strip_suffix(':');
     without.unwrap_or(host).trim_end_matches('.')
 }
 
-/// Whether a pod could take a path for one outside of the rule that it fits.
-fn leads_up(path: &str) -> bool {
+/// Returns whether a path has a `..` segment, even percent-encoded, which could escape the matched
+/// rule.
+fn has_dot_segment(path: &str) -> bool {
     let plain = || path.to_ascii_lowercase().replace("%2e", ".").replace("%2f", "/");
-    let is_odd = path.as_bytes().windows(2).any(|two| two == b".." || two[0] == b'%');
-    is_odd && plain().split('/').any(|part| part == "..")
+    let is_suspicious = path.as_bytes().windows(2).any(|two| two == b".." || two[0] == b'%');
+    is_suspicious && plain().split('/').any(|part| part == "..")
 }
 
-impl Front {
-    pub(crate) fn new(certificates: Certificates, access_log: bool, ctx: &Context) -> Self {
-        let parts = Parts {
+impl IngressProxy {
+    pub(crate) fn new(certificates: CertificateStore, access_log: bool, ctx: &Context) -> Self {
+        let shared = SharedState {
             routes: ArcSwap::default(),
             certificates,
-            limits: Limits::default(),
+            limits: RateLimiter::default(),
             metrics: Metrics::new(&ctx.metrics),
             access_log,
             ctx: ctx.clone(),
         };
-        Self { parts: Arc::new(parts), pods: Pods::new(ctx) }
+        Self { shared: Arc::new(shared), pool: ConnectionPool::new(ctx) }
     }
 
-    /// The same with connections to pods of its own, for one core.
-    pub(crate) fn apart(&self) -> Self {
-        Self { parts: self.parts.clone(), pods: Pods::new(&self.parts.ctx) }
+    /// Returns a proxy with the same routes and its own connection pool, for one worker.
+    pub(crate) fn for_worker(&self) -> Self {
+        Self { shared: self.shared.clone(), pool: ConnectionPool::new(&self.shared.ctx) }
     }
 
-    /// From now on requests go these ways.
-    pub(crate) fn set(&self, routes: Routes) {
-        self.parts.routes.store(Arc::new(routes));
+    /// Replaces the routing table.
+    pub(crate) fn set_routes(&self, routes: RoutingTable) {
+        self.shared.routes.store(Arc::new(routes));
     }
 }
 
-/// The connection of one client.
-pub(crate) struct Visit {
-    front: Arc<Front>,
+/// The state of one client connection.
+pub(crate) struct ClientConnection {
+    proxy: Arc<IngressProxy>,
     peer: IpAddr,
-    /// The same as pods are told it.
-    told: HeaderValue,
+    /// The client IP as a header value.
+    peer_header: HeaderValue,
     secure: bool,
-    counted: Mutex<Last>,
+    last_counter: Mutex<CachedCounter>,
 }
 
-impl Visit {
-    /// `secure` if it came over TLS.
-    pub(crate) fn new(front: Arc<Front>, peer: IpAddr, secure: bool) -> Self {
-        let told = peer.to_string().parse().expect("an address has no odd signs");
-        Self { front, peer, told, secure, counted: Mutex::default() }
+impl ClientConnection {
+    /// Creates the state for a connection. `secure` is set for TLS.
+    pub(crate) fn new(proxy: Arc<IngressProxy>, peer: IpAddr, secure: bool) -> Self {
+        let peer_header = peer.to_string().parse().expect("an IP address is a valid header value");
+        Self { proxy, peer, peer_header, secure, last_counter: Mutex::default() }
     }
 
-    /// Answers a request.
-    pub(crate) async fn answer(&self, head: &mut Head, body: Lent) -> Answer {
-        let parts = &self.front.parts;
+    /// Routes and serves one request, and records its metrics and access log.
+    pub(crate) async fn handle_request(&self, head: &mut Head, body: ReplayBody) -> ProxyResponse {
+        let shared = &self.proxy.shared;
         let client = head.extensions.remove::<OnUpgrade>();
-        let named = named(head);
-        let (host, path) = (without_port(&named), head.uri.path());
-        let began = parts.access_log.then(|| parts.ctx.clock.monotonic());
-        let backend = parts.routes.load().find(host, path).cloned();
-        let answer = match &backend {
-            _ if leads_up(path) => say(StatusCode::BAD_REQUEST, "the path has \"..\" in it"),
-            None => say(StatusCode::NOT_FOUND, "no Ingress has a rule for this"),
-            Some(backend) => match self.refusal(head, backend, host) {
+        let authority = requested_host(head);
+        let host = without_port(&authority);
+        let path = head.uri.path();
+        let started = shared.access_log.then(|| shared.ctx.clock.monotonic());
+        let backend = shared.routes.load().find(host, path).cloned();
+
+        let response = match &backend {
+            _ if has_dot_segment(path) => {
+                text_response(StatusCode::BAD_REQUEST, "the path must not contain \"..\"")
+            }
+            None => text_response(StatusCode::NOT_FOUND, "no Ingress rule matches this request"),
+            Some(backend) => match self.local_response(head, backend, host) {
                 Some(refusal) => refusal,
                 None => {
-                    let upgrade = client.as_ref().and_then(|_| headers::upgrade(&head.headers));
-                    let origin =
-                        Origin { peer: &self.told, secure: self.secure, host: &named, upgrade };
-                    let asked = Asked { head, origin, body, timeout: backend.timeout };
-                    self.send(&asked, backend, upgrade.and(client)).await
+                    let upgrade =
+                        client.as_ref().and_then(|_| headers::allowed_upgrade(&head.headers));
+                    let origin = RequestOrigin {
+                        peer: &self.peer_header,
+                        secure: self.secure,
+                        host: &authority,
+                        upgrade,
+                    };
+
+                    let request = BackendRequest { head, origin, body, timeout: backend.timeout };
+                    self.forward(&request, backend, upgrade.and(client)).await
                 }
             },
         };
-        let status = answer.status().as_u16();
+
+        let status = response.status().as_u16();
         let ingress = backend.as_ref().map_or("", |backend| backend.ingress.as_str());
-        parts.metrics.answered(ingress, status, &mut self.counted.lock());
-        if let Some(began) = began {
-            let ms = parts.ctx.clock.monotonic().saturating_sub(began).as_millis();
+        shared.metrics.record_request(ingress, status, &mut self.last_counter.lock());
+
+        if let Some(started) = started {
+            let ms = shared.ctx.clock.monotonic().saturating_sub(started).as_millis();
             tracing::info!(peer = %self.peer, method = %head.method, host, path, ingress, status, ms, "request");
         }
-        answer
+
+        response
     }
 
-    /// What we answer in place of a pod.
-    fn refusal(&self, head: &Head, backend: &Backend, host: &str) -> Option<Answer> {
-        let parts = &self.front.parts;
-        if !self.secure && backend.redirect && parts.certificates.find(host).is_some() {
+    /// Returns the proxy's own response if the request is not forwarded: an HTTPS redirect, a rate
+    /// limit or no endpoints.
+    fn local_response(&self, head: &Head, backend: &Backend, host: &str) -> Option<ProxyResponse> {
+        let shared = &self.proxy.shared;
+        if !self.secure && backend.redirect && shared.certificates.find(host).is_some() {
             let path = head.uri.path_and_query().map_or("/", |path| path.as_str());
-            let mut answer = say(StatusCode::PERMANENT_REDIRECT, "use https");
-            if let Ok(place) = HeaderValue::from_str(&format!("https://{host}{path}")) {
-                answer.headers_mut().insert(header::LOCATION, place);
+            let mut response = text_response(StatusCode::PERMANENT_REDIRECT, "use https");
+            if let Ok(location) = HeaderValue::from_str(&format!("https://{host}{path}")) {
+                response.headers_mut().insert(header::LOCATION, location);
             }
-            return Some(answer);
+
+            return Some(response);
         }
+
         if let Some(rate) = backend.rate
-            && !parts.limits.allow(self.peer, &backend.ingress, rate, parts.ctx.clock.monotonic())
+            && !shared.limits.allow(self.peer, &backend.ingress, rate, shared.ctx.clock.monotonic())
         {
-            return Some(say(StatusCode::TOO_MANY_REQUESTS, "too many requests"));
+            return Some(text_response(StatusCode::TOO_MANY_REQUESTS, "too many requests"));
         }
-        let nobody = || say(StatusCode::SERVICE_UNAVAILABLE, "no pod is ready to answer");
-        (backend.endpoints.is_empty() && backend.external.is_none()).then(nobody)
+
+        let unavailable =
+            || text_response(StatusCode::SERVICE_UNAVAILABLE, "the Service has no ready endpoints");
+        (backend.endpoints.is_empty() && backend.external.is_none()).then(unavailable)
     }
 
-    async fn send(
+    async fn forward(
         &self,
-        asked: &Asked<'_>,
+        request: &BackendRequest<'_>,
         backend: &Backend,
         upgrade: Option<OnUpgrade>,
-    ) -> Answer {
+    ) -> ProxyResponse {
         let resolved = match &backend.external {
-            Some(name) => Some(Box::pin(self.front.pods.resolve(name)).await),
+            Some(name) => Some(Box::pin(self.proxy.pool.resolve(name)).await),
             None => None,
         };
+
         let endpoints = resolved.as_ref().unwrap_or(&backend.endpoints);
         if endpoints.is_empty() {
-            return say(StatusCode::BAD_GATEWAY, "the external name has no usable address");
+            return text_response(
+                StatusCode::BAD_GATEWAY,
+                "the external name has no usable address",
+            );
         }
+
         let first = rand::random_range(0..endpoints.len());
         let all = endpoints[first..].iter().chain(&endpoints[..first]);
-        for endpoint in all.take(TRIES) {
-            let answer = match backend.http2 {
-                true => Box::pin(self.front.pods.http2(*endpoint, asked)).await,
-                false => self.front.pods.http1(*endpoint, asked).await,
+        for endpoint in all.take(CONNECT_ATTEMPTS_MAX) {
+            let response = match backend.http2 {
+                true => Box::pin(self.proxy.pool.send_http2(*endpoint, request)).await,
+                false => self.proxy.pool.send_http1(*endpoint, request).await,
             };
-            match answer {
-                Ok(answer) => return self.back(answer, upgrade),
-                Err(Failure::Unreached(error)) => {
-                    tracing::info!(%endpoint, %error, "pod does not take the connection");
+
+            match response {
+                Ok(response) => return self.finish_response(response, upgrade),
+                Err(BackendError::Connect(error)) => {
+                    tracing::info!(%endpoint, %error, "failed to connect to endpoint");
                 }
-                Err(Failure::Broken(error)) => {
-                    tracing::info!(%endpoint, %error, "pod does not answer");
-                    return say(StatusCode::BAD_GATEWAY, "the pod has not answered");
+                Err(BackendError::Exchange(error)) => {
+                    tracing::info!(%endpoint, %error, "request to endpoint failed");
+                    return text_response(StatusCode::BAD_GATEWAY, "the backend request failed");
                 }
-                Err(Failure::Late) => {
-                    return say(StatusCode::GATEWAY_TIMEOUT, "the pod takes too long");
+                Err(BackendError::Timeout) => {
+                    return text_response(StatusCode::GATEWAY_TIMEOUT, "the backend timed out");
                 }
             }
         }
-        say(StatusCode::BAD_GATEWAY, "no pod takes the connection")
+
+        text_response(StatusCode::BAD_GATEWAY, "cannot connect to any backend endpoint")
     }
 
-    /// The pod's answer for the client. If they change to another protocol, as WebSockets do, what each says is copied.
-    fn back(&self, mut answer: Response<Passed>, client: Option<OnUpgrade>) -> Answer {
-        if answer.status() != StatusCode::SWITCHING_PROTOCOLS {
-            headers::trim(answer.headers_mut());
-            return answer.map(Either::Left);
+    /// Prepares a backend's response for the client. After a protocol upgrade such as WebSocket,
+    /// copies data in both directions.
+    fn finish_response(
+        &self,
+        mut response: Response<PooledBody>,
+        client: Option<OnUpgrade>,
+    ) -> ProxyResponse {
+        if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+            headers::strip_hop_by_hop(response.headers_mut());
+            return response.map(Either::Left);
         }
+
         if let Some(client) = client {
-            let pod = hyper::upgrade::on(&mut answer);
-            self.front.parts.ctx.tasks.job(async move {
+            let pod = hyper::upgrade::on(&mut response);
+            self.proxy.shared.ctx.tasks.spawn(async move {
                 let (Ok(client), Ok(pod)) = tokio::join!(client, pod) else { return };
-                let (mut client, mut pod) = (TokioIo::new(client), TokioIo::new(pod));
-                // Either side may go whenever it likes.
-                let _ended = tokio::io::copy_bidirectional(&mut client, &mut pod).await;
+                let mut client = TokioIo::new(client);
+                let mut pod = TokioIo::new(pod);
+                // Either side may disconnect at any time.
+                let _result = tokio::io::copy_bidirectional(&mut client, &mut pod).await;
             });
         }
-        answer.map(Either::Left)
+
+        response.map(Either::Left)
     }
 }

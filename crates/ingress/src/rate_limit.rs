@@ -1,4 +1,4 @@
-//! How many requests a client may make.
+//! Per-client rate limiting for `ironclad.io/requests-per-second`.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -6,28 +6,32 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-/// Clients that are remembered; beyond, all begin anew.
+/// Maximum number of tracked clients. When it is reached, all buckets are reset.
 const CLIENTS_MAX: usize = 65_536;
 
-/// What each client of each Ingress has left: as many requests at once as it may make in a second.
+/// A token bucket per client IP and Ingress. The burst size equals the rate per second.
 #[derive(Debug, Default)]
-pub(crate) struct Limits(Mutex<HashMap<(IpAddr, String), (f64, Duration)>>);
+pub(crate) struct RateLimiter(Mutex<HashMap<(IpAddr, String), (f64, Duration)>>);
 
-impl Limits {
-    /// Whether a client may make one more request now.
+impl RateLimiter {
+    /// Takes a token, and returns whether one was available.
     pub(crate) fn allow(&self, client: IpAddr, ingress: &str, rate: u32, now: Duration) -> bool {
         let mut clients = self.0.lock();
         if clients.len() >= CLIENTS_MAX {
             clients.clear();
         }
-        let full = f64::from(rate);
-        let (left, since) = clients.entry((client, ingress.to_owned())).or_insert((full, now));
-        *left = (*left + now.saturating_sub(*since).as_secs_f64() * full).min(full);
-        *since = now;
-        let allowed = *left >= 1.0;
+
+        let burst = f64::from(rate);
+        let (tokens, last_refill) =
+            clients.entry((client, ingress.to_owned())).or_insert((burst, now));
+        *tokens = (*tokens + now.saturating_sub(*last_refill).as_secs_f64() * burst).min(burst);
+        *last_refill = now;
+
+        let allowed = *tokens >= 1.0;
         if allowed {
-            *left -= 1.0;
+            *tokens -= 1.0;
         }
+
         allowed
     }
 }
@@ -37,13 +41,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_client_gets_its_rate_and_no_more() {
-        let (limits, client) = (Limits::default(), IpAddr::from([192, 0, 2, 1]));
-        let allowed = |ms| limits.allow(client, "ns/i", 2, Duration::from_millis(ms));
+    fn rate_is_limited_per_client() {
+        let limiter = RateLimiter::default();
+        let client = IpAddr::from([192, 0, 2, 1]);
+        let allowed = |ms| limiter.allow(client, "ns/i", 2, Duration::from_millis(ms));
+
         assert_eq!(
             [0, 0, 0, 499, 501, 502, 9000, 9000, 9000].map(allowed),
             [true, true, false, false, true, false, true, true, false]
         );
-        assert!(limits.allow([192, 0, 2, 2].into(), "ns/i", 2, Duration::ZERO));
+
+        assert!(limiter.allow([192, 0, 2, 2].into(), "ns/i", 2, Duration::ZERO));
     }
 }

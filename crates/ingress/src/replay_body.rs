@@ -1,4 +1,4 @@
-//! The body of a request, on its way to one pod or the next.
+//! A request body that can be retried on another endpoint.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -10,24 +10,24 @@ use hyper::body::Incoming;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// A request's body, which can be lent again while nothing of it was read.
+/// A shared request body. It can be sent again as long as none of it was read.
 #[derive(Debug, Clone)]
-pub(crate) struct Lent(Option<Arc<Mutex<(Incoming, Instant)>>>);
+pub(crate) struct ReplayBody(Option<Arc<Mutex<(Incoming, Instant)>>>);
 
-impl Lent {
-    /// When any of it was last passed on; none if it is empty.
-    pub(crate) fn moved(&self) -> Option<Instant> {
+impl ReplayBody {
+    /// Returns when the body last made progress, or `None` if it is empty.
+    pub(crate) fn last_progress(&self) -> Option<Instant> {
         self.0.as_ref().map(|body| body.lock().1)
     }
 }
 
-impl From<Incoming> for Lent {
+impl From<Incoming> for ReplayBody {
     fn from(body: Incoming) -> Self {
         Self((!body.is_end_stream()).then(|| Arc::new(Mutex::new((body, Instant::now())))))
     }
 }
 
-impl Body for Lent {
+impl Body for ReplayBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
@@ -35,10 +35,10 @@ impl Body for Lent {
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
-        let Some(lent) = &self.0 else { return Poll::Ready(None) };
-        let (body, moved) = &mut *lent.lock();
+        let Some(shared) = &self.0 else { return Poll::Ready(None) };
+        let (body, last_progress) = &mut *shared.lock();
         let frame = std::task::ready!(Pin::new(body).poll_frame(cx));
-        *moved = Instant::now();
+        *last_progress = Instant::now();
         Poll::Ready(frame)
     }
 

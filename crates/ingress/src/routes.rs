@@ -1,7 +1,7 @@
-//! Which pods a request is for, by what Ingresses say. Pure.
+//! The routing table: maps a host and path to a backend.
 //!
-//! Specified by <https://kubernetes.io/docs/concepts/services-networking/ingress/>: a host as it is comes before one with a
-//! wildcard, an exact path before a prefix, and a longer path before a shorter one.
+//! An exact host beats a wildcard, an exact path beats a prefix, and a longer path beats a shorter
+//! one. Specified by <https://kubernetes.io/docs/concepts/services-networking/ingress/>.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -12,84 +12,90 @@ use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{Ingress, IngressBackend, IngressClass};
 
-/// By this name IngressClasses and annotations mean us.
+/// The `spec.controller` value of IngressClasses that this controller serves.
 pub const CONTROLLER: &str = "ironclad.io/ingress";
 const CLASS: &str = "ironclad";
 const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
-/// What an Ingress can say beyond its fields, as annotations.
-const TIMEOUT: &str = "ironclad.io/timeout-seconds";
-const RATE: &str = "ironclad.io/requests-per-second";
-const REDIRECT: &str = "ironclad.io/ssl-redirect";
+
+/// The supported Ingress annotations.
+const TIMEOUT_ANNOTATION: &str = "ironclad.io/timeout-seconds";
+const RATE_ANNOTATION: &str = "ironclad.io/requests-per-second";
+const REDIRECT_ANNOTATION: &str = "ironclad.io/ssl-redirect";
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
-/// As good as none, and a time that clocks can tell.
+
+/// Upper bound on the timeout, which prevents deadline overflow.
 const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
+
 /// Endpoints of all distinct backends of one Ingress. Backends beyond that get none.
 const INGRESS_ENDPOINTS_MAX: usize = 100_000;
 
-/// The pods behind a path, and how they are asked.
+/// The endpoints of a path and the settings for proxying to them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Backend {
     /// `namespace/name` of the Ingress.
     pub ingress: String,
-    /// Ready pods.
+    /// The ready endpoints.
     pub endpoints: Vec<SocketAddr>,
-    /// In their place, host and port that a Service of type ExternalName stands for.
+    /// The host and port of an ExternalName Service, used instead of `endpoints`.
     pub external: Option<(String, u16)>,
-    /// Whether they speak HTTP/2 without TLS, as gRPC servers do.
+    /// Whether the backend speaks cleartext HTTP/2 (h2c), as gRPC servers do.
     pub http2: bool,
-    /// How long an answer may take to begin.
+    /// Timeout for the response headers.
     pub timeout: Duration,
-    /// Requests a second that one client may make.
+    /// Requests per second allowed per client IP.
     pub rate: Option<u32>,
-    /// Whether a host with a certificate is asked over TLS only.
+    /// Whether HTTP is redirected to HTTPS for hosts that have a certificate.
     pub redirect: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Path {
+struct PathRule {
     exact: bool,
     path: String,
     backend: Arc<Backend>,
 }
 
-/// All paths of all hosts.
+/// The routing table of all Ingresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Routes {
-    /// By host; empty for any, and `*.example.com` as written. The best path first.
-    hosts: BTreeMap<String, Vec<Path>>,
+pub struct RoutingTable {
+    /// Paths by host, best match first. The empty host matches any, and wildcards are stored as
+    /// written.
+    hosts: BTreeMap<String, Vec<PathRule>>,
     default: Option<Arc<Backend>>,
 }
 
-/// Whether an Ingress is for us: by its class, or because it names none.
+/// Returns whether this controller serves an Ingress: it has our class or no class.
 #[must_use]
-pub fn is_ours(ingress: &Ingress, classes: &[Arc<IngressClass>]) -> bool {
+pub fn is_owned_ingress(ingress: &Ingress, classes: &[Arc<IngressClass>]) -> bool {
     let annotations = ingress.metadata.annotations.as_ref();
     let annotated = annotations.and_then(|all| all.get(CLASS_ANNOTATION));
     if annotated.is_some_and(|class| class == CLASS) {
         return true;
     }
+
     let Some(name) = annotated.or_else(|| ingress.spec.as_ref()?.ingress_class_name.as_ref())
     else {
         return true;
     };
+
     classes.iter().any(|class| {
         class.metadata.name.as_ref() == Some(name)
             && class.spec.as_ref().and_then(|s| s.controller.as_deref()) == Some(CONTROLLER)
     })
 }
 
-/// What Services and their slices say of pods.
+/// The Services and EndpointSlices that backends are resolved against.
 #[derive(Debug)]
-pub struct World<'a> {
+pub struct ClusterView<'a> {
     /// All Services.
     pub services: &'a [Arc<Service>],
-    /// All slices.
+    /// All EndpointSlices.
     pub slices: &'a [Arc<EndpointSlice>],
-    /// Whether Services of type ExternalName lead anywhere.
+    /// Whether ExternalName Services are allowed as backends.
     pub external_names: bool,
 }
 
-impl World<'_> {
+impl ClusterView<'_> {
     fn service(&self, namespace: &str, name: &str) -> Option<&ServiceSpec> {
         let service = self.services.iter().find(|service| {
             service.metadata.namespace.as_deref() == Some(namespace)
@@ -98,7 +104,8 @@ impl World<'_> {
         service?.spec.as_ref()
     }
 
-    /// The host of an ExternalName. That of another Service is its address, since the machine's resolver does not know the name.
+    /// Returns the target of an ExternalName Service. A cluster Service name is replaced by its
+    /// cluster IP, which the host's resolver cannot look up.
     fn external_host(&self, service: &ServiceSpec) -> Option<String> {
         let is_external = service.type_.as_deref() == Some("ExternalName");
         let host = service.external_name.as_ref().filter(|_| is_external && self.external_names)?;
@@ -106,47 +113,61 @@ impl World<'_> {
             [name, namespace, "svc", ..] => self.service(namespace, name),
             _ => None,
         };
+
         let address = inner.and_then(|inner| inner.cluster_ip.as_ref()).filter(|ip| *ip != "None");
         Some(address.unwrap_or(host).clone())
     }
 
-    fn backend(&self, ingress: &Ingress, backend: &IngressBackend) -> Option<Backend> {
+    fn resolve_backend(&self, ingress: &Ingress, backend: &IngressBackend) -> Option<Backend> {
         let namespace = ingress.metadata.namespace.as_deref()?;
-        let asked = backend.service.as_ref()?;
-        let service = self.service(namespace, &asked.name);
-        let wanted = asked.port.as_ref()?;
-        let is = |port: &&ServicePort| match (&wanted.name, wanted.number) {
+        let service_ref = backend.service.as_ref()?;
+        let service = self.service(namespace, &service_ref.name);
+        let wanted = service_ref.port.as_ref()?;
+
+        let matches_port = |port: &&ServicePort| match (&wanted.name, wanted.number) {
             (Some(name), _) => port.name.as_ref() == Some(name),
             (None, number) => number == Some(port.port),
         };
+
         let ports = service.and_then(|service| service.ports.as_ref());
         let tcp = |port: &&ServicePort| matches!(port.protocol.as_deref(), None | Some("TCP"));
-        let port = ports.and_then(|ports| ports.iter().filter(tcp).find(is));
+        let port = ports.and_then(|ports| ports.iter().filter(tcp).find(matches_port));
         let annotation = |key: &str| ingress.metadata.annotations.as_ref()?.get(key);
         let protocol = port.and_then(|port| port.app_protocol.as_deref()).unwrap_or_default();
-        let seconds = annotation(TIMEOUT).and_then(|text| text.parse().ok());
+        let seconds = annotation(TIMEOUT_ANNOTATION).and_then(|text| text.parse().ok());
         let number =
             port.map(|port| port.port).or(wanted.number).and_then(|n| u16::try_from(n).ok());
+
         Some(Backend {
             ingress: format!("{namespace}/{}", ingress.metadata.name.as_deref()?),
-            endpoints: port.map(|p| self.endpoints(namespace, &asked.name, p)).unwrap_or_default(),
+            endpoints: port
+                .map(|p| self.ready_endpoints(namespace, &service_ref.name, p))
+                .unwrap_or_default(),
             external: service.and_then(|service| self.external_host(service)).zip(number),
             http2: matches!(protocol, "kubernetes.io/h2c" | "grpc" | "h2c"),
             timeout: seconds.map_or(DEFAULT_TIMEOUT, Duration::from_secs).min(TIMEOUT_MAX),
-            rate: annotation(RATE).and_then(|text| text.parse().ok()).filter(|rate| *rate > 0),
-            redirect: annotation(REDIRECT).is_none_or(|text| text != "false"),
+            rate: annotation(RATE_ANNOTATION)
+                .and_then(|text| text.parse().ok())
+                .filter(|rate| *rate > 0),
+            redirect: annotation(REDIRECT_ANNOTATION).is_none_or(|text| text != "false"),
         })
     }
 
-    fn endpoints(&self, namespace: &str, service: &str, port: &ServicePort) -> Vec<SocketAddr> {
+    fn ready_endpoints(
+        &self,
+        namespace: &str,
+        service: &str,
+        port: &ServicePort,
+    ) -> Vec<SocketAddr> {
         let mut found = Vec::new();
-        let own = self.slices.iter().filter(|slice| {
+        let service_slices = self.slices.iter().filter(|slice| {
             let labels = slice.metadata.labels.as_ref();
             slice.metadata.namespace.as_deref() == Some(namespace)
                 && labels.and_then(|l| l.get("kubernetes.io/service-name")).map(String::as_str)
                     == Some(service)
         });
-        for slice in own {
+
+        for slice in service_slices {
             let name = |name: Option<&String>| name.cloned().unwrap_or_default();
             let mut ports = slice.ports.iter().flatten();
             let number = ports.find(|p| name(p.name.as_ref()) == name(port.name.as_ref()));
@@ -157,6 +178,7 @@ impl World<'_> {
             let addresses = ready.filter_map(|e| e.addresses.first()?.parse().ok());
             found.extend(addresses.map(|ip| SocketAddr::new(ip, number)));
         }
+
         found.sort_unstable();
         found.dedup();
         found
@@ -166,7 +188,7 @@ impl World<'_> {
 /// The backends of one Ingress. Paths that name the same Service port share one list of endpoints.
 struct IngressBackends<'a> {
     ingress: &'a Ingress,
-    world: &'a World<'a>,
+    cluster: &'a ClusterView<'a>,
     resolved: BTreeMap<BackendKey<'a>, Arc<Backend>>,
     endpoints: usize,
 }
@@ -179,8 +201,8 @@ struct BackendKey<'a> {
 }
 
 impl<'a> IngressBackends<'a> {
-    fn new(ingress: &'a Ingress, world: &'a World<'a>) -> Self {
-        Self { ingress, world, resolved: BTreeMap::new(), endpoints: 0 }
+    fn new(ingress: &'a Ingress, cluster: &'a ClusterView<'a>) -> Self {
+        Self { ingress, cluster, resolved: BTreeMap::new(), endpoints: 0 }
     }
 
     fn resolve(&mut self, reference: &'a IngressBackend) -> Option<Arc<Backend>> {
@@ -195,8 +217,10 @@ impl<'a> IngressBackends<'a> {
             return Some(backend.clone());
         }
 
-        let slices = if self.endpoints < INGRESS_ENDPOINTS_MAX { self.world.slices } else { &[] };
-        let backend = Arc::new(World { slices, ..*self.world }.backend(self.ingress, reference)?);
+        let slices = if self.endpoints < INGRESS_ENDPOINTS_MAX { self.cluster.slices } else { &[] };
+        let backend = Arc::new(
+            ClusterView { slices, ..*self.cluster }.resolve_backend(self.ingress, reference)?,
+        );
         self.endpoints += backend.endpoints.len();
         if !slices.is_empty() && self.endpoints >= INGRESS_ENDPOINTS_MAX {
             tracing::warn!(
@@ -210,60 +234,67 @@ impl<'a> IngressBackends<'a> {
     }
 }
 
-impl Routes {
-    /// What our `ingresses` ask for.
+impl RoutingTable {
+    /// Builds the routing table. Earlier Ingresses win conflicts.
     #[must_use]
-    pub fn new(ingresses: &[Arc<Ingress>], world: &World<'_>) -> Self {
+    pub fn new(ingresses: &[Arc<Ingress>], cluster: &ClusterView<'_>) -> Self {
         let mut routes = Self::default();
         for ingress in ingresses {
             let Some(spec) = &ingress.spec else { continue };
-            let mut backends = IngressBackends::new(ingress, world);
+            let mut backends = IngressBackends::new(ingress, cluster);
             let default = spec.default_backend.as_ref().and_then(|b| backends.resolve(b));
+
             for rule in spec.rules.iter().flatten() {
                 let host = rule.host.clone().unwrap_or_default().to_lowercase();
                 let paths = routes.hosts.entry(host).or_default();
                 for path in rule.http.iter().flat_map(|http| http.paths.iter()) {
                     let Some(backend) = backends.resolve(&path.backend) else { continue };
-                    paths.push(Path {
+                    paths.push(PathRule {
                         exact: path.path_type == "Exact",
                         path: path.path.clone().unwrap_or_else(|| "/".to_owned()),
                         backend,
                     });
                 }
-                // What a host's rules leave over.
-                paths.extend(default.clone().map(|backend| Path {
+
+                // The default backend catches the host's unmatched paths.
+                paths.extend(default.clone().map(|backend| PathRule {
                     exact: false,
                     path: String::new(),
                     backend,
                 }));
             }
+
             if routes.default.is_none() {
                 routes.default = default;
             }
         }
+
         for paths in routes.hosts.values_mut() {
-            // Stable: of two that are the same, the first Ingress wins.
-            paths.sort_by_key(|Path { exact, path, .. }| {
+            // The sort is stable, so the earlier Ingress wins a tie.
+            paths.sort_by_key(|PathRule { exact, path, .. }| {
                 (!exact, std::cmp::Reverse(path.trim_end_matches('/').len()), path.is_empty())
             });
         }
+
         routes
     }
 
-    /// Who answers for `path` of `host`.
+    /// Returns the backend for a host and path.
     #[must_use]
     pub fn find(&self, host: &str, path: &str) -> Option<&Arc<Backend>> {
         let lower = host.bytes().any(|b| b.is_ascii_uppercase()).then(|| host.to_lowercase());
         let host = lower.as_deref().unwrap_or(host);
-        let of = |host: &str| self.hosts.get(host)?.iter().find(|known| known.matches(path));
-        let wildcard = || of(&format!("*.{}", host.split_once('.')?.1));
-        let found = of(host).or_else(wildcard).or_else(|| of(""));
+        let find_for_host =
+            |host: &str| self.hosts.get(host)?.iter().find(|rule| rule.matches(path));
+        let wildcard = || find_for_host(&format!("*.{}", host.split_once('.')?.1));
+        let found = find_for_host(host).or_else(wildcard).or_else(|| find_for_host(""));
+
         found.map(|path| &path.backend).or(self.default.as_ref())
     }
 }
 
-impl Path {
-    /// A prefix is one of whole elements: `/a` is one of `/a/b`, not of `/ab`.
+impl PathRule {
+    /// Prefixes match whole segments: `/a` matches `/a/b` but not `/ab`.
     fn matches(&self, path: &str) -> bool {
         if self.exact {
             return path == self.path;
@@ -278,14 +309,15 @@ mod tests {
     use super::*;
     use serde_json::{Value, json};
 
-    /// Backends are called by their Service, whose one pod has as its port the length of its name.
-    fn routes(specs: &[Value]) -> Routes {
+    /// Builds routes in which each Service's endpoint port is the length of its name.
+    fn routes(specs: &[Value]) -> RoutingTable {
         let names = ["a", "bb", "ccc"];
         let service = |name: &&str| {
             let spec = json!({"ports": [{"name": "web", "port": 80}]});
             let service = json!({"metadata": {"namespace": "ns", "name": name}, "spec": spec});
             Arc::new(serde_json::from_value(service).unwrap())
         };
+
         let slice = |name: &&str| {
             let slice = json!({
                 "metadata": {"namespace": "ns", "labels": {"kubernetes.io/service-name": name}},
@@ -297,16 +329,19 @@ mod tests {
             });
             Arc::new(serde_json::from_value(slice).unwrap())
         };
+
         let ingress = |spec: &Value| {
             let ingress = json!({"metadata": {"namespace": "ns", "name": "i"}, "spec": spec});
             Arc::new(serde_json::from_value(ingress).unwrap())
         };
+
         let ingresses: Vec<_> = specs.iter().map(ingress).collect();
-        let (services, slices): (Vec<_>, Vec<_>) =
-            (names.iter().map(service).collect(), names.iter().map(slice).collect());
-        Routes::new(
+        let services: Vec<_> = names.iter().map(service).collect();
+        let slices: Vec<_> = names.iter().map(slice).collect();
+
+        RoutingTable::new(
             &ingresses,
-            &World { services: &services, slices: &slices, external_names: false },
+            &ClusterView { services: &services, slices: &slices, external_names: false },
         )
     }
 
@@ -321,20 +356,21 @@ mod tests {
     }
 
     #[test]
-    fn an_external_name_leads_nowhere_unless_allowed() {
+    fn external_name_is_disabled_by_default() {
         let spec = json!({"type": "ExternalName", "externalName": "db.example"});
         let spec: ServiceSpec = serde_json::from_value(spec).unwrap();
-        let world = |external_names| World { services: &[], slices: &[], external_names };
-        assert_eq!(world(crate::Config::default().external_names).external_host(&spec), None);
-        assert_eq!(world(true).external_host(&spec).as_deref(), Some("db.example"));
+        let cluster = |external_names| ClusterView { services: &[], slices: &[], external_names };
+        assert_eq!(cluster(crate::Config::default().external_names).external_host(&spec), None);
+        assert_eq!(cluster(true).external_host(&spec).as_deref(), Some("db.example"));
     }
 
     #[test]
-    fn the_best_host_and_path_wins() {
+    fn most_specific_host_and_path_wins() {
         let routes = routes(&[json!({"rules": [
             rule("shop.example", &[("Prefix", "/", "a"), ("Prefix", "/cart", "bb"), ("Exact", "/cart", "ccc")]),
             rule("*.example", &[("Prefix", "/", "bb")]),
         ]})]);
+
         for (host, path, port) in [
             ("shop.example", "/", Some(1)),
             ("Shop.Example", "/cart", Some(3)),
@@ -351,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_rule_names_goes_to_the_default() {
+    fn unmatched_requests_use_default_backend() {
         let named = json!({"defaultBackend": to("ccc"), "rules": [rule("a.example", &[("Exact", "/x", "a")])]});
         let routes = routes(&[named]);
         let port = |host: &str, path: &str| routes.find(host, path).unwrap().endpoints[0].port();
@@ -360,11 +396,12 @@ mod tests {
     }
 
     #[test]
-    fn a_class_says_whose_an_ingress_is() {
+    fn ingress_class_determines_ownership() {
         let class = |name: &str, controller: &str| {
             let class = json!({"metadata": {"name": name}, "spec": {"controller": controller}});
             Arc::new(serde_json::from_value::<IngressClass>(class).unwrap())
         };
+
         let classes = [class("mine", CONTROLLER), class("nginx", "k8s.io/ingress-nginx")];
         for (annotations, spec, ours) in [
             (json!({}), json!({}), true),
@@ -376,7 +413,7 @@ mod tests {
         ] {
             let ingress = json!({"metadata": {"annotations": annotations}, "spec": spec});
             let parsed: Ingress = serde_json::from_value(ingress.clone()).unwrap();
-            assert_eq!(is_ours(&parsed, &classes), ours, "{ingress}");
+            assert_eq!(is_owned_ingress(&parsed, &classes), ours, "{ingress}");
         }
     }
 

@@ -1,5 +1,5 @@
-//! A thread for each core, on which a request stays on its way to a pod and back: passing it from core to core takes a
-//! proxy a quarter of its time.
+//! Thread-per-core workers. A request stays on one thread, because moving it between cores costs
+//! about a quarter of the proxy's time.
 
 use std::io;
 use std::net::SocketAddr;
@@ -10,61 +10,69 @@ use daemon::Context;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Handle};
 
-/// How long the threads outlive shutdown; open requests have less.
+/// How long workers keep running after shutdown. Exceeds the grace period of open requests.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(6);
-/// A deadline that is nearer than all others makes the runtime wake itself through the kernel. With this one always ahead of
-/// them, those of requests never are.
-const PULSE: Duration = Duration::from_secs(5);
-/// So many connections more than another a core may have, and still keep one that it has accepted.
-const UNEVEN_MAX: usize = 1;
 
-/// Starts the threads, which end some seconds after shutdown.
+/// Period of a timer that always fires before any request timeout. Registering a new earliest
+/// deadline costs a system call, and this avoids it.
+const TIMER_TICK: Duration = Duration::from_secs(5);
+
+/// How many more connections than the least loaded worker a worker may have and still keep a new
+/// one.
+const IMBALANCE_MAX: usize = 1;
+
+/// Starts one worker per CPU. They exit a few seconds after shutdown.
 ///
 /// # Errors
-/// When the machine has no room for them.
+/// Fails if a thread or runtime cannot be created.
 pub(crate) fn start(ctx: &Context) -> anyhow::Result<Vec<Handle>> {
     let count = std::thread::available_parallelism().map_or(1, usize::from);
-    let one = |_| {
+    let start_worker = |_| {
         let runtime = Builder::new_current_thread().enable_all().build().context("runtime")?;
-        let (core, shutdown) = (runtime.handle().clone(), ctx.shutdown.clone());
+        let worker = runtime.handle().clone();
+        let shutdown = ctx.shutdown.clone();
+
         let work = async move {
-            while tokio::time::timeout(PULSE, shutdown.cancelled()).await.is_err() {}
+            while tokio::time::timeout(TIMER_TICK, shutdown.cancelled()).await.is_err() {}
             tokio::time::sleep(DRAIN_TIMEOUT).await;
         };
+
         let thread = std::thread::Builder::new().name("ingress".to_owned());
         thread.spawn(move || runtime.block_on(work)).context("thread")?;
-        Ok(core)
+        Ok(worker)
     };
-    (0..count).map(one).collect()
+
+    (0..count).map(start_worker).collect()
 }
 
-/// Listens on an address once and lets each core accept: who comes is taken by a core that has time. A socket for each core
-/// (`SO_REUSEPORT`) would share the address with other programs that have such sockets, and take away their clients.
+/// Binds one socket and gives each worker a handle, so that an idle worker accepts. `SO_REUSEPORT`
+/// is avoided because it could silently share the port with another process.
 ///
 /// # Errors
-/// When another program has the address, or it is none of this machine's.
-pub(crate) fn bind(cores: &[Handle], address: SocketAddr) -> io::Result<Vec<TcpListener>> {
+/// Fails if the address is in use or not local.
+pub(crate) fn bind(workers: &[Handle], address: SocketAddr) -> io::Result<Vec<TcpListener>> {
     let listener = std::net::TcpListener::bind(address)?;
     listener.set_nonblocking(true)?;
-    let one = |core: &Handle| {
-        let _there = core.enter();
+
+    let register = |worker: &Handle| {
+        let _runtime_guard = worker.enter();
         TcpListener::from_std(listener.try_clone()?)
     };
-    cores.iter().map(one).collect()
+    workers.iter().map(register).collect()
 }
 
-/// The core for a connection that has come `here`, by how many each has. Many that come at once are taken by whoever wakes first,
-/// and would stay there for as long as they last.
-pub(crate) fn choose(here: usize, connections: impl Iterator<Item = usize>) -> usize {
-    let weighed = connections.enumerate().map(|(core, count)| match core == here {
-        true => (count, false, core),
-        false => (count + UNEVEN_MAX, true, core),
+/// Picks the worker for a connection that `current` accepted, given each worker's connection count.
+/// Otherwise a burst would stay on the worker that woke first.
+pub(crate) fn choose_worker(current: usize, connections: impl Iterator<Item = usize>) -> usize {
+    let weighted = connections.enumerate().map(|(worker, count)| match worker == current {
+        true => (count, false, worker),
+        false => (count + IMBALANCE_MAX, true, worker),
     });
-    weighed.min().map_or(here, |(.., core)| core)
+    weighted.min().map_or(current, |(.., worker)| worker)
 }
 
-/// Makes a connection one of the runtime that was entered.
-pub(crate) fn bring(stream: TcpStream) -> io::Result<TcpStream> {
+/// Moves a connection to the runtime that is currently entered.
+pub(crate) fn move_to_current_runtime(stream: TcpStream) -> io::Result<TcpStream> {
     TcpStream::from_std(stream.into_std()?)
 }
 
@@ -75,25 +83,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_connection_stays_unless_another_core_has_far_fewer() {
-        for (here, connections, chosen) in
+    fn connection_moves_only_when_workers_are_imbalanced() {
+        for (current, connections, chosen) in
             [(1, [0, 0, 0], 1), (1, [4, 5, 4], 1), (1, [4, 5, 3], 2), (2, [0, 9, 2], 0)]
         {
-            assert_eq!(choose(here, connections.into_iter()), chosen, "{connections:?}");
+            assert_eq!(choose_worker(current, connections.into_iter()), chosen, "{connections:?}");
         }
     }
 
     #[test]
-    fn an_address_is_not_shared_with_other_programs() {
+    fn bind_does_not_share_port_with_other_processes() {
         let ctx = Context::new(CancellationToken::new());
-        let cores = start(&ctx).unwrap();
-        let _there = cores[0].enter();
-        // As balancers listen, which start a new process before the old one ends.
+        let workers = start(&ctx).unwrap();
+        let _runtime_guard = workers[0].enter();
+
+        // Listen with `SO_REUSEPORT`, as load balancers do for seamless restarts.
         let other = tokio::net::TcpSocket::new_v4().unwrap();
         other.set_reuseport(true).unwrap();
         other.bind(([127, 0, 0, 1], 0).into()).unwrap();
+
         let other = other.listen(1).unwrap();
-        assert!(bind(&cores, other.local_addr().unwrap()).is_err());
+        assert!(bind(&workers, other.local_addr().unwrap()).is_err());
         ctx.shutdown.cancel();
     }
 }

@@ -1,4 +1,4 @@
-//! Settings of the node agent.
+//! The node agent's configuration. It corresponds to `KubeletConfiguration`.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
@@ -10,16 +10,17 @@ use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::Taint;
 use serde::{Deserialize, Serialize};
 
-use crate::cm::allocatable::Reserve;
-use crate::cm::cpu_manager::{self, Set};
-use crate::cm::topology_manager::{Machine, Policy};
-use crate::images::gc::Limits;
-use crate::node_shutdown::Grace;
-use crate::node_status::Settings;
+use crate::cm::allocatable::NodeAllocatableConfig;
+use crate::cm::cpu_manager::{self, CpuSet};
+use crate::cm::topology_manager::{ResourceTopology, TopologyPolicy};
+use crate::images::gc::ImageGcPolicy;
+use crate::node_shutdown::ShutdownGracePeriods;
+use crate::node_status::NodeSettings;
 use crate::pod::resources::MemoryQos;
 
-/// Addresses that are never reached, each with one to ask from; asking the way to them tells our own.
-const ELSEWHERE: [(&str, &str); 2] =
+/// A bind address and an unreachable documentation address for each family. The route to the latter
+/// reveals the host's default source address.
+const ROUTE_PROBE_ADDRESSES: [(&str, &str); 2] =
     [("0.0.0.0:0", "203.0.113.1:9"), ("[::]:0", "[2001:db8::1]:9")];
 
 /// Settings of `ironclad-node-agent`.
@@ -28,111 +29,138 @@ const ELSEWHERE: [(&str, &str); 2] =
 pub struct Config {
     /// URL of the API server.
     pub server: String,
-    /// Our certificate and the server's authority.
+    /// Client certificate for the API server, and the CA that verifies the server.
     pub tls: TlsFiles,
-    /// Where the API server reaches us, for logs, exec and the like.
+    /// Address on which to serve logs, exec and the other kubelet endpoints. Kubelet: `address` and
+    /// `port`.
     pub listen: String,
-    /// Our certificate there, and the authority that the API server's certificate comes from.
+    /// Serving certificate, and the CA that verifies client certificates such as the API server's.
     pub serving: TlsFiles,
-    /// The node's name; empty for the machine's.
+    /// Name of the node. Defaults to the hostname. Kubelet: `--hostname-override`.
     pub node_name: String,
-    /// The node's address, or one of each family with a comma between; empty for that of the way out.
+    /// IP address of the node, or one per family, separated by a comma. Defaults to the source
+    /// address of the default route. Kubelet: `--node-ip`.
     pub node_ip: String,
-    /// Labels the node is registered with.
+    /// Labels to register the node with. Kubelet: `--node-labels`.
     pub labels: BTreeMap<String, String>,
-    /// Taints the node is registered with, as `key=value:Effect`.
+    /// Taints to register the node with, as `key=value:Effect`. Kubelet: `registerWithTaints`.
     pub taints: Vec<String>,
-    /// How many pods the node takes.
+    /// Maximum number of pods on the node. Kubelet: `maxPods`.
     pub pods_max: u32,
-    /// Kernel settings that pods may change though they touch others, as `kernel.msg*`.
+    /// Unsafe sysctls that pods may set, as names or patterns such as `kernel.msg*`. Kubelet:
+    /// `allowedUnsafeSysctls`.
     pub allowed_unsafe_sysctls: Vec<String>,
-    /// Address of the cluster's DNS; empty for none.
+    /// IP address of the cluster DNS server. Empty disables cluster DNS. Kubelet: `clusterDNS`.
     pub cluster_dns: String,
-    /// The cluster's DNS domain.
+    /// DNS domain of the cluster. Kubelet: `clusterDomain`.
     pub cluster_domain: String,
-    /// Directory of pods that the node runs by itself, one a file; empty for none.
+    /// Directory of static pod manifests, one pod per file. Empty disables static pods. Kubelet:
+    /// `staticPodPath`.
     pub static_pods_dir: String,
-    /// Whether containers get processors to themselves, as upstream's kubelet gives them: `none` or `static`.
+    /// CPU manager policy: `none`, or `static` to give containers exclusive CPUs. Kubelet:
+    /// `cpuManagerPolicy`.
     pub cpu_manager_policy: String,
-    /// Whether memory that Guaranteed pods ask for is that of certain NUMA nodes, and no other's: `none` or `static`.
+    /// Memory manager policy: `none`, or `static` to reserve memory on specific NUMA nodes for
+    /// Guaranteed pods. Kubelet: `memoryManagerPolicy`.
     pub memory_manager_policy: String,
-    /// How near to each other a container's processors, memory and devices have to be: `none`, `best-effort`, `restricted` or
-    /// `single-numa-node`.
+    /// NUMA alignment policy for CPUs, memory and devices: `none`, `best-effort`, `restricted` or
+    /// `single-numa-node`. Kubelet: `topologyManagerPolicy`.
     pub topology_manager_policy: String,
-    /// Whether that is so for each `container`, or for all of a `pod` together.
+    /// Scope of NUMA alignment: `container` or `pod`. Kubelet: `topologyManagerScope`.
     pub topology_manager_scope: String,
-    /// Whether pods may swap, where cgroups are unified: `NoSwap`, or `LimitedSwap` for each in proportion to its memory.
+    /// Swap behavior: `NoSwap`, or `LimitedSwap` to allow swap in proportion to memory requests.
+    /// Requires cgroup v2. Kubelet: `memorySwap.swapBehavior`.
     pub swap_behavior: String,
-    /// Processors that pods do not count on, and that no container gets to itself, as `0-1,4`; `static` needs some.
+    /// CPUs reserved for the system, such as `0-1,4`. They are not allocatable and never assigned
+    /// exclusively. Required by the `static` CPU manager policy. Kubelet: `reservedSystemCPUs`.
     pub reserved_cpus: String,
-    /// What the machine's own programs need, and pods do not count on: `cpu`, `memory`, `ephemeral-storage` and `pid`.
+    /// Resources reserved for system daemons: `cpu`, `memory`, `ephemeral-storage` and `pid`.
+    /// Kubelet: `systemReserved`.
     pub system_reserved: BTreeMap<String, String>,
-    /// The same for Kubernetes' own daemons; what counts is both together.
+    /// Resources reserved for Kubernetes components, in addition to `system_reserved`. Kubelet:
+    /// `kubeReserved`.
     pub kube_reserved: BTreeMap<String, String>,
-    /// From when on pods are evicted at once, as an amount or a percentage; 100Mi of `memory.available`, 10% or 5Gi of
-    /// `nodefs.available`, 5% of `nodefs.inodesFree` and `pid.available` where there is no other.
+    /// Hard eviction thresholds, as quantities or percentages. Pods are evicted without a grace
+    /// period. The defaults are 100Mi for `memory.available`, 10% or 5Gi for `nodefs.available`,
+    /// and 5% for `nodefs.inodesFree` and `pid.available`. Kubelet: `evictionHard`.
     pub eviction_hard: BTreeMap<String, String>,
-    /// From when on they are if it lasts.
+    /// Soft eviction thresholds, which must be exceeded for their grace period. Kubelet:
+    /// `evictionSoft`.
     pub eviction_soft: BTreeMap<String, String>,
-    /// How many seconds each of these has to last.
+    /// Grace period of each soft eviction threshold, in seconds. Kubelet:
+    /// `evictionSoftGracePeriod`.
     pub eviction_soft_grace_period_s: BTreeMap<String, u32>,
-    /// How many seconds pods that go for these get to end, at most; 0 for as many as they ask for.
+    /// Maximum termination grace period for soft evictions, in seconds. 0 uses the pod's own.
+    /// Kubelet: `evictionMaxPodGracePeriod`.
     pub eviction_max_pod_grace_period_s: u32,
-    /// How many seconds a node that ran short of something takes no new pods that could need it.
+    /// Seconds for which a pressure condition stays set after the pressure has ended. Kubelet:
+    /// `evictionPressureTransitionPeriod`.
     pub eviction_pressure_transition_period_s: u32,
-    /// How many processes a pod may have; 0 for any number.
+    /// Maximum number of processes per pod. 0 means unlimited. Kubelet: `podPidsLimit`.
     pub pod_pids_limit: u32,
-    /// How far between its request and its limit a container's memory may grow before the kernel slows it down, as 0.9; 0 for no
-    /// such thing. This and the next need unified cgroups.
+    /// Position between a container's memory request and limit at which the kernel throttles it,
+    /// such as 0.9. 0 disables throttling. Requires cgroup v2. Kubelet: `memoryThrottlingFactor`.
     pub memory_throttling_factor: f64,
-    /// Whether the kernel spares the memory that pods ask for: `None`, or `TieredReservation` for always in Guaranteed pods and
-    /// as long as it can in Burstable ones.
+    /// Protection of memory requests from reclaim: `None`, or `TieredReservation` for hard
+    /// protection of Guaranteed pods and best-effort protection of Burstable pods. Requires cgroup
+    /// v2. Kubelet: `memoryReservationPolicy`.
     pub memory_reservation_policy: String,
-    /// How many seconds the machine's shutdown waits for pods to end, which needs systemd; 0 for not at all.
+    /// Seconds by which to delay a host shutdown so that pods can terminate. 0 disables graceful
+    /// node shutdown. Requires systemd. Kubelet: `shutdownGracePeriod`.
     pub shutdown_grace_period_s: u32,
-    /// How many of these are for critical pods, which end after the others.
+    /// Seconds of `shutdown_grace_period_s` reserved for critical pods, which terminate last.
+    /// Kubelet: `shutdownGracePeriodCriticalPods`.
     pub shutdown_grace_period_critical_pods_s: u32,
-    /// Where device plugins register; empty for `device-plugins` in `data_dir`.
+    /// Directory in which device plugins register. Defaults to `device-plugins` in `data_dir`.
     pub device_plugins_dir: String,
-    /// Percent of the disk in use from which on images that no pod uses are removed.
+    /// Disk usage percentage at which unused images are garbage collected. Kubelet:
+    /// `imageGCHighThresholdPercent`.
     pub image_gc_high_threshold_percent: u8,
-    /// Percent of the disk in use down to which they are.
+    /// Disk usage percentage at which image garbage collection stops. Kubelet:
+    /// `imageGCLowThresholdPercent`.
     pub image_gc_low_threshold_percent: u8,
-    /// Seconds for which a new image stays, however full the disk is.
+    /// Minimum age, in seconds, before an image can be garbage collected. Kubelet:
+    /// `imageMinimumGCAge`.
     pub image_minimum_gc_age_s: u32,
-    /// Seconds after which an image that no pod uses goes though there is room; 0 for never.
+    /// Seconds after which an unused image is removed regardless of disk usage. 0 disables this.
+    /// Kubelet: `imageMaximumGCAge`.
     pub image_maximum_gc_age_s: u32,
-    /// How many images are pulled at once.
+    /// Maximum number of concurrent image pulls. Kubelet: `maxParallelImagePulls`.
     pub max_parallel_image_pulls: usize,
-    /// Mirrors and certificates of registries for our own containerd, as `<registry>/hosts.toml` below here, if it exists.
+    /// Directory of registry mirrors and certificates for the embedded containerd, as
+    /// `<registry>/hosts.toml`. Ignored if it does not exist.
     pub registries_dir: PathBuf,
-    /// Handlers of RuntimeClasses for our own containerd beside `runc` and `crun`: an OCI runtime's program, or a shim as
-    /// `io.containerd.runsc.v1`.
+    /// RuntimeClass handlers for the embedded containerd, in addition to `runc` and `crun`. Each
+    /// maps to an OCI runtime binary or to a shim such as `io.containerd.runsc.v1`.
     pub runtime_handlers: BTreeMap<String, String>,
-    /// How many MiB a container's log has when it is begun anew.
+    /// Size in MiB at which a container log is rotated. Kubelet: `containerLogMaxSize`.
     pub container_log_max_size_mib: u32,
-    /// How many files of such a log are kept, at least 2.
+    /// Number of log files to keep per container, at least 2. Kubelet: `containerLogMaxFiles`.
     pub container_log_max_files: usize,
-    /// After how many seconds without a byte either way exec, attach and port-forward are ended; 0 for never.
+    /// Seconds of inactivity after which exec, attach and port-forward sessions are closed. 0
+    /// disables the timeout. Kubelet: `streamingConnectionIdleTimeout`.
     pub streaming_connection_idle_timeout_s: u32,
-    /// Everything of ours is below here.
+    /// Directory for the agent's state. Kubelet: `--root-dir`.
     pub data_dir: PathBuf,
-    /// Where logs of pods go; empty for `/var/log/pods` with the usual `data_dir` and a containerd of our own, else `logs` in `data_dir`.
+    /// Directory for pod logs. Defaults to `/var/log/pods` with the default `data_dir` and the
+    /// embedded containerd, and otherwise to `logs` in `data_dir`. Kubelet: `podLogsDir`.
     pub log_dir: String,
-    /// Cgroup of all pods.
+    /// Parent cgroup of all pods.
     pub cgroup_root: String,
-    /// The socket of a containerd to use; empty for one of our own.
+    /// Socket of an external containerd. Empty starts the embedded one. Kubelet:
+    /// `containerRuntimeEndpoint`.
     pub containerd_address: String,
-    /// The containerd program, for one of our own.
+    /// Name or path of the binary for the embedded containerd.
     pub containerd_program: String,
-    /// Who configures the network of pods: `ironclad`, or `external` for another CNI, which is read from `/etc/cni/net.d`.
-    pub cni: crate::host::cni::Cni,
-    /// Where the CNI plugins are.
+    /// Pod network provider: `ironclad`, or `external` for a third-party CNI configured in
+    /// `/etc/cni/net.d`.
+    pub cni: crate::host::cni::CniProvider,
+    /// Directory of the CNI plugin binaries.
     pub cni_bin_dir: PathBuf,
-    /// Where the CNI configuration is; empty for the usual place.
+    /// Directory of the CNI configuration. Empty uses the runtime's default.
     pub cni_conf_dir: String,
-    /// Directory of the static programs `ironclad-pause` and `ironclad-demo`; empty for that of
-    /// our own program.
+    /// Directory of the static binaries `ironclad-pause` and `ironclad-demo`. Defaults to the
+    /// directory of this binary.
     pub images_dir: String,
 }
 
@@ -186,7 +214,7 @@ impl Default for Config {
             cgroup_root: "kubepods".into(),
             containerd_address: String::new(),
             containerd_program: "containerd".into(),
-            cni: crate::host::cni::Cni::default(),
+            cni: crate::host::cni::CniProvider::default(),
             cni_bin_dir: "/usr/lib/cni".into(),
             cni_conf_dir: String::new(),
             images_dir: String::new(),
@@ -195,57 +223,70 @@ impl Default for Config {
 }
 
 impl daemon::Config for Config {
-    fn check(&mut self) -> anyhow::Result<()> {
+    fn validate(&mut self) -> anyhow::Result<()> {
         if self.pods_max == 0 {
             bail!("pods_max: must be at least 1");
         }
-        let (low, high) =
-            (self.image_gc_low_threshold_percent, self.image_gc_high_threshold_percent);
+
+        let low = self.image_gc_low_threshold_percent;
+        let high = self.image_gc_high_threshold_percent;
         if high > 100 || low >= high {
             bail!(
-                "image_gc_low_threshold_percent: {low} must be below the high one, {high}, and that at most 100"
+                "image_gc_low_threshold_percent: {low} must be below \
+                     image_gc_high_threshold_percent ({high}), which must be at most 100"
             );
         }
-        let (all, critical) =
-            (self.shutdown_grace_period_s, self.shutdown_grace_period_critical_pods_s);
-        if critical > all {
+
+        let total = self.shutdown_grace_period_s;
+        let critical = self.shutdown_grace_period_critical_pods_s;
+        if critical > total {
             bail!(
-                "shutdown_grace_period_critical_pods_s: {critical} is more than the whole, {all}"
+                "shutdown_grace_period_critical_pods_s: {critical} must not exceed \
+                     shutdown_grace_period_s ({total})"
             );
         }
+
         ensure!(
             (1..=1000).contains(&self.max_parallel_image_pulls),
             "max_parallel_image_pulls: must be from 1 to 1000"
         );
+
         ensure!(
             self.container_log_max_size_mib > 0,
             "container_log_max_size_mib: must be at least 1"
         );
+
         ensure!(self.container_log_max_files > 1, "container_log_max_files: must be at least 2");
         ensure!(
             !self.cgroup_root.ends_with(".slice"),
-            "cgroup_root: `.slice` is added where the runtime wants it"
+            "cgroup_root: omit the `.slice` suffix; it is added automatically for the \
+                 systemd cgroup driver"
         );
-        self.machine()?;
+
+        self.resource_manager_config()?;
         if !["NoSwap", "LimitedSwap"].contains(&self.swap_behavior.as_str()) {
             bail!("swap_behavior: {:?} is neither NoSwap nor LimitedSwap", self.swap_behavior);
         }
-        Reserve::of(self)?;
+
+        NodeAllocatableConfig::from_config(self)?;
         self.memory_qos()?;
         self.node_ips()?;
+
         for text in &self.taints {
-            taint(text)?;
+            parse_taint(text)?;
         }
+
         self.port().map(drop)
     }
 }
 
-fn taint(text: &str) -> anyhow::Result<Taint> {
-    let wrong = || format!("taints: {text:?} is not key=value:Effect");
-    let (head, effect) = text.rsplit_once(':').with_context(wrong)?;
+fn parse_taint(text: &str) -> anyhow::Result<Taint> {
+    let format_error = || format!("taints: {text:?} is not key=value:Effect");
+    let (head, effect) = text.rsplit_once(':').with_context(format_error)?;
     if !matches!(effect, "NoSchedule" | "PreferNoSchedule" | "NoExecute") {
-        bail!("taints: {text:?}: no such effect");
+        bail!("taints: {text:?}: the effect must be NoSchedule, PreferNoSchedule or NoExecute");
     }
+
     let (key, value) = head.split_once('=').unwrap_or((head, ""));
     Ok(Taint {
         key: key.to_owned(),
@@ -256,18 +297,21 @@ fn taint(text: &str) -> anyhow::Result<Taint> {
 }
 
 impl Config {
-    /// The node's addresses; the first one counts where there can be only one.
+    /// Returns the node's IP addresses, primary first.
     fn node_ips(&self) -> anyhow::Result<Vec<IpAddr>> {
         if self.node_ip.is_empty() {
-            return Ok(vec![own_address()]);
+            return Ok(vec![default_source_address()]);
         }
-        let each = self.node_ip.split(',').map(|text| text.trim().parse());
-        let each: Result<Vec<IpAddr>, _> = each.collect();
-        let ips = each.with_context(|| format!("node_ip {:?}", self.node_ip))?;
-        let alike = matches!(ips[..], [a, b] if a.is_ipv4() == b.is_ipv4());
-        if ips.len() > 2 || alike {
+
+        let parsed = self.node_ip.split(',').map(|text| text.trim().parse());
+        let parsed: Result<Vec<IpAddr>, _> = parsed.collect();
+        let ips = parsed.with_context(|| format!("node_ip {:?}", self.node_ip))?;
+        let same_family = matches!(ips[..], [a, b] if a.is_ipv4() == b.is_ipv4());
+
+        if ips.len() > 2 || same_family {
             bail!("node_ip {:?}: at most one address of each family", self.node_ip);
         }
+
         Ok(ips)
     }
 
@@ -276,88 +320,106 @@ impl Config {
         port.with_context(|| format!("listen {:?}: no port", self.listen))
     }
 
-    /// The node's name.
+    /// Returns the node name: `node_name`, or the lowercased hostname.
     #[must_use]
     pub fn name(&self) -> String {
         if !self.node_name.is_empty() {
             return self.node_name.clone();
         }
-        let own = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-        own.trim().to_lowercase()
+        let hostname = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+        hostname.trim().to_lowercase()
     }
 
-    /// What containers get to themselves; what there is of it is not known yet.
-    pub(crate) fn machine(&self) -> anyhow::Result<Machine> {
-        let second = |key: &str, value: &str, [first, second]: [&str; 2]| {
+    /// Returns the CPU, memory and topology manager settings. The hardware topology is filled in
+    /// later.
+    pub(crate) fn resource_manager_config(&self) -> anyhow::Result<ResourceTopology> {
+        let parse_choice = |key: &str, value: &str, [first, parse_choice]: [&str; 2]| {
             ensure!(
-                [first, second].contains(&value),
-                "{key}: {value:?} is neither {first} nor {second}"
+                [first, parse_choice].contains(&value),
+                "{key}: {value:?} is neither {first} nor {parse_choice}"
             );
-            Ok(value == second)
+            Ok(value == parse_choice)
         };
-        let is_static = ["none", "static"];
-        let gives_cpus = second("cpu_manager_policy", &self.cpu_manager_policy, is_static)?;
-        let reserved = self.reserved()?;
+
+        let policies = ["none", "static"];
+        let gives_cpus = parse_choice("cpu_manager_policy", &self.cpu_manager_policy, policies)?;
+        let reserved = self.reserved_cpu_set()?;
+
         ensure!(
             !gives_cpus || !reserved.is_empty(),
-            "reserved_cpus: cpu_manager_policy \"static\" needs at least one, for the machine itself"
+            "reserved_cpus: at least one CPU must be reserved when cpu_manager_policy is \"static\""
         );
+
         let policy = &self.topology_manager_policy;
         let scope = &self.topology_manager_scope;
-        Ok(Machine {
+        Ok(ResourceTopology {
             reserved,
-            gives_cpus,
-            gives_memory: second("memory_manager_policy", &self.memory_manager_policy, is_static)?,
-            policy: Policy::named(policy)
-                .with_context(|| format!("topology_manager_policy: {policy:?} is none"))?,
-            whole_pods: second("topology_manager_scope", scope, ["container", "pod"])?,
-            ..Machine::default()
+            static_cpu_policy: gives_cpus,
+            static_memory_policy: parse_choice(
+                "memory_manager_policy",
+                &self.memory_manager_policy,
+                policies,
+            )?,
+            policy: TopologyPolicy::from_name(policy)
+                .with_context(|| format!("topology_manager_policy: unknown policy {policy:?}"))?,
+            pod_scope: parse_choice("topology_manager_scope", scope, ["container", "pod"])?,
+            ..ResourceTopology::default()
         })
     }
 
-    /// How the kernel treats memory that pods ask for.
+    /// Returns the memory QoS settings.
     fn memory_qos(&self) -> anyhow::Result<MemoryQos> {
-        let (throttling, policy) =
-            (self.memory_throttling_factor, self.memory_reservation_policy.as_str());
+        let throttling = self.memory_throttling_factor;
+        let policy = self.memory_reservation_policy.as_str();
         ensure!(
             (0.0..=1.0).contains(&throttling),
             "memory_throttling_factor: {throttling} is not between 0 and 1"
         );
+
         ensure!(
             ["None", "TieredReservation"].contains(&policy),
             "memory_reservation_policy: {policy:?} is neither None nor TieredReservation"
         );
-        Ok(MemoryQos { throttling, reserved: policy == "TieredReservation" })
+
+        Ok(MemoryQos {
+            throttling_factor: throttling,
+            protect_requests: policy == "TieredReservation",
+        })
     }
 
-    /// How long pods get when the machine shuts down.
-    pub(crate) fn shutdown_grace(&self) -> Grace {
-        let (all_s, critical_s) =
-            (self.shutdown_grace_period_s, self.shutdown_grace_period_critical_pods_s);
-        Grace { all_s, critical_s }
+    /// Returns the grace periods for graceful node shutdown.
+    pub(crate) fn shutdown_grace(&self) -> ShutdownGracePeriods {
+        let all_s = self.shutdown_grace_period_s;
+        let critical_s = self.shutdown_grace_period_critical_pods_s;
+        ShutdownGracePeriods { total_seconds: all_s, critical_seconds: critical_s }
     }
 
-    /// Processors that are not for pods.
-    pub(crate) fn reserved(&self) -> anyhow::Result<Set> {
-        cpu_manager::parse(&self.reserved_cpus).map_err(anyhow::Error::msg).context("reserved_cpus")
+    /// Returns the CPUs reserved for the system.
+    pub(crate) fn reserved_cpu_set(&self) -> anyhow::Result<CpuSet> {
+        cpu_manager::parse_cpuset(&self.reserved_cpus)
+            .map_err(anyhow::Error::msg)
+            .context("reserved_cpus")
     }
 
-    /// The directory of pod logs.
+    /// Returns the directory of pod logs.
     #[must_use]
-    pub fn logs(&self) -> String {
-        let is_alone =
+    pub fn pod_logs_dir(&self) -> String {
+        let is_default_layout =
             self.data_dir == Self::default().data_dir && self.containerd_address.is_empty();
         match self.log_dir.as_str() {
-            // Containers of an older agent still write to the other place.
-            "" if is_alone && !self.data_dir.join("logs").exists() => "/var/log/pods".to_owned(),
+            // Keep using `logs` if it exists: containers started by an older version still write
+            // there.
+            "" if is_default_layout && !self.data_dir.join("logs").exists() => {
+                "/var/log/pods".to_owned()
+            }
             "" => self.data_dir.join("logs").display().to_string(),
-            given => given.to_owned(),
+            configured => configured.to_owned(),
         }
     }
 
-    /// The directory of device plugins.
+    /// Returns the directory in which device plugins register.
     #[must_use]
-    pub fn device_plugins(&self) -> PathBuf {
+    pub fn device_plugins_path(&self) -> PathBuf {
         if self.device_plugins_dir.is_empty() {
             self.data_dir.join("device-plugins")
         } else {
@@ -365,60 +427,60 @@ impl Config {
         }
     }
 
-    /// When images that no pod uses go.
-    pub(crate) fn image_limits(&self) -> Limits {
-        Limits {
+    /// Returns the image garbage collection policy.
+    pub(crate) fn image_gc_policy(&self) -> ImageGcPolicy {
+        ImageGcPolicy {
             high_percent: self.image_gc_high_threshold_percent.into(),
             low_percent: self.image_gc_low_threshold_percent.into(),
-            age_min: SignedDuration::from_secs(self.image_minimum_gc_age_s.into()),
-            unused_max: SignedDuration::from_secs(self.image_maximum_gc_age_s.into()),
+            min_age: SignedDuration::from_secs(self.image_minimum_gc_age_s.into()),
+            max_age: SignedDuration::from_secs(self.image_maximum_gc_age_s.into()),
         }
     }
 
-    /// Where a static program is.
+    /// Returns the path of a bundled static binary.
     #[must_use]
-    pub fn program(&self, name: &str) -> PathBuf {
+    pub fn bundled_binary(&self, name: &str) -> PathBuf {
         if !self.images_dir.is_empty() {
             return PathBuf::from(&self.images_dir).join(name);
         }
-        let own = std::env::current_exe().unwrap_or_default();
-        own.parent().map(|dir| dir.join(name)).unwrap_or_default()
+        let executable = std::env::current_exe().unwrap_or_default();
+        executable.parent().map(|dir| dir.join(name)).unwrap_or_default()
     }
 
-    /// What the node is to the cluster.
+    /// Returns the validated node settings.
     ///
     /// # Errors
-    /// When a setting cannot be used.
-    pub fn settings(&self) -> anyhow::Result<Settings> {
-        Ok(Settings {
+    /// If a setting is invalid.
+    pub fn settings(&self) -> anyhow::Result<NodeSettings> {
+        Ok(NodeSettings {
             name: self.name(),
             ips: self.node_ips()?.iter().map(ToString::to_string).collect(),
             labels: self.labels.clone(),
-            taints: self.taints.iter().map(|text| taint(text)).collect::<Result<_, _>>()?,
+            taints: self.taints.iter().map(|text| parse_taint(text)).collect::<Result<_, _>>()?,
             port: self.port()?,
-            pods_max: i64::from(self.pods_max),
-            may_swap: self.swap_behavior == "LimitedSwap",
-            reserve: Reserve::of(self)?,
+            max_pods: i64::from(self.pods_max),
+            swap_allowed: self.swap_behavior == "LimitedSwap",
+            reserve: NodeAllocatableConfig::from_config(self)?,
             memory_qos: self.memory_qos()?,
-            pod_pids_max: Some(i64::from(self.pod_pids_limit)).filter(|most| *most > 0),
+            pod_pids_limit: Some(i64::from(self.pod_pids_limit)).filter(|limit| *limit > 0),
             unsafe_sysctls: self.allowed_unsafe_sysctls.clone(),
             cluster_dns: self.cluster_dns.clone(),
             cluster_domain: self.cluster_domain.clone(),
             cgroup_root: self.cgroup_root.clone(),
-            log_dir: self.logs(),
+            log_dir: self.pod_logs_dir(),
             data_dir: self.data_dir.clone(),
         })
     }
 }
 
-/// The address this machine sends from. Nothing is sent to find it.
-fn own_address() -> IpAddr {
-    let towards = |(any, elsewhere): (&str, &str)| {
+/// Returns the host's default source address. Connecting a UDP socket sends no packets.
+fn default_source_address() -> IpAddr {
+    let source_for = |(any, target): (&str, &str)| {
         let socket = UdpSocket::bind(any).ok()?;
-        socket.connect(elsewhere).ok()?;
+        socket.connect(target).ok()?;
         socket.local_addr().ok().map(|address| address.ip())
     };
-    ELSEWHERE.into_iter().find_map(towards).unwrap_or(Ipv4Addr::LOCALHOST.into())
+    ROUTE_PROBE_ADDRESSES.into_iter().find_map(source_for).unwrap_or(Ipv4Addr::LOCALHOST.into())
 }
 
 #[cfg(test)]
@@ -430,39 +492,41 @@ mod tests {
     #[test]
     fn taints_are_checked() {
         let mut config = Config { taints: vec!["a=b:NoSchedule".into()], ..Config::default() };
-        config.check().unwrap();
+        config.validate().unwrap();
         assert_eq!(config.settings().unwrap().taints[0].value.as_deref(), Some("b"));
         config.taints = vec!["a=b:Never".into()];
-        assert!(config.check().is_err());
+        assert!(config.validate().is_err());
     }
 
     #[test]
-    fn a_node_has_an_address_of_each_family() {
+    fn node_ip_allows_one_address_per_family() {
         let ips = |text: &str| {
             let mut config = Config { node_ip: text.into(), ..Config::default() };
-            config.check().and_then(|()| config.settings()).map(|settings| settings.ips)
+            config.validate().and_then(|()| config.settings()).map(|settings| settings.ips)
         };
         assert_eq!(ips("2001:db8::1, 192.0.2.1").unwrap(), ["2001:db8::1", "192.0.2.1"]);
+
         for bad in ["192.0.2.1,", "192.0.2.1,192.0.2.2", "n1"] {
             assert!(ips(bad).unwrap_err().to_string().starts_with("node_ip"), "{bad}");
         }
     }
 
     #[test]
-    fn some_processors_stay_for_the_machine() {
+    fn static_cpu_policy_requires_reserved_cpus() {
         let mut config = Config { cpu_manager_policy: "static".into(), ..Config::default() };
-        assert!(config.check().unwrap_err().to_string().starts_with("reserved_cpus: "));
+        assert!(config.validate().unwrap_err().to_string().starts_with("reserved_cpus: "));
         config.reserved_cpus = "0,2".into();
-        config.check().unwrap();
-        let machine = crate::host::machine_info::Machine { cpus: 8, ..Default::default() };
+        config.validate().unwrap();
+
+        let machine = crate::host::machine_info::MachineInfo { cpus: 8, ..Default::default() };
         assert_eq!(config.settings().unwrap().reserve.allocatable(&machine)[0], 6000);
         config.reserved_cpus = "two".into();
-        assert!(config.check().is_err());
+        assert!(config.validate().is_err());
     }
 
     #[test]
-    fn thresholds_of_images_are_in_order() {
+    fn image_gc_low_threshold_must_be_below_high() {
         let mut config = Config { image_gc_low_threshold_percent: 90, ..Config::default() };
-        assert!(config.check().unwrap_err().to_string().contains("90 must be below"));
+        assert!(config.validate().unwrap_err().to_string().contains("90 must be below"));
     }
 }

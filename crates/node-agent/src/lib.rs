@@ -1,19 +1,22 @@
-//! Runs the pods of one node on containerd.
+//! The node agent, Ironclad's kubelet. It runs the pods of one node on containerd or another CRI
+//! runtime.
 //!
-//! - `pod` decides, purely: what to do next (`sync`), what to report (`status`), what to ask of the
-//!   runtime (`spec`, `env`, `resources`).
-//! - `agent` has one `worker` per pod, which looks, asks `pod`, and acts: `start` starts what
-//!   belongs to a pod, `probes` and `probing` probe it, `report` writes its status.
-//! - `pressure` looks whether node or disk run short, and evicts pods; `shutdown` ends them before the machine does.
-//! - `statics` has the pods that a node runs by itself, without the API server.
-//! - `plugins` hears who registers: `drivers` has the storage drivers that mount volumes, `claims` those of devices that pods
-//!   claim, and `cdi` what these want done to containers. `devices` has what older device plugins offer,
-//!   `pins` what containers have to themselves.
-//! - `volumes` makes what pods mount. `cgroup` bounds pods, `cni` tells plugins their network.
-//! - `runtime` is the only file that knows CRI; `containerd` runs a private one; `images` packs and
-//!   imports images, `image_gc` removes those of no use; `tasks` runs commands in containers.
-//! - `machine` knows what there is, `node` registers it and keeps its status; `serve` has logs, exec, attach and port-forward for the API server, and
-//!   `pages` what others may read of the node over HTTP.
+//! - `pod`: pure decision logic, such as which containers to start or stop, the pod status and the
+//!   runtime configuration.
+//! - `pod_workers`: one worker per pod, which observes the runtime and applies those decisions.
+//! - `prober`: liveness, readiness and startup probes.
+//! - `status_manager`: writes pod status to the API server.
+//! - `eviction` and `node_shutdown`: node-pressure eviction and graceful node shutdown.
+//! - `static_pods`: static pods and their mirror pods.
+//! - `plugin_manager`: registration of CSI and DRA plugins.
+//! - `cm`: the CPU, memory, device and topology managers, DRA and node allocatable.
+//! - `volumes`: volume setup and teardown.
+//! - `host`: cgroups, CNI configuration, user namespaces and machine information.
+//! - `runtime`: the CRI client, CDI and the embedded containerd.
+//! - `images`: image pulls, imports and garbage collection.
+//! - `node_status`: node registration, status and heartbeats.
+//! - `server`: logs, exec, attach and port-forward for the API server, and the kubelet's HTTP
+//!   endpoints.
 
 pub mod cm;
 mod config;
@@ -39,9 +42,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use client::{Cache, Client, Recorder, Select};
+use client::{Cache, Client, InformerSpec, Recorder};
 use daemon::net::tls::{Peer, ServerTls};
-use daemon::{Channel, Context, Running};
+use daemon::{Channel, Context, DaemonFuture};
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use parking_lot::Mutex;
 use tonic::{Request, Status};
@@ -53,123 +56,163 @@ pub use config::Config;
 
 use crate::runtime::Runtime;
 use cm::{device_manager, dra, state};
-use host::cni::Cni;
-use host::machine_info::Machine;
+use host::cni::CniProvider;
+use host::machine_info::MachineInfo;
 use host::{cgroup, cni};
 use images::{gc, import, puller};
 use logs::{rotation, symlinks};
-use pod_workers::Shared;
-use pod_workers::dispatcher::Agent;
+use pod_workers::AgentState;
+use pod_workers::dispatcher::PodDispatcher;
 use runtime::containerd::process;
-use runtime::containerd::process::Containerd;
+use runtime::containerd::process::EmbeddedContainerd;
 use server::{NodeService, http_endpoints};
 use volumes::csi::registry;
 use volumes::object_cache;
 
-/// Users that may ask us for logs, exec and the like, beside the group `system:masters`.
-const CALLERS: &[&str] = &["kube-apiserver", "kube-apiserver-kubelet-client"];
+/// Users that may call the gRPC API (logs, exec and so on), in addition to the `system:masters`
+/// group.
+const ALLOWED_USERS: &[&str] = &["kube-apiserver", "kube-apiserver-kubelet-client"];
 
-/// Runs the agent over sockets: to the API server, and for it.
+/// Runs the agent as a standalone daemon that talks to the API server over the network.
 ///
 /// # Errors
-/// When the configuration cannot be used or containerd cannot be started.
+/// If the configuration is invalid or containerd cannot be started.
 pub async fn run(config: Config, ctx: Context) -> anyhow::Result<()> {
-    let tls = config.tls.client()?.context("tls.ca: the API server's authority is needed")?;
+    let tls = config
+        .tls
+        .client()?
+        .context("tls.ca is required: set it to the API server's CA certificate")?;
+
     let channel = daemon::net::channel::connect(&config.server, Some(&tls))?;
-    let serving = config.serving.server()?.context("serving.cert: a certificate is needed")?;
+    let serving = config
+        .serving
+        .server()?
+        .context("serving.cert is required: set it to the node's serving certificate")?;
+
     let service = start(&config, channel, &ctx).await?;
     ctx.health.started();
     serve(&config.listen, &serving, service, ctx).await
 }
 
-/// Serves an agent's service on `address` to API servers, and its pages to those who may see them, until shutdown.
+/// Serves the gRPC API and the kubelet's HTTP endpoints on `address` until shutdown.
 ///
 /// # Errors
-/// When the address is taken or the certificate of no use.
+/// If the address is in use or the certificate is invalid.
 pub fn serve<'a>(
     address: &'a str,
     serving: &'a ServerTls,
     service: NodeService,
     ctx: Context,
-) -> Running<'a> {
-    Box::pin(answer(address, serving, service, ctx))
+) -> DaemonFuture<'a> {
+    Box::pin(serve_node_api(address, serving, service, ctx))
 }
 
-async fn answer(
+async fn serve_node_api(
     address: &str,
     serving: &ServerTls,
     service: NodeService,
     ctx: Context,
 ) -> anyhow::Result<()> {
-    anyhow::ensure!(serving.client_ca.is_some(), "serving.ca: callers' authority is needed");
+    anyhow::ensure!(
+        serving.client_ca.is_some(),
+        "serving.ca is required: set it to the CA that signs client certificates"
+    );
+
     let listener = daemon::net::server::bind(address, true).await?;
     let (reporter, health) = tonic_health::server::health_reporter();
     reporter.set_serving::<NodeServer<NodeService>>().await;
+
     let reflection = daemon::reflection_service(
         wire::DESCRIPTORS,
         &["ironclad.api.v1.Images", "ironclad.api.v1.Node"],
     );
-    let calls = NodeServer::with_interceptor(service.clone(), only_callers);
-    let images = ImagesServer::with_interceptor(service.images(), only_callers);
-    let routes = tonic::service::Routes::new(calls).add_service(images);
+
+    let node_server = NodeServer::with_interceptor(service.clone(), authorize_caller);
+    let images = ImagesServer::with_interceptor(service.images(), authorize_caller);
+    let routes = tonic::service::Routes::new(node_server).add_service(images);
     let routes = routes.add_service(health).add_service(reflection).prepare();
-    let either = tower::service_fn(move |request: http::Request<hyper::body::Incoming>| {
-        let (mut routes, service) = (routes.clone(), service.clone());
+
+    let dispatch = tower::service_fn(move |request: http::Request<hyper::body::Incoming>| {
+        let mut routes = routes.clone();
+        let service = service.clone();
         async move {
-            let kind = request.headers().get(http::header::CONTENT_TYPE);
-            if kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc")) {
+            let content_type = request.headers().get(http::header::CONTENT_TYPE);
+            if content_type.is_some_and(|content_type| {
+                content_type.as_bytes().starts_with(b"application/grpc")
+            }) {
                 return routes.call(request).await;
             }
-            Ok(http_endpoints::answer(service, request).await)
+
+            Ok(http_endpoints::handle_request(service, request).await)
         }
     });
-    // Who asks for pages may have a token instead of a certificate.
+
+    // HTTP clients may authenticate with a bearer token instead of a certificate.
     let serving = ServerTls { client_required: false, ..serving.clone() };
-    daemon::net::server::serve(listener, Some(serving.config()?), either, ctx).await
+    daemon::net::server::serve(listener, Some(serving.config()?), dispatch, ctx).await
 }
 
-/// Lets only the API server in.
-#[allow(clippy::result_large_err)] // the form of an interceptor
-fn only_callers(request: Request<()>) -> Result<Request<()>, Status> {
+/// A gRPC interceptor that admits only the API server and `system:masters`.
+#[allow(clippy::result_large_err)] // tonic prescribes the signature of an interceptor.
+fn authorize_caller(request: Request<()>) -> Result<Request<()>, Status> {
     let user = request
         .extensions()
         .get()
         .and_then(Peer::certificate)
         .and_then(|leaf| auth::identity::User::from_certificate(leaf));
-    let may = user.is_some_and(|user| {
-        CALLERS.contains(&user.name.as_str()) || user.in_group(auth::identity::MASTERS)
+
+    let is_allowed = user.is_some_and(|user| {
+        ALLOWED_USERS.contains(&user.name.as_str()) || user.in_group(auth::identity::MASTERS)
     });
-    if may { Ok(request) } else { Err(Status::permission_denied("only the API server may ask")) }
-}
 
-/// The private containerd of an agent with this data directory.
-#[must_use]
-pub fn private_containerd(config: &Config) -> Containerd {
-    let dir = config.data_dir.join("containerd");
-    let mut own = Containerd::new(&dir, &config.containerd_program, &config.cni_bin_dir);
-    own.handlers.extend(config.runtime_handlers.clone());
-    own.registries_dir = Some(config.registries_dir.clone()).filter(|dir| dir.is_dir());
-    match (config.cni_conf_dir.as_str(), config.cni) {
-        ("", Cni::Ironclad) => {}
-        ("", Cni::External) => {
-            (own.cni_dir, own.cni_bin_dir) = (cni::USUAL_DIR.into(), cni::USUAL_PLUGINS.into())
-        }
-        (given, _) => own.cni_dir = given.into(),
+    if is_allowed {
+        Ok(request)
+    } else {
+        Err(Status::permission_denied("only the API server may call the node agent"))
     }
-    own
 }
 
-/// The images of an agent's runtime, for who is on its machine.
+/// Returns the embedded containerd that belongs to this configuration.
+#[must_use]
+pub fn embedded_containerd(config: &Config) -> EmbeddedContainerd {
+    let dir = config.data_dir.join("containerd");
+    let mut containerd =
+        EmbeddedContainerd::new(&dir, &config.containerd_program, &config.cni_bin_dir);
+    containerd.handlers.extend(config.runtime_handlers.clone());
+    containerd.registries_dir = Some(config.registries_dir.clone()).filter(|dir| dir.is_dir());
+
+    match (config.cni_conf_dir.as_str(), config.cni) {
+        ("", CniProvider::Ironclad) => {}
+        ("", CniProvider::External) => {
+            (containerd.cni_dir, containerd.cni_bin_dir) =
+                (cni::DEFAULT_CONF_DIR.into(), cni::DEFAULT_BIN_DIR.into())
+        }
+        (configured, _) => containerd.cni_dir = configured.into(),
+    }
+
+    containerd
+}
+
+/// Connects to the agent's runtime and returns an image service, for local CLI commands.
 ///
 /// # Errors
-/// When no runtime answers there.
-pub async fn images_here(config: &Config, ctx: &Context) -> anyhow::Result<import::ImageService> {
+/// If containerd does not respond.
+pub async fn local_image_service(
+    config: &Config,
+    ctx: &Context,
+) -> anyhow::Result<import::ImageService> {
     let socket = match config.containerd_address.as_str() {
-        "" => private_containerd(config).socket(),
-        given => PathBuf::from(given),
+        "" => embedded_containerd(config).socket(),
+        configured => PathBuf::from(configured),
     };
-    let channel = runtime::channel(&socket);
-    anyhow::ensure!(runtime::answers(&channel).await, "no containerd at {}", socket.display());
+
+    let channel = runtime::unix_channel(&socket);
+    anyhow::ensure!(
+        runtime::is_responding(&channel).await,
+        "cannot reach containerd at {}",
+        socket.display()
+    );
+
     let scratch = config.data_dir.join("exec");
     Ok(import::ImageService::new(Runtime::new(channel), ctx.clone(), scratch))
 }
@@ -181,49 +224,58 @@ pub async fn images_here(config: &Config, ctx: &Context) -> anyhow::Result<impor
 ///
 /// # Errors
 /// Fails if a pod, mount or cgroup cannot be removed.
-pub fn release_host(config: &Config) -> Running<'_> {
+pub fn release_host(config: &Config) -> DaemonFuture<'_> {
     Box::pin(remove_pods_and_mounts(config))
 }
 
 async fn remove_pods_and_mounts(config: &Config) -> anyhow::Result<()> {
     if config.containerd_address.is_empty() {
-        private_containerd(config).remove_pods_and_stop().await?;
+        embedded_containerd(config).remove_pods_and_stop().await?;
     } else {
-        leave(config).await.context("leave containerd")?;
+        clean_up_external_containerd(config)
+            .await
+            .context("remove pods from the external containerd")?;
     }
-    end_pods(config).await.context("remove cgroups")?;
+    remove_pod_logs_and_cgroups(config).await.context("remove cgroups")?;
 
     for dir in ["pods", "plugins"] {
         process::unmount_inside(&config.data_dir.join(dir))?;
     }
 
-    registry::unshare(&config.data_dir).context("unmount the node's directory")?;
-    registry::purge(&config.data_dir).context("remove the link to the node's directory")
+    registry::remove_shared_mount(&config.data_dir).context("unmount the node's directory")?;
+    registry::remove_kubelet_dir_link(&config.data_dir)
+        .context("remove the link to the node's directory")
 }
 
-/// Takes what is ours out of a containerd that is not: pods and the network's configuration.
-async fn leave(config: &Config) -> anyhow::Result<()> {
-    let channel = runtime::channel(Path::new(&config.containerd_address));
-    if !runtime::answers(&channel).await {
-        tracing::warn!(socket = config.containerd_address, "containerd is gone, with our pods");
+/// Removes our pods and CNI configuration from an external containerd.
+async fn clean_up_external_containerd(config: &Config) -> anyhow::Result<()> {
+    let channel = runtime::unix_channel(Path::new(&config.containerd_address));
+    if !runtime::is_responding(&channel).await {
+        tracing::warn!(
+            socket = config.containerd_address,
+            "containerd is unreachable, skipping pod removal"
+        );
         return Ok(());
     }
+
     let runtime = Runtime::new(channel);
-    runtime.remove_everything(Path::new(&config.logs())).await?;
-    cni::remove(&cni_dir(config, &runtime).await?).context("remove the network's configuration")
+    runtime.remove_all_pods(Path::new(&config.pod_logs_dir())).await?;
+    cni::remove(&cni_dir(config, &runtime).await?).context("remove the CNI configuration")
 }
 
-/// Where the CNI configuration goes: where containerd reads it, unless we are told otherwise.
+/// Returns the CNI configuration directory: `cni_conf_dir` if set, otherwise the one that
+/// containerd reads.
 async fn cni_dir(config: &Config, runtime: &Runtime) -> anyhow::Result<PathBuf> {
     if !config.cni_conf_dir.is_empty() {
         return Ok(PathBuf::from(&config.cni_conf_dir));
     }
-    let (dir, _) = runtime.configured().await?;
-    Ok(PathBuf::from(if dir.is_empty() { cni::USUAL_DIR } else { &dir }))
+    let (dir, _) = runtime.cni_dir_and_sandbox_image().await?;
+    Ok(PathBuf::from(if dir.is_empty() { cni::DEFAULT_CONF_DIR } else { &dir }))
 }
 
-/// Removes logs and cgroups of our pods, and kills what is in these. Other clusters of this machine may have pods below the same root.
-async fn end_pods(config: &Config) -> anyhow::Result<()> {
+/// Removes the logs and cgroups of our pods and kills their remaining processes. Other clusters on
+/// this host may share the cgroup root, so it is only pruned.
+async fn remove_pod_logs_and_cgroups(config: &Config) -> anyhow::Result<()> {
     let pods: Vec<String> = match std::fs::read_dir(config.data_dir.join("pods")) {
         Ok(pods) => {
             pods.flatten().filter_map(|entry| entry.file_name().into_string().ok()).collect()
@@ -231,60 +283,74 @@ async fn end_pods(config: &Config) -> anyhow::Result<()> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
         Err(error) => return Err(error).context("list pods"),
     };
-    // The runtime may be gone that knew which.
-    let roots = [config.cgroup_root.clone(), cgroup::systemd::named(&config.cgroup_root)];
+
+    // The runtime that determined the cgroup driver may be gone, so try both layouts.
+    let roots = [config.cgroup_root.clone(), cgroup::systemd::slice_name(&config.cgroup_root)];
     for uid in pods {
-        symlinks::remove(&config.logs(), &uid).context("remove logs")?;
-        for path in roots.iter().flat_map(|root| cgroup::of_pod(root, &uid)) {
-            cgroup::end(&path).await.with_context(|| path.clone())?;
+        symlinks::remove_pod_logs(&config.pod_logs_dir(), &uid).context("remove logs")?;
+        for path in roots.iter().flat_map(|root| cgroup::pod_cgroup_paths(root, &uid)) {
+            cgroup::kill_and_remove(&path).await.with_context(|| path.clone())?;
         }
     }
+
     Ok(roots.iter().try_for_each(|root| cgroup::prune(root))?)
 }
 
-/// Starts the agent over `channel` as parts of `ctx`, and returns the service that the API server
-/// calls.
+/// Starts the agent's tasks in `ctx`, using `channel` to reach the API server. Returns the service
+/// that the API server calls.
 ///
 /// # Errors
-/// When containerd cannot be started or its images cannot be made.
+/// If containerd cannot be started or the built-in images cannot be imported.
 pub fn start<'a>(
     config: &'a Config,
     channel: Channel,
     ctx: &'a Context,
-) -> Running<'a, NodeService> {
-    Box::pin(join(config, channel, ctx))
+) -> DaemonFuture<'a, NodeService> {
+    Box::pin(start_agent(config, channel, ctx))
 }
 
-async fn join(config: &Config, channel: Channel, ctx: &Context) -> anyhow::Result<NodeService> {
+async fn start_agent(
+    config: &Config,
+    channel: Channel,
+    ctx: &Context,
+) -> anyhow::Result<NodeService> {
     std::fs::create_dir_all(&config.data_dir)
         .with_context(|| format!("create {}", config.data_dir.display()))?;
+
     let mut settings = config.settings()?;
-    let (runtime, cni) = runtime(config).await?;
+    let (runtime, cni) = init_runtime(config).await?;
     if config.containerd_address.is_empty() {
-        ctx.tasks.part("containerd", private_containerd(config).keep(ctx.clone()));
+        ctx.tasks.spawn_critical("containerd", embedded_containerd(config).supervise(ctx.clone()));
     }
+
     let client = Client::new(channel, "kubelet");
     let name = settings.name.clone();
     let cache = Cache::builder(client.clone())
-        .kind::<Pod>(Select::all().fields(&format!("spec.nodeName={name}")))
-        .kind::<Node>(Select::all().fields(&format!("metadata.name={name}")))
-        .kind::<Service>(Select::all())
+        .kind::<Pod>(InformerSpec::all().fields(&format!("spec.nodeName={name}")))
+        .kind::<Node>(InformerSpec::all().fields(&format!("metadata.name={name}")))
+        .kind::<Service>(InformerSpec::all())
         .start(ctx);
-    let machine = Machine::read(&config.data_dir);
+
+    let machine = MachineInfo::read(&config.data_dir);
     let events = Recorder::start(client.clone(), "kubelet", &name, ctx);
-    bound_pods(&mut settings, &runtime, &machine, &events).await?;
-    let mut facts = node_status::facts(&settings, &machine);
-    facts.image_dir = runtime.image_dir().await.unwrap_or(facts.image_dir);
-    facts.runtime = runtime.health().await?.version.split("://").take(1).collect();
+    enforce_node_allocatable(&mut settings, &runtime, &machine, &events).await?;
+
+    let mut node_info = node_status::build_node_info(&settings, &machine);
+    node_info.image_dir = runtime.image_dir().await.unwrap_or(node_info.image_dir);
+    node_info.runtime = runtime.health().await?.version.split("://").take(1).collect();
+
     let pods = config.data_dir.join("pods");
-    // Secrets below it are open to whoever a container runs as. They are not for users of the machine.
+
+    // Secret files below this directory are readable by any container user, so keep other host
+    // users out.
     std::fs::create_dir_all(&pods)
         .and_then(|()| {
             std::fs::set_permissions(&pods, std::os::unix::fs::PermissionsExt::from_mode(0o750))
         })
         .with_context(|| format!("create {}", pods.display()))?;
-    let drivers = Arc::new(registry::Drivers::new(&config.data_dir));
-    let mut volumes = volumes::Volumes::new(
+
+    let drivers = Arc::new(registry::CsiDriverRegistry::new(&config.data_dir));
+    let mut volumes = volumes::VolumeManager::new(
         pods,
         client.clone(),
         runtime.channel().clone(),
@@ -293,154 +359,199 @@ async fn join(config: &Config, channel: Channel, ctx: &Context) -> anyhow::Resul
         ctx,
     );
     volumes.events = Some(events.clone());
-    let kept = settings.reserve.memory(machine.memory_bytes);
-    let shared = Shared {
-        devices: Arc::new(device_manager::Devices::new(config.device_plugins())),
-        claims: Arc::new(dra::Claims::open(&config.data_dir, client.clone(), &name)?),
-        pins: Arc::new(state::Pins::open(&config.data_dir, config.machine()?, kept)?),
+
+    let reserved_memory = settings.reserve.reserved_memory(machine.memory_bytes);
+    let agent = AgentState {
+        devices: Arc::new(device_manager::DeviceManager::new(config.device_plugins_path())),
+        dra: Arc::new(dra::DraManager::open(&config.data_dir, client.clone(), &name)?),
+        assignments: Arc::new(state::AssignmentState::open(
+            &config.data_dir,
+            config.resource_manager_config()?,
+            reserved_memory,
+        )?),
         events,
-        reporter: status_manager::Reporter::start(client.clone(), ctx),
+        status_manager: status_manager::StatusManager::start(client.clone(), ctx),
         volumes,
         client,
         cache,
         runtime,
         ctx: ctx.clone(),
-        node: facts,
-        owners: Mutex::new(HashMap::new()),
+        node: node_info,
+        pod_by_container: Mutex::new(HashMap::new()),
         inboxes: Mutex::default(),
         watches: Mutex::default(),
         config_maps: object_cache::Interner::default(),
         secrets: object_cache::Interner::default(),
-        forgotten: Mutex::default(),
-        weights: Mutex::default(),
+        recently_removed: Mutex::default(),
+        qos_cgroup_limits: Mutex::default(),
         admitted: Mutex::default(),
-        statics: static_pods::Statics::new(&config.static_pods_dir, &name, ctx.clock.now()),
-        images: gc::Images::new(config.image_limits()),
-        pulls: puller::Pulls::new(&config.data_dir, config.max_parallel_image_pulls),
-        probed: Arc::default(),
-        leaving: tokio::sync::watch::Sender::new(false),
-        short: tokio::sync::watch::Sender::new(Vec::new()),
-        reserve: settings.reserve.clone(),
+        static_pods: static_pods::StaticPods::new(&config.static_pods_dir, &name, ctx.clock.now()),
+        image_gc: gc::ImageGcManager::new(config.image_gc_policy()),
+        puller: puller::ImagePuller::new(&config.data_dir, config.max_parallel_image_pulls),
+        probe_metrics: Arc::default(),
+        shutting_down: tokio::sync::watch::Sender::new(false),
+        pressure: tokio::sync::watch::Sender::new(Vec::new()),
+        allocatable_config: settings.reserve.clone(),
     };
-    Ok(keep(config, settings, Arc::new(shared), drivers, cni, ctx))
+
+    Ok(start_background_tasks(config, settings, Arc::new(agent), drivers, cni, ctx))
 }
 
-/// Makes the cgroup of all pods, in the way that the runtime has with cgroups.
-async fn bound_pods(
-    settings: &mut node_status::Settings,
+/// Creates the root cgroup of all pods with the runtime's cgroup driver, and limits it to node
+/// allocatable.
+async fn enforce_node_allocatable(
+    settings: &mut node_status::NodeSettings,
     runtime: &Runtime,
-    machine: &Machine,
+    machine: &MachineInfo,
     events: &Recorder,
 ) -> anyhow::Result<()> {
-    if runtime.wants_slices().await? {
-        settings.cgroup_root = cgroup::systemd::named(&settings.cgroup_root);
+    if runtime.uses_systemd_cgroups().await? {
+        settings.cgroup_root = cgroup::systemd::slice_name(&settings.cgroup_root);
     }
-    if let Err(error) = cgroup::may_swap(&settings.cgroup_root, settings.may_swap) {
-        tracing::warn!(%error, "the kernel does not say whether pods may swap");
+    if let Err(error) = cgroup::set_swap_allowed(&settings.cgroup_root, settings.swap_allowed) {
+        tracing::warn!(%error, "failed to set the swap limit of the pod cgroup");
     }
-    if let Err(error) = cgroup::make(&settings.cgroup_root, &settings.reserve.limits(machine)?) {
-        tracing::warn!(%error, "the kernel does not hold pods together to what they may have");
+
+    if let Err(error) =
+        cgroup::create_or_update(&settings.cgroup_root, &settings.reserve.cgroup_limits(machine)?)
+    {
+        tracing::warn!(%error, "failed to enforce node allocatable on the pod cgroup");
     } else {
-        let text = "Updated Node Allocatable limit across pods";
-        events.record(gc::of_node(&settings.name), "Normal", "NodeAllocatableEnforced", text);
+        let message = "Updated Node Allocatable limit across pods";
+        events.record(
+            gc::node_event_ref(&settings.name),
+            "Normal",
+            "NodeAllocatableEnforced",
+            message,
+        );
     }
+
     Ok(())
 }
 
-/// Starts the parts that keep a node, and returns the service that the API server calls.
-fn keep(
+/// Starts the agent's background tasks and returns the service that the API server calls.
+fn start_background_tasks(
     config: &Config,
-    settings: node_status::Settings,
-    shared: Arc<Shared>,
-    drivers: Arc<registry::Drivers>,
+    settings: node_status::NodeSettings,
+    agent: Arc<AgentState>,
+    drivers: Arc<registry::CsiDriverRegistry>,
     cni: PathBuf,
     ctx: &Context,
 ) -> NodeService {
-    let (runtime, client, cache) =
-        (shared.runtime.clone(), shared.client.clone(), shared.cache.clone());
-    let (node, dir) = (settings.name.clone(), config.data_dir.clone());
-    Agent::start(shared.clone(), &dir, ctx);
-    ctx.tasks.endless("images", gc::keep(shared.clone()));
-    ctx.tasks.part("device plugins", shared.devices.clone().run(ctx.clone()));
-    ctx.tasks.part("news of plugins", shared.clone().tell_of_plugins());
-    ctx.tasks.part("claims", shared.claims.clone().run(ctx.clone()));
-    ctx.tasks.endless("processors", shared.pins.clone().run(runtime.clone()));
+    let runtime = agent.runtime.clone();
+    let client = agent.client.clone();
+    let cache = agent.cache.clone();
+    let node = settings.name.clone();
+    let dir = config.data_dir.clone();
+
+    PodDispatcher::start(agent.clone(), &dir, ctx);
+    ctx.tasks.spawn_loop("images", gc::run_image_gc(agent.clone()));
+    ctx.tasks.spawn_critical("device plugins", agent.devices.clone().run(ctx.clone()));
+    ctx.tasks.spawn_critical("news of plugins", agent.clone().notify_workers_of_plugin_changes());
+    ctx.tasks.spawn_critical("claims", agent.dra.clone().run(ctx.clone()));
+    ctx.tasks
+        .spawn_loop("processors", agent.assignments.clone().run_reconcile_loop(runtime.clone()));
+
     let grace = config.shutdown_grace();
-    if grace.all_s > 0 {
-        ctx.tasks.part("shutdown", node_shutdown::run(shared.clone(), grace, ctx.clone()));
+    if grace.total_seconds > 0 {
+        ctx.tasks.spawn_critical("shutdown", node_shutdown::run(agent.clone(), grace, ctx.clone()));
     }
-    let claims = shared.claims.clone();
-    let registry =
-        plugin_manager::Plugins { client: client.clone(), node: node.clone(), drivers, claims };
-    ctx.tasks.part("plugins", Arc::new(registry).run(dir.clone(), ctx.clone()));
-    let keeper = node_status::run(
+
+    let claims = agent.dra.clone();
+    let registry = plugin_manager::PluginManager {
+        client: client.clone(),
+        node: node.clone(),
+        drivers,
+        claims,
+    };
+    ctx.tasks.spawn_critical("plugins", Arc::new(registry).run(dir.clone(), ctx.clone()));
+
+    let node_status_task = node_status::run(
         settings,
         runtime.clone(),
         client.clone(),
         cache.clone(),
         (
-            shared.devices.clone(),
-            shared.volumes.clone(),
-            shared.leaving.subscribe(),
-            shared.short.subscribe(),
+            agent.devices.clone(),
+            agent.volumes.clone(),
+            agent.shutting_down.subscribe(),
+            agent.pressure.subscribe(),
         ),
-        ((config.cni == Cni::Ironclad).then_some(cni), dir.join("containerd/cni/state")),
+        ((config.cni == CniProvider::Ironclad).then_some(cni), dir.join("containerd/cni/state")),
         ctx.clone(),
     );
-    ctx.tasks.part("node", keeper);
-    ctx.tasks.part("volumes", volumes::reclaim::run(client.clone(), node, ctx.clone()));
-    let logs = PathBuf::from(config.logs());
-    let most = (u64::from(config.container_log_max_size_mib) << 20, config.container_log_max_files);
-    ctx.tasks.part("log rotation", rotation::run(logs, most, runtime.clone(), ctx.clone()));
-    let facts = shared.node.clone();
+
+    ctx.tasks.spawn_critical("node", node_status_task);
+    ctx.tasks.spawn_critical("volumes", volumes::reclaim::run(client.clone(), node, ctx.clone()));
+
+    let logs = PathBuf::from(config.pod_logs_dir());
+    let log_limits =
+        (u64::from(config.container_log_max_size_mib) << 20, config.container_log_max_files);
+
+    ctx.tasks.spawn_critical(
+        "log rotation",
+        rotation::run(logs, log_limits, runtime.clone(), ctx.clone()),
+    );
+
+    let node_info = agent.node.clone();
     let mut service =
-        NodeService::new(runtime, client, cache, ctx.clone(), dir.join("exec"), facts);
-    service.idle_max =
+        NodeService::new(runtime, client, cache, ctx.clone(), dir.join("exec"), node_info);
+    service.idle_timeout =
         std::time::Duration::from_secs(config.streaming_connection_idle_timeout_s.into());
-    service.probed = shared.probed.clone();
-    service.volumes = Some(shared.volumes.clone());
+    service.probe_metrics = agent.probe_metrics.clone();
+    service.volumes = Some(agent.volumes.clone());
+
     service
 }
 
-/// The runtime with our images in it, and where its CNI configuration goes.
-async fn runtime(config: &Config) -> anyhow::Result<(Runtime, PathBuf)> {
-    // Before containerd mounts anything there.
-    if let Err(error) = registry::share(&config.data_dir) {
-        tracing::info!(%error, "the node's directory is no shared mount: mounts do not propagate");
+/// Starts or connects to the runtime and imports the built-in images. Returns the runtime and its
+/// CNI configuration directory.
+async fn init_runtime(config: &Config) -> anyhow::Result<(Runtime, PathBuf)> {
+    // This must happen before containerd mounts anything in the directory.
+    if let Err(error) = registry::make_shared(&config.data_dir) {
+        tracing::info!(%error, "failed to make the data directory a shared mount, mount propagation will not work");
     }
-    let own = private_containerd(config);
-    let given = Path::new(&config.containerd_address);
+
+    let containerd = embedded_containerd(config);
+    let configured = Path::new(&config.containerd_address);
     let channel = if config.containerd_address.is_empty() {
-        cni::complete(&own.cni_bin_dir, &config.cni_bin_dir).context("copy the CNI plugins")?;
-        let channel = own.start().await?;
-        import::end_leases(&channel).await.context("end old leases")?;
+        cni::install_missing_plugins(&containerd.cni_bin_dir, &config.cni_bin_dir)
+            .context("copy the CNI plugins")?;
+        let channel = containerd.start().await?;
+        import::delete_stale_leases(&channel).await.context("delete stale containerd leases")?;
         channel
     } else {
-        runtime::channel(given)
+        runtime::unix_channel(configured)
     };
-    let runtime = Runtime::open(channel.clone()).await?;
+
+    let runtime = Runtime::connect(channel.clone()).await?;
     if !runtime.is_containerd() {
         return Ok((runtime.clone(), cni_dir(config, &runtime).await?));
     }
-    for (image, program) in
+
+    for (image, binary) in
         [(import::PAUSE_IMAGE, "ironclad-pause"), (import::DEMO_IMAGE, "ironclad-demo")]
     {
-        let path = config.program(program);
+        let path = config.bundled_binary(binary);
         if path.exists() {
             import::ensure_packed(&channel, image, &path).await?;
         } else {
-            tracing::warn!(path = %path.display(), image, "no such program: the image is not made");
+            tracing::warn!(path = %path.display(), image, "binary not found, skipping built-in image");
         }
     }
+
     if config.containerd_address.is_empty() {
-        return Ok((runtime, own.cni_dir));
+        return Ok((runtime, containerd.cni_dir));
     }
-    // A containerd of others has its own idea of a pause image, which it could not pull without a registry.
-    let (_, pause) = runtime.configured().await?;
-    let program = config.program("ironclad-pause");
-    if !pause.is_empty() && program.exists() && runtime.image(&pause).await?.is_none() {
-        import::ensure_packed(&channel, &pause, &program).await?;
+
+    // An external containerd has its own sandbox image, which it cannot pull without a registry.
+    // Provide ours under that name.
+    let (_, pause) = runtime.cni_dir_and_sandbox_image().await?;
+    let binary = config.bundled_binary("ironclad-pause");
+    if !pause.is_empty() && binary.exists() && runtime.image(&pause).await?.is_none() {
+        import::ensure_packed(&channel, &pause, &binary).await?;
     }
+
     let cni = cni_dir(config, &runtime).await?;
     Ok((runtime, cni))
 }

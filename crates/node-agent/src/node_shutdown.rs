@@ -1,7 +1,10 @@
-//! A machine that shuts down: systemd waits for us while pods end in order, those that the cluster cannot do without last.
+//! Graceful node shutdown (KEP-2000). A systemd inhibitor lock delays the shutdown while pods
+//! terminate, critical pods last.
 //!
-//! systemd's own programs hold its lock and tell of the shutdown, so that nothing here speaks D-Bus. See "Graceful node shutdown"
-//! in the Kubernetes documentation.
+//! `systemd-inhibit` holds the lock and `busctl` reports the shutdown, so no D-Bus library is
+//! needed.
+//!
+//! Upstream: `pkg/kubelet/nodeshutdown`.
 
 use std::process::Stdio;
 use std::sync::Arc;
@@ -15,54 +18,61 @@ use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, ChildStdin, Command};
 
 use crate::eviction::Eviction;
-use crate::pod::admission::holds;
-use crate::pod::runtime_config::grace_s;
+use crate::pod::admission::is_active;
+use crate::pod::runtime_config::termination_grace_seconds;
 use crate::pod::{eviction, uid};
-use crate::pod_workers::Shared;
+use crate::pod_workers::AgentState;
 
 const REASON: &str = "Terminated";
 const MESSAGE: &str = "Pod was terminated in response to imminent node shutdown.";
-const SETTINGS_DIR: &str = "/etc/systemd/logind.conf.d";
-const MANAGER: [&str; 3] =
+const LOGIND_CONF_DIR: &str = "/etc/systemd/logind.conf.d";
+const LOGIND_MANAGER: [&str; 3] =
     ["org.freedesktop.login1", "/org/freedesktop/login1", "org.freedesktop.login1.Manager"];
-const RETRY_FIRST: Duration = Duration::from_secs(1);
-const RETRY_MOST: Duration = Duration::from_secs(300);
-const POLL: Duration = Duration::from_millis(200);
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How many seconds pods get to end.
+/// The grace periods for a node shutdown, in seconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Grace {
-    /// All of them together; 0 where nobody waits for them.
-    pub(crate) all_s: u32,
-    /// What of it is for those that the cluster cannot do without, after the others.
-    pub(crate) critical_s: u32,
+pub(crate) struct ShutdownGracePeriods {
+    /// The total for all pods. 0 disables graceful shutdown.
+    pub(crate) total_seconds: u32,
+    /// The part of the total reserved for critical pods, which terminate last.
+    pub(crate) critical_seconds: u32,
 }
 
-/// Waits for the machine's shutdown, and ends the pods then.
+/// Waits for a host shutdown and then terminates the pods.
 ///
 /// # Errors
-/// Never before the agent's own end; the form is that of a part.
-pub(crate) async fn run(shared: Arc<Shared>, grace: Grace, ctx: Context) -> anyhow::Result<()> {
-    let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MOST);
+/// Never. The `Result` is required by the task supervisor.
+pub(crate) async fn run(
+    agent: Arc<AgentState>,
+    grace: ShutdownGracePeriods,
+    ctx: Context,
+) -> anyhow::Result<()> {
+    let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
     loop {
         tokio::select! {
             () = ctx.shutdown.cancelled() => return Ok(()),
-            ended = follow(&shared, grace) => {
-                let error = ended.err().map_or_else(String::new, |error| format!("{error:#}"));
-                tracing::warn!(error, "the machine's shutdown would not wait for pods");
+            result = watch_for_shutdown(&agent, grace) => {
+                let error = result.err().map_or_else(String::new, |error| format!("{error:#}"));
+                tracing::warn!(error, "failed to set up graceful node shutdown");
             }
         }
+
         ctx.shutdown.run_until_cancelled(tokio::time::sleep(backoff.delay())).await;
     }
 }
 
-async fn follow(shared: &Shared, grace: Grace) -> anyhow::Result<()> {
-    allow(grace.all_s).await.context("have systemd wait for long enough")?;
-    let mut lock = Some(hold()?);
-    // Any user of the machine may send such a signal, but not under logind's name.
+/// Holds the inhibitor lock and handles shutdown signals. Returns only on failure.
+async fn watch_for_shutdown(agent: &AgentState, grace: ShutdownGracePeriods) -> anyhow::Result<()> {
+    ensure_inhibit_delay(grace.total_seconds).await.context("raise logind's InhibitDelayMaxSec")?;
+    let mut lock = Some(acquire_inhibitor()?);
+
+    // Match on the sender, because any local user can send this signal, but not as logind.
     let signal =
-        format!("--match=type='signal',sender='{}',member='PrepareForShutdown'", MANAGER[0]);
-    let mut news = Command::new("busctl")
+        format!("--match=type='signal',sender='{}',member='PrepareForShutdown'", LOGIND_MANAGER[0]);
+    let mut monitor = Command::new("busctl")
         .args(["--system", "--json=short", &signal, "monitor"])
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
@@ -70,39 +80,44 @@ async fn follow(shared: &Shared, grace: Grace) -> anyhow::Result<()> {
         .kill_on_drop(true)
         .spawn()
         .context("start busctl")?;
-    let mut lines = BufReader::new(news.stdout.take().context("no output")?).lines();
+
+    let mut lines = BufReader::new(monitor.stdout.take().context("no output")?).lines();
     loop {
         let line = tokio::select! {
             line = lines.next_line() => line?,
-            _ended = wait(&mut lock) => bail!("systemd-inhibit holds no lock"),
+            _ended = wait_for_lock_loss(&mut lock) => bail!("systemd-inhibit exited unexpectedly"),
         };
-        let Some(line) = line else { bail!("busctl has ended") };
-        let Some(begins) = begins(&line) else { continue };
-        shared.leaving.send_replace(begins);
-        if begins {
-            tracing::info!("the machine shuts down: pods end first");
-            end_pods(shared, grace).await;
-            // Without the lock, the machine goes on.
+
+        let Some(line) = line else { bail!("busctl exited unexpectedly") };
+        let Some(is_starting) = parse_shutdown_signal(&line) else { continue };
+        agent.shutting_down.send_replace(is_starting);
+
+        if is_starting {
+            tracing::info!("node is shutting down, terminating pods");
+            terminate_pods(agent, grace).await;
+            // Releasing the lock lets the shutdown proceed.
             lock = None;
         } else if lock.is_none() {
-            tracing::info!("the machine's shutdown was called off");
-            lock = Some(hold()?);
+            tracing::info!("node shutdown was cancelled");
+            lock = Some(acquire_inhibitor()?);
         }
     }
 }
 
-/// Whether a line of `busctl monitor` says that the shutdown begins, or that it was called off.
-fn begins(line: &str) -> Option<bool> {
+/// Parses a line of `busctl monitor`: `true` if a shutdown begins, `false` if it was cancelled, and
+/// `None` for other lines.
+fn parse_shutdown_signal(line: &str) -> Option<bool> {
     let message: Value = serde_json::from_str(line).ok()?;
-    let ours = message["member"] == "PrepareForShutdown";
-    message["payload"]["data"][0].as_bool().filter(|_| ours)
+    let is_shutdown_signal = message["member"] == "PrepareForShutdown";
+    message["payload"]["data"][0].as_bool().filter(|_| is_shutdown_signal)
 }
 
-/// Who holds systemd's lock, and its input: it holds on until that ends, as it does when we die.
-type Lock = (Child, ChildStdin);
+/// The `systemd-inhibit` process and its stdin. The lock is held until stdin closes, which also
+/// happens if the agent dies.
+type InhibitorLock = (Child, ChildStdin);
 
-fn hold() -> anyhow::Result<Lock> {
-    let why = "--why=pods are ended first";
+fn acquire_inhibitor() -> anyhow::Result<InhibitorLock> {
+    let why = "--why=Terminating pods before shutdown";
     let mut child = Command::new("systemd-inhibit")
         .args(["--what=shutdown", "--mode=delay", "--who=ironclad-node-agent", why, "cat"])
         .stdin(Stdio::piped())
@@ -111,80 +126,97 @@ fn hold() -> anyhow::Result<Lock> {
         .kill_on_drop(true)
         .spawn()
         .context("start systemd-inhibit")?;
+
     let input = child.stdin.take().context("no input")?;
     Ok((child, input))
 }
 
-async fn wait(lock: &mut Option<Lock>) {
+async fn wait_for_lock_loss(lock: &mut Option<InhibitorLock>) {
     match lock {
-        // However it ended: the lock is gone.
+        // The lock is lost whatever the exit status.
         Some((child, _)) => drop(child.wait().await),
         None => std::future::pending().await,
     }
 }
 
-/// Has systemd wait for so many seconds, where it would not.
-async fn allow(seconds: u32) -> anyhow::Result<()> {
-    let most = async || -> anyhow::Result<u64> {
-        let [service, path, interface] = MANAGER;
-        let words = ["get-property", service, path, interface, "InhibitDelayMaxUSec"];
-        let text = output("busctl", &words).await?;
-        // `t 5000000`
+/// Raises logind's `InhibitDelayMaxSec` to at least `seconds`.
+async fn ensure_inhibit_delay(seconds: u32) -> anyhow::Result<()> {
+    let current_delay = async || -> anyhow::Result<u64> {
+        let [service, path, interface] = LOGIND_MANAGER;
+        let args = ["get-property", service, path, interface, "InhibitDelayMaxUSec"];
+        let text = run_command("busctl", &args).await?;
+
+        // The output looks like `t 5000000`.
         let number = text.split_whitespace().last().and_then(|word| word.parse::<u64>().ok());
-        number.with_context(|| format!("{text:?} is no time"))
+        number.with_context(|| format!("{text:?} is not a valid duration"))
     };
-    let wanted = u64::from(seconds) * 1_000_000;
-    if most().await? >= wanted {
+
+    let required_us = u64::from(seconds) * 1_000_000;
+    if current_delay().await? >= required_us {
         return Ok(());
     }
-    std::fs::create_dir_all(SETTINGS_DIR).context(SETTINGS_DIR)?;
+
+    std::fs::create_dir_all(LOGIND_CONF_DIR).context(LOGIND_CONF_DIR)?;
     let text = format!("[Login]\nInhibitDelayMaxSec={seconds}\n");
-    std::fs::write(format!("{SETTINGS_DIR}/99-ironclad.conf"), text).context(SETTINGS_DIR)?;
-    output("systemctl", &["kill", "--signal=HUP", "systemd-logind.service"]).await?;
+    std::fs::write(format!("{LOGIND_CONF_DIR}/99-ironclad.conf"), text).context(LOGIND_CONF_DIR)?;
+    run_command("systemctl", &["kill", "--signal=HUP", "systemd-logind.service"]).await?;
+
     for _ in 0..10 {
-        tokio::time::sleep(POLL).await;
-        if most().await? >= wanted {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        if current_delay().await? >= required_us {
             return Ok(());
         }
     }
+
     bail!("InhibitDelayMaxSec of logind stays below {seconds} seconds");
 }
 
-async fn output(program: &str, words: &[&str]) -> anyhow::Result<String> {
-    let output = Command::new(program).args(words).kill_on_drop(true).output().await;
-    let output = output.with_context(|| program.to_owned())?;
+async fn run_command(binary: &str, args: &[&str]) -> anyhow::Result<String> {
+    let output = Command::new(binary).args(args).kill_on_drop(true).output().await;
+    let output = output.with_context(|| binary.to_owned())?;
     let error = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{program} {}: {error}", words.join(" "));
+    ensure!(output.status.success(), "{binary} {}: {error}", args.join(" "));
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Ends all pods, the most important ones after the others.
-async fn end_pods(shared: &Shared, grace: Grace) {
-    let all = || -> Vec<Arc<Pod>> {
-        let inboxes = shared.inboxes.lock();
+/// Terminates the regular pods and then the critical pods, each group within its grace period.
+async fn terminate_pods(agent: &AgentState, grace: ShutdownGracePeriods) {
+    let all_pods = || -> Vec<Arc<Pod>> {
+        let inboxes = agent.inboxes.lock();
         inboxes.values().filter_map(|inbox| inbox.pod.lock().clone()).collect()
     };
-    let groups = [(false, grace.all_s - grace.critical_s), (true, grace.critical_s)];
+
+    let groups =
+        [(false, grace.total_seconds - grace.critical_seconds), (true, grace.critical_seconds)];
     for (critical, seconds) in groups {
-        let left =
-            || all().into_iter().filter(|p| holds(p) && eviction::is_critical(p) == critical);
-        for pod in left() {
-            let own = pod.spec.as_ref().map_or(0, grace_s);
-            shared.evict(Eviction {
+        let remaining = || {
+            all_pods().into_iter().filter(|p| is_active(p) && eviction::is_critical(p) == critical)
+        };
+
+        for pod in remaining() {
+            let pod_grace = pod.spec.as_ref().map_or(0, termination_grace_seconds);
+            agent.evict(Eviction {
                 uid: uid(&pod).to_owned(),
                 reason: REASON,
-                text: MESSAGE.to_owned(),
-                grace_s: Some(own.min(seconds.into())),
+                message: MESSAGE.to_owned(),
+                grace_seconds: Some(pod_grace.min(seconds.into())),
                 disrupted: true,
             });
         }
-        let ended = async {
-            while left().next().is_some() {
-                tokio::time::sleep(POLL).await;
+
+        let all_terminated = async {
+            while remaining().next().is_some() {
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        if tokio::time::timeout(Duration::from_secs(seconds.into()), ended).await.is_err() {
-            tracing::warn!(critical, seconds, "pods had no time to end");
+
+        if tokio::time::timeout(Duration::from_secs(seconds.into()), all_terminated).await.is_err()
+        {
+            tracing::warn!(
+                critical,
+                seconds,
+                "pods did not terminate within the shutdown grace period"
+            );
         }
     }
 }
@@ -194,15 +226,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shutdowns_begin_and_are_called_off() {
+    fn shutdown_signal_is_parsed() {
         let line = |member: &str, value: bool| {
             format!(
                 r#"{{"type":"signal","path":"/org/freedesktop/login1","member":"{member}","payload":{{"type":"b","data":[{value}]}}}}"#
             )
         };
-        assert_eq!(begins(&line("PrepareForShutdown", true)), Some(true));
-        assert_eq!(begins(&line("PrepareForShutdown", false)), Some(false));
-        assert_eq!(begins(&line("PrepareForSleep", true)), None);
-        assert_eq!(begins("Monitoring bus message stream."), None);
+        assert_eq!(parse_shutdown_signal(&line("PrepareForShutdown", true)), Some(true));
+        assert_eq!(parse_shutdown_signal(&line("PrepareForShutdown", false)), Some(false));
+        assert_eq!(parse_shutdown_signal(&line("PrepareForSleep", true)), None);
+        assert_eq!(parse_shutdown_signal("Monitoring bus message stream."), None);
     }
 }

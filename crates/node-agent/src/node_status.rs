@@ -1,8 +1,9 @@
-//! This machine as a Node: registration, addresses, capacity, conditions, and the Lease that says it
-//! is alive.
+//! Node registration, node status (addresses, capacity, conditions) and the heartbeat Lease.
 //!
-//! What is reported is pure over [`Machine`] and the runtime's health; `run` is the loop. Pods are
-//! not its business.
+//! The status is a pure function of `MachineInfo` and the runtime's state; `run` is the update
+//! loop.
+//!
+//! Upstream: `pkg/kubelet/kubelet_node_status.go` and `pkg/kubelet/nodestatus`.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -26,87 +27,92 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, Owne
 use serde_json::{Map, Value, json};
 use tokio::sync::{Notify, watch};
 
-use crate::cm::allocatable::Reserve;
-use crate::cm::device_manager::Devices;
-use crate::host::machine_info::Machine;
+use crate::cm::allocatable::NodeAllocatableConfig;
+use crate::cm::device_manager::DeviceManager;
+use crate::host::machine_info::MachineInfo;
 use crate::host::{cgroup, cni};
-use crate::pod::eviction::Short;
-use crate::pod::resources::{MemoryQos, binary};
-use crate::pod::runtime_config::NodeFacts;
-use crate::runtime::{Health, Image, Runtime};
-use crate::volumes::Volumes;
+use crate::pod::eviction::EvictionSignal;
+use crate::pod::resources::{MemoryQos, format_binary_quantity};
+use crate::pod::runtime_config::NodeInfo;
+use crate::runtime::{Image, Runtime, RuntimeStatus};
+use crate::volumes::VolumeManager;
 
-/// Says that volumes are attached for the node, not by it.
+/// Declares that the attach/detach controller, not the node, attaches volumes.
 const ATTACHED_BY_CONTROLLER: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
 const LEASE_NAMESPACE: &str = "kube-node-lease";
 const LEASE_SECONDS: i32 = 40;
 const LEASE_PERIOD: Duration = Duration::from_secs(10);
-/// How often the machine is looked at.
-const STATUS_PERIOD: Duration = Duration::from_secs(10);
-/// How often it is looked at while it is not ready, so that it is ready as soon as it can be.
-const EAGER_PERIOD: Duration = Duration::from_millis(100);
-/// How old the heartbeats of a status that has not changed may grow.
-const REPORT_EVERY: SignedDuration = SignedDuration::from_secs(300);
-/// How many images the status names, the largest first.
-const IMAGES_MAX: usize = 50;
-/// How many names of an image.
-const IMAGE_NAMES_MAX: usize = 5;
-const KUBELET_VERSION: &str = "v1.36.0";
-const RETRY_FIRST: Duration = Duration::from_millis(50);
-const RETRY_MOST: Duration = Duration::from_secs(5);
 
-/// What this node is to the cluster.
+/// How often the status is recomputed. Kubelet: `nodeStatusUpdateFrequency`.
+const STATUS_UPDATE_PERIOD: Duration = Duration::from_secs(10);
+
+/// The shorter period used while the node is not ready, so that it becomes ready quickly.
+const FAST_UPDATE_PERIOD: Duration = Duration::from_millis(100);
+
+/// How often an unchanged status is written. Kubelet: `nodeStatusReportFrequency`.
+const STATUS_REPORT_PERIOD: SignedDuration = SignedDuration::from_secs(300);
+
+/// Maximum number of images in the status. The largest are listed.
+const MAX_IMAGES: usize = 50;
+
+/// Maximum number of names per image in the status.
+const MAX_NAMES_PER_IMAGE: usize = 5;
+const KUBELET_VERSION: &str = "v1.36.0";
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(5);
+
+/// The validated settings that describe this node.
 #[derive(Clone, Debug, Default)]
-pub struct Settings {
-    /// Its name.
+pub struct NodeSettings {
+    /// The node name.
     pub name: String,
-    /// Its addresses; the first counts.
+    /// The node's IP addresses, primary first.
     pub ips: Vec<String>,
-    /// Labels beside the usual ones.
+    /// Labels in addition to the well-known ones.
     pub labels: BTreeMap<String, String>,
-    /// Taints it is registered with.
+    /// Taints to register the node with.
     pub taints: Vec<Taint>,
-    /// Port of the node service.
+    /// The port that the agent serves on.
     pub port: u16,
-    /// How many pods it takes.
-    pub pods_max: i64,
-    /// Whether pods may have some of its swap.
-    pub may_swap: bool,
-    /// What of the machine is not for pods.
-    pub reserve: Reserve,
-    /// How the kernel treats the memory that they ask for.
+    /// The maximum number of pods.
+    pub max_pods: i64,
+    /// Whether pods may use swap.
+    pub swap_allowed: bool,
+    /// Resource reservations and eviction thresholds.
+    pub reserve: NodeAllocatableConfig,
+    /// Memory QoS settings.
     pub memory_qos: MemoryQos,
-    /// How many processes each may have, if there is a limit.
-    pub pod_pids_max: Option<i64>,
-    /// Kernel settings that pods may change though they touch others.
+    /// The PID limit per pod, if any.
+    pub pod_pids_limit: Option<i64>,
+    /// The unsafe sysctls that pods may set.
     pub unsafe_sysctls: Vec<String>,
-    /// Address of the cluster's DNS, or empty.
+    /// The cluster DNS address, or empty.
     pub cluster_dns: String,
-    /// `cluster.local`
+    /// The cluster domain, such as `cluster.local`.
     pub cluster_domain: String,
-    /// Cgroup of all pods.
+    /// The parent cgroup of all pods.
     pub cgroup_root: String,
-    /// Where logs of pods go.
+    /// The directory of pod logs.
     pub log_dir: String,
-    /// The directory whose file system pods share.
+    /// The data directory, whose file system provides ephemeral storage.
     pub data_dir: PathBuf,
 }
 
-/// What pods are told and given of the node.
+/// Returns the node properties that are needed to admit and configure pods.
 #[must_use]
-pub fn facts(settings: &Settings, machine: &Machine) -> NodeFacts {
-    NodeFacts {
+pub fn build_node_info(settings: &NodeSettings, machine: &MachineInfo) -> NodeInfo {
+    NodeInfo {
         name: settings.name.clone(),
         ips: settings.ips.clone(),
         memory_bytes: machine.memory_bytes,
-        swap_bytes: if settings.may_swap && cgroup::is_v2() { machine.swap_bytes } else { 0 },
-        page_sizes: machine.huge_pages.keys().copied().collect(),
+        swap_bytes: if settings.swap_allowed && cgroup::is_v2() { machine.swap_bytes } else { 0 },
+        huge_page_sizes: machine.huge_pages.keys().copied().collect(),
         apparmor: machine.apparmor,
-        recursive_read_only: machine.mounts_recursively(),
+        recursive_read_only: machine.supports_recursive_read_only(),
         allocatable: settings.reserve.allocatable(machine),
         memory_qos: if cgroup::is_v2() { settings.memory_qos } else { MemoryQos::default() },
-        pod_pids_max: settings.pod_pids_max,
-        pods_max: settings.pods_max,
+        pod_pids_limit: settings.pod_pids_limit,
+        max_pods: settings.max_pods,
         unsafe_sysctls: settings.unsafe_sysctls.clone(),
         cluster_dns: settings.cluster_dns.clone(),
         cluster_domain: settings.cluster_domain.clone(),
@@ -118,45 +124,51 @@ pub fn facts(settings: &Settings, machine: &Machine) -> NodeFacts {
     }
 }
 
-/// The labels every node has.
-fn labels(settings: &Settings) -> BTreeMap<String, String> {
-    let arch = Machine::architecture();
-    let usual = [
+/// Returns the well-known node labels together with the configured ones.
+fn node_labels(settings: &NodeSettings) -> BTreeMap<String, String> {
+    let arch = MachineInfo::architecture();
+    let well_known = [
         ("kubernetes.io/hostname", settings.name.as_str()),
         ("kubernetes.io/arch", arch),
         ("kubernetes.io/os", "linux"),
         ("beta.kubernetes.io/arch", arch),
         ("beta.kubernetes.io/os", "linux"),
     ];
-    let usual = usual.map(|(name, value)| (name.to_owned(), value.to_owned()));
-    usual.into_iter().chain(settings.labels.clone()).collect()
+
+    let well_known = well_known.map(|(name, value)| (name.to_owned(), value.to_owned()));
+    well_known.into_iter().chain(settings.labels.clone()).collect()
 }
 
-/// What the runtime is like, and what it has.
+/// The observed state that goes into the node status.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Seen {
-    /// Its health; the trouble is the reason for which it does not answer, if it does not.
-    pub health: Health,
-    /// Its images.
+pub struct ObservedNode {
+    /// The runtime's health. If the runtime is unreachable, this holds the error.
+    pub health: RuntimeStatus,
+    /// The images on the node.
     pub images: Vec<Image>,
-    /// How many devices plugins offer of each resource, and how many of them are well.
+    /// The total and healthy device counts of each device plugin resource.
     pub devices: BTreeMap<String, (usize, usize)>,
-    /// The volumes of storage drivers that pods have or are about to have.
+    /// The CSI volumes that are in use or about to be.
     pub volumes: Vec<String>,
-    /// What the machine runs short of.
-    pub short: Vec<Short>,
-    /// Whether the machine shuts down.
-    pub leaving: bool,
+    /// The resources that are under pressure.
+    pub pressure: Vec<EvictionSignal>,
+    /// Whether a graceful node shutdown is in progress.
+    pub shutting_down: bool,
 }
 
-/// The Node as it is registered.
+/// Builds the Node object to register.
 #[must_use]
-pub fn node(settings: &Settings, machine: &Machine, seen: &Seen, now: Timestamp) -> Node {
+pub fn initial_node(
+    settings: &NodeSettings,
+    machine: &MachineInfo,
+    observed: &ObservedNode,
+    now: Timestamp,
+) -> Node {
     let taints = (!settings.taints.is_empty()).then(|| settings.taints.clone());
     Node {
         metadata: ObjectMeta {
             name: Some(settings.name.clone()),
-            labels: Some(labels(settings)),
+            labels: Some(node_labels(settings)),
             annotations: Some(
                 [ATTACHED_BY_CONTROLLER, BOUND_CREDENTIALS_ANNOTATION]
                     .map(|key| (key.to_owned(), "true".to_owned()))
@@ -165,57 +177,64 @@ pub fn node(settings: &Settings, machine: &Machine, seen: &Seen, now: Timestamp)
             ..Default::default()
         },
         spec: Some(NodeSpec { taints, ..Default::default() }),
-        status: Some(status(None, settings, machine, seen, now)),
+        status: Some(build_status(None, settings, machine, observed, now)),
     }
 }
 
-/// The status of the Node; conditions keep the time of their last transition from `old`.
+/// Builds the node status. Unchanged conditions keep their `lastTransitionTime` from `old`.
 #[must_use]
-pub fn status(
+pub fn build_status(
     old: Option<&NodeStatus>,
-    settings: &Settings,
-    machine: &Machine,
-    seen: &Seen,
+    settings: &NodeSettings,
+    machine: &MachineInfo,
+    observed: &ObservedNode,
     now: Timestamp,
 ) -> NodeStatus {
     let mut addresses: Vec<NodeAddress> = Vec::new();
     for ip in &settings.ips {
         addresses.push(NodeAddress { type_: "InternalIP".to_owned(), address: ip.clone() });
     }
+
     let name = settings.name.clone();
     addresses.push(NodeAddress { type_: "Hostname".to_owned(), address: name });
-    let (mut capacity, mut allocatable) = resources(settings, machine);
-    // Resources that others have written there stay, and pods may have all of them.
+
+    let (mut capacity, mut allocatable) = capacity_and_allocatable(settings, machine);
+
+    // Keep extended resources that others added to the capacity. They are fully allocatable.
     for (resource, amount) in old.and_then(|o| o.capacity.as_ref()).into_iter().flatten() {
         if !capacity.contains_key(resource) {
             capacity.insert(resource.clone(), amount.clone());
             allocatable.insert(resource.clone(), amount.clone());
         }
     }
-    for (resource, (all, well)) in &seen.devices {
-        capacity.insert(resource.clone(), Text(all.to_string()));
-        allocatable.insert(resource.clone(), Text(well.to_string()));
+
+    for (resource, (total, healthy)) in &observed.devices {
+        capacity.insert(resource.clone(), Text(total.to_string()));
+        allocatable.insert(resource.clone(), Text(healthy.to_string()));
     }
+
     let old_conditions = old.and_then(|o| o.conditions.clone()).unwrap_or_default();
     let endpoint = Some(DaemonEndpoint { port: settings.port.into() });
     NodeStatus {
         addresses: Some(addresses),
         capacity: Some(capacity),
         allocatable: Some(allocatable),
-        conditions: Some(conditions(&old_conditions, seen, now)),
+        conditions: Some(build_conditions(&old_conditions, observed, now)),
         daemon_endpoints: Some(NodeDaemonEndpoints { kubelet_endpoint: endpoint }),
-        declared_features: Some(apimachinery::node_features::ALL.map(str::to_owned).into()),
-        images: Some(images(&seen.images)),
-        features: seen
+        declared_features: Some(
+            apimachinery::node_features::DECLARED_FEATURES.map(str::to_owned).into(),
+        ),
+        images: Some(status_images(&observed.images)),
+        features: observed
             .health
             .strict_groups
             .then_some(NodeFeatures { supplemental_groups_policy: Some(true) }),
-        runtime_handlers: Some(handlers(machine, &seen.health)),
-        volumes_in_use: Some(seen.volumes.clone()).filter(|volumes| !volumes.is_empty()),
+        runtime_handlers: Some(runtime_handlers(machine, &observed.health)),
+        volumes_in_use: Some(observed.volumes.clone()).filter(|volumes| !volumes.is_empty()),
         node_info: Some(NodeSystemInfo {
-            architecture: Machine::architecture().to_owned(),
+            architecture: MachineInfo::architecture().to_owned(),
             boot_id: machine.boot_id.clone(),
-            container_runtime_version: seen.health.version.clone(),
+            container_runtime_version: observed.health.version.clone(),
             kernel_version: machine.kernel.clone(),
             kube_proxy_version: String::new(),
             kubelet_version: KUBELET_VERSION.to_owned(),
@@ -230,15 +249,15 @@ pub fn status(
     }
 }
 
-/// The runtime's handlers; one that does not say has the unnamed one.
-fn handlers(machine: &Machine, health: &Health) -> Vec<NodeRuntimeHandler> {
+/// Returns the runtime handlers. A runtime that reports none gets the default, unnamed handler.
+fn runtime_handlers(machine: &MachineInfo, health: &RuntimeStatus) -> Vec<NodeRuntimeHandler> {
     let unnamed = BTreeMap::from([(String::new(), false)]);
     let known = if health.handlers.is_empty() { &unnamed } else { &health.handlers };
-    let handler = |(name, has_users): (&String, &bool)| NodeRuntimeHandler {
+    let handler = |(name, user_namespaces): (&String, &bool)| NodeRuntimeHandler {
         name: Some(name.clone()),
         features: Some(NodeRuntimeHandlerFeatures {
-            recursive_read_only_mounts: Some(machine.mounts_recursively()),
-            user_namespaces: Some(*has_users),
+            recursive_read_only_mounts: Some(machine.supports_recursive_read_only()),
+            user_namespaces: Some(*user_namespaces),
         }),
     };
     known.iter().map(handler).collect()
@@ -246,24 +265,32 @@ fn handlers(machine: &Machine, health: &Health) -> Vec<NodeRuntimeHandler> {
 
 type Resources = BTreeMap<String, Text>;
 
-fn resources(settings: &Settings, machine: &Machine) -> (Resources, Resources) {
+/// Returns the node's capacity and allocatable resources.
+fn capacity_and_allocatable(
+    settings: &NodeSettings,
+    machine: &MachineInfo,
+) -> (Resources, Resources) {
     let kib = |bytes: i64| format!("{}Ki", bytes / 1024);
-    let huge = machine
-        .huge_pages
-        .iter()
-        .map(|(size, bytes)| (format!("hugepages-{}", binary(*size)), Text(binary(*bytes))));
+    let huge = machine.huge_pages.iter().map(|(size, bytes)| {
+        (
+            format!("hugepages-{}", format_binary_quantity(*size)),
+            Text(format_binary_quantity(*bytes)),
+        )
+    });
+
     let list = |cpu_milli: i64, memory: i64, disk: String| -> Resources {
         [
-            ("cpu", Quantity::of_milli(cpu_milli).to_string()),
+            ("cpu", Quantity::from_milli(cpu_milli).to_string()),
             ("memory", kib(memory)),
             ("ephemeral-storage", disk),
-            ("pods", settings.pods_max.to_string()),
+            ("pods", settings.max_pods.to_string()),
         ]
         .into_iter()
         .map(|(name, value)| (name.to_owned(), Text(value)))
         .chain(huge.clone())
         .collect()
     };
+
     let [cpu, memory, disk] = settings.reserve.allocatable(machine);
     (
         list(machine.cpus * 1000, machine.memory_bytes, kib(machine.disk_bytes)),
@@ -271,29 +298,38 @@ fn resources(settings: &Settings, machine: &Machine) -> (Resources, Resources) {
     )
 }
 
-fn images(images: &[Image]) -> Vec<ContainerImage> {
+fn status_images(images: &[Image]) -> Vec<ContainerImage> {
     let mut images: Vec<&Image> = images.iter().filter(|i| !i.names.is_empty()).collect();
     images.sort_by(|a, b| b.bytes.cmp(&a.bytes).then_with(|| a.names.cmp(&b.names)));
-    images.truncate(IMAGES_MAX);
-    let shown = images.into_iter().map(|image| ContainerImage {
-        names: Some(image.names.iter().take(IMAGE_NAMES_MAX).cloned().collect()),
+    images.truncate(MAX_IMAGES);
+
+    let listed = images.into_iter().map(|image| ContainerImage {
+        names: Some(image.names.iter().take(MAX_NAMES_PER_IMAGE).cloned().collect()),
         size_bytes: i64::try_from(image.bytes).ok(),
     });
-    shown.collect()
+    listed.collect()
 }
 
-fn conditions(old: &[NodeCondition], seen: &Seen, now: Timestamp) -> Vec<NodeCondition> {
-    let low = |kinds: &[Short]| seen.short.iter().any(|short| kinds.contains(short));
-    let trouble = &seen.health.trouble;
-    let pick = |bad: bool, yes: [&str; 2], no: [&str; 2]| -> (bool, String, String) {
-        let [reason, message] = if bad { yes } else { no };
-        (bad, reason.to_owned(), message.to_owned())
+fn build_conditions(
+    old: &[NodeCondition],
+    observed: &ObservedNode,
+    now: Timestamp,
+) -> Vec<NodeCondition> {
+    let under_pressure = |kinds: &[EvictionSignal]| {
+        observed.pressure.iter().any(|pressure| kinds.contains(pressure))
     };
+    let runtime_error = &observed.health.not_ready_reason;
+
+    let pick = |is_set: bool, yes: [&str; 2], no: [&str; 2]| -> (bool, String, String) {
+        let [reason, message] = if is_set { yes } else { no };
+        (is_set, reason.to_owned(), message.to_owned())
+    };
+
     let rows = [
         (
             "MemoryPressure",
             pick(
-                low(&[Short::Memory]),
+                under_pressure(&[EvictionSignal::Memory]),
                 ["KubeletHasInsufficientMemory", "kubelet has insufficient memory available"],
                 ["KubeletHasSufficientMemory", "kubelet has sufficient memory available"],
             ),
@@ -301,7 +337,12 @@ fn conditions(old: &[NodeCondition], seen: &Seen, now: Timestamp) -> Vec<NodeCon
         (
             "DiskPressure",
             pick(
-                low(&[Short::Disk, Short::Inodes, Short::ImageDisk, Short::ImageInodes]),
+                under_pressure(&[
+                    EvictionSignal::Disk,
+                    EvictionSignal::Inodes,
+                    EvictionSignal::ImageDisk,
+                    EvictionSignal::ImageInodes,
+                ]),
                 ["KubeletHasDiskPressure", "kubelet has disk pressure"],
                 ["KubeletHasNoDiskPressure", "kubelet has no disk pressure"],
             ),
@@ -309,27 +350,28 @@ fn conditions(old: &[NodeCondition], seen: &Seen, now: Timestamp) -> Vec<NodeCon
         (
             "PIDPressure",
             pick(
-                low(&[Short::Pids]),
+                under_pressure(&[EvictionSignal::Pids]),
                 ["KubeletHasInsufficientPID", "kubelet has insufficient PID available"],
                 ["KubeletHasSufficientPID", "kubelet has sufficient PID available"],
             ),
         ),
         (
             "Ready",
-            if seen.leaving {
+            if observed.shutting_down {
                 (false, "KubeletNotReady".to_owned(), "node is shutting down".to_owned())
-            } else if trouble.is_empty() {
+            } else if runtime_error.is_empty() {
                 (true, "KubeletReady".to_owned(), "kubelet is posting ready status".to_owned())
             } else {
-                let message = format!("container runtime network not ready: {trouble}");
+                let message = format!("container runtime network not ready: {runtime_error}");
                 (false, "KubeletNotReady".to_owned(), message)
             },
         ),
     ];
-    let own: Vec<NodeCondition> = rows
+
+    let managed: Vec<NodeCondition> = rows
         .into_iter()
-        .map(|(kind, (holds, reason, message))| {
-            let status = if holds { "True" } else { "False" }.to_owned();
+        .map(|(kind, (is_true, reason, message))| {
+            let status = if is_true { "True" } else { "False" }.to_owned();
             let same = old.iter().find(|c| c.type_ == kind && c.status == status);
             NodeCondition {
                 type_: kind.to_owned(),
@@ -343,114 +385,129 @@ fn conditions(old: &[NodeCondition], seen: &Seen, now: Timestamp) -> Vec<NodeCon
             }
         })
         .collect();
-    let others = old.iter().filter(|c| own.iter().all(|o| o.type_ != c.type_)).cloned();
-    others.collect::<Vec<_>>().into_iter().chain(own).collect()
+
+    let others = old.iter().filter(|c| managed.iter().all(|o| o.type_ != c.type_)).cloned();
+    others.collect::<Vec<_>>().into_iter().chain(managed).collect()
 }
 
-/// The merge patch that brings the stored status to `wanted`; none when only heartbeats differ and
-/// those are fresh enough.
+/// Returns the merge patch from `stored` to `desired`, or `None` if only the heartbeat times differ
+/// and they are recent enough.
 #[must_use]
-pub fn change(stored: &NodeStatus, wanted: &NodeStatus, now: Timestamp) -> Option<Value> {
-    let without_beats = |status: &NodeStatus| {
+pub fn status_patch(stored: &NodeStatus, desired: &NodeStatus, now: Timestamp) -> Option<Value> {
+    let without_heartbeats = |status: &NodeStatus| {
         let mut status = status.clone();
         for condition in status.conditions.iter_mut().flatten() {
             condition.last_heartbeat_time = None;
         }
         status
     };
-    let beat = stored.conditions.iter().flatten().filter_map(|c| c.last_heartbeat_time.as_ref());
-    let oldest = beat.map(|time| time.0).min();
-    let fresh = oldest.is_some_and(|oldest| now.duration_since(oldest) < REPORT_EVERY);
-    if fresh && without_beats(stored) == without_beats(wanted) {
+
+    let heartbeats =
+        stored.conditions.iter().flatten().filter_map(|c| c.last_heartbeat_time.as_ref());
+    let oldest = heartbeats.map(|time| time.0).min();
+    let fresh = oldest.is_some_and(|oldest| now.duration_since(oldest) < STATUS_REPORT_PERIOD);
+
+    if fresh && without_heartbeats(stored) == without_heartbeats(desired) {
         return None;
     }
+
     let as_map = |status: &NodeStatus| match serde_json::to_value(status) {
         Ok(Value::Object(map)) => map,
-        _ => Map::new(), // a status is plain data and always an object
+        _ => Map::new(), // A status always serializes to an object.
     };
-    let (old, new) = (as_map(stored), as_map(wanted));
-    // A merge leaves what it does not name.
-    let gone = old.keys().filter(|field| !new.contains_key(*field));
-    let gone: Vec<(String, Value)> = gone.map(|field| (field.clone(), Value::Null)).collect();
+
+    let old = as_map(stored);
+    let new = as_map(desired);
+
+    // A merge patch must set removed fields to null explicitly.
+    let removed = old.keys().filter(|field| !new.contains_key(*field));
+    let removed: Vec<(String, Value)> = removed.map(|field| (field.clone(), Value::Null)).collect();
     let mut changed: Map<String, Value> =
         new.into_iter().filter(|(field, value)| old.get(field) != Some(value)).collect();
-    changed.extend(gone);
+    changed.extend(removed);
+
     if let (Some(Value::Object(new)), Some(Value::Object(old))) =
         (changed.get_mut("allocatable"), old.get("allocatable"))
     {
-        for gone in old.keys() {
-            new.entry(gone).or_insert(Value::Null);
+        for removed in old.keys() {
+            new.entry(removed).or_insert(Value::Null);
         }
     }
+
     (!changed.is_empty()).then(|| json!({ "status": changed }))
 }
 
-/// Registers the node and keeps its status, its Lease and the network of its pods. `cache` has the
-/// Node of our name.
+/// Registers the node, then maintains its status, Lease and CNI configuration until shutdown.
+/// `cache` must watch this Node.
 ///
 /// # Errors
-/// Never before shutdown; the form is that of a part.
+/// Never. The `Result` is required by the task supervisor.
 pub async fn run(
-    settings: Settings,
+    settings: NodeSettings,
     runtime: Runtime,
     client: Client,
     cache: Cache,
-    (devices, volumes, leaving, short): (
-        Arc<Devices>,
-        Volumes,
+    (devices, volumes, shutting_down, pressure): (
+        Arc<DeviceManager>,
+        VolumeManager,
         watch::Receiver<bool>,
-        watch::Receiver<Vec<Short>>,
+        watch::Receiver<Vec<EvictionSignal>>,
     ),
     (cni_dir, cni_state_dir): (Option<PathBuf>, PathBuf),
     ctx: Context,
 ) -> anyhow::Result<()> {
-    let keeper = Keeper {
+    let updater = NodeStatusUpdater {
         settings,
         runtime,
         client,
         cache,
         devices,
         volumes,
-        leaving,
-        short,
+        shutting_down,
+        pressure,
         cni_dir,
         cni_state_dir,
         ctx,
     };
-    let shutdown = keeper.ctx.shutdown.clone();
+
+    let shutdown = updater.ctx.shutdown.clone();
     tokio::select! {
         () = shutdown.cancelled() => {}
-        () = async { tokio::join!(keeper.keep_status(), keeper.keep_lease()); } => {}
+        () = async { tokio::join!(updater.run_status_loop(), updater.run_lease_loop()); } => {}
     }
+
     Ok(())
 }
 
-struct Keeper {
-    settings: Settings,
+struct NodeStatusUpdater {
+    settings: NodeSettings,
     runtime: Runtime,
     client: Client,
     cache: Cache,
-    devices: Arc<Devices>,
-    volumes: Volumes,
-    /// Whether the machine shuts down.
-    leaving: watch::Receiver<bool>,
-    /// What it runs short of.
-    short: watch::Receiver<Vec<Short>>,
-    /// None where the network is not ours to configure.
+    devices: Arc<DeviceManager>,
+    volumes: VolumeManager,
+    /// Whether a graceful node shutdown is in progress.
+    shutting_down: watch::Receiver<bool>,
+    /// The resources that are under pressure.
+    pressure: watch::Receiver<Vec<EvictionSignal>>,
+    /// `None` if a third-party CNI provides the pod network.
     cni_dir: Option<PathBuf>,
     cni_state_dir: PathBuf,
     ctx: Context,
 }
 
-impl Keeper {
-    async fn keep_status(&self) {
-        let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MOST);
-        let (mut leaving, mut short) = (self.leaving.clone(), self.short.clone());
-        // Only changes of our Node: the cache may hold the pods as well.
+impl NodeStatusUpdater {
+    async fn run_status_loop(&self) {
+        let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
+        let mut shutting_down = self.shutting_down.clone();
+        let mut pressure = self.pressure.clone();
+
+        // Wake only on Node changes, because the cache also holds pods.
         let changed = Arc::new(Notify::new());
         let notify = changed.clone();
         self.cache.on_change::<Node>(move |_| notify.notify_one());
-        self.cache.synced().await;
+        self.cache.wait_for_sync().await;
+
         let mut registered = false;
         loop {
             let stored = self.cache.get::<Node>("", &self.settings.name);
@@ -461,115 +518,135 @@ impl Keeper {
                 changed.notified().await;
                 continue;
             }
+
             registered = stored.is_some();
-            let ranges = stored.as_ref().and_then(|node| pod_ranges(node));
-            if let Some(ranges) = &ranges {
-                self.write_network(ranges);
+            let pod_cidrs = stored.as_ref().and_then(|node| assigned_pod_cidrs(node));
+            if let Some(pod_cidrs) = &pod_cidrs {
+                self.write_cni_config(pod_cidrs);
             }
-            let seen = self.look(ranges.is_some()).await;
-            let wait = match self.report(stored.as_deref(), &seen).await {
+
+            let observed = self.observe(pod_cidrs.is_some()).await;
+            let wait = match self.sync_node_status(stored.as_deref(), &observed).await {
                 Ok(()) => {
                     backoff.reset();
-                    if seen.health.trouble.is_empty() {
-                        jitter(STATUS_PERIOD)
+                    if observed.health.not_ready_reason.is_empty() {
+                        jitter(STATUS_UPDATE_PERIOD)
                     } else {
-                        EAGER_PERIOD
+                        FAST_UPDATE_PERIOD
                     }
                 }
                 Err(error) => {
-                    tracing::info!(%error, "cannot report the node's status");
+                    tracing::info!(%error, "failed to update node status");
                     backoff.delay()
                 }
             };
+
             let due = tokio::time::sleep(wait);
             tokio::pin!(due);
             tokio::select! {
                 () = &mut due => {}
-                // A change of our Node (its range, a foreign write) is looked at once, soon.
-                () = changed.notified() => tokio::time::sleep(EAGER_PERIOD).await,
+                // React promptly to changes such as a pod CIDR assignment, but batch bursts of
+                // them.
+                () = changed.notified() => tokio::time::sleep(FAST_UPDATE_PERIOD).await,
                 () = self.devices.changed.notified() => {}
-                () = self.volumes.changed() => {}
-                Ok(()) = leaving.changed() => {}
-                Ok(()) = short.changed() => {}
+                () = self.volumes.wait_for_in_use_change() => {}
+                Ok(()) = shutting_down.changed() => {}
+                Ok(()) = pressure.changed() => {}
             }
         }
     }
 
-    fn write_network(&self, ranges: &[String]) {
+    fn write_cni_config(&self, pod_cidrs: &[String]) {
         let Some(dir) = &self.cni_dir else { return };
-        let mtu = self.settings.ips.first().and_then(|ip| cni::mtu(ip.parse().ok()?));
-        let text = cni::config(ranges, mtu, &self.cni_state_dir);
+        let mtu = self.settings.ips.first().and_then(|ip| cni::pod_mtu(ip.parse().ok()?));
+        let text = cni::render_conflist(pod_cidrs, mtu, &self.cni_state_dir);
+
         if let Err(error) = cni::write(dir, &text) {
-            tracing::warn!(%error, dir = %dir.display(), "cannot write the network config");
+            tracing::warn!(%error, dir = %dir.display(), "failed to write CNI configuration");
         }
     }
 
-    async fn look(&self, has_range: bool) -> Seen {
+    async fn observe(&self, has_pod_cidr: bool) -> ObservedNode {
         let health = match self.runtime.health().await {
             Ok(mut health) => {
-                if !has_range && self.cni_dir.is_some() && health.trouble.is_empty() {
-                    "no range of pod addresses has been given to this node yet"
-                        .clone_into(&mut health.trouble);
+                if !has_pod_cidr && self.cni_dir.is_some() && health.not_ready_reason.is_empty() {
+                    "no pod CIDR has been assigned to this node yet"
+                        .clone_into(&mut health.not_ready_reason);
                 }
                 health
             }
-            Err(error) => Health { trouble: error.message, ..Health::default() },
+            Err(error) => {
+                RuntimeStatus { not_ready_reason: error.message, ..RuntimeStatus::default() }
+            }
         };
+
         let images = match self.runtime.images().await {
             Ok(images) => images,
             Err(error) => {
-                tracing::debug!(%error, "cannot list images");
+                tracing::debug!(%error, "failed to list images");
                 Vec::new()
             }
         };
-        Seen {
+
+        ObservedNode {
             health,
             images,
-            devices: self.devices.amounts(),
+            devices: self.devices.device_counts(),
             volumes: self.volumes.in_use(),
-            short: self.short.borrow().clone(),
-            leaving: *self.leaving.borrow(),
+            pressure: self.pressure.borrow().clone(),
+            shutting_down: *self.shutting_down.borrow(),
         }
     }
 
-    async fn report(&self, stored: Option<&Node>, seen: &Seen) -> Result<(), Error> {
+    async fn sync_node_status(
+        &self,
+        stored: Option<&Node>,
+        observed: &ObservedNode,
+    ) -> Result<(), Error> {
         let dir = self.settings.data_dir.clone();
-        let read = self.ctx.tasks.blocking(move || Machine::read(&dir)).await;
+        let read = self.ctx.tasks.spawn_blocking(move || MachineInfo::read(&dir)).await;
         let machine = read.map_err(|error| Error::Transport(error.to_string()))?;
         let now = self.ctx.clock.now();
         let Some(stored) = stored else {
-            let node = node(&self.settings, &machine, seen, now);
+            let node = initial_node(&self.settings, &machine, observed, now);
             return match self.client.create::<Node>(&node).await {
                 Ok(_) => {
-                    tracing::info!(node = self.settings.name, "registered");
+                    tracing::info!(node = self.settings.name, "registered node");
                     Ok(())
                 }
-                // The cache will show it in a moment.
+                // The informer will deliver it shortly.
                 Err(error) if error.is_already_exists() => Ok(()),
                 Err(error) => Err(error),
             };
         };
-        self.keep_labels(stored).await?;
+
+        self.reconcile_labels(stored).await?;
         self.annotate_bound_credentials(stored).await?;
+
         let old = stored.status.clone().unwrap_or_default();
-        let mut wanted = status(Some(&old), &self.settings, &machine, seen, now);
-        if wanted.node_info.as_ref().is_some_and(|i| i.container_runtime_version.is_empty()) {
-            wanted.node_info.clone_from(&old.node_info); // the runtime does not answer just now
+        let mut desired = build_status(Some(&old), &self.settings, &machine, observed, now);
+        if desired.node_info.as_ref().is_some_and(|i| i.container_runtime_version.is_empty()) {
+            // The runtime is unreachable, so keep the last known values.
+            desired.node_info.clone_from(&old.node_info);
         }
-        let Some(patch) = change(&old, &wanted, now) else { return Ok(()) };
-        let (name, patch) = (&self.settings.name, Patch::Merge(patch));
+
+        let Some(patch) = status_patch(&old, &desired, now) else { return Ok(()) };
+        let name = &self.settings.name;
+        let patch = Patch::Merge(patch);
         self.client.patch::<Node>("", name, "status", patch).await.map(drop)
     }
 
-    async fn keep_labels(&self, stored: &Node) -> Result<(), Error> {
-        let held = stored.metadata.labels.clone().unwrap_or_default();
-        let missing: BTreeMap<String, String> = labels(&self.settings)
+    async fn reconcile_labels(&self, stored: &Node) -> Result<(), Error> {
+        let current = stored.metadata.labels.clone().unwrap_or_default();
+        let missing: BTreeMap<String, String> = node_labels(&self.settings)
             .into_iter()
-            .filter(|(name, value)| held.get(name) != Some(value))
+            .filter(|(name, value)| current.get(name) != Some(value))
             .collect();
+
         if missing.is_empty() {
             return Ok(());
         }
+
         let patch = Patch::Merge(json!({"metadata": {"labels": missing}}));
         self.client.patch::<Node>("", &self.settings.name, "", patch).await.map(drop)
     }
@@ -585,16 +662,16 @@ impl Keeper {
         self.client.patch::<Node>("", &self.settings.name, "", Patch::Merge(patch)).await.map(drop)
     }
 
-    async fn keep_lease(&self) {
-        let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MOST);
+    async fn run_lease_loop(&self) {
+        let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
         loop {
-            let wait = match self.renew().await {
+            let wait = match self.renew_lease().await {
                 Ok(()) => {
                     backoff.reset();
                     jitter(LEASE_PERIOD)
                 }
                 Err(error) => {
-                    tracing::info!(%error, "cannot renew the node's lease");
+                    tracing::info!(%error, "failed to renew node lease");
                     backoff.delay()
                 }
             };
@@ -602,19 +679,22 @@ impl Keeper {
         }
     }
 
-    async fn renew(&self) -> Result<(), Error> {
-        let (name, now) = (&self.settings.name, self.ctx.clock.now());
+    async fn renew_lease(&self) -> Result<(), Error> {
+        let name = &self.settings.name;
+        let now = self.ctx.clock.now();
         let patch = json!({"spec": {
             "holderIdentity": name,
             "leaseDurationSeconds": LEASE_SECONDS,
             "renewTime": MicroTime(now),
         }});
+
         let patched =
             self.client.patch::<Lease>(LEASE_NAMESPACE, name, "", Patch::Merge(patch)).await;
         let node = match (patched, self.cache.get::<Node>("", name)) {
             (Err(error), Some(node)) if error.is_not_found() => node,
             (other, _) => return other.map(drop),
         };
+
         let owner = OwnerReference {
             api_version: "v1".to_owned(),
             kind: "Node".to_owned(),
@@ -622,6 +702,7 @@ impl Keeper {
             uid: node.metadata.uid.clone().unwrap_or_default(),
             ..Default::default()
         };
+
         let lease = Lease {
             metadata: ObjectMeta {
                 name: Some(name.clone()),
@@ -636,15 +717,16 @@ impl Keeper {
                 ..Default::default()
             }),
         };
+
         self.client.create::<Lease>(&lease).await.map(drop)
     }
 }
 
-/// The ranges pods get their addresses from, once the cluster has given some.
-fn pod_ranges(node: &Node) -> Option<Vec<String>> {
+/// Returns the node's pod CIDRs, once they have been assigned.
+fn assigned_pod_cidrs(node: &Node) -> Option<Vec<String>> {
     let spec = node.spec.as_ref()?;
-    let ranges = spec.pod_cidrs.clone().filter(|list| !list.is_empty());
-    ranges.or_else(|| spec.pod_cidr.clone().filter(|r| !r.is_empty()).map(|range| vec![range]))
+    let pod_cidrs = spec.pod_cidrs.clone().filter(|list| !list.is_empty());
+    pod_cidrs.or_else(|| spec.pod_cidr.clone().filter(|r| !r.is_empty()).map(|cidr| vec![cidr]))
 }
 
 #[cfg(test)]
@@ -655,120 +737,144 @@ mod tests {
         Timestamp::from_second(1_700_000_000 + second).unwrap()
     }
 
-    fn settings() -> Settings {
-        let (name, ips) = ("n1".to_owned(), vec!["192.0.2.1".to_owned()]);
-        Settings { name, ips, pods_max: 110, port: 10250, ..Settings::default() }
+    fn settings() -> NodeSettings {
+        let name = "n1".to_owned();
+        let ips = vec!["192.0.2.1".to_owned()];
+        NodeSettings { name, ips, max_pods: 110, port: 10250, ..NodeSettings::default() }
     }
 
-    fn machine() -> Machine {
-        Machine {
+    fn machine() -> MachineInfo {
+        MachineInfo {
             cpus: 4,
             memory_bytes: 8 << 30,
             available_bytes: 4 << 30,
             disk_bytes: 100 << 30,
             disk_free_bytes: 50 << 30,
-            ..Machine::default()
+            ..MachineInfo::default()
         }
     }
 
-    fn seen(trouble: &str) -> Seen {
+    fn observed(runtime_error: &str) -> ObservedNode {
         let version = "containerd://1.6.20".to_owned();
-        let health = Health { version, trouble: trouble.into(), ..Health::default() };
-        Seen { health, ..Seen::default() }
+        let health = RuntimeStatus {
+            version,
+            not_ready_reason: runtime_error.into(),
+            ..RuntimeStatus::default()
+        };
+        ObservedNode { health, ..ObservedNode::default() }
     }
 
     fn ready(status: &NodeStatus) -> (String, String) {
-        let held = status.conditions.iter().flatten().find(|c| c.type_ == "Ready").unwrap();
-        (held.status.clone(), held.reason.clone().unwrap_or_default())
+        let current = status.conditions.iter().flatten().find(|c| c.type_ == "Ready").unwrap();
+        (current.status.clone(), current.reason.clone().unwrap_or_default())
     }
 
     #[test]
-    fn a_node_is_ready_when_its_runtime_is() {
-        let node = node(&settings(), &machine(), &seen(""), at(0));
+    fn node_readiness_follows_runtime_health() {
+        let node = initial_node(&settings(), &machine(), &observed(""), at(0));
         let status = node.status.unwrap();
         assert_eq!(ready(&status), ("True".to_owned(), "KubeletReady".to_owned()));
         assert_eq!(status.capacity.as_ref().unwrap()["memory"].0, "8388608Ki");
         assert_eq!(status.allocatable.as_ref().unwrap()["memory"].0, "8286208Ki");
         assert_eq!(node.metadata.labels.unwrap()["kubernetes.io/hostname"], "n1");
-        let pages = Machine { huge_pages: [(2 << 20, 1 << 30)].into(), ..machine() };
-        let with = super::status(None, &settings(), &pages, &seen(""), at(0)).allocatable.unwrap();
+
+        let pages = MachineInfo { huge_pages: [(2 << 20, 1 << 30)].into(), ..machine() };
+        let with = super::build_status(None, &settings(), &pages, &observed(""), at(0))
+            .allocatable
+            .unwrap();
         assert_eq!((&*with["hugepages-2Mi"].0, &*with["memory"].0), ("1Gi", "7237632Ki"));
-        let later = super::status(Some(&status), &settings(), &machine(), &seen("no CNI"), at(9));
+
+        let later =
+            super::build_status(Some(&status), &settings(), &machine(), &observed("no CNI"), at(9));
         assert_eq!(ready(&later), ("False".to_owned(), "KubeletNotReady".to_owned()));
-        let leaving = Seen { leaving: true, ..seen("") };
-        let last = super::status(Some(&status), &settings(), &machine(), &leaving, at(9));
+
+        let shutting_down = ObservedNode { shutting_down: true, ..observed("") };
+        let last =
+            super::build_status(Some(&status), &settings(), &machine(), &shutting_down, at(9));
         assert_eq!(ready(&last).0, "False");
     }
 
     #[test]
     fn pressure_shows_in_conditions() {
         let cases = [
-            (vec![Short::Memory], "MemoryPressure"),
-            (vec![Short::Disk], "DiskPressure"),
-            (vec![Short::Inodes], "DiskPressure"),
-            (vec![Short::Pids], "PIDPressure"),
+            (vec![EvictionSignal::Memory], "MemoryPressure"),
+            (vec![EvictionSignal::Disk], "DiskPressure"),
+            (vec![EvictionSignal::Inodes], "DiskPressure"),
+            (vec![EvictionSignal::Pids], "PIDPressure"),
             (vec![], ""),
         ];
-        for (short, want) in cases {
-            let seen = Seen { short, ..seen("") };
-            let status = status(None, &settings(), &machine(), &seen, at(0));
+
+        for (pressure, want) in cases {
+            let seen = ObservedNode { pressure, ..observed("") };
+            let status = build_status(None, &settings(), &machine(), &seen, at(0));
             let conditions = status.conditions.unwrap();
-            let held = conditions.iter().find(|c| c.type_ != "Ready" && c.status == "True");
-            assert_eq!(held.map_or("", |c| c.type_.as_str()), want);
+            let current = conditions.iter().find(|c| c.type_ != "Ready" && c.status == "True");
+            assert_eq!(current.map_or("", |c| c.type_.as_str()), want);
         }
     }
 
     #[test]
-    fn only_changes_and_old_heartbeats_are_reported() {
-        let old = status(None, &settings(), &machine(), &seen(""), at(0));
-        let same = status(Some(&old), &settings(), &machine(), &seen(""), at(60));
-        assert_eq!(change(&old, &same, at(60)), None);
-        let beat = status(Some(&old), &settings(), &machine(), &seen(""), at(301));
-        let patch = change(&old, &beat, at(301)).unwrap();
-        assert_eq!(patch["status"].as_object().unwrap().len(), 1, "conditions alone: {patch}");
-        let first = &beat.conditions.as_ref().unwrap()[0];
+    fn status_is_patched_only_on_change_or_stale_heartbeat() {
+        let old = build_status(None, &settings(), &machine(), &observed(""), at(0));
+        let same = build_status(Some(&old), &settings(), &machine(), &observed(""), at(60));
+        assert_eq!(status_patch(&old, &same, at(60)), None);
+
+        let heartbeats = build_status(Some(&old), &settings(), &machine(), &observed(""), at(301));
+        let patch = status_patch(&old, &heartbeats, at(301)).unwrap();
+        assert_eq!(
+            patch["status"].as_object().unwrap().len(),
+            1,
+            "only conditions should change: {patch}"
+        );
+
+        let first = &heartbeats.conditions.as_ref().unwrap()[0];
         assert_eq!(first.last_transition_time, Some(Time(at(0))));
     }
 
     #[test]
-    fn conditions_of_others_stay() {
-        let mut old = status(None, &settings(), &machine(), &seen(""), at(0));
-        let theirs = NodeCondition {
+    fn foreign_conditions_are_preserved() {
+        let mut old = build_status(None, &settings(), &machine(), &observed(""), at(0));
+        let foreign_condition = NodeCondition {
             type_: "NetworkUnavailable".into(),
             status: "False".into(),
             ..Default::default()
         };
-        old.conditions.as_mut().unwrap().push(theirs);
-        let new = status(Some(&old), &settings(), &machine(), &seen(""), at(5));
+        old.conditions.as_mut().unwrap().push(foreign_condition);
+
+        let new = build_status(Some(&old), &settings(), &machine(), &observed(""), at(5));
         assert_eq!(new.conditions.unwrap().len(), 5);
     }
 
     #[test]
-    fn resources_of_others_are_all_for_pods_until_they_go() {
-        let mut old = status(None, &settings(), &machine(), &seen(""), at(0));
-        let toy = || "example.com/toy".to_owned();
-        old.capacity.as_mut().unwrap().insert(toy(), Text("5".to_owned()));
-        let mut new = status(Some(&old), &settings(), &machine(), &seen(""), at(5));
-        assert_eq!(new.allocatable.as_ref().unwrap()[&toy()].0, "5");
-        new.capacity.as_mut().unwrap().remove(&toy());
-        let last = status(Some(&new), &settings(), &machine(), &seen(""), at(9));
-        let patch = change(&new, &last, at(9)).unwrap();
+    fn extended_resources_are_allocatable_until_removed() {
+        let mut old = build_status(None, &settings(), &machine(), &observed(""), at(0));
+        let resource_name = || "example.com/toy".to_owned();
+        old.capacity.as_mut().unwrap().insert(resource_name(), Text("5".to_owned()));
+
+        let mut new = build_status(Some(&old), &settings(), &machine(), &observed(""), at(5));
+        assert_eq!(new.allocatable.as_ref().unwrap()[&resource_name()].0, "5");
+        new.capacity.as_mut().unwrap().remove(&resource_name());
+
+        let last = build_status(Some(&new), &settings(), &machine(), &observed(""), at(9));
+        let patch = status_patch(&new, &last, at(9)).unwrap();
         assert_eq!(patch["status"]["allocatable"].get("example.com/toy"), Some(&Value::Null));
-        let offered = Seen { devices: [(toy(), (3, 2))].into(), ..seen("") };
-        let offered = status(Some(&last), &settings(), &machine(), &offered, at(9));
-        assert_eq!(offered.capacity.unwrap()[&toy()].0, "3");
-        assert_eq!(offered.allocatable.unwrap()[&toy()].0, "2");
+
+        let offered = ObservedNode { devices: [(resource_name(), (3, 2))].into(), ..observed("") };
+        let offered = build_status(Some(&last), &settings(), &machine(), &offered, at(9));
+        assert_eq!(offered.capacity.unwrap()[&resource_name()].0, "3");
+        assert_eq!(offered.allocatable.unwrap()[&resource_name()].0, "2");
     }
 
     #[test]
-    fn the_largest_images_are_named() {
+    fn images_are_listed_largest_first() {
         let image = |name: &str, bytes: u64| Image {
             id: String::new(),
             names: vec![name.to_owned()],
             bytes,
             user: Err(String::new()),
         };
-        let shown = images(&[image("small", 1), image("large", 9)]);
-        assert_eq!(shown[0].names.as_ref().unwrap(), &["large"]);
+
+        let listed = status_images(&[image("small", 1), image("large", 9)]);
+        assert_eq!(listed[0].names.as_ref().unwrap(), &["large"]);
     }
 }

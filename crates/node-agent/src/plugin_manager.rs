@@ -1,8 +1,9 @@
-//! Plugins that make themselves known to the node. Their registrar leaves a socket in `plugins_registry`, on which we ask
-//! who is there; `drivers` takes those of storage, `claims` those of devices. See the documentation of Kubernetes'
-//! `node-driver-registrar`.
+//! The plugin manager. CSI and DRA plugins register by creating a socket in `plugins_registry`, on
+//! which the agent calls `GetInfo`.
 //!
-//! Each socket has a conversation of its own, so that one where nobody answers holds up no other.
+//! Each socket is handled by its own task, so an unresponsive plugin does not block the others.
+//!
+//! Upstream: `pkg/kubelet/pluginmanager`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::OwnedFd;
@@ -21,160 +22,196 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use wire::registration::registration_client::RegistrationClient;
 use wire::registration::{InfoRequest, RegistrationStatus};
 
-use crate::cm::dra::Claims;
-use crate::volumes::csi::registry::Drivers;
+use crate::cm::dra::DraManager;
+use crate::volumes::csi::registry::CsiDriverRegistry;
 
-/// Where plugins leave their sockets, below the kubelet's directory.
-const REGISTRY: &str = "plugins_registry";
-const STORAGE: &str = "CSIPlugin";
-const DEVICES: &str = "DRAPlugin";
-/// How long somebody who registers may take for an answer.
-pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-const RETRY_FIRST: Duration = Duration::from_secs(1);
-const RETRY_MOST: Duration = Duration::from_secs(30);
+/// The directory of registration sockets, relative to the data directory.
+const REGISTRY_DIR: &str = "plugins_registry";
+const CSI_PLUGIN_TYPE: &str = "CSIPlugin";
+const DRA_PLUGIN_TYPE: &str = "DRAPlugin";
 
-/// A socket in the registry, and when it was made: a plugin that starts anew makes another.
-pub(crate) type Door = (PathBuf, SystemTime);
+/// The timeout for calls to a plugin during registration.
+pub(crate) const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(10);
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
-/// All that come to the registry, and who takes them.
-pub(crate) struct Plugins {
+/// A registration socket and its modification time, which distinguishes a restarted plugin.
+pub(crate) type PluginSocket = (PathBuf, SystemTime);
+
+/// Watches for plugin sockets and passes each plugin to its handler.
+pub(crate) struct PluginManager {
     pub(crate) client: Client,
     /// The node's name.
     pub(crate) node: String,
-    pub(crate) drivers: Arc<Drivers>,
-    pub(crate) claims: Arc<Claims>,
+    pub(crate) drivers: Arc<CsiDriverRegistry>,
+    pub(crate) claims: Arc<DraManager>,
 }
 
-impl Plugins {
-    /// Takes registrations in the kubelet's directory `own` until shutdown.
+impl PluginManager {
+    /// Handles plugin registrations below `data_dir` until shutdown.
     ///
     /// # Errors
-    /// When the registry's directory cannot be made or watched.
-    pub(crate) async fn run(self: Arc<Self>, own: PathBuf, ctx: Context) -> anyhow::Result<()> {
-        // Drivers mount it, and count on it.
-        std::fs::create_dir_all(own.join("plugins"))?;
-        let registry = own.join(REGISTRY);
-        fs::create_dir_all(&registry).context("make the registry of plugins")?;
-        let news = watch(&registry).context("watch the registry of plugins")?;
-        let mut conversations: BTreeMap<Door, DropGuard> = BTreeMap::new();
-        // That there is no driver yet is said as well: upstream's scheduler and others look for the CSINode.
-        let (plugins, at, shutdown) = (self.clone(), registry.clone(), ctx.shutdown.clone());
-        ctx.tasks.job(async move {
+    /// If the registration directory cannot be created or watched.
+    pub(crate) async fn run(
+        self: Arc<Self>,
+        data_dir: PathBuf,
+        ctx: Context,
+    ) -> anyhow::Result<()> {
+        // Drivers mount this directory and expect it to exist.
+        std::fs::create_dir_all(data_dir.join("plugins"))?;
+        let registry = data_dir.join(REGISTRY_DIR);
+        fs::create_dir_all(&registry).context("create the plugin registration directory")?;
+
+        let watcher = watch_dir(&registry).context("watch the plugin registration directory")?;
+        let mut handlers: BTreeMap<PluginSocket, DropGuard> = BTreeMap::new();
+
+        // Publish the CSINode even without drivers, because the upstream scheduler and others
+        // expect it.
+        let manager = self.clone();
+        let registry_dir = registry.clone();
+        let shutdown = ctx.shutdown.clone();
+
+        ctx.tasks.spawn(async move {
             tokio::select! {
                 () = shutdown.cancelled() => {}
-                () = insist(&at, || plugins.publish()) => {}
+                () = retry_forever(&registry_dir, || manager.publish_csi_node()) => {}
             }
         });
+
         loop {
-            let doors = doors(&registry);
-            conversations.retain(|door, _| doors.contains(door));
-            for door in doors {
-                conversations.entry(door.clone()).or_insert_with(|| {
-                    let (gone, shutdown) = (CancellationToken::new(), ctx.shutdown.clone());
-                    let (plugins, over) = (self.clone(), gone.clone());
-                    ctx.tasks.job(async move {
+            let sockets = list_sockets(&registry);
+            handlers.retain(|socket, _| sockets.contains(socket));
+
+            for socket in sockets {
+                handlers.entry(socket.clone()).or_insert_with(|| {
+                    let removed = CancellationToken::new();
+                    let shutdown = ctx.shutdown.clone();
+                    let manager = self.clone();
+                    let removed_signal = removed.clone();
+
+                    ctx.tasks.spawn(async move {
                         tokio::select! {
-                            // First: with the node's own end, no plugin is gone.
+                            // Check shutdown first, so that stopping the agent does not deregister
+                            // plugins.
                             biased;
                             () = shutdown.cancelled() => {}
-                            () = plugins.attend(&door, &over) => {}
+                            () = manager.handle_socket(&socket, &removed_signal) => {}
                         }
                     });
-                    gone.drop_guard()
+
+                    removed.drop_guard()
                 });
             }
+
             tokio::select! {
                 () = ctx.shutdown.cancelled() => return Ok(()),
-                () = heard(&news) => {}
+                () = wait_for_change(&watcher) => {}
             }
         }
     }
 
-    /// Registers whoever is behind a door, and forgets him when it is gone.
-    async fn attend(&self, door: &Door, gone: &CancellationToken) {
+    /// Registers the plugin behind a socket, and deregisters it when the socket disappears.
+    async fn handle_socket(&self, socket: &PluginSocket, removed: &CancellationToken) {
         tokio::select! {
-            () = gone.cancelled() => {}
+            () = removed.cancelled() => {}
             () = async {
-                insist(&door.0, || self.greet(door)).await;
-                gone.cancelled().await;
+                retry_forever(&socket.0, || self.register_plugin(socket)).await;
+                removed.cancelled().await;
             } => {}
         }
-        self.claims.leave(door);
-        if self.drivers.leave(door) {
-            insist(&door.0, || self.publish()).await;
+
+        self.claims.deregister_plugin(socket);
+        if self.drivers.deregister(socket) {
+            retry_forever(&socket.0, || self.publish_csi_node()).await;
         }
     }
 
-    async fn publish(&self) -> anyhow::Result<()> {
+    async fn publish_csi_node(&self) -> anyhow::Result<()> {
         self.drivers.publish(&self.client, &self.node).await.context("write the CSINode")
     }
 
-    async fn greet(&self, door: &Door) -> anyhow::Result<()> {
-        let mut registrar = RegistrationClient::new(crate::runtime::channel(&door.0));
-        let info = registrar.get_info(crate::runtime::timed(InfoRequest {}, ANSWER_TIMEOUT));
-        let info = info.await.context("ask who is there")?.into_inner();
-        let (name, kind) = (info.name.clone(), info.r#type.clone());
-        let taken = match kind.as_str() {
-            STORAGE => self.drivers.join(door, &info).await,
-            DEVICES => self.claims.join(door, &info),
-            _ => Err(format!("plugins of type {kind:?} are not used by this node")),
+    /// Performs the registration handshake: `GetInfo`, the handler, then
+    /// `NotifyRegistrationStatus`.
+    async fn register_plugin(&self, socket: &PluginSocket) -> anyhow::Result<()> {
+        let mut registrar = RegistrationClient::new(crate::runtime::unix_channel(&socket.0));
+        let info =
+            registrar.get_info(crate::runtime::with_timeout(InfoRequest {}, REGISTRATION_TIMEOUT));
+        let info = info.await.context("call GetInfo")?.into_inner();
+        let name = info.name.clone();
+        let kind = info.r#type.clone();
+
+        let result = match kind.as_str() {
+            CSI_PLUGIN_TYPE => self.drivers.register(socket, &info).await,
+            DRA_PLUGIN_TYPE => self.claims.register_plugin(socket, &info),
+            _ => Err(format!("unsupported plugin type {kind:?}")),
         };
-        if kind == STORAGE && taken.is_ok() {
-            // Who has registered may be counted on, which the cluster must hear of first.
-            self.publish().await?;
+
+        if kind == CSI_PLUGIN_TYPE && result.is_ok() {
+            // Publish the CSINode before confirming, because others rely on a registered driver
+            // being listed.
+            self.publish_csi_node().await?;
         }
-        let error = taken.err().unwrap_or_default();
+
+        let error = result.err().unwrap_or_default();
         let status =
             RegistrationStatus { plugin_registered: error.is_empty(), error: error.clone() };
-        let told = crate::runtime::timed(status, ANSWER_TIMEOUT);
-        registrar.notify_registration_status(told).await.context("answer a registrar")?;
+        let request = crate::runtime::with_timeout(status, REGISTRATION_TIMEOUT);
+
+        registrar
+            .notify_registration_status(request)
+            .await
+            .context("call NotifyRegistrationStatus")?;
+
         match kind.as_str() {
-            STORAGE | DEVICES if !error.is_empty() => Err(anyhow!(error).context(name)),
+            CSI_PLUGIN_TYPE | DRA_PLUGIN_TYPE if !error.is_empty() => {
+                Err(anyhow!(error).context(name))
+            }
             _ => {
-                tracing::info!(plugin = name, kind, error, "plugin answered");
-                self.drivers.joined.notify_one();
+                tracing::info!(plugin = name, kind, error, "plugin registration finished");
+                self.drivers.plugin_registered.notify_one();
                 Ok(())
             }
         }
     }
 }
 
-/// Tries until it works.
-async fn insist<F>(door: &Path, mut attempt: impl FnMut() -> F)
+/// Retries `attempt` with backoff until it succeeds.
+async fn retry_forever<F>(socket: &Path, mut attempt: impl FnMut() -> F)
 where
     F: Future<Output = anyhow::Result<()>>,
 {
-    let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MOST);
+    let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
     while let Err(error) = attempt().await {
-        let (door, error) = (door.display(), format!("{error:#}"));
-        tracing::info!(%door, error, "plugin is not registered yet");
+        let socket = socket.display();
+        let error = format!("{error:#}");
+        tracing::info!(%socket, error, "plugin registration failed, retrying");
         tokio::time::sleep(backoff.delay()).await;
     }
 }
 
-/// The sockets in the registry.
-fn doors(registry: &Path) -> BTreeSet<Door> {
+/// Returns the sockets in the registration directory.
+fn list_sockets(registry: &Path) -> BTreeSet<PluginSocket> {
     let entries = fs::read_dir(registry).into_iter().flatten().flatten();
-    let found = entries.filter_map(|entry| {
-        let about = entry.metadata().ok().filter(|about| about.file_type().is_socket())?;
-        Some((entry.path(), about.modified().ok()?))
+    let sockets = entries.filter_map(|entry| {
+        let metadata = entry.metadata().ok().filter(|metadata| metadata.file_type().is_socket())?;
+        Some((entry.path(), metadata.modified().ok()?))
     });
-    found.collect()
+    sockets.collect()
 }
 
-/// Tells of changes in a directory. What the kernel tells is read like a pipe, and never waited for.
-fn watch(dir: &Path) -> io::Result<pipe::Receiver> {
+/// Watches a directory with inotify. The descriptor is wrapped as a pipe for non-blocking reads.
+fn watch_dir(dir: &Path) -> io::Result<pipe::Receiver> {
     let inotify = Inotify::init(InitFlags::IN_NONBLOCK | InitFlags::IN_CLOEXEC)?;
-    let names = AddWatchFlags::IN_CREATE | AddWatchFlags::IN_DELETE | AddWatchFlags::IN_MOVE;
-    inotify.add_watch(dir, names)?;
+    let flags = AddWatchFlags::IN_CREATE | AddWatchFlags::IN_DELETE | AddWatchFlags::IN_MOVE;
+    inotify.add_watch(dir, flags)?;
     pipe::Receiver::from_owned_fd_unchecked(OwnedFd::from(inotify))
 }
 
-/// Returns when something has changed.
-async fn heard(news: &pipe::Receiver) {
-    if news.readable().await.is_err() {
+/// Waits for inotify events and discards them.
+async fn wait_for_change(watcher: &pipe::Receiver) {
+    if watcher.readable().await.is_err() {
         return std::future::pending().await;
     }
     let mut events = [0; 4096];
-    while news.try_read(&mut events).is_ok_and(|count| count > 0) {}
+    while watcher.try_read(&mut events).is_ok_and(|count| count > 0) {}
 }

@@ -1,8 +1,10 @@
-//! What the agent knows of a pod besides its spec, as plain values; the decisions are below.
+//! The observed and local state of a pod, and the pure decision logic in the submodules. None of it
+//! does I/O.
 //!
-//! `admit` says whether the node takes a pod, `evict` which must go, `preempt` which make room for another, `sync` what to do next, `status` what to report; `spec` turns a pod into what the runtime
-//! is asked for, `env` its variables, `resources` its share of the machine, `topology` what of it is its own alone, `claims` its devices.
-//! None of them does I/O.
+//! - `admission`, `eviction` and `preemption` decide which pods may run on the node.
+//! - `sync` computes the actions that bring a pod to its desired state.
+//! - `status` computes the pod status.
+//! - `runtime_config`, `env` and `resources` translate a pod into runtime configuration.
 
 pub mod admission;
 pub mod backoff;
@@ -26,192 +28,198 @@ use k8s_openapi::api::core::v1::{
     Container as ContainerSpec, LinuxContainerUser, Pod, PodSpec, ResourceStatus,
 };
 
-/// What the runtime has of one pod.
+/// The sandboxes and containers of one pod, as the runtime reports them. Upstream:
+/// `kubecontainer.PodStatus`.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct RuntimePod {
-    /// Its name, from the runtime's labels.
+    /// The pod name, from the runtime's labels.
     pub name: String,
-    /// Its namespace.
+    /// The pod namespace.
     pub namespace: String,
-    /// Its uid.
+    /// The pod UID.
     pub uid: String,
-    /// Its sandboxes, newest first.
+    /// The sandboxes, newest first.
     pub sandboxes: Vec<Sandbox>,
-    /// Its containers, newest first.
-    pub containers: Vec<Container>,
+    /// The container instances, newest first.
+    pub containers: Vec<RuntimeContainer>,
 }
 
-/// The namespaces of a pod, held open by the pause process.
+/// A pod sandbox: the Linux namespaces held open by the pause process.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Sandbox {
-    /// The runtime's id.
+    /// The sandbox ID in the runtime.
     pub id: String,
-    /// How many there were before.
+    /// The number of earlier sandboxes of this pod.
     pub attempt: u32,
-    /// Whether it runs.
+    /// Whether the sandbox is running.
     pub ready: bool,
-    /// When it was made.
+    /// The creation time.
     pub created_at: Timestamp,
-    /// Addresses; empty on the host's network.
+    /// The pod IPs. Empty for a host-network pod.
     pub ips: Vec<String>,
 }
 
 impl RuntimePod {
-    /// The same with addresses first that are of the family of the node's first one; the runtime has a preference of its own.
+    /// Sorts the pod IPs so that the family of the node's primary IP comes first, overriding the
+    /// runtime's order.
     #[must_use]
     pub fn order_ips(mut self, node_ips: &[String]) -> Self {
-        let six = node_ips.first().is_some_and(|ip| ip.contains(':'));
+        let ipv6 = node_ips.first().is_some_and(|ip| ip.contains(':'));
         for sandbox in &mut self.sandboxes {
-            sandbox.ips.sort_by_key(|ip| ip.contains(':') != six);
+            sandbox.ips.sort_by_key(|ip| ip.contains(':') != ipv6);
         }
         self
     }
 }
 
-/// The state of a container.
+/// The CRI state of a container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum State {
-    /// Made but not started.
+pub enum RuntimeState {
+    /// Created but not started.
     Created,
-    /// Its process runs.
+    /// The process is running.
     Running,
-    /// Its process has ended.
+    /// The process has exited.
     Exited,
-    /// The runtime does not know.
+    /// The runtime cannot determine the state.
     Unknown,
 }
 
-/// One run of one container.
+/// One instance of a container in the runtime. Each restart creates a new instance.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Container {
-    /// The runtime's id.
+pub struct RuntimeContainer {
+    /// The container ID in the runtime.
     pub id: String,
-    /// The name in the pod.
+    /// The container's name in the pod spec.
     pub name: String,
-    /// The sandbox it runs in.
+    /// The ID of its sandbox.
     pub sandbox_id: String,
-    /// How many runs there were before.
+    /// The number of earlier instances, that is, the restart count.
     pub attempt: u32,
-    /// What it is doing.
-    pub state: State,
-    /// When it was made.
+    /// The CRI state.
+    pub state: RuntimeState,
+    /// The creation time.
     pub created_at: Timestamp,
-    /// When its process started.
+    /// When the process started.
     pub started_at: Option<Timestamp>,
-    /// When its process ended.
+    /// When the process exited.
     pub finished_at: Option<Timestamp>,
-    /// How its process ended.
+    /// The exit code, if the process has exited.
     pub exit_code: i32,
     /// The runtime's reason for the state.
     pub reason: String,
-    /// The runtime's words about it, or the termination message.
+    /// The runtime's message, or the termination message.
     pub message: String,
-    /// The image as asked for.
+    /// The image reference from the pod spec.
     pub image: String,
-    /// The image's id or digest.
+    /// The image ID or digest.
     pub image_id: String,
-    /// Why this agent has stopped it, if it has.
-    pub stopped_for: Option<sync::Why>,
-    /// Fingerprint of the spec it was made from.
-    pub fingerprint: String,
-    /// Its share of the machine, as `Limits::text` has it; empty where that is not known.
+    /// Why the agent stopped the container, if it did.
+    pub stop_reason: Option<sync::KillReason>,
+    /// The hash of the container spec that it was created from.
+    pub spec_hash: String,
+    /// The serialized resource limits that it was created with. Empty if unknown.
     pub limits: String,
-    /// Grace in seconds it was promised, for pods that the API server no longer knows.
-    pub grace_s: Option<i64>,
-    /// The signal that asks it to end, as `SIGUSR1`; empty for that of its image.
+    /// The termination grace period in seconds, for use after the pod has been deleted from the API
+    /// server.
+    pub grace_period_seconds: Option<i64>,
+    /// The stop signal, such as `SIGUSR1`. Empty for the image's default.
     pub stop_signal: String,
-    /// Its log file.
+    /// The path of the log file.
     pub log_path: String,
     /// The file on the node that holds its termination message.
     pub termination_file: String,
     /// `File` or `FallbackToLogsOnError`.
     pub termination_policy: String,
-    /// Whom its process began as, where the runtime says so.
+    /// The user that the process started as, if the runtime reports it.
     pub user: Option<LinuxContainerUser>,
 }
 
-/// How the process of a container has ended.
+/// The exit of a container's process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct End {
-    /// Its exit code.
+pub struct ContainerExit {
+    /// The exit code.
     pub exit_code: i32,
-    /// When.
-    pub at: Option<Timestamp>,
+    /// The time of the exit, if known.
+    pub finished_at: Option<Timestamp>,
 }
 
-impl Container {
-    /// Becomes what the runtime will say of it once that has cleaned up after it.
-    pub fn end(&mut self, end: End) {
-        (self.state, self.exit_code, self.finished_at) = (State::Exited, end.exit_code, end.at);
-        self.reason = if end.exit_code == 0 { "Completed" } else { "Error" }.to_owned();
+impl RuntimeContainer {
+    /// Records an exit ahead of the runtime, which reports it only after cleaning up.
+    pub fn mark_exited(&mut self, exit: ContainerExit) {
+        (self.state, self.exit_code, self.finished_at) =
+            (RuntimeState::Exited, exit.exit_code, exit.finished_at);
+        self.reason = if exit.exit_code == 0 { "Completed" } else { "Error" }.to_owned();
     }
 }
 
-/// Something that keeps a container from running, as its status says it.
+/// Why a container is not running, as reported in `state.waiting`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Waiting {
-    /// Such as `ErrImagePull`.
+pub struct WaitingReason {
+    /// The reason, such as `ErrImagePull`.
     pub reason: String,
-    /// A sentence.
+    /// The human-readable message.
     pub message: String,
 }
 
-/// What the agent itself remembers of a pod between two looks at it.
+/// The in-memory state that a pod worker keeps between syncs.
 #[derive(Clone, Debug, Default)]
-pub struct Local {
-    /// Back-off of each container, by name.
-    pub backoff: HashMap<String, backoff::Backoff>,
-    /// Probe verdicts, by container id.
-    pub probes: HashMap<String, probe_results::Verdicts>,
-    /// What failed when a container was last started, by name.
-    pub waiting: BTreeMap<String, Waiting>,
-    /// Containers whose start failed are not tried again before, by name.
-    pub not_before: BTreeMap<String, Timestamp>,
-    /// Containers that are being stopped, by id, and when they will have ended at the latest.
+pub struct PodState {
+    /// The crash loop backoff, by container name.
+    pub backoff: HashMap<String, backoff::CrashLoopBackoff>,
+    /// The probe results, by container ID.
+    pub probes: HashMap<String, probe_results::ProbeResults>,
+    /// The error from the last start attempt, by container name.
+    pub waiting: BTreeMap<String, WaitingReason>,
+    /// The earliest time to retry a failed start, by container name.
+    pub retry_at: BTreeMap<String, Timestamp>,
+    /// The deadlines of containers that are being stopped, by container ID.
     pub stopping: HashMap<String, Timestamp>,
-    /// Why containers were stopped, by id.
-    pub stopped_for: HashMap<String, sync::Why>,
-    /// The share of the machine that containers were given since they began, by id.
+    /// Why containers were stopped, by container ID.
+    pub stop_reasons: HashMap<String, sync::KillReason>,
+    /// The limits applied by an in-place resize, by container ID.
     pub resized: HashMap<String, String>,
-    /// Why the pod does not get the resources it asks for now.
-    pub resize_refused: Option<admission::Refusal>,
-    /// What went wrong when its resources were changed.
+    /// Why the requested resize is deferred or infeasible.
+    pub resize_rejection: Option<admission::AdmitError>,
+    /// The error from applying a resize.
     pub resize_error: Option<String>,
-    /// Whether its devices are well, by container name.
-    pub health: BTreeMap<String, Vec<ResourceStatus>>,
-    /// Why the sandbox cannot be made.
+    /// The health of allocated devices, by container name.
+    pub device_health: BTreeMap<String, Vec<ResourceStatus>>,
+    /// The error from creating the sandbox.
     pub sandbox_error: Option<String>,
     /// The limit that keeps the pod from getting a sandbox.
     pub exceeded_limit: Option<limits::LimitError>,
-    /// The pod must go for a reason of the node's: phase Failed with this reason and message.
+    /// The reason and message with which the pod fails, if the node evicted or rejected it.
     pub evicted: Option<(String, String)>,
-    /// The node did not take it.
-    pub refused: bool,
-    /// It was evicted to save the node or others, not for a fault of its own.
+    /// Whether the pod was rejected at admission.
+    pub rejected: bool,
+    /// Whether the eviction is a disruption, rather than caused by the pod itself.
     pub disrupted: bool,
-    /// How many seconds it gets to end, where it is not given what it asks for.
-    pub grace_s: Option<i64>,
+    /// Overrides the pod's termination grace period, in seconds.
+    pub grace_period_seconds: Option<i64>,
     /// When the agent first saw the pod.
     pub start_time: Option<Timestamp>,
-    /// When the grace of its deletion is over.
+    /// When the deletion grace period ends.
     pub deadline: Option<Timestamp>,
 }
 
-impl Local {
-    /// Grace counts from when we hear of it, by our clock: the server's may be another, and we may have been away.
-    pub fn hear_of_deletion(&mut self, pod: &Pod, now: Timestamp) {
+impl PodState {
+    /// Starts the deletion grace period from `now`. The API server's timestamp is not used, because
+    /// its clock may differ and the agent may have been down.
+    pub fn observe_deletion(&mut self, pod: &Pod, now: Timestamp) {
         let grace = pod.metadata.deletion_grace_period_seconds.map(jiff::SignedDuration::from_secs);
-        let end = grace.and_then(|grace| now.checked_add(grace).ok());
-        self.deadline = self.deadline.into_iter().chain(end).min();
+        let deadline = grace.and_then(|grace| now.checked_add(grace).ok());
+        self.deadline = self.deadline.into_iter().chain(deadline).min();
     }
 }
 
-/// Whether any container of a pod mounts a volume, has it as a device, or reads variables from it.
+/// Returns whether any container mounts the volume, uses it as a block device, or reads environment
+/// variables from it.
 #[must_use]
 pub fn uses_volume(pod: &Pod, name: &str) -> bool {
     let Some(spec) = &pod.spec else { return false };
-    let added = ephemeral_containers(spec);
-    containers(spec).map(|(_, c)| c).chain(&added).any(|c| {
+    let ephemeral = ephemeral_containers(spec);
+    containers(spec).map(|(_, c)| c).chain(&ephemeral).any(|c| {
         let mut files =
             c.env.iter().flatten().filter_map(|v| v.value_from.as_ref()?.file_key_ref.as_ref());
         c.volume_mounts.iter().flatten().any(|mount| mount.name == name)
@@ -220,82 +228,88 @@ pub fn uses_volume(pod: &Pod, name: &str) -> bool {
     })
 }
 
-/// Which of a pod's lists a container is in.
+/// The type of a container within its pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Role {
-    /// Runs to its end before the next.
+pub enum ContainerType {
+    /// An init container, which runs to completion before the next one starts.
     Init,
-    /// An init container that is kept running.
+    /// A sidecar: an init container with `restartPolicy: Always`.
     Sidecar,
-    /// An app container.
+    /// A regular container.
     App,
-    /// Added to a running pod to look at it; runs once.
+    /// An ephemeral container, added for debugging. It is never restarted.
     Ephemeral,
 }
 
-/// The containers that were added to a running pod, in the form of all others.
+/// Returns the ephemeral containers, converted to regular container specs.
 #[must_use]
 pub fn ephemeral_containers(spec: &PodSpec) -> Vec<ContainerSpec> {
-    // All fields but the target's name are those of a container.
-    let plain = |c| serde_json::to_value(c).and_then(serde_json::from_value).ok();
-    spec.ephemeral_containers.iter().flatten().filter_map(plain).collect()
+    // The two types have the same fields, except for `targetContainerName`.
+    let convert = |c| serde_json::to_value(c).and_then(serde_json::from_value).ok();
+    spec.ephemeral_containers.iter().flatten().filter_map(convert).collect()
 }
 
-/// A pod's own containers in the order they start: init, then app.
-pub fn containers(spec: &PodSpec) -> impl Iterator<Item = (Role, &ContainerSpec)> {
-    let init = spec.init_containers.iter().flatten().map(|c| (init_role(c), c));
-    init.chain(spec.containers.iter().map(|c| (Role::App, c)))
+/// Returns the init and regular containers in start order.
+pub fn containers(spec: &PodSpec) -> impl Iterator<Item = (ContainerType, &ContainerSpec)> {
+    let init = spec.init_containers.iter().flatten().map(|c| (init_container_type(c), c));
+    init.chain(spec.containers.iter().map(|c| (ContainerType::App, c)))
 }
 
-fn init_role(container: &ContainerSpec) -> Role {
-    if container.restart_policy.as_deref() == Some("Always") { Role::Sidecar } else { Role::Init }
+fn init_container_type(container: &ContainerSpec) -> ContainerType {
+    if container.restart_policy.as_deref() == Some("Always") {
+        ContainerType::Sidecar
+    } else {
+        ContainerType::Init
+    }
 }
 
 impl RuntimePod {
-    /// The latest run of a container.
+    /// Returns the latest instance of a container.
     #[must_use]
-    pub fn latest(&self, name: &str) -> Option<&Container> {
+    pub fn latest(&self, name: &str) -> Option<&RuntimeContainer> {
         self.containers.iter().find(|c| c.name == name)
     }
 
-    /// The run before the latest.
+    /// Returns the instance before the latest.
     #[must_use]
-    pub fn previous(&self, name: &str) -> Option<&Container> {
+    pub fn previous(&self, name: &str) -> Option<&RuntimeContainer> {
         self.containers.iter().filter(|c| c.name == name).nth(1)
     }
 
-    /// Whether any container may still have a process.
+    /// Returns whether any container is running or in an unknown state.
     #[must_use]
-    pub fn running(&self) -> bool {
-        self.containers.iter().any(|c| matches!(c.state, State::Running | State::Unknown))
+    pub fn has_running_containers(&self) -> bool {
+        self.containers
+            .iter()
+            .any(|c| matches!(c.state, RuntimeState::Running | RuntimeState::Unknown))
     }
 }
 
-/// The restart policy of a pod, `Always` where none is given.
+/// Returns the pod's restart policy, defaulting to `Always`.
 #[must_use]
 pub fn restart_policy(spec: &PodSpec) -> &str {
     spec.restart_policy.as_deref().unwrap_or("Always")
 }
 
-/// The uid of a pod.
+/// Returns the pod's UID.
 #[must_use]
 pub fn uid(pod: &Pod) -> &str {
     pod.metadata.uid.as_deref().unwrap_or_default()
 }
 
-/// The namespace of a pod.
+/// Returns the pod's namespace.
 #[must_use]
 pub fn namespace(pod: &Pod) -> &str {
     pod.metadata.namespace.as_deref().unwrap_or("default")
 }
 
-/// The name of a pod.
+/// Returns the pod's name.
 #[must_use]
 pub fn name(pod: &Pod) -> &str {
     pod.metadata.name.as_deref().unwrap_or_default()
 }
 
-/// Whether a pod uses the node's network.
+/// Returns whether the pod uses the host network.
 #[must_use]
 pub fn host_network(pod: &Pod) -> bool {
     pod.spec.as_ref().and_then(|spec| spec.host_network).unwrap_or(false)
@@ -306,18 +320,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pods_first_address_is_of_its_nodes_first_family() {
-        let (four, six) = ("10.0.0.5".to_owned(), "fd00::5".to_owned());
+    fn primary_pod_ip_matches_node_ip_family() {
+        let ipv4 = "10.0.0.5".to_owned();
+        let ipv6 = "fd00::5".to_owned();
         let sandbox = Sandbox {
             id: String::new(),
             attempt: 0,
             ready: true,
             created_at: Timestamp::UNIX_EPOCH,
-            ips: vec![four.clone(), six.clone()],
+            ips: vec![ipv4.clone(), ipv6.clone()],
         };
+
         let pod = RuntimePod { sandboxes: vec![sandbox], ..RuntimePod::default() };
         let pod = pod.order_ips(&["2001:db8::1".to_owned(), "192.0.2.1".to_owned()]);
-        assert_eq!(pod.sandboxes[0].ips, [six.clone(), four.clone()]);
-        assert_eq!(pod.order_ips(&["192.0.2.1".to_owned()]).sandboxes[0].ips, [four, six]);
+        assert_eq!(pod.sandboxes[0].ips, [ipv6.clone(), ipv4.clone()]);
+        assert_eq!(pod.order_ips(&["192.0.2.1".to_owned()]).sandboxes[0].ips, [ipv4, ipv6]);
     }
 }

@@ -1,8 +1,11 @@
-//! One task per pod: looks, asks `pod::sync` what to do, does it, reports.
+//! The pod workers: one task per pod that observes the runtime, asks `pod::sync` for the next
+//! actions, performs them and reports the status.
 //!
-//! It is woken by changes of the pod, ends of containers and verdicts of probes, and by its own
-//! waits. All it remembers is in `Local`; after a restart it starts from what the runtime has. `grant` has what it gets of
-//! the node.
+//! A worker is woken by pod updates, container exits, probe results and its own timers. Its state
+//! is in memory only (`PodState`); after a restart it starts from what the runtime reports.
+//! Admission and resizing are in `allocation`.
+//!
+//! Upstream: `pkg/kubelet/pod_workers.go`.
 
 mod allocation;
 pub(crate) mod dispatcher;
@@ -15,9 +18,9 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::client::{Client, Delete};
+use client::client::{Client, DeleteOptions};
 use client::events::Recorder;
-use client::plan::reference;
+use client::plan::object_reference;
 use daemon::{Backoff, Context};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{
@@ -27,207 +30,227 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::cm::allocatable::Reserve;
-use crate::cm::device_manager::Devices;
-use crate::cm::dra::Claims;
-use crate::cm::state::Pins;
+use crate::cm::allocatable::NodeAllocatableConfig;
+use crate::cm::device_manager::DeviceManager;
+use crate::cm::dra::DraManager;
+use crate::cm::state::AssignmentState;
 use crate::eviction::Eviction;
-use crate::host::cgroup::Limits;
-use crate::images::gc::Images;
-use crate::pod::eviction::Short;
+use crate::host::cgroup::CgroupLimits;
+use crate::images::gc::ImageGcManager;
+use crate::pod::eviction::EvictionSignal;
 use crate::pod::limits::{POD_TOO_LARGE, SetupError};
-use crate::pod::probe_results::Verdicts;
-use crate::pod::restart::restarts;
-use crate::pod::runtime_config::NodeFacts;
-use crate::pod::status::{change, resized, status};
-use crate::pod::sync::{Outcome, Step, Why, is_done, sync, sync_orphan, time_left};
-use crate::pod::{End, Local, Role, RuntimePod, State, containers, ephemeral_containers};
-use crate::prober::manager::{Probed, Probes};
+use crate::pod::probe_results::ProbeResults;
+use crate::pod::restart::should_restart;
+use crate::pod::runtime_config::NodeInfo;
+use crate::pod::status::{generate_pod_status, resize_event, status_merge_patch};
+use crate::pod::sync::{
+    KillReason, PodAction, PodActions, active_deadline_remaining, compute_orphan_actions,
+    compute_pod_actions, is_done,
+};
+use crate::pod::{
+    ContainerExit, ContainerType, PodState, RuntimePod, RuntimeState, containers,
+    ephemeral_containers,
+};
+use crate::prober::manager::{ProbeManager, ProbeMetrics};
 use crate::runtime::{Error, Runtime};
-use crate::static_pods::Statics;
-use crate::status_manager::Reporter;
-use crate::volumes::Volumes;
+use crate::static_pods::StaticPods;
+use crate::status_manager::StatusManager;
+use crate::volumes::VolumeManager;
 use crate::volumes::object_cache::Interner;
-use start::{Place, Starter};
+use start::{ContainerPlacement, ContainerStarter};
 
-const RETRY_FIRST: Duration = Duration::from_millis(500);
-const RETRY_MOST: Duration = Duration::from_secs(20);
-/// How often a pod is looked at though nothing has happened.
-const RESYNC: Duration = Duration::from_secs(60);
-/// How often a critical pod looks whether others have made room for it.
-const ROOM_POLL: Duration = Duration::from_millis(250);
-/// And one that wants to grow.
-const RESIZE_POLL: Duration = Duration::from_secs(2);
-/// Rounds in a row that may have something to do; more is a fault of ours.
-const ROUNDS_MAX: u32 = 200;
+const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
+const MAX_BACKOFF: Duration = Duration::from_secs(20);
 
-/// What all workers of a node share.
-pub(crate) struct Shared {
+/// How often a pod is synced when nothing has happened.
+const RESYNC_PERIOD: Duration = Duration::from_secs(60);
+
+/// How often a pod that is waiting for admission, such as for preemption victims to exit, is
+/// synced.
+const ADMISSION_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How often a deferred resize is retried.
+const RESIZE_POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Maximum number of consecutive syncs without a pause. Exceeding it indicates a bug.
+const MAX_CONSECUTIVE_SYNCS: u32 = 200;
+
+/// The state and components that the node agent's tasks share.
+pub(crate) struct AgentState {
     pub(crate) client: Client,
     pub(crate) cache: client::Cache,
     pub(crate) runtime: Runtime,
     pub(crate) events: Recorder,
     pub(crate) ctx: Context,
-    pub(crate) node: NodeFacts,
-    pub(crate) volumes: Volumes,
-    pub(crate) reporter: Reporter,
-    /// Uids of the pods that the node has taken.
+    pub(crate) node: NodeInfo,
+    pub(crate) volumes: VolumeManager,
+    pub(crate) status_manager: StatusManager,
+    /// The UIDs of the admitted pods.
     pub(crate) admitted: Mutex<HashSet<String>>,
-    /// The pods that the node runs by itself.
-    pub(crate) statics: Statics,
-    pub(crate) devices: Arc<Devices>,
-    pub(crate) claims: Arc<Claims>,
-    pub(crate) pins: Arc<Pins>,
-    pub(crate) images: Images,
-    pub(crate) pulls: crate::images::puller::Pulls,
-    pub(crate) probed: Arc<Probed>,
-    /// Whether the machine shuts down.
-    pub(crate) leaving: watch::Sender<bool>,
-    /// What it runs short of.
-    pub(crate) short: watch::Sender<Vec<Short>>,
-    /// What of it is not for pods.
-    pub(crate) reserve: Reserve,
-    /// Pod uid of each container, to know whose an exit is.
-    pub(crate) owners: Mutex<HashMap<String, String>>,
-    /// How each pod's worker is told of things, by uid.
-    pub(crate) inboxes: Mutex<HashMap<String, Arc<Inbox>>>,
-    /// The ConfigMaps and Secrets that pods mount.
-    pub(crate) watches: Mutex<volume_refresh::Watches>,
+    /// The static pods.
+    pub(crate) static_pods: StaticPods,
+    pub(crate) devices: Arc<DeviceManager>,
+    pub(crate) dra: Arc<DraManager>,
+    pub(crate) assignments: Arc<AssignmentState>,
+    pub(crate) image_gc: ImageGcManager,
+    pub(crate) puller: crate::images::puller::ImagePuller,
+    pub(crate) probe_metrics: Arc<ProbeMetrics>,
+    /// Whether a graceful node shutdown is in progress.
+    pub(crate) shutting_down: watch::Sender<bool>,
+    /// The eviction signals that are under pressure.
+    pub(crate) pressure: watch::Sender<Vec<EvictionSignal>>,
+    /// The resource reservations and eviction thresholds.
+    pub(crate) allocatable_config: NodeAllocatableConfig,
+    pub(crate) pod_by_container: Mutex<HashMap<String, String>>,
+    /// The inbox of each pod worker, by pod UID.
+    pub(crate) inboxes: Mutex<HashMap<String, Arc<WorkerInbox>>>,
+    /// The watches of the ConfigMaps and Secrets that pods mount.
+    pub(crate) watches: Mutex<volume_refresh::ObjectWatches>,
     /// The ConfigMaps that pods reference, shared among them.
     pub(crate) config_maps: Interner<ConfigMap>,
     /// The Secrets that pods reference, shared among them.
     pub(crate) secrets: Interner<Secret>,
-    /// When pods were forgotten whose sandbox the runtime may still be making, for an agent that was killed since.
-    pub(crate) forgotten: Mutex<HashMap<String, Duration>>,
-    /// What each class of pods was last given, to write it only when it changes.
-    pub(crate) weights: Mutex<Option<[Limits; 3]>>,
+    /// When each pod was recently cleaned up. The runtime may still be creating a sandbox that a
+    /// killed agent requested.
+    pub(crate) recently_removed: Mutex<HashMap<String, Duration>>,
+    /// The settings last written to the QoS cgroups, to avoid redundant writes.
+    pub(crate) qos_cgroup_limits: Mutex<Option<[CgroupLimits; 3]>>,
 }
 
-/// How a worker is told of things.
+/// The inputs of one pod worker, written by other tasks.
 #[derive(Default)]
-pub(crate) struct Inbox {
-    /// The pod as the API server has it; none when it has it no more.
+pub(crate) struct WorkerInbox {
+    /// The desired pod, or `None` once it has been removed.
     pub(crate) pod: Mutex<Option<Arc<Pod>>>,
-    /// What shows the pod at the API server, where the node runs it by itself.
+    /// The mirror pod, for a static pod.
     pub(crate) mirror: Mutex<Option<Arc<Pod>>>,
-    /// Its name in that case.
+    /// The namespace and name, for a static pod.
     pub(crate) static_key: std::sync::OnceLock<client::Key>,
-    /// Containers that have ended.
-    pub(crate) exits: Mutex<HashMap<String, End>>,
-    /// Containers that were killed for want of memory.
+    /// The exits reported by runtime events, by container ID.
+    pub(crate) exits: Mutex<HashMap<String, ContainerExit>>,
+    /// The IDs of the containers with an OOM event.
     pub(crate) oom: Mutex<HashSet<String>>,
-    /// What probes have found, by container id.
-    pub(crate) verdicts: Mutex<HashMap<String, Verdicts>>,
-    /// Stops that are over.
+    /// The probe results, by container ID.
+    pub(crate) probe_results: Mutex<HashMap<String, ProbeResults>>,
+    /// The IDs of the containers whose stop has finished.
     stopped: Mutex<Vec<String>>,
-    /// The pod is to end: what takes long for it to begin is given up.
-    pub(crate) ending: CancellationToken,
-    /// The pod must go for the node's sake, and what is said about that.
-    pub(crate) evicted: Mutex<Option<Eviction>>,
-    /// Told with that: a pull or a hook may take any time.
-    evicting: Notify,
-    /// A status could not be written.
-    pub(crate) unsaid: std::sync::atomic::AtomicBool,
-    /// What its volumes are made from may have changed.
-    pub(crate) stale: std::sync::atomic::AtomicBool,
+    /// Cancelled when the pod is deleted, to abort slow startup steps.
+    pub(crate) terminating: CancellationToken,
+    /// A pending eviction of the pod.
+    pub(crate) eviction: Mutex<Option<Eviction>>,
+    /// Notified on eviction, to interrupt an image pull or hook.
+    eviction_signal: Notify,
+    /// Set when the full status must be sent again, such as after a failed write.
+    pub(crate) resend_status: std::sync::atomic::AtomicBool,
+    /// Set when the sources of the pod's volumes may have changed.
+    pub(crate) volumes_stale: std::sync::atomic::AtomicBool,
     pub(crate) wake: Notify,
 }
 
-/// What follows a round.
-enum Next {
+/// What the worker does after a sync.
+enum PodSyncResult {
     Again,
     Wait(Option<Duration>),
-    Gone,
+    Removed,
 }
 
-pub(crate) struct Worker {
-    shared: Arc<Shared>,
+/// Syncs one pod until it has been removed from the node.
+pub(crate) struct PodWorker {
+    agent: Arc<AgentState>,
     uid: String,
-    inbox: Arc<Inbox>,
-    local: Local,
-    said: Option<PodStatus>,
-    /// The pod, and what the runtime had of it, when there was last nothing to do.
-    at_rest: Option<(Arc<Pod>, RuntimePod)>,
-    probes: Probes,
-    messages: HashMap<String, String>,
-    /// The last crash of each container that was told of, by name.
-    crashes: HashMap<String, String>,
-    /// The pod of the round before.
-    before: Option<Arc<Pod>>,
-    /// What its cgroup was given after its spec last changed.
-    bounds: Option<String>,
-    /// The preStop hooks that were begun, by container id; cancelled when they are over.
-    hooks: HashMap<String, CancellationToken>,
-    starter: Starter,
-    finished: bool,
-    /// It has no volumes any more.
-    freed: bool,
-    /// Uids of the pods that are to make room for this one.
-    in_the_way: HashSet<String>,
-    /// When what it refers to was read last by us; an agent that adopts a pod has yet to.
-    refreshed: Option<Duration>,
-    /// Since the last wait, something was tried whose failure wakes nobody.
-    unsure: bool,
+    inbox: Arc<WorkerInbox>,
+    state: PodState,
+    last_status: Option<PodStatus>,
+    /// The pod and its runtime state after the last sync that had nothing to do.
+    last_idle: Option<(Arc<Pod>, RuntimePod)>,
+    probes: ProbeManager,
+    termination_messages: HashMap<String, String>,
+    /// The last instance for which a `BackOff` event was recorded, by container name.
+    reported_crashes: HashMap<String, String>,
+    /// The pod from the previous sync.
+    previous_pod: Option<Arc<Pod>>,
+    /// The limits applied to the pod cgroup after the last spec change.
+    applied_pod_limits: Option<String>,
+    /// The started `preStop` hooks, by container ID. Each token is cancelled when its hook
+    /// finishes.
+    pre_stop_hooks: HashMap<String, CancellationToken>,
+    starter: ContainerStarter,
+    deletion_finished: bool,
+    /// Whether the pod's volumes have been torn down.
+    volumes_released: bool,
+    /// The UIDs of the pods that are being preempted for this one.
+    preemption_victims: HashSet<String>,
+    /// When the volumes were last refreshed. `None` for a newly adopted pod.
+    volumes_refreshed_at: Option<Duration>,
+    /// Whether to resync early, because an operation was attempted whose failure would not wake the
+    /// worker.
+    resync_soon: bool,
 }
 
-impl Worker {
-    pub(crate) fn new(shared: Arc<Shared>, uid: String, inbox: Arc<Inbox>) -> Self {
-        let probes = Probes::new(shared.clone(), inbox.clone());
-        let starter = Starter::new(shared.clone(), inbox.clone());
-        let local = Local { start_time: Some(shared.ctx.clock.now()), ..Local::default() };
-        let (said, messages, refreshed) = (None, HashMap::new(), None);
+impl PodWorker {
+    pub(crate) fn new(agent: Arc<AgentState>, uid: String, inbox: Arc<WorkerInbox>) -> Self {
+        let probes = ProbeManager::new(agent.clone(), inbox.clone());
+        let starter = ContainerStarter::new(agent.clone(), inbox.clone());
+        let state = PodState { start_time: Some(agent.ctx.clock.now()), ..PodState::default() };
+        let last_status = None;
+        let termination_messages = HashMap::new();
+        let volumes_refreshed_at = None;
+
         Self {
-            shared,
+            agent,
             uid,
             inbox,
-            local,
-            said,
-            at_rest: None,
+            state,
+            last_status,
+            last_idle: None,
             probes,
-            messages,
-            crashes: HashMap::new(),
-            before: None,
-            bounds: None,
-            hooks: HashMap::new(),
+            termination_messages,
+            reported_crashes: HashMap::new(),
+            previous_pod: None,
+            applied_pod_limits: None,
+            pre_stop_hooks: HashMap::new(),
             starter,
-            finished: false,
-            freed: false,
-            in_the_way: HashSet::new(),
-            refreshed,
-            unsure: false,
+            deletion_finished: false,
+            volumes_released: false,
+            preemption_victims: HashSet::new(),
+            volumes_refreshed_at,
+            resync_soon: false,
         }
     }
 
-    /// Runs until nothing is left of the pod, or shutdown.
+    /// Runs until the pod has been cleaned up, or until shutdown.
     pub(crate) async fn run(mut self) {
-        let shutdown = self.shared.ctx.shutdown.clone();
-        let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MOST);
-        let mut rounds = 0;
+        let shutdown = self.agent.ctx.shutdown.clone();
+        let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
+        let mut consecutive_syncs = 0;
+
         loop {
             let next = tokio::select! {
                 () = shutdown.cancelled() => return,
-                next = self.round() => next,
+                next = self.sync_pod() => next,
             };
-            rounds += 1;
+            consecutive_syncs += 1;
+
             let wait = match next {
-                Ok(Next::Gone) => return,
-                Ok(Next::Again) if rounds < ROUNDS_MAX => continue,
-                Ok(Next::Again) => RETRY_MOST,
-                Ok(Next::Wait(wait)) => {
+                Ok(PodSyncResult::Removed) => return,
+                Ok(PodSyncResult::Again) if consecutive_syncs < MAX_CONSECUTIVE_SYNCS => continue,
+                Ok(PodSyncResult::Again) => MAX_BACKOFF,
+                Ok(PodSyncResult::Wait(wait)) => {
                     backoff.reset();
-                    let most = if std::mem::take(&mut self.unsure) {
-                        volume_refresh::POLL
+                    let max_wait = if std::mem::take(&mut self.resync_soon) {
+                        volume_refresh::VOLUME_POLL_INTERVAL
                     } else {
-                        RESYNC
+                        RESYNC_PERIOD
                     };
-                    wait.unwrap_or(most).min(most)
+                    wait.unwrap_or(max_wait).min(max_wait)
                 }
                 Err(error) => {
-                    tracing::warn!(pod = self.uid, %error, "pod not synced yet");
+                    tracing::warn!(pod = self.uid, %error, "failed to sync pod");
                     backoff.delay()
                 }
             };
-            rounds = 0;
+
+            consecutive_syncs = 0;
             tokio::select! {
                 () = shutdown.cancelled() => return,
                 () = self.inbox.wake.notified() => {}
@@ -236,425 +259,533 @@ impl Worker {
         }
     }
 
-    async fn round(&mut self) -> Result<Next, Error> {
-        self.foretell();
-        let seen = self.observe().await?;
-        let now = self.shared.ctx.clock.now();
+    /// Runs one sync of the pod. Corresponds to the kubelet's `syncPod`.
+    async fn sync_pod(&mut self) -> Result<PodSyncResult, Error> {
+        // Report exits first, so that endpoints drop the pod before the runtime has cleaned up.
+        self.report_early_exits();
+        let runtime_pod = self.runtime_status().await?;
+        let now = self.agent.ctx.clock.now();
         let pod = self.inbox.pod.lock().clone();
-        let Some(pod) = pod else { return self.orphan(&seen, now).await };
-        if !self.judge(&pod, &seen) {
-            return Ok(Next::Wait(Some(ROOM_POLL)));
+        let Some(pod) = pod else { return self.sync_orphaned_pod(&runtime_pod, now).await };
+
+        if !self.admit_pod(&pod, &runtime_pod) {
+            return Ok(PodSyncResult::Wait(Some(ADMISSION_POLL_INTERVAL)));
         }
-        let pod = self.allocate(pod);
-        self.local.probes.clone_from(&self.inbox.verdicts.lock());
-        self.local.hear_of_deletion(&pod, now);
-        let overdue = time_left(&pod, &self.local, now).filter(|_| !is_done(&pod, &seen));
-        if overdue.is_some_and(|left| !left.is_positive()) && self.local.evicted.is_none() {
-            let text = "Pod was active on the node longer than the specified deadline";
-            self.local.evicted = Some(("DeadlineExceeded".to_owned(), text.to_owned()));
-            self.tell(&pod, None, "Normal", "DeadlineExceeded", text);
+
+        let pod = self.with_admitted_resources(pod);
+        self.state.probes.clone_from(&self.inbox.probe_results.lock());
+        self.state.observe_deletion(&pod, now);
+
+        let deadline_remaining = active_deadline_remaining(&pod, &self.state, now)
+            .filter(|_| !is_done(&pod, &runtime_pod));
+        if deadline_remaining.is_some_and(|remaining| !remaining.is_positive())
+            && self.state.evicted.is_none()
+        {
+            let message = "Pod was active on the node longer than the specified deadline";
+            self.state.evicted = Some(("DeadlineExceeded".to_owned(), message.to_owned()));
+            self.record_event(&pod, None, "Normal", "DeadlineExceeded", message);
         }
-        self.hear_of_changes(&pod);
-        self.tell_of_crashes(&pod, &seen, now);
-        let outcome = sync(&pod, &seen, &self.local, now);
-        if outcome.is_over {
-            // Its devices are for others from the moment on that its end is known.
-            self.release(&pod).await?;
-        } else if outcome.steps.is_empty() && self.local.stopping.is_empty() && seen.running() {
-            self.rebound(&pod);
+
+        self.handle_pod_update(&pod);
+        self.record_backoff_events(&pod, &runtime_pod, now);
+
+        let actions = compute_pod_actions(&pod, &runtime_pod, &self.state, now);
+        if actions.is_terminated {
+            // Release the devices before reporting termination, because other pods may then be
+            // given them.
+            self.release_resources(&pod).await?;
+        } else if actions.steps.is_empty()
+            && self.state.stopping.is_empty()
+            && runtime_pod.has_running_containers()
+        {
+            self.resize_pod_cgroup(&pod);
         }
-        self.report(&pod, &seen, now);
-        // After the report, which so says ErrImagePull once; its echo brings the next round.
-        self.hold_pulls(&pod, now);
-        let running = pod.metadata.deletion_timestamp.is_none() && self.local.evicted.is_none();
-        self.probes.follow(&pod, &seen, running);
-        if outcome.steps.is_empty() || (self.finished && outcome.steps == [Step::Finish]) {
-            if running && seen.running() {
-                self.refresh(&pod, &seen).await;
+
+        self.report_status(&pod, &runtime_pod, now);
+
+        // Do this after reporting, so that `ErrImagePull` is visible once. That status update
+        // triggers the next sync.
+        self.mark_image_pull_backoff(&pod, now);
+        let is_active = pod.metadata.deletion_timestamp.is_none() && self.state.evicted.is_none();
+        self.probes.sync_probes(&pod, &runtime_pod, is_active);
+
+        if actions.steps.is_empty()
+            || (self.deletion_finished && actions.steps == [PodAction::FinishDeletion])
+        {
+            if is_active && runtime_pod.has_running_containers() {
+                self.refresh_volumes(&pod, &runtime_pod).await;
             }
-            if outcome.is_over {
-                self.free(&pod).await?;
+            if actions.is_terminated {
+                self.release_volumes(&pod).await?;
             }
-            let wait = self.wait(&outcome, &pod, now);
-            self.at_rest = Some((pod, seen));
-            return Ok(Next::Wait(wait));
+
+            let wait = self.next_sync_delay(&actions, &pod, now);
+            self.last_idle = Some((pod, runtime_pod));
+            return Ok(PodSyncResult::Wait(wait));
         }
-        if outcome.steps.iter().any(|step| matches!(step, Step::CreateSandbox { .. })) {
-            // Its volumes are made from what is read then.
-            self.refreshed = Some(self.shared.ctx.clock.monotonic());
+
+        if actions.steps.iter().any(|step| matches!(step, PodAction::CreateSandbox { .. })) {
+            // Creating the sandbox also sets up the volumes from fresh data.
+            self.volumes_refreshed_at = Some(self.agent.ctx.clock.monotonic());
         }
-        self.take(&pod, &seen, outcome, now).await?;
-        Ok(Next::Again)
+
+        self.execute_actions(&pod, &runtime_pod, actions, now).await?;
+        Ok(PodSyncResult::Again)
     }
 
-    /// Takes its volumes from a pod that has ended: others may wait for them.
-    async fn free(&mut self, pod: &Pod) -> Result<(), Error> {
-        self.forget_sources();
-        // An end that only we know of is undone by our restart. But an eviction is for the disk, which the store may lack too.
-        let sure = self.local.evicted.as_ref().is_none_or(|(reason, _)| reason == "Evicted");
-        if !self.freed && (sure || crate::pod::sync::ended(pod)) {
-            let released = self.shared.volumes.release(&self.uid).await;
+    /// Tears down the volumes of a terminated pod, because other pods may be waiting for them.
+    async fn release_volumes(&mut self, pod: &Pod) -> Result<(), Error> {
+        self.unwatch_volume_sources();
+
+        // Wait until the terminal phase is stored, because an agent restart would otherwise revive
+        // the pod. Evictions do not wait: a full disk may also block the store.
+        let is_safe = self.state.evicted.as_ref().is_none_or(|(reason, _)| reason == "Evicted");
+        if !self.volumes_released && (is_safe || crate::pod::sync::has_terminal_phase(pod)) {
+            let released = self.agent.volumes.tear_down(&self.uid).await;
             released.map_err(|error| Error { not_found: false, message: error.to_string() })?;
-            self.freed = true;
+            self.volumes_released = true;
         }
+
         Ok(())
     }
 
-    async fn release(&self, pod: &Pod) -> Result<(), Error> {
-        self.shared.pins.leave(&self.uid);
-        self.shared.claims.release(&self.uid).await.map_err(|error| {
+    /// Releases the pod's exclusive CPUs, memory, devices and ResourceClaims.
+    async fn release_resources(&self, pod: &Pod) -> Result<(), Error> {
+        self.agent.assignments.release(&self.uid);
+        self.agent.dra.unprepare_resources(&self.uid).await.map_err(|error| {
             let message = format!("unprepare dynamic resources: {error}");
-            self.tell(
+            self.record_event(
                 pod,
                 None,
                 "Warning",
                 "FailedKillPod",
                 format!("error killing pod: {message}"),
             );
+
             Error { not_found: false, message }
         })
     }
 
-    /// How long nothing needs to be done.
-    fn wait(&self, outcome: &Outcome, pod: &Pod, now: Timestamp) -> Option<Duration> {
-        let deadline = time_left(pod, &self.local, now).filter(|left| left.is_positive());
-        let waits = [outcome.look_again, deadline];
+    /// Returns the time until the next timer-driven sync, if one is needed.
+    fn next_sync_delay(&self, actions: &PodActions, pod: &Pod, now: Timestamp) -> Option<Duration> {
+        let deadline = active_deadline_remaining(pod, &self.state, now)
+            .filter(|remaining| remaining.is_positive());
+        let waits = [actions.resync_after, deadline];
         let soonest = waits.into_iter().flatten().min().and_then(|w| Duration::try_from(w).ok());
         let refresh = self.next_refresh(pod);
-        let deferred = self.local.resize_refused.as_ref().filter(|(why, _)| why == "Deferred");
-        [soonest, refresh, deferred.map(|_| RESIZE_POLL)].into_iter().flatten().min()
+        let deferred =
+            self.state.resize_rejection.as_ref().filter(|(reason, _)| reason == "Deferred");
+
+        [soonest, refresh, deferred.map(|_| RESIZE_POLL_INTERVAL)].into_iter().flatten().min()
     }
 
-    async fn orphan(&mut self, seen: &RuntimePod, now: Timestamp) -> Result<Next, Error> {
-        self.probes.end();
-        self.forget_sources();
-        let outcome = sync_orphan(seen, &self.local, now);
-        if outcome.steps.is_empty() {
-            return Ok(Next::Wait(None));
+    /// Stops and removes a pod that exists only in the runtime.
+    async fn sync_orphaned_pod(
+        &mut self,
+        runtime_pod: &RuntimePod,
+        now: Timestamp,
+    ) -> Result<PodSyncResult, Error> {
+        self.probes.stop_all();
+        self.unwatch_volume_sources();
+
+        let actions = compute_orphan_actions(runtime_pod, &self.state, now);
+        if actions.steps.is_empty() {
+            return Ok(PodSyncResult::Wait(None));
         }
-        for step in outcome.steps {
+
+        for step in actions.steps {
             match step {
-                Step::Stop { id, name, grace_s, .. } => {
+                PodAction::Stop { id, name, grace_seconds: grace_s, .. } => {
                     let grace = Duration::from_secs(u64::try_from(grace_s).unwrap_or(0));
-                    tracing::info!(pod = self.uid, name, "container of a forgotten pod stopped");
-                    self.stop(seen, id, grace, None);
+                    tracing::info!(pod = self.uid, name, "stopping container of orphaned pod");
+                    self.spawn_stop(runtime_pod, id, grace, None);
                 }
-                Step::StopSandbox { id } => self.shared.runtime.stop_sandbox(&id).await?,
-                Step::RemoveSandbox { id } => self.shared.runtime.remove_sandbox(&id).await?,
-                Step::RemoveContainer { id } => self.shared.runtime.remove_container(&id).await?,
-                Step::Forget => {
-                    self.clean().await;
-                    return Ok(Next::Gone);
+                PodAction::StopSandbox { id } => self.agent.runtime.stop_sandbox(&id).await?,
+                PodAction::RemoveSandbox { id } => self.agent.runtime.remove_sandbox(&id).await?,
+                PodAction::RemoveContainer { id } => {
+                    self.agent.runtime.remove_container(&id).await?
                 }
-                Step::CreateSandbox { .. }
-                | Step::Start { .. }
-                | Step::Resize { .. }
-                | Step::Finish => {}
+                PodAction::ForgetOrphan => {
+                    self.clean_up().await;
+                    return Ok(PodSyncResult::Removed);
+                }
+                PodAction::CreateSandbox { .. }
+                | PodAction::Start { .. }
+                | PodAction::Resize { .. }
+                | PodAction::FinishDeletion => {}
             }
         }
-        Ok(Next::Again)
+
+        Ok(PodSyncResult::Again)
     }
 
-    /// Removes what the node has of a pod beside its containers. What cannot be removed is tried again when the agent
-    /// looks through all that is there.
-    async fn clean(&self) {
-        let shared = &self.shared;
-        if let Err(error) = self.wipe().await {
-            tracing::warn!(pod = self.uid, %error, "something of a pod is left");
+    /// Removes the pod's volumes, cgroups, logs and assignments. Failures are retried after the
+    /// next relist.
+    async fn clean_up(&self) {
+        let agent = &self.agent;
+        if let Err(error) = self.remove_pod_files_and_cgroups().await {
+            tracing::warn!(pod = self.uid, %error, "failed to clean up pod");
         }
-        shared.pins.leave(&self.uid);
-        if let Err(error) = shared.claims.release(&self.uid).await {
-            tracing::warn!(pod = self.uid, error, "a driver has yet to let go of a pod's devices");
+
+        agent.assignments.release(&self.uid);
+        if let Err(error) = agent.dra.unprepare_resources(&self.uid).await {
+            tracing::warn!(pod = self.uid, error, "failed to unprepare pod's ResourceClaims");
         }
-        shared.owners.lock().retain(|_, owner| *owner != self.uid);
-        shared.admitted.lock().remove(&self.uid);
-        shared.probed.forget(&self.uid);
+
+        agent.pod_by_container.lock().retain(|_, owner| *owner != self.uid);
+        agent.admitted.lock().remove(&self.uid);
+        agent.probe_metrics.remove_pod(&self.uid);
     }
 
-    async fn wipe(&self) -> std::io::Result<()> {
-        let shared = &self.shared;
-        shared.volumes.remove(&self.uid).await?;
-        shared.end_cgroups(&self.uid).await?;
-        let now = shared.ctx.clock.monotonic();
-        shared.forgotten.lock().insert(self.uid.clone(), now);
-        crate::logs::symlinks::remove(&shared.node.log_dir, &self.uid)?;
-        shared.volumes.forget(&self.uid)
+    async fn remove_pod_files_and_cgroups(&self) -> std::io::Result<()> {
+        let agent = &self.agent;
+        agent.volumes.remove_pod_files(&self.uid).await?;
+        agent.remove_pod_cgroups(&self.uid).await?;
+
+        let now = agent.ctx.clock.monotonic();
+        agent.recently_removed.lock().insert(self.uid.clone(), now);
+        crate::logs::symlinks::remove_pod_logs(&agent.node.log_dir, &self.uid)?;
+        agent.volumes.remove_pod_dir(&self.uid)
     }
 
-    /// Compares the pod with that of the round before.
-    fn hear_of_changes(&mut self, pod: &Arc<Pod>) {
-        let Some(before) = self.before.replace(pod.clone()) else { return self.watch_sources(pod) };
-        let (old, new) = (&before.metadata, &pod.metadata);
-        if old.labels != new.labels || old.annotations != new.annotations || before.spec != pod.spec
+    /// Reacts to changes in the pod since the previous sync.
+    fn handle_pod_update(&mut self, pod: &Arc<Pod>) {
+        let Some(previous_pod) = self.previous_pod.replace(pod.clone()) else {
+            return self.watch_volume_sources(pod);
+        };
+
+        let old = &previous_pod.metadata;
+        let new = &pod.metadata;
+        if old.labels != new.labels
+            || old.annotations != new.annotations
+            || previous_pod.spec != pod.spec
         {
-            // The downward API shows these.
-            self.inbox.stale.store(true, std::sync::atomic::Ordering::SeqCst);
+            // Downward API volumes may show these fields.
+            self.inbox.volumes_stale.store(true, std::sync::atomic::Ordering::SeqCst);
         }
-        // With another image or other resources, a container does not wait for how it fared before.
-        let earlier = before.spec.iter().flat_map(containers);
+
+        // A new image or new resources reset the container's backoff.
+        let earlier = previous_pod.spec.iter().flat_map(containers);
         for ((_, old), (_, new)) in earlier.zip(pod.spec.iter().flat_map(containers)) {
             if old.image != new.image || old.resources != new.resources {
-                self.local.backoff.remove(&new.name);
-                self.local.not_before.remove(&new.name);
+                self.state.backoff.remove(&new.name);
+                self.state.retry_at.remove(&new.name);
             }
         }
     }
 
-    /// A pull that failed shows as ImagePullBackOff while it waits.
-    fn hold_pulls(&mut self, pod: &Pod, now: Timestamp) {
-        let mut told = Vec::new();
-        for (name, waiting) in &mut self.local.waiting {
-            let held = self.local.not_before.get(name).is_some_and(|at| *at > now);
-            if held && waiting.reason == "ErrImagePull" {
+    /// Turns `ErrImagePull` into `ImagePullBackOff` while a failed pull is backing off.
+    fn mark_image_pull_backoff(&mut self, pod: &Pod, now: Timestamp) {
+        let mut backoff_events = Vec::new();
+        for (name, waiting) in &mut self.state.waiting {
+            let is_backing_off = self.state.retry_at.get(name).is_some_and(|at| *at > now);
+            if is_backing_off && waiting.reason == "ErrImagePull" {
                 let image = pod.spec.iter().flat_map(containers).find(|(_, c)| c.name == *name);
                 let image = image.and_then(|(_, c)| c.image.clone()).unwrap_or_default();
                 waiting.reason = "ImagePullBackOff".to_owned();
-                let text = format!("Back-off pulling image {image:?}");
-                waiting.message = format!("{text}: ErrImagePull: {}", waiting.message);
-                told.push((name.clone(), text));
+
+                let message = format!("Back-off pulling image {image:?}");
+                waiting.message = format!("{message}: ErrImagePull: {}", waiting.message);
+                backoff_events.push((name.clone(), message));
             }
         }
-        for (name, text) in told {
-            self.tell(pod, Some(&name), "Normal", "BackOff", text);
-            self.tell(pod, Some(&name), "Warning", "Failed", "Error: ImagePullBackOff");
+
+        for (name, message) in backoff_events {
+            self.record_event(pod, Some(&name), "Normal", "BackOff", message);
+            self.record_event(pod, Some(&name), "Warning", "Failed", "Error: ImagePullBackOff");
         }
     }
 
-    /// Says once of each run that the next one has to wait.
-    fn tell_of_crashes(&mut self, pod: &Pod, seen: &RuntimePod, now: Timestamp) {
-        let held = self.local.backoff.iter().filter_map(|(name, backoff)| {
-            let run = seen.latest(name).filter(|run| run.state == State::Exited)?;
-            backoff.left(run.finished_at?, now)?;
-            let spec = pod.spec.as_ref().filter(|_| run.stopped_for != Some(Why::Ending))?;
-            let (role, container) = find(pod, name)?;
-            let is_news = self.crashes.get(name) != Some(&run.id);
-            (is_news && restarts(spec, role, &container, run))
-                .then(|| (name.clone(), run.id.clone()))
+    /// Records one `BackOff` event for each exited instance whose restart is delayed.
+    fn record_backoff_events(&mut self, pod: &Pod, runtime_pod: &RuntimePod, now: Timestamp) {
+        let backing_off = self.state.backoff.iter().filter_map(|(name, backoff)| {
+            let instance = runtime_pod
+                .latest(name)
+                .filter(|instance| instance.state == RuntimeState::Exited)?;
+            backoff.remaining(instance.finished_at?, now)?;
+
+            let spec =
+                pod.spec.as_ref().filter(|_| instance.stop_reason != Some(KillReason::Ending))?;
+            let (container_type, container) = find_container(pod, name)?;
+            let is_unreported = self.reported_crashes.get(name) != Some(&instance.id);
+
+            (is_unreported && should_restart(spec, container_type, &container, instance))
+                .then(|| (name.clone(), instance.id.clone()))
         });
-        for (name, id) in held.collect::<Vec<_>>() {
-            let (namespace, of) = (crate::pod::namespace(pod), crate::pod::name(pod));
-            let text = format!(
-                "Back-off restarting failed container {name} in pod {of}_{namespace}({})",
+
+        for (name, id) in backing_off.collect::<Vec<_>>() {
+            let namespace = crate::pod::namespace(pod);
+            let pod_name = crate::pod::name(pod);
+            let message = format!(
+                "Back-off restarting failed container {name} in pod {pod_name}_{namespace}({})",
                 self.uid
             );
-            self.tell(pod, Some(&name), "Warning", "BackOff", text);
-            self.crashes.insert(name, id);
+            self.record_event(pod, Some(&name), "Warning", "BackOff", message);
+            self.reported_crashes.insert(name, id);
         }
     }
 
-    fn report(&mut self, pod: &Pod, seen: &RuntimePod, now: Timestamp) {
-        if self.inbox.unsaid.swap(false, std::sync::atomic::Ordering::SeqCst) {
-            self.said = None;
+    /// Computes the pod's status and queues a patch if it has changed.
+    fn report_status(&mut self, pod: &Pod, runtime_pod: &RuntimePod, now: Timestamp) {
+        if self.inbox.resend_status.swap(false, std::sync::atomic::Ordering::SeqCst) {
+            self.last_status = None;
         }
+
         let mirror = self.inbox.mirror.lock().clone();
-        let shown = mirror.as_deref().unwrap_or(pod);
-        if mirror.is_none() && self.shared.statics.has(&self.uid) {
-            return; // nobody to tell yet
+        let api_pod = mirror.as_deref().unwrap_or(pod);
+        if mirror.is_none() && self.agent.static_pods.contains(&self.uid) {
+            return; // The static pod has no mirror pod to update yet.
         }
-        let mut wanted = status(pod, seen, &self.local, &self.shared.node, now);
-        let said = self.said.as_ref().or(pod.status.as_ref());
-        // A pod that has ended keeps its address, also if it was so quick that the API server has not shown it yet.
-        let has_ended = matches!(wanted.phase.as_deref(), Some("Succeeded" | "Failed"));
-        if let Some(said) = said.filter(|_| has_ended && wanted.pod_ip.is_none()) {
-            (wanted.pod_ip, wanted.pod_ips) = (said.pod_ip.clone(), said.pod_ips.clone());
+
+        let mut desired = generate_pod_status(pod, runtime_pod, &self.state, &self.agent.node, now);
+        let last_status = self.last_status.as_ref().or(pod.status.as_ref());
+
+        // A terminated pod keeps its IPs, even if it finished before the cache showed them.
+        let has_ended = matches!(desired.phase.as_deref(), Some("Succeeded" | "Failed"));
+        if let Some(last_status) = last_status.filter(|_| has_ended && desired.pod_ip.is_none()) {
+            (desired.pod_ip, desired.pod_ips) =
+                (last_status.pod_ip.clone(), last_status.pod_ips.clone());
         }
-        if let Some((reason, text)) = resized(pod, said, &wanted) {
-            self.tell(pod, None, "Normal", reason, text);
+
+        if let Some((reason, message)) = resize_event(pod, last_status, &desired) {
+            self.record_event(pod, None, "Normal", reason, message);
         }
-        // The control plane may have said "not ready" after us, of a node that it had not heard of yet.
+
+        // The control plane may overwrite `Ready` after our write, if it has not yet seen the node
+        // as ready.
         let is_ready = |status: &PodStatus| {
             status.conditions.iter().flatten().any(|c| c.type_ == "Ready" && c.status == "True")
         };
-        self.unsure |= is_ready(&wanted) && !pod.status.as_ref().is_some_and(is_ready);
-        if let Some(patch) = change(said, &wanted) {
-            self.shared.reporter.put(shown, patch, self.inbox.clone());
-            (self.said, self.unsure) = (Some(wanted), true);
+        self.resync_soon |= is_ready(&desired) && !pod.status.as_ref().is_some_and(is_ready);
+
+        if let Some(patch) = status_merge_patch(last_status, &desired) {
+            self.agent.status_manager.enqueue(api_pod, patch, self.inbox.clone());
+            (self.last_status, self.resync_soon) = (Some(desired), true);
         }
     }
 
-    async fn take(
+    /// Performs the computed actions in order.
+    async fn execute_actions(
         &mut self,
         pod: &Arc<Pod>,
-        seen: &RuntimePod,
-        outcome: Outcome,
+        runtime_pod: &RuntimePod,
+        actions: PodActions,
         now: Timestamp,
     ) -> Result<(), Error> {
-        for step in outcome.steps {
-            tracing::debug!(pod = self.uid, ?step, "step");
+        for step in actions.steps {
+            tracing::debug!(pod = self.uid, ?step, "executing pod action");
             match step {
-                Step::CreateSandbox { attempt } => self.sandbox(pod, attempt).await?,
-                Step::StopSandbox { id } => self.shared.runtime.stop_sandbox(&id).await?,
-                Step::RemoveSandbox { id } => self.shared.runtime.remove_sandbox(&id).await?,
-                Step::RemoveContainer { id } => {
-                    if let Some(run) = seen.containers.iter().find(|run| run.id == id)
-                        && let Err(error) =
-                            crate::logs::symlinks::remove_run(&self.shared.node.log_dir, run)
+                PodAction::CreateSandbox { attempt } => self.create_sandbox(pod, attempt).await?,
+                PodAction::StopSandbox { id } => self.agent.runtime.stop_sandbox(&id).await?,
+                PodAction::RemoveSandbox { id } => self.agent.runtime.remove_sandbox(&id).await?,
+                PodAction::RemoveContainer { id } => {
+                    if let Some(instance) =
+                        runtime_pod.containers.iter().find(|instance| instance.id == id)
+                        && let Err(error) = crate::logs::symlinks::remove_container_logs(
+                            &self.agent.node.log_dir,
+                            instance,
+                        )
                     {
-                        tracing::warn!(%error, container = id, "its log stays until its pod goes");
+                        tracing::warn!(%error, container = id, "failed to remove container log");
                     }
-                    self.shared.runtime.remove_container(&id).await?;
+
+                    self.agent.runtime.remove_container(&id).await?;
                 }
-                Step::Start { name, attempt, crashed, sandbox } => {
+                PodAction::Start { name, attempt, last_exit: crashed, sandbox } => {
                     if let Some(crashed) = crashed {
-                        let backoff = self.local.backoff.entry(name.clone()).or_default();
-                        backoff.restarted(crashed, now);
+                        let backoff = self.state.backoff.entry(name.clone()).or_default();
+                        backoff.record_restart(crashed, now);
                     }
-                    // It may be larger than the one before it; while others have yet to shrink, the kernel may refuse.
-                    let _as_large = (attempt > 0).then(|| self.bound(pod));
+
+                    // The new instance may need a larger pod cgroup. The kernel may reject that
+                    // until other containers have shrunk.
+                    let _best_effort = (attempt > 0).then(|| self.ensure_pod_cgroup(pod));
                     let inbox = self.inbox.clone();
-                    let left = time_left(pod, &self.local, now)
+                    let remaining = active_deadline_remaining(pod, &self.state, now)
                         .map_or(Duration::MAX, SignedDuration::unsigned_abs);
+
                     tokio::select! {
-                        () = inbox.ending.cancelled() => return Ok(()),
-                        () = inbox.evicting.notified() => return Ok(()),
-                        () = tokio::time::sleep(left) => return Ok(()),
-                        () = self.start(pod, seen, &name, attempt, &sandbox) => {}
+                        () = inbox.terminating.cancelled() => return Ok(()),
+                        () = inbox.eviction_signal.notified() => return Ok(()),
+                        () = tokio::time::sleep(remaining) => return Ok(()),
+                        () = self.start_container(pod, runtime_pod, &name, attempt, &sandbox) => {}
                     }
                 }
-                Step::Stop { id, name, grace_s, why } => {
-                    self.stop_one(pod, seen, id, &name, grace_s, why);
+                PodAction::Stop { id, name, grace_seconds: grace_s, reason } => {
+                    self.kill_container(pod, runtime_pod, id, &name, grace_s, reason);
                 }
-                Step::Resize { id, name } => self.resize(pod, &id, &name).await?,
-                Step::Finish => self.finish(pod).await?,
-                Step::Forget => {}
+                PodAction::Resize { id, name } => self.resize_container(pod, &id, &name).await?,
+                PodAction::FinishDeletion => self.finish_deletion(pod).await?,
+                PodAction::ForgetOrphan => {}
             }
         }
+
         Ok(())
     }
 
-    async fn sandbox(&mut self, pod: &Arc<Pod>, attempt: u32) -> Result<(), Error> {
+    async fn create_sandbox(&mut self, pod: &Arc<Pod>, attempt: u32) -> Result<(), Error> {
         if attempt > 0 {
             let text = "Pod sandbox changed, it will be killed and re-created.";
-            self.tell(pod, None, "Normal", "SandboxChanged", text);
+            self.record_event(pod, None, "Normal", "SandboxChanged", text);
         }
-        if let Err(error) = self.shared.volumes.begin(&self.uid).and_then(|()| self.bound(pod)) {
-            tracing::warn!(pod = self.uid, %error, "cgroup not made");
+
+        if let Err(error) =
+            self.agent.volumes.create_pod_dir(&self.uid).and_then(|()| self.ensure_pod_cgroup(pod))
+        {
+            tracing::warn!(pod = self.uid, %error, "failed to create pod cgroup");
         }
-        self.local.exceeded_limit = None;
-        match self.starter.sandbox(pod, attempt).await {
+
+        self.state.exceeded_limit = None;
+        match self.starter.create_sandbox(pod, attempt).await {
             Ok(_) => {
-                self.local.sandbox_error = None;
+                self.state.sandbox_error = None;
                 Ok(())
             }
             Err((mut reason, error)) => {
                 let message = error.to_string();
                 if let SetupError::TooLarge(limit) = error {
                     reason = POD_TOO_LARGE;
-                    self.local.exceeded_limit = Some(limit);
+                    self.state.exceeded_limit = Some(limit);
                 }
-                self.local.sandbox_error = Some(message.clone());
-                self.tell(pod, None, "Warning", reason, message.clone());
+
+                self.state.sandbox_error = Some(message.clone());
+                self.record_event(pod, None, "Warning", reason, message.clone());
                 Err(Error { not_found: false, message })
             }
         }
     }
 
-    async fn start(
+    async fn start_container(
         &mut self,
         pod: &Arc<Pod>,
-        seen: &RuntimePod,
+        runtime_pod: &RuntimePod,
         name: &str,
         attempt: u32,
         sandbox: &str,
     ) {
-        let Some((role, container)) = find(pod, name) else { return };
-        let ips = seen.sandboxes.first().map(|s| s.ips.clone()).unwrap_or_default();
-        let place = Place { sandbox, target_id: target(pod, name, seen), ips };
-        match self.starter.container(pod, role, &container, attempt, place).await {
+        let Some((container_type, container)) = find_container(pod, name) else { return };
+        let ips = runtime_pod.sandboxes.first().map(|s| s.ips.clone()).unwrap_or_default();
+        let placement = ContainerPlacement {
+            sandbox,
+            target_id: ephemeral_target_id(pod, name, runtime_pod),
+            ips,
+        };
+
+        match self
+            .starter
+            .start_container(pod, container_type, &container, attempt, placement)
+            .await
+        {
             Ok(()) => {
-                self.local.waiting.remove(name);
-                self.local.not_before.remove(name);
+                self.state.waiting.remove(name);
+                self.state.retry_at.remove(name);
             }
             Err(failure) => {
-                let again = self.shared.ctx.clock.now().checked_add(failure.wait);
-                if let Ok(again) = again {
-                    self.local.not_before.insert(name.to_owned(), again);
+                let retry_at = self.agent.ctx.clock.now().checked_add(failure.retry_after);
+                if let Ok(retry_at) = retry_at {
+                    self.state.retry_at.insert(name.to_owned(), retry_at);
                 }
-                if let Some(text) = failure.event() {
-                    self.tell(pod, Some(name), "Warning", "Failed", text);
+                if let Some(message) = failure.event_message() {
+                    self.record_event(pod, Some(name), "Warning", "Failed", message);
                 }
-                self.local.waiting.insert(name.to_owned(), failure.waiting);
+
+                self.state.waiting.insert(name.to_owned(), failure.waiting);
             }
         }
     }
 
-    /// Tells the API server that nothing of a deleted pod runs any more.
-    async fn finish(&mut self, pod: &Pod) -> Result<(), Error> {
-        if let Err(error) = self.shared.volumes.remove(&self.uid).await {
-            tracing::warn!(pod = self.uid, %error, "volumes not removed");
+    /// Completes the deletion of a terminated pod in the API server.
+    async fn finish_deletion(&mut self, pod: &Pod) -> Result<(), Error> {
+        if let Err(error) = self.agent.volumes.remove_pod_files(&self.uid).await {
+            tracing::warn!(pod = self.uid, %error, "failed to remove pod volumes");
         }
-        self.shared.reporter.flushed(&self.uid).await;
-        let how = Delete { uid: self.uid.clone(), grace_period_s: Some(0), ..Delete::default() };
-        let (namespace, name) = (crate::pod::namespace(pod), crate::pod::name(pod));
-        match self.shared.client.delete::<Pod>(namespace, name, how).await {
+
+        self.agent.status_manager.flush(&self.uid).await;
+        let options = DeleteOptions {
+            uid: self.uid.clone(),
+            grace_period_seconds: Some(0),
+            ..DeleteOptions::default()
+        };
+
+        let namespace = crate::pod::namespace(pod);
+        let name = crate::pod::name(pod);
+        match self.agent.client.delete::<Pod>(namespace, name, options).await {
             Err(error) if !error.is_not_found() && !error.is_conflict() => {
                 Err(Error { not_found: false, message: error.to_string() })
             }
             _ => {
-                self.finished = true;
+                self.deletion_finished = true;
                 Ok(())
             }
         }
     }
 
-    fn tell(
+    fn record_event(
         &self,
         pod: &Pod,
         container: Option<&str>,
-        severity: &'static str,
+        event_type: &'static str,
         reason: &str,
-        text: impl Into<String>,
+        message: impl Into<String>,
     ) {
-        self.shared.events.record(about(pod, container), severity, reason, text);
+        self.agent.events.record(object_ref(pod, container), event_type, reason, message);
     }
 }
 
-async fn pre_stop(
-    shared: &Shared,
+async fn run_pre_stop_hook(
+    agent: &AgentState,
     container: &ContainerSpec,
     id: &str,
     ip: &str,
     grace: Duration,
-    about: ObjectReference,
+    event_ref: ObjectReference,
 ) {
     let Some(hook) = container.lifecycle.as_ref().and_then(|l| l.pre_stop.as_ref()) else { return };
-    let hook = crate::prober::handlers::hook(&shared.runtime, id, hook, container, ip);
-    let text = match tokio::time::timeout(grace, hook).await {
+    let hook = crate::prober::handlers::run_hook(&agent.runtime, id, hook, container, ip);
+    let message = match tokio::time::timeout(grace, hook).await {
         Ok(Ok(())) => return,
         Ok(Err(error)) => error,
-        Err(_) => "it did not end in time".to_owned(),
+        Err(_) => "the hook did not finish within the grace period".to_owned(),
     };
-    // What a hook prints may be secret: it is not for events.
-    tracing::info!(container = id, error = text, "preStop hook failed");
-    shared.events.record(about, "Warning", "FailedPreStopHook", "PreStopHook failed");
+
+    // Keep the hook's output out of events, because it may contain secrets.
+    tracing::info!(container = id, error = message, "preStop hook failed");
+    agent.events.record(event_ref, "Warning", "FailedPreStopHook", "PreStopHook failed");
 }
 
-/// The running container that one which was added is to look at, if it names one.
-fn target(pod: &Pod, name: &str, seen: &RuntimePod) -> Option<String> {
-    let mut added = pod.spec.as_ref()?.ephemeral_containers.iter().flatten();
-    let target = added.find(|c| c.name == name)?.target_container_name.as_deref()?;
-    seen.latest(target).filter(|run| run.state == State::Running).map(|run| run.id.clone())
+/// Returns the ID of the running container that an ephemeral container targets, if any.
+fn ephemeral_target_id(pod: &Pod, name: &str, runtime_pod: &RuntimePod) -> Option<String> {
+    let mut ephemeral = pod.spec.as_ref()?.ephemeral_containers.iter().flatten();
+    let target = ephemeral.find(|c| c.name == name)?.target_container_name.as_deref()?;
+    runtime_pod
+        .latest(target)
+        .filter(|run| run.state == RuntimeState::Running)
+        .map(|run| run.id.clone())
 }
 
-/// A container of a pod by name.
-pub(crate) fn find(pod: &Pod, name: &str) -> Option<(Role, ContainerSpec)> {
+/// Returns the type and spec of the container called `name`.
+pub(crate) fn find_container(pod: &Pod, name: &str) -> Option<(ContainerType, ContainerSpec)> {
     let spec = pod.spec.as_ref()?;
-    let own = containers(spec).find(|(_, c)| c.name == name).map(|(role, c)| (role, c.clone()));
-    let added = || ephemeral_containers(spec).into_iter().find(|c| c.name == name);
-    own.or_else(|| Some((Role::Ephemeral, added()?)))
+    let regular = containers(spec)
+        .find(|(_, c)| c.name == name)
+        .map(|(container_type, c)| (container_type, c.clone()));
+    let ephemeral = || ephemeral_containers(spec).into_iter().find(|c| c.name == name);
+
+    regular.or_else(|| Some((ContainerType::Ephemeral, ephemeral()?)))
 }
 
-/// A reference to a pod, or to one of its containers.
-pub(crate) fn about(pod: &Pod, container: Option<&str>) -> ObjectReference {
-    let mut about = reference(pod);
+/// Returns the event reference for a pod or one of its containers.
+pub(crate) fn object_ref(pod: &Pod, container: Option<&str>) -> ObjectReference {
+    let mut event_ref = object_reference(pod);
     if let Some(name) = container {
-        let role = find(pod, name).map(|(role, _)| role);
-        let list = match role {
-            Some(Role::App) => "containers",
-            Some(Role::Ephemeral) => "ephemeralContainers",
+        let container_type = find_container(pod, name).map(|(container_type, _)| container_type);
+        let list = match container_type {
+            Some(ContainerType::App) => "containers",
+            Some(ContainerType::Ephemeral) => "ephemeralContainers",
             _ => "initContainers",
         };
-        about.field_path = Some(format!("spec.{list}{{{name}}}"));
+        event_ref.field_path = Some(format!("spec.{list}{{{name}}}"));
     }
-    about
+
+    event_ref
 }

@@ -1,7 +1,9 @@
-//! The container runtime: CRI over its unix socket, translated to the agent's own types.
+//! The CRI client. It talks to the runtime's Unix socket and translates to the agent's own types.
 //!
-//! Only this module names CRI types; `messages` has the translation. What containerd does better than CRI is in `process`, and
-//! what stands in for that with other runtimes in `plain`.
+//! CRI types stay within this module; `convert` has the translation. `containerd` uses containerd's
+//! native API where it is better than CRI, and `generic` has the fallbacks for other runtimes.
+//!
+//! Upstream: `k8s.io/cri-client`.
 
 pub(crate) mod cdi;
 pub mod containerd;
@@ -21,35 +23,35 @@ use wire::cri;
 use wire::cri::image_service_client::ImageServiceClient;
 use wire::cri::runtime_service_client::RuntimeServiceClient;
 
-use crate::pod::resources::Limits;
-use crate::pod::runtime_config::{ContainerWish, SandboxWish};
-use crate::pod::{Container, RuntimePod, Sandbox};
-pub use containerd::events::Event;
+use crate::pod::resources::LinuxResources;
+use crate::pod::runtime_config::{ContainerRunSpec, SandboxSpec};
+use crate::pod::{RuntimeContainer, RuntimePod, Sandbox};
+pub use containerd::events::RuntimeEvent;
 use convert::{
-    POD_NAME, POD_NAMESPACE, POD_UID, container, container_config, image, limits, sandbox_config,
-    time, usage,
+    POD_NAME, POD_NAMESPACE, POD_UID, container_from_cri, image_from_cri, stats_from_cri,
+    timestamp_from_nanos, to_cri_container_config, to_cri_resources, to_cri_sandbox_config,
 };
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const PULL_TIMEOUT: Duration = Duration::from_secs(600);
-const REPLY_BYTES_MAX: usize = 32 << 20;
+const MAX_RESPONSE_BYTES: usize = 32 << 20;
 const STOP_SLACK: Duration = Duration::from_secs(60);
 
-/// Why the runtime did not do as asked.
+/// An error from the container runtime.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{message}")]
 pub struct Error {
-    /// Whether the thing asked about is not there.
+    /// Whether the object does not exist.
     pub not_found: bool,
-    /// The runtime's words.
+    /// The error message, formatted like a Go gRPC error.
     pub message: String,
 }
 
 impl Error {
-    /// The runtime's words alone, as pods and their events show them.
+    /// Returns the message without the `rpc error` prefix, as pod statuses and events show it.
     #[must_use]
-    pub fn plain(&self) -> &str {
+    pub fn description(&self) -> &str {
         let status = self.message.strip_prefix("rpc error: code = ");
         status.and_then(|rest| rest.split_once(" desc = ")).map_or(&self.message, |(_, text)| text)
     }
@@ -57,74 +59,75 @@ impl Error {
 
 impl From<Status> for Error {
     fn from(status: Status) -> Self {
-        // containerd answers some lookups of what is gone with Unknown.
+        // containerd reports some missing objects with the code `Unknown`.
         let not_found = status.code() == Code::NotFound || status.message().contains("not found");
         let message = format!("rpc error: code = {:?} desc = {}", status.code(), status.message());
         Self { not_found, message }
     }
 }
 
-/// The result of a call.
+/// The result of a runtime call.
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// An image the node has.
+/// An image on the node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Image {
-    /// The digest of its configuration.
+    /// The digest of the image configuration.
     pub id: String,
-    /// Its tags, then its digests.
+    /// The tags, followed by the repository digests.
     pub names: Vec<String>,
-    /// Its size.
+    /// The size in bytes.
     pub bytes: u64,
-    /// The user it runs as where the pod says nothing: a number, or a name.
+    /// The image's default user: `Ok` for a UID, `Err` for a user name.
     pub user: std::result::Result<i64, String>,
 }
 
-/// What a container uses at a moment.
+/// A resource usage sample of one container.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Usage {
-    /// Id of the container.
+pub struct ContainerStats {
+    /// The container ID.
     pub id: String,
-    /// Labels of the container: pod and container names.
+    /// The pod name.
     pub pod: String,
-    /// Namespace of its pod.
+    /// The pod namespace.
     pub namespace: String,
-    /// Uid of its pod.
+    /// The pod UID.
     pub uid: String,
-    /// Its name.
+    /// The container name.
     pub container: String,
-    /// When this was read, in nanoseconds since the epoch.
-    pub at_ns: i64,
-    /// Processor time so far.
+    /// The time of the sample, in nanoseconds since the Unix epoch.
+    pub timestamp_ns: i64,
+    /// The cumulative CPU time in nanoseconds.
     pub cpu_ns: u64,
-    /// Memory that cannot be taken back.
+    /// The memory working set.
     pub working_set_bytes: u64,
-    /// All of its memory, caches included.
+    /// The total memory usage, including the page cache.
     pub memory_bytes: u64,
-    /// What of it belongs to no file.
+    /// The anonymous memory (RSS).
     pub rss_bytes: u64,
-    /// What it has written to disk outside of volumes.
+    /// The size of the writable layer.
     pub disk_bytes: u64,
-    /// In how many files and directories.
+    /// The number of inodes in the writable layer.
     pub inodes: u64,
 }
 
-/// What the runtime is, and whether it can run pods.
+/// The runtime's version, readiness and features.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Health {
-    /// `containerd://1.6.20`
+pub struct RuntimeStatus {
+    /// The name and version, such as `containerd://1.6.20`.
     pub version: String,
-    /// Why it cannot run pods; empty when it can.
-    pub trouble: String,
-    /// Its handlers, and whether pods have users of their own with each; empty for a runtime that does not say.
+    /// Why the runtime is not ready. Empty if it is.
+    pub not_ready_reason: String,
+    /// The runtime handlers, each with whether it supports user namespaces. Empty if the runtime
+    /// does not report them.
     pub handlers: BTreeMap<String, bool>,
-    /// Whether containers may do without the groups that their image has for a user.
+    /// Whether the runtime supports `supplementalGroupsPolicy: Strict`.
     pub strict_groups: bool,
 }
 
-/// A channel to the socket at `path`, connected when first used.
+/// Returns a lazily connected gRPC channel to the Unix socket at `path`.
 #[must_use]
-pub fn channel(path: &Path) -> Channel {
+pub fn unix_channel(path: &Path) -> Channel {
     let path: PathBuf = path.to_owned();
     let endpoint = Endpoint::from_static("http://containerd.invalid");
     endpoint.connect_with_connector_lazy(tower::service_fn(move |_| {
@@ -133,14 +136,14 @@ pub fn channel(path: &Path) -> Channel {
     }))
 }
 
-/// Whether a CRI runtime answers on `channel`.
-pub async fn answers(channel: &Channel) -> bool {
+/// Returns whether a CRI runtime responds on `channel`.
+pub async fn is_responding(channel: &Channel) -> bool {
     let mut client = RuntimeServiceClient::new(channel.clone());
     let call = client.version(cri::VersionRequest::default());
     matches!(tokio::time::timeout(PROBE_TIMEOUT, call).await, Ok(Ok(_)))
 }
 
-/// The runtime. Clones share a connection.
+/// A CRI client. Clones share the connection.
 #[derive(Clone, Debug)]
 pub struct Runtime {
     channel: Channel,
@@ -149,19 +152,19 @@ pub struct Runtime {
     is_containerd: bool,
 }
 
-/// A call that does not wait for ever.
-pub(crate) fn timed<T>(message: T, timeout: Duration) -> Request<T> {
+/// Wraps a message in a request with a timeout.
+pub(crate) fn with_timeout<T>(message: T, timeout: Duration) -> Request<T> {
     let mut request = Request::new(message);
     request.set_timeout(timeout);
     request
 }
 
-fn soon<T>(message: T) -> Request<T> {
-    timed(message, CALL_TIMEOUT)
+fn with_default_timeout<T>(message: T) -> Request<T> {
+    with_timeout(message, CALL_TIMEOUT)
 }
 
-/// A missing thing is as good as one that was just removed.
-fn gone_is_fine<T>(result: std::result::Result<T, Status>) -> Result<()> {
+/// Treats NotFound as success.
+fn ignore_not_found<T>(result: std::result::Result<T, Status>) -> Result<()> {
     match result.map_err(Error::from) {
         Err(error) if !error.not_found => Err(error),
         _ => Ok(()),
@@ -169,134 +172,169 @@ fn gone_is_fine<T>(result: std::result::Result<T, Status>) -> Result<()> {
 }
 
 impl Runtime {
-    /// The containerd behind `channel`.
+    /// Creates a client for the containerd behind `channel`.
     #[must_use]
     pub fn new(channel: Channel) -> Self {
         let runtime = RuntimeServiceClient::new(channel.clone());
         let images = ImageServiceClient::new(channel.clone());
         Self {
-            runtime: runtime.max_decoding_message_size(REPLY_BYTES_MAX),
-            images: images.max_decoding_message_size(REPLY_BYTES_MAX),
+            runtime: runtime.max_decoding_message_size(MAX_RESPONSE_BYTES),
+            images: images.max_decoding_message_size(MAX_RESPONSE_BYTES),
             channel,
             is_containerd: true,
         }
     }
 
-    /// The connection itself, for containerd's own services.
+    /// Returns the underlying channel, for containerd's native services.
     #[must_use]
     pub fn channel(&self) -> &Channel {
         &self.channel
     }
 
-    /// What the runtime is and whether it is well.
+    /// Returns the runtime's version, readiness and features.
     ///
     /// # Errors
-    /// When it does not answer.
-    pub async fn health(&self) -> Result<Health> {
+    /// If the runtime does not respond.
+    pub async fn health(&self) -> Result<RuntimeStatus> {
         let mut client = self.runtime.clone();
-        let version = client.version(soon(cri::VersionRequest::default())).await?.into_inner();
-        let status = client.status(soon(cri::StatusRequest::default())).await?.into_inner();
+        let version = client
+            .version(with_default_timeout(cri::VersionRequest::default()))
+            .await?
+            .into_inner();
+
+        let status =
+            client.status(with_default_timeout(cri::StatusRequest::default())).await?.into_inner();
         let conditions = status.status.unwrap_or_default().conditions;
         let handlers = status.runtime_handlers.into_iter();
-        let handlers =
-            handlers.map(|of| (of.name, of.features.is_some_and(|has| has.user_namespaces)));
-        // Others are warnings, such as of settings that are deprecated.
-        let bad = conditions
+        let handlers = handlers.map(|handler| {
+            (handler.name, handler.features.is_some_and(|features| features.user_namespaces))
+        });
+
+        // Other conditions are only warnings, such as about deprecated settings.
+        let failing = conditions
             .iter()
             .filter(|c| !c.status && ["RuntimeReady", "NetworkReady"].contains(&&*c.r#type));
-        let trouble: Vec<String> =
-            bad.map(|c| format!("{}: {} {}", c.r#type, c.reason, c.message)).collect();
+        let not_ready_reason: Vec<String> =
+            failing.map(|c| format!("{}: {} {}", c.r#type, c.reason, c.message)).collect();
         let version = format!("{}://{}", version.runtime_name, version.runtime_version);
-        Ok(Health {
+
+        Ok(RuntimeStatus {
             version,
-            trouble: trouble.join("; "),
+            not_ready_reason: not_ready_reason.join("; "),
             handlers: handlers.collect(),
-            strict_groups: status.features.is_some_and(|has| has.supplemental_groups_policy),
+            strict_groups: status
+                .features
+                .is_some_and(|features| features.supplemental_groups_policy),
         })
     }
 
-    /// Everything the runtime has, by pod uid.
+    /// Returns all pods in the runtime, by UID.
     ///
     /// # Errors
-    /// When it does not answer.
+    /// If the runtime does not respond.
     pub async fn pods(&self) -> Result<BTreeMap<String, RuntimePod>> {
-        self.observe(HashMap::new()).await
+        self.list_pods(HashMap::new()).await
     }
 
-    /// What the runtime has of one pod.
+    /// Returns the sandboxes and containers of one pod.
     ///
     /// # Errors
-    /// When it does not answer.
+    /// If the runtime does not respond.
     pub async fn pod(&self, uid: &str) -> Result<RuntimePod> {
         let labels = HashMap::from([(POD_UID.to_owned(), uid.to_owned())]);
-        Ok(self.observe(labels).await?.remove(uid).unwrap_or_default())
+        Ok(self.list_pods(labels).await?.remove(uid).unwrap_or_default())
     }
 
-    async fn observe(
+    async fn list_pods(
         &self,
         labels: HashMap<String, String>,
     ) -> Result<BTreeMap<String, RuntimePod>> {
-        let (mut one, mut two) = (self.runtime.clone(), self.runtime.clone());
+        let mut sandbox_client = self.runtime.clone();
+        let mut container_client = self.runtime.clone();
         let filter = cri::PodSandboxFilter { label_selector: labels.clone(), ..Default::default() };
+
         let sandboxes =
-            one.list_pod_sandbox(soon(cri::ListPodSandboxRequest { filter: Some(filter) }));
+            sandbox_client.list_pod_sandbox(with_default_timeout(cri::ListPodSandboxRequest {
+                filter: Some(filter),
+            }));
+
         let filter = cri::ContainerFilter { label_selector: labels, ..Default::default() };
         let containers =
-            two.list_containers(soon(cri::ListContainersRequest { filter: Some(filter) }));
+            container_client.list_containers(with_default_timeout(cri::ListContainersRequest {
+                filter: Some(filter),
+            }));
+
         let (sandboxes, containers) = tokio::join!(sandboxes, containers);
-        let (sandboxes, containers) =
-            (sandboxes?.into_inner().items, containers?.into_inner().containers);
+        let sandboxes = sandboxes?.into_inner().items;
+        let containers = containers?.into_inner().containers;
         let sandboxes = try_join_all(sandboxes.iter().map(|s| self.sandbox_status(&s.id)));
         let containers = try_join_all(
             containers.iter().map(|c| self.container_status(&c.id, &c.pod_sandbox_id)),
         );
         let (sandboxes, containers) = tokio::join!(sandboxes, containers);
         let mut pods: BTreeMap<String, RuntimePod> = BTreeMap::new();
-        let mut of = |labels: &HashMap<String, String>| -> String {
+
+        let mut register_pod = |labels: &HashMap<String, String>| -> String {
             let uid = labels.get(POD_UID).cloned().unwrap_or_default();
             let pod = pods.entry(uid.clone()).or_default();
             pod.uid.clone_from(&uid);
             pod.name = labels.get(POD_NAME).cloned().unwrap_or_default();
             pod.namespace = labels.get(POD_NAMESPACE).cloned().unwrap_or_default();
+
             uid
         };
-        let sandboxes: Vec<_> =
-            sandboxes?.into_iter().flatten().map(|(labels, s)| (of(&labels), s)).collect();
-        let containers: Vec<_> =
-            containers?.into_iter().flatten().map(|(labels, c)| (of(&labels), c)).collect();
+
+        let sandboxes: Vec<_> = sandboxes?
+            .into_iter()
+            .flatten()
+            .map(|(labels, s)| (register_pod(&labels), s))
+            .collect();
+
+        let containers: Vec<_> = containers?
+            .into_iter()
+            .flatten()
+            .map(|(labels, c)| (register_pod(&labels), c))
+            .collect();
+
         for (uid, sandbox) in sandboxes {
             pods.entry(uid).or_default().sandboxes.push(sandbox);
         }
         for (uid, container) in containers {
             pods.entry(uid).or_default().containers.push(container);
         }
-        pods.remove(""); // not ours
+
+        pods.remove(""); // Objects without a pod UID label were not created by a kubelet.
         for pod in pods.values_mut() {
             pod.sandboxes.sort_by_key(|s| std::cmp::Reverse((s.attempt, s.created_at)));
             pod.containers.sort_by_key(|c| std::cmp::Reverse((c.attempt, c.created_at)));
         }
+
         Ok(pods)
     }
 
     async fn sandbox_status(&self, id: &str) -> Result<Option<(HashMap<String, String>, Sandbox)>> {
         let request =
             cri::PodSandboxStatusRequest { pod_sandbox_id: id.to_owned(), verbose: false };
-        let status = match self.runtime.clone().pod_sandbox_status(soon(request)).await {
-            Ok(reply) => reply.into_inner().status,
-            Err(status) => match Error::from(status) {
-                error if error.not_found => None,
-                error => return Err(error),
-            },
-        };
+        let status =
+            match self.runtime.clone().pod_sandbox_status(with_default_timeout(request)).await {
+                Ok(reply) => reply.into_inner().status,
+                Err(status) => match Error::from(status) {
+                    error if error.not_found => None,
+                    error => return Err(error),
+                },
+            };
+
         let Some(status) = status else { return Ok(None) };
         let network = status.network.clone().unwrap_or_default();
-        let more = network.additional_ips.into_iter().map(|ip| ip.ip);
-        let ips = std::iter::once(network.ip).chain(more).filter(|ip| !ip.is_empty()).collect();
+        let additional = network.additional_ips.into_iter().map(|ip| ip.ip);
+        let ips =
+            std::iter::once(network.ip).chain(additional).filter(|ip| !ip.is_empty()).collect();
+
         let sandbox = Sandbox {
             id: status.id.clone(),
             attempt: status.metadata.as_ref().map_or(0, |m| m.attempt),
             ready: status.state() == cri::PodSandboxState::SandboxReady,
-            created_at: time(status.created_at).unwrap_or(Timestamp::UNIX_EPOCH),
+            created_at: timestamp_from_nanos(status.created_at).unwrap_or(Timestamp::UNIX_EPOCH),
             ips,
         };
         Ok(Some((status.labels, sandbox)))
@@ -306,167 +344,201 @@ impl Runtime {
         &self,
         id: &str,
         sandbox: &str,
-    ) -> Result<Option<(HashMap<String, String>, Container)>> {
+    ) -> Result<Option<(HashMap<String, String>, RuntimeContainer)>> {
         let request = cri::ContainerStatusRequest { container_id: id.to_owned(), verbose: false };
-        let status = match self.runtime.clone().container_status(soon(request)).await {
-            Ok(reply) => reply.into_inner().status,
-            Err(status) => match Error::from(status) {
-                error if error.not_found => None,
-                error => return Err(error),
-            },
-        };
+        let status =
+            match self.runtime.clone().container_status(with_default_timeout(request)).await {
+                Ok(reply) => reply.into_inner().status,
+                Err(status) => match Error::from(status) {
+                    error if error.not_found => None,
+                    error => return Err(error),
+                },
+            };
+
         let Some(status) = status else { return Ok(None) };
         let labels = status.labels.clone();
         let sandbox_id = sandbox.to_owned();
-        Ok(Some((labels, Container { sandbox_id, ..container(status) })))
+        Ok(Some((labels, RuntimeContainer { sandbox_id, ..container_from_cri(status) })))
     }
 
-    /// Makes the sandbox of a pod and returns its id.
+    /// Creates and starts a pod sandbox, and returns its ID.
     ///
     /// # Errors
-    /// When it cannot be made, mostly because of its network.
-    pub async fn run_sandbox(&self, wish: &SandboxWish) -> Result<String> {
+    /// If the runtime fails, most often during network setup.
+    pub async fn run_sandbox(&self, spec: &SandboxSpec) -> Result<String> {
         let request = cri::RunPodSandboxRequest {
-            config: Some(sandbox_config(wish)),
-            runtime_handler: wish.handler.clone(),
+            config: Some(to_cri_sandbox_config(spec)),
+            runtime_handler: spec.runtime_handler.clone(),
         };
-        Ok(self.runtime.clone().run_pod_sandbox(soon(request)).await?.into_inner().pod_sandbox_id)
+
+        Ok(self
+            .runtime
+            .clone()
+            .run_pod_sandbox(with_default_timeout(request))
+            .await?
+            .into_inner()
+            .pod_sandbox_id)
     }
 
-    /// Ends all processes of a sandbox and gives its addresses back.
+    /// Stops all processes of a sandbox and releases its IP addresses.
     ///
     /// # Errors
-    /// When the runtime fails; not when the sandbox is gone.
+    /// If the runtime fails. A missing sandbox is not an error.
     pub async fn stop_sandbox(&self, id: &str) -> Result<()> {
         let request = cri::StopPodSandboxRequest { pod_sandbox_id: id.to_owned() };
-        gone_is_fine(self.runtime.clone().stop_pod_sandbox(soon(request)).await)
+        ignore_not_found(self.runtime.clone().stop_pod_sandbox(with_default_timeout(request)).await)
     }
 
     /// Removes a stopped sandbox and its containers.
     ///
     /// # Errors
-    /// When the runtime fails; not when the sandbox is gone.
+    /// If the runtime fails. A missing sandbox is not an error.
     pub async fn remove_sandbox(&self, id: &str) -> Result<()> {
         let request = cri::RemovePodSandboxRequest { pod_sandbox_id: id.to_owned() };
-        let removed = self.runtime.clone().remove_pod_sandbox(soon(request.clone())).await;
-        if !self.has_stray_task(&removed) {
-            return gone_is_fine(removed);
+        let removed =
+            self.runtime.clone().remove_pod_sandbox(with_default_timeout(request.clone())).await;
+
+        if !self.has_leaked_task(&removed) {
+            return ignore_not_found(removed);
         }
+
         let filter =
             Some(cri::ContainerFilter { pod_sandbox_id: id.to_owned(), ..Default::default() });
         let listed = self
             .runtime
             .clone()
-            .list_containers(soon(cri::ListContainersRequest { filter }))
+            .list_containers(with_default_timeout(cri::ListContainersRequest { filter }))
             .await?;
+
         for container in listed.into_inner().containers {
             self.remove_container(&container.id).await?;
         }
-        gone_is_fine(self.runtime.clone().remove_pod_sandbox(soon(request)).await)
+
+        ignore_not_found(
+            self.runtime.clone().remove_pod_sandbox(with_default_timeout(request)).await,
+        )
     }
 
-    /// Whether a removal was refused for a task that CRI does not know of.
-    fn has_stray_task<T>(&self, removed: &std::result::Result<T, Status>) -> bool {
+    /// Returns whether a removal failed because of a containerd task that CRI does not know about.
+    fn has_leaked_task<T>(&self, removed: &std::result::Result<T, Status>) -> bool {
         self.is_containerd
             && removed
                 .as_ref()
                 .is_err_and(|status| status.code() == tonic::Code::FailedPrecondition)
     }
 
-    /// Makes a container in sandbox `sandbox` and returns its id.
+    /// Creates a container in a sandbox and returns its ID.
     ///
     /// # Errors
-    /// When the runtime refuses.
+    /// If the runtime rejects the request.
     pub async fn create_container(
         &self,
         sandbox: &str,
-        wish: &ContainerWish,
-        of: &SandboxWish,
+        spec: &ContainerRunSpec,
+        sandbox_spec: &SandboxSpec,
     ) -> Result<String> {
         let request = cri::CreateContainerRequest {
             pod_sandbox_id: sandbox.to_owned(),
-            config: Some(container_config(wish, of)),
-            sandbox_config: Some(sandbox_config(of)),
+            config: Some(to_cri_container_config(spec, sandbox_spec)),
+            sandbox_config: Some(to_cri_sandbox_config(sandbox_spec)),
         };
-        Ok(self.runtime.clone().create_container(soon(request)).await?.into_inner().container_id)
+
+        Ok(self
+            .runtime
+            .clone()
+            .create_container(with_default_timeout(request))
+            .await?
+            .into_inner()
+            .container_id)
     }
 
     /// Starts a container.
     ///
     /// # Errors
-    /// When its process cannot be started.
+    /// If its process cannot be started.
     pub async fn start_container(&self, id: &str) -> Result<()> {
         let request = cri::StartContainerRequest { container_id: id.to_owned() };
-        self.runtime.clone().start_container(soon(request)).await?;
+        self.runtime.clone().start_container(with_default_timeout(request)).await?;
         Ok(())
     }
 
-    /// Asks a container's process to end, and kills it after `grace`.
+    /// Sends the stop signal to a container, and kills it after `grace`.
     ///
     /// # Errors
-    /// When the runtime fails; not when the container is gone.
+    /// If the runtime fails. A missing container is not an error.
     pub async fn stop_container(&self, id: &str, grace: Duration) -> Result<()> {
         let timeout = i64::try_from(grace.as_millis().div_ceil(1000)).unwrap_or(i64::MAX);
         let request = cri::StopContainerRequest { container_id: id.to_owned(), timeout };
-        let request = timed(request, grace + STOP_SLACK);
-        gone_is_fine(self.runtime.clone().stop_container(request).await)
+        let request = with_timeout(request, grace + STOP_SLACK);
+        ignore_not_found(self.runtime.clone().stop_container(request).await)
     }
 
-    /// Removes a container that has ended.
+    /// Removes an exited container.
     ///
     /// # Errors
-    /// When the runtime fails; not when the container is gone.
+    /// If the runtime fails. A missing container is not an error.
     pub async fn remove_container(&self, id: &str) -> Result<()> {
         let request = cri::RemoveContainerRequest { container_id: id.to_owned() };
-        let removed = self.runtime.clone().remove_container(soon(request.clone())).await;
-        if !self.has_stray_task(&removed) {
-            return gone_is_fine(removed);
+        let removed =
+            self.runtime.clone().remove_container(with_default_timeout(request.clone())).await;
+
+        if !self.has_leaked_task(&removed) {
+            return ignore_not_found(removed);
         }
-        let discarded = containerd::exec::discard(&self.channel, id).await;
-        discarded.map_err(|error| Status::unknown(format!("end a stray task: {error:#}")))?;
-        gone_is_fine(self.runtime.clone().remove_container(soon(request)).await)
+
+        let discarded = containerd::exec::delete_leaked_task(&self.channel, id).await;
+        discarded.map_err(|error| {
+            Status::unknown(format!("delete a leaked containerd task: {error:#}"))
+        })?;
+
+        ignore_not_found(self.runtime.clone().remove_container(with_default_timeout(request)).await)
     }
 
-    /// Gives a running container other limits.
+    /// Updates the resource limits of a running container.
     ///
     /// # Errors
-    /// When the kernel refuses them, or the container does not run.
-    pub async fn resize(&self, id: &str, wanted: &Limits) -> Result<()> {
-        // How readily the kernel kills it cannot be changed by this call.
-        let linux = cri::LinuxContainerResources { oom_score_adj: 0, ..limits(wanted) };
-        let (container_id, linux) = (id.to_owned(), Some(linux));
+    /// If the kernel rejects the limits or the container is not running.
+    pub async fn resize(&self, id: &str, resources: &LinuxResources) -> Result<()> {
+        // This call cannot change the OOM score adjustment.
+        let linux =
+            cri::LinuxContainerResources { oom_score_adj: 0, ..to_cri_resources(resources) };
+        let container_id = id.to_owned();
+        let linux = Some(linux);
         let request = cri::UpdateContainerResourcesRequest { container_id, linux };
-        self.runtime.clone().update_container_resources(soon(request)).await?;
+
+        self.runtime.clone().update_container_resources(with_default_timeout(request)).await?;
         Ok(())
     }
 
-    /// Keeps a running container on some processors, as `0-3,7`.
+    /// Sets the cpuset of a running container, such as `0-3,7`.
     ///
     /// # Errors
-    /// When the kernel refuses them, or the container does not run.
-    pub async fn pin(&self, id: &str, cpus: &str) -> Result<()> {
+    /// If the kernel rejects it or the container is not running.
+    pub async fn update_cpuset(&self, id: &str, cpus: &str) -> Result<()> {
         let linux =
             cri::LinuxContainerResources { cpuset_cpus: cpus.to_owned(), ..Default::default() };
-        let (container_id, linux) = (id.to_owned(), Some(linux));
+        let container_id = id.to_owned();
+        let linux = Some(linux);
         let request = cri::UpdateContainerResourcesRequest { container_id, linux };
-        self.runtime.clone().update_container_resources(soon(request)).await?;
+
+        self.runtime.clone().update_container_resources(with_default_timeout(request)).await?;
         Ok(())
     }
 
-    /// Makes a container's log go to a new file of the same name.
+    /// Makes the runtime reopen a container's log file after rotation.
     ///
     /// # Errors
-    /// When the runtime fails.
+    /// If the runtime fails.
     pub async fn reopen_log(&self, id: &str) -> Result<()> {
         let request = cri::ReopenContainerLogRequest { container_id: id.to_owned() };
-        self.runtime.clone().reopen_container_log(soon(request)).await?;
+        self.runtime.clone().reopen_container_log(with_default_timeout(request)).await?;
         Ok(())
     }
 
-    /// Runs a command in a container to its end: exit code and output.
+    /// Runs a command in a container and returns its exit code and combined output.
     ///
     /// # Errors
-    /// When it cannot be run, or takes longer than `timeout`.
+    /// If the command cannot be run or exceeds `timeout`.
     pub async fn exec_sync(
         &self,
         id: &str,
@@ -478,15 +550,17 @@ impl Runtime {
             cmd: command.to_vec(),
             timeout: i64::try_from(timeout.as_secs().max(1)).unwrap_or(i64::MAX),
         };
-        let request = timed(request, timeout + PROBE_TIMEOUT);
+
+        let request = with_timeout(request, timeout + PROBE_TIMEOUT);
         let reply = self.runtime.clone().exec_sync(request).await?.into_inner();
         Ok((reply.exit_code, [reply.stdout, reply.stderr].concat()))
     }
 
-    /// Where the runtime serves a container's own streams: its input, with `output` its output as well.
+    /// Returns the streaming URL for attaching to a container's stdin and, with `output`, its
+    /// output.
     ///
     /// # Errors
-    /// When it does not run.
+    /// If the container is not running.
     pub async fn attach(&self, id: &str, tty: bool, output: bool) -> Result<String> {
         let request = cri::AttachRequest {
             container_id: id.to_owned(),
@@ -495,128 +569,146 @@ impl Runtime {
             stdout: output,
             stderr: output && !tty,
         };
-        Ok(self.runtime.clone().attach(soon(request)).await?.into_inner().url)
+        Ok(self.runtime.clone().attach(with_default_timeout(request)).await?.into_inner().url)
     }
 
-    async fn config(&self) -> Result<serde_json::Value> {
-        let request = soon(cri::StatusRequest { verbose: true });
+    async fn verbose_config(&self) -> Result<serde_json::Value> {
+        let request = with_default_timeout(cri::StatusRequest { verbose: true });
         let reply = self.runtime.clone().status(request).await?.into_inner();
         Ok(serde_json::from_str(reply.info.get("config").map_or("", String::as_str))
             .unwrap_or_default())
     }
 
-    /// Whether the runtime has systemd make the cgroups.
+    /// Returns whether the runtime uses the systemd cgroup driver.
     ///
     /// # Errors
-    /// When it does not answer.
-    pub async fn wants_slices(&self) -> Result<bool> {
-        // containerd knows this call only since version 2.
+    /// If the runtime does not respond.
+    pub async fn uses_systemd_cgroups(&self) -> Result<bool> {
+        // containerd supports `RuntimeConfig` only from version 2, so read its configuration
+        // instead.
         if !self.is_containerd
-            && let Ok(reply) = self.runtime.clone().runtime_config(soon(Default::default())).await
+            && let Ok(reply) =
+                self.runtime.clone().runtime_config(with_default_timeout(Default::default())).await
         {
             let linux = reply.into_inner().linux;
             return Ok(
                 linux.is_some_and(|linux| linux.cgroup_driver() == cri::CgroupDriver::Systemd)
             );
         }
-        let config = &self.config().await?["containerd"];
-        let usual = config["defaultRuntimeName"].as_str().unwrap_or_default();
-        Ok(config["runtimes"][usual]["options"]["SystemdCgroup"] == true)
+
+        let config = &self.verbose_config().await?["containerd"];
+        let default_runtime = config["defaultRuntimeName"].as_str().unwrap_or_default();
+        Ok(config["runtimes"][default_runtime]["options"]["SystemdCgroup"] == true)
     }
 
-    /// The directory of CNI configurations and the sandboxes' image, as the runtime is configured.
+    /// Returns the runtime's CNI configuration directory and sandbox image.
     ///
     /// # Errors
-    /// When it does not answer.
-    pub async fn configured(&self) -> Result<(String, String)> {
-        let config = self.config().await?;
+    /// If the runtime does not respond.
+    pub async fn cni_dir_and_sandbox_image(&self) -> Result<(String, String)> {
+        let config = self.verbose_config().await?;
         let text = |value: &serde_json::Value| value.as_str().unwrap_or_default().to_owned();
         Ok((text(&config["cni"]["confDir"]), text(&config["sandboxImage"])))
     }
 
-    /// The image called `name`, where the node has it.
+    /// Returns the image `name`, if it is on the node.
     ///
     /// # Errors
-    /// When the runtime fails.
+    /// If the runtime fails.
     pub async fn image(&self, name: &str) -> Result<Option<Image>> {
         let spec = cri::ImageSpec { image: name.to_owned(), ..Default::default() };
         let request = cri::ImageStatusRequest { image: Some(spec), verbose: false };
-        let reply = self.images.clone().image_status(soon(request)).await?.into_inner();
-        Ok(reply.image.map(image))
+        let reply =
+            self.images.clone().image_status(with_default_timeout(request)).await?.into_inner();
+        Ok(reply.image.map(image_from_cri))
     }
 
-    /// All images of the node.
+    /// Returns all images on the node.
     ///
     /// # Errors
-    /// When the runtime fails.
+    /// If the runtime fails.
     pub async fn images(&self) -> Result<Vec<Image>> {
         let request = cri::ListImagesRequest::default();
-        let reply = self.images.clone().list_images(soon(request)).await?.into_inner();
-        Ok(reply.images.into_iter().map(image).collect())
+        let reply =
+            self.images.clone().list_images(with_default_timeout(request)).await?.into_inner();
+        Ok(reply.images.into_iter().map(image_from_cri).collect())
     }
 
-    /// Where the runtime keeps images and what containers write, if it says so.
+    /// Returns the directory of images and writable layers, if the runtime reports it.
     pub async fn image_dir(&self) -> Option<PathBuf> {
-        let reply =
-            self.images.clone().image_fs_info(soon(cri::ImageFsInfoRequest {})).await.ok()?;
+        let reply = self
+            .images
+            .clone()
+            .image_fs_info(with_default_timeout(cri::ImageFsInfoRequest {}))
+            .await
+            .ok()?;
         Some(reply.into_inner().image_filesystems.into_iter().next()?.fs_id?.mountpoint.into())
     }
 
-    /// Fetches an image from its registry, as `user` with `password` where given.
+    /// Pulls an image, with an optional user name and password, and returns its ID.
     ///
     /// # Errors
-    /// When it cannot be had.
-    pub async fn pull(&self, name: &str, login: Option<(String, String)>) -> Result<String> {
-        let auth = login.map(|(username, password)| cri::AuthConfig {
+    /// If the pull fails.
+    pub async fn pull(&self, name: &str, credentials: Option<(String, String)>) -> Result<String> {
+        let auth = credentials.map(|(username, password)| cri::AuthConfig {
             username,
             password,
             ..Default::default()
         });
+
         let spec = cri::ImageSpec { image: name.to_owned(), ..Default::default() };
         let request = cri::PullImageRequest { image: Some(spec), auth, sandbox_config: None };
-        let request = timed(request, PULL_TIMEOUT);
+        let request = with_timeout(request, PULL_TIMEOUT);
         Ok(self.images.clone().pull_image(request).await?.into_inner().image_ref)
     }
 
     /// Removes an image.
     ///
     /// # Errors
-    /// When the runtime fails; not when the image is gone.
+    /// If the runtime fails. A missing image is not an error.
     pub async fn remove_image(&self, name: &str) -> Result<()> {
         let spec = cri::ImageSpec { image: name.to_owned(), ..Default::default() };
         let request = cri::RemoveImageRequest { image: Some(spec) };
-        gone_is_fine(self.images.clone().remove_image(soon(request)).await)
+        ignore_not_found(self.images.clone().remove_image(with_default_timeout(request)).await)
     }
 
-    /// What every running container uses.
+    /// Returns the resource usage of all running containers.
     ///
     /// # Errors
-    /// When the runtime fails.
-    pub async fn usage(&self) -> Result<Vec<Usage>> {
+    /// If the runtime fails.
+    pub async fn container_stats(&self) -> Result<Vec<ContainerStats>> {
         let request = cri::ListContainerStatsRequest::default();
-        let reply = self.runtime.clone().list_container_stats(soon(request)).await?.into_inner();
-        Ok(reply.stats.into_iter().map(usage).collect())
+        let reply = self
+            .runtime
+            .clone()
+            .list_container_stats(with_default_timeout(request))
+            .await?
+            .into_inner();
+        Ok(reply.stats.into_iter().map(stats_from_cri).collect())
     }
 
-    /// Kills and removes every pod whose logs are below `logs`, for a node that is being taken apart.
+    /// Kills and removes every pod whose logs are below `logs`. Used when the node is reset.
     ///
     /// # Errors
-    /// When the runtime fails.
-    pub async fn remove_everything(&self, logs: &Path) -> Result<()> {
+    /// If the runtime fails.
+    pub async fn remove_all_pods(&self, logs: &Path) -> Result<()> {
         let pods = self.pods().await?;
-        let ours = |pod: &&RuntimePod| {
+        let is_ours = |pod: &&RuntimePod| {
             pod.containers.iter().all(|c| Path::new(&c.log_path).starts_with(logs))
         };
-        for pod in pods.values().filter(ours) {
+
+        for pod in pods.values().filter(is_ours) {
             for container in &pod.containers {
                 self.stop_container(&container.id, Duration::ZERO).await?;
                 self.remove_container(&container.id).await?;
             }
+
             for sandbox in &pod.sandboxes {
                 self.stop_sandbox(&sandbox.id).await?;
                 self.remove_sandbox(&sandbox.id).await?;
             }
         }
+
         Ok(())
     }
 }

@@ -1,7 +1,9 @@
-//! What the API server asks of this node: logs, exec, attach, port-forward, stats.
+//! The gRPC service that the API server calls for logs, exec, attach, port-forward and stats.
 //!
-//! Finds the container a request means and moves bytes. Who may ask has been decided before: the
-//! API server is the only caller.
+//! It finds the requested container and streams data. Requests have already been authorized,
+//! because the API server is the only caller.
+//!
+//! Upstream: `pkg/kubelet/server`.
 
 pub(crate) mod attach;
 pub(crate) mod http_endpoints;
@@ -31,50 +33,52 @@ use wire::apiserver as pb;
 use wire::apiserver::node_server::{Node, NodeServer};
 
 use crate::images::import::ImageService;
-use crate::logs::{Ask, Reader};
-use crate::pod::runtime_config::NodeFacts;
-use crate::pod::{Container, RuntimePod, State};
-use crate::prober::manager::Probed;
-use crate::runtime::containerd::exec::{Command, Process};
+use crate::logs::{LogOptions, LogReader};
+use crate::pod::runtime_config::NodeInfo;
+use crate::pod::{RuntimeContainer, RuntimePod, RuntimeState};
+use crate::prober::manager::ProbeMetrics;
+use crate::runtime::containerd::exec::{ExecCommand, ExecProcess};
 use crate::runtime::{Error, Runtime};
-use crate::stats::{NodeUsage, Sample};
-use attach::Attached;
-use idle_timeout::{Idle, Messages};
+use crate::stats::{NodeUsage, StatsSample};
+use attach::StreamSession;
+use idle_timeout::{IdleTimeout, MessageStream};
 
-/// How often a followed log is looked at.
+/// How often a followed log is polled.
 const FOLLOW_PERIOD: Duration = Duration::from_millis(100);
-/// How many looks at an idle log pass between looks at its container.
-const LOOKS_PER_CHECK: u32 = 10;
-/// How long output may go on after its command has ended.
+
+/// Number of idle polls of a log between checks that its container is still running.
+const POLLS_PER_LIVENESS_CHECK: u32 = 10;
+
+/// How long to keep reading output after an exec process has exited.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
-const STREAM_MESSAGES_MAX: usize = 16;
+const STREAM_QUEUE_SIZE: usize = 16;
 const CHUNK_BYTES: usize = 32 << 10;
 
 type Sender<T> = mpsc::Sender<Result<T, Status>>;
 
-/// The node service of one agent. Clones share it.
+/// Implements the gRPC `Node` service. Clones share its state.
 #[derive(Clone, Debug)]
 pub struct NodeService {
     pub(crate) runtime: Runtime,
     pub(crate) client: Client,
-    /// Has the pods of the node.
+    /// The cache of this node's pods.
     pub(crate) cache: Cache,
     pub(crate) ctx: Context,
     scratch: PathBuf,
-    pub(crate) node: Arc<NodeFacts>,
-    /// Makes names of commands unique beside the process id.
-    commands: Arc<AtomicU64>,
-    pub(crate) last: Arc<Mutex<Option<Sample>>>,
-    pub(crate) probed: Arc<Probed>,
-    pub(crate) volumes: Option<crate::volumes::Volumes>,
-    /// How long a session may be quiet; zero for ever.
-    pub(crate) idle_max: Duration,
+    pub(crate) node: Arc<NodeInfo>,
+    /// A counter that, with our PID, makes exec IDs unique.
+    exec_counter: Arc<AtomicU64>,
+    pub(crate) last_sample: Arc<Mutex<Option<StatsSample>>>,
+    pub(crate) probe_metrics: Arc<ProbeMetrics>,
+    pub(crate) volumes: Option<crate::volumes::VolumeManager>,
+    /// The idle timeout of streaming sessions. Zero disables it.
+    pub(crate) idle_timeout: Duration,
 }
 
 impl NodeService {
-    /// A service over `runtime` and the API server, of which `cache` has the node's pods; `scratch` is a directory for the
-    /// streams of commands.
+    /// Creates the service. `cache` must hold this node's pods, and `scratch` is a directory for
+    /// exec FIFOs.
     #[must_use]
     pub fn new(
         runtime: Runtime,
@@ -82,10 +86,13 @@ impl NodeService {
         cache: Cache,
         ctx: Context,
         scratch: PathBuf,
-        node: NodeFacts,
+        node: NodeInfo,
     ) -> Self {
-        let (commands, last, node) = (Arc::default(), Arc::default(), Arc::new(node));
-        let probed = Arc::default();
+        let exec_counter = Arc::default();
+        let last_sample = Arc::default();
+        let node = Arc::new(node);
+        let probe_metrics = Arc::default();
+
         Self {
             runtime,
             client,
@@ -93,40 +100,44 @@ impl NodeService {
             ctx,
             scratch,
             node,
-            commands,
-            last,
-            probed,
+            exec_counter,
+            last_sample,
+            probe_metrics,
             volumes: None,
-            idle_max: Duration::ZERO,
+            idle_timeout: Duration::ZERO,
         }
     }
 
-    /// As a gRPC service.
+    /// Wraps the service in a gRPC server.
     #[must_use]
     pub fn server(self) -> NodeServer<Self> {
         NodeServer::new(self)
     }
 
-    /// The service of the node's images.
+    /// Returns the image service for this node.
     #[must_use]
     pub fn images(&self) -> ImageService {
         ImageService::new(self.runtime.clone(), self.ctx.clone(), self.scratch.clone())
     }
 
-    async fn pod(&self, namespace: &str, name: &str, uid: &str) -> Result<RuntimePod, Status> {
+    /// Finds a pod in the runtime by UID, or the newest one with this name if `uid` is empty.
+    async fn find_pod(&self, namespace: &str, name: &str, uid: &str) -> Result<RuntimePod, Status> {
         let missing = || Status::not_found(format!("pod {name:?} not found on this node"));
         if !uid.is_empty() {
-            let shown = self.cache.get::<Pod>(namespace, name);
-            let uid = shown.as_deref().and_then(crate::static_pods::mirrored).unwrap_or(uid);
-            let pod = self.runtime.pod(uid).await.map_err(failed)?;
-            // A mirror may say what it likes.
+            let api_pod = self.cache.get::<Pod>(namespace, name);
+            let uid =
+                api_pod.as_deref().and_then(crate::static_pods::static_pod_uid).unwrap_or(uid);
+            let pod = self.runtime.pod(uid).await.map_err(runtime_error_to_status)?;
+
+            // Verify the name, because a mirror pod's annotation could point to any pod.
             return if (&*pod.namespace, &*pod.name) == (namespace, name) {
                 Ok(pod)
             } else {
                 Err(missing())
             };
         }
-        let pods = self.runtime.pods().await.map_err(failed)?;
+
+        let pods = self.runtime.pods().await.map_err(runtime_error_to_status)?;
         let newest = pods
             .into_values()
             .filter(|pod| pod.namespace == namespace && pod.name == name)
@@ -134,13 +145,16 @@ impl NodeService {
         newest.ok_or_else(missing)
     }
 
-    /// Says what a container waits for, by the pod's status.
-    fn with_reason(&self, error: Status, of: &pb::LogsRequest) -> Status {
-        let pod = self.cache.get::<Pod>(&of.namespace, &of.pod);
+    /// Replaces the generic reason in a "waiting to start" error with the one from the pod's
+    /// status.
+    fn with_waiting_reason(&self, error: Status, request: &pb::LogsRequest) -> Status {
+        let pod = self.cache.get::<Pod>(&request.namespace, &request.pod);
         let status = pod.and_then(|pod| pod.status.clone()).unwrap_or_default();
-        let mut all =
+        let mut statuses =
             status.container_statuses.into_iter().chain(status.init_container_statuses).flatten();
-        let reason = all.find(|c| c.name == of.container).and_then(|c| c.state?.waiting?.reason);
+        let reason =
+            statuses.find(|c| c.name == request.container).and_then(|c| c.state?.waiting?.reason);
+
         let reason = match reason.as_deref() {
             None => return error,
             Some("ErrImagePull") => "image can't be pulled",
@@ -150,102 +164,116 @@ impl NodeService {
         Status::new(error.code(), error.message().replace("ContainerCreating", reason))
     }
 
-    /// Whether a run is shown as the one before, as the latest is while the next has to wait.
-    fn is_last_state(&self, pod: &RuntimePod, run: &Container) -> bool {
+    /// Returns whether the status shows this instance as `lastState`, as it does for the latest
+    /// instance during a backoff.
+    fn is_last_state(&self, pod: &RuntimePod, instance: &RuntimeContainer) -> bool {
         let pod = self.cache.get::<Pod>(&pod.namespace, &pod.name);
         let Some(status) = pod.as_ref().and_then(|pod| pod.status.as_ref()) else { return false };
-        let all = status.container_statuses.iter().chain(&status.init_container_statuses).flatten();
-        all.filter_map(|s| s.last_state.as_ref()?.terminated.as_ref()?.container_id.as_ref())
-            .any(|id| id.ends_with(&run.id))
+        let statuses =
+            status.container_statuses.iter().chain(&status.init_container_statuses).flatten();
+
+        statuses
+            .filter_map(|s| s.last_state.as_ref()?.terminated.as_ref()?.container_id.as_ref())
+            .any(|id| id.ends_with(&instance.id))
     }
 
-    async fn running(&self, start: &pb::exec_input::Start) -> Result<Container, Status> {
-        let pod = self.pod(&start.namespace, &start.pod, &start.uid).await?;
-        let container = chosen(&pod, &start.pod, &start.container, false)?;
-        if container.state != State::Running {
-            let text = format!("container {} is not running", container.name);
-            return Err(Status::failed_precondition(text));
+    async fn running_container(
+        &self,
+        start: &pb::exec_input::Start,
+    ) -> Result<RuntimeContainer, Status> {
+        let pod = self.find_pod(&start.namespace, &start.pod, &start.uid).await?;
+        let container = select_container(&pod, &start.pod, &start.container, false)?;
+        if container.state != RuntimeState::Running {
+            let message = format!("container {} is not running", container.name);
+            return Err(Status::failed_precondition(message));
         }
+
         Ok(container.clone())
     }
 
-    /// What a container writes from now on, without attaching to it: who leaves such a session would end the input of
-    /// a container whose input ends with the first that is attached.
-    fn written(
+    /// Streams a container's new output from its log instead of attaching. With `stdinOnce`,
+    /// detaching from a real attach session would close the container's stdin.
+    fn follow_output(
         &self,
-        container: &Container,
+        container: &RuntimeContainer,
         uid: &str,
-    ) -> Result<Response<Messages<pb::ExecOutput>>, Status> {
-        let ask = Ask { tail_lines: Some(0), ..Ask::default() };
-        let reader = Reader::open(&PathBuf::from(&container.log_path), ask)
+    ) -> Result<Response<MessageStream<pb::ExecOutput>>, Status> {
+        let options = LogOptions { tail_lines: Some(0), ..LogOptions::default() };
+        let reader = LogReader::open(&PathBuf::from(&container.log_path), options)
             .map_err(|e| Status::not_found(format!("failed to open the log: {e}")))?;
         let follow = Some((uid.to_owned(), container.id.clone()));
-        let (send, receive) = mpsc::channel(STREAM_MESSAGES_MAX);
+        let (tx, rx) = mpsc::channel(STREAM_QUEUE_SIZE);
         let service = self.clone();
-        self.ctx.tasks.job(async move {
-            if let Err(status) = send_log(service, reader, follow, &send).await {
-                drop(send.send(Err(status)).await);
+
+        self.ctx.tasks.spawn(async move {
+            if let Err(status) = send_log(service, reader, follow, &tx).await {
+                drop(tx.send(Err(status)).await);
             }
         });
-        let output = ReceiverStream::new(receive)
+
+        let output = ReceiverStream::new(rx)
             .map(|chunk| chunk.map(|chunk: pb::LogChunk| stdout(chunk.data)));
         Ok(Response::new(Box::pin(output)))
     }
 
-    /// Serves a session of the runtime's streaming server.
+    /// Relays a session of the runtime's streaming server to the client.
     fn relay(
         &self,
-        attached: anyhow::Result<Attached>,
-        idle: Idle,
-        input: Messages<pb::ExecInput>,
-    ) -> Result<Response<Messages<pb::ExecOutput>>, Status> {
-        let attached = attached.map_err(|e| Status::internal(format!("{e:#}")))?;
-        let (send, receive) = mpsc::channel(STREAM_MESSAGES_MAX);
+        session: anyhow::Result<StreamSession>,
+        idle: IdleTimeout,
+        input: MessageStream<pb::ExecInput>,
+    ) -> Result<Response<MessageStream<pb::ExecOutput>>, Status> {
+        let session = session.map_err(|e| Status::internal(format!("{e:#}")))?;
+        let (tx, rx) = mpsc::channel(STREAM_QUEUE_SIZE);
         let shutdown = self.ctx.shutdown.clone();
-        self.ctx.tasks.job(async move {
+
+        self.ctx.tasks.spawn(async move {
             tokio::select! {
-                () = attach::relay(attached, input, &send) => {}
-                () = send.closed() => {}
+                () = attach::relay(session, input, &tx) => {}
+                () = tx.closed() => {}
                 () = shutdown.cancelled() => {}
             }
         });
-        Ok(Response::new(idle.limit(ReceiverStream::new(receive))))
+
+        Ok(Response::new(idle.wrap_output(ReceiverStream::new(rx))))
     }
 
-    pub(crate) async fn sample(&self) -> Result<Sample, Status> {
-        let containers = self.runtime.usage().await.map_err(failed)?;
+    pub(crate) async fn sample(&self) -> Result<StatsSample, Status> {
+        let containers = self.runtime.container_stats().await.map_err(runtime_error_to_status)?;
         let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
         let node = NodeUsage::parse(&read("/proc/stat"), &read("/proc/meminfo"));
-        Ok(Sample { at: self.ctx.clock.now(), node, containers })
+        Ok(StatsSample { timestamp: self.ctx.clock.now(), node, containers })
     }
 }
 
-pub(crate) fn failed(error: Error) -> Status {
+pub(crate) fn runtime_error_to_status(error: Error) -> Status {
     if error.not_found { Status::not_found(error.message) } else { Status::internal(error.message) }
 }
 
-/// The container a request means; the only one where it names none.
-fn chosen<'a>(
+/// Returns the container that a request refers to. An empty name selects the only container.
+fn select_container<'a>(
     pod: &'a RuntimePod,
     pod_name: &str,
     name: &str,
     previous: bool,
-) -> Result<&'a Container, Status> {
+) -> Result<&'a RuntimeContainer, Status> {
     let mut names: Vec<&str> = pod.containers.iter().map(|c| c.name.as_str()).collect();
     names.sort_unstable();
     names.dedup();
+
     let name = match (name, names.as_slice()) {
         ("", [only]) => *only,
         ("", several) => {
-            let text = format!(
+            let message = format!(
                 "a container name must be specified for pod {pod_name}, choose \
                 one of: [{}]",
                 several.join(" ")
             );
-            return Err(Status::invalid_argument(text));
+            return Err(Status::invalid_argument(message));
         }
         (name, _) => name,
     };
+
     let found = if previous { pod.previous(name) } else { pod.latest(name) };
     found.ok_or_else(|| {
         Status::invalid_argument(if previous {
@@ -256,16 +284,17 @@ fn chosen<'a>(
     })
 }
 
-fn ask(request: &pb::LogsRequest, now: Timestamp) -> Result<Ask, Status> {
+fn log_options(request: &pb::LogsRequest, now: Timestamp) -> Result<LogOptions, Status> {
     let mut since = None;
     if !request.since_time.is_empty() {
-        let invalid = || Status::invalid_argument("sinceTime is not a time");
+        let invalid = || Status::invalid_argument("sinceTime is not a valid timestamp");
         since = Some(apimachinery::time::parse(&request.since_time).ok_or_else(invalid)?);
     } else if let Some(seconds) = request.since_seconds {
         since = now.checked_sub(SignedDuration::from_secs(seconds)).ok();
     }
+
     let count = |n: Option<i64>| n.and_then(|n| u64::try_from(n).ok());
-    Ok(Ask {
+    Ok(LogOptions {
         since,
         tail_lines: count(request.tail_lines),
         limit_bytes: count(request.limit_bytes),
@@ -273,43 +302,51 @@ fn ask(request: &pb::LogsRequest, now: Timestamp) -> Result<Ask, Status> {
     })
 }
 
-/// Sends a log until its end, or as long as its container runs when it is followed.
+/// Streams a log to its end or, when following, until the container exits.
 async fn send_log(
     service: NodeService,
-    mut reader: Reader,
+    mut reader: LogReader,
     follow: Option<(String, String)>,
-    send: &Sender<pb::LogChunk>,
+    tx: &Sender<pb::LogChunk>,
 ) -> Result<(), Status> {
-    let (mut idle, mut ended) = (0, false);
+    let mut idle_polls = 0;
+    let mut ended = false;
     loop {
-        let read = service.ctx.tasks.blocking(move || {
-            let piece = reader.piece();
-            (reader, piece)
+        let read = service.ctx.tasks.spawn_blocking(move || {
+            let chunk = reader.next_chunk();
+            (reader, chunk)
         });
-        let (back, piece) = read.await.map_err(|e| Status::internal(e.to_string()))?;
-        reader = back;
-        let piece = piece.map_err(|e| Status::internal(format!("read the log: {e}")))?;
-        if !piece.is_empty() {
-            idle = 0;
-            if send.send(Ok(pb::LogChunk { data: piece.into() })).await.is_err() {
-                return Ok(()); // nobody listens any more
+
+        let (returned_reader, chunk) = read.await.map_err(|e| Status::internal(e.to_string()))?;
+        reader = returned_reader;
+
+        let chunk = chunk.map_err(|e| Status::internal(format!("read the log: {e}")))?;
+        if !chunk.is_empty() {
+            idle_polls = 0;
+            if tx.send(Ok(pb::LogChunk { data: chunk.into() })).await.is_err() {
+                return Ok(()); // The client disconnected.
             }
             continue;
         }
+
         let Some((uid, id)) = &follow else { return Ok(()) };
-        if reader.done() || ended {
+        if reader.limit_reached() || ended {
             return Ok(());
         }
-        idle += 1;
-        if idle % LOOKS_PER_CHECK == 0 {
-            // Containers outlive a restart of their runtime, and so do their followers.
+
+        idle_polls += 1;
+        if idle_polls % POLLS_PER_LIVENESS_CHECK == 0 {
+            // Containers survive a runtime restart, so keep following.
             let Ok(pod) = service.runtime.pod(uid).await else { continue };
-            // Once more to the end: it may have written just before it ended.
-            ended = !pod.containers.iter().any(|c| c.id == *id && c.state == State::Running);
+
+            // Read to the end once more, because the container may have written just before
+            // exiting.
+            ended = !pod.containers.iter().any(|c| c.id == *id && c.state == RuntimeState::Running);
             continue;
         }
+
         tokio::select! {
-            () = send.closed() => return Ok(()),
+            () = tx.closed() => return Ok(()),
             () = service.ctx.shutdown.cancelled() => return Ok(()),
             () = tokio::time::sleep(FOLLOW_PERIOD) => {}
         }
@@ -327,10 +364,10 @@ fn stderr(data: Bytes) -> pb::ExecOutput {
 /// Copies a pipe into the response until EOF or until the client disconnects.
 ///
 /// Without `wrap` the output is discarded, so that a full pipe does not block the command.
-async fn copy_out(
+async fn copy_output(
     pipe: Option<pipe::Receiver>,
     wrap: Option<fn(Bytes) -> pb::ExecOutput>,
-    send: Sender<pb::ExecOutput>,
+    tx: Sender<pb::ExecOutput>,
 ) {
     let Some(mut pipe) = pipe else { return };
     let mut buffer = vec![0; CHUNK_BYTES];
@@ -339,136 +376,156 @@ async fn copy_out(
             Ok(0) => return,
             Ok(n) => {
                 let Some(wrap) = wrap else { continue };
-                if send.send(Ok(wrap(Bytes::copy_from_slice(&buffer[..n])))).await.is_err() {
+                if tx.send(Ok(wrap(Bytes::copy_from_slice(&buffer[..n])))).await.is_err() {
                     return;
                 }
             }
             Err(error) => {
-                tracing::debug!(%error, "output of a command");
+                tracing::debug!(%error, "failed to read exec output");
                 return;
             }
         }
     }
 }
 
-/// Hands input to a command until the caller ends it; then stays until cancelled.
-async fn copy_in(process: &mut Process, input: &mut Messages<pb::ExecInput>) -> Result<(), Status> {
+/// Forwards the client's input and resize messages to an exec process until the input ends.
+async fn copy_input(
+    process: &mut ExecProcess,
+    input: &mut MessageStream<pb::ExecInput>,
+) -> Result<(), Status> {
     use pb::exec_input::Input;
-    let broken = |error: anyhow::Error| Status::internal(format!("{error:#}"));
+    let internal_error = |error: anyhow::Error| Status::internal(format!("{error:#}"));
     while let Some(message) = input.try_next().await? {
         match message.input {
             Some(Input::Stdin(data)) => {
                 let Some(stdin) = &mut process.stdin else { continue };
                 if let Err(error) = stdin.write_all(&data).await {
-                    tracing::debug!(%error, "input of a command");
+                    tracing::debug!(%error, "failed to write exec input");
                     process.stdin = None;
                 }
             }
             Some(Input::StdinClosed(_)) if process.stdin.is_some() => {
-                process.close_stdin().await.map_err(broken)?;
+                process.close_stdin().await.map_err(internal_error)?;
             }
             Some(Input::Resize(size)) => {
-                // A short command has ended before its first size comes.
+                // A short-lived command may exit before the first resize arrives.
                 if let Err(error) = process.resize(size.width, size.height).await {
-                    tracing::debug!(%error, "terminal not resized");
+                    tracing::debug!(%error, "failed to resize terminal");
                 }
             }
             _ => {}
         }
     }
+
     if process.stdin.is_some() {
-        process.close_stdin().await.map_err(broken)?;
+        process.close_stdin().await.map_err(internal_error)?;
     }
+
     Ok(())
 }
 
-/// Runs a command to its end.
-async fn run_command(
+/// Streams an exec process until it exits, then sends its exit code.
+async fn run_exec(
     service: NodeService,
-    mut process: Process,
+    mut process: ExecProcess,
     start: pb::exec_input::Start,
-    mut input: Messages<pb::ExecInput>,
-    send: Sender<pb::ExecOutput>,
+    mut input: MessageStream<pb::ExecInput>,
+    tx: Sender<pb::ExecOutput>,
 ) {
     let tasks = &service.ctx.tasks;
     let mut copies = [
-        tasks.job(copy_out(process.stdout.take(), start.stdout.then_some(stdout), send.clone())),
-        tasks.job(copy_out(process.stderr.take(), start.stderr.then_some(stderr), send.clone())),
+        tasks.spawn(copy_output(process.stdout.take(), start.stdout.then_some(stdout), tx.clone())),
+        tasks.spawn(copy_output(process.stderr.take(), start.stderr.then_some(stderr), tx.clone())),
     ];
-    let waiting = process.waiter();
-    let mut waiting = std::pin::pin!(waiting);
-    let mut open = true;
+
+    let exit = process.wait_owned();
+    let mut exit = std::pin::pin!(exit);
+    let mut input_open = true;
+
     let code = loop {
         tokio::select! {
-            code = &mut waiting => break code,
-            end = copy_in(&mut process, &mut input), if open => {
-                open = false;
-                if let Err(status) = end {
-                    // The caller went away: so does the command.
+            code = &mut exit => break code,
+            result = copy_input(&mut process, &mut input), if input_open => {
+                input_open = false;
+                if let Err(status) = result {
+                    // The client disconnected, so kill the command.
                     break Err(anyhow::anyhow!("{}", status.message()));
                 }
             }
-            () = send.closed() => break Err(anyhow::anyhow!("nobody listens any more")),
+            () = tx.closed() => break Err(anyhow::anyhow!("the client disconnected")),
             () = service.ctx.shutdown.cancelled() => break Err(anyhow::anyhow!("shutting down")),
         }
     };
+
     if code.is_ok() {
-        // A child that lives on may keep the pipes open. Time that a slow reader takes does not count.
+        // A surviving child may keep the pipes open, so limit the wait. Time spent waiting for a
+        // slow client does not count.
         let mut drained = futures::future::join_all(&mut copies);
-        let mut left = DRAIN_TIMEOUT;
-        while !left.is_zero() && tokio::time::timeout(FOLLOW_PERIOD, &mut drained).await.is_err() {
-            if send.capacity() > 0 || service.ctx.shutdown.is_cancelled() {
-                left = left.saturating_sub(FOLLOW_PERIOD);
+        let mut remaining = DRAIN_TIMEOUT;
+        while !remaining.is_zero()
+            && tokio::time::timeout(FOLLOW_PERIOD, &mut drained).await.is_err()
+        {
+            if tx.capacity() > 0 || service.ctx.shutdown.is_cancelled() {
+                remaining = remaining.saturating_sub(FOLLOW_PERIOD);
             }
         }
     } else {
         process.kill_group();
     }
+
     process.finish().await;
     for copy in &copies {
         copy.abort();
     }
-    let last = match code {
+
+    let final_message = match code {
         Ok(code) => Ok(pb::ExecOutput { output: Some(pb::exec_output::Output::ExitCode(code)) }),
         Err(error) => Err(Status::internal(format!("{error:#}"))),
     };
-    // Whoever has gone needs no answer.
-    drop(send.send(last).await);
+
+    // The client may have disconnected.
+    drop(tx.send(final_message).await);
 }
 
 /// Connects to a port inside the network namespace of process `pid`.
-async fn dial(pid: u32, port: u16) -> Result<tokio::net::TcpStream, Status> {
-    let (told, answer) = tokio::sync::oneshot::channel();
-    // A thread of its own: it enters another namespace and must not come back into a pool.
+async fn dial_in_netns(pid: u32, port: u16) -> Result<tokio::net::TcpStream, Status> {
+    let (result_tx, result_rx) = tokio::sync::oneshot::channel();
+
+    // Use a dedicated thread: it enters another network namespace and must not return to a pool.
     let thread = std::thread::Builder::new().name("port-forward".to_owned()).spawn(move || {
         let connect = || {
             let netns = std::fs::File::open(format!("/proc/{pid}/ns/net"))?;
             setns(netns, CloneFlags::CLONE_NEWNET)?;
+
             let v4 = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
             let v6 = SocketAddr::from((Ipv6Addr::LOCALHOST, port));
             let stream = std::net::TcpStream::connect_timeout(&v4, DIAL_TIMEOUT)
                 .or_else(|_| std::net::TcpStream::connect_timeout(&v6, DIAL_TIMEOUT))?;
             stream.set_nonblocking(true)?;
+
             Ok::<_, std::io::Error>(stream)
         };
-        drop(told.send(connect()));
+        drop(result_tx.send(connect()));
     });
+
     thread.map_err(|e| Status::internal(e.to_string()))?;
-    let refused = |e: std::io::Error| {
+    let dial_error = |e: std::io::Error| {
         Status::unavailable(format!("failed to connect to localhost:{port} inside the pod: {e}"))
     };
-    let stream = answer.await.map_err(|e| Status::internal(e.to_string()))?.map_err(refused)?;
-    tokio::net::TcpStream::from_std(stream).map_err(refused)
+    let stream =
+        result_rx.await.map_err(|e| Status::internal(e.to_string()))?.map_err(dial_error)?;
+
+    tokio::net::TcpStream::from_std(stream).map_err(dial_error)
 }
 
-async fn forward(
+async fn forward_port(
     stream: tokio::net::TcpStream,
-    mut input: Messages<pb::PortForwardInput>,
-    send: Sender<pb::PortForwardOutput>,
+    mut input: MessageStream<pb::PortForwardInput>,
+    tx: Sender<pb::PortForwardOutput>,
 ) {
     use pb::port_forward_input::Input;
     let (mut read, mut write) = stream.into_split();
-    let inward = async {
+    let to_pod = async {
         let mut is_writable = true;
         while let Ok(Some(message)) = input.try_next().await {
             match message.input {
@@ -480,20 +537,23 @@ async fn forward(
                 _ => {}
             }
         }
+
         if let Err(error) = write.shutdown().await {
-            tracing::debug!(%error, "end of a forwarded connection");
+            tracing::debug!(%error, "failed to half-close forwarded connection");
         }
-        // The other direction decides when it is over.
+
+        // The session ends when the pod's side does.
         std::future::pending::<()>().await;
     };
-    let outward = async {
+
+    let from_pod = async {
         let mut buffer = vec![0; CHUNK_BYTES];
         loop {
             match read.read(&mut buffer).await {
                 Ok(0) => return,
                 Ok(n) => {
                     let data = Bytes::copy_from_slice(&buffer[..n]);
-                    if send.send(Ok(pb::PortForwardOutput { data })).await.is_err() {
+                    if tx.send(Ok(pb::PortForwardOutput { data })).await.is_err() {
                         return;
                     }
                 }
@@ -506,135 +566,159 @@ async fn forward(
             }
         }
     };
+
     tokio::select! {
-        () = inward => {}
-        () = outward => {}
-        () = send.closed() => {}
+        () = to_pod => {}
+        () = from_pod => {}
+        () = tx.closed() => {}
     }
 }
 
-async fn first<T>(input: &mut Messages<T>) -> Result<T, Status> {
-    input.try_next().await?.ok_or_else(|| Status::invalid_argument("a start message comes first"))
+async fn first_message<T>(input: &mut MessageStream<T>) -> Result<T, Status> {
+    input
+        .try_next()
+        .await?
+        .ok_or_else(|| Status::invalid_argument("the first message must be a start message"))
 }
 
 fn exec_start(message: pb::ExecInput) -> Result<pb::exec_input::Start, Status> {
     match message.input {
         Some(pb::exec_input::Input::Start(start)) => Ok(start),
-        _ => Err(Status::invalid_argument("a start message comes first")),
+        _ => Err(Status::invalid_argument("the first message must be a start message")),
     }
 }
 
 #[tonic::async_trait]
 impl Node for NodeService {
-    type LogsStream = Messages<pb::LogChunk>;
-    type ExecStream = Messages<pb::ExecOutput>;
-    type AttachStream = Messages<pb::ExecOutput>;
-    type PortForwardStream = Messages<pb::PortForwardOutput>;
+    type LogsStream = MessageStream<pb::LogChunk>;
+    type ExecStream = MessageStream<pb::ExecOutput>;
+    type AttachStream = MessageStream<pb::ExecOutput>;
+    type PortForwardStream = MessageStream<pb::PortForwardOutput>;
 
     async fn logs(
         &self,
         request: Request<pb::LogsRequest>,
     ) -> Result<Response<Self::LogsStream>, Status> {
         let request = request.into_inner();
-        let pod = self.pod(&request.namespace, &request.pod, &request.uid).await?;
-        let container = match chosen(&pod, &request.pod, &request.container, false) {
+        let pod = self.find_pod(&request.namespace, &request.pod, &request.uid).await?;
+        let container = match select_container(&pod, &request.pod, &request.container, false) {
             Ok(latest) if self.is_last_state(&pod, latest) => latest,
-            Err(error) if !request.previous => return Err(self.with_reason(error, &request)),
-            _ => chosen(&pod, &request.pod, &request.container, request.previous)?,
+            Err(error) if !request.previous => {
+                return Err(self.with_waiting_reason(error, &request));
+            }
+            _ => select_container(&pod, &request.pod, &request.container, request.previous)?,
         };
+
         let follow =
             (request.follow && !request.previous).then(|| (pod.uid.clone(), container.id.clone()));
-        let ask = ask(&request, self.ctx.clock.now())?;
+        let options = log_options(&request, self.ctx.clock.now())?;
         let path = PathBuf::from(&container.log_path);
-        let opened = self.ctx.tasks.blocking(move || Reader::open(&path, ask)).await;
+        let opened = self.ctx.tasks.spawn_blocking(move || LogReader::open(&path, options)).await;
         let reader = opened
             .map_err(|e| Status::internal(e.to_string()))?
             .map_err(|e| Status::not_found(format!("failed to open the log: {e}")))?;
-        let (send, receive) = mpsc::channel(STREAM_MESSAGES_MAX);
+        let (tx, rx) = mpsc::channel(STREAM_QUEUE_SIZE);
         let service = self.clone();
-        self.ctx.tasks.job(async move {
-            if let Err(status) = send_log(service, reader, follow, &send).await {
-                drop(send.send(Err(status)).await);
+
+        self.ctx.tasks.spawn(async move {
+            if let Err(status) = send_log(service, reader, follow, &tx).await {
+                drop(tx.send(Err(status)).await);
             }
         });
-        Ok(Response::new(Box::pin(ReceiverStream::new(receive))))
+
+        Ok(Response::new(Box::pin(ReceiverStream::new(rx))))
     }
 
     async fn exec(
         &self,
         request: Request<Streaming<pb::ExecInput>>,
     ) -> Result<Response<Self::ExecStream>, Status> {
-        let (idle, mut input) = Idle::new(self.idle_max, request.into_inner());
-        let start = exec_start(first(&mut input).await?)?;
-        let container = self.running(&start).await?;
+        let (idle, mut input) = IdleTimeout::new(self.idle_timeout, request.into_inner());
+        let start = exec_start(first_message(&mut input).await?)?;
+        let container = self.running_container(&start).await?;
+
         if !self.runtime.is_containerd() {
             return self.relay(
-                Attached::exec(&self.runtime, &container.id, &start).await,
+                StreamSession::exec(&self.runtime, &container.id, &start).await,
                 idle,
                 input,
             );
         }
-        let command = Command {
+
+        let command = ExecCommand {
             container: container.id,
             args: start.command.clone(),
             stdin: start.stdin,
             tty: start.tty,
         };
-        let number = self.commands.fetch_add(1, Ordering::Relaxed);
+
+        let number = self.exec_counter.fetch_add(1, Ordering::Relaxed);
         let id = format!("exec-{}-{number}", std::process::id());
-        let process = Process::start(self.runtime.channel(), &command, &id, &self.scratch)
+        let process = ExecProcess::start(self.runtime.channel(), &command, &id, &self.scratch)
             .await
             .map_err(|e| Status::internal(format!("{e:#}")))?;
-        let (send, receive) = mpsc::channel(STREAM_MESSAGES_MAX);
-        self.ctx.tasks.job(run_command(self.clone(), process, start, input, send));
-        Ok(Response::new(idle.limit(ReceiverStream::new(receive))))
+        let (tx, rx) = mpsc::channel(STREAM_QUEUE_SIZE);
+
+        self.ctx.tasks.spawn(run_exec(self.clone(), process, start, input, tx));
+        Ok(Response::new(idle.wrap_output(ReceiverStream::new(rx))))
     }
 
     async fn attach(
         &self,
         request: Request<Streaming<pb::ExecInput>>,
     ) -> Result<Response<Self::AttachStream>, Status> {
-        let (idle, mut input) = Idle::new(self.idle_max, request.into_inner());
-        let start = exec_start(first(&mut input).await?)?;
-        let container = self.running(&start).await?;
+        let (idle, mut input) = IdleTimeout::new(self.idle_timeout, request.into_inner());
+        let start = exec_start(first_message(&mut input).await?)?;
+        let container = self.running_container(&start).await?;
         let pod = self.cache.get::<Pod>(&start.namespace, &start.pod);
-        let spec = pod.and_then(|pod| crate::pod_workers::find(&pod, &container.name));
-        let (_, spec) = spec.ok_or_else(|| Status::not_found("the pod is not known any more"))?;
+        let spec = pod.and_then(|pod| crate::pod_workers::find_container(&pod, &container.name));
+        let (_, spec) =
+            spec.ok_or_else(|| Status::not_found("the pod no longer exists on this node"))?;
+
         if spec.stdin == Some(true) && spec.stdin_once == Some(true) && !start.stdin {
-            return self.written(&container, &start.uid);
+            return self.follow_output(&container, &start.uid);
         }
-        let attached = Attached::start(&self.runtime, &container.id, &spec, start.stdin).await;
-        self.relay(attached, idle, input)
+
+        let session = StreamSession::attach(&self.runtime, &container.id, &spec, start.stdin).await;
+        self.relay(session, idle, input)
     }
 
     async fn port_forward(
         &self,
         request: Request<Streaming<pb::PortForwardInput>>,
     ) -> Result<Response<Self::PortForwardStream>, Status> {
-        let (idle, mut input) = Idle::new(self.idle_max, request.into_inner());
-        let Some(pb::port_forward_input::Input::Start(start)) = first(&mut input).await?.input
+        let (idle, mut input) = IdleTimeout::new(self.idle_timeout, request.into_inner());
+        let Some(pb::port_forward_input::Input::Start(start)) =
+            first_message(&mut input).await?.input
         else {
-            return Err(Status::invalid_argument("a start message comes first"));
+            return Err(Status::invalid_argument("the first message must be a start message"));
         };
+
         let port = u16::try_from(start.port)
-            .map_err(|_| Status::invalid_argument(format!("{} is no port", start.port)))?;
-        let pod = self.pod(&start.namespace, &start.pod, &start.uid).await?;
+            .map_err(|_| Status::invalid_argument(format!("{} is not a valid port", start.port)))?;
+        let pod = self.find_pod(&start.namespace, &start.pod, &start.uid).await?;
         let sandbox = pod.sandboxes.first().filter(|s| s.ready);
         let sandbox = sandbox.ok_or_else(|| Status::failed_precondition("pod is not running"))?;
-        let pid = self.runtime.pid(&sandbox.id).await.map_err(failed)?;
-        let stream = dial(pid, port).await?;
-        let (send, receive) = mpsc::channel(STREAM_MESSAGES_MAX);
-        self.ctx.tasks.job(forward(stream, input, send));
-        Ok(Response::new(idle.limit(ReceiverStream::new(receive))))
+        let pid = self.runtime.sandbox_pid(&sandbox.id).await.map_err(runtime_error_to_status)?;
+        let stream = dial_in_netns(pid, port).await?;
+        let (tx, rx) = mpsc::channel(STREAM_QUEUE_SIZE);
+
+        self.ctx.tasks.spawn(forward_port(stream, input, tx));
+        Ok(Response::new(idle.wrap_output(ReceiverStream::new(rx))))
     }
 
     async fn stats(
         &self,
         request: Request<pb::StatsRequest>,
     ) -> Result<Response<pb::StatsReply>, Status> {
-        let ask = request.into_inner();
-        let (body, kind) = self.page(&ask.page, ask.only_cpu_and_memory).await?;
-        Ok(Response::new(pb::StatsReply { body: body.into(), content_type: kind.to_owned() }))
+        let params = request.into_inner();
+        let (body, content_type) =
+            self.render_endpoint(&params.page, params.only_cpu_and_memory).await?;
+
+        Ok(Response::new(pb::StatsReply {
+            body: body.into(),
+            content_type: content_type.to_owned(),
+        }))
     }
 }
 
@@ -647,21 +731,28 @@ mod tests {
     }
 
     #[test]
-    fn a_time_goes_before_seconds() {
+    fn since_time_overrides_since_seconds() {
         let now: Timestamp = "2024-01-01T00:01:00Z".parse().unwrap();
-        let asked = pb::LogsRequest { since_seconds: Some(10), tail_lines: Some(3), ..request() };
-        let got = ask(&asked, now).unwrap();
+        let logs_request =
+            pb::LogsRequest { since_seconds: Some(10), tail_lines: Some(3), ..request() };
+        let got = log_options(&logs_request, now).unwrap();
         assert_eq!(got.since, "2024-01-01T00:00:50Z".parse().ok());
         assert_eq!(got.tail_lines, Some(3));
-        let asked = pb::LogsRequest { since_time: "2023-01-01T00:00:00Z".into(), ..asked };
-        assert_eq!(ask(&asked, now).unwrap().since, "2023-01-01T00:00:00Z".parse().ok());
-        let asked = pb::LogsRequest { since_time: "yesterday".into(), ..request() };
-        assert!(ask(&asked, now).is_err());
+
+        let logs_request =
+            pb::LogsRequest { since_time: "2023-01-01T00:00:00Z".into(), ..logs_request };
+        assert_eq!(
+            log_options(&logs_request, now).unwrap().since,
+            "2023-01-01T00:00:00Z".parse().ok()
+        );
+
+        let logs_request = pb::LogsRequest { since_time: "yesterday".into(), ..request() };
+        assert!(log_options(&logs_request, now).is_err());
     }
 
     #[test]
-    fn a_pod_without_the_container_says_so() {
-        let status = chosen(&RuntimePod::default(), "web", "c", true).unwrap_err();
+    fn missing_previous_container_is_reported() {
+        let status = select_container(&RuntimePod::default(), "web", "c", true).unwrap_err();
         let want = "previous terminated container \"c\" in pod \"web\" not found";
         assert_eq!(status.message(), want);
     }

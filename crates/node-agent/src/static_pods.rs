@@ -1,7 +1,9 @@
-//! Pods that the node runs by itself, from the files of a directory, API server or not.
+//! Static pods: pods defined by manifest files, which run with or without the API server.
 //!
-//! The API server shows them by mirrors, which are made here, and made anew when somebody deletes them. A file that
-//! changes is another pod.
+//! Each has a mirror pod in the API server, which is recreated if it is deleted. A changed manifest
+//! is a new pod with a new UID.
+//!
+//! Upstream: `pkg/kubelet/config/file.go` and `pkg/kubelet/pod/mirror_client.go`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,7 +13,7 @@ use std::time::Duration;
 
 use api::catalog::{Catalog, Resource};
 use apimachinery::codec::yaml;
-use client::client::{Client, Delete};
+use client::client::{Client, DeleteOptions};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod, Toleration};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
@@ -20,193 +22,246 @@ use sha2::{Digest, Sha256};
 
 use crate::pod::{name, namespace, uid};
 
-/// How often the directory is read.
-pub(crate) const PERIOD: Duration = Duration::from_secs(2);
-const MIRROR: &str = "kubernetes.io/config.mirror";
-const HASH: &str = "kubernetes.io/config.hash";
-const SOURCE: &str = "kubernetes.io/config.source";
-const FILE_BYTES_MAX: u64 = 1 << 20;
+/// How often the manifest directory is read.
+pub(crate) const FILE_CHECK_PERIOD: Duration = Duration::from_secs(2);
+const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
+const HASH_ANNOTATION: &str = "kubernetes.io/config.hash";
+const SOURCE_ANNOTATION: &str = "kubernetes.io/config.source";
+const MAX_MANIFEST_BYTES: u64 = 1 << 20;
 
-/// Whether a pod of the API server only shows one that a node runs by itself.
+/// Returns whether a pod is the mirror of a static pod.
 pub(crate) fn is_mirror(pod: &Pod) -> bool {
-    mirrored(pod).is_some()
+    static_pod_uid(pod).is_some()
 }
 
-/// The uid of the pod that it shows.
-pub(crate) fn mirrored(pod: &Pod) -> Option<&str> {
-    note(pod, MIRROR).map(String::as_str)
+/// Returns the UID of the static pod that a mirror pod represents.
+pub(crate) fn static_pod_uid(pod: &Pod) -> Option<&str> {
+    annotation(pod, MIRROR_ANNOTATION).map(String::as_str)
 }
 
-/// The pods of a directory.
-pub(crate) struct Statics {
+/// The static pods from one manifest directory.
+pub(crate) struct StaticPods {
     dir: PathBuf,
     node: String,
     resource: Option<Arc<Resource>>,
-    /// When the agent has started.
-    began: Timestamp,
+    /// When the agent started.
+    agent_started_at: Timestamp,
     pods: Mutex<BTreeMap<PathBuf, Arc<Pod>>>,
 }
 
-/// What is to be done so that the API server shows the node's own pods.
+/// An API write that brings the mirror pods in line with the static pods.
 #[derive(Debug, PartialEq)]
-enum Step {
+enum MirrorAction {
     Create(Box<Pod>),
     Delete { namespace: String, name: String, uid: String },
 }
 
-impl Statics {
-    /// The pods in `dir`, which is none where its name is empty.
-    pub(crate) fn new(dir: &str, node: &str, began: Timestamp) -> Self {
+impl StaticPods {
+    /// Loads the static pods in `dir`. An empty `dir` disables static pods.
+    pub(crate) fn new(dir: &str, node: &str, agent_started_at: Timestamp) -> Self {
         let resource =
             (!dir.is_empty()).then(|| Catalog::builtin().find("", "v1", "pods").cloned());
-        let (dir, node) = (PathBuf::from(dir), node.to_owned());
-        let statics =
-            Self { dir, node, resource: resource.flatten(), began, pods: Mutex::default() };
-        statics.read();
-        statics
+        let dir = PathBuf::from(dir);
+        let node = node.to_owned();
+
+        let static_pods = Self {
+            dir,
+            node,
+            resource: resource.flatten(),
+            agent_started_at,
+            pods: Mutex::default(),
+        };
+        static_pods.reload();
+
+        static_pods
     }
 
-    /// Whether there is a directory.
-    pub(crate) fn is_wanted(&self) -> bool {
+    /// Returns whether a manifest directory is configured.
+    pub(crate) fn is_enabled(&self) -> bool {
         self.resource.is_some()
     }
 
-    /// Reads the directory; true when it holds other pods than before. A file that cannot be read stands for what it was.
-    pub(crate) fn read(&self) -> bool {
+    /// Rereads the directory and returns whether the pods changed. An invalid file keeps its last
+    /// valid pod.
+    pub(crate) fn reload(&self) -> bool {
         let Some(resource) = &self.resource else { return false };
         let entries = fs::read_dir(&self.dir).into_iter().flatten().flatten();
         let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
         let hidden = |path: &PathBuf| {
             path.file_name().is_some_and(|name| name.to_string_lossy().starts_with('.'))
         };
+
         paths.retain(|path| path.is_file() && !hidden(path));
-        let mut found = BTreeMap::new();
+        let mut loaded = BTreeMap::new();
         for path in paths {
-            match self.pod(resource, &path) {
-                Ok(pod) => drop(found.insert(path, Arc::new(pod))),
+            match self.parse_manifest(resource, &path) {
+                Ok(pod) => drop(loaded.insert(path, Arc::new(pod))),
                 Err(error) => {
-                    found
+                    loaded
                         .extend(self.pods.lock().get(&path).map(|old| (path.clone(), old.clone())));
                     let path = path.display();
-                    tracing::warn!(%path, error = format!("{error:#}"), "not a pod");
+                    tracing::warn!(%path, error = format!("{error:#}"), "ignoring invalid static pod manifest");
                 }
             }
         }
+
         let mut pods = self.pods.lock();
-        let changed = !found.values().map(|pod| uid(pod)).eq(pods.values().map(|pod| uid(pod)));
-        *pods = found;
+        let changed = !loaded.values().map(|pod| uid(pod)).eq(pods.values().map(|pod| uid(pod)));
+        *pods = loaded;
         changed
     }
 
-    fn pod(&self, resource: &Resource, path: &Path) -> anyhow::Result<Pod> {
-        anyhow::ensure!(fs::metadata(path)?.len() <= FILE_BYTES_MAX, "the file is too large");
+    /// Parses a manifest and applies the static pod defaults: name suffix, UID, annotations and
+    /// toleration.
+    fn parse_manifest(&self, resource: &Resource, path: &Path) -> anyhow::Result<Pod> {
+        anyhow::ensure!(fs::metadata(path)?.len() <= MAX_MANIFEST_BYTES, "the file is too large");
         let bytes = fs::read(path)?;
-        // JSON is YAML as well.
+
+        // The YAML parser also accepts JSON.
         let decoded = yaml::decode(&bytes, &resource.schema);
         let mut value = decoded.map_err(|error| anyhow::anyhow!(error.message()))?.value;
-        api::defaults::apply(&mut value, resource);
+        api::defaults::apply_defaults(&mut value, resource);
+
         let mut json = Vec::new();
         value.write_to(&mut json);
+
         let mut pod: Pod = serde_json::from_slice(&json)?;
-        anyhow::ensure!(!name(&pod).is_empty(), "it has no name");
-        anyhow::ensure!(pod.spec.is_some(), "it has no spec");
+        anyhow::ensure!(!name(&pod).is_empty(), "metadata.name is required");
+        anyhow::ensure!(pod.spec.is_some(), "spec is required");
+
         let seed = format!("{} {}", self.node, path.display());
         let hash = Sha256::new_with_prefix(seed).chain_update(&bytes).finalize();
         let hash: String = hash.iter().take(16).map(|byte| format!("{byte:02x}")).collect();
         let meta = &mut pod.metadata;
         meta.name = meta.name.take().map(|name| format!("{name}-{}", self.node));
         meta.namespace.get_or_insert_with(|| "default".to_owned());
-        let notes = meta.annotations.get_or_insert_default();
-        notes.insert(HASH.to_owned(), hash.clone());
-        notes.insert(SOURCE.to_owned(), "file".to_owned());
+
+        let annotations = meta.annotations.get_or_insert_default();
+        annotations.insert(HASH_ANNOTATION.to_owned(), hash.clone());
+        annotations.insert(SOURCE_ANNOTATION.to_owned(), "file".to_owned());
         meta.uid = Some(hash);
+
         if let Some(spec) = &mut pod.spec {
             spec.node_name = Some(self.node.clone());
-            let (effect, operator) = (Some("NoExecute".to_owned()), Some("Exists".to_owned()));
-            let stays = Toleration { effect, operator, ..Toleration::default() };
-            spec.tolerations.get_or_insert_default().push(stays);
+            let effect = Some("NoExecute".to_owned());
+            let operator = Some("Exists".to_owned());
+            let no_execute_toleration = Toleration { effect, operator, ..Toleration::default() };
+            spec.tolerations.get_or_insert_default().push(no_execute_toleration);
         }
+
         Ok(pod)
     }
 
-    /// The node's own pods, each with its mirror where there is one, whose status it has.
-    pub(crate) fn pods(&self, there: &[Arc<Pod>]) -> Vec<(Arc<Pod>, Option<Arc<Pod>>)> {
-        let own = self.pods.lock().clone();
-        let with_mirror = own.into_values().map(|pod| {
-            let mirror = there.iter().find(|mirror| shows(mirror, &pod, self.began)).cloned();
+    /// Returns each static pod with its mirror pod, if any. The pod takes its status from the
+    /// mirror.
+    pub(crate) fn pods_with_mirrors(
+        &self,
+        api_pods: &[Arc<Pod>],
+    ) -> Vec<(Arc<Pod>, Option<Arc<Pod>>)> {
+        let desired = self.pods.lock().clone();
+        let with_mirror = desired.into_values().map(|pod| {
+            let mirror = api_pods
+                .iter()
+                .find(|mirror| is_mirror_of(mirror, &pod, self.agent_started_at))
+                .cloned();
+
             let Some(mirror) = mirror else { return (pod, None) };
             let mut pod = (*pod).clone();
             pod.status.clone_from(&mirror.status);
             pod.metadata.resource_version.clone_from(&mirror.metadata.resource_version);
             pod.metadata.generation = mirror.metadata.generation;
+
             (Arc::new(pod), Some(mirror))
         });
+
         with_mirror.collect()
     }
 
-    /// Whether a pod of this uid is one of them.
-    pub(crate) fn has(&self, wanted: &str) -> bool {
-        self.pods.lock().values().any(|pod| uid(pod) == wanted)
+    /// Returns whether there is a static pod with this UID.
+    pub(crate) fn contains(&self, pod_uid: &str) -> bool {
+        self.pods.lock().values().any(|pod| uid(pod) == pod_uid)
     }
 
-    /// Makes the API server show them, and nothing that is no more.
-    pub(crate) async fn mirror(&self, client: &Client, there: &[Arc<Pod>], node: Option<&Node>) {
+    /// Creates missing mirror pods and deletes outdated ones.
+    pub(crate) async fn sync_mirror_pods(
+        &self,
+        client: &Client,
+        api_pods: &[Arc<Pod>],
+        node: Option<&Node>,
+    ) {
         let Some(node) = node else { return };
-        let own: Vec<_> = self.pods.lock().values().cloned().collect();
-        for step in steps(&own, there, node, self.began) {
-            let done = match step {
-                Step::Create(pod) => client.create::<Pod>(&pod).await.map(drop),
-                Step::Delete { namespace, name, uid } => {
-                    let how = Delete { uid, grace_period_s: Some(0), ..Delete::default() };
-                    client.delete::<Pod>(&namespace, &name, how).await.map(drop)
+        let desired: Vec<_> = self.pods.lock().values().cloned().collect();
+        for action in plan_mirror_actions(&desired, api_pods, node, self.agent_started_at) {
+            let result = match action {
+                MirrorAction::Create(pod) => client.create::<Pod>(&pod).await.map(drop),
+                MirrorAction::Delete { namespace, name, uid } => {
+                    let options = DeleteOptions {
+                        uid,
+                        grace_period_seconds: Some(0),
+                        ..DeleteOptions::default()
+                    };
+                    client.delete::<Pod>(&namespace, &name, options).await.map(drop)
                 }
             };
-            match done {
-                // The cache will show it in a moment.
+
+            match result {
+                // The informer will catch up shortly.
                 Err(error) if error.is_already_exists() || error.is_not_found() => {}
-                Err(error) => tracing::info!(%error, "a static pod is not shown yet"),
+                Err(error) => tracing::info!(%error, "failed to sync mirror pod"),
                 Ok(()) => {}
             }
         }
     }
 }
 
-fn note<'a>(pod: &'a Pod, key: &str) -> Option<&'a String> {
+fn annotation<'a>(pod: &'a Pod, key: &str) -> Option<&'a String> {
     pod.metadata.annotations.as_ref()?.get(key)
 }
 
-/// Whether a mirror shows this very pod. One that an earlier agent has ended, as at a shutdown, is begun anew.
-fn shows(mirror: &Pod, pod: &Pod, began: Timestamp) -> bool {
-    let is_over = crate::pod::sync::ended(mirror)
+/// Returns whether `mirror` represents this version of `pod`. A mirror that a previous agent
+/// terminated, such as during a node shutdown, does not, so that the pod starts again.
+fn is_mirror_of(mirror: &Pod, pod: &Pod, agent_started_at: Timestamp) -> bool {
+    let was_terminated = crate::pod::sync::has_terminal_phase(mirror)
         && mirror.status.as_ref().is_some_and(|status| status.reason.is_some())
         && mirror
             .metadata
             .creation_timestamp
             .as_ref()
-            .is_some_and(|made| made.0.as_second() < began.as_second());
-    !is_over
+            .is_some_and(|created| created.0.as_second() < agent_started_at.as_second());
+
+    !was_terminated
         && (name(mirror), namespace(mirror)) == (name(pod), namespace(pod))
-        && note(mirror, MIRROR) == note(pod, HASH)
+        && annotation(mirror, MIRROR_ANNOTATION) == annotation(pod, HASH_ANNOTATION)
         && mirror.metadata.deletion_timestamp.is_none()
 }
 
-fn steps(own: &[Arc<Pod>], there: &[Arc<Pod>], node: &Node, began: Timestamp) -> Vec<Step> {
-    let mirrors = || there.iter().filter(|pod| is_mirror(pod));
-    let stale = mirrors().filter(|mirror| !own.iter().any(|pod| shows(mirror, pod, began)));
-    let deletes = stale.map(|mirror| Step::Delete {
+fn plan_mirror_actions(
+    desired: &[Arc<Pod>],
+    api_pods: &[Arc<Pod>],
+    node: &Node,
+    agent_started_at: Timestamp,
+) -> Vec<MirrorAction> {
+    let mirrors = || api_pods.iter().filter(|pod| is_mirror(pod));
+    let stale = mirrors()
+        .filter(|mirror| !desired.iter().any(|pod| is_mirror_of(mirror, pod, agent_started_at)));
+
+    let deletes = stale.map(|mirror| MirrorAction::Delete {
         namespace: namespace(mirror).to_owned(),
         name: name(mirror).to_owned(),
         uid: uid(mirror).to_owned(),
     });
-    let taken = |pod: &Pod| {
-        there.iter().any(|other| (name(other), namespace(other)) == (name(pod), namespace(pod)))
+
+    let name_in_use = |pod: &Pod| {
+        api_pods.iter().any(|other| (name(other), namespace(other)) == (name(pod), namespace(pod)))
     };
-    let creates = own.iter().filter(|pod| !taken(pod)).map(|pod| {
+
+    let creates = desired.iter().filter(|pod| !name_in_use(pod)).map(|pod| {
         let mut mirror = (**pod).clone();
         let meta = &mut mirror.metadata;
-        let notes: &mut BTreeMap<String, String> = meta.annotations.get_or_insert_default();
-        notes.insert(MIRROR.to_owned(), uid(pod).to_owned());
+        let annotations: &mut BTreeMap<String, String> = meta.annotations.get_or_insert_default();
+        annotations.insert(MIRROR_ANNOTATION.to_owned(), uid(pod).to_owned());
         meta.uid = None;
+
         meta.owner_references = Some(vec![OwnerReference {
             api_version: "v1".to_owned(),
             kind: "Node".to_owned(),
@@ -215,8 +270,10 @@ fn steps(own: &[Arc<Pod>], there: &[Arc<Pod>], node: &Node, began: Timestamp) ->
             controller: Some(true),
             ..OwnerReference::default()
         }]);
-        Step::Create(Box::new(mirror))
+
+        MirrorAction::Create(Box::new(mirror))
     });
+
     deletes.chain(creates).collect()
 }
 
@@ -224,34 +281,48 @@ fn steps(own: &[Arc<Pod>], there: &[Arc<Pod>], node: &Node, began: Timestamp) ->
 mod tests {
     use super::*;
 
-    const FILE: &str = "apiVersion: v1\nkind: Pod\nmetadata: {name: web}\nspec:\n  containers:\n  \
+    const MANIFEST: &str = "apiVersion: v1\nkind: Pod\nmetadata: {name: web}\nspec:\n  containers:\n  \
         - {name: c, image: x}\n";
 
     #[test]
-    fn files_are_pods_that_the_api_server_shows() {
+    fn manifests_become_static_pods_with_mirrors() {
         let dir = tempfile::tempdir().unwrap();
-        fs::write(dir.path().join("web.yaml"), FILE).unwrap();
-        fs::write(dir.path().join(".hidden"), FILE).unwrap();
+        fs::write(dir.path().join("web.yaml"), MANIFEST).unwrap();
+        fs::write(dir.path().join(".hidden"), MANIFEST).unwrap();
         fs::write(dir.path().join("odd.yaml"), "{").unwrap();
-        let statics = Statics::new(dir.path().to_str().unwrap(), "n1", Timestamp::MAX);
-        let (pod, mirror) = statics.pods(&[]).remove(0);
+        let static_pods = StaticPods::new(dir.path().to_str().unwrap(), "n1", Timestamp::MAX);
+        let (pod, mirror) = static_pods.pods_with_mirrors(&[]).remove(0);
         assert_eq!((name(&pod), namespace(&pod), mirror), ("web-n1", "default", None));
         assert_eq!(pod.spec.as_ref().unwrap().restart_policy.as_deref(), Some("Always"));
-        assert!(statics.has(uid(&pod)) && !statics.read(), "the same file is the same pod");
+        assert!(
+            static_pods.contains(uid(&pod)) && !static_pods.reload(),
+            "an unchanged manifest should keep its UID"
+        );
 
         let node = Node::default();
-        let own = statics.pods.lock().values().cloned().collect::<Vec<_>>();
-        let [Step::Create(mirror)] = &steps(&own, &[], &node, Timestamp::MAX)[..] else {
-            panic!("one mirror")
+        let desired = static_pods.pods.lock().values().cloned().collect::<Vec<_>>();
+        let [MirrorAction::Create(mirror)] =
+            &plan_mirror_actions(&desired, &[], &node, Timestamp::MAX)[..]
+        else {
+            panic!("expected one mirror pod to be created")
         };
         let mirror = Arc::new((**mirror).clone());
-        assert_eq!(steps(&own, std::slice::from_ref(&mirror), &node, Timestamp::MAX), []);
-        assert_eq!(statics.pods(std::slice::from_ref(&mirror))[0].1, Some(mirror.clone()));
+        assert_eq!(
+            plan_mirror_actions(&desired, std::slice::from_ref(&mirror), &node, Timestamp::MAX),
+            []
+        );
+        assert_eq!(
+            static_pods.pods_with_mirrors(std::slice::from_ref(&mirror))[0].1,
+            Some(mirror.clone())
+        );
 
-        fs::write(dir.path().join("web.yaml"), format!("{FILE}  hostNetwork: true\n")).unwrap();
-        assert!(statics.read());
-        let own = statics.pods.lock().values().cloned().collect::<Vec<_>>();
-        let old = steps(&own, &[mirror], &node, Timestamp::MAX);
-        assert!(matches!(&old[..], [Step::Delete { name, .. }] if name == "web-n1"), "{old:?}");
+        fs::write(dir.path().join("web.yaml"), format!("{MANIFEST}  hostNetwork: true\n")).unwrap();
+        assert!(static_pods.reload());
+        let desired = static_pods.pods.lock().values().cloned().collect::<Vec<_>>();
+        let old = plan_mirror_actions(&desired, &[mirror], &node, Timestamp::MAX);
+        assert!(
+            matches!(&old[..], [MirrorAction::Delete { name, .. }] if name == "web-n1"),
+            "{old:?}"
+        );
     }
 }

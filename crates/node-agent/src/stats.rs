@@ -1,6 +1,8 @@
-//! What node and pods use, in the forms that are asked for: the kubelet's summary, and metrics.
+//! Renders node and pod resource usage as the Summary API and as Prometheus metrics.
 //!
-//! Pure: samples in, pages out. Rates come from two samples.
+//! The functions are pure. Rates are computed from two samples.
+//!
+//! Upstream: `pkg/kubelet/server/stats` and `pkg/kubelet/metrics/collectors`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Write as _;
@@ -10,38 +12,42 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 
-use crate::runtime::Usage;
+use crate::runtime::ContainerStats;
 
-const NANO: f64 = 1e9;
-/// Clock ticks per second in `/proc/stat`, the same on every Linux we run on.
+const NANOS_PER_SECOND: f64 = 1e9;
+
+/// `USER_HZ`, the unit of `/proc/stat`. It is 100 on all supported platforms.
 const TICKS_PER_SECOND: u64 = 100;
 
-/// What the node as a whole uses.
+/// The resource usage of the whole node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NodeUsage {
-    /// Processor time so far.
+    /// The cumulative CPU time in nanoseconds.
     pub cpu_ns: u64,
-    /// Memory that cannot be taken back.
+    /// The memory working set.
     pub working_set_bytes: u64,
-    /// Memory that could still be given out.
+    /// The available memory.
     pub available_bytes: u64,
 }
 
 impl NodeUsage {
-    /// From the texts of `/proc/stat` and `/proc/meminfo`.
+    /// Parses the contents of `/proc/stat` and `/proc/meminfo`.
     #[must_use]
     pub fn parse(stat: &str, meminfo: &str) -> Self {
         let cpu = stat.lines().find_map(|line| line.strip_prefix("cpu "));
         let fields: Vec<u64> =
             cpu.unwrap_or_default().split_whitespace().filter_map(|n| n.parse().ok()).collect();
-        // user nice system idle iowait irq softirq steal
+
+        // The columns are user, nice, system, idle, iowait, irq, softirq and steal.
         let busy: u64 = [0, 1, 2, 5, 6, 7].iter().filter_map(|i| fields.get(*i)).sum();
         let kib = |name: &str| {
             let line = meminfo.lines().find_map(|line| line.strip_prefix(name));
             let number = line.and_then(|rest| rest.split_whitespace().next()?.parse::<u64>().ok());
             number.unwrap_or(0) * 1024
         };
-        let (total, available) = (kib("MemTotal:"), kib("MemAvailable:"));
+
+        let total = kib("MemTotal:");
+        let available = kib("MemAvailable:");
         Self {
             cpu_ns: busy * (1_000_000_000 / TICKS_PER_SECOND),
             working_set_bytes: total.saturating_sub(available),
@@ -50,101 +56,126 @@ impl NodeUsage {
     }
 }
 
-/// One look at everything.
+/// The usage of the node and its containers at one time.
 #[derive(Clone, Debug)]
-pub struct Sample {
-    /// When.
-    pub at: Timestamp,
-    /// The node.
+pub struct StatsSample {
+    /// The time of the sample.
+    pub timestamp: Timestamp,
+    /// The node's usage.
     pub node: NodeUsage,
-    /// Every running container.
-    pub containers: Vec<Usage>,
+    /// The usage of each running container.
+    pub containers: Vec<ContainerStats>,
 }
 
-fn seconds(ns: u64) -> String {
-    format!("{}", ns as f64 / NANO)
+fn format_seconds(ns: u64) -> String {
+    format!("{}", ns as f64 / NANOS_PER_SECOND)
 }
 
-/// Writes one metric: its name, type and help, then its values by labels.
-fn family(page: &mut String, at: Timestamp, head: (&str, &str, &str), rows: Vec<(String, String)>) {
-    let ((name, kind, help), at) = (head, at.as_millisecond());
+/// Writes one metric family. `head` is its name, type and help, and `rows` are labels and values.
+fn write_metric_family(
+    output: &mut String,
+    at: Timestamp,
+    head: (&str, &str, &str),
+    rows: Vec<(String, String)>,
+) {
+    let (name, kind, help) = head;
+    let at = at.as_millisecond();
+
     // Writing to a String cannot fail.
-    let mut put = |line: std::fmt::Arguments<'_>| page.write_fmt(line).is_ok();
-    put(format_args!("# HELP {name} {help}\n# TYPE {name} {kind}\n"));
+    let mut write = |line: std::fmt::Arguments<'_>| output.write_fmt(line).is_ok();
+    write(format_args!("# HELP {name} {help}\n# TYPE {name} {kind}\n"));
+
     for (labels, value) in rows {
-        put(format_args!("{name}{labels} {value} {at}\n"));
+        write(format_args!("{name}{labels} {value} {at}\n"));
     }
 }
 
-/// The metrics of `/metrics/resource`, which `kubectl top` lives on.
+/// Renders `/metrics/resource`, which metrics-server and thus `kubectl top` rely on.
 #[must_use]
-pub fn resource_metrics(sample: &Sample) -> String {
-    let mut page = String::new();
+pub fn resource_metrics(sample: &StatsSample) -> String {
+    let mut output = String::new();
     let mut pods: BTreeMap<(&str, &str), (u64, u64)> = BTreeMap::new();
     for c in &sample.containers {
         let pod = pods.entry((&c.namespace, &c.pod)).or_default();
         pod.0 += c.cpu_ns;
         pod.1 += c.working_set_bytes;
     }
+
     let containers = || sample.containers.iter();
-    let of_container = |c: &Usage| {
+    let container_labels = |c: &ContainerStats| {
         format!("{{container={:?},namespace={:?},pod={:?}}}", c.container, c.namespace, c.pod)
     };
-    let of_pod = |(ns, name): &(&str, &str)| format!("{{namespace={ns:?},pod={name:?}}}");
+    let pod_labels = |(ns, name): &(&str, &str)| format!("{{namespace={ns:?},pod={name:?}}}");
+
     let mut family = |name: &str, kind: &str, help: &str, rows: Vec<(String, String)>| {
-        family(&mut page, sample.at, (name, kind, &format!("[STABLE] {help}")), rows);
+        write_metric_family(
+            &mut output,
+            sample.timestamp,
+            (name, kind, &format!("[STABLE] {help}")),
+            rows,
+        );
     };
+
     family(
         "container_cpu_usage_seconds_total",
         "counter",
         "Cumulative cpu time consumed by the container in core-seconds",
-        containers().map(|c| (of_container(c), seconds(c.cpu_ns))).collect(),
+        containers().map(|c| (container_labels(c), format_seconds(c.cpu_ns))).collect(),
     );
+
     family(
         "container_memory_working_set_bytes",
         "gauge",
         "Current working set of the container in bytes",
-        containers().map(|c| (of_container(c), c.working_set_bytes.to_string())).collect(),
+        containers().map(|c| (container_labels(c), c.working_set_bytes.to_string())).collect(),
     );
+
     family(
         "node_cpu_usage_seconds_total",
         "counter",
         "Cumulative cpu time consumed by the node in core-seconds",
-        vec![(String::new(), seconds(sample.node.cpu_ns))],
+        vec![(String::new(), format_seconds(sample.node.cpu_ns))],
     );
+
     family(
         "node_memory_working_set_bytes",
         "gauge",
         "Current working set of the node in bytes",
         vec![(String::new(), sample.node.working_set_bytes.to_string())],
     );
+
     family(
         "pod_cpu_usage_seconds_total",
         "counter",
         "Cumulative cpu time consumed by the pod in core-seconds",
-        pods.iter().map(|(pod, used)| (of_pod(pod), seconds(used.0))).collect(),
+        pods.iter().map(|(pod, used)| (pod_labels(pod), format_seconds(used.0))).collect(),
     );
+
     family(
         "pod_memory_working_set_bytes",
         "gauge",
         "Current working set of the pod in bytes",
-        pods.iter().map(|(pod, used)| (of_pod(pod), used.1.to_string())).collect(),
+        pods.iter().map(|(pod, used)| (pod_labels(pod), used.1.to_string())).collect(),
     );
-    page.push_str("# HELP resource_scrape_error [STABLE] 1 if there was an error while getting ");
-    page.push_str("container metrics, 0 otherwise\n# TYPE resource_scrape_error gauge\n");
-    page.push_str("resource_scrape_error 0\n");
-    page
+
+    output.push_str("# HELP resource_scrape_error [STABLE] 1 if there was an error while getting ");
+    output.push_str("container metrics, 0 otherwise\n# TYPE resource_scrape_error gauge\n");
+    output.push_str("resource_scrape_error 0\n");
+    output
 }
 
-/// What `/metrics` has of pods and of the `VolumeStats` of their claims, under the names that the usual alerts ask for.
+/// Renders the running pod count and PVC usage for `/metrics`, under the kubelet's names so that
+/// standard alerts work.
 #[must_use]
 pub fn kubelet_metrics(pods: &[Arc<Pod>], claims: &[(String, Value)]) -> String {
     let phases = pods.iter().filter_map(|pod| pod.status.as_ref()?.phase.as_deref());
     let running = phases.filter(|phase| *phase == "Running").count();
-    let mut page = format!("# TYPE kubelet_running_pods gauge\nkubelet_running_pods {running}\n");
-    let labels =
-        |of: &Value| format!("namespace={},persistentvolumeclaim={}", of["namespace"], of["name"]);
-    // Each once, however many pods have it.
+    let mut output = format!("# TYPE kubelet_running_pods gauge\nkubelet_running_pods {running}\n");
+    let labels = |pvc_ref: &Value| {
+        format!("namespace={},persistentvolumeclaim={}", pvc_ref["namespace"], pvc_ref["name"])
+    };
+
+    // Report each PVC once, even if several pods mount it.
     let claims: BTreeMap<_, _> =
         claims.iter().map(|(_, stats)| (labels(&stats["pvcRef"]), stats)).collect();
     for (name, field) in [
@@ -155,41 +186,45 @@ pub fn kubelet_metrics(pods: &[Arc<Pod>], claims: &[(String, Value)]) -> String 
         ("inodes_free", "inodesFree"),
         ("inodes_used", "inodesUsed"),
     ] {
-        page.push_str(&format!("# TYPE kubelet_volume_stats_{name} gauge\n"));
+        output.push_str(&format!("# TYPE kubelet_volume_stats_{name} gauge\n"));
         for (labels, stats) in &claims {
-            page.push_str(&format!("kubelet_volume_stats_{name}{{{labels}}} {}\n", stats[field]));
+            output.push_str(&format!("kubelet_volume_stats_{name}{{{labels}}} {}\n", stats[field]));
         }
     }
-    page
+
+    output
 }
 
-/// What a pod has received and sent, by interface.
+/// The network statistics of one pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Traffic {
-    /// Its name.
+pub struct PodNetworkStats {
+    /// The pod name.
     pub pod: String,
-    /// Its namespace.
+    /// The pod namespace.
     pub namespace: String,
-    /// Id of its sandbox.
+    /// The sandbox ID.
     pub sandbox: String,
-    /// The interface, and its numbers in the order of `/proc/net/dev`.
+    /// Each interface's name and counters, in the column order of `/proc/net/dev`.
     pub interfaces: Vec<(String, Vec<u64>)>,
 }
 
-/// The interfaces in a text of `/proc/net/dev`, without the loopback.
+/// Parses `/proc/net/dev`, omitting the loopback interface.
 #[must_use]
-pub fn interfaces(text: &str) -> Vec<(String, Vec<u64>)> {
+pub fn parse_net_dev(text: &str) -> Vec<(String, Vec<u64>)> {
     let rows = text.lines().filter_map(|line| line.split_once(':'));
     let numbers = |rest: &str| rest.split_whitespace().filter_map(|n| n.parse().ok()).collect();
     let rows = rows.map(|(name, rest)| (name.trim().to_owned(), numbers(rest)));
     rows.filter(|(name, _)| name != "lo").collect()
 }
 
-/// One column of `/proc/net/dev` for all pods.
-fn column_of(traffic: &[Traffic], column: usize) -> Vec<(String, String)> {
-    let rows = traffic.iter().flat_map(|of| {
-        let (id, namespace, pod) = (&of.sandbox, &of.namespace, &of.pod);
-        of.interfaces.iter().filter_map(move |(interface, numbers)| {
+/// Returns the metric rows for one column of `/proc/net/dev`, for all pods.
+fn network_rows(network_stats: &[PodNetworkStats], column: usize) -> Vec<(String, String)> {
+    let rows = network_stats.iter().flat_map(|pod_stats| {
+        let id = &pod_stats.sandbox;
+let namespace = &pod_stats.namespace;
+let pod = &pod_stats.pod;
+
+        pod_stats.interfaces.iter().filter_map(move |(interface, numbers)| {
             let labels = format!(
                 "{{container=\"\",id={:?},image=\"\",interface={interface:?},name={id:?},namespace={namespace:?},pod={pod:?}}}",
                 format!("/{id}"),
@@ -197,38 +232,48 @@ fn column_of(traffic: &[Traffic], column: usize) -> Vec<(String, String)> {
             Some((labels, numbers.get(column)?.to_string()))
         })
     });
+
     rows.collect()
 }
 
-/// The metrics of `/metrics/cadvisor` that dashboards are made of. `images` has the image of each container by id.
+/// Renders the commonly used subset of `/metrics/cadvisor`. `images` maps container IDs to images.
 #[must_use]
 pub fn cadvisor_metrics(
-    sample: &Sample,
+    sample: &StatsSample,
     images: &HashMap<String, String>,
-    traffic: &[Traffic],
+    network_stats: &[PodNetworkStats],
 ) -> String {
-    let mut page = String::new();
-    let labels = |c: &Usage, more: &str| {
+    let mut output = String::new();
+    let labels = |c: &ContainerStats, extra_labels: &str| {
         let image = images.get(&c.id).map_or("", String::as_str);
-        let (container, id, namespace, pod) = (&c.container, &c.id, &c.namespace, &c.pod);
+        let container = &c.container;
+        let id = &c.id;
+        let namespace = &c.namespace;
+        let pod = &c.pod;
+
         format!(
-            "{{container={container:?},{more}id={:?},image={image:?},name={id:?},namespace={namespace:?},pod={pod:?}}}",
+            "{{container={container:?},{extra_labels}id={:?},image={image:?},name={id:?},namespace={namespace:?},pod={pod:?}}}",
             format!("/{id}"),
         )
     };
-    let of = |more: &str, value: fn(&Usage) -> String| -> Vec<(String, String)> {
-        sample.containers.iter().map(|c| (labels(c, more), value(c))).collect()
+
+    let container_rows =
+        |extra_labels: &str, value: fn(&ContainerStats) -> String| -> Vec<(String, String)> {
+            sample.containers.iter().map(|c| (labels(c, extra_labels), value(c))).collect()
+        };
+
+    let mut write = |name: &str, kind: &str, help: &str, rows: Vec<(String, String)>| {
+        write_metric_family(&mut output, sample.timestamp, (name, kind, help), rows);
     };
-    let mut put = |name: &str, kind: &str, help: &str, rows: Vec<(String, String)>| {
-        family(&mut page, sample.at, (name, kind, help), rows);
-    };
-    put(
+
+    write(
         "container_cpu_usage_seconds_total",
         "counter",
         "Cumulative cpu time consumed in seconds.",
-        of("cpu=\"total\",", |c| seconds(c.cpu_ns)),
+        container_rows("cpu=\"total\",", |c| format_seconds(c.cpu_ns)),
     );
-    type Value = fn(&Usage) -> String;
+
+    type Value = fn(&ContainerStats) -> String;
     let gauges: [(&str, &str, Value); 4] = [
         ("container_memory_working_set_bytes", "Current working set in bytes.", |c| {
             c.working_set_bytes.to_string()
@@ -245,9 +290,11 @@ pub fn cadvisor_metrics(
             |c| c.disk_bytes.to_string(),
         ),
     ];
+
     for (name, help, value) in gauges {
-        put(name, "gauge", help, of("", value));
+        write(name, "gauge", help, container_rows("", value));
     }
+
     // Columns of `/proc/net/dev`.
     for (column, name, what) in [
         (0, "receive_bytes", "bytes received"),
@@ -259,69 +306,98 @@ pub fn cadvisor_metrics(
         (10, "transmit_errors", "errors encountered while transmitting"),
         (11, "transmit_packets_dropped", "packets dropped while transmitting"),
     ] {
-        let (name, help) =
-            (format!("container_network_{name}_total"), format!("Cumulative count of {what}"));
-        put(&name, "counter", &help, column_of(traffic, column));
+        let name = format!("container_network_{name}_total");
+        let help = format!("Cumulative count of {what}");
+        write(&name, "counter", &help, network_rows(network_stats, column));
     }
+
     let cores = std::thread::available_parallelism().map_or(1, usize::from).to_string();
-    put("machine_cpu_cores", "gauge", "Number of logical CPU cores.", vec![(String::new(), cores)]);
+    write(
+        "machine_cpu_cores",
+        "gauge",
+        "Number of logical CPU cores.",
+        vec![(String::new(), cores)],
+    );
+
     let memory = sample.node.working_set_bytes + sample.node.available_bytes;
     let memory = vec![(String::new(), memory.to_string())];
-    put("machine_memory_bytes", "gauge", "Amount of memory installed on the machine.", memory);
-    page
+    write("machine_memory_bytes", "gauge", "Amount of memory installed on the machine.", memory);
+    output
 }
 
-/// The kubelet's `/stats/summary`.
+/// Renders `/stats/summary`. CPU rates are computed against the `previous` sample.
 #[must_use]
-pub fn summary(node: &str, sample: &Sample, before: Option<&Sample>, traffic: &[Traffic]) -> Value {
-    let passed = before.map(|b| sample.at.duration_since(b.at).as_secs_f64()).unwrap_or_default();
-    let rate = |now: u64, then: Option<u64>| {
-        let used = then.filter(|_| passed > 0.0).map(|then| now.saturating_sub(then))?;
-        Some((used as f64 / passed) as u64)
+pub fn summary(
+    node: &str,
+    sample: &StatsSample,
+    previous: Option<&StatsSample>,
+    network_stats: &[PodNetworkStats],
+) -> Value {
+    let elapsed = previous
+        .map(|b| sample.timestamp.duration_since(b.timestamp).as_secs_f64())
+        .unwrap_or_default();
+
+    let rate = |now: u64, earlier: Option<u64>| {
+        let used = earlier.filter(|_| elapsed > 0.0).map(|earlier| now.saturating_sub(earlier))?;
+        Some((used as f64 / elapsed) as u64)
     };
-    let at = apimachinery::time::format(sample.at);
-    let cpu = |total: u64, then: Option<u64>| {
-        json!({"time": at, "usageNanoCores": rate(total, then).unwrap_or(0),
+
+    let at = apimachinery::time::format(sample.timestamp);
+    let cpu = |total: u64, earlier: Option<u64>| {
+        json!({"time": at, "usageNanoCores": rate(total, earlier).unwrap_or(0),
             "usageCoreNanoSeconds": total})
     };
-    let old: HashMap<(&str, &str), u64> = before
+
+    let old: HashMap<(&str, &str), u64> = previous
         .iter()
         .flat_map(|b| &b.containers)
         .map(|c| ((c.uid.as_str(), c.container.as_str()), c.cpu_ns))
         .collect();
-    let used = |all: &[&Usage], disk: &str| {
-        let sum = |of: fn(&Usage) -> u64| all.iter().map(|c| of(c)).sum::<u64>();
-        let then =
-            all.iter().map(|c| old.get(&(c.uid.as_str(), c.container.as_str())).copied()).sum();
+
+    let used = |containers: &[&ContainerStats], disk: &str| {
+        let sum =
+            |item: fn(&ContainerStats) -> u64| containers.iter().map(|c| item(c)).sum::<u64>();
+        let earlier = containers
+            .iter()
+            .map(|c| old.get(&(c.uid.as_str(), c.container.as_str())).copied())
+            .sum();
+
         json!({
-            "cpu": cpu(sum(|c| c.cpu_ns), then),
+            "cpu": cpu(sum(|c| c.cpu_ns), earlier),
             "memory": {"time": at, "workingSetBytes": sum(|c| c.working_set_bytes),
                 "usageBytes": sum(|c| c.memory_bytes), "rssBytes": sum(|c| c.rss_bytes)},
             disk: {"time": at, "usedBytes": sum(|c| c.disk_bytes), "inodesUsed": sum(|c| c.inodes)},
         })
     };
-    let container = |c: &&Usage| {
-        let mut shown = used(&[c], "rootfs");
-        shown["name"] = json!(c.container);
-        shown
+
+    let container = |c: &&ContainerStats| {
+        let mut entry = used(&[c], "rootfs");
+        entry["name"] = json!(c.container);
+        entry
     };
-    let mut all = Vec::from_iter(&sample.containers);
-    all.sort_by_key(|c| &c.uid);
-    let pods = all.chunk_by(|a, b| a.uid == b.uid).map(|all| {
-        let (of, mut shown) = (all[0], used(all, "ephemeral-storage"));
-        shown["podRef"] = json!({"name": of.pod, "namespace": of.namespace, "uid": of.uid});
-        shown["containers"] = all.iter().map(container).collect();
-        let own = traffic.iter().filter(|t| t.pod == of.pod && t.namespace == of.namespace);
-        if let Some((name, n)) = own.flat_map(|t| &t.interfaces).find(|(name, _)| name == "eth0") {
-            shown["network"] = json!({"time": at, "name": name, "rxBytes": n.first(), "rxErrors": n.get(2),
+
+    let mut containers = Vec::from_iter(&sample.containers);
+    containers.sort_by_key(|c| &c.uid);
+
+    let pods = containers.chunk_by(|a, b| a.uid == b.uid).map(|containers| {
+        let item = containers[0];
+let mut entry = used(containers, "ephemeral-storage");
+        entry["podRef"] = json!({"name": item.pod, "namespace": item.namespace, "uid": item.uid});
+        entry["containers"] = containers.iter().map(container).collect();
+
+        let pod_network = network_stats.iter().filter(|t| t.pod == item.pod && t.namespace == item.namespace);
+        if let Some((name, n)) = pod_network.flat_map(|t| &t.interfaces).find(|(name, _)| name == "eth0") {
+            entry["network"] = json!({"time": at, "name": name, "rxBytes": n.first(), "rxErrors": n.get(2),
                 "txBytes": n.get(8), "txErrors": n.get(10)});
         }
-        shown
+
+        entry
     });
+
     json!({
         "node": {
             "nodeName": node,
-            "cpu": cpu(sample.node.cpu_ns, before.map(|b| b.node.cpu_ns)),
+            "cpu": cpu(sample.node.cpu_ns, previous.map(|b| b.node.cpu_ns)),
             "memory": {
                 "time": at,
                 "availableBytes": sample.node.available_bytes,
@@ -336,8 +412,8 @@ pub fn summary(node: &str, sample: &Sample, before: Option<&Sample>, traffic: &[
 mod tests {
     use super::*;
 
-    fn sample(second: i64, cpu_ns: u64) -> Sample {
-        let usage = |container: &str| Usage {
+    fn sample(second: i64, cpu_ns: u64) -> StatsSample {
+        let usage = |container: &str| ContainerStats {
             pod: "web".into(),
             namespace: "d".into(),
             uid: "u".into(),
@@ -346,8 +422,9 @@ mod tests {
             working_set_bytes: 1000,
             ..Default::default()
         };
-        Sample {
-            at: Timestamp::from_second(1_700_000_000 + second).unwrap(),
+
+        StatsSample {
+            timestamp: Timestamp::from_second(1_700_000_000 + second).unwrap(),
             node: NodeUsage::parse(
                 "cpu  100 0 50 900 10 0 0 0 0 0\n",
                 "MemTotal: 100 kB\nMemAvailable: 60 kB\n",
@@ -357,57 +434,61 @@ mod tests {
     }
 
     #[test]
-    fn the_node_counts_what_is_busy() {
+    fn node_cpu_excludes_idle_time() {
         let node = sample(0, 0).node;
         assert_eq!((node.cpu_ns, node.working_set_bytes), (1_500_000_000, 40 << 10));
     }
 
     #[test]
-    fn metrics_name_containers_and_sum_pods() {
-        let page = resource_metrics(&sample(0, 1_500_000_000));
+    fn resource_metrics_label_containers_and_sum_pods() {
+        let output = resource_metrics(&sample(0, 1_500_000_000));
         let container =
             r#"container_cpu_usage_seconds_total{container="a",namespace="d",pod="web"} 1.5 "#;
-        assert!(page.contains(container), "{page}");
-        assert!(page.contains(r#"pod_cpu_usage_seconds_total{namespace="d",pod="web"} 3 "#));
-        assert!(page.contains(r#"pod_memory_working_set_bytes{namespace="d",pod="web"} 2000 "#));
+        assert!(output.contains(container), "{output}");
+        assert!(output.contains(r#"pod_cpu_usage_seconds_total{namespace="d",pod="web"} 3 "#));
+        assert!(output.contains(r#"pod_memory_working_set_bytes{namespace="d",pod="web"} 2000 "#));
     }
 
     #[test]
-    fn containers_are_shown_with_images_and_pods_with_traffic() {
+    fn cadvisor_metrics_include_images_and_network() {
         let text = "Inter-| Receive\n face |bytes\n  lo: 9 9 9 9 0 0 0 0 9 9 9 9 0 0 0 0\n\
                     eth0: 10 1 2 3 0 0 0 0 20 4 5 6 0 0 0 0\n";
-        let traffic = Traffic {
+        let network_stats = PodNetworkStats {
             pod: "web".into(),
             namespace: "d".into(),
             sandbox: "s".into(),
-            interfaces: interfaces(text),
+            interfaces: parse_net_dev(text),
         };
+
         let mut sample = sample(0, 1_500_000_000);
         sample.containers[0].id = "c1".into();
+
         let images = HashMap::from([("c1".to_owned(), "r/web:1".to_owned())]);
-        let page = cadvisor_metrics(&sample, &images, &[traffic]);
+        let output = cadvisor_metrics(&sample, &images, &[network_stats]);
         let cpu = r#"container_cpu_usage_seconds_total{container="a",cpu="total",id="/c1",image="r/web:1",name="c1",namespace="d",pod="web"} 1.5 "#;
-        assert!(page.contains(cpu), "{page}");
+        assert!(output.contains(cpu), "{output}");
+
         let sent = r#"container_network_transmit_bytes_total{container="",id="/s",image="",interface="eth0",name="s",namespace="d",pod="web"} 20 "#;
-        assert!(page.contains(sent), "{page}");
-        assert!(!page.contains("interface=\"lo\""), "{page}");
+        assert!(output.contains(sent), "{output}");
+        assert!(!output.contains("interface=\"lo\""), "{output}");
     }
 
     #[test]
-    fn the_summary_has_rates_from_two_samples() {
-        let (before, now) = (sample(0, 1_000_000_000), sample(10, 3_000_000_000));
-        let page = summary("n1", &now, Some(&before), &[]);
-        let container = &page["pods"][0]["containers"][0];
+    fn summary_computes_rates_from_two_samples() {
+        let previous = sample(0, 1_000_000_000);
+        let now = sample(10, 3_000_000_000);
+        let output = summary("n1", &now, Some(&previous), &[]);
+        let container = &output["pods"][0]["containers"][0];
         assert_eq!(container["cpu"]["usageNanoCores"], 200_000_000);
-        assert_eq!(page["pods"][0]["podRef"]["uid"], "u");
-        assert_eq!(page["node"]["memory"]["workingSetBytes"], 40 << 10);
+        assert_eq!(output["pods"][0]["podRef"]["uid"], "u");
+        assert_eq!(output["node"]["memory"]["workingSetBytes"], 40 << 10);
     }
 
     #[test]
-    fn a_claim_of_two_pods_is_measured_once() {
+    fn shared_pvc_is_reported_once() {
         let stats = json!({"pvcRef": {"namespace": "n", "name": "c"}, "usedBytes": 7});
-        let page = kubelet_metrics(&[], &["a", "b"].map(|uid| (uid.to_owned(), stats.clone())));
+        let output = kubelet_metrics(&[], &["a", "b"].map(|uid| (uid.to_owned(), stats.clone())));
         let row = r#"kubelet_volume_stats_used_bytes{namespace="n",persistentvolumeclaim="c"} 7"#;
-        assert_eq!(page.matches(row).count(), 1, "{page}");
+        assert_eq!(output.matches(row).count(), 1, "{output}");
     }
 }

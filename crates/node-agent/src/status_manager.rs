@@ -1,4 +1,7 @@
-//! Writes pod statuses to the API server, many in one call, the newest of each pod only.
+//! The status manager: writes pod statuses to the API server in batches, coalescing the updates of
+//! each pod.
+//!
+//! Upstream: `pkg/kubelet/status`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,59 +16,62 @@ use serde_json::{Map, Value, json};
 use tokio::sync::{Notify, watch};
 
 use crate::pod::{name, namespace, uid};
-use crate::pod_workers::Inbox;
+use crate::pod_workers::WorkerInbox;
 
-const BATCH_MAX: usize = 100;
+const MAX_BATCH_SIZE: usize = 100;
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
-struct Pending {
+struct PendingStatus {
     key: Key,
     patch: Value,
-    inbox: Arc<Inbox>,
+    inbox: Arc<WorkerInbox>,
 }
 
-struct State {
-    /// By uid.
-    pending: Mutex<BTreeMap<String, Pending>>,
-    /// Uids that are being written.
+struct StatusQueue {
+    /// The unsent patches, by pod UID.
+    pending: Mutex<BTreeMap<String, PendingStatus>>,
+    /// The UIDs of the pods in the batch being written.
     writing: watch::Sender<Vec<String>>,
     wake: Notify,
 }
 
-/// Where statuses go. Clones share it.
+/// Queues pod status updates. Clones share the queue.
 #[derive(Clone)]
-pub(crate) struct Reporter(Arc<State>);
+pub(crate) struct StatusManager(Arc<StatusQueue>);
 
-impl Reporter {
-    /// Starts writing as a part of `ctx`.
+impl StatusManager {
+    /// Starts the writer task.
     pub(crate) fn start(client: Client, ctx: &Context) -> Self {
-        let (pending, writing, wake) = (Mutex::default(), watch::Sender::default(), Notify::new());
-        let reporter = Self(Arc::new(State { pending, writing, wake }));
-        let state = reporter.0.clone();
-        ctx.tasks.endless("status", async move { state.write_all(&client).await });
-        reporter
+        let pending = Mutex::default();
+        let writing = watch::Sender::default();
+        let wake = Notify::new();
+        let manager = Self(Arc::new(StatusQueue { pending, writing, wake }));
+        let state = manager.0.clone();
+
+        ctx.tasks.spawn_loop("status", async move { state.run_writer(&client).await });
+        manager
     }
 
-    /// Writes `patch` to the pod's status soon.
-    pub(crate) fn put(&self, pod: &Pod, patch: Value, inbox: Arc<Inbox>) {
+    /// Queues a status patch, merging it with any unsent patch for the pod.
+    pub(crate) fn enqueue(&self, pod: &Pod, patch: Value, inbox: Arc<WorkerInbox>) {
         let mut pending = self.0.pending.lock();
         let key = Key::new(namespace(pod), name(pod));
-        let fresh = match pending.remove(uid(pod)) {
-            Some(old) => Pending { patch: merged(old.patch, patch), ..old },
-            None => Pending { key, patch, inbox },
+        let combined = match pending.remove(uid(pod)) {
+            Some(old) => PendingStatus { patch: merge_patches(old.patch, patch), ..old },
+            None => PendingStatus { key, patch, inbox },
         };
-        pending.insert(uid(pod).to_owned(), fresh);
+        pending.insert(uid(pod).to_owned(), combined);
         drop(pending);
         self.0.wake.notify_one();
     }
 
-    /// Returns when what was put for pod `uid` has been tried.
-    pub(crate) async fn flushed(&self, uid: &str) {
+    /// Waits until the queued status of pod `uid` has been sent, or a timeout expires.
+    pub(crate) async fn flush(&self, uid: &str) {
         let mut writing = self.0.writing.subscribe();
         let done = async {
             loop {
-                let waits = self.0.pending.lock().contains_key(uid);
-                if !waits && !writing.borrow_and_update().iter().any(|u| u == uid) {
+                let is_queued = self.0.pending.lock().contains_key(uid);
+                if !is_queued && !writing.borrow_and_update().iter().any(|u| u == uid) {
                     return;
                 }
                 if writing.changed().await.is_err() {
@@ -73,14 +79,15 @@ impl Reporter {
                 }
             }
         };
+
         if tokio::time::timeout(FLUSH_TIMEOUT, done).await.is_err() {
-            tracing::warn!(pod = uid, "last status of a pod is not written");
+            tracing::warn!(pod = uid, "timed out flushing final pod status");
         }
     }
 }
 
-/// The later patch on top of the earlier one; both have only a status, one level deep.
-fn merged(mut earlier: Value, later: Value) -> Value {
+/// Merges two status patches. Top-level status fields of `later` replace those of `earlier`.
+fn merge_patches(mut earlier: Value, later: Value) -> Value {
     let empty = Map::new();
     if let Some(status) = earlier["status"].as_object_mut() {
         let fields = later["status"].as_object().unwrap_or(&empty);
@@ -88,40 +95,44 @@ fn merged(mut earlier: Value, later: Value) -> Value {
     } else {
         earlier = json!({"status": later["status"]});
     }
+
     earlier
 }
 
-impl State {
-    async fn write_all(&self, client: &Client) {
+impl StatusQueue {
+    async fn run_writer(&self, client: &Client) {
         let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
         loop {
-            let batch = self.batch();
+            let batch = self.take_batch();
             if batch.is_empty() {
                 self.wake.notified().await;
                 continue;
             }
+
             self.writing.send_replace(batch.iter().map(|(uid, _)| uid.clone()).collect());
             let kind = Kind::of::<Pod>();
             let items = batch.iter().map(|(uid, p)| {
-                let patch = crate::pod::status::strategic(p.patch.clone());
+                let patch = crate::pod::status::to_strategic_patch(p.patch.clone());
                 wire::apiserver::StatusPatch {
                     strategic: true,
                     ..status_patch(&kind, &p.key, uid, "", &patch)
                 }
             });
+
             match client.update_status(items.collect()).await {
                 Ok(results) => {
                     backoff.reset();
                     for ((_, pending), result) in batch.iter().zip(results) {
                         if let Err(error) = result {
-                            refused(pending, &error);
+                            handle_rejection(pending, &error);
                         }
                     }
+
                     self.writing.send_replace(Vec::new());
                 }
                 Err(error) => {
-                    tracing::warn!(%error, pods = batch.len(), "statuses not written yet");
-                    self.put_back(batch);
+                    tracing::warn!(%error, pods = batch.len(), "failed to update pod statuses, retrying");
+                    self.requeue(batch);
                     self.writing.send_replace(Vec::new());
                     tokio::time::sleep(backoff.delay()).await;
                 }
@@ -129,31 +140,35 @@ impl State {
         }
     }
 
-    fn batch(&self) -> Vec<(String, Pending)> {
+    fn take_batch(&self) -> Vec<(String, PendingStatus)> {
         let mut pending = self.pending.lock();
-        std::iter::from_fn(|| pending.pop_first()).take(BATCH_MAX).collect()
+        std::iter::from_fn(|| pending.pop_first()).take(MAX_BATCH_SIZE).collect()
     }
 
-    fn put_back(&self, batch: Vec<(String, Pending)>) {
+    fn requeue(&self, batch: Vec<(String, PendingStatus)>) {
         let mut pending = self.pending.lock();
         for (uid, old) in batch {
-            let fresh = match pending.remove(&uid) {
-                Some(newer) => Pending { patch: merged(old.patch, newer.patch), ..newer },
+            let combined = match pending.remove(&uid) {
+                Some(newer) => {
+                    PendingStatus { patch: merge_patches(old.patch, newer.patch), ..newer }
+                }
                 None => old,
             };
-            pending.insert(uid, fresh);
+            pending.insert(uid, combined);
         }
     }
 }
 
-fn refused(pending: &Pending, error: &client::Error) {
+fn handle_rejection(pending: &PendingStatus, error: &client::Error) {
     if error.is_not_found() || error.is_conflict() {
-        tracing::debug!(pod = %pending.key, %error, "status of a pod that is gone");
+        tracing::debug!(pod = %pending.key, %error, "skipping status update for deleted pod");
         return;
     }
-    tracing::warn!(pod = %pending.key, %error, "status refused");
-    // The worker states it again, in full, at its next look.
-    pending.inbox.unsaid.store(true, Ordering::SeqCst);
+
+    tracing::warn!(pod = %pending.key, %error, "pod status update was rejected");
+
+    // The worker sends the full status again on its next sync.
+    pending.inbox.resend_status.store(true, Ordering::SeqCst);
 }
 
 #[cfg(test)]
@@ -161,8 +176,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn later_fields_win_and_the_others_stay() {
-        let merged = merged(
+    fn merged_patch_prefers_later_fields() {
+        let merged = merge_patches(
             json!({"status": {"phase": "Pending", "podIP": "10.0.0.1"}}),
             json!({"status": {"phase": "Running"}}),
         );

@@ -1,7 +1,9 @@
-//! The volumes of pods on this node: made, kept up to date, mounted, removed.
+//! The volume manager: sets up, refreshes and tears down the volumes of pods on this node.
 //!
-//! What is in a volume is decided in `fill`, how it changes at once is `atomic`. A pod's volumes are
-//! below `<root>/<uid>/volumes`, under the names the kubelet gives them.
+//! `projected` computes the contents of a volume, and `atomic_writer` updates them atomically.
+//! Volumes live in `<root>/<pod UID>/volumes`, with the kubelet's directory names.
+//!
+//! Upstream: `pkg/kubelet/volumemanager` and `pkg/volume`.
 
 pub mod atomic_writer;
 mod cluster_trust_bundle;
@@ -35,125 +37,143 @@ use nix::mount::{MsFlags, mount};
 use parking_lot::Mutex;
 use tonic::transport::Channel;
 
-use crate::pod::env::{self, Sources};
+use crate::pod::env::{self, EnvSources};
 use crate::pod::limits::SetupError;
-use crate::pod::runtime_config::{Device, Mount, NodeFacts, Propagation, recursive};
-use crate::pod::{Waiting, name, namespace, uid};
+use crate::pod::runtime_config::{
+    Device, Mount, NodeInfo, Propagation, resolve_recursive_read_only,
+};
+use crate::pod::{WaitingReason, name, namespace, uid};
 use crate::runtime::containerd::process::unmount_below;
-use csi::registry::Drivers;
-use projected::{Kind, Medium, Tokens, fs_group};
+use csi::registry::CsiDriverRegistry;
+use projected::{FetchedProjections, Medium, VolumeContent, fs_group};
 use quota::ProjectionQuota;
-pub use subpath::env_files;
+pub use subpath::read_env_files;
 
-/// Where images are mounted, below a pod's directory.
-const IMAGES: &str = "volumes/kubernetes.io~image";
-/// Notes which volumes were given to a pod's group, below its directory.
-const GIVEN: &str = "given";
-/// Where subpaths are mounted, as `<container>/<number>` below this, below a pod's directory.
-pub(crate) const SUB_PATHS: &str = "volume-subpaths";
-const TOKEN_SECONDS: i64 = 3600;
-/// A token is replaced once it is this old, however long it lives.
-const TOKEN_AGE_MOST: SignedDuration = SignedDuration::from_hours(24);
+/// The directory of image volumes, relative to the pod directory.
+const IMAGE_VOLUMES_DIR: &str = "volumes/kubernetes.io~image";
 
-/// A token, and when it is to be replaced.
+/// The directory of markers for volumes whose `fsGroup` has been applied, relative to the pod
+/// directory.
+const FS_GROUP_MARKER_DIR: &str = "given";
+
+/// The directory of subPath mounts (`<container>/<index>`), relative to the pod directory.
+pub(crate) const SUB_PATHS_DIR: &str = "volume-subpaths";
+const DEFAULT_TOKEN_SECONDS: i64 = 3600;
+
+/// A token is refreshed at this age, even if it is valid for much longer.
+const MAX_TOKEN_AGE: SignedDuration = SignedDuration::from_hours(24);
+
+/// A cached service account token.
 #[derive(Clone, Debug)]
-struct Token {
+struct CachedToken {
     text: Vec<u8>,
-    until: Timestamp,
+    refresh_at: Timestamp,
     expires: Timestamp,
 }
 
-/// What is behind a claim, as a pod has it.
+/// A persistent or external volume that is set up for a pod.
 #[derive(Clone, Debug)]
-struct Claimed {
+struct MountedVolume {
     path: PathBuf,
-    /// How large it was last, where it may grow while the pod has it.
+    /// The last known size, if the volume can be expanded online.
     bytes: Option<i64>,
 }
 
-/// The volumes of all pods of this node. Clones share them.
+/// Manages the volumes of all pods on this node. Clones share its state.
 #[derive(Clone, Debug)]
-pub struct Volumes {
+pub struct VolumeManager {
     root: PathBuf,
     client: Client,
     channel: Channel,
-    drivers: Arc<Drivers>,
+    drivers: Arc<CsiDriverRegistry>,
     /// The node's name.
     node: String,
     clock: Clock,
     tasks: Tasks,
-    /// Tokens by pod uid, then by volume and path.
-    tokens: Arc<Mutex<HashMap<String, HashMap<String, Token>>>>,
-    /// Volumes behind claims, by pod uid and volume: what is mounted stays, and needs no API server.
-    claimed: Arc<Mutex<HashMap<String, HashMap<String, Claimed>>>>,
-    /// Held while volumes are measured: a file server that does not answer is to cost one thread.
-    measuring: Arc<tokio::sync::Mutex<()>>,
-    /// Who tells of volumes that grow.
+    /// The tokens by pod UID, then by volume name and path.
+    tokens: Arc<Mutex<HashMap<String, HashMap<String, CachedToken>>>>,
+    /// The mounted volumes by pod UID and volume name. They stay usable without the API server.
+    mounted: Arc<Mutex<HashMap<String, HashMap<String, MountedVolume>>>>,
+    /// Held while collecting volume stats, so that a hung file server blocks only one thread.
+    stats_lock: Arc<tokio::sync::Mutex<()>>,
+    /// Records events about volumes, such as expansion.
     pub(crate) events: Option<Recorder>,
 }
 
-/// The ConfigMaps and Secrets that a pod's variables and volumes refer to, optional or not.
+/// Returns the names of the ConfigMaps and Secrets that a pod's variables and volumes reference,
+/// including optional ones.
 #[must_use]
-pub fn needs(pod: &Pod) -> (BTreeSet<String>, BTreeSet<String>) {
-    let ((mut config_maps, mut secrets), of_env) = (mounted(pod), env::needs(pod));
-    config_maps.extend(of_env.config_maps);
-    secrets.extend(of_env.secrets);
+pub fn referenced_objects(pod: &Pod) -> (BTreeSet<String>, BTreeSet<String>) {
+    let (mut config_maps, mut secrets) = volume_references(pod);
+    let env_references = env::env_references(pod);
+    config_maps.extend(env_references.config_maps);
+    secrets.extend(env_references.secrets);
     (config_maps, secrets)
 }
 
-/// Those of them that its volumes are made from.
+/// Returns the names of the ConfigMaps and Secrets that a pod's volumes reference.
 #[must_use]
-pub fn mounted(pod: &Pod) -> (BTreeSet<String>, BTreeSet<String>) {
-    let (mut config_maps, mut secrets) = (BTreeSet::new(), BTreeSet::new());
+pub fn volume_references(pod: &Pod) -> (BTreeSet<String>, BTreeSet<String>) {
+    let mut config_maps = BTreeSet::new();
+    let mut secrets = BTreeSet::new();
     for volume in pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {
         config_maps.extend(volume.config_map.iter().map(|v| v.name.clone()));
         secrets.extend(volume.secret.iter().filter_map(|v| v.secret_name.clone()));
+
         for source in volume.projected.iter().flat_map(|p| p.sources.iter().flatten()) {
             config_maps.extend(source.config_map.iter().map(|v| v.name.clone()));
             secrets.extend(source.secret.iter().map(|v| v.name.clone()));
         }
     }
+
     (config_maps, secrets)
 }
 
-/// Whether a pod has volumes that follow changes in the cluster.
+/// Returns whether a pod has volumes that must be refreshed when the cluster changes.
 #[must_use]
-pub fn changes(pod: &Pod) -> bool {
-    is_polled(pod) || pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()).any(is_given)
+pub fn needs_refresh(pod: &Pod) -> bool {
+    needs_polling(pod)
+        || pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()).any(is_projected)
 }
 
-/// Whether it has some of whose changes no watch tells: claims that grow, drivers that publish anew, trust bundles.
+/// Returns whether a pod has volumes that must be polled: PVCs for expansion, CSI volumes for
+/// republishing, and trust bundles.
 #[must_use]
-pub fn is_polled(pod: &Pod) -> bool {
+pub fn needs_polling(pod: &Pod) -> bool {
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
     let claims = |v: &Volume| v.persistent_volume_claim.is_some() || v.ephemeral.is_some();
-    volumes
-        .into_iter()
-        .any(|v| v.csi.is_some() || claims(v) || projected::bundles(v).next().is_some())
+    volumes.into_iter().any(|v| {
+        v.csi.is_some() || claims(v) || projected::trust_bundle_projections(v).next().is_some()
+    })
 }
 
-/// Whether a volume's files come from the cluster; such volumes are mounted read-only.
-pub(crate) fn is_given(volume: &Volume) -> bool {
+/// Returns whether a volume's files are projected from API objects. Such volumes are mounted
+/// read-only.
+pub(crate) fn is_projected(volume: &Volume) -> bool {
     volume.config_map.is_some()
         || volume.secret.is_some()
         || volume.projected.is_some()
         || volume.downward_api.is_some()
 }
 
-impl Volumes {
-    /// Volumes of the node called `node`, below `root`, with tokens fetched through `client`, images of the containerd behind
-    /// `channel`, and what `drivers` mount.
+impl VolumeManager {
+    /// Creates the manager for `node`, with pod directories below `root`. `channel` connects to
+    /// containerd, for image volumes.
     #[must_use]
     pub fn new(
         root: PathBuf,
         client: Client,
         channel: Channel,
-        drivers: Arc<Drivers>,
+        drivers: Arc<CsiDriverRegistry>,
         node: &str,
         ctx: &Context,
     ) -> Self {
-        let (clock, tasks) = (ctx.clock.clone(), ctx.tasks.clone());
-        let (node, tokens, claimed) = (node.to_owned(), Arc::default(), Arc::default());
+        let clock = ctx.clock.clone();
+        let tasks = ctx.tasks.clone();
+        let node = node.to_owned();
+        let tokens = Arc::default();
+        let mounted = Arc::default();
+
         Self {
             root,
             client,
@@ -163,60 +183,70 @@ impl Volumes {
             clock,
             tasks,
             tokens,
-            claimed,
-            measuring: Arc::default(),
+            mounted,
+            stats_lock: Arc::default(),
             events: None,
         }
     }
 
-    fn say(&self, about: ObjectReference, severity: &'static str, reason: &str, text: &str) {
+    fn record_event(
+        &self,
+        object_ref: ObjectReference,
+        event_type: &'static str,
+        reason: &str,
+        text: &str,
+    ) {
         if let Some(events) = &self.events {
-            events.record(about, severity, reason, text);
+            events.record(object_ref, event_type, reason, text);
         }
     }
 
-    /// Returns when other volumes of storage drivers are in use than before.
-    pub(crate) async fn changed(&self) {
-        self.drivers.changed.notified().await;
+    /// Waits until the set of CSI volumes in use changes.
+    pub(crate) async fn wait_for_in_use_change(&self) {
+        self.drivers.volumes_changed.notified().await;
     }
 
-    /// Returns when a plugin has joined that pods may have waited for.
-    pub(crate) async fn joined(&self) {
-        self.drivers.joined.notified().await;
+    /// Waits until a plugin registers, which may unblock pods.
+    pub(crate) async fn wait_for_plugin(&self) {
+        self.drivers.plugin_registered.notified().await;
     }
 
-    /// The directory of a pod.
+    /// Returns the directory of a pod.
     #[must_use]
-    pub fn dir(&self, uid: &str) -> PathBuf {
+    pub fn pod_dir(&self, uid: &str) -> PathBuf {
         self.root.join(uid)
     }
 
-    /// Makes a pod's volumes, or brings them up to date; returns where each is.
+    /// Sets up or refreshes a pod's volumes and returns their paths by name.
     ///
     /// # Errors
-    /// Which volume failed and why, as `FailedMount` events say it.
+    /// The first failure, worded for a `FailedMount` event.
     pub async fn prepare(
         &self,
         pod: &Pod,
-        node: &NodeFacts,
-        sources: &Sources,
+        node: &NodeInfo,
+        sources: &EnvSources,
     ) -> Result<BTreeMap<String, PathBuf>, SetupError> {
         let mut quota = self.projection_quota(pod, sources);
-        let (mut made, mut failed) = (BTreeMap::new(), None);
+        let mut volume_paths = BTreeMap::new();
+        let mut first_error = None;
+
         for volume in pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {
             if volume.image.is_some() {
-                continue; // there once it is pulled, for the first container that mounts it
+                // Image volumes are mounted after the pull, when the first container needs them.
+                continue;
             }
+
             let name = &volume.name;
-            match self.prepare_one(pod, volume, node, sources, &mut quota).await {
-                Ok(path) => drop(made.insert(name.clone(), path)),
-                // Charts declare volumes that they mount only on some condition.
+            match self.prepare_volume(pod, volume, node, sources, &mut quota).await {
+                Ok(path) => drop(volume_paths.insert(name.clone(), path)),
+                // Charts often declare volumes that they mount only conditionally.
                 Err(error) if !crate::pod::uses_volume(pod, name) => {
                     tracing::debug!(name, %error, "unused volume")
                 }
                 Err(error) => {
-                    // Those after it, a token's among them, are still looked after.
-                    failed.get_or_insert(match error {
+                    // Continue with the remaining volumes, so that tokens are still refreshed.
+                    first_error.get_or_insert(match error {
                         SetupError::TooLarge(_) => error,
                         SetupError::Failed(error) => {
                             format!("MountVolume.SetUp failed for volume {name:?} : {error}").into()
@@ -225,360 +255,459 @@ impl Volumes {
                 }
             }
         }
-        failed.map_or(Ok(made), Err)
+
+        first_error.map_or(Ok(volume_paths), Err)
     }
 
     /// Returns the pod's quota, with the files counted that its volumes already have.
-    fn projection_quota(&self, pod: &Pod, sources: &Sources) -> ProjectionQuota {
+    fn projection_quota(&self, pod: &Pod, sources: &EnvSources) -> ProjectionQuota {
         let mut quota = ProjectionQuota::new(sources.referenced_bytes);
         let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-        for volume in volumes.filter(|volume| is_given(volume)) {
-            if let Some(dir) = self.filled(pod, volume) {
+        for volume in volumes.filter(|volume| is_projected(volume)) {
+            if let Some(dir) = self.existing_projection_dir(pod, volume) {
                 quota.count_existing(&volume.name, &dir);
             }
         }
+
         quota
     }
 
-    async fn prepare_one(
+    async fn prepare_volume(
         &self,
         pod: &Pod,
         volume: &Volume,
-        node: &NodeFacts,
-        sources: &Sources,
+        node: &NodeInfo,
+        sources: &EnvSources,
         quota: &mut ProjectionQuota,
     ) -> Result<PathBuf, SetupError> {
-        if let Some(claim) = pvc::named(pod, volume) {
-            return Ok(self.claimed(pod, volume, &claim).await?);
+        if let Some(claim) = pvc::claim_name(pod, volume) {
+            return Ok(self.prepare_pvc(pod, volume, &claim).await?);
         }
         if let Some(source) = &volume.nfs {
-            return Ok(self.share(pod, &volume.name, source, &[]).await?);
+            return Ok(self.mount_nfs(pod, &volume.name, source, &[]).await?);
         }
-        if let Some(source) = csi::Source::inline(pod, volume) {
-            return Ok(self.or_as_before(pod, volume, self.publish(pod, &source).await)?);
+        if let Some(source) = csi::CsiVolume::from_inline(pod, volume) {
+            return Ok(self.or_previous_path(pod, volume, self.publish(pod, &source).await)?);
         }
-        let tokens = self.tokens(pod, volume).await.map_err(SetupError::from);
-        match tokens.and_then(|tokens| projected::kind(pod, volume, node, sources, &tokens, quota))
-        {
-            Ok(Kind::Host { path, of }) => Ok(self.or_as_before(
+
+        let tokens = self.fetch_projections(pod, volume).await.map_err(SetupError::from);
+        match tokens.and_then(|tokens| {
+            projected::resolve_volume(pod, volume, node, sources, &tokens, quota)
+        }) {
+            Ok(VolumeContent::HostPath { path, path_type }) => Ok(self.or_previous_path(
                 pod,
                 volume,
-                host_path(&path, &of).map_err(|e| e.to_string()),
+                check_host_path(&path, &path_type).map_err(|e| e.to_string()),
             )?),
-            Ok(kind) => Ok(self.make(pod, volume, kind).map_err(|error| error.to_string())?),
-            // It keeps what it has.
+            Ok(kind) => {
+                Ok(self.set_up_local(pod, volume, kind).map_err(|error| error.to_string())?)
+            }
+            // A volume that already has contents keeps them.
             Err(error) => {
-                tracing::debug!(pod = uid(pod), volume = volume.name, %error, "not filled");
-                let dir = self.filled(pod, volume);
+                tracing::debug!(pod = uid(pod), volume = volume.name, %error, "failed to compute volume contents");
+                let dir = self.existing_projection_dir(pod, volume);
                 if dir.is_some() && matches!(error, SetupError::TooLarge(_)) {
                     let message = format!("The volume is not updated: {error}");
-                    self.say(client::plan::reference(pod), "Warning", "FailedMount", &message);
+                    self.record_event(
+                        client::plan::object_reference(pod),
+                        "Warning",
+                        "FailedMount",
+                        &message,
+                    );
                 }
+
                 dir.ok_or(error)
             }
         }
     }
 
-    /// A volume that is none of ours stays where it was if it fails later: containers can still start again.
-    fn or_as_before(
+    /// Falls back to the volume's previous path if setting it up again fails, so that containers
+    /// can still restart.
+    fn or_previous_path(
         &self,
         pod: &Pod,
         volume: &Volume,
-        now: Result<PathBuf, String>,
+        result: Result<PathBuf, String>,
     ) -> Result<PathBuf, String> {
-        let mut all = self.claimed.lock();
-        let had = all.entry(uid(pod).to_owned()).or_default();
-        let path =
-            now.or_else(|error| had.get(&volume.name).map(|had| had.path.clone()).ok_or(error))?;
-        had.insert(volume.name.clone(), Claimed { path: path.clone(), bytes: None });
+        let mut by_pod = self.mounted.lock();
+        let previous = by_pod.entry(uid(pod).to_owned()).or_default();
+        let path = result.or_else(|error| {
+            previous.get(&volume.name).map(|previous| previous.path.clone()).ok_or(error)
+        })?;
+
+        previous.insert(volume.name.clone(), MountedVolume { path: path.clone(), bytes: None });
         Ok(path)
     }
 
-    /// Where a volume is that has got its files before.
-    fn filled(&self, pod: &Pod, volume: &Volume) -> Option<PathBuf> {
-        let kinds = fs::read_dir(self.dir(uid(pod)).join("volumes")).ok()?.flatten();
-        kinds.map(|kind| kind.path().join(&volume.name)).find(|dir| atomic_writer::is_filled(dir))
+    /// Returns the directory of a projected volume that has already been written.
+    fn existing_projection_dir(&self, pod: &Pod, volume: &Volume) -> Option<PathBuf> {
+        let kinds = fs::read_dir(self.pod_dir(uid(pod)).join("volumes")).ok()?.flatten();
+        kinds.map(|kind| kind.path().join(&volume.name)).find(|dir| atomic_writer::has_data(dir))
     }
 
-    /// Mounts an image that the node has as a volume; returns where.
+    /// Mounts an image that is on the node as a volume, and returns the path.
     ///
     /// # Errors
-    /// When it cannot be unpacked or mounted.
-    pub async fn image(&self, pod: &Pod, volume: &str, image: &str) -> Result<PathBuf, String> {
-        let dir = self.dir(uid(pod)).join(IMAGES).join(volume);
-        let shown = async {
-            fs::create_dir_all(&dir)?;
-            if !is_mounted(&dir)? {
-                image::show(&self.channel, image, &view(uid(pod), volume), &dir).await?;
-            }
-            anyhow::Ok(())
-        };
-        let failed = |error| format!("MountVolume.SetUp failed for volume {volume:?} : {error:#}");
-        shown.await.map_err(failed)?;
-        Ok(dir)
-    }
-
-    /// The path behind a claim.
-    async fn claimed(&self, pod: &Pod, volume: &Volume, claim: &str) -> Result<PathBuf, String> {
-        let known = self.claimed.lock().get(uid(pod)).and_then(|of| of.get(&volume.name).cloned());
-        let held = match known {
-            Some(Claimed { path, bytes: Some(bytes) }) => {
-                // What a pod has it keeps, whatever becomes of its growth.
-                let grown = self.grown(pod, volume, bytes).await.unwrap_or_else(|error| {
-                    tracing::info!(pod = uid(pod), volume = volume.name, error, "not grown yet");
-                    Some(bytes)
-                });
-                Claimed { path, bytes: grown }
-            }
-            Some(held) => return Ok(held.path),
-            None => self.claim(pod, volume, claim).await?,
-        };
-        let path = held.path.clone();
-        let mut all = self.claimed.lock();
-        all.entry(uid(pod).to_owned()).or_default().insert(volume.name.clone(), held);
-        Ok(path)
-    }
-
-    /// Has what is behind a claim on this node.
-    async fn claim(&self, pod: &Pod, volume: &Volume, claim: &str) -> Result<Claimed, String> {
-        let (of_claim, found) = pvc::bound(&self.client, pod, volume, claim).await?;
-        pvc::fits(pod, volume, pvc::is_block(&found))?;
-        let about = found.spec.as_ref();
-        if let Some(mut source) = about.and_then(|spec| spec.nfs.clone()) {
-            source.read_only = Some(source.read_only == Some(true) || pvc::is_read_only(volume));
-            let options = about.and_then(|spec| spec.mount_options.as_deref()).unwrap_or_default();
-            let path = self.share(pod, &volume.name, &source, options).await?;
-            return Ok(Claimed { path, bytes: None });
-        }
-        let Some(source) = csi::Source::behind(&found, pvc::is_read_only(volume)) else {
-            let kind = pvc::behind(&found)?;
-            let files = matches!(kind, Kind::Local { .. });
-            let path = self.make(pod, volume, kind).map_err(|error| error.to_string())?;
-            if files {
-                let group = fs_group(pod).filter(|_| !pvc::is_read_only(volume));
-                self.give(pod, &volume.name, &path, group).await?;
-            }
-            return Ok(Claimed { path, bytes: None });
-        };
-        let path = self.publish(pod, &source).await?;
-        let size = expand::size(&found);
-        Ok(Claimed { path, bytes: self.expand(pod, of_claim, &found, &source, size).await? })
-    }
-
-    fn is_given(&self, pod: &Pod, volume: &str) -> bool {
-        self.dir(uid(pod)).join(GIVEN).join(volume).exists()
-    }
-
-    /// Gives a volume's files to the pod's group, if it wants one: once for a pod, however often this agent is started beside it.
-    async fn give(
+    /// If the image cannot be unpacked or mounted.
+    pub async fn mount_image(
         &self,
         pod: &Pod,
         volume: &str,
-        at: &Path,
-        group: Option<u32>,
-    ) -> Result<(), String> {
-        if self.is_given(pod, volume) {
-            return Ok(());
-        }
-        if let Some(group) = group {
-            // There can be millions of files.
-            let (at, pod) = (at.to_owned(), pod.clone());
-            let given = self.tasks.blocking(move || pvc::give(&at, group, &pod)).await;
-            given.map_err(io::Error::other).flatten().map_err(|error| error.to_string())?;
-        }
-        let note = self.dir(uid(pod)).join(GIVEN).join(volume);
-        fs::create_dir_all(note).map_err(|error| error.to_string())
-    }
+        image: &str,
+    ) -> Result<PathBuf, String> {
+        let dir = self.pod_dir(uid(pod)).join(IMAGE_VOLUMES_DIR).join(volume);
+        let mount_result = async {
+            fs::create_dir_all(&dir)?;
+            if !is_mounted(&dir)? {
+                image::mount_image_view(
+                    &self.channel,
+                    image,
+                    &snapshot_key(uid(pod), volume),
+                    &dir,
+                )
+                .await?;
+            }
 
-    fn make(&self, pod: &Pod, volume: &Volume, kind: Kind) -> io::Result<PathBuf> {
-        let plugin = match &kind {
-            Kind::Host { path, of } => return host_path(path, of),
-            Kind::Local { path, ours } => return pvc::local(path, *ours),
-            Kind::Empty { .. } => "empty-dir",
-            Kind::Files(_) if volume.config_map.is_some() => "configmap",
-            Kind::Files(_) if volume.secret.is_some() => "secret",
-            Kind::Files(_) if volume.downward_api.is_some() => "downward-api",
-            Kind::Files(_) => "projected",
+            anyhow::Ok(())
         };
-        let volumes = self.dir(uid(pod)).join("volumes");
-        let dir = volumes.join(format!("kubernetes.io~{plugin}")).join(&volume.name);
-        match kind {
-            Kind::Files(files) => {
-                // What may be secret never reaches the disk. Pods that have it there from an older agent keep it: they would
-                // see no change of what is mounted above.
-                let is_new =
-                    fs::read_link(dir.join(atomic_writer::DATA)).is_err() && !is_mounted(&dir)?;
-                if volume.config_map.is_none() && is_new {
-                    fs::create_dir_all(&dir)?;
-                    in_memory(&dir, "")?;
-                }
-                let stamp = self.clock.now().strftime("%Y_%m_%d_%H_%M_%S.%9f").to_string();
-                atomic_writer::write(&dir, &files, fs_group(pod), &stamp)?;
-                atomic_writer::make_room(&dir, &volume.name, pod)?;
-            }
-            Kind::Empty { medium, bytes }
-                if !dir.exists() || (medium != Medium::Disk && !is_mounted(&dir)?) =>
-            {
-                empty(&dir, &medium, bytes, fs_group(pod))?;
-            }
-            _ => {}
-        }
+
+        let on_error =
+            |error| format!("MountVolume.SetUp failed for volume {volume:?} : {error:#}");
+        mount_result.await.map_err(on_error)?;
         Ok(dir)
     }
 
-    /// The mounts of a container; `made` is what [`Volumes::prepare`] returned, `env` its
-    /// variables, for `subPathExpr`.
+    /// Returns the path of a PVC volume, mounting it on first use and expanding it later.
+    async fn prepare_pvc(
+        &self,
+        pod: &Pod,
+        volume: &Volume,
+        claim: &str,
+    ) -> Result<PathBuf, String> {
+        let existing = self
+            .mounted
+            .lock()
+            .get(uid(pod))
+            .and_then(|pod_volumes| pod_volumes.get(&volume.name).cloned());
+
+        let current = match existing {
+            Some(MountedVolume { path, bytes: Some(bytes) }) => {
+                // A failed expansion does not take the volume away from the pod.
+                let new_size =
+                    self.expand_if_needed(pod, volume, bytes).await.unwrap_or_else(|error| {
+                        tracing::info!(
+                            pod = uid(pod),
+                            volume = volume.name,
+                            error,
+                            "failed to expand volume"
+                        );
+
+                        Some(bytes)
+                    });
+                MountedVolume { path, bytes: new_size }
+            }
+            Some(current) => return Ok(current.path),
+            None => self.mount_pvc(pod, volume, claim).await?,
+        };
+
+        let path = current.path.clone();
+        let mut by_pod = self.mounted.lock();
+        by_pod.entry(uid(pod).to_owned()).or_default().insert(volume.name.clone(), current);
+        Ok(path)
+    }
+
+    /// Mounts the PersistentVolume that a claim is bound to.
+    async fn mount_pvc(
+        &self,
+        pod: &Pod,
+        volume: &Volume,
+        claim: &str,
+    ) -> Result<MountedVolume, String> {
+        let (pvc, pv) = pvc::get_bound_volume(&self.client, pod, volume, claim).await?;
+        pvc::check_volume_mode(pod, volume, pvc::is_block(&pv))?;
+
+        let pv_spec = pv.spec.as_ref();
+        if let Some(mut source) = pv_spec.and_then(|spec| spec.nfs.clone()) {
+            source.read_only = Some(source.read_only == Some(true) || pvc::is_read_only(volume));
+            let options =
+                pv_spec.and_then(|spec| spec.mount_options.as_deref()).unwrap_or_default();
+            let path = self.mount_nfs(pod, &volume.name, &source, options).await?;
+            return Ok(MountedVolume { path, bytes: None });
+        }
+
+        let Some(source) = csi::CsiVolume::from_pv(&pv, pvc::is_read_only(volume)) else {
+            let kind = pvc::local_source(&pv)?;
+            let files = matches!(kind, VolumeContent::Local { .. });
+            let path = self.set_up_local(pod, volume, kind).map_err(|error| error.to_string())?;
+
+            if files {
+                let group = fs_group(pod).filter(|_| !pvc::is_read_only(volume));
+                self.apply_fs_group(pod, &volume.name, &path, group).await?;
+            }
+
+            return Ok(MountedVolume { path, bytes: None });
+        };
+
+        let path = self.publish(pod, &source).await?;
+        let size = expand::pv_size(&pv);
+        Ok(MountedVolume { path, bytes: self.expand(pod, pvc, &pv, &source, size).await? })
+    }
+
+    fn has_fs_group_marker(&self, pod: &Pod, volume: &str) -> bool {
+        self.pod_dir(uid(pod)).join(FS_GROUP_MARKER_DIR).join(volume).exists()
+    }
+
+    /// Applies the pod's `fsGroup` to a volume. This happens once per pod, even across agent
+    /// restarts.
+    async fn apply_fs_group(
+        &self,
+        pod: &Pod,
+        volume: &str,
+        path: &Path,
+        group: Option<u32>,
+    ) -> Result<(), String> {
+        if self.has_fs_group_marker(pod, volume) {
+            return Ok(());
+        }
+
+        if let Some(group) = group {
+            // Use a blocking task, because a volume can have millions of files.
+            let path = path.to_owned();
+            let pod = pod.clone();
+            let result = self
+                .tasks
+                .spawn_blocking(move || pvc::set_volume_ownership(&path, group, &pod))
+                .await;
+            result.map_err(io::Error::other).flatten().map_err(|error| error.to_string())?;
+        }
+
+        let marker = self.pod_dir(uid(pod)).join(FS_GROUP_MARKER_DIR).join(volume);
+        fs::create_dir_all(marker).map_err(|error| error.to_string())
+    }
+
+    fn set_up_local(&self, pod: &Pod, volume: &Volume, kind: VolumeContent) -> io::Result<PathBuf> {
+        let plugin = match &kind {
+            VolumeContent::HostPath { path, path_type } => return check_host_path(path, path_type),
+            VolumeContent::Local { path, is_provisioned: ours } => {
+                return pvc::ensure_local_dir(path, *ours);
+            }
+            VolumeContent::EmptyDir { .. } => "empty-dir",
+            VolumeContent::Files(_) if volume.config_map.is_some() => "configmap",
+            VolumeContent::Files(_) if volume.secret.is_some() => "secret",
+            VolumeContent::Files(_) if volume.downward_api.is_some() => "downward-api",
+            VolumeContent::Files(_) => "projected",
+        };
+
+        let volumes = self.pod_dir(uid(pod)).join("volumes");
+        let dir = volumes.join(format!("kubernetes.io~{plugin}")).join(&volume.name);
+        match kind {
+            VolumeContent::Files(files) => {
+                // Use tmpfs so that secrets never reach the disk. Volumes that an older version put
+                // on disk stay there, because running containers would not see a new mount on top.
+                let is_new = fs::read_link(dir.join(atomic_writer::DATA_LINK)).is_err()
+                    && !is_mounted(&dir)?;
+                if volume.config_map.is_none() && is_new {
+                    fs::create_dir_all(&dir)?;
+                    mount_tmpfs(&dir, "")?;
+                }
+
+                let stamp = self.clock.now().strftime("%Y_%m_%d_%H_%M_%S.%9f").to_string();
+                atomic_writer::write(&dir, &files, fs_group(pod), &stamp)?;
+                atomic_writer::create_nested_mount_points(&dir, &volume.name, pod)?;
+            }
+            VolumeContent::EmptyDir { medium, bytes }
+                if !dir.exists() || (medium != Medium::Disk && !is_mounted(&dir)?) =>
+            {
+                set_up_empty_dir(&dir, &medium, bytes, fs_group(pod))?;
+            }
+            _ => {}
+        }
+
+        Ok(dir)
+    }
+
+    /// Returns the mounts of a container. `volume_paths` comes from `prepare`, and `env` is used
+    /// for `subPathExpr`.
     ///
     /// # Errors
-    /// When a mount names no volume, or its sub-path is not usable.
-    pub fn mounts(
+    /// If a mount refers to an unknown volume or has an invalid subPath.
+    pub fn container_mounts(
         &self,
         pod: &Pod,
         container: &Container,
-        made: &BTreeMap<String, PathBuf>,
+        volume_paths: &BTreeMap<String, PathBuf>,
         env: &[(String, String)],
-        node: &NodeFacts,
-    ) -> Result<Vec<Mount>, Waiting> {
+        node: &NodeInfo,
+    ) -> Result<Vec<Mount>, WaitingReason> {
         let volumes = || pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-        let failed =
-            |message: String| Waiting { reason: "CreateContainerConfigError".to_owned(), message };
+        let on_error = |message: String| WaitingReason {
+            reason: "CreateContainerConfigError".to_owned(),
+            message,
+        };
+
         let mut mounts = Vec::new();
-        let subs = self.dir(uid(pod)).join(SUB_PATHS).join(&container.name);
-        for (at, wanted) in container.volume_mounts.iter().flatten().enumerate() {
-            let missing = || failed(format!("volume {:?} not found in the pod", wanted.name));
-            let base = made.get(&wanted.name).ok_or_else(missing)?;
-            let volume = volumes().find(|v| v.name == wanted.name);
-            let given = volume.is_some_and(is_given);
+        let sub_paths_dir = self.pod_dir(uid(pod)).join(SUB_PATHS_DIR).join(&container.name);
+        for (index, requested) in container.volume_mounts.iter().flatten().enumerate() {
+            let missing = || on_error(format!("volume {:?} not found in the pod", requested.name));
+            let base = volume_paths.get(&requested.name).ok_or_else(missing)?;
+            let volume = volumes().find(|v| v.name == requested.name);
+            let is_projection = volume.is_some_and(is_projected);
             let image = volume.is_some_and(|volume| volume.image.is_some());
-            let only_read = given || image || volume.is_some_and(pvc::is_read_only);
-            let path = part(base, wanted, env, image, || subs.join(at.to_string()));
+            let forced_read_only = is_projection || image || volume.is_some_and(pvc::is_read_only);
+            let path = resolve_sub_path(base, requested, env, image, || {
+                sub_paths_dir.join(index.to_string())
+            });
+
             let path = path.map_err(|error| {
-                failed(format!(
+                on_error(format!(
                     "failed to prepare subPath for volumeMount {:?} of container {:?}: {error}",
-                    wanted.name, container.name
+                    requested.name, container.name
                 ))
             })?;
+
             mounts.push(Mount {
                 host_path: path.to_string_lossy().into_owned(),
-                container_path: Path::new("/").join(&wanted.mount_path).display().to_string(),
-                read_only: only_read || wanted.read_only == Some(true),
+                container_path: Path::new("/").join(&requested.mount_path).display().to_string(),
+                read_only: forced_read_only || requested.read_only == Some(true),
                 relabel: !image && volume.is_some_and(|v| v.host_path.is_none() && v.nfs.is_none()),
-                recursive: recursive(wanted, node).map_err(failed)?,
-                propagation: match wanted.mount_propagation.as_deref() {
-                    Some("HostToContainer") => Propagation::FromHost,
-                    Some("Bidirectional") => Propagation::BothWays,
+                recursive: resolve_recursive_read_only(requested, node).map_err(on_error)?,
+                propagation: match requested.mount_propagation.as_deref() {
+                    Some("HostToContainer") => Propagation::HostToContainer,
+                    Some("Bidirectional") => Propagation::Bidirectional,
                     _ => Propagation::Private,
                 },
             });
         }
+
         Ok(mounts)
     }
 
-    /// Notes that there is something of a pod on this node, until [`Volumes::forget`].
+    /// Creates the pod directory, which marks the pod as present until `remove_pod_dir` is called.
     ///
     /// # Errors
-    /// When the disk refuses.
-    pub fn begin(&self, uid: &str) -> io::Result<()> {
-        fs::create_dir_all(self.dir(uid))
+    /// Returns the I/O error.
+    pub fn create_pod_dir(&self, uid: &str) -> io::Result<()> {
+        fs::create_dir_all(self.pod_dir(uid))
     }
 
-    /// Notes that nothing of a pod is left on this node.
+    /// Removes the empty pod directory.
     ///
     /// # Errors
-    /// When its volumes are still there.
-    pub fn forget(&self, uid: &str) -> io::Result<()> {
-        match fs::remove_dir(self.dir(uid)) {
+    /// If the directory is not empty.
+    pub fn remove_pod_dir(&self, uid: &str) -> io::Result<()> {
+        match fs::remove_dir(self.pod_dir(uid)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
         }
     }
 
-    /// The uids of all pods that have left something on this node.
+    /// Returns the UIDs of all pods that have a directory.
     #[must_use]
-    pub fn all(&self) -> Vec<String> {
+    pub fn pod_uids(&self) -> Vec<String> {
         let entries = fs::read_dir(&self.root).into_iter().flatten().flatten();
         entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
     }
 
-    /// Removes everything of a pod, but for the note that it was here. Repeating it is harmless.
+    /// Removes the contents of the pod directory, but not the directory itself. Idempotent.
     ///
     /// # Errors
-    /// When something is still in use.
-    pub async fn remove(&self, uid: &str) -> io::Result<()> {
-        self.release(uid).await?;
-        for entry in fs::read_dir(self.dir(uid)).into_iter().flatten() {
+    /// If something is still in use.
+    pub async fn remove_pod_files(&self, uid: &str) -> io::Result<()> {
+        self.tear_down(uid).await?;
+        for entry in fs::read_dir(self.pod_dir(uid)).into_iter().flatten() {
             let path = entry?.path();
             if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }?;
         }
+
         Ok(())
     }
 
-    /// Takes its volumes from a pod that has ended; what its containers said at their end stays.
+    /// Unmounts and removes the volumes of a terminated pod. Termination messages are kept.
     ///
     /// # Errors
-    /// When something is still in use.
-    pub async fn release(&self, uid: &str) -> io::Result<()> {
+    /// If a volume is still in use.
+    pub async fn tear_down(&self, uid: &str) -> io::Result<()> {
         self.tokens.lock().remove(uid);
-        self.claimed.lock().remove(uid);
-        // A strange uid must never name the root, nor leave it.
+        self.mounted.lock().remove(uid);
+
+        // A malformed UID must not resolve to the root directory or escape it.
         let mut parts = Path::new(uid).components();
         if !matches!((parts.next(), parts.next()), (Some(Component::Normal(_)), None)) {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, format!("uid {uid:?}")));
         }
-        let dir = self.dir(uid);
-        // These would keep a driver's file system busy.
-        unmount_below(&dir.join(SUB_PATHS)).map_err(io::Error::other)?;
+
+        let dir = self.pod_dir(uid);
+
+        // Unmount subPaths first, because they keep CSI file systems busy.
+        unmount_below(&dir.join(SUB_PATHS_DIR)).map_err(io::Error::other)?;
         self.unpublish(uid).await.map_err(io::Error::other)?;
         unmount_below(&dir).map_err(io::Error::other)?;
-        // The directory names the views that are to go: it is removed after them.
-        for volume in fs::read_dir(dir.join(IMAGES)).into_iter().flatten().flatten() {
-            let key = view(uid, &volume.file_name().to_string_lossy());
-            let forgotten = image::forget(&self.channel, &key).await;
-            forgotten.map_err(|error| io::Error::other(format!("{error:#}")))?;
+
+        // Remove the snapshots before the directory, which is the only record of them.
+        for volume in fs::read_dir(dir.join(IMAGE_VOLUMES_DIR)).into_iter().flatten().flatten() {
+            let key = snapshot_key(uid, &volume.file_name().to_string_lossy());
+            let removed = image::remove_image_view(&self.channel, &key).await;
+            removed.map_err(|error| io::Error::other(format!("{error:#}")))?;
         }
+
         match fs::remove_dir_all(dir.join("volumes")) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
         }
     }
 
-    async fn tokens(&self, pod: &Pod, volume: &Volume) -> Result<Tokens, String> {
-        let mut tokens = Tokens::new();
-        for wanted in projected::tokens(volume) {
-            let key = format!("{}/{}", volume.name, wanted.path);
+    /// Returns the service account tokens and trust bundles of a projected volume, by path.
+    async fn fetch_projections(
+        &self,
+        pod: &Pod,
+        volume: &Volume,
+    ) -> Result<FetchedProjections, String> {
+        let mut tokens = FetchedProjections::new();
+        for requested in projected::token_projections(volume) {
+            let key = format!("{}/{}", volume.name, requested.path);
             let now = self.clock.now();
-            let held =
-                self.tokens.lock().get(uid(pod)).and_then(|of_pod| of_pod.get(&key).cloned());
-            let token = match held.filter(|token| now < token.until) {
+            let current = self
+                .tokens
+                .lock()
+                .get(uid(pod))
+                .and_then(|pod_tokens| pod_tokens.get(&key).cloned());
+
+            let token = match current.filter(|token| now < token.refresh_at) {
                 Some(token) => token,
                 None => {
-                    let token = self.fetch(pod, wanted, now).await?;
-                    let mut all = self.tokens.lock();
-                    all.entry(uid(pod).to_owned()).or_default().insert(key, token.clone());
+                    let token = self.request_token(pod, requested, now).await?;
+                    let mut by_pod = self.tokens.lock();
+                    by_pod.entry(uid(pod).to_owned()).or_default().insert(key, token.clone());
                     token
                 }
             };
-            tokens.insert(wanted.path.clone(), token.text);
+            tokens.insert(requested.path.clone(), token.text);
         }
-        for wanted in projected::bundles(volume) {
-            let certificates = cluster_trust_bundle::certificates(&self.client, wanted).await?;
-            tokens.extend(certificates.map(|text| (wanted.path.clone(), text)));
+
+        for requested in projected::trust_bundle_projections(volume) {
+            let certificates =
+                cluster_trust_bundle::fetch_trust_bundle(&self.client, requested).await?;
+            tokens.extend(certificates.map(|text| (requested.path.clone(), text)));
         }
+
         Ok(tokens)
     }
 
-    async fn fetch(
+    /// Requests a service account token bound to the pod. It is refreshed after 80% of its
+    /// lifetime.
+    async fn request_token(
         &self,
         pod: &Pod,
-        wanted: &ServiceAccountTokenProjection,
+        requested: &ServiceAccountTokenProjection,
         now: Timestamp,
-    ) -> Result<Token, String> {
+    ) -> Result<CachedToken, String> {
         let account = pod.spec.as_ref().and_then(|s| s.service_account_name.as_deref());
         let account = account.filter(|name| !name.is_empty()).unwrap_or("default");
-        let seconds = wanted.expiration_seconds.unwrap_or(TOKEN_SECONDS);
+        let seconds = requested.expiration_seconds.unwrap_or(DEFAULT_TOKEN_SECONDS);
+
         let request = TokenRequest {
             spec: Some(TokenRequestSpec {
-                audiences: Some(wanted.audience.iter().cloned().collect()),
+                audiences: Some(requested.audience.iter().cloned().collect()),
                 expiration_seconds: Some(seconds),
                 bound_object_ref: Some(BoundObjectReference {
                     api_version: Some("v1".to_owned()),
@@ -589,108 +718,122 @@ impl Volumes {
             }),
             ..TokenRequest::default()
         };
+
         let key = Key::new(namespace(pod), account);
         let reply = self.client.post::<ServiceAccount, _, TokenRequest>(&key, "token", &request);
         let reply = reply.await.map_err(|error| format!("failed to fetch token: {error}"))?;
         let status = reply.status.unwrap_or_default();
         let (Some(text), Some(expires)) = (status.token, status.expiration_timestamp) else {
-            return Err("failed to fetch token: the answer has none".to_owned());
+            return Err("failed to fetch token: the response contains no token".to_owned());
         };
-        let life = expires.0.duration_since(now);
-        let life = (life * 4 / 5).min(TOKEN_AGE_MOST);
-        let until = now.checked_add(life).map_err(|error| error.to_string())?;
-        Ok(Token { text: text.into_bytes(), until, expires: expires.0 })
+
+        let lifetime = expires.0.duration_since(now);
+        let lifetime = (lifetime * 4 / 5).min(MAX_TOKEN_AGE);
+        let refresh_at = now.checked_add(lifetime).map_err(|error| error.to_string())?;
+        Ok(CachedToken { text: text.into_bytes(), refresh_at, expires: expires.0 })
     }
 }
 
-/// What containerd calls the view behind an image volume.
-fn view(uid: &str, volume: &str) -> String {
+/// Returns the containerd snapshot key of an image volume.
+fn snapshot_key(uid: &str, volume: &str) -> String {
     format!("ironclad-volume-{uid}-{volume}")
 }
 
 fn is_mounted(dir: &Path) -> io::Result<bool> {
     let mounts = fs::read_to_string("/proc/self/mounts")?;
-    // As the kernel writes it.
+    // Match the kernel's escaping of paths.
     let dir = dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
     let dir = dir.to_string_lossy().replace(' ', "\\040");
     Ok(mounts.lines().any(|line| line.split(' ').nth(1) == Some(&dir)))
 }
 
-/// The volumes that a container has as devices; `made` is what [`Volumes::prepare`] returned.
+/// Returns a container's raw block devices. `volume_paths` comes from `VolumeManager::prepare`.
 ///
 /// # Errors
-/// When it names no volume.
-pub fn devices(
+/// If a device refers to an unknown volume.
+pub fn container_devices(
     pod: &Pod,
     container: &Container,
-    made: &BTreeMap<String, PathBuf>,
-) -> Result<Vec<Device>, Waiting> {
+    volume_paths: &BTreeMap<String, PathBuf>,
+) -> Result<Vec<Device>, WaitingReason> {
     let volumes = || pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-    let device = |wanted: &VolumeDevice| -> Result<Device, Waiting> {
-        let missing = || Waiting {
+    let device = |requested: &VolumeDevice| -> Result<Device, WaitingReason> {
+        let missing = || WaitingReason {
             reason: "CreateContainerConfigError".to_owned(),
-            message: format!("volume {:?} not found in the pod", wanted.name),
+            message: format!("volume {:?} not found in the pod", requested.name),
         };
-        let path = made.get(&wanted.name).ok_or_else(missing)?;
-        let read_only = volumes().any(|v| v.name == wanted.name && pvc::is_read_only(v));
+
+        let path = volume_paths.get(&requested.name).ok_or_else(missing)?;
+        let read_only = volumes().any(|v| v.name == requested.name && pvc::is_read_only(v));
         Ok(Device {
             host_path: path.to_string_lossy().into_owned(),
-            container_path: wanted.device_path.clone(),
+            container_path: requested.device_path.clone(),
             permissions: if read_only { "r" } else { "mrw" }.to_owned(),
         })
     };
+
     container.volume_devices.iter().flatten().map(device).collect()
 }
 
 const VOLUME_FLAGS: MsFlags = MsFlags::MS_NOSUID.union(MsFlags::MS_NODEV);
 
-/// Keeps the files of a directory in memory, and out of swap where the kernel can (6.4 and later).
-fn in_memory(dir: &Path, options: &str) -> io::Result<()> {
+/// Mounts a tmpfs, with `noswap` where the kernel supports it (6.4 and later).
+fn mount_tmpfs(dir: &Path, options: &str) -> io::Result<()> {
     let kind = Some("tmpfs");
-    let at = |options: &str| mount(kind, dir, kind, VOLUME_FLAGS, Some(options));
+    let mount_with = |options: &str| mount(kind, dir, kind, VOLUME_FLAGS, Some(options));
     let separator = if options.is_empty() { "" } else { "," };
-    Ok(at(&format!("{options}{separator}noswap")).or_else(|_| at(options))?)
+    Ok(mount_with(&format!("{options}{separator}noswap")).or_else(|_| mount_with(options))?)
 }
 
-fn empty(dir: &Path, medium: &Medium, bytes: Option<i64>, group: Option<u32>) -> io::Result<()> {
+fn set_up_empty_dir(
+    dir: &Path,
+    medium: &Medium,
+    bytes: Option<i64>,
+    group: Option<u32>,
+) -> io::Result<()> {
     fs::create_dir_all(dir)?;
     match medium {
         Medium::Disk => {}
-        // Without a size it may take half of the memory.
-        Medium::Memory => in_memory(dir, &bytes.map_or(String::new(), |b| format!("size={b}")))?,
+        // Without a size, tmpfs may use up to half of the memory.
+        Medium::Memory => mount_tmpfs(dir, &bytes.map_or(String::new(), |b| format!("size={b}")))?,
         Medium::HugePages(size) => {
-            let (kind, options) = (Some("hugetlbfs"), format!("pagesize={size}"));
+            let kind = Some("hugetlbfs");
+            let options = format!("pagesize={size}");
             mount(kind, dir, kind, VOLUME_FLAGS, Some(options.as_str()))?;
         }
     }
+
     let setgid = if group.is_some() { 0o2000 } else { 0 };
     if group.is_some() {
         chown(dir, None, group)?;
     }
+
     let sticky = if *medium == Medium::Memory { 0o1000 } else { 0 };
     fs::set_permissions(dir, fs::Permissions::from_mode(0o777 | setgid | sticky))
 }
 
-/// Checks that a path of the node is of the type asked for, and makes it where that says so.
-fn host_path(path: &str, of: &str) -> io::Result<PathBuf> {
-    let at = PathBuf::from(path);
-    if !at.is_absolute() || at.components().any(|part| part == Component::ParentDir) {
+/// Checks a hostPath against its `type`, creating it for the `OrCreate` types.
+fn check_host_path(path: &str, path_type: &str) -> io::Result<PathBuf> {
+    let target = PathBuf::from(path);
+    if !target.is_absolute() || target.components().any(|part| part == Component::ParentDir) {
         let text = format!("{path} is not an absolute path");
         return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
     }
-    match of {
-        "DirectoryOrCreate" if !at.exists() => {
-            fs::DirBuilder::new().recursive(true).mode(0o755).create(&at)?;
+
+    match path_type {
+        "DirectoryOrCreate" if !target.exists() => {
+            fs::DirBuilder::new().recursive(true).mode(0o755).create(&target)?;
         }
-        "FileOrCreate" if !at.exists() => {
-            fs::write(&at, "")?;
-            fs::set_permissions(&at, fs::Permissions::from_mode(0o644))?;
+        "FileOrCreate" if !target.exists() => {
+            fs::write(&target, "")?;
+            fs::set_permissions(&target, fs::Permissions::from_mode(0o644))?;
         }
         _ => {}
     }
-    let kind = fs::metadata(&at).map(|m| m.file_type());
-    let (wanted, fits) = match of {
-        "" => return Ok(at),
+
+    let kind = fs::metadata(&target).map(|m| m.file_type());
+    let (requested, is_valid) = match path_type {
+        "" => return Ok(target),
         "Directory" | "DirectoryOrCreate" => ("a directory", kind.is_ok_and(|k| k.is_dir())),
         "File" | "FileOrCreate" => ("a file", kind.is_ok_and(|k| k.is_file())),
         "Socket" => ("a socket file", kind.is_ok_and(|k| k.is_socket())),
@@ -698,28 +841,32 @@ fn host_path(path: &str, of: &str) -> io::Result<PathBuf> {
         "BlockDevice" => ("a block device", kind.is_ok_and(|k| k.is_block_device())),
         other => return Err(io::Error::other(format!("{other} is an invalid volume type"))),
     };
-    if fits {
-        return Ok(at);
+
+    if is_valid {
+        return Ok(target);
     }
-    Err(io::Error::other(format!("hostPath type check failed: {path} is not {wanted}")))
+
+    Err(io::Error::other(format!("hostPath type check failed: {path} is not {requested}")))
 }
 
-/// What a mount shows of a volume: all of it, or its sub-path, which is then mounted at `place`.
-fn part(
+/// Returns the host path for a mount: the volume itself, or its subPath bind-mounted at
+/// `mount_point`.
+fn resolve_sub_path(
     volume: &Path,
-    wanted: &VolumeMount,
+    requested: &VolumeMount,
     variables: &[(String, String)],
-    given: bool,
-    place: impl Fn() -> PathBuf,
+    read_only: bool,
+    mount_point: impl Fn() -> PathBuf,
 ) -> Result<PathBuf, String> {
-    let below = match (&wanted.sub_path_expr, &wanted.sub_path) {
-        (Some(text), _) if !text.is_empty() => env::expand_known(text, variables)?,
+    let sub_path = match (&requested.sub_path_expr, &requested.sub_path) {
+        (Some(text), _) if !text.is_empty() => env::expand_sub_path_expr(text, variables)?,
         (_, Some(path)) if !path.is_empty() => path.clone(),
         _ => return Ok(volume.to_owned()),
     };
-    let found = subpath::sub_path(volume, &below, given)?;
-    subpath::mount_at(found, &place()).map_err(|error| error.to_string())?;
-    Ok(place())
+
+    let opened = subpath::open_sub_path(volume, &sub_path, read_only)?;
+    subpath::bind_mount_sub_path(opened, &mount_point()).map_err(|error| error.to_string())?;
+    Ok(mount_point())
 }
 
 #[cfg(test)]
@@ -738,24 +885,24 @@ mod tests {
         .unwrap()
     }
 
-    fn volumes(root: &Path) -> Volumes {
+    fn volumes(root: &Path) -> VolumeManager {
         let client = Client::new(FakeApi::new().channel(), "node-agent");
-        let nobody = crate::runtime::channel(&root.join("no.sock"));
+        let unused_channel = crate::runtime::unix_channel(&root.join("no.sock"));
         let mut ctx = Context::new(CancellationToken::new());
         ctx.clock = Clock::manual(Timestamp::UNIX_EPOCH);
-        Volumes::new(root.to_owned(), client, nobody, Arc::default(), "n1", &ctx)
+        VolumeManager::new(root.to_owned(), client, unused_channel, Arc::default(), "n1", &ctx)
     }
 
-    fn sources() -> Sources {
+    fn sources() -> EnvSources {
         let map = serde_json::from_value(json!({"data": {"k": "v"}})).unwrap();
-        Sources { config_maps: [("cm".to_owned(), map)].into(), ..Sources::default() }
+        EnvSources { config_maps: [("cm".to_owned(), map)].into(), ..EnvSources::default() }
     }
 
     /// Returns sources in which the ConfigMap `cm` has a key `k` of this size.
-    fn sources_with_key_of(bytes: usize) -> Sources {
+    fn sources_with_key_of(bytes: usize) -> EnvSources {
         let map = serde_json::from_value(json!({"data": {"k": "x".repeat(bytes)}})).unwrap();
         let config_maps = [("cm".to_owned(), map)].into();
-        Sources { config_maps, referenced_bytes: bytes, ..Sources::default() }
+        EnvSources { config_maps, referenced_bytes: bytes, ..EnvSources::default() }
     }
 
     /// Returns a pod with `volumes` volumes, each of which projects the key `k` `copies` times.
@@ -765,12 +912,13 @@ mod tests {
         let volume =
             |n| json!({"name": format!("v{n}"), "configMap": {"name": "cm", "items": items}});
         let mount = |n| json!({"name": format!("v{n}"), "mountPath": format!("/{n}")});
+
         pod((0..volumes).map(volume).collect(), (0..volumes).map(mount).collect())
     }
 
     #[tokio::test]
     async fn repeated_keys_are_limited_per_pod() {
-        for (count, copies, bytes, fits) in [
+        for (count, copies, bytes, is_valid) in [
             (1, 100, 500_000, false),
             (100, 1, 500_000, false),
             (1, 9000, 1, false),
@@ -780,9 +928,9 @@ mod tests {
             let pod = pod_repeating_key(count, copies);
             let sources = sources_with_key_of(bytes);
 
-            let result = volumes(root.path()).prepare(&pod, &NodeFacts::default(), &sources).await;
+            let result = volumes(root.path()).prepare(&pod, &NodeInfo::default(), &sources).await;
 
-            assert_eq!(result.is_ok(), fits, "{count} volumes with {copies} files");
+            assert_eq!(result.is_ok(), is_valid, "{count} volumes with {copies} files");
             assert!(matches!(result, Ok(_) | Err(SetupError::TooLarge(_))));
         }
     }
@@ -792,7 +940,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let volumes = volumes(root.path());
         let pod = pod_repeating_key(1, 100);
-        let node = NodeFacts::default();
+        let node = NodeInfo::default();
         volumes.prepare(&pod, &node, &sources_with_key_of(1)).await.unwrap();
 
         let dirs = volumes.prepare(&pod, &node, &sources_with_key_of(500_000)).await.unwrap();
@@ -801,61 +949,69 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn volumes_are_made_mounted_and_removed() {
+    async fn volumes_are_set_up_mounted_and_removed() {
         let root = tempfile::tempdir().unwrap();
         let volumes = volumes(root.path());
         let pod = pod(
             json!([{"name": "e", "emptyDir": {}}, {"name": "m", "configMap": {"name": "cm"}}]),
             json!(["e", "m"].map(|name| json!({"name": name, "mountPath": format!("/{name}")}))),
         );
-        let node = NodeFacts::default();
-        let made = volumes.prepare(&pod, &node, &sources()).await.unwrap();
-        assert_eq!(fs::read_to_string(made["m"].join("k")).unwrap(), "v");
-        assert_eq!(volumes.prepare(&pod, &node, &sources()).await.unwrap(), made);
+
+        let node = NodeInfo::default();
+        let volume_paths = volumes.prepare(&pod, &node, &sources()).await.unwrap();
+        assert_eq!(fs::read_to_string(volume_paths["m"].join("k")).unwrap(), "v");
+        assert_eq!(volumes.prepare(&pod, &node, &sources()).await.unwrap(), volume_paths);
+
         let container = &pod.spec.as_ref().unwrap().containers[0];
-        let mounts = volumes.mounts(&pod, container, &made, &[], &node).unwrap();
+        let mounts = volumes.container_mounts(&pod, container, &volume_paths, &[], &node).unwrap();
         assert!(mounts[0].host_path.ends_with("kubernetes.io~empty-dir/e"));
+
         let read_only: Vec<bool> = mounts.iter().map(|m| m.read_only).collect();
         assert_eq!(read_only, [false, true]);
-        volumes.remove("u1").await.unwrap();
-        assert_eq!(volumes.all(), ["u1"]);
-        volumes.forget("u1").unwrap();
+        volumes.remove_pod_files("u1").await.unwrap();
+        assert_eq!(volumes.pod_uids(), ["u1"]);
+        volumes.remove_pod_dir("u1").unwrap();
         assert_eq!(fs::read_dir(root.path()).unwrap().count(), 0);
     }
 
     #[tokio::test]
-    async fn what_fails_names_its_volume() {
+    async fn setup_error_names_volume() {
         let root = tempfile::tempdir().unwrap();
         let pod = pod(
             json!([{"name": "m", "configMap": {"name": "no"}}]),
             json!([{"name": "m", "mountPath": "/m"}]),
         );
-        let made = volumes(root.path()).prepare(&pod, &NodeFacts::default(), &sources()).await;
+
+        let volume_paths =
+            volumes(root.path()).prepare(&pod, &NodeInfo::default(), &sources()).await;
         let want = "MountVolume.SetUp failed for volume \"m\" : configmap \"no\" not found";
-        assert_eq!(made, Err(want.to_owned().into()));
+        assert_eq!(volume_paths, Err(want.to_owned().into()));
     }
 
     #[tokio::test]
-    async fn a_removal_never_leaves_its_root() {
+    async fn removal_rejects_uid_that_escapes_root() {
         let root = tempfile::tempdir().unwrap();
         let kept = root.path().join("kept");
         fs::write(&kept, "x").unwrap();
+
         let volumes = volumes(&root.path().join("pods"));
         for uid in ["", "..", "../kept", "a/b"] {
-            assert!(volumes.remove(uid).await.is_err(), "{uid}");
+            assert!(volumes.remove_pod_files(uid).await.is_err(), "{uid}");
         }
+
         assert!(kept.exists());
     }
 
     #[test]
-    fn host_paths_are_what_they_must_be() {
+    fn host_path_type_is_checked() {
         let root = tempfile::tempdir().unwrap();
-        let at = |name: &str| root.path().join(name).to_string_lossy().into_owned();
-        assert!(host_path(&at("new"), "DirectoryOrCreate").is_ok());
-        assert!(host_path(&at("new"), "Directory").is_ok());
-        let error = host_path(&at("new"), "File").unwrap_err().to_string();
+        let path_of = |name: &str| root.path().join(name).to_string_lossy().into_owned();
+        assert!(check_host_path(&path_of("new"), "DirectoryOrCreate").is_ok());
+        assert!(check_host_path(&path_of("new"), "Directory").is_ok());
+
+        let error = check_host_path(&path_of("new"), "File").unwrap_err().to_string();
         assert!(error.ends_with("is not a file"), "{error}");
-        assert!(host_path(&at("file"), "FileOrCreate").is_ok());
-        assert!(host_path("relative", "").is_err());
+        assert!(check_host_path(&path_of("file"), "FileOrCreate").is_ok());
+        assert!(check_host_path("relative", "").is_err());
     }
 }

@@ -1,5 +1,7 @@
-//! The node service over a real, private containerd: logs, exec, port-forward, stats. Needs root,
-//! containerd, runc, CNI plugins and the static images; what a machine lacks is listed as ignored.
+//! Tests logs, exec, port-forward and stats of the node service with a real embedded containerd.
+//!
+//! Requires root, containerd, runc, the CNI plugins and the static image binaries. The test is
+//! ignored if any is missing.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -10,9 +12,11 @@ use daemon::Context;
 use libtest_mimic::{Arguments, Failed, Trial};
 use node_agent::host::{cgroup, cni};
 use node_agent::images::import;
-use node_agent::pod::runtime_config::{ContainerWish, NodeFacts, Profile, SandboxWish, Security};
+use node_agent::pod::runtime_config::{
+    ConfinementProfile, ContainerRunSpec, NodeInfo, SandboxSpec, SecuritySettings,
+};
 use node_agent::runtime::Runtime;
-use node_agent::runtime::containerd::process::{Containerd, unmount_below};
+use node_agent::runtime::containerd::process::{EmbeddedContainerd, unmount_below};
 use node_agent::server::NodeService;
 use tokio_stream::StreamExt;
 use tokio_util::sync::CancellationToken;
@@ -24,80 +28,96 @@ use wire::apiserver::node_client::NodeClient;
 const CNI_BIN: &str = "/usr/lib/cni";
 const CGROUP: &str = "/ironclad-serve-test";
 const UID: &str = "5e7e";
-const PATIENCE: Duration = Duration::from_secs(10);
+const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Client = NodeClient<daemon::Channel>;
 
 fn main() {
     let mut arguments = Arguments::from_args();
     arguments.test_threads = Some(1);
-    let lacks = lacks();
+
+    let missing = missing_prerequisites();
     let trial = Trial::test("root_containerd_node_service_serves_a_pod", || {
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-        runtime.block_on(whole()).map_err(|error| Failed::from(format!("{error:#}")))
+        runtime.block_on(run_test()).map_err(|error| Failed::from(format!("{error:#}")))
     });
-    if !lacks.is_empty() {
-        eprintln!("lacking: {}", lacks.join(", "));
+
+    if !missing.is_empty() {
+        eprintln!("missing prerequisites: {}", missing.join(", "));
     }
-    libtest_mimic::run(&arguments, vec![trial.with_ignored_flag(!lacks.is_empty())]).exit();
+
+    libtest_mimic::run(&arguments, vec![trial.with_ignored_flag(!missing.is_empty())]).exit();
 }
 
-/// The static images, built beforehand, below the target directory.
-fn image(name: &str) -> PathBuf {
+/// Returns the path of a prebuilt static image binary.
+fn static_binary(name: &str) -> PathBuf {
     let exe = std::env::current_exe().unwrap_or_default();
     let target = exe.ancestors().find(|dir| dir.join("CACHEDIR.TAG").exists());
     let triple = format!("{}-unknown-linux-gnu/release", std::env::consts::ARCH);
     target.unwrap_or(Path::new("target")).join(triple).join(name)
 }
 
-fn lacks() -> Vec<&'static str> {
-    let mut lacks = Vec::new();
+fn missing_prerequisites() -> Vec<&'static str> {
+    let mut missing = Vec::new();
     let paths = std::env::var("PATH").unwrap_or_default();
-    let found = |name: &str| paths.split(':').any(|dir| Path::new(dir).join(name).exists());
+    let is_on_path = |name: &str| paths.split(':').any(|dir| Path::new(dir).join(name).exists());
+
     if !nix::unistd::geteuid().is_root() {
-        lacks.push("root");
+        missing.push("root");
     }
-    if !found("containerd") || !found("runc") {
-        lacks.push("containerd and runc");
+    if !is_on_path("containerd") || !is_on_path("runc") {
+        missing.push("containerd and runc");
     }
     if !Path::new(CNI_BIN).join("ptp").exists() {
-        lacks.push("CNI plugins");
+        missing.push("CNI plugins");
     }
-    if !image("ironclad-pause").exists() || !image("ironclad-demo").exists() {
-        lacks.push("static pause and demo images");
+
+    if !static_binary("ironclad-pause").exists() || !static_binary("ironclad-demo").exists() {
+        missing.push("static pause and demo images");
     }
-    lacks
+
+    missing
 }
 
-async fn whole() -> anyhow::Result<()> {
+async fn run_test() -> anyhow::Result<()> {
     let scratch = tempfile::tempdir()?;
     let dir = scratch.path().join("containerd");
-    let containerd = Containerd::new(&dir, "containerd", Path::new(CNI_BIN));
+    let containerd = EmbeddedContainerd::new(&dir, "containerd", Path::new(CNI_BIN));
     let ctx = Context::new(CancellationToken::new());
-    let outcome = served(&containerd, scratch.path(), &ctx).await;
+    let outcome = check_node_service(&containerd, scratch.path(), &ctx).await;
+
     ctx.shutdown.cancel();
     let stopped = containerd.stop(true).await;
     unmount_below(scratch.path())?;
     cgroup::remove(CGROUP)?;
     outcome?;
     stopped?;
+
     let left = std::fs::read_dir(scratch.path().join("exec"))?.count();
-    ensure!(left == 0, "{left} directories of commands are left");
+    ensure!(left == 0, "{left} exec directories leaked");
     Ok(())
 }
 
-async fn served(containerd: &Containerd, scratch: &Path, ctx: &Context) -> anyhow::Result<()> {
+async fn check_node_service(
+    containerd: &EmbeddedContainerd,
+    scratch: &Path,
+    ctx: &Context,
+) -> anyhow::Result<()> {
     let channel = containerd.start().await?;
-    let range = ["10.213.8.0/24".to_owned()];
-    cni::write(&containerd.cni_dir, &cni::config(&range, None, &containerd.cni_state_dir()))?;
-    import::ensure_packed(&channel, import::PAUSE_IMAGE, &image("ironclad-pause")).await?;
-    import::ensure_packed(&channel, import::DEMO_IMAGE, &image("ironclad-demo")).await?;
+    let cidrs = ["10.213.8.0/24".to_owned()];
+    cni::write(
+        &containerd.cni_dir,
+        &cni::render_conflist(&cidrs, None, &containerd.cni_state_dir()),
+    )?;
+    import::ensure_packed(&channel, import::PAUSE_IMAGE, &static_binary("ironclad-pause")).await?;
+    import::ensure_packed(&channel, import::DEMO_IMAGE, &static_binary("ironclad-demo")).await?;
     let runtime = Runtime::new(channel);
-    let found = wait_for(async || Ok(runtime.image(import::DEMO_IMAGE).await?)).await?;
-    wait_for(async || Ok(runtime.health().await?.trouble.is_empty().then_some(()))).await?;
-    let id = start_pod(&runtime, scratch, &found.id).await?;
+    let demo_image = wait_for(async || Ok(runtime.image(import::DEMO_IMAGE).await?)).await?;
+    wait_for(async || Ok(runtime.health().await?.not_ready_reason.is_empty().then_some(())))
+        .await?;
+    let id = start_pod(&runtime, scratch, &demo_image.id).await?;
 
-    let node = NodeFacts { name: "n1".into(), ..NodeFacts::default() };
+    let node = NodeInfo { name: "n1".into(), ..NodeInfo::default() };
     let api = client::Client::new(
         daemon::net::channel::in_memory(tonic::service::Routes::default(), ()),
         "t",
@@ -106,7 +126,10 @@ async fn served(containerd: &Containerd, scratch: &Path, ctx: &Context) -> anyho
     let service = NodeService::new(
         runtime.clone(),
         api,
-        Cache::fixed().with::<k8s_openapi::api::core::v1::Pod>(client::Select::all(), Vec::new()),
+        Cache::fake().with_objects::<k8s_openapi::api::core::v1::Pod>(
+            client::InformerSpec::all(),
+            Vec::new(),
+        ),
         ctx.clone(),
         dir,
         node,
@@ -114,16 +137,20 @@ async fn served(containerd: &Containerd, scratch: &Path, ctx: &Context) -> anyho
     let routes = tonic::service::Routes::new(service.server());
     let client = NodeClient::new(daemon::net::channel::in_memory(routes, ()));
 
-    logs(client.clone()).await.context("logs")?;
-    exec(client.clone()).await.context("exec")?;
-    port_forward(client.clone()).await.context("port-forward")?;
-    stats(client.clone()).await.context("stats")?;
-    follow_to_the_end(client, &runtime, &id).await.context("follow")
+    check_logs(client.clone()).await.context("logs")?;
+    check_exec(client.clone()).await.context("exec")?;
+    check_port_forward(client.clone()).await.context("port-forward")?;
+    check_stats(client.clone()).await.context("stats")?;
+    check_follow_ends_with_container(client, &runtime, &id).await.context("follow")
 }
 
 async fn start_pod(runtime: &Runtime, scratch: &Path, image: &str) -> anyhow::Result<String> {
-    let security = || Security { seccomp: Profile::RuntimeDefault, ..Security::default() };
-    let wish = SandboxWish {
+    let security = || SecuritySettings {
+        seccomp: ConfinementProfile::RuntimeDefault,
+        ..SecuritySettings::default()
+    };
+
+    let spec = SandboxSpec {
         name: "web".into(),
         namespace: "default".into(),
         uid: UID.into(),
@@ -131,19 +158,21 @@ async fn start_pod(runtime: &Runtime, scratch: &Path, image: &str) -> anyhow::Re
         log_dir: scratch.join("logs").display().to_string(),
         cgroup_parent: format!("{CGROUP}/besteffort/pod{UID}"),
         security: security(),
-        ..SandboxWish::default()
+        ..SandboxSpec::default()
     };
-    let sandbox = runtime.run_sandbox(&wish).await.context("run sandbox")?;
-    let container = ContainerWish {
+
+    let sandbox = runtime.run_sandbox(&spec).await.context("run sandbox")?;
+    let container = ContainerRunSpec {
         name: "demo".into(),
         image_id: image.to_owned(),
         env: vec![("GREETING".into(), "Hello from a test".into())],
         log_path: "demo/0.log".into(),
         security: security(),
-        grace_s: 3,
-        ..ContainerWish::default()
+        grace_period_seconds: 3,
+        ..ContainerRunSpec::default()
     };
-    let id = runtime.create_container(&sandbox, &container, &wish).await.context("create")?;
+
+    let id = runtime.create_container(&sandbox, &container, &spec).await.context("create")?;
     runtime.start_container(&id).await.context("start")?;
     Ok(id)
 }
@@ -152,28 +181,35 @@ fn log_request() -> pb::LogsRequest {
     pb::LogsRequest { namespace: "default".into(), pod: "web".into(), ..Default::default() }
 }
 
-async fn logs(mut client: Client) -> anyhow::Result<()> {
+async fn check_logs(mut client: Client) -> anyhow::Result<()> {
     let text = wait_for(async || {
         let mut stream = client.logs(log_request()).await?.into_inner();
         let mut text = Vec::new();
         while let Some(chunk) = stream.message().await? {
             text.extend_from_slice(&chunk.data);
         }
+
         let text = String::from_utf8(text)?;
         Ok((!text.is_empty()).then_some(text))
     })
     .await?;
     ensure!(text.contains("listening on port 8080\n"), "{text}");
+
     let absent = pb::LogsRequest { previous: true, ..log_request() };
-    let status = client.logs(absent).await.err().context("there is no previous container")?;
+    let status = client
+        .logs(absent)
+        .await
+        .err()
+        .context("expected an error for a missing previous container")?;
     ensure!(status.message().contains("previous terminated container \"demo\""), "{status}");
+
     let absent = pb::LogsRequest { pod: "other".into(), ..log_request() };
-    let status = client.logs(absent).await.err().context("there is no such pod")?;
+    let status = client.logs(absent).await.err().context("expected an error for a missing pod")?;
     ensure!(status.code() == tonic::Code::NotFound, "{status}");
     Ok(())
 }
 
-fn start(command: &[&str], stdin: bool) -> pb::ExecInput {
+fn exec_start(command: &[&str], stdin: bool) -> pb::ExecInput {
     let start = pb::exec_input::Start {
         namespace: "default".into(),
         pod: "web".into(),
@@ -188,13 +224,15 @@ fn start(command: &[&str], stdin: bool) -> pb::ExecInput {
     pb::ExecInput { input: Some(Input::Start(start)) }
 }
 
-/// Output and exit code of a command.
-async fn run(mut client: Client, input: Vec<pb::ExecInput>) -> anyhow::Result<(String, i32)> {
-    // The caller's half stays open, as an interactive one's does.
+/// Runs an exec session and returns its output and exit code.
+async fn run_exec(mut client: Client, input: Vec<pb::ExecInput>) -> anyhow::Result<(String, i32)> {
+    // Keep the client's side open, like an interactive session.
     let input = tokio_stream::iter(input).chain(tokio_stream::pending());
     let mut stream = client.exec(input).await?.into_inner();
-    let (mut text, mut code) = (Vec::new(), None);
-    let whole = async {
+    let mut text = Vec::new();
+    let mut code = None;
+
+    let read_all = async {
         while let Some(message) = stream.message().await? {
             match message.output {
                 Some(Output::Stdout(data) | Output::Stderr(data)) => text.extend_from_slice(&data),
@@ -202,34 +240,44 @@ async fn run(mut client: Client, input: Vec<pb::ExecInput>) -> anyhow::Result<(S
                 None => {}
             }
         }
+
         Ok::<_, tonic::Status>(())
     };
-    tokio::time::timeout(PATIENCE, whole).await.context("the command does not end")??;
+    tokio::time::timeout(TEST_TIMEOUT, read_all).await.context("the command did not exit")??;
+
     Ok((String::from_utf8(text)?, code.context("no exit code")?))
 }
 
-async fn exec(client: Client) -> anyhow::Result<()> {
-    let said = run(client.clone(), vec![start(&["/demo", "echo", "hi"], false)]).await?;
-    ensure!(said == ("hi\n".to_owned(), 0), "{said:?}");
+async fn check_exec(client: Client) -> anyhow::Result<()> {
+    let result =
+        run_exec(client.clone(), vec![exec_start(&["/demo", "echo", "hi"], false)]).await?;
+    ensure!(result == ("hi\n".to_owned(), 0), "{result:?}");
+
     let large = "x".repeat(300_000);
     let input = vec![
-        start(&["/demo", "cat"], true),
+        exec_start(&["/demo", "cat"], true),
         pb::ExecInput { input: Some(Input::Stdin(large.clone().into_bytes().into())) },
         pb::ExecInput { input: Some(Input::StdinClosed(true)) },
     ];
-    let said = run(client.clone(), input).await.context("with input")?;
-    ensure!(said == (large, 0), "{} bytes, code {}", said.0.len(), said.1);
-    let (_, code) = run(client.clone(), vec![start(&["/demo", "exit", "7"], false)]).await?;
+
+    let result = run_exec(client.clone(), input).await.context("with input")?;
+    ensure!(result == (large, 0), "{} bytes, code {}", result.0.len(), result.1);
+
+    let (_, code) =
+        run_exec(client.clone(), vec![exec_start(&["/demo", "exit", "7"], false)]).await?;
     ensure!(code == 7, "exit code {code}");
-    let missing = run(client, vec![start(&["/no-such-program"], false)]).await;
-    let error = missing.err().context("there is no such program")?.to_string();
+
+    let missing = run_exec(client, vec![exec_start(&["/no-such-program"], false)]).await;
+    let error = missing.err().context("expected an error for a missing binary")?.to_string();
     ensure!(error.contains("no such file"), "{error}");
     Ok(())
 }
 
-async fn port_forward(mut client: Client) -> anyhow::Result<()> {
+async fn check_port_forward(mut client: Client) -> anyhow::Result<()> {
     use pb::port_forward_input::{Input, Start};
-    let (namespace, pod, uid) = ("default".into(), "web".into(), UID.into());
+    let namespace = "default".into();
+    let pod = "web".into();
+    let uid = UID.into();
     let start = Start { namespace, pod, uid, port: 8080 };
     let request = "GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
     let input = [Input::Start(start), Input::Data(request.as_bytes().into())];
@@ -237,60 +285,78 @@ async fn port_forward(mut client: Client) -> anyhow::Result<()> {
     let input = tokio_stream::iter(input).chain(tokio_stream::pending());
     let mut stream = client.port_forward(input).await?.into_inner();
     let mut page = Vec::new();
-    while let Some(message) = tokio::time::timeout(PATIENCE, stream.message()).await?? {
+
+    while let Some(message) = tokio::time::timeout(TEST_TIMEOUT, stream.message()).await?? {
         page.extend_from_slice(&message.data);
     }
+
     let page = String::from_utf8(page)?;
     ensure!(page.contains("Hello from a test"), "{page}");
-    let (namespace, pod, uid) = ("default".into(), "web".into(), UID.into());
+
+    let namespace = "default".into();
+    let pod = "web".into();
+    let uid = UID.into();
     let input = Input::Start(Start { namespace, pod, uid, port: 1 });
     let input = tokio_stream::once(pb::PortForwardInput { input: Some(input) });
-    let status = client.port_forward(input).await.err().context("nothing listens there")?;
+    let status =
+        client.port_forward(input).await.err().context("expected an error for a closed port")?;
+
     ensure!(status.message().contains("failed to connect to localhost:1"), "{status}");
     Ok(())
 }
 
-async fn stats(mut client: Client) -> anyhow::Result<()> {
+async fn check_stats(mut client: Client) -> anyhow::Result<()> {
     let reply = client
         .stats(pb::StatsRequest { page: "metrics/resource".into(), ..Default::default() })
         .await?
         .into_inner();
+
     let page = String::from_utf8(reply.body.to_vec())?;
     let metric = "container_memory_working_set_bytes{container=\"demo\",namespace=\"default\"";
     ensure!(page.contains(metric), "{page}");
+
     let reply = client
         .stats(pb::StatsRequest { page: "stats/summary".into(), ..Default::default() })
         .await?
         .into_inner();
+
     let page: serde_json::Value = serde_json::from_slice(&reply.body)?;
     ensure!(page["pods"][0]["podRef"]["name"] == "web", "{page}");
     Ok(())
 }
 
-async fn follow_to_the_end(mut client: Client, runtime: &Runtime, id: &str) -> anyhow::Result<()> {
+async fn check_follow_ends_with_container(
+    mut client: Client,
+    runtime: &Runtime,
+    id: &str,
+) -> anyhow::Result<()> {
     let follow = pb::LogsRequest { follow: true, tail_lines: Some(0), ..log_request() };
     let mut stream = client.logs(follow).await?.into_inner();
-    runtime.stop_container(id, PATIENCE).await?;
+    runtime.stop_container(id, TEST_TIMEOUT).await?;
+
     let mut text = Vec::new();
-    while let Some(chunk) = tokio::time::timeout(PATIENCE, stream.message()).await?? {
+    while let Some(chunk) = tokio::time::timeout(TEST_TIMEOUT, stream.message()).await?? {
         text.extend_from_slice(&chunk.data);
     }
+
     let text = String::from_utf8(text)?;
     ensure!(!text.is_empty() && !text.contains("listening"), "{text}");
-    let status = client.exec(tokio_stream::once(start(&["/demo"], false))).await.err();
-    let status = status.context("it does not run any more")?;
+
+    let status = client.exec(tokio_stream::once(exec_start(&["/demo"], false))).await.err();
+    let status = status.context("expected an error for an exited container")?;
     ensure!(status.message().contains("is not running"), "{status}");
     Ok(())
 }
 
 async fn wait_for<T>(
-    mut look: impl AsyncFnMut() -> anyhow::Result<Option<T>>,
+    mut check: impl AsyncFnMut() -> anyhow::Result<Option<T>>,
 ) -> anyhow::Result<T> {
     for _ in 0..250 {
-        if let Some(found) = look().await? {
+        if let Some(found) = check().await? {
             return Ok(found);
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    anyhow::bail!("waited for nothing")
+
+    anyhow::bail!("timed out waiting for the condition")
 }

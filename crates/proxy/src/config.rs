@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::linux::routes::parse_cidr;
 use crate::model::{Address, Cidr};
 use crate::protected_ports::{DEFAULT_PORTS, Port};
-use crate::proxier::{Mode, ipvs};
+use crate::proxier::{ProxyMode, ipvs};
 
 /// Settings of `ironclad-proxy`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -18,31 +18,32 @@ use crate::proxier::{Mode, ipvs};
 pub struct Config {
     /// URL of the API server.
     pub server: String,
-    /// Our certificate and the server's authority.
+    /// Client certificate and the API server's CA.
     pub tls: TlsFiles,
-    /// The node this runs on.
+    /// Name of this node. kube-proxy: `--hostname-override`.
     pub node_name: String,
-    /// Range of the cluster's pods, of IPv4, of IPv6, or of both with a comma between; what pods send out of it gets the node's
-    /// address.
+    /// Pod CIDR of the cluster, or one per IP family, comma-separated. Pod traffic leaving it is
+    /// masqueraded. kube-proxy: `--cluster-cidr`.
     pub pod_cidr: String,
-    /// Range of the Services' addresses, of the same families.
+    /// Service CIDR, with the same IP families as `pod_cidr`.
     pub service_cidr: String,
-    /// Address this node speaks to Services and other nodes from, or one of each family; empty for the one the kernel chooses.
+    /// Source address for traffic to Services and other nodes, or one per IP family. Empty lets the
+    /// kernel choose.
     pub node_ip: String,
-    /// What sends clients of Services to pods: `nftables`, `ipvs`, or `userspace`, which copies and needs neither.
-    pub mode: Mode,
-    /// With `ipvs`, how pods are chosen: `rr`, `wrr`, `lc`, `wlc`, `fo`, `ovf`, `lblc`, `lblcr`, `dh`, `sh`, `mh`, `sed`, `nq` or
-    /// `twos`.
+    /// Proxy mode: `nftables`, `ipvs` or `userspace`. kube-proxy: `--proxy-mode`.
+    pub mode: ProxyMode,
+    /// IPVS scheduler: `rr`, `wrr`, `lc`, `wlc`, `fo`, `ovf`, `lblc`, `lblcr`, `dh`, `sh`, `mh`,
+    /// `sed`, `nq` or `twos`. kube-proxy: `--ipvs-scheduler`.
     pub ipvs_scheduler: String,
-    /// Set routes to the pods of other nodes; false where another network plugin does.
+    /// Program routes to the pods of other nodes. Disable if another network plugin does.
     pub pod_routes: bool,
-    /// Lead host ports to their pods; false where another network plugin does.
+    /// Forward `hostPort` traffic to pods. Disable if another network plugin does.
     pub host_ports: bool,
-    /// Enforce NetworkPolicies; false where another network plugin does.
+    /// Enforce NetworkPolicies. Disable if another network plugin does.
     pub network_policies: bool,
-    /// Ping the other nodes, and pass over the pods of one that stops answering where a Service has others.
+    /// Ping other nodes, and avoid endpoints on an unreachable node if a Service has others.
     pub ping_nodes: bool,
-    /// Address of the cluster's DNS, which this machine then has itself; empty where no DNS runs on the node.
+    /// Cluster DNS address to assign to this host. Empty if no DNS server runs on the node.
     pub dns_address: String,
     /// Ports that no Service or `hostPort` may take on a host's address, like `"22/tcp"`. The ports
     /// that the API server and the node agents actually use are protected in addition.
@@ -61,7 +62,7 @@ impl Default for Config {
             pod_cidr: "10.244.0.0/16".into(),
             service_cidr: "10.96.0.0/16".into(),
             node_ip: String::new(),
-            mode: Mode::default(),
+            mode: ProxyMode::default(),
             ipvs_scheduler: "rr".into(),
             pod_routes: true,
             host_ports: true,
@@ -77,7 +78,7 @@ impl Default for Config {
 impl Config {
     /// The addresses in `node_ip`.
     pub(crate) fn node_ips(&self) -> anyhow::Result<Vec<IpAddr>> {
-        addresses("node_ip", &self.node_ip)
+        parse_addresses("node_ip", &self.node_ip)
     }
 
     /// Parses the `protected_ports` setting.
@@ -94,63 +95,66 @@ impl Config {
         self.protected_addresses.iter().map(parse).collect()
     }
 
-    /// That of `dns_address`, if set.
+    /// Parses the `dns_address` setting.
     pub(crate) fn dns_address(&self) -> anyhow::Result<Option<IpAddr>> {
-        Ok(addresses("dns_address", &self.dns_address)?.first().copied())
+        Ok(parse_addresses("dns_address", &self.dns_address)?.first().copied())
     }
 }
 
-/// The ranges of a cluster by family.
+/// The CIDRs of a cluster, by IP family.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Ranges {
-    pub(crate) four: Option<Cidr>,
-    pub(crate) six: Option<Cidr<Ipv6Addr>>,
+pub(crate) struct DualStackCidrs {
+    pub(crate) ipv4: Option<Cidr>,
+    pub(crate) ipv6: Option<Cidr<Ipv6Addr>>,
 }
 
-impl Ranges {
-    /// Reads one range, or one of each family with a comma between.
+impl DualStackCidrs {
+    /// Parses one CIDR, or one per IP family separated by a comma.
     pub(crate) fn parse(text: &str) -> anyhow::Result<Self> {
-        let mut ranges = Self::default();
-        for range in text.split(',') {
-            let (base, prefix) = parse_cidr(range)?;
-            let before = match base {
-                IpAddr::V4(base) => ranges.four.replace(Cidr { base, prefix }).is_some(),
-                IpAddr::V6(base) => ranges.six.replace(Cidr { base, prefix }).is_some(),
+        let mut cidrs = Self::default();
+        for cidr in text.split(',') {
+            let (base, prefix) = parse_cidr(cidr)?;
+            let duplicate = match base {
+                IpAddr::V4(base) => cidrs.ipv4.replace(Cidr { base, prefix }).is_some(),
+                IpAddr::V6(base) => cidrs.ipv6.replace(Cidr { base, prefix }).is_some(),
             };
-            ensure!(!before, "{text:?}: at most one range of each family");
+            ensure!(!duplicate, "{text:?}: at most one CIDR per IP family is allowed");
         }
-        Ok(ranges)
+
+        Ok(cidrs)
     }
 
     fn families(&self) -> (bool, bool) {
-        (self.four.is_some(), self.six.is_some())
+        (self.ipv4.is_some(), self.ipv6.is_some())
     }
 }
 
-/// The first address of a family.
-pub(crate) fn first<A: Address>(addresses: &[IpAddr]) -> Option<A> {
-    addresses.iter().find_map(|address| A::of(*address))
+/// Returns the first address of family `A`.
+pub(crate) fn first_of_family<A: Address>(addresses: &[IpAddr]) -> Option<A> {
+    addresses.iter().find_map(|address| A::from_ip(*address))
 }
 
-fn addresses(key: &str, text: &str) -> anyhow::Result<Vec<IpAddr>> {
+fn parse_addresses(key: &str, text: &str) -> anyhow::Result<Vec<IpAddr>> {
     let each = text.split(',').filter(|_| !text.is_empty());
-    let read = each.map(|text| text.trim().parse().with_context(|| format!("{text:?}")));
-    let read: anyhow::Result<Vec<IpAddr>> = read.collect();
-    read.with_context(|| format!("{key}: {text:?} is no address, nor one of each family"))
+    let parsed = each.map(|text| text.trim().parse().with_context(|| format!("{text:?}")));
+    let parsed: anyhow::Result<Vec<IpAddr>> = parsed.collect();
+    parsed.with_context(|| format!("{key}: {text:?} must be an IP address, or one per IP family"))
 }
 
 impl daemon::Config for Config {
-    fn check(&mut self) -> anyhow::Result<()> {
-        let pods = Ranges::parse(&self.pod_cidr).context("pod_cidr")?;
-        let services = Ranges::parse(&self.service_cidr).context("service_cidr")?;
-        let alike = pods.families() == services.families();
-        ensure!(alike, "pod_cidr and service_cidr: both need ranges of the same families");
+    fn validate(&mut self) -> anyhow::Result<()> {
+        let pods = DualStackCidrs::parse(&self.pod_cidr).context("pod_cidr")?;
+        let services = DualStackCidrs::parse(&self.service_cidr).context("service_cidr")?;
+        let same_families = pods.families() == services.families();
+        ensure!(same_families, "pod_cidr and service_cidr must have CIDRs of the same families");
         self.node_ips()?;
         self.dns_address()?;
         self.protected_ports()?;
         self.protected_addresses()?;
-        let (wanted, known) = (self.ipvs_scheduler.as_str(), ipvs::SCHEDULERS);
-        ensure!(known.contains(&wanted), "ipvs_scheduler: {wanted:?} is none of {known:?}");
+
+        let wanted = self.ipvs_scheduler.as_str();
+        let known = ipvs::SCHEDULERS;
+        ensure!(known.contains(&wanted), "ipvs_scheduler: {wanted:?} must be one of {known:?}");
         Ok(())
     }
 }
@@ -161,27 +165,37 @@ mod tests {
     use daemon::Config as _;
 
     #[test]
-    fn what_no_kernel_knows_is_refused() {
-        assert!(Config::default().check().is_ok());
+    fn config_validation_rejects_unsupported_settings() {
+        assert!(Config::default().validate().is_ok());
         let mut config = Config { ipvs_scheduler: "fastest".into(), ..Config::default() };
-        assert!(config.check().unwrap_err().to_string().contains("wlc"));
+        assert!(config.validate().unwrap_err().to_string().contains("wlc"));
+
         let service_cidr = "10.96.0.0/16,fd00:96::/112".to_owned();
         let mut config = Config { service_cidr: service_cidr.clone(), ..Config::default() };
-        assert!(config.check().unwrap_err().to_string().contains("same families"));
+        assert!(config.validate().unwrap_err().to_string().contains("same families"));
+
         let pod_cidr = "10.244.0.0/16,fd00:244::/56".to_owned();
-        assert!(Config { pod_cidr, service_cidr, ..Config::default() }.check().is_ok());
-        let (pod_cidr, service_cidr) = ("fd00:244::/56".to_owned(), "fd00:96::/112".to_owned());
+        assert!(Config { pod_cidr, service_cidr, ..Config::default() }.validate().is_ok());
+
+        let pod_cidr = "fd00:244::/56".to_owned();
+        let service_cidr = "fd00:96::/112".to_owned();
         let mut config = Config { pod_cidr, service_cidr, ..Config::default() };
-        assert!(config.check().is_ok());
-        config.mode = Mode::Ipvs;
-        assert!(config.check().is_ok());
+        assert!(config.validate().is_ok());
+        config.mode = ProxyMode::Ipvs;
+        assert!(config.validate().is_ok());
+
         let mut config = Config { node_ip: "192.0.2.1,2001:db8::1".into(), ..Config::default() };
-        assert!(config.check().is_ok());
-        assert_eq!(first::<Ipv6Addr>(&config.node_ips().unwrap()), "2001:db8::1".parse().ok());
+        assert!(config.validate().is_ok());
+        assert_eq!(
+            first_of_family::<Ipv6Addr>(&config.node_ips().unwrap()),
+            "2001:db8::1".parse().ok()
+        );
+
         config.node_ip = "192.0.2.1,".into();
-        assert!(config.check().is_err());
+        assert!(config.validate().is_err());
+
         let mode = |mode: &str| serde_json::from_value::<Config>(serde_json::json!({"mode": mode}));
-        assert_eq!(mode("userspace").unwrap().mode, Mode::Userspace);
+        assert_eq!(mode("userspace").unwrap().mode, ProxyMode::Userspace);
         assert!(mode("iptables").unwrap_err().to_string().contains("nftables"));
     }
 }

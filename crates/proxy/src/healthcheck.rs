@@ -1,4 +1,7 @@
-//! Tells outer load balancers at a Service's `healthCheckNodePort` whether this node has pods of it, as kube-proxy does.
+//! Serves `healthCheckNodePort`, which tells external load balancers whether this node has ready
+//! endpoints of a Service.
+//!
+//! Upstream: `pkg/proxy/healthcheck`.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -13,85 +16,91 @@ use serde_json::json;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::model::Check;
+use crate::model::HealthCheck;
 
-/// The ports that are answered at, each until its token is cancelled. Clones share them.
+/// A cloneable handle to the health check listeners. Each runs until its token is cancelled.
 #[derive(Clone)]
-pub(crate) struct Checks {
+pub(crate) struct HealthCheckServer {
     ctx: Context,
-    open: Arc<Mutex<BTreeMap<u16, CancellationToken>>>,
-    known: watch::Sender<BTreeMap<u16, Check>>,
+    listeners: Arc<Mutex<BTreeMap<u16, CancellationToken>>>,
+    current: watch::Sender<BTreeMap<u16, HealthCheck>>,
 }
 
-impl Checks {
+impl HealthCheckServer {
     pub(crate) fn start(ctx: &Context) -> Self {
-        let known = watch::Sender::new(BTreeMap::new());
-        Self { ctx: ctx.clone(), open: Arc::default(), known }
+        let current = watch::Sender::new(BTreeMap::new());
+        Self { ctx: ctx.clone(), listeners: Arc::default(), current }
     }
 
-    /// Answers for these from now on, and for no others.
-    pub(crate) fn set(&self, checks: &BTreeMap<u16, Check>) {
-        self.known.send_replace(checks.clone());
-        let mut open = self.open.lock();
-        open.retain(|port, token| {
+    /// Replaces the set of health checks, opening and closing listeners as needed.
+    pub(crate) fn sync(&self, checks: &BTreeMap<u16, HealthCheck>) {
+        self.current.send_replace(checks.clone());
+        let mut listeners = self.listeners.lock();
+        listeners.retain(|port, token| {
             let stays = checks.contains_key(port) && !token.is_cancelled();
             if !stays {
                 token.cancel();
             }
             stays
         });
+
         for port in checks.keys().copied() {
-            open.entry(port).or_insert_with(|| {
+            listeners.entry(port).or_insert_with(|| {
                 let token = self.ctx.shutdown.child_token();
-                self.ctx.tasks.job(self.clone().answer(port, token.clone()));
+                self.ctx.tasks.spawn(self.clone().serve_port(port, token.clone()));
                 token
             });
         }
     }
 
-    async fn answer(self, port: u16, token: CancellationToken) {
-        // Balancers ask in the clear, and learn no more than a number.
-        // The first stands for both families, where the kernel has both.
+    async fn serve_port(self, port: u16, token: CancellationToken) {
+        // Load balancers probe over plain HTTP. The IPv6 wildcard covers both families, with IPv4
+        // as the fallback.
         let any = [IpAddr::from(Ipv6Addr::UNSPECIFIED), Ipv4Addr::UNSPECIFIED.into()];
         let any = any.map(|ip| SocketAddr::new(ip, port));
         let listener = match tokio::net::TcpListener::bind(any.as_slice()).await {
             Ok(listener) => listener,
             Err(error) => {
-                tracing::warn!(port, %error, "balancers are not told of pods here");
-                // The next change of any Service tries again.
+                tracing::warn!(port, %error, "failed to listen on health check node port");
+                // The next Service change retries.
                 token.cancel();
                 return;
             }
         };
-        let known = self.known.subscribe();
+
+        let current = self.current.subscribe();
         let service = tower::service_fn(move |_: Request<hyper::body::Incoming>| {
-            let check = known.borrow().get(&port).cloned();
-            async move { Ok::<_, Infallible>(response(check)) }
+            let check = current.borrow().get(&port).cloned();
+            async move { Ok::<_, Infallible>(health_response(check)) }
         });
+
         let inner = Context { shutdown: token, ..self.ctx.clone() };
         if let Err(error) = daemon::net::server::serve(listener, None, service, inner).await {
-            tracing::warn!(port, error = format!("{error:#}"), "balancers are told no more");
+            tracing::warn!(port, error = format!("{error:#}"), "health check listener failed");
         }
     }
 }
 
-fn response(check: Option<Check>) -> Response<Full<bytes::Bytes>> {
+fn health_response(check: Option<HealthCheck>) -> Response<Full<bytes::Bytes>> {
     let Some(check) = check else {
-        let mut gone = Response::default();
-        *gone.status_mut() = StatusCode::NOT_FOUND;
-        return gone;
+        let mut not_found = Response::default();
+        *not_found.status_mut() = StatusCode::NOT_FOUND;
+        return not_found;
     };
+
     let text = json!({
         "service": {"namespace": check.namespace, "name": check.name},
-        "localEndpoints": check.pods,
+        "localEndpoints": check.local_endpoints,
         "serviceProxyHealthy": true,
     });
-    let mut answer = Response::new(Full::from(text.to_string()));
-    if check.pods == 0 {
-        *answer.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+
+    let mut reply = Response::new(Full::from(text.to_string()));
+    if check.local_endpoints == 0 {
+        *reply.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
     }
-    let headers = answer.headers_mut();
+
+    let headers = reply.headers_mut();
     headers.insert(http::header::CONTENT_TYPE, http::HeaderValue::from_static("application/json"));
-    headers.insert("x-load-balancing-endpoint-weight", check.pods.into());
-    answer
+    headers.insert("x-load-balancing-endpoint-weight", check.local_endpoints.into());
+    reply
 }

@@ -1,12 +1,14 @@
-//! Service virtual addresses on one node.
+//! The Service proxy (kube-proxy) and the rest of a node's networking.
 //!
-//! [`model`] turns a Service and its EndpointSlices into what this node has to do, [`fronts`] keeps that for all of them, and
-//! [`ruleset`] makes rules of it and the changes between them, purely; [`nft`] writes each change into the kernel in one transaction, [`conntrack`] forgets flows to
-//! pods that are gone. That is one [`mode`] of three: `relay` copies in place of it, and `ipvs` has the kernel's balancer choose pods.
-//! [`routes`] sees to it that the kernel lets packets get that far. [`network`] keeps the ways to the pods of other nodes, `guard` what NetworkPolicies ask for: [`policy`] decides that, purely.
-//! [`host_ports`] are served beside Services. `silence` finds the nodes whose pods are to be passed over.
-//! `protected_ports` keeps both away from the host ports that the cluster needs.
-//! `health` tells outer balancers whether there are pods here, `announce` the network where our own balancers' addresses are.
+//! `model` translates each Service and its EndpointSlices into frontends and endpoints, and tracks
+//! changes to them. A `Proxier` programs these in nftables, IPVS or userspace mode, and then clears
+//! stale conntrack entries.
+//!
+//! The crate also implements `hostPort`, routes to other nodes' pods, NetworkPolicy,
+//! `healthCheckNodePort`, layer 2 announcement of LoadBalancer IPs, node reachability probing, and
+//! protection of the cluster's own host ports.
+//!
+//! Upstream: `pkg/proxy`.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -14,10 +16,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use client::informer::service_of;
-use client::plan::reference;
-use client::{Cache, Client, Key, Recorder, Select};
-use daemon::{Backoff, Channel, Context, Running};
+use client::informer::service_key_index;
+use client::plan::object_reference;
+use client::{Cache, Client, InformerSpec, Key, Recorder};
+use daemon::{Backoff, Channel, Context, DaemonFuture};
 use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
@@ -35,29 +37,33 @@ mod protected_ports;
 pub mod proxier;
 
 pub use config::Config;
-use config::Ranges;
+use config::DualStackCidrs;
 use linux::routes;
 use load_balancer::l2;
-use model::change_tracker::Fronts;
-use model::{Address, Model, Place, host_ports, service_limits};
+use model::change_tracker::FrontendMap;
+use model::{Address, LocalNode, ServiceModel, host_ports, service_limits};
 use network_policy::controller;
 use parking_lot::Mutex;
 use port_protector::{Change, PortProtector};
-pub use proxier::Mode;
+pub use proxier::ProxyMode;
 use tokio::sync::watch;
 
-/// The index of slices by their Service.
-const SERVICE_OF: &str = "service";
-/// Tells the keys of pods from those of Services: no name has it.
-const POD: &str = "pod/";
-/// The label by which a node says its zone.
-const ZONE: &str = "topology.kubernetes.io/zone";
-const RETRY_FIRST: Duration = Duration::from_millis(100);
-const RETRY_MOST: Duration = Duration::from_secs(30);
-/// The label of nodes that take no part in balancing.
-const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
-/// What is looked at in a node.
-const NODE: [&str; 6] = [
+/// Name of the index of EndpointSlices by Service.
+const SERVICE_INDEX: &str = "service";
+
+/// Prefix that distinguishes pod keys from Service keys. No object name contains a slash.
+const POD_KEY_PREFIX: &str = "pod/";
+
+/// The node's zone label.
+const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
+const RETRY_INITIAL: Duration = Duration::from_millis(100);
+const RETRY_MAX: Duration = Duration::from_secs(30);
+
+/// The label that excludes a node from load balancing.
+const EXCLUDE_FROM_LB_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+
+/// The Node fields that the proxy caches.
+const NODE_FIELDS: [&str; 6] = [
     "metadata.name",
     "metadata.labels",
     "spec.podCIDR",
@@ -65,109 +71,145 @@ const NODE: [&str; 6] = [
     "status.addresses",
     "status.daemonEndpoints",
 ];
-/// How often what has to wait is looked at.
-const PENDING: Duration = Duration::from_secs(5);
-/// Changes that come within this time after another are written together.
-const GATHER: Duration = Duration::from_millis(5);
 
-/// Runs the proxy over a socket to the API server.
+/// Resync interval while the proxier has pending work.
+const PENDING_RESYNC_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Changes within this window are batched into one sync.
+const BATCH_WINDOW: Duration = Duration::from_millis(5);
+
+/// Connects to the API server and runs the proxy.
 ///
 /// # Errors
-/// When the configuration cannot be used.
+/// Fails if the configuration is invalid.
 pub async fn run(config: Config, ctx: Context) -> anyhow::Result<()> {
-    let tls = config.tls.client()?.context("tls.ca: the API server's authority is needed")?;
+    let tls =
+        config.tls.client()?.context("tls.ca: the API server's CA certificate is required")?;
     let channel = daemon::net::channel::connect(&config.server, Some(&tls))?;
     start(&config, channel, ctx).await
 }
 
-/// Runs the proxy over `channel`.
+/// Runs the proxy with an existing connection to the API server.
 ///
 /// # Errors
-/// When the kernel cannot be made to forward packets.
-pub fn start(config: &Config, channel: Channel, ctx: Context) -> Running<'_> {
-    Box::pin(forward(config, channel, ctx))
+/// Fails if packet forwarding cannot be set up.
+pub fn start(config: &Config, channel: Channel, ctx: Context) -> DaemonFuture<'_> {
+    Box::pin(sync_loop(config, channel, ctx))
 }
 
-async fn forward(config: &Config, channel: Channel, ctx: Context) -> anyhow::Result<()> {
+/// Runs the sync loop until shutdown. Corresponds to kube-proxy's `syncProxyRules` loop.
+async fn sync_loop(config: &Config, channel: Channel, ctx: Context) -> anyhow::Result<()> {
     let client = Client::new(channel, "kube-proxy");
     let events = Recorder::start(client.clone(), "kube-proxy", &config.node_name, &ctx);
     let mut protector = PortProtector::new(config, events.clone(), ctx.clock.clone()).await?;
-    prepare(config, &client, &events, &ctx).await?;
-    let (mut force, mut force_six) = proxier::start(config, &ctx).await?;
-    let cache = follow(config, client, &ctx);
-    let checks = healthcheck::Checks::start(&ctx);
-    let (balancers, balancers_six) = (l2::start(&ctx), l2::start(&ctx));
+    set_up_node(config, &client, &events, &ctx).await?;
+
+    let (mut proxier_v4, mut proxier_v6) = proxier::start(config, &ctx).await?;
+    let cache = start_informers(config, client, &ctx);
+    let health_checks = healthcheck::HealthCheckServer::start(&ctx);
+    let announcer = l2::start(&ctx);
+    let announcer_v6 = l2::start(&ctx);
     let mut changes = cache.changes();
-    let dirty = note(&cache, config.host_ports);
-    ctx.shutdown.run_until_cancelled(cache.synced()).await;
-    let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MOST);
-    let (mut fronts, mut fronts_six, mut last_zone) = (Fronts::default(), Fronts::default(), None);
-    let (moved, mut has_moved) = watch::channel(());
-    predicates::follow(&cache, &moved, predicates::same_node);
-    let mut nodes = Nodes::new(&cache, config, &protector)?;
-    let (mut silences, mut last_silent) =
-        (failure_detector::start(&cache, config, &ctx), Vec::<String>::new());
-    // Whether all fronts are served as they should be.
-    let mut written = false;
+    let dirty = track_changes(&cache, config.host_ports);
+
+    ctx.shutdown.run_until_cancelled(cache.wait_for_sync()).await;
+    let mut backoff = Backoff::new(RETRY_INITIAL, RETRY_MAX);
+    let mut frontends = FrontendMap::default();
+    let mut frontends_v6 = FrontendMap::default();
+    let mut last_zone = None;
+    let (node_notifier, mut node_changes) = watch::channel(());
+
+    predicates::notify_on_change(&cache, &node_notifier, predicates::same_node);
+    let mut nodes = NodeAddresses::new(&cache, config, &protector)?;
+    let mut reachability = failure_detector::start(&cache, config, &ctx);
+    let mut last_unreachable = Vec::<String>::new();
+
+    // Whether the last sync succeeded. If not, the next one is a full sync.
+    let mut synced = false;
     while !ctx.shutdown.is_cancelled() {
         changes.mark_unchanged();
-        let zone = label(&cache, &config.node_name, ZONE);
-        let silent = silences.borrow_and_update().clone();
+        let zone = node_label(&cache, &config.node_name, ZONE_LABEL);
+        let unreachable = reachability.borrow_and_update().clone();
         let mut keys = std::mem::take(&mut *dirty.lock());
-        let nodes_changed = has_moved.borrow_and_update().has_changed();
+        let nodes_changed = node_changes.borrow_and_update().has_changed();
         let protection = protector.refresh(&cache, nodes_changed)?;
+
         if let Change::Addresses(affected) = &protection {
             keys.extend(affected.iter().cloned());
         }
-        if !written || protection == Change::Ports || zone != last_zone || silent != last_silent {
+
+        // These changes can affect any Service, so recompute all of them.
+        if !synced
+            || protection == Change::Ports
+            || zone != last_zone
+            || unreachable != last_unreachable
+        {
             keys.extend(cache.keys("Service"));
             if config.host_ports {
-                keys.extend(cache.keys("Pod").iter().map(key_of_pod));
+                keys.extend(cache.keys("Pod").iter().map(pod_key));
             }
         }
+
         last_zone.clone_from(&zone);
-        last_silent.clone_from(&silent);
-        let place = Place { node: &config.node_name, zone: zone.as_deref(), silent: &silent };
-        let (four, six): (Vec<_>, Vec<_>) = keys
+        last_unreachable.clone_from(&unreachable);
+
+        let local_node =
+            LocalNode { node: &config.node_name, zone: zone.as_deref(), unreachable: &unreachable };
+        let (ipv4, ipv6): (Vec<_>, Vec<_>) = keys
             .iter()
-            .map(|key| asked(&cache, key, place).admit(key, &mut protector, &events))
+            .map(|key| {
+                requested_frontends(&cache, key, local_node).admit(key, &mut protector, &events)
+            })
             .unzip();
-        let four = fronts.update(keys.iter().cloned().zip(four));
-        let six = fronts_six.update(keys.into_iter().zip(six));
-        checks.set(&fronts_six.checks().into_iter().chain(fronts.checks()).collect());
-        let other_nodes = nodes_changed || protection != Change::None;
-        if other_nodes {
-            nodes = Nodes::new(&cache, config, &protector)?;
+
+        let ipv4 = frontends.update(keys.iter().cloned().zip(ipv4));
+        let ipv6 = frontends_v6.update(keys.into_iter().zip(ipv6));
+        health_checks.sync(
+            &frontends_v6.health_checks().into_iter().chain(frontends.health_checks()).collect(),
+        );
+
+        let node_addresses_changed = nodes_changed || protection != Change::None;
+        if node_addresses_changed {
+            nodes = NodeAddresses::new(&cache, config, &protector)?;
         }
-        announce(&cache, &config.node_name, &fronts, &balancers);
-        announce(&cache, &config.node_name, &fronts_six, &balancers_six);
-        let (mut wait, rested) = (None, tokio::time::sleep(GATHER));
-        let changed = four.0 != four.1 || six.0 != six.1 || other_nodes;
-        if !written || changed || force.pending() || force_six.pending() {
+
+        publish_load_balancer_ips(&cache, &config.node_name, &frontends, &announcer);
+        publish_load_balancer_ips(&cache, &config.node_name, &frontends_v6, &announcer_v6);
+
+        let mut wait = None;
+        let batch_delay = tokio::time::sleep(BATCH_WINDOW);
+        let changed = ipv4.0 != ipv4.1 || ipv6.0 != ipv6.1 || node_addresses_changed;
+
+        if !synced || changed || proxier_v4.has_pending_work() || proxier_v6.has_pending_work() {
             let both = async {
-                force.set(written.then_some(four), &fronts, &nodes.four).await?;
-                force_six.set(written.then_some(six), &fronts_six, &nodes.six).await?;
-                force.set_neighbours(&nodes.near).await?;
-                force_six.set_neighbours(&nodes.near).await
+                proxier_v4.sync(synced.then_some(ipv4), &frontends, &nodes.ipv4).await?;
+                proxier_v6.sync(synced.then_some(ipv6), &frontends_v6, &nodes.ipv6).await?;
+                proxier_v4.sync_neighbors(&nodes.on_link).await?;
+                proxier_v6.sync_neighbors(&nodes.on_link).await
             };
+
             let result = both.await;
-            written = result.is_ok();
-            let pending = force.pending() || force_six.pending();
-            wait = retry_after(result, &mut backoff, &ctx).or(pending.then_some(PENDING));
+            synced = result.is_ok();
+
+            let pending = proxier_v4.has_pending_work() || proxier_v6.has_pending_work();
+            wait = retry_after(result, &mut backoff, &ctx)
+                .or(pending.then_some(PENDING_RESYNC_INTERVAL));
         }
+
         tokio::select! {
             () = ctx.shutdown.cancelled() => {}
             () = tokio::time::sleep(wait.unwrap_or(Duration::MAX)) => {}
-            () = tokio::time::sleep(protector.refresh_interval().unwrap_or(Duration::MAX)), if written => {}
-            Ok(()) = silences.changed() => {}
-            // A closed channel means that the cache is gone, and we with it.
-            _ = changes.changed(), if written => rested.await,
+            () = tokio::time::sleep(protector.refresh_interval().unwrap_or(Duration::MAX)), if synced => {}
+            Ok(()) = reachability.changed() => {}
+            // The channel closes only when the cache stops during shutdown.
+            _ = changes.changed(), if synced => batch_delay.await,
         }
     }
+
     Ok(())
 }
 
-/// Reports how writing went, and says when to try again if it failed.
+/// Reports the result of a sync and returns the retry delay if it failed.
 fn retry_after(
     result: anyhow::Result<()>,
     backoff: &mut Backoff,
@@ -178,74 +220,86 @@ fn retry_after(
         backoff.reset();
         return None;
     };
+
     let error = format!("{error:#}");
-    tracing::error!(error, "Services not served as they should be, trying again");
+    tracing::error!(error, "failed to sync proxy rules, will retry");
     Some(backoff.delay())
 }
 
 /// The addresses of the cluster's nodes and of its other hosts.
-struct Nodes {
-    four: BTreeSet<Ipv4Addr>,
-    six: BTreeSet<Ipv6Addr>,
-    /// Those towards which pods keep their own; none where the routes are another plugin's.
-    near: Vec<IpAddr>,
+struct NodeAddresses {
+    ipv4: BTreeSet<Ipv4Addr>,
+    ipv6: BTreeSet<Ipv6Addr>,
+    /// Nodes on the same link, to which pod traffic is not masqueraded. Empty if another network
+    /// plugin manages routes.
+    on_link: Vec<IpAddr>,
 }
 
-impl Nodes {
+impl NodeAddresses {
     fn new(cache: &Cache, config: &Config, protector: &PortProtector) -> anyhow::Result<Self> {
-        let own = if config.pod_routes { config.node_ips()? } else { Vec::new() };
-        let ways =
-            pod_network::Ways::new(&cache.list(), &config.node_name, &pod_network::links_of(&own)?);
+        let node_ips = if config.pod_routes { config.node_ips()? } else { Vec::new() };
+        let pod_routes = pod_network::PodRoutes::new(
+            &cache.list(),
+            &config.node_name,
+            &pod_network::local_subnets(&node_ips)?,
+        );
+
         Ok(Self {
-            four: addresses(cache).into_iter().chain(protector.remote_addresses()).collect(),
-            six: addresses(cache).into_iter().chain(protector.remote_addresses()).collect(),
-            near: ways.neighbours(),
+            ipv4: node_addresses(cache).into_iter().chain(protector.remote_addresses()).collect(),
+            ipv6: node_addresses(cache).into_iter().chain(protector.remote_addresses()).collect(),
+            on_link: pod_routes.on_link_nodes(),
         })
     }
 }
 
-/// Follows what the node has to serve.
-fn follow(config: &Config, client: Client, ctx: &Context) -> Cache {
+/// Starts the informers for Services, EndpointSlices, Nodes and, with host ports, local pods.
+fn start_informers(config: &Config, client: Client, ctx: &Context) -> Cache {
     let mut kinds = Cache::builder(client)
-        .kind::<Service>(Select::many().labels("!service.kubernetes.io/service-proxy-name"))
-        .kind::<EndpointSlice>(Select::many().index(SERVICE_OF, service_of))
-        .kind::<Node>(Select::all().project(&NODE));
+        .kind::<Service>(
+            InformerSpec::compact().labels("!service.kubernetes.io/service-proxy-name"),
+        )
+        .kind::<EndpointSlice>(InformerSpec::compact().index(SERVICE_INDEX, service_key_index))
+        .kind::<Node>(InformerSpec::all().project(&NODE_FIELDS));
+
     if config.host_ports {
-        let here = Select::all().fields(&format!("spec.nodeName={}", config.node_name));
-        kinds = kinds.kind::<Pod>(here.project(&host_ports::POD));
+        let here = InformerSpec::all().fields(&format!("spec.nodeName={}", config.node_name));
+        kinds = kinds.kind::<Pod>(here.project(&host_ports::POD_FIELDS));
     }
     kinds.start(ctx)
 }
 
-/// Services and pods whose fronts are to be looked at again; at most as many as there are.
-type Dirty = Arc<Mutex<BTreeSet<Key>>>;
+/// Keys of the Services and pods whose frontends must be recomputed.
+type DirtyKeys = Arc<Mutex<BTreeSet<Key>>>;
 
-fn key_of_pod(pod: &Key) -> Key {
-    Key::new(&pod.namespace, format!("{POD}{}", pod.name))
+fn pod_key(pod: &Key) -> Key {
+    Key::new(&pod.namespace, format!("{POD_KEY_PREFIX}{}", pod.name))
 }
 
-/// Notes which Services or pods each change is about.
-fn note(cache: &Cache, host_ports: bool) -> Dirty {
-    let dirty = Dirty::default();
+/// Registers event handlers that mark changed Services and pods as dirty.
+fn track_changes(cache: &Cache, host_ports: bool) -> DirtyKeys {
+    let dirty = DirtyKeys::default();
     let services = dirty.clone();
     cache.on_change::<Service>(move |change| {
         services.lock().insert(change.key.clone());
     });
+
     let slices = dirty.clone();
     cache.on_change::<EndpointSlice>(move |change| {
         let both = [change.old_as::<EndpointSlice>(), change.new_as::<EndpointSlice>()];
-        for path in both.into_iter().flatten().flat_map(service_of) {
+        for path in both.into_iter().flatten().flat_map(service_key_index) {
             if let Some((namespace, name)) = path.split_once('/') {
                 slices.lock().insert(Key::new(namespace, name));
             }
         }
     });
+
     if host_ports {
         let pods = dirty.clone();
         cache.on_change::<Pod>(move |change| {
-            pods.lock().insert(key_of_pod(change.key));
+            pods.lock().insert(pod_key(change.key));
         });
     }
+
     dirty
 }
 
@@ -254,8 +308,8 @@ fn note(cache: &Cache, host_ports: bool) -> Dirty {
 struct RequestedFrontends {
     /// `None` if the object was deleted.
     object: Option<ObjectReference>,
-    ipv4: Model<Ipv4Addr>,
-    ipv6: Model<Ipv6Addr>,
+    ipv4: ServiceModel<Ipv4Addr>,
+    ipv6: ServiceModel<Ipv6Addr>,
 }
 
 impl RequestedFrontends {
@@ -265,7 +319,7 @@ impl RequestedFrontends {
         key: &Key,
         protector: &mut PortProtector,
         events: &Recorder,
-    ) -> (Model<Ipv4Addr>, Model<Ipv6Addr>) {
+    ) -> (ServiceModel<Ipv4Addr>, ServiceModel<Ipv6Addr>) {
         if let Some(object) = &self.object
             && (self.ipv4.is_truncated || self.ipv6.is_truncated)
         {
@@ -282,80 +336,90 @@ impl RequestedFrontends {
     }
 }
 
-/// What a Service or a pod asks of this node in both families; nothing once it is gone.
-fn asked(cache: &Cache, key: &Key, place: Place<'_>) -> RequestedFrontends {
-    if let Some(name) = key.name.strip_prefix(POD) {
+/// Computes the frontends of a Service or pod in both IP families. They are empty if it was
+/// deleted.
+fn requested_frontends(cache: &Cache, key: &Key, local_node: LocalNode<'_>) -> RequestedFrontends {
+    if let Some(name) = key.name.strip_prefix(POD_KEY_PREFIX) {
         let Some(pod) = cache.get::<Pod>(&key.namespace, name) else { return Default::default() };
         return RequestedFrontends {
-            object: Some(reference(&*pod)),
-            ipv4: host_ports::asked(&pod),
-            ipv6: host_ports::asked(&pod),
+            object: Some(object_reference(&*pod)),
+            ipv4: host_ports::pod_frontends(&pod),
+            ipv6: host_ports::pod_frontends(&pod),
         };
     }
-    let service = cache.at::<Service>(key);
+
+    let service = cache.get_by_key::<Service>(key);
     let slices =
-        cache.find::<EndpointSlice>(SERVICE_OF, &format!("{}/{}", key.namespace, key.name));
+        cache.by_index::<EndpointSlice>(SERVICE_INDEX, &format!("{}/{}", key.namespace, key.name));
+
     RequestedFrontends {
-        object: service.as_deref().map(reference),
-        ipv4: Model::new(service.as_slice(), &slices, place),
-        ipv6: Model::new(service.as_slice(), &slices, place),
+        object: service.as_deref().map(object_reference),
+        ipv4: ServiceModel::new(service.as_slice(), &slices, local_node),
+        ipv6: ServiceModel::new(service.as_slice(), &slices, local_node),
     }
 }
 
-/// Tells which balancers' addresses this node can answer for: none if it takes no part, and none that a node has itself.
-fn announce<A: Address>(
+/// Publishes the LoadBalancer IPs that this node may announce. Skips node addresses, and everything
+/// if the node is excluded.
+fn publish_load_balancer_ips<A: Address>(
     cache: &Cache,
     node: &str,
-    fronts: &Fronts<A>,
-    tell: &watch::Sender<BTreeSet<A>>,
+    frontends: &FrontendMap<A>,
+    sender: &watch::Sender<BTreeSet<A>>,
 ) {
-    let mut answered = fronts.balancers();
-    if !answered.is_empty() {
-        let nodes = addresses::<A>(cache);
-        let takes_part = label(cache, node, EXCLUDED).is_none();
-        answered.retain(|address| takes_part && !nodes.contains(address));
+    let mut announced = frontends.load_balancer_ips();
+    if !announced.is_empty() {
+        let nodes = node_addresses::<A>(cache);
+        let is_eligible = node_label(cache, node, EXCLUDE_FROM_LB_LABEL).is_none();
+        announced.retain(|address| is_eligible && !nodes.contains(address));
     }
-    tell.send_if_modified(|last| std::mem::replace(last, answered.clone()) != answered);
+
+    sender.send_if_modified(|last| std::mem::replace(last, announced.clone()) != announced);
 }
 
-/// What a node's label says.
-fn label(cache: &Cache, node: &str, label: &str) -> Option<String> {
+/// Returns the value of a node's label.
+fn node_label(cache: &Cache, node: &str, label: &str) -> Option<String> {
     cache.get::<Node>("", node)?.metadata.labels.as_ref()?.get(label).cloned()
 }
 
 /// The addresses of all nodes.
-fn addresses<A: Address>(cache: &Cache) -> BTreeSet<A> {
+fn node_addresses<A: Address>(cache: &Cache) -> BTreeSet<A> {
     let nodes = cache.list::<Node>();
     let all = nodes.iter().flat_map(|node| &node.status).flat_map(|s| s.addresses.iter().flatten());
     all.filter_map(|address| address.address.parse().ok()).collect()
 }
 
-/// Makes this machine a node that packets pass, and starts what keeps it one.
-async fn prepare(
+/// Enables IP forwarding and starts the pod route and NetworkPolicy controllers.
+async fn set_up_node(
     config: &Config,
     client: &Client,
     events: &Recorder,
     ctx: &Context,
 ) -> anyhow::Result<()> {
-    routes::forward()?;
+    routes::enable_ipv4_forwarding()?;
     if let Some(address) = config.dns_address()? {
-        routes::own_address(address, ctx).await?;
+        routes::add_loopback_address(address, ctx).await?;
     }
+
     if config.pod_routes {
-        let (name, own) = (config.node_name.clone(), config.node_ips()?);
-        let keeper = pod_network::run(client.clone(), name, own, ctx.clone());
-        ctx.tasks.part("pod routes", keeper);
+        let name = config.node_name.clone();
+        let node_ips = config.node_ips()?;
+        let controller = pod_network::run(client.clone(), name, node_ips, ctx.clone());
+        ctx.tasks.spawn_critical("pod routes", controller);
     }
+
     if config.network_policies {
-        let pods = Ranges::parse(&config.pod_cidr)?;
-        let place = controller::Place {
+        let pods = DualStackCidrs::parse(&config.pod_cidr)?;
+        let local_node = controller::PolicyNode {
             node: config.node_name.clone(),
-            pods,
+            pod_cidrs: pods,
             mode: config.mode,
             events: events.clone(),
         };
-        let keeper = controller::run(client.clone(), place, ctx.clone());
-        ctx.tasks.part("network policies", keeper);
+
+        let controller = controller::run(client.clone(), local_node, ctx.clone());
+        ctx.tasks.spawn_critical("network policies", controller);
     }
+
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! The `ironclad-proxy` daemon.
 
-/// Gives back what reading all Services has taken, which glibc's does not.
+/// Unlike glibc's allocator, mimalloc returns the memory of the initial list to the OS.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

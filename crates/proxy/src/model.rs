@@ -1,4 +1,7 @@
-//! What Services ask of a node's packet rules: each address, protocol and port with the pods behind it. Pure.
+//! Translates Services and EndpointSlices into one node's frontends and their endpoints.
+//!
+//! Covers traffic policies, topology hints, session affinity and LoadBalancer source ranges.
+//! Upstream: `ServicePortMap`, `EndpointsMap` and `CategorizeEndpoints` in `pkg/proxy`.
 
 pub mod change_tracker;
 pub mod host_ports;
@@ -28,9 +31,9 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    /// Reads the API's name; an absent one is TCP.
+    /// Parses the API's protocol name, which defaults to TCP.
     #[must_use]
-    pub fn read(text: Option<&str>) -> Option<Self> {
+    pub fn parse(text: Option<&str>) -> Option<Self> {
         match text {
             None | Some("TCP" | "") => Some(Self::Tcp),
             Some("UDP") => Some(Self::Udp),
@@ -50,21 +53,21 @@ impl Protocol {
     }
 }
 
-/// An address of one family. A Service of both has a model for each.
+/// An IP address of one family. A dual-stack Service has one model per family.
 pub trait Address:
     Copy + Debug + Display + Ord + FromStr + Into<IpAddr> + Send + Sync + 'static
 {
-    /// What EndpointSlices call the family.
+    /// The EndpointSlice `addressType` of this family.
     const FAMILY: &'static str;
 
-    /// Where a socket listens at all addresses.
+    /// The wildcard address.
     const ANY: Self;
 
-    /// As in a packet.
+    /// Returns the address in network byte order.
     fn bytes(self) -> Vec<u8>;
 
-    /// An address, if it is of this family.
-    fn of(address: IpAddr) -> Option<Self>;
+    /// Converts an address, or returns `None` if it is of the other family.
+    fn from_ip(address: IpAddr) -> Option<Self>;
 }
 
 impl Address for Ipv4Addr {
@@ -75,7 +78,7 @@ impl Address for Ipv4Addr {
         self.octets().to_vec()
     }
 
-    fn of(address: IpAddr) -> Option<Self> {
+    fn from_ip(address: IpAddr) -> Option<Self> {
         if let IpAddr::V4(address) = address { Some(address) } else { None }
     }
 }
@@ -88,152 +91,155 @@ impl Address for Ipv6Addr {
         self.octets().to_vec()
     }
 
-    fn of(address: IpAddr) -> Option<Self> {
+    fn from_ip(address: IpAddr) -> Option<Self> {
         if let IpAddr::V6(address) = address { Some(address) } else { None }
     }
 }
 
 /// Where traffic to a Service arrives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Front<A = Ipv4Addr> {
-    /// At an address of its own: cluster IP, external IP or load balancer.
+pub enum Frontend<A = Ipv4Addr> {
+    /// A cluster IP, external IP or LoadBalancer IP, with protocol and port.
     Address(A, Protocol, u16),
-    /// At a port of every node.
+    /// A port on every node address.
     NodePort(Protocol, u16),
 }
 
-/// Where it goes.
+/// An endpoint of a Service port.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Target<A = Ipv4Addr> {
-    /// Address of the pod.
+pub struct ServiceEndpoint<A = Ipv4Addr> {
+    /// The endpoint's IP address.
     pub address: A,
-    /// Its port.
+    /// The target port.
     pub port: u16,
 }
 
-/// The pods behind a front.
+/// The endpoints and traffic settings of a frontend.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Backend<A = Ipv4Addr> {
-    /// In order; none means that connections are refused.
-    pub targets: Vec<Target<A>>,
-    /// A client keeps its pod until it was silent for so many seconds.
+    /// The endpoints, sorted. If there are none, connections are rejected.
+    pub endpoints: Vec<ServiceEndpoint<A>>,
+    /// The `ClientIP` session affinity timeout in seconds.
     pub affinity_s: Option<u32>,
-    /// Whose source address is replaced.
+    /// Which traffic is masqueraded.
     pub masquerade: Masquerade,
-    /// Who may ask, if not everybody.
-    pub sources: Vec<Cidr<A>>,
-    /// Not a Service's but a pod's own port of its node, which packet rules lead to it in every mode.
+    /// The allowed client CIDRs (`loadBalancerSourceRanges`). Empty allows all.
+    pub source_ranges: Vec<Cidr<A>>,
+    /// Whether this is a pod's `hostPort`, which uses nftables in every mode.
     pub host_port: bool,
-    /// Only pods and the node itself are heard: `externalTrafficPolicy: Local` is not about them.
-    pub insiders_only: bool,
+    /// Accepts only traffic from pods and nodes. Set for `externalTrafficPolicy: Local` without
+    /// local endpoints.
+    pub internal_only: bool,
 }
 
 impl<A> Backend<A> {
     /// Returns whether this is the backend of a Service's cluster IP.
     #[must_use]
     pub fn is_cluster_ip(&self) -> bool {
-        self.masquerade == Masquerade::Outsiders && !self.insiders_only
+        self.masquerade == Masquerade::External && !self.internal_only
     }
 }
 
 impl<A> Default for Backend<A> {
     fn default() -> Self {
-        let (targets, sources) = (Vec::new(), Vec::new());
+        let targets = Vec::new();
+        let source_ranges = Vec::new();
         let masquerade = Masquerade::Never;
+
         Self {
-            targets,
+            endpoints: targets,
             affinity_s: None,
             masquerade,
-            sources,
+            source_ranges,
             host_port: false,
-            insiders_only: false,
+            internal_only: false,
         }
     }
 }
 
-/// Whose source address is replaced by the node's, so that answers come back this way.
+/// Which traffic is SNATed to the node's address, so that replies return through this node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Masquerade {
-    /// Pods see who asks.
+    /// The client IP is preserved.
     #[default]
     Never,
-    /// That of all but pods.
-    Outsiders,
-    /// Everybody's.
+    /// Traffic from outside the pod CIDR.
+    External,
+    /// All traffic.
     Always,
 }
 
-/// All fronts of one node.
+/// A set of frontends on one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Model<A = Ipv4Addr> {
-    /// By where traffic arrives.
-    pub fronts: BTreeMap<Front<A>, Backend<A>>,
-    /// What outer balancers are told at a port of the node.
-    pub checks: BTreeMap<u16, Check>,
-    /// Balancers' addresses that the node can answer for, since it has pods to send to.
-    pub balancers: BTreeSet<A>,
+pub struct ServiceModel<A = Ipv4Addr> {
+    /// The backend of each frontend.
+    pub frontends: BTreeMap<Frontend<A>, Backend<A>>,
+    /// The health checks, by `healthCheckNodePort`.
+    pub health_checks: BTreeMap<u16, HealthCheck>,
+    /// The LoadBalancer IPs that this node can announce because it has usable endpoints.
+    pub load_balancer_ips: BTreeSet<A>,
     /// Whether frontends or endpoints were left out because a Service is too large.
     pub is_truncated: bool,
 }
 
-impl<A> Default for Model<A> {
+impl<A> Default for ServiceModel<A> {
     fn default() -> Self {
         Self {
-            fronts: BTreeMap::new(),
-            checks: BTreeMap::new(),
-            balancers: BTreeSet::new(),
+            frontends: BTreeMap::new(),
+            health_checks: BTreeMap::new(),
+            load_balancer_ips: BTreeSet::new(),
             is_truncated: false,
         }
     }
 }
 
-impl<A: Address> Model<A> {
-    /// Only the host ports, or only what Services ask for.
+impl<A: Address> ServiceModel<A> {
+    /// Keeps only the host ports if `host_ports` is set, and otherwise only the Service frontends.
     #[must_use]
-    pub fn only(mut self, host_ports: bool) -> Self {
-        self.fronts.retain(|_, backend| backend.host_port == host_ports);
+    pub fn filter_host_ports(mut self, host_ports: bool) -> Self {
+        self.frontends.retain(|_, backend| backend.host_port == host_ports);
         self
     }
 }
 
-/// The class by which Services ask for a balancer of ours.
-const CLASS: &str = "ironclad.io/pool";
+/// The `loadBalancerClass` of Ironclad's built-in load balancer.
+const LOAD_BALANCER_CLASS: &str = "ironclad.io/pool";
 
-/// Whether a node has pods of a Service whose traffic stays on the node.
+/// The health check result of a Service with `externalTrafficPolicy: Local`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Check {
+pub struct HealthCheck {
     /// Namespace of the Service.
     pub namespace: String,
-    /// Its name.
+    /// Name of the Service.
     pub name: String,
-    /// Its ready pods here.
-    pub pods: usize,
+    /// Number of ready endpoints on this node.
+    pub local_endpoints: usize,
 }
 
 /// The node that rules are for.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Place<'a> {
-    /// Its name.
+pub struct LocalNode<'a> {
+    /// The node name.
     pub node: &'a str,
-    /// Its zone, if it says one.
+    /// The node's zone, if it is labeled with one.
     pub zone: Option<&'a str>,
-    /// The other nodes that it does not hear any more.
-    pub silent: &'a [String],
+    /// Other nodes that this node cannot reach.
+    pub unreachable: &'a [String],
 }
 
-/// A range of addresses of one family.
+/// A CIDR of one IP family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Cidr<A = Ipv4Addr> {
-    /// An address in it, the first one as a rule.
+    /// An address in the CIDR, usually the network address.
     pub base: A,
-    /// Bits of its prefix.
+    /// The prefix length in bits.
     pub prefix: u8,
 }
 
 impl<A: Address> Cidr<A> {
-    /// The prefix as a mask.
+    /// Returns the netmask.
     #[must_use]
-    pub fn bits(self) -> Vec<u8> {
+    pub fn netmask(self) -> Vec<u8> {
         let byte = |at: usize| {
             let set = usize::from(self.prefix).saturating_sub(at * 8).min(8);
             u8::try_from(0xFF00_u16 >> set & 0xFF).unwrap_or(0)
@@ -241,24 +247,24 @@ impl<A: Address> Cidr<A> {
         (0..self.base.bytes().len()).map(byte).collect()
     }
 
-    /// What all its addresses begin with.
+    /// Returns the network address.
     #[must_use]
-    pub fn start(self) -> Vec<u8> {
-        self.cut(self.base)
+    pub fn network_bytes(self) -> Vec<u8> {
+        self.apply_mask(self.base)
     }
 
-    fn cut(self, address: A) -> Vec<u8> {
-        address.bytes().iter().zip(self.bits()).map(|(byte, bits)| byte & bits).collect()
+    fn apply_mask(self, address: A) -> Vec<u8> {
+        address.bytes().iter().zip(self.netmask()).map(|(byte, bits)| byte & bits).collect()
     }
 
     /// Whether an address is in it.
     #[must_use]
     pub fn contains(self, address: A) -> bool {
-        self.cut(address) == self.start()
+        self.apply_mask(address) == self.network_bytes()
     }
 }
 
-fn ready(endpoint: &Endpoint) -> bool {
+fn is_ready(endpoint: &Endpoint) -> bool {
     endpoint.conditions.as_ref().and_then(|c| c.ready).unwrap_or(true)
 }
 
@@ -268,33 +274,39 @@ fn serving_while_terminating(endpoint: &Endpoint) -> bool {
         && conditions.and_then(|c| c.serving) != Some(false)
 }
 
-/// An endpoint of a Service port, as it can be reached.
-type Reached<'a, A> = (&'a Endpoint, Target<A>);
+/// An EndpointSlice endpoint with its resolved address and port.
+type ResolvedEndpoint<'a, A> = (&'a Endpoint, ServiceEndpoint<A>);
 
-/// Whether an endpoint's hint is for this node; none where it has no such hint.
+/// Returns whether an endpoint's topology hint selects this node, or `None` if it has no such hint.
 type Hint<'a> = &'a dyn Fn(&Endpoint) -> Option<bool>;
 
-/// The pods that are near by what hints say: on this node, or in its zone. All of them, as long as not each has a hint, or none
-/// is for us (KEP-4444).
-fn near<'a, A>(found: Vec<Reached<'a, A>>, place: Place<'_>) -> Vec<Reached<'a, A>> {
+/// Applies node hints, then zone hints (KEP-4444). A kind of hint is used only if every endpoint
+/// has it and at least one matches.
+fn filter_by_hints<'a, A>(
+    candidates: Vec<ResolvedEndpoint<'a, A>>,
+    local_node: LocalNode<'_>,
+) -> Vec<ResolvedEndpoint<'a, A>> {
     let nodes = |e: &Endpoint| {
         let nodes = e.hints.as_ref().and_then(|hints| hints.for_nodes.as_ref());
-        nodes.filter(|n| !n.is_empty()).map(|n| n.iter().any(|n| n.name == place.node))
+        nodes.filter(|n| !n.is_empty()).map(|n| n.iter().any(|n| n.name == local_node.node))
     };
+
     let zones = |e: &Endpoint| {
         let zones = e.hints.as_ref().and_then(|hints| hints.for_zones.as_ref());
         zones
             .filter(|z| !z.is_empty())
-            .map(|z| z.iter().any(|z| Some(z.name.as_str()) == place.zone))
+            .map(|z| z.iter().any(|z| Some(z.name.as_str()) == local_node.zone))
     };
+
     let hints: [Hint<'_>; 2] = [&nodes, &zones];
     for hint in hints {
-        let all = found.iter().all(|(e, _)| hint(e).is_some());
-        if all && found.iter().any(|(e, _)| hint(e) == Some(true)) {
-            return found.into_iter().filter(|(e, _)| hint(e) == Some(true)).collect();
+        let all = candidates.iter().all(|(e, _)| hint(e).is_some());
+        if all && candidates.iter().any(|(e, _)| hint(e) == Some(true)) {
+            return candidates.into_iter().filter(|(e, _)| hint(e) == Some(true)).collect();
         }
     }
-    found
+
+    candidates
 }
 
 /// A slice that has a Service port, and the port's number on the slice's endpoints.
@@ -317,54 +329,66 @@ fn slices_by_port_name<'a, A: Address>(
             index.entry(name).or_default().push(SlicePort { slice, number });
         }
     }
+
     index
 }
 
-/// The targets of one Service port: ready pods, or those that still serve while they end (KEP-1669); only those of this node, or
-/// those that are near. Pods of silent nodes only where there are no others.
-fn targets<A: Address>(
+/// Selects the endpoints of a Service port. Uses ready endpoints, falling back to serving and
+/// terminating ones (KEP-1669). Applies the `Local` policy or topology hints, and uses endpoints on
+/// unreachable nodes only as a last resort.
+fn select_endpoints<A: Address>(
     slices: &[SlicePort<'_>],
     examined_max: usize,
     local: bool,
-    place: Place<'_>,
-) -> Vec<Target<A>> {
-    let wanted = |endpoint: &&Endpoint| !local || endpoint.node_name.as_deref() == Some(place.node);
-    let collect = |pass: fn(&Endpoint) -> bool| -> Vec<Reached<'_, A>> {
+    local_node: LocalNode<'_>,
+) -> Vec<ServiceEndpoint<A>> {
+    let wanted =
+        |endpoint: &&Endpoint| !local || endpoint.node_name.as_deref() == Some(local_node.node);
+    let collect = |pass: fn(&Endpoint) -> bool| -> Vec<ResolvedEndpoint<'_, A>> {
         let endpoints = slices.iter().flat_map(|port| {
             port.slice.endpoints.iter().flatten().map(move |endpoint| (endpoint, port.number))
         });
+
         endpoints
             .take(examined_max)
             .filter(|(endpoint, _)| wanted(endpoint) && pass(endpoint))
             .filter_map(|(endpoint, port)| {
                 let address = endpoint.addresses.first()?.parse().ok()?;
-                Some((endpoint, Target { address, port }))
+                Some((endpoint, ServiceEndpoint { address, port }))
             })
             .collect()
     };
-    let mut found = collect(ready);
-    if found.is_empty() {
-        found = collect(serving_while_terminating);
+
+    let mut candidates = collect(is_ready);
+    if candidates.is_empty() {
+        candidates = collect(serving_while_terminating);
     }
-    let heard = |e: &Endpoint| e.node_name.as_ref().is_none_or(|node| !place.silent.contains(node));
-    if found.iter().any(|(e, _)| heard(e)) {
-        found.retain(|(e, _)| heard(e));
+
+    let reachable = |e: &Endpoint| {
+        e.node_name.as_ref().is_none_or(|node| !local_node.unreachable.contains(node))
+    };
+
+    if candidates.iter().any(|(e, _)| reachable(e)) {
+        candidates.retain(|(e, _)| reachable(e));
     }
     if !local {
-        found = near(found, place);
+        candidates = filter_by_hints(candidates, local_node);
     }
-    let found: BTreeSet<Target<A>> = found.into_iter().map(|(_, target)| target).collect();
-    found.into_iter().collect()
+
+    let candidates: BTreeSet<ServiceEndpoint<A>> =
+        candidates.into_iter().map(|(_, target)| target).collect();
+    candidates.into_iter().collect()
 }
 
-/// Reads a range; none where it is of another family.
-pub(crate) fn range<A: Address>(text: &str) -> Option<Cidr<A>> {
+/// Parses a CIDR. Returns `None` if it is invalid or of the other family.
+pub(crate) fn parse_family_cidr<A: Address>(text: &str) -> Option<Cidr<A>> {
     let (base, prefix) = text.trim().split_once('/')?;
-    let (base, prefix): (A, u8) = (base.parse().ok()?, prefix.parse().ok()?);
+    let base: A = base.parse().ok()?;
+    let prefix: u8 = prefix.parse().ok()?;
     (usize::from(prefix) <= base.bytes().len() * 8).then_some(Cidr { base, prefix })
 }
 
-/// How long a client keeps its pod; three hours where the Service does not say.
+/// Returns the session affinity timeout, which defaults to three hours.
 fn affinity_timeout_s(spec: &ServiceSpec) -> u32 {
     const DEFAULT_S: u32 = 3 * 60 * 60;
     let config = spec.session_affinity_config.as_ref().and_then(|c| c.client_ip.as_ref());
@@ -372,10 +396,14 @@ fn affinity_timeout_s(spec: &ServiceSpec) -> u32 {
     seconds.and_then(|s| u32::try_from(s).ok()).filter(|s| *s > 0).unwrap_or(DEFAULT_S)
 }
 
-impl<A: Address> Model<A> {
-    /// What `services` and their `slices` ask of a node.
+impl<A: Address> ServiceModel<A> {
+    /// Builds the model of `services` for one node.
     #[must_use]
-    pub fn new(services: &[Arc<Service>], slices: &[Arc<EndpointSlice>], place: Place<'_>) -> Self {
+    pub fn new(
+        services: &[Arc<Service>],
+        slices: &[Arc<EndpointSlice>],
+        local_node: LocalNode<'_>,
+    ) -> Self {
         let mut by_service: BTreeMap<(String, String), Vec<&EndpointSlice>> = BTreeMap::new();
         for slice in slices {
             let labels = slice.metadata.labels.as_ref();
@@ -384,39 +412,50 @@ impl<A: Address> Model<A> {
                 by_service.entry((namespace, name.clone())).or_default().push(slice);
             }
         }
+
         let mut model = Self::default();
         for service in services {
             let key = (
                 service.metadata.namespace.clone().unwrap_or_default(),
                 service.metadata.name.clone().unwrap_or_default(),
             );
+
             let slices = by_service.get(&key).map(Vec::as_slice).unwrap_or_default();
-            model.add(service, slices, place);
+            model.add_service(service, slices, local_node);
         }
+
         model
     }
 
-    fn add_check(
+    fn add_health_check(
         &mut self,
         service: &Service,
         spec: &ServiceSpec,
         slices: &[&EndpointSlice],
-        place: Place<'_>,
+        local_node: LocalNode<'_>,
     ) {
         if let Some(check) = spec.health_check_node_port.and_then(|port| u16::try_from(port).ok())
             && check > 0
         {
             let text = |text: &Option<String>| text.clone().unwrap_or_default();
-            let (namespace, name) =
-                (text(&service.metadata.namespace), text(&service.metadata.name));
-            let here = slices.iter().flat_map(|slice| slice.endpoints.iter().flatten());
-            let here = here.filter(|e| ready(e) && e.node_name.as_deref() == Some(place.node));
-            let pods: BTreeSet<&String> = here.flat_map(|e| e.addresses.first()).collect();
-            self.checks.insert(check, Check { namespace, name, pods: pods.len() });
+            let namespace = text(&service.metadata.namespace);
+            let name = text(&service.metadata.name);
+            let local_only = slices.iter().flat_map(|slice| slice.endpoints.iter().flatten());
+            let local_only = local_only
+                .filter(|e| is_ready(e) && e.node_name.as_deref() == Some(local_node.node));
+            let pods: BTreeSet<&String> = local_only.flat_map(|e| e.addresses.first()).collect();
+            self.health_checks
+                .insert(check, HealthCheck { namespace, name, local_endpoints: pods.len() });
         }
     }
 
-    fn add(&mut self, service: &Service, slices: &[&EndpointSlice], place: Place<'_>) {
+    /// Adds the cluster IP, external IP, LoadBalancer and NodePort frontends of one Service.
+    fn add_service(
+        &mut self,
+        service: &Service,
+        slices: &[&EndpointSlice],
+        local_node: LocalNode<'_>,
+    ) {
         let Some(spec) = &service.spec else { return };
         let cluster_ips = spec.cluster_ip.iter().chain(spec.cluster_ips.iter().flatten());
         let cluster_ip = cluster_ips.into_iter().find_map(|ip| ip.parse::<A>().ok());
@@ -424,33 +463,36 @@ impl<A: Address> Model<A> {
         else {
             return;
         };
-        let inside = spec.internal_traffic_policy.as_deref() == Some("Local");
+        let internal_local = spec.internal_traffic_policy.as_deref() == Some("Local");
         let local = spec.external_traffic_policy.as_deref() == Some("Local");
-        self.add_check(service, spec, slices, place);
+        self.add_health_check(service, spec, slices, local_node);
         let sticky = spec.session_affinity.as_deref() == Some("ClientIP");
         let affinity_s = sticky.then(|| affinity_timeout_s(spec));
         let status = service.status.as_ref().and_then(|s| s.load_balancer.as_ref());
-        let balancers = status.iter().flat_map(|l| l.ingress.iter().flatten());
-        let balancers = balancers.filter(|i| i.ip_mode.as_deref() != Some("Proxy"));
-        let balancers = balancers.filter_map(|i| i.ip.as_deref()?.parse::<A>().ok());
-        let mut balancers: Vec<A> = balancers.collect();
-        let ours = spec.type_.as_deref() == Some("LoadBalancer")
-            && spec.load_balancer_class.as_deref().is_none_or(|class| class == CLASS);
-        let sources = spec.load_balancer_source_ranges.iter().flatten();
-        let mut sources: Vec<Cidr<A>> = sources.filter_map(|range| self::range(range)).collect();
+        let load_balancer_ips = status.iter().flat_map(|l| l.ingress.iter().flatten());
+        let load_balancer_ips = load_balancer_ips.filter(|i| i.ip_mode.as_deref() != Some("Proxy"));
+        let load_balancer_ips =
+            load_balancer_ips.filter_map(|i| i.ip.as_deref()?.parse::<A>().ok());
+        let mut load_balancer_ips: Vec<A> = load_balancer_ips.collect();
+        let is_builtin_class = spec.type_.as_deref() == Some("LoadBalancer")
+            && spec.load_balancer_class.as_deref().is_none_or(|class| class == LOAD_BALANCER_CLASS);
+        let source_ranges = spec.load_balancer_source_ranges.iter().flatten();
+        let mut source_ranges: Vec<Cidr<A>> =
+            source_ranges.filter_map(|range| self::parse_family_cidr(range)).collect();
         let external = spec.external_ips.iter().flatten().filter_map(|ip| ip.parse().ok());
         let mut external: Vec<A> = external.collect();
 
         let ports = spec.ports.as_deref().unwrap_or_default();
-        let mut limits = ServiceLimits::new(ports.len(), balancers.len() + external.len(), sticky);
-        balancers.truncate(limits.addresses);
-        external.truncate(limits.addresses - balancers.len());
-        limits.truncate_sources(&mut sources);
+        let mut limits =
+            ServiceLimits::new(ports.len(), load_balancer_ips.len() + external.len(), sticky);
+        load_balancer_ips.truncate(limits.addresses);
+        external.truncate(limits.addresses - load_balancer_ips.len());
+        limits.truncate_sources(&mut source_ranges);
         let examined_max = limits.examined_endpoints;
         let slices_by_port = slices_by_port_name::<A>(slices);
 
         for port in ports.iter().take(limits.ports) {
-            let Some(protocol) = Protocol::read(port.protocol.as_deref()) else { continue };
+            let Some(protocol) = Protocol::parse(port.protocol.as_deref()) else { continue };
             let Ok(number) = u16::try_from(port.port) else { continue };
             let slices = slices_by_port.get(port.name.as_deref().unwrap_or_default());
             let slices = slices.map(Vec::as_slice).unwrap_or_default();
@@ -459,36 +501,46 @@ impl<A: Address> Model<A> {
             limits.is_exceeded |= endpoints.sum::<usize>() > examined_max;
 
             let backend = |local: bool, masquerade: Masquerade| Backend {
-                targets: targets(slices, examined_max, local, place),
+                endpoints: select_endpoints(slices, examined_max, local, local_node),
                 affinity_s,
                 masquerade,
                 ..Backend::default()
             };
-            let outer = std::cell::LazyCell::new(|| {
+
+            // With a `Local` policy and no local endpoints, traffic from inside the cluster must
+            // still reach other nodes.
+            let external_backend = std::cell::LazyCell::new(|| {
                 match backend(local, if local { Masquerade::Never } else { Masquerade::Always }) {
-                    here if local && here.targets.is_empty() => {
-                        Backend { insiders_only: true, ..backend(false, Masquerade::Outsiders) }
+                    local_only if local && local_only.endpoints.is_empty() => {
+                        Backend { internal_only: true, ..backend(false, Masquerade::External) }
                     }
                     backend => backend,
                 }
             });
-            let front = Front::Address(cluster_ip, protocol, number);
-            self.fronts.insert(front, limits.fit(&backend(inside, Masquerade::Outsiders)));
+            let frontend = Frontend::Address(cluster_ip, protocol, number);
+            self.frontends
+                .insert(frontend, limits.fit(&backend(internal_local, Masquerade::External)));
             for address in &external {
-                let front = Front::Address(*address, protocol, number);
-                self.fronts.insert(front, limits.fit(&outer));
+                let frontend = Frontend::Address(*address, protocol, number);
+                self.frontends.insert(frontend, limits.fit(&external_backend));
             }
-            for address in &balancers {
-                let front = Front::Address(*address, protocol, number);
-                let backend = Backend { sources: sources.clone(), ..limits.fit(&outer) };
-                if ours && !backend.insiders_only && !backend.targets.is_empty() {
-                    self.balancers.insert(*address);
+            for address in &load_balancer_ips {
+                let frontend = Frontend::Address(*address, protocol, number);
+                let backend = Backend {
+                    source_ranges: source_ranges.clone(),
+                    ..limits.fit(&external_backend)
+                };
+
+                if is_builtin_class && !backend.internal_only && !backend.endpoints.is_empty() {
+                    self.load_balancer_ips.insert(*address);
                 }
-                self.fronts.insert(front, backend);
+
+                self.frontends.insert(frontend, backend);
             }
             let node_port = port.node_port.and_then(|p| u16::try_from(p).ok()).filter(|p| *p > 0);
             if let Some(number) = node_port {
-                self.fronts.insert(Front::NodePort(protocol, number), limits.fit(&outer));
+                self.frontends
+                    .insert(Frontend::NodePort(protocol, number), limits.fit(&external_backend));
             }
         }
         self.is_truncated |= limits.is_exceeded;
@@ -500,35 +552,38 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn model(endpoints: serde_json::Value, more: serde_json::Value) -> Model {
+    fn model(endpoints: serde_json::Value, more: serde_json::Value) -> ServiceModel {
         let mut service = json!({
             "metadata": {"name": "web", "namespace": "ns"},
             "spec": {"clusterIP": "10.96.0.9", "ports": [{"port": 80, "nodePort": 30080}]}
         });
+
         for (key, value) in more.as_object().into_iter().flatten() {
             service["spec"][key] = value.clone();
         }
+
         let slice = json!({
             "metadata": {"name": "web-1", "namespace": "ns", "labels": {"kubernetes.io/service-name": "web"}},
             "addressType": "IPv4",
             "ports": [{"name": "", "port": 8080}],
             "endpoints": endpoints
         });
-        Model::new(
+
+        ServiceModel::new(
             &[Arc::new(serde_json::from_value(service).unwrap())],
             &[Arc::new(serde_json::from_value(slice).unwrap())],
-            Place { node: "n1", zone: Some("z1"), silent: &["lost".to_owned()] },
+            LocalNode { node: "n1", zone: Some("z1"), unreachable: &["lost".to_owned()] },
         )
     }
 
-    fn addresses(model: &Model, front: Front) -> Vec<String> {
-        model.fronts[&front].targets.iter().map(|t| t.address.to_string()).collect()
+    fn addresses(model: &ServiceModel, frontend: Frontend) -> Vec<String> {
+        model.frontends[&frontend].endpoints.iter().map(|t| t.address.to_string()).collect()
     }
 
-    const CLUSTER: Front = Front::Address(Ipv4Addr::new(10, 96, 0, 9), Protocol::Tcp, 80);
+    const CLUSTER: Frontend = Frontend::Address(Ipv4Addr::new(10, 96, 0, 9), Protocol::Tcp, 80);
 
     #[test]
-    fn only_ready_pods_are_behind_a_service() {
+    fn only_ready_endpoints_are_used() {
         let model = model(
             json!([
                 {"addresses": ["10.0.0.1"], "conditions": {"ready": true}},
@@ -537,11 +592,11 @@ mod tests {
             json!({}),
         );
         assert_eq!(addresses(&model, CLUSTER), ["10.0.0.1"]);
-        assert_eq!(addresses(&model, Front::NodePort(Protocol::Tcp, 30080)), ["10.0.0.1"]);
+        assert_eq!(addresses(&model, Frontend::NodePort(Protocol::Tcp, 30080)), ["10.0.0.1"]);
     }
 
     #[test]
-    fn when_all_are_ending_those_that_still_serve_are_used() {
+    fn terminating_endpoints_are_the_fallback() {
         let model = model(
             json!([{"addresses": ["10.0.0.1"],
                     "conditions": {"ready": false, "serving": true, "terminating": true}}]),
@@ -551,7 +606,7 @@ mod tests {
     }
 
     #[test]
-    fn local_traffic_stays_on_the_node() {
+    fn external_traffic_policy_local_uses_local_endpoints() {
         let model = model(
             json!([
                 {"addresses": ["10.0.0.1"], "nodeName": "n1"},
@@ -560,63 +615,72 @@ mod tests {
             json!({"externalTrafficPolicy": "Local"}),
         );
         assert_eq!(addresses(&model, CLUSTER).len(), 2);
-        let front = Front::NodePort(Protocol::Tcp, 30080);
-        assert_eq!(addresses(&model, front), ["10.0.0.1"]);
-        assert_eq!(model.fronts[&front].masquerade, Masquerade::Never);
+
+        let frontend = Frontend::NodePort(Protocol::Tcp, 30080);
+        assert_eq!(addresses(&model, frontend), ["10.0.0.1"]);
+        assert_eq!(model.frontends[&frontend].masquerade, Masquerade::Never);
     }
 
     #[test]
-    fn each_family_has_its_own_addresses_and_pods() {
+    fn dual_stack_families_are_independent() {
         let service = json!({
             "metadata": {"name": "web", "namespace": "ns"},
             "spec": {"clusterIP": "10.96.0.9", "clusterIPs": ["10.96.0.9", "fd00:96::9"], "ports": [{"port": 80}],
                 "externalIPs": ["192.0.2.7", "2001:db8::7"]},
         });
+
         let slice = |family: &str, address: &str| {
             Arc::new(serde_json::from_value(json!({
                 "metadata": {"name": family, "namespace": "ns", "labels": {"kubernetes.io/service-name": "web"}},
                 "addressType": family, "ports": [{"name": "", "port": 8080}], "endpoints": [{"addresses": [address]}],
             })).unwrap())
         };
+
         let slices = [slice("IPv4", "10.244.0.5"), slice("IPv6", "fd00:244::5")];
         let service = [Arc::new(serde_json::from_value(service).unwrap())];
-        let six = Model::<Ipv6Addr>::new(&service, &slices, Place::default());
-        let (own, outside) = ("fd00:96::9".parse().unwrap(), "2001:db8::7".parse().unwrap());
-        let fronts = [own, outside].map(|address| Front::Address(address, Protocol::Tcp, 80));
-        assert!(six.fronts.keys().eq(&fronts) || six.fronts.keys().rev().eq(&fronts));
-        assert_eq!(six.fronts[&fronts[0]].targets[0].address.to_string(), "fd00:244::5");
-        let four = Model::<Ipv4Addr>::new(&service, &slices, Place::default());
-        assert_eq!(four.fronts.len(), 2);
-        assert_eq!(four.fronts[&CLUSTER].targets[0].address.to_string(), "10.244.0.5");
+        let ipv6 = ServiceModel::<Ipv6Addr>::new(&service, &slices, LocalNode::default());
+        let own = "fd00:96::9".parse().unwrap();
+        let outside = "2001:db8::7".parse().unwrap();
+        let frontends = [own, outside].map(|address| Frontend::Address(address, Protocol::Tcp, 80));
+
+        assert!(ipv6.frontends.keys().eq(&frontends) || ipv6.frontends.keys().rev().eq(&frontends));
+        assert_eq!(ipv6.frontends[&frontends[0]].endpoints[0].address.to_string(), "fd00:244::5");
+
+        let ipv4 = ServiceModel::<Ipv4Addr>::new(&service, &slices, LocalNode::default());
+        assert_eq!(ipv4.frontends.len(), 2);
+        assert_eq!(ipv4.frontends[&CLUSTER].endpoints[0].address.to_string(), "10.244.0.5");
     }
 
     #[test]
-    fn a_node_answers_for_balancers_whose_pods_it_reaches() {
-        let balancers = |node: &str, policy: &str, class: Option<&str>| {
+    fn load_balancer_ip_is_announced_only_with_endpoints() {
+        let load_balancer_ips = |node: &str, policy: &str, class: Option<&str>| {
             let service = json!({
                 "metadata": {"name": "web", "namespace": "ns"},
                 "spec": {"type": "LoadBalancer", "clusterIP": "10.96.0.9", "ports": [{"port": 80}],
                     "externalTrafficPolicy": policy, "loadBalancerClass": class},
                 "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.7", "ipMode": "VIP"}]}},
             });
+
             let slice = json!({
                 "metadata": {"name": "web-1", "namespace": "ns", "labels": {"kubernetes.io/service-name": "web"}},
                 "addressType": "IPv4", "ports": [{"name": "", "port": 8080}],
                 "endpoints": [{"addresses": ["10.0.0.1"], "nodeName": "n1"}],
             });
+
             let service = Arc::new(serde_json::from_value(service).unwrap());
             let slice = Arc::new(serde_json::from_value(slice).unwrap());
-            let place = Place { node, ..Place::default() };
-            Model::<Ipv4Addr>::new(&[service], &[slice], place).balancers.len()
+            let local_node = LocalNode { node, ..LocalNode::default() };
+            ServiceModel::<Ipv4Addr>::new(&[service], &[slice], local_node).load_balancer_ips.len()
         };
-        assert_eq!(balancers("n1", "Local", None), 1);
-        assert_eq!(balancers("n2", "Local", None), 0);
-        assert_eq!(balancers("n2", "Cluster", Some(CLASS)), 1);
-        assert_eq!(balancers("n2", "Cluster", Some("other.io/balancer")), 0);
+
+        assert_eq!(load_balancer_ips("n1", "Local", None), 1);
+        assert_eq!(load_balancer_ips("n2", "Local", None), 0);
+        assert_eq!(load_balancer_ips("n2", "Cluster", Some(LOAD_BALANCER_CLASS)), 1);
+        assert_eq!(load_balancer_ips("n2", "Cluster", Some("other.io/balancer")), 0);
     }
 
     #[test]
-    fn balancers_let_in_whom_they_are_told() {
+    fn source_ranges_apply_only_to_vip_ingress() {
         let service = json!({
             "metadata": {"name": "web", "namespace": "ns"},
             "spec": {"clusterIP": "10.96.0.9", "ports": [{"port": 80}], "loadBalancerSourceRanges": ["10.1.0.0/16"]},
@@ -624,28 +688,35 @@ mod tests {
                 {"ip": "192.0.2.1", "ipMode": "VIP"}, {"ip": "192.0.2.2", "ipMode": "Proxy"},
             ]}},
         });
-        let model = Model::new(
+
+        let model = ServiceModel::new(
             &[Arc::new(serde_json::from_value(service).unwrap())],
             &[],
-            Place::default(),
+            LocalNode::default(),
         );
-        let sources = |last: u8| {
+
+        let source_ranges = |last: u8| {
             let address = Ipv4Addr::new(192, 0, 2, last);
-            model.fronts.get(&Front::Address(address, Protocol::Tcp, 80)).map(|b| b.sources.len())
+            model
+                .frontends
+                .get(&Frontend::Address(address, Protocol::Tcp, 80))
+                .map(|b| b.source_ranges.len())
         };
-        assert_eq!((sources(1), sources(2)), (Some(1), None));
-        assert!(model.fronts[&CLUSTER].sources.is_empty());
+        assert_eq!((source_ranges(1), source_ranges(2)), (Some(1), None));
+        assert!(model.frontends[&CLUSTER].source_ranges.is_empty());
     }
+
     #[test]
-    fn pods_that_are_near_are_preferred() {
+    fn topology_hints_filter_endpoints() {
         let pod = |last: u8, hints: serde_json::Value| json!({"addresses": [format!("10.0.0.{last}")], "hints": hints});
         let zone = |name: &str| json!({"forZones": [{"name": name}]});
         let node = |name: &str| json!({"forZones": [{"name": "z1"}], "forNodes": [{"name": name}]});
+
         for (endpoints, wanted) in [
             (json!([pod(1, zone("z1")), pod(2, zone("z2"))]), vec!["10.0.0.1"]),
             (json!([pod(1, node("n1")), pod(2, node("n2"))]), vec!["10.0.0.1"]),
             (json!([pod(1, node("n2")), pod(2, zone("z2"))]), vec!["10.0.0.1"]),
-            // Not all have hints, or none is for us.
+            // Hints are ignored if some are missing or none matches.
             (json!([pod(1, zone("z1")), pod(2, json!(null))]), vec!["10.0.0.1", "10.0.0.2"]),
             (json!([pod(1, zone("z2")), pod(2, zone("z3"))]), vec!["10.0.0.1", "10.0.0.2"]),
         ] {
@@ -658,21 +729,22 @@ mod tests {
     }
 
     #[test]
-    fn outer_balancers_are_told_of_pods_here() {
+    fn health_check_counts_ready_local_endpoints() {
         let endpoints = json!([
             {"addresses": ["10.0.0.1"], "nodeName": "n1"},
             {"addresses": ["10.0.0.2"], "nodeName": "n1", "conditions": {"ready": false}},
             {"addresses": ["10.0.0.3"], "nodeName": "n2"},
         ]);
+
         let more = json!({"externalTrafficPolicy": "Local", "healthCheckNodePort": 32000});
-        assert_eq!(model(endpoints, more).checks[&32000].pods, 1);
+        assert_eq!(model(endpoints, more).health_checks[&32000].local_endpoints, 1);
     }
 
     #[test]
-    fn pods_of_silent_nodes_are_the_last_resort() {
+    fn endpoints_on_unreachable_nodes_are_last_resort() {
         let lost = json!({"addresses": ["10.0.0.1"], "nodeName": "lost"});
-        let heard = json!({"addresses": ["10.0.0.2"], "nodeName": "n2"});
-        assert_eq!(addresses(&model(json!([lost, heard]), json!({})), CLUSTER), ["10.0.0.2"]);
+        let reachable = json!({"addresses": ["10.0.0.2"], "nodeName": "n2"});
+        assert_eq!(addresses(&model(json!([lost, reachable]), json!({})), CLUSTER), ["10.0.0.2"]);
         assert_eq!(addresses(&model(json!([lost]), json!({})), CLUSTER), ["10.0.0.1"]);
     }
 }

@@ -1,8 +1,8 @@
-//! What NetworkPolicies let through to and from the pods of this node. Pure.
+//! Compiles NetworkPolicies into allow rules for the pods on this node.
 //!
-//! A pod that some policy selects is isolated: only what one of its policies lists passes. Policies say so by labels, which
-//! become sets of addresses, so that a pod that comes or goes changes the members of sets and no rule.
-//! Specified by <https://kubernetes.io/docs/reference/kubernetes-api/policy-resources/network-policy-v1/>.
+//! A pod that any policy selects is isolated, and only traffic that one of its policies allows
+//! passes. Selectors become IP sets, so pod churn changes set elements but no rules. Specified by
+//! <https://kubernetes.io/docs/reference/kubernetes-api/policy-resources/network-policy-v1/>.
 
 pub(crate) mod controller;
 
@@ -14,27 +14,30 @@ use std::sync::Arc;
 
 use apimachinery::selector::LabelSelector;
 use client::Key;
-use client::plan::reference;
+use client::plan::object_reference;
 use k8s_openapi::api::core::v1::{Namespace, ObjectReference, Pod};
 use k8s_openapi::api::networking::v1::{NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1 as meta;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use crate::model::{Address, Cidr, Protocol, range};
+use crate::model::{Address, Cidr, Protocol, parse_family_cidr};
 
 /// Rules for one pod and direction. A policy needs a rule for each combination of peer and port.
 /// Policies only allow traffic, so leaving rules out denies more and never less.
 const CHAIN_RULES_MAX: usize = 20_000;
+
 /// Rules for all pods of one namespace on this node.
 const NAMESPACE_RULES_MAX: usize = 100_000;
+
 /// A large peer (long selectors, many exceptions) counts as one more rule for so many bytes of JSON.
 const PEER_BYTES_PER_RULE: usize = 128;
+
 /// A new set of pods counts as one more rule for so many pods that it has to be tested against.
 const PODS_PER_RULE: usize = 256;
 
 /// The rules of one chain while it is built.
 struct ChainBuilder<A> {
-    passes: Vec<Pass<A>>,
+    allow_rules: Vec<AllowRule<A>>,
     rules_left: usize,
     is_truncated: bool,
 }
@@ -51,85 +54,91 @@ impl<A> ChainBuilder<A> {
 /// Everything that the rules of a chain depend on. Pods that agree in it share the chain.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct ChainInputs<'a> {
-    way: Way,
+    direction: Direction,
     /// Positions of the policies that select the pod.
     policies: Vec<usize>,
     /// Name, protocol and number of the pod's named ports.
     named_ports: Vec<(&'a str, Option<&'a str>, i32)>,
 }
 
-/// Which way packets go, as the pod sees it.
+/// The direction of traffic, relative to the pod.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Way {
-    /// To the pod.
-    In,
-    /// From it.
-    Out,
+pub enum Direction {
+    /// Traffic to the pod.
+    Ingress,
+    /// Traffic from the pod.
+    Egress,
 }
 
-/// Who is at the other end.
+/// The peers that an allow rule matches.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Peers<A = Ipv4Addr> {
-    /// Anybody.
+    /// Any address.
     All,
     /// The pods of this set.
     Set(String),
-    /// Addresses of a range, but for some.
+    /// An `ipBlock`: a CIDR and its exceptions.
     Block(Cidr<A>, Vec<Cidr<A>>),
 }
 
-/// Packets that pass.
+/// A rule that allows traffic.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Pass<A = Ipv4Addr> {
-    /// Who sends or gets them.
+pub struct AllowRule<A = Ipv4Addr> {
+    /// The allowed sources or destinations.
     pub peers: Peers<A>,
-    /// To which ports, first and last; none for all, and for other protocols.
+    /// The protocol and inclusive port range. `None` allows all ports and protocols.
     pub ports: Option<(Protocol, u16, u16)>,
 }
 
-/// What all policies ask of a node, for addresses of one family.
+/// The compiled policies of one node and IP family.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Policies<A = Ipv4Addr> {
-    /// Addresses of pods by the set's name.
+pub struct CompiledPolicies<A = Ipv4Addr> {
+    /// Pod IP sets, by name.
     pub sets: BTreeMap<String, BTreeSet<A>>,
-    /// What passes, by the chain's name; a chain never changes.
-    pub chains: BTreeMap<String, Vec<Pass<A>>>,
+    /// Allow rules, by chain name. Names are content hashes, so a chain never changes.
+    pub chains: BTreeMap<String, Vec<AllowRule<A>>>,
     /// The chains of isolated pods.
-    pub isolated: BTreeMap<(Way, A), String>,
-    /// All pods of this node: a policy may ask anything of a pod that is not known yet.
-    pub known: BTreeSet<A>,
+    pub isolated: BTreeMap<(Direction, A), String>,
+    /// The IPs of this node's pods. Other local IPs are blocked, because their policies are not
+    /// known yet.
+    pub local_pods: BTreeSet<A>,
     /// Policies of which rules were left out because there are too many.
     pub truncated: BTreeMap<Key, ObjectReference>,
 }
 
-impl<A> Default for Policies<A> {
+impl<A> Default for CompiledPolicies<A> {
     fn default() -> Self {
-        let (sets, chains) = (BTreeMap::new(), BTreeMap::new());
+        let sets = BTreeMap::new();
+        let chains = BTreeMap::new();
         Self {
             sets,
             chains,
             isolated: BTreeMap::new(),
-            known: BTreeSet::new(),
+            local_pods: BTreeSet::new(),
             truncated: BTreeMap::new(),
         }
     }
 }
 
-/// A pod as policies see it.
-struct Seen<'a, A> {
+/// A pod with its namespace and its IP in one family.
+struct PolicyPod<'a, A> {
     pod: &'a Pod,
     namespace: &'a str,
     address: A,
 }
 
-impl<'a, A: Address> Seen<'a, A> {
-    /// None for pods that have no address of their own in this family, or have ended.
+impl<'a, A: Address> PolicyPod<'a, A> {
+    /// Returns `None` for a pod that uses the host network, has terminated or has no IP in this
+    /// family.
     fn new(pod: &'a Pod) -> Option<Self> {
-        let (spec, status) = (pod.spec.as_ref()?, pod.status.as_ref()?);
-        let ended = matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"));
-        if spec.host_network == Some(true) || ended {
+        let spec = pod.spec.as_ref()?;
+        let status = pod.status.as_ref()?;
+        let terminated = matches!(status.phase.as_deref(), Some("Succeeded" | "Failed"));
+
+        if spec.host_network == Some(true) || terminated {
             return None;
         }
+
         let all = status.pod_ips.iter().flatten().map(|ip| ip.ip.as_str());
         let address = all.chain(status.pod_ip.as_deref()).find_map(|ip| ip.parse().ok())?;
         Some(Self { pod, namespace: pod.metadata.namespace.as_deref()?, address })
@@ -146,13 +155,13 @@ impl<'a, A: Address> Seen<'a, A> {
             .collect()
     }
 
-    /// The number of a port that the pod's containers name.
-    fn port(&self, name: &str, protocol: Protocol) -> Option<u16> {
+    /// Resolves a named container port.
+    fn resolve_port(&self, name: &str, protocol: Protocol) -> Option<u16> {
         let containers = self.pod.spec.iter().flat_map(|spec| spec.containers.iter());
         let mut ports = containers.flat_map(|c| c.ports.iter().flatten());
         let found = ports.find(|p| {
             p.name.as_deref() == Some(name)
-                && Protocol::read(p.protocol.as_deref()) == Some(protocol)
+                && Protocol::parse(p.protocol.as_deref()) == Some(protocol)
         });
         found.and_then(|port| u16::try_from(port.container_port).ok())
     }
@@ -161,7 +170,7 @@ impl<'a, A: Address> Seen<'a, A> {
 fn selector(selector: &meta::LabelSelector) -> LabelSelector {
     let text = serde_json::to_vec(selector).unwrap_or_default();
     let value = apimachinery::codec::json::parse(&text).unwrap_or_default();
-    // What the API server has taken can be read.
+    // The API server has validated the selector.
     LabelSelector::from_object(&value).unwrap_or_default()
 }
 
@@ -169,22 +178,23 @@ fn selects(selector: &LabelSelector, labels: Option<&BTreeMap<String, String>>) 
     selector.matches_with(|key| labels.and_then(|labels| labels.get(key)).map(String::as_str))
 }
 
-/// A name that stands for what is described. It is short, as the kernel wants it.
-fn named(kind: &str, what: &impl Debug) -> String {
+/// Derives a short set or chain name from a hash of its contents.
+fn hashed_name(kind: &str, contents: &impl Debug) -> String {
     let mut hasher = DefaultHasher::new();
-    format!("{what:?}").hash(&mut hasher);
+    format!("{contents:?}").hash(&mut hasher);
     format!("{kind}-{:016x}", hasher.finish())
 }
 
-/// What a policy applies to. Unset types mean ingress, and egress where the policy speaks of it.
-fn applies(policy: &NetworkPolicy, way: Way) -> bool {
+/// Returns whether a policy applies to a direction. Without `policyTypes`, it covers ingress, and
+/// egress if it has egress rules.
+fn applies(policy: &NetworkPolicy, direction: Direction) -> bool {
     let Some(spec) = &policy.spec else { return false };
-    match (&spec.policy_types, way) {
-        (Some(types), _) if !types.is_empty() => {
-            types.iter().any(|t| t == if way == Way::In { "Ingress" } else { "Egress" })
-        }
-        (_, Way::In) => true,
-        (_, Way::Out) => spec.egress.as_ref().is_some_and(|rules| !rules.is_empty()),
+    match (&spec.policy_types, direction) {
+        (Some(types), _) if !types.is_empty() => types
+            .iter()
+            .any(|t| t == if direction == Direction::Ingress { "Ingress" } else { "Egress" }),
+        (_, Direction::Ingress) => true,
+        (_, Direction::Egress) => spec.egress.as_ref().is_some_and(|rules| !rules.is_empty()),
     }
 }
 
@@ -192,30 +202,31 @@ fn applies(policy: &NetworkPolicy, way: Way) -> bool {
 pub(crate) fn required_label(policy: &NetworkPolicy) -> Vec<String> {
     let selector = policy.spec.as_ref().and_then(|spec| spec.pod_selector.as_ref());
     let label = selector.and_then(|selector| selector.match_labels.as_ref()?.iter().next());
-    vec![filed(&policy.metadata, label)]
+    vec![index_key(&policy.metadata, label)]
 }
 
-/// The values of [`required_label`] under which are all policies that select a pod of `node`.
-pub(crate) fn labels_on(node: &str, pods: &[Arc<Pod>]) -> BTreeSet<String> {
+/// Returns the `required_label` index keys of all policies that may select a pod on `node`.
+pub(crate) fn index_keys_for_node(node: &str, pods: &[Arc<Pod>]) -> BTreeSet<String> {
     let mut all = BTreeSet::new();
-    for pod in pods.iter().filter(|pod| is_on(pod, node)) {
+    for pod in pods.iter().filter(|pod| is_on_node(pod, node)) {
         let labels = pod.metadata.labels.iter().flatten().map(Some).chain([None]);
-        all.extend(labels.map(|label| filed(&pod.metadata, label)));
+        all.extend(labels.map(|label| index_key(&pod.metadata, label)));
     }
+
     all
 }
 
-fn filed(object: &meta::ObjectMeta, label: Option<(&String, &String)>) -> String {
+fn index_key(object: &meta::ObjectMeta, label: Option<(&String, &String)>) -> String {
     let namespace = object.namespace.as_deref().unwrap_or_default();
     label.map_or_else(|| namespace.to_owned(), |(key, value)| format!("{namespace}/{key}={value}"))
 }
 
-fn is_on(pod: &Pod, node: &str) -> bool {
+fn is_on_node(pod: &Pod, node: &str) -> bool {
     pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()) == Some(node)
 }
 
-impl<A: Address> Policies<A> {
-    /// What `policies` ask of the node called `node`, with all pods and namespaces there are.
+impl<A: Address> CompiledPolicies<A> {
+    /// Compiles `policies` for `node`, given all pods and namespaces of the cluster.
     #[must_use]
     pub fn new(
         policies: &[Arc<NetworkPolicy>],
@@ -223,8 +234,9 @@ impl<A: Address> Policies<A> {
         namespaces: &[Arc<Namespace>],
         node: &str,
     ) -> Self {
-        let pods: Vec<Seen<'_, A>> = pods.iter().filter_map(|pod| Seen::new(pod)).collect();
-        let chosen: Vec<(&NetworkPolicy, LabelSelector)> = policies
+        let pods: Vec<PolicyPod<'_, A>> =
+            pods.iter().filter_map(|pod| PolicyPod::new(pod)).collect();
+        let selectors: Vec<(&NetworkPolicy, LabelSelector)> = policies
             .iter()
             .filter_map(|p| {
                 let all = meta::LabelSelector::default();
@@ -232,33 +244,36 @@ impl<A: Address> Policies<A> {
                 Some((&**p, selector(spec.pod_selector.as_ref().unwrap_or(&all))))
             })
             .collect();
-        let mut made = Self::default();
+
+        let mut compiled = Self::default();
         let mut built: BTreeMap<ChainInputs<'_>, String> = BTreeMap::new();
         let mut rules_left_by_namespace: BTreeMap<&str, usize> = BTreeMap::new();
-        for pod in pods.iter().filter(|seen| is_on(seen.pod, node)) {
-            made.known.insert(pod.address);
-            for way in [Way::In, Way::Out] {
-                let mine = chosen.iter().enumerate().filter(|(_, (policy, selector))| {
+
+        for pod in pods.iter().filter(|seen| is_on_node(seen.pod, node)) {
+            compiled.local_pods.insert(pod.address);
+            for direction in [Direction::Ingress, Direction::Egress] {
+                let selecting = selectors.iter().enumerate().filter(|(_, (policy, selector))| {
                     policy.metadata.namespace.as_deref() == Some(pod.namespace)
-                        && applies(policy, way)
+                        && applies(policy, direction)
                         && selects(selector, pod.pod.metadata.labels.as_ref())
                 });
-                let policies: Vec<usize> = mine.map(|(position, _)| position).collect();
+                let policies: Vec<usize> = selecting.map(|(position, _)| position).collect();
                 if policies.is_empty() {
                     continue;
                 }
 
-                let inputs = ChainInputs { way, policies, named_ports: pod.named_ports() };
+                let inputs = ChainInputs { direction, policies, named_ports: pod.named_ports() };
                 let chain = built.entry(inputs).or_insert_with_key(|inputs| {
-                    let policies = inputs.policies.iter().map(|position| chosen[*position].0);
+                    let policies = inputs.policies.iter().map(|position| selectors[*position].0);
                     let rules_left =
                         rules_left_by_namespace.entry(pod.namespace).or_insert(NAMESPACE_RULES_MAX);
-                    made.add_chain(policies, way, pod, &pods, namespaces, rules_left)
+                    compiled.add_chain(policies, direction, pod, &pods, namespaces, rules_left)
                 });
-                made.isolated.insert((way, pod.address), chain.clone());
+                compiled.isolated.insert((direction, pod.address), chain.clone());
             }
         }
-        made
+
+        compiled
     }
 
     /// Adds the chain of one pod and direction, and returns its name. Subtracts its rules from
@@ -266,47 +281,54 @@ impl<A: Address> Policies<A> {
     fn add_chain<'p>(
         &mut self,
         policies: impl Iterator<Item = &'p NetworkPolicy>,
-        way: Way,
-        own: &Seen<'_, A>,
-        pods: &[Seen<'_, A>],
+        direction: Direction,
+        target: &PolicyPod<'_, A>,
+        pods: &[PolicyPod<'_, A>],
         namespaces: &[Arc<Namespace>],
         namespace_rules_left: &mut usize,
     ) -> String {
         let limit = CHAIN_RULES_MAX.min(*namespace_rules_left);
-        let mut chain = ChainBuilder { passes: Vec::new(), rules_left: limit, is_truncated: false };
+        let mut chain =
+            ChainBuilder { allow_rules: Vec::new(), rules_left: limit, is_truncated: false };
         for policy in policies {
-            self.rules(policy, way, own, pods, namespaces, &mut chain);
+            self.add_policy_rules(policy, direction, target, pods, namespaces, &mut chain);
             if chain.is_truncated {
-                self.truncated.insert(Key::of(&policy.metadata), reference(policy));
+                self.truncated.insert(Key::from_meta(&policy.metadata), object_reference(policy));
             }
         }
         *namespace_rules_left -= limit - chain.rules_left;
 
-        let name = named(if way == Way::In { "in" } else { "out" }, &chain.passes);
-        self.chains.insert(name.clone(), chain.passes);
+        let name = hashed_name(
+            if direction == Direction::Ingress { "in" } else { "out" },
+            &chain.allow_rules,
+        );
+        self.chains.insert(name.clone(), chain.allow_rules);
         name
     }
 
-    /// Adds what one policy lets pass.
-    fn rules(
+    /// Adds the allow rules of one policy.
+    fn add_policy_rules(
         &mut self,
         policy: &NetworkPolicy,
-        way: Way,
-        own: &Seen<'_, A>,
-        pods: &[Seen<'_, A>],
+        direction: Direction,
+        target: &PolicyPod<'_, A>,
+        pods: &[PolicyPod<'_, A>],
         namespaces: &[Arc<Namespace>],
         chain: &mut ChainBuilder<A>,
     ) {
         let Some(spec) = &policy.spec else { return };
         let into = spec.ingress.iter().flatten().map(|r| (r.from.as_ref(), r.ports.as_ref()));
         let out = spec.egress.iter().flatten().map(|r| (r.to.as_ref(), r.ports.as_ref()));
-        let rules: Vec<_> = if way == Way::In { into.collect() } else { out.collect() };
+        let rules: Vec<_> =
+            if direction == Direction::Ingress { into.collect() } else { out.collect() };
+
         for (peers, ports) in rules {
             let all = [None];
             let peers: Vec<Option<&NetworkPolicyPeer>> = match peers.filter(|p| !p.is_empty()) {
                 Some(peers) => peers.iter().map(Some).collect(),
                 None => all.to_vec(),
             };
+
             for peer in peers {
                 let peer_bytes = serde_json::to_vec(&peer).map_or(0, |json| json.len());
                 let weight = 1 + peer_bytes / PEER_BYTES_PER_RULE;
@@ -314,14 +336,17 @@ impl<A: Address> Policies<A> {
 
                 let ports = ports.map(Vec::as_slice).unwrap_or_default();
                 if ports.is_empty() && chain.reserve(weight) {
-                    let peers = self.peers(own.namespace, peer, pods, namespaces, None);
-                    chain.passes.extend(peers.map(|peers| Pass { peers, ports: None }));
+                    let peers = self.resolve_peers(target.namespace, peer, pods, namespaces, None);
+                    chain.allow_rules.extend(peers.map(|peers| AllowRule { peers, ports: None }));
                 }
                 for port in ports {
                     if !chain.reserve(weight) {
                         break;
                     }
-                    self.port(own, way, peer, weight, port, pods, namespaces, chain);
+
+                    self.add_port_rules(
+                        target, direction, peer, weight, port, pods, namespaces, chain,
+                    );
                 }
 
                 let new_sets = self.sets.len() - sets_before;
@@ -332,79 +357,90 @@ impl<A: Address> Policies<A> {
         }
     }
 
-    /// Adds what passes between a pod and a peer at one port. A name of a port means what the pod that is asked calls so.
-    #[allow(clippy::too_many_arguments)] // two pods, their world, and where to
-    fn port(
+    /// Adds the allow rules for one peer and port. A named port is resolved on the destination pod.
+    // A rule depends on the pod, the peer and the whole cluster.
+    #[allow(clippy::too_many_arguments)]
+    fn add_port_rules(
         &mut self,
-        own: &Seen<'_, A>,
-        way: Way,
+        target: &PolicyPod<'_, A>,
+        direction: Direction,
         peer: Option<&NetworkPolicyPeer>,
         peer_weight: usize,
         port: &NetworkPolicyPort,
-        pods: &[Seen<'_, A>],
+        pods: &[PolicyPod<'_, A>],
         namespaces: &[Arc<Namespace>],
         chain: &mut ChainBuilder<A>,
     ) {
-        let Some(protocol) = Protocol::read(port.protocol.as_deref()) else { return };
+        let Some(protocol) = Protocol::parse(port.protocol.as_deref()) else { return };
         let number = |number: i32| u16::try_from(number).ok();
         let named = match &port.port {
             None => {
-                let peers = self.peers(own.namespace, peer, pods, namespaces, None);
-                chain.passes.extend(
-                    peers.map(|peers| Pass { peers, ports: Some((protocol, 0, u16::MAX)) }),
+                let peers = self.resolve_peers(target.namespace, peer, pods, namespaces, None);
+                chain.allow_rules.extend(
+                    peers.map(|peers| AllowRule { peers, ports: Some((protocol, 0, u16::MAX)) }),
                 );
                 return;
             }
             Some(IntOrString::Int(first)) => {
                 let Some(first) = number(*first) else { return };
                 let last = port.end_port.and_then(number).unwrap_or(first);
-                let peers = self.peers(own.namespace, peer, pods, namespaces, None);
-                chain.passes.extend(
-                    peers.map(|peers| Pass { peers, ports: Some((protocol, first, last)) }),
+                let peers = self.resolve_peers(target.namespace, peer, pods, namespaces, None);
+                chain.allow_rules.extend(
+                    peers.map(|peers| AllowRule { peers, ports: Some((protocol, first, last)) }),
                 );
                 return;
             }
             Some(IntOrString::String(name)) => name.as_str(),
         };
-        let numbers: BTreeSet<u16> = match way {
-            Way::In => own.port(named, protocol).into_iter().collect(),
-            Way::Out => pods.iter().filter_map(|pod| pod.port(named, protocol)).collect(),
+
+        let numbers: BTreeSet<u16> = match direction {
+            Direction::Ingress => target.resolve_port(named, protocol).into_iter().collect(),
+            Direction::Egress => {
+                pods.iter().filter_map(|pod| pod.resolve_port(named, protocol)).collect()
+            }
         };
+
         for number in numbers {
             if !chain.reserve(peer_weight) {
                 return;
             }
-            let asked = (way == Way::Out).then_some((named, protocol, number));
-            let peers = self.peers(own.namespace, peer, pods, namespaces, asked);
-            chain
-                .passes
-                .extend(peers.map(|peers| Pass { peers, ports: Some((protocol, number, number)) }));
+
+            let named_port = (direction == Direction::Egress).then_some((named, protocol, number));
+            let peers = self.resolve_peers(target.namespace, peer, pods, namespaces, named_port);
+            chain.allow_rules.extend(
+                peers.map(|peers| AllowRule { peers, ports: Some((protocol, number, number)) }),
+            );
         }
     }
 
-    /// The peers that a rule of a policy in `namespace` names. Of pods only those that call a port so, if one is `asked` for.
-    fn peers(
+    /// Resolves a policy peer. With `named_port`, keeps only the pods that map that name to that
+    /// number.
+    fn resolve_peers(
         &mut self,
         namespace: &str,
         peer: Option<&NetworkPolicyPeer>,
-        pods: &[Seen<'_, A>],
+        pods: &[PolicyPod<'_, A>],
         namespaces: &[Arc<Namespace>],
-        asked: Option<(&str, Protocol, u16)>,
+        named_port: Option<(&str, Protocol, u16)>,
     ) -> Option<Peers<A>> {
         if let Some(block) = peer.and_then(|peer| peer.ip_block.as_ref()) {
-            let except = block.except.iter().flatten().filter_map(|block| range(block));
-            return Some(Peers::Block(range(&block.cidr)?, except.collect()));
+            let except = block.except.iter().flatten().filter_map(|block| parse_family_cidr(block));
+            return Some(Peers::Block(parse_family_cidr(&block.cidr)?, except.collect()));
         }
-        if peer.is_none() && asked.is_none() {
+
+        if peer.is_none() && named_port.is_none() {
             return Some(Peers::All);
         }
-        let name = named("pods", &(namespace, peer, asked));
+
+        let name = hashed_name("pods", &(namespace, peer, named_port));
         if !self.sets.contains_key(&name) {
             let read = |s: Option<&meta::LabelSelector>| s.map(selector);
-            let inside = read(peer.and_then(|peer| peer.namespace_selector.as_ref()));
+            let namespace_selector = read(peer.and_then(|peer| peer.namespace_selector.as_ref()));
             let labels = read(peer.and_then(|peer| peer.pod_selector.as_ref()));
-            let places: BTreeSet<&str> = match (&inside, peer) {
-                // Without a selector of namespaces, pods of the policy's own are meant; without a peer, all.
+
+            let namespace_names: BTreeSet<&str> = match (&namespace_selector, peer) {
+                // Without a namespace selector, a peer means the policy's namespace. Without a
+                // peer, all namespaces match.
                 (None, Some(_)) => BTreeSet::from([namespace]),
                 (selector, _) => {
                     let fits = |n: &&Arc<Namespace>| {
@@ -414,80 +450,93 @@ impl<A: Address> Policies<A> {
                     fitting.filter_map(|n| n.metadata.name.as_deref()).collect()
                 }
             };
-            let meant = pods.iter().filter(|pod| {
-                places.contains(pod.namespace)
+
+            let selected = pods.iter().filter(|pod| {
+                namespace_names.contains(pod.namespace)
                     && labels.as_ref().is_none_or(|s| selects(s, pod.pod.metadata.labels.as_ref()))
-                    && asked.is_none_or(|(name, protocol, number)| {
-                        pod.port(name, protocol) == Some(number)
+                    && named_port.is_none_or(|(name, protocol, number)| {
+                        pod.resolve_port(name, protocol) == Some(number)
                     })
             });
-            self.sets.insert(name.clone(), meant.map(|pod| pod.address).collect());
+            self.sets.insert(name.clone(), selected.map(|pod| pod.address).collect());
         }
+
         Some(Peers::Set(name))
     }
 }
 
-/// A change of the kernel's rules; a list of them is applied in order, all or none.
+/// A change to the nftables policy table. A list of them is applied atomically and in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Op<A = Ipv4Addr> {
-    /// Make a set.
+pub enum PolicyOp<A = Ipv4Addr> {
+    /// Creates a set.
     AddSet(String),
-    /// Put addresses into a set.
-    Put(String, Vec<A>),
-    /// Take addresses out of it.
-    Take(String, Vec<A>),
-    /// Remove a set that no rule names.
+    /// Adds addresses to a set.
+    AddElements(String, Vec<A>),
+    /// Removes addresses from a set.
+    RemoveElements(String, Vec<A>),
+    /// Deletes an unreferenced set.
     RemoveSet(String),
-    /// Make a chain.
-    AddChain(String, Vec<Pass<A>>),
-    /// Remove a chain that nothing leads to.
+    /// Creates a chain.
+    AddChain(String, Vec<AllowRule<A>>),
+    /// Deletes an unreferenced chain.
     RemoveChain(String),
-    /// Let a chain decide about a pod.
-    Isolate(Way, A, String),
-    /// Stop that.
-    Free(Way, A),
+    /// Sends a pod's traffic through a chain.
+    Isolate(Direction, A, String),
+    /// Ends a pod's isolation in one direction.
+    Unisolate(Direction, A),
 }
 
-/// The set of [`Policies::known`].
-pub const KNOWN: &str = "known";
+/// Name of the set of this node's pod IPs.
+pub const LOCAL_PODS_SET: &str = "known";
 
-/// What turns the rules `old` into `new`: nothing is named before it is made, nor removed while it is named.
+/// Returns the operations that turn `old` into `new`. Objects are created before their first
+/// reference and deleted after their last.
 #[must_use]
-pub fn diff<A: Address>(old: &Policies<A>, new: &Policies<A>) -> Vec<Op<A>> {
+pub fn diff<A: Address>(old: &CompiledPolicies<A>, new: &CompiledPolicies<A>) -> Vec<PolicyOp<A>> {
     let mut ops = Vec::new();
     let none = BTreeSet::new();
     let mut members = |name: &str, before: &BTreeSet<A>, now: &BTreeSet<A>| {
-        let gone: Vec<A> = before.difference(now).copied().collect();
-        let come: Vec<A> = now.difference(before).copied().collect();
-        let take = (!gone.is_empty()).then(|| Op::Take(name.to_owned(), gone));
-        let put = (!come.is_empty()).then(|| Op::Put(name.to_owned(), come));
+        let removed: Vec<A> = before.difference(now).copied().collect();
+        let added: Vec<A> = now.difference(before).copied().collect();
+        let take =
+            (!removed.is_empty()).then(|| PolicyOp::RemoveElements(name.to_owned(), removed));
+        let put = (!added.is_empty()).then(|| PolicyOp::AddElements(name.to_owned(), added));
         ops.extend(take.into_iter().chain(put));
     };
-    members(KNOWN, &old.known, &new.known);
+    members(LOCAL_PODS_SET, &old.local_pods, &new.local_pods);
+
     for (name, now) in new.sets.iter().filter(|(name, _)| old.sets.contains_key(*name)) {
         members(name, &old.sets[name], now);
     }
+
     for (name, now) in new.sets.iter().filter(|(name, _)| !old.sets.contains_key(*name)) {
-        ops.push(Op::AddSet(name.clone()));
+        ops.push(PolicyOp::AddSet(name.clone()));
         let put: Vec<A> = now.difference(&none).copied().collect();
-        ops.extend((!put.is_empty()).then(|| Op::Put(name.clone(), put)));
+        ops.extend((!put.is_empty()).then(|| PolicyOp::AddElements(name.clone(), put)));
     }
+
     let fresh = new.chains.iter().filter(|(name, _)| !old.chains.contains_key(*name));
-    ops.extend(fresh.map(|(name, passes)| Op::AddChain(name.clone(), passes.clone())));
-    for ((way, pod), chain) in &old.isolated {
-        if new.isolated.get(&(*way, *pod)) != Some(chain) {
-            ops.push(Op::Free(*way, *pod));
+    ops.extend(
+        fresh.map(|(name, allow_rules)| PolicyOp::AddChain(name.clone(), allow_rules.clone())),
+    );
+
+    for ((direction, pod), chain) in &old.isolated {
+        if new.isolated.get(&(*direction, *pod)) != Some(chain) {
+            ops.push(PolicyOp::Unisolate(*direction, *pod));
         }
     }
-    for ((way, pod), chain) in &new.isolated {
-        if old.isolated.get(&(*way, *pod)) != Some(chain) {
-            ops.push(Op::Isolate(*way, *pod, chain.clone()));
+
+    for ((direction, pod), chain) in &new.isolated {
+        if old.isolated.get(&(*direction, *pod)) != Some(chain) {
+            ops.push(PolicyOp::Isolate(*direction, *pod, chain.clone()));
         }
     }
+
     let stale = old.chains.keys().filter(|name| !new.chains.contains_key(*name));
-    ops.extend(stale.map(|name| Op::RemoveChain(name.clone())));
+    ops.extend(stale.map(|name| PolicyOp::RemoveChain(name.clone())));
+
     let stale = old.sets.keys().filter(|name| !new.sets.contains_key(*name));
-    ops.extend(stale.map(|name| Op::RemoveSet(name.clone())));
+    ops.extend(stale.map(|name| PolicyOp::RemoveSet(name.clone())));
     ops
 }
 
@@ -505,7 +554,7 @@ mod tests {
     }
 
     /// Pods x/a, x/b, y/a and y/b have the addresses 1 to 4 of each family and are on node n; each calls its port 80 or 81 `web`.
-    fn policies<A: Address>(specs: &[Value]) -> Policies<A> {
+    fn policies<A: Address>(specs: &[Value]) -> CompiledPolicies<A> {
         let mut pods = Vec::new();
         for (i, (namespace, name)) in
             [("x", "a"), ("x", "b"), ("y", "a"), ("y", "b")].into_iter().enumerate()
@@ -523,25 +572,30 @@ mod tests {
                 .unwrap(),
             ));
         }
+
         let space = |name: &str| {
             let space = json!({"metadata": {"name": name, "labels": {"ns": name}}});
             Arc::new(serde_json::from_value(space).unwrap())
         };
+
         let policy = |spec: &Value| {
             let policy = json!({"metadata": {"namespace": "x", "name": "p"}, "spec": spec});
             Arc::new(serde_json::from_value(policy).unwrap())
         };
+
         let specs: Vec<_> = specs.iter().map(policy).collect();
-        Policies::new(&specs, &pods, &[space("x"), space("y")], "n")
+        CompiledPolicies::new(&specs, &pods, &[space("x"), space("y")], "n")
     }
 
-    /// Whether a packet passes both pods' policies, by the last parts of their addresses.
-    fn passes<A: Address>(policies: &Policies<A>, from: u8, to: u8, port: u16) -> bool {
-        let (from, to) = (address::<A>(from), address::<A>(to));
-        let let_by = |way: Way, own: A, other: A| {
-            let Some(chain) = policies.isolated.get(&(way, own)) else { return true };
-            policies.chains[chain].iter().any(|pass| {
-                let peer = match &pass.peers {
+    /// Returns whether both pods' policies allow a packet. Pods are given by the last part of their
+    /// address.
+    fn is_allowed<A: Address>(policies: &CompiledPolicies<A>, from: u8, to: u8, port: u16) -> bool {
+        let from = address::<A>(from);
+        let to = address::<A>(to);
+        let allowed_by = |direction: Direction, target: A, other: A| {
+            let Some(chain) = policies.isolated.get(&(direction, target)) else { return true };
+            policies.chains[chain].iter().any(|rule| {
+                let peer = match &rule.peers {
                     Peers::All => true,
                     Peers::Set(name) => policies.sets[name].contains(&other),
                     Peers::Block(range, except) => {
@@ -549,12 +603,14 @@ mod tests {
                         inside(range) && !except.iter().any(inside)
                     }
                 };
-                peer && pass.ports.is_none_or(|(protocol, first, last)| {
+
+                peer && rule.ports.is_none_or(|(protocol, first, last)| {
                     protocol == Protocol::Tcp && (first..=last).contains(&port)
                 })
             })
         };
-        let_by(Way::Out, from, to) && let_by(Way::In, to, from)
+
+        allowed_by(Direction::Egress, from, to) && allowed_by(Direction::Ingress, to, from)
     }
 
     /// The truth table as text: rows are senders, columns receivers.
@@ -565,20 +621,24 @@ mod tests {
     fn table_of<A: Address>(specs: &[Value], port: u16) -> String {
         let policies = policies::<A>(specs);
         let row = |from: u8| -> String {
-            (1..=4).map(|to| if passes(&policies, from, to, port) { 'X' } else { '.' }).collect()
+            (1..=4)
+                .map(|to| if is_allowed(&policies, from, to, port) { 'X' } else { '.' })
+                .collect()
         };
         (1..=4).map(row).collect::<Vec<_>>().join(" ")
     }
 
     #[test]
-    fn policies_isolate_and_let_through() {
+    fn policies_isolate_pods_and_allow_peers() {
         let a = json!({"matchLabels": {"pod": "a"}});
         let y = json!({"matchLabels": {"ns": "y"}});
         assert_eq!(table(&[], 80), "XXXX XXXX XXXX XXXX");
-        // Nobody reaches x, and x reaches nobody.
+
+        // Default deny for namespace x, first ingress and then egress.
         assert_eq!(table(&[json!({"podSelector": {}})], 80), "..XX ..XX ..XX ..XX");
         let out = json!({"podSelector": {}, "policyTypes": ["Egress"]});
         assert_eq!(table(std::slice::from_ref(&out), 80), ".... .... XXXX XXXX");
+
         let from = |from: Value| json!({"podSelector": a, "ingress": [{"from": from}]});
         for (peers, wanted) in [
             (json!([{"podSelector": a}]), "XXXX .XXX .XXX .XXX"),
@@ -593,80 +653,90 @@ mod tests {
         ] {
             assert_eq!(table(&[from(peers.clone())], 80), wanted, "{peers}");
         }
-        // Policies add up.
+
+        // Policies are additive.
         let both = [json!({"podSelector": a}), from(json!([{"podSelector": a}]))];
         assert_eq!(table(&both, 80), "XXXX .XXX .XXX .XXX");
     }
 
     #[test]
-    fn each_family_has_its_own_table() {
+    fn ip_blocks_apply_per_family() {
         let a = json!({"matchLabels": {"pod": "a"}});
         let from = |from: Value| [json!({"podSelector": a, "ingress": [{"from": [from]}]})];
-        let (open, shut) = ("XXXX XXXX XXXX XXXX", ".XXX .XXX .XXX .XXX");
-        for (peer, four, six) in [
+        let open = "XXXX XXXX XXXX XXXX";
+        let closed = ".XXX .XXX .XXX .XXX";
+
+        for (peer, ipv4, ipv6) in [
             (json!({"podSelector": a}), "XXXX .XXX .XXX .XXX", "XXXX .XXX .XXX .XXX"),
-            (json!({"ipBlock": {"cidr": "0.0.0.0/0"}}), open, shut),
-            (json!({"ipBlock": {"cidr": "::/0"}}), shut, open),
+            (json!({"ipBlock": {"cidr": "0.0.0.0/0"}}), open, closed),
+            (json!({"ipBlock": {"cidr": "::/0"}}), closed, open),
             (
                 json!({"ipBlock": {"cidr": "fd00::/125", "except": ["fd00::2/127"]}}),
-                shut,
+                closed,
                 "XXXX .XXX .XXX XXXX",
             ),
         ] {
             let policy = from(peer.clone());
-            assert_eq!(table(&policy, 80), four, "{peer}");
-            assert_eq!(table_of::<Ipv6Addr>(&policy, 80), six, "{peer}");
+            assert_eq!(table(&policy, 80), ipv4, "{peer}");
+            assert_eq!(table_of::<Ipv6Addr>(&policy, 80), ipv6, "{peer}");
         }
     }
 
     #[test]
-    fn ports_are_numbers_ranges_and_names() {
+    fn ports_match_by_number_range_and_name() {
         let ports = |ports: Value| json!({"podSelector": {}, "ingress": [{"ports": ports}]});
         let open = "XXXX XXXX XXXX XXXX";
-        let shut = "..XX ..XX ..XX ..XX";
+        let closed = "..XX ..XX ..XX ..XX";
+
         for (list, port, wanted) in [
             (json!([{"port": 80}]), 80, open),
-            (json!([{"port": 80}]), 81, shut),
+            (json!([{"port": 80}]), 81, closed),
             (json!([{"port": 80, "endPort": 81}]), 81, open),
-            (json!([{"port": 80, "protocol": "UDP"}]), 80, shut),
+            (json!([{"port": 80, "protocol": "UDP"}]), 80, closed),
             (json!([{"protocol": "TCP"}]), 5, open),
             (json!([{"port": "web"}]), 80, "X.XX X.XX X.XX X.XX"),
             (json!([{"port": "web"}]), 81, ".XXX .XXX .XXX .XXX"),
         ] {
             assert_eq!(table(&[ports(list.clone())], port), wanted, "{list} {port}");
         }
+
         let out = json!({"podSelector": {}, "policyTypes": ["Egress"], "egress": [{"ports": [{"port": "web"}]}]});
         assert_eq!(table(std::slice::from_ref(&out), 80), "X.X. X.X. XXXX XXXX");
     }
 
     #[test]
-    fn a_pod_that_comes_changes_sets_and_no_rule() {
+    fn new_pod_changes_only_set_elements() {
         let spec = [json!({"podSelector": {}, "ingress": [{"from": [{"podSelector": {}}]}]})];
         let whole = policies::<Ipv4Addr>(&spec);
         let mut before = whole.clone();
         let pod = Ipv4Addr::new(10, 0, 0, 2);
-        before.known.remove(&pod);
-        before.isolated.remove(&(Way::In, pod));
+        before.local_pods.remove(&pod);
+        before.isolated.remove(&(Direction::Ingress, pod));
+
         for set in before.sets.values_mut() {
             set.remove(&pod);
         }
-        let (set, chain) = (whole.sets.keys().next().unwrap(), whole.chains.keys().next().unwrap());
+
+        let set = whole.sets.keys().next().unwrap();
+        let chain = whole.chains.keys().next().unwrap();
         let wanted = [
-            Op::Put(KNOWN.to_owned(), vec![pod]),
-            Op::Put(set.clone(), vec![pod]),
-            Op::Isolate(Way::In, pod, chain.clone()),
+            PolicyOp::AddElements(LOCAL_PODS_SET.to_owned(), vec![pod]),
+            PolicyOp::AddElements(set.clone(), vec![pod]),
+            PolicyOp::Isolate(Direction::Ingress, pod, chain.clone()),
         ];
         assert_eq!(diff(&before, &whole), wanted);
         assert_eq!(diff(&whole, &whole), []);
-        let undone = diff(&whole, &Policies::default());
-        assert_eq!(undone.last(), Some(&Op::RemoveSet(set.clone())));
+
+        let undone = diff(&whole, &CompiledPolicies::default());
+        assert_eq!(undone.last(), Some(&PolicyOp::RemoveSet(set.clone())));
     }
 
     #[test]
-    fn policies_for_other_pods_are_not_looked_at() {
+    fn label_index_skips_irrelevant_policies() {
         let metadata = json!({"namespace": "x", "labels": {"a": "1", "b": "2"}});
         let pod = json!({"metadata": metadata, "spec": {"nodeName": "n", "containers": []}});
         let pods = [Arc::new(serde_json::from_value::<Pod>(pod).unwrap())];
+
         for (namespace, selector, found) in [
             ("x", json!({}), true),
             ("x", json!({"matchLabels": {"b": "2"}}), true),
@@ -677,9 +747,10 @@ mod tests {
             let policy =
                 json!({"metadata": {"namespace": namespace}, "spec": {"podSelector": selector}});
             let under = required_label(&serde_json::from_value(policy).unwrap());
-            assert_eq!(labels_on("n", &pods).contains(&under[0]), found, "{under:?}");
+            assert_eq!(index_keys_for_node("n", &pods).contains(&under[0]), found, "{under:?}");
         }
-        assert!(labels_on("other", &pods).is_empty());
+
+        assert!(index_keys_for_node("other", &pods).is_empty());
     }
 
     #[test]
@@ -693,6 +764,6 @@ mod tests {
 
         assert!(policies.chains.values().all(|rules| rules.len() <= CHAIN_RULES_MAX));
         assert_eq!(policies.truncated.len(), 1);
-        assert!(!passes(&policies, 3, 1, 80));
+        assert!(!is_allowed(&policies, 3, 1, 80));
     }
 }

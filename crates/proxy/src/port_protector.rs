@@ -11,14 +11,16 @@ use k8s_openapi::api::core::v1::{Node, ObjectReference};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
 use crate::config::Config;
-use crate::linux::routes::{LOOK_PERIOD, own_addresses};
-use crate::model::{Address, Model};
+use crate::linux::routes::{RESYNC_INTERVAL, local_addresses};
+use crate::model::{Address, ServiceModel};
 use crate::protected_ports::{Conflicts, Port, ProtectedPorts};
 
 const DNS_PORT: u16 = 53;
 const HTTPS_PORT: u16 = 443;
+
 /// How long the proxy's start waits for the API server's host name to resolve.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// How often a lasting conflict is reported again. Events expire after an hour.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30 * 60);
 
@@ -106,7 +108,7 @@ impl PortProtector {
         }
 
         let mut is_stale = nodes_changed || self.interfaces_read_at.is_none();
-        if self.interfaces_read_at.is_none_or(|at| now >= at + LOOK_PERIOD) {
+        if self.interfaces_read_at.is_none_or(|at| now >= at + RESYNC_INTERVAL) {
             let interfaces = interface_addresses()?;
             is_stale |= interfaces != self.interfaces;
             self.interfaces = interfaces;
@@ -135,7 +137,7 @@ impl PortProtector {
 
     /// Returns how soon [`Self::refresh`] must run again even if no object changes.
     pub(crate) fn refresh_interval(&self) -> Option<Duration> {
-        (!self.watched.is_empty()).then_some(LOOK_PERIOD)
+        (!self.watched.is_empty()).then_some(RESYNC_INTERVAL)
     }
 
     /// Returns the addresses of other hosts and of the API server. The IPVS and userspace modes
@@ -143,7 +145,7 @@ impl PortProtector {
     pub(crate) fn remote_addresses<A: Address>(&self) -> impl Iterator<Item = A> {
         let listeners = self.current.listeners.iter().map(SocketAddr::ip);
         let all = self.current.hosts.iter().copied().chain(listeners);
-        all.filter(|address| !self.current.local.contains(address)).filter_map(A::of)
+        all.filter(|address| !self.current.local.contains(address)).filter_map(A::from_ip)
     }
 
     /// Removes the protected ports from the models of one object, and reports a new conflict.
@@ -152,8 +154,8 @@ impl PortProtector {
         &mut self,
         key: &Key,
         object: Option<ObjectReference>,
-        ipv4: &mut Model<Ipv4Addr>,
-        ipv6: &mut Model<Ipv6Addr>,
+        ipv4: &mut ServiceModel<Ipv4Addr>,
+        ipv6: &mut ServiceModel<Ipv6Addr>,
     ) {
         let mut conflicts = Conflicts::default();
         self.current.filter(&self.port_numbers, ipv4, &mut conflicts);
@@ -219,8 +221,8 @@ pub(crate) enum Change {
 }
 
 fn interface_addresses() -> anyhow::Result<BTreeSet<IpAddr>> {
-    let ipv4 = own_addresses::<Ipv4Addr>()?.into_iter().map(IpAddr::from);
-    let ipv6 = own_addresses::<Ipv6Addr>()?.into_iter().map(IpAddr::from);
+    let ipv4 = local_addresses::<Ipv4Addr>()?.into_iter().map(IpAddr::from);
+    let ipv6 = local_addresses::<Ipv6Addr>()?.into_iter().map(IpAddr::from);
     Ok(ipv4.chain(ipv6).collect())
 }
 

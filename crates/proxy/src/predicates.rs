@@ -1,12 +1,12 @@
-//! Tells changes of what is read of pods and nodes from the many that only bring a new revision, such as heartbeats.
+//! Event predicates that separate relevant pod and node changes from updates such as heartbeats.
 
 use client::Cache;
 use client::client::Object;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use tokio::sync::watch;
 
-/// Tells `changed` of each `T` that comes, goes, or is not the `same` as before.
-pub(crate) fn follow<T: Object>(
+/// Notifies `changed` when a `T` is added, deleted, or updated so that `same` returns `false`.
+pub(crate) fn notify_on_change<T: Object>(
     cache: &Cache,
     changed: &watch::Sender<()>,
     same: fn(&T, &T) -> bool,
@@ -20,12 +20,12 @@ pub(crate) fn follow<T: Object>(
     });
 }
 
-/// Whether a node is the same in what the cache's projection leaves of spec and status.
+/// Returns whether the cached parts of a node's spec and status are unchanged.
 pub(crate) fn same_node(old: &Node, new: &Node) -> bool {
     old.spec == new.spec && old.status == new.status
 }
 
-/// Likewise for a pod, whose labels count as well.
+/// Returns whether a pod's labels and the cached parts of its spec and status are unchanged.
 pub(crate) fn same_pod(old: &Pod, new: &Pod) -> bool {
     old.metadata.labels == new.metadata.labels && old.spec == new.spec && old.status == new.status
 }
@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_revision_alone_is_no_change() {
+    fn resource_version_change_is_ignored() {
         for (json, same) in [
             (r#"{"metadata": {"resourceVersion": "2"}}"#, true),
             (r#"{"metadata": {"labels": {"app": "web"}}}"#, false),

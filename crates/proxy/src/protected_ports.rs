@@ -10,7 +10,7 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
-use crate::model::{Address, Front, Model, Protocol};
+use crate::model::{Address, Frontend, Protocol, ServiceModel};
 
 /// Default of the `protected_ports` setting: SSH, the store's client and peer ports, the API
 /// server, the node agent, and the pod network's VXLAN tunnel.
@@ -45,7 +45,7 @@ impl FromStr for Port {
 
         Ok(Self {
             number: number.parse().ok().filter(|number| *number > 0).ok_or_else(invalid)?,
-            protocol: Protocol::read(Some(&protocol.to_uppercase())).ok_or_else(invalid)?,
+            protocol: Protocol::parse(Some(&protocol.to_uppercase())).ok_or_else(invalid)?,
         })
     }
 }
@@ -98,7 +98,7 @@ impl ProtectedPorts {
     pub(crate) fn filter<A: Address>(
         &self,
         numbers: &BTreeSet<u16>,
-        model: &mut Model<A>,
+        model: &mut ServiceModel<A>,
         conflicts: &mut Conflicts,
     ) {
         let mut allows = |address: Option<IpAddr>, port: Port, is_host_port: bool| {
@@ -119,16 +119,16 @@ impl ProtectedPorts {
             !is_protected
         };
 
-        model.fronts.retain(|front, backend| match *front {
-            Front::Address(..) if backend.is_cluster_ip() => true,
-            Front::Address(address, protocol, number) => {
+        model.frontends.retain(|front, backend| match *front {
+            Frontend::Address(..) if backend.is_cluster_ip() => true,
+            Frontend::Address(address, protocol, number) => {
                 allows(Some(address.into()), Port { number, protocol }, backend.host_port)
             }
-            Front::NodePort(protocol, number) => {
+            Frontend::NodePort(protocol, number) => {
                 allows(None, Port { number, protocol }, backend.host_port)
             }
         });
-        model.checks.retain(|number, _| allows(None, Port::tcp(*number), false));
+        model.health_checks.retain(|number, _| allows(None, Port::tcp(*number), false));
     }
 
     fn protects(&self, address: IpAddr, port: Port) -> bool {
@@ -163,7 +163,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::model::Place;
+    use crate::model::LocalNode;
 
     fn parse_all<T: FromStr<Err: fmt::Debug> + Ord>(texts: &[&str]) -> BTreeSet<T> {
         texts.iter().map(|text| text.parse().unwrap()).collect()
@@ -181,15 +181,15 @@ mod tests {
     }
 
     /// Returns how many frontends were removed from `model`.
-    fn removed<A: Address>(mut model: Model<A>) -> usize {
+    fn removed<A: Address>(mut model: ServiceModel<A>) -> usize {
         let protected = protected();
-        let before = model.fronts.len();
+        let before = model.frontends.len();
         let mut conflicts = Conflicts::default();
 
         protected.filter(&protected.port_numbers(), &mut model, &mut conflicts);
 
-        assert_eq!(conflicts.rejected.is_empty(), model.fronts.len() == before);
-        before - model.fronts.len()
+        assert_eq!(conflicts.rejected.is_empty(), model.frontends.len() == before);
+        before - model.frontends.len()
     }
 
     fn removed_from_service(port: Value, external_ip: &str, balancer_ip: &str) -> usize {
@@ -203,8 +203,8 @@ mod tests {
         });
         let services = [Arc::new(serde_json::from_value(service).unwrap())];
 
-        removed(Model::<Ipv4Addr>::new(&services, &[], Place::default()))
-            + removed(Model::<Ipv6Addr>::new(&services, &[], Place::default()))
+        removed(ServiceModel::<Ipv4Addr>::new(&services, &[], LocalNode::default()))
+            + removed(ServiceModel::<Ipv6Addr>::new(&services, &[], LocalNode::default()))
     }
 
     #[test]
@@ -254,8 +254,9 @@ mod tests {
                 "spec": {"containers": [{"name": "c", "ports": ports}]},
                 "status": {"podIPs": [{"ip": "10.244.0.5"}]},
             });
-            let model =
-                crate::model::host_ports::asked::<Ipv4Addr>(&serde_json::from_value(pod).unwrap());
+            let model = crate::model::host_ports::pod_frontends::<Ipv4Addr>(
+                &serde_json::from_value(pod).unwrap(),
+            );
 
             assert_eq!(removed(model), expected, "{host_ip}:{port}");
         }

@@ -1,4 +1,4 @@
-//! How what Services ask for is put into force: by packet rules alone, by copying, or by IPVS beside the rules.
+//! The `Proxier`, which programs Services using nftables, IPVS or a userspace proxy.
 
 pub(crate) mod ipvs;
 pub mod nftables;
@@ -11,216 +11,257 @@ use daemon::Context;
 use rtnetlink::Handle;
 use serde::{Deserialize, Serialize};
 
-use crate::config::{Config, first};
+use crate::config::{Config, first_of_family};
 use crate::linux::{conntrack, routes};
-use crate::model::change_tracker::Fronts;
-use crate::model::{Cidr, Front, Model, range, ruleset};
-use ipvs::Ipvs;
-use nftables::{Family, Networks};
-use userspace::Relay;
+use crate::model::change_tracker::FrontendMap;
+use crate::model::{Cidr, Frontend, ServiceModel, parse_family_cidr, ruleset};
+use ipvs::IpvsProxier;
+use nftables::{ClusterCidrs, IpFamily};
+use userspace::UserspaceProxy;
 
-/// What sends clients of Services to pods.
+/// The proxy mode.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Mode {
-    /// The kernel's packet rules.
+pub enum ProxyMode {
+    /// DNAT with nftables rules.
     #[default]
     Nftables,
-    /// This process, by copying.
+    /// This process copies the traffic.
     Userspace,
-    /// The kernel's IPVS.
+    /// The kernel's IPVS load balancer.
     Ipvs,
 }
 
-/// A mode at work in one address family.
-pub struct Force<A = Ipv4Addr> {
-    with: With<A>,
-    /// None if the cluster does not have this family.
-    networks: Option<Networks<A>>,
-    /// What the kernel has been told by [`Force::set_neighbours`].
-    neighbours: BTreeSet<A>,
-    waiting: conntrack::Waiting<A>,
-    node: Handle,
+/// Programs Services for one IP family.
+pub struct Proxier<A = Ipv4Addr> {
+    data_plane: DataPlane<A>,
+    /// `None` if the cluster does not use this IP family.
+    networks: Option<ClusterCidrs<A>>,
+    /// The node addresses last programmed by `sync_neighbors`.
+    neighbors: BTreeSet<A>,
+    tcp_cleaner: conntrack::TcpCleaner<A>,
+    handle: Handle,
     ctx: Context,
 }
 
-enum With<A> {
+enum DataPlane<A> {
     Nftables,
-    Userspace(Relay<A>),
-    Ipvs(Ipvs<A>),
+    Userspace(UserspaceProxy<A>),
+    Ipvs(IpvsProxier<A>),
 }
 
-/// Begins in both families, and removes what other modes have left.
+/// Creates the proxiers of both IP families and cleans up after other modes.
 ///
 /// # Errors
-/// When the kernel lacks what the mode needs.
-pub async fn start(config: &Config, ctx: &Context) -> anyhow::Result<(Force, Force<Ipv6Addr>)> {
-    let node = routes::netlink(ctx)?;
-    if config.mode != Mode::Ipvs {
-        ipvs::remove(&node).await?;
+/// Fails if the kernel lacks a feature that the mode needs.
+pub async fn start(config: &Config, ctx: &Context) -> anyhow::Result<(Proxier, Proxier<Ipv6Addr>)> {
+    let handle = routes::connect_rtnetlink(ctx)?;
+    if config.mode != ProxyMode::Ipvs {
+        ipvs::remove(&handle).await?;
     }
-    userspace::remove(&node).await?;
-    Ok((Force::new(config, node.clone(), ctx).await?, Force::new(config, node, ctx).await?))
+
+    userspace::remove(&handle).await?;
+    Ok((Proxier::new(config, handle.clone(), ctx).await?, Proxier::new(config, handle, ctx).await?))
 }
 
-impl<A: Family> Force<A> {
-    async fn new(config: &Config, node: Handle, ctx: &Context) -> anyhow::Result<Self> {
-        let [pods, services] =
-            [&config.pod_cidr, &config.service_cidr].map(|all| all.split(',').find_map(range::<A>));
-        let (neighbours, waiting) = (BTreeSet::new(), conntrack::Waiting::start(ctx));
+impl<A: IpFamily> Proxier<A> {
+    async fn new(config: &Config, handle: Handle, ctx: &Context) -> anyhow::Result<Self> {
+        let [pods, services] = [&config.pod_cidr, &config.service_cidr]
+            .map(|all| all.split(',').find_map(parse_family_cidr::<A>));
+        let neighbors = BTreeSet::new();
+        let tcp_cleaner = conntrack::TcpCleaner::start(ctx);
         let Some(services) = services else {
             return Ok(Self {
-                with: With::Nftables,
+                data_plane: DataPlane::Nftables,
                 networks: None,
-                neighbours,
-                waiting,
-                node,
+                neighbors,
+                tcp_cleaner,
+                handle,
                 ctx: ctx.clone(),
             });
         };
-        let source = first::<A>(&config.node_ips()?);
+
+        let source = first_of_family::<A>(&config.node_ips()?);
         if services.base.into().is_ipv6() {
-            routes::forward_six()?;
+            routes::enable_ipv6_forwarding()?;
         }
-        if config.mode != Mode::Userspace {
-            let (range, source) = (routes::range_of(services), source.map(A::into));
-            routes::services(&node, range, source).await?;
-            ctx.tasks.part("route of Services", routes::keep_services(range, source, ctx.clone()));
+
+        if config.mode != ProxyMode::Userspace {
+            let cidr = routes::to_ip_cidr(services);
+            let source = source.map(A::into);
+            routes::add_service_route(&handle, cidr, source).await?;
+
+            ctx.tasks.spawn_critical(
+                "route of Services",
+                routes::maintain_service_route(cidr, source, ctx.clone()),
+            );
         }
-        let with = match config.mode {
-            Mode::Nftables => With::Nftables,
-            Mode::Ipvs => With::Ipvs(Ipvs::new(&config.ipvs_scheduler, ctx).await?),
-            Mode::Userspace => With::Userspace(Relay::new(services, source, ctx).await?),
+
+        let data_plane = match config.mode {
+            ProxyMode::Nftables => DataPlane::Nftables,
+            ProxyMode::Ipvs => {
+                DataPlane::Ipvs(IpvsProxier::new(&config.ipvs_scheduler, ctx).await?)
+            }
+            ProxyMode::Userspace => {
+                DataPlane::Userspace(UserspaceProxy::new(services, source, ctx).await?)
+            }
         };
-        let networks = pods.map(|pods| Networks { pods, services });
-        Ok(Self { with, networks, neighbours, waiting, node, ctx: ctx.clone() })
+
+        let networks = pods.map(|pods| ClusterCidrs { pods, services });
+        Ok(Self { data_plane, networks, neighbors, tcp_cleaner, handle, ctx: ctx.clone() })
     }
 
-    /// Serves `fronts`. `change` is how they differ from what was served before; where that is not known, as after a start or a
-    /// failure, everything is replaced at once. `nodes` are addresses of nodes.
+    /// Syncs the data plane. `change` is the (old, new) difference, or `None` for a full sync after
+    /// startup or a failure. `nodes` holds the node addresses.
     ///
     /// # Errors
-    /// When the kernel refuses.
-    pub async fn set(
+    /// Fails if the kernel rejects an update.
+    pub async fn sync(
         &mut self,
-        change: Option<(Model<A>, Model<A>)>,
-        fronts: &Fronts<A>,
+        change: Option<(ServiceModel<A>, ServiceModel<A>)>,
+        frontends: &FrontendMap<A>,
         nodes: &BTreeSet<A>,
     ) -> anyhow::Result<()> {
         let Some(networks) = self.networks else { return Ok(()) };
         let (old, new) = match change {
             Some((old, new)) => (Some(old), new),
             None => {
-                self.neighbours.clear();
-                (None, fronts.all())
+                self.neighbors.clear();
+                (None, frontends.to_model())
             }
         };
+
         let ctx = self.ctx.clone();
-        let write = async |old: Option<Model<A>>, new: Model<A>, balance: bool| {
-            ctx.tasks.blocking(move || rules(old.as_ref(), &new, networks, balance)).await?
+        let write = async |old: Option<ServiceModel<A>>, new: ServiceModel<A>, balance: bool| {
+            ctx.tasks
+                .spawn_blocking(move || sync_nftables(old.as_ref(), &new, networks, balance))
+                .await?
         };
-        let (mut stale, current) = (conntrack::changed(old.as_ref(), &new), new.clone());
-        let left = old.as_ref().map(|old| conntrack::left(old, &new)).unwrap_or_default();
-        let host_ports = new.clone().only(true);
-        match &mut self.with {
-            With::Nftables => write(old, new, true).await?,
-            With::Ipvs(ipvs) => {
-                ipvs.set(&fronts.all().only(false), nodes, write(old, new, false)).await?;
+
+        let mut stale = conntrack::stale_udp_frontends(old.as_ref(), &new);
+        let current = new.clone();
+        let removed =
+            old.as_ref().map(|old| conntrack::removed_tcp_endpoints(old, &new)).unwrap_or_default();
+        let host_ports = new.clone().filter_host_ports(true);
+
+        match &mut self.data_plane {
+            DataPlane::Nftables => write(old, new, true).await?,
+            DataPlane::Ipvs(ipvs) => {
+                ipvs.sync(
+                    &frontends.to_model().filter_host_ports(false),
+                    nodes,
+                    write(old, new, false),
+                )
+                .await?;
             }
-            With::Userspace(relay) => {
-                // Host ports, and the node's address for what pods send out of the cluster, need rules all the same.
-                let old = old.map(|old| old.only(true));
-                stale = conntrack::changed(old.as_ref(), &host_ports);
+            DataPlane::Userspace(relay) => {
+                // Host ports and pod egress masquerading still need nftables rules.
+                let old = old.map(|old| old.filter_host_ports(true));
+                stale = conntrack::stale_udp_frontends(old.as_ref(), &host_ports);
+
                 if let Err(error) = write(old, host_ports.clone(), false).await {
                     let error = format!("{error:#}");
                     tracing::warn!(
                         error,
-                        "no packet rules: no host ports, and pods keep their addresses outside"
+                        "failed to program nftables; host ports and pod egress masquerading are unavailable"
                     );
                 }
-                let prefix = routes::whole(A::ANY.into());
-                let mut served = fronts.all().only(false);
-                for backend in
-                    served.fronts.values_mut().filter(|b| b.insiders_only && b.sources.is_empty())
+
+                let prefix = routes::host_prefix_len(A::ANY.into());
+                let mut served = frontends.to_model().filter_host_ports(false);
+                for backend in served
+                    .frontends
+                    .values_mut()
+                    .filter(|b| b.internal_only && b.source_ranges.is_empty())
                 {
                     let nodes = nodes.iter().map(|base| Cidr { base: *base, prefix });
-                    backend.sources = nodes.chain([networks.pods]).collect();
+                    backend.source_ranges = nodes.chain([networks.pods]).collect();
                 }
-                relay.set(served, nodes).await?;
+
+                relay.sync(served, nodes).await?;
             }
         }
-        ctx.tasks.blocking(move || forget(&stale, &current)).await?;
-        self.waiting.release(left);
-        for pod in host_ports.fronts.values().flat_map(|backend| &backend.targets) {
-            // IPv6 has no such switch.
+
+        ctx.tasks.spawn_blocking(move || clear_conntrack(&stale, &current)).await?;
+        self.tcp_cleaner.schedule(removed);
+
+        for pod in host_ports.frontends.values().flat_map(|backend| &backend.endpoints) {
+            // IPv6 has no `route_localnet` equivalent.
             let IpAddr::V4(pod) = pod.address.into() else { continue };
-            if let Err(error) = routes::let_loopback_reach(&self.node, pod).await {
+            if let Err(error) = routes::enable_route_localnet(&self.handle, pod).await {
                 let error = format!("{error:#}");
-                tracing::warn!(error, %pod, "host ports do not answer at the loopback address");
+                tracing::warn!(error, %pod, "failed to enable host ports on the loopback address");
             }
         }
+
         Ok(())
     }
 
-    /// Lets pods keep their addresses towards these of other nodes. To be called after each [`Force::set`], which may forget them.
+    /// Exempts pod traffic to these nodes from masquerading. Call it after each `sync`, which may
+    /// reset the set.
     ///
     /// # Errors
-    /// When the kernel refuses.
-    pub async fn set_neighbours(&mut self, nodes: &[IpAddr]) -> anyhow::Result<()> {
-        let new: BTreeSet<A> = nodes.iter().copied().filter_map(A::of).collect();
-        if self.networks.is_none() || new == self.neighbours {
+    /// Fails if the kernel rejects the update.
+    pub async fn sync_neighbors(&mut self, nodes: &[IpAddr]) -> anyhow::Result<()> {
+        let new: BTreeSet<A> = nodes.iter().copied().filter_map(A::from_ip).collect();
+        if self.networks.is_none() || new == self.neighbors {
             return Ok(());
         }
-        let old = std::mem::replace(&mut self.neighbours, new.clone());
-        let written = self.ctx.tasks.blocking(move || nftables::neighbours(&old, &new)).await?;
-        // Copying does without packet rules, and has said so.
-        if matches!(self.with, With::Userspace(_)) { Ok(()) } else { written }
+
+        let old = std::mem::replace(&mut self.neighbors, new.clone());
+        let result =
+            self.ctx.tasks.spawn_blocking(move || nftables::update_neighbors(&old, &new)).await?;
+
+        // Userspace mode works without nftables, and `sync` has already logged the failure.
+        if matches!(self.data_plane, DataPlane::Userspace(_)) { Ok(()) } else { result }
     }
 
-    /// Whether something has to wait: pods for the end of their last connection, or a socket for its port. Then [`Force::set`]
-    /// wants to be called now and then.
+    /// Returns whether `sync` must be repeated periodically, because endpoints are draining or a
+    /// port could not be bound.
     #[must_use]
-    pub fn pending(&self) -> bool {
-        match &self.with {
-            With::Nftables => false,
-            With::Userspace(relay) => relay.pending(),
-            With::Ipvs(ipvs) => ipvs.drains(),
+    pub fn has_pending_work(&self) -> bool {
+        match &self.data_plane {
+            DataPlane::Nftables => false,
+            DataPlane::Userspace(relay) => relay.has_failed_listeners(),
+            DataPlane::Ipvs(ipvs) => ipvs.is_draining(),
         }
     }
 }
 
-/// Removes what any mode has left on this machine.
+/// Removes the state of every proxy mode from this host.
 ///
 /// # Errors
-/// When the kernel refuses.
+/// Fails if the kernel rejects an update.
 pub async fn cleanup(ctx: &Context) -> anyhow::Result<()> {
-    let node = routes::netlink(ctx)?;
-    ipvs::remove(&node).await?;
-    userspace::remove(&node).await?;
+    let handle = routes::connect_rtnetlink(ctx)?;
+    ipvs::remove(&handle).await?;
+    userspace::remove(&handle).await?;
     nftables::cleanup()
 }
 
-/// Brings the packet rules from `old` to `new`. Where the past is not known, the whole table is replaced at once; else only what
-/// differs is sent.
-fn rules<A: Family>(
-    old: Option<&Model<A>>,
-    new: &Model<A>,
-    networks: Networks<A>,
+/// Applies the difference between `old` and `new` to nftables, or rebuilds the table if `old` is
+/// unknown.
+fn sync_nftables<A: IpFamily>(
+    old: Option<&ServiceModel<A>>,
+    new: &ServiceModel<A>,
+    networks: ClusterCidrs<A>,
     balance: bool,
 ) -> anyhow::Result<()> {
-    let rules = ruleset::ruleset(new, balance);
+    let rules = ruleset::build_ruleset(new, balance);
     match old {
         None => nftables::rebuild(&rules, networks),
-        Some(old) => nftables::apply(&ruleset::diff(&ruleset::ruleset(old, balance), &rules)),
+        Some(old) => nftables::apply(&ruleset::diff(&ruleset::build_ruleset(old, balance), &rules)),
     }
 }
 
-/// Forgets the flows of these `fronts` that `model`, now in force, has made stale.
-fn forget<A: Family>(fronts: &[Front<A>], model: &Model<A>) {
-    match conntrack::forget(fronts, model) {
+/// Deletes the conntrack entries of `frontends` that `model` has made stale.
+fn clear_conntrack<A: IpFamily>(frontends: &[Frontend<A>], model: &ServiceModel<A>) {
+    match conntrack::clear_stale_udp(frontends, model) {
         Ok(0) => {}
-        Ok(flows) => tracing::debug!(flows, "stale flows forgotten"),
-        // The rules stand; the flows end by themselves once their clients pause.
-        Err(error) => tracing::warn!(error = format!("{error:#}"), "stale flows not forgotten"),
+        Ok(entries) => tracing::debug!(entries, "deleted stale conntrack entries"),
+        // The rules are in place, and the entries expire once their clients pause.
+        Err(error) => {
+            tracing::warn!(error = format!("{error:#}"), "failed to delete stale conntrack entries")
+        }
     }
 }

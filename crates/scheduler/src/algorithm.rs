@@ -1,4 +1,7 @@
-//! `place(&ask, &snapshot) -> Placement`: the decision, a pure function.
+//! The scheduling algorithm: filter, score and select a node, or else try preemption. A pure
+//! function of the pod and the snapshot.
+//!
+//! Upstream: `schedulePod` in `pkg/scheduler/schedule_one.go`.
 
 pub mod preemption;
 
@@ -6,165 +9,210 @@ use std::collections::{BTreeMap, HashMap};
 
 use client::Key;
 
-use crate::framework::pod_info::Ask;
-use crate::framework::snapshot::{NodeState, Snapshot};
-use crate::plugins::scores::{Score, score};
-use crate::plugins::{Cycle, Plugin, Plugins, Refusal, named};
-use preemption::{Preemption, preempt};
+use crate::framework::pod_info::PodInfo;
+use crate::framework::snapshot::{NodeInfo, Snapshot};
+use crate::plugins::scores::{NodeScore, run_score_plugins};
+use crate::plugins::{CycleState, Plugin, PluginSet, Rejection, required_node_names};
+use preemption::{PreemptionCandidate, find_preemption_candidates};
 
-/// With fewer nodes than this all are looked at.
-const NODES_LOOKED_AT_MIN: usize = 100;
+/// The minimum number of feasible nodes to find before the search stops. Upstream:
+/// `minFeasibleNodesToFind`.
+const MIN_FEASIBLE_NODES_TO_FIND: usize = 100;
 
-/// Where a pod goes, or why it goes nowhere.
+/// The outcome of one scheduling cycle.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Placement {
-    /// On this node.
+pub enum ScheduleResult {
+    /// The name of the selected node.
     Node(String),
-    /// Nowhere.
-    Nowhere(Nowhere),
+    /// No node is feasible.
+    Unschedulable(FitError),
 }
 
-/// Why a pod goes nowhere.
+/// Describes why a pod is unschedulable. Upstream: `framework.FitError`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Nowhere {
-    /// What its event says.
+pub struct FitError {
+    /// The message for the `FailedScheduling` event and the `PodScheduled` condition.
     pub message: String,
-    /// Who refused: the pod waits for what could change their minds.
-    pub by: Plugins,
-    /// What would make room for it, the best first.
-    pub preemptions: Vec<Preemption>,
-    /// A claim that is to give its devices back, since they keep the pod from other nodes.
-    pub release: Option<Key>,
+    /// The plugins that rejected the pod. Only events relevant to them requeue it.
+    pub unschedulable_plugins: PluginSet,
+    /// The preemption candidates, best first.
+    pub preemptions: Vec<PreemptionCandidate>,
+    /// A ResourceClaim to deallocate, because its allocation keeps the pod off other nodes.
+    pub claim_to_deallocate: Option<Key>,
 }
 
-/// The nodes that can run a pod, and why the others can't.
+/// The feasible nodes, and the rejections of the others.
 #[derive(Debug, Default)]
-pub(crate) struct Sifted {
-    pub(crate) fitting: Vec<usize>,
-    pub(crate) refused: Vec<(usize, Refusal)>,
-    /// How many nodes were never asked, since the pod names others.
-    pub(crate) unnamed: usize,
-    /// Where the next pod begins to look.
-    pub(crate) next: usize,
+pub(crate) struct FilterResult {
+    pub(crate) feasible: Vec<usize>,
+    pub(crate) rejected: Vec<(usize, Rejection)>,
+    /// The number of nodes skipped because the pod's node affinity names other nodes.
+    pub(crate) skipped: usize,
+    /// The node index at which the next pod's search starts.
+    pub(crate) next_start: usize,
 }
 
-/// Asks the nodes, from number `start` on, until enough can run the pod.
-pub(crate) fn sift(cycle: &Cycle<'_>, start: usize, enough: usize) -> Sifted {
+/// Filters nodes round-robin from index `start` until `nodes_to_find` are feasible. Upstream:
+/// `findNodesThatPassFilters`.
+pub(crate) fn find_feasible_nodes(
+    cycle: &CycleState<'_>,
+    start: usize,
+    nodes_to_find: usize,
+) -> FilterResult {
     let snapshot = cycle.snapshot;
-    let mut sifted = Sifted { next: start, ..Sifted::default() };
-    let ask = |id: usize, sifted: &mut Sifted| {
+    let mut filtered = FilterResult { next_start: start, ..FilterResult::default() };
+    let check_node = |id: usize, filtered: &mut FilterResult| {
         let Some(node) = snapshot.node(id) else { return };
-        match cycle.refusal(id, node) {
-            None => sifted.fitting.push(id),
-            Some(refusal) => sifted.refused.push((id, refusal)),
+        match cycle.run_filters(id, node) {
+            None => filtered.feasible.push(id),
+            Some(rejection) => filtered.rejected.push((id, rejection)),
         }
     };
-    if let Some(names) = named(cycle.ask) {
+
+    if let Some(names) = required_node_names(cycle.pod_info) {
         let mut ids: Vec<usize> =
-            names.into_iter().filter_map(|name| snapshot.number(name)).collect();
+            names.into_iter().filter_map(|name| snapshot.node_index(name)).collect();
         ids.sort_unstable();
         ids.dedup();
-        sifted.unnamed = snapshot.node_count() - ids.len();
-        ids.into_iter().for_each(|id| ask(id, &mut sifted));
-        return sifted;
+        filtered.skipped = snapshot.node_count() - ids.len();
+        ids.into_iter().for_each(|id| check_node(id, &mut filtered));
+        return filtered;
     }
-    let numbers = snapshot.node_numbers();
-    for i in 0..numbers {
-        if sifted.fitting.len() >= enough {
+
+    let slots = snapshot.node_index_bound();
+    for i in 0..slots {
+        if filtered.feasible.len() >= nodes_to_find {
             break;
         }
-        let id = (start + i) % numbers;
-        ask(id, &mut sifted);
-        sifted.next = (id + 1) % numbers;
+
+        let id = (start + i) % slots;
+        check_node(id, &mut filtered);
+        filtered.next_start = (id + 1) % slots;
     }
-    sifted
+
+    filtered
 }
 
-/// How many nodes that can run a pod are enough to choose from: so many of a hundred, or upstream's adaptive share.
-fn enough(nodes: usize, percent: usize) -> usize {
+/// Returns how many feasible nodes to find before scoring. A `percent` of 0 selects upstream's
+/// adaptive percentage. Upstream: `numFeasibleNodesToFind`.
+fn num_feasible_nodes_to_find(nodes: usize, percent: usize) -> usize {
     let percent = if percent == 0 { 50_usize.saturating_sub(nodes / 125).max(5) } else { percent };
-    (nodes * percent / 100).max(NODES_LOOKED_AT_MIN)
+    (nodes * percent / 100).max(MIN_FEASIBLE_NODES_TO_FIND)
 }
 
-/// What extenders say of the nodes that they were asked about.
+/// The combined result of the extenders' filter and prioritize calls.
 #[derive(Debug, Clone, Default)]
-pub struct Verdict {
-    /// Nodes that will do for them, and what they add to their scores.
+pub struct ExtenderResult {
+    /// The nodes that the extenders accept, with the score to add to each.
     pub scores: HashMap<String, i64>,
-    /// Nodes that won't: why, and whether it would help if other pods went.
-    pub refused: HashMap<String, (String, bool)>,
+    /// The rejected nodes, each with the reason and whether preemption could help.
+    pub rejected: HashMap<String, (String, bool)>,
 }
 
-impl Verdict {
-    /// Keeps the nodes that will do.
-    fn apply(&self, sifted: &mut Sifted, snapshot: &Snapshot) {
-        let name = |id: usize| snapshot.node(id).map_or("", NodeState::name);
+impl ExtenderResult {
+    /// Moves the nodes that the extenders did not accept from feasible to rejected.
+    fn apply(&self, filtered: &mut FilterResult, snapshot: &Snapshot) {
+        let name = |id: usize| snapshot.node(id).map_or("", NodeInfo::name);
         let (kept, others) =
-            sifted.fitting.drain(..).partition(|id| self.scores.contains_key(name(*id)));
-        sifted.fitting = kept;
+            filtered.feasible.drain(..).partition(|id| self.scores.contains_key(name(*id)));
+        filtered.feasible = kept;
+
         for id in others {
-            let (why, resolvable) = self.refused.get(name(id)).cloned().unwrap_or_default();
-            let refusal =
-                Refusal { plugin: Plugin::Extender, reasons: vec![why.into()], resolvable };
-            sifted.refused.push((id, refusal));
+            let (reason, resolvable) = self.rejected.get(name(id)).cloned().unwrap_or_default();
+            let rejection =
+                Rejection { plugin: Plugin::Extender, reasons: vec![reason.into()], resolvable };
+            filtered.rejected.push((id, rejection));
         }
     }
 }
 
-/// Decides where a pod runs, beginning at node number `start`; also says where the next pod begins. Among equals the
-/// node with the fewest pods wins, then the one that has been there longest.
+/// Schedules a pod, starting the search at node index `start`. Also returns the start index for the
+/// next pod.
+///
+/// Ties go to the node with the fewest pods, then to the lowest node index.
 #[must_use]
-pub fn place(ask: &Ask, snapshot: &Snapshot, start: usize) -> (Placement, usize) {
-    place_judged(ask, snapshot, start, None)
-}
-
-/// As [`place`], with what extenders said of the nodes that [`offer`] gave.
-#[must_use]
-pub fn place_judged(
-    ask: &Ask,
+pub fn schedule_pod(
+    pod_info: &PodInfo,
     snapshot: &Snapshot,
     start: usize,
-    verdict: Option<&Verdict>,
-) -> (Placement, usize) {
-    let cycle = Cycle::new(ask, snapshot);
-    // Others have left a node for it, or its volumes are being made there.
-    if let Some(id) = snapshot.number(&ask.nominated)
-        && verdict.is_none_or(|verdict| verdict.scores.contains_key(&ask.nominated))
-        && snapshot.node(id).is_some_and(|node| cycle.refusal(id, node).is_none())
+) -> (ScheduleResult, usize) {
+    schedule_pod_with_extenders(pod_info, snapshot, start, None)
+}
+
+/// Like `schedule_pod`, but also applies the extenders' result for the nodes that
+/// `feasible_node_names` returned.
+#[must_use]
+pub fn schedule_pod_with_extenders(
+    pod_info: &PodInfo,
+    snapshot: &Snapshot,
+    start: usize,
+    extender_result: Option<&ExtenderResult>,
+) -> (ScheduleResult, usize) {
+    let cycle = CycleState::new(pod_info, snapshot);
+
+    // Try the nominated node first: victims were preempted there, or the pod's volumes are being
+    // provisioned there.
+    if let Some(id) = snapshot.node_index(&pod_info.nominated_node)
+        && extender_result.is_none_or(|extender_result| {
+            extender_result.scores.contains_key(&pod_info.nominated_node)
+        })
+        && snapshot.node(id).is_some_and(|node| cycle.run_filters(id, node).is_none())
     {
-        return (Placement::Node(ask.nominated.clone()), start);
+        return (ScheduleResult::Node(pod_info.nominated_node.clone()), start);
     }
-    let mut sifted = sift(&cycle, start, enough(snapshot.node_count(), ask.profile.enough_percent));
-    verdict.into_iter().for_each(|verdict| verdict.apply(&mut sifted, snapshot));
-    let best = match sifted.fitting.as_slice() {
+
+    let mut filtered = find_feasible_nodes(
+        &cycle,
+        start,
+        num_feasible_nodes_to_find(
+            snapshot.node_count(),
+            pod_info.profile.percentage_of_nodes_to_score,
+        ),
+    );
+
+    extender_result
+        .into_iter()
+        .for_each(|extender_result| extender_result.apply(&mut filtered, snapshot));
+
+    let best = match filtered.feasible.as_slice() {
         [] => None,
         [only] => Some(*only),
         several => {
-            let mut scores = score(ask, snapshot, several);
-            for score in scores.iter_mut().filter(|_| verdict.is_some()) {
-                let name = snapshot.node(score.node).map_or("", NodeState::name);
-                score.total += verdict.and_then(|v| v.scores.get(name)).copied().unwrap_or(0);
+            let mut scores = run_score_plugins(pod_info, snapshot, several);
+            for score in scores.iter_mut().filter(|_| extender_result.is_some()) {
+                let name = snapshot.node(score.node).map_or("", NodeInfo::name);
+                score.total +=
+                    extender_result.and_then(|v| v.scores.get(name)).copied().unwrap_or(0);
             }
-            best(&scores, snapshot)
+
+            select_host(&scores, snapshot)
         }
     };
-    let placement = match best.and_then(|id| snapshot.node(id)) {
-        Some(node) => Placement::Node(node.name().to_owned()),
-        None => Placement::Nowhere(nowhere(&cycle, &sifted)),
+
+    let result = match best.and_then(|id| snapshot.node(id)) {
+        Some(node) => ScheduleResult::Node(node.name().to_owned()),
+        None => ScheduleResult::Unschedulable(build_fit_error(&cycle, &filtered)),
     };
-    (placement, sifted.next)
+    (result, filtered.next_start)
 }
 
-/// The nodes that can run a pod as far as our own filters are concerned: enough to choose from.
+/// Returns the names of nodes that pass the in-tree filters, to send to extenders.
 #[must_use]
-pub fn offer(ask: &Ask, snapshot: &Snapshot, start: usize) -> Vec<String> {
-    let cycle = Cycle::new(ask, snapshot);
-    let sifted = sift(&cycle, start, enough(snapshot.node_count(), ask.profile.enough_percent));
-    sifted.fitting.iter().filter_map(|id| Some(snapshot.node(*id)?.name().to_owned())).collect()
+pub fn feasible_node_names(pod_info: &PodInfo, snapshot: &Snapshot, start: usize) -> Vec<String> {
+    let cycle = CycleState::new(pod_info, snapshot);
+    let filtered = find_feasible_nodes(
+        &cycle,
+        start,
+        num_feasible_nodes_to_find(
+            snapshot.node_count(),
+            pod_info.profile.percentage_of_nodes_to_score,
+        ),
+    );
+    filtered.feasible.iter().filter_map(|id| Some(snapshot.node(*id)?.name().to_owned())).collect()
 }
 
-/// The node that wins.
-pub(crate) fn best(scores: &[Score], snapshot: &Snapshot) -> Option<usize> {
+/// Returns the index of the highest-scoring node. Upstream: `selectHost`.
+pub(crate) fn select_host(scores: &[NodeScore], snapshot: &Snapshot) -> Option<usize> {
     let pods = |id: usize| snapshot.node(id).map_or(0, |n| n.pods.len());
     let best = scores.iter().max_by(|a, b| {
         a.total
@@ -175,66 +223,92 @@ pub(crate) fn best(scores: &[Score], snapshot: &Snapshot) -> Option<usize> {
     best.map(|score| score.node)
 }
 
-fn nowhere(cycle: &Cycle<'_>, sifted: &Sifted) -> Nowhere {
+/// Builds the `FitError` and runs the PostFilter plugins: DynamicResources, then DefaultPreemption.
+fn build_fit_error(cycle: &CycleState<'_>, filtered: &FilterResult) -> FitError {
     let total = cycle.snapshot.node_count();
     if total == 0 {
         let message = "no nodes available to schedule pods".to_owned();
-        return Nowhere { message, by: Plugins::ALL, preemptions: Vec::new(), release: None };
+        return FitError {
+            message,
+            unschedulable_plugins: PluginSet::ALL,
+            preemptions: Vec::new(),
+            claim_to_deallocate: None,
+        };
     }
-    let mut by = Plugins::default();
+
+    let mut unschedulable_plugins = PluginSet::default();
     let mut reasons: BTreeMap<&str, usize> = BTreeMap::new();
-    for (_, refusal) in &sifted.refused {
-        by.insert(refusal.plugin);
-        for reason in refusal.reasons.iter().filter(|reason| !reason.is_empty()) {
+    for (_, rejection) in &filtered.rejected {
+        unschedulable_plugins.insert(rejection.plugin);
+        for reason in rejection.reasons.iter().filter(|reason| !reason.is_empty()) {
             *reasons.entry(reason).or_default() += 1;
         }
     }
-    // What an extender waits for only it knows.
-    if by.meets(Plugins::of(&[Plugin::Extender])) {
-        by = Plugins::ALL;
+
+    // The events that matter to an extender are unknown, so any event requeues the pod.
+    if unschedulable_plugins.intersects(PluginSet::from_slice(&[Plugin::Extender])) {
+        unschedulable_plugins = PluginSet::ALL;
     }
-    if sifted.unnamed > 0 {
-        by.insert(Plugin::NodeAffinity);
-        reasons.insert("node(s) didn't satisfy plugin(s) [NodeAffinity]", sifted.unnamed);
+
+    if filtered.skipped > 0 {
+        unschedulable_plugins.insert(Plugin::NodeAffinity);
+        reasons.insert("node(s) didn't satisfy plugin(s) [NodeAffinity]", filtered.skipped);
     }
-    // What keeps a pod from all nodes alike is said once.
-    let blocked = cycle.volumes.blocked.as_ref().or(cycle.devices.blocked.as_ref());
-    let head = match blocked {
+
+    // A PreFilter failure applies to every node, so it is reported without counts.
+    let blocked =
+        cycle.volumes.unschedulable_reason.as_ref().or(cycle.devices.unschedulable_reason.as_ref());
+    let summary = match blocked {
         Some(why) => format!("0/{total} nodes are available: {why}"),
-        None => unavailable(total, &reasons),
+        None => format_no_nodes_available(total, &reasons),
     };
-    let release = if by.meets(Plugins::of(&[Plugin::DynamicResources])) && blocked.is_none() {
+
+    let claim_to_deallocate = if unschedulable_plugins
+        .intersects(PluginSet::from_slice(&[Plugin::DynamicResources]))
+        && blocked.is_none()
+    {
         let nodes = cycle.snapshot.nodes().map(|(_, state)| &*state.node);
-        cycle.snapshot.devices.idle(&cycle.devices, cycle.ask, nodes)
+        cycle.snapshot.devices.claim_to_deallocate(&cycle.devices, cycle.pod_info, nodes)
     } else {
         None
     };
-    let claims = match &release {
+
+    let claims = match &claim_to_deallocate {
         Some(_) => "deallocation of ResourceClaim completed",
         None if cycle.devices.is_empty() => "no new claims to deallocate",
         None => "still not schedulable",
     };
-    let mut message = format!("{head}. {claims}");
-    // One thing after the other: the devices may be all that was in the way.
-    if release.is_some() {
+
+    let mut message = format!("{summary}. {claims}");
+
+    // Deallocating the claim may be enough, so do not preempt in the same cycle.
+    if claim_to_deallocate.is_some() {
         message.push('.');
-        return Nowhere { message, by, preemptions: Vec::new(), release };
+        return FitError {
+            message,
+            unschedulable_plugins,
+            preemptions: Vec::new(),
+            claim_to_deallocate,
+        };
     }
-    let (preemptions, why_not) = preempt(cycle, sifted);
-    if let Some(why_not) = why_not {
-        message = format!("{message}, preemption: {why_not}");
+
+    let (preemptions, preemption_failure) = find_preemption_candidates(cycle, filtered);
+    if let Some(preemption_failure) = preemption_failure {
+        message = format!("{message}, preemption: {preemption_failure}");
     } else if !preemptions.is_empty() {
-        // Somebody makes room: that nothing else would help need not be said.
-        message = head;
+        // Preemption succeeded, so omit the failure message of the other PostFilter plugin.
+        message = summary;
     }
+
     message.push('.');
-    Nowhere { message, by, preemptions, release }
+    FitError { message, unschedulable_plugins, preemptions, claim_to_deallocate }
 }
 
-/// `0/3 nodes are available: 1 Insufficient cpu, 2 node(s) were unschedulable`
-pub(crate) fn unavailable(total: usize, refused: &BTreeMap<&str, usize>) -> String {
+/// Formats a message such as `0/3 nodes are available: 1 Insufficient cpu, 2 node(s) were
+/// unschedulable`.
+pub(crate) fn format_no_nodes_available(total: usize, rejected: &BTreeMap<&str, usize>) -> String {
     let mut reasons: Vec<String> =
-        refused.iter().map(|(reason, count)| format!("{count} {reason}")).collect();
+        rejected.iter().map(|(reason, count)| format!("{count} {reason}")).collect();
     reasons.sort();
     format!("0/{total} nodes are available: {}", reasons.join(", "))
 }

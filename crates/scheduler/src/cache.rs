@@ -1,5 +1,8 @@
-//! What the scheduler has heard so far, and which waiting pods each piece of news concerns. Pure but for the lock that
-//! its users put around it.
+//! The scheduler cache: applies informer events to the snapshot, requeues the pods that each event
+//! may make schedulable, and assumes the results of scheduling cycles. It does no I/O, and callers
+//! provide the lock.
+//!
+//! Upstream: `pkg/scheduler/backend/cache` and the plugins' `EventsToRegister`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,19 +18,21 @@ use k8s_openapi::api::storage::v1::{
     CSIDriver, CSINode, CSIStorageCapacity, StorageClass, VolumeAttachment,
 };
 
-use crate::algorithm::preemption::{Preemption, waits_for_victims};
-use crate::algorithm::{Nowhere, Placement, Verdict, offer, place_judged};
-use crate::framework::pod_info::{self, Ask, GROUP};
+use crate::algorithm::preemption::{PreemptionCandidate, has_terminating_victims};
+use crate::algorithm::{
+    ExtenderResult, FitError, ScheduleResult, feasible_node_names, schedule_pod_with_extenders,
+};
+use crate::framework::pod_info::{self, POD_GROUP_LABEL, PodInfo};
 use crate::framework::profile::Profiles;
 use crate::framework::slim_pod::Pod;
-use crate::framework::snapshot::{Budget, Snapshot};
-use crate::plugins::dynamic_resources::{Wish, wishes};
-use crate::plugins::volume_binding::Step;
-use crate::plugins::{Plugin, Plugins};
-use crate::queue::{Backoff, Group, Queue};
+use crate::framework::snapshot::{PdbInfo, Snapshot};
+use crate::plugins::dynamic_resources::{PodClaim, pod_claims};
+use crate::plugins::volume_binding::BindingAction;
+use crate::plugins::{Plugin, PluginSet};
+use crate::queue::{Backoff, PodGroupKey, SchedulingQueue};
 
-/// Whom it concerns that a pod leaves a node.
-const LEFT: Plugins = Plugins::of(&[
+/// The plugins affected when a pod leaves a node.
+const ON_POD_REMOVED: PluginSet = PluginSet::from_slice(&[
     Plugin::NodeResourcesFit,
     Plugin::NodePorts,
     Plugin::PodTopologySpread,
@@ -35,11 +40,14 @@ const LEFT: Plugins = Plugins::of(&[
     Plugin::VolumeRestrictions,
     Plugin::NodeVolumeLimits,
 ]);
-/// Whom it concerns that a pod comes to a node, or changes its labels.
-const CAME: Plugins = Plugins::of(&[Plugin::PodTopologySpread, Plugin::InterPodAffinity]);
-const FIT: Plugins = Plugins::of(&[Plugin::NodeResourcesFit]);
-/// Whom a node's labels concern.
-const LABELS: Plugins = Plugins::of(&[
+
+/// The plugins affected when a pod is assigned to a node or its labels change.
+const ON_POD_ASSIGNED: PluginSet =
+    PluginSet::from_slice(&[Plugin::PodTopologySpread, Plugin::InterPodAffinity]);
+const ON_RESOURCES_CHANGED: PluginSet = PluginSet::from_slice(&[Plugin::NodeResourcesFit]);
+
+/// The plugins affected by a change to a node's labels.
+const ON_NODE_LABELS_CHANGED: PluginSet = PluginSet::from_slice(&[
     Plugin::NodeAffinity,
     Plugin::PodTopologySpread,
     Plugin::InterPodAffinity,
@@ -47,422 +55,523 @@ const LABELS: Plugins = Plugins::of(&[
     Plugin::VolumeZone,
     Plugin::DynamicResources,
 ]);
-/// Whom its status does.
-const STATUS: Plugins = Plugins::of(&[Plugin::NodeResourcesFit, Plugin::NodeDeclaredFeatures]);
-/// Whom its taints do.
-const TAINTS: Plugins =
-    Plugins::of(&[Plugin::TaintToleration, Plugin::NodeUnschedulable, Plugin::PodTopologySpread]);
 
-/// Whom claims, volumes and their classes concern.
-const VOLUMES: Plugins = Plugins::of(&[
+/// The plugins affected by a change to a node's status.
+const ON_NODE_STATUS_CHANGED: PluginSet =
+    PluginSet::from_slice(&[Plugin::NodeResourcesFit, Plugin::NodeDeclaredFeatures]);
+
+/// The plugins affected by a change to a node's taints or cordon.
+const ON_NODE_TAINTS_CHANGED: PluginSet = PluginSet::from_slice(&[
+    Plugin::TaintToleration,
+    Plugin::NodeUnschedulable,
+    Plugin::PodTopologySpread,
+]);
+
+/// The plugins affected by changes to claims, volumes and storage classes.
+const ON_STORAGE_CHANGED: PluginSet = PluginSet::from_slice(&[
     Plugin::VolumeBinding,
     Plugin::VolumeRestrictions,
     Plugin::VolumeZone,
     Plugin::NodeVolumeLimits,
 ]);
-const DEVICES: Plugins = Plugins::of(&[Plugin::DynamicResources]);
-const LIMITS: Plugins = Plugins::of(&[Plugin::NodeVolumeLimits]);
+const ON_DEVICES_CHANGED: PluginSet = PluginSet::from_slice(&[Plugin::DynamicResources]);
+const ON_ATTACHMENTS_CHANGED: PluginSet = PluginSet::from_slice(&[Plugin::NodeVolumeLimits]);
 
-/// The cluster and the pods that wait.
+/// The scheduler's mutable state: the cluster snapshot and the scheduling queue.
 #[derive(Debug)]
-pub struct World {
-    /// Nodes and placed pods.
+pub struct SchedulerCache {
+    /// The nodes and their assigned pods.
     pub snapshot: Snapshot,
-    /// Waiting pods.
-    pub queue: Queue,
-    /// The number of the node that is looked at first.
-    next: usize,
+    /// The pending pods.
+    pub queue: SchedulingQueue,
+    /// The node index at which the next search for feasible nodes starts.
+    next_start_index: usize,
 }
 
-/// What becomes of a pod.
-pub type Decided = (Ask, Arc<Pod>, Placement);
+/// A pod and the result of its scheduling cycle.
+pub type ScheduledPod = (PodInfo, Arc<Pod>, ScheduleResult);
 
-fn node_of(pod: &Pod) -> &str {
+fn node_name(pod: &Pod) -> &str {
     pod.spec.as_ref().and_then(|s| s.node_name.as_deref()).unwrap_or_default()
 }
 
-fn nominated(pod: &Pod) -> &str {
+fn nominated_node_name(pod: &Pod) -> &str {
     pod.status.as_ref().and_then(|s| s.nominated_node_name.as_deref()).unwrap_or_default()
 }
 
-fn ended(pod: &Pod) -> bool {
+fn is_terminal(pod: &Pod) -> bool {
     let phase = pod.status.as_ref().and_then(|s| s.phase.as_deref());
     matches!(phase, Some("Succeeded" | "Failed"))
 }
 
-fn group(pod: &Pod) -> Option<Group> {
-    let name = pod.metadata.labels.as_ref()?.get(GROUP)?;
+fn pod_group_key(pod: &Pod) -> Option<PodGroupKey> {
+    let name = pod.metadata.labels.as_ref()?.get(POD_GROUP_LABEL)?;
     Some((pod.metadata.namespace.clone().unwrap_or_default(), name.clone()))
 }
 
-/// Whether the pod is one of a group.
+/// Returns whether the pod belongs to a pod group.
 #[must_use]
-pub fn is_member(pod: &Pod) -> bool {
-    pod.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(GROUP))
+pub fn is_group_member(pod: &Pod) -> bool {
+    pod.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(POD_GROUP_LABEL))
 }
 
-/// Pods as the queue gives them, a group at a time; the others come alone.
-pub fn groups(pods: &[Arc<Pod>]) -> impl Iterator<Item = &[Arc<Pod>]> {
-    pods.chunk_by(|one, next| is_member(one) && group(one) == group(next))
+/// Splits a popped batch into runs of one pod group each. A pod without a group forms its own run.
+pub fn split_by_group(pods: &[Arc<Pod>]) -> impl Iterator<Item = &[Arc<Pod>]> {
+    pods.chunk_by(|one, next| is_group_member(one) && pod_group_key(one) == pod_group_key(next))
 }
 
-/// Whether anything that the snapshot holds of a placed pod differs.
-fn seen_otherwise(old: &Pod, new: &Pod) -> bool {
-    node_of(old) != node_of(new)
+/// Returns whether an update to an assigned pod changes anything that the snapshot stores.
+fn needs_snapshot_update(old: &Pod, new: &Pod) -> bool {
+    node_name(old) != node_name(new)
         || old.spec != new.spec
         || old.metadata.labels != new.metadata.labels
         || old.metadata.owner_references != new.metadata.owner_references
         || old.metadata.deletion_timestamp.is_some() != new.metadata.deletion_timestamp.is_some()
 }
 
-impl World {
-    /// Nothing heard yet; pods that have one of these profiles are ours.
+impl SchedulerCache {
+    /// Creates an empty cache that schedules the pods of these profiles.
     #[must_use]
     pub fn new(profiles: Profiles, backoff: Backoff) -> Self {
-        Self { snapshot: Snapshot::new(profiles), queue: Queue::new(backoff), next: 0 }
+        Self {
+            snapshot: Snapshot::new(profiles),
+            queue: SchedulingQueue::new(backoff),
+            next_start_index: 0,
+        }
     }
 
-    /// Whether the pod waits for us.
+    /// Returns whether the pod is pending and this scheduler should schedule it. Includes the
+    /// SchedulingGates plugin: a gated pod is not enqueued.
     #[must_use]
-    pub fn waits(&self, pod: &Pod) -> bool {
+    pub fn should_schedule(&self, pod: &Pod) -> bool {
         let spec = pod.spec.as_ref();
-        node_of(pod).is_empty()
-            && !ended(pod)
+        node_name(pod).is_empty()
+            && !is_terminal(pod)
             && pod.metadata.deletion_timestamp.is_none()
-            && self.snapshot.profiles.of(spec.and_then(|s| s.scheduler_name.as_deref())).is_some()
+            && self.snapshot.profiles.get(spec.and_then(|s| s.scheduler_name.as_deref())).is_some()
             && spec.and_then(|s| s.scheduling_gates.as_ref()).is_none_or(Vec::is_empty)
     }
 
-    /// A pod is new, other than it was, or gone.
+    /// Handles a pod add, update or delete.
     pub fn pod_changed(&mut self, key: &Key, old: Option<&Pod>, new: Option<&Arc<Pod>>) {
         match new {
-            Some(pod) if self.waits(pod) => {
-                match nominated(pod) {
-                    "" => self.snapshot.settle(key),
-                    _ if self.snapshot.placed(key).is_some() => {}
+            Some(pod) if self.should_schedule(pod) => {
+                match nominated_node_name(pod) {
+                    "" => self.snapshot.clear_nomination(key),
+                    _ if self.snapshot.assigned_pod(key).is_some() => {}
                     node => {
-                        let ask = self.snapshot.ask(pod);
-                        self.snapshot.nominate(&ask, node);
+                        let pod_info = self.snapshot.pod_info(pod);
+                        self.snapshot.nominate(&pod_info, node);
                     }
                 }
-                if old.is_some_and(|old| !["", nominated(pod)].contains(&nominated(old))) {
-                    // What was kept for it is for others again.
-                    self.queue.changed(LEFT);
+
+                if old.is_some_and(|old| {
+                    !["", nominated_node_name(pod)].contains(&nominated_node_name(old))
+                }) {
+                    // The resources reserved by the old nomination are available again.
+                    self.queue.move_on_event(ON_POD_REMOVED);
                 }
-                let devices = wishes(pod);
-                // It waits behind the controller that makes its claims, without a word.
-                if devices.contains(&Wish::Awaited) {
+
+                let devices = pod_claims(pod);
+
+                // DynamicResources PreEnqueue: the pod stays out of the queue, without an event,
+                // until its claims are created.
+                if devices.contains(&PodClaim::NotCreated) {
                     self.queue.remove(key);
                     return;
                 }
-                // A change of status alone, our own FailedScheduling for one, is no reason to try again.
+
+                // A status-only update, such as the scheduler's own `PodScheduled` condition, does
+                // not warrant a retry.
                 if old.is_none_or(|old| {
                     old.spec != pod.spec
                         || old.metadata.labels != pod.metadata.labels
-                        || wishes(old) != devices
+                        || pod_claims(old) != devices
                 }) {
                     let created = pod.metadata.creation_timestamp.as_ref();
-                    let created_s = created.map_or(0, |t| t.0.as_second());
+                    let created_seconds = created.map_or(0, |t| t.0.as_second());
                     let priority = pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
-                    self.queue.add(key, priority, created_s, group(pod));
+                    self.queue.add(key, priority, created_seconds, pod_group_key(pod));
                 }
             }
-            Some(pod) if !node_of(pod).is_empty() && !ended(pod) => {
+            Some(pod) if !node_name(pod).is_empty() && !is_terminal(pod) => {
                 self.queue.remove(key);
-                if old.is_none_or(|old| seen_otherwise(old, pod)) {
-                    let ask = self.snapshot.ask(pod);
-                    self.snapshot.settle(&ask.key);
-                    self.snapshot.place(&ask, node_of(pod));
-                    self.queue.changed(CAME);
-                    // Less may be asked for than before.
-                    if old.is_some_and(|old| !node_of(old).is_empty() && old.spec != pod.spec) {
-                        self.queue.changed(FIT);
+                if old.is_none_or(|old| needs_snapshot_update(old, pod)) {
+                    let pod_info = self.snapshot.pod_info(pod);
+                    self.snapshot.clear_nomination(&pod_info.key);
+                    self.snapshot.add_pod(&pod_info, node_name(pod));
+                    self.queue.move_on_event(ON_POD_ASSIGNED);
+
+                    // An in-place resize may have lowered the requests.
+                    if old.is_some_and(|old| !node_name(old).is_empty() && old.spec != pod.spec) {
+                        self.queue.move_on_event(ON_RESOURCES_CHANGED);
                     }
                 }
             }
             _ => {
                 self.queue.remove(key);
-                self.snapshot.settle(key);
-                let had_place = self.snapshot.forget(key).is_some();
-                if had_place || old.is_some_and(|old| !nominated(old).is_empty()) {
-                    self.queue.changed(LEFT);
+                self.snapshot.clear_nomination(key);
+
+                let was_assigned = self.snapshot.remove_pod(key).is_some();
+                if was_assigned || old.is_some_and(|old| !nominated_node_name(old).is_empty()) {
+                    self.queue.move_on_event(ON_POD_REMOVED);
                 }
             }
         }
     }
 
-    /// A node is new, other than it was, or gone.
+    /// Handles a node add, update or delete.
     pub fn node_changed(&mut self, key: &Key, old: Option<&Node>, new: Option<&Arc<Node>>) {
         let Some(node) = new else {
             self.snapshot.remove_node(&key.name);
-            self.queue.changed(CAME);
+            self.queue.move_on_event(ON_POD_ASSIGNED);
             return;
         };
+
         let status = |n: &Node| {
             n.status
                 .as_ref()
                 .map(|s| (s.allocatable.clone(), s.images.clone(), s.declared_features.clone()))
         };
+
         let Some(old) = old else {
-            self.snapshot.put_node(node.clone());
-            self.queue.changed(Plugins::ALL);
+            self.snapshot.upsert_node(node.clone());
+            self.queue.move_on_event(PluginSet::ALL);
             return;
         };
+
         let labels = old.metadata.labels != node.metadata.labels;
-        let (spec, status) = (old.spec != node.spec, status(old) != status(node));
-        // Heartbeats change nothing that a pod could wait for.
+        let spec = old.spec != node.spec;
+        let status = status(old) != status(node);
+
+        // Ignore heartbeats, which cannot make a pod schedulable.
         if labels || spec || status {
-            self.snapshot.put_node(node.clone());
+            self.snapshot.upsert_node(node.clone());
         }
-        for (changed, whom) in [(labels, LABELS), (spec, TAINTS), (status, STATUS)] {
+
+        for (changed, affected) in [
+            (labels, ON_NODE_LABELS_CHANGED),
+            (spec, ON_NODE_TAINTS_CHANGED),
+            (status, ON_NODE_STATUS_CHANGED),
+        ] {
             if changed {
-                self.queue.changed(whom);
+                self.queue.move_on_event(affected);
             }
         }
     }
 
-    /// A namespace is there or gone; affinity terms may select it by its labels.
+    /// Handles a namespace event. Affinity terms may select namespaces by label.
     pub fn namespace_changed(&mut self, key: &Key, new: Option<&Namespace>) {
         let labels = new.map(|n| n.metadata.labels.clone().unwrap_or_default());
         let old = self.snapshot.namespaces.remove(&key.name);
         if old != labels {
-            self.queue.changed(Plugins::of(&[Plugin::InterPodAffinity]));
+            self.queue.move_on_event(PluginSet::from_slice(&[Plugin::InterPodAffinity]));
         }
         if let Some(labels) = labels {
             self.snapshot.namespaces.insert(key.name.clone(), labels);
         }
     }
 
-    /// A Service is there, has changed, or is gone.
+    /// Handles a Service event. Service selectors determine default spread constraints.
     pub fn service_changed(&mut self, key: &Key, new: Option<&Service>) {
         let selectors = self.snapshot.services.entry(key.namespace.clone()).or_default();
         match new.and_then(|service| service.spec.as_ref()?.selector.clone()) {
             Some(selector) => selectors.insert(key.name.clone(), selector),
             None => selectors.remove(&key.name),
         };
+
         if selectors.is_empty() {
             self.snapshot.services.remove(&key.namespace);
         }
     }
 
-    /// A disruption budget is there, has changed, or is gone.
-    pub fn budget_changed(&mut self, key: &Key, new: Option<&PodDisruptionBudget>) {
-        let Some(budget) = new else {
-            self.snapshot.budgets.remove(key);
+    /// Handles a PodDisruptionBudget event.
+    pub fn pdb_changed(&mut self, key: &Key, new: Option<&PodDisruptionBudget>) {
+        let Some(pdb) = new else {
+            self.snapshot.pdbs.remove(key);
             return;
         };
-        let status = budget.status.clone().unwrap_or_default();
-        let selector = budget.spec.as_ref().and_then(|s| s.selector.as_ref());
+
+        let status = pdb.status.clone().unwrap_or_default();
+        let selector = pdb.spec.as_ref().and_then(|s| s.selector.as_ref());
         let disrupted: BTreeSet<String> =
             status.disrupted_pods.unwrap_or_default().into_keys().collect();
-        let budget = Budget {
+
+        let pdb = PdbInfo {
             namespace: key.namespace.clone(),
-            selector: pod_info::selector(selector),
-            allowed: status.disruptions_allowed.unwrap_or(0),
-            disrupted,
+            selector: pod_info::convert_selector(selector),
+            disruptions_allowed: status.disruptions_allowed.unwrap_or(0),
+            disrupted_pods: disrupted,
         };
-        self.snapshot.budgets.insert(key.clone(), budget);
+        self.snapshot.pdbs.insert(key.clone(), pdb);
     }
 
-    /// A claim is there, has changed, or is gone.
+    /// Handles a PersistentVolumeClaim event.
     pub fn claim_changed(&mut self, key: &Key, new: Option<&PersistentVolumeClaim>) {
-        self.snapshot.storage.claim_changed(key, new);
-        self.queue.changed(VOLUMES);
+        self.snapshot.storage.update_claim(key, new);
+        self.queue.move_on_event(ON_STORAGE_CHANGED);
     }
 
-    /// A volume is there, has changed, or is gone.
+    /// Handles a PersistentVolume event.
     pub fn volume_changed(&mut self, key: &Key, new: Option<&PersistentVolume>) {
-        self.snapshot.storage.volume_changed(&key.name, new);
-        self.queue.changed(VOLUMES);
+        self.snapshot.storage.update_volume(&key.name, new);
+        self.queue.move_on_event(ON_STORAGE_CHANGED);
     }
 
-    /// A storage class is there, has changed, or is gone.
-    pub fn class_changed(&mut self, key: &Key, new: Option<&StorageClass>) {
-        self.snapshot.storage.class_changed(&key.name, new);
-        self.queue.changed(VOLUMES);
+    /// Handles a StorageClass event.
+    pub fn storage_class_changed(&mut self, key: &Key, new: Option<&StorageClass>) {
+        self.snapshot.storage.update_class(&key.name, new);
+        self.queue.move_on_event(ON_STORAGE_CHANGED);
     }
 
-    /// A driver is there, has changed, or is gone.
+    /// Handles a CSIDriver event.
     pub fn driver_changed(&mut self, key: &Key, new: Option<&CSIDriver>) {
-        self.snapshot.storage.driver_changed(&key.name, new);
-        self.queue.changed(VOLUMES);
+        self.snapshot.storage.update_driver(&key.name, new);
+        self.queue.move_on_event(ON_STORAGE_CHANGED);
     }
 
-    /// A driver has more or less room somewhere.
-    pub fn room_changed(&mut self, key: &Key, new: Option<&CSIStorageCapacity>) {
-        self.snapshot.storage.room_changed(key, new);
-        self.queue.changed(VOLUMES);
+    /// Handles a CSIStorageCapacity event.
+    pub fn storage_capacity_changed(&mut self, key: &Key, new: Option<&CSIStorageCapacity>) {
+        self.snapshot.storage.update_capacity(key, new);
+        self.queue.move_on_event(ON_STORAGE_CHANGED);
     }
 
-    /// The drivers of a node can do more or less than before.
-    pub fn drivers_changed(&mut self, key: &Key, new: Option<&CSINode>) {
-        self.snapshot.attachments.node_changed(&key.name, new);
-        self.queue.changed(LIMITS);
+    /// Handles a CSINode event.
+    pub fn csi_node_changed(&mut self, key: &Key, new: Option<&CSINode>) {
+        self.snapshot.attachments.update_csi_node(&key.name, new);
+        self.queue.move_on_event(ON_ATTACHMENTS_CHANGED);
     }
 
-    /// A volume is attached to a node, or no longer.
+    /// Handles a VolumeAttachment event.
     pub fn attachment_changed(&mut self, key: &Key, new: Option<&VolumeAttachment>) {
-        self.snapshot.attachments.attachment_changed(&key.name, new);
+        self.snapshot.attachments.update_attachment(&key.name, new);
         if new.is_none() {
-            self.queue.changed(LIMITS);
+            self.queue.move_on_event(ON_ATTACHMENTS_CHANGED);
         }
     }
 
-    /// A claim of devices is there, has changed, or is gone.
-    pub fn device_claim_changed(&mut self, key: &Key, new: Option<&Arc<ResourceClaim>>) {
-        self.snapshot.devices.claim_changed(key, new);
-        self.queue.changed(DEVICES);
+    /// Handles a ResourceClaim event.
+    pub fn resource_claim_changed(&mut self, key: &Key, new: Option<&Arc<ResourceClaim>>) {
+        self.snapshot.devices.update_claim(key, new);
+        self.queue.move_on_event(ON_DEVICES_CHANGED);
     }
 
-    /// A class of devices is there, has changed, or is gone.
+    /// Handles a DeviceClass event.
     pub fn device_class_changed(&mut self, key: &Key, new: Option<&Arc<DeviceClass>>) {
-        self.snapshot.devices.class_changed(&key.name, new);
-        // It may stand for an extended resource.
-        self.queue.changed(DEVICES.and(FIT));
+        self.snapshot.devices.update_class(&key.name, new);
+        // The class may back an extended resource.
+        self.queue.move_on_event(ON_DEVICES_CHANGED.union(ON_RESOURCES_CHANGED));
     }
 
-    /// A slice of devices is there, has changed, or is gone.
-    pub fn device_slice_changed(&mut self, key: &Key, new: Option<&Arc<ResourceSlice>>) {
-        self.snapshot.devices.slice_changed(&key.name, new);
-        self.queue.changed(DEVICES);
+    /// Handles a ResourceSlice event.
+    pub fn resource_slice_changed(&mut self, key: &Key, new: Option<&Arc<ResourceSlice>>) {
+        self.snapshot.devices.update_slice(&key.name, new);
+        self.queue.move_on_event(ON_DEVICES_CHANGED);
     }
 
-    /// A pod does not get the place that was decided for it.
-    fn take_back(&mut self, ask: &Ask) {
-        self.snapshot.forget(&ask.key);
-        self.snapshot.devices.give_back(ask);
+    /// Reverts an assumed pod and its assumed device allocations.
+    fn unreserve(&mut self, pod_info: &PodInfo) {
+        self.snapshot.remove_pod(&pod_info.key);
+        self.snapshot.devices.unreserve(pod_info);
     }
 
-    /// Nobody has said that a pod was bound. It may be nevertheless: then it has been seen so, or will be.
-    pub fn not_bound(&mut self, ask: &Ask, now: Duration) {
-        if self.queue.contains(&ask.key) || self.snapshot.placed(&ask.key).is_none() {
-            self.take_back(ask);
-            self.queue.fail(&ask.key, now);
-            self.queue.changed(LEFT);
+    /// Reverts and requeues a pod whose binding was not confirmed.
+    ///
+    /// The binding may have succeeded anyway. In that case the informer has reported it already, or
+    /// will.
+    pub fn handle_bind_failure(&mut self, pod_info: &PodInfo, now: Duration) {
+        if self.queue.contains(&pod_info.key) || self.snapshot.assigned_pod(&pod_info.key).is_none()
+        {
+            self.unreserve(pod_info);
+            self.queue.add_backoff(&pod_info.key, now);
+            self.queue.move_on_event(ON_POD_REMOVED);
         }
     }
 
-    /// Takes its place from a pod that waits there for volumes or devices; false if it is no such pod.
-    pub fn release(&mut self, pod: &Pod, now: Duration) -> bool {
-        let ask = self.snapshot.ask(pod);
-        let is_held = self.queue.is_idle(&ask.key);
-        if is_held {
-            self.not_bound(&ask, now);
+    /// Reverts and requeues a pod that is assumed on a node while it waits for volumes or devices.
+    /// Returns `false` for any other pod.
+    pub fn release_waiting_pod(&mut self, pod: &Pod, now: Duration) -> bool {
+        let pod_info = self.snapshot.pod_info(pod);
+        let is_waiting = self.queue.is_idle(&pod_info.key);
+        if is_waiting {
+            self.handle_bind_failure(&pod_info, now);
         }
-        is_held
+
+        is_waiting
     }
 
-    /// What is to be written before this pod can be bound to the node it was placed on.
+    /// Returns the volume binding actions needed before the pod can be bound to its assumed node.
     #[must_use]
-    pub fn steps(&self, ask: &Ask, node: &str) -> Vec<Step> {
-        let state = self.snapshot.number(node).and_then(|id| self.snapshot.node(id));
-        state.map(|state| self.snapshot.storage.steps(ask, &state.node)).unwrap_or_default()
+    pub fn volume_binding_actions(&self, pod_info: &PodInfo, node: &str) -> Vec<BindingAction> {
+        let state = self.snapshot.node_index(node).and_then(|id| self.snapshot.node(id));
+        state
+            .map(|state| self.snapshot.storage.binding_actions(pod_info, &state.node))
+            .unwrap_or_default()
     }
 
-    /// Decides for these pods; what is placed counts from now on, and for the next of them.
-    pub fn decide(&mut self, pods: Vec<Arc<Pod>>) -> Vec<Decided> {
-        let mut decided = Vec::with_capacity(pods.len());
-        for together in groups(&pods) {
-            let first = decided.len();
-            decided.extend(together.iter().map(|pod| self.decide_one(pod.clone(), None)));
-            self.all_or_none(&mut decided[first..]);
+    /// Schedules the pods in order. Each result is assumed immediately, so later pods see it.
+    pub fn schedule_batch(&mut self, pods: Vec<Arc<Pod>>) -> Vec<ScheduledPod> {
+        let mut results = Vec::with_capacity(pods.len());
+        for members in split_by_group(&pods) {
+            let first = results.len();
+            results.extend(members.iter().map(|pod| self.schedule_one(pod.clone(), None)));
+            self.enforce_group_minimum(&mut results[first..]);
         }
-        decided
+
+        results
     }
 
-    /// The nodes that extenders are to be asked about.
-    pub fn offer(&mut self, pod: &Pod) -> Vec<String> {
-        let ask = self.snapshot.ask(pod);
-        self.snapshot.without(&ask, |snapshot, _| offer(&ask, snapshot, self.next))
+    /// Returns the feasible nodes to send to extenders.
+    pub fn feasible_nodes(&mut self, pod: &Pod) -> Vec<String> {
+        let pod_info = self.snapshot.pod_info(pod);
+        self.snapshot.with_pod_removed(&pod_info, |snapshot, _| {
+            feasible_node_names(&pod_info, snapshot, self.next_start_index)
+        })
     }
 
-    /// Decides for one pod, with what extenders said if they were asked.
-    pub fn decide_one(&mut self, pod: Arc<Pod>, verdict: Option<&Verdict>) -> Decided {
-        let mut ask = self.snapshot.ask(&pod);
-        let held = self.snapshot.forget(&ask.key);
-        if let Some(held) = &held {
-            ask.held = true;
-            if !self.snapshot.storage.was_refused(&ask) {
-                ask.nominated.clone_from(&held.node);
+    /// Runs one scheduling cycle and assumes or nominates the pod. `extender_result` is set if
+    /// extenders were called.
+    pub fn schedule_one(
+        &mut self,
+        pod: Arc<Pod>,
+        extender_result: Option<&ExtenderResult>,
+    ) -> ScheduledPod {
+        let mut pod_info = self.snapshot.pod_info(&pod);
+
+        // A pod that was already assumed tries the same node first, unless provisioning failed
+        // there.
+        let previous = self.snapshot.remove_pod(&pod_info.key);
+        if let Some(previous) = &previous {
+            pod_info.was_assumed = true;
+            if !self.snapshot.storage.has_failed_provisioning(&pod_info) {
+                pod_info.nominated_node.clone_from(&previous.node);
             }
         }
-        let (mut placement, next) = place_judged(&ask, &self.snapshot, self.next, verdict);
-        self.next = next;
-        if held.is_some_and(|held| !matches!(&placement, Placement::Node(n) if *n == held.node)) {
-            self.queue.changed(LEFT);
+
+        let (mut result, next) = schedule_pod_with_extenders(
+            &pod_info,
+            &self.snapshot,
+            self.next_start_index,
+            extender_result,
+        );
+        self.next_start_index = next;
+
+        if previous.is_some_and(
+            |previous| !matches!(&result, ScheduleResult::Node(n) if *n == previous.node),
+        ) {
+            self.queue.move_on_event(ON_POD_REMOVED);
         }
-        match &mut placement {
-            Placement::Node(node) => {
-                self.snapshot.settle(&ask.key);
-                self.snapshot.place(&ask, node);
-                if !ask.devices.is_empty() {
-                    let id = self.snapshot.number(node);
+
+        match &mut result {
+            ScheduleResult::Node(node) => {
+                self.snapshot.clear_nomination(&pod_info.key);
+                self.snapshot.add_pod(&pod_info, node);
+
+                if !pod_info.resource_claims.is_empty() {
+                    let id = self.snapshot.node_index(node);
                     let object = id.and_then(|id| self.snapshot.node(id)).map(|n| n.node.clone());
-                    object.iter().for_each(|node| self.snapshot.devices.take(&ask, node));
+                    object.iter().for_each(|node| self.snapshot.devices.reserve(&pod_info, node));
                 }
             }
-            Placement::Nowhere(nowhere) => {
-                // Others of this round must not take what is made free for it.
-                if let Some(preemption) = nowhere.preemptions.first() {
-                    self.snapshot.nominate(&ask, &preemption.node);
+            ScheduleResult::Unschedulable(fit_error) => {
+                // Nominate now, so that later pods in this batch do not take the freed resources.
+                if let Some(preemption) = fit_error.preemptions.first() {
+                    self.snapshot.nominate(&pod_info, &preemption.node);
                 }
             }
         }
-        (ask, pod, placement)
+
+        (pod_info, pod, result)
     }
 
-    /// Takes back what was decided for the pods of one group if too few have places. They preempt only if that gives them enough.
-    pub fn all_or_none(&mut self, decided: &mut [Decided]) {
-        let Some((namespace, name)) = decided.first().and_then(|(_, pod, _)| group(pod)) else {
+    /// Gang scheduling: reverts the results for one pod group if fewer than its minimum have a
+    /// node.
+    ///
+    /// The members preempt only if doing so would bring the group to its minimum.
+    pub fn enforce_group_minimum(&mut self, results: &mut [ScheduledPod]) {
+        let Some((namespace, name)) = results.first().and_then(|(_, pod, _)| pod_group_key(pod))
+        else {
             return;
         };
-        let member = |shape: &pod_info::Shape| {
-            shape.namespace == namespace && shape.labels.get(GROUP) == Some(&name) && !shape.leaving
+
+        let member = |signature: &pod_info::PodSignature| {
+            signature.namespace == namespace
+                && signature.labels.get(POD_GROUP_LABEL) == Some(&name)
+                && !signature.terminating
         };
-        let classes = self.snapshot.classes().filter(|class| member(&class.shape));
-        let found: usize = classes.flat_map(|c| c.on.values()).map(|n| *n as usize).sum();
-        let least = decided.iter().filter_map(|(ask, ..)| Some(ask.group.as_ref()?.1)).max();
-        let Some(least) = least.filter(|least| found < *least) else { return };
-        let makes_room = |(ask, _, placement): &Decided| match placement {
-            Placement::Node(_) => None,
-            Placement::Nowhere(nowhere) => {
-                Some(!nowhere.preemptions.is_empty() || waits_for_victims(ask, &self.snapshot))
-            }
+
+        let classes = self.snapshot.classes().filter(|class| member(&class.signature));
+        let assigned: usize =
+            classes.flat_map(|c| c.pods_per_node.values()).map(|n| *n as usize).sum();
+        let min_available =
+            results.iter().filter_map(|(pod_info, ..)| Some(pod_info.group.as_ref()?.1)).max();
+        let Some(min_available) = min_available.filter(|min_available| assigned < *min_available)
+        else {
+            return;
         };
-        let refused: Vec<bool> = decided.iter().filter_map(makes_room).collect();
-        let has_hope = found + refused.iter().filter(|makes_room| **makes_room).count() >= least;
-        let pods = found + refused.len();
-        for (ask, _, placement) in decided {
-            // A place that one has is kept while the others' victims go, as if it had victims of its own.
-            let kept = match placement {
-                Placement::Node(node) if has_hope => node.clone(),
+
+        let can_preempt = |(pod_info, _, result): &ScheduledPod| match result {
+            ScheduleResult::Node(_) => None,
+            ScheduleResult::Unschedulable(fit_error) => Some(
+                !fit_error.preemptions.is_empty()
+                    || has_terminating_victims(pod_info, &self.snapshot),
+            ),
+        };
+
+        let unschedulable: Vec<bool> = results.iter().filter_map(can_preempt).collect();
+        let can_reach_minimum = assigned
+            + unschedulable.iter().filter(|can_preempt| **can_preempt).count()
+            >= min_available;
+        let pods = assigned + unschedulable.len();
+
+        for (pod_info, _, result) in results {
+            // While other members wait for their victims, a member that has a node keeps it as a
+            // nomination.
+            let nomination = match result {
+                ScheduleResult::Node(node) if can_reach_minimum => node.clone(),
                 _ => String::new(),
             };
-            let (mut by, message) = match placement {
-                Placement::Nowhere(nowhere) if has_hope => {
-                    nowhere.by.insert(Plugin::Group);
+
+            let (mut plugins, message) = match result {
+                ScheduleResult::Unschedulable(fit_error) if can_reach_minimum => {
+                    fit_error.unschedulable_plugins.insert(Plugin::Group);
                     continue;
                 }
-                Placement::Nowhere(nowhere) => (nowhere.by, nowhere.message.clone()),
-                Placement::Node(_) if pods < least => (
-                    Plugins::default(),
-                    format!("pod group {name:?} needs {least} pods and has {pods}."),
+                ScheduleResult::Unschedulable(fit_error) => {
+                    (fit_error.unschedulable_plugins, fit_error.message.clone())
+                }
+                ScheduleResult::Node(_) if pods < min_available => (
+                    PluginSet::default(),
+                    format!("pod group {name:?} needs {min_available} pods and has {pods}."),
                 ),
-                Placement::Node(_) => (
-                    Plugins::ALL,
-                    format!("pod group {name:?} needs places for {least} pods and finds {found}."),
+                ScheduleResult::Node(_) => (
+                    PluginSet::ALL,
+                    format!(
+                        "pod group {name:?} needs places for {min_available} pods and finds {assigned}."
+                    ),
                 ),
             };
-            by.insert(Plugin::Group);
-            self.take_back(ask);
-            // It may have been deleted while extenders were asked.
-            if self.queue.contains(&ask.key) {
-                self.snapshot.nominate(ask, &kept);
+
+            plugins.insert(Plugin::Group);
+            self.unreserve(pod_info);
+
+            // The pod may have been deleted while extenders were being called.
+            if self.queue.contains(&pod_info.key) {
+                self.snapshot.nominate(pod_info, &nomination);
             }
-            let kept = Preemption { node: kept, victims: Vec::new(), violations: 0 };
-            let preemptions = Vec::from_iter(Some(kept).filter(|kept| !kept.node.is_empty()));
-            let nowhere = Nowhere { message, by, preemptions, release: None };
-            *placement = Placement::Nowhere(nowhere);
+
+            let nomination =
+                PreemptionCandidate { node: nomination, victims: Vec::new(), pdb_violations: 0 };
+            let preemptions =
+                Vec::from_iter(Some(nomination).filter(|nomination| !nomination.node.is_empty()));
+
+            let fit_error = FitError {
+                message,
+                unschedulable_plugins: plugins,
+                preemptions,
+                claim_to_deallocate: None,
+            };
+            *result = ScheduleResult::Unschedulable(fit_error);
         }
     }
 }
@@ -472,38 +581,39 @@ mod tests {
     use super::*;
     use serde_json::{Value, json};
 
-    fn world(nodes: usize) -> World {
-        let mut world = World::new(Profiles::default(), Backoff::default());
+    fn cache_with_nodes(nodes: usize) -> SchedulerCache {
+        let mut cache = SchedulerCache::new(Profiles::default(), Backoff::default());
         for i in 0..nodes {
             let node: Node = serde_json::from_value(json!({
-                "metadata": {"name": format!("n{i}"), "labels": {pod_info::HOSTNAME: format!("n{i}")}},
+                "metadata": {"name": format!("n{i}"), "labels": {pod_info::LABEL_HOSTNAME: format!("n{i}")}},
                 "status": {"allocatable": {"cpu": "1", "memory": "1Gi", "pods": "10"}}
             }))
             .unwrap();
-            world.node_changed(&Key::of(&node.metadata), None, Some(&Arc::new(node)));
+            cache.node_changed(&Key::from_meta(&node.metadata), None, Some(&Arc::new(node)));
         }
-        world
+
+        cache
     }
 
-    fn member(name: &str, least: &str) -> Arc<Pod> {
+    fn member(name: &str, min_available: &str) -> Arc<Pod> {
         let pod = json!({
-            "metadata": {"name": name, "namespace": "ns", "labels": {GROUP: "g", pod_info::GROUP_MIN: least}},
+            "metadata": {"name": name, "namespace": "ns", "labels": {POD_GROUP_LABEL: "g", pod_info::POD_GROUP_MIN_AVAILABLE_LABEL: min_available}},
             "spec": {"containers": [{"name": "c", "resources": {"requests": {"cpu": "1"}}}]}
         });
         Arc::new(serde_json::from_value(pod).unwrap())
     }
 
-    fn placed(decided: &[Decided]) -> usize {
-        decided.iter().filter(|d| matches!(d.2, Placement::Node(_))).count()
+    fn count_scheduled(results: &[ScheduledPod]) -> usize {
+        results.iter().filter(|d| matches!(d.2, ScheduleResult::Node(_))).count()
     }
 
     #[test]
-    fn a_group_is_placed_whole_or_not_at_all() {
-        let mut two = world(2);
+    fn pod_group_is_scheduled_all_or_nothing() {
+        let mut two = cache_with_nodes(2);
         let pods = || vec![member("a", "3"), member("b", "3"), member("c", "3")];
-        assert_eq!(placed(&two.decide(pods())), 0);
+        assert_eq!(count_scheduled(&two.schedule_batch(pods())), 0);
         assert_eq!(two.snapshot.nodes().map(|(_, n)| n.pods.len()).sum::<usize>(), 0);
-        assert_eq!(placed(&world(3).decide(pods())), 3);
+        assert_eq!(count_scheduled(&cache_with_nodes(3).schedule_batch(pods())), 3);
     }
 
     fn pod(name: &str, priority: i32, labels: Value, mut spec: Value) -> Arc<Pod> {
@@ -513,104 +623,120 @@ mod tests {
         Arc::new(serde_json::from_value(pod).unwrap())
     }
 
-    fn shy(name: &str, priority: i32) -> Arc<Pod> {
-        let term = json!({"topologyKey": pod_info::HOSTNAME, "labelSelector": {}});
+    fn anti_affine_pod(name: &str, priority: i32) -> Arc<Pod> {
+        let term = json!({"topologyKey": pod_info::LABEL_HOSTNAME, "labelSelector": {}});
         let anti = json!({"requiredDuringSchedulingIgnoredDuringExecution": [term]});
         pod(name, priority, json!({}), json!({"affinity": {"podAntiAffinity": anti}}))
     }
 
     #[test]
-    fn a_pod_that_waits_for_its_volume_keeps_others_away_but_not_itself() {
-        let mut world = world(1);
-        world.decide_one(shy("a", 0), None);
-        assert_eq!(placed(&world.decide(vec![shy("b", 0)])), 0);
-        assert_eq!(world.offer(&shy("a", 0)), ["n0"]);
-        assert_eq!(placed(&world.decide(vec![shy("b", 0)])), 0);
-        assert_eq!(placed(&world.decide(vec![shy("a", 0)])), 1);
+    fn assumed_pod_repels_others_but_not_itself() {
+        let mut cache = cache_with_nodes(1);
+        cache.schedule_one(anti_affine_pod("a", 0), None);
+        assert_eq!(count_scheduled(&cache.schedule_batch(vec![anti_affine_pod("b", 0)])), 0);
+        assert_eq!(cache.feasible_nodes(&anti_affine_pod("a", 0)), ["n0"]);
+        assert_eq!(count_scheduled(&cache.schedule_batch(vec![anti_affine_pod("b", 0)])), 0);
+        assert_eq!(count_scheduled(&cache.schedule_batch(vec![anti_affine_pod("a", 0)])), 1);
     }
 
     #[test]
-    fn the_successor_of_a_victim_does_not_take_its_place() {
-        let mut world = world(1);
+    fn victim_replacement_cannot_take_nominated_node() {
+        let mut cache = cache_with_nodes(1);
         let low = |name| pod(name, 0, json!({}), json!({}));
-        assert_eq!(placed(&world.decide(vec![low("victim"), shy("high", 1)])), 1);
-        world.snapshot.forget(&Key::new("ns", "victim"));
-        assert_eq!(placed(&world.decide(vec![low("successor")])), 0);
-        assert_eq!(placed(&world.decide(vec![shy("high", 1)])), 1);
+        assert_eq!(
+            count_scheduled(&cache.schedule_batch(vec![low("victim"), anti_affine_pod("high", 1)])),
+            1
+        );
+
+        cache.snapshot.remove_pod(&Key::new("ns", "victim"));
+        assert_eq!(count_scheduled(&cache.schedule_batch(vec![low("successor")])), 0);
+        assert_eq!(count_scheduled(&cache.schedule_batch(vec![anti_affine_pod("high", 1)])), 1);
     }
 
     #[test]
-    fn a_group_preempts_only_if_that_gives_it_enough() {
+    fn pod_group_preempts_only_if_it_reaches_minimum() {
         for (nodes, victims) in [(1, 0), (2, 2)] {
-            let mut world = world(nodes);
+            let mut cache = cache_with_nodes(nodes);
             let with = |pod: Arc<Pod>, priority| {
                 let mut pod = Arc::unwrap_or_clone(pod);
                 pod.spec.as_mut().unwrap().priority = Some(priority);
                 pod.metadata.labels.take_if(|_| priority == 0);
                 Arc::new(pod)
             };
-            world.decide(vec![with(member("x", ""), 0), with(member("y", ""), 0)]);
-            let decided = world.decide(vec![with(member("a", "2"), 1), with(member("b", "2"), 1)]);
-            let going = decided.iter().filter_map(|(.., placement)| match placement {
-                Placement::Nowhere(nowhere) => Some(&nowhere.preemptions.first()?.victims[0].key),
-                Placement::Node(_) => panic!("placed"),
+            cache.schedule_batch(vec![with(member("x", ""), 0), with(member("y", ""), 0)]);
+
+            let results =
+                cache.schedule_batch(vec![with(member("a", "2"), 1), with(member("b", "2"), 1)]);
+            let victim_keys = results.iter().filter_map(|(.., result)| match result {
+                ScheduleResult::Unschedulable(fit_error) => {
+                    Some(&fit_error.preemptions.first()?.victims[0].key)
+                }
+                ScheduleResult::Node(_) => panic!("expected the pod to be unschedulable"),
             });
-            assert_eq!(going.collect::<BTreeSet<_>>().len(), victims);
+            assert_eq!(victim_keys.collect::<BTreeSet<_>>().len(), victims);
         }
     }
 
     #[test]
-    fn a_group_has_its_turn_before_less_important_pods() {
-        let mut world = world(1);
+    fn pod_group_keeps_its_position_in_batch() {
+        let mut cache = cache_with_nodes(1);
         let mut single = Arc::unwrap_or_clone(member("single", ""));
         single.metadata.labels = None;
-        let decided = world.decide(vec![member("a", "1"), Arc::new(single)]);
-        assert_eq!((decided[0].0.key.name.as_str(), placed(&decided[..1])), ("a", 1));
+        let results = cache.schedule_batch(vec![member("a", "1"), Arc::new(single)]);
+        assert_eq!((results[0].0.key.name.as_str(), count_scheduled(&results[..1])), ("a", 1));
     }
 
     #[test]
-    fn a_group_waits_for_its_pods() {
-        let mut world = world(3);
-        let decided = world.decide(vec![member("a", "2")]);
-        let Placement::Nowhere(nowhere) = &decided[0].2 else { panic!("placed") };
-        assert_eq!(nowhere.message, "pod group \"g\" needs 2 pods and has 1.");
-        assert_eq!(placed(&world.decide(vec![member("a", "2"), member("b", "2")])), 2);
-        // One that comes later finds the others there.
-        assert_eq!(placed(&world.decide(vec![member("c", "2")])), 1);
+    fn pod_group_waits_for_minimum_members() {
+        let mut cache = cache_with_nodes(3);
+        let results = cache.schedule_batch(vec![member("a", "2")]);
+        let ScheduleResult::Unschedulable(fit_error) = &results[0].2 else {
+            panic!("expected the pod to be unschedulable")
+        };
+
+        assert_eq!(fit_error.message, "pod group \"g\" needs 2 pods and has 1.");
+        assert_eq!(
+            count_scheduled(&cache.schedule_batch(vec![member("a", "2"), member("b", "2")])),
+            2
+        );
+
+        // A late member counts those that are already assigned.
+        assert_eq!(count_scheduled(&cache.schedule_batch(vec![member("c", "2")])), 1);
     }
 
     #[test]
-    fn a_gated_pod_and_another_scheduler_s_do_not_wait() {
-        let world = world(0);
+    fn gated_and_foreign_pods_are_not_scheduled() {
+        let cache = cache_with_nodes(0);
         let pod = |spec| serde_json::from_value(json!({"metadata": {}, "spec": spec})).unwrap();
-        assert!(world.waits(&pod(json!({"containers": []}))));
+        assert!(cache.should_schedule(&pod(json!({"containers": []}))));
+
         let gates = json!({"containers": [], "schedulingGates": [{"name": "g"}]});
-        assert!(!world.waits(&pod(gates)));
-        assert!(!world.waits(&pod(json!({"containers": [], "schedulerName": "other"}))));
-        assert!(!world.waits(&pod(json!({"containers": [], "nodeName": "n"}))));
+        assert!(!cache.should_schedule(&pod(gates)));
+        assert!(!cache.should_schedule(&pod(json!({"containers": [], "schedulerName": "other"}))));
+        assert!(!cache.should_schedule(&pod(json!({"containers": [], "nodeName": "n"}))));
     }
 
     proptest::proptest! {
         #[test]
-        fn no_group_is_placed_below_its_minimum(nodes in 0..5_usize, pods in 1..5_usize, least in 1..5_usize) {
-            let members = (0..pods).map(|i| member(&i.to_string(), &least.to_string())).collect();
-            let room = nodes.min(pods);
-            assert_eq!(placed(&world(nodes).decide(members)), if room < least { 0 } else { room });
+        fn pod_group_is_never_scheduled_below_minimum(nodes in 0..5_usize, pods in 1..5_usize, min_available in 1..5_usize) {
+            let members = (0..pods).map(|i| member(&i.to_string(), &min_available.to_string())).collect();
+            let capacity = nodes.min(pods);
+            assert_eq!(count_scheduled(&cache_with_nodes(nodes).schedule_batch(members)), if capacity < min_available { 0 } else { capacity });
         }
 
         #[test]
-        fn pods_without_gates_are_taken_by_priority(pods: Vec<(i8, bool)>) {
-            let mut world = world(0);
+        fn ungated_pods_are_popped_by_priority(pods: Vec<(i8, bool)>) {
+            let mut cache = cache_with_nodes(0);
             for (i, (priority, gated)) in pods.iter().enumerate() {
                 let gates = if *gated { json!([{"name": "g"}]) } else { json!([]) };
                 let pod: Pod = serde_json::from_value(json!({"spec": {"priority": priority, "schedulingGates": gates}})).unwrap();
-                world.pod_changed(&Key::new("ns", i.to_string()), None, Some(&Arc::new(pod)));
+                cache.pod_changed(&Key::new("ns", i.to_string()), None, Some(&Arc::new(pod)));
             }
-            let taken = world.queue.take(Duration::from_secs(1), pods.len());
-            let taken: Vec<_> = taken.iter().rev().map(|key| pods[key.name.parse::<usize>().unwrap()]).collect();
-            let mut open: Vec<_> = pods.iter().copied().filter(|(_, gated)| !*gated).collect();
-            open.sort_unstable();
-            assert_eq!(taken, open);
+            let popped = cache.queue.pop_batch(Duration::from_secs(1), pods.len());
+            let popped: Vec<_> = popped.iter().rev().map(|key| pods[key.name.parse::<usize>().unwrap()]).collect();
+            let mut ungated: Vec<_> = pods.iter().copied().filter(|(_, gated)| !*gated).collect();
+            ungated.sort_unstable();
+            assert_eq!(popped, ungated);
         }
     }
 }

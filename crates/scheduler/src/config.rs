@@ -1,4 +1,4 @@
-//! Settings of the scheduler.
+//! Scheduler settings.
 
 pub mod kube_scheduler;
 pub(crate) mod plugin_args;
@@ -8,7 +8,7 @@ use daemon::net::tls::TlsFiles;
 use serde::{Deserialize, Serialize};
 
 use crate::framework::profile::Profiles;
-use kube_scheduler::Configuration;
+use kube_scheduler::SchedulerConfiguration;
 
 /// Settings of `ironclad-scheduler`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -16,17 +16,18 @@ use kube_scheduler::Configuration;
 pub struct Config {
     /// URL of the API server.
     pub server: String,
-    /// Our certificate and the server's authority.
+    /// The client certificate and the API server's CA certificate.
     pub tls: TlsFiles,
-    /// Pods that name this scheduler are ours; without effect when there is a `profiles` file.
+    /// Schedule pods whose `spec.schedulerName` has this value. Ignored if `profiles` is set.
     pub scheduler_name: String,
-    /// A file with a `KubeSchedulerConfiguration`, as kube-scheduler reads it: profiles by scheduler's name, with their
-    /// plugins, weights and arguments. Empty: upstream's defaults.
+    /// Path to a `KubeSchedulerConfiguration` file that defines profiles with their plugins,
+    /// weights and arguments. Empty uses the upstream defaults. kube-scheduler: `--config`.
     pub profiles: String,
-    /// Whether work waits until this process holds the lease; off where there is only one.
+    /// Acquire the leader lease before scheduling. Disable only if a single instance runs.
+    /// kube-scheduler: `--leader-elect`.
     pub leader_elect: bool,
-    /// Who we are among those that seek the lease; empty for one name per process. Who is started again under its name goes
-    /// on at once.
+    /// Holder identity for leader election. Empty generates one per process. An instance that
+    /// restarts with the same identity resumes its lease immediately.
     pub identity: String,
 }
 
@@ -44,23 +45,25 @@ impl Default for Config {
 }
 
 impl Config {
-    /// How pods are placed: what the file says, or upstream's defaults.
+    /// Loads the `KubeSchedulerConfiguration` file, or the upstream defaults if none is set.
     ///
     /// # Errors
-    /// When the file can't be read, or something in it can't be used.
-    pub fn rules(&self) -> anyhow::Result<Configuration> {
+    ///
+    /// Fails if the file is unreadable or invalid.
+    pub fn load_configuration(&self) -> anyhow::Result<SchedulerConfiguration> {
         if self.profiles.is_empty() {
             let profiles = Profiles::named(&self.scheduler_name);
-            return Ok(Configuration { profiles, ..Configuration::default() });
+            return Ok(SchedulerConfiguration { profiles, ..SchedulerConfiguration::default() });
         }
-        let at = || format!("profiles: {}", self.profiles);
-        let text = std::fs::read(&self.profiles).with_context(at)?;
-        Configuration::parse(&text).with_context(at)
+
+        let context = || format!("profiles: {}", self.profiles);
+        let text = std::fs::read(&self.profiles).with_context(context)?;
+        SchedulerConfiguration::parse(&text).with_context(context)
     }
 }
 
 impl daemon::Config for Config {
-    fn check(&mut self) -> anyhow::Result<()> {
-        self.rules().map(drop)
+    fn validate(&mut self) -> anyhow::Result<()> {
+        self.load_configuration().map(drop)
     }
 }

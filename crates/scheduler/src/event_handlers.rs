@@ -1,11 +1,13 @@
-//! The kinds that placements depend on, and how the world hears of them: from a cache that follows them, or by one
-//! reading of the whole cluster.
+//! The resources that the scheduler watches, and the event handlers that apply them to the
+//! `SchedulerCache`, either from informers or from a one-time list.
+//!
+//! Upstream: `pkg/scheduler/eventhandlers.go`.
 
 use std::sync::Arc;
 
 use client::client::Scope;
 use client::informer::CacheBuilder;
-use client::{Cache, Client, Error, Key, Select};
+use client::{Cache, Client, Error, InformerSpec, Key};
 use k8s_openapi::api::core::v1::{
     Namespace, Node, PersistentVolume, PersistentVolumeClaim, Service,
 };
@@ -15,57 +17,62 @@ use k8s_openapi::api::storage::v1::{
     CSIDriver, CSINode, CSIStorageCapacity, StorageClass, VolumeAttachment,
 };
 
-use crate::cache::World;
-use crate::framework::slim_pod::{NODE, POD, Pod};
+use crate::cache::SchedulerCache;
+use crate::framework::slim_pod::{NODE_FIELDS, POD_FIELDS, Pod};
 
-/// Tells the world of an object: its key, what it was and what it is.
-type Tell<T> = fn(&mut World, &Key, Option<&T>, Option<&Arc<T>>);
-/// Lets somebody tell the world something.
-pub type Hear = dyn Fn(&mut dyn FnMut(&mut World)) + Send + Sync;
+/// Applies one change to the scheduler cache, given the object's key and its old and new versions.
+type EventHandler<T> = fn(&mut SchedulerCache, &Key, Option<&T>, Option<&Arc<T>>);
+
+/// Runs a closure with exclusive access to the scheduler cache.
+pub type Dispatcher = dyn Fn(&mut dyn FnMut(&mut SchedulerCache)) + Send + Sync;
 
 macro_rules! kinds {
-    ($($kind:ty => $tell:expr;)*) => {
-        /// A cache that follows all of them; `whole_nodes` where extenders are to be shown these.
+    ($($kind:ty => $handler:expr;)*) => {
+        /// Builds informers for all watched resources. Set `whole_nodes` to keep complete Node
+        /// objects, which extenders need.
         #[must_use]
-        pub fn follow(client: &Client, whole_nodes: bool) -> CacheBuilder {
-            Cache::builder(client.clone())$(.kind::<$kind>(Select::all()))*
-                .kind::<Service>(Select::many().project(&["spec.selector"]))
-                .kind::<Pod>(Select::many().project(&POD))
-                .kind::<Node>(Select::many().project(if whole_nodes { &[] } else { &NODE }))
+        pub fn build_informers(client: &Client, whole_nodes: bool) -> CacheBuilder {
+            Cache::builder(client.clone())$(.kind::<$kind>(InformerSpec::all()))*
+                .kind::<Service>(InformerSpec::compact().project(&["spec.selector"]))
+                .kind::<Pod>(InformerSpec::compact().project(&POD_FIELDS))
+                .kind::<Node>(InformerSpec::compact().project(if whole_nodes { &[] } else { &NODE_FIELDS }))
         }
 
-        /// Tells the world of each change.
-        pub fn listen(cache: &Cache, hear: &Arc<Hear>) {
+        /// Registers event handlers that apply each change to the scheduler cache.
+        pub fn add_event_handlers(cache: &Cache, dispatch: &Arc<Dispatcher>) {
             $({
-                let (hear, tell): (_, Tell<$kind>) = (hear.clone(), $tell);
+                let (dispatch, handler): (_, EventHandler<$kind>) = (dispatch.clone(), $handler);
                 cache.on_change::<$kind>(move |change| {
                     let (old, new) = (change.old_as(), change.new_shared());
-                    hear(&mut |world| tell(world, change.key, old, new.as_ref()));
+                    dispatch(&mut |state| handler(state, change.key, old, new.as_ref()));
                 });
             })*
         }
 
-        /// Tells the world of all that the cache holds; what it hears twice counts once.
-        pub fn catch_up(cache: &Cache, world: &mut World) {
+        /// Applies every object that the informers already hold. Applying an object twice is
+        /// harmless.
+        pub fn replay_informers(cache: &Cache, state: &mut SchedulerCache) {
             $({
-                let tell: Tell<$kind> = $tell;
-                // One by one: all of them parsed at once would be ten times what is kept.
+                let handler: EventHandler<$kind> = $handler;
+                // Decode one object at a time, because decoding all at once would take ten times
+                // the memory that is kept.
                 for key in cache.keys(<$kind as k8s_openapi::Resource>::KIND) {
-                    tell(world, &key, None, cache.at::<$kind>(&key).as_ref());
+                    handler(state, &key, None, cache.get_by_key::<$kind>(&key).as_ref());
                 }
             })*
         }
 
-        /// Reads the whole cluster once.
+        /// Fills the scheduler cache by listing every watched resource once.
         ///
         /// # Errors
-        /// When something can't be listed.
-        pub async fn survey(client: &Client, world: &mut World) -> Result<(), Error> {
+        ///
+        /// Fails if a list request fails.
+        pub async fn list_cluster(client: &Client, state: &mut SchedulerCache) -> Result<(), Error> {
             $({
-                let tell: Tell<$kind> = $tell;
+                let handler: EventHandler<$kind> = $handler;
                 for object in client.list::<$kind>(&Scope::default()).await?.0 {
-                    let key = Key::of(&object.metadata);
-                    tell(world, &key, None, Some(&Arc::new(object)));
+                    let key = Key::from_meta(&object.metadata);
+                    handler(state, &key, None, Some(&Arc::new(object)));
                 }
             })*
             Ok(())
@@ -73,21 +80,21 @@ macro_rules! kinds {
     };
 }
 
-// Each after those that it refers to.
+// Each resource is listed after those that it refers to.
 kinds! {
-    Namespace => |world, key, _, new| world.namespace_changed(key, new.map(|n| &**n));
-    PodDisruptionBudget => |world, key, _, new| world.budget_changed(key, new.map(|n| &**n));
-    Service => |world, key, _, new| world.service_changed(key, new.map(|n| &**n));
-    StorageClass => |world, key, _, new| world.class_changed(key, new.map(|n| &**n));
-    PersistentVolume => |world, key, _, new| world.volume_changed(key, new.map(|n| &**n));
-    PersistentVolumeClaim => |world, key, _, new| world.claim_changed(key, new.map(|n| &**n));
-    CSIDriver => |world, key, _, new| world.driver_changed(key, new.map(|n| &**n));
-    CSIStorageCapacity => |world, key, _, new| world.room_changed(key, new.map(|n| &**n));
-    CSINode => |world, key, _, new| world.drivers_changed(key, new.map(|n| &**n));
-    VolumeAttachment => |world, key, _, new| world.attachment_changed(key, new.map(|n| &**n));
-    DeviceClass => |world, key, _, new| world.device_class_changed(key, new);
-    ResourceSlice => |world, key, _, new| world.device_slice_changed(key, new);
-    ResourceClaim => |world, key, _, new| world.device_claim_changed(key, new);
-    Node => World::node_changed;
-    Pod => World::pod_changed;
+    Namespace => |state, key, _, new| state.namespace_changed(key, new.map(|n| &**n));
+    PodDisruptionBudget => |state, key, _, new| state.pdb_changed(key, new.map(|n| &**n));
+    Service => |state, key, _, new| state.service_changed(key, new.map(|n| &**n));
+    StorageClass => |state, key, _, new| state.storage_class_changed(key, new.map(|n| &**n));
+    PersistentVolume => |state, key, _, new| state.volume_changed(key, new.map(|n| &**n));
+    PersistentVolumeClaim => |state, key, _, new| state.claim_changed(key, new.map(|n| &**n));
+    CSIDriver => |state, key, _, new| state.driver_changed(key, new.map(|n| &**n));
+    CSIStorageCapacity => |state, key, _, new| state.storage_capacity_changed(key, new.map(|n| &**n));
+    CSINode => |state, key, _, new| state.csi_node_changed(key, new.map(|n| &**n));
+    VolumeAttachment => |state, key, _, new| state.attachment_changed(key, new.map(|n| &**n));
+    DeviceClass => |state, key, _, new| state.device_class_changed(key, new);
+    ResourceSlice => |state, key, _, new| state.resource_slice_changed(key, new);
+    ResourceClaim => |state, key, _, new| state.resource_claim_changed(key, new);
+    Node => SchedulerCache::node_changed;
+    Pod => SchedulerCache::pod_changed;
 }

@@ -1,4 +1,5 @@
-//! Why a pod is where it is, or nowhere: what each node says, who comes nearest, and what would help. Pure.
+//! Explains a pod's scheduling result: why each node is rejected, how the feasible nodes score, and
+//! which single change would make the pod schedulable.
 
 pub(crate) mod server;
 
@@ -6,149 +7,190 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-use crate::algorithm::preemption::Preemption;
-use crate::algorithm::{Placement, best, place};
-use crate::framework::pod_info::Ask;
+use crate::algorithm::preemption::PreemptionCandidate;
+use crate::algorithm::{ScheduleResult, schedule_pod, select_host};
+use crate::framework::pod_info::PodInfo;
 use crate::framework::profile::Profile;
 use crate::framework::slim_pod::Pod;
-use crate::framework::snapshot::{NodeState, Snapshot};
-use crate::plugins::scores::{SCORERS, Score, score};
-use crate::plugins::{Cycle, Plugin, Refusal, untolerated};
+use crate::framework::snapshot::{NodeInfo, Snapshot};
+use crate::plugins::scores::{NodeScore, SCORE_PLUGINS, run_score_plugins};
+use crate::plugins::{CycleState, Plugin, Rejection, find_untolerated_taint};
 
-/// As many nodes are named in a line.
-const NAMES_SHOWN: usize = 3;
-/// As many ways to make it fit are shown.
-const HINTS_SHOWN: usize = 3;
+/// Maximum number of names listed on one line.
+const MAX_NAMES_SHOWN: usize = 3;
 
-/// The explanation; its text is [`fmt::Display`].
+/// Maximum number of suggestions shown.
+const MAX_HINTS_SHOWN: usize = 3;
+
+/// The explanation for one pod. Its `Display` output is the text shown to users.
 #[derive(Debug)]
-pub struct Why {
-    /// Which pod, as namespace/name.
+pub struct Explanation {
+    /// The pod, as namespace/name.
     pub(crate) pod: String,
-    /// By which rules.
+    /// The profile that schedules the pod.
     pub(crate) profile: Arc<Profile>,
-    /// How many nodes there are.
+    /// The number of nodes in the cluster.
     pub(crate) nodes: usize,
-    /// Where the pod is, if anywhere.
-    pub(crate) on: Option<String>,
-    /// What keeps it from a node other than the rules for nodes.
-    held: Option<String>,
-    /// The nodes that can run it, the best first, and what each plugin gives them.
-    pub(crate) fitting: Vec<(String, Score)>,
-    /// What the others say, and who says it.
-    pub(crate) refused: BTreeMap<(Plugin, String), Vec<String>>,
-    /// What would help, the least first.
+    /// The node that the pod is bound to, if any.
+    pub(crate) bound_node: Option<String>,
+    /// Why the pod is pending, if the cause is something other than a filter plugin.
+    pending_reason: Option<String>,
+    /// The feasible nodes with their scores, best first.
+    pub(crate) feasible: Vec<(String, NodeScore)>,
+    /// The names of the rejected nodes, by plugin and reason.
+    pub(crate) rejected: BTreeMap<(Plugin, String), Vec<String>>,
+    /// Suggested changes, smallest first, each with a node that it would make feasible.
     pub(crate) hints: Vec<(String, String)>,
-    /// Who would have to go for it.
-    pub(crate) preemption: Option<Preemption>,
-    /// What its event says.
+    /// The best preemption candidate, if preemption would help.
+    pub(crate) preemption: Option<PreemptionCandidate>,
+    /// The `FailedScheduling` message, or the `pending_reason` if there is one.
     pub(crate) message: String,
 }
 
-/// Explains a pod. One that has a node is looked at as if it had none, with all others where they are.
+/// Explains a pod. An assigned pod is evaluated as if it were pending, with all other pods left in
+/// place.
 #[must_use]
-pub fn why(pod: &Pod, snapshot: &mut Snapshot) -> Why {
-    let ask = snapshot.ask(pod);
-    snapshot.without(&ask, |snapshot, place| {
-        let on = Some(ask.node_name.clone()).filter(|name| !name.is_empty());
-        let mut why = explain(&ask, snapshot, on);
-        if why.on.is_none() {
-            why.held = held(pod, snapshot, place, !why.fitting.is_empty());
-            why.message = why.held.clone().unwrap_or(why.message);
+pub fn explain_pod(pod: &Pod, snapshot: &mut Snapshot) -> Explanation {
+    let pod_info = snapshot.pod_info(pod);
+    snapshot.with_pod_removed(&pod_info, |snapshot, assumed_node| {
+        let bound_node = Some(pod_info.node_name.clone()).filter(|name| !name.is_empty());
+        let mut explanation = evaluate_nodes(&pod_info, snapshot, bound_node);
+        if explanation.bound_node.is_none() {
+            explanation.pending_reason =
+                find_pending_reason(pod, snapshot, assumed_node, !explanation.feasible.is_empty());
+            explanation.message = explanation.pending_reason.clone().unwrap_or(explanation.message);
         }
-        why
+
+        explanation
     })
 }
 
-/// What keeps a pod from a node other than the rules for nodes.
-fn held(pod: &Pod, snapshot: &Snapshot, place: Option<&str>, fits: bool) -> Option<String> {
+/// Returns why the pod is pending for reasons other than filters: a scheduling gate, another
+/// scheduler, or volume and device binding.
+fn find_pending_reason(
+    pod: &Pod,
+    snapshot: &Snapshot,
+    assumed_node: Option<&str>,
+    fits: bool,
+) -> Option<String> {
     let spec = pod.spec.as_ref()?;
     if let Some(gate) = spec.scheduling_gates.iter().flatten().next() {
         let gate = &gate.name;
         return Some(format!(
-            "It waits behind the scheduling gate {gate:?}: whoever set it has to take it away."
+            "The pod is blocked by the scheduling gate {gate:?}. Remove the gate to schedule it."
         ));
     }
-    if snapshot.profiles.of(spec.scheduler_name.as_deref()).is_none() {
+
+    if snapshot.profiles.get(spec.scheduler_name.as_deref()).is_none() {
         let name = spec.scheduler_name.as_deref()?;
-        return Some(format!("It waits for the scheduler {name:?}, which is not this one."));
+        return Some(format!(
+            "The pod is waiting for the scheduler {name:?}, which this scheduler has no \
+             profile for."
+        ));
     }
-    if let Some(node) = place {
-        return Some(format!("It goes to {node} as soon as its volumes and devices are ready."));
+
+    if let Some(node) = assumed_node {
+        return Some(format!(
+            "The pod will be bound to {node} once its volumes and devices are ready."
+        ));
     }
-    // Its group, or an extender.
+
+    // The filters pass, so the pod's group or an extender must have rejected it.
     let conditions = pod.status.as_ref()?.conditions.as_ref().filter(|_| fits)?;
-    let said = conditions.iter().find(|c| c.type_ == "PodScheduled")?.message.as_ref()?;
-    Some(format!("At its last try: {said}"))
+    let last_message = conditions.iter().find(|c| c.type_ == "PodScheduled")?.message.as_ref()?;
+    Some(format!("Last scheduling attempt: {last_message}"))
 }
 
-fn explain(ask: &Ask, snapshot: &Snapshot, on: Option<String>) -> Why {
-    // The name of its node is no wish of the pod, unless its maker put it there: that can't be told any more.
-    let ask = &Ask { node_name: String::new(), ..ask.clone() };
-    let cycle = Cycle::new(ask, snapshot);
-    let (mut fitting, mut refused) = (Vec::new(), BTreeMap::<_, Vec<String>>::new());
-    let mut misses = Vec::new();
+/// Runs every filter on every node, and scores the feasible ones.
+fn evaluate_nodes(
+    pod_info: &PodInfo,
+    snapshot: &Snapshot,
+    bound_node: Option<String>,
+) -> Explanation {
+    // Ignore `spec.nodeName`: once a pod is bound, it is impossible to tell whether the user or the
+    // scheduler set it.
+    let pod_info = &PodInfo { node_name: String::new(), ..pod_info.clone() };
+    let cycle = CycleState::new(pod_info, snapshot);
+    let mut feasible = Vec::new();
+    let mut rejected = BTreeMap::<_, Vec<String>>::new();
+    let mut suggestions = Vec::new();
+
     for (id, node) in snapshot.nodes() {
-        let refusals: Vec<Refusal> = cycle.refusals(id, node).collect();
-        if refusals.is_empty() {
-            fitting.push(id);
+        let rejections: Vec<Rejection> = cycle.run_all_filters(id, node).collect();
+        if rejections.is_empty() {
+            feasible.push(id);
         }
-        for refusal in &refusals {
-            for reason in &refusal.reasons {
-                let said = (refusal.plugin, said(ask, node, refusal.plugin, reason));
-                refused.entry(said).or_default().push(node.name().to_owned());
+
+        for rejection in &rejections {
+            for reason in &rejection.reasons {
+                let entry =
+                    (rejection.plugin, describe_reason(pod_info, node, rejection.plugin, reason));
+                rejected.entry(entry).or_default().push(node.name().to_owned());
             }
         }
-        misses.extend(miss(ask, node, &refusals));
+
+        suggestions.extend(suggest_change(pod_info, node, &rejections));
     }
-    // What has to be changed least, and what helps on most nodes; one hint for each kind.
-    misses.sort_by(|a, b| a.0.total_cmp(&b.0));
+
+    // Keep the smallest changes, without duplicates.
+    suggestions.sort_by(|a, b| a.0.total_cmp(&b.0));
     let mut hints: Vec<(String, String)> = Vec::new();
-    for (_, hint, node) in misses {
-        if hints.len() < HINTS_SHOWN && hints.iter().all(|(known, _)| *known != hint) {
+    for (_, hint, node) in suggestions {
+        if hints.len() < MAX_HINTS_SHOWN && hints.iter().all(|(known, _)| *known != hint) {
             hints.push((hint, node));
         }
     }
-    let mut scores = score(ask, snapshot, &fitting);
-    let winner = best(&scores, snapshot);
+
+    let mut scores = run_score_plugins(pod_info, snapshot, &feasible);
+    let winner = select_host(&scores, snapshot);
     scores.sort_by_key(|s| (Some(s.node) != winner, std::cmp::Reverse(s.total), s.node));
-    let name = |id: usize| snapshot.node(id).map_or("", NodeState::name).to_owned();
-    let (message, preemption) = match place(ask, snapshot, 0).0 {
-        Placement::Node(_) => (String::new(), None),
-        Placement::Nowhere(nowhere) => (nowhere.message, nowhere.preemptions.into_iter().next()),
+
+    let name = |id: usize| snapshot.node(id).map_or("", NodeInfo::name).to_owned();
+    let (message, preemption) = match schedule_pod(pod_info, snapshot, 0).0 {
+        ScheduleResult::Node(_) => (String::new(), None),
+        ScheduleResult::Unschedulable(fit_error) => {
+            (fit_error.message, fit_error.preemptions.into_iter().next())
+        }
     };
-    Why {
-        pod: ask.key.to_string(),
-        profile: ask.profile.clone(),
+
+    Explanation {
+        pod: pod_info.key.to_string(),
+        profile: pod_info.profile.clone(),
         nodes: snapshot.node_count(),
-        on,
-        held: None,
-        fitting: scores.into_iter().map(|s| (name(s.node), s)).collect(),
-        refused,
+        bound_node,
+        pending_reason: None,
+        feasible: scores.into_iter().map(|s| (name(s.node), s)).collect(),
+        rejected,
         hints,
         preemption,
         message,
     }
 }
 
-/// How much of a resource a node lacks, and how much it has left.
-fn lacks(ask: &Ask, node: &NodeState, resource: &str) -> (i64, i64) {
-    let free = node.allocatable.of(resource) - node.requested.of(resource);
-    (ask.takes.amounts.of(resource) - free, free)
+/// Returns how much of a resource is missing on the node, and how much is free.
+fn shortfall(pod_info: &PodInfo, node: &NodeInfo, resource: &str) -> (i64, i64) {
+    let free = node.allocatable.get(resource) - node.requested.get(resource);
+    (pod_info.requests.resources.get(resource) - free, free)
 }
 
-/// A reason without upstream's `node(s)`, and with what the pod asks for.
-fn said(ask: &Ask, node: &NodeState, plugin: Plugin, reason: &str) -> String {
+/// Rewords a filter reason for one node: drops upstream's `node(s)` prefix and adds the request or
+/// the taint.
+fn describe_reason(pod_info: &PodInfo, node: &NodeInfo, plugin: Plugin, reason: &str) -> String {
     match (plugin, reason.strip_prefix("Insufficient ")) {
         (Plugin::NodeResourcesFit, Some(resource)) => {
-            let wanted = amount(resource, ask.takes.amounts.of(resource));
-            if ask.takes.amounts.of(resource) > node.allocatable.of(resource) {
-                format!("too small: the pod asks for {wanted} {resource}, more than the node has")
+            let requested = format_quantity(resource, pod_info.requests.resources.get(resource));
+            if pod_info.requests.resources.get(resource) > node.allocatable.get(resource) {
+                format!(
+                    "insufficient {resource}: the pod requests {requested}, more than the \
+                     node's allocatable"
+                )
             } else {
-                format!("not enough {resource} left: the pod asks for {wanted}")
+                format!("insufficient free {resource}: the pod requests {requested}")
             }
         }
-        _ => match untolerated(ask, node).filter(|_| plugin == Plugin::TaintToleration) {
+        _ => match find_untolerated_taint(pod_info, node)
+            .filter(|_| plugin == Plugin::TaintToleration)
+        {
             Some(taint) => {
                 let value = taint.value.as_deref().unwrap_or_default();
                 format!("had untolerated taint {{{}: {value}}}", taint.key)
@@ -158,41 +200,50 @@ fn said(ask: &Ask, node: &NodeState, plugin: Plugin, reason: &str) -> String {
     }
 }
 
-/// What alone would make the pod fit on this node, with how far away that is (0 to 1, more for what nobody should do
-/// lightly); nothing if more than one rule speaks against it.
-fn miss(ask: &Ask, node: &NodeState, refusals: &[Refusal]) -> Option<(f64, String, String)> {
-    let [only] = refusals else { return None };
+/// Suggests one change that would make the node feasible, as (cost, suggestion, node name). Costs
+/// above 1 mark intrusive changes. Returns `None` unless exactly one plugin rejects the node.
+fn suggest_change(
+    pod_info: &PodInfo,
+    node: &NodeInfo,
+    rejections: &[Rejection],
+) -> Option<(f64, String, String)> {
+    let [only] = rejections else { return None };
     let name = node.name().to_owned();
     let reason = only.reasons.first()?;
-    let (far, hint) = match only.plugin {
+
+    let (cost, hint) = match only.plugin {
         Plugin::NodeResourcesFit => {
             let [resource] = only.reasons.as_slice() else { return None };
             let Some(resource) = resource.strip_prefix("Insufficient ") else {
-                return Some((0.5, "let one pod leave".into(), name));
+                return Some((0.5, "remove one pod from the node".into(), name));
             };
-            let (missing, free) = lacks(ask, node, resource);
-            let wanted = ask.takes.amounts.of(resource).max(1);
-            let (missing, free) = (missing, free.max(0));
+
+            let (missing, free) = shortfall(pod_info, node, resource);
+            let requested = pod_info.requests.resources.get(resource).max(1);
+            let missing = missing;
+            let free = free.max(0);
+
             #[allow(clippy::cast_precision_loss)] // a ratio
-            let far = missing as f64 / wanted as f64;
+            let cost = missing as f64 / requested as f64;
             let text = format!(
-                "ask for {} less {resource} ({} is free), or let pods that take so much leave",
-                amount(resource, missing),
-                amount(resource, free)
+                "reduce the {resource} request by {} ({} is free), or free up that much",
+                format_quantity(resource, missing),
+                format_quantity(resource, free)
             );
-            (far, text)
+            (cost, text)
         }
         Plugin::TaintToleration => {
-            let taint = untolerated(ask, node)?;
+            let taint = find_untolerated_taint(pod_info, node)?;
             let value = taint.value.as_deref().filter(|v| !v.is_empty());
             let value = value.map_or_else(String::new, |v| format!("={v}"));
             (1.0, format!("tolerate the taint {}{value}:{}", taint.key, taint.effect))
         }
         Plugin::NodeUnschedulable => (0.6, format!("kubectl uncordon {name}")),
         Plugin::NodeAffinity => {
-            let lacking = ask.node_selector.iter();
+            let lacking = pod_info.node_selector.iter();
             let mut lacking =
                 lacking.filter(|(key, value)| node.label(key) != Some(value.as_str()));
+
             match (lacking.next(), lacking.next()) {
                 (Some((key, value)), None) => {
                     (1.1, format!("label the node: kubectl label node {name} {key}={value}"))
@@ -200,35 +251,36 @@ fn miss(ask: &Ask, node: &NodeState, refusals: &[Refusal]) -> Option<(f64, Strin
                 _ => (1.5, "change the pod's node selector or affinity".into()),
             }
         }
-        Plugin::NodePorts => {
-            (1.2, "give up the host port, or let the pod that has it leave".into())
-        }
-        Plugin::PodTopologySpread => (1.3, "allow a greater maxSkew".into()),
-        Plugin::InterPodAffinity => (1.4, format!("change what {}", rule(reason))),
+        Plugin::NodePorts => (1.2, "remove the host port, or move the pod that uses it".into()),
+        Plugin::PodTopologySpread => (1.3, "increase maxSkew".into()),
+        Plugin::InterPodAffinity => (1.4, format!("change {}", affinity_rule_name(reason))),
         Plugin::NodeName | Plugin::Group | Plugin::Extender => return None,
-        Plugin::DynamicResources => (1.5, "have devices there that its claims ask for".into()),
-        Plugin::NodeDeclaredFeatures => {
-            (1.5, "upgrade the node, or do without RestartAllContainers".into())
+        Plugin::DynamicResources => {
+            (1.5, "add devices that satisfy the pod's ResourceClaims".into())
         }
-        Plugin::NodeVolumeLimits => (1.2, "let pods with volumes leave".into()),
-        Plugin::VolumeRestrictions => (1.2, "let the pod that has its claim leave".into()),
+        Plugin::NodeDeclaredFeatures => {
+            (1.5, "upgrade the node, or remove the RestartAllContainers rule".into())
+        }
+        Plugin::NodeVolumeLimits => (1.2, "move pods with attached volumes off the node".into()),
+        Plugin::VolumeRestrictions => (1.2, "remove the pod that uses the same volume".into()),
         Plugin::VolumeBinding | Plugin::VolumeZone => {
-            (1.5, "have its volumes where it can run".into())
+            (1.5, "make the pod's volumes accessible from the node".into())
         }
     };
-    Some((far, hint, name))
+
+    Some((cost, hint, name))
 }
 
-fn rule(reason: &str) -> &'static str {
+fn affinity_rule_name(reason: &str) -> &'static str {
     if reason.contains("existing") {
-        "the pods that are there say of pods like this one (podAntiAffinity)"
+        "the podAntiAffinity of the existing pods"
     } else {
-        "the pod says of other pods (podAffinity, podAntiAffinity)"
+        "the pod's podAffinity or podAntiAffinity"
     }
 }
 
-/// An amount of a resource as people write it.
-fn amount(resource: &str, amount: i64) -> String {
+/// Formats a resource quantity for display.
+fn format_quantity(resource: &str, amount: i64) -> String {
     match resource {
         "cpu" if amount % 1000 == 0 => (amount / 1000).to_string(),
         "cpu" => format!("{amount}m"),
@@ -252,105 +304,125 @@ fn amount(resource: &str, amount: i64) -> String {
     }
 }
 
-fn nodes(count: usize) -> String {
+fn format_node_count(count: usize) -> String {
     if count == 1 { "1 node".to_owned() } else { format!("{count} nodes") }
 }
 
-fn names(names: &[String]) -> String {
-    let shown = names.iter().take(NAMES_SHOWN).map(String::as_str).collect::<Vec<_>>().join(", ");
-    match names.len().saturating_sub(NAMES_SHOWN) {
+fn format_names(names: &[String]) -> String {
+    let shown =
+        names.iter().take(MAX_NAMES_SHOWN).map(String::as_str).collect::<Vec<_>>().join(", ");
+    match names.len().saturating_sub(MAX_NAMES_SHOWN) {
         0 => shown,
         more => format!("{shown} and {more} more"),
     }
 }
 
-impl fmt::Display for Why {
+impl fmt::Display for Explanation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let all = nodes(self.nodes);
-        match (&self.on, self.fitting.as_slice()) {
-            (Some(on), fitting) => {
-                writeln!(f, "{} runs on {on}.", self.pod)?;
-                let can = fitting.iter().any(|(name, _)| name == on);
-                let verdict = if can { "" } else { ", and would not be put there now" };
-                writeln!(f, "As things are, {} of {all} could run it{verdict}.", fitting.len())?;
+        let all = format_node_count(self.nodes);
+        match (&self.bound_node, self.feasible.as_slice()) {
+            (Some(bound_node), feasible) => {
+                writeln!(f, "{} runs on {bound_node}.", self.pod)?;
+                let still_feasible = feasible.iter().any(|(name, _)| name == bound_node);
+                let suffix =
+                    if still_feasible { "" } else { ", but its current node is not one of them" };
+                writeln!(f, "Currently {} of {all} could run it{suffix}.", feasible.len())?;
             }
-            (None, []) => writeln!(f, "{} is nowhere: none of {all} can run it.", self.pod)?,
+            (None, []) => writeln!(f, "{} is unschedulable: none of {all} can run it.", self.pod)?,
             (None, [(name, _), ..]) => {
-                writeln!(f, "{} has no node yet; {name} could run it now.", self.pod)?;
+                writeln!(f, "{} is not scheduled yet; {name} could run it now.", self.pod)?;
             }
         }
-        if let Some(held) = &self.held {
+
+        if let Some(held) = &self.pending_reason {
             writeln!(f, "{held}")?;
         }
-        self.scores(f)?;
-        if !self.refused.is_empty() {
-            writeln!(f, "\nWhat speaks against nodes:")?;
+
+        self.write_scores(f)?;
+        if !self.rejected.is_empty() {
+            writeln!(f, "\nRejected nodes:")?;
         }
-        let mut refused: Vec<_> = self.refused.iter().collect();
-        refused.sort_by_key(|(_, nodes)| std::cmp::Reverse(nodes.len()));
-        for ((plugin, reason), who) in refused {
-            let count = nodes(who.len());
+
+        let mut rejected: Vec<_> = self.rejected.iter().collect();
+        rejected.sort_by_key(|(_, nodes)| std::cmp::Reverse(nodes.len()));
+
+        for ((plugin, reason), node_names) in rejected {
+            let count = format_node_count(node_names.len());
             writeln!(f, "  {count:>9}  {reason}")?;
-            writeln!(f, "             {} ({})", names(who), plugin.name())?;
+            writeln!(f, "             {} ({})", format_names(node_names), plugin.name())?;
         }
-        if self.on.is_none() && self.fitting.is_empty() {
-            self.help(f)?;
+
+        if self.bound_node.is_none() && self.feasible.is_empty() {
+            self.write_suggestions(f)?;
         }
+
         Ok(())
     }
 }
 
-impl Why {
-    /// The best nodes side by side.
-    fn scores(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The node that it is on comes first, then those that would win.
-        let mut shown: Vec<_> = self.fitting.iter().collect();
-        shown.sort_by_key(|(name, _)| Some(name) != self.on.as_ref());
-        shown.truncate(NAMES_SHOWN);
+impl Explanation {
+    /// Writes a table that compares the scores of the best nodes.
+    fn write_scores(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // Show the pod's current node first, then the highest-scoring ones.
+        let mut shown: Vec<_> = self.feasible.iter().collect();
+        shown.sort_by_key(|(name, _)| Some(name) != self.bound_node.as_ref());
+        shown.truncate(MAX_NAMES_SHOWN);
+
         if shown.is_empty() {
             return Ok(());
         }
+
         let width = |name: &str| name.len().max(9);
-        writeln!(f, "\nHow they compare (0 to 100 each, by weight):")?;
+        writeln!(f, "\nNode scores (0 to 100 per plugin, times its weight):")?;
         write!(f, "  {:<34}", "")?;
+
         for (name, _) in &shown {
             write!(f, "  {name:>0$}", width(name))?;
         }
+
         writeln!(f)?;
-        let asked = SCORERS.iter().zip(&self.profile.weights).enumerate();
-        for (i, (scorer, weight)) in asked.filter(|(_, (_, weight))| **weight != 0) {
+        let plugins = SCORE_PLUGINS.iter().zip(&self.profile.weights).enumerate();
+        for (i, (scorer, weight)) in plugins.filter(|(_, (_, weight))| **weight != 0) {
             write!(f, "  {:<34}", format!("{} x{weight}", scorer.name))?;
             for (name, score) in &shown {
-                write!(f, "  {:>1$}", score.by[i], width(name))?;
+                write!(f, "  {:>1$}", score.plugin_scores[i], width(name))?;
             }
             writeln!(f)?;
         }
-        write!(f, "  {:<34}", "in all")?;
+
+        write!(f, "  {:<34}", "total")?;
         for (name, score) in &shown {
             write!(f, "  {:>1$}", score.total, width(name))?;
         }
+
         writeln!(f)
     }
 
-    fn help(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "\nWhat would make it fit:")?;
+    fn write_suggestions(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "\nSuggestions:")?;
         if let Some(preemption) = &self.preemption {
             let victims: Vec<String> =
                 preemption.victims.iter().map(|victim| victim.key.to_string()).collect();
             writeln!(
                 f,
-                "  - less important pods will go from {}: {}",
+                "  - lower-priority pods will be preempted on {}: {}",
                 preemption.node,
-                names(&victims)
+                format_names(&victims)
             )?;
         }
+
         for (hint, node) in &self.hints {
             writeln!(f, "  - {hint}: then {node} can run it")?;
         }
+
         if self.hints.is_empty() && self.preemption.is_none() {
-            writeln!(f, "  - no single change: every node refuses it for more than one reason")?;
+            writeln!(
+                f,
+                "  - no single change helps: every node is rejected for more than one reason"
+            )?;
         }
-        writeln!(f, "\nIts event says: {}", self.message)
+
+        writeln!(f, "\nScheduler message: {}", self.message)
     }
 }
 
@@ -375,8 +447,9 @@ mod tests {
                 "status": {"allocatable": {"cpu": cpu, "memory": "1Gi", "pods": "10"}}
             }))
             .unwrap();
-            snapshot.put_node(Arc::new(node));
+            snapshot.upsert_node(Arc::new(node));
         }
+
         snapshot
     }
 
@@ -390,15 +463,16 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_without_a_place_is_told_what_would_help() {
+    fn unschedulable_pod_gets_suggestions() {
         let mut snapshot = snapshot();
-        let text = why(&pod("500m"), &mut snapshot).to_string();
+        let text = explain_pod(&pod("500m"), &mut snapshot).to_string();
         for line in [
-            "ns/web is nowhere: none of 3 nodes can run it.",
-            "    2 nodes  too small: the pod asks for 500m cpu, more than the node has",
+            "ns/web is unschedulable: none of 3 nodes can run it.",
+            "    2 nodes  insufficient cpu: the pod requests 500m, more than the node's allocatable",
             "             node-1, node-2 (NodeResourcesFit)",
             "     1 node  had untolerated taint {gpu: yes}",
-            "  - ask for 100m less cpu (400m is free), or let pods that take so much leave: then node-1 can run it",
+            "  - reduce the cpu request by 100m (400m is free), or free up that much: then \
+                 node-1 can run it",
             "  - tolerate the taint gpu=yes:NoSchedule: then node-3 can run it",
         ] {
             assert!(text.lines().any(|l| l == line), "{line:?} is missing in\n{text}");
@@ -406,31 +480,45 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_that_would_fit_is_told_what_holds_it() {
-        let refused = json!({"type": "PodScheduled", "status": "False", "message": "too few"});
-        for (pod, said) in [
+    fn feasible_pending_pod_gets_pending_reason() {
+        let rejected = json!({"type": "PodScheduled", "status": "False", "message": "too few"});
+        for (pod, expected) in [
             (json!({"spec": {"schedulingGates": [{"name": "g"}]}}), "the scheduling gate \"g\""),
-            (json!({"spec": {"schedulerName": "s"}}), "waits for the scheduler \"s\""),
-            (json!({"spec": {}, "status": {"conditions": [refused]}}), "last try: too few"),
+            (json!({"spec": {"schedulerName": "s"}}), "waiting for the scheduler \"s\""),
+            (
+                json!({"spec": {}, "status": {"conditions": [rejected]}}),
+                "Last scheduling attempt: too few",
+            ),
         ] {
-            let why = why(&serde_json::from_value(pod).unwrap(), &mut snapshot());
-            assert!(why.message.contains(said) && why.to_string().contains(said), "{why}");
+            let explanation = explain_pod(&serde_json::from_value(pod).unwrap(), &mut snapshot());
+            assert!(
+                explanation.message.contains(expected)
+                    && explanation.to_string().contains(expected),
+                "{explanation}"
+            );
         }
     }
 
     #[test]
-    fn a_placed_pod_is_compared() {
+    fn scheduled_pod_gets_score_comparison() {
         let mut snapshot = snapshot();
         let mut pod = pod("100m");
-        let ask = snapshot.ask(&pod);
-        snapshot.place(&ask, "node-2");
-        assert!(why(&pod, &mut snapshot).message.starts_with("It goes to node-2 as soon as"));
-        pod.spec.as_mut().unwrap().node_name = Some("node-2".into());
-        let text = why(&pod, &mut snapshot).to_string();
+        let pod_info = snapshot.pod_info(&pod);
+        snapshot.add_pod(&pod_info, "node-2");
+
         assert!(
-            text.starts_with("ns/web runs on node-2.\nAs things are, 2 of 3 nodes could run it."),
+            explain_pod(&pod, &mut snapshot)
+                .message
+                .starts_with("The pod will be bound to node-2 once")
+        );
+
+        pod.spec.as_mut().unwrap().node_name = Some("node-2".into());
+        let text = explain_pod(&pod, &mut snapshot).to_string();
+        assert!(
+            text.starts_with("ns/web runs on node-2.\nCurrently 2 of 3 nodes could run it."),
             "{text}"
         );
+
         assert!(text.contains("     node-2     node-1"), "{text}");
     }
 }

@@ -1,5 +1,7 @@
-//! Extenders: programs of others that are asked over HTTP which nodes a pod may run on, how good they are, who should go for it,
-//! and to bind it. Specified by `k8s.io/kube-scheduler/extender/v1`.
+//! Scheduler extenders: external HTTP services that filter nodes, prioritize them, select
+//! preemption victims and bind pods.
+//!
+//! Upstream: `pkg/scheduler/extender.go`. The wire format is `k8s.io/kube-scheduler/extender/v1`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -11,45 +13,46 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::algorithm::Verdict;
-use crate::algorithm::preemption::Preemption;
-use crate::framework::pod_info::Ask;
+use crate::algorithm::ExtenderResult;
+use crate::algorithm::preemption::PreemptionCandidate;
+use crate::framework::pod_info::PodInfo;
 use crate::framework::slim_pod::{Container, Pod};
 
-/// Extenders score from 0 to 10, plugins from 0 to 100.
-const SCORE_FACTOR: i64 = 10;
+/// Scales extender scores (0 to 10) to the range of plugin scores (0 to 100).
+const EXTENDER_SCORE_SCALE: i64 = 10;
 
-/// One extender.
+/// The configuration of one extender. Upstream: `HTTPExtender`.
 #[derive(Debug, Clone, Default)]
 pub struct Extender {
-    /// Where it is.
-    pub url: String,
-    /// The path of each question; empty: it is not asked.
-    pub filter: String,
-    /// The same for how good nodes are.
-    pub prioritize: String,
-    /// The same for who should go.
-    pub preempt: String,
-    /// The same for binding.
-    pub bind: String,
-    /// How much its scores count.
+    /// The base URL (`urlPrefix`).
+    pub url_prefix: String,
+    /// URL path of the filter call (`filterVerb`). Empty if the extender does not filter.
+    pub filter_verb: String,
+    /// URL path of the prioritize call (`prioritizeVerb`). Empty if the extender does not score.
+    pub prioritize_verb: String,
+    /// URL path of the call that selects preemption victims (`preemptVerb`). Empty if unsupported.
+    pub preempt_verb: String,
+    /// URL path of the bind call (`bindVerb`). Empty if the extender does not bind.
+    pub bind_verb: String,
+    /// The multiplier for the extender's scores.
     pub weight: i64,
-    /// How an `https` URL is reached.
+    /// TLS settings for an `https` URL.
     pub tls: Option<Arc<ClientTls>>,
-    /// How long an answer may take.
+    /// The timeout of each call (`httpTimeout`).
     pub timeout: Duration,
-    /// Whether it knows the nodes: then it is sent their names only.
-    pub knows_nodes: bool,
-    /// Only pods that ask for one of these resources are its business; none: all are.
-    pub resources: Vec<String>,
-    /// Whether pods are placed without it when it does not answer.
+    /// The extender caches nodes, so requests carry node names only (`nodeCacheCapable`).
+    pub node_cache_capable: bool,
+    /// The extender is called only for pods that request one of these resources. Empty means all
+    /// pods.
+    pub managed_resources: Vec<String>,
+    /// Whether scheduling continues without the extender when a call fails.
     pub ignorable: bool,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct Filtered {
-    nodes: Option<Nodes>,
+struct ExtenderFilterResult {
+    nodes: Option<NodeList>,
     node_names: Option<Vec<String>>,
     failed_nodes: Option<BTreeMap<String, String>>,
     failed_and_unresolvable_nodes: Option<BTreeMap<String, String>>,
@@ -57,140 +60,167 @@ struct Filtered {
 }
 
 #[derive(Debug, Deserialize)]
-struct Nodes {
+struct NodeList {
     #[serde(default)]
     items: Option<Vec<Node>>,
 }
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Priority {
+struct HostPriority {
     host: String,
     score: i64,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct Preempted {
-    node_name_to_meta_victims: Option<BTreeMap<String, Victims>>,
+struct ExtenderPreemptionResult {
+    node_name_to_meta_victims: Option<BTreeMap<String, MetaVictims>>,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct Victims {
-    pods: Option<Vec<Victim>>,
+struct MetaVictims {
+    pods: Option<Vec<MetaPod>>,
     #[serde(rename = "NumPDBViolations")]
     violations: usize,
 }
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Victim {
+struct MetaPod {
     #[serde(rename = "UID")]
     uid: String,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct Bound {
+struct ExtenderBindingResult {
     error: String,
 }
 
 impl Extender {
-    /// Whether the pod is its business.
+    /// Returns whether the extender should be called for this pod.
     #[must_use]
-    pub fn cares(&self, pod: &Pod) -> bool {
-        let names = |container: &Container| {
+    pub fn is_interested(&self, pod: &Pod) -> bool {
+        let requests_managed = |container: &Container| {
             let resources = container.resources.as_ref();
             let maps = resources.into_iter().flat_map(|r| [&r.requests, &r.limits]);
-            maps.flatten().any(|map| map.keys().any(|name| self.resources.contains(name)))
+            maps.flatten().any(|map| map.keys().any(|name| self.managed_resources.contains(name)))
         };
+
         let spec = pod.spec.as_ref();
         let init = spec.and_then(|s| s.init_containers.as_ref());
-        self.resources.is_empty()
-            || spec.is_some_and(|s| s.containers.iter().any(names))
-            || init.is_some_and(|list| list.iter().any(names))
+        self.managed_resources.is_empty()
+            || spec.is_some_and(|s| s.containers.iter().any(requests_managed))
+            || init.is_some_and(|list| list.iter().any(requests_managed))
     }
 
-    async fn ask<T: DeserializeOwned>(&self, verb: &str, question: &Value) -> Result<T, String> {
-        let url = format!("{}/{verb}", self.url.trim_end_matches('/'));
-        let body = question.to_string().into_bytes();
+    /// Posts `args` to the verb's URL and decodes the JSON response.
+    async fn send<T: DeserializeOwned>(&self, verb: &str, args: &Value) -> Result<T, String> {
+        let url = format!("{}/{verb}", self.url_prefix.trim_end_matches('/'));
+        let body = args.to_string().into_bytes();
         let tls = self.tls.as_deref();
-        let callee =
-            daemon::net::http_client::Callee { url: &url, address: None, tls, unproved: false };
-        let answer = callee.post(body, self.timeout).await;
-        let (status, body) = answer.map_err(|error| format!("{error:#}"))?;
+
+        let callee = daemon::net::http_client::HttpEndpoint {
+            url: &url,
+            address: None,
+            tls,
+            insecure_skip_verify: false,
+        };
+
+        let response = callee.post(body, self.timeout).await;
+        let (status, body) = response.map_err(|error| format!("{error:#}"))?;
         if status.as_u16() != 200 {
             let code = status.as_u16();
             return Err(format!("failed {verb} with extender at URL {url}, code {code}"));
         }
+
         serde_json::from_slice(&body).map_err(|error| error.to_string())
     }
 
-    fn question(&self, pod: &Value, nodes: &[Arc<Node>]) -> Value {
+    /// Builds the `ExtenderArgs` for a filter or prioritize call.
+    fn extender_args(&self, pod: &Value, nodes: &[Arc<Node>]) -> Value {
         let names: Vec<_> = nodes.iter().map(|node| &node.metadata.name).collect();
-        if self.knows_nodes {
+        if self.node_cache_capable {
             return json!({"Pod": pod, "Nodes": null, "NodeNames": names});
         }
         json!({"Pod": pod, "Nodes": {"metadata": {}, "items": nodes}, "NodeNames": null})
     }
 }
 
-/// Asks all whom the pod concerns about these nodes, one after the other; `whole` is its object.
+/// Calls the filter verb and then the prioritize verb of each interested extender, in order.
+/// `full_pod` is the complete pod object.
 ///
 /// # Errors
-/// Says which extender could not be asked, unless pods are placed without it.
-pub async fn consult(
+///
+/// Fails if the filter call of an extender that is not ignorable fails.
+pub async fn filter_and_prioritize(
     extenders: &[Extender],
     pod: &Pod,
-    whole: &Value,
+    full_pod: &Value,
     mut nodes: Vec<Arc<Node>>,
-) -> Result<Verdict, String> {
-    let mut verdict = Verdict::default();
-    let concerned: Vec<&Extender> = extenders.iter().filter(|e| e.cares(pod)).collect();
-    for extender in concerned.iter().filter(|e| !e.filter.is_empty()) {
+) -> Result<ExtenderResult, String> {
+    let mut result = ExtenderResult::default();
+    let interested: Vec<&Extender> = extenders.iter().filter(|e| e.is_interested(pod)).collect();
+    for extender in interested.iter().filter(|e| !e.filter_verb.is_empty()) {
         if nodes.is_empty() {
             break;
         }
-        let filtered = match extender.filter(whole, &nodes).await {
+
+        let filtered = match extender.filter(full_pod, &nodes).await {
             Ok(filtered) => filtered,
             Err(error) if extender.ignorable => {
-                tracing::info!(extender = extender.url, error, "placed without the extender");
+                tracing::info!(
+                    extender = extender.url_prefix,
+                    error,
+                    "skipping ignorable extender after filter error"
+                );
+
                 continue;
             }
             Err(error) => return Err(error),
         };
-        let kept = filtered.kept();
+
+        let feasible = filtered.feasible_node_names();
         for (list, resolvable) in
             [(filtered.failed_nodes, true), (filtered.failed_and_unresolvable_nodes, false)]
         {
-            for (node, why) in list.into_iter().flatten() {
-                verdict.refused.insert(node, (why, resolvable));
+            for (node, reason) in list.into_iter().flatten() {
+                result.rejected.insert(node, (reason, resolvable));
             }
         }
-        nodes.retain(|node| kept.iter().any(|name| Some(name) == node.metadata.name.as_ref()));
+
+        nodes.retain(|node| feasible.iter().any(|name| Some(name) == node.metadata.name.as_ref()));
     }
+
     let names = nodes.iter().filter_map(|node| node.metadata.name.clone());
-    verdict.scores = names.map(|name| (name, 0)).collect();
-    for extender in concerned.iter().filter(|e| !e.prioritize.is_empty()) {
-        let question = extender.question(whole, &nodes);
-        match extender.ask::<Vec<Priority>>(&extender.prioritize, &question).await {
+    result.scores = names.map(|name| (name, 0)).collect();
+
+    for extender in interested.iter().filter(|e| !e.prioritize_verb.is_empty()) {
+        let args = extender.extender_args(full_pod, &nodes);
+        match extender.send::<Vec<HostPriority>>(&extender.prioritize_verb, &args).await {
             Ok(priorities) => {
-                for Priority { host, score } in priorities {
-                    if let Some(sum) = verdict.scores.get_mut(&host) {
-                        *sum += score * extender.weight * SCORE_FACTOR;
+                for HostPriority { host, score } in priorities {
+                    if let Some(sum) = result.scores.get_mut(&host) {
+                        *sum += score * extender.weight * EXTENDER_SCORE_SCALE;
                     }
                 }
             }
-            // Its opinion is welcome, and not needed.
-            Err(error) => tracing::info!(extender = extender.url, error, "no priorities"),
+            // A failed prioritize call does not fail the scheduling cycle.
+            Err(error) => tracing::info!(
+                extender = extender.url_prefix,
+                error,
+                "extender failed to prioritize nodes"
+            ),
         }
     }
-    Ok(verdict)
+
+    Ok(result)
 }
 
-impl Filtered {
-    fn kept(&self) -> Vec<String> {
+impl ExtenderFilterResult {
+    fn feasible_node_names(&self) -> Vec<String> {
         if let Some(names) = &self.node_names {
             return names.clone();
         }
@@ -200,103 +230,129 @@ impl Filtered {
 }
 
 impl Extender {
-    async fn filter(&self, pod: &Value, nodes: &[Arc<Node>]) -> Result<Filtered, String> {
-        let filtered: Filtered = self.ask(&self.filter, &self.question(pod, nodes)).await?;
+    async fn filter(
+        &self,
+        pod: &Value,
+        nodes: &[Arc<Node>],
+    ) -> Result<ExtenderFilterResult, String> {
+        let filtered: ExtenderFilterResult =
+            self.send(&self.filter_verb, &self.extender_args(pod, nodes)).await?;
         if !filtered.error.is_empty() {
             return Err(filtered.error);
         }
+
         let known =
             |name: &String| nodes.iter().any(|node| node.metadata.name.as_ref() == Some(name));
-        match filtered.kept().iter().find(|name| !known(name)) {
+        match filtered.feasible_node_names().iter().find(|name| !known(name)) {
             None => Ok(filtered),
             Some(name) => Err(format!(
                 "extender {:?} claims a filtered node {name:?} which is not found in the input node list",
-                self.url
+                self.url_prefix
             )),
         }
     }
 }
 
-/// Lets extenders say on which of these nodes room should be made, and who should go there; the best way is first.
-/// `victims` are the objects of the pods by uid, for those that do not know the nodes.
+/// Lets extenders narrow the preemption candidates and their victims. Returns the remaining
+/// candidates, best first.
+///
+/// `victims` maps UIDs to full pod objects, for extenders that do not cache nodes.
 ///
 /// # Errors
-/// As for [`consult`].
-pub async fn spare(
+///
+/// Fails if the call to an extender that is not ignorable fails.
+pub async fn process_preemption(
     extenders: &[Extender],
     pod: &Pod,
-    whole: &Value,
-    mut preemptions: Vec<Preemption>,
+    full_pod: &Value,
+    mut preemptions: Vec<PreemptionCandidate>,
     victims: &HashMap<String, Value>,
-) -> Result<Vec<Preemption>, String> {
-    for extender in extenders.iter().filter(|e| !e.preempt.is_empty() && e.cares(pod)) {
+) -> Result<Vec<PreemptionCandidate>, String> {
+    for extender in extenders.iter().filter(|e| !e.preempt_verb.is_empty() && e.is_interested(pod))
+    {
         if preemptions.is_empty() {
             break;
         }
-        let question = extender.whom(whole, &preemptions, victims);
-        let left: Preempted = match extender.ask(&extender.preempt, &question).await {
-            Ok(left) => left,
-            Err(error) if extender.ignorable => {
-                tracing::info!(extender = extender.url, error, "preempted without the extender");
-                continue;
-            }
-            Err(error) => return Err(error),
-        };
-        left.apply(&mut preemptions);
+
+        let args = extender.preemption_args(full_pod, &preemptions, victims);
+        let response: ExtenderPreemptionResult =
+            match extender.send(&extender.preempt_verb, &args).await {
+                Ok(response) => response,
+                Err(error) if extender.ignorable => {
+                    tracing::info!(
+                        extender = extender.url_prefix,
+                        error,
+                        "skipping ignorable extender after preemption error"
+                    );
+
+                    continue;
+                }
+                Err(error) => return Err(error),
+            };
+
+        response.apply(&mut preemptions);
     }
+
     Ok(preemptions)
 }
 
-impl Preempted {
-    /// Leaves what it names, the best first.
-    fn apply(&self, preemptions: &mut Vec<Preemption>) {
+impl ExtenderPreemptionResult {
+    /// Keeps only the candidates and victims that the extender returned, best first.
+    fn apply(&self, preemptions: &mut Vec<PreemptionCandidate>) {
         preemptions.retain_mut(|preemption| {
             let nodes = self.node_name_to_meta_victims.as_ref();
-            let Some(left) = nodes.and_then(|n| n.get(&preemption.node)) else { return false };
-            let goes = |uid: &str| left.pods.iter().flatten().any(|victim| victim.uid == uid);
-            preemption.victims.retain(|victim| goes(&victim.uid));
-            preemption.violations = left.violations;
+            let Some(response) = nodes.and_then(|n| n.get(&preemption.node)) else { return false };
+            let is_victim =
+                |uid: &str| response.pods.iter().flatten().any(|victim| victim.uid == uid);
+            preemption.victims.retain(|victim| is_victim(&victim.uid));
+            preemption.pdb_violations = response.violations;
+
             !preemption.victims.is_empty()
         });
-        preemptions.sort_by_cached_key(Preemption::cost);
+
+        preemptions.sort_by_cached_key(PreemptionCandidate::cost);
     }
 }
 
 impl Extender {
-    /// The question who should go.
-    fn whom(
+    /// Builds the `ExtenderPreemptionArgs`.
+    fn preemption_args(
         &self,
         pod: &Value,
-        preemptions: &[Preemption],
+        preemptions: &[PreemptionCandidate],
         victims: &HashMap<String, Value>,
     ) -> Value {
         let by_node = preemptions.iter().map(|preemption| {
             let uids = preemption.victims.iter().map(|victim| &victim.uid);
-            let pods: Vec<Value> = if self.knows_nodes {
+            let pods: Vec<Value> = if self.node_cache_capable {
                 uids.map(|uid| json!({"UID": uid})).collect()
             } else {
                 uids.filter_map(|uid| victims.get(uid).cloned()).collect()
             };
-            let violations = preemption.violations;
+
+            let violations = preemption.pdb_violations;
             (preemption.node.clone(), json!({"Pods": pods, "NumPDBViolations": violations}))
         });
+
         let by_node: BTreeMap<String, Value> = by_node.collect();
-        let name = if self.knows_nodes { "NodeNameToMetaVictims" } else { "NodeNameToVictims" };
+        let name =
+            if self.node_cache_capable { "NodeNameToMetaVictims" } else { "NodeNameToVictims" };
         json!({"Pod": pod, name: by_node})
     }
 }
 
 impl Extender {
-    /// Has it bind a pod.
+    /// Asks the extender to bind the pod to the node.
     ///
     /// # Errors
-    /// Says why it did not.
-    pub async fn bind(&self, ask: &Ask, node: &str) -> Result<(), String> {
-        let question = json!({
-            "PodName": ask.key.name, "PodNamespace": ask.key.namespace, "PodUID": ask.uid, "Node": node,
+    ///
+    /// Fails if the call fails or the extender reports an error.
+    pub async fn bind(&self, pod_info: &PodInfo, node: &str) -> Result<(), String> {
+        let args = json!({
+            "PodName": pod_info.key.name, "PodNamespace": pod_info.key.namespace, "PodUID": pod_info.uid, "Node": node,
         });
-        let bound: Bound = self.ask(&self.bind, &question).await?;
-        if bound.error.is_empty() { Ok(()) } else { Err(bound.error) }
+        let response: ExtenderBindingResult = self.send(&self.bind_verb, &args).await?;
+        if response.error.is_empty() { Ok(()) } else { Err(response.error) }
     }
 }
 
@@ -307,31 +363,37 @@ mod tests {
     use super::*;
     use crate::algorithm::preemption;
 
-    fn room(node: &str, uids: &[&str], violations: usize) -> Preemption {
+    fn candidate(node: &str, uids: &[&str], violations: usize) -> PreemptionCandidate {
         let victims = uids.iter().map(|uid| preemption::Victim::new(Key::new("ns", *uid), uid, 1));
-        Preemption { node: node.to_owned(), victims: victims.collect(), violations }
+        PreemptionCandidate {
+            node: node.to_owned(),
+            victims: victims.collect(),
+            pdb_violations: violations,
+        }
     }
 
     #[test]
-    fn all_ways_to_make_room_are_put_to_an_extender() {
-        let mut ways = vec![room("a", &["1", "2"], 0), room("b", &["3"], 1)];
-        let mut extender = Extender { knows_nodes: true, ..Extender::default() };
+    fn extender_receives_all_preemption_candidates() {
+        let mut candidates = vec![candidate("a", &["1", "2"], 0), candidate("b", &["3"], 1)];
+        let mut extender = Extender { node_cache_capable: true, ..Extender::default() };
         let victims = HashMap::from([("3".to_owned(), json!({"metadata": {"uid": "3"}}))]);
         assert_eq!(
-            extender.whom(&json!({}), &ways, &victims)["NodeNameToMetaVictims"],
+            extender.preemption_args(&json!({}), &candidates, &victims)["NodeNameToMetaVictims"],
             json!({"a": {"Pods": [{"UID": "1"}, {"UID": "2"}], "NumPDBViolations": 0},
                 "b": {"Pods": [{"UID": "3"}], "NumPDBViolations": 1}})
         );
-        extender.knows_nodes = false;
-        let question = extender.whom(&json!({}), &ways[1..], &victims);
-        assert_eq!(question["NodeNameToVictims"]["b"]["Pods"][0]["metadata"]["uid"], "3");
+        extender.node_cache_capable = false;
+        let args = extender.preemption_args(&json!({}), &candidates[1..], &victims);
+        assert_eq!(args["NodeNameToVictims"]["b"]["Pods"][0]["metadata"]["uid"], "3");
 
-        let left = json!({"NodeNameToMetaVictims": {
+        let response = json!({"NodeNameToMetaVictims": {
             "a": {"Pods": [{"UID": "2"}], "NumPDBViolations": 2}, "b": {"Pods": [{"UID": "3"}]},
         }});
-        serde_json::from_value::<Preempted>(left).unwrap().apply(&mut ways);
-        assert_eq!(ways, [room("b", &["3"], 0), room("a", &["2"], 2)]);
-        Preempted::default().apply(&mut ways);
-        assert!(ways.is_empty());
+        serde_json::from_value::<ExtenderPreemptionResult>(response)
+            .unwrap()
+            .apply(&mut candidates);
+        assert_eq!(candidates, [candidate("b", &["3"], 0), candidate("a", &["2"], 2)]);
+        ExtenderPreemptionResult::default().apply(&mut candidates);
+        assert!(candidates.is_empty());
     }
 }

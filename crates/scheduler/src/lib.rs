@@ -1,16 +1,18 @@
-//! Decides which node a pod runs on.
+//! The scheduler: assigns pending pods to nodes. Upstream: `pkg/scheduler` (kube-scheduler).
 //!
-//! [`place::place`] is the decision: the nodes that pass all [`filters`], the best of them by [`scores`], seen in a
-//! [`snapshot`] that is kept up to date event by event; if there is none, [`preempt`] says who would have to go.
-//! [`seen`] is what is kept of a pod, [`mod@ask`] a pod as all of these see it, [`near`] and [`spread`] are the rules about other pods. [`queue`] says
-//! whose turn it is, [`world`] which [`news`] concerns whom. `bind` is the shell: it places what waits, binds in
-//! batches, and says why a pod has no place. [`mod@why`] explains at length, `answer` whoever asks. [`profile`] is what can be chosen of all this,
-//! [`configuration`] the file that chooses.
+//! A scheduling cycle runs the filter plugins against a `Snapshot` of the cluster, ranks the
+//! feasible nodes with the score plugins, and tries preemption if no node is feasible. These steps
+//! are pure functions. Informer events keep the snapshot up to date and requeue the pods that they
+//! may make schedulable.
+//!
+//! `schedule_one` is the I/O loop: it pops pods from the scheduling queue, binds them in batches,
+//! and reports scheduling failures. `explain` tells users why a pod is pending. Profiles are read
+//! from a `KubeSchedulerConfiguration` file.
 
 use anyhow::Context as _;
 use client::Client;
-use client::leader_election::{Election, lead};
-use daemon::{Channel, Context, Running};
+use client::leader_election::{LeaderElectionConfig, run_as_leader};
+use daemon::{Channel, Context, DaemonFuture};
 use tokio_util::sync::CancellationToken;
 
 pub mod algorithm;
@@ -25,57 +27,87 @@ pub mod queue;
 mod schedule_one;
 
 pub use config::Config;
-use config::kube_scheduler::Configuration;
+use config::kube_scheduler::SchedulerConfiguration;
 use explain::server;
 
-/// Runs the scheduler over a socket to the API server.
+/// Connects to the API server and runs the scheduler until shutdown.
 ///
 /// # Errors
-/// When the configuration cannot be used.
+///
+/// Fails if the configuration is invalid.
 pub async fn run(config: Config, ctx: Context) -> anyhow::Result<()> {
-    let tls = config.tls.client()?.context("tls.ca: the API server's authority is needed")?;
+    let tls = config
+        .tls
+        .client()?
+        .context("tls.ca is not set: the API server's CA certificate is required")?;
+
     let channel = daemon::net::channel::connect(&config.server, Some(&tls))?;
     start(&config, channel, ctx).await
 }
 
-/// Runs the scheduler over `channel`.
+/// Runs the scheduler over an existing gRPC `channel` to the API server.
 ///
 /// # Errors
-/// When the file of profiles cannot be used; other failures are tried again.
-pub fn start(config: &Config, channel: Channel, ctx: Context) -> Running<'_> {
-    Box::pin(schedule(config, channel, ctx))
+///
+/// Fails if the `KubeSchedulerConfiguration` file is invalid. All other failures are retried.
+pub fn start(config: &Config, channel: Channel, ctx: Context) -> DaemonFuture<'_> {
+    Box::pin(run_with_leader_election(config, channel, ctx))
 }
 
-async fn schedule(config: &Config, channel: Channel, ctx: Context) -> anyhow::Result<()> {
+/// Starts the explain server, then schedules pods, under leader election if that is enabled.
+async fn run_with_leader_election(
+    config: &Config,
+    channel: Channel,
+    ctx: Context,
+) -> anyhow::Result<()> {
     let client = Client::new(channel.clone(), "kube-scheduler");
-    let configuration = config.rules()?;
-    let live = server::Live::default();
-    let answers =
-        server::run(channel, client.clone(), configuration.clone(), live.clone(), ctx.clone());
-    ctx.tasks.part("answers", answers);
+    let configuration = config.load_configuration()?;
+    let live_state = server::LiveState::default();
+
+    let explain_server = server::run(
+        channel,
+        client.clone(),
+        configuration.clone(),
+        live_state.clone(),
+        ctx.clone(),
+    );
+    ctx.tasks.spawn_critical("answers", explain_server);
     ctx.health.started();
+
     if !config.leader_elect {
-        work(client, configuration, live, ctx.clone(), ctx.shutdown.clone()).await;
+        run_scheduler(client, configuration, live_state, ctx.clone(), ctx.shutdown.clone()).await;
         return Ok(());
     }
-    let election = Election::new("kube-system", "kube-scheduler", &config.identity);
-    let (leader, inner) = (client.clone(), ctx.clone());
-    lead(&client, &election, &ctx, move |leading| {
-        work(leader.clone(), configuration.clone(), live.clone(), inner.clone(), leading)
+
+    let election = LeaderElectionConfig::new("kube-system", "kube-scheduler", &config.identity);
+    let leader_client = client.clone();
+    let leader_ctx = ctx.clone();
+
+    run_as_leader(&client, &election, &ctx, move |leading| {
+        run_scheduler(
+            leader_client.clone(),
+            configuration.clone(),
+            live_state.clone(),
+            leader_ctx.clone(),
+            leading,
+        )
     })
     .await;
+
     Ok(())
 }
 
-async fn work(
+/// Starts the informers and the scheduling loop, and runs them until `leading` is cancelled.
+async fn run_scheduler(
     client: Client,
-    configuration: Configuration,
-    live: server::Live,
+    configuration: SchedulerConfiguration,
+    live_state: server::LiveState,
     ctx: Context,
     leading: CancellationToken,
 ) {
-    // The watches end with leadership.
-    let inner = ctx.until(leading.clone());
-    let cache = event_handlers::follow(&client, !configuration.extenders.is_empty()).start(&inner);
-    schedule_one::run(client, cache, configuration, live, inner, leading).await;
+    // The informers stop when leadership is lost.
+    let leader_ctx = ctx.scoped(leading.clone());
+    let cache = event_handlers::build_informers(&client, !configuration.extenders.is_empty())
+        .start(&leader_ctx);
+    schedule_one::run(client, cache, configuration, live_state, leader_ctx, leading).await;
 }

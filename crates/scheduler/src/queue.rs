@@ -1,126 +1,142 @@
-//! Which pods wait, in which order they are tried, and when again. Pure.
+//! The scheduling queue, ordered as by the PrioritySort plugin.
 //!
-//! A pod that fits nowhere waits until something changes that its refusers care for (upstream's queueing hints), and
-//! then for its backoff.
+//! An unschedulable pod waits for an event that is relevant to a plugin that rejected it
+//! (upstream's queueing hints), and then for its backoff to expire.
+//!
+//! Upstream: `pkg/scheduler/backend/queue`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use client::Key;
 
-use crate::plugins::Plugins;
+use crate::plugins::PluginSet;
 
-/// A pod that fits nowhere is tried again at the latest after this, should an event have been missed.
-const RETRY_ANYWAY: Duration = Duration::from_secs(300);
+/// An unschedulable pod is retried after this long even without an event, in case one was missed.
+/// Upstream: `podMaxInUnschedulablePodsDuration`.
+const MAX_UNSCHEDULABLE_DURATION: Duration = Duration::from_secs(300);
 
-/// How long a pod waits at least before it is tried again: twice as long each time.
+/// The exponential backoff between scheduling attempts. It doubles with each attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Backoff {
-    /// The first time.
-    pub first: Duration,
-    /// The most.
-    pub most: Duration,
+    /// The delay after the first attempt (`podInitialBackoffSeconds`).
+    pub initial: Duration,
+    /// The maximum delay (`podMaxBackoffSeconds`).
+    pub max: Duration,
 }
 
 impl Default for Backoff {
     fn default() -> Self {
-        Self { first: Duration::from_secs(1), most: Duration::from_secs(10) }
+        Self { initial: Duration::from_secs(1), max: Duration::from_secs(10) }
     }
 }
 
 impl Backoff {
-    fn after(self, tries: u32) -> Duration {
-        let Some(doublings) = tries.checked_sub(1) else { return Duration::ZERO };
-        self.first.saturating_mul(1 << doublings.min(20)).min(self.most)
+    fn delay_after(self, attempts: u32) -> Duration {
+        let Some(doublings) = attempts.checked_sub(1) else { return Duration::ZERO };
+        self.initial.saturating_mul(1 << doublings.min(20)).min(self.max)
     }
 }
 
-/// How a waiting pod ranks: higher priority first, then older.
-type Rank = (std::cmp::Reverse<i32>, i64, Key);
+/// The PrioritySort plugin's order: higher priority first, then older.
+type SortKey = (std::cmp::Reverse<i32>, i64, Key);
 
 #[derive(Debug, Clone)]
-struct Waiting {
-    rank: Rank,
-    tries: u32,
-    state: State,
-    group: Option<Group>,
+struct QueuedPod {
+    sort_key: SortKey,
+    attempts: u32,
+    state: QueueState,
+    group: Option<PodGroupKey>,
 }
 
-/// What a pod waits for.
+/// The sub-queue that a pod is in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
-    /// Its turn.
-    Ready,
-    /// The end of the round that it was taken for.
-    Taken,
-    /// A time.
+enum QueueState {
+    /// Ready to be scheduled.
+    Active,
+    /// Popped, and being scheduled or bound.
+    InFlight,
+    /// Backing off until this time.
     Backoff(Duration),
-    /// A change that these care for; or a time.
-    Refused(Plugins, Duration),
+    /// Waiting for an event relevant to these plugins, or at most until this time.
+    Unschedulable(PluginSet, Duration),
 }
 
-impl State {
+impl QueueState {
     fn due(self) -> Option<Duration> {
         match self {
-            Self::Backoff(at) | Self::Refused(_, at) => Some(at),
-            Self::Ready | Self::Taken => None,
+            Self::Backoff(at) | Self::Unschedulable(_, at) => Some(at),
+            Self::Active | Self::InFlight => None,
         }
     }
 }
 
-/// A group of pods that are placed together: its namespace and name.
-pub type Group = (String, String);
+/// Identifies a pod group by namespace and name.
+pub type PodGroupKey = (String, String);
 
-/// The pods without a node.
+/// The queue of pending pods. Times are readings of the monotonic clock.
 #[derive(Debug, Default)]
-pub struct Queue {
-    pods: BTreeMap<Key, Waiting>,
-    ready: BTreeSet<Rank>,
+pub struct SchedulingQueue {
+    pods: BTreeMap<Key, QueuedPod>,
+    active: BTreeSet<SortKey>,
     due: BTreeSet<(Duration, Key)>,
-    /// Those that were refused, by whom.
-    refused: BTreeMap<Plugins, BTreeSet<Key>>,
-    groups: BTreeMap<Group, BTreeSet<Key>>,
-    /// Whom the changes since the last round began concern: a pod refused in it may have missed one.
-    meanwhile: Plugins,
+    /// The unschedulable pods, keyed by the plugins that rejected them.
+    unschedulable: BTreeMap<PluginSet, BTreeSet<Key>>,
+    groups: BTreeMap<PodGroupKey, BTreeSet<Key>>,
+    /// The plugins affected by events since the last pop. An in-flight pod that they reject may
+    /// have missed such an event.
+    in_flight_events: PluginSet,
     backoff: Backoff,
 }
 
-impl Queue {
-    /// Nothing waits.
+impl SchedulingQueue {
+    /// Creates an empty queue.
     #[must_use]
     pub fn new(backoff: Backoff) -> Self {
         Self { backoff, ..Self::default() }
     }
 
-    /// A pod waits (or has changed, which makes it worth another try).
-    pub fn add(&mut self, key: &Key, priority: i32, created_s: i64, group: Option<Group>) {
-        let rank = (std::cmp::Reverse(priority), created_s, key.clone());
-        let tries = self.pods.get(key).map_or(0, |w| w.tries);
+    /// Adds a pod to the active queue, or moves it there after an update.
+    pub fn add(
+        &mut self,
+        key: &Key,
+        priority: i32,
+        created_seconds: i64,
+        group: Option<PodGroupKey>,
+    ) {
+        let sort_key = (std::cmp::Reverse(priority), created_seconds, key.clone());
+        let attempts = self.pods.get(key).map_or(0, |w| w.attempts);
         self.remove(key);
+
         if let Some(group) = &group {
             self.groups.entry(group.clone()).or_default().insert(key.clone());
         }
-        self.ready.insert(rank.clone());
-        self.pods.insert(key.clone(), Waiting { rank, tries, state: State::Ready, group });
+
+        self.active.insert(sort_key.clone());
+        self.pods.insert(
+            key.clone(),
+            QueuedPod { sort_key, attempts, state: QueueState::Active, group },
+        );
     }
 
-    /// Whether a pod waits, or has not been seen on the node that was found for it.
+    /// Returns whether the pod is queued or in flight. A pod stays until the informer shows it as
+    /// bound.
     #[must_use]
     pub fn contains(&self, key: &Key) -> bool {
         self.pods.contains_key(key)
     }
 
-    /// Whether a pod waits, and is not being placed or bound.
+    /// Returns whether the pod is queued and not in flight.
     #[must_use]
     pub fn is_idle(&self, key: &Key) -> bool {
-        self.pods.get(key).is_some_and(|waiting| waiting.state != State::Taken)
+        self.pods.get(key).is_some_and(|queued| queued.state != QueueState::InFlight)
     }
 
-    /// A pod waits no more.
+    /// Removes a pod from the queue.
     pub fn remove(&mut self, key: &Key) {
-        self.put(key, State::Taken);
-        let Some(waiting) = self.pods.remove(key) else { return };
-        if let Some(group) = waiting.group
+        self.set_state(key, QueueState::InFlight);
+        let Some(queued) = self.pods.remove(key) else { return };
+        if let Some(group) = queued.group
             && let Some(members) = self.groups.get_mut(&group)
         {
             members.remove(key);
@@ -130,110 +146,135 @@ impl Queue {
         }
     }
 
-    fn put(&mut self, key: &Key, state: State) {
-        let Some(waiting) = self.pods.get_mut(key) else { return };
-        if waiting.state == State::Ready {
-            self.ready.remove(&waiting.rank);
+    /// Moves a pod to another state and updates the indexes.
+    fn set_state(&mut self, key: &Key, state: QueueState) {
+        let Some(queued) = self.pods.get_mut(key) else { return };
+        if queued.state == QueueState::Active {
+            self.active.remove(&queued.sort_key);
         }
-        if let Some(at) = waiting.state.due() {
+        if let Some(at) = queued.state.due() {
             self.due.remove(&(at, key.clone()));
         }
-        if let State::Refused(by, _) = waiting.state
-            && let Some(keys) = self.refused.get_mut(&by)
+
+        if let QueueState::Unschedulable(plugins, _) = queued.state
+            && let Some(keys) = self.unschedulable.get_mut(&plugins)
         {
             keys.remove(key);
             if keys.is_empty() {
-                self.refused.remove(&by);
+                self.unschedulable.remove(&plugins);
             }
         }
-        if state == State::Ready {
-            self.ready.insert(waiting.rank.clone());
+
+        if state == QueueState::Active {
+            self.active.insert(queued.sort_key.clone());
         }
         if let Some(at) = state.due() {
             self.due.insert((at, key.clone()));
         }
-        if let State::Refused(by, _) = state {
-            self.refused.entry(by).or_default().insert(key.clone());
+        if let QueueState::Unschedulable(plugins, _) = state {
+            self.unschedulable.entry(plugins).or_default().insert(key.clone());
         }
-        waiting.state = state;
+
+        queued.state = state;
     }
 
-    /// Takes the pods whose turn it is, about `most`: all of a group come together.
-    pub fn take(&mut self, now: Duration, most: usize) -> Vec<Key> {
+    /// Pops up to `max_pods` ready pods. A pod group is always popped whole, which may exceed the
+    /// limit.
+    pub fn pop_batch(&mut self, now: Duration, max_pods: usize) -> Vec<Key> {
         while let Some((at, key)) = self.due.first().cloned()
             && at <= now
         {
-            self.put(&key, State::Ready);
+            self.set_state(&key, QueueState::Active);
         }
-        self.meanwhile = Plugins::default();
-        let mut taken = Vec::new();
-        while taken.len() < most
-            && let Some((_, _, key)) = self.ready.first().cloned()
+
+        self.in_flight_events = PluginSet::default();
+        let mut popped = Vec::new();
+        while popped.len() < max_pods
+            && let Some((_, _, key)) = self.active.first().cloned()
         {
             let group = self.pods.get(&key).and_then(|w| w.group.as_ref());
             let members = group.and_then(|group| self.groups.get(group)).cloned();
             for key in members.unwrap_or_else(|| BTreeSet::from([key])) {
-                self.put(&key, State::Taken);
-                taken.push(key);
+                self.set_state(&key, QueueState::InFlight);
+                popped.push(key);
             }
         }
-        taken
+
+        popped
     }
 
-    /// A pod was tried in vain at `now`, and these refused it.
-    pub fn refuse(&mut self, key: &Key, now: Duration, by: Plugins) {
-        if by.meets(self.meanwhile) {
-            return self.fail(key, now);
+    /// Marks a pod as unschedulable after `plugins` rejected it at `now`.
+    pub fn add_unschedulable(&mut self, key: &Key, now: Duration, plugins: PluginSet) {
+        if plugins.intersects(self.in_flight_events) {
+            return self.add_backoff(key, now);
         }
-        if let Some(waiting) = self.pods.get_mut(key) {
-            waiting.tries += 1;
+        if let Some(queued) = self.pods.get_mut(key) {
+            queued.attempts += 1;
         }
-        self.put(key, State::Refused(by, now + RETRY_ANYWAY));
+
+        self.set_state(key, QueueState::Unschedulable(plugins, now + MAX_UNSCHEDULABLE_DURATION));
     }
 
-    /// A pod has a place, and waits for what these care for: volumes, devices, the end of its victims. It has not failed, so no
-    /// backoff keeps it once that has come.
-    pub fn expect(&mut self, key: &Key, now: Duration, by: Plugins) {
-        let Some(waiting) = self.pods.get_mut(key) else { return };
-        waiting.tries = 0;
-        let has_come = by.meets(self.meanwhile);
-        self.put(key, if has_come { State::Ready } else { State::Refused(by, now + RETRY_ANYWAY) });
+    /// Parks a pod that has a node and is waiting for volumes, devices or its victims' termination.
+    /// This is not a failure, so no backoff applies once an event for `plugins` arrives.
+    pub fn wait_for_event(&mut self, key: &Key, now: Duration, plugins: PluginSet) {
+        let Some(queued) = self.pods.get_mut(key) else { return };
+        queued.attempts = 0;
+
+        let event_arrived = plugins.intersects(self.in_flight_events);
+        self.set_state(
+            key,
+            if event_arrived {
+                QueueState::Active
+            } else {
+                QueueState::Unschedulable(plugins, now + MAX_UNSCHEDULABLE_DURATION)
+            },
+        );
     }
 
-    /// A pod had a node at `now` and could not be bound.
-    pub fn fail(&mut self, key: &Key, now: Duration) {
-        let Some(waiting) = self.pods.get_mut(key) else { return };
-        waiting.tries += 1;
-        let at = now + self.backoff.after(waiting.tries);
-        self.put(key, State::Backoff(at));
+    /// Puts a pod into backoff after a failed attempt at `now`.
+    pub fn add_backoff(&mut self, key: &Key, now: Duration) {
+        let Some(queued) = self.pods.get_mut(key) else { return };
+        queued.attempts += 1;
+        let at = now + self.backoff.delay_after(queued.attempts);
+        self.set_state(key, QueueState::Backoff(at));
     }
 
-    /// Something changed that these care for: whom they refused is tried again, once its backoff since that is over.
-    pub fn changed(&mut self, whom: Plugins) {
-        self.meanwhile = self.meanwhile.and(whom);
-        let met = self.refused.iter().filter(|(by, _)| by.meets(whom));
-        for key in met.flat_map(|(_, keys)| keys).cloned().collect::<Vec<_>>() {
-            let Some(waiting) = self.pods.get(&key) else { continue };
-            let refused = waiting.state.due().unwrap_or_default().saturating_sub(RETRY_ANYWAY);
-            self.put(&key, State::Backoff(refused + self.backoff.after(waiting.tries)));
+    /// Moves the pods that any of the `affected` plugins rejected into backoff, measured from the
+    /// time of rejection. Upstream: `MoveAllToActiveOrBackoffQueue`.
+    pub fn move_on_event(&mut self, affected: PluginSet) {
+        self.in_flight_events = self.in_flight_events.union(affected);
+        let matching =
+            self.unschedulable.iter().filter(|(plugins, _)| plugins.intersects(affected));
+
+        for key in matching.flat_map(|(_, keys)| keys).cloned().collect::<Vec<_>>() {
+            let Some(queued) = self.pods.get(&key) else { continue };
+            let rejected_at =
+                queued.state.due().unwrap_or_default().saturating_sub(MAX_UNSCHEDULABLE_DURATION);
+
+            self.set_state(
+                &key,
+                QueueState::Backoff(rejected_at + self.backoff.delay_after(queued.attempts)),
+            );
         }
     }
 
-    /// When the next pod is due; `None` when nothing waits for a time.
+    /// Returns when the next pod becomes ready: zero if one is ready now, `None` if no pod is
+    /// waiting.
     #[must_use]
     pub fn next_due(&self) -> Option<Duration> {
-        if self.ready.is_empty() {
+        if self.active.is_empty() {
             self.due.first().map(|(at, _)| *at)
         } else {
             Some(Duration::ZERO)
         }
     }
 
-    /// How many pods are tried at their turn, wait for a time, and wait for a change.
+    /// Returns the numbers of active, backing-off and unschedulable pods.
     #[must_use]
     pub fn lengths(&self) -> (usize, usize, usize) {
-        let refused = self.refused.values().map(BTreeSet::len).sum();
-        (self.ready.len(), self.due.len() - refused, refused)
+        let unschedulable = self.unschedulable.values().map(BTreeSet::len).sum();
+        (self.active.len(), self.due.len() - unschedulable, unschedulable)
     }
 }
 
@@ -242,91 +283,91 @@ mod tests {
     use super::*;
     use crate::plugins::Plugin;
 
-    const S: Duration = Duration::from_secs(1);
-    const FIT: Plugins = Plugins::of(&[Plugin::NodeResourcesFit]);
+    const SECOND: Duration = Duration::from_secs(1);
+    const FIT: PluginSet = PluginSet::from_slice(&[Plugin::NodeResourcesFit]);
 
     fn key(name: &str) -> Key {
         Key::new("ns", name)
     }
 
     #[test]
-    fn priority_goes_before_age() {
-        let mut queue = Queue::default();
+    fn pods_are_ordered_by_priority_then_age() {
+        let mut queue = SchedulingQueue::default();
         queue.add(&key("old"), 0, 1, None);
         queue.add(&key("new"), 0, 2, None);
         queue.add(&key("high"), 100, 3, None);
-        assert_eq!(queue.take(S, 2), [key("high"), key("old")]);
-        assert_eq!(queue.take(S, 10), [key("new")]);
-        assert!(queue.take(S, 10).is_empty());
+        assert_eq!(queue.pop_batch(SECOND, 2), [key("high"), key("old")]);
+        assert_eq!(queue.pop_batch(SECOND, 10), [key("new")]);
+        assert!(queue.pop_batch(SECOND, 10).is_empty());
     }
 
     #[test]
-    fn a_refused_pod_waits_for_a_change_that_matters_and_its_backoff() {
-        let mut queue = Queue::default();
+    fn unschedulable_pod_waits_for_relevant_event_and_backoff() {
+        let mut queue = SchedulingQueue::default();
         queue.add(&key("p"), 0, 1, None);
-        queue.take(S, 10);
-        queue.refuse(&key("p"), S, FIT);
-        assert!(queue.take(20 * S, 10).is_empty());
-        queue.changed(Plugins::of(&[Plugin::TaintToleration]));
-        assert!(queue.take(25 * S, 10).is_empty());
-        queue.changed(FIT);
-        assert_eq!(queue.take(25 * S, 10), [key("p")]);
-        queue.refuse(&key("p"), 25 * S, FIT);
-        queue.changed(FIT);
-        assert!(queue.take(26 * S, 10).is_empty());
-        assert_eq!(queue.next_due(), Some(27 * S));
+        queue.pop_batch(SECOND, 10);
+        queue.add_unschedulable(&key("p"), SECOND, FIT);
+        assert!(queue.pop_batch(20 * SECOND, 10).is_empty());
+        queue.move_on_event(PluginSet::from_slice(&[Plugin::TaintToleration]));
+        assert!(queue.pop_batch(25 * SECOND, 10).is_empty());
+        queue.move_on_event(FIT);
+        assert_eq!(queue.pop_batch(25 * SECOND, 10), [key("p")]);
+        queue.add_unschedulable(&key("p"), 25 * SECOND, FIT);
+        queue.move_on_event(FIT);
+        assert!(queue.pop_batch(26 * SECOND, 10).is_empty());
+        assert_eq!(queue.next_due(), Some(27 * SECOND));
     }
 
     #[test]
-    fn a_pod_that_has_a_place_has_no_backoff() {
-        let mut queue = Queue::default();
+    fn assumed_pod_is_requeued_without_backoff() {
+        let mut queue = SchedulingQueue::default();
         queue.add(&key("p"), 0, 1, None);
-        queue.take(S, 10);
-        queue.expect(&key("p"), S, FIT);
-        assert!(queue.take(S, 10).is_empty());
-        queue.changed(FIT);
-        assert_eq!(queue.take(S, 10), [key("p")]);
+        queue.pop_batch(SECOND, 10);
+        queue.wait_for_event(&key("p"), SECOND, FIT);
+        assert!(queue.pop_batch(SECOND, 10).is_empty());
+        queue.move_on_event(FIT);
+        assert_eq!(queue.pop_batch(SECOND, 10), [key("p")]);
     }
 
     #[test]
-    fn a_change_while_a_pod_is_decided_on_is_not_missed() {
-        let mut queue = Queue::default();
+    fn event_during_scheduling_cycle_is_not_missed() {
+        let mut queue = SchedulingQueue::default();
         queue.add(&key("p"), 0, 1, None);
-        queue.take(S, 10);
-        queue.changed(FIT);
-        queue.refuse(&key("p"), S, FIT);
-        assert_eq!(queue.next_due(), Some(2 * S));
+        queue.pop_batch(SECOND, 10);
+        queue.move_on_event(FIT);
+        queue.add_unschedulable(&key("p"), SECOND, FIT);
+        assert_eq!(queue.next_due(), Some(2 * SECOND));
     }
 
     #[test]
-    fn a_refused_pod_is_tried_again_some_day() {
-        let mut queue = Queue::default();
+    fn unschedulable_pod_is_retried_after_timeout() {
+        let mut queue = SchedulingQueue::default();
         queue.add(&key("p"), 0, 1, None);
-        queue.take(S, 10);
-        queue.refuse(&key("p"), S, FIT);
-        assert_eq!(queue.take(301 * S, 10), [key("p")]);
+        queue.pop_batch(SECOND, 10);
+        queue.add_unschedulable(&key("p"), SECOND, FIT);
+        assert_eq!(queue.pop_batch(301 * SECOND, 10), [key("p")]);
     }
 
     #[test]
-    fn a_group_is_taken_whole() {
-        let mut queue = Queue::default();
+    fn pod_group_is_popped_together() {
+        let mut queue = SchedulingQueue::default();
         let group = Some(("ns".to_owned(), "g".to_owned()));
         queue.add(&key("a"), 0, 1, group.clone());
         queue.add(&key("b"), 0, 2, None);
         queue.add(&key("c"), 0, 3, group);
-        assert_eq!(queue.take(S, 1), [key("a"), key("c")]);
+        assert_eq!(queue.pop_batch(SECOND, 1), [key("a"), key("c")]);
         queue.remove(&key("a"));
         queue.remove(&key("c"));
         assert!(queue.groups.is_empty());
     }
 
     #[test]
-    fn a_pod_that_is_gone_is_not_taken() {
-        let mut queue = Queue::default();
+    fn removed_pod_is_not_popped() {
+        let mut queue = SchedulingQueue::default();
         queue.add(&key("p"), 0, 1, None);
-        queue.refuse(&key("p"), S, FIT);
+        queue.add_unschedulable(&key("p"), SECOND, FIT);
         queue.remove(&key("p"));
-        assert!(queue.take(1000 * S, 10).is_empty());
+        assert!(queue.pop_batch(1000 * SECOND, 10).is_empty());
         assert_eq!(queue.next_due(), None);
     }
 }

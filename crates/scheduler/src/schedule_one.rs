@@ -1,11 +1,17 @@
-//! The shell around the decision: hears of pods and nodes, places what waits, binds in batches, and makes room.
+//! The scheduling loop and binding cycle: all of the scheduler's writes to the API server.
+//!
+//! The loop pops a batch of pods, runs the scheduling cycle for each, and then concurrently binds
+//! the successes and reports the failures. This module holds the I/O of the DefaultBinder,
+//! VolumeBinding, DynamicResources and DefaultPreemption plugins.
+//!
+//! Upstream: `pkg/scheduler/schedule_one.go`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::client::{Delete, Patch, status_patch};
-use client::plan::{controlled_by, reference};
+use client::client::{DeleteOptions, Patch, status_patch};
+use client::plan::{controller_ref, object_reference};
 use client::{Cache, Client, Key, Kind, Recorder};
 use daemon::Context;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
@@ -17,195 +23,276 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use wire::apiserver as pb;
 
-use crate::algorithm::preemption::{Preemption, Victim, waits_for_victims};
-use crate::algorithm::{Nowhere, Placement};
-use crate::cache::{Decided, World, groups, is_member};
-use crate::config::kube_scheduler::Configuration;
-use crate::event_handlers::{self, Hear};
-use crate::explain::server::Live;
+use crate::algorithm::preemption::{PreemptionCandidate, Victim, has_terminating_victims};
+use crate::algorithm::{FitError, ScheduleResult};
+use crate::cache::{ScheduledPod, SchedulerCache, is_group_member, split_by_group};
+use crate::config::kube_scheduler::SchedulerConfiguration;
+use crate::event_handlers::{self, Dispatcher};
+use crate::explain::server::LiveState;
 use crate::extender::{self, Extender};
-use crate::framework::pod_info::Ask;
+use crate::framework::pod_info::PodInfo;
 use crate::framework::slim_pod::Pod;
-use crate::plugins::dynamic_resources::{FINALIZER, Readiness, Reservation, has_conditions};
-use crate::plugins::volume_binding::{SELECTED_NODE, Step};
-use crate::plugins::{Plugin, Plugins};
-use crate::queue::Queue;
+use crate::plugins::dynamic_resources::{
+    BindingStatus, ClaimReservation, FINALIZER, has_binding_conditions,
+};
+use crate::plugins::volume_binding::{BindingAction, SELECTED_NODE_ANNOTATION};
+use crate::plugins::{Plugin, PluginSet};
+use crate::queue::SchedulingQueue;
 
-/// Pods placed and bound in one go.
-const BATCH_PODS: usize = 500;
-/// How long the loop sleeps when nothing is due.
-const IDLE: Duration = Duration::from_secs(60);
-/// The annotation of a claim that was made for extended resources.
-const EXTENDED_CLAIM: &str = "resource.kubernetes.io/extended-resource-claim";
+/// Maximum number of pods scheduled and bound per iteration.
+const MAX_BATCH_SIZE: usize = 500;
 
-/// What the listeners and the loop share.
-pub(crate) struct Shared {
-    pub(crate) world: Mutex<World>,
-    woken: Notify,
-    /// One for each profile, by the scheduler's name.
+/// Maximum time the loop sleeps while the queue has nothing ready.
+const MAX_IDLE_SLEEP: Duration = Duration::from_secs(60);
+
+/// The annotation on a ResourceClaim that the scheduler created for extended resources.
+const EXTENDED_RESOURCE_CLAIM_ANNOTATION: &str = "resource.kubernetes.io/extended-resource-claim";
+
+/// State shared by the informer event handlers and the scheduling loop.
+pub(crate) struct SchedulerHandle {
+    pub(crate) state: Mutex<SchedulerCache>,
+    wakeup: Notify,
+    /// One event recorder per profile, keyed by scheduler name.
     recorders: BTreeMap<String, Recorder>,
     extenders: Arc<[Extender]>,
     ctx: Context,
 }
 
-impl Shared {
-    /// Records an event in the name of the scheduler that this pod asked for.
-    fn record(&self, by: &Ask, about: &Pod, severity: &'static str, reason: &str, text: String) {
-        if let Some(recorder) = self.recorders.get(&by.profile.name) {
-            recorder.record(reference(about), severity, reason, text);
+impl SchedulerHandle {
+    /// Records an event about `regarding`, attributed to the profile that schedules `pod_info`.
+    fn record_event(
+        &self,
+        pod_info: &PodInfo,
+        regarding: &Pod,
+        event_type: &'static str,
+        reason: &str,
+        text: String,
+    ) {
+        if let Some(recorder) = self.recorders.get(&pod_info.profile.name) {
+            recorder.record(object_reference(regarding), event_type, reason, text);
         }
     }
 
-    /// Tells the world of something, and wakes the loop.
-    fn hear(&self, news: impl FnOnce(&mut World)) {
-        news(&mut self.world.lock());
-        self.woken.notify_one();
+    /// Applies `update` to the scheduler state and wakes the scheduling loop.
+    fn update_state(&self, update: impl FnOnce(&mut SchedulerCache)) {
+        update(&mut self.state.lock());
+        self.wakeup.notify_one();
     }
 }
 
-/// Schedules until `leading` ends; others may look at the world meanwhile through `live`.
+/// Runs the scheduling loop until `leading` is cancelled. Publishes its state through `live_state`
+/// for the explain server.
 pub(crate) async fn run(
     client: Client,
     cache: Cache,
-    configuration: Configuration,
-    live: Live,
+    configuration: SchedulerConfiguration,
+    live_state: LiveState,
     ctx: Context,
     leading: CancellationToken,
 ) {
     let names = configuration.profiles.iter().map(|profile| profile.name.clone());
     let recorder = |name: String| (name.clone(), Recorder::start(client.clone(), &name, "", &ctx));
     let recorders = names.map(recorder).collect();
-    let world = Mutex::new(World::new(configuration.profiles, configuration.backoff));
-    let (woken, extenders) = (Notify::new(), configuration.extenders);
-    let shared = Arc::new(Shared { world, woken, recorders, extenders, ctx: ctx.clone() });
+    let state = Mutex::new(SchedulerCache::new(configuration.profiles, configuration.backoff));
+    let wakeup = Notify::new();
+    let extenders = configuration.extenders;
+    let shared =
+        Arc::new(SchedulerHandle { state, wakeup, recorders, extenders, ctx: ctx.clone() });
     let listener = shared.clone();
-    let hear: Arc<Hear> = Arc::new(move |news| listener.hear(news));
-    event_handlers::listen(&cache, &hear);
+    let dispatch: Arc<Dispatcher> = Arc::new(move |update| listener.update_state(update));
+
+    event_handlers::add_event_handlers(&cache, &dispatch);
     tokio::select! {
         () = leading.cancelled() => return,
-        () = cache.synced() => {}
+        () = cache.wait_for_sync() => {}
     }
-    shared.hear(|world| event_handlers::catch_up(&cache, world));
-    *live.lock() = Arc::downgrade(&shared);
+
+    shared.update_state(|state| event_handlers::replay_informers(&cache, state));
+    *live_state.lock() = Arc::downgrade(&shared);
     tracing::info!("scheduler started");
+
     while !leading.is_cancelled() {
         let now = ctx.clock.monotonic();
-        let keys = shared.world.lock().queue.take(now, BATCH_PODS);
+        let keys = shared.state.lock().queue.pop_batch(now, MAX_BATCH_SIZE);
         if keys.is_empty() {
-            let due = shared.world.lock().queue.next_due();
-            let wait = due.map_or(IDLE, |at| at.saturating_sub(now)).min(IDLE);
+            let due = shared.state.lock().queue.next_due();
+            let wait = due.map_or(MAX_IDLE_SLEEP, |at| at.saturating_sub(now)).min(MAX_IDLE_SLEEP);
             tokio::select! {
                 () = leading.cancelled() => return,
-                () = shared.woken.notified() => {}
+                () = shared.wakeup.notified() => {}
                 () = tokio::time::sleep(wait.max(Duration::from_millis(1))) => {}
             }
+
             continue;
         }
-        let (mut decided, others) = {
-            let mut world = shared.world.lock();
-            let pods = keys.iter().filter_map(|key| cache.at::<Pod>(key));
-            let pods = pods.filter(|pod| world.waits(pod));
-            // A group stays together, even if they care for only some of it.
-            let asked = |pod: &Pod| shared.extenders.iter().any(|e| e.cares(pod) || is_member(pod));
-            let (others, own) = pods.partition(|pod| asked(pod));
-            (world.decide(own), others)
+
+        // Pods that involve no extender are scheduled in one pass under the lock.
+        let (mut results, for_extenders) = {
+            let mut state = shared.state.lock();
+            let pods = keys.iter().filter_map(|key| cache.get_by_key::<Pod>(key));
+            let pods = pods.filter(|pod| state.should_schedule(pod));
+
+            // Members of a pod group stay together, even if extenders are interested in only some
+            // of them.
+            let needs_extender = |pod: &Pod| {
+                shared.extenders.iter().any(|e| e.is_interested(pod) || is_group_member(pod))
+            };
+            let (for_extenders, in_tree) = pods.partition(|pod| needs_extender(pod));
+
+            (state.schedule_batch(in_tree), for_extenders)
         };
-        decided.extend(consult(&client, &cache, &shared, others).await);
-        let (mut placed, mut refused, mut with_devices) = (Vec::new(), Vec::new(), Vec::new());
-        for (ask, pod, placement) in decided {
-            match placement {
-                Placement::Node(node) if claim_first(&client, &shared, &ask, &pod, &node).await => {
+
+        results.extend(schedule_with_extenders(&client, &cache, &shared, for_extenders).await);
+
+        // Sort the results by what must be written before binding.
+        let mut assumed = Vec::new();
+        let mut unschedulable = Vec::new();
+        let mut with_devices = Vec::new();
+
+        for (pod_info, pod, result) in results {
+            match result {
+                ScheduleResult::Node(node)
+                    if create_extended_resource_claim(&client, &shared, &pod_info, &pod, &node)
+                        .await => {}
+                ScheduleResult::Node(node) if pod_info.resource_claims.is_empty() => {
+                    assumed.push((pod_info, pod, node))
                 }
-                Placement::Node(node) if ask.devices.is_empty() => placed.push((ask, pod, node)),
-                Placement::Node(node) => {
-                    let claims = shared.world.lock().snapshot.devices.reservations(&ask);
-                    with_devices.push(((ask, pod, node), claims));
+                ScheduleResult::Node(node) => {
+                    let claims = shared.state.lock().snapshot.devices.reservations(&pod_info);
+                    with_devices.push(((pod_info, pod, node), claims));
                 }
-                Placement::Nowhere(why) => refused.push((ask, pod, why)),
+                ScheduleResult::Unschedulable(fit_error) => {
+                    unschedulable.push((pod_info, pod, fit_error))
+                }
             }
         }
+
         tokio::join!(
-            bind_with_volumes(&client, &shared, placed),
-            refuse(&client, &cache, &shared, &refused),
+            bind_with_volumes(&client, &shared, assumed),
+            handle_scheduling_failures(&client, &cache, &shared, &unschedulable),
             async {
                 let reserved = reserve_devices(&client, &shared, with_devices).await;
-                let ready = await_devices(&client, &shared, reserved).await;
+                let ready = check_binding_conditions(&client, &shared, reserved).await;
                 bind_with_volumes(&client, &shared, ready).await;
             }
         );
     }
 }
 
-/// Binds the pods that have their volumes, and asks for those of the others.
-async fn bind_with_volumes(client: &Client, shared: &Shared, placed: Vec<Placed>) {
-    let (mut ready, mut early) = (Vec::new(), Vec::new());
-    for (ask, pod, node) in placed {
-        match shared.world.lock().steps(&ask, &node) {
-            steps if steps.is_empty() => ready.push((ask, pod, node)),
-            steps => early.push((ask, node, steps)),
+/// Binds the pods whose volumes are ready, and starts volume binding for the rest.
+async fn bind_with_volumes(client: &Client, shared: &SchedulerHandle, assumed: Vec<AssumedPod>) {
+    let mut ready = Vec::new();
+    let mut pending_volumes = Vec::new();
+    for (pod_info, pod, node) in assumed {
+        match shared.state.lock().volume_binding_actions(&pod_info, &node) {
+            steps if steps.is_empty() => ready.push((pod_info, pod, node)),
+            steps => pending_volumes.push((pod_info, node, steps)),
         }
     }
-    tokio::join!(bind(client, shared, &ready), ask_for_volumes(client, shared, &early));
+
+    tokio::join!(bind_pods(client, shared, &ready), bind_volumes(client, shared, &pending_volumes));
 }
 
-/// Whether the pod needs a claim for its extended resources on this node. That is made then, and the pod placed again.
-async fn claim_first(client: &Client, shared: &Shared, ask: &Ask, pod: &Pod, node: &str) -> bool {
-    let imagine = || {
-        let snapshot = &shared.world.lock().snapshot;
-        snapshot.devices.imagine(ask, snapshot.node(snapshot.number(node)?)?)
+/// DynamicResources plugin: creates a ResourceClaim if the pod's extended resources need one on
+/// this node (KEP-5004).
+///
+/// Returns `true` if a claim was needed. The pod is then requeued instead of bound.
+async fn create_extended_resource_claim(
+    client: &Client,
+    shared: &SchedulerHandle,
+    pod_info: &PodInfo,
+    pod: &Pod,
+    node: &str,
+) -> bool {
+    let build_claim = || {
+        let snapshot = &shared.state.lock().snapshot;
+        snapshot.devices.build_extended_claim(pod_info, snapshot.node(snapshot.node_index(node)?)?)
     };
-    let Some((mut claim, mappings)) = ask.extended.is_open().then(imagine).flatten() else {
+
+    let Some((mut claim, mappings)) =
+        pod_info.extended_resources.may_need_claim().then(build_claim).flatten()
+    else {
         return false;
     };
-    shared.hear(|world| world.not_bound(ask, shared.ctx.clock.monotonic()));
-    let (Key { namespace, name }, meta) = (&ask.key, &mut claim.metadata);
+
+    shared.update_state(|state| state.handle_bind_failure(pod_info, shared.ctx.clock.monotonic()));
+    let Key { namespace, name } = &pod_info.key;
+    let meta = &mut claim.metadata;
     meta.namespace = Some(namespace.clone());
     meta.generate_name = Some(format!("{:.38}-extended-resources-", name.replace('.', "-")));
-    meta.annotations = Some([(EXTENDED_CLAIM.into(), "true".into())].into());
-    meta.owner_references = Some(vec![controlled_by(pod)]);
-    let written = async {
-        let made = client.create(&claim).await?.metadata.name;
-        let change = json!({
+    meta.annotations = Some([(EXTENDED_RESOURCE_CLAIM_ANNOTATION.into(), "true".into())].into());
+    meta.owner_references = Some(vec![controller_ref(pod)]);
+
+    let result = async {
+        let claim_name = client.create(&claim).await?.metadata.name;
+        let body = json!({
             "metadata": {"resourceVersion": pod.metadata.resource_version},
-            "status": {"extendedResourceClaimStatus": {"resourceClaimName": made, "requestMappings": mappings}},
+            "status": {"extendedResourceClaimStatus": {"resourceClaimName": claim_name, "requestMappings": mappings}},
         });
-        let named = client.patch::<Pod>(namespace, name, "status", Patch::Merge(change)).await;
-        if named.as_ref().is_err_and(client::Error::is_conflict) {
-            // The next try makes another, and this one would count against quotas for as long as the pod lives.
-            let key = Key::new(namespace.clone(), made.unwrap_or_default());
-            client.delete_raw(&Kind::of::<ResourceClaim>(), &key, Delete::default()).await?;
+
+        let patched = client.patch::<Pod>(namespace, name, "status", Patch::Merge(body)).await;
+        if patched.as_ref().is_err_and(client::Error::is_conflict) {
+            // The next attempt creates a new claim, and this one would count against quota for the
+            // lifetime of the pod.
+            let key = Key::new(namespace.clone(), claim_name.unwrap_or_default());
+            client.delete_raw(&Kind::of::<ResourceClaim>(), &key, DeleteOptions::default()).await?;
         }
-        named
+
+        patched
     };
-    if let Err(error) = written.await {
-        shared.record(ask, pod, "Warning", "FailedScheduling", error.to_string());
+
+    if let Err(error) = result.await {
+        shared.record_event(pod_info, pod, "Warning", "FailedScheduling", error.to_string());
     }
+
     true
 }
 
-/// Has the volumes made or reserved that pods need before they can be bound, and lets the pods wait for that. For all others
-/// they are there meanwhile: a volume may tie one to its node for good.
-async fn ask_for_volumes(client: &Client, shared: &Shared, early: &[(Ask, String, Vec<Step>)]) {
-    for (ask, node, steps) in early {
-        // A provisioner that fails takes the node off its claim again.
-        let again = ask.held && steps.iter().any(|step| matches!(step, Step::Select(_)));
-        let waits = if again { Queue::refuse } else { Queue::expect };
+/// The VolumeBinding plugin's PreBind step: triggers provisioning or pre-binds PersistentVolumes,
+/// and lets the pods wait for the result.
+///
+/// The pods stay assumed on their nodes meanwhile, because a volume may tie a pod to its node
+/// permanently.
+async fn bind_volumes(
+    client: &Client,
+    shared: &SchedulerHandle,
+    pending_volumes: &[(PodInfo, String, Vec<BindingAction>)],
+) {
+    for (pod_info, node, steps) in pending_volumes {
+        // A provisioner that fails removes the selected-node annotation from the claim.
+        let provisioning_failed = pod_info.was_assumed
+            && steps.iter().any(|step| matches!(step, BindingAction::SelectNode(_)));
+        let requeue = if provisioning_failed {
+            SchedulingQueue::add_unschedulable
+        } else {
+            SchedulingQueue::wait_for_event
+        };
+
         let now = shared.ctx.clock.monotonic();
-        waits(&mut shared.world.lock().queue, &ask.key, now, Plugins::of(&[Plugin::VolumeBinding]));
+        requeue(
+            &mut shared.state.lock().queue,
+            &pod_info.key,
+            now,
+            PluginSet::from_slice(&[Plugin::VolumeBinding]),
+        );
+
         for step in steps {
-            let written = match step {
-                Step::Wait => continue,
-                Step::Select(claim) => {
-                    let change = json!({"metadata": {"annotations": {SELECTED_NODE: node}}});
-                    let patch = Patch::Merge(change);
-                    let (namespace, name) = (&claim.namespace, &claim.name);
+            let result = match step {
+                BindingAction::Wait => continue,
+                BindingAction::SelectNode(claim) => {
+                    let body =
+                        json!({"metadata": {"annotations": {SELECTED_NODE_ANNOTATION: node}}});
+                    let patch = Patch::Merge(body);
+                    let namespace = &claim.namespace;
+                    let name = &claim.name;
+
                     client
                         .patch::<PersistentVolumeClaim>(namespace, name, "", patch)
                         .await
                         .map(drop)
                 }
-                Step::Reserve { volume, version, claim, uid } => {
-                    let change = json!({
+                BindingAction::PreBindVolume { volume, version, claim, uid } => {
+                    let body = json!({
                         "metadata": {
                             "resourceVersion": version,
                             "annotations": {"pv.kubernetes.io/bound-by-controller": "yes"},
@@ -213,374 +300,481 @@ async fn ask_for_volumes(client: &Client, shared: &Shared, early: &[(Ask, String
                         "spec": {"claimRef": {"apiVersion": "v1", "kind": "PersistentVolumeClaim",
                             "namespace": claim.namespace, "name": claim.name, "uid": uid}},
                     });
+
                     client
-                        .patch::<PersistentVolume>("", volume, "", Patch::Merge(change))
+                        .patch::<PersistentVolume>("", volume, "", Patch::Merge(body))
                         .await
                         .map(drop)
                 }
             };
-            if let Err(error) = written {
-                tracing::info!(key = %ask.key, node, %error, "volumes were not asked for, trying again");
-                shared.world.lock().queue.fail(&ask.key, shared.ctx.clock.monotonic());
+
+            if let Err(error) = result {
+                tracing::info!(key = %pod_info.key, node, %error, "failed to bind pod volumes, retrying");
+                shared.state.lock().queue.add_backoff(&pod_info.key, shared.ctx.clock.monotonic());
                 break;
             }
         }
     }
 }
 
-/// Decides for pods that extenders have a say in, one after the other.
-async fn consult(
+/// Schedules the pods that extenders are interested in, one at a time.
+async fn schedule_with_extenders(
     client: &Client,
     cache: &Cache,
-    shared: &Shared,
+    shared: &SchedulerHandle,
     pods: Vec<Arc<Pod>>,
-) -> Vec<Decided> {
-    let mut decided = Vec::new();
-    for together in groups(&pods) {
-        let first = decided.len();
-        for pod in together {
-            match consult_about(client, cache, shared, pod).await {
-                Ok(one) => decided.push(one),
+) -> Vec<ScheduledPod> {
+    let mut results = Vec::new();
+    for group in split_by_group(&pods) {
+        let first = results.len();
+        for pod in group {
+            match schedule_one_with_extenders(client, cache, shared, pod).await {
+                Ok(item) => results.push(item),
                 Err(error) => {
-                    let mut world = shared.world.lock();
-                    let ask = world.snapshot.ask(pod);
-                    world.queue.fail(&ask.key, shared.ctx.clock.monotonic());
-                    shared.record(&ask, pod, "Warning", "FailedScheduling", error);
+                    let mut state = shared.state.lock();
+                    let pod_info = state.snapshot.pod_info(pod);
+                    state.queue.add_backoff(&pod_info.key, shared.ctx.clock.monotonic());
+                    shared.record_event(&pod_info, pod, "Warning", "FailedScheduling", error);
                 }
             }
         }
-        shared.world.lock().all_or_none(&mut decided[first..]);
+
+        shared.state.lock().enforce_group_minimum(&mut results[first..]);
     }
-    decided
+
+    results
 }
 
-/// A pod's object as the API has it: we keep a part only.
-async fn whole(client: &Client, key: &Key) -> Result<Value, String> {
+/// Fetches the complete pod, because the informer cache keeps only the fields that the scheduler
+/// needs.
+async fn get_full_pod(client: &Client, key: &Key) -> Result<Value, String> {
     let object = client.get_raw(&Kind::of::<Pod>(), &key.namespace, &key.name).await;
     let object = object.map_err(|error| error.to_string())?;
     serde_json::from_slice(&object.json).map_err(|error| error.to_string())
 }
 
-async fn consult_about(
+/// Runs one scheduling cycle, including the extenders' filter, prioritize and preempt calls.
+async fn schedule_one_with_extenders(
     client: &Client,
     cache: &Cache,
-    shared: &Shared,
+    shared: &SchedulerHandle,
     pod: &Arc<Pod>,
-) -> Result<Decided, String> {
-    let object = whole(client, &Key::of(&pod.metadata)).await?;
-    let names = shared.world.lock().offer(pod);
+) -> Result<ScheduledPod, String> {
+    let object = get_full_pod(client, &Key::from_meta(&pod.metadata)).await?;
+    let names = shared.state.lock().feasible_nodes(pod);
     let nodes = names.iter().filter_map(|name| cache.get("", name)).collect();
-    let verdict = extender::consult(&shared.extenders, pod, &object, nodes).await?;
-    let (ask, pod, mut placement) = {
-        let mut world = shared.world.lock();
-        // Nobody would give up a place that it got now.
-        if !world.queue.contains(&Key::of(&pod.metadata)) {
-            return Err("the pod has gone while extenders were asked".to_owned());
+    let extender_result =
+        extender::filter_and_prioritize(&shared.extenders, pod, &object, nodes).await?;
+
+    let (pod_info, pod, mut result) = {
+        let mut state = shared.state.lock();
+
+        // If a deleted pod were assumed now, no later event would release its resources.
+        if !state.queue.contains(&Key::from_meta(&pod.metadata)) {
+            return Err("the pod was deleted while extenders were being called".to_owned());
         }
-        world.decide_one(pod.clone(), Some(&verdict))
+        state.schedule_one(pod.clone(), Some(&extender_result))
     };
-    // They also say whether the pods that would have to go should.
-    if let Placement::Nowhere(nowhere) = &mut placement
-        && !nowhere.preemptions.is_empty()
+
+    // Extenders may also veto or change preemption candidates.
+    if let ScheduleResult::Unschedulable(fit_error) = &mut result
+        && !fit_error.preemptions.is_empty()
     {
-        let preemptions = std::mem::take(&mut nowhere.preemptions);
-        let left = spare(client, shared, &pod, &object, preemptions).await;
-        let best = left.iter().flatten().next().map_or("", |best| &best.node);
-        shared.world.lock().snapshot.nominate(&ask, best);
-        nowhere.preemptions = left?;
+        let preemptions = std::mem::take(&mut fit_error.preemptions);
+        let accepted = process_preemption(client, shared, &pod, &object, preemptions).await;
+        let best = accepted.iter().flatten().next().map_or("", |best| &best.node);
+        shared.state.lock().snapshot.nominate(&pod_info, best);
+        fit_error.preemptions = accepted?;
     }
-    Ok((ask, pod, placement))
+
+    Ok((pod_info, pod, result))
 }
 
-/// What extenders leave of ways to make room for a pod.
-async fn spare(
+/// Returns the preemption candidates that the extenders accept. Upstream: `ProcessPreemption`.
+async fn process_preemption(
     client: &Client,
-    shared: &Shared,
+    shared: &SchedulerHandle,
     pod: &Pod,
     object: &Value,
-    preemptions: Vec<Preemption>,
-) -> Result<Vec<Preemption>, String> {
-    let asked = |e: &&Extender| !e.preempt.is_empty() && e.cares(pod);
+    preemptions: Vec<PreemptionCandidate>,
+) -> Result<Vec<PreemptionCandidate>, String> {
+    let handles_preemption = |e: &&Extender| !e.preempt_verb.is_empty() && e.is_interested(pod);
     let mut victims = HashMap::new();
-    // Those who know the nodes know their pods.
-    if shared.extenders.iter().filter(asked).any(|extender| !extender.knows_nodes) {
+
+    // Extenders with `nodeCacheCapable` are sent UIDs only, so they do not need the full pods.
+    if shared
+        .extenders
+        .iter()
+        .filter(handles_preemption)
+        .any(|extender| !extender.node_cache_capable)
+    {
         for victim in preemptions.iter().flat_map(|preemption| &preemption.victims) {
-            victims.insert(victim.uid.clone(), whole(client, &victim.key).await?);
+            victims.insert(victim.uid.clone(), get_full_pod(client, &victim.key).await?);
         }
     }
-    extender::spare(&shared.extenders, pod, object, preemptions, &victims).await
+
+    extender::process_preemption(&shared.extenders, pod, object, preemptions, &victims).await
 }
 
-/// A pod, and the node that it was placed on.
-type Placed = (Ask, Arc<Pod>, String);
+/// An assumed pod and the name of its node.
+type AssumedPod = (PodInfo, Arc<Pod>, String);
 
-/// Writes to claims which devices they get and for whom; returns the pods that can be bound now.
+/// The DynamicResources plugin's PreBind step: writes allocations and reservations to
+/// ResourceClaims. Returns the pods for which all writes succeeded.
 async fn reserve_devices(
     client: &Client,
-    shared: &Shared,
-    placed: Vec<(Placed, Vec<Reservation>)>,
-) -> Vec<Placed> {
+    shared: &SchedulerHandle,
+    assumed: Vec<(AssumedPod, Vec<ClaimReservation>)>,
+) -> Vec<AssumedPod> {
     let mut ready = Vec::new();
-    // One after the other: a pod may need what was written for the one before it.
-    for (pod, claims) in placed {
-        let mut written = Ok(());
+
+    // Write sequentially, because a pod may depend on what was written for the previous one.
+    for (pod, claims) in assumed {
+        let mut result = Ok(());
         for claim in &claims {
-            if written.is_ok() {
-                written = reserve(client, shared, &pod.0, claim).await;
+            if result.is_ok() {
+                result = reserve_claim(client, shared, &pod.0, claim).await;
             }
         }
-        match written {
+
+        match result {
             Ok(()) => ready.push(pod),
             Err(error) => {
-                tracing::info!(key = %pod.0.key, %error, "devices were not reserved, trying again");
-                shared.world.lock().not_bound(&pod.0, shared.ctx.clock.monotonic());
+                tracing::info!(key = %pod.0.key, %error, "failed to reserve devices, retrying");
+                shared.state.lock().handle_bind_failure(&pod.0, shared.ctx.clock.monotonic());
             }
         }
     }
+
     ready
 }
 
-/// Returns the pods whose devices are ready for them; the others wait, or look for other devices.
-async fn await_devices(client: &Client, shared: &Shared, reserved: Vec<Placed>) -> Vec<Placed> {
-    let (mut ready, mut failed) = (Vec::new(), Vec::new());
-    let (now, at) = (shared.ctx.clock.monotonic(), shared.ctx.clock.now());
-    for placed in reserved {
-        let mut world = shared.world.lock();
-        match world.snapshot.devices.readiness(&placed.0, at) {
-            Readiness::Ready => ready.push(placed),
-            Readiness::Waits => {
-                world.queue.expect(&placed.0.key, now, Plugins::of(&[Plugin::DynamicResources]))
-            }
-            Readiness::Failed(claim) => {
-                world.not_bound(&placed.0, now);
+/// DynamicResources plugin: returns the pods whose devices have met their binding conditions. The
+/// rest keep waiting or, after a failure or timeout, have their claim deallocated and are requeued.
+async fn check_binding_conditions(
+    client: &Client,
+    shared: &SchedulerHandle,
+    reserved: Vec<AssumedPod>,
+) -> Vec<AssumedPod> {
+    let mut ready = Vec::new();
+    let mut failed = Vec::new();
+    let now = shared.ctx.clock.monotonic();
+    let at = shared.ctx.clock.now();
+
+    for assumed in reserved {
+        let mut state = shared.state.lock();
+        match state.snapshot.devices.binding_status(&assumed.0, at) {
+            BindingStatus::Ready => ready.push(assumed),
+            BindingStatus::Pending => state.queue.wait_for_event(
+                &assumed.0.key,
+                now,
+                PluginSet::from_slice(&[Plugin::DynamicResources]),
+            ),
+            BindingStatus::Failed(claim) => {
+                state.handle_bind_failure(&assumed.0, now);
                 failed.push(claim);
             }
         }
     }
+
     for claim in failed {
-        tracing::info!(%claim, "devices were not made ready for their node");
-        release(client, &claim).await;
+        tracing::info!(%claim, "device binding conditions failed or timed out");
+        deallocate_claim(client, &claim).await;
     }
+
     ready
 }
 
-async fn reserve(
+/// Adds the pod to the claim's `reservedFor`, writing the finalizer and the allocation if the claim
+/// is newly allocated.
+async fn reserve_claim(
     client: &Client,
-    shared: &Shared,
-    ask: &Ask,
-    of: &Reservation,
+    shared: &SchedulerHandle,
+    pod_info: &PodInfo,
+    reservation: &ClaimReservation,
 ) -> Result<(), client::Error> {
-    let (namespace, name) = (&of.claim.namespace, &of.claim.name);
-    let mut version = of.version.clone();
-    if of.allocation.is_some() && !of.protected {
+    let namespace = &reservation.claim.namespace;
+    let name = &reservation.claim.name;
+    let mut version = reservation.resource_version.clone();
+
+    if reservation.allocation.is_some() && !reservation.has_finalizer {
         let patch = json!({"metadata": {
-            "uid": of.uid, "resourceVersion": version, "finalizers": [FINALIZER],
+            "uid": reservation.uid, "resourceVersion": version, "finalizers": [FINALIZER],
         }});
         let patch = Patch::Strategic(patch);
         let claim = client.patch::<ResourceClaim>(namespace, name, "", patch).await?;
         version = claim.metadata.resource_version.unwrap_or_default();
     }
-    let consumer = json!({"resource": "pods", "name": ask.key.name, "uid": ask.uid});
-    let mut patch = json!({"metadata": {"uid": of.uid}, "status": {"reservedFor": [consumer]}});
-    if let Some(allocation) = &of.allocation {
+
+    let consumer = json!({"resource": "pods", "name": pod_info.key.name, "uid": pod_info.uid});
+    let mut patch =
+        json!({"metadata": {"uid": reservation.uid}, "status": {"reservedFor": [consumer]}});
+
+    if let Some(allocation) = &reservation.allocation {
         patch["status"]["allocation"] = json!(allocation);
-        if has_conditions(allocation) {
-            // From now on they have to be made ready.
+        if has_binding_conditions(allocation) {
+            // The timeout for the binding conditions starts now.
             patch["status"]["allocation"]["allocationTimestamp"] =
                 json!(Time(shared.ctx.clock.now()));
         }
-        // Nobody else may have given it devices meanwhile.
+
+        // The precondition fails the write if another scheduler allocated the claim in the
+        // meantime.
         patch["metadata"]["resourceVersion"] = json!(version);
     }
+
     client.patch::<ResourceClaim>(namespace, name, "status", Patch::Strategic(patch)).await?;
     Ok(())
 }
 
-/// Lets a claim give its devices back.
-async fn release(client: &Client, claim: &Key) {
+/// Deallocates a ResourceClaim. Failures are only logged.
+async fn deallocate_claim(client: &Client, claim: &Key) {
     let patch = json!({"status": {"allocation": null, "reservedFor": null, "devices": null}});
     let patch = Patch::Merge(patch);
-    let done = client.patch::<ResourceClaim>(&claim.namespace, &claim.name, "status", patch).await;
-    if let Err(error) = done {
-        tracing::info!(%claim, %error, "devices were not given back");
+    let result =
+        client.patch::<ResourceClaim>(&claim.namespace, &claim.name, "status", patch).await;
+
+    if let Err(error) = result {
+        tracing::info!(%claim, %error, "failed to deallocate ResourceClaim");
     }
 }
 
-async fn bind(client: &Client, shared: &Shared, placed: &[Placed]) {
-    let (mut own, mut others) = (Vec::new(), Vec::new());
-    for one in placed {
-        let binds = |e: &Extender| !e.bind.is_empty() && e.cares(&one.1);
+/// Binds each pod through the first interested binder extender, or else through the default binder.
+async fn bind_pods(client: &Client, shared: &SchedulerHandle, assumed: &[AssumedPod]) {
+    let mut default_bound = Vec::new();
+    let mut extender_bound = Vec::new();
+    for item in assumed {
+        let binds = |e: &Extender| !e.bind_verb.is_empty() && e.is_interested(&item.1);
         match shared.extenders.iter().find(|extender| binds(extender)) {
-            None => own.push(one),
-            Some(extender) => others.push((extender, one)),
+            None => default_bound.push(item),
+            Some(extender) => extender_bound.push((extender, item)),
         }
     }
-    for (extender, one) in others {
-        let error = extender.bind(&one.0, &one.2).await.err();
-        bound(shared, one, error);
+
+    for (extender, item) in extender_bound {
+        let error = extender.bind(&item.0, &item.2).await.err();
+        finish_binding(shared, item, error);
     }
-    if !own.is_empty() {
-        bind_batch(client, shared, &own).await;
+
+    if !default_bound.is_empty() {
+        bind_batch(client, shared, &default_bound).await;
     }
 }
 
-async fn bind_batch(client: &Client, shared: &Shared, placed: &[&Placed]) {
-    let item = |(ask, _, node): &&Placed| pb::Binding {
-        namespace: ask.key.namespace.clone(),
-        name: ask.key.name.clone(),
-        uid: ask.uid.clone(),
+/// The DefaultBinder plugin: binds all the pods in one request.
+async fn bind_batch(client: &Client, shared: &SchedulerHandle, assumed: &[&AssumedPod]) {
+    let item = |(pod_info, _, node): &&AssumedPod| pb::Binding {
+        namespace: pod_info.key.namespace.clone(),
+        name: pod_info.key.name.clone(),
+        uid: pod_info.uid.clone(),
         node: node.clone(),
     };
-    let results = client.bind(placed.iter().map(item).collect()).await;
+
+    let results = client.bind(assumed.iter().map(item).collect()).await;
     let now = shared.ctx.clock.monotonic();
-    let mut each: Vec<Option<client::Error>> = Vec::with_capacity(placed.len());
+    let mut errors: Vec<Option<client::Error>> = Vec::with_capacity(assumed.len());
+
     match results {
-        Ok(results) => each.extend(results.into_iter().map(Result::err)),
+        Ok(results) => errors.extend(results.into_iter().map(Result::err)),
         Err(error) => {
-            tracing::info!(%error, "batch was not bound, trying again");
-            let mut world = shared.world.lock();
-            for (ask, _, _) in placed {
-                world.not_bound(ask, now);
+            tracing::info!(%error, "failed to bind batch of pods, retrying");
+            let mut state = shared.state.lock();
+            for (pod_info, _, _) in assumed {
+                state.handle_bind_failure(pod_info, now);
             }
+
             return;
         }
     }
-    for (placed, error) in placed.iter().zip(each) {
-        bound(shared, placed, error.map(|error| error.to_string()));
+
+    for (assumed, error) in assumed.iter().zip(errors) {
+        finish_binding(shared, assumed, error.map(|error| error.to_string()));
     }
 }
 
-/// A pod was bound, or was not.
-fn bound(shared: &Shared, (ask, pod, node): &Placed, error: Option<String>) {
-    let key = &ask.key;
+/// Records the `Scheduled` event or, if binding failed, forgets the assumed pod and requeues it.
+fn finish_binding(
+    shared: &SchedulerHandle,
+    (pod_info, pod, node): &AssumedPod,
+    error: Option<String>,
+) {
+    let key = &pod_info.key;
     let Some(error) = error else {
         let message = format!("Successfully assigned {key} to {node}");
-        shared.record(ask, pod, "Normal", "Scheduled", message);
+        shared.record_event(pod_info, pod, "Normal", "Scheduled", message);
         return;
     };
-    tracing::info!(%key, node, error, "pod was not bound");
-    shared.world.lock().not_bound(ask, shared.ctx.clock.monotonic());
+
+    tracing::info!(%key, node, error, "failed to bind pod");
+    shared.state.lock().handle_bind_failure(pod_info, shared.ctx.clock.monotonic());
 }
 
-/// Says why pods have no place, and makes room for those that others have to yield to.
-async fn refuse(
+/// Requeues unschedulable pods, sets their `PodScheduled` condition, and carries out any
+/// preemption. Upstream: `handleSchedulingFailure`.
+async fn handle_scheduling_failures(
     client: &Client,
     cache: &Cache,
-    shared: &Shared,
-    refused: &[(Ask, Arc<Pod>, Nowhere)],
+    shared: &SchedulerHandle,
+    unschedulable: &[(PodInfo, Arc<Pod>, FitError)],
 ) {
     let now = shared.ctx.clock.monotonic();
-    let at = shared.ctx.clock.now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
+    let timestamp = shared.ctx.clock.now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
     let mut patches = Vec::new();
-    for (ask, pod, why) in refused {
-        let waits = if why.preemptions.is_empty() { Queue::refuse } else { Queue::expect };
-        waits(&mut shared.world.lock().queue, &ask.key, now, why.by);
-        shared.record(ask, pod, "Warning", "FailedScheduling", why.message.clone());
-        // A place is not kept for who cannot have it any more.
-        let in_vain =
-            !ask.nominated.is_empty() && !waits_for_victims(ask, &shared.world.lock().snapshot);
-        let node = why.preemptions.first().map(|p| p.node.as_str()).or(in_vain.then_some(""));
+
+    for (pod_info, pod, fit_error) in unschedulable {
+        let requeue = if fit_error.preemptions.is_empty() {
+            SchedulingQueue::add_unschedulable
+        } else {
+            SchedulingQueue::wait_for_event
+        };
+
+        requeue(
+            &mut shared.state.lock().queue,
+            &pod_info.key,
+            now,
+            fit_error.unschedulable_plugins,
+        );
+
+        shared.record_event(
+            pod_info,
+            pod,
+            "Warning",
+            "FailedScheduling",
+            fit_error.message.clone(),
+        );
+
+        // Clear a nomination that can no longer succeed, so that it stops reserving resources.
+        let stale_nomination = !pod_info.nominated_node.is_empty()
+            && !has_terminating_victims(pod_info, &shared.state.lock().snapshot);
+        let node = fit_error
+            .preemptions
+            .first()
+            .map(|p| p.node.as_str())
+            .or(stale_nomination.then_some(""));
+
         let condition = json!({
             "type": "PodScheduled", "status": "False", "reason": "Unschedulable",
-            "message": why.message,
+            "message": fit_error.message,
         });
-        patches.extend(status(pod, condition, node, &at));
+        patches.extend(condition_patch(pod, condition, node, &timestamp));
     }
+
     if !patches.is_empty()
         && let Err(error) = client.update_status(patches).await
     {
-        tracing::info!(%error, "conditions were not written");
+        tracing::info!(%error, "failed to update PodScheduled conditions");
     }
-    for (ask, _, why) in refused {
-        if let Some(claim) = &why.release {
-            release(client, claim).await;
+
+    for (pod_info, _, fit_error) in unschedulable {
+        if let Some(claim) = &fit_error.claim_to_deallocate {
+            deallocate_claim(client, claim).await;
         }
-        if let Some(preemption) = why.preemptions.first() {
-            evict(client, cache, shared, (ask, preemption), &at).await;
+        if let Some(preemption) = fit_error.preemptions.first() {
+            preempt_victims(client, cache, shared, (pod_info, preemption), &timestamp).await;
         }
     }
 }
 
-/// The victims of a pod go.
-async fn evict(
+/// DefaultPreemption plugin: adds the `DisruptionTarget` condition to the victims and deletes them.
+async fn preempt_victims(
     client: &Client,
     cache: &Cache,
-    shared: &Shared,
-    (ask, preemption): (&Ask, &Preemption),
-    at: &str,
+    shared: &SchedulerHandle,
+    (pod_info, preemption): (&PodInfo, &PreemptionCandidate),
+    timestamp: &str,
 ) {
-    let victims = preemption.victims.iter().filter_map(|victim| cache.at::<Pod>(&victim.key));
-    // One that only waits for its volumes there has to look elsewhere, but need not go.
-    let (held, victims): (Vec<_>, Vec<_>) = victims
-        .filter(|pod| pod.metadata.deletion_timestamp.is_none())
-        .partition(|pod| shared.world.lock().release(pod, shared.ctx.clock.monotonic()));
-    let goes = |victim: &&Victim| held.iter().all(|pod| Key::of(&pod.metadata) != victim.key);
-    let message = format!("{}: preempting to accommodate a higher priority pod", ask.profile.name);
+    let victims =
+        preemption.victims.iter().filter_map(|victim| cache.get_by_key::<Pod>(&victim.key));
+
+    // A victim that is only assumed on the node, waiting for volumes, is requeued instead of
+    // deleted.
+    let (assumed_only, victims): (Vec<_>, Vec<_>) =
+        victims.filter(|pod| pod.metadata.deletion_timestamp.is_none()).partition(|pod| {
+            shared.state.lock().release_waiting_pod(pod, shared.ctx.clock.monotonic())
+        });
+
+    let must_delete = |victim: &&Victim| {
+        assumed_only.iter().all(|pod| Key::from_meta(&pod.metadata) != victim.key)
+    };
+    let message =
+        format!("{}: preempting to accommodate a higher priority pod", pod_info.profile.name);
+
     for victim in &victims {
-        let key = Key::of(&victim.metadata);
+        let key = Key::from_meta(&victim.metadata);
         let condition = json!({
             "type": "DisruptionTarget", "status": "True", "reason": "PreemptionByScheduler",
-            "message": message, "lastTransitionTime": at,
+            "message": message, "lastTransitionTime": timestamp,
             "observedGeneration": victim.metadata.generation,
         });
-        // Beside its other conditions, which we don't keep.
+
+        // A strategic merge preserves the other conditions, which the informer cache does not keep.
         let patch = Patch::Strategic(json!({"status": {"conditions": [condition]}}));
-        let told = client.patch::<Pod>(&key.namespace, &key.name, "status", patch).await;
-        if let Err(error) = told {
-            tracing::info!(%key, %error, "victim was not told why it goes");
+        let result = client.patch::<Pod>(&key.namespace, &key.name, "status", patch).await;
+        if let Err(error) = result {
+            tracing::info!(%key, %error, "failed to set DisruptionTarget condition on preemption victim");
         }
     }
-    for Victim { key, uid, .. } in preemption.victims.iter().filter(goes) {
-        let how = Delete { uid: uid.clone(), ..Delete::default() };
-        match client.delete::<Pod>(&key.namespace, &key.name, how).await {
+
+    for Victim { key, uid, .. } in preemption.victims.iter().filter(must_delete) {
+        let options = DeleteOptions { uid: uid.clone(), ..DeleteOptions::default() };
+        match client.delete::<Pod>(&key.namespace, &key.name, options).await {
             Ok(()) => {
-                tracing::info!(%key, node = preemption.node, for_pod = %ask.key, "pod preempted");
-                if let Some(pod) = victims.iter().find(|p| Key::of(&p.metadata) == *key) {
+                tracing::info!(%key, node = preemption.node, for_pod = %pod_info.key, "pod preempted");
+                if let Some(pod) = victims.iter().find(|p| Key::from_meta(&p.metadata) == *key) {
                     let message =
-                        format!("Preempted by pod {} on node {}", ask.uid, preemption.node);
-                    shared.record(ask, pod, "Normal", "Preempted", message);
+                        format!("Preempted by pod {} on node {}", pod_info.uid, preemption.node);
+                    shared.record_event(pod_info, pod, "Normal", "Preempted", message);
                 }
             }
             Err(error) if error.is_not_found() => {}
-            // The pod is tried again, and finds its victims again.
+            // The next scheduling attempt selects victims again.
             Err(error) => {
-                tracing::info!(%key, %error, "pod was not preempted");
-                shared.world.lock().queue.fail(&ask.key, shared.ctx.clock.monotonic());
+                tracing::info!(%key, %error, "failed to delete preemption victim");
+                shared.state.lock().queue.add_backoff(&pod_info.key, shared.ctx.clock.monotonic());
             }
         }
     }
 }
 
-/// The patch that sets a condition, and the nominated node if one is given; `None` if both are so already.
-fn status(
+/// Builds the status patch that sets `condition` and, if given, the nominated node. Returns `None`
+/// if nothing would change.
+fn condition_patch(
     pod: &Pod,
     mut condition: Value,
     nominated: Option<&str>,
-    at: &str,
+    timestamp: &str,
 ) -> Option<pb::StatusPatch> {
     let conditions = || pod.status.iter().flat_map(|s| s.conditions.iter().flatten());
     let kind = condition["type"].as_str().unwrap_or_default().to_owned();
     let old = conditions().find(|c| c.type_ == kind);
-    let same = old.is_some_and(|c| {
+
+    let unchanged = old.is_some_and(|c| {
         condition["status"] == c.status
             && condition["message"].as_str() == c.message.as_deref()
             && c.observed_generation == pod.metadata.generation
     });
     condition["observedGeneration"] = json!(pod.metadata.generation);
-    let known = pod.status.as_ref().and_then(|s| s.nominated_node_name.as_deref());
-    if same && (nominated.is_none() || nominated == known) {
+
+    let current_nomination = pod.status.as_ref().and_then(|s| s.nominated_node_name.as_deref());
+    if unchanged && (nominated.is_none() || nominated == current_nomination) {
         return None;
     }
-    let since = old.filter(|c| condition["status"] == c.status);
-    let since = since.and_then(|c| c.last_transition_time.clone());
-    condition["lastTransitionTime"] = since.map_or_else(|| json!(at), |t| json!(t));
-    let mut all: Vec<Value> = conditions().filter(|c| c.type_ != kind).map(|c| json!(c)).collect();
-    all.push(condition);
-    let mut status = json!({"conditions": all});
+
+    let last_transition = old.filter(|c| condition["status"] == c.status);
+    let last_transition = last_transition.and_then(|c| c.last_transition_time.clone());
+    condition["lastTransitionTime"] =
+        last_transition.map_or_else(|| json!(timestamp), |t| json!(t));
+
+    let mut updated: Vec<Value> =
+        conditions().filter(|c| c.type_ != kind).map(|c| json!(c)).collect();
+    updated.push(condition);
+
+    let mut status = json!({"conditions": updated});
     if let Some(node) = nominated {
         status["nominatedNodeName"] = json!(node);
     }
-    let key = Key::of(&pod.metadata);
+
+    let key = Key::from_meta(&pod.metadata);
     let version = pod.metadata.resource_version.as_deref().unwrap_or_default();
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     Some(status_patch(&Kind::of::<Pod>(), &key, uid, version, &json!({"status": status})))

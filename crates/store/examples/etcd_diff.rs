@@ -1,9 +1,12 @@
-//! Asks two etcd v3 servers the same things and reports every answer in which they differ.
+//! Differential test: sends the same requests to two etcd v3 servers and reports every differing
+//! response.
 //!
-//! `agree REFERENCE_URL OURS_URL [SEED] [STEPS] [kv]`. Both must be empty; `kv` leaves watches out. Random requests from a small
-//! set of keys, so that they meet: puts, ranges with every option, deletes, nested transactions,
-//! compactions, leases, malformed requests; and watches whose events are compared at the end. A
-//! difference is printed with the request that caused it; the exit code is 1 if there was any.
+//! Usage: `etcd_diff REFERENCE_URL OURS_URL [SEED] [STEPS] [kv]`. Both servers must be empty. `kv`
+//! skips watches.
+//!
+//! Requests are random and use few keys so that they conflict. They cover puts, ranges, deletes,
+//! nested transactions, compactions, leases and malformed input. Watch events are compared at the
+//! end. The exit code is 1 if anything differed.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -34,12 +37,15 @@ use wire::etcdserverpb::{
     WatchResponse,
 };
 
-/// Differences after which reading on is pointless.
+/// Number of differences after which the run stops.
 const DIFFERENCES_MAX: usize = 25;
-/// How long a watch into the past may take to arrive at the present: etcd looks every 100 ms.
+
+/// Time allowed for a historical watch to catch up. etcd syncs watchers every 100 ms.
 const CATCH_UP: Duration = Duration::from_millis(250);
+
 /// How many hashes are compared.
 const HASHES: i64 = 50;
+
 /// How long a watch must be silent to count as complete.
 const QUIET: Duration = Duration::from_millis(500);
 
@@ -47,13 +53,16 @@ const QUIET: Duration = Duration::from_millis(500);
 async fn main() -> anyhow::Result<()> {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let [reference, ours, rest @ ..] = args.as_slice() else {
-        bail!("usage: agree REFERENCE_URL OURS_URL [SEED] [STEPS] [kv]");
+        bail!("usage: etcd_diff REFERENCE_URL OURS_URL [SEED] [STEPS] [kv]");
     };
+
     let number = |i: usize, default: u64| -> anyhow::Result<u64> {
         rest.get(i).map_or(Ok(default), |s| s.parse().context("a number"))
     };
-    let (seed, steps) = (number(0, 1)?, number(1, 5_000)?);
-    let mut pair = Pair {
+    let seed = number(0, 1)?;
+    let steps = number(1, 5_000)?;
+
+    let mut pair = ServerPair {
         left: Server::connect(reference).await?,
         right: Server::connect(ours).await?,
         random: StdRng::seed_from_u64(seed),
@@ -65,22 +74,27 @@ async fn main() -> anyhow::Result<()> {
         kinds: BTreeMap::new(),
     };
     pair.start().await?;
+
     for step in 0..steps {
         pair.step = step;
-        pair.one().await?;
+        pair.random_step().await?;
         if pair.differences >= DIFFERENCES_MAX {
             break;
         }
     }
+
     pair.compare_watches().await;
     pair.compare_hashes().await?;
+
     for (kind, count) in &pair.kinds {
         println!("{count:>7} {kind}");
     }
+
     println!("seed {seed}: {} differences, revision {}", pair.differences, pair.revision);
     if pair.differences > 0 {
         std::process::exit(1);
     }
+
     Ok(())
 }
 
@@ -90,11 +104,11 @@ struct Server {
     lease: LeaseClient<Channel>,
     maintenance: MaintenanceClient<Channel>,
     watch: mpsc::Sender<WatchRequest>,
-    heard: Heard,
+    watch_log: WatchLog,
 }
 
-/// What a watch stream said, by watch id: control messages and events, each as text.
-type Heard = Arc<Mutex<BTreeMap<i64, Vec<String>>>>;
+/// The control messages and events received on a watch stream, as text, by watch ID.
+type WatchLog = Arc<Mutex<BTreeMap<i64, Vec<String>>>>;
 
 impl Server {
     async fn connect(url: &str) -> anyhow::Result<Self> {
@@ -102,11 +116,13 @@ impl Server {
             .connect()
             .await
             .with_context(|| format!("connect to {url}"))?;
+
         let (watch, requests) = mpsc::channel(64);
         let mut client = WatchClient::new(channel.clone());
-        let heard = Heard::default();
-        let write = heard.clone();
-        // An example has no daemon around it.
+        let watch_log = WatchLog::default();
+        let write = watch_log.clone();
+
+        // An example has no daemon context to spawn tasks on.
         #[allow(clippy::disallowed_methods)]
         tokio::spawn(async move {
             let responses = client.watch(ReceiverStream::new(requests)).await;
@@ -114,36 +130,42 @@ impl Server {
                 Ok(responses) => responses.into_inner(),
                 Err(status) => return println!("watch: {status}"),
             };
+
             loop {
                 match stream.message().await {
-                    Ok(Some(response)) => hear(&write, &response),
+                    Ok(Some(response)) => record_watch_response(&write, &response),
                     end => return println!("a watch stream ended: {end:?}"),
                 }
             }
         });
-        let (kv, lease) = (KvClient::new(channel.clone()), LeaseClient::new(channel.clone()));
-        Ok(Self { kv, lease, maintenance: MaintenanceClient::new(channel), watch, heard })
+
+        let kv = KvClient::new(channel.clone());
+        let lease = LeaseClient::new(channel.clone());
+        Ok(Self { kv, lease, maintenance: MaintenanceClient::new(channel), watch, watch_log })
     }
 }
 
-fn hear(heard: &Heard, response: &WatchResponse) {
-    let mut heard = heard.lock();
-    let lines = heard.entry(response.watch_id).or_default();
-    // etcd confirms the cancellation of a watch that a compaction has ended; we have forgotten it.
+fn record_watch_response(watch_log: &WatchLog, response: &WatchResponse) {
+    let mut watch_log = watch_log.lock();
+    let lines = watch_log.entry(response.watch_id).or_default();
+
+    // etcd confirms canceling a watch that compaction already ended. Ironclad has dropped it by
+    // then.
     let over = lines.last().is_some_and(|line| line.contains("compacted=true"));
     if (response.created || response.canceled) && !over {
         lines.push(format!(
             "created={} canceled={} compacted={}",
             response.created,
             response.canceled,
-            response.compact_revision > 0 // which compaction it meets is a matter of time
+            response.compact_revision > 0 // The exact compaction revision depends on timing.
         ));
     }
+
     lines.extend(response.events.iter().map(|event| format!("{event:?}")));
 }
 
-/// Two servers that should be of one mind.
-struct Pair {
+/// The reference server and the server under test.
+struct ServerPair {
     left: Server,
     right: Server,
     random: StdRng,
@@ -155,7 +177,7 @@ struct Pair {
     kinds: BTreeMap<&'static str, usize>,
 }
 
-/// Sends one request to both servers and compares the answers; gives the reference's.
+/// Sends one request to both servers, compares the responses and returns the reference's.
 macro_rules! both {
     ($pair:expr, $client:ident . $method:ident, $request:expr) => {{
         let request = $request;
@@ -169,15 +191,18 @@ macro_rules! both {
     }};
 }
 
-impl Pair {
+impl ServerPair {
     async fn start(&mut self) -> anyhow::Result<()> {
         let all = RangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..d() };
-        let answer = both!(self, kv.range, all).context("first read")?;
-        if answer.count != 0 {
+        let response = both!(self, kv.range, all).context("first read")?;
+        if response.count != 0 {
             bail!("both servers must be empty");
         }
-        self.revision = revision(answer.header.as_ref());
-        let (key, range_end) = (b"a", b"\0");
+
+        self.revision = revision(response.header.as_ref());
+        let key = b"a";
+        let range_end = b"\0";
+
         let create = |prev_kv, filters: &[i32], key: &[u8], range_end: &[u8]| WatchCreateRequest {
             key: key.to_vec().into(),
             range_end: range_end.to_vec().into(),
@@ -196,15 +221,16 @@ impl Pair {
         self.watch(WatchCreateRequest { watch_id: 77, ..create(false, &[], b"c", b"") }).await;
         self.watch(WatchCreateRequest { start_revision: 40, ..create(true, &[], b"a", b"c") })
             .await;
+
         Ok(())
     }
 
-    async fn one(&mut self) -> anyhow::Result<()> {
+    async fn random_step(&mut self) -> anyhow::Result<()> {
         match self.random.random_range(0..100) {
             0..30 => {
                 let request = self.put();
-                if let Some(answer) = both!(self, kv.put, request) {
-                    self.revision = revision(answer.header.as_ref());
+                if let Some(response) = both!(self, kv.put, request) {
+                    self.revision = revision(response.header.as_ref());
                 }
             }
             30..55 => {
@@ -213,40 +239,43 @@ impl Pair {
             }
             55..65 => {
                 let request = self.delete();
-                if let Some(answer) = both!(self, kv.delete_range, request) {
-                    self.revision = revision(answer.header.as_ref());
+                if let Some(response) = both!(self, kv.delete_range, request) {
+                    self.revision = revision(response.header.as_ref());
                 }
             }
             65..88 => {
                 let request = self.txn(2);
-                if let Some(answer) = both!(self, kv.txn, request) {
-                    self.revision = revision(answer.header.as_ref());
+                if let Some(response) = both!(self, kv.txn, request) {
+                    self.revision = revision(response.header.as_ref());
                 }
             }
             88..90 => {
                 let revision = self.random.random_range(self.compacted - 2..=self.revision + 1);
                 let physical = self.random.random();
                 let request = CompactionRequest { revision, physical };
+
                 if both!(self, kv.compact, request).is_some() {
                     self.compacted = revision;
                 }
             }
             90..92 => {
                 let back = self.random.random_range(-3..60);
-                // Before 1 there is nothing, and etcd would find that compacted.
+
+                // There is no revision before 1, and etcd would report it as compacted.
                 let start_revision = (self.revision - back).max(1);
                 let mut request = WatchCreateRequest { start_revision, ..d() };
-                (request.key, request.range_end) = self.span();
+                (request.key, request.range_end) = self.key_range();
                 request.prev_kv = self.random.random();
                 self.watch(request).await;
             }
             92 => {
                 let watch_id = self.random.random_range(0..20);
                 let cancel = RequestUnion::CancelRequest(WatchCancelRequest { watch_id });
-                self.tell(cancel).await;
+                self.send_watch_request(cancel).await;
             }
             _ => self.lease().await,
         }
+
         Ok(())
     }
 
@@ -258,14 +287,15 @@ impl Pair {
                 let ttl = *self.pick(&[-1, 0, 1, 1000, 5000, 9_000_000_001]);
                 let id = id.max(1);
                 let granted = both!(self, lease.lease_grant, LeaseGrantRequest { id, ttl });
+
                 if granted.is_some_and(|lease| lease.ttl < 1000) {
-                    // It would expire at one server sooner than at the other.
+                    // A short lease would expire at different times on the two servers.
                     both!(self, lease.lease_revoke, LeaseRevokeRequest { id });
                 }
             }
             2 => {
-                if let Some(answer) = both!(self, lease.lease_revoke, LeaseRevokeRequest { id }) {
-                    self.revision = revision(answer.header.as_ref());
+                if let Some(response) = both!(self, lease.lease_revoke, LeaseRevokeRequest { id }) {
+                    self.revision = revision(response.header.as_ref());
                 }
             }
             3 => {
@@ -280,58 +310,70 @@ impl Pair {
 
     /// Creates a watch on both and lets it catch up, so that no compaction overtakes it on one of them.
     async fn watch(&mut self, request: WatchCreateRequest) {
-        self.tell(RequestUnion::CreateRequest(request)).await;
+        self.send_watch_request(RequestUnion::CreateRequest(request)).await;
         if self.watches {
             tokio::time::sleep(CATCH_UP).await;
         }
     }
 
-    async fn tell(&mut self, request: RequestUnion) {
+    async fn send_watch_request(&mut self, request: RequestUnion) {
         if !self.watches {
             return;
         }
+
         *self.kinds.entry("watch").or_default() += 1;
         for server in [&self.left, &self.right] {
             let request = WatchRequest { request_union: Some(request.clone()) };
             if server.watch.send(request).await.is_err() {
-                self.differences = DIFFERENCES_MAX; // said where it ended
+                // The stream task has already printed the error.
+                self.differences = DIFFERENCES_MAX;
             }
         }
+
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 
-    /// All that is kept hashes to the same number, now and as of any revision before.
+    /// Compares `HashKV` at the current revision and a sample of earlier ones.
     async fn compare_hashes(&mut self) -> anyhow::Result<()> {
         let step = (self.revision - self.compacted).max(HASHES) / HASHES;
         let step = usize::try_from(step)?;
-        // At the compacted revision itself, 3.4 refuses and 3.6 does not.
+
+        // Skip the compaction revision itself, which etcd 3.4 rejects and 3.6 accepts.
         for revision in (self.compacted + 1..=self.revision).step_by(step).chain([0]) {
             both!(self, maintenance.hash_kv, HashKvRequest { revision });
         }
+
         Ok(())
     }
 
     async fn compare_watches(&mut self) {
-        let total = |heard: &Heard| heard.lock().values().map(Vec::len).sum::<usize>();
+        let total = |watch_log: &WatchLog| watch_log.lock().values().map(Vec::len).sum::<usize>();
         let mut before = (0, 0);
         loop {
-            let now = (total(&self.left.heard), total(&self.right.heard));
+            let now = (total(&self.left.watch_log), total(&self.right.watch_log));
             if now == before {
                 break;
             }
+
             before = now;
             tokio::time::sleep(QUIET).await;
         }
-        let (left, right) = (self.left.heard.lock().clone(), self.right.heard.lock().clone());
+
+        let left = self.left.watch_log.lock().clone();
+        let right = self.right.watch_log.lock().clone();
         let mut ids: Vec<i64> = left.keys().chain(right.keys()).copied().collect();
         ids.sort_unstable();
         ids.dedup();
+
         for id in ids {
             let none = Vec::new();
-            let (l, r) = (left.get(&id).unwrap_or(&none), right.get(&id).unwrap_or(&none));
+            let l = left.get(&id).unwrap_or(&none);
+            let r = right.get(&id).unwrap_or(&none);
+
             if l == r {
                 continue;
             }
+
             let at = l.iter().zip(r).position(|(l, r)| l != r).unwrap_or(l.len().min(r.len()));
             self.differences += 1;
             println!(
@@ -342,6 +384,7 @@ impl Pair {
                 r.get(at)
             );
         }
+
         println!("{} and {} watch messages in all", before.0, before.1);
     }
 
@@ -353,15 +396,18 @@ impl Pair {
         right: Result<T, tonic::Status>,
     ) -> Option<T> {
         *self.kinds.entry(kind).or_default() += 1;
-        let text = |answer: &Result<T, tonic::Status>| match answer {
-            Ok(answer) => format!("{answer:?}"),
+        let text = |response: &Result<T, tonic::Status>| match response {
+            Ok(response) => format!("{response:?}"),
             Err(status) => format!("{:?} {:?}", status.code(), status.message()),
         };
-        let (l, r) = (text(&left), text(&right));
+
+        let l = text(&left);
+        let r = text(&right);
         if l != r {
             self.differences += 1;
             println!("step {}: {request:?}\n  {l}\n  {r}", self.step);
         }
+
         left.ok()
     }
 
@@ -377,7 +423,7 @@ impl Pair {
         bytes::Bytes::from_static(self.pick(keys).as_bytes())
     }
 
-    fn span(&mut self) -> (bytes::Bytes, bytes::Bytes) {
+    fn key_range(&mut self) -> (bytes::Bytes, bytes::Bytes) {
         let key = self.key();
         let end = match self.random.random_range(0..6) {
             0..3 => bytes::Bytes::new(),
@@ -397,23 +443,25 @@ impl Pair {
         let mut put = PutRequest { key: self.key(), prev_kv: self.random.random(), ..d() };
         put.ignore_value = rare(&mut self.random);
         put.ignore_lease = rare(&mut self.random);
+
         if !put.ignore_value || rare(&mut self.random) {
             put.value = self.value();
         }
         if rare(&mut self.random) {
             put.lease = self.random.random_range(0..5);
         }
+
         put
     }
 
     fn delete(&mut self) -> DeleteRangeRequest {
-        let (key, range_end) = self.span();
+        let (key, range_end) = self.key_range();
         DeleteRangeRequest { key, range_end, prev_kv: self.random.random() }
     }
 
     /// A delete for a transaction. etcd overlooks a put below an open-ended delete when it looks
     /// for duplicate keys, and 3.4 then panics if the put counts on the old value.
-    fn delete_some(&mut self) -> DeleteRangeRequest {
+    fn bounded_delete(&mut self) -> DeleteRangeRequest {
         let mut delete = self.delete();
         if delete.range_end.as_ref() == b"\0" {
             delete.range_end = bytes::Bytes::from_static(b"zz");
@@ -422,18 +470,22 @@ impl Pair {
     }
 
     fn range(&mut self) -> RangeRequest {
-        let (key, range_end) = self.span();
+        let (key, range_end) = self.key_range();
         let mut range = RangeRequest { key, range_end, ..d() };
         range.limit = *self.pick(&[0, 0, 1, 2, 5]);
+
         if self.random.random_ratio(1, 3) {
             range.revision = self.random.random_range(self.compacted - 1..=self.revision + 1);
         }
+
         range.sort_order = *self.pick(&[0, 0, 1, 2]);
+
         // Ties stay in the order of keys: etcd's sort is stable on as few keys as there are.
         range.sort_target = *self.pick(&[0, 0, 1, 2, 3, 4]);
         range.serializable = self.random.random();
         range.keys_only = self.random.random_ratio(1, 4);
         range.count_only = self.random.random_ratio(1, 6);
+
         for bound in [
             &mut range.min_mod_revision,
             &mut range.max_mod_revision,
@@ -444,13 +496,15 @@ impl Pair {
                 *bound = self.random.random_range(self.revision / 2..=self.revision + 1);
             }
         }
+
         range
     }
 
-    fn compare_one(&mut self) -> Compare {
-        let (key, range_end) = self.span();
+    fn random_compare(&mut self) -> Compare {
+        let (key, range_end) = self.key_range();
         let near = self.random.random_range((self.revision - 20).max(0)..=self.revision);
         let target = self.random.random_range(0..5);
+
         let target_union = match target {
             0 => TargetUnion::Version(self.random.random_range(0..3)),
             1 => TargetUnion::CreateRevision(near * self.random.random_range(0..2)),
@@ -458,6 +512,7 @@ impl Pair {
             3 => TargetUnion::Value(self.value()),
             _ => TargetUnion::Lease(self.random.random_range(0..3)),
         };
+
         let target_union = Some(target_union).filter(|_| !self.random.random_ratio(1, 20));
         let result = self.random.random_range(0..4);
         Compare { result, target, key, range_end, target_union }
@@ -470,7 +525,7 @@ impl Pair {
                 let request = match self.random.random_range(0..8) {
                     0..3 => Request::RequestPut(self.put()),
                     3..5 => Request::RequestRange(self.range()),
-                    5..7 => Request::RequestDeleteRange(self.delete_some()),
+                    5..7 => Request::RequestDeleteRange(self.bounded_delete()),
                     _ if depth > 0 => Request::RequestTxn(self.txn(depth - 1)),
                     _ => Request::RequestPut(self.put()),
                 };
@@ -482,7 +537,7 @@ impl Pair {
     fn txn(&mut self, depth: usize) -> TxnRequest {
         let count = self.random.random_range(0..3);
         TxnRequest {
-            compare: (0..count).map(|_| self.compare_one()).collect(),
+            compare: (0..count).map(|_| self.random_compare()).collect(),
             success: self.ops(depth),
             failure: self.ops(depth),
         }
@@ -497,12 +552,12 @@ fn revision(header: Option<&ResponseHeader>) -> i64 {
     header.map_or(0, |header| header.revision)
 }
 
-/// An answer without what two servers may differ in: who they are and which term it is.
+/// Strips the response fields that may legitimately differ, such as member IDs and the term.
 trait Plain {
     fn plain(self) -> Self;
 }
 
-fn bare(header: Option<ResponseHeader>) -> Option<ResponseHeader> {
+fn revision_only(header: Option<ResponseHeader>) -> Option<ResponseHeader> {
     Some(ResponseHeader { revision: revision(header.as_ref()), ..d() })
 }
 
@@ -510,18 +565,19 @@ macro_rules! plain {
     ($($type:ident)*) => {$(
         impl Plain for $type {
             fn plain(mut self) -> Self {
-                self.header = bare(self.header);
+                self.header = revision_only(self.header);
                 self
             }
         }
     )*};
 }
+
 plain!(RangeResponse PutResponse DeleteRangeResponse CompactionResponse);
 
 impl Plain for HashKvResponse {
     fn plain(self) -> Self {
-        // The revision that was hashed is told since 3.6 only.
-        Self { header: bare(self.header), hash_revision: 0, ..self }
+        // Only etcd 3.6 and later report the hashed revision.
+        Self { header: revision_only(self.header), hash_revision: 0, ..self }
     }
 }
 
@@ -534,7 +590,7 @@ impl Plain for LeaseGrantResponse {
 
 impl Plain for LeaseRevokeResponse {
     fn plain(self) -> Self {
-        Self { header: bare(self.header) }
+        Self { header: revision_only(self.header) }
     }
 }
 
@@ -557,7 +613,7 @@ impl Plain for LeaseTimeToLiveResponse {
 
 impl Plain for TxnResponse {
     fn plain(mut self) -> Self {
-        self.header = bare(self.header);
+        self.header = revision_only(self.header);
         for op in &mut self.responses {
             op.response = op.response.take().map(|response| match response {
                 Response::ResponseRange(r) => Response::ResponseRange(r.plain()),
@@ -566,6 +622,7 @@ impl Plain for TxnResponse {
                 Response::ResponseTxn(r) => Response::ResponseTxn(r.plain()),
             });
         }
+
         self
     }
 }

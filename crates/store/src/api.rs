@@ -1,4 +1,7 @@
-//! The etcd v3 services over gRPC, and two of ours: each turns requests into operations and reads of the engine.
+//! The gRPC API: the etcd v3 services, plus Ironclad's `Batches` and `Members`. Each translates
+//! requests into proposals and reads on the `Server`.
+//!
+//! Upstream: etcd's `v3rpc`.
 
 mod auth;
 mod cluster;
@@ -34,74 +37,87 @@ use wire::etcdserverpb::watch_server::WatchServer;
 use wire::store::batches_server::BatchesServer;
 use wire::store::members_server::MembersServer;
 
-use grpc_metrics::Calls;
+use grpc_metrics::GrpcMetrics;
 
 use crate::mvcc::validate::REQUEST_BYTES_MAX;
-use crate::raft::transport::Peers;
-use crate::server::Engine;
+use crate::raft::transport::Transport;
+use crate::server::Server;
 
-pub use watch::Sink;
+pub use watch::WatchSink;
 
-/// The version that clients choose their features by.
+/// The etcd version that the store reports. Clients use it to detect features.
 pub const VERSION: &str = "3.6.0";
-/// What a request may take on the wire: etcd's limit with room for the envelope, so that an
-/// oversized request is refused with etcd's own words.
-const MESSAGE_BYTES_MAX: usize = REQUEST_BYTES_MAX + 512 * 1024;
-/// Nearly all calls are of this service: they go to it without a look at the others.
-const KV: &str = "/etcdserverpb.KV/";
-/// How long a request waits for somebody to lead, and how often it looks.
-const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
-const LEADER_CHECK: Duration = Duration::from_millis(20);
 
-/// What the services share.
+/// gRPC message size limit. It exceeds etcd's request limit so that oversized requests get etcd's
+/// error message.
+const MESSAGE_BYTES_MAX: usize = REQUEST_BYTES_MAX + 512 * 1024;
+
+/// Path prefix of the KV service, which receives most calls and bypasses the router.
+const KV_PATH_PREFIX: &str = "/etcdserverpb.KV/";
+
+/// How long a request waits for a leader to be elected.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Polling interval while waiting for a leader.
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// State shared by all gRPC services.
 #[derive(Clone)]
 pub struct Services {
-    pub(crate) engine: Arc<Engine>,
+    pub(crate) server: Arc<Server>,
     pub(crate) ctx: daemon::Context,
-    /// Seconds after which an idle watcher is told how far it is.
+    /// Interval between progress notifications to idle watchers, in seconds.
     pub(crate) progress_s: u64,
-    /// Where requests go that only the leader can answer; none where they have been passed on already.
-    pub(crate) pass_on: Option<Peers>,
+    /// Used to forward leader-only requests. `None` on the peer listener, whose requests were
+    /// already forwarded.
+    pub(crate) forward_to: Option<Transport>,
 }
 
 impl Services {
-    /// Refuses what a member that only listens does not do: all but serializable reads and maintenance.
-    pub(crate) fn votes(&self) -> Result<(), Status> {
-        let members = self.engine.members.borrow();
-        match members.get(self.engine.identity.member) {
-            Some(member) if member.is_learner => Err(errors::learner()),
+    /// Rejects the request on a learner, which serves only serializable reads and some maintenance
+    /// calls.
+    pub(crate) fn ensure_voter(&self) -> Result<(), Status> {
+        let members = self.server.members.borrow();
+        match members.get(self.server.identity.member) {
+            Some(member) if member.is_learner => Err(errors::not_supported_for_learner()),
             _ => Ok(()),
         }
     }
 
-    /// Where the leader is, or nothing if that is us. Waits a while if nobody leads.
-    pub(crate) async fn leader(&self) -> Result<Option<Channel>, Status> {
-        let ours = self.engine.identity.member;
-        let looking = async {
+    /// Returns a channel to the leader, or `None` if this member is the leader. Waits up to
+    /// `LEADER_TIMEOUT` for an election.
+    pub(crate) async fn leader_channel(&self) -> Result<Option<Channel>, Status> {
+        let local_id = self.server.identity.member;
+        let wait_for_leader = async {
             loop {
-                let leader = self.engine.leader.load(Ordering::Relaxed);
-                if self.engine.keeps_leases() {
+                let leader = self.server.leader.load(Ordering::Relaxed);
+                if self.server.is_primary_lessor() {
                     return Ok(None);
                 }
-                if leader != 0 && leader != ours {
-                    let peers = self.pass_on.as_ref().ok_or_else(errors::not_leader)?;
+
+                if leader != 0 && leader != local_id {
+                    let peers = self.forward_to.as_ref().ok_or_else(errors::not_leader)?;
                     if let Some(channel) = peers.channel(leader) {
                         return Ok(Some(channel));
                     }
                 }
-                tokio::time::sleep(LEADER_CHECK).await;
+
+                tokio::time::sleep(LEADER_POLL_INTERVAL).await;
             }
         };
-        tokio::time::timeout(LEADER_TIMEOUT, looking).await.map_err(|_| errors::no_leader())?
+
+        tokio::time::timeout(LEADER_TIMEOUT, wait_for_leader)
+            .await
+            .map_err(|_| errors::no_leader())?
     }
 }
 
-/// All services of a member.
+/// The gRPC router of the client listener.
 #[derive(Clone)]
 pub struct Routes {
     kv: KvServer<Services>,
     others: tonic::service::Routes,
-    calls: Arc<Calls>,
+    metrics: Arc<GrpcMetrics>,
 }
 
 impl<B> Service<http::Request<B>> for Routes
@@ -118,42 +134,46 @@ where
     }
 
     fn call(&mut self, request: http::Request<B>) -> Self::Future {
-        let method = self.calls.begin(request.uri().path());
-        let kv = request.uri().path().starts_with(KV);
-        let request = self.calls.hears(request);
+        let method = self.metrics.record_start(request.uri().path());
+        let kv = request.uri().path().starts_with(KV_PATH_PREFIX);
+        let request = self.metrics.count_received(request);
+
         let answer = if kv {
             Either::Left(self.kv.call(request))
         } else {
             Either::Right(self.others.call(request))
         };
-        let calls = self.calls.clone();
+
+        let metrics = self.metrics.clone();
         Box::pin(answer.map_ok(move |response| match method {
-            Some(method) => calls.end(method, response),
+            Some(method) => metrics.record_end(method, response),
             None => response,
         }))
     }
 }
 
-/// All services of a member, with health and reflection.
+/// Builds the client-facing services, including health checking and reflection.
 pub(crate) async fn routes(services: &Services) -> Routes {
     let (health, health_service) = tonic_health::server::health_reporter();
     health.set_serving::<KvServer<Services>>().await;
     health.set_service_status("", tonic_health::ServingStatus::Serving).await;
+
     let kv = KvServer::new(services.clone())
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(usize::MAX);
     let batch = BatchesServer::new(services.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let watch = WatchServer::new(services.clone()).max_encoding_message_size(usize::MAX);
     let maintenance = MaintenanceServer::new(services.clone());
-    let asked = services.clone();
-    let votes = move |request: Request<()>| asked.votes().map(|()| request);
-    let others = tonic::service::Routes::new(InterceptedService::new(watch, votes.clone()))
-        .add_service(LeaseServer::with_interceptor(services.clone(), votes.clone()))
-        .add_service(ClusterServer::with_interceptor(services.clone(), votes.clone()))
-        .add_service(MembersServer::with_interceptor(services.clone(), votes.clone()))
+    let checker = services.clone();
+    let voter_check = move |request: Request<()>| checker.ensure_voter().map(|()| request);
+
+    let others = tonic::service::Routes::new(InterceptedService::new(watch, voter_check.clone()))
+        .add_service(LeaseServer::with_interceptor(services.clone(), voter_check.clone()))
+        .add_service(ClusterServer::with_interceptor(services.clone(), voter_check.clone()))
+        .add_service(MembersServer::with_interceptor(services.clone(), voter_check.clone()))
         .add_service(batch)
         .add_service(maintenance)
-        .add_service(AuthServer::with_interceptor(services.clone(), votes))
+        .add_service(AuthServer::with_interceptor(services.clone(), voter_check))
         .add_service(health_service)
         .add_service(daemon::reflection_service(
             wire::DESCRIPTORS,
@@ -169,12 +189,13 @@ pub(crate) async fn routes(services: &Services) -> Routes {
             ],
         ))
         .prepare();
-    Routes { kv, others, calls: Calls::new(&services.ctx.metrics) }
+
+    Routes { kv, others, metrics: GrpcMetrics::new(&services.ctx.metrics) }
 }
 
-/// What other members and those that join ask of a member.
-pub(crate) fn peer_routes(services: &Services, peers: &Peers) -> tonic::service::Routes {
-    let services = Services { pass_on: None, ..services.clone() };
+/// Builds the services that peers and joining members call.
+pub(crate) fn peer_routes(services: &Services, peers: &Transport) -> tonic::service::Routes {
+    let services = Services { forward_to: None, ..services.clone() };
     tonic::service::Routes::new(peers.listener())
         .add_service(LeaseServer::new(services.clone()))
         .add_service(ClusterServer::new(services.clone()))

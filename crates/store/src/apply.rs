@@ -1,150 +1,169 @@
-//! The state as far as entries were applied, and what a round of them changes. Pure.
+//! The Raft state machine: applies committed entries and collects their effects in batches. Does no
+//! I/O of its own.
+//!
+//! Upstream: etcd's `server/etcdserver/apply`.
 
-use crate::auth::{Auth, Change, Sessions};
-use crate::membership::Members;
-use crate::mvcc::{Archive, Changes, Error, Mvcc, Op, Reply, Revision};
-use crate::raft::replica::{Committed, Refusal, ReplicaError, Said};
-use crate::storage::snapshot::Mark;
+use crate::auth::{AuthChange, AuthStore, TokenEffect};
+use crate::membership::Membership;
+use crate::mvcc::{Backend, Error, MvccStore, Op, Reply, Revision, RevisionEvents};
+use crate::raft::replica::{CommittedEntry, EntryPayload, ReplicaError, RequestError};
+use crate::storage::snapshot::EntryId;
 
-/// Bytes of operations and number of changes of a large round.
+/// A batch with this many operation bytes, or `LARGE_CHANGES` changes, is flushed to the backend
+/// immediately.
 const LARGE_BYTES: usize = 1 << 20;
 const LARGE_CHANGES: usize = 2048;
 
-/// The whole state at one entry.
+/// The complete replicated state as of one log entry.
 #[derive(Debug, Clone, Default)]
-pub struct Applied {
+pub struct StateMachine {
     /// The keys and leases.
-    pub mvcc: Mvcc,
-    /// Who belongs to the cluster.
-    pub members: Members,
-    /// Who may do what.
-    pub auth: Auth,
-    /// The entry.
-    pub mark: Mark,
+    pub mvcc: MvccStore,
+    /// The cluster membership.
+    pub members: Membership,
+    /// Users, roles and permissions.
+    pub auth: AuthStore,
+    /// Index and term of the last applied entry.
+    pub entry_id: EntryId,
 }
 
-/// What one round of applied entries changed.
+/// The accumulated effects of consecutive applied entries.
 #[derive(Debug, Default)]
-pub struct Round {
-    /// The last entry of the round.
-    pub mark: Mark,
-    /// Bytes of its operations.
+pub struct ApplyBatch {
+    /// Index and term of the last entry in the batch.
+    pub entry_id: EntryId,
+    /// Total encoded size of the operations, in bytes.
     pub bytes: usize,
-    /// The store's revision after it.
+    /// The store revision after the batch.
     pub revision: i64,
-    /// The last compaction after it.
+    /// The compaction revision after the batch.
     pub compacted: i64,
-    /// Changes to keep.
-    pub changes: Vec<Changes>,
-    /// Changes to forget.
+    /// Key changes to persist.
+    pub changes: Vec<RevisionEvents>,
+    /// Revisions that compaction removed.
     pub removed: Vec<Revision>,
-    /// Leases granted (with their life in seconds) or ended.
+    /// Lease IDs, with the TTL in seconds if granted or `None` if revoked.
     pub leases: Vec<(i64, Option<i64>)>,
-    /// Alarms raised or cleared.
+    /// Alarms as (member ID, type), with `true` if raised and `false` if cleared.
     pub alarms: Vec<((u64, i32), bool)>,
     /// The members, if they changed.
-    pub members: Option<Members>,
+    pub members: Option<Membership>,
     /// Users and roles, if they changed.
-    pub auth: Option<Auth>,
-    /// What became of sessions, with the tokens of those that begin.
-    pub sessions: Vec<Sessions>,
+    pub auth: Option<AuthStore>,
+    /// Auth token changes, including newly issued tokens.
+    pub sessions: Vec<TokenEffect>,
 }
 
-impl Applied {
-    /// Applies one entry and notes in `round` what it changed. Returns the answer, if the entry was a request.
+impl StateMachine {
+    /// Applies one committed entry and records its effects in `batch`. Returns the response if the
+    /// entry was a request.
     ///
     /// # Errors
-    /// When the entry cannot be read: this member cannot go on.
+    /// Fails if the entry cannot be decoded or a value it needs is corrupt. The member must then
+    /// stop.
     pub fn apply(
         &mut self,
-        committed: &Committed,
-        archive: &dyn Archive,
-        round: &mut Round,
-    ) -> Result<Option<Result<Reply, Refusal>>, ReplicaError> {
-        assert!(committed.mark.index == self.mark.index + 1);
-        self.mark = committed.mark;
-        let reply = match &committed.what {
-            Said::Nothing => None,
-            Said::Members(Err(error)) => Some(Err(Refusal::Members(*error))),
-            Said::Members(Ok(members)) => {
+        committed: &CommittedEntry,
+        backend: &dyn Backend,
+        batch: &mut ApplyBatch,
+    ) -> Result<Option<Result<Reply, RequestError>>, ReplicaError> {
+        assert!(committed.entry_id.index == self.entry_id.index + 1);
+        self.entry_id = committed.entry_id;
+
+        let reply = match &committed.payload {
+            EntryPayload::Noop => None,
+            EntryPayload::Members(Err(error)) => Some(Err(RequestError::Members(*error))),
+            EntryPayload::Members(Ok(members)) => {
                 self.members = members.clone();
-                round.members = Some(members.clone());
+                batch.members = Some(members.clone());
                 Some(Ok(Reply::Members))
             }
-            Said::Operation(data) => {
-                round.bytes += data.len();
-                let op = Op::decode_by(data.clone());
-                let (by, op) = op.map_err(|_| ReplicaError::Entry(committed.mark.index))?;
-                let allowed = self.auth.allow(&by, &op, self.mvcc.leases());
+            EntryPayload::Operation(data) => {
+                batch.bytes += data.len();
+                let op = Op::decode_with_proposer(data.clone());
+                let (proposer, op) =
+                    op.map_err(|_| ReplicaError::Entry(committed.entry_id.index))?;
+                let allowed = self.auth.authorize(&proposer, &op, self.mvcc.leases());
+
                 Some(match (allowed, &op) {
                     (Err(error), _) => Err(error.into()),
-                    (Ok(()), Op::Auth(change)) => self.change_auth(change, round),
-                    (Ok(()), op) => self.operate(op, archive, round),
+                    (Ok(()), Op::Auth(change)) => self.apply_auth_change(change, batch),
+                    (Ok(()), op) => self.apply_op(op, backend, batch),
                 })
             }
         };
-        if matches!(reply, Some(Err(Refusal::State(Error::Corrupt)))) {
-            // The other members could read it: they and this one are no longer the same.
-            return Err(ReplicaError::Archive(committed.mark.index));
+
+        if matches!(reply, Some(Err(RequestError::Mvcc(Error::Corrupt)))) {
+            // Other members can read the value, so continuing would make this member diverge.
+            return Err(ReplicaError::Backend(committed.entry_id.index));
         }
-        round.mark = self.mark;
-        round.revision = self.mvcc.revision();
-        round.compacted = self.mvcc.compacted();
+
+        batch.entry_id = self.entry_id;
+        batch.revision = self.mvcc.revision();
+        batch.compacted = self.mvcc.compacted();
         Ok(reply)
     }
 
-    fn change_auth(&mut self, change: &Change, round: &mut Round) -> Result<Reply, Refusal> {
+    fn apply_auth_change(
+        &mut self,
+        change: &AuthChange,
+        batch: &mut ApplyBatch,
+    ) -> Result<Reply, RequestError> {
         let sessions = self.auth.apply(change)?;
-        if let Sessions::Begin(user, secret) = sessions {
-            // The place lets another member know whether it has seen the session begin.
-            let token = format!("{secret}.{}", self.mark.index);
-            round.sessions.push(Sessions::Begin(user, token.clone()));
+        if let TokenEffect::Issue(user, secret) = sessions {
+            // The index lets another member tell whether it has applied the entry that issued the
+            // token.
+            let token = format!("{secret}.{}", self.entry_id.index);
+            batch.sessions.push(TokenEffect::Issue(user, token.clone()));
             return Ok(Reply::Token(token));
         }
-        round.sessions.push(sessions);
-        round.auth = Some(self.auth.clone());
+
+        batch.sessions.push(sessions);
+        batch.auth = Some(self.auth.clone());
         Ok(Reply::Auth)
     }
 
-    fn operate(
+    fn apply_op(
         &mut self,
         op: &Op,
-        archive: &dyn Archive,
-        round: &mut Round,
-    ) -> Result<Reply, Refusal> {
-        let alarms = matches!(op, Op::Alarm(_)).then(|| self.mvcc.summary().alarms);
-        let outcome = self.mvcc.apply(op, archive);
-        round.changes.extend(outcome.changes);
-        round.removed.extend(outcome.removed);
+        backend: &dyn Backend,
+        batch: &mut ApplyBatch,
+    ) -> Result<Reply, RequestError> {
+        let alarms = matches!(op, Op::Alarm(_)).then(|| self.mvcc.metadata().alarms);
+        let outcome = self.mvcc.apply(op, backend);
+        batch.changes.extend(outcome.changes);
+        batch.removed.extend(outcome.removed);
+
         match (op, &outcome.reply) {
             (Op::Grant(_), Ok(Reply::Grant(granted))) => {
-                round.leases.push((granted.id, Some(granted.ttl)));
+                batch.leases.push((granted.id, Some(granted.ttl)));
             }
-            (Op::Revoke(request), Ok(_)) => round.leases.push((request.id, None)),
+            (Op::Revoke(request), Ok(_)) => batch.leases.push((request.id, None)),
             (Op::Alarm(_), Ok(_)) => {
                 let before = alarms.unwrap_or_default();
-                let after = self.mvcc.summary().alarms;
-                let gone = before.iter().filter(|a| !after.contains(a));
-                round.alarms.extend(gone.map(|a| (*a, false)));
-                round.alarms.extend(after.iter().map(|a| (*a, true)));
+                let after = self.mvcc.metadata().alarms;
+                let cleared = before.iter().filter(|a| !after.contains(a));
+                batch.alarms.extend(cleared.map(|a| (*a, false)));
+                batch.alarms.extend(after.iter().map(|a| (*a, true)));
             }
             _ => {}
         }
+
         Ok(outcome.reply?)
     }
 }
 
-impl Round {
-    /// Whether the archive should have it now.
+impl ApplyBatch {
+    /// Returns whether the batch is large enough to flush to the backend now.
     #[must_use]
     pub fn is_large(&self) -> bool {
         self.bytes >= LARGE_BYTES || self.changes.len() + self.removed.len() >= LARGE_CHANGES
     }
 
-    /// Adds what a later round changed.
+    /// Appends the effects of a later batch.
     pub fn merge(&mut self, next: Self) {
-        // What is removed was written before; a batch keeps the order of its operations.
-        self.mark = next.mark;
+        // Removals only refer to earlier writes, and a backend batch preserves operation order.
+        self.entry_id = next.entry_id;
         self.bytes += next.bytes;
         self.revision = next.revision;
         self.compacted = next.compacted;

@@ -1,7 +1,10 @@
-//! Users, roles and what they may do. Pure: changes are replicated like operations, and who
-//! proposed an operation travels with it and is checked where it is applied.
+//! etcd authentication and role-based access control: users, roles and key permissions.
 //!
-//! Error texts are etcd's, since its clients compare them. Knows passwords only as hashes.
+//! Auth changes are replicated like other operations. Each proposal carries its caller, which is
+//! authorized at apply time. Error messages match etcd's because clients compare them. Passwords
+//! are stored only as hashes.
+//!
+//! Upstream: etcd's `server/auth`.
 
 pub mod password;
 pub mod tokens;
@@ -20,15 +23,15 @@ use wire::etcdserverpb::{
     AuthUserRevokeRoleRequest, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest,
 };
 
-use crate::mvcc::{Leases, Op, Span};
+use crate::mvcc::{KeyRange, Leases, Op};
 
-/// The user and the role that may do everything.
+/// Name of the superuser and of the role that grants every permission.
 pub const ROOT: &str = "root";
 
-/// Users, roles, and whether they count.
+/// The replicated users and roles.
 #[derive(Clone, PartialEq, Message)]
-pub struct Auth {
-    /// Whether callers are checked.
+pub struct AuthStore {
+    /// Whether authentication is enabled.
     #[prost(bool, tag = "1")]
     pub enabled: bool,
     #[prost(uint64, tag = "2")]
@@ -41,125 +44,125 @@ pub struct Auth {
     pub roles: BTreeMap<String, Role>,
 }
 
-/// A user.
+/// An etcd user and its granted roles.
 #[derive(Clone, PartialEq, Message)]
 pub struct User {
-    /// What [`crate::password`] made of the password; empty for a user who comes by certificate.
+    /// The password hash. Empty for a user who authenticates by client certificate.
     #[prost(string, tag = "1")]
     pub password: String,
     /// Names of roles, sorted.
     #[prost(string, repeated, tag = "2")]
     pub roles: Vec<String>,
-    /// The user comes by certificate only.
+    /// The user can authenticate only by client certificate.
     #[prost(bool, tag = "3")]
     pub no_password: bool,
 }
 
-/// A role.
+/// A named set of key permissions.
 #[derive(Clone, PartialEq, Message)]
 pub struct Role {
-    /// What it may do, by key.
+    /// The granted key ranges, sorted by start key.
     #[prost(message, repeated, tag = "1")]
     pub permissions: Vec<Permission>,
 }
 
-/// Who proposes an operation.
+/// The originator of an operation, used for authorization.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum By {
-    /// The store itself, such as the end of a lease.
+pub enum Proposer {
+    /// The store itself, for example when a lease expires. Always authorized.
     Store,
-    /// A client.
-    Client(Caller),
+    /// An API client.
+    Client(AuthInfo),
 }
 
-/// A client as it was identified.
+/// The authenticated identity of a client.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Caller {
-    /// The user; empty for a client that did not say.
+pub struct AuthInfo {
+    /// The user name. Empty for an anonymous client.
     pub user: String,
-    /// The revision of [`Auth`] at which it was identified; 0 for nobody.
+    /// The auth revision at which the client was authenticated, or 0 if anonymous.
     pub revision: u64,
 }
 
-/// A change of users and roles, or a session that begins.
+/// A replicated change to users or roles, or a token issuance.
 #[derive(Clone, PartialEq, Message)]
-pub struct Change {
-    /// What to do.
-    #[prost(oneof = "What", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12")]
-    pub what: Option<What>,
+pub struct AuthChange {
+    /// The operation to apply.
+    #[prost(oneof = "AuthOp", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12")]
+    pub op: Option<AuthOp>,
 }
 
-/// What a change does.
+/// An operation on the auth store.
 #[derive(Clone, PartialEq, prost::Oneof)]
-pub enum What {
-    /// Callers count from here on.
+pub enum AuthOp {
+    /// Enables authentication.
     #[prost(message, tag = "1")]
     Enable(AuthEnableRequest),
-    /// Callers do not count any more.
+    /// Disables authentication.
     #[prost(message, tag = "2")]
     Disable(AuthDisableRequest),
-    /// A new user, whose password is hashed already.
+    /// Adds a user. The password is already hashed.
     #[prost(message, tag = "3")]
     UserAdd(AuthUserAddRequest),
-    /// A user goes.
+    /// Deletes a user.
     #[prost(message, tag = "4")]
     UserDelete(AuthUserDeleteRequest),
-    /// A user's password is another.
+    /// Changes a user's password.
     #[prost(message, tag = "5")]
-    Password(AuthUserChangePasswordRequest),
-    /// A user gets a role.
+    UserChangePassword(AuthUserChangePasswordRequest),
+    /// Grants a role to a user.
     #[prost(message, tag = "6")]
     UserGrant(AuthUserGrantRoleRequest),
-    /// A user loses a role.
+    /// Revokes a role from a user.
     #[prost(message, tag = "7")]
     UserRevoke(AuthUserRevokeRoleRequest),
-    /// A new role.
+    /// Adds a role.
     #[prost(message, tag = "8")]
     RoleAdd(AuthRoleAddRequest),
-    /// A role goes.
+    /// Deletes a role.
     #[prost(message, tag = "9")]
     RoleDelete(AuthRoleDeleteRequest),
-    /// A role may do something.
+    /// Grants a permission to a role.
     #[prost(message, tag = "10")]
     RoleGrant(AuthRoleGrantPermissionRequest),
-    /// A role may no longer do something.
+    /// Revokes a permission from a role.
     #[prost(message, tag = "11")]
     RoleRevoke(AuthRoleRevokePermissionRequest),
-    /// A user's password was right.
+    /// Issues a token to a user whose password was verified.
     #[prost(message, tag = "12")]
-    Begin(Session),
+    Authenticate(Session),
 }
 
-/// A session whose password was checked by the member that proposes it.
+/// A login whose password the proposing member has verified.
 #[derive(Clone, PartialEq, Message)]
 pub struct Session {
-    /// The user.
+    /// The user name.
     #[prost(string, tag = "1")]
     pub user: String,
     /// The secret part of the token.
     #[prost(string, tag = "2")]
     pub secret: String,
-    /// The revision of [`Auth`] at which the password was right.
+    /// The auth revision at which the password was verified.
     #[prost(uint64, tag = "3")]
     pub revision: u64,
 }
 
-/// What a change means for sessions, which are not part of the state.
+/// The effect of an auth change on tokens, which are not part of the persisted state.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Sessions {
-    /// Nothing.
-    Stay,
-    /// One begins: the user, the secret.
-    Begin(String, String),
-    /// Those of a user end.
-    End(String),
-    /// All end.
-    EndAll,
+pub enum TokenEffect {
+    /// Tokens are unaffected.
+    Unchanged,
+    /// Issues a token. Holds the user name and the secret.
+    Issue(String, String),
+    /// Invalidates the tokens of one user.
+    InvalidateUser(String),
+    /// Invalidates all tokens.
+    InvalidateAll,
 }
 
-/// Why a caller may not do something, or users cannot change so.
+/// An authentication, authorization or user management failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[allow(missing_docs)] // Each says it in etcd's words.
+#[allow(missing_docs)] // The messages, which are etcd's, describe each variant.
 pub enum AuthError {
     #[error("etcdserver: root user does not exist")]
     NoRootUser,
@@ -199,115 +202,133 @@ pub enum AuthError {
     OldRevision,
 }
 
-impl By {
-    /// A client that did not say who it is.
+impl Proposer {
+    /// Returns an unauthenticated client.
     #[must_use]
-    pub fn nobody() -> Self {
-        Self::Client(Caller::default())
+    pub fn anonymous() -> Self {
+        Self::Client(AuthInfo::default())
     }
 }
 
-impl Auth {
-    /// Counts the changes, from 1 on.
+impl AuthStore {
+    /// Returns the auth revision, which starts at 1 and increases with each change.
     #[must_use]
     pub fn revision(&self) -> u64 {
         self.changes + 1
     }
 
-    /// Makes a change.
+    /// Applies an auth change and returns its effect on tokens.
     ///
     /// # Errors
-    /// When it cannot be made; nothing has changed then.
-    pub fn apply(&mut self, change: &Change) -> Result<Sessions, AuthError> {
-        let Some(what) = &change.what else { return Err(AuthError::InvalidManagement) };
-        let mut sessions = Sessions::Stay;
-        let changed = match what {
-            What::Begin(session) => return self.begin(session),
-            What::Enable(_) => return self.enable().map(|()| Sessions::Stay),
-            What::Disable(_) => {
-                sessions = Sessions::EndAll;
+    /// Fails, leaving the state unchanged, if the change is invalid.
+    pub fn apply(&mut self, change: &AuthChange) -> Result<TokenEffect, AuthError> {
+        let Some(op) = &change.op else { return Err(AuthError::InvalidManagement) };
+        let mut effect = TokenEffect::Unchanged;
+        let changed = match op {
+            AuthOp::Authenticate(session) => return self.issue_token(session),
+            AuthOp::Enable(_) => return self.enable().map(|()| TokenEffect::Unchanged),
+            AuthOp::Disable(_) => {
+                effect = TokenEffect::InvalidateAll;
                 std::mem::take(&mut self.enabled)
             }
-            What::UserAdd(request) => self.add_user(request)?,
-            What::UserDelete(request) => {
+            AuthOp::UserAdd(request) => self.add_user(request)?,
+            AuthOp::UserDelete(request) => {
                 if self.enabled && request.name == ROOT {
                     return Err(AuthError::InvalidManagement);
                 }
+
                 self.users.remove(&request.name).ok_or(AuthError::UserNotFound)?;
-                sessions = Sessions::End(request.name.clone());
+                effect = TokenEffect::InvalidateUser(request.name.clone());
                 true
             }
-            What::Password(request) => {
+            AuthOp::UserChangePassword(request) => {
                 let user = self.user_mut(&request.name)?;
                 if !user.no_password {
                     user.password.clone_from(&request.hashed_password);
                 }
-                sessions = Sessions::End(request.name.clone());
+
+                effect = TokenEffect::InvalidateUser(request.name.clone());
                 true
             }
-            What::UserGrant(request) => self.grant(&request.user, &request.role)?,
-            What::UserRevoke(request) => self.revoke(&request.name, &request.role)?,
-            What::RoleAdd(request) => self.add_role(&request.name)?,
-            What::RoleDelete(request) => self.delete_role(&request.role)?,
-            What::RoleGrant(request) => {
+            AuthOp::UserGrant(request) => self.grant_role(&request.user, &request.role)?,
+            AuthOp::UserRevoke(request) => self.revoke_role(&request.name, &request.role)?,
+            AuthOp::RoleAdd(request) => self.add_role(&request.name)?,
+            AuthOp::RoleDelete(request) => self.delete_role(&request.role)?,
+            AuthOp::RoleGrant(request) => {
                 let permission = request.perm.as_ref().ok_or(AuthError::NotGiven)?;
-                self.permit(&request.name, permission)?
+                self.grant_permission(&request.name, permission)?
             }
-            What::RoleRevoke(request) => {
-                self.forbid(&request.role, &request.key, &request.range_end)?
+            AuthOp::RoleRevoke(request) => {
+                self.revoke_permission(&request.role, &request.key, &request.range_end)?
             }
         };
+
         self.changes += u64::from(changed);
-        Ok(sessions)
+        Ok(effect)
     }
 
-    /// Checks an operation, where it is applied.
+    /// Authorizes an operation at apply time.
     ///
     /// # Errors
-    /// When who proposed it may not do it.
-    pub fn allow(&self, by: &By, op: &Op, leases: &Leases) -> Result<(), AuthError> {
-        let By::Client(caller) = by else { return Ok(()) };
+    /// Fails if the proposer lacks permission.
+    pub fn authorize(
+        &self,
+        proposer: &Proposer,
+        op: &Op,
+        leases: &Leases,
+    ) -> Result<(), AuthError> {
+        let Proposer::Client(caller) = proposer else { return Ok(()) };
         if !self.enabled {
             return Ok(());
         }
+
         match op {
-            Op::Put(put) => self.may_put(caller, put, leases),
-            Op::Delete(delete) => self.may_delete(caller, delete),
-            Op::Txn(txn) => self.may_txn(caller, txn, leases),
-            Op::Grant(_) => self.known(by),
+            Op::Put(put) => self.authorize_put(caller, put, leases),
+            Op::Delete(delete) => self.authorize_delete(caller, delete),
+            Op::Txn(txn) => self.authorize_txn(caller, txn, leases),
+            Op::Grant(_) => self.require_user(proposer),
             Op::Revoke(request) => {
-                self.known(by)?;
-                self.may_put_leased(caller, request.id, leases)
+                self.require_user(proposer)?;
+                self.authorize_lease_keys(caller, request.id, leases)
             }
-            Op::Auth(Change { what: Some(What::Begin(_)) }) => Ok(()),
-            Op::Compact(_) | Op::Alarm(_) | Op::Auth(_) => self.admin(by),
+            Op::Auth(AuthChange { op: Some(AuthOp::Authenticate(_)) }) => Ok(()),
+            Op::Compact(_) | Op::Alarm(_) | Op::Auth(_) => self.require_admin(proposer),
         }
     }
 
-    /// Checks a read.
+    /// Authorizes a range read.
     ///
     /// # Errors
-    /// When the caller may not read all of it.
-    pub fn read(&self, by: &By, key: &Bytes, range_end: &Bytes) -> Result<(), AuthError> {
-        let By::Client(caller) = by else { return Ok(()) };
-        self.may(caller, Type::Read, key, range_end)
+    /// Fails unless the caller may read the entire range.
+    pub fn authorize_read(
+        &self,
+        proposer: &Proposer,
+        key: &Bytes,
+        range_end: &Bytes,
+    ) -> Result<(), AuthError> {
+        let Proposer::Client(caller) = proposer else { return Ok(()) };
+        self.authorize_range(caller, Type::Read, key, range_end)
     }
 
-    /// Checks a transaction that only reads.
+    /// Authorizes a read-only transaction.
     ///
     /// # Errors
-    /// When the caller may not read all that it names, in whichever branch.
-    pub fn read_txn(&self, by: &By, txn: &TxnRequest) -> Result<(), AuthError> {
-        let By::Client(caller) = by else { return Ok(()) };
-        self.may_txn(caller, txn, &Leases::default())
+    /// Fails unless the caller may read every range in both branches.
+    pub fn authorize_read_txn(
+        &self,
+        proposer: &Proposer,
+        txn: &TxnRequest,
+    ) -> Result<(), AuthError> {
+        let Proposer::Client(caller) = proposer else { return Ok(()) };
+        self.authorize_txn(caller, txn, &Leases::default())
     }
 
-    /// Checks that the caller is a user.
+    /// Requires an authenticated caller if auth is enabled.
     ///
     /// # Errors
-    /// When it is not.
-    pub fn known(&self, by: &By) -> Result<(), AuthError> {
-        let By::Client(caller) = by else { return Ok(()) };
+    /// Fails if the caller is anonymous or the user does not exist.
+    pub fn require_user(&self, proposer: &Proposer) -> Result<(), AuthError> {
+        let Proposer::Client(caller) = proposer else { return Ok(()) };
         match self.enabled {
             false => Ok(()),
             true if caller.user.is_empty() => Err(AuthError::UserEmpty),
@@ -316,16 +337,18 @@ impl Auth {
         }
     }
 
-    /// Checks that the caller may do everything.
+    /// Requires the `root` role if auth is enabled.
     ///
     /// # Errors
-    /// When it may not.
-    pub fn admin(&self, by: &By) -> Result<(), AuthError> {
-        let By::Client(caller) = by else { return Ok(()) };
-        self.known(by)?;
+    /// Fails if the caller does not have it.
+    pub fn require_admin(&self, proposer: &Proposer) -> Result<(), AuthError> {
+        let Proposer::Client(caller) = proposer else { return Ok(()) };
+        self.require_user(proposer)?;
+
         if !self.enabled || self.has_role(&caller.user, ROOT) {
             return Ok(());
         }
+
         Err(AuthError::Denied)
     }
 
@@ -339,18 +362,19 @@ impl Auth {
         self.users.get_mut(name).ok_or(AuthError::UserNotFound)
     }
 
-    fn begin(&self, session: &Session) -> Result<Sessions, AuthError> {
+    fn issue_token(&self, session: &Session) -> Result<TokenEffect, AuthError> {
         if !self.enabled {
             return Err(AuthError::NotEnabled);
         }
+
         // The password may have changed since it was checked.
         if session.revision != self.revision() {
             return Err(AuthError::OldRevision);
         }
-        Ok(Sessions::Begin(session.user.clone(), session.secret.clone()))
+        Ok(TokenEffect::Issue(session.user.clone(), session.secret.clone()))
     }
 
-    /// Does not count as a change, as in etcd.
+    /// Enables authentication. As in etcd, this does not bump the auth revision.
     fn enable(&mut self) -> Result<(), AuthError> {
         if !self.users.contains_key(ROOT) {
             return Err(AuthError::NoRootUser);
@@ -358,6 +382,7 @@ impl Auth {
         if !self.has_role(ROOT, ROOT) {
             return Err(AuthError::NoRootRole);
         }
+
         self.enabled = true;
         Ok(())
     }
@@ -369,35 +394,39 @@ impl Auth {
         if self.users.contains_key(&request.name) {
             return Err(AuthError::UserExists);
         }
+
         let no_password = request.options.is_some_and(|options| options.no_password);
         let password = if no_password { "" } else { &request.hashed_password };
         let user = User { password: password.to_owned(), roles: Vec::new(), no_password };
         self.users.insert(request.name.clone(), user);
+
         Ok(true)
     }
 
-    fn grant(&mut self, user: &str, role: &str) -> Result<bool, AuthError> {
+    fn grant_role(&mut self, user: &str, role: &str) -> Result<bool, AuthError> {
         let role_exists = role == ROOT || self.roles.contains_key(role);
         let user = self.user_mut(user)?;
         if !role_exists {
             return Err(AuthError::RoleNotFound);
         }
-        match user.roles.binary_search_by(|known| known.as_str().cmp(role)) {
+
+        match user.roles.binary_search_by(|existing| existing.as_str().cmp(role)) {
             Ok(_) => Ok(false),
-            Err(place) => {
-                user.roles.insert(place, role.to_owned());
+            Err(index) => {
+                user.roles.insert(index, role.to_owned());
                 Ok(true)
             }
         }
     }
 
-    fn revoke(&mut self, name: &str, role: &str) -> Result<bool, AuthError> {
+    fn revoke_role(&mut self, name: &str, role: &str) -> Result<bool, AuthError> {
         if self.enabled && name == ROOT && role == ROOT {
             return Err(AuthError::InvalidManagement);
         }
+
         let user = self.user_mut(name)?;
         let before = user.roles.len();
-        user.roles.retain(|known| known != role);
+        user.roles.retain(|existing| existing != role);
         if user.roles.len() == before { Err(AuthError::RoleNotGranted) } else { Ok(true) }
     }
 
@@ -408,6 +437,7 @@ impl Auth {
         if self.roles.contains_key(name) {
             return Err(AuthError::RoleExists);
         }
+
         self.roles.insert(name.to_owned(), Role::default());
         Ok(true)
     }
@@ -416,84 +446,122 @@ impl Auth {
         if self.enabled && name == ROOT {
             return Err(AuthError::InvalidManagement);
         }
+
         self.roles.remove(name).ok_or(AuthError::RoleNotFound)?;
         for user in self.users.values_mut() {
             user.roles.retain(|role| role != name);
         }
+
         Ok(true)
     }
 
-    fn permit(&mut self, role: &str, new: &Permission) -> Result<bool, AuthError> {
-        let span = Span::new(new.key.clone(), new.range_end.clone());
+    fn grant_permission(&mut self, role: &str, new: &Permission) -> Result<bool, AuthError> {
+        let span = KeyRange::new(new.key.clone(), new.range_end.clone());
         if new.key.is_empty() || span.is_empty() {
             return Err(AuthError::InvalidManagement);
         }
+
         let role = self.roles.get_mut(role).ok_or(AuthError::RoleNotFound)?;
-        let same =
-            |known: &&mut Permission| (&known.key, &known.range_end) == (&new.key, &new.range_end);
-        if let Some(known) = role.permissions.iter_mut().find(same) {
-            known.perm_type = new.perm_type;
+        let same = |existing: &&mut Permission| {
+            (&existing.key, &existing.range_end) == (&new.key, &new.range_end)
+        };
+
+        if let Some(existing) = role.permissions.iter_mut().find(same) {
+            existing.perm_type = new.perm_type;
             return Ok(true);
         }
-        let place = role.permissions.partition_point(|known| known.key <= new.key);
-        role.permissions.insert(place, new.clone());
+
+        let index = role.permissions.partition_point(|existing| existing.key <= new.key);
+        role.permissions.insert(index, new.clone());
         Ok(true)
     }
 
-    fn forbid(&mut self, role: &str, key: &Bytes, end: &Bytes) -> Result<bool, AuthError> {
+    fn revoke_permission(
+        &mut self,
+        role: &str,
+        key: &Bytes,
+        end: &Bytes,
+    ) -> Result<bool, AuthError> {
         let role = self.roles.get_mut(role).ok_or(AuthError::RoleNotFound)?;
         let before = role.permissions.len();
-        role.permissions.retain(|known| (&known.key, &known.range_end) != (key, end));
+        role.permissions.retain(|existing| (&existing.key, &existing.range_end) != (key, end));
+
         if role.permissions.len() == before {
             return Err(AuthError::PermissionNotGranted);
         }
+
         Ok(true)
     }
 
-    fn may_put(&self, caller: &Caller, put: &PutRequest, leases: &Leases) -> Result<(), AuthError> {
-        let one = Bytes::new();
-        self.may(caller, Type::Write, &put.key, &one)?;
-        // Who may not end the lease may not make another key die with it either.
-        self.may_put_leased(caller, put.lease, leases)?;
+    fn authorize_put(
+        &self,
+        caller: &AuthInfo,
+        put: &PutRequest,
+        leases: &Leases,
+    ) -> Result<(), AuthError> {
+        let no_range_end = Bytes::new();
+        self.authorize_range(caller, Type::Write, &put.key, &no_range_end)?;
+
+        // Attaching a key to a lease requires write access to every key already on that lease.
+        self.authorize_lease_keys(caller, put.lease, leases)?;
         if put.prev_kv {
-            self.may(caller, Type::Read, &put.key, &one)?;
+            self.authorize_range(caller, Type::Read, &put.key, &no_range_end)?;
         }
+
         Ok(())
     }
 
-    fn may_delete(&self, caller: &Caller, delete: &DeleteRangeRequest) -> Result<(), AuthError> {
-        self.may(caller, Type::Write, &delete.key, &delete.range_end)?;
+    fn authorize_delete(
+        &self,
+        caller: &AuthInfo,
+        delete: &DeleteRangeRequest,
+    ) -> Result<(), AuthError> {
+        self.authorize_range(caller, Type::Write, &delete.key, &delete.range_end)?;
         if delete.prev_kv {
-            self.may(caller, Type::Read, &delete.key, &delete.range_end)?;
+            self.authorize_range(caller, Type::Read, &delete.key, &delete.range_end)?;
         }
         Ok(())
     }
 
-    /// Both branches must be allowed, so that the answer tells nothing of the comparison.
-    fn may_txn(&self, caller: &Caller, txn: &TxnRequest, leases: &Leases) -> Result<(), AuthError> {
+    /// Authorizes both branches, so that a denial does not reveal the result of the comparison.
+    fn authorize_txn(
+        &self,
+        caller: &AuthInfo,
+        txn: &TxnRequest,
+        leases: &Leases,
+    ) -> Result<(), AuthError> {
         for compare in &txn.compare {
-            self.may(caller, Type::Read, &compare.key, &compare.range_end)?;
+            self.authorize_range(caller, Type::Read, &compare.key, &compare.range_end)?;
         }
+
         let ops = txn.success.iter().chain(&txn.failure);
         ops.filter_map(|RequestOp { request }| request.as_ref()).try_for_each(|op| match op {
-            Request::RequestRange(r) => self.may(caller, Type::Read, &r.key, &r.range_end),
-            Request::RequestPut(r) => self.may_put(caller, r, leases),
-            Request::RequestDeleteRange(r) => self.may_delete(caller, r),
-            Request::RequestTxn(r) => self.may_txn(caller, r, leases),
+            Request::RequestRange(r) => {
+                self.authorize_range(caller, Type::Read, &r.key, &r.range_end)
+            }
+            Request::RequestPut(r) => self.authorize_put(caller, r, leases),
+            Request::RequestDeleteRange(r) => self.authorize_delete(caller, r),
+            Request::RequestTxn(r) => self.authorize_txn(caller, r, leases),
         })
     }
 
-    fn may_put_leased(
+    fn authorize_lease_keys(
         &self,
-        caller: &Caller,
+        caller: &AuthInfo,
         lease: i64,
         leases: &Leases,
     ) -> Result<(), AuthError> {
         let mut keys = leases.find(lease).into_iter().flat_map(|lease| &lease.keys);
-        keys.try_for_each(|key| self.may(caller, Type::Write, key, &Bytes::new()))
+        keys.try_for_each(|key| self.authorize_range(caller, Type::Write, key, &Bytes::new()))
     }
 
-    fn may(&self, caller: &Caller, what: Type, key: &Bytes, end: &Bytes) -> Result<(), AuthError> {
+    fn authorize_range(
+        &self,
+        caller: &AuthInfo,
+        access: Type,
+        key: &Bytes,
+        end: &Bytes,
+    ) -> Result<(), AuthError> {
         if !self.enabled {
             return Ok(());
         }
@@ -503,19 +571,22 @@ impl Auth {
         if caller.revision < self.revision() {
             return Err(AuthError::OldRevision);
         }
+
         let user = self.users.get(&caller.user).ok_or(AuthError::Denied)?;
         if user.roles.iter().any(|role| role == ROOT) {
             return Ok(());
         }
+
         let granted = user.roles.iter().filter_map(|role| self.roles.get(role));
         let granted = granted.flat_map(|role| &role.permissions);
-        let granted = granted.filter(|p| p.perm_type() == what || p.perm_type() == Type::Readwrite);
+        let granted =
+            granted.filter(|p| p.perm_type() == access || p.perm_type() == Type::Readwrite);
         let spans = granted.map(|p| Interval::new(&p.key, &p.range_end)).collect();
         if covers(spans, &Interval::new(key, end)) { Ok(()) } else { Err(AuthError::Denied) }
     }
 }
 
-/// Keys from the first up to and without the second, or to the end.
+/// A half-open key range. An end of `None` is unbounded.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Interval(Bytes, Option<Bytes>);
 
@@ -530,7 +601,7 @@ impl Interval {
     }
 }
 
-/// Whether neighbouring and overlapping intervals together hold all of the wanted one.
+/// Returns whether the union of the granted intervals contains `wanted`.
 fn covers(mut granted: Vec<Interval>, wanted: &Interval) -> bool {
     granted.sort();
     let mut reached = wanted.0.clone();
@@ -538,11 +609,13 @@ fn covers(mut granted: Vec<Interval>, wanted: &Interval) -> bool {
         if from > reached {
             break;
         }
+
         match to {
             None => return true,
             Some(to) => reached = reached.max(to),
         }
     }
+
     reached > wanted.0 && wanted.1.as_ref().is_some_and(|end| reached >= *end)
 }
 

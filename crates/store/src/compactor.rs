@@ -1,70 +1,79 @@
-//! Which history may go by itself. Pure: time is an argument.
+//! Auto-compaction: decides when and to which revision history is compacted. The caller supplies
+//! the time.
+//!
+//! Upstream: etcd's `v3compactor`.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// How much history is kept.
+/// The auto-compaction retention policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Keep {
-    /// All of it, until a client compacts.
+pub enum Retention {
+    /// Keeps all history until a client compacts.
     All,
-    /// So much time of it.
+    /// Keeps history for this duration (`periodic` mode).
     Time(Duration),
-    /// So many revisions of it.
+    /// Keeps this many revisions (`revision` mode).
     Revisions(i64),
 }
 
-/// How often revisions are counted, as in etcd.
-const REVISIONS_EVERY: Duration = Duration::from_secs(300);
-/// History of a long time is compacted at least so often, as in etcd.
-const TIME_EVERY: Duration = Duration::from_secs(3600);
-/// Into how many pieces the time between compactions is cut to remember revisions.
+/// Interval between compactions in revision mode, as in etcd.
+const REVISION_MODE_INTERVAL: Duration = Duration::from_secs(300);
+
+/// Maximum interval between compactions in periodic mode, as in etcd.
+const PERIODIC_INTERVAL_MAX: Duration = Duration::from_secs(3600);
+
+/// Number of revision samples taken per compaction interval.
 const SAMPLES: u32 = 10;
 
-/// Remembers when which revision was the newest.
+/// Samples the current revision over time to choose compaction targets.
 #[derive(Debug)]
 pub struct Compactor {
-    keep: Keep,
-    seen: VecDeque<(Duration, i64)>,
-    last: Duration,
+    retention: Retention,
+    samples: VecDeque<(Duration, i64)>,
+    last_compaction: Duration,
 }
 
 impl Compactor {
-    /// Begins at `now`.
+    /// Creates a compactor whose first interval starts at `now`.
     #[must_use]
-    pub fn new(keep: Keep, now: Duration) -> Self {
-        Self { keep, seen: VecDeque::new(), last: now }
+    pub fn new(retention: Retention, now: Duration) -> Self {
+        Self { retention, samples: VecDeque::new(), last_compaction: now }
     }
 
-    /// How long to wait between calls of [`Compactor::due`]; none if there is nothing to do ever.
+    /// Returns the interval at which to poll, or `None` if auto-compaction is off.
     #[must_use]
     pub fn period(&self) -> Option<Duration> {
-        match self.keep {
-            Keep::All => None,
-            Keep::Revisions(_) => Some(REVISIONS_EVERY),
-            Keep::Time(time) => Some(time.min(TIME_EVERY) / SAMPLES),
+        match self.retention {
+            Retention::All => None,
+            Retention::Revisions(_) => Some(REVISION_MODE_INTERVAL),
+            Retention::Time(time) => Some(time.min(PERIODIC_INTERVAL_MAX) / SAMPLES),
         }
     }
 
-    /// The revision to compact to, if it is time to.
-    pub fn due(&mut self, now: Duration, revision: i64) -> Option<i64> {
-        match self.keep {
-            Keep::All => None,
-            Keep::Revisions(count) => Some(revision - count).filter(|due| *due > 0),
-            Keep::Time(time) => {
-                self.seen.push_back((now, revision));
-                let old = |seen: &VecDeque<(Duration, i64)>, place: usize| {
-                    seen.get(place).is_some_and(|(at, _)| now.saturating_sub(*at) >= time)
+    /// Records the current revision and returns the revision to compact to, if a compaction is due.
+    pub fn poll(&mut self, now: Duration, revision: i64) -> Option<i64> {
+        match self.retention {
+            Retention::All => None,
+            Retention::Revisions(count) => Some(revision - count).filter(|due| *due > 0),
+            Retention::Time(time) => {
+                self.samples.push_back((now, revision));
+                let old = |samples: &VecDeque<(Duration, i64)>, index: usize| {
+                    samples.get(index).is_some_and(|(at, _)| now.saturating_sub(*at) >= time)
                 };
-                while old(&self.seen, 1) {
-                    self.seen.pop_front();
+
+                while old(&self.samples, 1) {
+                    self.samples.pop_front();
                 }
-                let waited = now.saturating_sub(self.last) >= time.min(TIME_EVERY);
-                if !waited || !old(&self.seen, 0) {
+
+                let waited =
+                    now.saturating_sub(self.last_compaction) >= time.min(PERIODIC_INTERVAL_MAX);
+                if !waited || !old(&self.samples, 0) {
                     return None;
                 }
-                self.last = now;
-                self.seen.front().map(|(_, revision)| *revision)
+
+                self.last_compaction = now;
+                self.samples.front().map(|(_, revision)| *revision)
             }
         }
     }
@@ -75,24 +84,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn history_of_the_last_hours_stays() {
+    fn periodic_mode_retains_recent_history() {
         let minutes = |n: u64| Duration::from_secs(60 * n);
-        let mut compactor = Compactor::new(Keep::Time(minutes(120)), minutes(0));
+        let mut compactor = Compactor::new(Retention::Time(minutes(120)), minutes(0));
         assert_eq!(compactor.period(), Some(minutes(6)));
+
         let mut done = Vec::new();
         for n in 0..=50u64 {
             let revision = i64::try_from(100 + n).unwrap();
-            done.extend(compactor.due(minutes(6 * n), revision).map(|due| (6 * n, due)));
+            done.extend(compactor.poll(minutes(6 * n), revision).map(|due| (6 * n, due)));
         }
-        // After two hours, then every hour, to what was the newest two hours before.
+
+        // Compaction first runs after two hours, then hourly, to the revision of two hours earlier.
         assert_eq!(done, [(120, 100), (180, 110), (240, 120), (300, 130)]);
     }
 
     #[test]
-    fn so_many_revisions_stay() {
-        let mut compactor = Compactor::new(Keep::Revisions(100), Duration::ZERO);
-        assert_eq!(compactor.due(REVISIONS_EVERY, 100), None);
-        assert_eq!(compactor.due(REVISIONS_EVERY, 250), Some(150));
-        assert_eq!(Compactor::new(Keep::All, Duration::ZERO).due(REVISIONS_EVERY, 250), None);
+    fn revision_mode_retains_revision_count() {
+        let mut compactor = Compactor::new(Retention::Revisions(100), Duration::ZERO);
+        assert_eq!(compactor.poll(REVISION_MODE_INTERVAL, 100), None);
+        assert_eq!(compactor.poll(REVISION_MODE_INTERVAL, 250), Some(150));
+
+        assert_eq!(
+            Compactor::new(Retention::All, Duration::ZERO).poll(REVISION_MODE_INTERVAL, 250),
+            None
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! The store's settings.
+//! Store configuration and its validation.
 
 use std::time::Duration;
 
@@ -6,80 +6,88 @@ use anyhow::{Context as _, bail, ensure};
 use daemon::net::tls::TlsFiles;
 use serde::{Deserialize, Serialize};
 
-use crate::compactor::Keep;
-use crate::membership::bootstrap::{self, Named};
+use crate::compactor::Retention;
+use crate::membership::bootstrap::{self, InitialMember};
 
 /// Settings of one member.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
-    /// The member's name in lists, and in `initial_cluster`.
+    /// Member name, as used in `initial_cluster` and member lists. etcd: `--name`.
     pub name: String,
-    /// Where log, snapshots and state are.
+    /// Directory for the WAL, snapshots and backend. etcd: `--data-dir`.
     pub data_dir: String,
     /// If this file exists, the host has been a member before, and the store does not start with an empty `data_dir`.
     pub cluster_id_file: String,
-    /// The members of a new cluster, or of the one to join: `a=https://host:2380,b=…`; empty: this one alone.
+    /// Members of the new cluster or of the cluster to join, as `a=https://host:2380,b=…`. Empty
+    /// for a single member. etcd: `--initial-cluster`.
     pub initial_cluster: String,
-    /// `new`, or `existing` for a member that was added to a running cluster. Only read when there is no data yet.
+    /// `new`, or `existing` for a member added to a running cluster. Ignored once `data_dir` has
+    /// data. etcd: `--initial-cluster-state`.
     pub initial_cluster_state: String,
-    /// Keeps clusters apart that have the same addresses: their ids are derived from it.
+    /// Token from which IDs are derived, to distinguish clusters that reuse addresses. etcd:
+    /// `--initial-cluster-token`.
     pub initial_cluster_token: String,
-    /// The clients' side.
+    /// Client listener settings.
     pub client: Client,
-    /// The side of the other members.
+    /// Peer listener settings.
     pub peer: Peer,
-    /// Bytes that keys and values may take before writes are refused.
+    /// Size limit for keys and values, in bytes. Writes are rejected above it. etcd:
+    /// `--quota-backend-bytes`.
     pub quota_bytes: u64,
-    /// History that goes by itself.
+    /// Automatic history compaction.
     pub auto_compaction: AutoCompaction,
-    /// Free bytes on the disk below which writes are refused, so that none is cut short.
+    /// Minimum free disk space, in bytes. Writes are rejected below it, so that none is left
+    /// incomplete.
     pub disk_reserve_bytes: u64,
-    /// Entries after which a snapshot is made (or 64 MiB of log).
+    /// Number of entries between snapshots. 64 MiB of WAL also triggers one. etcd:
+    /// `--snapshot-count`.
     pub snapshot_entries: u64,
-    /// Seconds after which an idle watcher is told how far it is, if it asked for that.
+    /// Interval between progress notifications to idle watchers that request them, in seconds.
     pub watch_progress_s: u64,
-    /// Seconds after its last use when the token of a user ends.
+    /// Lifetime of an auth token after its last use, in seconds. etcd: `--auth-token-ttl`.
     pub auth_token_ttl_s: u64,
     /// Start even if acknowledged writes are missing from `data_dir`, and continue with the remaining data. Works only for a cluster's sole member. Set it for one start only.
     pub accept_data_loss: bool,
 }
 
-/// The clients' side.
+/// Client listener settings.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Client {
-    /// Address and port; empty for none, when the store lives inside another process.
+    /// Address and port to listen on. Empty disables the listener, for an embedded store.
     pub listen: String,
-    /// URLs under which clients reach this member, comma-separated; empty: `listen`'s.
+    /// Comma-separated client URLs to advertise. Defaults to `listen`. etcd:
+    /// `--advertise-client-urls`.
     pub advertise: String,
     /// `none` (on loopback only) or `files`.
     pub tls: String,
-    /// The certificate, its key, and the authority that clients' certificates must come from.
+    /// Server certificate, key, and the CA that must have signed client certificates.
     pub files: TlsFiles,
 }
 
-/// History that goes by itself.
+/// Automatic history compaction settings.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct AutoCompaction {
     /// `off`, `periodic` or `revision`.
     pub mode: String,
-    /// How much stays: seconds if periodic, else revisions.
+    /// History to retain: seconds in `periodic` mode, revisions in `revision` mode.
     pub retention: u64,
 }
 
-/// The side of the other members.
+/// Peer listener settings.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Peer {
-    /// Address and port; empty for none: a member that stays alone.
+    /// Address and port to listen on. Empty for a single-member cluster.
     pub listen: String,
-    /// URLs under which other members reach this one, comma-separated; empty: `listen`'s.
+    /// Comma-separated peer URLs to advertise. Defaults to `listen`. etcd:
+    /// `--initial-advertise-peer-urls`.
     pub advertise: String,
     /// `none` (on loopback only) or `files`.
     pub tls: String,
-    /// The certificate shown to other members, its key, and the authority that theirs must come from.
+    /// Peer certificate, key, and the CA that must have signed other members' certificates.
     pub files: TlsFiles,
 }
 
@@ -112,23 +120,27 @@ impl Default for AutoCompaction {
 }
 
 impl AutoCompaction {
-    /// How much history is kept.
+    /// Returns the retention policy.
     ///
     /// # Errors
-    /// When the mode is unknown or nothing would be kept.
-    pub fn keep(&self) -> anyhow::Result<Keep> {
+    /// Fails if the mode is unknown or the retention is zero.
+    pub fn retention_policy(&self) -> anyhow::Result<Retention> {
         match self.mode.as_str() {
-            "off" => return Ok(Keep::All),
+            "off" => return Ok(Retention::All),
             "periodic" | "revision" => {}
             other => {
                 bail!("auto_compaction.mode is {other:?}, but may be off, periodic or revision")
             }
         }
-        ensure!(self.retention > 0, "auto_compaction.retention is 0: nothing would be kept");
+
+        ensure!(self.retention > 0, "auto_compaction.retention must be greater than 0");
         if self.mode == "periodic" {
-            return Ok(Keep::Time(Duration::from_secs(self.retention)));
+            return Ok(Retention::Time(Duration::from_secs(self.retention)));
         }
-        Ok(Keep::Revisions(i64::try_from(self.retention).context("auto_compaction.retention")?))
+
+        Ok(Retention::Revisions(
+            i64::try_from(self.retention).context("auto_compaction.retention")?,
+        ))
     }
 }
 
@@ -155,20 +167,20 @@ impl Default for Peer {
 }
 
 impl Client {
-    /// Where clients reach this member.
+    /// Returns the advertised client URLs.
     ///
     /// # Errors
-    /// When an advertised URL is none.
+    /// Fails if a URL is invalid.
     pub fn urls(&self) -> anyhow::Result<Vec<String>> {
-        advertised(&self.advertise, &self.tls, &self.listen).context("client.advertise")
+        advertised_urls(&self.advertise, &self.tls, &self.listen).context("client.advertise")
     }
 
-    /// Where tools on its own machine do.
+    /// Returns the client URL for tools on the same host.
     #[must_use]
     pub fn local_url(&self) -> String {
         let scheme = if self.tls == "files" { "https" } else { "http" };
         match self.listen.parse::<std::net::SocketAddr>() {
-            // No certificate is for "any address".
+            // Certificates are never issued for the unspecified address.
             Ok(any) if any.ip().is_unspecified() => format!("{scheme}://127.0.0.1:{}", any.port()),
             _ => format!("{scheme}://{}", self.listen),
         }
@@ -176,74 +188,82 @@ impl Client {
 }
 
 impl Peer {
-    /// Where other members reach this one.
+    /// Returns the advertised peer URLs.
     ///
     /// # Errors
-    /// When an advertised URL is none.
+    /// Fails if a URL is invalid.
     pub fn urls(&self) -> anyhow::Result<Vec<String>> {
-        advertised(&self.advertise, &self.tls, &self.listen).context("peer.advertise")
+        advertised_urls(&self.advertise, &self.tls, &self.listen).context("peer.advertise")
     }
 }
 
 impl Config {
-    /// The members that the cluster begins with, or those of the cluster to join.
+    /// Returns the members of the new cluster or of the cluster to join.
     ///
     /// # Errors
-    /// When the list is none, or says something else of this member than its own settings.
-    pub fn first_members(&self) -> anyhow::Result<Vec<Named>> {
-        let itself = Named { name: self.name.clone(), urls: self.peer.urls()? };
+    /// Fails if `initial_cluster` is malformed or disagrees with this member's name or peer URLs.
+    pub fn initial_members(&self) -> anyhow::Result<Vec<InitialMember>> {
+        let local = InitialMember { name: self.name.clone(), urls: self.peer.urls()? };
         if self.initial_cluster.is_empty() {
-            return Ok(vec![itself]);
+            return Ok(vec![local]);
         }
-        let all = bootstrap::parse(&self.initial_cluster).context("initial_cluster")?;
-        let Some(named) = all.iter().find(|named| named.name == self.name) else {
+
+        let members = bootstrap::parse(&self.initial_cluster).context("initial_cluster")?;
+        let Some(named) = members.iter().find(|named| named.name == self.name) else {
             bail!("initial_cluster does not name this member, {:?}", self.name);
         };
+
         ensure!(
-            named.urls == itself.urls,
+            named.urls == local.urls,
             "initial_cluster has {} at {}, but peer.advertise is {}",
             self.name,
             named.urls.join(","),
-            itself.urls.join(",")
+            local.urls.join(",")
         );
-        Ok(all)
+
+        Ok(members)
     }
 }
 
 impl daemon::Config for Config {
-    fn check(&mut self) -> anyhow::Result<()> {
+    fn validate(&mut self) -> anyhow::Result<()> {
         ensure!(!self.data_dir.is_empty(), "data_dir is empty");
-        self.auto_compaction.keep()?;
+        self.auto_compaction.retention_policy()?;
         check_tls("client", &self.client.tls, &self.client.files)?;
         check_tls("peer", &self.peer.tls, &self.peer.files)?;
+
         if self.peer.tls == "files" {
             ensure!(
                 !self.peer.files.ca.is_empty(),
-                "peer.tls is files, so peer.files needs ca: members are known by it"
+                "peer.tls is files, so peer.files.ca is required to authenticate members"
             );
         }
+
         match self.initial_cluster_state.as_str() {
             "new" => {}
             "existing" if !self.initial_cluster.is_empty() => {}
             "existing" => bail!("initial_cluster_state is existing, so initial_cluster is needed"),
             other => bail!("initial_cluster_state is {other:?}, but may be new or existing"),
         }
+
         self.client.urls()?;
         if self.peer.listen.is_empty() {
             ensure!(self.initial_cluster.is_empty(), "initial_cluster is set, but not peer.listen");
             return Ok(());
         }
-        self.first_members().map(drop)
+
+        self.initial_members().map(drop)
     }
 }
 
-fn advertised(advertise: &str, tls: &str, listen: &str) -> anyhow::Result<Vec<String>> {
+fn advertised_urls(advertise: &str, tls: &str, listen: &str) -> anyhow::Result<Vec<String>> {
     if advertise.is_empty() {
         let scheme = if tls == "files" { "https" } else { "http" };
-        let itself = (!listen.is_empty()).then(|| format!("{scheme}://{listen}"));
-        return Ok(itself.into_iter().collect());
+        let local = (!listen.is_empty()).then(|| format!("{scheme}://{listen}"));
+        return Ok(local.into_iter().collect());
     }
-    Ok(bootstrap::urls(advertise)?)
+
+    Ok(bootstrap::parse_urls(advertise)?)
 }
 
 fn check_tls(side: &str, tls: &str, files: &TlsFiles) -> anyhow::Result<()> {
@@ -253,6 +273,7 @@ fn check_tls(side: &str, tls: &str, files: &TlsFiles) -> anyhow::Result<()> {
         "files" => bail!("{side}.tls is files, so {side}.files needs cert and key"),
         other => bail!("{side}.tls is {other:?}, but may be none or files"),
     }
+
     Ok(())
 }
 
@@ -262,49 +283,54 @@ mod tests {
 
     use super::*;
 
-    fn refusal(change: impl FnOnce(&mut Config)) -> String {
+    fn validation_error(change: impl FnOnce(&mut Config)) -> String {
         let mut config = Config::default();
         change(&mut config);
-        config.check().map_or_else(|error| format!("{error:#}"), |()| "none".to_owned())
+        config.validate().map_or_else(|error| format!("{error:#}"), |()| "none".to_owned())
     }
 
     #[test]
-    fn what_does_not_fit_together_is_refused_by_name() {
-        assert_eq!(refusal(|_| {}), "none");
+    fn validation_names_conflicting_settings() {
+        assert_eq!(validation_error(|_| {}), "none");
         assert_eq!(
-            refusal(|c| c.initial_cluster = "default=http://127.0.0.1:2380".into()),
+            validation_error(|c| c.initial_cluster = "default=http://127.0.0.1:2380".into()),
             "initial_cluster is set, but not peer.listen"
         );
+
         let listening = |c: &mut Config| c.peer.listen = "127.0.0.1:2380".into();
-        assert_eq!(refusal(listening), "none");
+        assert_eq!(validation_error(listening), "none");
         assert_eq!(
-            refusal(|c| {
+            validation_error(|c| {
                 listening(c);
                 c.initial_cluster = "a=http://127.0.0.1:1".into();
             }),
             "initial_cluster does not name this member, \"default\""
         );
+
         assert_eq!(
-            refusal(|c| {
+            validation_error(|c| {
                 listening(c);
                 c.initial_cluster = "default=http://127.0.0.1:1".into();
             }),
             "initial_cluster has default at http://127.0.0.1:1, but peer.advertise is \
              http://127.0.0.1:2380"
         );
+
         assert_eq!(
-            refusal(|c| c.initial_cluster_state = "old".into()),
+            validation_error(|c| c.initial_cluster_state = "old".into()),
             "initial_cluster_state is \"old\", but may be new or existing"
         );
+
         assert_eq!(
-            refusal(|c| {
+            validation_error(|c| {
                 c.peer.tls = "files".into();
                 (c.peer.files.cert, c.peer.files.key) = ("c".into(), "k".into());
             }),
-            "peer.tls is files, so peer.files needs ca: members are known by it"
+            "peer.tls is files, so peer.files.ca is required to authenticate members"
         );
+
         assert_eq!(
-            refusal(|c| c.client.advertise = "host".into()),
+            validation_error(|c| c.client.advertise = "host".into()),
             "client.advertise: \"host\" is not a URL of the form https://host:port"
         );
     }

@@ -1,4 +1,6 @@
-//! When leases expire, as the leader counts it. Pure: time is an argument.
+//! Lease expiry tracking on the leader. The caller supplies the time.
+//!
+//! Upstream: etcd's `lease.Lessor`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,80 +15,92 @@ pub struct Lessor {
 
 #[derive(Debug, Clone, Copy)]
 struct Deadline {
-    at: Duration,
+    expires_at: Duration,
     ttl_s: i64,
-    /// Its end is already proposed, so it cannot be renewed any more.
-    ending: bool,
+    /// Revocation has been proposed, so the lease can no longer be renewed.
+    revoking: bool,
 }
 
 impl Lessor {
-    /// All leases of a state begin.
+    /// Starts tracking all `leases` with their full TTL.
     #[must_use]
     pub fn new(leases: &Leases, now: Duration) -> Self {
         let mut lessor = Self::default();
-        leases.iter().for_each(|(id, lease)| lessor.begin(id, lease.ttl_s, now));
+        leases.iter().for_each(|(id, lease)| lessor.grant(id, lease.ttl_s, now));
         lessor
     }
 
-    /// What a round of applied entries did: leases begun (with their life in seconds) or gone, and
-    /// whether a new leader has begun.
-    pub fn note(&mut self, changed: &[(i64, Option<i64>)], leads_anew: bool, now: Duration) {
+    /// Applies a batch of lease grants (with a TTL in seconds) and revocations (`None`). Refreshes
+    /// all leases if the leader changed.
+    pub fn apply_changes(
+        &mut self,
+        changed: &[(i64, Option<i64>)],
+        leader_changed: bool,
+        now: Duration,
+    ) {
         for (id, ttl_s) in changed {
             match ttl_s {
-                Some(ttl_s) => self.begin(*id, *ttl_s, now),
-                None => self.end(*id),
+                Some(ttl_s) => self.grant(*id, *ttl_s, now),
+                None => self.revoke(*id),
             }
         }
-        if leads_anew {
-            self.extend_all(now);
+
+        if leader_changed {
+            self.refresh_all(now);
         }
     }
 
-    /// A lease begins.
-    pub fn begin(&mut self, id: i64, ttl_s: i64, now: Duration) {
-        self.by_id.insert(id, Deadline { at: now + seconds(ttl_s), ttl_s, ending: false });
+    /// Starts tracking a lease.
+    pub fn grant(&mut self, id: i64, ttl_s: i64, now: Duration) {
+        self.by_id
+            .insert(id, Deadline { expires_at: now + seconds(ttl_s), ttl_s, revoking: false });
     }
 
-    /// A new leader gives every lease its full life again: the old one may have renewed it.
-    pub fn extend_all(&mut self, now: Duration) {
+    /// Resets every lease to its full TTL, because the previous leader may have renewed it.
+    pub fn refresh_all(&mut self, now: Duration) {
         for deadline in self.by_id.values_mut() {
-            *deadline = Deadline { at: now + seconds(deadline.ttl_s), ending: false, ..*deadline };
+            *deadline = Deadline {
+                expires_at: now + seconds(deadline.ttl_s),
+                revoking: false,
+                ..*deadline
+            };
         }
     }
 
-    /// A lease is gone.
-    pub fn end(&mut self, id: i64) {
+    /// Stops tracking a lease.
+    pub fn revoke(&mut self, id: i64) {
         self.by_id.remove(&id);
     }
 
-    /// Renews a lease and returns its life in seconds, unless it is gone or about to go.
+    /// Renews a lease and returns its TTL in seconds, or `None` if it is unknown, expired or being
+    /// revoked.
     pub fn renew(&mut self, id: i64, now: Duration) -> Option<i64> {
-        let deadline = self.by_id.get_mut(&id).filter(|d| !d.ending && d.at > now)?;
-        deadline.at = now + seconds(deadline.ttl_s);
+        let deadline = self.by_id.get_mut(&id).filter(|d| !d.revoking && d.expires_at > now)?;
+        deadline.expires_at = now + seconds(deadline.ttl_s);
         Some(deadline.ttl_s)
     }
 
-    /// Whole seconds left.
+    /// Returns the remaining TTL in whole seconds, or `None` for an unknown lease.
     #[must_use]
-    pub fn left_s(&self, id: i64, now: Duration) -> Option<i64> {
-        let left = self.by_id.get(&id)?.at.saturating_sub(now);
+    pub fn remaining_s(&self, id: i64, now: Duration) -> Option<i64> {
+        let left = self.by_id.get(&id)?.expires_at.saturating_sub(now);
         i64::try_from(left.as_secs()).ok()
     }
 
-    /// Leases whose end must be proposed now; each is returned once until [`Lessor::retry`].
+    /// Returns the leases to revoke now. Each is returned only once, unless `retry` is called.
     pub fn expired(&mut self, now: Duration) -> Vec<i64> {
-        let due = self.by_id.iter_mut().filter(|(_, d)| !d.ending && d.at <= now);
+        let due = self.by_id.iter_mut().filter(|(_, d)| !d.revoking && d.expires_at <= now);
         due.map(|(id, deadline)| {
-            deadline.ending = true;
+            deadline.revoking = true;
             *id
         })
         .collect()
     }
 
-    /// The proposal to end a lease failed.
+    /// Makes a lease eligible for expiry again after its revocation failed.
     pub fn retry(&mut self, id: i64) {
         if let Some(deadline) = self.by_id.get_mut(&id) {
-            deadline.ending = false;
+            deadline.revoking = false;
         }
     }
 }
@@ -100,13 +114,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_renewed_lease_lives_on_and_an_expired_one_is_named_once() {
+    fn renewal_extends_lease_and_expiry_is_reported_once() {
         let at = Duration::from_secs;
         let mut lessor = Lessor::default();
-        lessor.begin(1, 5, at(0));
-        lessor.begin(2, 5, at(0));
+        lessor.grant(1, 5, at(0));
+        lessor.grant(2, 5, at(0));
         assert_eq!(lessor.renew(1, at(4)), Some(5));
-        assert_eq!(lessor.left_s(1, at(6)), Some(3));
+        assert_eq!(lessor.remaining_s(1, at(6)), Some(3));
         assert_eq!(lessor.expired(at(5)), [2]);
         assert_eq!(lessor.expired(at(6)), Vec::<i64>::new());
         assert_eq!(lessor.renew(2, at(6)), None);

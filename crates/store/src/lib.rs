@@ -1,9 +1,9 @@
-//! Replicated key-value store that speaks etcd v3.
+//! A Raft-replicated key-value store that implements the etcd v3 API.
 //!
-//! A request comes in through [`etcd`], becomes an operation ([`mvcc::Op`]) and is asked of the [`engine`]. It is
-//! replicated by [`node`] and made durable by [`log`] (both in [`replica`]), [`applied`] to the state ([`mvcc`]), told to
-//! watchers ([`watch`]) and answered; [`threads`] do it. [`state`] and [`snapshot`] keep what memory and log do not.
-//! `mvcc`, `watch`, `node`, `members`, `applied` and `lessor` are pure, and `replica` is but for its log.
+//! A write arrives at a gRPC service in `etcd` and is proposed to the `Server` as an `mvcc::Op`.
+//! Raft replicates it and the WAL makes it durable. The apply loop then applies it to the MVCC
+//! store, notifies watchers and responds. The backend and snapshots hold what memory and the WAL no
+//! longer do. MVCC, watch, Raft, membership, apply and lease logic do no I/O.
 
 pub mod api;
 pub mod apply;
@@ -26,18 +26,18 @@ pub use config::Config;
 pub use server::bootstrap::{Store, open};
 pub use storage::data_dir::has_data;
 
-/// The header in which the answer to `Status` has the release of Ironclad. Its field `version` is that of the protocol, by which
-/// clients choose features.
+/// Response header of `Maintenance.Status` that carries the Ironclad release. The `version` field
+/// holds the etcd protocol version, which clients use to detect features.
 pub const RELEASE_HEADER: &str = "ironclad-release";
 
 /// Request metadata of `KV.Range`: the size in bytes after which the response ends, with `more` set.
 /// The etcd API itself limits a range only by key count.
 pub const RANGE_BYTES_HEADER: &str = "ironclad-range-bytes";
 
-/// Runs a member until shutdown.
+/// Runs a store member until shutdown.
 ///
 /// # Errors
-/// When its data cannot be used, its address is taken, or the disk fails.
+/// Fails if the data directory is unusable, a listen address is in use, or disk I/O fails.
 pub async fn run(config: Config, ctx: daemon::Context) -> anyhow::Result<()> {
     let store = open(&config, &ctx).await?;
     serve(&store, &config.client, &ctx).await?;
@@ -46,15 +46,15 @@ pub async fn run(config: Config, ctx: daemon::Context) -> anyhow::Result<()> {
     ctx.tasks.join().await
 }
 
-/// Serves clients on a socket, until shutdown.
+/// Starts the client listener, which serves until shutdown.
 ///
 /// # Errors
-/// When the address is taken or the certificate of no use.
+/// Fails if the address is in use or the TLS certificate is invalid.
 pub fn serve<'a>(
     store: &'a Store,
     client: &'a config::Client,
     ctx: &'a daemon::Context,
-) -> daemon::Running<'a> {
+) -> daemon::DaemonFuture<'a> {
     Box::pin(listen(store, client, ctx))
 }
 
@@ -67,11 +67,15 @@ async fn listen(
         "files" => client.files.server()?.map(|tls| tls.config()).transpose()?,
         _ => None,
     };
+
     let listener = daemon::net::server::bind(&client.listen, tls.is_some()).await?;
     tracing::info!(address = %listener.local_addr()?, "serving clients");
-    metrics::register(&ctx.metrics, store.engine());
-    let (engine, metrics) = (store.engine().clone(), ctx.metrics.clone());
-    let service = api::http_endpoints::Front::new(store.routes(), engine, metrics);
+    metrics::register(&ctx.metrics, store.server());
+
+    let server = store.server().clone();
+    let metrics = ctx.metrics.clone();
+    let service = api::http_endpoints::ClientService::new(store.routes(), server, metrics);
+
     let serving = daemon::net::server::serve_with(
         listener,
         tls,
@@ -79,6 +83,7 @@ async fn listen(
         InvalidAuthority::Repair,
         ctx.clone(),
     );
-    ctx.tasks.part("client", serving);
+    ctx.tasks.spawn_critical("client", serving);
+
     Ok(())
 }

@@ -1,6 +1,7 @@
-//! Who belongs to the cluster. Pure: changes are replicated like operations and give the same members everywhere.
+//! Cluster membership: the member list and validated changes to it. Changes are replicated, so
+//! every member computes the same list.
 //!
-//! Error texts are etcd's, since its clients compare them.
+//! Error messages match etcd's because clients compare them. Upstream: etcd's `membership` package.
 
 pub mod bootstrap;
 
@@ -9,271 +10,284 @@ use std::collections::BTreeSet;
 use prost::Message;
 use wire::etcdserverpb::Member;
 
-use crate::raft::node::{Seat, Seats};
+use crate::raft::node::{RaftConfiguration, RoleChange};
 
-/// Learners that may wait for their promotion at a time, added one by one as with etcd, and added together.
+/// Maximum number of learners when they are added one at a time, as in etcd.
 const LEARNERS_MAX: usize = 1;
-const LEARNERS_TOGETHER_MAX: usize = 7;
-/// Steps of one change.
+
+/// Maximum number of learners when several are added in one change.
+const BATCH_LEARNERS_MAX: usize = 7;
+
+/// Maximum number of steps in one change.
 const STEPS_MAX: usize = 32;
 
-/// The members, by id, and those that were.
+/// The current and former members of the cluster.
 #[derive(Clone, PartialEq, Message)]
-pub struct Members {
-    /// Those that are, in the order of their ids.
+pub struct Membership {
+    /// The current members, sorted by ID.
     #[prost(message, repeated, tag = "1")]
-    pub all: Vec<Member>,
-    /// Those that were removed: their ids never come back.
+    pub members: Vec<Member>,
+    /// IDs of removed members, which are never reused.
     #[prost(uint64, repeated, tag = "2")]
     pub removed: Vec<u64>,
-    /// Those that voted before a joint change. As long as there are any, both majorities must agree.
+    /// The voters of the old configuration during joint consensus. While this is non-empty,
+    /// decisions need a quorum of both configurations.
     #[prost(uint64, repeated, tag = "3")]
     pub outgoing: Vec<u64>,
-    /// Those that a joint change lets go. They listen until most of those that stay know it for good: should these forget
-    /// it in a crash, they need the others once more.
+    /// Members that a joint change removes. They remain learners until a quorum of the remaining
+    /// voters has persisted the commit, because voters that forgot it in a crash would need them
+    /// again.
     #[prost(uint64, repeated, tag = "4")]
     pub leaving: Vec<u64>,
 }
 
-/// A change of the members: all of its steps at once, or none.
+/// A membership change, whose steps are applied atomically.
 #[derive(Clone, PartialEq, Message)]
-pub struct Change {
-    /// One after another.
+pub struct MembershipChange {
+    /// The steps, in order.
     #[prost(message, repeated, tag = "1")]
-    pub steps: Vec<Step>,
+    pub steps: Vec<MembershipStep>,
 }
 
-/// One step of a change.
+/// One step of a membership change.
 #[derive(Clone, PartialEq, Message)]
-pub struct Step {
-    /// What to do.
-    #[prost(oneof = "What", tags = "1, 2, 3, 4, 5")]
-    pub what: Option<What>,
+pub struct MembershipStep {
+    /// The operation to apply.
+    #[prost(oneof = "MemberOp", tags = "1, 2, 3, 4, 5")]
+    pub op: Option<MemberOp>,
 }
 
-/// What a step does.
+/// An operation on one member.
 #[derive(Clone, PartialEq, prost::Oneof)]
-pub enum What {
-    /// A new member, which may be a learner.
+pub enum MemberOp {
+    /// Adds a voter or learner.
     #[prost(message, tag = "1")]
     Add(Member),
-    /// A learner becomes a voter.
+    /// Promotes a learner to voter.
     #[prost(uint64, tag = "2")]
     Promote(u64),
-    /// A member leaves.
+    /// Removes a member.
     #[prost(uint64, tag = "3")]
     Remove(u64),
-    /// A member's peer addresses are others.
+    /// Updates a member's peer URLs.
     #[prost(message, tag = "4")]
-    Move(Member),
-    /// A member tells its name and its clients' addresses.
+    Update(Member),
+    /// Publishes a member's name and client URLs.
     #[prost(message, tag = "5")]
     Publish(Member),
 }
 
-/// Why the members cannot change so.
+/// The reason that a membership change was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum MemberError {
-    /// Nobody has this id.
+    /// No member has this ID.
     #[error("etcdserver: member not found")]
     NotFound,
-    /// Somebody has this id, or had it.
+    /// A current or removed member has this ID.
     #[error("etcdserver: member ID already exist")]
     Exists,
-    /// Somebody has this address.
+    /// Another member has this peer URL.
     #[error("etcdserver: Peer URLs already exists")]
     AddressExists,
-    /// It votes already.
+    /// The member is already a voter.
     #[error("etcdserver: can only promote a learner member")]
     NotLearner,
-    /// It has not caught up with the leader.
+    /// The learner has not caught up with the leader.
     #[error("etcdserver: can only promote a learner member which is in sync with leader")]
     LearnerNotReady,
-    /// Others have to be promoted first.
+    /// The learner limit is reached.
     #[error("etcdserver: too many learner members in cluster")]
     TooManyLearners,
-    /// The cluster could not decide any more.
+    /// Too few started members would remain for a quorum.
     #[error("etcdserver: re-configuration failed due to not enough started members")]
     NotEnoughStarted,
-    /// Members that vote cannot be reached.
+    /// Too many voters are unreachable.
     #[error("etcdserver: unhealthy cluster")]
     Unhealthy,
-    /// The change says nothing.
+    /// The change has no steps, or too many.
     #[error("etcdserver: bad request")]
     Empty,
 }
 
-impl Change {
-    /// A change of so many steps.
+impl MembershipChange {
+    /// Creates a change with one step per operation.
     #[must_use]
-    pub fn of(steps: impl IntoIterator<Item = What>) -> Self {
-        Self { steps: steps.into_iter().map(|what| Step { what: Some(what) }).collect() }
+    pub fn from_ops(steps: impl IntoIterator<Item = MemberOp>) -> Self {
+        Self { steps: steps.into_iter().map(|op| MembershipStep { op: Some(op) }).collect() }
     }
 
-    /// What it does, step by step.
-    pub fn all(&self) -> impl Iterator<Item = &What> {
-        self.steps.iter().filter_map(|step| step.what.as_ref())
+    /// Iterates over the operations in order.
+    pub fn ops(&self) -> impl Iterator<Item = &MemberOp> {
+        self.steps.iter().filter_map(|step| step.op.as_ref())
     }
 
-    /// How many seats it is about. A change of several is a joint one.
-    fn seats(&self) -> usize {
-        self.all().filter(|what| !matches!(what, What::Move(_) | What::Publish(_))).count()
+    /// Counts the steps that alter the Raft configuration. More than one requires joint consensus.
+    fn conf_change_count(&self) -> usize {
+        self.ops().filter(|op| !matches!(op, MemberOp::Update(_) | MemberOp::Publish(_))).count()
     }
 }
 
-impl Members {
-    /// These, in order.
+impl Membership {
+    /// Creates a membership from a list, sorting it by ID.
     #[must_use]
-    pub fn new(mut all: Vec<Member>) -> Self {
-        all.sort_by_key(|member| member.id);
-        Self { all, ..Self::default() }
+    pub fn new(mut members: Vec<Member>) -> Self {
+        members.sort_by_key(|member| member.id);
+        Self { members, ..Self::default() }
     }
 
-    /// The member of this id.
+    /// Returns the member with this ID.
     #[must_use]
     pub fn get(&self, id: u64) -> Option<&Member> {
-        self.all.iter().find(|member| member.id == id)
+        self.members.iter().find(|member| member.id == id)
     }
 
-    /// The ids of those that vote and stay.
+    /// Returns the IDs of the voters that are not leaving.
     #[must_use]
     pub fn voters(&self) -> Vec<u64> {
         self.ids(|member| !member.is_learner && !self.leaving.contains(&member.id))
     }
 
-    /// Who votes and who listens.
+    /// Returns the Raft configuration for this membership.
     #[must_use]
-    pub fn seats(&self) -> Seats {
-        // Who leaves votes as long as the change is joint.
-        let (next, now): (Vec<u64>, Vec<u64>) =
+    pub fn raft_config(&self) -> RaftConfiguration {
+        // Leaving members keep voting while the configuration is joint.
+        let (learners_next, demoted): (Vec<u64>, Vec<u64>) =
             self.leaving.iter().partition(|id| self.outgoing.contains(*id));
         let learners = self.ids(|member| member.is_learner);
-        Seats {
+
+        RaftConfiguration {
             voters: self.voters(),
             outgoing: self.outgoing.clone(),
-            learners: [learners, now].concat(),
-            learners_next: next,
+            learners: [learners, demoted].concat(),
+            learners_next: learners_next,
         }
     }
 
     fn ids(&self, wanted: impl Fn(&&Member) -> bool) -> Vec<u64> {
-        self.all.iter().filter(wanted).map(|member| member.id).collect()
+        self.members.iter().filter(wanted).map(|member| member.id).collect()
     }
 
-    /// Whether a joint change is not through.
+    /// Returns whether the cluster is in a joint configuration.
     #[must_use]
     pub fn is_joint(&self) -> bool {
         !self.outgoing.is_empty()
     }
 
-    /// Whether a change may be proposed, as far as these members know.
+    /// Validates a change without applying it.
     ///
     /// # Errors
-    /// Why not.
-    pub fn check(&self, change: &Change) -> Result<(), MemberError> {
+    /// Returns the error that `apply` would.
+    pub fn check(&self, change: &MembershipChange) -> Result<(), MemberError> {
         self.clone().apply(change)
     }
 
-    /// The seats that a change is about, as the core has to take them.
+    /// Translates a change into Raft configuration changes.
     #[must_use]
-    pub fn changed_seats(&self, change: &Change) -> Vec<Seat> {
-        let joint = change.seats() > 1;
-        let votes = |id: &u64| self.voters().contains(id);
-        let seat = |what: &What| match what {
-            What::Add(new) if new.is_learner => Some(Seat::Learner(new.id)),
-            What::Add(new) => Some(Seat::Voter(new.id)),
-            What::Promote(id) => Some(Seat::Voter(*id)),
-            What::Remove(id) if joint && votes(id) => Some(Seat::Learner(*id)),
-            What::Remove(id) => Some(Seat::Gone(*id)),
-            What::Move(_) | What::Publish(_) => None,
+    pub fn raft_changes(&self, change: &MembershipChange) -> Vec<RoleChange> {
+        let joint = change.conf_change_count() > 1;
+        let is_voter = |id: &u64| self.voters().contains(id);
+        let to_role_change = |op: &MemberOp| match op {
+            MemberOp::Add(new) if new.is_learner => Some(RoleChange::Learner(new.id)),
+            MemberOp::Add(new) => Some(RoleChange::Voter(new.id)),
+            MemberOp::Promote(id) => Some(RoleChange::Voter(*id)),
+            MemberOp::Remove(id) if joint && is_voter(id) => Some(RoleChange::Learner(*id)),
+            MemberOp::Remove(id) => Some(RoleChange::Removed(*id)),
+            MemberOp::Update(_) | MemberOp::Publish(_) => None,
         };
-        change.all().filter_map(seat).collect()
+        change.ops().filter_map(to_role_change).collect()
     }
 
-    fn check_step(&self, what: &What, learners_max: usize) -> Result<(), MemberError> {
-        let known = |id: u64| self.get(id).ok_or(MemberError::NotFound);
-        match what {
-            What::Add(new) => {
+    fn check_step(&self, op: &MemberOp, learners_max: usize) -> Result<(), MemberError> {
+        let existing = |id: u64| self.get(id).ok_or(MemberError::NotFound);
+        match op {
+            MemberOp::Add(new) => {
                 if self.get(new.id).is_some() || self.removed.contains(&new.id) {
                     return Err(MemberError::Exists);
                 }
+
                 self.check_addresses(new)?;
-                let learners = self.all.iter().filter(|member| member.is_learner).count();
+                let learners = self.members.iter().filter(|member| member.is_learner).count();
                 if new.is_learner && learners >= learners_max {
                     return Err(MemberError::TooManyLearners);
                 }
+
                 Ok(())
             }
-            What::Promote(id) if !known(*id)?.is_learner => Err(MemberError::NotLearner),
-            What::Promote(_) => Ok(()),
-            What::Remove(id) => known(*id).map(drop),
-            What::Move(member) => {
-                known(member.id)?;
+            MemberOp::Promote(id) if !existing(*id)?.is_learner => Err(MemberError::NotLearner),
+            MemberOp::Promote(_) => Ok(()),
+            MemberOp::Remove(id) => existing(*id).map(drop),
+            MemberOp::Update(member) => {
+                existing(member.id)?;
                 self.check_addresses(member)
             }
-            What::Publish(member) => known(member.id).map(drop),
+            MemberOp::Publish(member) => existing(member.id).map(drop),
         }
     }
 
     fn check_addresses(&self, new: &Member) -> Result<(), MemberError> {
-        let others = self.all.iter().filter(|member| member.id != new.id);
+        let others = self.members.iter().filter(|member| member.id != new.id);
         let taken: BTreeSet<&String> = others.flat_map(|member| &member.peer_ur_ls).collect();
         if new.peer_ur_ls.iter().any(|url| taken.contains(url)) {
             return Err(MemberError::AddressExists);
         }
+
         Ok(())
     }
 
-    /// Applies a change. A joint one holds from here on, until [`Members::leave_joint`].
+    /// Applies a change. A joint configuration lasts until `leave_joint`.
     ///
     /// # Errors
-    /// Why the members cannot change so; nothing changes then.
-    pub fn apply(&mut self, change: &Change) -> Result<(), MemberError> {
-        if change.all().next().is_none() || change.steps.len() > STEPS_MAX {
+    /// Fails, leaving the membership unchanged, if any step is invalid.
+    pub fn apply(&mut self, change: &MembershipChange) -> Result<(), MemberError> {
+        if change.ops().next().is_none() || change.steps.len() > STEPS_MAX {
             return Err(MemberError::Empty);
         }
+
         let mut new = self.clone();
-        let learners_max =
-            if change.steps.len() > 1 { LEARNERS_TOGETHER_MAX } else { LEARNERS_MAX };
-        if change.seats() > 1 {
+        let learners_max = if change.steps.len() > 1 { BATCH_LEARNERS_MAX } else { LEARNERS_MAX };
+        if change.conf_change_count() > 1 {
             new.outgoing = self.voters();
         }
-        for what in change.all() {
-            new.check_step(what, learners_max)?;
-            new.step(what.clone());
+
+        for op in change.ops() {
+            new.check_step(op, learners_max)?;
+            new.apply_step(op.clone());
         }
+
         *self = new;
         Ok(())
     }
 
-    fn step(&mut self, what: What) {
-        match what {
-            What::Add(new) => {
-                self.all.push(new);
-                self.all.sort_by_key(|member| member.id);
+    fn apply_step(&mut self, op: MemberOp) {
+        match op {
+            MemberOp::Add(new) => {
+                self.members.push(new);
+                self.members.sort_by_key(|member| member.id);
             }
-            What::Promote(id) => self.with(id, |member| member.is_learner = false),
-            What::Remove(id) if self.outgoing.contains(&id) => self.leaving.push(id),
-            What::Remove(id) => {
-                self.all.retain(|member| member.id != id);
+            MemberOp::Promote(id) => self.update_member(id, |member| member.is_learner = false),
+            MemberOp::Remove(id) if self.outgoing.contains(&id) => self.leaving.push(id),
+            MemberOp::Remove(id) => {
+                self.members.retain(|member| member.id != id);
                 self.leaving.retain(|leaving| *leaving != id);
                 self.removed.push(id);
             }
-            What::Move(new) => self.with(new.id, |member| member.peer_ur_ls = new.peer_ur_ls),
-            What::Publish(new) => self.with(new.id, |member| {
+            MemberOp::Update(new) => {
+                self.update_member(new.id, |member| member.peer_ur_ls = new.peer_ur_ls)
+            }
+            MemberOp::Publish(new) => self.update_member(new.id, |member| {
                 member.name = new.name;
                 member.client_ur_ls = new.client_ur_ls;
             }),
         }
     }
 
-    /// The majority of before is not asked any more.
+    /// Leaves joint consensus, so that the old quorum is no longer needed.
     pub fn leave_joint(&mut self) {
         self.outgoing.clear();
     }
 
-    fn with(&mut self, id: u64, change: impl FnOnce(&mut Member)) {
-        if let Some(member) = self.all.iter_mut().find(|member| member.id == id) {
+    fn update_member(&mut self, id: u64, change: impl FnOnce(&mut Member)) {
+        if let Some(member) = self.members.iter_mut().find(|member| member.id == id) {
             change(member);
         }
     }
@@ -288,79 +302,95 @@ mod tests {
     }
 
     #[test]
-    fn members_change_by_etcds_rules() {
-        let mut members = Members::new(vec![member(2, "b", false), member(1, "a", false)]);
+    fn membership_changes_follow_etcd_rules() {
+        let mut members = Membership::new(vec![member(2, "b", false), member(1, "a", false)]);
         assert_eq!(members.voters(), [1, 2]);
-        for (what, expected) in [
-            (What::Add(member(3, "a", false)), Err(MemberError::AddressExists)),
-            (What::Add(member(1, "c", false)), Err(MemberError::Exists)),
-            (What::Add(member(3, "c", true)), Ok(())),
-            (What::Add(member(4, "d", true)), Err(MemberError::TooManyLearners)),
-            (What::Promote(1), Err(MemberError::NotLearner)),
-            (What::Promote(9), Err(MemberError::NotFound)),
-            (What::Promote(3), Ok(())),
-            (What::Remove(2), Ok(())),
-            (What::Remove(2), Err(MemberError::NotFound)),
-            (What::Add(member(2, "e", false)), Err(MemberError::Exists)),
-            (What::Move(member(1, "c", false)), Err(MemberError::AddressExists)),
-            (What::Move(member(1, "f", false)), Ok(())),
+
+        for (op, expected) in [
+            (MemberOp::Add(member(3, "a", false)), Err(MemberError::AddressExists)),
+            (MemberOp::Add(member(1, "c", false)), Err(MemberError::Exists)),
+            (MemberOp::Add(member(3, "c", true)), Ok(())),
+            (MemberOp::Add(member(4, "d", true)), Err(MemberError::TooManyLearners)),
+            (MemberOp::Promote(1), Err(MemberError::NotLearner)),
+            (MemberOp::Promote(9), Err(MemberError::NotFound)),
+            (MemberOp::Promote(3), Ok(())),
+            (MemberOp::Remove(2), Ok(())),
+            (MemberOp::Remove(2), Err(MemberError::NotFound)),
+            (MemberOp::Add(member(2, "e", false)), Err(MemberError::Exists)),
+            (MemberOp::Update(member(1, "c", false)), Err(MemberError::AddressExists)),
+            (MemberOp::Update(member(1, "f", false)), Ok(())),
         ] {
-            assert_eq!(members.apply(&Change::of([what.clone()])), expected, "{what:?}");
+            assert_eq!(
+                members.apply(&MembershipChange::from_ops([op.clone()])),
+                expected,
+                "{op:?}"
+            );
         }
+
         assert_eq!((members.voters(), members.removed.clone()), (vec![1, 3], vec![2]));
         let bytes = members.encode_to_vec();
-        assert_eq!(Members::decode(bytes.as_slice()), Ok(members));
+        assert_eq!(Membership::decode(bytes.as_slice()), Ok(members));
     }
 
     #[test]
-    fn several_change_at_once_or_none() {
-        let new = |id: u64| What::Add(member(id, &format!("new {id}"), true));
+    fn multi_step_change_is_atomic() {
+        let new = |id: u64| MemberOp::Add(member(id, &format!("new {id}"), true));
         let mut members =
-            Members::new((1..=3).map(|id| member(id, &id.to_string(), false)).collect());
+            Membership::new((1..=3).map(|id| member(id, &id.to_string(), false)).collect());
         let before = members.clone();
+
         for (steps, error) in [
             (vec![new(4), new(4)], MemberError::Exists),
-            (vec![new(4), What::Add(member(5, "new 4", true))], MemberError::AddressExists),
-            (vec![new(4), What::Promote(3)], MemberError::NotLearner),
-            (vec![What::Remove(1), What::Remove(9)], MemberError::NotFound),
+            (vec![new(4), MemberOp::Add(member(5, "new 4", true))], MemberError::AddressExists),
+            (vec![new(4), MemberOp::Promote(3)], MemberError::NotLearner),
+            (vec![MemberOp::Remove(1), MemberOp::Remove(9)], MemberError::NotFound),
             (vec![], MemberError::Empty),
         ] {
-            assert_eq!(members.apply(&Change::of(steps)), Err(error));
+            assert_eq!(members.apply(&MembershipChange::from_ops(steps)), Err(error));
             assert_eq!(members, before);
         }
-        members.apply(&Change::of([new(4), new(5), new(6)])).unwrap();
+
+        members.apply(&MembershipChange::from_ops([new(4), new(5), new(6)])).unwrap();
         members.leave_joint();
-        let moved = (4..=6).map(What::Promote).chain((1..=3).map(What::Remove));
-        let moved = Change::of(moved);
-        let seats = members.changed_seats(&moved);
+
+        let moved = (4..=6).map(MemberOp::Promote).chain((1..=3).map(MemberOp::Remove));
+        let moved = MembershipChange::from_ops(moved);
+        let seats = members.raft_changes(&moved);
+
         assert_eq!(
             seats,
             [4, 5, 6]
-                .map(Seat::Voter)
+                .map(RoleChange::Voter)
                 .into_iter()
-                .chain([1, 2, 3].map(Seat::Learner))
+                .chain([1, 2, 3].map(RoleChange::Learner))
                 .collect::<Vec<_>>()
         );
+
         members.apply(&moved).unwrap();
-        let (voters, old) = (vec![4, 5, 6], vec![1, 2, 3]);
-        let seats = Seats {
+        let voters = vec![4, 5, 6];
+        let old = vec![1, 2, 3];
+
+        let seats = RaftConfiguration {
             voters: voters.clone(),
             outgoing: old.clone(),
             learners: vec![],
             learners_next: old.clone(),
         };
-        assert_eq!(members.seats(), seats);
+        assert_eq!(members.raft_config(), seats);
         members.leave_joint();
-        let seats = Seats { voters, learners: old, ..Seats::default() };
-        assert_eq!(members.seats(), seats);
-        // Another joint change does not make those that leave voters again.
+
+        let seats = RaftConfiguration { voters, learners: old, ..RaftConfiguration::default() };
+        assert_eq!(members.raft_config(), seats);
+
+        // A second joint change must not turn leaving members back into voters.
         let mut again = members.clone();
-        again.apply(&Change::of([new(7), new(8)])).unwrap();
+        again.apply(&MembershipChange::from_ops([new(7), new(8)])).unwrap();
         assert_eq!(
-            (again.seats().learners, again.seats().learners_next),
+            (again.raft_config().learners, again.raft_config().learners_next),
             (vec![7, 8, 1, 2, 3], vec![])
         );
-        members.apply(&Change::of([What::Remove(2)])).unwrap();
+
+        members.apply(&MembershipChange::from_ops([MemberOp::Remove(2)])).unwrap();
         assert_eq!((members.leaving, members.removed), (vec![1, 3], vec![2]));
     }
 }

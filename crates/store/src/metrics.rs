@@ -1,6 +1,6 @@
-//! The store's metrics, under etcd's names where dashboards and alerts look for them.
+//! Prometheus metrics of the store, under etcd's names so that existing dashboards and alerts work.
 //!
-//! They are read from the member when somebody asks for them, so that requests pay nothing.
+//! Gauges are computed at scrape time and add no cost to requests.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,71 +13,71 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 
-use crate::server::Engine;
+use crate::server::Server;
 
-/// What is counted as it happens.
+/// Metrics that are updated as events happen.
 #[derive(Debug)]
-pub struct Figures {
-    /// Changes of who leads, as this member saw them.
+pub struct ServerMetrics {
+    /// Leader changes seen by this member.
     pub leader_changes: Counter,
-    /// Proposals that wait for their answer here.
+    /// Proposals awaiting a result on this member.
     pub pending: Gauge,
-    /// Proposals that were never answered by the state.
+    /// Proposals that failed without being applied.
     pub failed: Counter,
-    /// Seconds that the log took to sync.
-    pub syncs: Histogram,
-    /// Seconds that a round took to be written to the state.
-    pub rounds: Histogram,
+    /// WAL sync latency in seconds.
+    pub wal_sync_seconds: Histogram,
+    /// Backend commit latency in seconds.
+    pub backend_commit_seconds: Histogram,
 }
 
-impl Default for Figures {
+impl Default for ServerMetrics {
     fn default() -> Self {
-        // From a millisecond to eight seconds, as in etcd.
+        // Buckets from 1 ms to 8 s, as in etcd.
         let seconds = || Histogram::new(exponential_buckets(0.001, 2.0, 14));
         Self {
             leader_changes: Counter::default(),
             pending: Gauge::default(),
             failed: Counter::default(),
-            syncs: seconds(),
-            rounds: seconds(),
+            wal_sync_seconds: seconds(),
+            backend_commit_seconds: seconds(),
         }
     }
 }
 
-/// Counts a proposal as long as somebody waits for it.
+/// A guard that counts a proposal as pending until it is dropped.
 #[derive(Debug)]
-pub struct Pending<'a>(&'a Figures);
+pub struct PendingProposal<'a>(&'a ServerMetrics);
 
-impl Figures {
-    /// A proposal begins to wait.
+impl ServerMetrics {
+    /// Counts a pending proposal for the lifetime of the returned guard.
     #[must_use]
-    pub fn waits(&self) -> Pending<'_> {
+    pub fn track_pending(&self) -> PendingProposal<'_> {
         self.pending.inc();
-        Pending(self)
+        PendingProposal(self)
     }
 }
 
-impl Drop for Pending<'_> {
+impl Drop for PendingProposal<'_> {
     fn drop(&mut self) {
         self.0.pending.dec();
     }
 }
 
-/// A number that is looked up when it is wanted.
-struct Reading {
-    engine: Arc<Engine>,
-    look: fn(&Engine) -> i64,
+/// A gauge that is computed at scrape time.
+struct ScrapeGauge {
+    server: Arc<Server>,
+    compute: fn(&Server) -> i64,
 }
 
-impl fmt::Debug for Reading {
+impl fmt::Debug for ScrapeGauge {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Reading")
+        f.write_str("ScrapeGauge")
     }
 }
 
-impl EncodeMetric for Reading {
+impl EncodeMetric for ScrapeGauge {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
-        encoder.encode_gauge(&(self.look)(&self.engine))
+        encoder.encode_gauge(&(self.compute)(&self.server))
     }
 
     fn metric_type(&self) -> MetricType {
@@ -85,63 +85,90 @@ impl EncodeMetric for Reading {
     }
 }
 
-/// Adds a member's metrics to the process's.
-pub fn register(registry: &Metrics, engine: &Arc<Engine>) {
-    let read = |look: fn(&Engine) -> i64| Reading { engine: engine.clone(), look };
-    let has_leader = read(|e| i64::from(e.leader.load(Ordering::Relaxed) != 0));
-    registry.register("etcd_server_has_leader", "Whether somebody leads", has_leader);
-    let is_leader = read(|e| i64::from(e.leader.load(Ordering::Relaxed) == e.identity.member));
-    registry.register("etcd_server_is_leader", "Whether this member leads", is_leader);
-    let is_learner = read(|e| {
+/// Registers a member's metrics.
+pub fn register(registry: &Metrics, server: &Arc<Server>) {
+    let gauge = |compute: fn(&Server) -> i64| ScrapeGauge { server: server.clone(), compute };
+    let has_leader = gauge(|e| i64::from(e.leader.load(Ordering::Relaxed) != 0));
+    registry.register("etcd_server_has_leader", "Whether the cluster has a leader", has_leader);
+
+    let is_leader = gauge(|e| i64::from(e.leader.load(Ordering::Relaxed) == e.identity.member));
+    registry.register("etcd_server_is_leader", "Whether this member is the leader", is_leader);
+
+    let is_learner = gauge(|e| {
         i64::from(e.members.borrow().get(e.identity.member).is_some_and(|m| m.is_learner))
     });
-    registry.register("etcd_server_is_learner", "Whether this member only listens", is_learner);
-    let help = "The last entry that is committed";
-    let committed = read(|e| size(e.committed.load(Ordering::Relaxed)));
+    registry.register("etcd_server_is_learner", "Whether this member is a learner", is_learner);
+
+    let help = "Index of the last committed entry";
+    let committed = gauge(|e| saturating_i64(e.committed.load(Ordering::Relaxed)));
     registry.register("etcd_server_proposals_committed_total", help, committed);
-    let help = "The last entry that is applied here";
-    let applied = read(|e| size(e.applied.read().mark.index));
+
+    let help = "Index of the last applied entry";
+    let applied = gauge(|e| saturating_i64(e.applied.read().entry_id.index));
     registry.register("etcd_server_proposals_applied_total", help, applied);
-    let help = "Bytes that keys and values may take";
-    let quota = read(|e| size(e.quota_bytes));
+
+    let help = "Storage quota in bytes";
+    let quota = gauge(|e| saturating_i64(e.quota_bytes));
     registry.register("etcd_server_quota_backend_bytes", help, quota);
-    let help = "Bytes of the state on disk, or of its keys and values if they are more";
-    let total = read(|e| size(e.state.bytes().max(in_use(e))));
+
+    let help = "Size of the backend on disk in bytes, or the size in use if larger";
+    let total = gauge(|e| saturating_i64(e.backend.size_on_disk().max(bytes_in_use(e))));
     registry.register("etcd_mvcc_db_total_size_in_bytes", help, total);
-    let help = "Bytes of keys and values at all revisions that are kept";
-    let used = read(|e| size(in_use(e)));
+
+    let help = "Size in bytes of keys and values at all retained revisions";
+    let used = gauge(|e| saturating_i64(bytes_in_use(e)));
     registry.register("etcd_mvcc_db_total_size_in_use_in_bytes", help, used);
-    let help = "Keys that have a history";
-    let keys = read(|e| i64::try_from(e.applied.read().mvcc.index().len()).unwrap_or(i64::MAX));
+
+    let help = "Number of keys in the index";
+    let keys = gauge(|e| i64::try_from(e.applied.read().mvcc.index().len()).unwrap_or(i64::MAX));
     registry.register("etcd_debugging_mvcc_keys_total", help, keys);
-    let revision = read(|e| e.applied.read().mvcc.revision());
-    registry.register("etcd_debugging_mvcc_current_revision", "The newest revision", revision);
-    let help = "The last compaction; -1 if there was none";
-    let compacted = read(|e| e.applied.read().mvcc.compacted());
+
+    let revision = gauge(|e| e.applied.read().mvcc.revision());
+    registry.register(
+        "etcd_debugging_mvcc_current_revision",
+        "Current revision of the store",
+        revision,
+    );
+
+    let help = "Revision of the last compaction, or -1 if there was none";
+    let compacted = gauge(|e| e.applied.read().mvcc.compacted());
     registry.register("etcd_debugging_mvcc_compact_revision", help, compacted);
-    let watchers = read(|e| i64::try_from(e.hub.lock().len()).unwrap_or(i64::MAX));
-    let help = "Watchers that have heard everything";
+
+    let watchers = gauge(|e| i64::try_from(e.watchers.lock().len()).unwrap_or(i64::MAX));
+    let help = "Number of synced watchers";
     registry.register("etcd_debugging_mvcc_watcher_total", help, watchers);
-    counted(registry, &engine.figures);
+    register_counters(registry, &server.metrics);
 }
 
-fn counted(registry: &Metrics, figures: &Figures) {
-    let help = "Changes of who leads that this member saw";
-    registry.register("etcd_server_leader_changes_seen", help, figures.leader_changes.clone());
-    let help = "Proposals that wait for their answer here";
-    registry.register("etcd_server_proposals_pending", help, figures.pending.clone());
-    let help = "Proposals that the state never answered";
-    registry.register("etcd_server_proposals_failed", help, figures.failed.clone());
-    let help = "Seconds that the log took to sync";
-    registry.register("etcd_disk_wal_fsync_duration_seconds", help, figures.syncs.clone());
-    let help = "Seconds that changes took to be written to the state on disk";
-    registry.register("etcd_disk_backend_commit_duration_seconds", help, figures.rounds.clone());
+fn register_counters(registry: &Metrics, metrics: &ServerMetrics) {
+    let help = "Number of leader changes seen";
+    registry.register("etcd_server_leader_changes_seen", help, metrics.leader_changes.clone());
+
+    let help = "Number of pending proposals";
+    registry.register("etcd_server_proposals_pending", help, metrics.pending.clone());
+
+    let help = "Number of proposals that failed without being applied";
+    registry.register("etcd_server_proposals_failed", help, metrics.failed.clone());
+
+    let help = "Latency of WAL syncs in seconds";
+    registry.register(
+        "etcd_disk_wal_fsync_duration_seconds",
+        help,
+        metrics.wal_sync_seconds.clone(),
+    );
+
+    let help = "Latency of backend commits in seconds";
+    registry.register(
+        "etcd_disk_backend_commit_duration_seconds",
+        help,
+        metrics.backend_commit_seconds.clone(),
+    );
 }
 
-fn in_use(engine: &Engine) -> u64 {
-    engine.applied.read().mvcc.bytes() as u64
+fn bytes_in_use(server: &Server) -> u64 {
+    server.applied.read().mvcc.bytes() as u64
 }
 
-fn size(n: u64) -> i64 {
+fn saturating_i64(n: u64) -> i64 {
     i64::try_from(n).unwrap_or(i64::MAX)
 }

@@ -1,7 +1,8 @@
-//! The replicated state: every key at every revision that is not compacted, and the leases.
+//! The multi-version (MVCC) key-value store: every key at every uncompacted revision, plus leases
+//! and alarms.
 //!
-//! Pure: the same operations in the same order give the same state on every member. Knows neither
-//! time nor disk; old values that memory does not keep come from an [`Archive`].
+//! It is deterministic and uses neither clock nor disk. Values evicted from memory are read through
+//! a `Backend`. Upstream: etcd's `server/storage/mvcc`.
 
 pub mod error;
 mod hash;
@@ -28,121 +29,130 @@ use wire::mvccpb::Event;
 
 pub use error::Error;
 pub use hash::hash;
-pub use index::{Index, LARGE_BYTES, Revision, Version};
-pub use key_range::Span;
+pub use index::{KeyIndex, KeyVersion, LARGE_BYTES, Revision};
+pub use key_range::KeyRange;
 pub use lease::Leases;
 pub use op::Op;
-pub use range::Found;
+pub use range::RangeResult;
 
-use range::View;
-use txn::Write;
+use range::RevisionWindow;
+use txn::WriteTxn;
 
-/// Bytes of changes that stay in memory for watchers that are a little behind.
+/// Bytes of recent events kept in memory for slightly lagging watchers.
 const RECENT_BYTES_MAX: usize = 16 << 20;
-/// What one change costs beside its key and values.
+
+/// Estimated overhead of one event in bytes, excluding its key and values.
 const EVENT_BYTES: usize = 256;
 
-/// Cold values by revision.
-pub trait Archive: Send + Sync {
-    /// The values written at revisions, each of which has so many bytes; nothing for one that is lost.
+/// Storage for values that were evicted from memory, addressed by revision.
+pub trait Backend: Send + Sync {
+    /// Reads the values identified by (revision, size in bytes). A missing value yields `None`.
     fn values(&self, wanted: &[(Revision, u32)]) -> Vec<Option<Bytes>>;
-    /// One of them.
+
+    /// Reads a single value.
     fn value(&self, at: Revision, size: u32) -> Option<Bytes> {
         self.values(&[(at, size)]).pop().flatten()
     }
-    /// The changes at revisions `from..=to`, at most about `bytes_max`, whole revisions, oldest
-    /// first. The previous pairs are not filled in.
+
+    /// Reads about `bytes_max` of the changes in `from..=to`, oldest first, without splitting a
+    /// revision. Does not fill in `prev_kv`.
     ///
     /// # Errors
-    /// `Corrupt` when the disk does not give them: what is missing must not look like nothing.
-    fn changes(&self, from: i64, to: i64, bytes_max: usize) -> Result<Vec<Changes>, Error>;
+    /// Returns `Corrupt` if the read fails, so that lost changes are not mistaken for none.
+    fn changes(&self, from: i64, to: i64, bytes_max: usize) -> Result<Vec<RevisionEvents>, Error>;
 }
 
-/// Nothing is ever cold where all values stay in memory.
-impl Archive for () {
+/// An empty backend, for stores that keep all values in memory.
+impl Backend for () {
     fn values(&self, wanted: &[(Revision, u32)]) -> Vec<Option<Bytes>> {
         vec![None; wanted.len()]
     }
 
-    fn changes(&self, _from: i64, _to: i64, _bytes_max: usize) -> Result<Vec<Changes>, Error> {
+    fn changes(
+        &self,
+        _from: i64,
+        _to: i64,
+        _bytes_max: usize,
+    ) -> Result<Vec<RevisionEvents>, Error> {
         Ok(Vec::new())
     }
 }
 
-/// Everything that one revision changed, in order.
+/// All events of one revision, in order.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Changes {
-    /// The revision.
+pub struct RevisionEvents {
+    /// The main revision.
     pub main: i64,
-    /// Its changes; the position is the sub revision.
+    /// The events, indexed by sub-revision.
     pub events: Arc<[Event]>,
 }
 
-impl Changes {
-    /// Whether a pair that was replaced is not there, since its value was cold.
+impl RevisionEvents {
+    /// Returns whether an event lacks its `prev_kv` because the old value was evicted.
     #[must_use]
-    pub fn lack_prev(&self) -> bool {
-        // A deletion and any version but the first replace one.
+    pub fn lacks_prev_kv(&self) -> bool {
+        // Deletes, and all versions but the first, have a previous key-value.
         let first = |kv: &wire::mvccpb::KeyValue| kv.version == 1;
         self.events.iter().any(|e| e.prev_kv.is_none() && !e.kv.as_ref().is_some_and(first))
     }
 }
 
-/// The answer to an operation.
+/// The response to an applied operation.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Reply {
-    /// To a put.
+    /// The response to a put.
     Put(PutResponse),
-    /// To a delete.
+    /// The response to a range delete.
     Delete(DeleteRangeResponse),
-    /// To a transaction.
+    /// The response to a transaction.
     Txn(TxnResponse),
-    /// To a compaction.
+    /// The response to a compaction.
     Compact(CompactionResponse),
-    /// To the grant of a lease.
+    /// The response to a lease grant.
     Grant(LeaseGrantResponse),
-    /// To the end of a lease.
+    /// The response to a lease revocation.
     Revoke(LeaseRevokeResponse),
-    /// To a change of alarms.
+    /// The response to an alarm request.
     Alarm(AlarmResponse),
-    /// To a change of members.
+    /// A membership change succeeded.
     Members,
-    /// To a change of users and roles.
+    /// An auth change succeeded.
     Auth,
-    /// To a session that begins: its token.
+    /// The token issued for a login.
     Token(String),
 }
 
-/// What an operation did.
+/// The result of applying an operation.
 #[derive(Debug)]
-pub struct Outcome {
-    /// What the client hears.
+pub struct ApplyResult {
+    /// The response for the client.
     pub reply: Result<Reply, Error>,
-    /// What watchers hear and the archive keeps.
-    pub changes: Option<Changes>,
-    /// What the archive may forget.
+    /// The events to publish to watchers and persist.
+    pub changes: Option<RevisionEvents>,
+    /// The revisions that compaction removed.
     pub removed: Vec<Revision>,
 }
 
-/// The whole state.
+/// The MVCC store.
 #[derive(Debug, Clone)]
-pub struct Mvcc {
-    index: Index,
+pub struct MvccStore {
+    index: KeyIndex,
     leases: Leases,
     alarms: BTreeSet<(u64, i32)>,
     revision: i64,
     compacted: i64,
-    /// Keys by the revision at which one of their versions went out of sight, oldest first.
+    /// Compaction candidates, oldest first: a key and the revision that superseded one of its
+    /// versions.
     stale: VecDeque<(i64, Bytes)>,
-    recent: VecDeque<Changes>,
+    recent: VecDeque<RevisionEvents>,
     recent_bytes: usize,
     live_bytes: usize,
 }
 
-impl Default for Mvcc {
+impl Default for MvccStore {
     fn default() -> Self {
         Self {
-            index: Index::default(),
+            index: KeyIndex::default(),
             leases: Leases::default(),
             alarms: BTreeSet::new(),
             revision: 1,
@@ -155,143 +165,150 @@ impl Default for Mvcc {
     }
 }
 
-impl Mvcc {
-    /// The newest revision.
+impl MvccStore {
+    /// Returns the current revision.
     #[must_use]
     pub fn revision(&self) -> i64 {
         self.revision
     }
 
-    /// The revision below which history is forgotten; -1 if it never was.
+    /// Returns the compaction revision, or -1 if the store was never compacted.
     #[must_use]
     pub fn compacted(&self) -> i64 {
         self.compacted
     }
 
-    /// The leases.
+    /// Returns the granted leases.
     #[must_use]
     pub fn leases(&self) -> &Leases {
         &self.leases
     }
 
-    /// The keys.
+    /// Returns the key index.
     #[must_use]
-    pub fn index(&self) -> &Index {
+    pub fn index(&self) -> &KeyIndex {
         &self.index
     }
 
-    /// Bytes of all keys and values at all revisions, about.
+    /// Returns the approximate size in bytes of all retained keys and values.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.live_bytes
     }
 
-    /// The alarms that are raised, by member.
+    /// Iterates over the active alarms with their member IDs.
     pub fn alarms(&self) -> impl Iterator<Item = (u64, AlarmType)> {
         let known = |kind: i32| AlarmType::try_from(kind).unwrap_or(AlarmType::None);
         self.alarms.iter().map(move |(member, kind)| (*member, known(*kind)))
     }
 
-    /// Whether a member is out of space, so that nothing may grow.
+    /// Returns whether any member has a `NOSPACE` alarm.
     #[must_use]
-    pub fn no_space(&self) -> bool {
+    pub fn has_no_space_alarm(&self) -> bool {
         self.alarms.iter().any(|(_, kind)| *kind == i32::from(AlarmType::Nospace))
     }
 
     /// Applies one operation.
-    pub fn apply(&mut self, op: &Op, archive: &dyn Archive) -> Outcome {
+    pub fn apply(&mut self, op: &Op, backend: &dyn Backend) -> ApplyResult {
         let mut removed = Vec::new();
-        let mut write = Write::new(self, archive);
+        let mut write = WriteTxn::new(self, backend);
         let reply = match op {
             Op::Put(request) => write.put(request).map(Reply::Put),
             Op::Delete(request) => write.delete(request).map(Reply::Delete),
             Op::Txn(request) => write.txn(request).map(Reply::Txn),
             other => {
                 let changes = match other {
-                    Op::Revoke(request) => return self.revoke(request.id, archive),
-                    Op::Compact(request) => self.compact(request.revision).map(|gone| {
-                        removed = gone;
+                    Op::Revoke(request) => return self.revoke(request.id, backend),
+                    Op::Compact(request) => self.compact(request.revision).map(|dropped| {
+                        removed = dropped;
                         Reply::Compact(CompactionResponse { header: Some(self.header()) })
                     }),
                     Op::Grant(request) => self.grant(request.id, request.ttl),
                     Op::Alarm(request) => Ok(self.alarm(request)),
                     Op::Put(_) | Op::Delete(_) | Op::Txn(_) | Op::Auth(_) => Err(Error::Corrupt),
                 };
-                return Outcome { reply: changes, changes: None, removed };
+                return ApplyResult { reply: changes, changes: None, removed };
             }
         };
+
         let events = write.finish();
-        Outcome { reply, changes: self.remember(events), removed }
+        ApplyResult { reply, changes: self.record_events(events), removed }
     }
 
-    /// Answers a range request.
+    /// Serves a range request.
     ///
     /// # Errors
-    /// When the revision is compacted or in the future.
+    /// Fails if the revision is compacted or in the future.
     pub fn range(
         &self,
-        archive: &dyn Archive,
+        backend: &dyn Backend,
         request: &RangeRequest,
     ) -> Result<RangeResponse, Error> {
-        let mut response = self.find(request, usize::MAX)?.finish(archive)?;
+        let mut response = self.find(request, usize::MAX)?.finish(backend)?;
         response.header = Some(self.header());
         Ok(response)
     }
 
-    /// Finds what a range request asks for, without the values that are cold. A result in key order
-    /// ends with the key that brings it to `bytes_max`.
+    /// Looks up a range without loading evicted values. A result in key order ends with the key
+    /// that reaches `bytes_max`.
     ///
     /// # Errors
-    /// When the revision is compacted or in the future.
-    pub fn find(&self, request: &RangeRequest, bytes_max: usize) -> Result<Found, Error> {
-        let view = View { current: self.revision, compacted: self.compacted };
+    /// Fails if the revision is compacted or in the future.
+    pub fn find(&self, request: &RangeRequest, bytes_max: usize) -> Result<RangeResult, Error> {
+        let view = RevisionWindow { current: self.revision, compacted: self.compacted };
         range::find_page(&self.index, view, request, bytes_max)
     }
 
-    /// Answers a transaction that only reads.
+    /// Serves a read-only transaction.
     ///
     /// # Errors
-    /// As its ranges.
-    pub fn read(&self, archive: &dyn Archive, request: &TxnRequest) -> Result<TxnResponse, Error> {
-        txn::read(self, archive, request)
+    /// Fails if any of its ranges fails.
+    pub fn read_txn(
+        &self,
+        backend: &dyn Backend,
+        request: &TxnRequest,
+    ) -> Result<TxnResponse, Error> {
+        txn::read(self, backend, request)
     }
 
-    /// A header with the revision; who and where is filled in by the services.
+    /// Returns a header with only the revision set. The gRPC services fill in the rest.
     #[must_use]
     pub fn header(&self) -> ResponseHeader {
         ResponseHeader { revision: self.revision, ..Default::default() }
     }
 
-    /// Changes from memory at revisions from `from` on, if memory goes back that far.
+    /// Returns buffered changes from revision `from` onwards, or `None` if the buffer starts later.
     #[must_use]
-    pub fn recent(&self, from: i64, bytes_max: usize) -> Option<Vec<Changes>> {
+    pub fn recent_changes(&self, from: i64, bytes_max: usize) -> Option<Vec<RevisionEvents>> {
         if from > self.revision {
             return Some(Vec::new());
         }
         if self.recent.front().is_none_or(|first| first.main > from) {
             return None;
         }
+
         let start = self.recent.partition_point(|changes| changes.main < from);
         let mut bytes = 0;
-        let fits = |changes: &&Changes| {
+        let fits = |changes: &&RevisionEvents| {
             let before = bytes;
-            bytes += size(changes);
+            bytes += events_bytes(changes);
             before < bytes_max
         };
         Some(self.recent.range(start..).take_while(fits).cloned().collect())
     }
 
-    /// The oldest revision that memory has the changes of.
+    /// Returns the oldest revision in the buffer of recent changes.
     #[must_use]
-    pub fn recent_from(&self) -> Option<i64> {
+    pub fn oldest_recent_revision(&self) -> Option<i64> {
         self.recent.front().map(|changes| changes.main)
     }
 
-    /// The pair that a change at `at` replaced, if it was alive and is not compacted.
+    /// Returns the key-value that the change at `at` replaced, unless it was deleted or is
+    /// compacted.
     #[must_use]
-    pub fn before(
+    pub fn prev_kv(
         &self,
-        archive: &dyn Archive,
+        backend: &dyn Backend,
         key: &Bytes,
         at: Revision,
     ) -> Option<wire::mvccpb::KeyValue> {
@@ -299,46 +316,50 @@ impl Mvcc {
         if version.is_tombstone() {
             return None;
         }
-        let value = range::value(version, archive).ok()?;
-        Some(wire::mvccpb::KeyValue { value, ..version.bare(key) })
+
+        let value = range::load_value(version, backend).ok()?;
+        Some(wire::mvccpb::KeyValue { value, ..version.without_value(key) })
     }
 
-    /// Lets values go that are old or large, as far as they are beyond memory's share and the archive has them: up to
-    /// revision `archived`.
-    pub fn cool(&mut self, archived: i64) {
+    /// Shrinks the buffer of recent changes to its limit and evicts their superseded and large
+    /// values. Only revisions up to `persisted` are eligible.
+    pub fn evict_values(&mut self, persisted: i64) {
         while self.recent_bytes > RECENT_BYTES_MAX {
-            let Some(first) = self.recent.front().filter(|c| c.main <= archived) else { return };
-            self.recent_bytes -= size(first);
+            let Some(first) = self.recent.front().filter(|c| c.main <= persisted) else { return };
+            self.recent_bytes -= events_bytes(first);
+
             let Some(changes) = self.recent.pop_front() else { return };
             for (sub, event) in changes.events.iter().enumerate() {
                 let Some(kv) = &event.kv else { continue };
                 let at = Revision { main: changes.main, sub: u32::try_from(sub).unwrap_or(0) };
-                self.index.cool(&kv.key, at);
+                self.index.evict(&kv.key, at);
             }
         }
     }
 
-    /// Lets all values go that are old or large: the archive has everything.
-    pub fn cool_all(&mut self) {
-        self.index.cool_all();
+    /// Evicts all superseded and large values. The backend must be complete.
+    pub fn evict_all_values(&mut self) {
+        self.index.evict_all();
     }
 
-    /// Adds the newest version of a key, whose older versions are stale from now on.
-    fn push(&mut self, key: &Bytes, version: Version) {
-        let main = version.at.main;
-        self.live_bytes += weigh(key, &version);
+    /// Adds the latest version of a key and queues its older versions for compaction.
+    fn push(&mut self, key: &Bytes, version: KeyVersion) {
+        let main = version.revision.main;
+        self.live_bytes += quota_bytes(key, &version);
+
         let first = self.index.push(key, version);
         if !first {
             self.stale.push_back((main, key.clone()));
         }
     }
 
-    fn remember(&mut self, events: Vec<Event>) -> Option<Changes> {
+    fn record_events(&mut self, events: Vec<Event>) -> Option<RevisionEvents> {
         if events.is_empty() {
             return None;
         }
-        let changes = Changes { main: self.revision, events: events.into() };
-        self.recent_bytes += size(&changes);
+
+        let changes = RevisionEvents { main: self.revision, events: events.into() };
+        self.recent_bytes += events_bytes(&changes);
         self.recent.push_back(changes.clone());
         Some(changes)
     }
@@ -350,36 +371,42 @@ impl Mvcc {
         if revision > self.revision {
             return Err(Error::FutureRevision);
         }
+
         self.compacted = revision;
         let mut removed = Vec::new();
-        let mut again = Vec::new();
+        let mut requeue = Vec::new();
+
         while self.stale.front().is_some_and(|(main, _)| *main <= revision) {
             let Some((main, key)) = self.stale.pop_front() else { break };
-            for version in self.index.trim(&key, revision) {
-                self.live_bytes = self.live_bytes.saturating_sub(weigh(&key, &version));
-                removed.push(version.at);
+            for version in self.index.compact(&key, revision) {
+                self.live_bytes = self.live_bytes.saturating_sub(quota_bytes(&key, &version));
+                removed.push(version.revision);
             }
+
             if main == revision {
-                again.push((main, key)); // a tombstone of this very revision may be left
+                requeue.push((main, key)); // A tombstone at exactly this revision may remain.
             }
         }
-        for item in again.into_iter().rev() {
+
+        for item in requeue.into_iter().rev() {
             self.stale.push_front(item);
         }
+
         while self.recent.front().is_some_and(|first| first.main < revision) {
             if let Some(first) = self.recent.pop_front() {
-                self.recent_bytes -= size(&first);
+                self.recent_bytes -= events_bytes(&first);
             }
         }
+
         Ok(removed)
     }
 
-    /// Forgets all history and goes on at a later revision, so that whoever saw this store before
-    /// it was restored cannot take new revisions for ones it knows.
-    pub fn raise(&mut self, by: i64) {
+    /// Bumps the revision and compacts all history, so that clients from before a restore cannot
+    /// mistake new revisions for ones they have seen.
+    pub fn bump_revision(&mut self, by: i64) {
         self.revision = self.revision.saturating_add(by.max(0));
         self.alarms.clear();
-        // Refused only where it is done already.
+        // This fails only if the store is already compacted to this revision.
         let _removed = self.compact(self.revision);
     }
 
@@ -389,51 +416,55 @@ impl Mvcc {
         Ok(Reply::Grant(LeaseGrantResponse { header, id, ttl, error: String::new() }))
     }
 
-    fn revoke(&mut self, id: i64, archive: &dyn Archive) -> Outcome {
+    fn revoke(&mut self, id: i64, backend: &dyn Backend) -> ApplyResult {
         let lease = match self.leases.revoke(id) {
             Ok(lease) => lease,
             Err(error) => {
-                return Outcome { reply: Err(error), changes: None, removed: Vec::new() };
+                return ApplyResult { reply: Err(error), changes: None, removed: Vec::new() };
             }
         };
-        let mut write = Write::new(self, archive);
-        write.bury_keys(lease.keys.iter());
+
+        let mut write = WriteTxn::new(self, backend);
+        write.delete_keys(lease.keys.iter());
+
         let events = write.finish();
-        let changes = self.remember(events);
+        let changes = self.record_events(events);
         let reply = Reply::Revoke(LeaseRevokeResponse { header: Some(self.header()) });
-        Outcome { reply: Ok(reply), changes, removed: Vec::new() }
+        ApplyResult { reply: Ok(reply), changes, removed: Vec::new() }
     }
 
     fn alarm(&mut self, request: &AlarmRequest) -> Reply {
         let member = |(member_id, alarm): (u64, i32)| AlarmMember { member_id, alarm };
-        let one = (request.member_id, request.alarm);
+        let alarm_key = (request.member_id, request.alarm);
         let alarms = match request.action() {
             AlarmAction::Get => self.alarms.iter().copied().map(member).collect(),
             AlarmAction::Activate => {
-                self.alarms.insert(one);
-                vec![member(one)]
+                self.alarms.insert(alarm_key);
+                vec![member(alarm_key)]
             }
             AlarmAction::Deactivate => {
                 let matches = |&(id, kind): &(u64, i32)| {
                     (request.member_id == 0 || request.member_id == id)
                         && (request.alarm == 0 || request.alarm == kind)
                 };
-                let (gone, left) = self.alarms.iter().partition(|alarm| matches(alarm));
-                let gone: BTreeSet<(u64, i32)> = gone;
+
+                let (dropped, left) = self.alarms.iter().partition(|alarm| matches(alarm));
+                let dropped: BTreeSet<(u64, i32)> = dropped;
                 self.alarms = left;
-                gone.into_iter().map(member).collect()
+                dropped.into_iter().map(member).collect()
             }
         };
+
         Reply::Alarm(AlarmResponse { header: Some(self.header()), alarms })
     }
 }
 
-/// Bytes that one version takes, for the quota.
-fn weigh(key: &Bytes, version: &Version) -> usize {
+/// Returns the bytes that one version counts against the quota.
+fn quota_bytes(key: &Bytes, version: &KeyVersion) -> usize {
     key.len() + version.size as usize + index::VERSION_BYTES
 }
 
-fn size(changes: &Changes) -> usize {
+fn events_bytes(changes: &RevisionEvents) -> usize {
     let kv = |kv: &Option<wire::mvccpb::KeyValue>| {
         kv.as_ref().map_or(0, |kv| kv.key.len() + kv.value.len())
     };

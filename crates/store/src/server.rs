@@ -1,6 +1,7 @@
-//! The running member as services see it: they ask it to replicate, to read and to catch up.
+//! The interface between the gRPC services and a running member: proposals, linearizable reads and
+//! watch history.
 //!
-//! The threads behind it are in [`crate::threads`].
+//! The Raft and apply loops run on their own threads behind it. Upstream: etcd's `EtcdServer`.
 
 pub mod bootstrap;
 pub mod join;
@@ -23,271 +24,306 @@ use wire::etcdserverpb::{
     TxnRequest, TxnResponse,
 };
 
-use crate::api::Sink;
-use crate::apply::Applied;
-use crate::auth::By;
-use crate::auth::tokens::Tokens;
-use crate::compactor::{Compactor, Keep};
+use crate::api::WatchSink;
+use crate::apply::StateMachine;
+use crate::auth::Proposer;
+use crate::auth::tokens::TokenStore;
+use crate::compactor::{Compactor, Retention};
 use crate::lessor::Lessor;
-use crate::membership::{Change, Members};
-use crate::metrics::Figures;
-use crate::mvcc::{Archive as _, Changes, Error, Found, Mvcc, Op, Reply, Revision, validate};
-use crate::raft::replica::{Input, Refusal};
-use crate::storage::backend::State;
-use crate::watch::Hub;
+use crate::membership::{Membership, MembershipChange};
+use crate::metrics::ServerMetrics;
+use crate::mvcc::{
+    Backend as _, Error, MvccStore, Op, RangeResult, Reply, Revision, RevisionEvents, validate,
+};
+use crate::raft::replica::{ReplicaInput, RequestError};
+use crate::storage::backend::DiskBackend;
+use crate::watch::WatcherRegistry;
 
-/// Requests and messages that may wait for the log thread.
-pub const ASKS_MAX: usize = 16 << 10;
-/// How often leases are looked at.
-const LEASE_CHECK: Duration = Duration::from_millis(250);
+/// Capacity of the Raft thread's queue of requests and messages.
+pub const RAFT_QUEUE_CAPACITY: usize = 16 << 10;
 
-/// Who waits for a reply.
-pub type Answer = oneshot::Sender<Result<Reply, Refusal>>;
-/// Who waits until a read sees all that was acknowledged before.
-pub type Turn = oneshot::Sender<Result<(), Refusal>>;
+/// Interval between checks for expired leases.
+const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// What the log thread is asked to do.
+/// Delivers the result of a proposal.
+pub type ReplySender = oneshot::Sender<Result<Reply, RequestError>>;
+
+/// Signals that a linearizable read may proceed.
+pub type ReadIndexSender = oneshot::Sender<Result<(), RequestError>>;
+
+/// A request to the Raft thread.
 #[derive(Debug)]
-pub enum Ask {
-    /// Replicate operations, each by itself.
-    Propose(Vec<(Vec<u8>, Answer)>),
-    /// Replicate what the leader of a term has decided, if this member still leads in it.
-    Lead(u64, Vec<u8>, Answer),
-    /// Replicate a change of members; only the leader does.
-    Change(Change, Answer),
-    /// Let a read have its turn.
-    Read(Turn),
-    /// What peers and snapshots bring.
-    Tell(Input),
-    /// End.
+pub enum RaftRequest {
+    /// Proposes operations, each as its own entry.
+    Propose(Vec<(Vec<u8>, ReplySender)>),
+    /// Proposes an operation only if this member is still the leader in the given term.
+    ProposeAsLeader(u64, Vec<u8>, ReplySender),
+    /// Proposes a membership change. Only the leader accepts it.
+    ConfChange(MembershipChange, ReplySender),
+    /// Requests a `ReadIndex` for a linearizable read.
+    ReadIndex(ReadIndexSender),
+    /// Delivers a peer message or snapshot event.
+    Step(ReplicaInput),
+    /// Stops the thread.
     Stop,
 }
 
-/// Who this member is.
+/// The IDs of this member and its cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Identity {
-    /// The cluster.
+    /// The cluster ID.
     pub cluster: u64,
-    /// The member.
+    /// The member ID.
     pub member: u64,
 }
 
-/// Why a piece of history cannot be given.
+/// The reason that watch history is unavailable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Missed {
-    /// It is before this compaction.
+pub enum HistoryError {
+    /// The requested revision precedes this compaction revision.
     Compacted(i64),
-    /// The disk does not give it.
-    Lost(Error),
+    /// The backend failed to read it.
+    Backend(Error),
 }
 
-/// The member as services see it.
-pub struct Engine {
+/// The shared state of a running member, used by the gRPC services.
+pub struct Server {
     /// The applied state.
-    pub applied: RwLock<Applied>,
-    /// Old values.
-    pub state: Arc<State>,
-    /// Watchers.
-    pub hub: Mutex<Hub<Arc<Sink>>>,
-    /// Deadlines of leases.
+    pub applied: RwLock<StateMachine>,
+    /// The on-disk backend, which holds values evicted from memory.
+    pub backend: Arc<DiskBackend>,
+    /// The registered watchers.
+    pub watchers: Mutex<WatcherRegistry<Arc<WatchSink>>>,
+    /// Lease expiry deadlines.
     pub lessor: Mutex<Lessor>,
-    /// Sessions of users.
-    pub tokens: Mutex<Tokens>,
-    /// Whether callers are checked.
+    /// Issued auth tokens.
+    pub tokens: Mutex<TokenStore>,
+    /// Whether authentication is enabled.
     pub auth_enabled: AtomicBool,
-    /// Time.
+    /// The time source.
     pub clock: Clock,
-    /// Who we are.
+    /// The cluster and member IDs.
     pub identity: Identity,
-    /// Bytes that keys and values may take.
+    /// Size limit for keys and values, in bytes.
     pub quota_bytes: u64,
-    /// Free space below which nothing may grow any more: the log, a snapshot of what is there and
-    /// the state's own tidying must still fit.
+    /// Free disk space, in bytes, below which growing writes are rejected. Leaves room for the WAL,
+    /// a snapshot and backend compaction.
     pub disk_reserve_bytes: u64,
-    /// Entries after which a snapshot is made.
+    /// Number of entries between snapshots.
     pub snapshot_entries: u64,
-    /// Where snapshots go.
+    /// The snapshot directory.
     pub snapshot_dir: PathBuf,
-    /// To the log thread.
-    pub asks: SyncSender<Ask>,
-    /// The members, for those who follow their changes.
-    pub members: watch::Sender<Members>,
-    /// Whether there are no other members, so that everything acknowledged is applied here.
-    pub alone: AtomicBool,
+    /// The Raft thread's request queue.
+    pub raft_requests: SyncSender<RaftRequest>,
+    /// Publishes membership changes.
+    pub members: watch::Sender<Membership>,
+    /// Whether this is the only member, in which case every acknowledged write is already applied
+    /// locally.
+    pub is_sole_member: AtomicBool,
     /// The current term.
     pub term: AtomicU64,
-    /// The last committed entry.
+    /// The commit index.
     pub committed: AtomicU64,
-    /// Who leads.
+    /// The leader's member ID.
     pub leader: AtomicU64,
-    /// The last term in which this member led and gave all leases their full life.
+    /// The last term in which this member, as leader, refreshed all leases to their full TTL.
     pub leases_term: AtomicU64,
-    /// Held while the archive is filled anew: what it says meanwhile is not all.
-    pub refill: RwLock<()>,
-    /// Somebody waits to fill it: whoever reads it at the pace of a client must stop.
-    pub replacing: watch::Sender<bool>,
-    /// Up to which revision the archive has everything.
-    pub archived: AtomicI64,
+    /// Write-locked while the backend is rebuilt from a snapshot and is therefore incomplete.
+    pub rebuild_lock: RwLock<()>,
+    /// Set while a rebuild waits for the lock. Readers paced by a client must abort.
+    pub rebuild_pending: watch::Sender<bool>,
+    /// The revision up to which the backend is complete.
+    pub persisted_revision: AtomicI64,
     /// Bytes logged since the last snapshot.
     pub logged_bytes: AtomicU64,
-    /// The disk was full when it was last looked at.
+    /// Whether the last check found the disk full.
     pub disk_full: AtomicBool,
-    /// What is counted for the metrics.
-    pub figures: Figures,
+    /// Metric counters.
+    pub metrics: ServerMetrics,
 }
 
-impl Engine {
-    /// Replicates an operation of a caller and returns what it did.
+impl Server {
+    /// Proposes an operation and waits for its result.
     ///
     /// # Errors
-    /// When the state refuses it, the caller may not do it, or this member cannot replicate.
-    pub async fn propose(&self, by: &By, op: &Op) -> Result<Reply, Refusal> {
-        self.propose_all(by, vec![Ok(op)]).await.pop().unwrap_or(Err(Refusal::Stopped))
+    /// Fails if the operation is invalid or unauthorized, or cannot be replicated.
+    pub async fn propose(&self, proposer: &Proposer, op: &Op) -> Result<Reply, RequestError> {
+        self.propose_all(proposer, vec![Ok(op)]).await.pop().unwrap_or(Err(RequestError::Stopped))
     }
 
-    /// The same for several, which reach the log together; one result for each. What comes refused stays so.
+    /// Proposes several operations in one batch and returns a result for each. Errors in `ops` are
+    /// passed through.
     pub async fn propose_all(
         &self,
-        by: &By,
-        ops: Vec<Result<&Op, Refusal>>,
-    ) -> Vec<Result<Reply, Refusal>> {
+        proposer: &Proposer,
+        ops: Vec<Result<&Op, RequestError>>,
+    ) -> Vec<Result<Reply, RequestError>> {
         let mut proposals = Vec::with_capacity(ops.len());
-        let offer = |op: Result<&Op, Refusal>| {
-            let data = op?.encode_by(by);
+        let enqueue = |op: Result<&Op, RequestError>| {
+            let data = op?.encode_with_proposer(proposer);
             if data.len() > validate::REQUEST_BYTES_MAX {
                 return Err(Error::RequestTooLarge.into());
             }
-            let (answer, reply) = oneshot::channel();
-            proposals.push((data, answer));
-            Ok((reply, self.figures.waits()))
+
+            let (sender, reply) = oneshot::channel();
+            proposals.push((data, sender));
+            Ok((reply, self.metrics.track_pending()))
         };
-        let offered: Vec<Result<_, Refusal>> = ops.into_iter().map(offer).collect();
-        let unanswered = self.ask(Ask::Propose(proposals)).err().unwrap_or(Refusal::Stopped);
-        let mut all = Vec::with_capacity(offered.len());
-        // The last one first: it is answered last, so that this task is woken once.
-        for offered in offered.into_iter().rev() {
-            let done = match offered {
-                Ok((reply, _waits)) => reply.await.unwrap_or(Err(unanswered)),
-                Err(refusal) => Err(refusal),
+
+        let queued: Vec<Result<_, RequestError>> = ops.into_iter().map(enqueue).collect();
+        let send_error = self
+            .send_request(RaftRequest::Propose(proposals))
+            .err()
+            .unwrap_or(RequestError::Stopped);
+
+        let mut results = Vec::with_capacity(queued.len());
+
+        // Await in reverse: the last proposal completes last, so this task wakes only once.
+        for queued in queued.into_iter().rev() {
+            let result = match queued {
+                Ok((reply, _pending)) => reply.await.unwrap_or(Err(send_error)),
+                Err(error) => Err(error),
             };
-            if matches!(&done, Err(refusal) if !refusal.is_answer()) {
-                self.figures.failed.inc();
+
+            if matches!(&result, Err(error) if !error.is_decided()) {
+                self.metrics.failed.inc();
             }
-            all.push(done);
+            results.push(result);
         }
-        all.reverse();
-        all
+
+        results.reverse();
+        results
     }
 
-    /// Replicates a change of members, if this member leads.
+    /// Proposes a membership change. This member must be the leader.
     ///
     /// # Errors
-    /// When the members cannot change so, or this member cannot replicate.
-    pub async fn change(&self, change: Change) -> Result<(), Refusal> {
-        let (answer, reply) = oneshot::channel();
-        self.ask(Ask::Change(change, answer))?;
-        reply.await.unwrap_or(Err(Refusal::Stopped)).map(drop)
+    /// Fails if the change is invalid or cannot be replicated.
+    pub async fn propose_conf_change(&self, change: MembershipChange) -> Result<(), RequestError> {
+        let (sender, reply) = oneshot::channel();
+        self.send_request(RaftRequest::ConfChange(change, sender))?;
+        reply.await.unwrap_or(Err(RequestError::Stopped)).map(drop)
     }
 
-    /// Waits until the applied state has all that was acknowledged to anybody before.
+    /// Waits until every previously acknowledged write is applied locally (`ReadIndex`).
     ///
     /// # Errors
-    /// When no leader confirms it in time.
-    pub async fn turn(&self) -> Result<(), Refusal> {
-        if self.alone.load(Ordering::Acquire) {
-            // What is acknowledged was applied here before.
+    /// Fails if no leader confirms the read in time.
+    pub async fn linearizable_read(&self) -> Result<(), RequestError> {
+        if self.is_sole_member.load(Ordering::Acquire) {
+            // A sole member applies every write before acknowledging it.
             return Ok(());
         }
-        let (turn, come) = oneshot::channel();
-        self.ask(Ask::Read(turn))?;
-        come.await.unwrap_or(Err(Refusal::Stopped))
+
+        let (sender, ready) = oneshot::channel();
+        self.send_request(RaftRequest::ReadIndex(sender))?;
+        ready.await.unwrap_or(Err(RequestError::Stopped))
     }
 
-    /// Asks the log thread, unless too many wait for it.
+    /// Queues a request for the Raft thread without blocking.
     ///
     /// # Errors
-    /// When they do, or it has ended.
-    pub fn ask(&self, ask: Ask) -> Result<(), Refusal> {
-        self.asks.try_send(ask).map_err(|error| match error {
-            TrySendError::Full(_) => Refusal::TooMany,
-            TrySendError::Disconnected(_) => Refusal::Stopped,
+    /// Fails if the queue is full or the thread has stopped.
+    pub fn send_request(&self, ask: RaftRequest) -> Result<(), RequestError> {
+        self.raft_requests.try_send(ask).map_err(|error| match error {
+            TrySendError::Full(_) => RequestError::TooMany,
+            TrySendError::Disconnected(_) => RequestError::Stopped,
         })
     }
 
-    /// Replicates an operation that makes the state larger, if there is room.
+    /// Checks the quota, then proposes an operation that grows the store.
     ///
     /// # Errors
-    /// As [`Engine::room`] and [`Engine::propose`].
-    pub async fn propose_growth(&self, by: &By, op: &Op) -> Result<Reply, Refusal> {
-        self.room().await?;
-        self.propose(by, op).await
+    /// Returns the errors of `check_quota` and `propose`.
+    pub async fn propose_with_quota(
+        &self,
+        proposer: &Proposer,
+        op: &Op,
+    ) -> Result<Reply, RequestError> {
+        self.check_quota().await?;
+        self.propose(proposer, op).await
     }
 
-    /// Whether the quota and the disk let the state grow. When they no longer do, this member raises its alarm, and when they do
-    /// again it takes it back: in a cluster of one process nobody else could.
+    /// Checks the storage quota and free disk space.
+    ///
+    /// Raises this member's `NOSPACE` alarm when either is exhausted. It also clears the alarm,
+    /// because a single-process cluster has no other way to.
     ///
     /// # Errors
-    /// When they do not, or the alarm cannot be replicated.
-    pub async fn room(&self) -> Result<(), Refusal> {
-        let own = self.identity.member;
-        let (bytes, mine, others) = {
+    /// Fails if any member is out of space or the alarm cannot be replicated.
+    pub async fn check_quota(&self) -> Result<(), RequestError> {
+        let local_id = self.identity.member;
+        let (bytes, local_alarm, others) = {
             let applied = self.applied.read();
-            let short = applied.mvcc.alarms().filter(|(_, kind)| *kind == AlarmType::Nospace);
-            let (mine, others): (Vec<_>, Vec<_>) = short.partition(|(member, _)| *member == own);
-            (applied.mvcc.bytes() as u64, !mine.is_empty(), !others.is_empty())
+            let no_space = applied.mvcc.alarms().filter(|(_, kind)| *kind == AlarmType::Nospace);
+            let (local_alarm, others): (Vec<_>, Vec<_>) =
+                no_space.partition(|(member, _)| *member == local_id);
+            (applied.mvcc.bytes() as u64, !local_alarm.is_empty(), !others.is_empty())
         };
-        // A little more room than raised the alarm, or it would come and go.
-        let quota = if mine { self.quota_bytes / 10 * 9 } else { self.quota_bytes };
-        let full = bytes > quota || (if mine { self.look_at_disk() } else { self.disk_is_full() });
-        if full != mine {
-            self.note_space(own, full).await?;
+
+        // Clear the alarm at a lower threshold to prevent flapping.
+        let quota = if local_alarm { self.quota_bytes / 10 * 9 } else { self.quota_bytes };
+        let full = bytes > quota
+            || (if local_alarm { self.check_disk_space() } else { self.disk_is_full() });
+
+        if full != local_alarm {
+            self.set_space_alarm(local_id, full).await?;
         }
         if full || others {
             return Err(Error::NoSpace.into());
         }
+
         Ok(())
     }
 
-    /// Raises the alarm that a member has no space, or takes it back.
+    /// Raises or clears a member's `NOSPACE` alarm.
     ///
     /// # Errors
-    /// As [`Engine::propose`].
-    pub async fn note_space(&self, member_id: u64, full: bool) -> Result<(), Refusal> {
+    /// Fails if the proposal fails.
+    pub async fn set_space_alarm(&self, member_id: u64, full: bool) -> Result<(), RequestError> {
         let action = if full { AlarmAction::Activate } else { AlarmAction::Deactivate };
-        let (action, alarm) = (action.into(), AlarmType::Nospace.into());
+        let action = action.into();
+        let alarm = AlarmType::Nospace.into();
         let alarm = wire::etcdserverpb::AlarmRequest { action, member_id, alarm };
-        self.propose(&By::Store, &Op::Alarm(alarm)).await.map(drop)
+        self.propose(&Proposer::Store, &Op::Alarm(alarm)).await.map(drop)
     }
 
-    /// Whether nothing may grow for want of space. Looks again only if there was none.
+    /// Returns whether the disk is full. Rechecks only if it was full last time.
     fn disk_is_full(&self) -> bool {
-        self.disk_full.load(Ordering::Relaxed) && self.look_at_disk()
+        self.disk_full.load(Ordering::Relaxed) && self.check_disk_space()
     }
 
-    /// Looks how much space is left, and whether that is too little.
-    pub fn look_at_disk(&self) -> bool {
-        let was = self.disk_full.load(Ordering::Relaxed);
-        let least = self.disk_reserve_bytes;
-        let least = if was { least.saturating_add(least / 4) } else { least };
+    /// Measures free disk space and returns whether it is below the reserve.
+    pub fn check_disk_space(&self) -> bool {
+        let was_full = self.disk_full.load(Ordering::Relaxed);
+        let reserve = self.disk_reserve_bytes;
+        let reserve = if was_full { reserve.saturating_add(reserve / 4) } else { reserve };
+
         let full = match SystemDisk.free_bytes(&self.snapshot_dir) {
-            Ok(free) => free < least,
+            Ok(free) => free < reserve,
             Err(error) => {
-                tracing::warn!(%error, "cannot tell how much space is left");
+                tracing::warn!(%error, "failed to read free disk space");
                 false
             }
         };
+
         if self.disk_full.swap(full, Ordering::Relaxed) != full {
-            tracing::warn!(full, "the disk is full, or is no longer");
+            tracing::warn!(full, "disk full state changed");
         }
+
         full
     }
 
-    /// Answers a range request from the applied state.
+    /// Serves a range request from the applied state.
     ///
     /// # Errors
-    /// When the revision is compacted or in the future, or the caller may not read it.
-    pub fn range(&self, by: &By, request: &RangeRequest) -> Result<RangeResponse, Refusal> {
-        self.range_page(by, request, usize::MAX)
+    /// Fails if the revision is compacted or in the future, or the caller lacks permission.
+    pub fn range(
+        &self,
+        proposer: &Proposer,
+        request: &RangeRequest,
+    ) -> Result<RangeResponse, RequestError> {
+        self.range_page(proposer, request, usize::MAX)
     }
 
     /// Like [`Engine::range`], but ends a response in key order after about `bytes_max` and sets `more`.
@@ -296,53 +332,60 @@ impl Engine {
     /// As [`Engine::range`].
     pub fn range_page(
         &self,
-        by: &By,
+        proposer: &Proposer,
         request: &RangeRequest,
         bytes_max: usize,
-    ) -> Result<RangeResponse, Refusal> {
-        let (found, header) = self.find(by, request, bytes_max)?;
-        let mut response = if found.is_whole() {
+    ) -> Result<RangeResponse, RequestError> {
+        let (found, header) = self.find(proposer, request, bytes_max)?;
+        let mut response = if found.is_in_memory() {
             found.finish(&())?
         } else {
-            // The disk is read while others write; what is found from here on stays readable for us.
-            let (_whole, _held) = (self.refill.read(), self.state.hold());
-            match self.find(by, request, bytes_max)?.0.finish(&*self.state) {
-                Err(_) if self.state.is_closed() => return Err(Refusal::Stopped),
+            // Read the backend without blocking writers. The hold keeps values readable from here
+            // on, so repeat the lookup under it.
+            let _rebuild_guard = self.rebuild_lock.read();
+            let _held = self.backend.read_guard();
+            match self.find(proposer, request, bytes_max)?.0.finish(&*self.backend) {
+                Err(_) if self.backend.is_closed() => return Err(RequestError::Stopped),
                 finished => finished?,
             }
         };
+
         response.header = Some(header);
         Ok(response)
     }
 
     fn find(
         &self,
-        by: &By,
+        proposer: &Proposer,
         request: &RangeRequest,
         bytes_max: usize,
-    ) -> Result<(Found, ResponseHeader), Refusal> {
+    ) -> Result<(RangeResult, ResponseHeader), RequestError> {
         let applied = self.applied.read();
-        applied.auth.read(by, &request.key, &request.range_end)?;
+        applied.auth.authorize_read(proposer, &request.key, &request.range_end)?;
         Ok((applied.mvcc.find(request, bytes_max)?, applied.mvcc.header()))
     }
 
-    /// Answers a transaction that only reads.
+    /// Serves a read-only transaction.
     ///
     /// # Errors
-    /// As its ranges.
-    pub fn read(&self, by: &By, request: &TxnRequest) -> Result<TxnResponse, Refusal> {
+    /// Fails if any of its ranges fails.
+    pub fn read_txn(
+        &self,
+        proposer: &Proposer,
+        request: &TxnRequest,
+    ) -> Result<TxnResponse, RequestError> {
         let applied = self.applied.read();
-        applied.auth.read_txn(by, request)?;
-        Ok(applied.mvcc.read(&*self.state, request)?)
+        applied.auth.authorize_read_txn(proposer, request)?;
+        Ok(applied.mvcc.read_txn(&*self.backend, request)?)
     }
 
-    /// Says who answers, beside the revision that is there.
-    pub fn sign(&self, header: &mut Option<ResponseHeader>) {
+    /// Fills in a response header's cluster ID, member ID and term, keeping its revision.
+    pub fn fill_header(&self, header: &mut Option<ResponseHeader>) {
         let revision = header.as_ref().map_or(0, |h| h.revision);
         *header = Some(self.header(revision));
     }
 
-    /// A header at a revision.
+    /// Returns a response header for `revision`.
     #[must_use]
     pub fn header(&self, revision: i64) -> ResponseHeader {
         ResponseHeader {
@@ -355,69 +398,78 @@ impl Engine {
 
     /// A header at the current revision.
     #[must_use]
-    pub fn header_now(&self) -> ResponseHeader {
+    pub fn current_header(&self) -> ResponseHeader {
         let revision = self.applied.read().mvcc.revision();
         self.header(revision)
     }
 
-    /// Changes from a revision on, whole revisions, about `bytes_max` of them, and the first
-    /// revision after what was looked at; with the pairs before if asked.
+    /// Returns about `bytes_max` of changes starting at revision `from`, and the revision to
+    /// continue from. Never splits a revision. `with_prev_kv` adds the previous key-values.
     ///
     /// # Errors
-    /// What was compacted, or that the disk does not give it.
+    /// Fails if `from` is compacted or the backend read fails.
     pub fn history(
         &self,
         from: i64,
         bytes_max: usize,
-        prev: bool,
-    ) -> Result<(Vec<Changes>, i64), Missed> {
+        with_prev_kv: bool,
+    ) -> Result<(Vec<RevisionEvents>, i64), HistoryError> {
         let to = {
             let applied = self.applied.read();
             let mvcc = &applied.mvcc;
             if from < mvcc.compacted() {
-                return Err(Missed::Compacted(mvcc.compacted()));
+                return Err(HistoryError::Compacted(mvcc.compacted()));
             }
-            if let Some(mut changes) = mvcc.recent(from, bytes_max) {
-                if prev {
-                    fill_prev(mvcc, &self.state, &mut changes);
+
+            if let Some(mut changes) = mvcc.recent_changes(from, bytes_max) {
+                if with_prev_kv {
+                    fill_prev(mvcc, &self.backend, &mut changes);
                 }
                 let next = changes.last().map_or(from, |last| last.main + 1);
                 return Ok((changes, next));
             }
-            mvcc.recent_from().map_or(mvcc.revision(), |first| first - 1)
+
+            mvcc.oldest_recent_revision().map_or(mvcc.revision(), |first| first - 1)
         };
-        let _whole = self.refill.read();
-        let found = self.state.changes(from, to, bytes_max);
+
+        let _rebuild_guard = self.rebuild_lock.read();
+        let found = self.backend.changes(from, to, bytes_max);
         let applied = self.applied.read();
+
         if from < applied.mvcc.compacted() {
-            return Err(Missed::Compacted(applied.mvcc.compacted()));
+            return Err(HistoryError::Compacted(applied.mvcc.compacted()));
         }
-        let mut found = found.inspect_err(|_| self.state.report_damage()).map_err(Missed::Lost)?;
-        if prev {
-            fill_prev(&applied.mvcc, &self.state, &mut found);
+
+        let mut found =
+            found.inspect_err(|_| self.backend.report_damage()).map_err(HistoryError::Backend)?;
+        if with_prev_kv {
+            fill_prev(&applied.mvcc, &self.backend, &mut found);
         }
-        // Memory lets go only of what is archived, so where nothing is found nothing ever was.
+
+        // Only persisted changes are evicted from memory, so an empty result means that there were
+        // none.
         let next = found.last().map_or(to, |last| last.main) + 1;
         Ok((found, next))
     }
 
-    /// The same changes with all pairs that they replaced.
-    pub fn with_prev(&self, changes: &[Changes]) -> Vec<Changes> {
+    /// Returns a copy of `changes` with `prev_kv` filled in.
+    pub fn with_prev_kvs(&self, changes: &[RevisionEvents]) -> Vec<RevisionEvents> {
         let mut changes = changes.to_vec();
-        fill_prev(&self.applied.read().mvcc, &self.state, &mut changes);
+        fill_prev(&self.applied.read().mvcc, &self.backend, &mut changes);
         changes
     }
 
-    /// Whether this member's deadlines of leases count: it leads, and has given all of them their full life since.
+    /// Returns whether this member's lease deadlines are authoritative: it is the leader and has
+    /// refreshed all leases in this term.
     #[must_use]
-    pub fn keeps_leases(&self) -> bool {
+    pub fn is_primary_lessor(&self) -> bool {
         self.leader.load(Ordering::Relaxed) == self.identity.member
             && self.leases_term.load(Ordering::Acquire) == self.term.load(Ordering::Relaxed)
     }
 
-    /// Compacts history by itself, as long as this member leads.
-    pub async fn compact_by_itself(&self, keep: Keep) {
-        let mut compactor = Compactor::new(keep, self.clock.monotonic());
+    /// Runs auto-compaction. Only the leader proposes compactions.
+    pub async fn run_auto_compaction(&self, retention: Retention) {
+        let mut compactor = Compactor::new(retention, self.clock.monotonic());
         let Some(period) = compactor.period() else { return };
         loop {
             tokio::time::sleep(period).await;
@@ -425,39 +477,51 @@ impl Engine {
                 let applied = self.applied.read();
                 (applied.mvcc.revision(), applied.mvcc.compacted())
             };
-            let due = compactor.due(self.clock.monotonic(), revision);
-            let leads = self.leader.load(Ordering::Relaxed) == self.identity.member;
-            let Some(revision) = due.filter(|due| leads && *due > compacted) else { continue };
+
+            let due = compactor.poll(self.clock.monotonic(), revision);
+            let is_leader = self.leader.load(Ordering::Relaxed) == self.identity.member;
+            let Some(revision) = due.filter(|due| is_leader && *due > compacted) else { continue };
             let op = Op::Compact(CompactionRequest { revision, physical: false });
-            match self.propose(&By::Store, &op).await {
+
+            match self.propose(&Proposer::Store, &op).await {
                 Ok(_) => tracing::info!(revision, "compacted"),
-                Err(error) => tracing::debug!(revision, %error, "cannot compact yet"),
+                Err(error) => {
+                    tracing::debug!(revision, %error, "auto-compaction failed, will retry")
+                }
             }
         }
     }
 
-    /// Ends leases whose time has come, as long as this member leads.
+    /// Revokes expired leases while this member is the leader.
     pub async fn expire_leases(&self) {
         loop {
-            tokio::time::sleep(LEASE_CHECK).await;
-            // Whoever led before, and leads again, has given all leases their life once more.
+            tokio::time::sleep(LEASE_CHECK_INTERVAL).await;
+
+            // Tie each revocation to this term, because a re-elected leader refreshes all leases.
             let term = self.leases_term.load(Ordering::Acquire);
-            if !self.keeps_leases() {
+            if !self.is_primary_lessor() {
                 continue;
             }
+
             let expired = self.lessor.lock().expired(self.clock.monotonic());
             for id in expired {
-                let (answer, reply) = oneshot::channel();
+                let (sender, reply) = oneshot::channel();
                 let op = Op::Revoke(LeaseRevokeRequest { id });
-                let asked = self.ask(Ask::Lead(term, op.encode_by(&By::Store), answer));
-                let ended = match asked {
-                    Ok(()) => reply.await.unwrap_or(Err(Refusal::Stopped)),
+                let sent = self.send_request(RaftRequest::ProposeAsLeader(
+                    term,
+                    op.encode_with_proposer(&Proposer::Store),
+                    sender,
+                ));
+
+                let revoked = match sent {
+                    Ok(()) => reply.await.unwrap_or(Err(RequestError::Stopped)),
                     Err(refusal) => Err(refusal),
                 };
-                match ended {
-                    Ok(_) | Err(Refusal::State(_)) => {}
+
+                match revoked {
+                    Ok(_) | Err(RequestError::Mvcc(_)) => {}
                     Err(error) => {
-                        tracing::debug!(id, %error, "cannot end a lease yet");
+                        tracing::debug!(id, %error, "failed to revoke expired lease, will retry");
                         self.lessor.lock().retry(id);
                     }
                 }
@@ -466,13 +530,13 @@ impl Engine {
     }
 }
 
-/// Adds the pairs that were replaced where they are missing and not compacted.
-fn fill_prev(mvcc: &Mvcc, state: &State, all: &mut [Changes]) {
-    for changes in all.iter_mut().filter(|changes| changes.lack_prev()) {
+/// Fills in missing `prev_kv` fields, unless the previous version is compacted.
+fn fill_prev(mvcc: &MvccStore, state: &DiskBackend, all: &mut [RevisionEvents]) {
+    for changes in all.iter_mut().filter(|changes| changes.lacks_prev_kv()) {
         let main = changes.main;
         let events = changes.events.iter().enumerate().map(|(sub, event)| {
             let at = Revision { main, sub: u32::try_from(sub).unwrap_or(u32::MAX) };
-            let read = || event.kv.as_ref().and_then(|kv| mvcc.before(state, &kv.key, at));
+            let read = || event.kv.as_ref().and_then(|kv| mvcc.prev_kv(state, &kv.key, at));
             let prev_kv = event.prev_kv.clone().or_else(read);
             wire::mvccpb::Event { prev_kv, ..event.clone() }
         });

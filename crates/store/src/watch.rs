@@ -1,8 +1,10 @@
-//! Who hears of which change. Pure: where a response goes is the caller's.
+//! Dispatches events to watchers. The caller performs the actual delivery.
 //!
-//! The hub knows watchers that have heard everything up to the published revision. A watcher that
-//! starts in the past, or whose stream is full, is behind: it reads history until [`Hub::join`]
-//! finds it level with the hub.
+//! The registry holds synced watchers, which have received everything up to the published revision.
+//! A watcher that starts in the past, or whose stream is full, is unsynced. It replays history
+//! until `WatcherRegistry::register` accepts it.
+//!
+//! Upstream: the synced watcher group of etcd's `watchableStore`.
 
 use std::collections::BTreeMap;
 
@@ -12,43 +14,44 @@ use wire::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchResponse};
 use wire::mvccpb::Event;
 use wire::mvccpb::event::EventType;
 
-use crate::mvcc::{Changes, Span};
+use crate::mvcc::{KeyRange, RevisionEvents};
 
-/// Bytes of events in one part of a fragmented response.
+/// Maximum bytes of events in one response fragment.
 const FRAGMENT_BYTES_MAX: usize = 2 << 20;
 
-/// What a watcher wants to hear.
+/// The parameters of one watcher.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Watch {
-    /// Its number on its stream.
+pub struct WatchSpec {
+    /// The watch ID within its stream.
     pub id: i64,
-    /// Its keys.
-    pub span: Span,
-    /// Nothing before this revision.
-    pub from: i64,
-    /// With the pair before each event.
+    /// The watched keys.
+    pub key_range: KeyRange,
+    /// The first revision to deliver.
+    pub start_revision: i64,
+    /// Whether events include the previous key-value.
     pub prev_kv: bool,
     /// Large responses may be split.
     pub fragment: bool,
-    /// Tell it from time to time how far it is.
+    /// Whether to send periodic progress notifications.
     pub progress: bool,
     puts: bool,
     deletes: bool,
 }
 
-impl Watch {
-    /// Reads a request; the id is chosen by its stream.
+impl WatchSpec {
+    /// Builds a watch from a create request. The stream chooses the ID.
     #[must_use]
     pub fn new(id: i64, request: &WatchCreateRequest) -> Self {
         let mut key = request.key.clone();
         if key.is_empty() {
-            key = Bytes::from_static(&[0]); // the smallest key
+            key = Bytes::from_static(&[0]); // An empty key means the smallest key.
         }
+
         let without = |kind: FilterType| !request.filters.contains(&i32::from(kind));
         Self {
             id,
-            span: Span::new(key, request.range_end.clone()),
-            from: request.start_revision,
+            key_range: KeyRange::new(key, request.range_end.clone()),
+            start_revision: request.start_revision,
             prev_kv: request.prev_kv,
             fragment: request.fragment,
             progress: request.progress_notify,
@@ -57,245 +60,267 @@ impl Watch {
         }
     }
 
-    /// Whether it hears of an event.
+    /// Returns whether an event passes this watcher's key range and filters.
     #[must_use]
-    pub fn wants(&self, event: &Event) -> bool {
+    pub fn matches(&self, event: &Event) -> bool {
         let kind = if event.r#type == i32::from(EventType::Put) { self.puts } else { self.deletes };
-        kind && event.kv.as_ref().is_some_and(|kv| self.span.contains(&kv.key))
+        kind && event.kv.as_ref().is_some_and(|kv| self.key_range.contains(&kv.key))
     }
 
-    /// The event as this watcher hears it.
+    /// Returns a copy of the event, without `prev_kv` unless it was requested.
     #[must_use]
-    pub fn view(&self, event: &Event) -> Event {
+    pub fn project_event(&self, event: &Event) -> Event {
         let prev_kv = if self.prev_kv { event.prev_kv.clone() } else { None };
         Event { r#type: event.r#type, kv: event.kv.clone(), prev_kv }
     }
 
-    /// The responses that carry `events`: one, unless the watcher takes fragments.
+    /// Builds the response for `events`, split into fragments if the watcher allows it.
     #[must_use]
     pub fn responses(&self, header: ResponseHeader, events: Vec<Event>) -> Vec<WatchResponse> {
-        let whole = |events, fragment| WatchResponse {
+        let response = |events, fragment| WatchResponse {
             header: Some(header),
             watch_id: self.id,
             events,
             fragment,
             ..Default::default()
         };
+
         if !self.fragment {
-            return vec![whole(events, false)];
+            return vec![response(events, false)];
         }
+
         let mut parts = Vec::new();
-        let (mut part, mut bytes) = (Vec::new(), 0);
+        let mut part = Vec::new();
+        let mut bytes = 0;
+
         for event in events {
-            let more = weigh(&event);
+            let more = event_size(&event);
             if bytes + more > FRAGMENT_BYTES_MAX && !part.is_empty() {
-                parts.push(whole(std::mem::take(&mut part), true));
+                parts.push(response(std::mem::take(&mut part), true));
                 bytes = 0;
             }
+
             bytes += more;
             part.push(event);
         }
-        parts.push(whole(part, false));
+
+        parts.push(response(part, false));
         parts
     }
 }
 
-/// Bytes of an event, about.
+/// Estimates the encoded size of an event in bytes.
 #[must_use]
-pub fn weigh(event: &Event) -> usize {
+pub fn event_size(event: &Event) -> usize {
     let pair = |kv: &Option<wire::mvccpb::KeyValue>| {
         kv.as_ref().map_or(0, |kv| kv.key.len() + kv.value.len() + 32)
     };
     16 + pair(&event.kv) + pair(&event.prev_kv)
 }
 
-/// A watcher of the hub.
-pub type Ticket = u64;
+/// Identifies a watcher in the registry.
+pub type WatcherHandle = u64;
 
 #[derive(Debug)]
 struct Watcher<S> {
-    watch: Watch,
+    watch: WatchSpec,
     stream: S,
     pending: Vec<Event>,
-    /// Heard something since it was last told how far it is.
+    /// Whether it received an event since the last progress check.
     busy: bool,
 }
 
-/// A watcher that fell behind, since its stream did not take a response.
+/// A watcher that left the registry and must replay history.
 #[derive(Debug)]
-pub struct Behind<S> {
-    /// Its stream.
+pub struct UnsyncedWatcher<S> {
+    /// The watcher's stream.
     pub stream: S,
-    /// What it wants.
-    pub watch: Watch,
-    /// The first revision that it has not heard.
+    /// The watcher's parameters.
+    pub watch: WatchSpec,
+    /// The first revision that it has not received.
     pub next: i64,
 }
 
-/// All watchers that are up to date.
+/// The synced watchers, indexed by key.
 #[derive(Debug)]
-pub struct Hub<S> {
+pub struct WatcherRegistry<S> {
     published: i64,
-    next_ticket: Ticket,
-    watchers: BTreeMap<Ticket, Watcher<S>>,
-    keys: BTreeMap<Bytes, Vec<Ticket>>,
-    spans: Vec<(Span, Ticket)>,
-    /// Watchers that want to see what was replaced.
+    next_handle: WatcherHandle,
+    watchers: BTreeMap<WatcherHandle, Watcher<S>>,
+    keys: BTreeMap<Bytes, Vec<WatcherHandle>>,
+    ranges: Vec<(KeyRange, WatcherHandle)>,
+    /// Number of watchers that requested `prev_kv`.
     with_prev: usize,
 }
 
-impl<S: Clone> Hub<S> {
-    /// A hub at a revision, without watchers.
+impl<S: Clone> WatcherRegistry<S> {
+    /// Creates an empty registry at revision `published`.
     #[must_use]
     pub fn new(published: i64) -> Self {
         Self {
             published,
-            next_ticket: 1,
+            next_handle: 1,
             watchers: BTreeMap::new(),
             keys: BTreeMap::new(),
-            spans: Vec::new(),
+            ranges: Vec::new(),
             with_prev: 0,
         }
     }
 
-    /// Whether anybody here wants to see what a change replaced.
+    /// Returns whether any watcher requested `prev_kv`.
     #[must_use]
-    pub fn wants_prev(&self) -> bool {
+    pub fn needs_prev_kv(&self) -> bool {
         self.with_prev > 0
     }
 
-    /// The revision up to which every watcher here has heard everything.
+    /// Returns the revision up to which all registered watchers have received events.
     #[must_use]
     pub fn published(&self) -> i64 {
         self.published
     }
 
-    /// How many watchers are here.
+    /// Returns the number of synced watchers.
     #[must_use]
     pub fn len(&self) -> usize {
         self.watchers.len()
     }
 
-    /// Whether nobody watches.
+    /// Returns whether there are no synced watchers.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.watchers.is_empty()
     }
 
-    /// Adds a watcher that has heard everything before `next`, if that is level with the hub.
-    pub fn join(&mut self, watch: &Watch, next: i64, stream: &S) -> Option<Ticket> {
+    /// Registers a watcher that has received everything before `next`. Returns `None` if it is
+    /// still behind.
+    pub fn register(&mut self, watch: &WatchSpec, next: i64, stream: &S) -> Option<WatcherHandle> {
         if next <= self.published {
             return None;
         }
-        let ticket = self.next_ticket;
-        self.next_ticket += 1;
+
+        let handle = self.next_handle;
+        self.next_handle += 1;
         self.with_prev += usize::from(watch.prev_kv);
-        match &watch.span {
-            Span::Key(key) => self.keys.entry(key.clone()).or_default().push(ticket),
-            span => self.spans.push((span.clone(), ticket)),
+
+        match &watch.key_range {
+            KeyRange::Key(key) => self.keys.entry(key.clone()).or_default().push(handle),
+            key_range => self.ranges.push((key_range.clone(), handle)),
         }
-        let watch = Watch { from: watch.from.max(next), ..watch.clone() };
+
+        let watch = WatchSpec { start_revision: watch.start_revision.max(next), ..watch.clone() };
         let watcher = Watcher { watch, stream: stream.clone(), pending: Vec::new(), busy: false };
-        self.watchers.insert(ticket, watcher);
-        Some(ticket)
+        self.watchers.insert(handle, watcher);
+        Some(handle)
     }
 
-    /// The state has jumped to a revision: everybody here is behind and has to read history.
-    pub fn jump(&mut self, revision: i64) -> Vec<Behind<S>> {
+    /// Skips to `revision` after a snapshot install. Removes and returns all watchers as unsynced.
+    pub fn skip_to(&mut self, revision: i64) -> Vec<UnsyncedWatcher<S>> {
         let missed = self.published + 1;
         self.published = self.published.max(revision);
         self.keys.clear();
-        self.spans.clear();
+        self.ranges.clear();
         self.with_prev = 0;
-        let behind = |w: Watcher<S>| {
-            let next = missed.max(w.watch.from);
-            Behind { stream: w.stream, watch: w.watch, next }
+
+        let unsynced = |w: Watcher<S>| {
+            let next = missed.max(w.watch.start_revision);
+            UnsyncedWatcher { stream: w.stream, watch: w.watch, next }
         };
-        std::mem::take(&mut self.watchers).into_values().map(behind).collect()
+        std::mem::take(&mut self.watchers).into_values().map(unsynced).collect()
     }
 
     /// Removes a watcher.
-    pub fn leave(&mut self, ticket: Ticket) {
-        self.take(ticket);
+    pub fn unregister(&mut self, handle: WatcherHandle) {
+        self.take(handle);
     }
 
-    fn take(&mut self, ticket: Ticket) -> Option<Watcher<S>> {
-        let watcher = self.watchers.remove(&ticket)?;
+    fn take(&mut self, handle: WatcherHandle) -> Option<Watcher<S>> {
+        let watcher = self.watchers.remove(&handle)?;
         self.with_prev -= usize::from(watcher.watch.prev_kv);
-        if let Span::Key(key) = &watcher.watch.span {
-            if let Some(tickets) = self.keys.get_mut(key) {
-                tickets.retain(|other| *other != ticket);
-                if tickets.is_empty() {
+
+        if let KeyRange::Key(key) = &watcher.watch.key_range {
+            if let Some(handles) = self.keys.get_mut(key) {
+                handles.retain(|other| *other != handle);
+                if handles.is_empty() {
                     self.keys.remove(key);
                 }
             }
         } else {
-            self.spans.retain(|(_, other)| *other != ticket);
+            self.ranges.retain(|(_, other)| *other != handle);
         }
+
         Some(watcher)
     }
 
-    /// Tells everyone of new changes, in one response each or its fragments. `deliver` takes all
-    /// of them or none, and says which; those that took none are returned and are here no longer.
+    /// Sends new events to all matching watchers. `deliver` accepts all of a watcher's fragments or
+    /// none. Watchers for which it returns `false` are removed and returned.
     pub fn publish(
         &mut self,
         header: ResponseHeader,
-        changes: &[Changes],
+        changes: &[RevisionEvents],
         mut deliver: impl FnMut(&S, Vec<WatchResponse>) -> bool,
-    ) -> Vec<Behind<S>> {
+    ) -> Vec<UnsyncedWatcher<S>> {
         let (Some(first), Some(last)) = (changes.first(), changes.last()) else {
             return Vec::new();
         };
+
         assert!(first.main > self.published);
         self.published = last.main;
+
         if self.watchers.is_empty() {
             return Vec::new();
         }
+
         let mut touched = Vec::new();
         for change in changes {
             for event in change.events.iter() {
-                self.offer(change.main, event, &mut touched);
+                self.queue_event(change.main, event, &mut touched);
             }
         }
+
         let header = ResponseHeader { revision: last.main, ..header };
-        let mut lost = Vec::new();
-        for ticket in touched {
-            let Some(watcher) = self.watchers.get_mut(&ticket) else { continue };
+        let mut blocked = Vec::new();
+        for handle in touched {
+            let Some(watcher) = self.watchers.get_mut(&handle) else { continue };
             let events = std::mem::take(&mut watcher.pending);
             watcher.busy = true;
+
             let responses = watcher.watch.responses(header, events);
             if !deliver(&watcher.stream, responses) {
-                lost.push(ticket);
+                blocked.push(handle);
             }
         }
-        let behind = lost.into_iter().filter_map(|ticket| self.take(ticket));
-        behind
+
+        let unsynced = blocked.into_iter().filter_map(|handle| self.take(handle));
+        unsynced
             .map(|w| {
-                let next = first.main.max(w.watch.from);
-                Behind { stream: w.stream, watch: w.watch, next }
+                let next = first.main.max(w.watch.start_revision);
+                UnsyncedWatcher { stream: w.stream, watch: w.watch, next }
             })
             .collect()
     }
 
-    fn offer(&mut self, main: i64, event: &Event, touched: &mut Vec<Ticket>) {
+    fn queue_event(&mut self, main: i64, event: &Event, touched: &mut Vec<WatcherHandle>) {
         let Some(kv) = &event.kv else { return };
         let one = self.keys.get(kv.key.as_ref()).into_iter().flatten().copied();
-        let many = self.spans.iter().filter(|(s, _)| s.contains(&kv.key)).map(|(_, t)| *t);
-        for ticket in one.chain(many) {
-            let Some(watcher) = self.watchers.get_mut(&ticket) else { continue };
-            if main < watcher.watch.from || !watcher.watch.wants(event) {
+        let many = self.ranges.iter().filter(|(s, _)| s.contains(&kv.key)).map(|(_, t)| *t);
+
+        for handle in one.chain(many) {
+            let Some(watcher) = self.watchers.get_mut(&handle) else { continue };
+            if main < watcher.watch.start_revision || !watcher.watch.matches(event) {
                 continue;
             }
             if watcher.pending.is_empty() {
-                touched.push(ticket);
+                touched.push(handle);
             }
-            watcher.pending.push(watcher.watch.view(event));
+
+            watcher.pending.push(watcher.watch.project_event(event));
         }
     }
 
-    /// Whether a watcher wants to be told how far it is and heard nothing since the last time.
-    pub fn idle(&mut self, ticket: Ticket) -> bool {
-        self.watchers.get_mut(&ticket).is_some_and(|watcher| {
+    /// Returns whether a watcher wants progress notifications and has had no event since the last
+    /// call.
+    pub fn take_idle(&mut self, handle: WatcherHandle) -> bool {
+        self.watchers.get_mut(&handle).is_some_and(|watcher| {
             let idle = watcher.watch.progress && !watcher.busy;
             watcher.busy = false;
             idle
@@ -308,66 +333,72 @@ mod tests {
     use super::*;
     use wire::mvccpb::KeyValue;
 
-    fn put(key: &'static str, main: i64) -> Changes {
+    fn put(key: &'static str, main: i64) -> RevisionEvents {
         let kv = KeyValue { key: key.into(), mod_revision: main, ..Default::default() };
         let prev_kv = Some(KeyValue { value: "before".into(), ..kv.clone() });
         let event = Event { r#type: EventType::Put.into(), kv: Some(kv), prev_kv };
-        Changes { main, events: vec![event].into() }
+        RevisionEvents { main, events: vec![event].into() }
     }
 
-    fn watch(id: i64, key: &'static str, end: &'static str) -> Watch {
+    fn watch(id: i64, key: &'static str, end: &'static str) -> WatchSpec {
         let request =
             WatchCreateRequest { key: key.into(), range_end: end.into(), ..Default::default() };
-        Watch::new(id, &request)
+        WatchSpec::new(id, &request)
     }
 
-    fn heard(hub: &mut Hub<()>, changes: &[Changes]) -> Vec<(i64, Vec<i64>)> {
-        let mut heard = Vec::new();
-        hub.publish(ResponseHeader::default(), changes, |(), responses| {
+    fn publish_and_collect(
+        registry: &mut WatcherRegistry<()>,
+        changes: &[RevisionEvents],
+    ) -> Vec<(i64, Vec<i64>)> {
+        let mut received = Vec::new();
+        registry.publish(ResponseHeader::default(), changes, |(), responses| {
             for response in responses {
                 let revisions = response.events.iter().filter_map(|e| e.kv.as_ref());
-                heard.push((response.watch_id, revisions.map(|kv| kv.mod_revision).collect()));
+                received.push((response.watch_id, revisions.map(|kv| kv.mod_revision).collect()));
             }
             true
         });
-        heard
+
+        received
     }
 
     #[test]
-    fn everyone_hears_of_their_keys_once_and_in_order() {
-        let mut hub = Hub::new(4);
-        hub.join(&watch(1, "a", ""), 5, &()).unwrap();
-        hub.join(&watch(2, "a", "c"), 5, &()).unwrap();
-        hub.join(&watch(3, "z", ""), 5, &()).unwrap();
-        let news = [put("a", 5), put("b", 6), put("c", 7)];
-        assert_eq!(heard(&mut hub, &news), [(1, vec![5]), (2, vec![5, 6])]);
-        assert_eq!(hub.published(), 7);
+    fn watchers_receive_matching_events_once_in_order() {
+        let mut registry = WatcherRegistry::new(4);
+        registry.register(&watch(1, "a", ""), 5, &()).unwrap();
+        registry.register(&watch(2, "a", "c"), 5, &()).unwrap();
+        registry.register(&watch(3, "z", ""), 5, &()).unwrap();
+
+        let changes = [put("a", 5), put("b", 6), put("c", 7)];
+        assert_eq!(publish_and_collect(&mut registry, &changes), [(1, vec![5]), (2, vec![5, 6])]);
+        assert_eq!(registry.published(), 7);
     }
 
     #[test]
-    fn a_watcher_of_the_future_waits_for_its_revision() {
-        let mut hub = Hub::new(4);
-        let future = Watch { from: 6, ..watch(1, "a", "") };
-        hub.join(&future, 6, &()).unwrap();
-        assert_eq!(heard(&mut hub, &[put("a", 5), put("a", 6)]), [(1, vec![6])]);
+    fn future_watch_waits_for_start_revision() {
+        let mut registry = WatcherRegistry::new(4);
+        let future = WatchSpec { start_revision: 6, ..watch(1, "a", "") };
+        registry.register(&future, 6, &()).unwrap();
+        assert_eq!(publish_and_collect(&mut registry, &[put("a", 5), put("a", 6)]), [(1, vec![6])]);
     }
 
     #[test]
-    fn a_watcher_behind_cannot_join_and_a_full_stream_falls_behind() {
-        let mut hub = Hub::new(4);
-        assert!(hub.join(&watch(1, "a", ""), 4, &()).is_none());
-        hub.join(&watch(1, "a", ""), 5, &()).unwrap();
-        let lost = hub.publish(ResponseHeader::default(), &[put("a", 5)], |(), _| false);
-        assert_eq!((lost.len(), lost[0].next), (1, 5));
-        assert!(hub.is_empty());
+    fn lagging_and_blocked_watchers_are_unsynced() {
+        let mut registry = WatcherRegistry::new(4);
+        assert!(registry.register(&watch(1, "a", ""), 4, &()).is_none());
+        registry.register(&watch(1, "a", ""), 5, &()).unwrap();
+
+        let blocked = registry.publish(ResponseHeader::default(), &[put("a", 5)], |(), _| false);
+        assert_eq!((blocked.len(), blocked[0].next), (1, 5));
+        assert!(registry.is_empty());
     }
 
     #[test]
-    fn the_pair_before_is_only_for_those_who_asked() {
+    fn prev_kv_is_sent_only_on_request() {
         let changes = put("a", 5);
         let mut asks = watch(1, "a", "");
-        assert_eq!(asks.view(&changes.events[0]).prev_kv, None);
+        assert_eq!(asks.project_event(&changes.events[0]).prev_kv, None);
         asks.prev_kv = true;
-        assert!(asks.view(&changes.events[0]).prev_kv.is_some());
+        assert!(asks.project_event(&changes.events[0]).prev_kv.is_some());
     }
 }

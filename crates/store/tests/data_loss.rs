@@ -1,12 +1,12 @@
 //! A member with damaged files starts with all acknowledged writes, or does not start and names the file.
-#![allow(clippy::unwrap_used)] // helpers of tests, which the linter does not see as tests
+#![allow(clippy::unwrap_used)] // Clippy does not recognize test helpers as test code.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use rand::RngCore as _;
-use store::auth::By;
-use store::membership::{Change, What};
+use store::auth::Proposer;
+use store::membership::{MemberOp, MembershipChange};
 use store::mvcc::Op;
 use store::{Config, Store};
 use tempfile::TempDir;
@@ -18,6 +18,7 @@ const SEGMENT: &str = "log/00000001.wal";
 
 /// Damages a data directory.
 type Damage = fn(&Path);
+
 /// A damage and its name.
 type Fault = (&'static str, Damage);
 
@@ -46,13 +47,13 @@ impl Running {
         rand::rng().fill_bytes(&mut value);
         let key = format!("k{number:03}").into();
         let put = PutRequest { key, value: value.into(), ..Default::default() };
-        self.store.engine().propose(&By::Store, &Op::Put(put)).await.unwrap();
+        self.store.server().propose(&Proposer::Store, &Op::Put(put)).await.unwrap();
     }
 
     /// Reads every value and returns the number of keys.
     fn keys(&self) -> usize {
         let all = RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
-        self.store.engine().range(&By::Store, &all).unwrap().kvs.len()
+        self.store.server().range(&Proposer::Store, &all).unwrap().kvs.len()
     }
 
     async fn stop(self) {
@@ -181,7 +182,7 @@ async fn removed_last_segment_is_rejected_with_and_without_the_end_marker() {
     let running = Running::start(dir.path()).await.unwrap();
     let put = PutRequest { key: "k".into(), value: vec![1; 1 << 20].into(), ..Default::default() };
     while !dir.path().join("log/00000002.wal").exists() {
-        running.store.engine().propose(&By::Store, &Op::Put(put.clone())).await.unwrap();
+        running.store.server().propose(&Proposer::Store, &Op::Put(put.clone())).await.unwrap();
     }
     running.put(0, 10).await;
     running.stop().await;
@@ -234,7 +235,7 @@ async fn accepted_loss_keeps_the_remaining_data_and_never_reuses_revisions() {
         let running = Running::start_accepting_loss(dir.path()).await.unwrap();
         let keys = running.keys();
         assert!(expected.contains(&keys), "case {number}: {keys} keys");
-        let compacted = running.store.engine().applied.read().mvcc.compacted();
+        let compacted = running.store.server().applied.read().mvcc.compacted();
         assert!(compacted > 1_000_000, "case {number}: watchers would not relist");
         running.put(KEYS, 100).await;
         running.stop().await;
@@ -253,7 +254,12 @@ async fn loss_cannot_be_accepted_by_a_member_with_peers() {
     let running = Running::start(dir.path()).await.unwrap();
     let peer_ur_ls = vec!["http://127.0.0.1:1".to_owned()];
     let learner = Member { id: 7, is_learner: true, peer_ur_ls, ..Member::default() };
-    running.store.engine().change(Change::of([What::Add(learner)])).await.unwrap();
+    running
+        .store
+        .server()
+        .propose_conf_change(MembershipChange::from_ops([MemberOp::Add(learner)]))
+        .await
+        .unwrap();
     running.stop().await;
 
     // The membership change itself is among the lost entries.

@@ -1,13 +1,13 @@
-//! The state machine against a model that keeps a whole copy of all keys for every revision.
+//! Property tests of the MVCC store against a model that copies all keys at every revision.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use store::apply::Round;
-use store::membership::Members;
-use store::mvcc::{Archive, Changes, Error, LARGE_BYTES, Mvcc, Op, Reply};
-use store::storage::backend::State;
+use store::apply::ApplyBatch;
+use store::membership::Membership;
+use store::mvcc::{Backend, Error, LARGE_BYTES, MvccStore, Op, Reply, RevisionEvents};
+use store::storage::backend::DiskBackend;
 use wire::etcdserverpb::request_op::Request;
 use wire::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest,
@@ -19,7 +19,7 @@ type Keys = BTreeMap<Bytes, KeyValue>;
 
 /// All keys at all revisions; the last is the present.
 struct Model {
-    at: Vec<Keys>,
+    revisions: Vec<Keys>,
     compacted: i64,
     leases: BTreeSet<i64>,
 }
@@ -39,7 +39,7 @@ fn key(n: u8) -> Bytes {
     Bytes::copy_from_slice(&[b'a' + n % 6])
 }
 
-/// Every other value is a large one, which memory may do without.
+/// Every other value is large enough to be evicted from memory.
 fn value(v: u8) -> Bytes {
     Bytes::from(vec![v; if v.is_multiple_of(2) { 1 } else { LARGE_BYTES + usize::from(v) }])
 }
@@ -59,11 +59,11 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 impl Model {
     fn new() -> Self {
         // Revisions 0 and 1 are empty: the first write makes revision 2.
-        Self { at: vec![Keys::new(), Keys::new()], compacted: -1, leases: BTreeSet::new() }
+        Self { revisions: vec![Keys::new(), Keys::new()], compacted: -1, leases: BTreeSet::new() }
     }
 
     fn revision(&self) -> i64 {
-        self.at.len() as i64 - 1
+        self.revisions.len() as i64 - 1
     }
 
     fn put(&self, keys: &mut Keys, key: &Bytes, value: Bytes, lease: i64) {
@@ -80,22 +80,26 @@ impl Model {
         keys.insert(key.clone(), kv);
     }
 
-    /// What the step does, and what it does to the model; none if it must be refused.
+    /// Applies a step to the model. Returns the equivalent operation and its expected result.
     fn step(&mut self, step: &Step) -> (Op, Result<(), Error>) {
-        let mut keys = self.at[self.at.len() - 1].clone();
+        let mut keys = self.revisions[self.revisions.len() - 1].clone();
         let before = keys.clone();
-        let (op, verdict) = match step {
+        let (op, expected) = match step {
             Step::Put(k, v, lease) => {
-                let (key, value) = (key(*k), value(*v));
+                let key = key(*k);
+                let value = value(*v);
                 let known = *lease == 0 || self.leases.contains(lease);
+
                 if known {
                     self.put(&mut keys, &key, value.clone(), *lease);
                 }
+
                 let put = PutRequest { key, value, lease: *lease, ..Default::default() };
                 (Op::Put(put), if known { Ok(()) } else { Err(Error::LeaseNotFound) })
             }
             Step::Delete(from, to) => {
-                let (key, range_end) = (key(*from), Bytes::copy_from_slice(&[b'a' + to]));
+                let key = key(*from);
+                let range_end = Bytes::copy_from_slice(&[b'a' + to]);
                 keys.retain(|k, _| *k < key || *k >= range_end);
                 (Op::Delete(DeleteRangeRequest { key, range_end, prev_kv: false }), Ok(()))
             }
@@ -103,20 +107,22 @@ impl Model {
             Step::Compact(back) => return self.compact(self.revision() - back + 1),
             Step::Grant(id) => {
                 let fresh = self.leases.insert(*id);
-                let verdict = if fresh { Ok(()) } else { Err(Error::LeaseExists) };
-                (Op::Grant(LeaseGrantRequest { id: *id, ttl: 60 }), verdict)
+                let expected = if fresh { Ok(()) } else { Err(Error::LeaseExists) };
+                (Op::Grant(LeaseGrantRequest { id: *id, ttl: 60 }), expected)
             }
             Step::Revoke(id) => {
                 let known = self.leases.remove(id);
                 keys.retain(|_, kv| !known || kv.lease != *id);
-                let verdict = if known { Ok(()) } else { Err(Error::LeaseNotFound) };
-                (Op::Revoke(LeaseRevokeRequest { id: *id }), verdict)
+                let expected = if known { Ok(()) } else { Err(Error::LeaseNotFound) };
+                (Op::Revoke(LeaseRevokeRequest { id: *id }), expected)
             }
         };
+
         if keys != before {
-            self.at.push(keys);
+            self.revisions.push(keys);
         }
-        (op, verdict)
+
+        (op, expected)
     }
 
     fn txn(&self, keys: &mut Keys, ops: &[(u8, bool)]) -> TxnRequest {
@@ -127,6 +133,7 @@ impl Model {
             if !seen.insert(key.clone()) {
                 continue;
             }
+
             let request = if *put {
                 self.put(keys, &key, Bytes::from_static(b"t"), 0);
                 let value = Bytes::from_static(b"t");
@@ -137,11 +144,12 @@ impl Model {
             };
             success.push(RequestOp { request: Some(request) });
         }
+
         TxnRequest { success, ..Default::default() }
     }
 
     fn compact(&mut self, revision: i64) -> (Op, Result<(), Error>) {
-        let verdict = if revision <= self.compacted {
+        let expected = if revision <= self.compacted {
             Err(Error::Compacted)
         } else if revision > self.revision() {
             Err(Error::FutureRevision)
@@ -149,40 +157,48 @@ impl Model {
             self.compacted = revision;
             Ok(())
         };
-        (Op::Compact(CompactionRequest { revision, physical: false }), verdict)
+        (Op::Compact(CompactionRequest { revision, physical: false }), expected)
     }
 
     /// The events of the last revision, by key.
     fn events(&self) -> BTreeMap<Bytes, Option<KeyValue>> {
-        let (new, old) = (&self.at[self.at.len() - 1], &self.at[self.at.len() - 2]);
+        let new = &self.revisions[self.revisions.len() - 1];
+        let old = &self.revisions[self.revisions.len() - 2];
         let put = new.iter().filter(|(k, kv)| old.get(*k) != Some(kv));
         let mut events: BTreeMap<_, _> = put.map(|(k, kv)| (k.clone(), Some(kv.clone()))).collect();
-        let gone = old.keys().filter(|k| !new.contains_key(*k));
-        events.extend(gone.map(|k| (k.clone(), None)));
+        let deleted = old.keys().filter(|k| !new.contains_key(*k));
+
+        events.extend(deleted.map(|k| (k.clone(), None)));
         events
     }
 }
 
-/// Every revision reads as the model says, or is refused as compacted.
-fn same(mvcc: &Mvcc, archive: &dyn Archive, model: &Model) -> Result<(), TestCaseError> {
+/// Asserts that every revision matches the model or is rejected as compacted.
+fn assert_matches_model(
+    mvcc: &MvccStore,
+    backend: &dyn Backend,
+    model: &Model,
+) -> Result<(), TestCaseError> {
     prop_assert_eq!(mvcc.revision(), model.revision());
     for revision in 1..=model.revision() + 1 {
         let all = Bytes::from_static(&[0]);
         let request =
             RangeRequest { key: all.clone(), range_end: all, revision, ..Default::default() };
-        let answer = mvcc.range(archive, &request).map(|answer| answer.kvs);
-        let wanted = match model.at.get(revision as usize) {
+        let response = mvcc.range(backend, &request).map(|response| response.kvs);
+
+        let wanted = match model.revisions.get(revision as usize) {
             None => Err(Error::FutureRevision),
             Some(_) if revision < model.compacted => Err(Error::Compacted),
             Some(keys) => Ok(keys.values().cloned().collect::<Vec<_>>()),
         };
-        prop_assert_eq!(answer, wanted, "at revision {}", revision);
+        prop_assert_eq!(response, wanted, "at revision {}", revision);
     }
+
     Ok(())
 }
 
 /// The events of a revision, by key.
-fn heard(changes: &Changes) -> BTreeMap<Bytes, Option<KeyValue>> {
+fn events_by_key(changes: &RevisionEvents) -> BTreeMap<Bytes, Option<KeyValue>> {
     let event = |e: &wire::mvccpb::Event| {
         let kv = e.kv.clone().unwrap_or_default();
         (kv.key.clone(), (e.r#type == 0).then_some(kv))
@@ -193,8 +209,8 @@ fn heard(changes: &Changes) -> BTreeMap<Bytes, Option<KeyValue>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
     #[test]
-    fn every_revision_reads_as_the_model_says(steps in steps()) {
-        let (mut mvcc, mut model) = (Mvcc::default(), Model::new());
+    fn every_revision_matches_model(steps in steps()) {
+        let (mut mvcc, mut model) = (MvccStore::default(), Model::new());
         for step in &steps {
             let before = model.revision();
             let (op, wanted) = model.step(step);
@@ -202,55 +218,55 @@ proptest! {
             let outcome = mvcc.apply(&op, &());
             prop_assert_eq!(outcome.reply.as_ref().map(|_: &Reply| ()), wanted.as_ref().map(|_| ()));
             let wrote = model.revision() > before;
-            prop_assert_eq!(outcome.changes.as_ref().map(heard), wrote.then(|| model.events()));
-            same(&mvcc, &(), &model)?;
+            prop_assert_eq!(outcome.changes.as_ref().map(events_by_key), wrote.then(|| model.events()));
+            assert_matches_model(&mvcc, &(), &model)?;
         }
     }
 
     #[test]
-    fn what_is_cold_reads_as_the_model_says(steps in steps()) {
+    fn evicted_values_match_model(steps in steps()) {
         let dir = tempfile::tempdir().expect("a directory");
-        let state = State::open(dir.path()).expect("a new state");
-        let (mut mvcc, mut model) = (Mvcc::default(), Model::new());
+        let backend = DiskBackend::open(dir.path()).expect("a new state");
+        let (mut mvcc, mut model) = (MvccStore::default(), Model::new());
         for step in &steps {
             let before = model.revision();
-            let outcome = mvcc.apply(&model.step(step).0, &state);
-            let round = Round {
+            let outcome = mvcc.apply(&model.step(step).0, &backend);
+            let batch = ApplyBatch {
                 revision: mvcc.revision(),
                 compacted: mvcc.compacted(),
                 changes: outcome.changes.clone().into_iter().collect(),
                 removed: outcome.removed,
-                members: Some(Members::default()),
-                ..Round::default()
+                members: Some(Membership::default()),
+                ..ApplyBatch::default()
             };
-            state.write(&round).expect("a round written");
+            backend.write(&batch).expect("a round written");
             if model.revision() > before {
-                let kept = state.changes(model.revision(), i64::MAX, 1).expect("a disk that works");
-                prop_assert_eq!(heard(&kept[0]), model.events());
+                let stored = backend.changes(model.revision(), i64::MAX, 1).expect("a disk that works");
+                prop_assert_eq!(events_by_key(&stored[0]), model.events());
             }
-            mvcc.cool_all();
-            same(&mvcc, &state, &model)?;
+            mvcc.evict_all_values();
+            assert_matches_model(&mvcc, &backend, &model)?;
         }
-        let loaded = state.load().expect("a state").map(|applied| applied.mvcc);
-        same(&loaded.unwrap_or_default(), &state, &model)?;
+        let loaded = backend.load().expect("a state").map(|applied| applied.mvcc);
+        assert_matches_model(&loaded.unwrap_or_default(), &backend, &model)?;
     }
 
     #[test]
-    fn a_state_loaded_from_its_records_is_the_same(steps in steps()) {
-        let (mut mvcc, mut model) = (Mvcc::default(), Model::new());
+    fn store_round_trips_through_records(steps in steps()) {
+        let (mut mvcc, mut model) = (MvccStore::default(), Model::new());
         for step in &steps {
             mvcc.apply(&model.step(step).0, &());
         }
-        let mut loaded = Mvcc::begin(&mvcc.summary());
-        let read = mvcc.records(&(), |at, event| {
+        let mut loaded = MvccStore::from_metadata(&mvcc.metadata());
+        let read = mvcc.for_each_record(&(), |at, event| {
             loaded.load(at, event);
             Ok(())
         });
         prop_assert!(read.is_ok());
-        same(&loaded, &(), &model)?;
+        assert_matches_model(&loaded, &(), &model)?;
         prop_assert_eq!(loaded.index(), mvcc.index());
         prop_assert_eq!(loaded.leases(), mvcc.leases());
-        // The same compaction must leave the same behind.
+        // The same compaction must give the same result on both.
         let last = Op::Compact(CompactionRequest { revision: mvcc.revision(), physical: true });
         mvcc.apply(&last, &());
         loaded.apply(&last, &());

@@ -1,10 +1,10 @@
-//! Whole clusters under a seed: crashes, torn writes, partitions, bad weather, slow disks and
-//! clocks that disagree, while clients write, read, swap, hold leases and watch.
+//! Deterministic simulation of whole clusters under crashes, torn writes, partitions, lossy
+//! networks, slow disks and clock skew, while clients read, write, hold leases and watch.
 //!
-//! `SEED=n` runs that one world and prints what it finds; `SEEDS=n` runs so many, from `FIRST` on.
-//! Planted bugs show that the checks can fail.
+//! `SEED=n` runs one seed and prints its violations. `SEEDS=n` runs that many, starting at `FIRST`.
+//! Injected bugs prove that the checks can fail.
 
-#![allow(unreachable_pub)] // modules of one test
+#![allow(unreachable_pub)] // These modules are private to one test binary.
 
 #[path = "simulation/checks.rs"]
 mod checks;
@@ -17,136 +17,149 @@ mod member;
 #[path = "simulation/world.rs"]
 mod world;
 
-use coverage::Counts;
+use coverage::Coverage;
 use member::Bug;
 use world::World;
 
-/// Worlds in CI.
+/// Number of seeds that CI runs.
 const SEEDS: u64 = 200;
-/// Seeds that once found something, each with what it was.
-const FOUND: [u64; 1] = [
-    206_008_544, // a leader that had let itself go wrote on, and the core looked for its own progress
+
+/// Regression seeds, each with the bug that it exposed.
+const REGRESSION_SEEDS: [u64; 1] = [
+    // A leader that had removed itself kept writing, and Raft looked up its missing progress.
+    206_008_544,
 ];
-/// Tests that share them, to run beside each other.
-const SHARES: u64 = 4;
+
+/// Number of parallel tests that the seeds are split across.
+const SHARDS: u64 = 4;
 
 fn run(seed: u64, bug: Option<Bug>) -> (World, Vec<String>) {
     let mut world = World::new(seed, bug);
     world.run();
-    let found = checks::violations(&world);
-    (world, found)
+    let violations = checks::violations(&world);
+    (world, violations)
 }
 
-fn number(name: &str) -> Option<u64> {
+fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-/// Runs this share of the seeds and returns how often the things happened that they are for.
-fn share(number_of_share: u64) -> Counts {
-    let first = number("FIRST").unwrap_or(0);
-    let seeds = match number("SEED") {
+/// Runs one shard of the seeds and returns its coverage counters.
+fn run_shard(shard: u64) -> Coverage {
+    let first = env_number("FIRST").unwrap_or(0);
+    let seeds = match env_number("SEED") {
         Some(seed) => seed..seed + 1,
-        None => first..first + number("SEEDS").unwrap_or(SEEDS),
+        None => first..first + env_number("SEEDS").unwrap_or(SEEDS),
     };
-    let mut sum = Counts::default();
-    for seed in seeds.filter(|seed| seed % SHARES == number_of_share) {
-        let (world, found) = run(seed, None);
+
+    let mut sum = Coverage::default();
+    for seed in seeds.filter(|seed| seed % SHARDS == shard) {
+        let (world, violations) = run(seed, None);
         let members = world.members().map(|(id, member)| format!("{id}: {}\n", member.describe()));
-        let text = || [members.collect::<String>(), found.join("\n")].concat();
-        assert!(found.is_empty(), "SEED={seed}\n{}", text());
-        sum.add(&world.counts);
+        let text = || [members.collect::<String>(), violations.join("\n")].concat();
+        assert!(violations.is_empty(), "SEED={seed}\n{}", text());
+        sum.add(&world.coverage);
     }
+
     println!("{sum:?}");
     sum
 }
 
-/// A share in which nothing ever went wrong would show nothing.
-fn check(sum: &Counts) {
-    if number("SEED").is_none() {
-        assert!(sum.least() > 0, "some of these never happened: {sum:?}");
+/// Asserts that the shard exercised every scenario. Otherwise it proves nothing.
+fn assert_coverage(sum: &Coverage) {
+    if env_number("SEED").is_none() {
+        assert!(sum.min_count() > 0, "some of these never happened: {sum:?}");
     }
 }
 
 #[test]
-fn what_was_found_once_stays_mended() {
-    for seed in FOUND {
-        let (_, found) = run(seed, None);
-        assert!(found.is_empty(), "SEED={seed}\n{}", found.join("\n"));
+fn regression_seeds_pass() {
+    for seed in REGRESSION_SEEDS {
+        let (_, violations) = run(seed, None);
+        assert!(violations.is_empty(), "SEED={seed}\n{}", violations.join("\n"));
     }
 }
 
 #[test]
-fn seeds_keep_all_promises_first_share() {
-    check(&share(0));
+fn invariants_hold_shard_0() {
+    assert_coverage(&run_shard(0));
 }
 
 #[test]
-fn seeds_keep_all_promises_second_share() {
-    check(&share(1));
+fn invariants_hold_shard_1() {
+    assert_coverage(&run_shard(1));
 }
 
 #[test]
-fn seeds_keep_all_promises_third_share() {
-    check(&share(2));
+fn invariants_hold_shard_2() {
+    assert_coverage(&run_shard(2));
 }
 
 #[test]
-fn seeds_keep_all_promises_fourth_share() {
-    check(&share(3));
+fn invariants_hold_shard_3() {
+    assert_coverage(&run_shard(3));
 }
 
 #[test]
-fn a_seed_replays_exactly() {
+fn simulation_is_deterministic() {
     for seed in 0..5 {
-        let ((one, _), (two, _)) = (run(seed, None), run(seed, None));
+        let (one, _) = run(seed, None);
+        let (two, _) = run(seed, None);
         assert_eq!(one.trace, two.trace, "SEED={seed}");
     }
+
     assert_ne!(run(1, None).0.trace, run(2, None).0.trace);
 }
 
-/// Finds a planted bug within the seeds of CI, by what it must break.
-fn caught(bug: Bug, by: &[&str]) {
-    let found = (0..number("SEEDS").unwrap_or(SEEDS)).find_map(|seed| {
-        let (_, found) = run(seed, Some(bug));
-        let fits = |text: &String| by.iter().any(|by| text.contains(by));
-        found.into_iter().find(fits).map(|text| (seed, text))
+/// Asserts that some CI seed detects `bug` with a violation containing one of `patterns`.
+fn assert_bug_detected(bug: Bug, patterns: &[&str]) {
+    let violations = (0..env_number("SEEDS").unwrap_or(SEEDS)).find_map(|seed| {
+        let (_, violations) = run(seed, Some(bug));
+        let fits = |text: &String| patterns.iter().any(|patterns| text.contains(patterns));
+        violations.into_iter().find(fits).map(|text| (seed, text))
     });
-    let (seed, text) = found.unwrap_or_else(|| panic!("{bug:?} was not found in {SEEDS} seeds"));
+
+    let (seed, text) =
+        violations.unwrap_or_else(|| panic!("{bug:?} was not found in {SEEDS} seeds"));
     println!("{bug:?} found at seed {seed}: {text}");
 }
 
 #[test]
-fn an_acknowledgement_before_the_sync_is_caught() {
-    caught(Bug::EarlyAcknowledgement, &["cannot start", "applied", "impossible after"]);
+fn detects_acknowledgement_before_sync() {
+    assert_bug_detected(
+        Bug::EarlyAcknowledgement,
+        &["cannot start", "applied", "impossible after"],
+    );
 }
 
 #[test]
-fn a_stale_read_after_a_change_of_leaders_is_caught() {
-    caught(Bug::StaleRead, &["impossible after", "came after"]);
+fn detects_stale_read_after_leader_change() {
+    assert_bug_detected(Bug::StaleRead, &["impossible after", "came after"]);
 }
 
 #[test]
-fn a_watch_event_lost_at_a_compaction_is_caught() {
-    caught(Bug::LostWatchEvent, &["a watcher heard"]);
+fn detects_watch_event_lost_at_compaction() {
+    assert_bug_detected(Bug::LostWatchEvent, &["a watcher heard"]);
 }
 
 #[test]
-fn a_lease_ended_by_a_follower_is_caught() {
-    caught(Bug::FollowerExpiry, &["too early"]);
+fn detects_lease_expired_by_follower() {
+    assert_bug_detected(Bug::FollowerExpiry, &["too early"]);
 }
 
 #[test]
-fn a_snapshot_without_its_last_entry_is_caught() {
-    caught(Bug::ShortSnapshot, &["changed", "has", "applied"]);
+fn detects_snapshot_missing_last_entry() {
+    assert_bug_detected(Bug::ShortSnapshot, &["changed", "has", "applied"]);
 }
 
 #[test]
-fn a_joint_change_that_counts_one_majority_is_caught() {
-    caught(Bug::OneMajority, &["no write"]);
+fn detects_joint_change_with_single_quorum() {
+    assert_bug_detected(Bug::SingleQuorum, &["no write"]);
 }
 
-/// A proposal that comes twice is two entries: the transport has to send each message at most once.
+/// A duplicated proposal becomes two entries, so the transport must deliver each message at most
+/// once.
 #[test]
-fn a_proposal_that_comes_twice_is_caught() {
-    caught(Bug::RepeatedProposal, &["impossible after"]);
+fn detects_duplicated_proposal() {
+    assert_bug_detected(Bug::RepeatedProposal, &["impossible after"]);
 }

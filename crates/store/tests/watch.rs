@@ -1,4 +1,4 @@
-//! Watches of the past, through the services of a member in memory.
+//! Tests of historical watches through the gRPC services of an in-process member.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -28,56 +28,65 @@ fn create(key: &'static [u8], range_end: &'static [u8], start_revision: i64) -> 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_from_before_the_first_change_hears_all_of_them() {
+async fn watch_from_first_revision_replays_all_events() {
     let dir = tempfile::tempdir().unwrap();
     let config = Config { data_dir: dir.path().display().to_string(), ..Config::default() };
     let ctx = daemon::Context::new(CancellationToken::new());
     let member = store::open(&config, &ctx).await.unwrap();
     let channel = daemon::net::channel::in_memory(member.routes(), ());
+
     for value in ["1", "2"] {
         let put = PutRequest { key: "a".into(), value: value.into(), ..Default::default() };
         KvClient::new(channel.clone()).put(put).await.unwrap();
     }
-    // The second has no keys, and takes no id from the third.
+
+    // The second watch has an empty range and must not consume a watch ID.
     let requests = [create(b"a", b"", 1), create(b"d", b"b", 1), create(b"a", b"\0", 3)];
     let requests = tokio_stream::iter(requests).chain(tokio_stream::pending());
     let mut stream = WatchClient::new(channel).watch(requests).await.unwrap().into_inner();
-    let mut heard = vec![Vec::new(), Vec::new()];
-    while heard[0].len() + heard[1].len() < 3 {
+    let mut received = vec![Vec::new(), Vec::new()];
+
+    while received[0].len() + received[1].len() < 3 {
         let next = tokio::time::timeout(Duration::from_secs(10), stream.message());
         let response = next.await.expect("an event in time").unwrap().unwrap();
         for event in response.events {
             let kv = event.kv.unwrap();
-            heard[usize::try_from(response.watch_id).unwrap()].push((kv.mod_revision, kv.value));
+            received[usize::try_from(response.watch_id).unwrap()].push((kv.mod_revision, kv.value));
         }
     }
-    let (one, two) = ((2, "1".into()), (3, "2".into()));
-    assert_eq!(heard, [vec![one, two.clone()], vec![two]]);
+
+    let one = (2, "1".into());
+    let two = (3, "2".into());
+    assert_eq!(received, [vec![one, two.clone()], vec![two]]);
     ctx.shutdown.cancel();
     drop(stream);
     ctx.tasks.join().await.unwrap();
 }
 
-/// Large values leave memory once it has had its share of newer ones; watchers, deletes and reads still see them.
+/// Large values are evicted once newer ones fill memory. Watches, deletes and reads must still see
+/// them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watcher_hears_what_was_replaced_though_memory_let_it_go() {
+async fn prev_kv_is_delivered_for_evicted_values() {
     let dir = tempfile::tempdir().unwrap();
     let config = Config { data_dir: dir.path().display().to_string(), ..Config::default() };
     let ctx = daemon::Context::new(CancellationToken::new());
     let member = store::open(&config, &ctx).await.unwrap();
     let channel = daemon::net::channel::in_memory(member.routes(), ());
     let mut kv = KvClient::new(channel.clone());
+
     let put = |key: &str, value: Vec<u8>| PutRequest {
         key: key.to_owned().into(),
         value: value.into(),
         ..Default::default()
     };
+
     for key in ["put", "deleted"] {
         kv.put(put(key, vec![1; 4000])).await.unwrap();
     }
     for n in 0..40 {
         kv.put(put(&format!("x{n}"), vec![2; 1 << 20])).await.unwrap();
     }
+
     let watch = |from| {
         let mut request = create(b"a", b"x", from);
         if let Some(RequestUnion::CreateRequest(create)) = &mut request.request_union {
@@ -85,28 +94,34 @@ async fn a_watcher_hears_what_was_replaced_though_memory_let_it_go() {
         }
         request
     };
-    // One that hears of the changes as they come, one that reads them from memory afterwards.
-    let (ask, asked) = tokio::sync::mpsc::channel(2);
-    ask.send(watch(0)).await.unwrap();
-    let requests = tokio_stream::wrappers::ReceiverStream::new(asked);
+
+    // The first watcher receives live events. The second replays them from memory.
+    let (sender, receiver) = tokio::sync::mpsc::channel(2);
+    sender.send(watch(0)).await.unwrap();
+
+    let requests = tokio_stream::wrappers::ReceiverStream::new(receiver);
     let mut stream = WatchClient::new(channel).watch(requests).await.unwrap().into_inner();
     assert!(stream.message().await.unwrap().unwrap().created);
+
     let first = kv.put(put("put", vec![3])).await.unwrap().into_inner().header.unwrap().revision;
     let deleted = DeleteRangeRequest { key: "deleted".into(), ..Default::default() };
     assert_eq!(kv.delete_range(deleted).await.unwrap().into_inner().deleted, 1);
-    ask.send(watch(first)).await.unwrap();
-    let mut heard = [Vec::new(), Vec::new()];
-    while heard[0].len() + heard[1].len() < 4 {
+    sender.send(watch(first)).await.unwrap();
+
+    let mut received = [Vec::new(), Vec::new()];
+    while received[0].len() + received[1].len() < 4 {
         let next = tokio::time::timeout(Duration::from_secs(10), stream.message());
         let response = next.await.expect("an event in time").unwrap().unwrap();
         for event in response.events {
             let prev = event.prev_kv.unwrap();
-            heard[usize::try_from(response.watch_id).unwrap()].push((prev.key, prev.value));
+            received[usize::try_from(response.watch_id).unwrap()].push((prev.key, prev.value));
         }
     }
+
     let old = |key: &'static str| (key.into(), vec![1; 4000].into());
-    assert_eq!(heard[0], [old("put"), old("deleted")]);
-    assert_eq!(heard[1], heard[0]);
+    assert_eq!(received[0], [old("put"), old("deleted")]);
+    assert_eq!(received[1], received[0]);
+
     let old = RangeRequest { key: "put".into(), revision: first - 1, ..Default::default() };
     let answer = kv.range(old).await.unwrap().into_inner();
     assert_eq!(answer.kvs[0].value, vec![1; 4000]);
@@ -115,76 +130,95 @@ async fn a_watcher_hears_what_was_replaced_though_memory_let_it_go() {
     ctx.tasks.join().await.unwrap();
 }
 
-/// A disk that does not give history back must end the watch: silence would be taken for "nothing happened".
+/// A backend read failure must cancel the watch, because silence would look like an absence of
+/// changes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watcher_whose_history_the_disk_lost_is_told() {
+async fn watch_is_canceled_when_backend_loses_history() {
     let dir = tempfile::tempdir().unwrap();
     let config = Config { data_dir: dir.path().display().to_string(), ..Config::default() };
     let ctx = daemon::Context::new(CancellationToken::new());
     let member = store::open(&config, &ctx).await.unwrap();
     let channel = daemon::net::channel::in_memory(member.routes(), ());
     let mut kv = KvClient::new(channel.clone());
-    // Small enough for sled to let go of them, and nothing that can be compressed.
+
+    // The values are incompressible, and small enough for sled to drop them from its cache.
     let mut random = StdRng::seed_from_u64(7);
     let mut value = || {
         let mut value = vec![7; 3 << 10];
         random.fill_bytes(&mut value[1..]);
         value.into()
     };
+
     for n in 0..300 {
         let puts = (0..100).map(|m| PutRequest {
             key: format!("k{n}-{m}").into(),
             value: value(),
             ..Default::default()
         });
+
         let success = puts.map(|put| RequestOp { request: Some(Request::RequestPut(put)) });
         kv.txn(TxnRequest { success: success.collect(), ..Default::default() }).await.unwrap();
     }
-    // Until the last of them is archived, so that it is the watch which finds out. Memory lets go of them with the next write.
-    while member.engine().archived.load(Ordering::Acquire) < 301 {
+
+    // Wait until the last value is persisted, so that the watch is first to hit the damage. The
+    // next write evicts them from memory.
+    while member.server().persisted_revision.load(Ordering::Acquire) < 301 {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
+
     kv.put(PutRequest { key: "other".into(), ..Default::default() }).await.unwrap();
     tokio::time::sleep(Duration::from_secs(2)).await;
-    let lost = destroy(&dir.path().join("state")).unwrap();
+
+    let lost = zero_files(&dir.path().join("state")).unwrap();
     assert!(lost > 50 << 20, "only {lost} bytes of state were on disk");
+
     let requests = tokio_stream::iter([create(b"k", b"l", 1)]).chain(tokio_stream::pending());
     let mut stream = WatchClient::new(channel).watch(requests).await.unwrap().into_inner();
-    let mut heard = 1;
+    let mut received = 1;
+
     let end = async {
-        // A member that finds its state broken may also end, and its clients ask another one.
+        // The member may also shut down on finding the damage, and clients then fail over.
         while let Ok(Some(response)) = stream.message().await {
             if response.canceled {
                 assert_eq!(response.compact_revision, 0, "{response:?}");
                 return response.cancel_reason;
             }
+
             for kv in response.events.into_iter().filter_map(|event| event.kv) {
-                assert!((heard..=heard + 1).contains(&kv.mod_revision), "{heard}, then {kv:?}");
-                heard = kv.mod_revision;
+                assert!(
+                    (received..=received + 1).contains(&kv.mod_revision),
+                    "{received}, then {kv:?}"
+                );
+
+                received = kv.mod_revision;
                 assert!(kv.value.len() == 3 << 10 && kv.value[0] == 7, "{kv:?}");
             }
         }
+
         "the member ended".to_owned()
     };
+
     let end = tokio::time::timeout(Duration::from_secs(30), end).await;
-    // Before any panic: the runtime waits for the member's threads.
+
+    // Shut down before any panic, because the runtime waits for the member's threads.
     ctx.shutdown.cancel();
-    let end = end.unwrap_or_else(|_| panic!("no end in time, after {heard} revisions"));
+    let end = end.unwrap_or_else(|_| panic!("no end in time, after {received} revisions"));
     assert!(!end.is_empty());
-    println!("heard {heard} revisions, then {end}");
+    println!("heard {received} revisions, then {end}");
     drop(stream);
-    // The state cannot be closed cleanly any more, and may say so.
+
+    // The backend cannot close cleanly any more, so ignore the error.
     drop(ctx.tasks.join().await);
 }
 
-/// Makes zeros of every file below a directory. Returns how many bytes.
-fn destroy(dir: &std::path::Path) -> std::io::Result<u64> {
+/// Zeroes every file under `dir` and returns the total size in bytes.
+fn zero_files(dir: &std::path::Path) -> std::io::Result<u64> {
     let mut bytes = 0;
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
         let length = entry.metadata()?.len();
         if entry.file_type()?.is_dir() {
-            bytes += destroy(&entry.path())?;
+            bytes += zero_files(&entry.path())?;
         } else {
             let file = std::fs::OpenOptions::new().write(true).open(entry.path())?;
             file.set_len(0)?;
@@ -192,5 +226,6 @@ fn destroy(dir: &std::path::Path) -> std::io::Result<u64> {
             bytes += length;
         }
     }
+
     Ok(bytes)
 }

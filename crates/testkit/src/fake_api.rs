@@ -1,15 +1,18 @@
-//! The object service in memory: enough of the API server to run controllers and agents against.
+//! An in-memory implementation of the gRPC object service, for testing controllers and agents. Seed
+//! it with `FakeApi::put` and connect a client to `FakeApi::channel`.
+//!
+//! It supports revisions, UIDs, `generateName`, merge patches (strategic and apply patches are
+//! treated as merge patches), preconditions, finalizers, graceful pod deletion, resumable watches,
+//! and label and simple field selectors. It does no validation, defaulting or authorization.
+//!
+//! `FakeApi::expire` drops the history so that resumed watches get 410, and
+//! `FakeApi::close_watches` closes all watches.
 //!
 //! ```ignore
 //! let api = FakeApi::new();
 //! api.put("", "pods", json!({"metadata": {"name": "a", "namespace": "d"}}));
 //! let client = Client::new(api.channel(), "test");
 //! ```
-//!
-//! It knows revisions, uids, generateName, merge patches (strategic and apply are treated as merge),
-//! preconditions, finalizers and graceful pod deletion, watches with resumption, label and simple
-//! field selectors. It validates, defaults and authorizes nothing. [`FakeApi::expire`] forgets the
-//! history, so that resumed watches get 410; [`FakeApi::cut`] ends all watches.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -29,7 +32,7 @@ const STREAM_EVENTS_MAX: usize = 64;
 type Id = (String, String, String); // "group/resource", namespace, name
 
 #[derive(Clone)]
-struct Past {
+struct HistoryEntry {
     revision: i64,
     kind: Type,
     id: Id,
@@ -40,18 +43,18 @@ struct Past {
 #[derive(Default)]
 struct State {
     revision: i64,
-    made: u64,
+    id_counter: u64,
     objects: BTreeMap<Id, Value>,
-    history: Vec<Past>,
+    history: Vec<HistoryEntry>,
     oldest: i64,
     epoch: u64,
 }
 
-/// An API server in memory. Clones share it.
+/// An in-memory API server. Clones share their state.
 #[derive(Clone)]
 pub struct FakeApi {
     state: Arc<Mutex<State>>,
-    moved: watch::Sender<u64>,
+    changes: watch::Sender<u64>,
 }
 
 impl Default for FakeApi {
@@ -61,13 +64,13 @@ impl Default for FakeApi {
 }
 
 impl FakeApi {
-    /// An empty one.
+    /// Creates a server with no objects.
     #[must_use]
     pub fn new() -> Self {
-        Self { state: Arc::default(), moved: watch::Sender::new(0) }
+        Self { state: Arc::default(), changes: watch::Sender::new(0) }
     }
 
-    /// A channel to it.
+    /// Returns an in-process channel to the server.
     #[must_use]
     pub fn channel(&self) -> daemon::Channel {
         let routes = tonic::service::Routes::new(ObjectsServer::new(self.clone()));
@@ -80,22 +83,24 @@ impl FakeApi {
         let mut state = self.lock();
         let uid = state.objects.get(&id).map(|o| o["metadata"]["uid"].clone());
         let mut object = object;
+
         if let Some(uid) = uid {
             object["metadata"]["uid"] = uid;
         }
+
         state.store(id, object);
         drop(state);
-        self.moved.send_modify(|n| *n += 1);
+        self.changes.send_modify(|n| *n += 1);
     }
 
     /// Removes an object, as if some other client had.
     pub fn remove(&self, group: &str, resource: &str, namespace: &str, name: &str) {
         let id = (format!("{group}/{resource}"), namespace.to_owned(), name.to_owned());
         self.lock().remove(&id);
-        self.moved.send_modify(|n| *n += 1);
+        self.changes.send_modify(|n| *n += 1);
     }
 
-    /// An object as it is.
+    /// Returns an object, if it exists.
     #[must_use]
     pub fn get(&self, group: &str, resource: &str, namespace: &str, name: &str) -> Option<Value> {
         let id = (format!("{group}/{resource}"), namespace.to_owned(), name.to_owned());
@@ -110,23 +115,23 @@ impl FakeApi {
         state.objects.iter().filter(|(id, _)| id.0 == prefix).map(|(_, o)| o.clone()).collect()
     }
 
-    /// The newest revision.
+    /// Returns the latest revision.
     #[must_use]
     pub fn revision(&self) -> i64 {
         self.lock().revision
     }
 
-    /// Waits until `done` holds of the state, looking again after each write.
-    pub async fn until(&self, done: impl Fn(&Self) -> bool) {
-        let mut moved = self.moved.subscribe();
+    /// Waits until `done` returns true, checking after each write.
+    pub async fn wait_for(&self, done: impl Fn(&Self) -> bool) {
+        let mut changes = self.changes.subscribe();
         while !done(self) {
-            if moved.changed().await.is_err() {
+            if changes.changed().await.is_err() {
                 return;
             }
         }
     }
 
-    /// Forgets the history: watches resumed from before now get 410.
+    /// Drops the history, so that watches resumed from an earlier revision get 410.
     pub fn expire(&self) {
         let mut state = self.lock();
         state.revision += 1;
@@ -134,10 +139,10 @@ impl FakeApi {
         state.history.clear();
     }
 
-    /// Ends all watches, as a restarted server does.
-    pub fn cut(&self) {
+    /// Closes all watches, as a server restart does.
+    pub fn close_watches(&self) {
         self.lock().epoch += 1;
-        self.moved.send_modify(|n| *n += 1);
+        self.changes.send_modify(|n| *n += 1);
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -146,7 +151,7 @@ impl FakeApi {
 
     fn write<T>(&self, f: impl FnOnce(&mut State) -> Result<T, Status>) -> Result<T, Status> {
         let result = f(&mut self.lock());
-        self.moved.send_modify(|n| *n += 1);
+        self.changes.send_modify(|n| *n += 1);
         result
     }
 }
@@ -156,14 +161,16 @@ impl State {
         self.revision += 1;
         let meta = &mut object["metadata"];
         if meta["uid"].is_null() {
-            self.made += 1;
-            meta["uid"] = json!(format!("uid-{}", self.made));
+            self.id_counter += 1;
+            meta["uid"] = json!(format!("uid-{}", self.id_counter));
         }
+
         meta["resourceVersion"] = json!(self.revision.to_string());
         let before = self.objects.insert(id.clone(), object.clone());
         let kind = if before.is_some() { Type::Modified } else { Type::Added };
         let revision = self.revision;
-        self.history.push(Past { revision, kind, id, object: object.clone(), before });
+        self.history.push(HistoryEntry { revision, kind, id, object: object.clone(), before });
+
         object
     }
 
@@ -171,73 +178,87 @@ impl State {
         let mut object = self.objects.remove(id)?;
         self.revision += 1;
         object["metadata"]["resourceVersion"] = json!(self.revision.to_string());
-        let (revision, before) = (self.revision, Some(object.clone()));
-        let (kind, id) = (Type::Deleted, id.clone());
-        self.history.push(Past { revision, kind, id, object: object.clone(), before });
+
+        let revision = self.revision;
+        let before = Some(object.clone());
+        let kind = Type::Deleted;
+        let id = id.clone();
+        self.history.push(HistoryEntry { revision, kind, id, object: object.clone(), before });
+
         Some(object)
     }
 
-    fn present(&self, id: &Id) -> Result<Value, Status> {
-        let gone = || refusal(404, "NotFound", &format!("{} {:?} not found", id.0, id.2));
+    fn get_or_not_found(&self, id: &Id) -> Result<Value, Status> {
+        let gone = || status_error(404, "NotFound", &format!("{} {:?} not found", id.0, id.2));
         self.objects.get(id).cloned().ok_or_else(gone)
     }
 
     fn patch(&mut self, id: Id, patch: &Value) -> Result<Value, Status> {
-        let mut object = self.present(&id)?;
+        let mut object = self.get_or_not_found(&id)?;
         for field in ["uid", "resourceVersion"] {
             let want = &patch["metadata"][field];
             if !want.is_null() && want != &json!("") && *want != object["metadata"][field] {
-                return Err(refusal(409, "Conflict", "the object has been modified"));
+                return Err(status_error(409, "Conflict", "the object has been modified"));
             }
         }
+
         let before = object.clone();
         merge(&mut object, patch);
+
         if object == before {
             return Ok(object);
         }
+
         let finalized = object["metadata"]["finalizers"].as_array().is_none_or(Vec::is_empty);
         let pod_grace = object["metadata"]["deletionGracePeriodSeconds"].as_i64().unwrap_or(0) > 0;
         if !object["metadata"]["deletionTimestamp"].is_null() && finalized && !pod_grace {
             self.store(id.clone(), object.clone());
             return Ok(self.remove(&id).unwrap_or(object));
         }
+
         Ok(self.store(id, object))
     }
 
     fn delete(&mut self, id: &Id, request: &pb::DeleteRequest) -> Result<Value, Status> {
-        let mut object = self.present(id)?;
+        let mut object = self.get_or_not_found(id)?;
         let meta = &object["metadata"];
         let differs = |want: &str, have: &Value| !want.is_empty() && have != want;
+
         if differs(&request.uid, &meta["uid"])
             || differs(&request.resource_version, &meta["resourceVersion"])
         {
-            return Err(refusal(409, "Conflict", "precondition failed"));
+            return Err(status_error(409, "Conflict", "precondition failed"));
         }
+
         let on_a_node = id.0 == "/pods" && object["spec"]["nodeName"].is_string();
         let default_grace = if on_a_node { 30 } else { 0 };
         let grace = request.grace_period_seconds.unwrap_or(default_grace);
         let held = object["metadata"]["finalizers"].as_array().is_some_and(|f| !f.is_empty());
+
         if held || (on_a_node && grace > 0) {
             object["metadata"]["deletionTimestamp"] = json!("2024-01-01T00:00:00Z");
             object["metadata"]["deletionGracePeriodSeconds"] = json!(grace);
             return Ok(self.store(id.clone(), object));
         }
+
         Ok(self.remove(id).unwrap_or(object))
     }
 }
 
-/// A refusal as the API server attaches it to gRPC errors.
-fn refusal(code: u16, reason: &str, message: &str) -> Status {
+/// Builds a gRPC error with a Kubernetes `Status` attached, as the API server does.
+fn status_error(code: u16, reason: &str, message: &str) -> Status {
     let grpc = match code {
         404 => tonic::Code::NotFound,
         409 => tonic::Code::Aborted,
         410 => tonic::Code::OutOfRange,
         _ => tonic::Code::InvalidArgument,
     };
+
     let mut status = Status::new(grpc, message);
     let body = status_json(code, reason, message);
     let value = tonic::metadata::MetadataValue::from_bytes(body.as_bytes());
     status.metadata_mut().insert_bin("ironclad-status-bin", value);
+
     status
 }
 
@@ -253,14 +274,14 @@ fn id_of(group: &str, resource: &str, object: &Value) -> Id {
 }
 
 fn id(key: Option<&pb::Key>) -> Result<Id, Status> {
-    let key = key.ok_or_else(|| refusal(400, "BadRequest", "no key"))?;
+    let key = key.ok_or_else(|| status_error(400, "BadRequest", "no key"))?;
     let resource = key.resource.clone().unwrap_or_default();
     let name = format!("{}/{}", resource.group, resource.resource);
     Ok((name, key.namespace.clone(), key.name.clone()))
 }
 
-fn json_of(bytes: &[u8]) -> Result<Value, Status> {
-    serde_json::from_slice(bytes).map_err(|e| refusal(400, "BadRequest", &e.to_string()))
+fn parse_json(bytes: &[u8]) -> Result<Value, Status> {
+    serde_json::from_slice(bytes).map_err(|e| status_error(400, "BadRequest", &e.to_string()))
 }
 
 fn merge(into: &mut Value, patch: &Value) {
@@ -268,9 +289,11 @@ fn merge(into: &mut Value, patch: &Value) {
         *into = patch.clone();
         return;
     };
+
     if !into.is_object() {
         *into = json!({});
     }
+
     for (name, value) in patch {
         if value.is_null() {
             if let Some(members) = into.as_object_mut() {
@@ -295,8 +318,9 @@ fn object(value: &Value) -> pb::Object {
     }
 }
 
-/// Selectors of the forms `a=b`, `a!=b`, `a` and `!a`, joined by commas.
-fn selected(value: &Value, labels: &str, fields: &str) -> bool {
+/// Returns whether an object matches the selectors. Supports comma-separated `a=b`, `a!=b`, `a` and
+/// `!a`.
+fn matches_selectors(value: &Value, labels: &str, fields: &str) -> bool {
     let holds = |term: &str, of: &dyn Fn(&str) -> Option<String>| match term.split_once("!=") {
         Some((name, want)) => of(name).as_deref() != Some(want),
         None => match term.split_once('=') {
@@ -304,11 +328,13 @@ fn selected(value: &Value, labels: &str, fields: &str) -> bool {
             None => of(term.trim_start_matches('!')).is_some() != term.starts_with('!'),
         },
     };
+
     let label = |name: &str| value["metadata"]["labels"][name].as_str().map(str::to_owned);
     let field = |path: &str| {
         let found = path.split('.').fold(value, |at, part| &at[part]);
         found.as_str().map(str::to_owned)
     };
+
     labels.split(',').filter(|t| !t.is_empty()).all(|t| holds(t, &label))
         && fields.split(',').filter(|t| !t.is_empty()).all(|t| holds(t, &field))
 }
@@ -319,7 +345,7 @@ impl Objects for FakeApi {
     type WatchStream = Pin<Box<dyn Stream<Item = Result<pb::WatchEvent, Status>> + Send>>;
 
     async fn get(&self, r: Request<pb::GetRequest>) -> Result<Response<pb::Object>, Status> {
-        let found = self.lock().present(&id(r.get_ref().key.as_ref())?)?;
+        let found = self.lock().get_or_not_found(&id(r.get_ref().key.as_ref())?)?;
         Ok(Response::new(object(&found)))
     }
 
@@ -330,11 +356,13 @@ impl Objects for FakeApi {
         let r = r.into_inner();
         let (resource, namespace, _) = id(r.key.as_ref())?;
         let state = self.lock();
+
         let items = state.objects.iter().filter(|(id, o)| {
             id.0 == resource
                 && (namespace.is_empty() || id.1 == namespace)
-                && selected(o, &r.label_selector, &r.field_selector)
+                && matches_selectors(o, &r.label_selector, &r.field_selector)
         });
+
         let chunk = pb::ListChunk {
             revision: state.revision,
             items: items.map(|(_, o)| object(o)).collect(),
@@ -349,50 +377,61 @@ impl Objects for FakeApi {
     ) -> Result<Response<Self::WatchStream>, Status> {
         let watcher = Watcher::new(self, r.into_inner())?;
         let (send, receive) = tokio::sync::mpsc::channel(STREAM_EVENTS_MAX);
-        let (api, moved) = (self.clone(), self.moved.subscribe());
+        let api = self.clone();
+        let changes = self.changes.subscribe();
+
         #[allow(clippy::disallowed_methods)] // ends with its stream
-        tokio::spawn(watcher.run(api, moved, send));
+        tokio::spawn(watcher.run(api, changes, send));
         Ok(Response::new(Box::pin(ReceiverStream::new(receive).map(Ok))))
     }
 
     async fn create(&self, r: Request<pb::CreateRequest>) -> Result<Response<pb::Object>, Status> {
         let r = r.into_inner();
-        let mut body = json_of(&r.json)?;
+        let mut body = parse_json(&r.json)?;
         let (resource, namespace, _) = id(r.key.as_ref())?;
+
         if r.subresource == "token" {
             body["status"] =
                 json!({"token": "a-token", "expirationTimestamp": "2100-01-01T00:00:00Z"});
             return Ok(Response::new(object(&body)));
         }
-        let made = self.write(|state| {
+
+        let created = self.write(|state| {
             if body["metadata"]["name"].is_null() {
-                state.made += 1;
+                state.id_counter += 1;
                 let prefix = body["metadata"]["generateName"].as_str().unwrap_or_default();
-                body["metadata"]["name"] = json!(format!("{prefix}{}", state.made));
+                body["metadata"]["name"] = json!(format!("{prefix}{}", state.id_counter));
             }
+
             if !namespace.is_empty() {
                 body["metadata"]["namespace"] = json!(namespace);
             }
+
             let name = body["metadata"]["name"].as_str().unwrap_or_default().to_owned();
             let id = (resource, namespace, name);
             if state.objects.contains_key(&id) {
                 let text = format!("{} {:?} already exists", id.0, id.2);
-                return Err(refusal(409, "AlreadyExists", &text));
+                return Err(status_error(409, "AlreadyExists", &text));
             }
+
             Ok(state.store(id, body))
         })?;
-        Ok(Response::new(object(&made)))
+
+        Ok(Response::new(object(&created)))
     }
 
     async fn update(&self, r: Request<pb::UpdateRequest>) -> Result<Response<pb::Object>, Status> {
         let r = r.into_inner();
-        let (id, body) = (id(r.key.as_ref())?, json_of(&r.json)?);
+        let id = id(r.key.as_ref())?;
+        let body = parse_json(&r.json)?;
+
         let new = self.write(|state| {
-            let held = state.present(&id)?;
+            let held = state.get_or_not_found(&id)?;
             let want = &body["metadata"]["resourceVersion"];
             if !want.is_null() && *want != held["metadata"]["resourceVersion"] {
-                return Err(refusal(409, "Conflict", "the object has been modified"));
+                return Err(status_error(409, "Conflict", "the object has been modified"));
             }
+
             let mut body = body;
             body["metadata"]["uid"] = held["metadata"]["uid"].clone();
             Ok(state.store(id, body))
@@ -402,7 +441,9 @@ impl Objects for FakeApi {
 
     async fn patch(&self, r: Request<pb::PatchRequest>) -> Result<Response<pb::Object>, Status> {
         let r = r.into_inner();
-        let (id, body) = (id(r.key.as_ref())?, json_of(&r.body)?);
+        let id = id(r.key.as_ref())?;
+        let body = parse_json(&r.body)?;
+
         let new = self.write(|state| {
             if r.r#type() == pb::patch_request::Type::Apply && !state.objects.contains_key(&id) {
                 return Ok(state.store(id, body));
@@ -431,19 +472,23 @@ impl Objects for FakeApi {
                 .filter(|(id, o)| {
                     id.0 == resource
                         && (namespace.is_empty() || id.1 == namespace)
-                        && selected(o, &r.label_selector, &r.field_selector)
+                        && matches_selectors(o, &r.label_selector, &r.field_selector)
                 })
                 .map(|(id, _)| id.clone())
                 .collect();
-            let how = pb::DeleteRequest {
+
+            let options = pb::DeleteRequest {
                 grace_period_seconds: r.grace_period_seconds,
                 ..Default::default()
             };
+
             for id in &ids {
-                state.delete(id, &how)?;
+                state.delete(id, &options)?;
             }
+
             Ok(ids.len())
         })?;
+
         let deleted = i64::try_from(deleted).unwrap_or(i64::MAX);
         Ok(Response::new(pb::DeleteCollectionReply { deleted }))
     }
@@ -454,9 +499,12 @@ impl Objects for FakeApi {
     ) -> Result<Response<pb::BatchReply>, Status> {
         let mut items = Vec::new();
         for item in r.into_inner().items {
-            let made = self.create(Request::new(item)).await;
-            items.push(item_reply(made.and_then(|made| json_of(&made.into_inner().json))));
+            let created = self.create(Request::new(item)).await;
+            items.push(item_reply(
+                created.and_then(|created| parse_json(&created.into_inner().json)),
+            ));
         }
+
         Ok(Response::new(pb::BatchReply { items }))
     }
 
@@ -464,10 +512,11 @@ impl Objects for FakeApi {
         let items = r.into_inner().items.into_iter().map(|item| {
             let id = ("/pods".to_owned(), item.namespace, item.name);
             self.write(|state| {
-                let bound = state.present(&id)?["spec"]["nodeName"].is_string();
+                let bound = state.get_or_not_found(&id)?["spec"]["nodeName"].is_string();
                 if bound {
-                    return Err(refusal(409, "Conflict", "pod is already assigned to a node"));
+                    return Err(status_error(409, "Conflict", "pod is already assigned to a node"));
                 }
+
                 let node = json!({"metadata": {"uid": item.uid}, "spec": {"nodeName": item.node}});
                 state.patch(id, &node)
             })
@@ -480,21 +529,26 @@ impl Objects for FakeApi {
         r: Request<pb::UpdateStatusRequest>,
     ) -> Result<Response<pb::BatchReply>, Status> {
         let items = r.into_inner().items.into_iter().map(|item| {
-            let (id, mut patch) = (id(item.key.as_ref())?, json_of(&item.merge_patch)?);
-            // Lists are replaced here, whatever a strategic patch says of them.
+            let id = id(item.key.as_ref())?;
+            let mut patch = parse_json(&item.merge_patch)?;
+
+            // Lists are always replaced, so drop strategic merge directives from them.
             let fields =
                 patch["status"].as_object_mut().into_iter().flat_map(|all| all.values_mut());
             fields
                 .filter_map(Value::as_array_mut)
                 .for_each(|list| list.retain(|one| one["$patch"].is_null()));
+
             if !item.uid.is_empty() {
                 patch["metadata"]["uid"] = json!(item.uid);
             }
             if !item.resource_version.is_empty() {
                 patch["metadata"]["resourceVersion"] = json!(item.resource_version);
             }
+
             self.write(|state| state.patch(id, &patch))
         });
+
         Ok(Response::new(pb::BatchReply { items: items.map(item_reply).collect() }))
     }
 
@@ -509,8 +563,10 @@ impl Objects for FakeApi {
 fn item_reply(result: Result<Value, Status>) -> pb::ItemReply {
     match result {
         Ok(value) => {
-            let made = object(&value);
-            let (revision, name, uid) = (made.revision, made.name, made.uid);
+            let created = object(&value);
+            let revision = created.revision;
+            let name = created.name;
+            let uid = created.uid;
             pb::ItemReply { revision, name, uid, status: Default::default() }
         }
         Err(status) => {
@@ -521,12 +577,12 @@ fn item_reply(result: Result<Value, Status>) -> pb::ItemReply {
     }
 }
 
-/// One watch: where it is, and what it wants.
+/// The filter and position of one watch.
 struct Watcher {
     resource: String,
     request: pb::WatchRequest,
     namespace: String,
-    at: i64,
+    revision: i64,
     epoch: u64,
     initial: bool,
 }
@@ -536,16 +592,19 @@ impl Watcher {
         let (resource, namespace, _) = id(request.key.as_ref())?;
         let state = api.lock();
         if request.revision != 0 && request.revision < state.oldest {
-            return Err(refusal(410, "Expired", "too old resource version"));
+            return Err(status_error(410, "Expired", "too old resource version"));
         }
-        let (at, epoch, initial) = (request.revision, state.epoch, request.revision == 0);
-        Ok(Self { resource, request, namespace, at, epoch, initial })
+
+        let at = request.revision;
+        let epoch = state.epoch;
+        let initial = request.revision == 0;
+        Ok(Self { resource, request, namespace, revision: at, epoch, initial })
     }
 
     async fn run(
         mut self,
         api: FakeApi,
-        mut moved: watch::Receiver<u64>,
+        mut changes: watch::Receiver<u64>,
         send: tokio::sync::mpsc::Sender<pb::WatchEvent>,
     ) {
         loop {
@@ -555,51 +614,57 @@ impl Watcher {
                     return;
                 }
             }
+
             tokio::select! {
                 () = send.closed() => return,
-                changed = moved.changed() => if changed.is_err() { return },
+                changed = changes.changed() => if changed.is_err() { return },
             }
         }
     }
 
     fn next(&mut self, state: &State) -> Option<Vec<pb::WatchEvent>> {
-        if state.epoch != self.epoch || (self.at < state.oldest && !self.initial) {
+        if state.epoch != self.epoch || (self.revision < state.oldest && !self.initial) {
             return None;
         }
+
         let mut events = Vec::new();
         if std::mem::take(&mut self.initial) {
-            let wanted = state.objects.iter().filter(|(id, o)| self.wants(id, o));
+            let wanted = state.objects.iter().filter(|(id, o)| self.matches(id, o));
             events.extend(wanted.map(|(_, o)| event(Type::Added, o, state.revision)));
+
             let bookmark = pb::Object { revision: state.revision, ..Default::default() };
             let object = Some(bookmark);
             let done = pb::WatchEvent { r#type: 0, object, initial_done: true };
             events.push(done);
         } else {
-            for past in state.history.iter().filter(|p| p.revision > self.at) {
-                let was = past.before.as_ref().is_some_and(|b| self.wants(&past.id, b));
-                let is = past.kind != Type::Deleted && self.wants(&past.id, &past.object);
+            for entry in state.history.iter().filter(|p| p.revision > self.revision) {
+                let was = entry.before.as_ref().is_some_and(|b| self.matches(&entry.id, b));
+                let is = entry.kind != Type::Deleted && self.matches(&entry.id, &entry.object);
                 let kind = match (was, is) {
                     (false, true) => Type::Added,
                     (true, true) => Type::Modified,
                     (true, false) => Type::Deleted,
                     (false, false) => Type::Bookmark,
                 };
-                let mut event = event(kind, &past.object, past.revision);
+
+                let mut event = event(kind, &entry.object, entry.revision);
                 if kind == Type::Bookmark {
-                    let revision = past.revision;
+                    let revision = entry.revision;
                     event.object = Some(pb::Object { revision, ..Default::default() });
                 }
+
                 events.push(event);
             }
         }
-        self.at = state.revision;
+
+        self.revision = state.revision;
         Some(events)
     }
 
-    fn wants(&self, id: &Id, value: &Value) -> bool {
+    fn matches(&self, id: &Id, value: &Value) -> bool {
         id.0 == self.resource
             && (self.namespace.is_empty() || id.1 == self.namespace)
-            && selected(value, &self.request.label_selector, &self.request.field_selector)
+            && matches_selectors(value, &self.request.label_selector, &self.request.field_selector)
     }
 }
 

@@ -1,9 +1,9 @@
-//! What tests share; a dev-dependency only.
+//! Shared test support, used only as a dev-dependency.
 //!
-//! - [`fake_api`]: the object service in memory, for whatever talks to the API server.
-//! - [`history`]: whether what clients saw is what a correct store could have shown.
-//! - [`registrar`]: how a plugin of a test's own makes itself known to a node.
-//! - [`sim`]: randomness, disks and a network that a seed describes wholly.
+//! - `fake_api`: an in-memory API server.
+//! - `linearizability`: checks recorded client histories.
+//! - `registrar`: kubelet plugin registration for fake plugins.
+//! - `sim`: deterministic time, randomness, disks and network.
 
 pub mod fake_api;
 pub mod linearizability;

@@ -1,4 +1,5 @@
-//! How a plugin of a test's own makes itself known to a node agent: the service behind a socket in `plugins_registry`.
+//! The kubelet plugin registration service for fake plugins, served on a socket in
+//! `plugins_registry`.
 
 use std::path::Path;
 
@@ -6,12 +7,12 @@ use tonic::{Request, Response, Status};
 use wire::registration::registration_server::{Registration, RegistrationServer};
 use wire::registration::{InfoRequest, PluginInfo, RegistrationStatus, RegistrationStatusResponse};
 
-/// Says who a plugin is, and insists on being taken.
+/// Reports a plugin's identity, and panics if the node agent rejects it.
 #[derive(Clone, Debug)]
 pub struct Registrar(PluginInfo);
 
 impl Registrar {
-    /// The registrar of a plugin of type `kind` that serves `version` of its interface at `socket`.
+    /// Returns the service for a plugin of type `kind` that serves API `version` at `socket`.
     #[must_use]
     pub fn service(
         kind: &str,

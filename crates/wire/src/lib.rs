@@ -4,7 +4,7 @@
 /// The descriptors of every service, for gRPC reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/ironclad.bin"));
 
-/// Our own object and node services (`proto/apiserver`).
+/// Ironclad's object and node services (`proto/apiserver`).
 pub mod apiserver {
     tonic::include_proto!("ironclad.api.v1");
 }
@@ -14,7 +14,7 @@ pub mod etcdserverpb {
     tonic::include_proto!("etcdserverpb");
 }
 
-/// Permissions of etcd's users (`proto/etcd`).
+/// etcd's user and role messages (`proto/etcd`).
 pub mod authpb {
     tonic::include_proto!("authpb");
 }
@@ -24,7 +24,7 @@ pub mod mvccpb {
     tonic::include_proto!("mvccpb");
 }
 
-/// The container runtime interface, as far as we use it (`proto/cri`).
+/// The subset of the Container Runtime Interface (CRI) that the node agent uses (`proto/cri`).
 pub mod cri {
     tonic::include_proto!("runtime.v1");
 }
@@ -34,15 +34,16 @@ pub mod devices {
     tonic::include_proto!("v1beta1");
 }
 
-/// What a node asks of drivers of devices (`proto/kubelet`).
+/// The kubelet's Dynamic Resource Allocation (DRA) plugin API (`proto/kubelet`).
 pub mod dra {
     tonic::include_proto!("k8s.io.kubelet.pkg.apis.dra.v1");
 }
 
-/// What the store's members say to each other, and what it serves beyond etcd's API (`proto/store`).
+/// The store's peer protocol and its extensions to the etcd API (`proto/store`).
 pub use ironclad::store::v1 as store;
 
-// As deep as its package's name, by which it finds etcd's messages.
+// Nested like the protobuf package, because the generated code refers to etcd's messages by
+// relative path.
 mod ironclad {
     pub mod store {
         pub mod v1 {
@@ -51,12 +52,12 @@ mod ironclad {
     }
 }
 
-/// How plugins make themselves known to a node (`proto/kubelet`).
+/// The kubelet plugin registration API (`proto/kubelet`).
 pub mod registration {
     tonic::include_proto!("pluginregistration");
 }
 
-/// What is asked of storage drivers (`proto/csi`).
+/// The Container Storage Interface (CSI) (`proto/csi`).
 pub mod csi {
     tonic::include_proto!("csi.v1");
 }

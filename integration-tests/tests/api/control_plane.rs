@@ -1,9 +1,10 @@
-//! A control plane in one process: a Deployment becomes pods, and a kill -9 loses nothing that was acknowledged.
+//! The single-process control plane: Deployments, durability across SIGKILL, bootstrap tokens and
+//! ServiceCIDRs.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)] // a test as a whole
 
 use std::time::Duration;
 
-use client::client::{Delete, Scope};
+use client::client::{DeleteOptions, Scope};
 use client::{Client, Patch};
 use integration_tests::Cluster;
 use k8s_openapi::api::apps::v1::Deployment;
@@ -11,14 +12,15 @@ use k8s_openapi::api::core::v1::{ConfigMap, Pod, Secret, Service, ServiceAccount
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use serde_json::json;
 
-async fn until<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
+async fn wait_for<T>(what: &str, mut check: impl AsyncFnMut() -> Option<T>) -> T {
     for _ in 0..400 {
-        if let Some(found) = look().await {
+        if let Some(found) = check().await {
             return found;
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    panic!("never: {what}");
+
+    panic!("timed out waiting for: {what}");
 }
 
 async fn pods(client: &Client) -> Vec<Pod> {
@@ -42,19 +44,19 @@ fn deployment(replicas: i32) -> Deployment {
 }
 
 #[tokio::test]
-async fn a_deployment_becomes_pods_and_survives_a_kill() {
+async fn deployment_and_acknowledged_writes_survive_sigkill() {
     let cluster = Cluster::new().unwrap();
     cluster.up().unwrap();
     let client = cluster.client().unwrap();
-    until("the default service account", async || {
+    wait_for("the default service account", async || {
         client.get::<ServiceAccount>("default", "default").await.ok()
     })
     .await;
     client.create(&deployment(3)).await.unwrap();
     let first =
-        until("three pods", async || Some(pods(&client).await).filter(|p| p.len() == 3)).await;
+        wait_for("three pods", async || Some(pods(&client).await).filter(|p| p.len() == 3)).await;
 
-    // Writes go on while the process is killed: all that were acknowledged must be there afterwards.
+    // Kill the process during writes. Every acknowledged write must survive.
     let writer = {
         let client = client.clone();
         tokio::task::spawn(async move {
@@ -63,9 +65,11 @@ async fn a_deployment_becomes_pods_and_survives_a_kill() {
                 let mut map = ConfigMap::default();
                 map.metadata.name = Some(format!("write-{acknowledged}"));
                 map.metadata.namespace = Some("default".into());
+
                 if client.create(&map).await.is_err() {
                     return acknowledged;
                 }
+
                 acknowledged += 1;
             }
         })
@@ -87,10 +91,10 @@ async fn a_deployment_becomes_pods_and_survives_a_kill() {
 
     let patch = client::Patch::Merge(json!({"spec": {"replicas": 1}}));
     client.patch::<Deployment>("default", "web", "", patch).await.unwrap();
-    until("one pod", async || (pods(&client).await.len() == 1).then_some(())).await;
-    let how = client::client::Delete::default();
-    client.delete::<Deployment>("default", "web", how).await.unwrap();
-    until("no pod", async || pods(&client).await.is_empty().then_some(())).await;
+    wait_for("one pod", async || (pods(&client).await.len() == 1).then_some(())).await;
+    let options = client::client::DeleteOptions::default();
+    client.delete::<Deployment>("default", "web", options).await.unwrap();
+    wait_for("no pod", async || pods(&client).await.is_empty().then_some(())).await;
 }
 
 fn token(id: &str, expiration: &str) -> Secret {
@@ -105,40 +109,48 @@ fn token(id: &str, expiration: &str) -> Secret {
     .unwrap()
 }
 
-/// As `kubeadm join` finds it: the cluster's description with a signature by each token that is still good.
+/// `cluster-info` carries one signature per unexpired bootstrap token, as `kubeadm join` expects.
 #[tokio::test]
 async fn bootstrap_tokens_sign_until_they_expire() {
     let cluster = Cluster::new().unwrap();
     cluster.up().unwrap();
+
     let client = cluster.client().unwrap();
-    // The cluster describes itself there; another text has a signature that is known.
+
+    // Replace the published kubeconfig with a text whose signature is known.
     let info = json!({
         "data": {"kubeconfig": "apiVersion: v1\n", "jws-kubeconfig-000000": "of a token that is gone"}
     });
-    until("the cluster has described itself", async || {
+
+    wait_for("cluster-info exists", async || {
         let change = Patch::Merge(info.clone());
         client.patch::<ConfigMap>("kube-public", "cluster-info", "", change).await.ok()
     })
     .await;
-    let soon = jiff::Timestamp::now() + Duration::from_secs(4);
+
+    let expiration = jiff::Timestamp::now() + Duration::from_secs(4);
     client.create(&token("abcdef", "")).await.unwrap();
-    client.create(&token("ghijkl", &soon.to_string())).await.unwrap();
+    client.create(&token("ghijkl", &expiration.to_string())).await.unwrap();
+
     let signed_by = async || {
         let info = client.get::<ConfigMap>("kube-public", "cluster-info").await.ok()?;
         let names = info.data?.into_keys();
         Some(names.filter_map(|k| k.strip_prefix("jws-kubeconfig-").map(str::to_owned)).collect())
     };
-    let by = async |wanted: &[&str]| {
+
+    let has_signers = async |wanted: &[&str]| {
         let found: Option<Vec<String>> = signed_by().await;
         found.filter(|ids| *ids == wanted).map(drop)
     };
-    until("both sign", async || by(&["abcdef", "ghijkl"]).await).await;
-    until("the one that expires is deleted", async || {
+    wait_for("both sign", async || has_signers(&["abcdef", "ghijkl"]).await).await;
+
+    wait_for("the one that expires is deleted", async || {
         let gone = client.get::<Secret>("kube-system", "bootstrap-token-ghijkl").await;
         gone.is_err_and(|error| error.is_not_found()).then_some(())
     })
     .await;
-    until("its signature too", async || by(&["abcdef"]).await).await;
+
+    wait_for("its signature too", async || has_signers(&["abcdef"]).await).await;
     let info = client.get::<ConfigMap>("kube-public", "cluster-info").await.unwrap();
     let jws = &info.data.unwrap()["jws-kubeconfig-abcdef"];
     let wanted =
@@ -146,7 +158,7 @@ async fn bootstrap_tokens_sign_until_they_expire() {
     assert_eq!(jws, wanted);
 }
 
-/// The words of a ServiceCIDR's condition, if it has one.
+/// Returns the status and reason of a ServiceCIDR's `Ready` condition.
 async fn readiness(client: &Client, name: &str) -> Option<(String, String)> {
     let cidr = client.get::<ServiceCIDR>("", name).await.ok()?;
     let ready = cidr.status?.conditions?.into_iter().find(|c| c.type_ == "Ready")?;
@@ -154,15 +166,18 @@ async fn readiness(client: &Client, name: &str) -> Option<(String, String)> {
 }
 
 #[tokio::test]
-async fn services_get_addresses_of_ranges_that_are_added() {
+async fn services_allocate_from_added_service_cidrs() {
     let cluster = Cluster::new().unwrap();
     cluster.up().unwrap();
     let client = cluster.client().unwrap();
-    let is = async |name: &str, status: &str, reason: &str| {
+    let has_condition = async |name: &str, status: &str, reason: &str| {
         let found = readiness(&client, name).await;
         (found == Some((status.to_owned(), reason.to_owned()))).then_some(())
     };
-    until("the default range is ready", async || is("kubernetes", "True", "").await).await;
+    wait_for("the default ServiceCIDR is ready", async || {
+        has_condition("kubernetes", "True", "").await
+    })
+    .await;
     let service = || -> Service {
         serde_json::from_value(json!({
             "metadata": {"name": "web", "namespace": "default"},
@@ -172,19 +187,22 @@ async fn services_get_addresses_of_ranges_that_are_added() {
     };
     let refused = client.create(&service()).await.unwrap_err();
     assert!(refused.to_string().contains("does not match the current range"), "{refused}");
-    let range: ServiceCIDR = serde_json::from_value(
+    let service_cidr: ServiceCIDR = serde_json::from_value(
         json!({"metadata": {"name": "more"}, "spec": {"cidrs": ["10.200.0.0/28"]}}),
     )
     .unwrap();
-    client.create(&range).await.unwrap();
-    until("the new range is ready", async || is("more", "True", "").await).await;
+    client.create(&service_cidr).await.unwrap();
+    wait_for("the new ServiceCIDR is ready", async || has_condition("more", "True", "").await)
+        .await;
     client.create(&service()).await.unwrap();
 
-    client.delete::<ServiceCIDR>("", "more", Delete::default()).await.unwrap();
-    until("it stays as long as it is used", async || is("more", "False", "Terminating").await)
-        .await;
-    client.delete::<Service>("default", "web", Delete::default()).await.unwrap();
-    until("it is gone", async || {
+    client.delete::<ServiceCIDR>("", "more", DeleteOptions::default()).await.unwrap();
+    wait_for("the ServiceCIDR is terminating while in use", async || {
+        has_condition("more", "False", "Terminating").await
+    })
+    .await;
+    client.delete::<Service>("default", "web", DeleteOptions::default()).await.unwrap();
+    wait_for("the object is deleted", async || {
         let gone = client.get::<ServiceCIDR>("", "more").await;
         gone.is_err_and(|error| error.is_not_found()).then_some(())
     })

@@ -1,5 +1,5 @@
-//! An operator written with kube-rs, as anybody would write it: a kind of its own, a controller with a finalizer, objects it
-//! owns by server-side apply, and a status. It must work here as it does on any Kubernetes.
+//! A typical kube-rs operator: a CRD, a controller with a finalizer, owned objects managed by
+//! server-side apply, and a status.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)] // a test as a whole
 
 use std::collections::BTreeMap;
@@ -26,9 +26,9 @@ use serde_json::json;
 
 const FINALIZER: &str = "example.org/farewell";
 const MANAGER: &str = "greeter";
-const DEFINITION: &str = "greetings.example.org";
+const CRD_NAME: &str = "greetings.example.org";
 
-/// A greeting that becomes a ConfigMap.
+/// A custom resource that the operator renders into a ConfigMap.
 #[derive(CustomResource, Clone, Debug, Deserialize, Serialize, JsonSchema)]
 #[kube(
     group = "example.org",
@@ -58,15 +58,15 @@ struct GreetingStatus {
 
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct Failed(String);
+struct ReconcileError(String);
 
-impl From<kube::Error> for Failed {
+impl From<kube::Error> for ReconcileError {
     fn from(error: kube::Error) -> Self {
         Self(error.to_string())
     }
 }
 
-async fn reconcile(greeting: Arc<Greeting>, client: Arc<Client>) -> Result<Action, Failed> {
+async fn reconcile(greeting: Arc<Greeting>, client: Arc<Client>) -> Result<Action, ReconcileError> {
     let namespace = greeting.namespace().unwrap_or_default();
     let greetings: Api<Greeting> = Api::namespaced((*client).clone(), &namespace);
     let done = finalizer(&greetings, FINALIZER, greeting, async |event| match event {
@@ -79,16 +79,23 @@ async fn reconcile(greeting: Arc<Greeting>, client: Arc<Client>) -> Result<Actio
                 },
                 ..Default::default()
             };
+
             let maps: Api<ConfigMap> = Api::namespaced((*client).clone(), &namespace);
             maps.create(&PostParams::default(), &farewell).await?;
             Ok(Action::await_change())
         }
     });
-    done.await.map_err(|error| Failed(error.to_string()))
+
+    done.await.map_err(|error| ReconcileError(error.to_string()))
 }
 
-async fn greet(client: &Client, greeting: &Greeting, namespace: &str) -> Result<Action, Failed> {
-    let (name, times) = (greeting.name_any(), greeting.spec.times as usize);
+async fn greet(
+    client: &Client,
+    greeting: &Greeting,
+    namespace: &str,
+) -> Result<Action, ReconcileError> {
+    let name = greeting.name_any();
+    let times = greeting.spec.times as usize;
     let map = ConfigMap {
         metadata: kube::core::ObjectMeta {
             name: Some(name.clone()),
@@ -98,58 +105,69 @@ async fn greet(client: &Client, greeting: &Greeting, namespace: &str) -> Result<
         data: Some(BTreeMap::from([("text".into(), greeting.spec.text.repeat(times))])),
         ..Default::default()
     };
+
     let apply = PatchParams::apply(MANAGER).force();
     let maps: Api<ConfigMap> = Api::namespaced(client.clone(), namespace);
     maps.patch(&name, &apply, &Patch::Apply(&map)).await?;
+
     let status = json!({
         "apiVersion": Greeting::api_version(&()), "kind": Greeting::kind(&()),
         "status": {"observedGeneration": greeting.metadata.generation}
     });
+
     let greetings: Api<Greeting> = Api::namespaced(client.clone(), namespace);
     greetings.patch_status(&name, &apply, &Patch::Apply(&status)).await?;
     Ok(Action::await_change())
 }
 
-async fn connected(cluster: &Cluster) -> Client {
+async fn connect(cluster: &Cluster) -> Client {
     let file = Kubeconfig::read_from(cluster.dir().join("admin.kubeconfig")).unwrap();
     let config = Config::from_custom_kubeconfig(file, &KubeConfigOptions::default()).await.unwrap();
     Client::try_from(config).unwrap()
 }
 
-/// Waits until an object is as it should be.
-async fn until<K>(api: &Api<K>, name: &str, what: &str, wanted: impl Fn(Option<&K>) -> bool + Send)
-where
+/// Waits until an object satisfies `wanted`.
+async fn wait_for<K>(
+    api: &Api<K>,
+    name: &str,
+    what: &str,
+    wanted: impl Fn(Option<&K>) -> bool + Send,
+) where
     K: kube::Resource + Clone + std::fmt::Debug + Send + serde::de::DeserializeOwned + 'static,
 {
     let waited =
         tokio::time::timeout(Duration::from_secs(60), await_condition(api.clone(), name, wanted));
-    waited.await.unwrap_or_else(|_| panic!("never: {what}")).unwrap();
+    waited.await.unwrap_or_else(|_| panic!("timed out waiting for: {what}")).unwrap();
 }
 
-fn says(text: &str) -> impl Fn(Option<&ConfigMap>) -> bool + use<> {
+fn has_text(text: &str) -> impl Fn(Option<&ConfigMap>) -> bool + use<> {
     let text = text.to_owned();
     move |map| map.and_then(|m| m.data.as_ref()?.get("text")).is_some_and(|found| *found == text)
 }
 
-/// Has greetings served.
-async fn define(client: &Client) -> Api<CustomResourceDefinition> {
-    let definitions: Api<CustomResourceDefinition> = Api::all(client.clone());
+/// Installs the CRD and waits until it is established.
+async fn install_crd(client: &Client) -> Api<CustomResourceDefinition> {
+    let crds: Api<CustomResourceDefinition> = Api::all(client.clone());
     let apply = PatchParams::apply(MANAGER);
-    definitions.patch(DEFINITION, &apply, &Patch::Apply(Greeting::crd())).await.unwrap();
+    crds.patch(CRD_NAME, &apply, &Patch::Apply(Greeting::crd())).await.unwrap();
+
     let condition = conditions::is_crd_established();
-    let established = await_condition(definitions.clone(), DEFINITION, condition);
+    let established = await_condition(crds.clone(), CRD_NAME, condition);
     tokio::time::timeout(Duration::from_secs(10), established).await.unwrap().unwrap();
-    definitions
+    crds
 }
 
-/// Nobody can tell whether the owner is there before its kind is served. Then somebody has to look again.
+/// The garbage collector cannot check an owner whose kind is not served yet, so it must retry once
+/// the CRD exists.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn dependents_may_come_before_the_kind_of_their_owner() {
+async fn gc_collects_dependents_created_before_owner_crd() {
     let cluster = Cluster::new().unwrap();
     cluster.up().unwrap();
-    let client = connected(&cluster).await;
+
+    let client = connect(&cluster).await;
     let maps: Api<ConfigMap> = Api::namespaced(client.clone(), "default");
     let names: Vec<String> = (0..100).map(|n| format!("early-{n}")).collect();
+
     for name in &names {
         let mut map = ConfigMap::default();
         map.metadata.name = Some(name.clone());
@@ -160,34 +178,39 @@ async fn dependents_may_come_before_the_kind_of_their_owner() {
             uid: "7f0c1c1e-0000-4000-8000-000000000000".into(),
             ..OwnerReference::default()
         }]);
+
         maps.create(&PostParams::default(), &map).await.unwrap();
-        // Each is to be looked at by itself: the retries of many must not keep the news of the kind away.
+
+        // Space the creates out so that each is retried separately. The retries must not starve
+        // discovery of the new kind.
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    define(&client).await;
+
+    install_crd(&client).await;
     for name in &names {
-        until(&maps, name, "what nobody owns gone", |map| map.is_none()).await;
+        wait_for(&maps, name, "the orphaned ConfigMap is collected", |map| map.is_none()).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_operator_of_kube_rs_works() {
+async fn kube_rs_operator_reconciles() {
     let cluster = Cluster::new().unwrap();
     cluster.up().unwrap();
-    let client = connected(&cluster).await;
+    let client = connect(&cluster).await;
 
-    let definitions = define(&client).await;
+    let crds = install_crd(&client).await;
     let greetings: Api<Greeting> = Api::namespaced(client.clone(), "default");
     let maps: Api<ConfigMap> = Api::namespaced(client.clone(), "default");
     let controller = Controller::new(greetings.clone(), watcher::Config::default())
         .owns(maps.clone(), watcher::Config::default().streaming_lists());
-    let retry =
-        |_: Arc<Greeting>, _: &Failed, _: Arc<Client>| Action::requeue(Duration::from_millis(200));
+    let retry = |_: Arc<Greeting>, _: &ReconcileError, _: Arc<Client>| {
+        Action::requeue(Duration::from_millis(200))
+    };
     let operator = tokio::spawn(
         controller.run(reconcile, retry, Arc::new(client.clone())).for_each(|_| async {}),
     );
 
-    // The default of the schema, and its limit.
+    // Check schema defaulting and validation.
     let text = |text: &str| GreetingSpec { text: text.into(), times: 1 };
     let hello = serde_json::from_value::<Greeting>(json!({
         "apiVersion": "example.org/v1", "kind": "Greeting",
@@ -198,11 +221,11 @@ async fn an_operator_of_kube_rs_works() {
         1
     );
     let many = Greeting::new("many", GreetingSpec { times: 10, ..text("x") });
-    let refused = greetings.create(&PostParams::default(), &many).await.unwrap_err();
-    assert!(refused.to_string().contains("spec.times in body should be less than or equal to 9"));
+    let error = greetings.create(&PostParams::default(), &many).await.unwrap_err();
+    assert!(error.to_string().contains("spec.times in body should be less than or equal to 9"));
 
-    until(&maps, "hello", "the map of a new greeting", says("hi ")).await;
-    until(&greetings, "hello", "its status", |greeting: Option<&Greeting>| {
+    wait_for(&maps, "hello", "the map of a new greeting", has_text("hi ")).await;
+    wait_for(&greetings, "hello", "its status", |greeting: Option<&Greeting>| {
         greeting.is_some_and(|g| {
             g.status.as_ref().map(|s| s.observed_generation) == g.metadata.generation
         })
@@ -211,37 +234,40 @@ async fn an_operator_of_kube_rs_works() {
 
     let twice = json!({"spec": {"times": 2}});
     greetings.patch("hello", &PatchParams::default(), &Patch::Merge(twice)).await.unwrap();
-    until(&maps, "hello", "the change of a greeting", says("hi hi ")).await;
-    // Somebody else's change of what the operator owns is put right, and so is a deletion.
+    wait_for(&maps, "hello", "the change of a greeting", has_text("hi hi ")).await;
+
+    // The operator reverts external edits and deletions of the objects that it owns.
     let other = json!({"data": {"text": "no"}});
     maps.patch("hello", &PatchParams::default(), &Patch::Merge(other)).await.unwrap();
-    until(&maps, "hello", "a change undone", says("hi hi ")).await;
+    wait_for(&maps, "hello", "a change undone", has_text("hi hi ")).await;
     let first = maps.get("hello").await.unwrap().uid();
     maps.delete("hello", &DeleteParams::default()).await.unwrap();
-    until(&maps, "hello", "a deletion undone", |map: Option<&ConfigMap>| {
-        says("hi hi ")(map) && map.is_some_and(|m| m.uid() != first)
+    wait_for(&maps, "hello", "a deletion undone", |map: Option<&ConfigMap>| {
+        has_text("hi hi ")(map) && map.is_some_and(|m| m.uid() != first)
     })
     .await;
 
-    // Many at once, then all of them gone, each after its farewell; what they owned is collected.
+    // Create many, then delete all. Each finalizer runs and the owned objects are collected.
     for n in 0..30 {
         let one = Greeting::new(&format!("g{n}"), text("x"));
         greetings.create(&PostParams::default(), &one).await.unwrap();
     }
-    until(&maps, "g29", "the last of many", says("x")).await;
+    wait_for(&maps, "g29", "the last of many", has_text("x")).await;
     greetings.delete_collection(&DeleteParams::default(), &ListParams::default()).await.unwrap();
     for name in (0..30).map(|n| format!("g{n}")).chain(["hello".to_owned()]) {
-        until(&maps, &format!("{name}-gone"), "a farewell", |map| map.is_some()).await;
-        until(&greetings, &name, "a greeting gone", |greeting| greeting.is_none()).await;
-        until(&maps, &name, "what it owned gone", |map| map.is_none()).await;
+        wait_for(&maps, &format!("{name}-gone"), "the finalizer has run", |map| map.is_some())
+            .await;
+        wait_for(&greetings, &name, "a greeting gone", |greeting| greeting.is_none()).await;
+        wait_for(&maps, &name, "the owned ConfigMap is collected", |map| map.is_none()).await;
     }
     operator.abort();
 
-    // Objects go with their definition.
+    // Deleting the CRD deletes its objects.
     greetings.create(&PostParams::default(), &Greeting::new("last", text("x"))).await.unwrap();
-    definitions.delete(DEFINITION, &DeleteParams::default()).await.unwrap();
-    until(&definitions, DEFINITION, "the kind gone", |definition| definition.is_none()).await;
-    // The server hears of it as everybody does.
+    crds.delete(CRD_NAME, &DeleteParams::default()).await.unwrap();
+    wait_for(&crds, CRD_NAME, "the kind gone", |definition| definition.is_none()).await;
+
+    // The API server stops serving the resource asynchronously.
     let unserved = async {
         while greetings.list(&ListParams::default()).await.is_ok() {
             tokio::time::sleep(Duration::from_millis(20)).await;

@@ -1,4 +1,4 @@
-//! The control plane without a node, by clients of its API.
+//! API client tests against a control plane without a node.
 #![allow(clippy::unwrap_used)] // tests as a whole
 
 mod control_plane;

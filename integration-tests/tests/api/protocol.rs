@@ -1,4 +1,5 @@
-//! What clients rely on below the level of objects: the forms of lists and watches, documents about the API, ways to be known.
+//! API server wire protocol: list and watch formats, OpenAPI and discovery documents, and
+//! authentication.
 #![allow(clippy::disallowed_methods)] // a test as a whole
 
 use base64::Engine as _;
@@ -7,112 +8,122 @@ use bytes::{Buf as _, Bytes};
 use futures::StreamExt as _;
 use http_body_util::BodyExt as _;
 use hyper::Method;
-use integration_tests::apiservers::{Events, Rest, Servers};
+use integration_tests::apiservers::{ApiServers, RestClient, WatchStream};
 use integration_tests::host;
 use serde_json::{Value, json};
 use tokio_tungstenite::tungstenite::client::IntoClientRequest as _;
 
-const MAPS: &str = "/api/v1/namespaces/default/configmaps";
+const CONFIG_MAPS_PATH: &str = "/api/v1/namespaces/default/configmaps";
 const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io";
 
-/// A server that knows the token `sesame`, and has the ConfigMaps `a` and `b`.
-async fn start() -> (Servers, Rest) {
-    let mut servers = Servers::prepare(1).unwrap();
+/// Starts a server with the static token `sesame` and the ConfigMaps `a` and `b`.
+async fn start() -> (ApiServers, RestClient) {
+    let mut servers = ApiServers::prepare(1).unwrap();
     let tokens = servers.pki().join("tokens.csv");
     std::fs::write(&tokens, "sesame,ali,7,\"thieves,system:masters\"\n").unwrap();
     servers.settings.push(format!("tokens.file={}", tokens.display()));
     servers.start_store().unwrap();
     servers.start_server(0).unwrap();
-    servers.ready(0).await.unwrap();
+    servers.wait_until_ready(0).await.unwrap();
+
     let rest = servers.rest(0).await.unwrap();
     for name in ["a", "b"] {
-        post(&rest, MAPS, json!({"metadata": {"name": name}, "data": {"k": "v"}})).await;
+        post(&rest, CONFIG_MAPS_PATH, json!({"metadata": {"name": name}, "data": {"k": "v"}}))
+            .await;
     }
+
     (servers, rest)
 }
 
-async fn post(rest: &Rest, path: &str, body: Value) -> Value {
-    let (code, answer) = rest.ask(Method::POST, path, body.to_string()).await.unwrap();
-    assert_eq!(code, 201, "{answer}");
-    answer
+async fn post(rest: &RestClient, path: &str, body: Value) -> Value {
+    let (code, response) = rest.request(Method::POST, path, body.to_string()).await.unwrap();
+    assert_eq!(code, 201, "{response}");
+    response
 }
 
-async fn get(rest: &Rest, path: &str) -> Value {
-    let (code, answer) = rest.ask(Method::GET, path, "").await.unwrap();
-    assert_eq!(code, 200, "{path}: {answer}");
-    answer
+async fn get(rest: &RestClient, path: &str) -> Value {
+    let (code, response) = rest.request(Method::GET, path, "").await.unwrap();
+    assert_eq!(code, 200, "{path}: {response}");
+    response
 }
 
-async fn bytes(rest: &Rest, method: Method, path: &str, body: &'static [u8]) -> Bytes {
+async fn bytes(rest: &RestClient, method: Method, path: &str, body: &'static [u8]) -> Bytes {
     rest.open(method, path, body).await.unwrap().into_body().collect().await.unwrap().to_bytes()
 }
 
 #[tokio::test]
-async fn lists_come_in_any_form_and_from_any_time() {
+async fn list_supports_exact_revisions_tables_and_partial_metadata() {
     let (_servers, rest) = start().await;
-    let then = get(&rest, MAPS).await;
-    rest.ask(Method::DELETE, &format!("{MAPS}/a"), "").await.unwrap();
+    let then = get(&rest, CONFIG_MAPS_PATH).await;
+    rest.request(Method::DELETE, &format!("{CONFIG_MAPS_PATH}/a"), "").await.unwrap();
     let version = then["metadata"]["resourceVersion"].as_str().unwrap();
-    let at = |how| format!("{MAPS}?resourceVersion={version}&resourceVersionMatch={how}");
+    let at =
+        |how| format!("{CONFIG_MAPS_PATH}?resourceVersion={version}&resourceVersionMatch={how}");
     assert_eq!(get(&rest, &at("Exact")).await, then);
 
     let partial = "application/json;as=PartialObjectMetadataList;v=v1;g=meta.k8s.io";
-    let list = get(&rest.with("accept", partial), MAPS).await;
+    let list = get(&rest.with_header("accept", partial), CONFIG_MAPS_PATH).await;
     let item = &list["items"][0];
     assert!(item["metadata"]["name"] == "b" && item["data"].is_null(), "{list}");
 
-    let rest = rest.with("accept", TABLE);
+    let rest = rest.with_header("accept", TABLE);
     for (include, kind) in [
         ("Object", json!("ConfigMap")),
         ("Metadata", json!("PartialObjectMetadata")),
         ("None", json!(null)),
     ] {
-        let path = format!("{MAPS}?includeObject={include}");
+        let path = format!("{CONFIG_MAPS_PATH}?includeObject={include}");
         assert_eq!(get(&rest, &path).await["rows"][0]["object"]["kind"], kind);
-        let mut events = Events::watch(&rest, &format!("{path}&watch=1")).await.unwrap();
+        let mut events = WatchStream::watch(&rest, &format!("{path}&watch=1")).await.unwrap();
         assert_eq!(events.next().await.unwrap()["object"]["rows"][0]["object"]["kind"], kind);
     }
 }
 
 #[tokio::test]
-async fn a_watch_marks_the_end_of_what_was_there_and_frames_protobuf() {
+async fn watch_sends_initial_events_bookmark_and_protobuf_frames() {
     let (_servers, rest) = start().await;
     let initial = "sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=1";
-    let mut events = Events::watch(&rest, &format!("{MAPS}?watch=1&{initial}")).await.unwrap();
-    post(&rest, MAPS, json!({"metadata": {"name": "c"}})).await;
+    let mut events =
+        WatchStream::watch(&rest, &format!("{CONFIG_MAPS_PATH}?watch=1&{initial}")).await.unwrap();
+    post(&rest, CONFIG_MAPS_PATH, json!({"metadata": {"name": "c"}})).await;
     for wanted in ["ADDED", "ADDED", "BOOKMARK", "ADDED"] {
         let event = events.next().await.unwrap();
         let end = &event["object"]["metadata"]["annotations"]["k8s.io/initial-events-end"];
         assert!(event["type"] == wanted && (*end == "true") == (wanted == "BOOKMARK"), "{event}");
     }
 
-    let rest = rest.with("accept", "application/vnd.kubernetes.protobuf");
-    let mut all = bytes(&rest, Method::GET, &format!("{MAPS}?watch=1&timeoutSeconds=1"), b"").await;
+    let rest = rest.with_header("accept", "application/vnd.kubernetes.protobuf");
+    let mut all =
+        bytes(&rest, Method::GET, &format!("{CONFIG_MAPS_PATH}?watch=1&timeoutSeconds=1"), b"")
+            .await;
     for name in ["a", "b", "c"] {
         let length = all.get_u32() as usize;
         let event = all.split_to(length);
         assert!(event.starts_with(b"\x0a\x05ADDED\x12"));
-        let object = bytes(&rest, Method::GET, &format!("{MAPS}/{name}"), b"").await;
+        let object = bytes(&rest, Method::GET, &format!("{CONFIG_MAPS_PATH}/{name}"), b"").await;
         assert!(object.starts_with(b"k8s\0") && event.ends_with(&object));
     }
     assert!(all.is_empty());
 }
 
 #[tokio::test]
-async fn a_browser_watches_over_a_websocket() {
+async fn watch_works_over_websocket_with_bearer_subprotocol() {
     let (servers, rest) = start().await;
     let open = async |token: &str| {
-        let url = format!("wss://{}{MAPS}?watch=1", servers.address(0));
+        let url = format!("wss://{}{CONFIG_MAPS_PATH}?watch=1", servers.address(0));
         let mut request = url.into_client_request().unwrap();
         let token = URL_SAFE_NO_PAD.encode(token);
         let offer = format!("base64url.bearer.authorization.k8s.io.{token}, base64.binary.k8s.io");
         request.headers_mut().insert("sec-websocket-protocol", offer.parse().unwrap());
+
         let link = servers.target(0, "http/1.1").unwrap().dial().await.unwrap();
         tokio_tungstenite::client_async(request, link).await
     };
     assert!(open("barley").await.unwrap_err().to_string().contains("401"));
+
     let (mut socket, _) = open("sesame").await.unwrap();
-    post(&rest, MAPS, json!({"metadata": {"name": "c"}})).await;
+    post(&rest, CONFIG_MAPS_PATH, json!({"metadata": {"name": "c"}})).await;
+
     for name in ["a", "b", "c"] {
         let message = socket.next().await.unwrap().unwrap();
         let event: Value = serde_json::from_str(message.to_text().unwrap()).unwrap();
@@ -121,27 +132,29 @@ async fn a_browser_watches_over_a_websocket() {
 }
 
 #[tokio::test]
-async fn a_static_token_names_its_user_who_may_act_as_another() {
+async fn static_token_authenticates_and_can_impersonate() {
     let (_servers, rest) = start().await;
-    let who = async |rest: &Rest| {
+    let whoami = async |rest: &RestClient| {
         let path = "/apis/authentication.k8s.io/v1/selfsubjectreviews";
         post(rest, path, json!({})).await["status"]["userInfo"].take()
     };
-    let rest = rest.with("authorization", "Bearer sesame");
+
+    let rest = rest.with_header("authorization", "Bearer sesame");
     let groups = ["thieves", "system:masters", "system:authenticated"];
-    assert_eq!(who(&rest).await, json!({"username": "ali", "uid": "7", "groups": groups}));
-    let rest = rest.with("impersonate-user", "eve").with("impersonate-uid", "8");
-    let eve = who(&rest.with("impersonate-extra-a.io%2fb", "c")).await;
+    assert_eq!(whoami(&rest).await, json!({"username": "ali", "uid": "7", "groups": groups}));
+
+    let rest = rest.with_header("impersonate-user", "eve").with_header("impersonate-uid", "8");
+    let eve = whoami(&rest.with_header("impersonate-extra-a.io%2fb", "c")).await;
     assert!(eve["uid"] == "8" && eve["extra"] == json!({"a.io/b": ["c"]}), "{eve}");
 }
 
 #[tokio::test]
-async fn others_can_check_a_token_by_the_published_keys() {
+async fn service_account_token_verifies_with_published_jwks() {
     let (_servers, rest) = start().await;
     let accounts = "/api/v1/namespaces/default/serviceaccounts";
     post(&rest, accounts, json!({"metadata": {"name": "a"}})).await;
-    let asked = json!({"spec": {"audiences": ["vault"]}});
-    let issued = post(&rest, &format!("{accounts}/a/token"), asked).await;
+    let token_request = json!({"spec": {"audiences": ["vault"]}});
+    let issued = post(&rest, &format!("{accounts}/a/token"), token_request).await;
     let token = issued["status"]["token"].as_str().unwrap();
 
     let about = get(&rest, "/.well-known/openid-configuration").await;
@@ -158,23 +171,24 @@ async fn others_can_check_a_token_by_the_published_keys() {
 }
 
 #[tokio::test]
-async fn the_api_describes_itself_at_both_doors() {
+async fn openapi_and_grpc_reflection_are_served() {
     let (_servers, rest) = start().await;
     for document in get(&rest, "/openapi/v3").await["paths"].as_object().unwrap().values() {
         let url = document["serverRelativeURL"].as_str().unwrap();
         assert_eq!(get(&rest, url).await["openapi"], "3.0.0");
     }
+
     let path = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo";
     let list_services = b"\0\0\0\0\x02\x3a\0";
-    let rest = rest.with("content-type", "application/grpc");
-    let said = bytes(&rest, Method::POST, path, list_services).await;
-    assert!(String::from_utf8_lossy(&said).contains("ironclad.api.v1.Objects"), "{said:?}");
+    let rest = rest.with_header("content-type", "application/grpc");
+    let text = bytes(&rest, Method::POST, path, list_services).await;
+    assert!(String::from_utf8_lossy(&text).contains("ironclad.api.v1.Objects"), "{text:?}");
 }
 
 #[tokio::test]
-async fn a_strict_client_hears_of_what_is_twice_in_its_patch() {
+async fn strict_field_validation_rejects_duplicate_patch_fields() {
     let (_servers, rest) = start().await;
-    for (form, patch, said) in [
+    for (form, patch, text) in [
         ("merge", r#"{"data":{"k":"1","k":"2"}}"#, r#"duplicate field "data.k""#),
         ("strategic-merge", r#"{"data":{},"data":{}}"#, r#"duplicate field "data""#),
         (
@@ -188,26 +202,36 @@ async fn a_strict_client_hears_of_what_is_twice_in_its_patch() {
             r#"json patch unknown field "[0].odd", json patch duplicate field "[1].op""#,
         ),
     ] {
-        let rest = rest.with("content-type", &format!("application/{form}-patch+json"));
-        let strict = format!("{MAPS}/a?fieldValidation=Strict");
-        let (code, answer) = rest.ask(Method::PATCH, &strict, patch).await.unwrap();
-        assert!(code == 422 && answer["message"].as_str().unwrap().ends_with(said), "{answer}");
-        let answer = rest.open(Method::PATCH, &format!("{MAPS}/a"), patch).await.unwrap();
-        assert!(answer.status() == 200 && answer.headers().contains_key("warning"));
+        let rest = rest.with_header("content-type", &format!("application/{form}-patch+json"));
+        let strict = format!("{CONFIG_MAPS_PATH}/a?fieldValidation=Strict");
+        let (code, response) = rest.request(Method::PATCH, &strict, patch).await.unwrap();
+        assert!(code == 422 && response["message"].as_str().unwrap().ends_with(text), "{response}");
+
+        let response =
+            rest.open(Method::PATCH, &format!("{CONFIG_MAPS_PATH}/a"), patch).await.unwrap();
+        assert!(response.status() == 200 && response.headers().contains_key("warning"));
     }
 }
 
 #[tokio::test]
-async fn a_spec_that_comes_again_is_judged_as_the_first_time() {
-    const SPACE: &str = "/api/v1/namespaces/default";
+async fn repeated_pod_spec_is_still_validated_and_admitted() {
+    const NAMESPACE_PATH: &str = "/api/v1/namespaces/default";
     let (_servers, rest) = start().await;
-    post(&rest, &format!("{SPACE}/serviceaccounts"), json!({"metadata": {"name": "default"}}))
-        .await;
+    post(
+        &rest,
+        &format!("{NAMESPACE_PATH}/serviceaccounts"),
+        json!({"metadata": {"name": "default"}}),
+    )
+    .await;
+
     let send = async |name: &str, image: &str| {
         let container = json!({"name": "c", "image": image, "resources": {"limits": {"cpu": 2}}});
         let pod = json!({"metadata": {"name": name}, "spec": {"containers": [container]}});
-        rest.ask(Method::POST, &format!("{SPACE}/pods"), pod.to_string()).await.unwrap()
+        rest.request(Method::POST, &format!("{NAMESPACE_PATH}/pods"), pod.to_string())
+            .await
+            .unwrap()
     };
+
     let made = |pod: &Value| json!([pod["spec"], pod["metadata"]["managedFields"][0]["fieldsV1"]]);
     let (_, first) = send("a", "i").await;
     for name in ["b", "c", "d"] {
@@ -215,23 +239,26 @@ async fn a_spec_that_comes_again_is_judged_as_the_first_time() {
         assert_eq!((code, made(&pod)), (201, made(&first)));
         assert_eq!(send("unsound", "").await.0, 422);
     }
+
     let limits = json!({"limits": [{"type": "Container", "max": {"cpu": "1"}}]});
     let limits = json!({"metadata": {"name": "small"}, "spec": limits});
-    post(&rest, &format!("{SPACE}/limitranges"), limits).await;
-    get(&rest, &format!("{SPACE}/limitranges")).await;
+    post(&rest, &format!("{NAMESPACE_PATH}/limitranges"), limits).await;
+    get(&rest, &format!("{NAMESPACE_PATH}/limitranges")).await;
     assert_eq!(send("e", "i").await.0, 403);
 }
 
 #[tokio::test]
-async fn the_store_forgets_an_event_after_an_hour() {
+async fn events_are_stored_with_a_one_hour_ttl() {
     let (servers, rest) = start().await;
     let event = json!({"metadata": {"name": "e"}, "involvedObject": {"namespace": "default"}});
     post(&rest, "/api/v1/namespaces/default/events", event).await;
+
     let etcdctl = |words: &[&str]| -> Value {
         let store = format!("--endpoints={}", servers.store_address());
-        let said = host::output("etcdctl", &[&[store.as_str(), "-wjson"], words].concat());
-        serde_json::from_str(&said.unwrap()).unwrap()
+        let text = host::output("etcdctl", &[&[store.as_str(), "-wjson"], words].concat());
+        serde_json::from_str(&text.unwrap()).unwrap()
     };
+
     let lease = etcdctl(&["get", "/registry/events/default/e"])["kvs"][0]["lease"].as_i64();
     let left_s =
         etcdctl(&["lease", "timetolive", &format!("{:x}", lease.unwrap())])["ttl"].as_i64();

@@ -1,4 +1,4 @@
-//! The scheduler as it is used: profiles from a file, and why pods are where they are. Nodes are simulated.
+//! Scheduler profiles, scheduling explanations, DRA and extenders, on simulated nodes.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)] // a test as a whole
 
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
-use integration_tests::{Cluster, Fleet};
+use integration_tests::{Cluster, SimulatedNodes};
 use k8s_openapi::api::core::v1::{Pod, ServiceAccount};
 use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim, ResourceSlice};
 use parking_lot::Mutex;
@@ -30,72 +30,87 @@ profiles:
   - {name: NodeResourcesFit, args: {scoringStrategy: {type: MostAllocated}}}
 ";
 
-async fn until<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
+async fn wait_for<T>(what: &str, mut check: impl AsyncFnMut() -> Option<T>) -> T {
     for _ in 0..400 {
-        if let Some(found) = look().await {
+        if let Some(found) = check().await {
             return found;
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    panic!("never: {what}");
+
+    panic!("timed out waiting for: {what}");
 }
 
-async fn create(client: &Client, name: &str, cpu: &str, more: &Value) {
+async fn create_pod(client: &Client, name: &str, cpu: &str, extra_spec: &Value) {
     let mut spec = json!({"containers": [{"name": "c", "image": "c:1", "resources": {"requests": {"cpu": cpu}}}]});
-    for (key, value) in more.as_object().into_iter().flatten() {
+    for (key, value) in extra_spec.as_object().into_iter().flatten() {
         spec[key] = value.clone();
     }
+
     let pod = json!({"metadata": {"name": name, "namespace": "default"}, "spec": spec});
     client.create::<Pod>(&serde_json::from_value(pod).unwrap()).await.unwrap();
 }
 
 async fn node_of(client: &Client, pod: &str) -> String {
-    until(&format!("a node for {pod}"), async || {
+    wait_for(&format!("a node for {pod}"), async || {
         client.get::<Pod>("default", pod).await.ok()?.spec?.node_name
     })
     .await
 }
 
 #[tokio::test]
-async fn profiles_decide_and_the_scheduler_explains_itself() {
+async fn profiles_control_placement_and_decisions_are_explained() {
     let files = tempfile::tempdir().unwrap();
     let profiles = files.path().join("profiles.yaml");
     std::fs::write(&profiles, PROFILES).unwrap();
     let cluster = Cluster::new().unwrap();
-    let cluster = cluster.with(&["--scheduler-profiles", &profiles.display().to_string()]);
+    let cluster = cluster.with_args(&["--scheduler-profiles", &profiles.display().to_string()]);
     cluster.up().unwrap();
-    let _fleet = Fleet::start(cluster.dir(), &["--count", "3"]).unwrap();
+    let _fleet = SimulatedNodes::start(cluster.dir(), &["--count", "3"]).unwrap();
     let client = cluster.client().unwrap();
-    until("the default service account", async || {
+    wait_for("the default service account", async || {
         client.get::<ServiceAccount>("default", "default").await.ok()
     })
     .await;
 
     let packed = json!({"schedulerName": "bin-packing"});
-    create(&client, "packed-0", "1", &packed).await;
+    create_pod(&client, "packed-0", "1", &packed).await;
     let first = node_of(&client, "packed-0").await;
-    create(&client, "packed-1", "1", &packed).await;
+    create_pod(&client, "packed-1", "1", &packed).await;
     assert_eq!(node_of(&client, "packed-1").await, first);
-    create(&client, "spread", "1", &json!({})).await;
+    create_pod(&client, "spread", "1", &json!({})).await;
     assert_ne!(node_of(&client, "spread").await, first);
-    create(&client, "nobody-s", "1", &json!({"schedulerName": "other"})).await;
+    create_pod(&client, "nobody-s", "1", &json!({"schedulerName": "other"})).await;
 
-    create(&client, "large", "1000", &json!({})).await;
+    create_pod(&client, "large", "1000", &json!({})).await;
     let mut placement = PlacementClient::new(cluster.channel().unwrap());
-    let ask = |name: &str| pb::WhyRequest { namespace: "default".into(), name: name.into() };
-    let why = until("an answer", async || {
-        placement.why(ask("packed-1")).await.ok().map(tonic::Response::into_inner)
+    let request = |name: &str| pb::WhyRequest { namespace: "default".into(), name: name.into() };
+    let explanation = wait_for("an explanation", async || {
+        placement.why(request("packed-1")).await.ok().map(tonic::Response::into_inner)
     })
     .await;
-    assert_eq!((why.node.as_str(), why.nodes, why.fitting), (first.as_str(), 3, 3));
-    assert_eq!(why.candidates[0].node, first);
-    assert!(why.text.starts_with(&format!("default/packed-1 runs on {first}.")), "{}", why.text);
+    assert_eq!(
+        (explanation.node.as_str(), explanation.nodes, explanation.fitting),
+        (first.as_str(), 3, 3)
+    );
+    assert_eq!(explanation.candidates[0].node, first);
+    assert!(
+        explanation.text.starts_with(&format!("default/packed-1 runs on {first}.")),
+        "{}",
+        explanation.text
+    );
 
-    let why = placement.why(ask("large")).await.unwrap().into_inner();
-    assert_eq!((why.node.as_str(), why.fitting), ("", 0));
-    assert!(why.message.starts_with("0/3 nodes are available: 3 Insufficient cpu."), "{why:?}");
-    assert_eq!((why.refusals[0].plugin.as_str(), why.refusals[0].count), ("NodeResourcesFit", 3));
-    let missing = placement.why(ask("none")).await.unwrap_err();
+    let explanation = placement.why(request("large")).await.unwrap().into_inner();
+    assert_eq!((explanation.node.as_str(), explanation.fitting), ("", 0));
+    assert!(
+        explanation.message.starts_with("0/3 nodes are available: 3 Insufficient cpu."),
+        "{explanation:?}"
+    );
+    assert_eq!(
+        (explanation.refusals[0].plugin.as_str(), explanation.refusals[0].count),
+        ("NodeResourcesFit", 3)
+    );
+    let missing = placement.why(request("none")).await.unwrap_err();
     assert_eq!(missing.code(), tonic::Code::NotFound);
 
     let other = client.get::<Pod>("default", "nobody-s").await.unwrap();
@@ -103,43 +118,44 @@ async fn profiles_decide_and_the_scheduler_explains_itself() {
     cluster.check_log(&[]).unwrap();
 }
 
-async fn object<T: client::client::Object>(client: &Client, object: Value) {
+async fn create_object<T: client::client::Object>(client: &Client, object: Value) {
     client.create::<T>(&serde_json::from_value(object).unwrap()).await.unwrap();
 }
 
-/// A claim gets a device with its first pod, is shared by a second, and keeps the device from others.
+/// A ResourceClaim is allocated for its first pod, shared with a second, and keeps its device from
+/// other claims.
 #[tokio::test]
-async fn claims_get_devices() {
+async fn resource_claims_are_allocated_and_shared() {
     let cluster = Cluster::new().unwrap();
     cluster.up().unwrap();
-    let _fleet = Fleet::start(cluster.dir(), &["--count", "2"]).unwrap();
+    let _fleet = SimulatedNodes::start(cluster.dir(), &["--count", "2"]).unwrap();
     let client = cluster.client().unwrap();
-    until("the default service account", async || {
+    wait_for("the default service account", async || {
         client.get::<ServiceAccount>("default", "default").await.ok()
     })
     .await;
     let selector = json!([{"cel": {"expression": "device.driver == 'gpu.example.com'"}}]);
     let class = json!({"metadata": {"name": "gpu"}, "spec": {"selectors": selector}});
-    object::<DeviceClass>(&client, class).await;
+    create_object::<DeviceClass>(&client, class).await;
     let devices = json!([{"name": "only", "attributes": {"model": {"string": "m"}}}]);
     let pool = json!({"name": "shared", "generation": 1, "resourceSliceCount": 1});
     let spec =
         json!({"driver": "gpu.example.com", "allNodes": true, "pool": pool, "devices": devices});
-    object::<ResourceSlice>(&client, json!({"metadata": {"name": "s"}, "spec": spec})).await;
+    create_object::<ResourceSlice>(&client, json!({"metadata": {"name": "s"}, "spec": spec})).await;
     for name in ["one", "two"] {
         let exactly = json!({"deviceClassName": "gpu",
             "selectors": [{"cel": {"expression": "device.attributes['gpu.example.com'].model == 'm'"}}]});
         let claim = json!({"metadata": {"name": name, "namespace": "default"},
             "spec": {"devices": {"requests": [{"name": "r", "exactly": exactly}]}}});
-        object::<ResourceClaim>(&client, claim).await;
+        create_object::<ResourceClaim>(&client, claim).await;
     }
 
     let uses = |claim: &str| json!({"resourceClaims": [{"name": "d", "resourceClaimName": claim}]});
-    create(&client, "first", "1", &uses("one")).await;
-    create(&client, "second", "1", &uses("one")).await;
+    create_pod(&client, "first", "1", &uses("one")).await;
+    create_pod(&client, "second", "1", &uses("one")).await;
     node_of(&client, "first").await;
     node_of(&client, "second").await;
-    create(&client, "third", "1", &uses("two")).await;
+    create_pod(&client, "third", "1", &uses("two")).await;
     let claim = client.get::<ResourceClaim>("default", "one").await.unwrap();
     let status = serde_json::to_value(claim.status).unwrap();
     assert_eq!(status["allocation"]["devices"]["results"][0]["device"], "only");
@@ -147,16 +163,19 @@ async fn claims_get_devices() {
     let finalizers = claim.metadata.finalizers.unwrap();
     assert_eq!(finalizers, ["resource.kubernetes.io/delete-protection"]);
 
-    let why = until("a reason", async || {
+    let explanation = wait_for("a reason", async || {
         let status = client.get::<Pod>("default", "third").await.ok()?.status?;
         status.conditions?.into_iter().find(|c| c.type_ == "PodScheduled")?.message
     })
     .await;
-    assert!(why.starts_with("0/2 nodes are available: 2 cannot allocate all claims."), "{why}");
+    assert!(
+        explanation.starts_with("0/2 nodes are available: 2 cannot allocate all claims."),
+        "{explanation}"
+    );
     cluster.check_log(&[]).unwrap();
 }
 
-/// Keeps and prefers the nodes whose names end in 1, and remembers what it was asked to bind.
+/// An extender that keeps and prefers nodes whose names end in 1, and records bind requests.
 async fn extender(listener: tokio::net::TcpListener, bound: Arc<Mutex<Vec<String>>>) {
     loop {
         let (stream, _) = listener.accept().await.unwrap();
@@ -166,11 +185,12 @@ async fn extender(listener: tokio::net::TcpListener, bound: Arc<Mutex<Vec<String
             async move {
                 let path = request.uri().path().to_owned();
                 let body = request.into_body().collect().await?.to_bytes();
-                let asked: Value = serde_json::from_slice(&body).unwrap();
-                let names = asked["NodeNames"].as_array().cloned().unwrap_or_default();
+                let args: Value = serde_json::from_slice(&body).unwrap();
+                let names = args["NodeNames"].as_array().cloned().unwrap_or_default();
                 let good = |name: &Value| name.as_str().is_some_and(|name| name.ends_with('1'));
+
                 let answer = if path == "/x/bind" {
-                    bound.lock().push(format!("{} {}", asked["PodName"], asked["Node"]));
+                    bound.lock().push(format!("{} {}", args["PodName"], args["Node"]));
                     json!({"Error": "not today"})
                 } else if path == "/x/prioritize" {
                     names
@@ -184,24 +204,28 @@ async fn extender(listener: tokio::net::TcpListener, bound: Arc<Mutex<Vec<String
                             json!("the extender said no"),
                         )
                     });
+
                     let failed: serde_json::Map<String, Value> = failed.collect();
                     let kept: Vec<&Value> = names.iter().filter(|name| good(name)).collect();
                     json!({"NodeNames": kept, "FailedNodes": failed})
                 };
+
                 hyper::Result::Ok(Response::new(Full::new(Bytes::from(answer.to_string()))))
             }
         });
+
         let served = hyper::server::conn::http1::Builder::new();
         tokio::task::spawn(served.serve_connection(TokioIo::new(stream), answer));
     }
 }
 
 #[tokio::test]
-async fn extenders_have_a_say() {
+async fn extenders_filter_prioritize_and_bind() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/x", listener.local_addr().unwrap());
     let bound = Arc::new(Mutex::new(Vec::new()));
     tokio::task::spawn(extender(listener, bound.clone()));
+
     let files = tempfile::tempdir().unwrap();
     let profiles = files.path().join("profiles.yaml");
     let text = format!(
@@ -214,27 +238,32 @@ extenders:
 "
     );
     std::fs::write(&profiles, text).unwrap();
+
     let cluster = Cluster::new().unwrap();
-    let cluster = cluster.with(&["--scheduler-profiles", &profiles.display().to_string()]);
+    let cluster = cluster.with_args(&["--scheduler-profiles", &profiles.display().to_string()]);
     cluster.up().unwrap();
-    let _fleet = Fleet::start(cluster.dir(), &["--count", "3"]).unwrap();
+
+    let _fleet = SimulatedNodes::start(cluster.dir(), &["--count", "3"]).unwrap();
     let client = cluster.client().unwrap();
-    until("the default service account", async || {
+    wait_for("the default service account", async || {
         client.get::<ServiceAccount>("default", "default").await.ok()
     })
     .await;
-    let asks = |resource: &str| {
+
+    let requesting = |resource: &str| {
         let amounts = json!({resource: "1"});
         let resources = json!({"requests": amounts, "limits": amounts});
         json!({"containers": [{"name": "c", "image": "c:1", "resources": resources}]})
     };
-    create(&client, "filtered", "1", &asks("example.com/a")).await;
-    create(&client, "bound", "1", &asks("example.com/b")).await;
+    create_pod(&client, "filtered", "1", &requesting("example.com/a")).await;
+    create_pod(&client, "bound", "1", &requesting("example.com/b")).await;
     assert!(node_of(&client, "filtered").await.ends_with('1'));
+
     // Without the extender's scores an empty node would win.
-    create(&client, "preferred", "1", &asks("example.com/c")).await;
+    create_pod(&client, "preferred", "1", &requesting("example.com/c")).await;
     assert!(node_of(&client, "preferred").await.ends_with('1'));
-    until("a call to bind", async || bound.lock().first().cloned()).await;
-    // Whoever is bound by an extender is bound by nobody else.
+    wait_for("a call to bind", async || bound.lock().first().cloned()).await;
+
+    // The scheduler does not bind a pod that an extender is responsible for.
     assert_eq!(client.get::<Pod>("default", "bound").await.unwrap().spec.unwrap().node_name, None);
 }

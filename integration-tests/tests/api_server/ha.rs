@@ -1,5 +1,5 @@
-//! API servers as real processes over one store: what one writes the others read at once, clients that behave badly harm
-//! nobody, and nothing acknowledged is lost when they are killed.
+//! Multiple API server processes over one store: read-after-write consistency, isolation from
+//! abusive clients, and durability across crashes.
 #![allow(clippy::disallowed_methods)] // a test as a whole
 
 use std::collections::BTreeSet;
@@ -9,52 +9,68 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use hyper::Method;
-use integration_tests::apiservers::{Events, Rest, Servers, Target};
+use integration_tests::apiservers::{ApiServers, RestClient, Target, WatchStream};
 use integration_tests::host;
-use integration_tests::store_cluster::{PATIENCE, soon};
+use integration_tests::store_cluster::{WAIT_TIMEOUT, eventually};
 use libtest_mimic::Trial;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::JoinSet;
 
-const MAPS: &str = "/api/v1/namespaces/default/configmaps";
-/// Clients that write and read at the same time, and how often each does.
+const CONFIG_MAPS_PATH: &str = "/api/v1/namespaces/default/configmaps";
+
+/// Concurrent clients, and the rounds that each runs.
 const CLIENTS: usize = 8;
 const ROUNDS: usize = 25;
+
 /// Writes that must be acknowledged between one kill and the next.
 const WRITES_BETWEEN: usize = 40;
-/// Connections of each kind that say half of what they should.
-const HALVES: usize = 60;
-/// Watches that see nothing, and watches whose client does not read.
-const IDLE: usize = 10_000;
-const SLOW: usize = 1000;
-/// What the slow ones miss: so many objects of that size.
-const LARGE: usize = 100;
+
+/// Stalled connections of each kind.
+const STALLED_CONNECTIONS: usize = 60;
+
+/// Idle watches, and watches whose client does not read.
+const IDLE_WATCHES: usize = 10_000;
+const SLOW_WATCHES: usize = 1000;
+
+/// Number and size of the objects that the slow watchers fall behind on.
+const LARGE_OBJECTS: usize = 100;
 const LARGE_BYTES: usize = 100 << 10;
-/// What a server may need for all of that. Were it queued, it would be ten gigabytes.
+
+/// Allowed memory growth. Buffering per watcher would take 10 GB.
 const GROWTH_MIB_MAX: u64 = 1000;
 
 pub(crate) fn trials() -> Vec<Trial> {
     vec![
-        host::trial("api_servers_read_what_others_wrote", || host::block_on(consistent())),
-        host::trial("api_servers_compact_history", || host::block_on(compacted())),
-        host::trial("api_servers_are_killed_and_nothing_is_lost", || host::block_on(killed())),
-        host::trial("api_server_bounds_what_is_half_sent", || host::block_on(halves())),
-        host::trial("api_server_bounds_bodies", || host::block_on(bodies())),
-        host::trial("api_server_bounds_watches", || host::block_on(watches())),
+        host::trial("api_servers_read_each_others_writes", || {
+            host::block_on(reads_are_consistent())
+        }),
+        host::trial("api_servers_compact_history", || {
+            host::block_on(compaction_expires_old_revisions())
+        }),
+        host::trial(
+            "api_servers_lose_no_writes_when_killed",
+            || host::block_on(no_write_is_lost()),
+        ),
+        host::trial("api_server_bounds_partial_requests", || {
+            host::block_on(partial_requests_are_bounded())
+        }),
+        host::trial("api_server_bounds_bodies", || host::block_on(bodies_are_bounded())),
+        host::trial("api_server_bounds_watches", || host::block_on(watches_are_bounded())),
     ]
 }
 
-fn map(name: &str, value: &str) -> String {
+fn config_map(name: &str, value: &str) -> String {
     let metadata = json!({"name": name});
     json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {"key": value}})
         .to_string()
 }
 
-async fn create(rest: &Rest, name: &str, value: &str) -> anyhow::Result<()> {
-    let (code, answer) = rest.ask(Method::POST, MAPS, map(name, value)).await?;
-    ensure!(code == 201, "create {name}: {code} {answer}");
+async fn create(rest: &RestClient, name: &str, value: &str) -> anyhow::Result<()> {
+    let (code, response) =
+        rest.request(Method::POST, CONFIG_MAPS_PATH, config_map(name, value)).await?;
+    ensure!(code == 201, "create {name}: {code} {response}");
     Ok(())
 }
 
@@ -66,89 +82,108 @@ fn version(object: &Value) -> String {
     object["metadata"]["resourceVersion"].as_str().unwrap_or_default().to_owned()
 }
 
-/// What was newest an interval ago is forgotten; what is there stays.
-async fn compacted() -> anyhow::Result<()> {
-    let mut servers = Servers::prepare(2)?;
+/// Compaction expires old continue tokens and keeps current objects.
+async fn compaction_expires_old_revisions() -> anyhow::Result<()> {
+    let mut servers = ApiServers::prepare(2)?;
     servers.settings.push("store.compaction_interval_s=1".into());
     servers.start_store()?;
-    for at in 0..2 {
-        servers.start_server(at)?;
-        servers.ready(at).await?;
+
+    for index in 0..2 {
+        servers.start_server(index)?;
+        servers.wait_until_ready(index).await?;
     }
+
     let rest = servers.rest(0).await?;
     for name in ["a", "b", "c"] {
         create(&rest, name, "first").await?;
     }
-    let (_, page) = rest.ask(Method::GET, &format!("{MAPS}?limit=1"), "").await?;
+
+    let (_, page) = rest.request(Method::GET, &format!("{CONFIG_MAPS_PATH}?limit=1"), "").await?;
     let token = page["metadata"]["continue"].as_str().context("one page")?.to_owned();
-    let next = format!("{MAPS}?limit=1&continue={token}");
+    let next = format!("{CONFIG_MAPS_PATH}?limit=1&continue={token}");
+
     let too_old = async || {
-        let (code, answer) = rest.ask(Method::GET, &next, "").await?;
-        ensure!(code == 410 && answer["reason"] == "Expired", "{code} {answer}");
+        let (code, response) = rest.request(Method::GET, &next, "").await?;
+        ensure!(code == 410 && response["reason"] == "Expired", "{code} {response}");
         Ok(())
     };
-    soon("the page is too old", too_old).await?;
-    let (code, all) = rest.ask(Method::GET, MAPS, "").await?;
+    eventually("the page is too old", too_old).await?;
+
+    let (code, all) = rest.request(Method::GET, CONFIG_MAPS_PATH, "").await?;
     let names: Vec<String> = all["items"].as_array().into_iter().flatten().map(name).collect();
     ensure!(
         code == 200 && ["a", "b", "c"].iter().all(|n| names.iter().any(|x| x == n)),
         "{names:?}"
     );
+
     create(&servers.rest(1).await?, "d", "first").await
 }
 
-/// What one server acknowledged, the other one shows: by name, in a list, and after a change.
-async fn consistent() -> anyhow::Result<()> {
-    let servers = Servers::start(2).await?;
+/// A write acknowledged by one server is visible to gets, lists and patches on the other.
+async fn reads_are_consistent() -> anyhow::Result<()> {
+    let servers = ApiServers::start(2).await?;
     let links = [servers.rest(0).await?, servers.rest(1).await?];
     let mut clients = JoinSet::new();
+
     for client in 0..CLIENTS {
-        let (writer, reader) = (links[client % 2].clone(), links[(client + 1) % 2].clone());
+        let writer = links[client % 2].clone();
+        let reader = links[(client + 1) % 2].clone();
         clients.spawn(async move {
             for round in 0..ROUNDS {
                 let name = format!("c{client}-{round}");
-                let path = format!("{MAPS}/{name}");
+                let path = format!("{CONFIG_MAPS_PATH}/{name}");
                 create(&writer, &name, "first").await?;
-                let (code, found) = reader.ask(Method::GET, &path, "").await?;
+
+                let (code, found) = reader.request(Method::GET, &path, "").await?;
                 ensure!(code == 200 && found["data"]["key"] == "first", "{name}: {code} {found}");
+
                 let change = json!({"data": {"key": "second"}}).to_string();
-                let (code, changed) = reader.ask(Method::PATCH, &path, change).await?;
+                let (code, changed) = reader.request(Method::PATCH, &path, change).await?;
                 ensure!(code == 200, "{name}: {code} {changed}");
-                let (_, list) = writer.ask(Method::GET, MAPS, "").await?;
+
+                let (_, list) = writer.request(Method::GET, CONFIG_MAPS_PATH, "").await?;
                 let items = list["items"].as_array().context("no items")?;
                 let shown = items.iter().find(|item| item["metadata"]["name"] == name.as_str());
+
                 ensure!(
                     shown.is_some_and(|map| map["data"]["key"] == "second"),
                     "{name} in a list"
                 );
-                let (code, _) = writer.ask(Method::DELETE, &path, "").await?;
+
+                let (code, _) = writer.request(Method::DELETE, &path, "").await?;
                 ensure!(code == 200, "{name}: {code}");
-                let (code, _) = reader.ask(Method::GET, &path, "").await?;
+
+                let (code, _) = reader.request(Method::GET, &path, "").await?;
                 ensure!(code == 404, "{name} is still there: {code}");
             }
+
             Ok(())
         });
     }
+
     while let Some(done) = clients.join_next().await {
         done??;
     }
+
     Ok(())
 }
 
-/// What clients know while daemons are killed under them.
+/// State shared by the writers.
 #[derive(Default)]
-struct Known {
+struct WriterState {
     acknowledged: Mutex<BTreeSet<String>>,
     stop: AtomicBool,
 }
 
-/// Writes until told to stop, through whichever server answers.
-async fn write(client: usize, targets: Vec<Target>, known: Arc<Known>) -> anyhow::Result<()> {
-    let (mut link, mut turn) = (None, client);
+/// Writes until stopped, failing over between servers.
+async fn write(client: usize, targets: Vec<Target>, state: Arc<WriterState>) -> anyhow::Result<()> {
+    let mut link = None;
+    let mut turn = client;
     for number in 0.. {
-        if known.stop.load(Ordering::Relaxed) {
+        if state.stop.load(Ordering::Relaxed) {
             break;
         }
+
         let name = format!("w{client}-{number}");
         let written = async {
             let rest = match link.take() {
@@ -156,11 +191,13 @@ async fn write(client: usize, targets: Vec<Target>, known: Arc<Known>) -> anyhow
                 None => targets[turn % targets.len()].rest().await?,
             };
             create(&rest, &name, "x").await?;
+
             anyhow::Ok(rest)
         };
+
         match written.await {
             Ok(rest) => {
-                known.acknowledged.lock().insert(name);
+                state.acknowledged.lock().insert(name);
                 link = Some(rest);
             }
             Err(_) => {
@@ -169,54 +206,64 @@ async fn write(client: usize, targets: Vec<Target>, known: Arc<Known>) -> anyhow
             }
         }
     }
+
     Ok(())
 }
 
-/// Follows the maps from `from` on, and goes on where it was whenever the watch ends.
+/// Watches ConfigMaps from resource version `from`, resuming whenever the watch closes.
 async fn follow(
     target: Target,
     from: String,
     seen: Arc<Mutex<BTreeSet<String>>>,
     expired: Arc<AtomicUsize>,
 ) {
-    let mut at = from;
+    let mut resource_version = from;
     loop {
         let session = async {
             let rest = target.rest().await?;
-            let path = format!("{MAPS}?watch=1&allowWatchBookmarks=true&resourceVersion={at}");
-            let mut events = Events::watch(&rest, &path).await?;
+            let path = format!(
+                "{CONFIG_MAPS_PATH}?watch=1&allowWatchBookmarks=true&resourceVersion={resource_version}"
+            );
+            let mut events = WatchStream::watch(&rest, &path).await?;
+
             loop {
                 let event = events.next().await?;
                 if event["type"] == "ERROR" {
                     ensure!(event["object"]["code"] == 410, "{event}");
                     expired.fetch_add(1, Ordering::Relaxed);
-                    let (_, list) = rest.ask(Method::GET, MAPS, "").await?;
+
+                    let (_, list) = rest.request(Method::GET, CONFIG_MAPS_PATH, "").await?;
                     seen.lock().extend(list["items"].as_array().into_iter().flatten().map(name));
-                    at = version(&list);
+                    resource_version = version(&list);
                     return anyhow::Ok(());
                 }
-                at = version(&event["object"]);
+
+                resource_version = version(&event["object"]);
                 if event["type"] == "ADDED" {
                     ensure!(seen.lock().insert(name(&event["object"])), "twice: {event}");
                 }
             }
         };
+
         if session.await.is_err() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 }
 
-/// Kill -9 of each server and of the store while clients write and watch.
-async fn killed() -> anyhow::Result<()> {
-    let mut servers = Servers::start(2).await?;
+/// Kills each server and the store while clients write and watch.
+async fn no_write_is_lost() -> anyhow::Result<()> {
+    let mut servers = ApiServers::start(2).await?;
     let targets = vec![servers.target(0, "h2")?, servers.target(1, "h2")?];
-    let (_, list) = servers.rest(0).await?.ask(Method::GET, MAPS, "").await?;
-    let known = Arc::new(Known::default());
-    let (mut writers, mut watchers) = (JoinSet::new(), JoinSet::new());
+    let (_, list) = servers.rest(0).await?.request(Method::GET, CONFIG_MAPS_PATH, "").await?;
+    let state = Arc::new(WriterState::default());
+    let mut writers = JoinSet::new();
+    let mut watchers = JoinSet::new();
+
     for client in 0..CLIENTS {
-        writers.spawn(write(client, targets.clone(), known.clone()));
+        writers.spawn(write(client, targets.clone(), state.clone()));
     }
+
     let expired = Arc::new(AtomicUsize::new(0));
     let mut seen = Vec::new();
     for target in &targets {
@@ -224,115 +271,141 @@ async fn killed() -> anyhow::Result<()> {
         watchers.spawn(follow(target.clone(), version(&list), mine.clone(), expired.clone()));
         seen.push(mine);
     }
+
     let more = async |what: &str| {
-        let before = known.acknowledged.lock().len();
+        let before = state.acknowledged.lock().len();
         let written = async || {
-            let now = known.acknowledged.lock().len();
+            let now = state.acknowledged.lock().len();
             ensure!(now >= before + WRITES_BETWEEN, "{now} of {before} and more");
             Ok(())
         };
-        soon(what, written).await
+        eventually(what, written).await
     };
-    for at in 0..2 {
+
+    for index in 0..2 {
         more("clients write").await?;
-        servers.kill_server(at)?;
+        servers.kill_server(index)?;
         more("clients write through the other one").await?;
-        servers.start_server(at)?;
-        servers.ready(at).await?;
+        servers.start_server(index)?;
+        servers.wait_until_ready(index).await?;
         more("clients write to both").await?;
         servers.kill_store()?;
         servers.start_store()?;
     }
+
     more("clients write at last").await?;
-    known.stop.store(true, Ordering::Relaxed);
+    state.stop.store(true, Ordering::Relaxed);
+
     while let Some(done) = writers.join_next().await {
         done??;
     }
-    let acknowledged = known.acknowledged.lock().clone();
-    for (at, seen) in seen.iter().enumerate() {
-        let rest = servers.rest(at).await?;
-        let (_, list) = rest.ask(Method::GET, MAPS, "").await?;
-        let there: BTreeSet<String> =
+
+    let acknowledged = state.acknowledged.lock().clone();
+    for (index, seen) in seen.iter().enumerate() {
+        let rest = servers.rest(index).await?;
+        let (_, list) = rest.request(Method::GET, CONFIG_MAPS_PATH, "").await?;
+        let stored: BTreeSet<String> =
             list["items"].as_array().into_iter().flatten().map(name).collect();
-        let lost: Vec<&String> = acknowledged.difference(&there).collect();
-        ensure!(lost.is_empty(), "server {at} lost {lost:?}");
+        let lost: Vec<&String> = acknowledged.difference(&stored).collect();
+
+        ensure!(lost.is_empty(), "server {index} lost {lost:?}");
         let all_seen = async || {
             let missing = acknowledged.difference(&*seen.lock()).count();
             ensure!(missing == 0, "{missing} of {} not seen", acknowledged.len());
             Ok(())
         };
-        soon("the watcher has seen all", all_seen).await?;
+        eventually("the watcher has seen all", all_seen).await?;
     }
+
     println!("{} writes, {} watches expired", acknowledged.len(), expired.load(Ordering::Relaxed));
     Ok(())
 }
 
-/// Others are served while `during` is as it is.
-async fn unharmed(rest: &Rest, during: &str) -> anyhow::Result<()> {
+/// Checks that normal requests succeed. `during` names the test phase.
+async fn ensure_responsive(rest: &RestClient, during: &str) -> anyhow::Result<()> {
     for number in 0..20 {
         let name = format!("{during}-{number}");
         create(rest, &name, "x").await?;
-        let (code, _) = rest.ask(Method::DELETE, &format!("{MAPS}/{name}"), "").await?;
+        let (code, _) =
+            rest.request(Method::DELETE, &format!("{CONFIG_MAPS_PATH}/{name}"), "").await?;
         ensure!(code == 200, "{name}: {code}");
     }
+
     Ok(())
 }
 
-/// Reads until the server ends the connection.
-async fn ended(mut io: impl tokio::io::AsyncRead + Unpin, what: &str) -> anyhow::Result<()> {
+/// Reads until the server closes the connection.
+async fn wait_for_close(
+    mut io: impl tokio::io::AsyncRead + Unpin,
+    what: &str,
+) -> anyhow::Result<()> {
     let mut rest = Vec::new();
-    // A reset is an end as well. Half a head may stay as long as an idle connection, which is 90 s.
-    let end = tokio::time::timeout(2 * PATIENCE, io.read_to_end(&mut rest)).await;
+    // A reset counts as closed. Partial headers may last for the idle timeout of 90 s.
+    let end = tokio::time::timeout(2 * WAIT_TIMEOUT, io.read_to_end(&mut rest)).await;
     end.map(drop).with_context(|| format!("{what} is still open"))
 }
 
-/// Handshakes, headers and bodies of which the second half never comes.
-async fn halves() -> anyhow::Result<()> {
-    let servers = Servers::start(1).await?;
-    let (rest, target) = (servers.rest(0).await?, servers.target(0, "http/1.1")?);
-    unharmed(&rest, "before").await?;
+/// Sends TLS handshakes, headers and bodies that never complete.
+async fn partial_requests_are_bounded() -> anyhow::Result<()> {
+    let servers = ApiServers::start(1).await?;
+    let rest = servers.rest(0).await?;
+    let target = servers.target(0, "http/1.1")?;
+    ensure_responsive(&rest, "before").await?;
+
     let before = servers.resident_mib(0)?;
-    let (mut handshakes, mut heads, mut bodies) = (Vec::new(), Vec::new(), Vec::new());
+    let mut handshakes = Vec::new();
+    let mut heads = Vec::new();
+    let mut bodies = Vec::new();
     let name = "x".repeat(8 << 10);
     let head = format!("GET /api HTTP/1.1\r\nHost: x\r\nX-Half: {name}");
-    let body = format!("POST {MAPS} HTTP/1.1\r\nHost: x\r\nContent-Length: 2097152\r\n\r\n");
-    for _ in 0..HALVES {
-        let mut half = tokio::net::TcpStream::connect(servers.address(0)).await?;
-        half.write_all(b"\x16\x03\x01\x02\x00\x01\x00").await?;
-        handshakes.push(half);
-        let mut half = target.dial().await?;
-        half.write_all(head.as_bytes()).await?;
-        half.flush().await?;
-        heads.push(half);
-        let mut half = target.dial().await?;
-        half.write_all(body.as_bytes()).await?;
-        // One that is refused is closed before we have said all.
-        let _said = half.write_all(&vec![b' '; 1 << 20]).await;
-        let _said = half.flush().await;
-        bodies.push(half);
+    let body =
+        format!("POST {CONFIG_MAPS_PATH} HTTP/1.1\r\nHost: x\r\nContent-Length: 2097152\r\n\r\n");
+
+    for _ in 0..STALLED_CONNECTIONS {
+        let mut connection = tokio::net::TcpStream::connect(servers.address(0)).await?;
+        connection.write_all(b"\x16\x03\x01\x02\x00\x01\x00").await?;
+        handshakes.push(connection);
+
+        let mut connection = target.dial().await?;
+        connection.write_all(head.as_bytes()).await?;
+        connection.flush().await?;
+        heads.push(connection);
+
+        let mut connection = target.dial().await?;
+        connection.write_all(body.as_bytes()).await?;
+
+        // The server may reject the request and close the connection mid-write.
+        let _said = connection.write_all(&vec![b' '; 1 << 20]).await;
+        let _said = connection.flush().await;
+        bodies.push(connection);
     }
-    unharmed(&rest, "meanwhile").await?;
+
+    ensure_responsive(&rest, "meanwhile").await?;
     let after = servers.resident_mib(0)?;
     ensure!(after < before + GROWTH_MIB_MAX, "{before} MiB became {after} MiB");
-    println!("{before} MiB before, {after} MiB with {HALVES} of each kind");
-    for half in handshakes {
-        ended(half, "half a handshake").await?;
+    println!("{before} MiB before, {after} MiB with {STALLED_CONNECTIONS} of each kind");
+
+    for connection in handshakes {
+        wait_for_close(connection, "a partial handshake").await?;
     }
-    for half in heads {
-        ended(half, "half a head").await?;
+    for connection in heads {
+        wait_for_close(connection, "a partial header").await?;
     }
+
     drop(bodies);
-    unharmed(&rest, "after").await
+    ensure_responsive(&rest, "after").await
 }
 
-/// Bodies that are too large, too deep, or many small things.
-async fn bodies() -> anyhow::Result<()> {
-    let servers = Servers::start(1).await?;
+/// Sends bodies that are too large, too deeply nested, or have too many elements.
+async fn bodies_are_bounded() -> anyhow::Result<()> {
+    let servers = ApiServers::start(1).await?;
     let rest = servers.rest(0).await?;
-    unharmed(&rest, "before").await?;
+    ensure_responsive(&rest, "before").await?;
+
     let before = servers.resident_mib(0)?;
     let open = r#"{"apiVersion":"v1","kind":"ConfigMap","metadata":{"name":"a"},"data":"#;
     let many = format!("{open}[{}0]}}", "0,".repeat(1_400_000));
+
     let cases = [
         ("too large", " ".repeat((3 << 20) + 1), 413),
         ("too deep", format!("{open}{}", "[".repeat(1 << 20)), 400),
@@ -340,71 +413,87 @@ async fn bodies() -> anyhow::Result<()> {
         ("many items", many, 400),
         ("cut off", format!("{open}{{"), 400),
     ];
+
     let mut clients = JoinSet::new();
     for client in 0..CLIENTS {
         let rest = if client % 2 == 0 { rest.clone() } else { servers.rest(0).await? };
         let cases = cases.clone();
         clients.spawn(async move {
             for (what, body, wanted) in cases {
-                let (code, _) = rest.ask(Method::POST, MAPS, body).await.context(what)?;
-                // Together they may be more than there is room for.
+                let (code, _) =
+                    rest.request(Method::POST, CONFIG_MAPS_PATH, body).await.context(what)?;
+                // Concurrent requests may exceed the in-flight limit.
                 ensure!(code == wanted || code == 429, "{what}: {code}");
             }
+
             Ok(())
         });
     }
-    unharmed(&servers.rest(0).await?, "meanwhile").await?;
+
+    ensure_responsive(&servers.rest(0).await?, "meanwhile").await?;
     while let Some(done) = clients.join_next().await {
         done??;
     }
+
     for (what, body, wanted) in cases {
-        let (code, _) = rest.ask(Method::POST, MAPS, body).await.context(what)?;
+        let (code, _) = rest.request(Method::POST, CONFIG_MAPS_PATH, body).await.context(what)?;
         ensure!(code == wanted, "{what}: {code}, not {wanted}");
     }
+
     let after = servers.resident_mib(0)?;
     ensure!(after < before + GROWTH_MIB_MAX, "{before} MiB became {after} MiB");
     println!("{before} MiB before, {after} MiB after");
     Ok(())
 }
 
-/// Watches of which nobody takes notice.
-async fn watches() -> anyhow::Result<()> {
-    let servers = Servers::start(1).await?;
+/// Opens many idle and slow watches.
+async fn watches_are_bounded() -> anyhow::Result<()> {
+    let servers = ApiServers::start(1).await?;
     let rest = servers.rest(0).await?;
-    unharmed(&rest, "before").await?;
+    ensure_responsive(&rest, "before").await?;
+
     let before = servers.resident_mib(0)?;
     let idle = servers.rest(0).await?;
     let mut held = Vec::new();
-    for _ in 0..IDLE {
+
+    for _ in 0..IDLE_WATCHES {
         held.push(idle.open(Method::GET, "/api/v1/secrets?watch=1&resourceVersion=0", "").await?);
     }
+
     let with_idle = servers.resident_mib(0)?;
-    let (_, list) = rest.ask(Method::GET, MAPS, "").await?;
-    let path = format!("{MAPS}?watch=1&resourceVersion={}", version(&list));
-    let mut quick = Events::watch(&servers.rest(0).await?, &path).await?;
+    let (_, list) = rest.request(Method::GET, CONFIG_MAPS_PATH, "").await?;
+    let path = format!("{CONFIG_MAPS_PATH}?watch=1&resourceVersion={}", version(&list));
+    let mut fast_watch = WatchStream::watch(&servers.rest(0).await?, &path).await?;
     let mut slow = Vec::new();
-    for _ in 0..SLOW {
+
+    for _ in 0..SLOW_WATCHES {
         let link = servers.rest(0).await?;
-        slow.push((Events::watch(&link, &path).await?, link));
+        slow.push((WatchStream::watch(&link, &path).await?, link));
     }
+
     let began = Instant::now();
     let value = "x".repeat(LARGE_BYTES);
-    for number in 0..LARGE {
+    for number in 0..LARGE_OBJECTS {
         create(&rest, &format!("large-{number:03}"), &value).await?;
-        let event = tokio::time::timeout(PATIENCE, quick.next()).await.context("no event")??;
+        let event =
+            tokio::time::timeout(WAIT_TIMEOUT, fast_watch.next()).await.context("no event")??;
         ensure!(name(&event["object"]) == format!("large-{number:03}"), "another: {number}");
     }
+
     let with_slow = servers.resident_mib(0)?;
     println!(
-        "{before} MiB, {with_idle} MiB with {IDLE} idle, {with_slow} MiB with {SLOW} slow, {:?}",
+        "{before} MiB, {with_idle} MiB with {IDLE_WATCHES} idle, {with_slow} MiB with {SLOW_WATCHES} slow, {:?}",
         began.elapsed()
     );
+
     ensure!(with_slow < before + GROWTH_MIB_MAX, "{before} MiB became {with_slow} MiB");
-    // Who reads again at last has missed nothing.
+
+    // A slow watcher that resumes reading has missed no event.
     let (mut late, _link) = slow.pop().context("no slow one")?;
-    for number in 0..LARGE {
-        let event = tokio::time::timeout(PATIENCE, late.next()).await.context("no event")??;
+    for number in 0..LARGE_OBJECTS {
+        let event = tokio::time::timeout(WAIT_TIMEOUT, late.next()).await.context("no event")??;
         ensure!(name(&event["object"]) == format!("large-{number:03}"), "another: {number}");
     }
-    unharmed(&rest, "after").await
+
+    ensure_responsive(&rest, "after").await
 }

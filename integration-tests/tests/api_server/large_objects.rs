@@ -5,8 +5,8 @@ use anyhow::ensure;
 use client::Kind;
 use client::client::Scope;
 use hyper::Method;
-use integration_tests::apiservers::Servers;
-use integration_tests::store_cluster::soon;
+use integration_tests::apiservers::ApiServers;
+use integration_tests::store_cluster::eventually;
 use integration_tests::{clients, connect, etcd, host};
 use k8s_openapi::api::core::v1::ConfigMap;
 use libtest_mimic::Trial;
@@ -15,6 +15,7 @@ use wire::etcdserverpb::kv_client::KvClient;
 
 /// Small objects come first, so that pages have grown by the time the large ones follow.
 const SMALL_OBJECTS: usize = 200;
+
 /// Together these exceed the message limits of the store client (256 MiB) and the API client (64 MiB).
 const LARGE_OBJECTS: usize = 190;
 const LARGE_BYTES: usize = 1_450_000;
@@ -23,23 +24,23 @@ pub(crate) fn trials() -> Vec<Trial> {
     vec![
         host::trial("large_objects_load_from_the_store", || host::block_on(on_store())),
         host::trial("large_objects_load_from_etcd", || host::block_on(on_etcd()))
-            .with_ignored_flag(!etcd::is_here()),
+            .with_ignored_flag(!etcd::is_installed()),
     ]
 }
 
 async fn on_store() -> anyhow::Result<()> {
-    let mut servers = Servers::prepare(1)?;
+    let mut servers = ApiServers::prepare(1)?;
     servers.start_store()?;
     let endpoint = format!("http://{}", servers.store_address());
-    soon("the store responds", async || etcd::answers(&endpoint).await).await?;
+    eventually("the store responds", async || etcd::check_serving(&endpoint).await).await?;
 
     load_and_list(servers, &endpoint).await
 }
 
 async fn on_etcd() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
-    let (_etcd, endpoint) = etcd::etcd(dir.path()).await?;
-    let mut servers = Servers::prepare(1)?;
+    let (_etcd, endpoint) = etcd::start_etcd(dir.path()).await?;
+    let mut servers = ApiServers::prepare(1)?;
     servers.settings.push(format!("store.endpoints={endpoint}"));
 
     load_and_list(servers, &endpoint).await
@@ -57,7 +58,7 @@ async fn put_config_map(endpoint: &str, name: &str, data: &str) -> anyhow::Resul
     Ok(response.header.unwrap_or_default().revision)
 }
 
-async fn load_and_list(mut servers: Servers, endpoint: &str) -> anyhow::Result<()> {
+async fn load_and_list(mut servers: ApiServers, endpoint: &str) -> anyhow::Result<()> {
     let large = "x".repeat(LARGE_BYTES);
     let mut revision = 0;
     for number in 0..SMALL_OBJECTS + LARGE_OBJECTS {
@@ -68,7 +69,7 @@ async fn load_and_list(mut servers: Servers, endpoint: &str) -> anyhow::Result<(
 
     // The watch cache loads everything.
     servers.start_server(0)?;
-    servers.ready(0).await?;
+    servers.wait_until_ready(0).await?;
 
     // A gRPC client lists everything.
     let client = connect(&format!("https://{}", servers.address(0)), &servers.pki())?;
@@ -81,12 +82,12 @@ async fn load_and_list(mut servers: Servers, endpoint: &str) -> anyhow::Result<(
     let path = format!(
         "/api/v1/namespaces/big/configmaps?resourceVersion={revision}&resourceVersionMatch=Exact"
     );
-    let (code, page) = rest.ask(Method::GET, &format!("{path}&limit=150"), "").await?;
+    let (code, page) = rest.request(Method::GET, &format!("{path}&limit=150"), "").await?;
     let remaining = SMALL_OBJECTS + LARGE_OBJECTS - 150;
     ensure!(code == 200 && page["metadata"]["remainingItemCount"] == remaining, "{code}");
 
     let selected = format!("{path}&limit=1&fieldSelector=metadata.name%3Dmap-205");
-    let (code, page) = rest.ask(Method::GET, &selected, "").await?;
+    let (code, page) = rest.request(Method::GET, &selected, "").await?;
     ensure!(code == 200 && page["items"][0]["metadata"]["name"] == "map-205", "{code}");
     Ok(())
 }

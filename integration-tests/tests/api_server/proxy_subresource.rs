@@ -1,30 +1,32 @@
-//! Connections through the API server to a pod, and not to the server's own machine.
+//! The `proxy` subresource relays protocol upgrades to pods and rejects targets on the API server's
+//! own host.
 
 use anyhow::ensure;
 use hyper::Method;
-use integration_tests::apiservers::Servers;
+use integration_tests::apiservers::ApiServers;
 use integration_tests::host;
 use libtest_mimic::Trial;
 use serde_json::json;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 
-const HERE: &str = "/api/v1/namespaces/default";
+const DEFAULT_NAMESPACE_PATH: &str = "/api/v1/namespaces/default";
 const POD: &str = "10.244.0.5";
 
 pub(crate) fn trials() -> Vec<Trial> {
-    host::trials(vec![("root_api_server_lets_a_pod_speak_another_protocol", || {
-        host::block_on(upgraded())
+    host::trials(vec![("root_api_server_proxies_protocol_upgrades", || {
+        host::block_on(proxies_protocol_upgrades())
     })])
 }
 
-async fn upgraded() -> anyhow::Result<()> {
+async fn proxies_protocol_upgrades() -> anyhow::Result<()> {
     host::output("ip", &["addr", "add", POD, "dev", "lo"])?;
     let listener = TcpListener::bind("0.0.0.0:80").await?;
-    let servers = Servers::start(1).await?;
+    let servers = ApiServers::start(1).await?;
     let rest = servers.rest(0).await?;
     let object = |spec| json!({"metadata": {"name": "default"}, "spec": spec});
     let at = |ip| json!({"status": {"podIP": ip, "podIPs": [{"ip": ip}]}});
+
     for (method, path, body, wanted) in [
         (Method::POST, "serviceaccounts", object(json!({})), 201),
         (
@@ -39,33 +41,43 @@ async fn upgraded() -> anyhow::Result<()> {
         (Method::POST, "pods/default/proxy/", json!({}), 400),
         (Method::PATCH, "pods/default/status", at(POD), 200),
     ] {
-        let (code, said) = rest.ask(method, &format!("{HERE}/{path}"), body.to_string()).await?;
-        ensure!(code == wanted, "{path}: {said}");
+        let (code, status) = rest
+            .request(method, &format!("{DEFAULT_NAMESPACE_PATH}/{path}"), body.to_string())
+            .await?;
+        ensure!(code == wanted, "{path}: {status}");
     }
+
     let upgrade = "Connection: Upgrade\r\nUpgrade: chat\r\n\r\n";
     let mut client = servers.target(0, "http/1.1")?.dial().await?;
     client
         .write_all(
             format!(
-                "GET {HERE}/pods/default:80/proxy/chat?to=you HTTP/1.1\r\nHost: x\r\n{upgrade}"
+                "GET {DEFAULT_NAMESPACE_PATH}/pods/default:80/proxy/chat?to=you HTTP/1.1\r\nHost: x\r\n{upgrade}"
             )
             .as_bytes(),
         )
         .await?;
+
     let (mut pod, _) = listener.accept().await?;
-    let asked = until(&mut pod, "\r\n\r\n").await?.to_lowercase();
-    ensure!(asked.starts_with("get /chat?to=you http/1.1"), "{asked}");
-    ensure!(asked.contains("upgrade: chat") && !asked.contains("authorization"), "{asked}");
+    let request_head = read_until(&mut pod, "\r\n\r\n").await?.to_lowercase();
+    ensure!(request_head.starts_with("get /chat?to=you http/1.1"), "{request_head}");
+
+    ensure!(
+        request_head.contains("upgrade: chat") && !request_head.contains("authorization"),
+        "{request_head}"
+    );
+
     pod.write_all(format!("HTTP/1.1 101 Switching Protocols\r\n{upgrade}who?").as_bytes()).await?;
-    let answer = until(&mut client, "who?").await?;
-    ensure!(answer.starts_with("HTTP/1.1 101 "), "{answer}");
+    let response = read_until(&mut client, "who?").await?;
+    ensure!(response.starts_with("HTTP/1.1 101 "), "{response}");
     client.write_all(b"me!").await?;
-    ensure!(until(&mut pod, "me!").await? == "me!");
+    ensure!(read_until(&mut pod, "me!").await? == "me!");
+
     Ok(())
 }
 
-/// What is read up to an end.
-async fn until(stream: &mut (impl AsyncRead + Unpin), end: &str) -> anyhow::Result<String> {
+/// Reads until the text ends with `end`.
+async fn read_until(stream: &mut (impl AsyncRead + Unpin), end: &str) -> anyhow::Result<String> {
     let mut text = String::new();
     while !text.ends_with(end) {
         text.push(char::from(stream.read_u8().await?));

@@ -1,5 +1,5 @@
-//! Two hundred Deployments roll on simulated nodes while each daemon of the control plane is killed in turn: in the end the
-//! state is right, and nothing is left over.
+//! Rolls 200 Deployments on simulated nodes while each control plane daemon is killed in turn. The
+//! cluster must converge with no orphaned objects.
 #![allow(clippy::disallowed_methods)] // a test as a whole, which measures itself
 
 use std::collections::BTreeMap;
@@ -8,8 +8,8 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use client::{Client, Patch};
 use futures::StreamExt as _;
-use integration_tests::processes::Apart;
-use integration_tests::{Fleet, Seen, host, name, ready};
+use integration_tests::processes::DaemonProcesses;
+use integration_tests::{ClusterWatcher, SimulatedNodes, host, is_ready, name};
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
 use libtest_mimic::Trial;
@@ -18,16 +18,21 @@ use serde_json::{Value, json};
 const DEPLOYMENTS: usize = 200;
 const REPLICAS: usize = 2;
 const NODES: usize = 20;
-/// In the order in which they are killed; the store last, on which all others live.
+
+/// In start order. They are killed in reverse, so the store goes last.
 const CONTROL_PLANE: [&str; 4] = ["store", "apiserver", "scheduler", "controller-manager"];
-/// Between two kills.
-const BETWEEN: Duration = Duration::from_secs(2);
-/// How many writes of the test are under way at a time.
+
+/// Delay between kills.
+const KILL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Maximum concurrent writes.
 const WRITES_MAX: usize = 16;
 const ATTEMPTS: usize = 600;
 
 pub(crate) fn trials() -> Vec<Trial> {
-    host::trials(vec![("root_node_rollouts_outlive_every_daemon", || host::block_on(converge()))])
+    host::trials(vec![("root_node_rollouts_survive_control_plane_crashes", || {
+        host::block_on(rollouts_converge())
+    })])
 }
 
 fn deployment(nth: usize) -> Value {
@@ -45,8 +50,8 @@ fn deployment(nth: usize) -> Value {
     })
 }
 
-/// Writes as clients do that meet a server which is just being started again.
-async fn again<T, F: Future<Output = Result<T, client::Error>>>(
+/// Retries a write while the API server restarts.
+async fn retry<T, F: Future<Output = Result<T, client::Error>>>(
     mut write: impl FnMut() -> F,
 ) -> anyhow::Result<()> {
     let mut last = None;
@@ -56,18 +61,21 @@ async fn again<T, F: Future<Output = Result<T, client::Error>>>(
             Err(error) if error.is_already_exists() => return Ok(()),
             Err(error) => last = Some(error),
         }
+
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
+
     Err(last.context("never tried")?.into())
 }
 
 async fn create(client: &Client) -> anyhow::Result<()> {
-    let made = futures::stream::iter(0..DEPLOYMENTS).map(|nth| async move {
+    let creations = futures::stream::iter(0..DEPLOYMENTS).map(|nth| async move {
         let deployment: Deployment = serde_json::from_value(deployment(nth))?;
-        again(|| client.create(&deployment)).await
+        retry(|| client.create(&deployment)).await
     });
-    let made: Vec<_> = made.buffer_unordered(WRITES_MAX).collect().await;
-    made.into_iter().collect()
+
+    let creations: Vec<_> = creations.buffer_unordered(WRITES_MAX).collect().await;
+    creations.into_iter().collect()
 }
 
 async fn roll(client: &Client) -> anyhow::Result<()> {
@@ -77,15 +85,16 @@ async fn roll(client: &Client) -> anyhow::Result<()> {
         async move {
             let name = format!("d{nth}");
             let patch = || Patch::Json(image.clone());
-            again(|| client.patch::<Deployment>("default", &name, "", patch())).await
+            retry(|| client.patch::<Deployment>("default", &name, "", patch())).await
         }
     });
+
     let rolled: Vec<_> = rolled.buffer_unordered(WRITES_MAX).collect().await;
     rolled.into_iter().collect()
 }
 
-fn complete(seen: &Seen, image: &str) -> Option<()> {
-    let deployments = seen.all::<Deployment>();
+fn complete(watcher: &ClusterWatcher, image: &str) -> Option<()> {
+    let deployments = watcher.list::<Deployment>();
     let done = |d: &Value| {
         let status = &d["status"];
         status["observedGeneration"] == d["metadata"]["generation"]
@@ -97,65 +106,77 @@ fn complete(seen: &Seen, image: &str) -> Option<()> {
     (deployments.len() == DEPLOYMENTS && deployments.iter().all(done)).then_some(())
 }
 
-async fn converge() -> anyhow::Result<()> {
-    let mut apart = Apart::prepare()?;
+async fn rollouts_converge() -> anyhow::Result<()> {
+    let mut daemons = DaemonProcesses::prepare()?;
     for daemon in CONTROL_PLANE {
-        apart.start(daemon)?;
+        daemons.start(daemon)?;
     }
-    let seen = apart.seen().await?;
-    let dir = apart.kubeconfig()?;
-    let _fleet = Fleet::start(&dir, &["--count", &NODES.to_string()])?;
-    seen.until("the nodes are there", |s| (s.all::<Node>().len() == NODES).then_some(())).await?;
-    let writer = apart.client()?;
-    let (created, killed) = tokio::join!(create(&writer), kill_each(&mut apart));
+
+    let watcher = daemons.watcher().await?;
+    let dir = daemons.kubeconfig()?;
+    let _fleet = SimulatedNodes::start(&dir, &["--count", &NODES.to_string()])?;
+    watcher
+        .wait_for("the nodes are there", |s| (s.list::<Node>().len() == NODES).then_some(()))
+        .await?;
+
+    let writer = daemons.client()?;
+    let (created, killed) = tokio::join!(create(&writer), kill_each(&mut daemons));
     created.context("create")?;
     killed?;
-    seen.until("all are rolled out", |s| complete(s, "one")).await?;
-    let (rolled, killed) = tokio::join!(roll(&writer), kill_each(&mut apart));
+    watcher.wait_for("all are rolled out", |s| complete(s, "one")).await?;
+
+    let (rolled, killed) = tokio::join!(roll(&writer), kill_each(&mut daemons));
     rolled.context("roll")?;
     killed?;
-    seen.until("all are rolled again", |s| complete(s, "two")).await?;
-    seen.until("nothing is left over", |s| check(s).is_ok().then_some(())).await?;
-    check(&seen)
+    watcher.wait_for("all are rolled again", |s| complete(s, "two")).await?;
+    watcher.wait_for("nothing is left over", |s| check_converged(s).is_ok().then_some(())).await?;
+
+    check_converged(&watcher)
 }
 
-async fn kill_each(apart: &mut Apart) -> anyhow::Result<()> {
+async fn kill_each(daemons: &mut DaemonProcesses) -> anyhow::Result<()> {
     for daemon in CONTROL_PLANE.into_iter().rev() {
-        tokio::time::sleep(BETWEEN).await;
-        apart.kill(daemon)?;
-        apart.start(daemon)?;
+        tokio::time::sleep(KILL_INTERVAL).await;
+        daemons.kill(daemon)?;
+        daemons.start(daemon)?;
 
         // An API server that loses its store while starting exits, and nothing here restarts it.
-        let client = apart.client()?;
-        again(|| client.get::<Namespace>("", "default")).await?;
+        let client = daemons.client()?;
+        retry(|| client.get::<Namespace>("", "default")).await?;
     }
+
     Ok(())
 }
 
-/// As many pods as were asked for, each ready, of the newest version, on a node that is there, and of an owner that is there.
-fn check(seen: &Seen) -> anyhow::Result<()> {
-    let sets: BTreeMap<String, Value> = seen
-        .all::<ReplicaSet>()
+/// Checks that the pod count is right and that each pod is ready, up to date, and has an existing
+/// node and owner.
+fn check_converged(watcher: &ClusterWatcher) -> anyhow::Result<()> {
+    let sets: BTreeMap<String, Value> = watcher
+        .list::<ReplicaSet>()
         .into_iter()
         .map(|set| (set["metadata"]["uid"].as_str().unwrap_or_default().to_owned(), set))
         .collect();
-    let pods = seen.all::<Pod>();
-    let mut of_app: BTreeMap<String, usize> = BTreeMap::new();
+
+    let pods = watcher.list::<Pod>();
+    let mut pods_per_app: BTreeMap<String, usize> = BTreeMap::new();
     for pod in &pods {
         let owner = pod["metadata"]["ownerReferences"][0]["uid"].as_str().unwrap_or_default();
         let set = sets.get(owner).with_context(|| format!("{} has no owner", name(pod)))?;
         ensure!(pod["spec"]["containers"][0]["image"] == "two", "{} is old", name(pod));
-        ensure!(ready(pod), "{} is not ready", name(pod));
+        ensure!(is_ready(pod), "{} is not ready", name(pod));
+
         let node = pod["spec"]["nodeName"].as_str().unwrap_or_default();
-        ensure!(seen.one::<Node>("", node).is_some(), "{} is on {node:?}", name(pod));
-        *of_app
+        ensure!(watcher.get::<Node>("", node).is_some(), "{} is on {node:?}", name(pod));
+        *pods_per_app
             .entry(set["metadata"]["labels"]["app"].as_str().unwrap_or_default().to_owned())
             .or_default() += 1;
     }
-    ensure!(of_app.len() == DEPLOYMENTS, "pods of {} Deployments", of_app.len());
-    let wrong = of_app.iter().find(|(_, count)| **count != REPLICAS);
+
+    ensure!(pods_per_app.len() == DEPLOYMENTS, "pods of {} Deployments", pods_per_app.len());
+    let wrong = pods_per_app.iter().find(|(_, count)| **count != REPLICAS);
     ensure!(wrong.is_none(), "{wrong:?}");
     ensure!(sets.len() == 2 * DEPLOYMENTS, "{} ReplicaSets", sets.len());
+
     let idle = sets.values().filter(|set| set["spec"]["replicas"] == 0).count();
     ensure!(idle == DEPLOYMENTS, "{idle} ReplicaSets are scaled down");
     Ok(())

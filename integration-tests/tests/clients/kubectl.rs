@@ -1,4 +1,4 @@
-//! A cluster as a person at a terminal meets it: through `ironclad`'s own commands, and through kubectl's streams.
+//! Command-line tests: the `ironclad` CLI, kubectl's streaming commands, and kubectl's other verbs.
 #![allow(clippy::disallowed_methods)] // a test as a whole
 
 pub(crate) mod registry;
@@ -12,7 +12,7 @@ use anyhow::{Context as _, ensure};
 use futures::StreamExt as _;
 use integration_tests::apiservers::Target;
 use integration_tests::load::fetch;
-use integration_tests::{Cluster, host, program};
+use integration_tests::{Cluster, binary_path, host};
 use libtest_mimic::Trial;
 use serde_json::json;
 use tokio_tungstenite::tungstenite::Message;
@@ -20,16 +20,21 @@ use tokio_tungstenite::tungstenite::client::IntoClientRequest as _;
 
 pub(crate) fn trials() -> Vec<Trial> {
     let paths = std::env::var("PATH").unwrap_or_default();
-    let mut tests: Vec<host::Test> =
-        vec![("root_node_answers_ironclad", || host::block_on(async { commands() }))];
+    let mut tests: Vec<host::Test> = vec![("root_node_ironclad_cli_commands", || {
+        host::block_on(async { ironclad_cli_commands() })
+    })];
+
     if paths.split(':').any(|dir| Path::new(dir).join("kubectl").exists()) {
-        tests.push(("root_node_answers_kubectl", || host::block_on(streams())));
-        tests.push(("root_control_plane_knows_kubectls_verbs", || {
-            host::block_on(async { verbs() })
+        tests.push(("root_node_kubectl_streaming_commands", || {
+            host::block_on(kubectl_streaming_commands())
+        }));
+        tests.push(("root_control_plane_kubectl_verbs", || {
+            host::block_on(async { kubectl_verbs() })
         }));
     } else {
-        eprintln!("lacking: kubectl, so root_node_answers_kubectl is left out");
+        eprintln!("kubectl is not installed, skipping the kubectl tests");
     }
+
     host::trials(tests)
 }
 
@@ -50,14 +55,14 @@ spec:
     - {name: c, image: "mine:1", imagePullPolicy: Never, args: [cat], stdin: true, stdinOnce: true}
 "#;
 
-/// A terminal at a cluster.
+/// Runs CLI commands against a cluster.
 struct Terminal {
     cluster: Cluster,
 }
 
-/// What a command has done.
+/// The exit code and output of a command.
 #[derive(Debug)]
-struct Done {
+struct CommandOutput {
     code: Option<i32>,
     out: String,
     err: String,
@@ -94,30 +99,36 @@ spec:
           - clusterTrustBundle: {name: missing, path: missing, optional: true}
 "#;
 
-impl Done {
-    fn says(self, text: &str) -> anyhow::Result<Self> {
+impl CommandOutput {
+    fn expect_stdout(self, text: &str) -> anyhow::Result<Self> {
         ensure!(self.out.contains(text), "not {text:?} but {self:?}");
         Ok(self)
     }
 }
 
 impl Terminal {
-    /// A cluster with the pods, of an image that was loaded from a file.
+    /// Starts a cluster and runs `PODS` from an image loaded from an archive.
     fn open() -> anyhow::Result<Self> {
         let cluster = Cluster::with_node()?;
         cluster.up()?;
+
         let terminal = Self { cluster };
-        let demo = host::images().join("ironclad-demo");
+        let demo = host::images_dir().join("ironclad-demo");
         let archive = node_agent::images::import::pack("mine:1", &demo, "demo")?;
-        let (tar, yaml) = (terminal.path("mine.tar"), terminal.path("pods.yaml"));
+        let tar = terminal.path("mine.tar");
+        let yaml = terminal.path("pods.yaml");
+
         archive.write(std::fs::File::create(&tar)?)?;
         std::fs::write(&yaml, PODS)?;
+
         let loaded = terminal.ironclad(&["image", "load", &tar.to_string_lossy()], "")?;
-        loaded.says("docker.io/library/mine:1 loaded into node n1")?;
+        loaded.expect_stdout("docker.io/library/mine:1 loaded into node n1")?;
+
         let applied = terminal.ironclad(&["apply", "-f", &yaml.to_string_lossy()], "")?;
-        applied.says("pod/web created")?.says("pod/shell created")?;
+        applied.expect_stdout("pod/web created")?.expect_stdout("pod/shell created")?;
+
         let ready = ["wait", "--for=condition=Ready", "pod/web", "pod/shell"];
-        terminal.ironclad(&ready, "")?.says("pod/web condition met")?;
+        terminal.ironclad(&ready, "")?.expect_stdout("pod/web condition met")?;
         Ok(terminal)
     }
 
@@ -125,27 +136,29 @@ impl Terminal {
         self.cluster.dir().join(name)
     }
 
-    fn ironclad(&self, words: &[&str], input: &str) -> anyhow::Result<Done> {
+    fn ironclad(&self, args: &[&str], input: &str) -> anyhow::Result<CommandOutput> {
         let dir = self.cluster.dir().to_string_lossy().into_owned();
-        // What follows a double dash is the container's.
-        let at = words.iter().position(|word| *word == "--").unwrap_or(words.len());
-        let (before, after) = words.split_at(at);
-        let words = [before, &["--data-dir", &dir], after].concat();
-        run(Command::new(program("ironclad")?).args(words), input)
+
+        // Arguments after `--` belong to the container command.
+        let at = args.iter().position(|word| *word == "--").unwrap_or(args.len());
+        let (before, after) = args.split_at(at);
+        let args = [before, &["--data-dir", &dir], after].concat();
+        run(Command::new(binary_path("ironclad")?).args(args), input)
     }
 
-    fn kubectl(&self, words: &[&str]) -> Command {
+    fn kubectl(&self, args: &[&str]) -> Command {
         let mut command = Command::new("kubectl");
-        command.arg("--kubeconfig").arg(self.path("admin.kubeconfig")).args(words);
+        command.arg("--kubeconfig").arg(self.path("admin.kubeconfig")).args(args);
         command
     }
 }
 
-fn run(command: &mut Command, input: &str) -> anyhow::Result<Done> {
+fn run(command: &mut Command, input: &str) -> anyhow::Result<CommandOutput> {
     let mut child = start(command)?;
     child.stdin.take().context("no input")?.write_all(input.as_bytes())?;
+
     let output = child.wait_with_output()?;
-    Ok(Done {
+    Ok(CommandOutput {
         code: output.status.code(),
         out: String::from_utf8(output.stdout)?,
         err: String::from_utf8(output.stderr)?,
@@ -157,15 +170,15 @@ fn start(command: &mut Command) -> anyhow::Result<Child> {
     piped.spawn().with_context(|| format!("{command:?}"))
 }
 
-fn commands() -> anyhow::Result<()> {
+fn ironclad_cli_commands() -> anyhow::Result<()> {
     let terminal = Terminal::open()?;
-    let ironclad = |words: &[&str]| terminal.ironclad(words, "");
+    let ironclad = |args: &[&str]| terminal.ironclad(args, "");
     let yaml = terminal.path("pods.yaml");
-    ironclad(&["apply", "-f", &yaml.to_string_lossy()])?.says("pod/web unchanged")?;
+    ironclad(&["apply", "-f", &yaml.to_string_lossy()])?.expect_stdout("pod/web unchanged")?;
 
     let table = ironclad(&["get", "pods", "-l", "app=web"])?;
-    let table =
-        table.says("NAME   READY   STATUS    RESTARTS   AGE\nweb    1/1     Running   0")?;
+    let table = table
+        .expect_stdout("NAME   READY   STATUS    RESTARTS   AGE\nweb    1/1     Running   0")?;
     ensure!(table.out.lines().count() == 2, "{table:?}");
     let name = "jsonpath={.items[*].metadata.name}";
     ensure!(ironclad(&["get", "pods", "-o", name])?.out == "shell web");
@@ -176,41 +189,49 @@ fn commands() -> anyhow::Result<()> {
         "{missing:?}"
     );
 
-    ironclad(&["logs", "web"])?.says("listening on port 8080\n")?;
+    ironclad(&["logs", "web"])?.expect_stdout("listening on port 8080\n")?;
     let logs = ironclad(&["logs", "web", "--previous"])?;
     ensure!(logs.code == Some(1) && logs.err.contains("previous terminated container"), "{logs:?}");
-    ironclad(&["exec", "web", "--", "/demo", "echo", "a", "b"])?.says("a b\n")?;
+    ironclad(&["exec", "web", "--", "/demo", "echo", "a", "b"])?.expect_stdout("a b\n")?;
     let copied = terminal.ironclad(&["exec", "-i", "web", "--", "/demo", "cat"], "through")?;
     ensure!(copied.out == "through" && copied.code == Some(0), "{copied:?}");
     let failed = ironclad(&["exec", "web", "--", "/demo", "exit", "7"])?;
     ensure!(failed.code == Some(7), "{failed:?}");
     ensure!(failed.err == "command terminated with exit code 7\n", "{failed:?}");
 
-    let pod = ironclad(&["describe", "pod", "web"])?.says("Status:           Running\n")?;
-    pod.says("Events:\n")?.says("Container started\n")?;
-    ironclad(&["describe", "node", "n1"])?.says("Non-terminated Pods:")?;
+    let pod =
+        ironclad(&["describe", "pod", "web"])?.expect_stdout("Status:           Running\n")?;
+    pod.expect_stdout("Events:\n")?.expect_stdout("Container started\n")?;
+    ironclad(&["describe", "node", "n1"])?.expect_stdout("Non-terminated Pods:")?;
 
-    images(&terminal).context("images")?;
-    trust(&terminal).context("certificates that pods trust")?;
-    ironclad(&["delete", "pod", "web", "--now"])?.says("pod \"web\" deleted\n")?;
+    check_image_commands(&terminal).context("images")?;
+    check_trust_bundles(&terminal).context("certificates that pods trust")?;
+    ironclad(&["delete", "pod", "web", "--now"])?.expect_stdout("pod \"web\" deleted\n")?;
     ensure!(ironclad(&["get", "pod", "web"])?.code == Some(1), "deleted, and still there");
     Ok(())
 }
 
-/// Images that come from a registry which wants to know who asks, and go again.
-fn images(terminal: &Terminal) -> anyhow::Result<()> {
-    let name = registry::serve(&host::images().join("ironclad-demo"), "ann", "secret")?;
+/// Pulls an image from a registry that requires authentication, then lists and removes it.
+fn check_image_commands(terminal: &Terminal) -> anyhow::Result<()> {
+    let name = registry::serve(&host::images_dir().join("ironclad-demo"), "ann", "secret")?;
     let ironclad =
-        |words: &[&str], input: &str| terminal.ironclad(&[&["image"], words].concat(), input);
-    let stranger = ironclad(&["pull", &name], "")?;
-    ensure!(stranger.code == Some(1) && stranger.err.contains("401 Unauthorized"), "{stranger:?}");
+        |args: &[&str], input: &str| terminal.ironclad(&[&["image"], args].concat(), input);
+    let anonymous = ironclad(&["pull", &name], "")?;
+    ensure!(
+        anonymous.code == Some(1) && anonymous.err.contains("401 Unauthorized"),
+        "{anonymous:?}"
+    );
     let as_ann = ["pull", &name, "--username", "ann", "--password-stdin"];
-    ironclad(&as_ann, "secret\n")?.says(&format!("{name} pulled into node n1\n"))?;
-    ironclad(&["rm", &name], "")?.says(&format!("{name} removed from node n1\n"))?;
+    ironclad(&as_ann, "secret\n")?.expect_stdout(&format!("{name} pulled into node n1\n"))?;
+    ironclad(&["rm", &name], "")?.expect_stdout(&format!("{name} removed from node n1\n"))?;
     let file = terminal.path("logins.json");
-    let place = name.split('/').next().unwrap_or_default();
-    std::fs::write(&file, json!({"auths": {place: {"auth": "YW5uOnNlY3JldA=="}}}).to_string())?;
-    ironclad(&["pull", &name, "--authfile", &file.to_string_lossy()], "")?.says("pulled")?;
+    let registry_host = name.split('/').next().unwrap_or_default();
+    std::fs::write(
+        &file,
+        json!({"auths": {registry_host: {"auth": "YW5uOnNlY3JldA=="}}}).to_string(),
+    )?;
+    ironclad(&["pull", &name, "--authfile", &file.to_string_lossy()], "")?
+        .expect_stdout("pulled")?;
 
     let table = ironclad(&["ls"], "")?;
     let mut lines = table.out.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
@@ -223,39 +244,44 @@ fn images(terminal: &Terminal) -> anyhow::Result<()> {
     ensure!(id.len() == 12, "{ids:?}");
 
     let used = ironclad(&["rm", "mine:1"], "")?;
-    ensure!(used.code == Some(1) && used.err.contains("containers use image"), "{used:?}");
-    ironclad(&["rm", id], "")?.says(&format!("{name} removed from node n1\n"))?;
+    ensure!(used.code == Some(1) && used.err.contains("is in use by containers"), "{used:?}");
+    ironclad(&["rm", id], "")?.expect_stdout(&format!("{name} removed from node n1\n"))?;
     let gone = ironclad(&["rm", &name], "")?;
     ensure!(gone.code == Some(1) && gone.err.contains("no such image"), "{gone:?}");
     Ok(())
 }
 
-/// Pods get the certificates that a signer's bundles hold, once the cluster has such a kind.
-fn trust(terminal: &Terminal) -> anyhow::Result<()> {
+/// Pods can project ClusterTrustBundles once the CRD is installed.
+fn check_trust_bundles(terminal: &Terminal) -> anyhow::Result<()> {
     let apply = |name: &str, text: &str| {
         let file = terminal.path(name);
         std::fs::write(&file, text)?;
         terminal.ironclad(&["apply", "-f", &file.to_string_lossy()], "")
     };
+
     let kind = include_str!("../../../docs/examples/cluster-trust-bundles.yaml");
-    apply("kind.yaml", kind)?.says("clustertrustbundles.certificates.k8s.io created")?;
-    // Some moments pass until a new kind is known.
+    apply("kind.yaml", kind)?.expect_stdout("clustertrustbundles.certificates.k8s.io created")?;
+
+    // Retry until the CRD is established.
     let deadline = Instant::now() + Duration::from_secs(10);
-    while let Err(error) = apply("trust.yaml", TRUST)?.says("pod/trusting created") {
+    while let Err(error) = apply("trust.yaml", TRUST)?.expect_stdout("pod/trusting created") {
         ensure!(Instant::now() < deadline, "{error:#}");
         std::thread::sleep(Duration::from_millis(100));
     }
+
     terminal.ironclad(&["wait", "--for=condition=Ready", "pod/trusting"], "")?;
     let read = ["exec", "trusting", "--", "/demo", "cat", "/trust/signer", "/trust/one"];
     let read = terminal.ironclad(&read, "")?;
     let one = "-----BEGIN CERTIFICATE-----\nMQ==\n-----END CERTIFICATE-----\n";
     ensure!(read.out == [one, one].concat(), "{read:?}");
+
     Ok(())
 }
 
-async fn streams() -> anyhow::Result<()> {
+async fn kubectl_streaming_commands() -> anyhow::Result<()> {
     let terminal = Terminal::open()?;
-    // As kubectl does it now, and as it did before WebSocket.
+
+    // Test both WebSocket and the legacy SPDY transport.
     for (websockets, text) in [("true", "new"), ("false", "old")] {
         let set = |mut command: Command| {
             command.env("KUBECTL_REMOTE_COMMAND_WEBSOCKETS", websockets);
@@ -270,27 +296,31 @@ async fn streams() -> anyhow::Result<()> {
         ensure!(failed.code == Some(3), "{failed:?}");
 
         let mut child = start(&mut set(terminal.kubectl(&["port-forward", "pod/web", ":8080"])))?;
-        let pages = forwarded(&mut child).await;
+        let pages = check_port_forward(&mut child).await;
         child.kill()?;
         child.wait()?;
         pages.with_context(|| format!("port-forward with websockets={websockets}"))?;
     }
+
     let path = "/api/v1/namespaces/default/pods/web/proxy/readyz";
-    run(&mut terminal.kubectl(&["get", "--raw", path]), "")?.says("ok")?;
-    spoken(&terminal).await?;
-    attached(&terminal)?;
-    debugged(&terminal)
+    run(&mut terminal.kubectl(&["get", "--raw", path]), "")?.expect_stdout("ok")?;
+    check_legacy_websocket_protocols(&terminal).await?;
+    check_attach(&terminal)?;
+
+    check_debug(&terminal)
 }
 
-/// Clients that are older than all of these speak the first protocols over a WebSocket, as the conformance tests do.
-async fn spoken(terminal: &Terminal) -> anyhow::Result<()> {
+/// Tests the original WebSocket subprotocols, which older clients and the conformance tests use.
+async fn check_legacy_websocket_protocols(terminal: &Terminal) -> anyhow::Result<()> {
     let address = run(
         &mut terminal.kubectl(&["config", "view", "-o", "jsonpath={.clusters[0].cluster.server}"]),
         "",
     )?;
+
     let address = address.out.strip_prefix("https://").context("no address")?.to_owned();
     let target = Target::new(&address, &terminal.path("pki"), "admin", "http/1.1")?;
     let pod = "/api/v1/namespaces/default/pods/web";
+
     for (path, protocol, wanted) in [
         ("exec?stdout=1&command=/demo&command=echo&command=a", "channel.k8s.io", "\u{1}a\n"),
         ("exec?stdout=1&command=/demo&command=echo&command=a", "base64.channel.k8s.io", "1YQo="),
@@ -298,68 +328,83 @@ async fn spoken(terminal: &Terminal) -> anyhow::Result<()> {
     ] {
         let mut request = format!("wss://{address}{pod}/{path}").into_client_request()?;
         request.headers_mut().insert("sec-websocket-protocol", protocol.parse()?);
+
         let stream = target.dial().await?;
         let (mut socket, _) = tokio_tungstenite::client_async(request, stream).await?;
-        let mut said = Vec::new();
+        let mut received = Vec::new();
+
         while let Some(message) = socket.next().await {
             match message? {
                 Message::Close(_) => break,
-                message => said.extend_from_slice(&message.into_data()),
+                message => received.extend_from_slice(&message.into_data()),
             }
         }
-        let said = String::from_utf8(said)?;
-        ensure!(said == wanted, "{protocol}: {said:?}");
+
+        let received = String::from_utf8(received)?;
+        ensure!(received == wanted, "{protocol}: {received:?}");
     }
+
     Ok(())
 }
 
-/// Two connections through one port-forward.
-async fn forwarded(child: &mut Child) -> anyhow::Result<()> {
+/// Makes two connections through one port-forward.
+async fn check_port_forward(child: &mut Child) -> anyhow::Result<()> {
     let mut line = String::new();
     BufReader::new(child.stdout.as_mut().context("no output")?).read_line(&mut line)?;
+
     let address = line.strip_prefix("Forwarding from ").and_then(|rest| rest.split(' ').next());
     let address = address.with_context(|| format!("unexpected: {line:?}"))?;
     for _ in 0..2 {
         let page = fetch(address, "/").await?;
         ensure!(page.contains("pod: web"), "{page}");
     }
+
     Ok(())
 }
 
-/// Input goes to the container, its output comes back, and the end of the input is its end.
-fn attached(terminal: &Terminal) -> anyhow::Result<()> {
+/// `kubectl attach` relays stdin and stdout, and closing stdin ends the container.
+fn check_attach(terminal: &Terminal) -> anyhow::Result<()> {
     let mut child = start(&mut terminal.kubectl(&["attach", "-i", "shell"]))?;
     let mut input = child.stdin.take().context("no input")?;
     input.write_all(b"hello\n")?;
+
     let mut line = String::new();
     BufReader::new(child.stdout.as_mut().context("no output")?).read_line(&mut line)?;
     ensure!(line == "hello\n", "{line:?}");
     drop(input);
+
     let status = child.wait()?;
     ensure!(status.success(), "attach ended with {status}");
+
     let phase = "--for=jsonpath={.status.phase}=Succeeded";
-    terminal.ironclad(&["wait", phase, "pod/shell"], "")?.says("pod/shell condition met")?;
+    terminal
+        .ironclad(&["wait", phase, "pod/shell"], "")?
+        .expect_stdout("pod/shell condition met")?;
+
     Ok(())
 }
 
-/// A container is added to a running pod, and shares its processes with the one that is looked at.
-fn debugged(terminal: &Terminal) -> anyhow::Result<()> {
+/// `kubectl debug` adds an ephemeral container that shares the target's PID namespace.
+fn check_debug(terminal: &Terminal) -> anyhow::Result<()> {
     let image = ["--image=mine:1", "--image-pull-policy=Never", "--container=dbg", "--target=c"];
-    let words = [&["debug", "-i", "web"][..], &image, &["--arguments-only", "--", "cat"]].concat();
-    let mut child = start(&mut terminal.kubectl(&words))?;
+    let args = [&["debug", "-i", "web"][..], &image, &["--arguments-only", "--", "cat"]].concat();
+    let mut child = start(&mut terminal.kubectl(&args))?;
     let mut input = child.stdin.take().context("no input")?;
     input.write_all(b"looked\n")?;
-    // kubectl says first what it is about to do.
+
+    // kubectl prints a notice first.
     let mut lines = BufReader::new(child.stdout.as_mut().context("no output")?).lines();
     ensure!(lines.any(|line| line.is_ok_and(|line| line == "looked")), "nothing came back");
-    // Process 1 is that of the other container.
+
+    // PID 1 belongs to the target container.
     let processes = ["exec", "web", "-c", "dbg", "--", "/demo", "cat", "/proc/1/cmdline"];
     let first = run(&mut terminal.kubectl(&processes), "")?;
     ensure!(first.code == Some(0) && !first.out.contains("cat"), "{first:?}");
     drop(input);
     child.wait()?;
+
     let named = "--for=jsonpath={.status.ephemeralContainerStatuses[0].name}=dbg";
-    terminal.ironclad(&["wait", named, "pod/web"], "")?.says("pod/web condition met")?;
+    terminal.ironclad(&["wait", named, "pod/web"], "")?.expect_stdout("pod/web condition met")?;
     Ok(())
 }
 
@@ -387,7 +432,8 @@ metadata: {name: extra, labels: {part: a}}
 data: {a: "1"}
 "#;
 const NODE: &str = r#"{"apiVersion": "v1", "kind": "Node", "metadata": {"name": "far"}}"#;
-/// For a List kubectl asks the older OpenAPI document, in protobuf.
+
+/// For a List, kubectl fetches the OpenAPI v2 document as protobuf.
 const LIST: &str = r#"{"apiVersion": "v1", "kind": "List", "items": [
 {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "listed"}}]}"#;
 const ROLE: &str = r#"
@@ -407,13 +453,13 @@ namePrefix: z-
 configMapGenerator: [{name: gen, literals: [x=y]}]
 "#;
 
-/// Says which device a claim has and what its driver says of it; there are permissions for each.
+/// Patches a claim's allocation and device status, each of which needs its own permission.
 const CLAIM_STATUS: &str = "!patch resourceclaim c --as ann --subresource=status --type=merge -p \
     {\"status\":{\"allocation\":{\"devices\":{\"results\":[{\"request\":\"r\",\"driver\":\"x.io\",\"pool\":\"p\",\"device\":\"a\"}]}},\
     \"devices\":[{\"driver\":\"x.io\",\"pool\":\"p\",\"device\":\"a\",\"data\":{}}]}}";
 
-/// Commands in their order and a part of what each prints; one that begins with `!` must fail, with that among its errors.
-/// `WEB`, `MORE` and so on stand for files.
+/// kubectl commands in order, with a substring of the expected output. A leading `!` means the
+/// command must fail. `WEB`, `MORE` and so on are replaced by file paths.
 const VERBS: &[(&str, &str)] = &[
     ("apply -f MORE", "configmap/extra created"),
     ("!diff -f WEB3", "+  replicas: 3"),
@@ -523,22 +569,25 @@ const VERBS: &[(&str, &str)] = &[
     ("delete all --all --wait=false", "deleted"),
 ];
 
-/// What a person does at a control plane without a node.
-fn verbs() -> anyhow::Result<()> {
+/// Runs `VERBS` against a control plane without a node.
+fn kubectl_verbs() -> anyhow::Result<()> {
     let cluster = Cluster::new()?;
     cluster.up()?;
+
     let terminal = Terminal { cluster };
     let three = WEB.replace("replicas: 2", "replicas: 3");
     let more = format!("{WEB}{EXTRA}");
     std::fs::create_dir(terminal.path("kustomize"))?;
-    let (_key, request) = auth::csr::make(&auth::pki::Subject::client("ann", None))?;
+
+    let (_key, request) = auth::csr::generate_csr(&auth::pki::Subject::client("ann", None))?;
     let spec = json!({"request": k8s_openapi::ByteString(request.into()), "usages": ["client auth"],
         "signerName": "kubernetes.io/kube-apiserver-client"});
-    let asked = json!({"apiVersion": "certificates.k8s.io/v1", "kind": "CertificateSigningRequest",
+    let csr = json!({"apiVersion": "certificates.k8s.io/v1", "kind": "CertificateSigningRequest",
         "metadata": {"name": "ann"}, "spec": spec})
     .to_string();
+
     let files = [
-        ("ASKED", "asked.json", asked.as_str()),
+        ("ASKED", "asked.json", csr.as_str()),
         ("WEB3", "web3.yaml", three.as_str()),
         ("WEB", "web.yaml", WEB),
         ("MORE", "more.yaml", &more),
@@ -548,25 +597,30 @@ fn verbs() -> anyhow::Result<()> {
         ("CLAIM", "claim.yaml", CLAIM),
         ("DIR", "kustomize/kustomization.yaml", KUSTOMIZATION),
     ];
+
     for (_, file, text) in files {
         std::fs::write(terminal.path(file), text)?;
     }
+
     let file = |word: &str| -> Option<String> {
         let (_, file, _) = files.iter().find(|(name, _, _)| *name == word)?;
         let path = terminal.path(file);
         let path = if word == "DIR" { path.parent()?.to_owned() } else { path };
         Some(path.to_string_lossy().into_owned())
     };
+
     for (line, wanted) in VERBS {
         let (fails, line) = line.strip_prefix('!').map_or((false, *line), |line| (true, line));
-        let words = line.split(' ').map(|w| file(w).unwrap_or_else(|| w.replace('_', " ")));
-        let words: Vec<String> = words.collect();
-        let words: Vec<&str> = words.iter().map(String::as_str).collect();
-        let mut command = terminal.kubectl(&words);
+        let args = line.split(' ').map(|w| file(w).unwrap_or_else(|| w.replace('_', " ")));
+        let args: Vec<String> = args.collect();
+        let args: Vec<&str> = args.iter().map(String::as_str).collect();
+        let mut command = terminal.kubectl(&args);
+
         command.env("KUBE_EDITOR", "sed -i s/part:.a/part:\\ b/").env("KUBECTL_TIMEOUT", "30s");
         let done = run(&mut command, "")?;
         let printed = done.out.contains(wanted) || (fails && done.err.contains(wanted));
         ensure!(printed && (done.code != Some(0)) == fails, "kubectl {line}: {done:#?}");
     }
+
     Ok(())
 }

@@ -12,14 +12,17 @@ use nix::sys::socket::{setsockopt, sockopt};
 
 /// Longer than two of kubectl's ping periods of five seconds.
 const READER_PAUSE: Duration = Duration::from_secs(12);
+
 /// The pod uses the host's network, so the test itself can be the server behind a forwarded port.
 const POD_OVERRIDES: &str = r#"{"spec":{"hostNetwork":true,"terminationGracePeriodSeconds":1}}"#;
 
 pub(crate) fn trials() -> Vec<Trial> {
-    let mut lacks = host::lacks();
-    lacks.extend((!host::answers("kubectl", &["version", "--client"])).then_some("kubectl"));
+    let mut lacks = host::missing_prerequisites();
+    lacks.extend(
+        (!host::command_succeeds("kubectl", &["version", "--client"])).then_some("kubectl"),
+    );
 
-    host::trials_lacking(
+    host::trials_unless_missing(
         &lacks,
         vec![
             ("root_node_exec_output_survives_a_paused_reader", exec_survives_paused_reader),
@@ -41,13 +44,13 @@ fn cluster_with_pod() -> anyhow::Result<Cluster> {
 
     let run = ["run", "demo", "--image=ironclad/demo:0.1.0", "--overrides", POD_OVERRIDES];
     ensure!(kubectl(&cluster, &run).status()?.success(), "kubectl run failed");
-    cluster.says(&["wait", "--for=condition=Ready", "pod/demo"])?;
+    cluster.run_cli(&["wait", "--for=condition=Ready", "pod/demo"])?;
     Ok(cluster)
 }
 
 fn exec_survives_paused_reader() -> anyhow::Result<()> {
     let cluster = cluster_with_pod()?;
-    let file = std::fs::read(host::images().join("ironclad-demo"))?;
+    let file = std::fs::read(host::images_dir().join("ironclad-demo"))?;
 
     // One copy fits into the socket buffers, so the session ends during the pause. Ten do not.
     let mut sessions = Vec::new();

@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, ensure};
-use integration_tests::store_cluster::soon;
-use integration_tests::{Cluster, Fleet, host, program};
+use integration_tests::store_cluster::eventually;
+use integration_tests::{Cluster, SimulatedNodes, binary_path, host};
 use libtest_mimic::Trial;
 
 const MANIFEST: &str = "
@@ -31,10 +31,12 @@ spec:
 ";
 
 pub(crate) fn trials() -> Vec<Trial> {
-    let mut lacks = host::lacks();
-    lacks.extend((!host::answers("kubectl", &["version", "--client"])).then_some("kubectl"));
+    let mut lacks = host::missing_prerequisites();
+    lacks.extend(
+        (!host::command_succeeds("kubectl", &["version", "--client"])).then_some("kubectl"),
+    );
 
-    host::trials_lacking(
+    host::trials_unless_missing(
         &lacks,
         vec![
             ("root_node_every_subcommand_runs", every_subcommand_runs),
@@ -46,7 +48,7 @@ pub(crate) fn trials() -> Vec<Trial> {
 /// Returns the full name of every leaf subcommand below `parent`, such as `token list`.
 fn subcommands(parent: &str) -> anyhow::Result<BTreeSet<String>> {
     let arguments: Vec<&str> = parent.split_whitespace().chain(["--help"]).collect();
-    let help = host::output(&program("ironclad")?.to_string_lossy(), &arguments)?;
+    let help = host::output(&binary_path("ironclad")?.to_string_lossy(), &arguments)?;
 
     let Some((_, section)) = help.split_once("\nCommands:\n") else {
         return Ok([parent.trim().to_owned()].into());
@@ -77,7 +79,7 @@ impl Tour {
         self.remaining.retain(|name| !format!("{line} ").starts_with(&format!("{name} ")));
 
         let line = line.replace('@', &format!("--data-dir {}", self.cluster.dir().display()));
-        let output = Command::new(program("ironclad")?)
+        let output = Command::new(binary_path("ironclad")?)
             .args(line.split_whitespace())
             .current_dir(self.scratch.path())
             .stdin(Stdio::null())
@@ -138,7 +140,7 @@ fn token_commands(tour: &mut Tour) -> anyhow::Result<()> {
 }
 
 fn image_commands(tour: &mut Tour) -> anyhow::Result<()> {
-    let binary = host::images().join("ironclad-demo");
+    let binary = host::images_dir().join("ironclad-demo");
     let archive = std::fs::File::create(tour.scratch.path().join("mine.tar"))?;
     node_agent::images::import::pack("mine:1", &binary, "mine")?.write(archive)?;
 
@@ -178,10 +180,10 @@ fn node_commands(tour: &mut Tour) -> anyhow::Result<()> {
 
 /// `simulate nodes` runs until it is interrupted.
 fn simulate_nodes(tour: &mut Tour) -> anyhow::Result<()> {
-    let _fleet = Fleet::start(tour.cluster.dir(), &["--count", "1"])?;
+    let _fleet = SimulatedNodes::start(tour.cluster.dir(), &["--count", "1"])?;
     tour.remaining.remove("simulate nodes");
 
-    host::block_on(soon("the simulated node registers", async || {
+    host::block_on(eventually("the simulated node registers", async || {
         tour.succeeds("get @ nodes", "sim-").map(drop)
     }))
 }
@@ -194,13 +196,13 @@ fn edited_kubeconfig_is_used() -> anyhow::Result<()> {
     host::output("kubectl", &[&[kubeconfig.as_str()][..], &set_namespace].concat())?;
 
     // The edit also survives a restart, which rewrites the kubeconfig.
-    cluster.says(&["down"])?;
+    cluster.run_cli(&["down"])?;
     cluster.up()?;
 
-    host::block_on(soon("cluster-info is listed", async || {
-        ensure!(cluster.says(&["get", "configmaps"])?.contains("cluster-info"));
+    host::block_on(eventually("cluster-info is listed", async || {
+        ensure!(cluster.run_cli(&["get", "configmaps"])?.contains("cluster-info"));
         Ok(())
     }))?;
-    ensure!(!cluster.says(&["get", "configmaps", "-n", "default"])?.contains("cluster-info"));
+    ensure!(!cluster.run_cli(&["get", "configmaps", "-n", "default"])?.contains("cluster-info"));
     Ok(())
 }

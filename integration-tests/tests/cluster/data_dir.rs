@@ -5,20 +5,21 @@ use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
-use integration_tests::store_cluster::soon;
-use integration_tests::{Cluster, expect_error, host, program};
+use integration_tests::store_cluster::eventually;
+use integration_tests::{Cluster, binary_path, expect_error, host};
 use libtest_mimic::Trial;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 
 pub(crate) fn trials() -> Vec<Trial> {
-    let mut trials = host::trials_lacking(
-        &host::lacks_of(&["root"]),
+    let mut trials = host::trials_unless_missing(
+        &host::missing_among(&["root"]),
         vec![
             ("root_purge_never_crosses_mount_points_or_symlinks", purge_stops_at_mounts),
             ("root_restart_survives_a_replaced_binary", restart_survives_replaced_binary),
         ],
     );
+
     trials.extend([
         host::trial("purge_rejects_a_directory_without_a_cluster", purge_rejects_foreign_dir),
         host::trial("purge_keeps_foreign_files_and_volumes", purge_keeps_foreign_files),
@@ -26,6 +27,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         host::trial("up_never_replaces_missing_keys_or_data", missing_state_stops_startup),
         host::trial("up_rejects_the_store_of_another_cluster", foreign_store_stops_startup),
     ]);
+
     trials
 }
 
@@ -57,7 +59,7 @@ fn purge_rejects_foreign_dir() -> anyhow::Result<()> {
         create_file(&cluster.dir().join(file))?;
     }
 
-    let purge = cluster.says(&["down", "--purge", "--force", "--delete-volumes"]);
+    let purge = cluster.run_cli(&["down", "--purge", "--force", "--delete-volumes"]);
 
     expect_error(purge, "is not an Ironclad data directory")?;
     ensure!(files_in(cluster.dir())? == files);
@@ -73,7 +75,7 @@ fn purge_keeps_foreign_files() -> anyhow::Result<()> {
     create_file(&dir.join("local-path/pvc-1/table.db"))?;
     fs::create_dir(dir.join("local-path/pvc-empty"))?;
 
-    let output = cluster.says(&["down", "--purge"])?;
+    let output = cluster.run_cli(&["down", "--purge"])?;
 
     ensure!(output.contains("pvc-1 (local-path volume with data)"), "{output}");
     ensure!(!dir.join("local-path/pvc-empty").exists());
@@ -81,7 +83,7 @@ fn purge_keeps_foreign_files() -> anyhow::Result<()> {
         [".ironclad-data-dir", "local-path/pvc-1/table.db", "node/index.js", "notes.txt"];
     ensure!(files_in(dir)? == expected, "{:?}", files_in(dir)?);
 
-    cluster.says(&["down", "--purge", "--delete-volumes"])?;
+    cluster.run_cli(&["down", "--purge", "--delete-volumes"])?;
 
     ensure!(files_in(dir)? == ["node/index.js", "notes.txt"], "{:?}", files_in(dir)?);
     Ok(())
@@ -100,7 +102,7 @@ fn purge_stops_at_mounts() -> anyhow::Result<()> {
     fs::create_dir(&target)?;
     symlink(&target, &link)?;
 
-    let cluster = Cluster::of(link.clone()).with(&["--no-node"]);
+    let cluster = Cluster::from_dir(link.clone()).with_args(&["--no-node"]);
     cluster.up()?;
     symlink(&disk, target.join("pki/elsewhere"))?;
     let mount_points = ["local-path", "store/snapshots/my disk"].map(|name| target.join(name));
@@ -109,7 +111,7 @@ fn purge_stops_at_mounts() -> anyhow::Result<()> {
         mount(Some(&disk), mount_point, none, MsFlags::MS_BIND, none)?;
     }
 
-    let output = cluster.says(&["down", "--purge", "--delete-volumes"]);
+    let output = cluster.run_cli(&["down", "--purge", "--delete-volumes"]);
     for mount_point in &mount_points {
         nix::mount::umount(mount_point)?;
     }
@@ -136,11 +138,12 @@ fn secrets_are_private() -> anyhow::Result<()> {
             let expected = if path.is_dir() { 0o700 } else { 0o600 };
             ensure!(mode == expected, "{} has mode {mode:o}", path.display());
         }
+
         Ok(())
     };
 
     cluster.up()?;
-    cluster.says(&["down"])?;
+    cluster.run_cli(&["down"])?;
     check().context("a new cluster")?;
 
     // These are the modes that older releases left behind.
@@ -149,7 +152,7 @@ fn secrets_are_private() -> anyhow::Result<()> {
         fs::set_permissions(path, fs::Permissions::from_mode(mode))?;
     }
     cluster.up()?;
-    cluster.says(&["down"])?;
+    cluster.run_cli(&["down"])?;
     check().context("an upgraded cluster")
 }
 
@@ -157,7 +160,7 @@ fn missing_state_stops_startup() -> anyhow::Result<()> {
     let cluster = Cluster::new()?;
     let dir = cluster.dir();
     cluster.up()?;
-    cluster.says(&["down"])?;
+    cluster.run_cli(&["down"])?;
     let ca = fs::read(dir.join("pki/ca.crt"))?;
     let id = fs::read(dir.join("pki/cluster-id")).unwrap_or_default();
 
@@ -191,7 +194,7 @@ fn foreign_store_stops_startup() -> anyhow::Result<()> {
     let other = Cluster::new()?;
     for cluster in [&ours, &other] {
         cluster.up()?;
-        cluster.says(&["down"])?;
+        cluster.run_cli(&["down"])?;
     }
 
     fs::remove_dir_all(ours.dir().join("store"))?;
@@ -208,13 +211,14 @@ fn restart_survives_replaced_binary() -> anyhow::Result<()> {
 
     let scratch = tempfile::tempdir()?;
     let binary = scratch.path().join("ironclad");
-    fs::copy(program("ironclad")?, &binary)?;
+    fs::copy(binary_path("ironclad")?, &binary)?;
 
     let cluster = Cluster::new()?;
     let pki = cluster.dir().join("pki");
-    let age_when_due = i64::try_from(auth::pki::LEAF_LIFE.as_secs())? / 10 * 7 - BACKDATING_SECONDS;
+    let age_when_due =
+        i64::try_from(auth::pki::LEAF_VALIDITY.as_secs())? / 10 * 7 - BACKDATING_SECONDS;
     let issued = jiff::Timestamp::now().as_second() - age_when_due + DUE_IN_SECONDS;
-    auth::cert_dir::Cluster::open(&pki, issued)?.components()?;
+    auth::cert_dir::CertDir::open(&pki, issued)?.ensure_component_credentials()?;
     let old_certificate = fs::read(pki.join("admin.crt"))?;
 
     let dir = cluster.dir().to_string_lossy();
@@ -224,8 +228,8 @@ fn restart_survives_replaced_binary() -> anyhow::Result<()> {
     fs::remove_file(&binary)?;
     fs::write(&binary, "not the running version")?;
 
-    host::block_on(soon("the cluster serves with renewed certificates", async || {
+    host::block_on(eventually("the cluster serves with renewed certificates", async || {
         ensure!(fs::read(pki.join("admin.crt"))? != old_certificate, "{}", cluster.log()?);
-        cluster.says(&["get", "namespaces"]).map(drop)
+        cluster.run_cli(&["get", "namespaces"]).map(drop)
     }))
 }

@@ -1,7 +1,7 @@
-//! `ironclad install`: what it puts into an image is what systemd can use, and `uninstall` leaves nothing of it.
+//! `ironclad install` produces valid systemd units, and `uninstall` removes everything.
 //!
-//! With `boot` for an argument (`just boot-systemd`) it is the whole truth, and takes minutes: Debian starts from such an image in a
-//! virtual machine, its services make a cluster, and each is upgraded while pods run.
+//! With the argument `boot` (`just boot-systemd`), a Debian VM boots from such an image, forms a
+//! cluster, and upgrades each service while pods run. That takes minutes.
 #![allow(clippy::disallowed_methods)] // a test as a whole
 
 use std::os::unix::net::UnixDatagram;
@@ -10,21 +10,22 @@ use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use integration_tests::netns::bound;
-use integration_tests::processes::{DAEMONS, project};
-use integration_tests::store_cluster::soon;
-use integration_tests::{Cluster, Seen, host, program, vm};
+use integration_tests::netns::command_with_pdeathsig;
+use integration_tests::processes::{DAEMONS, repo_path};
+use integration_tests::store_cluster::eventually;
+use integration_tests::{Cluster, ClusterWatcher, binary_path, host, vm};
 use k8s_openapi::api::core::v1::Node;
 use libtest_mimic::Trial;
 use serde_json::json;
 
 use crate::chaos::disk_full;
 
-/// Emulated processors are some twenty times slower.
-const LIMIT: Duration = Duration::from_secs(1200);
+/// Emulated CPUs are about twenty times slower.
+const VM_TIMEOUT: Duration = Duration::from_secs(1200);
 const ADDRESS: &str = "192.0.2.2";
-/// Gives the machine an address, which no network does there.
-const NETWORK: &str = "[Unit]
+
+/// A unit that gives the VM an address, since it has no network.
+const NETWORK_UNIT: &str = "[Unit]
 Before=network-online.target ironclad-store.service
 [Service]
 Type=oneshot
@@ -33,7 +34,7 @@ ip link set uplink up; ip route add default via 192.0.2.1'
 [Install]
 WantedBy=multi-user.target
 ";
-const LOOK: &str = "[Unit]
+const CHECK_UNIT: &str = "[Unit]
 After=ironclad-ingress.service
 [Service]
 Type=oneshot
@@ -46,14 +47,14 @@ ExecStart=/look
 WantedBy=multi-user.target
 ";
 
-/// Asks for a system to be installed and booted, which takes minutes.
+/// The argument that selects the slow install-and-boot test.
 pub(crate) const BOOT: &str = "boot";
 
-/// Boots an installed system, for whoever wants to see that it does.
+/// Boots an installed system and prints its output.
 pub(crate) fn main() -> ExitCode {
     match boot() {
-        Ok(said) => {
-            println!("{said}");
+        Ok(output) => {
+            println!("{output}");
             ExitCode::SUCCESS
         }
         Err(error) => {
@@ -64,105 +65,123 @@ pub(crate) fn main() -> ExitCode {
 }
 
 pub(crate) fn trials() -> Vec<Trial> {
-    let mut lacks = host::lacks_of(&["root", "static pause and demo images"]);
-    if !host::answers("systemd-analyze", &["--version"]) {
-        lacks.push("systemd");
+    let mut missing = host::missing_among(&["root", "static pause and demo images"]);
+    if !host::command_succeeds("systemd-analyze", &["--version"]) {
+        missing.push("systemd");
     }
-    host::trials_lacking(
-        &lacks,
+
+    host::trials_unless_missing(
+        &missing,
         vec![
-            ("root_install_makes_units_that_systemd_takes", image),
-            ("root_services_tell_systemd_how_they_are", told),
+            ("root_install_creates_valid_systemd_units", install_creates_valid_units),
+            ("root_daemons_send_sd_notify_messages", daemons_notify_systemd),
         ],
     )
 }
 
-/// A store as systemd starts it says that it is ready, that it is alive, and that it ends.
-fn told() -> anyhow::Result<()> {
+/// The store sends the `READY`, `WATCHDOG` and `STOPPING` notifications of `sd_notify`.
+fn daemons_notify_systemd() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let socket = dir.path().join("notify");
     let systemd = UnixDatagram::bind(&socket)?;
     systemd.set_read_timeout(Some(Duration::from_secs(20)))?;
-    let heard = || -> anyhow::Result<String> {
+
+    let receive = || -> anyhow::Result<String> {
         let mut text = [0; 100];
-        let length = systemd.recv(&mut text).context("nothing is said")?;
+        let length = systemd.recv(&mut text).context("no notification received")?;
         Ok(String::from_utf8_lossy(&text[..length]).trim().to_owned())
     };
-    let mut store = Command::new(program("ironclad-store")?)
+
+    let mut store = Command::new(binary_path("ironclad-store")?)
         .args(["--set", &format!("data_dir={}", dir.path().join("data").display())])
         .args(["--set", "client.listen=127.0.0.1:0", "--set", "client.tls=none"])
         .env("NOTIFY_SOCKET", &socket)
         .env("WATCHDOG_USEC", "200000")
         .stderr(Stdio::null())
         .spawn()?;
-    let mut said = Vec::new();
-    while said.last().is_none_or(|last| last != "READY=1") {
-        said.push(heard()?);
+
+    let mut output = Vec::new();
+    while output.last().is_none_or(|last| last != "READY=1") {
+        output.push(receive()?);
     }
-    ensure!(heard()? == "WATCHDOG=1", "no sign of life");
+
+    ensure!(receive()? == "WATCHDOG=1", "no watchdog notification");
     let pid = nix::unistd::Pid::from_raw(i32::try_from(store.id())?);
     nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGTERM)?;
-    while said.last().is_none_or(|last| last != "STOPPING=1") {
-        said.push(heard()?);
+
+    while output.last().is_none_or(|last| last != "STOPPING=1") {
+        output.push(receive()?);
     }
+
     ensure!(store.wait()?.success(), "the store fails at the end");
     Ok(())
 }
 
-fn ironclad(words: &[&str]) -> anyhow::Result<String> {
-    host::output(&program("ironclad")?.display().to_string(), words)
+fn ironclad(args: &[&str]) -> anyhow::Result<String> {
+    host::output(&binary_path("ironclad")?.display().to_string(), args)
 }
 
-/// Every file below a directory.
+/// Lists all files under `dir`.
 fn files(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(dir)?.flatten() {
         let path = entry.path();
         if entry.file_type()?.is_dir() { found.extend(files(&path)?) } else { found.push(path) }
     }
+
     Ok(found)
 }
 
-fn image() -> anyhow::Result<()> {
+fn install_creates_valid_units() -> anyhow::Result<()> {
     let root = tempfile::tempdir()?;
-    let place = root.path().display().to_string();
-    let into = ["--root", place.as_str()];
-    let refused = ironclad(&[&["install"], &into[..]].concat()).map_err(|error| error.to_string());
-    ensure!(refused.as_ref().is_err_and(|error| error.contains("--address")), "{refused:?}");
+    let root_dir = root.path().display().to_string();
+    let into = ["--root", root_dir.as_str()];
+    let rejected = ironclad(&[&["install"], &into[..]].concat()).map_err(|error| error.to_string());
+    ensure!(rejected.as_ref().is_err_and(|error| error.contains("--address")), "{rejected:?}");
     let install = [&["install", "--address", ADDRESS, "--node-name", "vm"], &into[..]].concat();
-    let told = ironclad(&[&install[..], &["--dry-run"]].concat())?;
-    ensure!(told.contains("would run systemctl enable --quiet ironclad-store"), "{told}");
+    let dry_run_output = ironclad(&[&install[..], &["--dry-run"]].concat())?;
+    ensure!(
+        dry_run_output.contains("would run systemctl enable --quiet ironclad-store"),
+        "{dry_run_output}"
+    );
     ensure!(files(root.path())?.is_empty(), "a dry run has written something");
 
     ironclad(&install)?;
-    // The system's own units, which ours name.
+
+    // Copy the system units that ours depend on.
     let system = root.path().join("usr/lib/systemd");
     std::fs::create_dir_all(&system)?;
     host::output("cp", &["-r", "/lib/systemd/system", &system.display().to_string()])?;
     let units = DAEMONS.map(|daemon| format!("ironclad-{daemon}.service"));
-    let words =
-        ["verify", "--man=no", "--root", &place, "renew-ironclad.timer", "discover-ironclad.timer"];
-    let output = Command::new("systemd-analyze").args(words).args(&units).output()?;
+    let args = [
+        "verify",
+        "--man=no",
+        "--root",
+        &root_dir,
+        "renew-ironclad.timer",
+        "discover-ironclad.timer",
+    ];
+    let output = Command::new("systemd-analyze").args(args).args(&units).output()?;
     let said = String::from_utf8(output.stderr)?;
-    ensure!(output.status.success() && said.is_empty(), "systemd does not like it: {said}");
+    ensure!(output.status.success() && said.is_empty(), "systemd-analyze verify failed: {said}");
     for unit in &units {
         let wanted = root.path().join("etc/systemd/system/multi-user.target.wants").join(unit);
         ensure!(wanted.is_symlink(), "{unit} is not enabled");
     }
 
-    open_to_others(&place)?;
+    check_joinable(&root_dir)?;
 
     let certificate = root.path().join("etc/ironclad/pki/apiserver.crt");
     std::fs::remove_file(&certificate)?;
     ironclad(&[&["install", "--certificates"], &into[..]].concat())?;
     ensure!(certificate.exists(), "the timer's command makes no certificate");
 
-    // Settings stay as somebody has written them, and those that the daemon would refuse stop an upgrade.
+    // User-edited settings are preserved, and invalid ones abort an upgrade.
     let settings = root.path().join("etc/ironclad/scheduler.toml");
     std::fs::write(&settings, "leader_elects = true\n")?;
-    let refused = ironclad(&[&install[..], &["scheduler"]].concat());
-    let refused = refused.err().context("wrong settings are taken")?.to_string();
-    ensure!(refused.contains("leader_elects"), "{refused}");
+    let rejected = ironclad(&[&install[..], &["scheduler"]].concat());
+    let rejected = rejected.err().context("invalid settings were accepted")?.to_string();
+    ensure!(rejected.contains("leader_elects"), "{rejected}");
 
     std::fs::remove_dir_all(&system)?;
     let uninstall = [&["uninstall", "--purge"], &into[..]].concat();
@@ -170,128 +189,154 @@ fn image() -> anyhow::Result<()> {
     let left = files(root.path())?;
     ensure!(left.is_empty(), "left: {left:?}");
 
-    // The first machine of several, and how it is upgraded.
+    // Install and upgrade in single-process mode.
     for odd in ["a b", "%h", "a\nb"] {
-        let words = ["install", "--one-process", "--node-name", odd];
-        let refused = ironclad(&[&words, &into[..]].concat()).err().context("an odd name")?;
-        ensure!(refused.to_string().contains("no spaces or signs"), "{refused:#}");
+        let args = ["install", "--one-process", "--node-name", odd];
+        let rejected = ironclad(&[&args, &into[..]].concat()).err().context("an odd name")?;
+        ensure!(rejected.to_string().contains("must not contain spaces"), "{rejected:#}");
     }
     let ranges = ["install", "--one-process", "--service-cidr", "10.1.0.0/16"];
-    for words in [&ranges[..], &["install"]] {
-        ironclad(&[words, &into[..]].concat())?;
+    for args in [&ranges[..], &["install"]] {
+        ironclad(&[args, &into[..]].concat())?;
         let unit = root.path().join("etc/systemd/system/ironclad.service");
         let unit = std::fs::read_to_string(unit)?;
         let starts = "ExecStart=/usr/bin/ironclad up --service-cidr 10.1.0.0/16\n";
         ensure!(unit.contains(starts), "{unit}");
     }
-    let refused = ironclad(&[&ranges[..], &into[..]].concat()).err().context("other ranges")?;
-    ensure!(refused.to_string().contains("keeps what it began with"), "{refused:#}");
+    let rejected = ironclad(&[&ranges[..], &into[..]].concat()).err().context("other ranges")?;
+    ensure!(rejected.to_string().contains("cannot change the CIDRs"), "{rejected:#}");
     ironclad(&uninstall)?;
     let left = files(root.path())?;
     ensure!(left.is_empty(), "left: {left:?}");
     Ok(())
 }
 
-/// Store and API server, with the settings and the environment of an image, are a control plane that others can join.
-fn open_to_others(root: &str) -> anyhow::Result<()> {
-    let (etc, data) = (format!("{root}/etc/ironclad"), format!("{root}/var/lib/ironclad"));
-    let moved = |file: &str| {
+/// Checks that the store and API server, with the image's configuration, form a control plane that
+/// other hosts can join.
+fn check_joinable(root: &str) -> anyhow::Result<()> {
+    let etc = format!("{root}/etc/ironclad");
+    let data = format!("{root}/var/lib/ironclad");
+    let read_relocated = |file: &str| {
         let text = std::fs::read_to_string(format!("{etc}/{file}"))?;
         anyhow::Ok(text.replace("/etc/ironclad", &etc).replace("/var/lib/ironclad", &data))
     };
+
     let scratch = tempfile::tempdir()?;
-    let (environment, mut running) = (moved("environment")?, Vec::new());
+    let environment = read_relocated("environment")?;
+    let mut running = Vec::new();
+
     for daemon in ["store", "apiserver"] {
         let settings = format!("{}/{daemon}.toml", scratch.path().display());
-        std::fs::write(&settings, moved(&format!("{daemon}.toml"))?)?;
-        let mut command = bound(&program(&format!("ironclad-{daemon}"))?.display().to_string());
+        std::fs::write(&settings, read_relocated(&format!("{daemon}.toml"))?)?;
+
+        let mut command = command_with_pdeathsig(
+            &binary_path(&format!("ironclad-{daemon}"))?.display().to_string(),
+        );
         command.envs(environment.lines().filter_map(|line| line.split_once('=')));
         running.push(command.args(["--config", &settings]).spawn()?);
     }
-    let served =
-        host::block_on(soon("it serves while the machine lacks its address", async || {
-            ironclad(&["token", "create", "--quiet", "--data-dir", &data]).map(drop)
-        }));
-    host::uplink(ADDRESS, "192.0.2.1")?;
-    let seen = host::block_on(soon("its keys can be shared", async || {
+
+    let served = host::block_on(eventually(
+        "the API server serves before the host has its address",
+        async || ironclad(&["token", "create", "--quiet", "--data-dir", &data]).map(drop),
+    ));
+    host::add_uplink(ADDRESS, "192.0.2.1")?;
+
+    let shared_keys = host::block_on(eventually("its keys can be shared", async || {
         let status = ironclad(&["cluster", "status", "--data-dir", &data])?;
         ensure!(status.contains(ADDRESS) && status.contains("leader"), "{status}");
         ironclad(&["token", "create", "--control-plane", "--quiet", "--data-dir", &data]).map(drop)
     }));
+
     for mut daemon in running {
         daemon.kill()?;
         daemon.wait()?;
     }
-    served.and(seen)
+
+    served.and(shared_keys)
 }
 
-/// An image joins `cluster` by the printed `command`, has a service for each of its daemons, and gets certificates by the timer's work.
-pub(crate) async fn worker(cluster: &Cluster, seen: &Seen, command: &str) -> anyhow::Result<()> {
+/// Installs a worker image with the join `command` and checks its units and its certificate
+/// renewal.
+pub(crate) async fn check_installed_worker(
+    cluster: &Cluster,
+    watcher: &ClusterWatcher,
+    command: &str,
+) -> anyhow::Result<()> {
     let root = tempfile::tempdir()?;
-    let (place, etc) = (root.path().display().to_string(), root.path().join("etc"));
+    let root_dir = root.path().display().to_string();
+    let etc = root.path().join("etc");
     let install =
-        |words: &[&str]| ironclad(&[&["install", "--root", place.as_str()][..], words].concat());
-    let mut words: Vec<&str> = command.split_whitespace().skip(2).collect();
-    words.extend(["--address", ADDRESS, "--node-name", "vm"]);
-    install(&words)?;
+        |args: &[&str]| ironclad(&[&["install", "--root", root_dir.as_str()][..], args].concat());
+    let mut args: Vec<&str> = command.split_whitespace().skip(2).collect();
+    args.extend(["--address", ADDRESS, "--node-name", "vm"]);
+    install(&args)?;
     let enabled = files(&etc.join("systemd/system/multi-user.target.wants"))?;
     ensure!(enabled.len() == 3, "{enabled:?}");
     install(&["dns"])?;
     ensure!(install(&["store"]).is_err(), "a worker gets a store");
 
-    // As its agent would.
+    // Register the Node as its agent would.
     let status = json!({"addresses": [{"type": "InternalIP", "address": ADDRESS}]});
-    seen.create::<Node>(json!({"metadata": {"name": "vm"}, "status": status})).await?;
-    let (pki, subject) =
-        (etc.join("ironclad/pki"), auth::pki::Subject::client("system:kube-proxy", None));
-    let old = disk_full::aged(&cluster.dir().join("pki"), &subject, 364)?;
+    watcher.create::<Node>(json!({"metadata": {"name": "vm"}, "status": status})).await?;
+    let subject = auth::pki::Subject::client("system:kube-proxy", None);
+    let pki = etc.join("ironclad/pki");
+    let old = disk_full::backdated_certificate(&cluster.dir().join("pki"), &subject, 364)?;
     auth::cert_dir::write_pair(&pki, "proxy", &old)?;
     install(&["--certificates"])?;
-    disk_full::renewed(&pki.join("proxy.crt")).await?;
+    disk_full::wait_for_renewal(&pki.join("proxy.crt")).await?;
 
     let environment = std::fs::read_to_string(etc.join("ironclad/environment"))?;
     for daemon in ["proxy", "dns", "node-agent"] {
         let mut print = Command::new(root.path().join(format!("usr/bin/ironclad-{daemon}")));
         print.envs(environment.lines().filter_map(|line| line.split_once('=')));
         print.arg("--config").arg(etc.join(format!("ironclad/{daemon}.toml")));
+
         let settings = String::from_utf8(print.arg("--print-config").output()?.stdout)?;
-        ensure!(settings.contains(words[1]), "{daemon} does not know the server: {settings}");
+        ensure!(settings.contains(args[1]), "{daemon} does not know the server: {settings}");
         ensure!(settings.contains("node-serving.crt") == (daemon == "node-agent"), "{settings}");
     }
     Ok(())
 }
 
-/// Debian as `deploy/packages.sh` has fetched it, with the services and what looks at them.
+/// Boots the Debian image from `deploy/packages.sh` with Ironclad and a check script installed.
 fn boot() -> anyhow::Result<String> {
     let home = std::env::home_dir().unwrap_or_default();
     let cache = std::env::var_os("XDG_CACHE_HOME").map_or(home.join(".cache"), PathBuf::from);
     let debian = cache.join("ironclad-vm/debian/.").display().to_string();
     let dir = tempfile::tempdir()?;
     let root = dir.path().join("root");
-    let place = root.display().to_string();
-    host::output("cp", &["-a", &debian, &place]).context("just boot-systemd fetches it")?;
-    ironclad(&["install", "--root", &place, "--address", ADDRESS, "--node-name", "vm"])?;
-    // Not what only a debugger needs: it is most of them.
+    let root_dir = root.display().to_string();
+
+    host::output("cp", &["-a", &debian, &root_dir]).context("just boot-systemd fetches it")?;
+    ironclad(&["install", "--root", &root_dir, "--address", ADDRESS, "--node-name", "vm"])?;
+
+    // Debug info makes up most of the binaries' size.
     let programs = files(&root.join("usr/bin"))?;
     for program in programs.iter().filter(|path| path.display().to_string().contains("/ironclad")) {
         host::output("strip", &["--strip-debug", &program.display().to_string()])?;
     }
-    let look = std::fs::read_to_string(project("integration-tests/tests/cluster/install/look.sh"))?;
-    let hello = std::fs::read_to_string(project("docs/examples/hello.yaml"))?;
+
+    let check_script =
+        std::fs::read_to_string(repo_path("integration-tests/tests/cluster/install/look.sh"))?;
+    let hello = std::fs::read_to_string(repo_path("docs/examples/hello.yaml"))?;
+
     for (path, text) in [
-        ("look", look.replace("VERDICT", vm::VERDICT)),
-        // The kernel's modules are put there when it boots.
+        ("look", check_script.replace("VERDICT", vm::EXIT_CODE_MARKER)),
+        // Kernel modules are copied in just before boot.
         ("init", "#!/bin/sh\nmount -t proc proc /proc; /sbin/depmod; exec /sbin/init\n".to_owned()),
         ("hello.yaml", hello),
         ("etc/hostname", "vm\n".to_owned()),
-        ("etc/systemd/system/network.service", NETWORK.to_owned()),
-        ("etc/systemd/system/look.service", LOOK.to_owned()),
+        ("etc/systemd/system/network.service", NETWORK_UNIT.to_owned()),
+        ("etc/systemd/system/look.service", CHECK_UNIT.to_owned()),
     ] {
         std::fs::write(root.join(path), text)?;
     }
+
     for program in ["init", "look"] {
         host::output("chmod", &["755", &root.join(program).display().to_string()])?;
     }
-    host::output("systemctl", &["--root", &place, "enable", "network", "look"])?;
-    vm::boot(&root, 1, LIMIT)
+
+    host::output("systemctl", &["--root", &root_dir, "enable", "network", "look"])?;
+    vm::boot(&root, 1, VM_TIMEOUT)
 }

@@ -3,9 +3,9 @@
 use std::fs;
 
 use anyhow::ensure;
-use integration_tests::netns::Neighbour;
-use integration_tests::store_cluster::soon;
-use integration_tests::{expect_error, host, program};
+use integration_tests::netns::NetnsHost;
+use integration_tests::store_cluster::eventually;
+use integration_tests::{binary_path, expect_error, host};
 use libtest_mimic::Trial;
 
 pub(crate) fn trials() -> Vec<Trial> {
@@ -19,7 +19,7 @@ pub(crate) fn trials() -> Vec<Trial> {
 /// A host in its own network namespace, attached to the test's bridge. It is purged when dropped.
 struct Host {
     name: String,
-    network: Neighbour,
+    network: NetnsHost,
     dir: tempfile::TempDir,
 }
 
@@ -35,7 +35,7 @@ impl Host {
 
     fn new(number: usize) -> anyhow::Result<Self> {
         let name = format!("n{number}");
-        let network = Neighbour::new(&name, &format!("10.81.0.{number}/24"))?;
+        let network = NetnsHost::new(&name, &format!("10.81.0.{number}/24"))?;
         host::output("ip", &["link", "set", &name, "master", "switch"])?;
         network.run("ip", &["route", "add", "default", "via", "10.81.0.254"])?;
         Ok(Self { name, network, dir: tempfile::tempdir()? })
@@ -46,7 +46,7 @@ impl Host {
     }
 
     fn ironclad_with_env(&self, env: &[&str], arguments: &[&str]) -> anyhow::Result<String> {
-        let binary = program("ironclad")?.display().to_string();
+        let binary = binary_path("ironclad")?.display().to_string();
         let dir = self.dir.path().to_string_lossy();
         self.network.run("env", &[env, &[&binary], arguments, &["--data-dir", &dir]].concat())
     }
@@ -60,7 +60,7 @@ impl Host {
 
     /// Waits until a write through this host succeeds, which needs a quorum.
     fn expect_quorum(&self) -> anyhow::Result<()> {
-        host::block_on(soon("a write succeeds", async || {
+        host::block_on(eventually("a write succeeds", async || {
             self.ironclad(&["token", "create", "--quiet"]).map(drop)
         }))
     }
@@ -76,6 +76,7 @@ impl Drop for Host {
             let log = fs::read_to_string(self.dir.path().join("ironclad.log"));
             eprintln!("{}", log.unwrap_or_default());
         }
+
         if let Err(error) = self.ironclad(&["down", "--purge", "--force"]) {
             eprintln!("failed to purge {}: {error:#}", self.name);
         }
@@ -129,7 +130,7 @@ fn purge_preserves_quorum() -> anyhow::Result<()> {
     // A removed member exits instead of restarting forever.
     let pid = third.pid()?;
     first.ironclad(&["node", "remove", "n3"])?;
-    host::block_on(soon("the removed member exits", async || {
+    host::block_on(eventually("the removed member exits", async || {
         ensure!(host::command_line(pid).is_empty());
         Ok(())
     }))?;

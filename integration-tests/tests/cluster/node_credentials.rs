@@ -6,11 +6,11 @@ use anyhow::{Context as _, ensure};
 use auth::cert_dir::{read_pair, write_pair};
 use auth::csr::CertificateRequest;
 use auth::node_component::{BOUND_CREDENTIALS_ANNOTATION, DNS_USER, PROXY_USER};
-use auth::pki::{Authority, LEAF_LIFE, Pair, Subject};
-use client::client::{Delete, Kind, Scope};
+use auth::pki::{CertKeyPair, CertificateAuthority, LEAF_VALIDITY, Subject};
+use client::client::{DeleteOptions, Kind, Scope};
 use client::{Client, Patch};
 use daemon::net::tls::ClientTls;
-use integration_tests::store_cluster::soon;
+use integration_tests::store_cluster::eventually;
 use integration_tests::{Cluster, host};
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use k8s_openapi::api::core::v1::{ConfigMap, Endpoints, Node, Pod, Service, ServiceAccount};
@@ -62,30 +62,36 @@ impl Fixture {
         Ok(Self { admin: cluster.client()?, cluster })
     }
 
-    fn ca(&self) -> anyhow::Result<Pair> {
+    fn ca(&self) -> anyhow::Result<CertKeyPair> {
         read_pair(&self.cluster.dir().join("pki"), "ca")?.context("no CA")
     }
 
-    fn channel(&self, identity: Option<&Pair>) -> anyhow::Result<daemon::Channel> {
+    fn channel(&self, identity: Option<&CertKeyPair>) -> anyhow::Result<daemon::Channel> {
         let identity = identity.map(|pair| (pair.cert.clone(), pair.key.clone()));
         let tls = ClientTls { ca: self.ca()?.cert, identity, server_name: None };
         daemon::net::channel::connect(&format!("https://{}", self.cluster.address()), Some(&tls))
     }
 
-    fn client(&self, identity: &Pair) -> anyhow::Result<Client> {
+    fn client(&self, identity: &CertKeyPair) -> anyhow::Result<Client> {
         Ok(Client::new(self.channel(Some(identity))?, "test"))
     }
 
     fn join_token_client(&self) -> anyhow::Result<Client> {
-        let command = self.cluster.says(&["token", "create"])?;
+        let command = self.cluster.run_cli(&["token", "create"])?;
         let token = command.split(' ').skip_while(|word| *word != "--token").nth(1);
-        let channel =
-            daemon::net::channel::bearing(self.channel(None)?, token.context("no token")?)?;
+        let channel = daemon::net::channel::with_bearer_token(
+            self.channel(None)?,
+            token.context("no token")?,
+        )?;
         Ok(Client::new(channel, "test"))
     }
 
-    fn node_certificate(&self, name: &str, age_days: i64) -> anyhow::Result<Pair> {
-        disk_full::aged(&self.cluster.dir().join("pki"), &node_subject(name), age_days)
+    fn node_certificate(&self, name: &str, age_days: i64) -> anyhow::Result<CertKeyPair> {
+        disk_full::backdated_certificate(
+            &self.cluster.dir().join("pki"),
+            &node_subject(name),
+            age_days,
+        )
     }
 
     /// Registers a Ready node and returns its client.
@@ -97,13 +103,14 @@ impl Fixture {
             "conditions": [{"type": "Ready", "status": "True"}],
         });
         create::<Node>(&node, json!({"metadata": {"name": name}, "status": status})).await?;
+
         Ok(node)
     }
 
     /// Creates a pod on another node, with a secret in several places.
     async fn create_pod(&self, name: &str) -> anyhow::Result<()> {
         let account = async || Ok(self.admin.get::<ServiceAccount>("default", "default").await?);
-        soon("the default ServiceAccount exists", account).await?;
+        eventually("the default ServiceAccount exists", account).await?;
 
         let pod = json!({
             "metadata": {
@@ -119,7 +126,7 @@ impl Fixture {
     }
 
     /// Returns the body of a REST GET.
-    fn rest_get(&self, identity: &Pair, path: &str) -> anyhow::Result<String> {
+    fn rest_get(&self, identity: &CertKeyPair, path: &str) -> anyhow::Result<String> {
         let dir = tempfile::tempdir()?;
         write_pair(dir.path(), "user", identity)?;
         let cert = dir.path().join("user.crt").display().to_string();
@@ -151,9 +158,9 @@ async fn request_certificate(
     client: &Client,
     signer: &str,
     subject: &Subject,
-    previous: Option<&Pair>,
-) -> anyhow::Result<Option<Pair>> {
-    let (key, pem) = auth::csr::make(subject)?;
+    previous: Option<&CertKeyPair>,
+) -> anyhow::Result<Option<CertKeyPair>> {
+    let (key, pem) = auth::csr::generate_csr(subject)?;
     let proof = previous.map(|pair| auth::previous_certificate::prove(pair, pem.as_bytes()));
     let usage = if signer == SERVING_SIGNER { "server auth" } else { "client auth" };
     let request: CertificateSigningRequest = serde_json::from_value(json!({
@@ -162,7 +169,7 @@ async fn request_certificate(
     }))?;
     let name = client.create(&request).await?.metadata.name.unwrap_or_default();
 
-    let certificate = soon("the CSR is decided", async || {
+    let certificate = eventually("the CSR is decided", async || {
         let request = client.get::<CertificateSigningRequest>("", &name).await?;
         let status = request.status.unwrap_or_default();
         let is_denied = status.conditions.iter().flatten().any(|c| c.type_ == "Denied");
@@ -170,10 +177,10 @@ async fn request_certificate(
         Ok(status.certificate)
     });
     let certificate = certificate.await?.map(|pem| String::from_utf8(pem.0)).transpose()?;
-    Ok(certificate.map(|cert| Pair { cert, key }))
+    Ok(certificate.map(|cert| CertKeyPair { cert, key }))
 }
 
-async fn component_certificate(node: &Client, user: &str) -> anyhow::Result<Pair> {
+async fn component_certificate(node: &Client, user: &str) -> anyhow::Result<CertKeyPair> {
     let subject = Subject::client(user, None);
     request_certificate(node, CLIENT_SIGNER, &subject, None).await?.context("the CSR was denied")
 }
@@ -198,7 +205,7 @@ async fn serving_certificate_is_denied_for_reserved_hosts(fixture: Fixture) -> a
 
     // The API server has recorded itself. Add one that is switched off.
     let stopped_server = json!({"data": {"stopped": "198.51.100.9"}});
-    soon("the API server records its names", async || {
+    eventually("the API server records its names", async || {
         let patch = Patch::Merge(stopped_server.clone());
         let name = auth::serving_names::CONFIG_MAP_NAME;
         Ok(fixture.admin.patch::<ConfigMap>("kube-system", name, "", patch).await?)
@@ -216,14 +223,14 @@ async fn serving_certificate_is_denied_for_reserved_hosts(fixture: Fixture) -> a
 async fn join_token_cannot_take_over_a_ready_node(fixture: Fixture) -> anyhow::Result<()> {
     let victim = fixture.register("victim", &[]).await?;
     let token = fixture.join_token_client()?;
-    let is_issued = async |name: &str, previous: Option<&Pair>| {
+    let is_issued = async |name: &str, previous: Option<&CertKeyPair>| {
         let issued =
             request_certificate(&token, NODE_SIGNER, &node_subject(name), previous).await?;
         anyhow::Ok(issued.is_some())
     };
     let expired = fixture.node_certificate("victim", 400)?;
     let other_node = fixture.node_certificate("other", 0)?;
-    let without_key = Pair { cert: expired.cert.clone(), key: other_node.key.clone() };
+    let without_key = CertKeyPair { cert: expired.cert.clone(), key: other_node.key.clone() };
 
     ensure!(!is_issued("victim", None).await?, "issued without proof");
     ensure!(!is_issued("victim", Some(&other_node)).await?, "issued for another node's key");
@@ -313,7 +320,7 @@ async fn stop_working_when_the_node_is_deleted(fixture: Fixture) -> anyhow::Resu
     // A finalizer must not keep the credentials alive.
     let finalizer = Patch::Merge(json!({"metadata": {"finalizers": ["example.com/stay"]}}));
     node.patch::<Node>("", "n1", "", finalizer).await?;
-    fixture.admin.delete::<Node>("", "n1", Delete::default()).await?;
+    fixture.admin.delete::<Node>("", "n1", DeleteOptions::default()).await?;
     fixture.create_pod("later").await?;
 
     let event = tokio::time::timeout(WATCH_TIMEOUT, watch.message()).await?;
@@ -325,12 +332,16 @@ async fn stop_working_when_the_node_is_deleted(fixture: Fixture) -> anyhow::Resu
 }
 
 async fn of_an_earlier_release_are_restricted_on_upgrade(fixture: Fixture) -> anyhow::Result<()> {
-    let (key, pem) = auth::csr::make(&Subject::client(DNS_USER, None))?;
+    let (key, pem) = auth::csr::generate_csr(&Subject::client(DNS_USER, None))?;
     let request = CertificateRequest::parse(pem.as_bytes())?;
     let now = jiff::Timestamp::now().as_second();
-    let cert =
-        Authority::load(&fixture.ca()?)?.sign(&request, &["client auth".into()], now, LEAF_LIFE)?;
-    let legacy = Pair { cert, key };
+    let cert = CertificateAuthority::load(&fixture.ca()?)?.sign(
+        &request,
+        &["client auth".into()],
+        now,
+        LEAF_VALIDITY,
+    )?;
+    let legacy = CertKeyPair { cert, key };
 
     let rule = |resources: &[&str], verbs: &[&str]| {
         Patch::Merge(
@@ -343,7 +354,7 @@ async fn of_an_earlier_release_are_restricted_on_upgrade(fixture: Fixture) -> an
     fixture.admin.patch::<Role>("kube-system", "ironclad:dns", "", writes).await?;
     fixture.register("old", &[]).await?;
 
-    fixture.cluster.says(&["down"])?;
+    fixture.cluster.run_cli(&["down"])?;
     fixture.cluster.up()?;
     let admin = fixture.cluster.client()?;
     let dns = fixture.client(&legacy)?;
@@ -355,7 +366,7 @@ async fn of_an_earlier_release_are_restricted_on_upgrade(fixture: Fixture) -> an
 
     let upgraded = json!({"metadata": {"annotations": {BOUND_CREDENTIALS_ANNOTATION: "true"}}});
     admin.patch::<Node>("", "old", "", Patch::Merge(upgraded)).await?;
-    soon("the legacy certificate stops working", async || {
+    eventually("the legacy certificate stops working", async || {
         ensure!(is_forbidden(dns.list::<Service>(&Scope::default()).await));
         Ok(())
     })

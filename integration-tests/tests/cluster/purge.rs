@@ -1,4 +1,4 @@
-//! `ironclad down --purge` leaves the machine as it was.
+//! `ironclad down --purge` restores the host to its original state.
 #![allow(clippy::disallowed_methods)] // a test as a whole
 
 use std::collections::BTreeSet;
@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-use integration_tests::{Cluster, Seen, container, host, uid};
+use integration_tests::{Cluster, ClusterWatcher, container_status, host, uid};
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::{ConfigMap, Pod, Service};
 use libtest_mimic::Trial;
@@ -14,23 +14,26 @@ use serde_json::{Value, json};
 
 pub(crate) fn trials() -> Vec<Trial> {
     host::trials(vec![
-        ("root_node_purge_leaves_nothing", || host::block_on(whole(false))),
-        ("root_node_purge_after_a_kill_leaves_nothing", || host::block_on(whole(true))),
+        ("root_node_purge_leaves_nothing", || host::block_on(purge_leaves_nothing(false))),
+        ("root_node_purge_after_a_kill_leaves_nothing", || {
+            host::block_on(purge_leaves_nothing(true))
+        }),
     ])
 }
 
 const HOST_PORT: u16 = 18080;
 const API_PORT: u16 = 16443;
 
-async fn fill(seen: &Seen) -> anyhow::Result<Vec<Value>> {
+async fn create_workloads(watcher: &ClusterWatcher) -> anyhow::Result<Vec<Value>> {
     let meta = |name: &str| json!({"name": name, "namespace": "default"});
-    seen.create::<ConfigMap>(json!({"metadata": meta("map"), "data": {"a": "b"}})).await?;
-    seen.create::<Service>(json!({
+    watcher.create::<ConfigMap>(json!({"metadata": meta("map"), "data": {"a": "b"}})).await?;
+    watcher.create::<Service>(json!({
         "metadata": meta("web"),
         "spec": {"type": "NodePort", "selector": {"app": "web"}, "ports": [{"port": 80, "targetPort": 8080}]},
     }))
     .await?;
-    seen.create::<Deployment>(json!({
+
+    watcher.create::<Deployment>(json!({
         "metadata": meta("web"),
         "spec": {
             "replicas": 2, "selector": {"matchLabels": {"app": "web"}},
@@ -48,55 +51,70 @@ async fn fill(seen: &Seen) -> anyhow::Result<Vec<Value>> {
         },
     }))
     .await?;
-    // One of them would take the API from everybody.
+
+    // One of these host ports would hijack the API server's port.
     let port = |port: u16| json!({"containerPort": 8080, "hostPort": port});
     let container = json!({
         "name": "c", "image": "ironclad/demo:0.1.0", "imagePullPolicy": "IfNotPresent",
         "ports": [port(API_PORT), port(HOST_PORT)],
     });
-    seen.create::<Pod>(json!({"metadata": meta("port"), "spec": {"containers": [container]}}))
+
+    watcher
+        .create::<Pod>(json!({"metadata": meta("port"), "spec": {"containers": [container]}}))
         .await?;
-    let pods = seen.ready_pods("web", 2).await?;
+
+    let pods = watcher.wait_for_ready_pods("web", 2).await?;
     let deadline = Instant::now() + Duration::from_secs(30);
     while let Err(error) = TcpStream::connect(("127.0.0.1", HOST_PORT)) {
         ensure!(Instant::now() < deadline, "the host port does not answer: {error}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
+
     Ok(pods)
 }
 
-/// The network namespaces of pods, as mounts name them.
+/// Returns the pods' network namespaces as they appear in the mount table.
 fn networks(pods: &[Value]) -> anyhow::Result<BTreeSet<String>> {
     let mut networks = BTreeSet::new();
     for pod in pods {
-        let id = container(pod, "web")["containerID"].as_str().context("no container")?;
+        let id = container_status(pod, "web")["containerID"].as_str().context("no container")?;
         for pid in host::container_processes(id)? {
             let link = std::fs::read_link(format!("/proc/{pid}/ns/net"))?;
             networks.insert(link.to_string_lossy().into_owned());
         }
     }
+
     Ok(networks)
 }
 
-async fn whole(killed: bool) -> anyhow::Result<()> {
-    let cluster = Cluster::with_node()?.at(API_PORT);
-    let before = host::traces(cluster.dir())?;
+async fn purge_leaves_nothing(killed: bool) -> anyhow::Result<()> {
+    let cluster = Cluster::with_node()?.with_port(API_PORT);
+    let before = host::host_footprint(cluster.dir())?;
     cluster.up()?;
-    let seen = cluster.seen().await?;
-    let pods = fill(&seen).await?;
-    let anew = cluster.client()?;
-    anew.get::<Pod>("default", "port").await.context("a pod has the port of the API server")?;
+
+    let watcher = cluster.watcher().await?;
+    let pods = create_workloads(&watcher).await?;
+    let fresh_client = cluster.client()?;
+
+    fresh_client
+        .get::<Pod>("default", "port")
+        .await
+        .context("a pod has the port of the API server")?;
+
     let networks = networks(&pods)?;
     let uids: Vec<String> = pods.iter().map(|pod| uid(pod).to_owned()).collect();
-    // What is not there while it runs cannot be missed afterwards.
+
+    // Check that these exist while running, so that their absence afterwards proves something.
     ensure!(networks.is_subset(&host::mounted_networks()?), "{networks:?} are not mounted");
     ensure!(!host::cgroups(&uids).is_empty(), "no cgroups of {uids:?}");
-    let during = host::traces(cluster.dir())?;
+
+    let during = host::host_footprint(cluster.dir())?;
     for kind in ["mount", "process", "interface", "address", "route", "rule", "file"] {
         let grown = during.difference(&before).any(|trace| trace.starts_with(kind));
         ensure!(grown, "a running cluster shows no {kind}");
     }
-    drop(seen);
+
+    drop(watcher);
     if killed {
         cluster.kill()?;
         let pid = std::fs::read_to_string(cluster.dir().join("node/containerd/containerd.pid"))?;
@@ -104,15 +122,19 @@ async fn whole(killed: bool) -> anyhow::Result<()> {
     } else {
         cluster.check_log(&[])?;
     }
+
     cluster.purge()?;
-    let after = host::traces(cluster.dir())?;
+    let after = host::host_footprint(cluster.dir())?;
     let left: Vec<&String> = after.difference(&before).collect();
     ensure!(left.is_empty(), "left behind: {left:#?}");
+
     let gone: Vec<&String> = before.difference(&after).collect();
-    ensure!(gone.is_empty(), "taken away: {gone:#?}");
+    ensure!(gone.is_empty(), "removed from the host: {gone:#?}");
     ensure!(!cluster.dir().exists(), "files are left");
+
     let groups = host::cgroups(&uids);
     ensure!(groups.is_empty(), "cgroups are left: {groups:?}");
+
     let mounted = host::mounted_networks()?;
     ensure!(networks.is_disjoint(&mounted), "network namespaces of pods are left");
     Ok(())

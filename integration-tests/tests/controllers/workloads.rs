@@ -1,15 +1,15 @@
-//! What Deployments, Jobs and pods do on a real node: rollouts under load, restarts, probes, runs to an end, and all
-//! that a pod is made of.
+//! Deployments, Jobs and pods on a real node: rollouts under load, restarts, probes, init
+//! containers, volumes and autoscaling.
 #![allow(clippy::disallowed_methods)] // a test as a whole, which measures itself
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-use client::client::{Delete, Scope};
+use client::client::{DeleteOptions, Scope};
 use client::{Kind, Patch};
-use integration_tests::load::{Load, fetch};
-use integration_tests::{Cluster, Seen, container, host, name, ready, uid};
+use integration_tests::load::{LoadGenerator, fetch};
+use integration_tests::{Cluster, ClusterWatcher, container_status, host, is_ready, name, uid};
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use k8s_openapi::api::batch::v1::{CronJob, Job};
@@ -22,23 +22,30 @@ use libtest_mimic::Trial;
 use serde_json::{Value, json};
 
 const IMAGE: &str = "ironclad/demo:0.1.0";
-/// The least number of requests that makes a load steady.
+
+/// Minimum number of requests for the load to be meaningful.
 const REQUESTS_MIN: u64 = 200;
-/// How many answers in a row must be the new page for the old pods to be called gone.
-const SAME_ANSWERS_MIN: usize = 20;
-/// How soon after its verdict a pod must be out of its Services.
-const OUT_MAX: Duration = Duration::from_secs(1);
+
+/// Consecutive new responses after which the old pods count as gone.
+const MIN_MATCHING_RESPONSES: usize = 20;
+
+/// Maximum time from a failed readiness probe to removal from the Service.
+const MAX_ENDPOINT_REMOVAL: Duration = Duration::from_secs(1);
 
 pub(crate) fn trials() -> Vec<Trial> {
     host::trials(vec![
-        ("root_node_rolls_out_without_a_failed_request", || host::block_on(rollout())),
-        ("root_node_restarts_what_ends", || host::block_on(restarts())),
-        ("root_node_probes_decide_about_restart_and_service", || host::block_on(probes())),
-        ("root_node_starts_containers_in_order", || host::block_on(order())),
-        ("root_node_gives_pods_env_and_volumes", || host::block_on(contents())),
-        ("root_node_runs_jobs_to_their_end", || host::block_on(jobs())),
-        ("root_node_gives_claims_volumes", || host::block_on(claims())),
-        ("root_node_is_measured_and_scales_by_use", || host::block_on(scaled_by_use())),
+        ("root_node_rolls_out_without_a_failed_request", || {
+            host::block_on(rolls_out_without_failures())
+        }),
+        ("root_node_restarts_exited_containers", || host::block_on(restarts_exited_containers())),
+        ("root_node_probes_control_restarts_and_endpoints", || {
+            host::block_on(probes_control_restarts_and_endpoints())
+        }),
+        ("root_node_starts_containers_in_order", || host::block_on(starts_containers_in_order())),
+        ("root_node_gives_pods_env_and_volumes", || host::block_on(provides_env_and_volumes())),
+        ("root_node_runs_jobs_to_completion", || host::block_on(runs_jobs_to_completion())),
+        ("root_node_provisions_local_path_volumes", || host::block_on(provisions_local_volumes())),
+        ("root_node_serves_metrics_and_autoscales", || host::block_on(autoscales_by_metrics())),
     ])
 }
 
@@ -52,9 +59,11 @@ fn deployment(name: &str, replicas: u32, more: &Value) -> Value {
         ],
         "readinessProbe": {"httpGet": {"path": "/readyz", "port": 8080}, "periodSeconds": 1},
     });
+
     for (key, value) in more.as_object().into_iter().flatten() {
         container[key] = value.clone();
     }
+
     json!({
         "metadata": {"name": name, "namespace": "default"},
         "spec": {
@@ -75,140 +84,147 @@ fn pod(name: &str, mut spec: Value) -> Value {
             container["imagePullPolicy"] = json!("IfNotPresent");
         }
     }
+
     spec["terminationGracePeriodSeconds"] = json!(2);
     let labels = json!({"app": name});
     json!({"metadata": {"name": name, "namespace": "default", "labels": labels}, "spec": spec})
 }
 
-/// Makes a Service of port 80 in front of the pods of `app`, and returns its address.
-async fn service(seen: &Seen, app: &str) -> anyhow::Result<String> {
+/// Creates a Service on port 80 for the pods of `app` and returns its address.
+async fn service(watcher: &ClusterWatcher, app: &str) -> anyhow::Result<String> {
     let ports = json!([{"port": 80, "targetPort": 8080}]);
-    seen.create::<Service>(json!({
-        "metadata": {"name": app, "namespace": "default"},
-        "spec": {"selector": {"app": app}, "ports": ports},
-    }))
-    .await?;
-    let service = seen.until("the Service", |s| s.one::<Service>("default", app)).await?;
+    watcher
+        .create::<Service>(json!({
+            "metadata": {"name": app, "namespace": "default"},
+            "spec": {"selector": {"app": app}, "ports": ports},
+        }))
+        .await?;
+
+    let service = watcher.wait_for("the Service", |s| s.get::<Service>("default", app)).await?;
     Ok(format!("{}:80", service["spec"]["clusterIP"].as_str().context("no cluster IP")?))
 }
 
-/// Waits until the address answers, which is some milliseconds after the first pod is ready.
-async fn answers(address: &str) -> anyhow::Result<()> {
+/// Waits until the address responds, which is a few milliseconds after the first pod is ready.
+async fn wait_for_response(address: &str) -> anyhow::Result<()> {
     let deadline = Instant::now() + Duration::from_secs(10);
     while let Err(error) = fetch(address, "/").await {
         ensure!(Instant::now() < deadline, "{address}: {error:#}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
+
     Ok(())
 }
 
-/// Waits until every pod behind the address answers with this page. A rollout is complete when its last old pod is
-/// told to stop; that pod leaves the Service some milliseconds later, and until then answers as before.
-async fn answers_only(address: &str, page: &str) -> anyhow::Result<()> {
-    let (deadline, page) = (Instant::now() + Duration::from_secs(10), format!("\r\n\r\n{page}\n"));
+/// Waits until every backend returns `page`. After a rollout completes, the last old pod keeps
+/// serving for a few milliseconds.
+async fn wait_for_page(address: &str, page: &str) -> anyhow::Result<()> {
+    let deadline = Instant::now() + Duration::from_secs(10);
+    let page = format!("\r\n\r\n{page}\n");
     let mut same = 0;
-    while same < SAME_ANSWERS_MIN {
-        let answer = fetch(address, "/").await?;
-        same = if answer.contains(&page) { same + 1 } else { 0 };
-        ensure!(Instant::now() < deadline, "wanted {page:?}, still answers {answer:?}");
+
+    while same < MIN_MATCHING_RESPONSES {
+        let response = fetch(address, "/").await?;
+        same = if response.contains(&page) { same + 1 } else { 0 };
+        ensure!(Instant::now() < deadline, "wanted {page:?}, still answers {response:?}");
     }
+
     Ok(())
 }
 
-async fn rollout() -> anyhow::Result<()> {
+async fn rolls_out_without_failures() -> anyhow::Result<()> {
     let cluster = Cluster::with_node()?;
     cluster.up()?;
-    let seen = cluster.seen().await?;
-    seen.create::<Deployment>(deployment("web", 3, &Value::Null)).await?;
-    let address = service(&seen, "web").await?;
-    let first = seen.ready_pods("web", 3).await?;
-    answers(&address).await?;
-    let load = Load::start(&address);
+    let watcher = cluster.watcher().await?;
+    watcher.create::<Deployment>(deployment("web", 3, &Value::Null)).await?;
+    let address = service(&watcher, "web").await?;
+    let first = watcher.wait_for_ready_pods("web", 3).await?;
+    wait_for_response(&address).await?;
+    let load = LoadGenerator::start(&address);
 
-    seen.merge::<Deployment>("web", json!({"spec": {"replicas": 5}})).await?;
-    let more = seen.ready_pods("web", 5).await?;
+    watcher.merge_patch::<Deployment>("web", json!({"spec": {"replicas": 5}})).await?;
+    let more = watcher.wait_for_ready_pods("web", 5).await?;
     ensure!(first.iter().all(|old| more.iter().any(|p| uid(p) == uid(old))), "pods were replaced");
-    seen.merge::<Deployment>("web", json!({"spec": {"replicas": 3}})).await?;
-    seen.rolled_out("web").await?;
+    watcher.merge_patch::<Deployment>("web", json!({"spec": {"replicas": 3}})).await?;
+    watcher.wait_for_rollout("web").await?;
 
-    // Another environment, then another name of the image: each a new revision.
-    let old = seen.one::<Deployment>("default", "web").context("no Deployment")?;
+    // Change the environment, then the image name. Each creates a new revision.
+    let old = watcher.get::<Deployment>("default", "web").context("no Deployment")?;
     let env = json!([{"op": "replace", "path": "/spec/template/spec/containers/0/env/0/value", "value": "two"}]);
-    seen.client.patch::<Deployment>("default", "web", "", Patch::Json(env)).await?;
-    seen.rolled_out("web").await?;
-    answers_only(&address, "two").await?;
+    watcher.client.patch::<Deployment>("default", "web", "", Patch::Json(env)).await?;
+    watcher.wait_for_rollout("web").await?;
+    wait_for_page(&address, "two").await?;
     let image = json!([{
         "op": "replace", "path": "/spec/template/spec/containers/0/image",
         "value": format!("docker.io/{IMAGE}"),
     }]);
-    seen.client.patch::<Deployment>("default", "web", "", Patch::Json(image)).await?;
-    let deployment = seen.rolled_out("web").await?;
+    watcher.client.patch::<Deployment>("default", "web", "", Patch::Json(image)).await?;
+    let deployment = watcher.wait_for_rollout("web").await?;
     ensure!(deployment["metadata"]["annotations"]["deployment.kubernetes.io/revision"] == "3");
 
-    // As `kubectl rollout undo --to-revision=1` does it: the template of then is put back.
+    // Restore the old template, as `kubectl rollout undo --to-revision=1` does.
     let template = &old["spec"]["template"];
     let undo = json!([{"op": "replace", "path": "/spec/template", "value": template}]);
-    seen.client.patch::<Deployment>("default", "web", "", Patch::Json(undo)).await?;
-    let deployment = seen.rolled_out("web").await?;
-    answers_only(&address, "one").await?;
+    watcher.client.patch::<Deployment>("default", "web", "", Patch::Json(undo)).await?;
+    let deployment = watcher.wait_for_rollout("web").await?;
+    wait_for_page(&address, "one").await?;
     ensure!(deployment["metadata"]["annotations"]["deployment.kubernetes.io/revision"] == "4");
-    let sets = seen.all::<ReplicaSet>();
-    ensure!(sets.len() == 3, "a known template makes no new ReplicaSet: {sets:#?}");
+    let sets = watcher.list::<ReplicaSet>();
+    ensure!(sets.len() == 3, "a rollback must not create a ReplicaSet: {sets:#?}");
 
-    let answered = load.stop().await?;
-    println!("{answered} requests during three rollouts, none failed");
-    ensure!(answered >= REQUESTS_MIN, "only {answered} requests");
+    let succeeded = load.stop().await?;
+    println!("{succeeded} requests during three rollouts, none failed");
+    ensure!(succeeded >= REQUESTS_MIN, "only {succeeded} requests");
     cluster.check_log(&[])
 }
 
-async fn restarts() -> anyhow::Result<()> {
+async fn restarts_exited_containers() -> anyhow::Result<()> {
     let cluster = Cluster::with_node()?;
     cluster.up()?;
-    let seen = cluster.seen().await?;
-    seen.create::<Deployment>(deployment("web", 2, &Value::Null)).await?;
-    let pods = seen.ready_pods("web", 2).await?;
+    let watcher = cluster.watcher().await?;
+    watcher.create::<Deployment>(deployment("web", 2, &Value::Null)).await?;
+    let pods = watcher.wait_for_ready_pods("web", 2).await?;
 
     let victim = &pods[0];
-    let id = container(victim, "web")["containerID"].as_str().context("no container")?;
+    let id = container_status(victim, "web")["containerID"].as_str().context("no container")?;
     host::kill(&host::container_processes(id)?)?;
-    let again = seen
-        .until("the killed container runs again", |seen| {
-            let pod = seen.one::<Pod>("default", name(victim))?;
-            (container(&pod, "web")["restartCount"] == 1 && ready(&pod)).then_some(pod)
+    let again = watcher
+        .wait_for("the killed container runs again", |watcher| {
+            let pod = watcher.get::<Pod>("default", name(victim))?;
+            (container_status(&pod, "web")["restartCount"] == 1 && is_ready(&pod)).then_some(pod)
         })
         .await?;
     ensure!(uid(&again) == uid(victim), "the pod was replaced");
-    let ended = &container(&again, "web")["lastState"]["terminated"];
+    let ended = &container_status(&again, "web")["lastState"]["terminated"];
     ensure!(ended["exitCode"] == 137 && ended["reason"] == "Error", "{ended}");
-    ensure!(container(&again, "web")["containerID"] != id, "the same container");
+    ensure!(container_status(&again, "web")["containerID"] != id, "the same container");
 
-    seen.client.delete::<Pod>("default", name(&pods[1]), Delete::default()).await?;
-    let pods = seen
-        .until("the deleted pod is replaced", |seen| {
-            let now = seen.pods("web");
+    watcher.client.delete::<Pod>("default", name(&pods[1]), DeleteOptions::default()).await?;
+    let pods = watcher
+        .wait_for("the deleted pod is replaced", |watcher| {
+            let now = watcher.pods("web");
             let gone = now.iter().all(|p| uid(p) != uid(&pods[1]));
-            (gone && now.len() == 2 && now.iter().all(ready)).then_some(now)
+            (gone && now.len() == 2 && now.iter().all(is_ready)).then_some(now)
         })
         .await?;
     ensure!(pods.iter().any(|p| uid(p) == uid(victim)), "the other pod was replaced too");
     cluster.check_log(&[])
 }
 
-/// The command of a probe that asks whether a file of volume `switch` is there.
-fn switch(file: &str) -> Value {
+/// Returns an exec probe that checks for a file in the `switch` volume.
+fn file_probe(file: &str) -> Value {
     json!({"command": ["/demo", "cat", format!("/switch/{file}")]})
 }
 
-async fn probes() -> anyhow::Result<()> {
+async fn probes_control_restarts_and_endpoints() -> anyhow::Result<()> {
     let cluster = Cluster::with_node()?;
     cluster.up()?;
-    let seen = cluster.seen().await?;
+    let watcher = cluster.watcher().await?;
     let scratch = tempfile::tempdir()?;
     let file = |name: &str| scratch.path().join(name);
     std::fs::write(file("live"), "")?;
     std::fs::write(file("ready"), "")?;
     let probe =
-        |name: &str| json!({"exec": switch(name), "periodSeconds": 1, "failureThreshold": 1});
+        |name: &str| json!({"exec": file_probe(name), "periodSeconds": 1, "failureThreshold": 1});
     let spec = json!({
         "containers": [{
             "name": "web",
@@ -218,20 +234,21 @@ async fn probes() -> anyhow::Result<()> {
         }],
         "volumes": [{"name": "switch", "hostPath": {"path": scratch.path(), "type": "Directory"}}],
     });
-    seen.create::<Pod>(pod("web", spec)).await?;
-    let address = service(&seen, "web").await?;
-    seen.ready_pods("web", 1).await?;
-    answers(&address).await?;
+    watcher.create::<Pod>(pod("web", spec)).await?;
+    let address = service(&watcher, "web").await?;
+    watcher.wait_for_ready_pods("web", 1).await?;
+    wait_for_response(&address).await?;
 
     std::fs::remove_file(file("ready"))?;
-    seen.until("the pod is not ready", |seen| {
-        let pod = seen.one::<Pod>("default", "web")?;
-        (!ready(&pod)).then_some(())
-    })
-    .await?;
-    let verdict = Instant::now();
-    let served = |seen: &Seen| {
-        let slices = seen.all::<EndpointSlice>();
+    watcher
+        .wait_for("the pod is not ready", |watcher| {
+            let pod = watcher.get::<Pod>("default", "web")?;
+            (!is_ready(&pod)).then_some(())
+        })
+        .await?;
+    let unready_at = Instant::now();
+    let served = |watcher: &ClusterWatcher| {
+        let slices = watcher.list::<EndpointSlice>();
         let mut endpoints = slices
             .iter()
             .filter(|s| s["metadata"]["labels"]["kubernetes.io/service-name"] == "web")
@@ -239,36 +256,46 @@ async fn probes() -> anyhow::Result<()> {
             .flatten();
         endpoints.any(|e| e["conditions"]["ready"] == true)
     };
-    seen.until("the pod is out of its slice", |seen| (!served(seen)).then_some(())).await?;
-    let took = verdict.elapsed();
+    watcher
+        .wait_for("the pod is out of its slice", |watcher| (!served(watcher)).then_some(()))
+        .await?;
+    let took = unready_at.elapsed();
     println!("out of the EndpointSlice {took:?} after the verdict");
-    ensure!(took < OUT_MAX, "out of the EndpointSlice only after {took:?}");
+    ensure!(took < MAX_ENDPOINT_REMOVAL, "out of the EndpointSlice only after {took:?}");
     while fetch(&address, "/").await.is_ok() {
-        ensure!(verdict.elapsed() < OUT_MAX, "still served after {:?}", verdict.elapsed());
+        ensure!(
+            unready_at.elapsed() < MAX_ENDPOINT_REMOVAL,
+            "still served after {:?}",
+            unready_at.elapsed()
+        );
     }
     std::fs::write(file("ready"), "")?;
-    seen.until("the pod is served again", |seen| served(seen).then_some(())).await?;
-    let pod = seen.one::<Pod>("default", "web").context("no pod")?;
-    ensure!(container(&pod, "web")["restartCount"] == 0, "an unready container was restarted");
+    watcher.wait_for("the pod is served again", |watcher| served(watcher).then_some(())).await?;
+    let pod = watcher.get::<Pod>("default", "web").context("no pod")?;
+    ensure!(
+        container_status(&pod, "web")["restartCount"] == 0,
+        "an unready container was restarted"
+    );
 
     std::fs::remove_file(file("live"))?;
-    let restarted = |seen: &Seen| {
-        let pod = seen.one::<Pod>("default", "web")?;
-        (container(&pod, "web")["restartCount"].as_u64() > Some(0)).then_some(pod)
+    let restarted = |watcher: &ClusterWatcher| {
+        let pod = watcher.get::<Pod>("default", "web")?;
+        (container_status(&pod, "web")["restartCount"].as_u64() > Some(0)).then_some(pod)
     };
-    seen.until("the container is restarted", restarted).await?;
+    watcher.wait_for("the container is restarted", restarted).await?;
     std::fs::write(file("live"), "")?;
-    seen.ready_pods("web", 1).await?;
+    watcher.wait_for_ready_pods("web", 1).await?;
     cluster.check_log(&[])
 }
 
-async fn order() -> anyhow::Result<()> {
+async fn starts_containers_in_order() -> anyhow::Result<()> {
     let cluster = Cluster::with_node()?;
     cluster.up()?;
-    let seen = cluster.seen().await?;
+    let watcher = cluster.watcher().await?;
     let state = json!([{"name": "state", "mountPath": "/state"}]);
-    // Each step fails unless the ones before it are done: the sidecar is not started before `first` has written, `second`
-    // reaches the sidecar, and the container sees what both have left.
+
+    // Each step fails unless the earlier ones ran: the sidecar needs the file from `first`, and
+    // `second` and `main` fetch it from the sidecar.
     let spec = json!({
         "restartPolicy": "Never",
         "initContainers": [
@@ -285,41 +312,41 @@ async fn order() -> anyhow::Result<()> {
         ],
         "volumes": [{"name": "state", "emptyDir": {}}],
     });
-    seen.create::<Pod>(pod("steps", spec)).await?;
-    let pod = seen
-        .until("the pod has ended", |seen| {
-            let pod = seen.one::<Pod>("default", "steps")?;
+    watcher.create::<Pod>(pod("steps", spec)).await?;
+    let pod = watcher
+        .wait_for("the pod has terminated", |watcher| {
+            let pod = watcher.get::<Pod>("default", "steps")?;
             matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed")).then_some(pod)
         })
         .await?;
     ensure!(pod["status"]["phase"] == "Succeeded", "{}", pod["status"]);
     for step in ["second", "main"] {
-        let text = cluster.printed(&pod, step)?;
+        let text = cluster.container_log(&pod, step)?;
         ensure!(text.contains("\n1\n"), "{step}: {text}");
     }
-    let side = &container(&pod, "side")["state"]["terminated"];
+    let side = &container_status(&pod, "side")["state"]["terminated"];
     ensure!(side["exitCode"] == 0, "the sidecar is ended after the last container: {pod:#}");
 
-    // An init container that fails is tried again, and nothing after it starts.
+    // A failing init container is retried and blocks the containers after it.
     let spec = json!({
         "initContainers": [{"name": "never", "command": ["/demo", "exit", "3"]}],
         "containers": [{"name": "main"}],
     });
-    seen.create::<Pod>(self::pod("stuck", spec)).await?;
-    let stuck = seen
-        .until("the init container is tried again", |seen| {
-            let pod = seen.one::<Pod>("default", "stuck")?;
-            (container(&pod, "never")["restartCount"] == 1).then_some(pod)
+    watcher.create::<Pod>(self::pod("stuck", spec)).await?;
+    let stuck = watcher
+        .wait_for("the init container is tried again", |watcher| {
+            let pod = watcher.get::<Pod>("default", "stuck")?;
+            (container_status(&pod, "never")["restartCount"] == 1).then_some(pod)
         })
         .await?;
     ensure!(stuck["status"]["phase"] == "Pending", "{}", stuck["status"]);
-    let waiting = &container(&stuck, "main")["state"]["waiting"]["reason"];
+    let waiting = &container_status(&stuck, "main")["state"]["waiting"]["reason"];
     ensure!(waiting == "PodInitializing", "{waiting}");
     cluster.check_log(&[])
 }
 
-/// A pod with all the ways to be told something.
-fn full() -> Value {
+/// Returns a pod spec that uses every kind of env source and config volume.
+fn full_pod_spec() -> Value {
     let field = |path: &str| json!({"fieldRef": {"fieldPath": path}});
     json!({
         "restartPolicy": "Never",
@@ -355,54 +382,66 @@ fn full() -> Value {
     })
 }
 
-async fn contents() -> anyhow::Result<()> {
+async fn provides_env_and_volumes() -> anyhow::Result<()> {
     let cluster = Cluster::with_node()?;
     cluster.up()?;
-    let seen = cluster.seen().await?;
+
+    let watcher = cluster.watcher().await?;
     let meta = |name: &str| json!({"name": name, "namespace": "default"});
     let map = json!({"metadata": meta("settings"), "data": {"colour": "blue", "shape": "round"}});
-    seen.create::<ConfigMap>(map).await?;
+    watcher.create::<ConfigMap>(map).await?;
+
     let secret = json!({"metadata": meta("password"), "stringData": {"word": "sesame"}});
-    seen.create::<Secret>(secret).await?;
-    seen.create::<Pod>(pod("full", full())).await?;
-    let pod = seen
-        .until("the pod has ended", |seen| {
-            let pod = seen.one::<Pod>("default", "full")?;
+    watcher.create::<Secret>(secret).await?;
+    watcher.create::<Pod>(pod("full", full_pod_spec())).await?;
+
+    let pod = watcher
+        .wait_for("the pod has terminated", |watcher| {
+            let pod = watcher.get::<Pod>("default", "full")?;
             matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed")).then_some(pod)
         })
         .await?;
     ensure!(pod["status"]["phase"] == "Succeeded", "{}", pod["status"]);
-    let env = cluster.printed(&pod, "env")?;
+
+    let env = cluster.container_log(&pod, "env")?;
     let ip = format!("IP={}", pod["status"]["podIP"].as_str().context("no address")?);
     for line in
         ["MAP_shape=round", "COLOUR=blue", "WORD=sesame", "NODE=n1", &ip, "BOTH=blue-sesame"]
     {
         ensure!(env.lines().any(|l| l == line), "{line} is not in {env}");
     }
+
     ensure!(env.contains("KUBERNETES_SERVICE_HOST=10.96.0.1"), "{env}");
-    let files = cluster.printed(&pod, "files")?;
+    let files = cluster.container_log(&pod, "files")?;
     ensure!(files.starts_with("bluesesameapp=\"full\""), "{files}");
     ensure!(files.contains("kept") && files.contains("ey"), "no note or no token: {files}");
+
     let left = cluster.dir().join("node/pods").join(uid(&pod)).join("volumes");
-    // Nothing that may be secret is on the disk.
+
+    // Volumes that may hold secrets are on tmpfs.
     let mounted = std::fs::read_to_string("/proc/self/mounts")?;
     let in_memory = mounted.lines().filter(|line| line.starts_with("tmpfs"));
     let in_memory: Vec<&str> = in_memory.filter_map(|line| line.split(' ').nth(1)).collect();
+
     for plugin in ["secret", "projected", "downward-api"] {
         for volume in std::fs::read_dir(left.join(format!("kubernetes.io~{plugin}")))? {
             let path = volume?.path();
             ensure!(in_memory.iter().any(|at| path == Path::new(at)), "{}", path.display());
         }
     }
-    // Volumes stay until the pod is deleted, and no longer.
-    seen.client.delete::<Pod>("default", "full", Delete::default()).await?;
-    seen.until("the pod is gone", |s| s.one::<Pod>("default", "full").is_none().then_some(()))
+
+    // Volumes are removed when the pod is deleted.
+    watcher.client.delete::<Pod>("default", "full", DeleteOptions::default()).await?;
+    watcher
+        .wait_for("the pod is gone", |s| s.get::<Pod>("default", "full").is_none().then_some(()))
         .await?;
+
     let deadline = Instant::now() + Duration::from_secs(5);
     while left.exists() {
         ensure!(Instant::now() < deadline, "{} is left", left.display());
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
+
     cluster.check_log(&[])
 }
 
@@ -413,164 +452,184 @@ fn job(command: &[&str], more: &Value) -> Value {
         "restartPolicy": "Never", "terminationGracePeriodSeconds": 1, "containers": [container],
     });
     let mut spec = json!({"template": {"spec": pod}});
+
     for (key, value) in more.as_object().into_iter().flatten() {
         spec[key] = value.clone();
     }
+
     spec
 }
 
-fn holds(object: &Value, condition: &str) -> bool {
+fn has_condition(object: &Value, condition: &str) -> bool {
     let conditions = object["status"]["conditions"].as_array().into_iter().flatten();
     conditions.into_iter().any(|c| c["type"] == condition && c["status"] == "True")
 }
 
-fn pods_of(seen: &Seen, job: &str) -> Vec<Value> {
-    let mut pods = seen.all::<Pod>();
+fn pods_of(watcher: &ClusterWatcher, job: &str) -> Vec<Value> {
+    let mut pods = watcher.list::<Pod>();
     pods.retain(|pod| pod["metadata"]["labels"]["batch.kubernetes.io/job-name"] == job);
     pods
 }
 
-async fn jobs() -> anyhow::Result<()> {
+async fn runs_jobs_to_completion() -> anyhow::Result<()> {
     let cluster = Cluster::with_node()?;
     cluster.up()?;
-    let seen = cluster.seen().await?;
+    let watcher = cluster.watcher().await?;
     let meta = |name: &str| json!({"name": name, "namespace": "default"});
 
     let more = json!({"completions": 3, "parallelism": 2, "completionMode": "Indexed"});
     let spec = job(&["/demo", "env"], &more);
-    seen.create::<Job>(json!({"metadata": meta("each"), "spec": spec})).await?;
+    watcher.create::<Job>(json!({"metadata": meta("each"), "spec": spec})).await?;
     let never = json!({"backoffLimit": 0});
     let spec = job(&["/demo", "exit", "3"], &never);
-    seen.create::<Job>(json!({"metadata": meta("never"), "spec": spec})).await?;
+    watcher.create::<Job>(json!({"metadata": meta("never"), "spec": spec})).await?;
     let spec = job(&["/demo", "sleep", "3600"], &json!({}));
-    seen.create::<Job>(json!({"metadata": meta("long"), "spec": spec})).await?;
+    watcher.create::<Job>(json!({"metadata": meta("long"), "spec": spec})).await?;
     let template = json!({"spec": job(&["/demo", "echo", "tick"], &json!({}))});
     let spec = json!({"schedule": "@every 1s", "jobTemplate": template});
-    seen.create::<CronJob>(json!({"metadata": meta("tick"), "spec": spec})).await?;
+    watcher.create::<CronJob>(json!({"metadata": meta("tick"), "spec": spec})).await?;
 
     let ended = |name: &'static str, condition: &'static str| {
-        move |seen: &Seen| seen.one::<Job>("default", name).filter(|job| holds(job, condition))
+        move |watcher: &ClusterWatcher| {
+            watcher.get::<Job>("default", name).filter(|job| has_condition(job, condition))
+        }
     };
-    let each = seen.until("every index has succeeded", ended("each", "Complete")).await?;
+    let each = watcher.wait_for("every index has succeeded", ended("each", "Complete")).await?;
     ensure!(each["status"]["completedIndexes"] == "0-2", "{}", each["status"]);
     ensure!(each["status"]["succeeded"] == 3, "{}", each["status"]);
-    let pods = pods_of(&seen, "each");
+    let pods = pods_of(&watcher, "each");
     for index in 0..3 {
         let label = "batch.kubernetes.io/job-completion-index";
         let text = index.to_string();
         let own = pods.iter().find(|p| p["metadata"]["labels"][label] == text);
         let pod = own.with_context(|| format!("no pod of index {index}"))?;
-        let env = cluster.printed(pod, "main")?;
+        let env = cluster.container_log(pod, "main")?;
+
         for line in [format!("JOB_COMPLETION_INDEX={index}"), format!("HOSTNAME=each-{index}")] {
             ensure!(env.lines().any(|l| l == line), "{line} is not in {env}");
         }
     }
-    let failed = seen.until("the failing one has failed", ended("never", "Failed")).await?;
+    let failed = watcher.wait_for("the failing one has failed", ended("never", "Failed")).await?;
     ensure!(failed["status"]["failed"] == 1, "{}", failed["status"]);
 
-    // A pod that runs is not held back by what it carries for a Job that is gone.
-    seen.until("the long one runs", |seen| {
-        let pods = pods_of(seen, "long");
-        pods.iter().any(|pod| pod["status"]["phase"] == "Running").then_some(())
-    })
-    .await?;
-    let all_of_it = || Delete { propagation: "Background", ..Delete::default() };
-    seen.client.delete::<Job>("default", "long", all_of_it()).await?;
-    let gone = |seen: &Seen| pods_of(seen, "long").is_empty().then_some(());
-    seen.until("the pods of the deleted Job are gone", gone).await?;
+    // The Job tracking finalizer must not block deletion once the Job is gone.
+    watcher
+        .wait_for("the long one runs", |watcher| {
+            let pods = pods_of(watcher, "long");
+            pods.iter().any(|pod| pod["status"]["phase"] == "Running").then_some(())
+        })
+        .await?;
+    let cascading = || DeleteOptions { propagation: "Background", ..DeleteOptions::default() };
+    watcher.client.delete::<Job>("default", "long", cascading()).await?;
+    let gone = |watcher: &ClusterWatcher| pods_of(watcher, "long").is_empty().then_some(());
+    watcher.wait_for("the pods of the deleted Job are gone", gone).await?;
 
-    seen.until("the CronJob has had success", |seen| {
-        let cron = seen.one::<CronJob>("default", "tick")?;
-        cron["status"]["lastSuccessfulTime"].is_string().then_some(())
-    })
-    .await?;
-    seen.client.delete::<CronJob>("default", "tick", all_of_it()).await?;
-    seen.until("its Jobs and their pods go with it", |seen| {
-        let of = |object: &Value| name(object).starts_with("tick-");
-        let left = seen.all::<Job>().iter().any(of) || seen.all::<Pod>().iter().any(of);
-        (!left).then_some(())
-    })
-    .await?;
+    watcher
+        .wait_for("the CronJob has had success", |watcher| {
+            let cron = watcher.get::<CronJob>("default", "tick")?;
+            cron["status"]["lastSuccessfulTime"].is_string().then_some(())
+        })
+        .await?;
+    watcher.client.delete::<CronJob>("default", "tick", cascading()).await?;
+    watcher
+        .wait_for("its Jobs and their pods go with it", |watcher| {
+            let of = |object: &Value| name(object).starts_with("tick-");
+            let left = watcher.list::<Job>().iter().any(of) || watcher.list::<Pod>().iter().any(of);
+            (!left).then_some(())
+        })
+        .await?;
     cluster.check_log(&[])
 }
 
-/// What pods use is known without anything installed, and a HorizontalPodAutoscaler goes by it.
-async fn scaled_by_use() -> anyhow::Result<()> {
+/// The metrics API is built in, and a HorizontalPodAutoscaler scales by it.
+async fn autoscales_by_metrics() -> anyhow::Result<()> {
     let cluster = Cluster::with_node()?;
     cluster.up()?;
-    let seen = cluster.seen().await?;
+    let watcher = cluster.watcher().await?;
     let requests = json!({"resources": {"requests": {"memory": "1Mi", "cpu": "10m"}}});
-    seen.create::<Deployment>(deployment("web", 1, &requests)).await?;
-    seen.ready_pods("web", 1).await?;
-    let measured = |resource: &str| Kind {
+    watcher.create::<Deployment>(deployment("web", 1, &requests)).await?;
+    watcher.wait_for_ready_pods("web", 1).await?;
+    let metrics_kind = |resource: &str| Kind {
         group: "metrics.k8s.io".into(),
         version: "v1beta1".into(),
         resource: resource.into(),
     };
     let everything = Scope::default();
-    let (nodes, _) = seen.client.list_raw(&measured("nodes"), &everything).await?;
+    let (nodes, _) = watcher.client.list_raw(&metrics_kind("nodes"), &everything).await?;
     let node: Value = serde_json::from_slice(&nodes.first().context("no node measured")?.json)?;
     ensure!(node["usage"]["memory"].as_str().is_some_and(|m| m.ends_with("Ki")), "{node}");
     let of_web =
         Scope { namespace: "default".into(), labels: "app=web".into(), ..Scope::default() };
-    let (pods, _) = seen.client.list_raw(&measured("pods"), &of_web).await?;
+    let (pods, _) = watcher.client.list_raw(&metrics_kind("pods"), &of_web).await?;
     ensure!(pods.len() == 1, "{} pods measured", pods.len());
     let pod: Value = serde_json::from_slice(&pods[0].json)?;
     ensure!(pod["containers"][0]["name"] == "web" && pod["window"].is_string(), "{pod}");
 
-    // Any process uses more than a kilobyte: as many as may be.
+    // Any process uses more than 1 KiB, so this scales to `maxReplicas`.
     let metric = json!({"type": "Resource", "resource":
         {"name": "memory", "target": {"type": "AverageValue", "averageValue": "1Ki"}}});
-    seen.create::<HorizontalPodAutoscaler>(json!({
-        "metadata": {"name": "web", "namespace": "default"},
-        "spec": {
-            "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"},
-            "minReplicas": 1, "maxReplicas": 3, "metrics": [metric],
-            "behavior": {"scaleDown": {"stabilizationWindowSeconds": 0}},
-        },
-    }))
-    .await?;
-    seen.ready_pods("web", 3).await?;
+    watcher
+        .create::<HorizontalPodAutoscaler>(json!({
+            "metadata": {"name": "web", "namespace": "default"},
+            "spec": {
+                "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"},
+                "minReplicas": 1, "maxReplicas": 3, "metrics": [metric],
+                "behavior": {"scaleDown": {"stabilizationWindowSeconds": 0}},
+            },
+        }))
+        .await?;
+    watcher.wait_for_ready_pods("web", 3).await?;
     let scaler = |wanted: i64| {
-        let seen = &seen;
+        let watcher = &watcher;
         async move {
             let what = format!("the status says {wanted}");
-            seen.until(&what, |s| {
-                let scaler = s.one::<HorizontalPodAutoscaler>("default", "web")?;
-                let status = &scaler["status"];
-                let is = status["currentReplicas"] == wanted && status["desiredReplicas"] == wanted;
-                is.then_some(scaler)
-            })
-            .await
+            watcher
+                .wait_for(&what, |s| {
+                    let scaler = s.get::<HorizontalPodAutoscaler>("default", "web")?;
+                    let status = &scaler["status"];
+                    let is =
+                        status["currentReplicas"] == wanted && status["desiredReplicas"] == wanted;
+                    is.then_some(scaler)
+                })
+                .await
         }
     };
     let status = scaler(3).await?["status"].clone();
     let mut limited = status["conditions"].as_array().into_iter().flatten();
     let limited = limited.find(|c| c["type"] == "ScalingLimited");
     ensure!(limited.is_some_and(|c| c["reason"] == "TooManyReplicas"), "{status}");
-    // And down again, by another goal.
+
+    // Raise the target to scale down again.
     let goal = json!([{"op": "replace", "path": "/spec/metrics/0/resource/target/averageValue", "value": "10Gi"}]);
-    seen.client.patch::<HorizontalPodAutoscaler>("default", "web", "", Patch::Json(goal)).await?;
+    watcher
+        .client
+        .patch::<HorizontalPodAutoscaler>("default", "web", "", Patch::Json(goal))
+        .await?;
     scaler(1).await?;
-    seen.ready_pods("web", 1).await?;
+    watcher.wait_for_ready_pods("web", 1).await?;
     cluster.check_log(&[])
 }
 
-/// A claim just works: a directory of the node that outlives its pods and the cluster's process, and goes with the claim.
-async fn claims() -> anyhow::Result<()> {
+/// A PVC gets a local-path volume that survives its pods and a cluster restart, and is deleted with
+/// the PVC.
+async fn provisions_local_volumes() -> anyhow::Result<()> {
     let cluster = Cluster::with_node()?;
     cluster.up()?;
-    let mut seen = cluster.seen().await?;
+    let mut watcher = cluster.watcher().await?;
     let claim =
         json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "10Mi"}}});
-    seen.until("the default storage class", |s| s.one::<StorageClass>("", "local-path")).await?;
-    seen.create::<PersistentVolumeClaim>(json!({
-        "metadata": {"name": "data", "namespace": "default"}, "spec": claim,
-    }))
-    .await?;
+    watcher
+        .wait_for("the default storage class", |s| s.get::<StorageClass>("", "local-path"))
+        .await?;
+    watcher
+        .create::<PersistentVolumeClaim>(json!({
+            "metadata": {"name": "data", "namespace": "default"}, "spec": claim,
+        }))
+        .await?;
     let one_shot = |name: &str, command: &[&str], volume: Value| {
         let mut volume = volume;
         volume["name"] = json!("v");
+
         let command: Vec<&str> = std::iter::once("/demo").chain(command.iter().copied()).collect();
         pod(
             name,
@@ -583,41 +642,48 @@ async fn claims() -> anyhow::Result<()> {
         )
     };
     let named = || json!({"persistentVolumeClaim": {"claimName": "data"}});
-    seen.create::<Pod>(one_shot("writes", &["write", "/data/note", "kept"], named())).await?;
-    seen.ended("writes").await?;
-    let volume = seen
-        .until("the volume is bound", |s| {
-            let volumes = s.all::<PersistentVolume>();
+    watcher.create::<Pod>(one_shot("writes", &["write", "/data/note", "kept"], named())).await?;
+    watcher.wait_for_success("writes").await?;
+    let volume = watcher
+        .wait_for("the volume is bound", |s| {
+            let volumes = s.list::<PersistentVolume>();
             volumes.into_iter().find(|v| v["status"]["phase"] == "Bound")
         })
         .await?;
     let path = volume["spec"]["local"]["path"].as_str().context("no path")?.to_owned();
     ensure!(std::fs::read_to_string(format!("{path}/note"))? == "kept");
-    let bound = seen.one::<PersistentVolumeClaim>("default", "data").context("no claim")?;
+    let bound = watcher.get::<PersistentVolumeClaim>("default", "data").context("no claim")?;
     ensure!(bound["status"]["capacity"]["storage"] == "10Mi", "{bound}");
 
     cluster.kill()?;
     cluster.up()?;
-    seen = cluster.seen().await?;
-    seen.create::<Pod>(one_shot("reads", &["cat", "/data/note"], named())).await?;
-    let reader = seen.ended("reads").await?;
-    ensure!(cluster.printed(&reader, "c")?.contains("kept"));
+    watcher = cluster.watcher().await?;
+    watcher.create::<Pod>(one_shot("reads", &["cat", "/data/note"], named())).await?;
+    let reader = watcher.wait_for_success("reads").await?;
+    ensure!(cluster.container_log(&reader, "c")?.contains("kept"));
 
-    // One that lives as long as its pod.
+    // A generic ephemeral volume shares its pod's lifetime.
     let own = json!({"ephemeral": {"volumeClaimTemplate": {"spec": claim}}});
-    seen.create::<Pod>(one_shot("own", &["write", "/data/note", "mine"], own)).await?;
-    seen.ended("own").await?;
-    let volumes = |s: &Seen| s.all::<PersistentVolume>().len();
-    ensure!(volumes(&seen) == 2, "{} volumes", volumes(&seen));
-    seen.client.delete::<Pod>("default", "own", Delete::default()).await?;
-    seen.until("its volume goes with the pod", |s| (volumes(s) == 1).then_some(())).await?;
+    watcher.create::<Pod>(one_shot("own", &["write", "/data/note", "mine"], own)).await?;
+    watcher.wait_for_success("own").await?;
+    let volumes = |s: &ClusterWatcher| s.list::<PersistentVolume>().len();
+    ensure!(volumes(&watcher) == 2, "{} volumes", volumes(&watcher));
+    watcher.client.delete::<Pod>("default", "own", DeleteOptions::default()).await?;
+    watcher
+        .wait_for("the ephemeral volume is deleted with its pod", |s| {
+            (volumes(s) == 1).then_some(())
+        })
+        .await?;
 
-    // The claim is held by its pods, and takes the directory with it.
-    seen.client.delete::<PersistentVolumeClaim>("default", "data", Delete::default()).await?;
+    // The PVC is protected while pods use it. Deleting it removes the directory.
+    watcher
+        .client
+        .delete::<PersistentVolumeClaim>("default", "data", DeleteOptions::default())
+        .await?;
     for name in ["writes", "reads"] {
-        seen.client.delete::<Pod>("default", name, Delete::default()).await?;
+        watcher.client.delete::<Pod>("default", name, DeleteOptions::default()).await?;
     }
-    seen.until("the volume is gone", |s| (volumes(s) == 0).then_some(())).await?;
+    watcher.wait_for("the volume is gone", |s| (volumes(s) == 0).then_some(())).await?;
     ensure!(!std::path::Path::new(&path).exists(), "{path} is still there");
     cluster.check_log(&[])
 }

@@ -1,8 +1,9 @@
-//! Chaos with real processes: three members, each with a network and a small disk of its own, are killed, stopped, cut off
-//! and filled up, while clients read, write, watch and hold leases. Then everything they saw is checked.
+//! Jepsen-style chaos test of a three-member store. Members are killed, paused, partitioned and run
+//! out of disk while clients read, write, watch and hold leases. The recorded history is then
+//! checked.
 //!
-//! `SEED=n` chooses the order and the victims (it is printed), `SECONDS=n` how long at least. It takes turns with time
-//! itself, so a seed says what is done, not what comes of it.
+//! `SEED=n` selects the faults and their targets, and `SECONDS=n` sets the minimum duration. The
+//! test runs in real time, so a seed does not reproduce the outcome.
 #![allow(clippy::disallowed_methods, unreachable_pub)] // a test as a whole
 
 mod checks;
@@ -14,8 +15,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use integration_tests::host;
-use integration_tests::store_cluster::{PATIENCE, soon};
-use integration_tests::store_netns::{Lab, MEMBERS};
+use integration_tests::store_cluster::{WAIT_TIMEOUT, eventually};
+use integration_tests::store_netns::{MEMBERS, NetnsStoreCluster};
 use libtest_mimic::Trial;
 use testkit::sim::Rng;
 use tokio::task::JoinSet;
@@ -24,143 +25,158 @@ use wire::etcdserverpb::lease_client::LeaseClient;
 use wire::etcdserverpb::maintenance_client::MaintenanceClient;
 use wire::etcdserverpb::{HashKvRequest, LeaseLeasesRequest, PutRequest};
 
-use checks::Heard;
-use clients::{Change, Clients, Place};
+use checks::WatchedEvents;
+use clients::{Change, Clients, MemberPicker};
 use nemesis::Nemesis;
 
-/// The seed of CI.
+/// The default seed, used in CI.
 const SEED: u64 = 1;
-/// How many of each do it at the same time.
+
+/// Concurrent clients of each kind.
 const WORKERS: usize = 6;
-const HOLDERS: usize = 3;
+const LEASE_HOLDERS: usize = 3;
 const WATCHERS: usize = 3;
-/// What members may warn of, since it was done to them.
-const EXPECTED: &[&str] = &["the disk is full, or is no longer"];
+
+/// Warnings that the injected faults are expected to cause.
+const EXPECTED: &[&str] = &["disk full state changed"];
 
 pub(crate) fn trials() -> Vec<Trial> {
-    let lacks = host::lacks_of(&["root", "iproute2 and nftables"]);
-    let test = ("root_store_chaos_shows_clients_nothing_wrong", chaos as fn() -> _);
-    host::trials_lacking(&lacks, vec![test])
+    let missing = host::missing_among(&["root", "iproute2 and nftables"]);
+    let test = ("root_store_chaos_preserves_consistency", chaos as fn() -> _);
+    host::trials_unless_missing(&missing, vec![test])
 }
 
 fn chaos() -> anyhow::Result<()> {
-    let mut lab = Lab::build()?;
-    let done = host::block_on(torment(&mut lab));
+    let mut cluster = NetnsStoreCluster::build()?;
+    let done = host::block_on(run_faults_and_check(&mut cluster));
     if done.is_err() {
-        for at in 0..MEMBERS {
-            eprintln!("== m{at}\n{}", lab.log(at).unwrap_or_default());
+        for index in 0..MEMBERS {
+            eprintln!("== m{index}\n{}", cluster.log(index).unwrap_or_default());
         }
     }
+
     done
 }
 
-fn number(name: &str, otherwise: u64) -> anyhow::Result<u64> {
+fn env_or(name: &str, default: u64) -> anyhow::Result<u64> {
     match std::env::var(name) {
-        Ok(said) => said.parse().with_context(|| format!("{name}={said}")),
-        Err(_) => Ok(otherwise),
+        Ok(text) => text.parse().with_context(|| format!("{name}={text}")),
+        Err(_) => Ok(default),
     }
 }
 
-async fn torment(lab: &mut Lab) -> anyhow::Result<()> {
+async fn run_faults_and_check(cluster: &mut NetnsStoreCluster) -> anyhow::Result<()> {
     daemon::net::tls::install_provider();
-    let (seed, seconds) = (number("SEED", SEED)?, number("SECONDS", 0)?);
+    let seed = env_or("SEED", SEED)?;
+    let seconds = env_or("SECONDS", 0)?;
     eprintln!("SEED={seed}");
     let mut rng = Rng::new(seed);
-    for at in 0..MEMBERS {
-        lab.start(at)?;
+    for index in 0..MEMBERS {
+        cluster.start(index)?;
     }
-    let channels = (0..MEMBERS).map(|at| lab.channel(at)).collect::<Result<_, _>>()?;
+    let channels = (0..MEMBERS).map(|index| cluster.channel(index)).collect::<Result<_, _>>()?;
     let clients = Clients::new(channels);
-    let (mut working, mut watching) = (JoinSet::new(), JoinSet::new());
+    let mut working = JoinSet::new();
+    let mut watching = JoinSet::new();
     for _ in 0..WATCHERS {
-        watching.spawn(clients.clone().watch(Place::new(rng.fork())));
+        watching.spawn(clients.clone().watch(MemberPicker::new(rng.fork())));
     }
     for _ in 0..WORKERS {
-        working.spawn(clients.clone().work(Place::new(rng.fork())));
+        working.spawn(clients.clone().run_operations(MemberPicker::new(rng.fork())));
     }
-    for _ in 0..HOLDERS {
-        working.spawn(clients.clone().hold(Place::new(rng.fork())));
+    for _ in 0..LEASE_HOLDERS {
+        working.spawn(clients.clone().hold_leases(MemberPicker::new(rng.fork())));
     }
-    clients.go_on("the cluster begins", async || Ok(())).await?;
+    clients.wait_for_progress("the cluster accepts writes", async || Ok(())).await?;
 
     let began = Instant::now();
-    let mut nemesis = Nemesis { lab, clients: &clients, rng, cruel: false };
-    nemesis.lag().await?;
+    let mut nemesis = Nemesis { cluster, clients: &clients, rng, double_faults: false };
+    nemesis.force_snapshot_install().await?;
     nemesis.round().await?;
     while began.elapsed() < Duration::from_secs(seconds) {
-        nemesis.cruel = true;
+        nemesis.double_faults = true;
         nemesis.round().await?;
     }
     clients.stop();
     working.join_all().await;
-    let (happened, heard) = settle(&clients, watching).await?;
-    let memory = clients.memory();
+    let (history, watched) = settle(&clients, watching).await?;
+    let recorded = clients.observations();
     eprintln!(
         "{} changes, {} writes acknowledged, {} answers, {} reads of several keys, {} leases",
-        happened.len(),
-        memory.written.len(),
-        memory.stamps.len(),
-        memory.ranges.len(),
-        memory.leases.len()
+        history.len(),
+        recorded.written.len(),
+        recorded.stamps.len(),
+        recorded.ranges.len(),
+        recorded.leases.len()
     );
-    let violations = checks::violations(&memory, &happened, &heard);
+    let violations = checks::violations(&recorded, &history, &watched);
     ensure!(violations.is_empty(), "SEED={seed}:\n{}", violations.join("\n"));
-    for at in 0..MEMBERS {
-        integration_tests::check_log(&lab.log(at)?, EXPECTED).with_context(|| format!("m{at}"))?;
+    for index in 0..MEMBERS {
+        integration_tests::check_log(&cluster.log(index)?, EXPECTED)
+            .with_context(|| format!("m{index}"))?;
     }
     Ok(())
 }
 
-/// Waits until all leases have ended and all members have the same; returns what happened, and what watchers heard.
+/// Waits until all leases have expired and all members agree. Returns the store's history and each
+/// watcher's events.
 async fn settle(
     clients: &Clients,
-    watching: JoinSet<Heard>,
-) -> anyhow::Result<(Vec<Change>, Vec<Heard>)> {
-    soon("leases end", async || {
+    watching: JoinSet<WatchedEvents>,
+) -> anyhow::Result<(Vec<Change>, Vec<WatchedEvents>)> {
+    eventually("leases end", async || {
         let mut client = LeaseClient::new(clients.channel(0));
         let left = client.lease_leases(LeaseLeasesRequest {}).await?.into_inner().leases;
         ensure!(left.is_empty(), "{} are left", left.len());
         Ok(())
     })
     .await?;
-    let last = soon("a last write", async || {
+
+    let last = eventually("a last write", async || {
         let end = Bytes::from_static(b"end");
         let put = PutRequest { key: end.clone(), value: end, ..Default::default() };
-        let answer = KvClient::new(clients.channel(0)).put(put).await?.into_inner();
-        Ok(answer.header.context("no header")?.revision)
+        let response = KvClient::new(clients.channel(0)).put(put).await?.into_inner();
+        Ok(response.header.context("no header")?.revision)
     })
     .await?;
-    clients.last(last);
-    soon("all have the same", async || {
+    clients.set_final_revision(last);
+
+    eventually("the members' hashes match", async || {
         let mut hashes = Vec::new();
-        for at in 0..MEMBERS {
-            let mut client = MaintenanceClient::new(clients.channel(at));
-            let answer = client.hash_kv(HashKvRequest { revision: last }).await?.into_inner();
-            hashes.push(answer.hash);
+        for index in 0..MEMBERS {
+            let mut client = MaintenanceClient::new(clients.channel(index));
+            let response = client.hash_kv(HashKvRequest { revision: last }).await?.into_inner();
+            hashes.push(response.hash);
         }
+
         ensure!(hashes.iter().all(|hash| *hash == hashes[0]), "hashes {hashes:?}");
         Ok(())
     })
     .await?;
-    let mut told = Vec::new();
-    for at in 0..MEMBERS {
-        told.push(tokio::time::timeout(PATIENCE, told_by(clients, at, last)).await??);
+
+    let mut histories = Vec::new();
+    for index in 0..MEMBERS {
+        histories
+            .push(tokio::time::timeout(WAIT_TIMEOUT, read_history(clients, index, last)).await??);
     }
-    for (at, changes) in told.iter().enumerate() {
-        ensure!(*changes == told[0], "m{at} tells another history than m0");
+
+    for (index, changes) in histories.iter().enumerate() {
+        ensure!(*changes == histories[0], "m{index} has a different history than m0");
     }
-    let heard = tokio::time::timeout(PATIENCE, watching.join_all());
-    Ok((told.swap_remove(0), heard.await.context("watchers do not catch up")?))
+
+    let watched = tokio::time::timeout(WAIT_TIMEOUT, watching.join_all());
+    Ok((histories.swap_remove(0), watched.await.context("watchers do not catch up")?))
 }
 
-/// The whole history, as one member tells it afterwards.
-async fn told_by(clients: &Clients, at: usize, last: i64) -> anyhow::Result<Vec<Change>> {
-    let mut watch = clients::watch(clients.channel(at), 1).await?;
+/// Reads a member's complete history through a watch.
+async fn read_history(clients: &Clients, index: usize, last: i64) -> anyhow::Result<Vec<Change>> {
+    let mut watch = clients::watch(clients.channel(index), 1).await?;
     let mut changes: Vec<Change> = Vec::new();
     while changes.last().is_none_or(|change| change.0 < last) {
-        let news = watch.message().await?.context("the watch ended")?;
-        ensure!(!news.canceled, "cancelled: {}", news.cancel_reason);
-        changes.extend(news.events.into_iter().map(clients::change));
+        let response = watch.message().await?.context("the watch closed")?;
+        ensure!(!response.canceled, "cancelled: {}", response.cancel_reason);
+        changes.extend(response.events.into_iter().map(clients::change));
     }
+
     Ok(changes)
 }

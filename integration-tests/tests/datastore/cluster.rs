@@ -1,12 +1,15 @@
-//! A store of several members as real processes: they are killed, handed over, added and removed while clients write.
+//! A multi-member store as real processes: crashes, leadership transfer, membership changes and
+//! backups under client writes.
 #![allow(clippy::disallowed_methods)] // a test as a whole
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-use integration_tests::clients::{Writers, agree, channel, count, has_all, leader, put, status};
+use integration_tests::clients::{
+    Writers, channel, count, ensure_has_keys, put, status, wait_for_equal_hashes, wait_for_leader,
+};
 use integration_tests::host;
-use integration_tests::store_cluster::{Members, etcdctl, soon};
+use integration_tests::store_cluster::{StoreCluster, etcdctl, eventually};
 use libtest_mimic::Trial;
 use tokio_stream::wrappers::ReceiverStream;
 use wire::etcdserverpb::alarm_request::AlarmAction;
@@ -22,126 +25,162 @@ use wire::etcdserverpb::{
     StatusRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest,
 };
 
-/// The first members.
-const FIRST: [usize; 3] = [0, 1, 2];
-/// A hand-over takes less than an election: nobody waits for a leader that is gone.
+/// The initial members.
+const INITIAL_MEMBERS: [usize; 3] = [0, 1, 2];
+
+/// Maximum time for a leadership transfer, which must not wait for an election.
 const HAND_OVER_MAX: Duration = Duration::from_secs(10);
 
 pub(crate) fn trials() -> Vec<Trial> {
     vec![
-        host::trial("store_members_are_killed_and_nothing_is_lost", || host::block_on(killed())),
-        host::trial("store_is_saved_and_restored_elsewhere", || host::block_on(restored())),
-        host::trial("store_members_come_and_go", || host::block_on(come_and_go())),
-        host::trial("store_members_vouch_for_progress_notices", || host::block_on(vouched())),
-        host::trial("store_members_are_known_by_their_authority", || host::block_on(strangers())),
-        host::trial("etcdctl_looks_at_a_cluster_and_changes_it", || host::block_on(by_etcdctl()))
-            .with_ignored_flag(!has_etcdctl()),
+        host::trial("store_loses_no_writes_when_members_are_killed", || {
+            host::block_on(loses_no_writes())
+        }),
+        host::trial("store_snapshot_restores_into_a_new_cluster", || {
+            host::block_on(snapshot_restores())
+        }),
+        host::trial("store_members_are_added_and_removed", || {
+            host::block_on(members_are_added_and_removed())
+        }),
+        host::trial("store_progress_notifications_are_linearizable", || {
+            host::block_on(progress_notifications_are_linearizable())
+        }),
+        host::trial(
+            "store_rejects_peers_of_another_ca",
+            || host::block_on(rejects_foreign_peers()),
+        ),
+        host::trial("etcdctl_inspects_and_changes_membership", || {
+            host::block_on(etcdctl_manages_membership())
+        })
+        .with_ignored_flag(!has_etcdctl()),
     ]
 }
 
 fn has_etcdctl() -> bool {
-    host::answers("etcdctl", &["version"])
+    host::command_succeeds("etcdctl", &["version"])
 }
 
-fn three() -> anyhow::Result<Members> {
-    let mut members = Members::prepare(4)?;
-    for at in FIRST {
-        members.begin(at, "new", &FIRST)?;
+fn start_three_members() -> anyhow::Result<StoreCluster> {
+    let mut members = StoreCluster::prepare(4)?;
+    for index in INITIAL_MEMBERS {
+        members.bootstrap(index, "new", &INITIAL_MEMBERS)?;
     }
     Ok(members)
 }
 
-async fn killed() -> anyhow::Result<()> {
-    let mut members = three()?;
-    let endpoints: Vec<String> = FIRST.iter().map(|at| members.endpoint(*at)).collect();
+async fn loses_no_writes() -> anyhow::Result<()> {
+    let mut members = start_three_members()?;
+    let endpoints: Vec<String> =
+        INITIAL_MEMBERS.iter().map(|index| members.endpoint(*index)).collect();
     let writers = Writers::start(&endpoints);
-    writers.go_on("the cluster begins").await?;
-    for at in FIRST {
-        members.kill(at)?;
-        writers.go_on(&format!("without member {at}")).await?;
-        members.start(at)?;
-        writers.go_on(&format!("with member {at} again")).await?;
+    writers.wait_for_progress("the cluster accepts writes").await?;
+
+    for index in INITIAL_MEMBERS {
+        members.kill(index)?;
+        writers.wait_for_progress(&format!("without member {index}")).await?;
+        members.start(index)?;
+        writers.wait_for_progress(&format!("with member {index} again")).await?;
     }
-    // And whoever leads, twice: the followers that are killed first may have been none.
+
+    // Also kill the leader twice, since the members above may all have been followers.
     for _ in 0..2 {
-        let at = leader(&members, &FIRST).await?;
-        members.kill(at)?;
-        writers.go_on("without its leader").await?;
-        members.start(at)?;
-        soon("it is back", async || status(&members.endpoint(at)).await).await?;
+        let index = wait_for_leader(&members, &INITIAL_MEMBERS).await?;
+        members.kill(index)?;
+        writers.wait_for_progress("without its leader").await?;
+        members.start(index)?;
+        eventually("the member has restarted", async || status(&members.endpoint(index)).await)
+            .await?;
     }
+
     let written = writers.stop().await;
     for endpoint in &endpoints {
-        has_all(endpoint, &written).await?;
+        ensure_has_keys(endpoint, &written).await?;
     }
-    agree(&members, &FIRST).await?;
-    for at in FIRST {
-        members.kill(at)?;
+
+    wait_for_equal_hashes(&members, &INITIAL_MEMBERS).await?;
+    for index in INITIAL_MEMBERS {
+        members.kill(index)?;
     }
-    for at in FIRST {
-        members.start(at)?;
+    for index in INITIAL_MEMBERS {
+        members.start(index)?;
     }
     for endpoint in &endpoints {
-        has_all(endpoint, &written).await?;
+        ensure_has_keys(endpoint, &written).await?;
     }
-    agree(&members, &FIRST).await?;
-    leases(&endpoints).await?;
-    // A member that has forgotten its votes does not vote again.
+
+    wait_for_equal_hashes(&members, &INITIAL_MEMBERS).await?;
+    check_leases(&endpoints).await?;
+
+    // A member that lost its data must not rejoin and vote again.
     members.kill(0)?;
-    members.lose(0)?;
+    members.delete_data(0)?;
     members.start(0)?;
-    ensure!(!members.ended(0).await?.success(), "it runs without its data");
-    ensure!(members.log(0)?.contains("has already been bootstrapped"), "it does not say why");
-    members.check_logs(&["unfinished write"])
+    ensure!(!members.wait_for_exit(0).await?.success(), "the member started without its data");
+
+    ensure!(
+        members.log(0)?.contains("has already been bootstrapped"),
+        "the log does not give the reason"
+    );
+
+    members.check_logs(&["torn write"])
 }
 
-/// A lease is granted, renewed and looked at through different members.
-async fn leases(endpoints: &[String]) -> anyhow::Result<()> {
-    let at = |at: usize| channel(&endpoints[at]).map(LeaseClient::new);
+/// Grants, renews and inspects a lease through different members.
+async fn check_leases(endpoints: &[String]) -> anyhow::Result<()> {
+    let index = |index: usize| channel(&endpoints[index]).map(LeaseClient::new);
     let grant = LeaseGrantRequest { ttl: 600, id: 7 };
-    soon("a lease is granted", async || Ok(at(0)?.lease_grant(grant).await?)).await?;
+    eventually("a lease is granted", async || Ok(index(0)?.lease_grant(grant).await?)).await?;
+
     for through in 0..endpoints.len() {
         let request = tokio_stream::iter([LeaseKeepAliveRequest { id: 7 }]);
-        let answer = at(through)?.lease_keep_alive(request).await?.into_inner().message().await?;
+        let response =
+            index(through)?.lease_keep_alive(request).await?.into_inner().message().await?;
+
         ensure!(
-            answer.as_ref().is_some_and(|a| a.ttl == 600),
-            "renewed through {through}: {answer:?}"
+            response.as_ref().is_some_and(|a| a.ttl == 600),
+            "renewed through {through}: {response:?}"
         );
+
         let asked = LeaseTimeToLiveRequest { id: 7, keys: false };
-        let left = at(through)?.lease_time_to_live(asked).await?.into_inner();
+        let left = index(through)?.lease_time_to_live(asked).await?.into_inner();
         ensure!((590..=600).contains(&left.ttl), "seen through {through}: {left:?}");
     }
+
     Ok(())
 }
 
-/// Raises the alarm that a member has no space.
-async fn no_space(endpoint: &str, member_id: u64) -> anyhow::Result<()> {
-    let (action, alarm) = (AlarmAction::Activate.into(), AlarmType::Nospace.into());
+/// Raises the NOSPACE alarm for a member.
+async fn raise_no_space_alarm(endpoint: &str, member_id: u64) -> anyhow::Result<()> {
+    let action = AlarmAction::Activate.into();
+    let alarm = AlarmType::Nospace.into();
     let alarm = AlarmRequest { action, member_id, alarm };
     MaintenanceClient::new(channel(endpoint)?).alarm(alarm).await?;
     Ok(())
 }
 
-async fn come_and_go() -> anyhow::Result<()> {
-    let mut members = three()?;
-    let first = leader(&members, &FIRST).await?;
+async fn members_are_added_and_removed() -> anyhow::Result<()> {
+    let mut members = start_three_members()?;
+    let first = wait_for_leader(&members, &INITIAL_MEMBERS).await?;
     for number in 0..200 {
         put(&members.endpoint(first), &format!("data/{number:03}"), "x").await?;
     }
 
-    // A leader that ends hands over, and writes go on at once.
+    // A stopping leader transfers leadership, and writes continue at once.
     let began = Instant::now();
     members.terminate(first)?;
-    let others: Vec<usize> = FIRST.into_iter().filter(|at| *at != first).collect();
-    let next = leader(&members, &others).await?;
+    let others: Vec<usize> = INITIAL_MEMBERS.into_iter().filter(|index| *index != first).collect();
+    let next = wait_for_leader(&members, &others).await?;
     put(&members.endpoint(others[0]), "data/after", "x").await?;
     ensure!(began.elapsed() < HAND_OVER_MAX, "the hand-over took {:?}", began.elapsed());
-    ensure!(members.ended(first).await?.success(), "it did not end well");
-    ensure!(members.log(first)?.contains("handed leadership over"), "nobody took over");
+    ensure!(members.wait_for_exit(first).await?.success(), "the member exited with an error");
+    ensure!(
+        members.log(first)?.contains("transferred leadership"),
+        "leadership was not transferred"
+    );
     members.start(first)?;
-    soon("it is back", async || status(&members.endpoint(first)).await).await?;
+    eventually("the member has restarted", async || status(&members.endpoint(first)).await).await?;
 
-    // A new member learns from a snapshot, through a member that does not lead, and is promoted.
+    // Add a learner through a follower. It catches up from a snapshot and is promoted.
     let follower = members.endpoint(first);
     let peer_ur_ls = vec![members.peer_url(3)];
     let add = MemberAddRequest { peer_ur_ls, is_learner: true };
@@ -153,54 +192,62 @@ async fn come_and_go() -> anyhow::Result<()> {
     ensure!(new.is_learner && added.members.len() == 4, "added {:?}", added.members);
     let again = cluster.member_add(again).await.err().context("it was added twice")?;
     ensure!(again.message() == "etcdserver: Peer URLs already exists", "{again}");
-    members.begin(3, "existing", &[0, 1, 2, 3])?;
+    members.bootstrap(3, "existing", &[0, 1, 2, 3])?;
     let all = [0, 1, 2, 3];
-    soon("it has caught up", async || {
+    eventually("the learner has caught up", async || {
         let status = status(&members.endpoint(3)).await?;
-        ensure!(status.is_learner, "it votes already");
+        ensure!(status.is_learner, "the learner is already a voter");
         Ok(())
     })
     .await?;
-    let refused = count(&members.endpoint(3), "data/").await.err().context("a learner read")?;
-    ensure!(format!("{refused}").contains("rpc not supported for learner"), "{refused}");
-    ensure!(members.log(3)?.contains("begin again from a snapshot"), "no snapshot came");
-    soon("it is promoted", async || {
+    let rejected = count(&members.endpoint(3), "data/").await.err().context("a learner read")?;
+    ensure!(format!("{rejected}").contains("rpc not supported for learner"), "{rejected}");
+    ensure!(members.log(3)?.contains("installing snapshot from the leader"), "no snapshot came");
+    eventually("the learner is promoted", async || {
         Ok(cluster.clone().member_promote(MemberPromoteRequest { id: new.id }).await?)
     })
     .await?;
-    soon("it serves", async || {
+    eventually("the promoted member serves reads", async || {
         let found = count(&members.endpoint(3), "data/").await?;
         ensure!(found == 201, "{found} keys");
         Ok(())
     })
     .await?;
-    agree(&members, &all).await?;
+    wait_for_equal_hashes(&members, &all).await?;
 
-    // The leader itself is removed, and ends. That it had no space is forgotten with it.
+    // Remove the leader. It exits, and its NOSPACE alarm is cleared.
     let listed = cluster.member_list(MemberListRequest { linearizable: true }).await?.into_inner();
-    let next_name = Members::name(next);
+    let next_name = StoreCluster::name(next);
     let leaving = listed.members.iter().find(|m| m.name == next_name).context("no such member")?.id;
-    no_space(&members.endpoint(3), leaving).await?;
-    ensure!(put(&members.endpoint(3), "data/refused", "x").await.is_err(), "a full member grows");
+    raise_no_space_alarm(&members.endpoint(3), leaving).await?;
+    ensure!(
+        put(&members.endpoint(3), "data/refused", "x").await.is_err(),
+        "a write succeeded despite the NOSPACE alarm"
+    );
     cluster.member_remove(MemberRemoveRequest { id: leaving }).await?;
-    members.ended(next).await?;
-    let said = members.log(next)?;
-    ensure!(said.contains("removed from the cluster"), "it does not say why it ended:\n{said}");
-    let left: Vec<usize> = all.into_iter().filter(|at| *at != next).collect();
-    leader(&members, &left).await?;
-    soon("writes go on", async || put(&members.endpoint(3), "data/last", "x").await).await?;
-    agree(&members, &left).await?;
-    // It does not come back either.
+    members.wait_for_exit(next).await?;
+    let log = members.log(next)?;
+    ensure!(
+        log.contains("removed from the cluster"),
+        "the log does not give the reason for the exit:\n{log}"
+    );
+    let left: Vec<usize> = all.into_iter().filter(|index| *index != next).collect();
+    wait_for_leader(&members, &left).await?;
+    eventually("writes succeed", async || put(&members.endpoint(3), "data/last", "x").await)
+        .await?;
+    wait_for_equal_hashes(&members, &left).await?;
+
+    // A removed member cannot restart.
     members.start(next)?;
-    ensure!(!members.ended(next).await?.success(), "a removed member runs");
+    ensure!(!members.wait_for_exit(next).await?.success(), "a removed member runs");
     members.check_logs(&["removed from the cluster"])
 }
 
-async fn by_etcdctl() -> anyhow::Result<()> {
-    let mut members = three()?;
-    leader(&members, &FIRST).await?;
+async fn etcdctl_manages_membership() -> anyhow::Result<()> {
+    let mut members = start_three_members()?;
+    wait_for_leader(&members, &INITIAL_MEMBERS).await?;
     let all = members.endpoints();
-    soon("all have told their addresses", async || {
+    eventually("all members have published their client URLs", async || {
         let listed = etcdctl(&all, &["member", "list"])?;
         ensure!(listed.len() == 3 && listed.iter().all(|m| m[1] == "started"), "{listed:?}");
         ensure!(listed.iter().all(|m| m[4].starts_with("http://127.0.0.1:")), "{listed:?}");
@@ -220,111 +267,129 @@ async fn by_etcdctl() -> anyhow::Result<()> {
 
     let url = format!("--peer-urls={}", members.peer_url(3));
     etcdctl(&all, &["member", "add", "m3", &url])?;
-    members.begin(3, "existing", &[0, 1, 2, 3])?;
-    let new = soon("the new member is started", async || {
+    members.bootstrap(3, "existing", &[0, 1, 2, 3])?;
+    let new = eventually("the new member is started", async || {
         let listed = etcdctl(&all, &["member", "list"])?;
         let new = listed.into_iter().find(|m| m[2] == "m3" && m[1] == "started");
         new.context("not started yet")
     })
     .await?;
-    soon("it answers", async || etcdctl(&members.endpoint(3), &["get", "key"])).await?;
+    eventually("the new member responds", async || etcdctl(&members.endpoint(3), &["get", "key"]))
+        .await?;
     let hashes = etcdctl(&members.endpoint(0), &["endpoint", "hashkv", "--cluster"])?;
     ensure!(hashes.len() == 4 && hashes.iter().all(|h| h[1] == hashes[0][1]), "{hashes:?}");
     etcdctl(&all, &["member", "remove", &new[0]])?;
-    members.ended(3).await?;
+    members.wait_for_exit(3).await?;
     let left = etcdctl(&all, &["member", "list"])?;
     ensure!(left.len() == 3, "{left:?}");
     members.check_logs(&["removed from the cluster"])
 }
 
-/// A peer with a certificate of another authority, or none, is no member, and both sides say so.
-async fn strangers() -> anyhow::Result<()> {
+/// A peer with no certificate, or one from another CA, is rejected, and both sides log it.
+async fn rejects_foreign_peers() -> anyhow::Result<()> {
     daemon::net::tls::install_provider();
-    let mut members = Members::prepare(3)?;
-    let theirs = members.authority("theirs")?;
-    members.begin(0, "new", &FIRST)?;
-    members.begin(1, "new", &FIRST)?;
-    members.begin_known_by(2, "new", &FIRST, "theirs")?;
-    leader(&members, &[0, 1]).await?;
-    soon("two write", async || put(&members.endpoint(0), "key", "x").await).await?;
-    soon("both sides say that they do not know each other", async || {
-        let (ours, stranger) = (members.log(0)?, members.log(2)?);
+    let mut members = StoreCluster::prepare(3)?;
+    let foreign_pki = members.generate_ca("theirs")?;
+    members.bootstrap(0, "new", &INITIAL_MEMBERS)?;
+    members.bootstrap(1, "new", &INITIAL_MEMBERS)?;
+    members.bootstrap_with_pki(2, "new", &INITIAL_MEMBERS, "theirs")?;
+    wait_for_leader(&members, &[0, 1]).await?;
+    eventually("two write", async || put(&members.endpoint(0), "key", "x").await).await?;
+    eventually("both sides log the rejected handshake", async || {
+        let ours = members.log(0)?;
+        let stranger = members.log(2)?;
         ensure!(ours.contains("TLS handshake failed"), "the listening side:\n{ours}");
         ensure!(!stranger.contains("reached a member"), "it was reached:\n{stranger}");
         ensure!(stranger.contains("cannot reach a member"), "the calling side:\n{stranger}");
+
         Ok(())
     })
     .await?;
-    ensure!(put(&members.endpoint(2), "key", "y").await.is_err(), "a stranger wrote");
+    ensure!(
+        put(&members.endpoint(2), "key", "y").await.is_err(),
+        "a member with a foreign CA accepted a write"
+    );
 
-    let read = |file: &str| std::fs::read_to_string(theirs.with_file_name("pki").join(file));
-    let stranger = |file: &str| std::fs::read_to_string(theirs.join(file));
+    let read = |file: &str| std::fs::read_to_string(foreign_pki.with_file_name("pki").join(file));
+    let stranger = |file: &str| std::fs::read_to_string(foreign_pki.join(file));
     let own = (read("node-m.crt")?, read("node-m.key")?);
     let foreign = (stranger("node-m.crt")?, stranger("node-m.key")?);
-    for (identity, taken) in [(Some(own), true), (Some(foreign), false), (None, false)] {
+    for (identity, accepted) in [(Some(own), true), (Some(foreign), false), (None, false)] {
         let tls = daemon::net::tls::ClientTls { ca: read("ca.crt")?, identity, server_name: None };
         let channel = daemon::net::channel::connect(&members.peer_url(0), Some(&tls))?;
         let listed = ClusterClient::new(channel).member_list(MemberListRequest::default()).await;
-        ensure!(listed.is_ok() == taken, "taken: {taken}, but {listed:?}");
+        ensure!(listed.is_ok() == accepted, "expected accepted={accepted}, got {listed:?}");
     }
     members.check_logs(&[])
 }
 
-/// Whatever any member has acknowledged, a progress notice of another is as new. Without a quorum there is none.
-async fn vouched() -> anyhow::Result<()> {
-    let mut members = three()?;
-    leader(&members, &FIRST).await?;
+/// A progress notification covers every write that any member has acknowledged. None is sent
+/// without a quorum.
+async fn progress_notifications_are_linearizable() -> anyhow::Result<()> {
+    let mut members = start_three_members()?;
+    wait_for_leader(&members, &INITIAL_MEMBERS).await?;
+
     let mut watches = Vec::new();
-    for at in FIRST {
-        // Two have a leader before the third listens.
-        let endpoint = members.endpoint(at);
-        soon("a first write", async || put(&endpoint, "k", "x").await).await?;
-        let (asks, asked) = tokio::sync::mpsc::channel(4);
+    for index in INITIAL_MEMBERS {
+        // Two members may elect a leader before the third is listening.
+        let endpoint = members.endpoint(index);
+        eventually("a first write", async || put(&endpoint, "k", "x").await).await?;
+
+        let (requests, request) = tokio::sync::mpsc::channel(4);
         let create = WatchCreateRequest { key: "elsewhere".into(), ..Default::default() };
-        asks.send(ask(RequestUnion::CreateRequest(create))).await?;
-        let mut client = WatchClient::new(channel(&members.endpoint(at))?);
-        let answer = client.watch(ReceiverStream::new(asked)).await?;
-        ensure!(answer.metadata().contains_key("ironclad-progress"), "{:?}", answer.metadata());
-        let mut notices = answer.into_inner();
-        ensure!(notices.message().await?.is_some_and(|m| m.created), "no watch at member {at}");
-        watches.push((asks, notices));
+        requests.send(watch_request(RequestUnion::CreateRequest(create))).await?;
+
+        let mut client = WatchClient::new(channel(&members.endpoint(index))?);
+        let response = client.watch(ReceiverStream::new(request)).await?;
+        ensure!(response.metadata().contains_key("ironclad-progress"), "{:?}", response.metadata());
+
+        let mut notices = response.into_inner();
+        ensure!(notices.message().await?.is_some_and(|m| m.created), "no watch at member {index}");
+        watches.push((requests, notices));
     }
-    let progress = || ask(RequestUnion::ProgressRequest(WatchProgressRequest {}));
+
+    let progress = || watch_request(RequestUnion::ProgressRequest(WatchProgressRequest {}));
     for round in 0..300 {
-        let mut writer = KvClient::new(channel(&members.endpoint(round % FIRST.len()))?);
+        let mut writer = KvClient::new(channel(&members.endpoint(round % INITIAL_MEMBERS.len()))?);
         let put = PutRequest { key: "k".into(), ..PutRequest::default() };
         let written = writer.put(put).await?.into_inner().header.map_or(0, |h| h.revision);
-        let (asks, notices) = &mut watches[(round + 1) % FIRST.len()];
-        asks.send(progress()).await?;
-        let notice = notices.message().await?.context("the watch ended")?;
+        let (requests, notices) = &mut watches[(round + 1) % INITIAL_MEMBERS.len()];
+        requests.send(progress()).await?;
+
+        let notice = notices.message().await?.context("the watch closed")?;
         let revision = notice.header.map_or(0, |header| header.revision);
         ensure!(revision >= written, "round {round}: {revision} after {written}");
     }
+
     members.kill(0)?;
     members.kill(1)?;
-    let (asks, notices) = &mut watches[2];
-    asks.send(progress()).await?;
+
+    let (requests, notices) = &mut watches[2];
+    requests.send(progress()).await?;
+
     let alone = tokio::time::timeout(HAND_OVER_MAX, notices.message()).await?;
-    ensure!(alone.is_err(), "one of three vouches: {alone:?}");
+    ensure!(alone.is_err(), "a member without quorum sent a progress notification: {alone:?}");
     Ok(())
 }
 
-fn ask(what: RequestUnion) -> WatchRequest {
+fn watch_request(what: RequestUnion) -> WatchRequest {
     WatchRequest { request_union: Some(what) }
 }
 
-/// A backup of one cluster becomes another, whose revisions are beyond all that were ever seen.
-async fn restored() -> anyhow::Result<()> {
-    let members = three()?;
+/// A backup restores into a new cluster with the revision bumped.
+async fn snapshot_restores() -> anyhow::Result<()> {
+    let members = start_three_members()?;
     let endpoint = members.endpoint(1);
-    soon("a first write", async || put(&endpoint, "kept/0", "x").await).await?;
+    eventually("a first write", async || put(&endpoint, "kept/0", "x").await).await?;
     for n in 1..30 {
         put(&endpoint, &format!("kept/{n}"), "x").await?;
     }
     let dir = tempfile::tempdir()?;
-    let (file, data) = (dir.path().join("backup"), dir.path().join("data"));
-    let (file, data) = (file.display().to_string(), format!("data_dir={}", data.display()));
-    let tool = integration_tests::program("ironclad-store")?.display().to_string();
+    let file = dir.path().join("backup");
+    let data = dir.path().join("data");
+    let file = file.display().to_string();
+    let data = format!("data_dir={}", data.display());
+    let tool = integration_tests::binary_path("ironclad-store")?.display().to_string();
     if has_etcdctl() {
         etcdctl(&endpoint, &["snapshot", "save", &file])?;
         host::output(&tool, &["snapshot", "verify", &file])?;
@@ -335,8 +400,8 @@ async fn restored() -> anyhow::Result<()> {
     host::output(&tool, &["snapshot", "save", &file, "--set", &from])?;
     let cut = std::fs::read(&file)?;
     std::fs::write(format!("{file}.cut"), &cut[..cut.len() - 1])?;
-    let refused = host::output(&tool, &["snapshot", "verify", &format!("{file}.cut")]);
-    ensure!(refused.is_err(), "a cut backup is called whole");
+    let rejected = host::output(&tool, &["snapshot", "verify", &format!("{file}.cut")]);
+    ensure!(rejected.is_err(), "a truncated backup passed verification");
     let restore = ["snapshot", "restore", &file, "--raise", "5000", "--set", &data];
     host::output(&tool, &restore)?;
     ensure!(host::output(&tool, &restore).is_err(), "restored over a store");
@@ -349,9 +414,11 @@ async fn restored() -> anyhow::Result<()> {
         .stderr(std::process::Stdio::null())
         .spawn()?;
     let endpoint = format!("http://127.0.0.1:{port}");
-    let looked = async {
-        let found = soon("the restored store answers", async || count(&endpoint, "kept/").await);
+    let checked = async {
+        let found =
+            eventually("the restored store responds", async || count(&endpoint, "kept/").await);
         ensure!(found.await? == 30, "keys are missing");
+
         let status = MaintenanceClient::new(channel(&endpoint)?).status(StatusRequest {}).await?;
         let revision = status.into_inner().header.map_or(0, |header| header.revision);
         ensure!(revision > 5000, "revision {revision}");
@@ -360,5 +427,5 @@ async fn restored() -> anyhow::Result<()> {
     .await;
     child.kill()?;
     child.wait()?;
-    looked
+    checked
 }

@@ -1,10 +1,10 @@
-//! A store answers as a real etcd does: thousands of random requests and a script of etcdctl, asked of both.
+//! Differential tests against a real etcd: thousands of random requests, and an etcdctl script.
 #![allow(clippy::disallowed_methods)] // a test as a whole
 
 use anyhow::ensure;
-use integration_tests::etcd::{self, answers, store};
-use integration_tests::store_cluster::soon;
-use integration_tests::{host, processes, program};
+use integration_tests::etcd::{self, check_serving, start_store};
+use integration_tests::store_cluster::eventually;
+use integration_tests::{binary_path, host, processes};
 use libtest_mimic::Trial;
 
 const STEPS: &str = "2000";
@@ -15,42 +15,44 @@ pub(crate) fn trials() -> Vec<Trial> {
         .iter()
         .map(|seed| {
             trial(format!("store_agrees_with_an_etcd_seed_{seed}"), || {
-                host::block_on(requests(seed))
+                host::block_on(random_requests_match(seed))
             })
         })
         .collect();
+
     trials.push(trial("store_agrees_with_an_etcd_for_etcdctl".to_owned(), || {
-        host::block_on(script())
+        host::block_on(etcdctl_script_matches())
     }));
     trials
 }
 
 fn trial(name: String, test: impl FnOnce() -> anyhow::Result<()> + Send + 'static) -> Trial {
-    host::trial(name, test).with_ignored_flag(!etcd::is_here())
+    host::trial(name, test).with_ignored_flag(!etcd::is_installed())
 }
 
-/// Runs a program with the addresses of an empty etcd and an empty store, and returns what it says.
-async fn compare(program: &str, before: &[&str], behind: &[&str]) -> anyhow::Result<String> {
+/// Runs a program with the endpoints of an empty etcd and an empty store, and returns its output.
+async fn compare(program: &str, before: &[&str], after: &[&str]) -> anyhow::Result<String> {
     let dir = tempfile::tempdir()?;
-    let (_etcd, reference) = etcd::etcd(dir.path()).await?;
+    let (_etcd, reference) = etcd::start_etcd(dir.path()).await?;
     let data = format!("data_dir={}", dir.path().join("ours").display());
-    let (_store, ours) = store(dir.path(), &data)?;
-    soon("the store answers", async || answers(&ours).await).await?;
-    let words = [before, &[&reference, &ours], behind].concat();
-    host::output(program, &words)
+    let (_store, ours) = start_store(dir.path(), &data)?;
+    eventually("the store responds", async || check_serving(&ours).await).await?;
+
+    let args = [before, &[&reference, &ours], after].concat();
+    host::output(program, &args)
 }
 
-async fn requests(seed: &str) -> anyhow::Result<()> {
-    let agree = program("examples/agree")?.display().to_string();
-    // It fails if any answer differs.
-    let said = compare(&agree, &[], &[seed, STEPS]).await?;
-    ensure!(said.contains(&format!("seed {seed}: 0 differences")), "{said}");
+async fn random_requests_match(seed: &str) -> anyhow::Result<()> {
+    let agree = binary_path("examples/agree")?.display().to_string();
+    // The program fails if any response differs.
+    let output = compare(&agree, &[], &[seed, STEPS]).await?;
+    ensure!(output.contains(&format!("seed {seed}: 0 differences")), "{output}");
     Ok(())
 }
 
-async fn script() -> anyhow::Result<()> {
-    let script = processes::project("crates/store/examples/etcdctl.sh");
-    let said = compare("sh", &[&script.display().to_string()], &[]).await?;
-    ensure!(said.contains("same: ") && !said.contains("DIFFERS"), "{said}");
+async fn etcdctl_script_matches() -> anyhow::Result<()> {
+    let script = processes::repo_path("crates/store/examples/etcdctl.sh");
+    let output = compare("sh", &[&script.display().to_string()], &[]).await?;
+    ensure!(output.contains("same: ") && !output.contains("DIFFERS"), "{output}");
     Ok(())
 }

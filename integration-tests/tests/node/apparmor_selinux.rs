@@ -1,25 +1,28 @@
-//! Pods under AppArmor and under SELinux, each in a virtual machine whose kernel enforces it: `just confined-nightly`.
+//! Pods under AppArmor and SELinux, each in a VM whose kernel enforces it: `just confined-nightly`.
 //!
-//! As in `cgroup2`, this is the program on both sides.
+//! As in `cgroup2`, this executable runs on both the host and the guest.
 
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use integration_tests::{Cluster, Seen, host, vm};
+use integration_tests::{Cluster, ClusterWatcher, host, vm};
 use k8s_openapi::api::core::v1::Pod;
 use libtest_mimic::Trial;
 use serde_json::{Value, json};
 
 pub(crate) const INSIDE: &str = "inside-confined";
-const LIMIT: Duration = Duration::from_secs(600);
+const VM_TIMEOUT: Duration = Duration::from_secs(600);
 const IMAGE: &str = "ironclad/demo:0.1.0";
-/// Where a process reads what confines it.
+
+/// The file that holds a process's security label.
 const LABEL: &str = "/proc/self/attr/current";
-/// A file of the node that pods are given, and must not read.
+
+/// A host file that is mounted into pods and that the policy denies.
 const SECRET: &str = "/etc/hostname";
-/// Where containerd looks for it.
+
+/// The path where containerd looks for `apparmor_parser`.
 const PARSER: &str = "/sbin/apparmor_parser";
 const APPARMOR: &str = "
 mount -t securityfs security /sys/kernel/security
@@ -33,16 +36,21 @@ printf 'process = "system_u:system_r:container_t:s0"\nfile = "system_u:object_r:
 dd if=/policy of=/sys/fs/selinux/load bs=1M
 echo 1 >/sys/fs/selinux/enforce"#;
 
-/// None unless `CONFINED` is set: two more machines are too much for every commit.
+/// Returns no tests unless `CONFINED` is set, because two more VMs are too slow for every commit.
 pub(crate) fn trials() -> Vec<Trial> {
     if std::env::var_os("CONFINED").is_none() {
         return Vec::new();
     }
-    let apparmor =
-        || under("apparmor", |root| vm::install(PARSER.as_ref(), &root.join(&PARSER[1..]), root));
-    let selinux = || under("selinux", compile_policy);
-    host::trials_lacking(
-        &vm::lacks(),
+
+    let apparmor = || {
+        run_with_lsm("apparmor", |root| {
+            vm::install(PARSER.as_ref(), &root.join(&PARSER[1..]), root)
+        })
+    };
+
+    let selinux = || run_with_lsm("selinux", compile_policy);
+    host::trials_unless_missing(
+        &vm::missing_prerequisites(),
         vec![
             ("root_qemu_confined_by_apparmor", apparmor),
             ("root_qemu_confined_by_selinux", selinux),
@@ -50,8 +58,8 @@ pub(crate) fn trials() -> Vec<Trial> {
     )
 }
 
-fn under(module: &str, add: fn(&Path) -> anyhow::Result<()>) -> anyhow::Result<()> {
-    println!("{}", vm::run_under(module, &format!("{INSIDE} {module}"), add, LIMIT)?);
+fn run_with_lsm(module: &str, add: fn(&Path) -> anyhow::Result<()>) -> anyhow::Result<()> {
+    println!("{}", vm::run_with_lsm(module, &format!("{INSIDE} {module}"), add, VM_TIMEOUT)?);
     Ok(())
 }
 
@@ -59,52 +67,66 @@ fn compile_policy(root: &Path) -> anyhow::Result<()> {
     let mut text = include_str!("apparmor_selinux/policy.cil").to_owned();
     let categories: Vec<_> = (0..1024).map(|n| format!("c{n}")).collect();
     text.extend(categories.iter().map(|name| format!("(category {name})\n")));
+
     let [source, policy] =
         ["policy.cil", "policy"].map(|name| root.join(name).display().to_string());
     std::fs::write(&source, format!("{text}(categoryorder ({}))", categories.join(" ")))?;
     host::output("secilc", &["-o", &policy, "-f", "/dev/null", &source]).map(drop)
 }
 
-/// What runs inside the machine.
+/// Entry point in the guest.
 pub(crate) fn main() -> ExitCode {
     let is_selinux = std::env::args().nth(2).as_deref() == Some("selinux");
     let ended = host::block_on(async {
         host::output("ip", &["link", "set", "lo", "up"])?;
         host::output("sh", &["-ec", if is_selinux { SELINUX } else { APPARMOR }])?;
-        let cluster = Cluster::of("/var/lib/cluster".into());
+
+        let cluster = Cluster::from_dir("/var/lib/cluster".into());
         cluster.up()?;
-        let node = Node { seen: cluster.seen().await?, cluster };
-        if is_selinux { labels(&node).await } else { profiles(&node).await }
+
+        let node = Node { watcher: cluster.watcher().await?, cluster };
+        if is_selinux {
+            check_selinux_labels(&node).await
+        } else {
+            check_apparmor_profiles(&node).await
+        }
     });
+
     let Err(error) = ended else { return ExitCode::SUCCESS };
     let denials = host::output("sh", &["-c", "dmesg | grep -i denied | tail"]);
     println!("{error:#}\n{}", denials.unwrap_or_default());
     ExitCode::FAILURE
 }
 
-async fn profiles(node: &Node) -> anyhow::Result<()> {
+async fn check_apparmor_profiles(node: &Node) -> anyhow::Result<()> {
     let local =
         |name: &str| json!({"appArmorProfile": {"type": "Localhost", "localhostProfile": name}});
-    let said = node.reads("strict", local("strict"), &[LABEL, "/secret"]).await?;
-    ensure!(said.contains("strict (enforce)") && said.contains("denied"), "{said}");
+    let output = node.read_files_in_pod("strict", local("strict"), &[LABEL, "/secret"]).await?;
+    ensure!(output.contains("strict (enforce)") && output.contains("denied"), "{output}");
+
     for (name, kind, label) in [
         ("usual", "RuntimeDefault", "cri-containerd.apparmor.d (enforce)"),
         ("free", "Unconfined", "unconfined"),
     ] {
-        let said = node
-            .reads(name, json!({"appArmorProfile": {"type": kind}}), &[LABEL, "/secret"])
+        let output = node
+            .read_files_in_pod(
+                name,
+                json!({"appArmorProfile": {"type": kind}}),
+                &[LABEL, "/secret"],
+            )
             .await?;
-        ensure!(said.contains(label) && !said.contains("denied"), "{name}: {said}");
+        ensure!(output.contains(label) && !output.contains("denied"), "{name}: {output}");
     }
-    node.seen.create::<Pod>(pod("unknown", local("unknown"), &[LABEL])).await?;
-    let refused = |seen: &Seen| {
-        let status = seen.one::<Pod>("default", "unknown")?["status"].to_string();
+
+    node.watcher.create::<Pod>(pod("unknown", local("unknown"), &[LABEL])).await?;
+    let is_rejected = |watcher: &ClusterWatcher| {
+        let status = watcher.get::<Pod>("default", "unknown")?["status"].to_string();
         status.contains("profile not found").then_some(())
     };
-    node.seen.until("a pod whose profile is not loaded says so, and does not run", refused).await
+    node.watcher.wait_for("a pod with an unloaded profile reports the error", is_rejected).await
 }
 
-async fn labels(node: &Node) -> anyhow::Result<()> {
+async fn check_selinux_labels(node: &Node) -> anyhow::Result<()> {
     let given = [
         LABEL,
         "/etc/hosts",
@@ -114,34 +136,48 @@ async fn labels(node: &Node) -> anyhow::Result<()> {
         "/image/etc/passwd",
         "/var/run/secrets/kubernetes.io/serviceaccount/token",
     ];
-    let said = node.reads("own", json!({"seLinuxOptions": {"level": "s0:c1,c2"}}), &given).await?;
-    ensure!(said.contains("container_t:s0:c1,c2") && !said.contains("denied"), "{said}");
-    let said = node.reads("curious", json!({}), &[LABEL, "/secret"]).await?;
-    ensure!(said.contains("container_t:s0:c") && said.contains("denied"), "{said}");
+
+    let output = node
+        .read_files_in_pod("own", json!({"seLinuxOptions": {"level": "s0:c1,c2"}}), &given)
+        .await?;
+    ensure!(output.contains("container_t:s0:c1,c2") && !output.contains("denied"), "{output}");
+
+    let output = node.read_files_in_pod("curious", json!({}), &[LABEL, "/secret"]).await?;
+    ensure!(output.contains("container_t:s0:c") && output.contains("denied"), "{output}");
     Ok(())
 }
 
 struct Node {
     cluster: Cluster,
-    seen: Seen,
+    watcher: ClusterWatcher,
 }
 
 impl Node {
-    /// What a pod with this security context prints of these files, up to the first that it is denied.
-    async fn reads(&self, name: &str, context: Value, files: &[&str]) -> anyhow::Result<String> {
-        self.seen.create::<Pod>(pod(name, context, files)).await?;
-        let ended = |seen: &Seen| {
-            let pod = seen.one::<Pod>("default", name)?;
+    /// Runs a pod with this security context and returns what it prints of `files`, up to the first
+    /// denied one.
+    async fn read_files_in_pod(
+        &self,
+        name: &str,
+        context: Value,
+        files: &[&str],
+    ) -> anyhow::Result<String> {
+        self.watcher.create::<Pod>(pod(name, context, files)).await?;
+        let ended = |watcher: &ClusterWatcher| {
+            let pod = watcher.get::<Pod>("default", name)?;
             matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed")).then_some(pod)
         };
-        let pod = self.seen.until(&format!("{name} ends"), ended).await?;
-        let said = self.cluster.printed(&pod, "c").with_context(|| pod["status"].to_string())?;
+
+        let pod = self.watcher.wait_for(&format!("{name} ends"), ended).await?;
+        let output =
+            self.cluster.container_log(&pod, "c").with_context(|| pod["status"].to_string())?;
+
         ensure!(
-            (pod["status"]["phase"] == "Failed") == said.contains("denied"),
-            "{said}{}",
+            (pod["status"]["phase"] == "Failed") == output.contains("denied"),
+            "{output}{}",
             pod["status"]
         );
-        Ok(said)
+
+        Ok(output)
     }
 }
 

@@ -1,9 +1,8 @@
-//! Pods on a machine with cgroup v2 alone, as every current distribution has it: limits, out of memory, and nothing left. Its
-//! kernel knows NFS, too, so volumes of such a server are looked at here. It has two NUMA nodes, so that pods can have
-//! one to themselves, and its power can be cut.
+//! Pods on a pure cgroup v2 host: resource limits, OOM kills and cleanup. Also covers NFS volumes,
+//! NUMA alignment and power loss.
 //!
-//! Runs in a virtual machine, and so is the program on both sides: without arguments of its own it is the test, with
-//! `inside` it is what the test runs in there.
+//! The test runs in a VM. This executable is both the host-side test and, with the `INSIDE`
+//! argument, the guest program.
 #![allow(clippy::disallowed_methods)] // a test as a whole
 
 use std::path::{Path, PathBuf};
@@ -11,19 +10,21 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use integration_tests::{Cluster, Seen, container, host, uid, vm};
+use integration_tests::{Cluster, ClusterWatcher, container_status, host, uid, vm};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use libtest_mimic::Trial;
 use serde_json::{Value, json};
 
 mod power_loss;
 
-/// Emulated processors are some twenty times slower.
-const LIMIT: Duration = Duration::from_secs(600);
+/// Emulated CPUs are about twenty times slower.
+const VM_TIMEOUT: Duration = Duration::from_secs(600);
 pub(crate) const INSIDE: &str = "inside-cgroup2";
-/// Asks for the power to be cut as well.
-const CUT: &str = "POWER_CUT";
-/// On the disk, where it outlives the power.
+
+/// Environment variable and guest argument that enable the power loss test.
+const POWER_CUT: &str = "POWER_CUT";
+
+/// The data directory, on disk so that it survives a power loss.
 const DIR: &str = "/var/lib/cluster";
 const MIB: u64 = 1 << 20;
 const SETTINGS: &str = r#"
@@ -34,8 +35,10 @@ reserved_cpus = "0"
 memory_throttling_factor = 0.9
 memory_reservation_policy = "TieredReservation"
 "#;
-/// Has the kernel serve `/shared` to this machine: what `exportfs` and `rpc.mountd` do elsewhere is to fill in these tables.
-const SERVE: &str = r"
+
+/// Exports `/shared` over NFS to localhost by writing the kernel tables that `exportfs` and
+/// `rpc.mountd` normally fill.
+const NFS_SERVER_SCRIPT: &str = r"
 modprobe -a nfsd nfs nfsv4
 mkdir -p /shared /var/lib/nfs/v4recovery
 mount -t tmpfs shared /shared
@@ -51,9 +54,9 @@ echo 1 >threads
 echo Y >v4_end_grace
 ";
 
-/// What runs inside the machine.
+/// Entry point in the guest.
 pub(crate) fn main() -> ExitCode {
-    match host::block_on(inside()) {
+    match host::block_on(run_in_guest()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             println!("{error:#}");
@@ -63,15 +66,15 @@ pub(crate) fn main() -> ExitCode {
 }
 
 pub(crate) fn trials() -> Vec<Trial> {
-    host::trials_lacking(
-        &vm::lacks(),
-        vec![("root_node_qemu_holds_pods_to_their_limits_under_cgroup_v2", || {
-            // A second start takes as long as all the rest, so it is for a night.
-            let (arguments, times) = match std::env::var_os(CUT) {
-                Some(_) => (format!("{INSIDE} {CUT}"), 2),
+    host::trials_unless_missing(
+        &vm::missing_prerequisites(),
+        vec![("root_node_qemu_enforces_cgroup_v2_limits", || {
+            // A second boot doubles the run time, so it only runs nightly.
+            let (arguments, times) = match std::env::var_os(POWER_CUT) {
+                Some(_) => (format!("{INSIDE} {POWER_CUT}"), 2),
                 None => (INSIDE.to_owned(), 1),
             };
-            println!("{}", vm::run_times(&arguments, times, LIMIT)?);
+            println!("{}", vm::run_times(&arguments, times, VM_TIMEOUT)?);
             Ok(())
         })],
     )
@@ -90,15 +93,15 @@ fn pod(name: &str, resources: &Value, command: &[&str]) -> Value {
     })
 }
 
-/// What the kernel says of a cgroup.
-fn says(group: &Path, file: &str) -> anyhow::Result<String> {
+/// Reads a cgroup control file.
+fn read_cgroup_file(group: &Path, file: &str) -> anyhow::Result<String> {
     let path = group.join(file);
     let text = std::fs::read_to_string(&path).with_context(|| path.display().to_string())?;
     Ok(text.trim().to_owned())
 }
 
-/// The one cgroup whose path ends with this name.
-fn group(name: &str) -> anyhow::Result<PathBuf> {
+/// Returns the cgroup whose name contains `name`.
+fn find_cgroup(name: &str) -> anyhow::Result<PathBuf> {
     let found = host::cgroups(&[name.to_owned()]);
     let mut own = found
         .iter()
@@ -106,156 +109,202 @@ fn group(name: &str) -> anyhow::Result<PathBuf> {
     own.next().cloned().with_context(|| format!("no cgroup of {name}"))
 }
 
-async fn running(seen: &Seen, name: &str) -> anyhow::Result<Value> {
-    seen.until(&format!("{name} runs"), |seen| {
-        let pod = seen.one::<Pod>("default", name)?;
-        (pod["status"]["phase"] == "Running").then_some(pod)
-    })
-    .await
+async fn wait_for_running(watcher: &ClusterWatcher, name: &str) -> anyhow::Result<Value> {
+    watcher
+        .wait_for(&format!("{name} runs"), |watcher| {
+            let pod = watcher.get::<Pod>("default", name)?;
+            (pod["status"]["phase"] == "Running").then_some(pod)
+        })
+        .await
 }
 
-async fn inside() -> anyhow::Result<()> {
+async fn run_in_guest() -> anyhow::Result<()> {
     host::output("ip", &["link", "set", "lo", "up"])?;
     std::fs::write("/proc/sys/vm/nr_hugepages", "2")?;
-    let is_back = Path::new(DIR).exists();
-    let cluster = Cluster::of(DIR.into());
-    if !is_back {
+
+    let rebooted = Path::new(DIR).exists();
+    let cluster = Cluster::from_dir(DIR.into());
+    if !rebooted {
         std::fs::create_dir(DIR)?;
         std::fs::write(cluster.dir().join("node-agent.toml"), SETTINGS)?;
     }
+
     cluster.up()?;
-    if is_back {
-        return power_loss::after(&cluster)
+    if rebooted {
+        return power_loss::check_recovery(&cluster)
             .await
             .with_context(|| cluster.log().unwrap_or_default());
     }
-    let seen = cluster.seen().await?;
-    // Together they are done a little sooner.
-    tokio::try_join!(limits(&seen), shares(&seen))?;
-    neighbours(&seen).await?;
-    if std::env::args().nth(2).as_deref() == Some(CUT) {
-        return power_loss::before(seen).await;
+
+    let watcher = cluster.watcher().await?;
+
+    // Run concurrently to save time.
+    tokio::try_join!(check_limits(&watcher), check_nfs_volume(&watcher))?;
+    check_numa_alignment(&watcher).await?;
+
+    if std::env::args().nth(2).as_deref() == Some(POWER_CUT) {
+        return power_loss::write_then_cut_power(watcher).await;
     }
-    drop(seen);
-    power_loss::leaves_nothing(&cluster)
+
+    drop(watcher);
+    power_loss::check_clean_purge(&cluster)
 }
 
-async fn of_each_class(seen: &Seen) -> anyhow::Result<()> {
+async fn create_pod_per_qos_class(watcher: &ClusterWatcher) -> anyhow::Result<()> {
     ensure!(Path::new("/sys/fs/cgroup/cgroup.controllers").exists(), "not cgroup v2");
     let fixed = json!({"cpu": "500m", "memory": "64Mi"});
     let sleep = &["/demo", "sleep", "600"];
     let guaranteed = pod("guaranteed", &json!({"requests": fixed, "limits": fixed}), sleep);
     let burstable =
         json!({"requests": {"cpu": "250m"}, "limits": {"memory": "48Mi", "hugepages-2Mi": "2Mi"}});
-    seen.create::<Pod>(guaranteed).await?;
-    // crun refuses machines that have both kinds of cgroups, so it is tried here.
+
+    watcher.create::<Pod>(guaranteed).await?;
+
+    // crun does not support hybrid cgroup hosts, so it is tested here.
     let class = json!({"metadata": {"name": "crun"}, "handler": "crun"});
-    seen.create::<k8s_openapi::api::node::v1::RuntimeClass>(class).await?;
+    watcher.create::<k8s_openapi::api::node::v1::RuntimeClass>(class).await?;
+
     let mut burstable = pod("burstable", &burstable, sleep);
     burstable["spec"]["runtimeClassName"] = "crun".into();
-    seen.create::<Pod>(burstable).await?;
-    seen.create::<Pod>(pod("besteffort", &json!({}), sleep)).await?;
+    watcher.create::<Pod>(burstable).await?;
+    watcher.create::<Pod>(pod("besteffort", &json!({}), sleep)).await?;
+
     let greedy =
         pod("greedy", &json!({"limits": {"memory": "32Mi"}}), &["/demo", "cat", "/dev/zero"]);
-    seen.create::<Pod>(greedy).await
+    watcher.create::<Pod>(greedy).await
 }
 
-/// Pods have what they ask for and no more, by the kernel's word.
-async fn limits(seen: &Seen) -> anyhow::Result<()> {
-    of_each_class(seen).await?;
-    // Of the pod's group and of the container's in it: time of a core, its share, memory.
+/// Checks that each pod's cgroup settings match its requests and limits.
+async fn check_limits(watcher: &ClusterWatcher) -> anyhow::Result<()> {
+    create_pod_per_qos_class(watcher).await?;
+
+    // Expected cgroup path, CPU quota, CPU weight and memory limit, for both the pod and its
+    // container.
     for (name, class, max, weight, memory) in [
         ("guaranteed", "/pod", "50000 100000", Some("20"), 64 * MIB),
         ("burstable", "/burstable/pod", "max 100000", Some("10"), 48 * MIB),
         ("besteffort", "/besteffort/pod", "max 100000", Some("1"), 0),
     ] {
-        let pod = running(seen, name).await?;
-        let of_pod = group(uid(&pod))?;
-        ensure!(of_pod.display().to_string().contains(class), "{name} is at {}", of_pod.display());
+        let pod = wait_for_running(watcher, name).await?;
+        let pod_cgroup = find_cgroup(uid(&pod))?;
+        ensure!(
+            pod_cgroup.display().to_string().contains(class),
+            "{name} is at {}",
+            pod_cgroup.display()
+        );
+
         if name == "guaranteed" {
-            let swap = says(of_pod.parent().context("no root")?, "memory.swap.max")?;
+            let swap =
+                read_cgroup_file(pod_cgroup.parent().context("no root")?, "memory.swap.max")?;
             ensure!(swap == "0", "pods may swap: {swap}");
         }
-        let id = container(&pod, name)["containerID"].as_str().context("no container")?;
-        let of_container = group(id.rsplit('/').next().unwrap_or(id))?;
+
+        let id = container_status(&pod, name)["containerID"].as_str().context("no container")?;
+        let container_cgroup = find_cgroup(id.rsplit('/').next().unwrap_or(id))?;
         ensure!(
-            of_container.starts_with(&of_pod),
+            container_cgroup.starts_with(&pod_cgroup),
             "{} is not in the pod's",
-            of_container.display()
+            container_cgroup.display()
         );
+
         let memory = if memory == 0 { "max".to_owned() } else { memory.to_string() };
-        for group in [&of_pod, &of_container] {
-            let found =
-                (says(group, "cpu.max")?, says(group, "cpu.weight")?, says(group, "memory.max")?);
+        for group in [&pod_cgroup, &container_cgroup] {
+            let found = (
+                read_cgroup_file(group, "cpu.max")?,
+                read_cgroup_file(group, "cpu.weight")?,
+                read_cgroup_file(group, "memory.max")?,
+            );
             println!("{}: {found:?}", group.display());
             ensure!(found.0 == max, "{name}: cpu.max is {}, not {max}", found.0);
             ensure!(weight.is_none_or(|w| w == found.1), "{name}: cpu.weight is {}", found.1);
             ensure!(found.2 == memory, "{name}: memory.max is {}, not {memory}", found.2);
         }
-        let huge: u64 = says(&of_container, "hugetlb.2MB.max")?.parse().context("huge pages")?;
+
+        let huge: u64 = read_cgroup_file(&container_cgroup, "hugetlb.2MB.max")?
+            .parse()
+            .context("huge pages")?;
         let pages = u64::from(name == "burstable");
         ensure!(huge == pages * 2 * MIB, "{name} may have {huge} bytes in huge pages");
-        let spares = |file: &str| says(&of_container, file);
-        let spared = (spares("memory.min")?, spares("memory.low")?, spares("memory.high")?);
+
+        let read_setting = |file: &str| read_cgroup_file(&container_cgroup, file);
+        let memory_qos = (
+            read_setting("memory.min")?,
+            read_setting("memory.low")?,
+            read_setting("memory.high")?,
+        );
+
         let asked = memory.replace("max", "0");
         let wanted = match name {
-            "guaranteed" => spared == (asked, "0".to_owned(), "max".to_owned()),
-            "burstable" => spared == ("0".to_owned(), asked, "max".to_owned()),
-            _ => spared.2 != "max",
+            "guaranteed" => memory_qos == (asked, "0".to_owned(), "max".to_owned()),
+            "burstable" => memory_qos == ("0".to_owned(), asked, "max".to_owned()),
+            _ => memory_qos.2 != "max",
         };
-        ensure!(wanted, "{name}: the kernel spares {spared:?}");
+
         ensure!(
-            !says(&of_container, "cgroup.procs")?.is_empty(),
+            wanted,
+            "{name}: unexpected memory.min, memory.low and memory.high: {memory_qos:?}"
+        );
+
+        ensure!(
+            !read_cgroup_file(&container_cgroup, "cgroup.procs")?.is_empty(),
             "{name}: nothing runs in its cgroup"
         );
     }
-    let greedy = seen
-        .until("the greedy pod fails", |seen| {
-            let pod = seen.one::<Pod>("default", "greedy")?;
+    let greedy = watcher
+        .wait_for("the greedy pod fails", |watcher| {
+            let pod = watcher.get::<Pod>("default", "greedy")?;
             (pod["status"]["phase"] == "Failed").then_some(pod)
         })
         .await?;
-    let ended = &container(&greedy, "greedy")["state"]["terminated"];
+    let ended = &container_status(&greedy, "greedy")["state"]["terminated"];
     ensure!(ended["reason"] == "OOMKilled" && ended["exitCode"] == 137, "ended as {ended}");
 
     Ok(())
 }
 
-/// Pods that have processors and memory to themselves have both on one NUMA node, or do not run.
-async fn neighbours(seen: &Seen) -> anyhow::Result<()> {
-    // Processor 0 is reserved, and each node has less than 1.5 GiB.
-    for (name, memory, place) in [("far", "1500Mi", ""), ("left", "1Gi", "1 0")] {
+/// With the `single-numa-node` policy, a pod's exclusive CPUs and memory share a NUMA node or the
+/// pod is rejected.
+async fn check_numa_alignment(watcher: &ClusterWatcher) -> anyhow::Result<()> {
+    // CPU 0 is reserved, and each NUMA node has less than 1.5 GiB.
+    for (name, memory, expected_cpuset) in [("far", "1500Mi", ""), ("left", "1Gi", "1 0")] {
         let share = json!({"cpu": "1", "memory": memory});
-        seen.create::<Pod>(pod(name, &json!({"limits": share}), &["/demo", "sleep", "600"]))
+        watcher
+            .create::<Pod>(pod(name, &json!({"limits": share}), &["/demo", "sleep", "600"]))
             .await?;
-        if place.is_empty() {
-            let refused = |seen: &Seen| {
-                let pod = seen.one::<Pod>("default", name)?;
+
+        if expected_cpuset.is_empty() {
+            let is_rejected = |watcher: &ClusterWatcher| {
+                let pod = watcher.get::<Pod>("default", name)?;
                 (pod["status"]["reason"] == "TopologyAffinityError").then_some(())
             };
-            seen.until("a pod without room on one node is refused", refused).await?;
+            watcher.wait_for("a pod that fits no NUMA node is rejected", is_rejected).await?;
             continue;
         }
-        let pod = running(seen, name).await?;
-        let id = container(&pod, name)["containerID"].as_str().context("no container")?;
-        let group = group(id.rsplit('/').next().unwrap_or(id))?;
-        let found = says(&group, "cpuset.cpus")? + " " + &says(&group, "cpuset.mems")?;
-        ensure!(found == place, "{name} is at {found}, not {place}");
+
+        let pod = wait_for_running(watcher, name).await?;
+        let id = container_status(&pod, name)["containerID"].as_str().context("no container")?;
+        let group = find_cgroup(id.rsplit('/').next().unwrap_or(id))?;
+        let found = read_cgroup_file(&group, "cpuset.cpus")?
+            + " "
+            + &read_cgroup_file(&group, "cpuset.mems")?;
+        ensure!(found == expected_cpuset, "{name} is at {found}, not {expected_cpuset}");
     }
+
     Ok(())
 }
 
-/// Pods with a claim for a server's directory: what one writes another can read, and who may only read cannot write.
-async fn shares(seen: &Seen) -> anyhow::Result<()> {
-    host::output("sh", &["-ec", SERVE])?;
+/// Pods share an NFS volume, and a read-only claim cannot be written.
+async fn check_nfs_volume(watcher: &ClusterWatcher) -> anyhow::Result<()> {
+    host::output("sh", &["-ec", NFS_SERVER_SCRIPT])?;
     let volume = json!({
         "metadata": {"name": "shared"},
         "spec": {
             "capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteMany"],
-            // `mount.nfs`, which is not here, finds the version by itself.
+            // `mount.nfs`, which negotiates the version, is not installed.
             "mountOptions": ["vers=4.1"], "nfs": {"server": "127.0.0.1", "path": "/"},
         },
     });
+
     let claim = json!({
         "metadata": {"name": "shared", "namespace": "default"},
         "spec": {
@@ -263,8 +312,9 @@ async fn shares(seen: &Seen) -> anyhow::Result<()> {
             "resources": {"requests": {"storage": "1Gi"}},
         },
     });
-    seen.create::<PersistentVolume>(volume).await?;
-    seen.create::<PersistentVolumeClaim>(claim).await?;
+    watcher.create::<PersistentVolume>(volume).await?;
+    watcher.create::<PersistentVolumeClaim>(claim).await?;
+
     for (name, read_only, command, phase) in [
         ("writer", false, &["/demo", "write", "/files/word", "hello"][..], "Succeeded"),
         ("reader", true, &["/demo", "cat", "/files/word"], "Succeeded"),
@@ -273,17 +323,21 @@ async fn shares(seen: &Seen) -> anyhow::Result<()> {
         let mut pod = pod(name, &json!({}), command);
         let files = json!([{"name": "files", "mountPath": "/files"}]);
         pod["spec"]["containers"][0]["volumeMounts"] = files;
+
         let claim = json!({"claimName": "shared", "readOnly": read_only});
         pod["spec"]["volumes"] = json!([{"name": "files", "persistentVolumeClaim": claim}]);
-        seen.create::<Pod>(pod).await?;
+        watcher.create::<Pod>(pod).await?;
+
         let what = format!("{name} ends");
-        let ended = seen.until(&what, |seen| {
-            let phase = seen.one::<Pod>("default", name)?["status"]["phase"].clone();
+        let ended = watcher.wait_for(&what, |watcher| {
+            let phase = watcher.get::<Pod>("default", name)?["status"]["phase"].clone();
             matches!(phase.as_str(), Some("Succeeded" | "Failed")).then_some(phase)
         });
+
         let ended = ended.await?;
         ensure!(ended == phase, "{name} ended as {ended}");
     }
+
     let word = std::fs::read_to_string("/shared/word").context("nothing was written")?;
     ensure!(word == "hello", "{word:?} was written");
     Ok(())

@@ -1,5 +1,6 @@
-//! A driver of devices of the test's own (dynamic resource allocation) on a real node: pods wait for it, containers get the devices
-//! that they name, and the driver has them back after the last pod, though the node is killed in between.
+//! Dynamic Resource Allocation (DRA) with a fake driver on a real node: pods wait for the driver,
+//! containers get the devices they request, and claims are unprepared after the last pod, even
+//! across a node crash.
 #![allow(clippy::disallowed_methods)] // a test as a whole, which measures itself
 
 use std::collections::{BTreeMap, HashMap};
@@ -8,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::ensure;
-use client::client::{Delete, Scope};
-use integration_tests::{Cluster, Seen, host};
+use client::client::{DeleteOptions, Scope};
+use integration_tests::{Cluster, ClusterWatcher, host};
 use k8s_openapi::api::core::v1::{Event, Pod};
 use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim, ResourceSlice};
 use libtest_mimic::Trial;
@@ -27,22 +28,22 @@ const DRIVER: &str = "toys.example.com";
 const CDI: &str = "/var/run/cdi";
 
 pub(crate) fn trials() -> Vec<Trial> {
-    host::trials(vec![("root_node_gives_containers_the_devices_they_claim", || {
-        host::block_on(devices())
+    host::trials(vec![("root_node_dra_gives_containers_claimed_devices", || {
+        host::block_on(containers_get_claimed_devices())
     })])
 }
 
-/// A driver whose devices are variables, and a name for `/dev/null`.
+/// A DRA driver whose devices are environment variables and aliases of `/dev/null`.
 #[derive(Clone)]
-struct Toys {
+struct FakeDraDriver {
     socket: PathBuf,
-    /// The only version of the interface that it knows.
+    /// The only DRA API version that the driver serves.
     version: &'static str,
-    /// How often each claim was prepared since it was last let go of, by uid.
+    /// Prepare calls per claim UID since the claim was last unprepared.
     prepared: Arc<Mutex<BTreeMap<String, u32>>>,
 }
 
-impl Toys {
+impl FakeDraDriver {
     fn serve(
         &self,
         path: &Path,
@@ -50,12 +51,14 @@ impl Toys {
         let incoming = UnixListenerStream::new(UnixListener::bind(path)?);
         let version = self.version;
         let own = move |mut request: hyper::Request<tonic::body::Body>| {
-            // What is generated here answers to v1: that is the name of our own version, and no other is known.
+            // The generated server only routes v1. Map the driver's version to v1 and make all
+            // others unknown.
             let uri = request.uri().to_string().replace(&format!(".dra.{version}."), ".own.");
             let uri = uri.replace(".dra.", ".unknown.").replace(".own.", ".dra.v1.");
             *request.uri_mut() = uri.parse().expect("it was one before");
             request
         };
+
         let server = tonic::transport::Server::builder()
             .layer(tower::util::MapRequestLayer::new(own))
             .add_service(DraPluginServer::new(self.clone()))
@@ -69,13 +72,13 @@ impl Toys {
     }
 }
 
-/// The file that describes a claim's devices.
-fn description(uid: &str) -> PathBuf {
+/// Returns the path of a claim's CDI spec.
+fn cdi_spec_path(uid: &str) -> PathBuf {
     Path::new(CDI).join(format!("{DRIVER}-{uid}.json"))
 }
 
 #[tonic::async_trait]
-impl DraPlugin for Toys {
+impl DraPlugin for FakeDraDriver {
     async fn node_prepare_resources(
         &self,
         request: Request<pb::NodePrepareResourcesRequest>,
@@ -89,21 +92,25 @@ impl DraPlugin for Toys {
                     "deviceNodes": [{"path": format!("/dev/toy-{name}"), "hostPath": "/dev/null"}],
                 }})
             };
+
             let devices = [edits("one"), edits("two")];
             let file =
                 json!({"cdiVersion": "0.6.0", "kind": format!("{DRIVER}/toy"), "devices": devices});
             fs::create_dir_all(CDI)?;
-            fs::write(description(&claim.uid), file.to_string())?;
+            fs::write(cdi_spec_path(&claim.uid), file.to_string())?;
+
             let devices = ["one", "two"].map(|name| pb::Device {
                 request_names: vec![name.to_owned()],
                 pool_name: "n1".to_owned(),
                 device_name: name.to_owned(),
                 cdi_device_ids: vec![format!("{DRIVER}/toy={}-{name}", claim.uid)],
             });
+
             let devices = devices.to_vec();
             let error = String::new();
             claims.insert(claim.uid, pb::NodePrepareResourceResponse { devices, error });
         }
+
         Ok(Response::new(pb::NodePrepareResourcesResponse { claims }))
     }
 
@@ -114,21 +121,23 @@ impl DraPlugin for Toys {
         let mut claims = HashMap::new();
         for claim in request.into_inner().claims {
             if self.prepared.lock().remove(&claim.uid).is_some() {
-                fs::remove_file(description(&claim.uid))?;
+                fs::remove_file(cdi_spec_path(&claim.uid))?;
             }
             claims.insert(claim.uid, pb::NodeUnprepareResourceResponse::default());
         }
+
         Ok(Response::new(pb::NodeUnprepareResourcesResponse { claims }))
     }
 }
 
-/// A pod that prints what its containers were given.
-fn player(name: &str) -> Value {
+/// Returns a pod whose containers print the devices they receive.
+fn claiming_pod(name: &str) -> Value {
     let image = json!("ironclad/demo:0.1.0");
     let container = |name: &str, command: Value, claims: Value| {
         json!({"name": name, "image": image, "imagePullPolicy": "IfNotPresent", "command": command,
             "resources": {"claims": claims}})
     };
+
     let one = json!([{"name": "toys", "request": "one"}]);
     json!({
         "metadata": {"name": name, "namespace": "default", "labels": {"app": name}},
@@ -146,90 +155,102 @@ fn player(name: &str) -> Value {
     })
 }
 
-async fn offer(seen: &Seen) -> anyhow::Result<()> {
+async fn create_dra_objects(watcher: &ClusterWatcher) -> anyhow::Result<()> {
     let selector = json!({"cel": {"expression": format!("device.driver == \"{DRIVER}\"")}});
-    seen.create::<DeviceClass>(json!({
-        "metadata": {"name": "toys"}, "spec": {"selectors": [selector]},
-    }))
-    .await?;
-    seen.create::<ResourceSlice>(json!({
+    watcher
+        .create::<DeviceClass>(json!({
+            "metadata": {"name": "toys"}, "spec": {"selectors": [selector]},
+        }))
+        .await?;
+
+    watcher.create::<ResourceSlice>(json!({
         "metadata": {"name": "toys"},
         "spec": {"driver": DRIVER, "nodeName": "n1", "devices": [{"name": "red"}, {"name": "blue"}],
             "pool": {"name": "n1", "generation": 1, "resourceSliceCount": 1}},
     }))
     .await?;
+
     let request = |name: &str| json!({"name": name, "exactly": {"deviceClassName": "toys"}});
-    seen.create::<ResourceClaim>(json!({
-        "metadata": {"name": "toys", "namespace": "default"},
-        "spec": {"devices": {"requests": [request("one"), request("two")]}},
-    }))
-    .await
+    watcher
+        .create::<ResourceClaim>(json!({
+            "metadata": {"name": "toys", "namespace": "default"},
+            "spec": {"devices": {"requests": [request("one"), request("two")]}},
+        }))
+        .await
 }
 
-async fn devices() -> anyhow::Result<()> {
+async fn containers_get_claimed_devices() -> anyhow::Result<()> {
     let cluster = Cluster::with_node()?;
     cluster.up()?;
-    let mut seen = cluster.seen().await?;
-    offer(&seen).await?;
+    let mut watcher = cluster.watcher().await?;
+    create_dra_objects(&watcher).await?;
     for name in ["first", "second"] {
-        seen.create::<Pod>(player(name)).await?;
+        watcher.create::<Pod>(claiming_pod(name)).await?;
     }
-    // Nothing is known of the driver yet.
+
+    // The driver is not registered yet.
     let text = format!("DRA driver {DRIVER} is not registered");
     let mut waits = false;
     while !waits {
-        let events = seen.client.list::<Event>(&Scope::default()).await?.0;
+        let events = watcher.client.list::<Event>(&Scope::default()).await?.0;
         waits = events.iter().any(|event| {
             event.reason.as_deref() == Some("FailedPrepareDynamicResources")
                 && event.message.as_ref().is_some_and(|message| message.ends_with(&text))
         });
+
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
     }
 
-    // A registrar that never answers holds up nobody.
+    // An unresponsive registration socket must not block other plugins.
     let registry = cluster.dir().join("node/plugins_registry");
     let _silent = UnixListener::bind(registry.join("a-silent-one.sock"))?;
     let own = tempfile::tempdir()?;
     let socket = own.path().join("dra.sock");
-    let mut toys = Toys { socket, version: "v1beta1", prepared: Arc::default() };
-    let door = registry.join("toys-reg.sock");
-    let old = [toys.serve(&toys.socket)?, toys.serve(&door)?];
+    let mut driver = FakeDraDriver { socket, version: "v1beta1", prepared: Arc::default() };
+    let registration_socket = registry.join("toys-reg.sock");
+    let old = [driver.serve(&driver.socket)?, driver.serve(&registration_socket)?];
     for name in ["first", "second"] {
-        let pod = seen.ready_pods(name, 1).await?.remove(0);
+        let pod = watcher.wait_for_ready_pods(name, 1).await?.remove(0);
         let has = |container: &str| {
-            let env = cluster.printed(&pod, container)?;
+            let env = cluster.container_log(&pod, container)?;
             anyhow::Ok([env.contains("TOY_one=yes"), env.contains("TOY_two=yes")])
         };
         ensure!(has("both")? == [true, true], "no devices");
         ensure!(has("one")? == [true, false], "not the one that was named");
         ensure!(has("none")? == [false, false], "devices that were not asked for");
     }
-    ensure!(toys.prepared.lock().values().eq([&1]), "one claim, prepared once for both pods");
+    ensure!(driver.prepared.lock().values().eq([&1]), "one claim, prepared once for both pods");
 
-    // After its death the node knows who has what.
-    let delete = async |seen: &Seen, name: &'static str| {
-        seen.client.delete::<Pod>("default", name, Delete::default()).await?;
-        seen.until("the pod is gone", |seen| {
-            seen.one::<Pod>("default", name).is_none().then_some(())
-        })
-        .await
+    // The node remembers prepared claims across a crash.
+    let delete = async |watcher: &ClusterWatcher, name: &'static str| {
+        watcher.client.delete::<Pod>("default", name, DeleteOptions::default()).await?;
+        watcher
+            .wait_for("the pod is gone", |watcher| {
+                watcher.get::<Pod>("default", name).is_none().then_some(())
+            })
+            .await
     };
-    delete(&seen, "first").await?;
-    ensure!(!toys.prepared.lock().is_empty(), "the other pod still plays");
+    delete(&watcher, "first").await?;
+    ensure!(
+        !driver.prepared.lock().is_empty(),
+        "the claim was unprepared while another pod used it"
+    );
     cluster.kill()?;
-    // Meanwhile the driver learns the newer version.
+
+    // Upgrade the driver while the node is down.
     old.iter().for_each(JoinHandle::abort);
-    toys.version = "v1";
-    for path in [&toys.socket, &door] {
+    driver.version = "v1";
+    for path in [&driver.socket, &registration_socket] {
         fs::remove_file(path)?;
     }
-    let new = [toys.serve(&toys.socket)?, toys.serve(&door)?];
+    let new = [driver.serve(&driver.socket)?, driver.serve(&registration_socket)?];
     cluster.up()?;
-    seen = cluster.seen().await?;
-    delete(&seen, "second").await?;
-    ensure!(toys.prepared.lock().is_empty(), "the pod is gone, and its devices are not free");
+    watcher = cluster.watcher().await?;
+    delete(&watcher, "second").await?;
+    ensure!(driver.prepared.lock().is_empty(), "the pod is gone, and its devices are not free");
     new.iter().for_each(JoinHandle::abort);
-    // Others of this machine may have descriptions there.
+
+    // The directory may hold other CDI specs.
     let _in_use = fs::remove_dir(CDI);
-    cluster.check_log(&["pod not synced yet"])
+    cluster.check_log(&["failed to sync pod"])
 }

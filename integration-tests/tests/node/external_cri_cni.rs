@@ -1,16 +1,16 @@
-//! A node with what others bring: a runtime that speaks nothing but CRI, and a network plugin that is not ours.
+//! A node with an external CRI-only container runtime and a third-party CNI configuration.
 
 use std::path::Path;
 
 use anyhow::{Context as _, ensure};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use integration_tests::load::fetch;
-use integration_tests::store_cluster::soon;
-use integration_tests::{Cluster, container, host};
+use integration_tests::store_cluster::eventually;
+use integration_tests::{Cluster, container_status, host};
 use k8s_openapi::api::core::v1::{Pod, Service};
 use libtest_mimic::Trial;
 use node_agent::images::import::{DEMO_IMAGE, PAUSE_IMAGE, ensure_packed};
-use node_agent::runtime::containerd::process::Containerd;
+use node_agent::runtime::containerd::process::EmbeddedContainerd;
 use serde_json::json;
 use tokio::net::UnixListener;
 use tonic::transport::Channel;
@@ -19,13 +19,14 @@ use tower::ServiceExt as _;
 use crate::node::pods::pod;
 
 pub(crate) fn trials() -> Vec<Trial> {
-    host::trials(vec![("root_node_runs_on_plain_cri_with_another_network", || {
-        host::block_on(whole())
+    host::trials(vec![("root_node_runs_with_external_cri_and_cni", || {
+        host::block_on(runs_with_external_cri_and_cni())
     })])
 }
 
-/// Passes CRI on to containerd and knows no other service, as CRI-O would, which Debian does not have.
-async fn only_cri(listener: UnixListener, containerd: Channel) {
+/// Proxies only the CRI services to containerd. This stands in for CRI-O, which Debian does not
+/// package.
+async fn serve_cri_proxy(listener: UnixListener, containerd: Channel) {
     let service =
         hyper::service::service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
             let containerd = containerd.clone();
@@ -36,60 +37,64 @@ async fn only_cri(listener: UnixListener, containerd: Channel) {
                 }
             }
         });
+
     while let Ok((stream, _)) = listener.accept().await {
         let server = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
         tokio::spawn(server.serve_connection(TokioIo::new(stream), service.clone()));
     }
 }
 
-async fn whole() -> anyhow::Result<()> {
+async fn runs_with_external_cri_and_cni() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let containerd =
-        Containerd::new(&dir.path().join("c"), "containerd", Path::new("/usr/lib/cni"));
-    let ran = pods(&containerd, &dir.path().join("cri.sock")).await;
+        EmbeddedContainerd::new(&dir.path().join("c"), "containerd", Path::new("/usr/lib/cni"));
+    let ran = check_pods(&containerd, &dir.path().join("cri.sock")).await;
     ran.and(containerd.stop(true).await)
 }
 
-async fn pods(containerd: &Containerd, socket: &Path) -> anyhow::Result<()> {
+async fn check_pods(containerd: &EmbeddedContainerd, socket: &Path) -> anyhow::Result<()> {
     let channel = containerd.start().await?;
     for (image, program) in [(PAUSE_IMAGE, "ironclad-pause"), (DEMO_IMAGE, "ironclad-demo")] {
-        ensure_packed(&channel, image, &host::images().join(program)).await?;
+        ensure_packed(&channel, image, &host::images_dir().join(program)).await?;
     }
-    tokio::spawn(only_cri(UnixListener::bind(socket)?, channel));
+    tokio::spawn(serve_cri_proxy(UnixListener::bind(socket)?, channel));
     let ipam = json!({"type": "host-local", "subnet": "10.244.200.0/24", "dataDir": containerd.cni_state_dir()});
     let bridge = json!({"type": "bridge", "isDefaultGateway": true, "ipam": ipam});
     let network = json!({"cniVersion": "1.0.0", "name": "other", "plugins": [bridge]});
     std::fs::write(containerd.cni_dir.join("99-other.conflist"), network.to_string())?;
-    let cluster = Cluster::with_node()?.with(&["--containerd-address", &socket.to_string_lossy()]);
+    let cluster =
+        Cluster::with_node()?.with_args(&["--containerd-address", &socket.to_string_lossy()]);
     std::fs::write(cluster.dir().join("node-agent.toml"), "cni = \"external\"")?;
     cluster.up()?;
 
-    let seen = cluster.seen().await?;
-    seen.create::<Pod>(pod("web", json!({"containers": [{"name": "c"}]}))).await?;
+    let watcher = cluster.watcher().await?;
+    watcher.create::<Pod>(pod("web", json!({"containers": [{"name": "c"}]}))).await?;
     let spec =
         json!({"clusterIP": "10.96.0.80", "selector": {"app": "web"}, "ports": [{"port": 8080}]});
-    seen.create::<Service>(
-        json!({"metadata": {"name": "web", "namespace": "default"}, "spec": spec}),
-    )
-    .await?;
-    let web = &seen.ready_pods("web", 1).await?[0];
+    watcher
+        .create::<Service>(
+            json!({"metadata": {"name": "web", "namespace": "default"}, "spec": spec}),
+        )
+        .await?;
+    let web = &watcher.wait_for_ready_pods("web", 1).await?[0];
     ensure!(web["status"]["podIP"] == "10.244.200.2", "{web:#}");
-    soon("the Service answers", async || fetch("10.96.0.80:8080", "/").await).await?;
+    eventually("the Service responds", async || fetch("10.96.0.80:8080", "/").await).await?;
 
-    let said = cluster.says(&["exec", "web", "--", "/demo", "echo", "hello"])?;
-    ensure!(said == "hello\n", "{said:?}");
-    let failed = cluster.says(&["exec", "web", "--", "/demo", "exit", "7"]);
+    let output = cluster.run_cli(&["exec", "web", "--", "/demo", "echo", "hello"])?;
+    ensure!(output == "hello\n", "{output:?}");
+    let failed = cluster.run_cli(&["exec", "web", "--", "/demo", "exit", "7"]);
     ensure!(
         failed.as_ref().is_err_and(|error| error.to_string().contains("exit code 7")),
         "{failed:?}"
     );
 
-    let id = container(web, "c")["containerID"].as_str().context("no container")?;
+    let id = container_status(web, "c")["containerID"].as_str().context("no container")?;
     host::kill(&host::container_processes(id)?)?;
-    let again = seen.until("it runs again", |seen| {
-        seen.pods("web").pop().filter(|pod| container(pod, "c")["restartCount"] == 1)
+    let again = watcher.wait_for("the container restarts", |watcher| {
+        watcher.pods("web").pop().filter(|pod| container_status(pod, "c")["restartCount"] == 1)
     });
-    // Sooner than a worker looks by itself.
+
+    // The timeout is shorter than the pod worker's periodic resync.
     tokio::time::timeout(std::time::Duration::from_secs(5), again).await??;
     cluster.check_log(&[])
 }

@@ -1,9 +1,10 @@
-//! Where a node gets images from and for whom, what it runs them with, and what it does when containers end.
+//! Container runtime features: registry mirrors, image pull credentials, image GC, runtime
+//! handlers, restarts and streams.
 
 use anyhow::{Context as _, ensure};
-use client::client::Delete;
-use integration_tests::store_cluster::soon;
-use integration_tests::{Cluster, Seen, container, host, uid};
+use client::client::DeleteOptions;
+use integration_tests::store_cluster::eventually;
+use integration_tests::{Cluster, ClusterWatcher, container_status, host, uid};
 use k8s_openapi::api::core::v1::{ConfigMap, Pod, Secret};
 use k8s_openapi::api::node::v1::RuntimeClass;
 use libtest_mimic::Trial;
@@ -13,52 +14,73 @@ use crate::clients::kubectl::registry;
 use crate::node::pods::pod;
 
 pub(crate) fn trials() -> Vec<Trial> {
-    let mut lacks = host::lacks();
-    lacks.extend((!host::answers("kubectl", &["version", "--client"])).then_some("kubectl"));
+    let mut missing = host::missing_prerequisites();
+    missing.extend(
+        (!host::command_succeeds("kubectl", &["version", "--client"])).then_some("kubectl"),
+    );
+
     host::trials_each(vec![
         (
-            host::lacks(),
-            ("root_node_pulls_from_mirrors_for_who_has_the_password", || host::block_on(pulls())),
+            host::missing_prerequisites(),
+            ("root_node_pulls_from_mirrors_and_verifies_credentials", || {
+                host::block_on(pulls_from_mirrors())
+            }),
         ),
         (
-            host::lacks(),
-            ("root_node_runs_handlers_and_begins_pods_anew", || host::block_on(lives())),
+            host::missing_prerequisites(),
+            ("root_node_runs_handlers_and_restarts_all_containers", || {
+                host::block_on(runs_handlers_and_restarts())
+            }),
         ),
-        (lacks, ("root_node_nests_mounts_and_serves_many_streams", || host::block_on(streams()))),
+        (
+            missing,
+            ("root_node_nests_mounts_and_serves_many_streams", || {
+                host::block_on(nests_mounts_and_serves_streams())
+            }),
+        ),
     ])
 }
 
-async fn until(seen: &Seen, name: &str, holds: impl Fn(&Value) -> bool) -> anyhow::Result<Value> {
-    seen.until(name, |seen| {
-        seen.one::<Pod>("default", name).filter(|pod| holds(container(pod, "c")))
-    })
-    .await
+async fn wait_for_container(
+    watcher: &ClusterWatcher,
+    name: &str,
+    holds: impl Fn(&Value) -> bool,
+) -> anyhow::Result<Value> {
+    watcher
+        .wait_for(name, |watcher| {
+            watcher.get::<Pod>("default", name).filter(|pod| holds(container_status(pod, "c")))
+        })
+        .await
 }
 
-async fn pulls() -> anyhow::Result<()> {
+async fn pulls_from_mirrors() -> anyhow::Result<()> {
     let cluster = Cluster::with_node()?;
-    let served = registry::serve(&host::images().join("ironclad-demo"), "ann", "secret")?;
+    let served = registry::serve(&host::images_dir().join("ironclad-demo"), "ann", "secret")?;
     let (mirror, _) = served.split_once('/').context("no host")?;
     let dir = cluster.dir().join("registries");
     std::fs::create_dir_all(dir.join("images.example"))?;
+
     std::fs::write(
         dir.join("images.example/hosts.toml"),
         format!("server = \"http://{mirror}\"\n[host.\"http://{mirror}\"]"),
     )?;
+
     std::fs::write(
         cluster.dir().join("node-agent.toml"),
         format!("registries_dir = {dir:?}\nimage_minimum_gc_age_s = 0\nimage_maximum_gc_age_s = 1"),
     )?;
+
     cluster.up()?;
-    let seen = cluster.seen().await?;
+    let watcher = cluster.watcher().await?;
     for password in ["wrong", "secret"] {
         let logins = json!({"auths": {"*.example": {"username": "ann", "password": password}}});
         let metadata = json!({"name": password, "namespace": "default"});
-        seen.create::<Secret>(
+        watcher.create::<Secret>(
             json!({"metadata": metadata, "stringData": {".dockerconfigjson": logins.to_string()}}),
         )
         .await?;
     }
+
     for (name, secrets, policy, reason) in [
         ("owner", json!([{"name": "wrong"}, {"name": "secret"}]), "IfNotPresent", "Completed"),
         ("friend", json!([{"name": "secret"}]), "Never", "Completed"),
@@ -67,27 +89,36 @@ async fn pulls() -> anyhow::Result<()> {
     ] {
         let mut pod = pod(name, json!({"restartPolicy": "Never", "imagePullSecrets": secrets}));
         pod["spec"]["containers"] = json!([{"name": "c", "image": "images.example/web:1", "imagePullPolicy": policy, "args": ["echo"]}]);
-        seen.create::<Pod>(pod).await?;
-        until(&seen, name, |c| c["state"].to_string().contains(reason)).await?;
+        watcher.create::<Pod>(pod).await?;
+        wait_for_container(&watcher, name, |c| c["state"].to_string().contains(reason)).await?;
     }
-    // An image goes when no pod has used it for long; one that could not be pulled again stays.
-    ensure!(cluster.says(&["image", "ls"])?.contains("images.example/web"), "it is gone too soon");
-    cluster.says(&["delete", "pod", "owner", "friend", "guesser", "stranger"])?;
-    soon("the image is removed", async || {
-        let images = cluster.says(&["image", "ls"])?;
+
+    // Image GC removes unused images after the maximum age, but keeps those that cannot be pulled
+    // again.
+    ensure!(
+        cluster.run_cli(&["image", "ls"])?.contains("images.example/web"),
+        "it is gone too soon"
+    );
+
+    cluster.run_cli(&["delete", "pod", "owner", "friend", "guesser", "stranger"])?;
+    eventually("the image is removed", async || {
+        let images = cluster.run_cli(&["image", "ls"])?;
         ensure!(!images.contains("images.example") && images.contains("ironclad/demo"), "{images}");
         Ok(())
     })
     .await?;
+
     cluster.check_log(&[])
 }
 
-async fn lives() -> anyhow::Result<()> {
+async fn runs_handlers_and_restarts() -> anyhow::Result<()> {
     let cluster = Cluster::with_node()?;
     cluster.up()?;
-    // A handler that is named when containerd runs already.
+
+    // Add a runtime handler while containerd is already running.
     cluster.kill()?;
-    let (program, used) = (cluster.dir().join("own-runtime"), cluster.dir().join("used"));
+    let program = cluster.dir().join("own-runtime");
+    let used = cluster.dir().join("used");
     std::fs::write(&program, format!("#!/bin/sh\ntouch {}\nexec runc \"$@\"\n", used.display()))?;
     std::fs::set_permissions(&program, std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
     std::fs::write(
@@ -95,30 +126,39 @@ async fn lives() -> anyhow::Result<()> {
         format!("runtime_handlers.own = \"{}\"", program.display()),
     )?;
     cluster.up()?;
-    let seen = cluster.seen().await?;
+    let watcher = cluster.watcher().await?;
     for handler in ["own", "runc"] {
-        seen.create::<RuntimeClass>(json!({"metadata": {"name": handler}, "handler": handler}))
+        watcher
+            .create::<RuntimeClass>(json!({"metadata": {"name": handler}, "handler": handler}))
             .await?;
+
         let mounts = json!([{"name": "v", "mountPath": "/v", "subPath": "./below"}]);
         let spec = json!({"runtimeClassName": handler, "restartPolicy": "Never", "volumes": [{"name": "v", "emptyDir": {}}],
             "containers": [{"name": "c", "args": ["write", "/v/file", "text"], "volumeMounts": mounts}]});
-        seen.create::<Pod>(pod(handler, spec)).await?;
-        let ended = until(&seen, handler, |c| c["state"]["terminated"]["exitCode"] == 0).await?;
+        watcher.create::<Pod>(pod(handler, spec)).await?;
+
+        let ended =
+            wait_for_container(&watcher, handler, |c| c["state"]["terminated"]["exitCode"] == 0)
+                .await?;
         let dir = cluster.dir().join("node/pods").join(uid(&ended));
+
         let freed = async || {
-            (dir.exists() && !dir.join("volumes").exists()).then_some(()).context("it has them")
+            (dir.exists() && !dir.join("volumes").exists())
+                .then_some(())
+                .context("the volumes still exist")
         };
-        soon("a pod that has ended gives up its volumes", freed).await?;
+        eventually("the terminated pod's volumes are removed", freed).await?;
     }
     ensure!(used.exists(), "the handler's program did not run");
 
-    unwell(&seen).await?;
+    check_liveness_restart(&watcher).await?;
 
-    // Its ConfigMap is gone by the time that it begins anew, and is not needed for that.
-    seen.create::<ConfigMap>(
-        json!({"metadata": {"name": "m", "namespace": "default"}, "data": {"k": "v"}}),
-    )
-    .await?;
+    // `RestartAllContainers` must work after the pod's ConfigMap is deleted.
+    watcher
+        .create::<ConfigMap>(
+            json!({"metadata": {"name": "m", "namespace": "default"}, "data": {"k": "v"}}),
+        )
+        .await?;
     let rules = json!([{"action": "RestartAllContainers", "exitCodes": {"operator": "In", "values": [137]}}]);
     let spec = json!({"restartPolicy": "Never", "terminationGracePeriodSeconds": 0,
         "volumes": [{"name": "v", "configMap": {"name": "m", "items": [{"key": "k", "path": "./k"}]}}],
@@ -127,15 +167,16 @@ async fn lives() -> anyhow::Result<()> {
             {"name": "side", "args": ["sleep", "600"], "restartPolicy": "Always", "restartPolicyRules": rules},
         ],
         "containers": [{"name": "c", "args": ["sleep", "600"]}]});
-    seen.create::<Pod>(pod("anew", spec)).await?;
-    let before = &until(&seen, "anew", |c| c["ready"] == true).await?["status"];
-    seen.client.delete::<ConfigMap>("default", "m", Delete::default()).await?;
+    watcher.create::<Pod>(pod("anew", spec)).await?;
+    let before = &wait_for_container(&watcher, "anew", |c| c["ready"] == true).await?["status"];
+    watcher.client.delete::<ConfigMap>("default", "m", DeleteOptions::default()).await?;
     let side = before["initContainerStatuses"][1]["containerID"].as_str().context("no sidecar")?;
     for pid in host::container_processes(side)? {
         nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::SIGKILL)?;
     }
     let after =
-        &until(&seen, "anew", |c| c["ready"] == true && c["restartCount"] == 1).await?["status"];
+        &wait_for_container(&watcher, "anew", |c| c["ready"] == true && c["restartCount"] == 1)
+            .await?["status"];
     ensure!(
         after["initContainerStatuses"][0]["restartCount"] == 1 && after["podIP"] == before["podIP"],
         "{after:#}"
@@ -143,26 +184,26 @@ async fn lives() -> anyhow::Result<()> {
     cluster.check_log(&[])
 }
 
-/// A server that fails its probe and then ends with 0 has not done its work.
-async fn unwell(seen: &Seen) -> anyhow::Result<()> {
+/// A container killed by its liveness probe is restarted under `OnFailure`, even if it exits
+/// with 0.
+async fn check_liveness_restart(watcher: &ClusterWatcher) -> anyhow::Result<()> {
     let probe = json!({"tcpSocket": {"port": 1}, "initialDelaySeconds": 1, "failureThreshold": 1});
     let server = json!({"name": "c", "env": [{"name": "DRAIN_SECONDS", "value": "0"}], "livenessProbe": probe});
-    seen.create::<Pod>(pod(
-        "unwell",
-        json!({"restartPolicy": "OnFailure", "containers": [server]}),
-    ))
-    .await?;
-    until(seen, "unwell", |c| {
+    watcher
+        .create::<Pod>(pod("unwell", json!({"restartPolicy": "OnFailure", "containers": [server]})))
+        .await?;
+
+    wait_for_container(watcher, "unwell", |c| {
         c["restartCount"] == 1 && c["lastState"]["terminated"]["exitCode"] == 0
     })
     .await
     .map(drop)
 }
 
-async fn streams() -> anyhow::Result<()> {
+async fn nests_mounts_and_serves_streams() -> anyhow::Result<()> {
     let cluster = Cluster::with_node()?;
     cluster.up()?;
-    let seen = cluster.seen().await?;
+    let watcher = cluster.watcher().await?;
     let mounts = [
         ("box", "/bin/sh"),
         ("box", "/bin/tar"),
@@ -183,21 +224,21 @@ async fn streams() -> anyhow::Result<()> {
             }),
         )
     };
-    seen.create::<Pod>(shell(
+    watcher.create::<Pod>(shell(
         "twice",
         "cd /a/b/c; [ -e ran ] && echo second && exit; echo first; : >ran; /demo sleep 2; exit 1",
     ))
     .await?;
-    seen.create::<Pod>(shell("box", "/demo sleep 600")).await?;
-    let said = cluster.says(&["logs", "twice", "-f", "--restarts"])?;
-    ensure!(said == "first\nsecond\n", "{said:?}");
-    seen.ready_pods("box", 1).await?;
+    watcher.create::<Pod>(shell("box", "/demo sleep 600")).await?;
+    let output = cluster.run_cli(&["logs", "twice", "-f", "--restarts"])?;
+    ensure!(output == "first\nsecond\n", "{output:?}");
+    watcher.wait_for_ready_pods("box", 1).await?;
 
-    // None of them ends before all have begun.
+    // Each exec waits until all 100 have started.
     let script = "cd /tmp; : >$$; until set -- *; [ $# = 100 ]; do /demo sleep 2; done; echo $#";
     std::thread::scope(|scope| {
         let all = [(); 100]
-            .map(|()| scope.spawn(|| cluster.says(&["exec", "box", "--", "sh", "-c", script])));
+            .map(|()| scope.spawn(|| cluster.run_cli(&["exec", "box", "--", "sh", "-c", script])));
         all.into_iter().try_for_each(|one| {
             ensure!(one.join().expect("it does not panic")? == "100\n");
             Ok(())

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use client::client::Scope;
-use integration_tests::{Cluster, Seen, container, host, resident_mib};
+use integration_tests::{Cluster, ClusterWatcher, container_status, host, resident_mib};
 use k8s_openapi::api::core::v1::{ConfigMap, Event, Node, Pod, Service};
 use libtest_mimic::Trial;
 use serde_json::{Value, json};
@@ -13,6 +13,7 @@ use crate::node::pods::pod;
 
 const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
 /// How much the oversized pods may add to the memory of `ironclad up`.
 const GROWTH_MIB_MAX: u64 = 64;
 
@@ -26,14 +27,14 @@ pub(crate) fn trials() -> Vec<Trial> {
 }
 
 /// Waits for a Warning event about the object called `name` whose message contains `text`.
-async fn wait_for_warning(seen: &Seen, name: &str, text: &str) -> anyhow::Result<()> {
+async fn wait_for_warning(watcher: &ClusterWatcher, name: &str, text: &str) -> anyhow::Result<()> {
     let matches = |event: &Event| {
         event.involved_object.name.as_deref() == Some(name)
             && event.type_.as_deref() == Some("Warning")
             && event.message.as_ref().is_some_and(|message| message.contains(text))
     };
     let poll = async {
-        while !seen.client.list::<Event>(&Scope::default()).await?.0.iter().any(matches) {
+        while !watcher.client.list::<Event>(&Scope::default()).await?.0.iter().any(matches) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         anyhow::Ok(())
@@ -51,9 +52,10 @@ fn memory_mib(cluster: &Cluster) -> anyhow::Result<u64> {
 async fn oversized_pods() -> anyhow::Result<()> {
     let cluster = Cluster::with_node()?;
     cluster.up()?;
-    let seen = cluster.seen().await?;
+    let watcher = cluster.watcher().await?;
     let metadata = json!({"name": "big", "namespace": "default"});
-    seen.create::<ConfigMap>(json!({"metadata": metadata, "data": {"k": "x".repeat(500_000)}}))
+    watcher
+        .create::<ConfigMap>(json!({"metadata": metadata, "data": {"k": "x".repeat(500_000)}}))
         .await?;
     let before_mib = memory_mib(&cluster)?;
 
@@ -61,34 +63,38 @@ async fn oversized_pods() -> anyhow::Result<()> {
     let variable =
         |n: u32| json!({"name": format!("V{n}"), "value": format!("$(V{0})$(V{0})", n - 1)});
     let env: Value = (1..=22).map(variable).collect();
-    seen.create::<Pod>(pod("doubling", json!({"containers": [{"name": "c", "env": env}]}))).await?;
+    watcher
+        .create::<Pod>(pod("doubling", json!({"containers": [{"name": "c", "env": env}]})))
+        .await?;
 
     let items: Value = (0..100).map(|n| json!({"key": "k", "path": format!("f{n}")})).collect();
     let spec = json!({
         "containers": [{"name": "c", "volumeMounts": [{"name": "v", "mountPath": "/v"}]}],
         "volumes": [{"name": "v", "configMap": {"name": "big", "items": items}}],
     });
-    seen.create::<Pod>(pod("repeating", spec)).await?;
+    watcher.create::<Pod>(pod("repeating", spec)).await?;
 
-    wait_for_warning(&seen, "doubling", "environment would exceed the limit").await?;
-    wait_for_warning(&seen, "repeating", "volumes would exceed the limit").await?;
-    seen.until("both pods explain their state", |seen| {
-        let doubling = seen.one::<Pod>("default", "doubling")?;
-        let repeating = seen.one::<Pod>("default", "repeating")?;
-        let reason = &container(&doubling, "c")["state"]["waiting"]["reason"];
-        (reason == "CreateContainerConfigError" && repeating["status"]["reason"] == "PodTooLarge")
-            .then_some(())
-    })
-    .await?;
+    wait_for_warning(&watcher, "doubling", "environment would exceed the limit").await?;
+    wait_for_warning(&watcher, "repeating", "volumes would exceed the limit").await?;
+    watcher
+        .wait_for("both pods explain their state", |watcher| {
+            let doubling = watcher.get::<Pod>("default", "doubling")?;
+            let repeating = watcher.get::<Pod>("default", "repeating")?;
+            let reason = &container_status(&doubling, "c")["state"]["waiting"]["reason"];
+            (reason == "CreateContainerConfigError"
+                && repeating["status"]["reason"] == "PodTooLarge")
+                .then_some(())
+        })
+        .await?;
     let growth_mib = memory_mib(&cluster)?.saturating_sub(before_mib);
     ensure!(growth_mib < GROWTH_MIB_MAX, "memory grew by {growth_mib} MiB");
 
     // After a restart the cluster works, and the pod starts once its ConfigMap is small enough.
     cluster.kill()?;
     cluster.up()?;
-    let seen = cluster.seen().await?;
-    seen.merge::<ConfigMap>("big", json!({"data": {"k": "x"}})).await?;
-    let pods = seen.ready_pods("repeating", 1).await?;
+    let watcher = cluster.watcher().await?;
+    watcher.merge_patch::<ConfigMap>("big", json!({"data": {"k": "x"}})).await?;
+    let pods = watcher.wait_for_ready_pods("repeating", 1).await?;
     ensure!(pods[0]["status"]["reason"].is_null(), "{}", pods[0]["status"]);
     Ok(())
 }
@@ -96,11 +102,11 @@ async fn oversized_pods() -> anyhow::Result<()> {
 async fn api_port() -> anyhow::Result<()> {
     const API_PORT: u16 = 7443;
 
-    host::uplink("192.0.2.1", "192.0.2.254")?;
-    let cluster = Cluster::with_node()?.at(API_PORT);
+    host::add_uplink("192.0.2.1", "192.0.2.254")?;
+    let cluster = Cluster::with_node()?.with_port(API_PORT);
     cluster.up()?;
-    let seen = cluster.seen().await?;
-    let node = seen.one::<Node>("", "n1").context("no node")?;
+    let watcher = cluster.watcher().await?;
+    let node = watcher.get::<Node>("", "n1").context("no node")?;
     let address = node["status"]["addresses"][0]["address"].as_str().context("no address")?;
 
     let ports = json!([{"port": API_PORT}]);
@@ -109,8 +115,8 @@ async fn api_port() -> anyhow::Result<()> {
         ("external", json!({"externalIPs": [address], "ports": ports})),
     ] {
         let metadata = json!({"name": name, "namespace": "default"});
-        seen.create::<Service>(json!({"metadata": metadata, "spec": spec})).await?;
-        wait_for_warning(&seen, name, "Port 7443/TCP is not forwarded").await?;
+        watcher.create::<Service>(json!({"metadata": metadata, "spec": spec})).await?;
+        wait_for_warning(&watcher, name, "Port 7443/TCP is not forwarded").await?;
     }
 
     // The Services have no endpoints, so their rules would reject this connection.

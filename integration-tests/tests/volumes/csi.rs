@@ -1,5 +1,5 @@
-//! A storage driver of the test's own (CSI) on a real node: what it mounts is there for pods, and gone after them, though the node is
-//! killed in between.
+//! A fake CSI driver on a real node: volumes are mounted for pods and unmounted after them, even
+//! across a node crash.
 #![allow(clippy::disallowed_methods)] // a test as a whole, which measures itself
 
 mod controller;
@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use client::Patch;
-use client::client::{Delete, Scope};
-use integration_tests::{Cluster, Seen, host};
+use client::client::{DeleteOptions, Scope};
+use integration_tests::{Cluster, ClusterWatcher, host};
 use k8s_openapi::api::core::v1::{Node as ApiNode, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, VolumeAttachment};
 use libtest_mimic::Trial;
@@ -31,29 +31,26 @@ use wire::csi::node_server::{Node, NodeServer};
 use wire::csi::{self as pb, node_service_capability as ability};
 
 const DRIVER: &str = "disks.example.com";
-const UNIQUE: &str = "kubernetes.io/csi/disks.example.com^disk-1";
-const PATIENCE: Duration = Duration::from_secs(20);
+const UNIQUE_VOLUME_NAME: &str = "kubernetes.io/csi/disks.example.com^disk-1";
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) fn trials() -> Vec<Trial> {
-    host::trials(vec![(
-        "root_node_mounts_what_storage_drivers_offer",
-        || host::block_on(drivers()),
-    )])
+    host::trials(vec![("root_node_mounts_csi_volumes", || host::block_on(mounts_csi_volumes()))])
 }
 
-/// A driver whose disks are directories. It knows what it has mounted, and why.
+/// A CSI driver whose disks are directories. It records its mounts.
 #[derive(Clone)]
-struct Disks {
+struct FakeCsiDriver {
     disks: PathBuf,
     socket: PathBuf,
-    /// What it was told about each mount, by path.
+    /// The publish or volume context of each mount, by path.
     mounts: Arc<Mutex<BTreeMap<PathBuf, HashMap<String, String>>>>,
-    /// Which disks have grown on this node, and to how many bytes.
-    grown: Arc<Mutex<Vec<(String, i64)>>>,
+    /// Volumes expanded on this node, with their new size in bytes.
+    expanded: Arc<Mutex<Vec<(String, i64)>>>,
 }
 
-impl Disks {
-    /// Serves all that a driver has to at `path`.
+impl FakeCsiDriver {
+    /// Serves the CSI and plugin registration services at `path`.
     fn serve(
         &self,
         path: &Path,
@@ -68,28 +65,36 @@ impl Disks {
         Ok(tokio::spawn(server.serve_with_incoming(incoming)))
     }
 
-    fn put(&self, from: &Path, to: &str, told: HashMap<String, String>) -> Result<(), Status> {
+    fn bind_mount(
+        &self,
+        from: &Path,
+        to: &str,
+        contexts: HashMap<String, String>,
+    ) -> Result<(), Status> {
         let to = PathBuf::from(to);
-        let there = self.mounts.lock().contains_key(&to);
-        if !there {
+        let is_mounted = self.mounts.lock().contains_key(&to);
+        if !is_mounted {
             if from.is_dir() {
                 fs::create_dir_all(&to)?;
             } else {
                 fs::write(&to, "")?;
             }
+
             mount(Some(from), &to, None::<&str>, MsFlags::MS_BIND, None::<&str>).map_err(failed)?;
         }
-        self.mounts.lock().insert(to, told);
+
+        self.mounts.lock().insert(to, contexts);
         Ok(())
     }
 
-    fn take(&self, from: &str) -> Result<(), Status> {
+    fn unmount(&self, from: &str) -> Result<(), Status> {
         if self.mounts.lock().remove(Path::new(from)).is_some() {
             umount2(from, MntFlags::MNT_DETACH).map_err(failed)?;
             if Path::new(from).is_file() {
                 fs::remove_file(from)?;
             }
         }
+
         Ok(())
     }
 }
@@ -104,17 +109,18 @@ fn failed(error: nix::errno::Errno) -> Status {
 }
 
 #[tonic::async_trait]
-impl Node for Disks {
+impl Node for FakeCsiDriver {
     async fn node_stage_volume(
         &self,
         request: Request<pb::NodeStageVolumeRequest>,
     ) -> Result<Response<pb::NodeStageVolumeResponse>, Status> {
-        let asked = request.into_inner();
-        if is_block(asked.volume_capability.as_ref()) {
+        let req = request.into_inner();
+        if is_block(req.volume_capability.as_ref()) {
             return Ok(Response::new(pb::NodeStageVolumeResponse {}));
         }
-        let disk = self.disks.join(&asked.volume_id);
-        self.put(&disk, &asked.staging_target_path, asked.publish_context)?;
+
+        let disk = self.disks.join(&req.volume_id);
+        self.bind_mount(&disk, &req.staging_target_path, req.publish_context)?;
         Ok(Response::new(pb::NodeStageVolumeResponse {}))
     }
 
@@ -122,7 +128,7 @@ impl Node for Disks {
         &self,
         request: Request<pb::NodeUnstageVolumeRequest>,
     ) -> Result<Response<pb::NodeUnstageVolumeResponse>, Status> {
-        self.take(&request.into_inner().staging_target_path)?;
+        self.unmount(&request.into_inner().staging_target_path)?;
         Ok(Response::new(pb::NodeUnstageVolumeResponse {}))
     }
 
@@ -130,16 +136,18 @@ impl Node for Disks {
         &self,
         request: Request<pb::NodePublishVolumeRequest>,
     ) -> Result<Response<pb::NodePublishVolumeResponse>, Status> {
-        let asked = request.into_inner();
-        // What a pod describes itself is never staged.
-        let from = if is_block(asked.volume_capability.as_ref()) {
-            self.disks.join(&asked.volume_id)
-        } else if asked.staging_target_path.is_empty() {
+        let req = request.into_inner();
+
+        // Inline ephemeral volumes are never staged.
+        let from = if is_block(req.volume_capability.as_ref()) {
+            self.disks.join(&req.volume_id)
+        } else if req.staging_target_path.is_empty() {
             self.disks.join("disk-1")
         } else {
-            PathBuf::from(&asked.staging_target_path)
+            PathBuf::from(&req.staging_target_path)
         };
-        self.put(&from, &asked.target_path, asked.volume_context)?;
+        self.bind_mount(&from, &req.target_path, req.volume_context)?;
+
         Ok(Response::new(pb::NodePublishVolumeResponse {}))
     }
 
@@ -147,7 +155,7 @@ impl Node for Disks {
         &self,
         request: Request<pb::NodeUnpublishVolumeRequest>,
     ) -> Result<Response<pb::NodeUnpublishVolumeResponse>, Status> {
-        self.take(&request.into_inner().target_path)?;
+        self.unmount(&request.into_inner().target_path)?;
         Ok(Response::new(pb::NodeUnpublishVolumeResponse {}))
     }
 
@@ -155,12 +163,13 @@ impl Node for Disks {
         &self,
         request: Request<pb::NodeExpandVolumeRequest>,
     ) -> Result<Response<pb::NodeExpandVolumeResponse>, Status> {
-        let asked = request.into_inner();
-        if !self.mounts.lock().contains_key(Path::new(&asked.volume_path)) {
-            return Err(Status::not_found(asked.volume_path));
+        let req = request.into_inner();
+        if !self.mounts.lock().contains_key(Path::new(&req.volume_path)) {
+            return Err(Status::not_found(req.volume_path));
         }
-        let capacity_bytes = asked.capacity_range.map_or(0, |range| range.required_bytes);
-        self.grown.lock().push((asked.volume_id, capacity_bytes));
+
+        let capacity_bytes = req.capacity_range.map_or(0, |range| range.required_bytes);
+        self.expanded.lock().push((req.volume_id, capacity_bytes));
         Ok(Response::new(pb::NodeExpandVolumeResponse { capacity_bytes }))
     }
 
@@ -172,6 +181,7 @@ impl Node for Disks {
             let rpc = ability::Rpc { r#type: what.into() };
             pb::NodeServiceCapability { r#type: Some(ability::Type::Rpc(rpc)) }
         };
+
         let capabilities =
             [ability::rpc::Type::StageUnstageVolume, ability::rpc::Type::ExpandVolume].map(can);
         Ok(Response::new(pb::NodeGetCapabilitiesResponse { capabilities: capabilities.into() }))
@@ -190,53 +200,57 @@ impl Node for Disks {
     }
 }
 
-/// Asks until something is so.
-async fn until(
+/// Polls until `done` returns true.
+async fn wait_for(
     what: &str,
     mut done: impl AsyncFnMut() -> anyhow::Result<bool>,
 ) -> anyhow::Result<()> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while !done().await? {
-        ensure!(Instant::now() < deadline, "not so: {what}");
+        ensure!(Instant::now() < deadline, "timed out waiting for: {what}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
+
     Ok(())
 }
 
-async fn attachments(seen: &Seen) -> anyhow::Result<Vec<VolumeAttachment>> {
-    Ok(seen.client.list::<VolumeAttachment>(&Scope::default()).await?.0)
+async fn attachments(watcher: &ClusterWatcher) -> anyhow::Result<Vec<VolumeAttachment>> {
+    Ok(watcher.client.list::<VolumeAttachment>(&Scope::default()).await?.0)
 }
 
-/// Attaches a volume once that is asked for: the test is the driver's attacher as well.
-async fn attach(seen: &Seen, volume: &str) -> anyhow::Result<()> {
+/// Acts as the external-attacher: waits for the VolumeAttachment and marks it attached.
+async fn attach(watcher: &ClusterWatcher, volume: &str) -> anyhow::Result<()> {
     let mut found = None;
-    until("the volume is to be attached", async || {
-        let mut all = attachments(seen).await?.into_iter();
+    wait_for("the volume is to be attached", async || {
+        let mut all = attachments(watcher).await?.into_iter();
         let of = |a: &VolumeAttachment| a.spec.source.persistent_volume_name.clone();
         found = all.find(|a| of(a).as_deref() == Some(volume)).and_then(|a| a.metadata.name);
         Ok(found.is_some())
     })
     .await?;
+
     let attached = json!({"status": {"attached": true, "attachmentMetadata": {"slot": "7"}}});
     let name = found.context("no name")?;
-    seen.client
+    watcher
+        .client
         .patch::<VolumeAttachment>("", &name, "status", Patch::Merge(attached))
         .await
         .map(drop)?;
+
     Ok(())
 }
 
-/// A file as a device, until it is dropped.
-struct Loop(String);
+/// A loop device that is detached when dropped.
+struct LoopDevice(String);
 
-impl Loop {
+impl LoopDevice {
     fn new(file: &Path) -> anyhow::Result<Self> {
         let found = host::output("losetup", &["--find", "--show", &file.to_string_lossy()])?;
         Ok(Self(found.trim().to_owned()))
     }
 }
 
-impl Drop for Loop {
+impl Drop for LoopDevice {
     fn drop(&mut self) {
         if let Err(error) = host::output("losetup", &["--detach", &self.0]) {
             eprintln!("{} is left: {error:#}", self.0);
@@ -244,15 +258,21 @@ impl Drop for Loop {
     }
 }
 
-/// A volume without a file system is a device of its pod's.
-async fn raw(cluster: &Cluster, seen: &Seen, disks: &Disks) -> anyhow::Result<Loop> {
+/// A raw block volume appears as a device in its pod.
+async fn check_block_volume(
+    cluster: &Cluster,
+    watcher: &ClusterWatcher,
+    disks: &FakeCsiDriver,
+) -> anyhow::Result<LoopDevice> {
     let file = disks.disks.join("raw.img");
     let mut text = b"from the device".to_vec();
     text.resize(4096, 0);
     fs::write(&file, text)?;
-    let device = Loop::new(&file)?;
+
+    let device = LoopDevice::new(&file)?;
     std::os::unix::fs::symlink(&device.0, disks.disks.join("raw"))?;
-    claimed(seen, "raw", "Block").await?;
+    create_bound_claim(watcher, "raw", "Block").await?;
+
     let mut pod = reader("raw", json!({"persistentVolumeClaim": {"claimName": "raw"}}));
     for list in ["initContainers", "containers"] {
         let container = &mut pod["spec"][list][0];
@@ -260,34 +280,42 @@ async fn raw(cluster: &Cluster, seen: &Seen, disks: &Disks) -> anyhow::Result<Lo
         container["volumeDevices"] = json!([{"name": "disk", "devicePath": "/disk/text"}]);
         container["securityContext"] = json!({"runAsUser": 0});
     }
-    seen.create::<Pod>(pod).await?;
-    attach(seen, "raw").await?;
-    let pod = seen.ready_pods("raw", 1).await?.remove(0);
-    let read = cluster.printed(&pod, "reads")?;
+
+    watcher.create::<Pod>(pod).await?;
+    attach(watcher, "raw").await?;
+
+    let pod = watcher.wait_for_ready_pods("raw", 1).await?.remove(0);
+    let read = cluster.container_log(&pod, "reads")?;
     ensure!(read.starts_with("from the device"), "{read:?}");
     Ok(device)
 }
 
-/// A volume grows while pods have it, once its controller has done its part.
-async fn grows(seen: &Seen, disks: &Disks) -> anyhow::Result<()> {
+/// The node expands a mounted volume after the controller has.
+async fn check_node_expansion(
+    watcher: &ClusterWatcher,
+    disks: &FakeCsiDriver,
+) -> anyhow::Result<()> {
     let size = json!({"storage": "2Gi"});
     let larger = Patch::Merge(json!({"spec": {"capacity": size}}));
-    seen.client.patch::<PersistentVolume>("", "disk-1", "", larger).await?;
+    watcher.client.patch::<PersistentVolume>("", "disk-1", "", larger).await?;
+
     let conditions = json!([{"type": "FileSystemResizePending", "status": "True"}]);
     let states = json!({"storage": "NodeResizePending"});
     let pending =
         json!({"status": {"conditions": conditions, "allocatedResourceStatuses": states}});
     let pending = Patch::Merge(pending);
-    seen.client.patch::<PersistentVolumeClaim>("default", "disk-1", "status", pending).await?;
-    until("the claim is larger", async || {
-        let claim = seen.client.get::<PersistentVolumeClaim>("default", "disk-1").await?;
+
+    watcher.client.patch::<PersistentVolumeClaim>("default", "disk-1", "status", pending).await?;
+    wait_for("the claim is larger", async || {
+        let claim = watcher.client.get::<PersistentVolumeClaim>("default", "disk-1").await?;
         let status = json!(claim.status);
         let is_over = status["conditions"].as_array().is_none_or(Vec::is_empty)
             && status["allocatedResourceStatuses"].as_object().is_none_or(|of| of.is_empty());
         Ok(status["capacity"] == size && is_over)
     })
     .await?;
-    let grown = disks.grown.lock().clone();
+
+    let grown = disks.expanded.lock().clone();
     ensure!(grown.contains(&("disk-1".to_owned(), 2 << 30)), "{grown:?}");
     Ok(())
 }
@@ -297,6 +325,7 @@ fn reader(name: &str, volume: Value) -> Value {
     let image = json!("ironclad/demo:0.1.0");
     let mut volume = volume;
     volume["name"] = json!("disk");
+
     json!({
         "metadata": {"name": name, "namespace": "default", "labels": {"app": name}},
         "spec": {
@@ -309,100 +338,115 @@ fn reader(name: &str, volume: Value) -> Value {
     })
 }
 
-/// A volume of the driver's, and a claim of the same name that has it.
-async fn claimed(seen: &Seen, name: &str, mode: &str) -> anyhow::Result<()> {
+/// Creates a CSI PersistentVolume and a PVC of the same name bound to it.
+async fn create_bound_claim(
+    watcher: &ClusterWatcher,
+    name: &str,
+    mode: &str,
+) -> anyhow::Result<()> {
     let size = json!({"storage": "1Gi"});
-    seen.create::<PersistentVolume>(json!({
+    watcher.create::<PersistentVolume>(json!({
         "metadata": {"name": name},
         "spec": {"capacity": size, "volumeMode": mode, "accessModes": ["ReadWriteOnce"], "storageClassName": "",
             "persistentVolumeReclaimPolicy": "Retain",
             "csi": {"driver": DRIVER, "volumeHandle": name}},
     }))
     .await?;
-    seen.create::<PersistentVolumeClaim>(json!({
-        "metadata": {"name": name, "namespace": "default"},
-        "spec": {"accessModes": ["ReadWriteOnce"], "storageClassName": "", "volumeName": name,
-            "volumeMode": mode, "resources": {"requests": size}},
-    }))
-    .await
+
+    watcher
+        .create::<PersistentVolumeClaim>(json!({
+            "metadata": {"name": name, "namespace": "default"},
+            "spec": {"accessModes": ["ReadWriteOnce"], "storageClassName": "", "volumeName": name,
+                "volumeMode": mode, "resources": {"requests": size}},
+        }))
+        .await
 }
 
-/// Two pods that have the same claim.
-async fn offer(seen: &Seen) -> anyhow::Result<()> {
-    claimed(seen, "disk-1", "Filesystem").await?;
+/// Creates two pods that share a PVC.
+async fn create_pods_sharing_claim(watcher: &ClusterWatcher) -> anyhow::Result<()> {
+    create_bound_claim(watcher, "disk-1", "Filesystem").await?;
     let claim = json!({"persistentVolumeClaim": {"claimName": "disk-1"}});
-    seen.create::<Pod>(reader("first", claim.clone())).await?;
-    seen.create::<Pod>(reader("second", claim)).await
+    watcher.create::<Pod>(reader("first", claim.clone())).await?;
+    watcher.create::<Pod>(reader("second", claim)).await
 }
 
-async fn drivers() -> anyhow::Result<()> {
+async fn mounts_csi_volumes() -> anyhow::Result<()> {
     let cluster = Cluster::with_node()?;
     cluster.up()?;
-    let mut seen = cluster.seen().await?;
+    let mut watcher = cluster.watcher().await?;
     let own = tempfile::tempdir()?;
-    let disks = Disks {
+    let disks = FakeCsiDriver {
         disks: own.path().to_owned(),
         socket: own.path().join("csi.sock"),
         mounts: Arc::default(),
-        grown: Arc::default(),
+        expanded: Arc::default(),
     };
     fs::create_dir(own.path().join("disk-1"))?;
     fs::write(own.path().join("disk-1/text"), "from the disk")?;
-    seen.create::<CSIDriver>(json!({
-        "metadata": {"name": DRIVER},
-        "spec": {"podInfoOnMount": true, "volumeLifecycleModes": ["Persistent", "Ephemeral"]},
-    }))
-    .await?;
+    watcher
+        .create::<CSIDriver>(json!({
+            "metadata": {"name": DRIVER},
+            "spec": {"podInfoOnMount": true, "volumeLifecycleModes": ["Persistent", "Ephemeral"]},
+        }))
+        .await?;
     let driver = disks.serve(&disks.socket)?;
     let registrar = disks.serve(&cluster.dir().join("node/plugins_registry/disks-reg.sock"))?;
-    until("the driver is in the CSINode", async || {
-        let node = seen.client.get::<CSINode>("", "n1").await;
+    wait_for("the driver is in the CSINode", async || {
+        let node = watcher.client.get::<CSINode>("", "n1").await;
         Ok(node.is_ok_and(|node| node.spec.drivers.first().is_some_and(|d| d.node_id == "here")))
     })
     .await?;
 
-    offer(&seen).await?;
-    until("the volume is to be attached", async || Ok(!attachments(&seen).await?.is_empty()))
+    create_pods_sharing_claim(&watcher).await?;
+    wait_for("the volume is to be attached", async || Ok(!attachments(&watcher).await?.is_empty()))
         .await?;
     ensure!(disks.mounts.lock().is_empty(), "mounted before it was attached");
-    attach(&seen, "disk-1").await?;
+    attach(&watcher, "disk-1").await?;
     for name in ["first", "second"] {
-        let pod = seen.ready_pods(name, 1).await?.remove(0);
-        ensure!(cluster.printed(&pod, "reads")? == "from the disk", "{name} read something else");
+        let pod = watcher.wait_for_ready_pods(name, 1).await?.remove(0);
+        ensure!(
+            cluster.container_log(&pod, "reads")? == "from the disk",
+            "{name} read something else"
+        );
     }
-    let told: Vec<_> = disks.mounts.lock().values().cloned().collect();
-    ensure!(told.len() == 3, "one for the node and one for each pod: {told:?}");
+    let contexts: Vec<_> = disks.mounts.lock().values().cloned().collect();
+    ensure!(contexts.len() == 3, "one for the node and one for each pod: {contexts:?}");
     let has =
-        |key: &str, value: &str| told.iter().any(|of| of.get(key).is_some_and(|v| v == value));
-    ensure!(has("slot", "7") && has("csi.storage.k8s.io/pod.name", "second"), "{told:?}");
-    seen.until("the node says that it uses the volume", |seen| {
-        let node = seen.one::<ApiNode>("", "n1")?;
-        (node["status"]["volumesInUse"] == json!([UNIQUE])).then_some(())
-    })
-    .await?;
+        |key: &str, value: &str| contexts.iter().any(|of| of.get(key).is_some_and(|v| v == value));
+    ensure!(has("slot", "7") && has("csi.storage.k8s.io/pod.name", "second"), "{contexts:?}");
+    watcher
+        .wait_for("the Node lists the volume in volumesInUse", |watcher| {
+            let node = watcher.get::<ApiNode>("", "n1")?;
+            (node["status"]["volumesInUse"] == json!([UNIQUE_VOLUME_NAME])).then_some(())
+        })
+        .await?;
 
-    grows(&seen, &disks).await.context("a volume grows")?;
-    let _device = raw(&cluster, &seen, &disks).await.context("a volume that is a device")?;
+    check_node_expansion(&watcher, &disks).await.context("a volume grows")?;
+    let _device = check_block_volume(&cluster, &watcher, &disks)
+        .await
+        .context("a volume that is a device")?;
 
-    // A volume that the pod describes itself lives and dies with it.
-    seen.create::<Pod>(reader("own", json!({"csi": {"driver": DRIVER}}))).await?;
-    seen.ready_pods("own", 1).await?;
+    // An inline ephemeral volume shares the pod's lifetime.
+    watcher.create::<Pod>(reader("own", json!({"csi": {"driver": DRIVER}}))).await?;
+    watcher.wait_for_ready_pods("own", 1).await?;
 
-    // Killed while it ends the pods, the node has the driver undo everything, and lets the volume go.
+    // After a crash during pod termination, the node still unpublishes, unstages and releases every
+    // volume.
     for name in ["first", "second", "own", "raw"] {
-        seen.client.delete::<Pod>("default", name, Delete::default()).await?;
+        watcher.client.delete::<Pod>("default", name, DeleteOptions::default()).await?;
     }
     cluster.kill()?;
     cluster.up()?;
-    seen = cluster.seen().await?;
-    until("nothing is mounted", async || Ok(disks.mounts.lock().is_empty())).await?;
-    until("the volume is detached", async || Ok(attachments(&seen).await?.is_empty())).await?;
-    controller::provisions(&cluster, &seen, &disks).await.context("controller calls")?;
+    watcher = cluster.watcher().await?;
+    wait_for("nothing is mounted", async || Ok(disks.mounts.lock().is_empty())).await?;
+    wait_for("the volume is detached", async || Ok(attachments(&watcher).await?.is_empty()))
+        .await?;
+    controller::check_provisioning(&cluster, &watcher, &disks).await.context("controller calls")?;
     registrar.abort();
     driver.abort();
     cluster.check_log(&[
-        "volumes not removed",
+        "failed to remove pod volumes",
         "not found in the list of registered CSI drivers",
-        "pod not synced yet",
+        "failed to sync pod",
     ])
 }

@@ -1,6 +1,7 @@
-//! What a definition is granted among others of its group: its names, and that it is served.
+//! CRD name conflict resolution: computes `status.acceptedNames` and the NamesAccepted and
+//! Established conditions.
 //!
-//! Specified by the naming and establishing controllers of `k8s.io/apiextensions-apiserver`.
+//! Upstream: the naming and establishing controllers in `k8s.io/apiextensions-apiserver`.
 
 use std::collections::BTreeSet;
 
@@ -8,28 +9,29 @@ use apimachinery::time::{self, Timestamp};
 use apimachinery::value::Value;
 use apimachinery::{json, meta};
 
-/// Held by a definition that is being deleted until all objects of its kind are gone.
-pub const CLEANUP: &str = "customresourcecleanup.apiextensions.k8s.io";
+/// The finalizer that keeps a terminating CRD until all its custom resources are deleted.
+pub const CLEANUP_FINALIZER: &str = "customresourcecleanup.apiextensions.k8s.io";
 
-/// Whether a condition of a definition holds.
+/// Returns whether a condition of the CRD is `True`.
 #[must_use]
-pub fn is(definition: &Value, condition: &str) -> bool {
-    meta::condition(definition, condition).is_some_and(|c| c["status"].text() == "True")
+pub fn is_condition_true(crd: &Value, condition: &str) -> bool {
+    meta::condition(crd, condition).is_some_and(|c| c["status"].text() == "True")
 }
 
-/// Whether requests for the kind are answered.
+/// Returns whether the API server serves the CRD's resources.
 #[must_use]
-pub fn is_served(definition: &Value) -> bool {
-    is(definition, "NamesAccepted") || is(definition, "Established")
+pub fn is_served(crd: &Value) -> bool {
+    is_condition_true(crd, "NamesAccepted") || is_condition_true(crd, "Established")
 }
 
-/// The definition with the status that it should have beside `others`; nothing if it has it.
+/// Returns the CRD with its names and conditions reconciled against `others`, or `None` if its
+/// status is already up to date.
 #[must_use]
-pub fn settled(definition: &Value, others: &[Value], now: Timestamp) -> Option<Value> {
-    let mut new = definition.clone();
-    let asked = &definition["spec"]["names"];
-    let in_use = InUse::of(definition, others);
-    let mut accepted = definition["status"]["acceptedNames"].clone();
+pub fn reconcile_names(crd: &Value, others: &[Value], now: Timestamp) -> Option<Value> {
+    let mut new = crd.clone();
+    let requested = &crd["spec"]["names"];
+    let in_use = NamesInUse::collect(crd, others);
+    let mut accepted = crd["status"]["acceptedNames"].clone();
     if accepted.is_null() {
         accepted = Value::object();
     }
@@ -40,67 +42,73 @@ pub fn settled(definition: &Value, others: &[Value], now: Timestamp) -> Option<V
         ("kind", &in_use.kinds, "KindConflict"),
         ("listKind", &in_use.kinds, "ListKindConflict"),
     ] {
-        let name = asked[field].text();
+        let name = requested[field].text();
         if name != accepted[field].text() && used.contains(name) {
             conflict = Some((reason, format!("{name:?} is already in use")));
         } else if !name.is_empty() {
             accepted.set(field, name);
         }
     }
-    let shorts: Vec<String> = asked["shortNames"]
+    let short_name_conflicts: Vec<String> = requested["shortNames"]
         .items()
         .iter()
         .filter(|name| !accepted["shortNames"].items().contains(name))
         .filter(|name| in_use.resources.contains(name.text()))
         .map(|name| format!("{:?} is already in use", name.text()))
         .collect();
-    match shorts.as_slice() {
-        [] => copy(&mut accepted, asked, "shortNames"),
+    match short_name_conflicts.as_slice() {
+        [] => copy_field(&mut accepted, requested, "shortNames"),
         [one] => conflict = Some(("ShortNamesConflict", one.clone())),
         many => conflict = Some(("ShortNamesConflict", format!("[{}]", many.join(", ")))),
     }
-    copy(&mut accepted, asked, "categories");
+    copy_field(&mut accepted, requested, "categories");
     new.set_at(&["status", "acceptedNames"], accepted);
 
-    let free = conflict.is_none();
+    let no_conflicts = conflict.is_none();
     let (reason, message) = conflict.unwrap_or(("NoConflicts", "no conflicts found".into()));
-    condition(&mut new, "NamesAccepted", free, (reason, &message), now);
-    if !is(&new, "Established") {
-        let why = if free {
+    set_crd_condition(&mut new, "NamesAccepted", no_conflicts, (reason, &message), now);
+    if !is_condition_true(&new, "Established") {
+        let reason_and_message = if no_conflicts {
             ("InitialNamesAccepted", "the initial names have been accepted")
         } else {
             ("NotAccepted", "not all names are accepted")
         };
-        condition(&mut new, "Established", free, why, now);
+        set_crd_condition(&mut new, "Established", no_conflicts, reason_and_message, now);
     }
-    (new != *definition).then_some(new)
+    (new != *crd).then_some(new)
 }
 
-/// Says whether a deletion of the definition has come to its objects.
-pub fn terminating(definition: &mut Value, holds: bool, why: (&str, &str), now: Timestamp) {
-    condition(definition, "Terminating", holds, why, now);
+/// Sets the CRD's Terminating condition.
+pub fn set_terminating(
+    crd: &mut Value,
+    is_true: bool,
+    reason_and_message: (&str, &str),
+    now: Timestamp,
+) {
+    set_crd_condition(crd, "Terminating", is_true, reason_and_message, now);
 }
 
-/// Sets a condition; its time changes with its status only.
-fn condition(
-    definition: &mut Value,
+/// Sets a condition. `lastTransitionTime` changes only if the status does.
+fn set_crd_condition(
+    crd: &mut Value,
     kind: &str,
-    holds: bool,
+    is_true: bool,
     (reason, message): (&str, &str),
     now: Timestamp,
 ) {
-    let status = if holds { "True" } else { "False" };
-    let old = meta::condition(definition, kind).filter(|old| old["status"].text() == status);
-    let since = old.map(|old| old["lastTransitionTime"].clone());
-    let since = since.unwrap_or_else(|| time::format(now).into());
+    let status = if is_true { "True" } else { "False" };
+    let old = meta::condition(crd, kind).filter(|old| old["status"].text() == status);
+    let transition_time = old.map(|old| old["lastTransitionTime"].clone());
+    let transition_time = transition_time.unwrap_or_else(|| time::format(now).into());
     let new = json!({"type": kind, "status": status, "reason": reason, "message": message,
-        "lastTransitionTime": since});
-    if meta::condition(definition, kind) != Some(&new) {
-        meta::set_condition(definition, new);
+        "lastTransitionTime": transition_time});
+
+    if meta::condition(crd, kind) != Some(&new) {
+        meta::set_condition(crd, new);
     }
 }
 
-fn copy(to: &mut Value, from: &Value, field: &str) {
+fn copy_field(to: &mut Value, from: &Value, field: &str) {
     if from[field].is_empty() {
         to.remove(field);
     } else {
@@ -108,25 +116,27 @@ fn copy(to: &mut Value, from: &Value, field: &str) {
     }
 }
 
-/// Names that other definitions of the same group have been granted.
-struct InUse<'a> {
+/// The names accepted for other CRDs in the same group.
+struct NamesInUse<'a> {
     resources: BTreeSet<&'a str>,
     kinds: BTreeSet<&'a str>,
 }
 
-impl<'a> InUse<'a> {
-    fn of(definition: &Value, others: &'a [Value]) -> Self {
-        let (mut resources, mut kinds) = (BTreeSet::new(), BTreeSet::new());
+impl<'a> NamesInUse<'a> {
+    fn collect(crd: &Value, others: &'a [Value]) -> Self {
+        let mut resources = BTreeSet::new();
+        let mut kinds = BTreeSet::new();
         let same_group = |other: &&Value| {
-            other["spec"]["group"] == definition["spec"]["group"]
-                && meta::name(other) != meta::name(definition)
+            other["spec"]["group"] == crd["spec"]["group"] && meta::name(other) != meta::name(crd)
         };
+
         for other in others.iter().filter(same_group) {
             let names = &other["status"]["acceptedNames"];
             resources.extend([names["plural"].text(), names["singular"].text()]);
             resources.extend(names["shortNames"].items().iter().map(Value::text));
             kinds.extend([names["kind"].text(), names["listKind"].text()]);
         }
+
         resources.remove("");
         kinds.remove("");
         Self { resources, kinds }
@@ -137,7 +147,7 @@ impl<'a> InUse<'a> {
 mod tests {
     use super::*;
 
-    fn definition(plural: &str, kind: &str, short: &str) -> Value {
+    fn new_crd(plural: &str, kind: &str, short: &str) -> Value {
         json!({
             "metadata": {"name": format!("{plural}.example.org")},
             "spec": {"group": "example.org", "names": {
@@ -151,50 +161,61 @@ mod tests {
     }
 
     #[test]
-    fn the_first_gets_its_names_and_is_served_at_once() {
-        let first = settled(&definition("toys", "Toy", "ty"), &[], now()).unwrap();
-        assert!(is_served(&first) && is(&first, "Established"));
+    fn first_crd_is_accepted_and_established() {
+        let first = reconcile_names(&new_crd("toys", "Toy", "ty"), &[], now()).unwrap();
+        assert!(is_served(&first) && is_condition_true(&first, "Established"));
         assert_eq!(first["status"]["acceptedNames"], first["spec"]["names"]);
+
         assert_eq!(
             meta::condition(&first, "NamesAccepted").unwrap()["reason"].text(),
             "NoConflicts"
         );
-        // Once settled it stays so, whatever the time.
-        assert_eq!(settled(&first, std::slice::from_ref(&first), now()), None);
+
+        // Reconciling again changes nothing.
+        assert_eq!(reconcile_names(&first, std::slice::from_ref(&first), now()), None);
     }
 
     #[test]
-    fn the_second_waits_for_names_that_are_taken() {
-        let first = settled(&definition("toys", "Toy", "ty"), &[], now()).unwrap();
+    fn conflicting_crd_waits_for_names() {
+        let first = reconcile_names(&new_crd("toys", "Toy", "ty"), &[], now()).unwrap();
         for (second, reason, message) in [
-            (definition("games", "Toy", "g"), "ListKindConflict", "\"ToyList\" is already in use"),
-            (definition("ty", "Tie", "t"), "PluralConflict", "\"ty\" is already in use"),
-            (definition("games", "Game", "toy"), "ShortNamesConflict", "\"toy\" is already in use"),
+            (new_crd("games", "Toy", "g"), "ListKindConflict", "\"ToyList\" is already in use"),
+            (new_crd("ty", "Tie", "t"), "PluralConflict", "\"ty\" is already in use"),
+            (new_crd("games", "Game", "toy"), "ShortNamesConflict", "\"toy\" is already in use"),
         ] {
-            let waits = settled(&second, std::slice::from_ref(&first), now()).unwrap();
-            let refused = meta::condition(&waits, "NamesAccepted").unwrap();
-            assert_eq!((refused["reason"].text(), refused["message"].text()), (reason, message));
+            let pending = reconcile_names(&second, std::slice::from_ref(&first), now()).unwrap();
+            let rejected = meta::condition(&pending, "NamesAccepted").unwrap();
+            assert_eq!((rejected["reason"].text(), rejected["message"].text()), (reason, message));
+
             assert_eq!(
-                meta::condition(&waits, "Established").unwrap()["reason"].text(),
+                meta::condition(&pending, "Established").unwrap()["reason"].text(),
                 "NotAccepted"
             );
-            assert!(!is_served(&waits));
-            // The names are free again.
-            let served = settled(&waits, &[], now()).unwrap();
-            assert!(is(&served, "Established"));
+
+            assert!(!is_served(&pending));
+
+            // The conflicting CRD is gone.
+            let served = reconcile_names(&pending, &[], now()).unwrap();
+            assert!(is_condition_true(&served, "Established"));
         }
-        let mut elsewhere = definition("toys", "Toy", "ty");
+
+        let mut elsewhere = new_crd("toys", "Toy", "ty");
         elsewhere.set_at(&["spec", "group"], "other.org");
-        assert!(is_served(&settled(&elsewhere, &[first], now()).unwrap()));
+        assert!(is_served(&reconcile_names(&elsewhere, &[first], now()).unwrap()));
     }
 
     #[test]
-    fn a_served_kind_stays_served_when_a_new_short_name_is_taken() {
-        let first = settled(&definition("toys", "Toy", "ty"), &[], now()).unwrap();
-        let mut second = settled(&definition("games", "Game", "g"), &[], now()).unwrap();
+    fn established_crd_survives_short_name_conflict() {
+        let first = reconcile_names(&new_crd("toys", "Toy", "ty"), &[], now()).unwrap();
+        let mut second = reconcile_names(&new_crd("games", "Game", "g"), &[], now()).unwrap();
         second.set_at(&["spec", "names", "shortNames"], json!(["g", "ty"]));
-        let refused = settled(&second, &[first], now()).unwrap();
-        assert!(is(&refused, "Established") && !is(&refused, "NamesAccepted"));
-        assert_eq!(refused["status"]["acceptedNames"]["shortNames"], json!(["g"]));
+
+        let rejected = reconcile_names(&second, &[first], now()).unwrap();
+        assert!(
+            is_condition_true(&rejected, "Established")
+                && !is_condition_true(&rejected, "NamesAccepted")
+        );
+
+        assert_eq!(rejected["status"]["acceptedNames"]["shortNames"], json!(["g"]));
     }
 }

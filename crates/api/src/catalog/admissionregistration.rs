@@ -1,77 +1,85 @@
-//! Rows of admission configuration.
+//! Resource definitions for `admissionregistration.k8s.io`.
 
-use super::{Generation, RW, Row};
+use super::{Generation, READ_WRITE_VERBS, ResourceDef};
 use crate::defaults::kinds;
 use crate::printers;
 
-pub(super) const ROWS: &[Row] = &[
-    Row::cluster(
+pub(super) const RESOURCES: &[ResourceDef] = &[
+    ResourceDef::cluster(
         ("admissionregistration.k8s.io", "v1"),
         "MutatingAdmissionPolicy",
         "mutatingadmissionpolicies",
     )
     .categories(&["api-extensions"])
-    .update_needs_version()
+    .update_requires_resource_version()
     .generation(Generation::Spec)
-    .columns("Name, Mutations:integer, ParamKind, Age", printers::other_groups::admission_policy)
-    .rules(crate::validation::admissionregistration::policy::mutating_policy)
-    .defaults(kinds::admission_policy),
-    Row::cluster(
+    .columns(
+        "Name, Mutations:integer, ParamKind, Age",
+        printers::other_groups::print_admission_policy,
+    )
+    .validator(crate::validation::admissionregistration::policy::validate_mutating_policy)
+    .defaults(kinds::default_admission_policy),
+    ResourceDef::cluster(
         ("admissionregistration.k8s.io", "v1"),
         "MutatingAdmissionPolicyBinding",
         "mutatingadmissionpolicybindings",
     )
     .categories(&["api-extensions"])
-    .update_needs_version()
+    .update_requires_resource_version()
     .generation(Generation::Spec)
-    .columns("Name, PolicyName, ParamRef, Age", printers::other_groups::policy_binding)
-    .rules(crate::validation::admissionregistration::policy::mutating_binding)
-    .defaults(kinds::admission_policy_binding),
-    Row::cluster(
+    .columns("Name, PolicyName, ParamRef, Age", printers::other_groups::print_policy_binding)
+    .validator(crate::validation::admissionregistration::policy::validate_mutating_binding)
+    .defaults(kinds::default_admission_policy_binding),
+    ResourceDef::cluster(
         ("admissionregistration.k8s.io", "v1"),
         "MutatingWebhookConfiguration",
         "mutatingwebhookconfigurations",
     )
     .categories(&["api-extensions"])
-    .update_needs_version()
+    .update_requires_resource_version()
     .generation(Generation::Spec)
-    .columns("Name, Webhooks:integer, Age", printers::other_groups::webhooks)
-    .rules(crate::validation::admissionregistration::webhook::configuration)
-    .defaults(kinds::mutating_webhooks),
-    Row::cluster(
+    .columns("Name, Webhooks:integer, Age", printers::other_groups::print_webhook_configuration)
+    .validator(crate::validation::admissionregistration::webhook::validate_webhook_configuration)
+    .defaults(kinds::default_mutating_webhooks),
+    ResourceDef::cluster(
         ("admissionregistration.k8s.io", "v1"),
         "ValidatingAdmissionPolicy",
         "validatingadmissionpolicies",
     )
     .categories(&["api-extensions"])
-    .sub(&[("status", "ValidatingAdmissionPolicy", RW)])
-    .status()
-    .update_needs_version()
+    .subresources(&[("status", "ValidatingAdmissionPolicy", READ_WRITE_VERBS)])
+    .with_status()
+    .update_requires_resource_version()
     .generation(Generation::Spec)
-    .columns("Name, Validations:integer, ParamKind, Age", printers::other_groups::admission_policy)
-    .rules(crate::validation::admissionregistration::policy::validating_policy)
-    .status_rules(crate::validation::admissionregistration::policy::validating_policy_status)
-    .defaults(kinds::admission_policy),
-    Row::cluster(
+    .columns(
+        "Name, Validations:integer, ParamKind, Age",
+        printers::other_groups::print_admission_policy,
+    )
+    .validator(crate::validation::admissionregistration::policy::validate_validating_policy)
+    .status_validator(
+        crate::validation::admissionregistration::policy::validate_validating_policy_status,
+    )
+    .defaults(kinds::default_admission_policy),
+    ResourceDef::cluster(
         ("admissionregistration.k8s.io", "v1"),
         "ValidatingAdmissionPolicyBinding",
         "validatingadmissionpolicybindings",
     )
     .categories(&["api-extensions"])
-    .update_needs_version()
+    .update_requires_resource_version()
     .generation(Generation::Spec)
-    .columns("Name, PolicyName, ParamRef, Age", printers::other_groups::policy_binding)
-    .rules(crate::validation::admissionregistration::policy::validating_binding)
-    .defaults(kinds::admission_policy_binding),
-    Row::cluster(
+    .columns("Name, PolicyName, ParamRef, Age", printers::other_groups::print_policy_binding)
+    .validator(crate::validation::admissionregistration::policy::validate_validating_binding)
+    .defaults(kinds::default_admission_policy_binding),
+    ResourceDef::cluster(
         ("admissionregistration.k8s.io", "v1"),
         "ValidatingWebhookConfiguration",
         "validatingwebhookconfigurations",
     )
     .categories(&["api-extensions"])
-    .update_needs_version()
+    .update_requires_resource_version()
     .generation(Generation::Spec)
-    .columns("Name, Webhooks:integer, Age", printers::other_groups::webhooks)
-    .rules(crate::validation::admissionregistration::webhook::configuration)
-    .defaults(kinds::validating_webhooks),
+    .columns("Name, Webhooks:integer, Age", printers::other_groups::print_webhook_configuration)
+    .validator(crate::validation::admissionregistration::webhook::validate_webhook_configuration)
+    .defaults(kinds::default_validating_webhooks),
 ];

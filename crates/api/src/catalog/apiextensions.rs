@@ -1,23 +1,23 @@
-//! The row of custom resource definitions.
+//! Resource definition for `apiextensions.k8s.io` (CustomResourceDefinition).
 
-use super::{Generation, RW, Row};
+use super::{Generation, READ_WRITE_VERBS, ResourceDef};
 use crate::defaults::kinds;
 use crate::strategy::kinds as strategy;
 
-pub(super) const ROWS: &[Row] = &[Row::cluster(
+pub(super) const RESOURCES: &[ResourceDef] = &[ResourceDef::cluster(
     ("apiextensions.k8s.io", "v1"),
     "CustomResourceDefinition",
     "customresourcedefinitions",
 )
-.short(&["crd", "crds"])
+.short_names(&["crd", "crds"])
 .categories(&["api-extensions"])
-.sub(&[("status", "CustomResourceDefinition", RW)])
-.status()
-.prefix("apiextensions.k8s.io/customresourcedefinitions")
+.subresources(&[("status", "CustomResourceDefinition", READ_WRITE_VERBS)])
+.with_status()
+.storage_prefix("apiextensions.k8s.io/customresourcedefinitions")
 .generation(Generation::Spec)
-.update_needs_version()
-.rules(crate::validation::apiextensions::definition)
-.status_rules(crate::validation::apiextensions::definition_status)
-.on_create(strategy::definition_create)
-.on_update(strategy::definition_update)
-.defaults(kinds::custom_resource_definition)];
+.update_requires_resource_version()
+.validator(crate::validation::apiextensions::validate_crd)
+.status_validator(crate::validation::apiextensions::validate_crd_status)
+.on_create(strategy::prepare_crd_create)
+.on_update(strategy::prepare_crd_update)
+.defaults(kinds::default_crd)];

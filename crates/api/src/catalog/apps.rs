@@ -1,61 +1,61 @@
-//! Rows of apps.
+//! Resource definitions for the `apps` group.
 
-use super::{Generation, RW, Row};
+use super::{Generation, READ_WRITE_VERBS, ResourceDef};
 use crate::defaults::kinds;
 use crate::strategy::kinds as strategy;
 use crate::{printers, validation};
 
-pub(super) const ROWS: &[Row] = &[
-    Row::namespaced(("apps", "v1"), "ControllerRevision", "controllerrevisions")
-        .columns("Name, Controller, Revision, Age", printers::workloads::controller_revision)
-        .rules(validation::apps::controller_revision),
-    Row::namespaced(("apps", "v1"), "DaemonSet", "daemonsets")
-        .short(&["ds"])
+pub(super) const RESOURCES: &[ResourceDef] = &[
+    ResourceDef::namespaced(("apps", "v1"), "ControllerRevision", "controllerrevisions")
+        .columns("Name, Controller, Revision, Age", printers::workloads::print_controller_revision)
+        .validator(validation::apps::validate_controller_revision),
+    ResourceDef::namespaced(("apps", "v1"), "DaemonSet", "daemonsets")
+        .short_names(&["ds"])
         .categories(&["all"])
-        .sub(&[("status", "DaemonSet", RW)])
-        .status()
+        .subresources(&[("status", "DaemonSet", READ_WRITE_VERBS)])
+        .with_status()
         .generation(Generation::Spec)
-        .columns("Name, Desired:integer, Current:integer, Ready:integer, Up-to-date:integer, Available:integer, Node Selector, Age, Containers*, Images*, Selector*", printers::workloads::daemon_set)
-        .rules(validation::apps::daemon_set)
-        .status_rules(validation::apps::daemon_counts)
-        .warnings(crate::warnings::template)
-        .on_create(strategy::daemon_set_create)
-        .on_update(strategy::daemon_set_update)
-        .defaults(kinds::daemon_set),
-    Row::namespaced(("apps", "v1"), "Deployment", "deployments")
-        .short(&["deploy"])
+        .columns("Name, Desired:integer, Current:integer, Ready:integer, Up-to-date:integer, Available:integer, Node Selector, Age, Containers*, Images*, Selector*", printers::workloads::print_daemon_set)
+        .validator(validation::apps::validate_daemon_set)
+        .status_validator(validation::apps::validate_daemon_set_status)
+        .warnings(crate::warnings::workload_warnings)
+        .on_create(strategy::prepare_daemon_set_create)
+        .on_update(strategy::prepare_daemon_set_update)
+        .defaults(kinds::default_daemon_set),
+    ResourceDef::namespaced(("apps", "v1"), "Deployment", "deployments")
+        .short_names(&["deploy"])
         .categories(&["all"])
-        .sub(&[("scale", "autoscaling/v1/Scale", RW), ("status", "Deployment", RW)])
-        .status()
+        .subresources(&[("scale", "autoscaling/v1/Scale", READ_WRITE_VERBS), ("status", "Deployment", READ_WRITE_VERBS)])
+        .with_status()
         .scale(".spec.replicas", ".status.replicas", ".spec.selector")
         .generation(Generation::SpecAndAnnotations)
-        .columns("Name, Ready, Up-to-date, Available, Age, Containers*, Images*, Selector*", printers::workloads::deployment)
-        .rules(validation::apps::deployment)
-        .status_rules(validation::apps::replica_counts)
-        .warnings(crate::warnings::naming_template)
-        .defaults(kinds::deployment),
-    Row::namespaced(("apps", "v1"), "ReplicaSet", "replicasets")
-        .short(&["rs"])
+        .columns("Name, Ready, Up-to-date, Available, Age, Containers*, Images*, Selector*", printers::workloads::print_deployment)
+        .validator(validation::apps::validate_deployment)
+        .status_validator(validation::apps::validate_replica_status)
+        .warnings(crate::warnings::named_workload_warnings)
+        .defaults(kinds::default_deployment),
+    ResourceDef::namespaced(("apps", "v1"), "ReplicaSet", "replicasets")
+        .short_names(&["rs"])
         .categories(&["all"])
-        .sub(&[("scale", "autoscaling/v1/Scale", RW), ("status", "ReplicaSet", RW)])
-        .status()
+        .subresources(&[("scale", "autoscaling/v1/Scale", READ_WRITE_VERBS), ("status", "ReplicaSet", READ_WRITE_VERBS)])
+        .with_status()
         .scale(".spec.replicas", ".status.replicas", ".spec.selector")
         .generation(Generation::Spec)
-        .columns("Name, Desired:integer, Current:integer, Ready:integer, Age, Containers*, Images*, Selector*", printers::workloads::replica_set)
-        .rules(validation::apps::replica_set)
-        .status_rules(validation::apps::replica_counts)
-        .warnings(crate::warnings::naming_template)
-        .defaults(kinds::replica_set),
-    Row::namespaced(("apps", "v1"), "StatefulSet", "statefulsets")
-        .short(&["sts"])
+        .columns("Name, Desired:integer, Current:integer, Ready:integer, Age, Containers*, Images*, Selector*", printers::workloads::print_replica_set)
+        .validator(validation::apps::validate_replica_set)
+        .status_validator(validation::apps::validate_replica_status)
+        .warnings(crate::warnings::named_workload_warnings)
+        .defaults(kinds::default_replica_set),
+    ResourceDef::namespaced(("apps", "v1"), "StatefulSet", "statefulsets")
+        .short_names(&["sts"])
         .categories(&["all"])
-        .sub(&[("scale", "autoscaling/v1/Scale", RW), ("status", "StatefulSet", RW)])
-        .status()
+        .subresources(&[("scale", "autoscaling/v1/Scale", READ_WRITE_VERBS), ("status", "StatefulSet", READ_WRITE_VERBS)])
+        .with_status()
         .scale(".spec.replicas", ".status.replicas", ".spec.selector")
         .generation(Generation::Spec)
-        .columns("Name, Ready, Age, Containers*, Images*", printers::workloads::stateful_set)
-        .rules(validation::apps::stateful_set)
-        .status_rules(validation::apps::stateful_counts)
-        .warnings(crate::warnings::stateful_set)
-        .defaults(kinds::stateful_set),
+        .columns("Name, Ready, Age, Containers*, Images*", printers::workloads::print_stateful_set)
+        .validator(validation::apps::validate_stateful_set)
+        .status_validator(validation::apps::validate_stateful_set_status)
+        .warnings(crate::warnings::stateful_set_warnings)
+        .defaults(kinds::default_stateful_set),
 ];

@@ -1,33 +1,43 @@
-//! Rows of authentication and authorization: questions that are answered, never stored.
+//! Resource definitions for `authentication.k8s.io` and `authorization.k8s.io`. Reviews are never
+//! stored.
 
-use super::Row;
+use super::ResourceDef;
 use crate::validation::authorization;
 
-pub(super) const ROWS: &[Row] = &[
-    Row::cluster(("authentication.k8s.io", "v1"), "SelfSubjectReview", "selfsubjectreviews")
-        .transient(),
-    Row::cluster(("authentication.k8s.io", "v1"), "TokenReview", "tokenreviews").transient(),
-    Row::namespaced(
+pub(super) const RESOURCES: &[ResourceDef] = &[
+    ResourceDef::cluster(
+        ("authentication.k8s.io", "v1"),
+        "SelfSubjectReview",
+        "selfsubjectreviews",
+    )
+    .create_only(),
+    ResourceDef::cluster(("authentication.k8s.io", "v1"), "TokenReview", "tokenreviews")
+        .create_only(),
+    ResourceDef::namespaced(
         ("authorization.k8s.io", "v1"),
         "LocalSubjectAccessReview",
         "localsubjectaccessreviews",
     )
-    .rules(authorization::of_local)
-    .transient(),
-    Row::cluster(
+    .validator(authorization::validate_local_subject_access_review)
+    .create_only(),
+    ResourceDef::cluster(
         ("authorization.k8s.io", "v1"),
         "SelfSubjectAccessReview",
         "selfsubjectaccessreviews",
     )
-    .rules(authorization::of_self)
-    .transient(),
-    Row::cluster(
+    .validator(authorization::validate_self_subject_access_review)
+    .create_only(),
+    ResourceDef::cluster(
         ("authorization.k8s.io", "v1"),
         "SelfSubjectRulesReview",
         "selfsubjectrulesreviews",
     )
-    .transient(),
-    Row::cluster(("authorization.k8s.io", "v1"), "SubjectAccessReview", "subjectaccessreviews")
-        .rules(authorization::of_subject)
-        .transient(),
+    .create_only(),
+    ResourceDef::cluster(
+        ("authorization.k8s.io", "v1"),
+        "SubjectAccessReview",
+        "subjectaccessreviews",
+    )
+    .validator(authorization::validate_subject_access_review)
+    .create_only(),
 ];

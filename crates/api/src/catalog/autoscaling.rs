@@ -1,29 +1,33 @@
-//! Rows of autoscaling.
+//! Resource definitions for the `autoscaling` group.
 
-use super::{RW, Row};
+use super::{READ_WRITE_VERBS, ResourceDef};
 use crate::conversion::autoscaling;
 use crate::defaults::kinds;
 use crate::{printers, validation};
 
 const COLUMNS: &str = "Name, Reference, Targets, MinPods, MaxPods, Replicas, Age";
 
-/// What both versions have in common.
-const fn autoscaler(version: &'static str) -> Row {
-    Row::namespaced(("autoscaling", version), "HorizontalPodAutoscaler", "horizontalpodautoscalers")
-        .short(&["hpa"])
-        .categories(&["all"])
-        .sub(&[("status", "HorizontalPodAutoscaler", RW)])
-        .status()
-        .rules(validation::autoscaling::autoscaler)
-        .status_rules(validation::autoscaling::autoscaler_status)
+/// Returns the part of the HorizontalPodAutoscaler definition that v1 and v2 share.
+const fn hpa_definition(version: &'static str) -> ResourceDef {
+    ResourceDef::namespaced(
+        ("autoscaling", version),
+        "HorizontalPodAutoscaler",
+        "horizontalpodautoscalers",
+    )
+    .short_names(&["hpa"])
+    .categories(&["all"])
+    .subresources(&[("status", "HorizontalPodAutoscaler", READ_WRITE_VERBS)])
+    .with_status()
+    .validator(validation::autoscaling::validate_hpa)
+    .status_validator(validation::autoscaling::validate_hpa_status)
 }
 
-pub(super) const ROWS: &[Row] = &[
-    autoscaler("v2")
-        .columns(COLUMNS, printers::other_groups::autoscaler_v2)
-        .defaults(kinds::autoscaler_v2),
-    autoscaler("v1")
-        .columns(COLUMNS, printers::other_groups::autoscaler_v1)
+pub(super) const RESOURCES: &[ResourceDef] = &[
+    hpa_definition("v2")
+        .columns(COLUMNS, printers::other_groups::print_hpa_v2)
+        .defaults(kinds::default_hpa_v2),
+    hpa_definition("v1")
+        .columns(COLUMNS, printers::other_groups::print_hpa_v1)
         .stored_as(("autoscaling", "v2"), autoscaling::to_v2, autoscaling::from_v2)
-        .defaults(kinds::autoscaler_v1),
+        .defaults(kinds::default_hpa_v1),
 ];

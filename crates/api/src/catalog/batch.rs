@@ -1,31 +1,31 @@
-//! Rows of batch.
+//! Resource definitions for the `batch` group.
 
-use super::{Generation, RW, Row};
+use super::{Generation, READ_WRITE_VERBS, ResourceDef};
 use crate::defaults::kinds;
 use crate::strategy::kinds as strategy;
 use crate::{printers, validation};
 
-pub(super) const ROWS: &[Row] = &[
-    Row::namespaced(("batch", "v1"), "CronJob", "cronjobs")
-        .short(&["cj"])
+pub(super) const RESOURCES: &[ResourceDef] = &[
+    ResourceDef::namespaced(("batch", "v1"), "CronJob", "cronjobs")
+        .short_names(&["cj"])
         .categories(&["all"])
-        .sub(&[("status", "CronJob", RW)])
-        .status()
+        .subresources(&[("status", "CronJob", READ_WRITE_VERBS)])
+        .with_status()
         .generation(Generation::Spec)
-        .columns("Name, Schedule, Timezone, Suspend:boolean, Active:integer, Last Schedule, Age, Containers*, Images*, Selector*", printers::workloads::cron_job)
-        .rules(validation::batch::cron_job)
-        .warnings(crate::warnings::cron_job)
-        .defaults(kinds::cron_job),
-    Row::namespaced(("batch", "v1"), "Job", "jobs")
+        .columns("Name, Schedule, Timezone, Suspend:boolean, Active:integer, Last Schedule, Age, Containers*, Images*, Selector*", printers::workloads::print_cron_job)
+        .validator(validation::batch::validate_cron_job)
+        .warnings(crate::warnings::cron_job_warnings)
+        .defaults(kinds::default_cron_job),
+    ResourceDef::namespaced(("batch", "v1"), "Job", "jobs")
         .categories(&["all"])
-        .sub(&[("status", "Job", RW)])
-        .status()
+        .subresources(&[("status", "Job", READ_WRITE_VERBS)])
+        .with_status()
         .selectable(&[("status.successful", "status.succeeded")])
         .generation(Generation::Spec)
-        .columns("Name, Status, Completions, Duration, Age, Containers*, Images*, Selector*", printers::workloads::job)
-        .rules(validation::batch::job)
-        .status_rules(validation::batch::job_status::job_status)
-        .warnings(crate::warnings::naming_template)
-        .on_create(strategy::job_create)
-        .defaults(kinds::job),
+        .columns("Name, Status, Completions, Duration, Age, Containers*, Images*, Selector*", printers::workloads::print_job)
+        .validator(validation::batch::validate_job)
+        .status_validator(validation::batch::job_status::validate_job_status)
+        .warnings(crate::warnings::named_workload_warnings)
+        .on_create(strategy::prepare_job_create)
+        .defaults(kinds::default_job),
 ];

@@ -1,16 +1,18 @@
-//! Rows of the resource metrics API: what nodes and pods use just now. Answered from the node agents, never stored.
+//! Resource definitions for the resource metrics API (`metrics.k8s.io`).
+//!
+//! Current node and pod usage is fetched from the node agents and never stored.
 
-use super::Row;
+use super::ResourceDef;
 use crate::printers;
 
-/// Upstream's metrics server serves these as an aggregated API, so a server may be asked to leave them out.
-pub(super) const ROWS: &[Row] = &[
-    Row::cluster(("metrics.k8s.io", "v1beta1"), "NodeMetrics", "nodes")
+/// Optional, because metrics-server may serve the same group as an aggregated API.
+pub(super) const RESOURCES: &[ResourceDef] = &[
+    ResourceDef::cluster(("metrics.k8s.io", "v1beta1"), "NodeMetrics", "nodes")
         .singular("node")
-        .columns("Name, CPU, Memory, Window", printers::other_groups::node_metrics)
-        .measured(),
-    Row::namespaced(("metrics.k8s.io", "v1beta1"), "PodMetrics", "pods")
+        .columns("Name, CPU, Memory, Window", printers::other_groups::print_node_metrics)
+        .metrics_only(),
+    ResourceDef::namespaced(("metrics.k8s.io", "v1beta1"), "PodMetrics", "pods")
         .singular("pod")
-        .columns("Name, CPU, Memory, Window", printers::other_groups::pod_metrics)
-        .measured(),
+        .columns("Name, CPU, Memory, Window", printers::other_groups::print_pod_metrics)
+        .metrics_only(),
 ];

@@ -1,99 +1,104 @@
-//! Rows of the small groups: policy, events, scheduling, coordination, node, flow control.
+//! Resource definitions for the `policy`, `events`, `scheduling`, `coordination`, `node` and
+//! `flowcontrol` groups.
 
-use super::{Generation, NameRule, RW, Row};
+use super::{Generation, NameRule, READ_WRITE_VERBS, ResourceDef};
 use crate::conversion::events;
 use crate::defaults::kinds;
 use crate::{printers, validation};
 
-pub(super) const EVENTS: &[Row] = &[Row::namespaced(("events.k8s.io", "v1"), "Event", "events")
-    .short(&["ev"])
-    // Selected where they are stored: as Events of the core group.
-    .selectable(&[
-        ("reason", ""),
-        ("regarding.apiVersion", "involvedObject.apiVersion"),
-        ("regarding.fieldPath", "involvedObject.fieldPath"),
-        ("regarding.kind", "involvedObject.kind"),
-        ("regarding.name", "involvedObject.name"),
-        ("regarding.namespace", "involvedObject.namespace"),
-        ("regarding.resourceVersion", "involvedObject.resourceVersion"),
-        ("regarding.uid", "involvedObject.uid"),
-        ("reportingController", "reportingComponent"),
-        ("type", ""),
-    ])
-    .columns(
-        "Last Seen, Type, Reason, Object, Subobject*, Source*, Message, First Seen*, Count*, Name*",
-        printers::core::event,
-    )
-    .rules(validation::events::new_event)
-    .create_on_update()
-    .stored_as(("", "v1"), events::event_to_core, events::event_from_core)];
+pub(super) const EVENTS: &[ResourceDef] = &[ResourceDef::namespaced(
+    ("events.k8s.io", "v1"),
+    "Event",
+    "events",
+)
+.short_names(&["ev"])
+// Field selectors run against the stored object, which is a core Event.
+.selectable(&[
+    ("reason", ""),
+    ("regarding.apiVersion", "involvedObject.apiVersion"),
+    ("regarding.fieldPath", "involvedObject.fieldPath"),
+    ("regarding.kind", "involvedObject.kind"),
+    ("regarding.name", "involvedObject.name"),
+    ("regarding.namespace", "involvedObject.namespace"),
+    ("regarding.resourceVersion", "involvedObject.resourceVersion"),
+    ("regarding.uid", "involvedObject.uid"),
+    ("reportingController", "reportingComponent"),
+    ("type", ""),
+])
+.columns(
+    "Last Seen, Type, Reason, Object, Subobject*, Source*, Message, First Seen*, Count*, Name*",
+    printers::core::print_event,
+)
+.validator(validation::events::validate_events_v1_event)
+.create_on_update()
+.stored_as(("", "v1"), events::event_to_core, events::event_from_core)];
 
-pub(super) const ROWS: &[Row] =
-    &[Row::namespaced(("policy", "v1"), "PodDisruptionBudget", "poddisruptionbudgets")
-        .short(&["pdb"])
-        .names(NameRule::PathSegment)
-        .sub(&[("status", "PodDisruptionBudget", RW)])
-        .status()
+pub(super) const RESOURCES: &[ResourceDef] =
+    &[ResourceDef::namespaced(("policy", "v1"), "PodDisruptionBudget", "poddisruptionbudgets")
+        .short_names(&["pdb"])
+        .name_rule(NameRule::PathSegment)
+        .subresources(&[("status", "PodDisruptionBudget", READ_WRITE_VERBS)])
+        .with_status()
         .generation(Generation::Spec)
         .columns(
             "Name, Min Available, Max Unavailable, Allowed Disruptions:integer, Age",
-            printers::other_groups::disruption_budget,
+            printers::other_groups::print_pdb,
         )
-        .rules(validation::other_groups::disruption_budget)
-        .status_rules(validation::other_groups::disruption_status)
-        .update_needs_version()];
+        .validator(validation::other_groups::validate_pdb)
+        .status_validator(validation::other_groups::validate_pdb_status)
+        .update_requires_resource_version()];
 
-pub(super) const SCHEDULING: &[Row] =
-    &[Row::cluster(("scheduling.k8s.io", "v1"), "PriorityClass", "priorityclasses")
-        .short(&["pc"])
+pub(super) const SCHEDULING: &[ResourceDef] =
+    &[ResourceDef::cluster(("scheduling.k8s.io", "v1"), "PriorityClass", "priorityclasses")
+        .short_names(&["pc"])
         .generation(Generation::Spec)
         .columns(
             "Name, Value:integer, Global-Default:boolean, Age, PreemptionPolicy",
-            printers::other_groups::priority_class,
+            printers::other_groups::print_priority_class,
         )
-        .rules(validation::other_groups::priority_class)
-        .defaults(kinds::priority_class)];
+        .validator(validation::other_groups::validate_priority_class)
+        .defaults(kinds::default_priority_class)];
 
-pub(super) const COORDINATION: &[Row] =
-    &[Row::namespaced(("coordination.k8s.io", "v1"), "Lease", "leases")
-        .columns("Name, Holder, Age", printers::other_groups::lease)
-        .rules(validation::core::lease)
+pub(super) const COORDINATION: &[ResourceDef] =
+    &[ResourceDef::namespaced(("coordination.k8s.io", "v1"), "Lease", "leases")
+        .columns("Name, Holder, Age", printers::other_groups::print_lease)
+        .validator(validation::core::validate_lease)
         .create_on_update()
-        .update_needs_version()];
+        .update_requires_resource_version()];
 
-pub(super) const NODE: &[Row] =
-    &[Row::cluster(("node.k8s.io", "v1"), "RuntimeClass", "runtimeclasses")
+pub(super) const NODE: &[ResourceDef] =
+    &[ResourceDef::cluster(("node.k8s.io", "v1"), "RuntimeClass", "runtimeclasses")
         .create_on_update()
-        .update_needs_version()
-        .columns("Name, Handler, Age", printers::other_groups::runtime_class)
-        .rules(validation::other_groups::runtime_class)
-        .warnings(crate::warnings::runtime_class)];
+        .update_requires_resource_version()
+        .columns("Name, Handler, Age", printers::other_groups::print_runtime_class)
+        .validator(validation::other_groups::validate_runtime_class)
+        .warnings(crate::warnings::runtime_class_warnings)];
 
-pub(super) const FLOWCONTROL: &[Row] = &[
-    Row::cluster(("flowcontrol.apiserver.k8s.io", "v1"), "FlowSchema", "flowschemas")
-        .sub(&[("status", "FlowSchema", RW)])
-        .status()
+pub(super) const FLOWCONTROL: &[ResourceDef] = &[
+    ResourceDef::cluster(("flowcontrol.apiserver.k8s.io", "v1"), "FlowSchema", "flowschemas")
+        .subresources(&[("status", "FlowSchema", READ_WRITE_VERBS)])
+        .with_status()
         .generation(Generation::Spec)
         .columns(
             "Name, PriorityLevel, MatchingPrecedence, DistinguisherMethod, Age, MissingPL",
-            printers::other_groups::flow_schema,
+            printers::other_groups::print_flow_schema,
         )
-        .rules(validation::flowcontrol::schema)
-        .status_rules(validation::flowcontrol::status)
-        .defaults(kinds::flow_schema),
-    Row::cluster(
+        .validator(validation::flowcontrol::validate_flow_schema)
+        .status_validator(validation::flowcontrol::validate_flow_control_status)
+        .defaults(kinds::default_flow_schema),
+    ResourceDef::cluster(
         ("flowcontrol.apiserver.k8s.io", "v1"),
         "PriorityLevelConfiguration",
         "prioritylevelconfigurations",
     )
-    .sub(&[("status", "PriorityLevelConfiguration", RW)])
-    .status()
+    .subresources(&[("status", "PriorityLevelConfiguration", READ_WRITE_VERBS)])
+    .with_status()
     .generation(Generation::Spec)
     .columns(
         "Name, Type, NominalConcurrencyShares, Queues, HandSize, QueueLengthLimit, Age",
-        printers::other_groups::priority_level,
+        printers::other_groups::print_priority_level,
     )
-    .rules(validation::flowcontrol::level)
-    .status_rules(validation::flowcontrol::status)
-    .defaults(kinds::priority_level),
+    .validator(validation::flowcontrol::validate_priority_level)
+    .status_validator(validation::flowcontrol::validate_flow_control_status)
+    .defaults(kinds::default_priority_level),
 ];

@@ -1,34 +1,38 @@
-//! Rows of role-based access control.
+//! Resource definitions for `rbac.authorization.k8s.io`.
 
-use super::{NameRule, Row};
+use super::{NameRule, ResourceDef};
 use crate::defaults::kinds;
 use crate::{printers, validation};
 
-pub(super) const ROWS: &[Row] = &[
-    Row::cluster(("rbac.authorization.k8s.io", "v1"), "ClusterRoleBinding", "clusterrolebindings")
-        .names(NameRule::PathSegment)
-        .columns(
-            "Name, Role, Age, Users*, Groups*, ServiceAccounts*",
-            printers::other_groups::role_binding,
-        )
-        .rules(validation::rbac::cluster_role_binding)
-        .create_on_update()
-        .defaults(kinds::role_binding),
-    Row::cluster(("rbac.authorization.k8s.io", "v1"), "ClusterRole", "clusterroles")
-        .names(NameRule::PathSegment)
-        .rules(validation::rbac::cluster_role)
+pub(super) const RESOURCES: &[ResourceDef] = &[
+    ResourceDef::cluster(
+        ("rbac.authorization.k8s.io", "v1"),
+        "ClusterRoleBinding",
+        "clusterrolebindings",
+    )
+    .name_rule(NameRule::PathSegment)
+    .columns(
+        "Name, Role, Age, Users*, Groups*, ServiceAccounts*",
+        printers::other_groups::print_role_binding,
+    )
+    .validator(validation::rbac::validate_cluster_role_binding)
+    .create_on_update()
+    .defaults(kinds::default_role_binding),
+    ResourceDef::cluster(("rbac.authorization.k8s.io", "v1"), "ClusterRole", "clusterroles")
+        .name_rule(NameRule::PathSegment)
+        .validator(validation::rbac::validate_cluster_role)
         .create_on_update(),
-    Row::namespaced(("rbac.authorization.k8s.io", "v1"), "RoleBinding", "rolebindings")
-        .names(NameRule::PathSegment)
+    ResourceDef::namespaced(("rbac.authorization.k8s.io", "v1"), "RoleBinding", "rolebindings")
+        .name_rule(NameRule::PathSegment)
         .columns(
             "Name, Role, Age, Users*, Groups*, ServiceAccounts*",
-            printers::other_groups::role_binding,
+            printers::other_groups::print_role_binding,
         )
-        .rules(validation::rbac::role_binding)
+        .validator(validation::rbac::validate_role_binding)
         .create_on_update()
-        .defaults(kinds::role_binding),
-    Row::namespaced(("rbac.authorization.k8s.io", "v1"), "Role", "roles")
-        .names(NameRule::PathSegment)
-        .rules(validation::rbac::role)
+        .defaults(kinds::default_role_binding),
+    ResourceDef::namespaced(("rbac.authorization.k8s.io", "v1"), "Role", "roles")
+        .name_rule(NameRule::PathSegment)
+        .validator(validation::rbac::validate_role)
         .create_on_update(),
 ];

@@ -1,28 +1,32 @@
-//! Rows of dynamic resource allocation.
+//! Resource definitions for Dynamic Resource Allocation (`resource.k8s.io`).
 
-use super::{Generation, RW, Row};
+use super::{Generation, READ_WRITE_VERBS, ResourceDef};
 use crate::defaults::kinds;
 use crate::{printers, validation};
 
-pub(super) const ROWS: &[Row] = &[
-    Row::cluster(("resource.k8s.io", "v1"), "DeviceClass", "deviceclasses")
+pub(super) const RESOURCES: &[ResourceDef] = &[
+    ResourceDef::cluster(("resource.k8s.io", "v1"), "DeviceClass", "deviceclasses")
         .generation(Generation::Spec)
-        .rules(validation::resource::claim::class)
-        .columns("Name, Age", printers::core::aged),
-    Row::namespaced(("resource.k8s.io", "v1"), "ResourceClaim", "resourceclaims")
-        .sub(&[("status", "ResourceClaim", RW)])
-        .status()
-        .columns("Name, State, Age", printers::other_groups::resource_claim)
-        .rules(validation::resource::claim::claim)
-        .status_rules(validation::resource::claim::claim_status)
-        .defaults(kinds::resource_claim),
-    Row::namespaced(("resource.k8s.io", "v1"), "ResourceClaimTemplate", "resourceclaimtemplates")
-        .rules(validation::resource::claim::claim_template)
-        .columns("Name, Age", printers::core::aged)
-        .defaults(kinds::resource_claim_template),
-    Row::cluster(("resource.k8s.io", "v1"), "ResourceSlice", "resourceslices")
+        .validator(validation::resource::claim::validate_device_class)
+        .columns("Name, Age", printers::core::print_name_and_age),
+    ResourceDef::namespaced(("resource.k8s.io", "v1"), "ResourceClaim", "resourceclaims")
+        .subresources(&[("status", "ResourceClaim", READ_WRITE_VERBS)])
+        .with_status()
+        .columns("Name, State, Age", printers::other_groups::print_resource_claim)
+        .validator(validation::resource::claim::validate_resource_claim)
+        .status_validator(validation::resource::claim::validate_resource_claim_status)
+        .defaults(kinds::default_resource_claim),
+    ResourceDef::namespaced(
+        ("resource.k8s.io", "v1"),
+        "ResourceClaimTemplate",
+        "resourceclaimtemplates",
+    )
+    .validator(validation::resource::claim::validate_resource_claim_template)
+    .columns("Name, Age", printers::core::print_name_and_age)
+    .defaults(kinds::default_resource_claim_template),
+    ResourceDef::cluster(("resource.k8s.io", "v1"), "ResourceSlice", "resourceslices")
         .selectable(&[("spec.driver", ""), ("spec.nodeName", "")])
         .generation(Generation::Spec)
-        .rules(validation::resource::slice::slice)
-        .columns("Name, Node, Driver, Pool, Age", printers::other_groups::resource_slice),
+        .validator(validation::resource::slice::validate_resource_slice)
+        .columns("Name, Node, Driver, Pool, Age", printers::other_groups::print_resource_slice),
 ];

@@ -1,38 +1,38 @@
-//! Rows of storage.
+//! Resource definitions for `storage.k8s.io`.
 
-use super::{Generation, RW, Row};
+use super::{Generation, READ_WRITE_VERBS, ResourceDef};
 use crate::defaults::kinds;
 use crate::{printers, validation};
 
-pub(super) const ROWS: &[Row] = &[
-    Row::cluster(("storage.k8s.io", "v1"), "CSIDriver", "csidrivers")
-        .update_needs_version()
-        .columns("Name, AttachRequired:boolean, PodInfoOnMount:boolean, StorageCapacity:boolean, TokenRequests, RequiresRepublish:boolean, Modes, Age", printers::other_groups::csi_driver)
+pub(super) const RESOURCES: &[ResourceDef] = &[
+    ResourceDef::cluster(("storage.k8s.io", "v1"), "CSIDriver", "csidrivers")
+        .update_requires_resource_version()
+        .columns("Name, AttachRequired:boolean, PodInfoOnMount:boolean, StorageCapacity:boolean, TokenRequests, RequiresRepublish:boolean, Modes, Age", printers::other_groups::print_csi_driver)
         .generation(Generation::SpecFromZero)
-        .rules(validation::storage::csi_driver)
-        .defaults(kinds::csi_driver),
-    Row::cluster(("storage.k8s.io", "v1"), "CSINode", "csinodes")
-        .update_needs_version()
-        .columns("Name, Drivers:integer, Age", printers::other_groups::csi_node)
-        .rules(validation::storage::csi_node),
-    Row::namespaced(("storage.k8s.io", "v1"), "CSIStorageCapacity", "csistoragecapacities")
-        .update_needs_version()
-        .rules(validation::storage::csi_storage_capacity),
-    Row::cluster(("storage.k8s.io", "v1"), "StorageClass", "storageclasses")
-        .short(&["sc"])
-        .columns("Name, Provisioner, ReclaimPolicy, VolumeBindingMode, AllowVolumeExpansion, Age", printers::other_groups::storage_class)
-        .rules(validation::storage::storage_class)
-        .warnings(crate::warnings::storage_class)
-        .defaults(kinds::storage_class),
-    Row::cluster(("storage.k8s.io", "v1"), "VolumeAttachment", "volumeattachments")
-        .update_needs_version()
-        .sub(&[("status", "VolumeAttachment", RW)])
-        .status()
-        .columns("Name, Attacher!, PV, Node, Attached:boolean, Age", printers::other_groups::volume_attachment)
-        .rules(validation::storage::volume_attachment)
-        .status_rules(validation::storage::volume_attachment),
-    Row::cluster(("storage.k8s.io", "v1"), "VolumeAttributesClass", "volumeattributesclasses")
-        .short(&["vac"])
-        .columns("Name, DriverName, Age", printers::other_groups::volume_attributes_class)
-        .rules(validation::storage::volume_attributes_class),
+        .validator(validation::storage::validate_csi_driver)
+        .defaults(kinds::default_csi_driver),
+    ResourceDef::cluster(("storage.k8s.io", "v1"), "CSINode", "csinodes")
+        .update_requires_resource_version()
+        .columns("Name, Drivers:integer, Age", printers::other_groups::print_csi_node)
+        .validator(validation::storage::validate_csi_node),
+    ResourceDef::namespaced(("storage.k8s.io", "v1"), "CSIStorageCapacity", "csistoragecapacities")
+        .update_requires_resource_version()
+        .validator(validation::storage::validate_csi_storage_capacity),
+    ResourceDef::cluster(("storage.k8s.io", "v1"), "StorageClass", "storageclasses")
+        .short_names(&["sc"])
+        .columns("Name, Provisioner, ReclaimPolicy, VolumeBindingMode, AllowVolumeExpansion, Age", printers::other_groups::print_storage_class)
+        .validator(validation::storage::validate_storage_class)
+        .warnings(crate::warnings::storage_class_warnings)
+        .defaults(kinds::default_storage_class),
+    ResourceDef::cluster(("storage.k8s.io", "v1"), "VolumeAttachment", "volumeattachments")
+        .update_requires_resource_version()
+        .subresources(&[("status", "VolumeAttachment", READ_WRITE_VERBS)])
+        .with_status()
+        .columns("Name, Attacher!, PV, Node, Attached:boolean, Age", printers::other_groups::print_volume_attachment)
+        .validator(validation::storage::validate_volume_attachment)
+        .status_validator(validation::storage::validate_volume_attachment),
+    ResourceDef::cluster(("storage.k8s.io", "v1"), "VolumeAttributesClass", "volumeattributesclasses")
+        .short_names(&["vac"])
+        .columns("Name, DriverName, Age", printers::other_groups::print_volume_attributes_class)
+        .validator(validation::storage::validate_volume_attributes_class),
 ];

@@ -1,22 +1,25 @@
-//! Autoscalers of v1 and v2. What v1 has no field for stands in its annotations, so that a client of v1 that reads and writes
-//! loses nothing.
+//! HorizontalPodAutoscaler conversion between `autoscaling/v1` and `autoscaling/v2`.
+//!
+//! Fields that v1 lacks are kept in annotations, so a round trip through a v1 client loses nothing.
+//!
+//! Upstream: `pkg/apis/autoscaling/v1/conversion.go`.
 
 use crate::defaults::kinds;
-use crate::validation::{internal, meta};
+use crate::validation::{meta, to_go_field_names};
 use apimachinery::codec::json::parse;
 use apimachinery::json;
 use apimachinery::value::{Map, Value};
 
-const METRICS: &str = "autoscaling.alpha.kubernetes.io/metrics";
-const CURRENT: &str = "autoscaling.alpha.kubernetes.io/current-metrics";
-const CONDITIONS: &str = "autoscaling.alpha.kubernetes.io/conditions";
-const BEHAVIOR: &str = "autoscaling.alpha.kubernetes.io/behavior";
+const METRICS_ANNOTATION: &str = "autoscaling.alpha.kubernetes.io/metrics";
+const CURRENT_METRICS_ANNOTATION: &str = "autoscaling.alpha.kubernetes.io/current-metrics";
+const CONDITIONS_ANNOTATION: &str = "autoscaling.alpha.kubernetes.io/conditions";
+const BEHAVIOR_ANNOTATION: &str = "autoscaling.alpha.kubernetes.io/behavior";
 
-/// Fields of v1 and where v2 has them. What follows `~` is that of a target or of what there is now.
-type Fields = &'static [(&'static str, &'static [&'static str])];
+/// Maps v1 field names to v2 paths. `~` is a placeholder for `target` or `current`.
+type FieldMapping = &'static [(&'static str, &'static [&'static str])];
 
-/// The sources of metrics.
-const SOURCES: [(&str, Fields); 5] = [
+/// The field mapping of each metric source type.
+const METRIC_SOURCES: [(&str, FieldMapping); 5] = [
     ("resource", &[("name", &["name"]), UTILIZATION, AVERAGE]),
     (
         "containerResource",
@@ -42,8 +45,8 @@ const NAME: (&str, &[&str]) = ("metricName", &["metric", "name"]);
 const UTILIZATION: (&str, &[&str]) = ("~AverageUtilization", &["~", "averageUtilization"]);
 const AVERAGE: (&str, &[&str]) = ("~AverageValue", &["~", "averageValue"]);
 
-/// Members of what stands in annotations, in upstream's order.
-const ORDER: [&str; 34] = [
+/// The order in which upstream serializes the fields inside the annotations.
+const ANNOTATION_FIELD_ORDER: [&str; 34] = [
     "type",
     "status",
     "lastTransitionTime",
@@ -80,66 +83,84 @@ const ORDER: [&str; 34] = [
     "external",
 ];
 
-/// An autoscaler of v1 as v2.
-pub(crate) fn to_v2(v: &mut Value) {
-    v.set("apiVersion", "autoscaling/v2");
-    let mut noted = |key: &str| {
-        let text = v.remove_at(&["metadata", "annotations", key])?;
+/// Converts a v1 HorizontalPodAutoscaler to v2.
+pub(crate) fn to_v2(hpa: &mut Value) {
+    hpa.set("apiVersion", "autoscaling/v2");
+    let mut take_annotation = |key: &str| {
+        let text = hpa.remove_at(&["metadata", "annotations", key])?;
         parse(text.text().as_bytes()).ok()
     };
-    let (metrics, current) = (noted(METRICS), noted(CURRENT));
-    let (conditions, behavior) = (noted(CONDITIONS), noted(BEHAVIOR));
-    if v["metadata"]["annotations"].is_empty() {
-        v.remove_at(&["metadata", "annotations"]);
+
+    let metrics = take_annotation(METRICS_ANNOTATION);
+    let current = take_annotation(CURRENT_METRICS_ANNOTATION);
+    let conditions = take_annotation(CONDITIONS_ANNOTATION);
+    let behavior = take_annotation(BEHAVIOR_ANNOTATION);
+
+    if hpa["metadata"]["annotations"].is_empty() {
+        hpa.remove_at(&["metadata", "annotations"]);
     }
-    let mut metrics = metrics.map(|list| later(&list, "target")).unwrap_or_default();
-    let target = v.remove_at(&["spec", "targetCPUUtilizationPercentage"]);
+
+    let mut metrics = metrics.map(|list| metrics_to_v2(&list, "target")).unwrap_or_default();
+    let target = hpa.remove_at(&["spec", "targetCPUUtilizationPercentage"]);
     if let Some(t) = target.as_ref().and_then(Value::as_int) {
         metrics.push(json!({"type": "Resource", "resource": {"name": "cpu",
             "target": {"type": "Utilization", "averageUtilization": t}}}));
     }
-    v.set_at(&["spec", "metrics"], metrics);
+
+    hpa.set_at(&["spec", "metrics"], metrics);
     if let Some(behavior) = behavior {
-        v.set_at(&["spec", "behavior"], external(&behavior));
+        hpa.set_at(&["spec", "behavior"], to_json_field_names(&behavior));
     }
-    let now = v.remove_at(&["status", "currentCPUUtilizationPercentage"]);
+
+    let current_cpu = hpa.remove_at(&["status", "currentCPUUtilizationPercentage"]);
     if let Some(current) = current {
-        v.set_at(&["status", "currentMetrics"], later(&current, "current"));
-    } else if let Some(c) = now.as_ref().and_then(Value::as_int) {
+        hpa.set_at(&["status", "currentMetrics"], metrics_to_v2(&current, "current"));
+    } else if let Some(utilization) = current_cpu.as_ref().and_then(Value::as_int) {
         let metric = json!([{"type": "Resource", "resource": {"name": "cpu",
-            "current": {"averageValue": "0", "averageUtilization": c}}}]);
-        v.set_at(&["status", "currentMetrics"], metric);
+            "current": {"averageValue": "0", "averageUtilization": utilization}}}]);
+        hpa.set_at(&["status", "currentMetrics"], metric);
     }
+
     if let Some(conditions) = conditions {
-        v.set_at(&["status", "conditions"], conditions);
+        hpa.set_at(&["status", "conditions"], conditions);
     }
-    kinds::autoscaler_v2(v);
-    super::events::settle(v, "io.k8s.api.autoscaling.v2.HorizontalPodAutoscaler");
+
+    kinds::default_hpa_v2(hpa);
+    super::events::canonicalize_as(hpa, "io.k8s.api.autoscaling.v2.HorizontalPodAutoscaler");
 }
 
-/// An autoscaler of v2 as v1, which has a field for the use of processors and none for other metrics.
-pub(crate) fn from_v2(v: &mut Value) {
-    v.set("apiVersion", "autoscaling/v1");
-    let mut take = |path: &[&str]| v.remove_at(path).filter(|found| !found.is_empty());
-    let (metrics, behavior) = (take(&["spec", "metrics"]), take(&["spec", "behavior"]));
+/// Converts a v2 HorizontalPodAutoscaler to v1, which has fields only for CPU utilization.
+pub(crate) fn from_v2(hpa: &mut Value) {
+    hpa.set("apiVersion", "autoscaling/v1");
+    let mut take = |path: &[&str]| hpa.remove_at(path).filter(|found| !found.is_empty());
+    let metrics = take(&["spec", "metrics"]);
+    let behavior = take(&["spec", "behavior"]);
     let current = take(&["status", "currentMetrics"]);
     let conditions = take(&["status", "conditions"]);
-    let of_cpu = |metric: &Value, word: &str| {
+
+    let cpu_utilization = |metric: &Value, prefix: &str| {
         let cpu = metric["type"].text() == "Resource" && metric["resource"]["name"].text() == "cpu";
-        metric["resource"][word]["averageUtilization"].as_int().filter(|_| cpu)
+        metric["resource"][prefix]["averageUtilization"].as_int().filter(|_| cpu)
     };
-    let first = |list: &Option<Value>, word: &str| {
-        list.as_ref().and_then(|list| list.items().iter().find_map(|metric| of_cpu(metric, word)))
+
+    let first_cpu_utilization = |list: &Option<Value>, prefix: &str| {
+        list.as_ref()
+            .and_then(|list| list.items().iter().find_map(|metric| cpu_utilization(metric, prefix)))
     };
-    if let Some(t) = first(&metrics, "target") {
-        v.set_at(&["spec", "targetCPUUtilizationPercentage"], t);
+
+    if let Some(t) = first_cpu_utilization(&metrics, "target") {
+        hpa.set_at(&["spec", "targetCPUUtilizationPercentage"], t);
     }
-    if let Some(c) = first(&current, "current") {
-        v.set_at(&["status", "currentCPUUtilizationPercentage"], c);
+    if let Some(utilization) = first_cpu_utilization(&current, "current") {
+        hpa.set_at(&["status", "currentCPUUtilizationPercentage"], utilization);
     }
-    let others = metrics.iter().flat_map(Value::items).filter(|m| of_cpu(m, "target").is_none());
-    let others: Vec<Value> = others.map(|metric| earlier(metric, "target")).collect();
-    let current = current.iter().flat_map(Value::items).map(|metric| earlier(metric, "current"));
+
+    let others =
+        metrics.iter().flat_map(Value::items).filter(|m| cpu_utilization(m, "target").is_none());
+    let others: Vec<Value> = others.map(|metric| metric_to_v1(metric, "target")).collect();
+    let current =
+        current.iter().flat_map(Value::items).map(|metric| metric_to_v1(metric, "current"));
+
     let behavior = behavior.map(|mut behavior| {
         for key in ["scaleUp", "scaleDown"] {
             let Some(rules) = behavior.get_mut(key) else { continue };
@@ -147,80 +168,94 @@ pub(crate) fn from_v2(v: &mut Value) {
                 rules.default_to(absent, Value::Null);
             }
         }
-        internal(&behavior)
+
+        to_go_field_names(&behavior)
     });
+
+    // Everything that v1 has no field for goes into the round-trip annotations.
     for (key, value) in [
-        (METRICS, Some(Value::Array(others))),
-        (CURRENT, Some(Value::Array(current.collect()))),
-        (CONDITIONS, conditions),
-        (BEHAVIOR, behavior),
+        (METRICS_ANNOTATION, Some(Value::Array(others))),
+        (CURRENT_METRICS_ANNOTATION, Some(Value::Array(current.collect()))),
+        (CONDITIONS_ANNOTATION, conditions),
+        (BEHAVIOR_ANNOTATION, behavior),
     ] {
         if let Some(value) = value.filter(|value| !value.is_empty()) {
-            let text = meta::shown_in(&value, &ORDER);
-            v.set_at(&["metadata", "annotations", key], text);
+            let text = meta::format_json_in_order(&value, &ANNOTATION_FIELD_ORDER);
+            hpa.set_at(&["metadata", "annotations", key], text);
         }
     }
-    super::events::settle(v, "io.k8s.api.autoscaling.v1.HorizontalPodAutoscaler");
+
+    super::events::canonicalize_as(hpa, "io.k8s.api.autoscaling.v1.HorizontalPodAutoscaler");
 }
 
-/// The name of a field for `word`: `target` or `current`.
-fn named(field: &str, word: &str) -> String {
-    field.replacen('~', word, 1)
+/// Replaces the `~` placeholder in `field` with `prefix`, which is `target` or `current`.
+fn expand_placeholder(field: &str, prefix: &str) -> String {
+    field.replacen('~', prefix, 1)
 }
 
-/// A metric of v2 as one of v1.
-fn earlier(metric: &Value, word: &str) -> Value {
+/// Converts one v2 metric to the v1 annotation format.
+fn metric_to_v1(metric: &Value, prefix: &str) -> Value {
     let mut out = json!({"type": metric["type"].clone()});
-    for (source, fields) in SOURCES.iter().filter(|(source, _)| metric.has(source)) {
+    for (source, fields) in METRIC_SOURCES.iter().filter(|(source, _)| metric.has(source)) {
         for (old, new) in *fields {
-            let path: Vec<String> = new.iter().map(|part| named(part, word)).collect();
+            let path: Vec<String> =
+                new.iter().map(|part| expand_placeholder(part, prefix)).collect();
             let path: Vec<&str> = path.iter().map(String::as_str).collect();
+
             if let Some(value) = metric[*source].at(&path).filter(|value| !value.is_null()) {
-                out.set_at(&[source, &named(old, word)], value.clone());
+                out.set_at(&[source, &expand_placeholder(old, prefix)], value.clone());
             }
         }
     }
+
     out
 }
 
-/// Metrics of v1 as those of v2.
-fn later(list: &Value, word: &str) -> Vec<Value> {
-    let one = |metric: &Value| {
+/// Converts metrics from the v1 annotation format to v2.
+fn metrics_to_v2(list: &Value, prefix: &str) -> Vec<Value> {
+    let convert_metric = |metric: &Value| {
         let mut out = json!({"type": metric["type"].clone()});
-        for (source, fields) in SOURCES.iter().filter(|(source, _)| metric.has(source)) {
+        for (source, fields) in METRIC_SOURCES.iter().filter(|(source, _)| metric.has(source)) {
             for (old, new) in *fields {
-                if let Some(value) = metric[*source].get(&named(old, word)) {
-                    let path: Vec<String> = new.iter().map(|part| named(part, word)).collect();
-                    let mut whole = vec![*source];
-                    whole.extend(path.iter().map(String::as_str));
-                    out.set_at(&whole, value.clone());
+                if let Some(value) = metric[*source].get(&expand_placeholder(old, prefix)) {
+                    let path: Vec<String> =
+                        new.iter().map(|part| expand_placeholder(part, prefix)).collect();
+                    let mut full_path = vec![*source];
+                    full_path.extend(path.iter().map(String::as_str));
+                    out.set_at(&full_path, value.clone());
                 }
             }
+
+            // v1 has no target type, so infer it from the field that is set.
             let target = &out[*source]["target"];
-            let known = [
+            let target_types = [
                 ("averageUtilization", "Utilization"),
                 ("averageValue", "AverageValue"),
                 ("value", "Value"),
             ];
-            if let Some((_, kind)) = known.iter().find(|(key, _)| target.has(key)) {
+
+            if let Some((_, kind)) = target_types.iter().find(|(key, _)| target.has(key)) {
                 out.set_at(&[source, "target", "type"], *kind);
             }
         }
+
         out
     };
-    list.items().iter().map(one).collect()
+
+    list.items().iter().map(convert_metric).collect()
 }
 
-/// The opposite of `internal`: names of fields as clients write them.
-fn external(v: &Value) -> Value {
-    match v.opened() {
-        Value::Array(items) => Value::Array(items.iter().map(external).collect()),
+/// Converts Go field names to JSON field names. The inverse of `to_go_field_names`.
+fn to_json_field_names(v: &Value) -> Value {
+    match v.parsed() {
+        Value::Array(items) => Value::Array(items.iter().map(to_json_field_names).collect()),
         Value::Object(map) => {
             let mut out = Map::with_capacity(map.len());
             for (key, value) in map.iter().filter(|(_, value)| !value.is_null()) {
                 let (first, rest) = key.split_at(key.chars().next().map_or(0, char::len_utf8));
-                out.insert(format!("{}{rest}", first.to_lowercase()), external(value));
+                out.insert(format!("{}{rest}", first.to_lowercase()), to_json_field_names(value));
             }
+
             Value::Object(out)
         }
         other => other.clone(),
@@ -232,31 +267,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_client_of_v1_loses_nothing() {
+    fn hpa_round_trip_through_v1_is_lossless() {
         let resource = |name: &str, target: Value| json!({"type": "Resource", "resource": {"name": name, "target": target}});
-        let (of, metric) = (
-            json!({"kind": "K", "name": "n"}),
-            json!({"name": "m", "selector": {"matchLabels": {"a": "b"}}}),
-        );
+        let target_ref = json!({"kind": "K", "name": "n"});
+        let metric = json!({"name": "m", "selector": {"matchLabels": {"a": "b"}}});
+
         let metrics = json!([
             resource("memory", json!({"type": "AverageValue", "averageValue": "1Gi"})),
-            json!({"type": "Object", "object": {"describedObject": of, "metric": metric.clone(), "target": {"type": "Value", "value": "1"}}}),
+            json!({"type": "Object", "object": {"describedObject": target_ref, "metric": metric.clone(), "target": {"type": "Value", "value": "1"}}}),
             json!({"type": "External", "external": {"metric": metric, "target": {"type": "AverageValue", "averageValue": "1"}}}),
             resource("cpu", json!({"type": "Utilization", "averageUtilization": 50}))
         ]);
+
         let rules = json!({"selectPolicy": "Max", "stabilizationWindowSeconds": 1, "policies": [{"type": "Pods", "value": 1, "periodSeconds": 10}]});
         let mut v = json!({"apiVersion": "autoscaling/v2", "kind": "HorizontalPodAutoscaler", "metadata": {"name": "h"},
-            "spec": {"maxReplicas": 3, "scaleTargetRef": of, "metrics": metrics, "behavior": {"scaleUp": rules.clone(), "scaleDown": rules}},
+            "spec": {"maxReplicas": 3, "scaleTargetRef": target_ref, "metrics": metrics, "behavior": {"scaleUp": rules.clone(), "scaleDown": rules}},
             "status": {"conditions": [{"type": "AbleToScale", "status": "True"}]}});
-        kinds::autoscaler_v2(&mut v);
-        crate::conversion::events::settle(
+        kinds::default_hpa_v2(&mut v);
+
+        crate::conversion::events::canonicalize_as(
             &mut v,
             "io.k8s.api.autoscaling.v2.HorizontalPodAutoscaler",
         );
+
         let before = v.clone();
         from_v2(&mut v);
         assert_eq!(v["spec"]["targetCPUUtilizationPercentage"].as_int(), Some(50));
-        assert!(v["metadata"]["annotations"][METRICS].text().starts_with(
+        assert!(v["metadata"]["annotations"][METRICS_ANNOTATION].text().starts_with(
             r#"[{"type":"Resource","resource":{"name":"memory","targetAverageValue":"1Gi"}},{"type":"Object","object":{"target":"#
         ));
         to_v2(&mut v);

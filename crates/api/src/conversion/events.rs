@@ -1,8 +1,8 @@
-//! Events in their two forms. Autoscalers, the other kind that is stored in another version than it is asked for in, have a
-//! module of their own.
+//! Event conversion between core `v1` and `events.k8s.io/v1`.
 
 use apimachinery::value::Value;
 
+/// Pairs of (core field name, `events.k8s.io` field name).
 const EVENT_FIELDS: [(&str, &str); 7] = [
     ("count", "deprecatedCount"),
     ("firstTimestamp", "deprecatedFirstTimestamp"),
@@ -13,33 +13,35 @@ const EVENT_FIELDS: [(&str, &str); 7] = [
     ("reportingComponent", "reportingController"),
 ];
 
-fn rename(v: &mut Value, pairs: impl Iterator<Item = (&'static str, &'static str)>) {
+fn rename_fields(object: &mut Value, pairs: impl Iterator<Item = (&'static str, &'static str)>) {
     for (from, to) in pairs {
-        if let Some(x) = v.remove(from) {
-            v.set(to, x);
+        if let Some(value) = object.remove(from) {
+            object.set(to, value);
         }
     }
 }
 
-/// An event of events.k8s.io in the core form.
-pub(crate) fn event_to_core(v: &mut Value) {
-    rename(v, EVENT_FIELDS.iter().map(|(core, new)| (*new, *core)));
-    v.set("apiVersion", "v1");
-    settle(v, "io.k8s.api.core.v1.Event");
+/// Converts an `events.k8s.io` Event to a core Event.
+pub(crate) fn event_to_core(object: &mut Value) {
+    rename_fields(object, EVENT_FIELDS.iter().map(|(core, new)| (*new, *core)));
+    object.set("apiVersion", "v1");
+    canonicalize_as(object, "io.k8s.api.core.v1.Event");
 }
 
-/// A core event in the form of events.k8s.io.
-pub(crate) fn event_from_core(v: &mut Value) {
-    rename(v, EVENT_FIELDS.iter().copied());
-    v.set("apiVersion", "events.k8s.io/v1");
-    settle(v, "io.k8s.api.events.v1.Event");
-    if v["reportingInstance"].is_empty() {
-        v.remove("reportingInstance");
+/// Converts a core Event to an `events.k8s.io` Event.
+pub(crate) fn event_from_core(object: &mut Value) {
+    rename_fields(object, EVENT_FIELDS.iter().copied());
+    object.set("apiVersion", "events.k8s.io/v1");
+    canonicalize_as(object, "io.k8s.api.events.v1.Event");
+
+    if object["reportingInstance"].is_empty() {
+        object.remove("reportingInstance");
     }
 }
 
-pub(crate) fn settle(v: &mut Value, name: &str) {
-    if let Some(ty) = apimachinery::schema::find(name) {
-        crate::defaults::canonicalize(v, ty);
+/// Canonicalizes a converted object against the schema with the given OpenAPI name.
+pub(crate) fn canonicalize_as(object: &mut Value, name: &str) {
+    if let Some(ty) = apimachinery::schema::find_type(name) {
+        crate::defaults::canonicalize(object, ty);
     }
 }

@@ -1,41 +1,45 @@
-//! Defaults of single kinds, named in their catalogue rows.
+//! Per-kind defaulting functions, referenced from the resource catalog.
+//!
+//! Upstream: the `SetDefaults_*` functions in `pkg/apis/*/v1/defaults.go`.
 
-use super::pod::{resource_list, template_at};
-use apimachinery::meta::TEMPLATE_GENERATION;
+use super::pod::{default_template_at, round_resource_list};
+use apimachinery::meta::TEMPLATE_GENERATION_ANNOTATION;
 use apimachinery::value::Value;
 
-/// The spec, made if it is absent.
-fn spec(v: &mut Value) -> &mut Value {
-    let s = v.make_object().entry("spec");
-    if s.is_null() {
-        *s = Value::object();
+/// Returns the object's `spec`, creating it if it is absent.
+fn spec_mut(obj: &mut Value) -> &mut Value {
+    let spec = obj.make_object().entry("spec");
+    if spec.is_null() {
+        *spec = Value::object();
     }
-    s
+    spec
 }
 
-/// Sets `key` where it is absent or the empty string.
-fn text(v: &mut Value, key: &str, value: &str) {
-    if v[key].text().is_empty() && !matches!(v[key], Value::Object(_) | Value::Array(_)) {
-        v.set(key, value);
-    }
-}
-
-/// Labels of the template become the object's where it has none.
-fn labels_from_template(v: &mut Value, template: &[&str]) {
-    let labels = v.at(template).map(|t| t["metadata"]["labels"].clone()).unwrap_or_default();
-    if v["metadata"]["labels"].is_empty() && !labels.is_empty() {
-        v.set_at(&["metadata", "labels"], labels);
+/// Sets `key` to `value` if it is absent or the empty string.
+fn default_string(obj: &mut Value, key: &str, value: &str) {
+    if obj[key].text().is_empty() && !matches!(obj[key], Value::Object(_) | Value::Array(_)) {
+        obj.set(key, value);
     }
 }
 
-/// Deployment.
-pub fn deployment(v: &mut Value) {
-    let s = spec(v);
-    s.default_to("replicas", 1_i64);
-    s.default_to("revisionHistoryLimit", 10_i64);
-    s.default_to("progressDeadlineSeconds", 600_i64);
-    let strategy = s.make_object().entry("strategy").make_object_in_place();
-    text(strategy, "type", "RollingUpdate");
+/// Copies the pod template's labels to the object if it has none.
+fn labels_from_template(obj: &mut Value, template: &[&str]) {
+    let labels = obj.at(template).map(|t| t["metadata"]["labels"].clone()).unwrap_or_default();
+    if obj["metadata"]["labels"].is_empty() && !labels.is_empty() {
+        obj.set_at(&["metadata", "labels"], labels);
+    }
+}
+
+/// Sets the defaults of a Deployment.
+pub fn default_deployment(obj: &mut Value) {
+    let spec = spec_mut(obj);
+    spec.default_to("replicas", 1_i64);
+    spec.default_to("revisionHistoryLimit", 10_i64);
+    spec.default_to("progressDeadlineSeconds", 600_i64);
+
+    let strategy = spec.make_object().entry("strategy").make_object_in_place();
+    default_string(strategy, "type", "RollingUpdate");
+
     if strategy["type"].text() == "RollingUpdate" {
         strategy.default_to("rollingUpdate", Value::object());
         if let Some(r) = strategy.get_mut("rollingUpdate") {
@@ -43,160 +47,180 @@ pub fn deployment(v: &mut Value) {
             r.default_to("maxSurge", "25%");
         }
     }
-    template_at(v, &["spec", "template"]);
+
+    default_template_at(obj, &["spec", "template"]);
 }
 
-/// DaemonSet.
-pub fn daemon_set(v: &mut Value) {
-    let s = spec(v);
-    s.default_to("revisionHistoryLimit", 10_i64);
-    let strategy = s.make_object().entry("updateStrategy").make_object_in_place();
-    text(strategy, "type", "RollingUpdate");
+/// Sets the defaults of a DaemonSet.
+pub fn default_daemon_set(obj: &mut Value) {
+    let spec = spec_mut(obj);
+    spec.default_to("revisionHistoryLimit", 10_i64);
+
+    let strategy = spec.make_object().entry("updateStrategy").make_object_in_place();
+    default_string(strategy, "type", "RollingUpdate");
+
     let rolling = strategy["type"].text() == "RollingUpdate";
     if rolling {
         strategy.default_to("rollingUpdate", Value::object());
     }
+
     if let Some(r) = strategy.get_mut("rollingUpdate") {
         r.default_to("maxUnavailable", i64::from(rolling));
         r.default_to("maxSurge", 0_i64);
     }
-    template_at(v, &["spec", "template"]);
-    let generation = ["metadata", "annotations", TEMPLATE_GENERATION];
-    if v.at(&generation).is_none() {
-        v.set_at(&generation, "0");
+
+    default_template_at(obj, &["spec", "template"]);
+    let generation = ["metadata", "annotations", TEMPLATE_GENERATION_ANNOTATION];
+    if obj.at(&generation).is_none() {
+        obj.set_at(&generation, "0");
     }
 }
 
-/// StatefulSet.
-pub fn stateful_set(v: &mut Value) {
-    let s = spec(v);
-    s.default_to("replicas", 1_i64);
-    s.default_to("revisionHistoryLimit", 10_i64);
-    text(s, "podManagementPolicy", "OrderedReady");
-    let strategy = s.make_object().entry("updateStrategy").make_object_in_place();
+/// Sets the defaults of a StatefulSet.
+pub fn default_stateful_set(obj: &mut Value) {
+    let spec = spec_mut(obj);
+    spec.default_to("replicas", 1_i64);
+    spec.default_to("revisionHistoryLimit", 10_i64);
+    default_string(spec, "podManagementPolicy", "OrderedReady");
+
+    let strategy = spec.make_object().entry("updateStrategy").make_object_in_place();
     if strategy["type"].text().is_empty() {
         strategy.set("type", "RollingUpdate");
         strategy.default_to("rollingUpdate", Value::object());
     }
+
     if strategy["type"].text() == "RollingUpdate"
         && let Some(r) = strategy.get_mut("rollingUpdate").filter(|r| !r.is_null())
     {
         r.default_to("partition", 0_i64);
     }
+
     let retention =
-        s.make_object().entry("persistentVolumeClaimRetentionPolicy").make_object_in_place();
-    text(retention, "whenDeleted", "Retain");
-    text(retention, "whenScaled", "Retain");
-    if let Some(claims) = s.get_mut("volumeClaimTemplates") {
+        spec.make_object().entry("persistentVolumeClaimRetentionPolicy").make_object_in_place();
+    default_string(retention, "whenDeleted", "Retain");
+    default_string(retention, "whenScaled", "Retain");
+
+    if let Some(claims) = spec.get_mut("volumeClaimTemplates") {
         for claim in claims.items_mut() {
             claim.set("apiVersion", "v1");
             claim.set("kind", "PersistentVolumeClaim");
             claim_defaults(claim);
         }
     }
-    template_at(v, &["spec", "template"]);
+
+    default_template_at(obj, &["spec", "template"]);
 }
 
-/// ReplicaSet.
-pub fn replica_set(v: &mut Value) {
-    spec(v).default_to("replicas", 1_i64);
-    template_at(v, &["spec", "template"]);
+/// Sets the defaults of a ReplicaSet.
+pub fn default_replica_set(obj: &mut Value) {
+    spec_mut(obj).default_to("replicas", 1_i64);
+    default_template_at(obj, &["spec", "template"]);
 }
 
-/// ReplicationController.
-pub fn replication_controller(v: &mut Value) {
-    spec(v).default_to("replicas", 1_i64);
-    if v["spec"].has("template") {
-        let labels = v["spec"]["template"]["metadata"]["labels"].clone();
-        if v["spec"]["selector"].is_empty() && !labels.is_empty() {
-            v.set_at(&["spec", "selector"], labels);
+/// Sets the defaults of a ReplicationController.
+pub fn default_replication_controller(obj: &mut Value) {
+    spec_mut(obj).default_to("replicas", 1_i64);
+    if obj["spec"].has("template") {
+        let labels = obj["spec"]["template"]["metadata"]["labels"].clone();
+        if obj["spec"]["selector"].is_empty() && !labels.is_empty() {
+            obj.set_at(&["spec", "selector"], labels);
         }
-        labels_from_template(v, &["spec", "template"]);
-        template_at(v, &["spec", "template"]);
+
+        labels_from_template(obj, &["spec", "template"]);
+        default_template_at(obj, &["spec", "template"]);
     }
 }
 
-/// PodTemplate.
-pub fn pod_template(v: &mut Value) {
-    template_at(v, &["template"]);
+/// Sets the defaults of a PodTemplate.
+pub fn default_pod_template(obj: &mut Value) {
+    default_template_at(obj, &["template"]);
 }
 
-/// Job.
-pub fn job(v: &mut Value) {
-    let s = spec(v);
-    if !s.has("completions") && !s.has("parallelism") {
-        s.set("completions", 1_i64);
+/// Sets the defaults of a Job.
+pub fn default_job(obj: &mut Value) {
+    let spec = spec_mut(obj);
+    if !spec.has("completions") && !spec.has("parallelism") {
+        spec.set("completions", 1_i64);
     }
-    s.default_to("parallelism", 1_i64);
-    let limit = if s.has("backoffLimitPerIndex") { i64::from(i32::MAX) } else { 6 };
-    s.default_to("backoffLimit", limit);
-    s.default_to("completionMode", "NonIndexed");
-    s.default_to("suspend", false);
-    s.default_to("manualSelector", false);
-    let replacement = if s.has("podFailurePolicy") { "Failed" } else { "TerminatingOrFailed" };
-    s.default_to("podReplacementPolicy", replacement);
-    failure_policy(s);
-    labels_from_template(v, &["spec", "template"]);
-    template_at(v, &["spec", "template"]);
+
+    spec.default_to("parallelism", 1_i64);
+    let limit = if spec.has("backoffLimitPerIndex") { i64::from(i32::MAX) } else { 6 };
+    spec.default_to("backoffLimit", limit);
+    spec.default_to("completionMode", "NonIndexed");
+    spec.default_to("suspend", false);
+    spec.default_to("manualSelector", false);
+
+    let replacement = if spec.has("podFailurePolicy") { "Failed" } else { "TerminatingOrFailed" };
+    spec.default_to("podReplacementPolicy", replacement);
+    default_pod_failure_policy(spec);
+    labels_from_template(obj, &["spec", "template"]);
+    default_template_at(obj, &["spec", "template"]);
 }
 
-/// Of all defaults of a job's spec, the one that a template of jobs gets too.
-fn failure_policy(job: &mut Value) {
+/// Defaults `podFailurePolicy`. This is the only JobSpec default that also applies to a CronJob's
+/// job template.
+fn default_pod_failure_policy(job: &mut Value) {
     for rule in job.at_mut(&["podFailurePolicy", "rules"]).into_iter().flat_map(Value::items_mut) {
         let patterns = rule.get_mut("onPodConditions").into_iter().flat_map(Value::items_mut);
-        patterns.for_each(|pattern| text(pattern, "status", "True"));
+        patterns.for_each(|pattern| default_string(pattern, "status", "True"));
     }
 }
 
-/// CronJob.
-pub fn cron_job(v: &mut Value) {
-    let s = spec(v);
-    text(s, "concurrencyPolicy", "Allow");
-    s.default_to("suspend", false);
-    s.default_to("successfulJobsHistoryLimit", 3_i64);
-    s.default_to("failedJobsHistoryLimit", 1_i64);
-    s.at_mut(&["jobTemplate", "spec"]).into_iter().for_each(failure_policy);
-    template_at(v, &["spec", "jobTemplate", "spec", "template"]);
+/// Sets the defaults of a CronJob.
+pub fn default_cron_job(obj: &mut Value) {
+    let spec = spec_mut(obj);
+    default_string(spec, "concurrencyPolicy", "Allow");
+    spec.default_to("suspend", false);
+    spec.default_to("successfulJobsHistoryLimit", 3_i64);
+    spec.default_to("failedJobsHistoryLimit", 1_i64);
+    spec.at_mut(&["jobTemplate", "spec"]).into_iter().for_each(default_pod_failure_policy);
+    default_template_at(obj, &["spec", "jobTemplate", "spec", "template"]);
 }
 
-/// Service.
-pub fn service(v: &mut Value) {
-    let s = spec(v);
-    text(s, "sessionAffinity", "None");
-    text(s, "type", "ClusterIP");
-    match s["sessionAffinity"].text() {
+/// Sets the defaults of a Service.
+pub fn default_service(obj: &mut Value) {
+    let spec = spec_mut(obj);
+    default_string(spec, "sessionAffinity", "None");
+    default_string(spec, "type", "ClusterIP");
+
+    match spec["sessionAffinity"].text() {
         "None" => {
-            s.remove("sessionAffinityConfig");
+            spec.remove("sessionAffinityConfig");
         }
         "ClientIP" => {
-            let client = s.make_object().entry("sessionAffinityConfig").make_object_in_place();
+            let client = spec.make_object().entry("sessionAffinityConfig").make_object_in_place();
             let client = client.make_object().entry("clientIP").make_object_in_place();
             client.default_to("timeoutSeconds", 10_800_i64);
         }
         _ => {}
     }
-    let kind = s["type"].text().to_owned();
-    if let Some(ports) = s.get_mut("ports") {
+
+    let kind = spec["type"].text().to_owned();
+    if let Some(ports) = spec.get_mut("ports") {
         for p in ports.items_mut() {
-            text(p, "protocol", "TCP");
+            default_string(p, "protocol", "TCP");
             if p["targetPort"].is_empty() {
                 let port = p["port"].clone();
                 p.set("targetPort", port);
             }
         }
     }
-    if crate::strategy::service::is_external(s) {
-        text(s, "externalTrafficPolicy", "Cluster");
+
+    if crate::strategy::service::is_externally_accessible(spec) {
+        default_string(spec, "externalTrafficPolicy", "Cluster");
     }
+
     if matches!(kind.as_str(), "ClusterIP" | "NodePort" | "LoadBalancer") {
-        s.default_to("internalTrafficPolicy", "Cluster");
+        spec.default_to("internalTrafficPolicy", "Cluster");
     } else if kind == "ExternalName" {
-        s.remove("internalTrafficPolicy");
+        spec.remove("internalTrafficPolicy");
     }
+
     if kind == "LoadBalancer" {
-        s.default_to("allocateLoadBalancerNodePorts", true);
+        spec.default_to("allocateLoadBalancerNodePorts", true);
     }
-    if let Some(ingress) = v.at_mut(&["status", "loadBalancer", "ingress"]) {
+
+    if let Some(ingress) = obj.at_mut(&["status", "loadBalancer", "ingress"]) {
         for i in ingress.items_mut() {
             if !i["ip"].text().is_empty() {
                 i.default_to("ipMode", "VIP");
@@ -205,118 +229,131 @@ pub fn service(v: &mut Value) {
     }
 }
 
-/// Endpoints.
-pub fn endpoints(v: &mut Value) {
-    for subset in v.get_mut("subsets").map(Value::items_mut).unwrap_or(&mut []) {
+/// Sets the defaults of an Endpoints object.
+pub fn default_endpoints(obj: &mut Value) {
+    for subset in obj.get_mut("subsets").map(Value::items_mut).unwrap_or(&mut []) {
         if let Some(ports) = subset.get_mut("ports") {
-            ports.items_mut().iter_mut().for_each(|p| text(p, "protocol", "TCP"));
+            ports.items_mut().iter_mut().for_each(|p| default_string(p, "protocol", "TCP"));
         }
     }
 }
 
-/// EndpointSlice.
-pub fn endpoint_slice(v: &mut Value) {
-    if let Some(ports) = v.get_mut("ports") {
+/// Sets the defaults of an EndpointSlice.
+pub fn default_endpoint_slice(obj: &mut Value) {
+    if let Some(ports) = obj.get_mut("ports") {
         for p in ports.items_mut() {
             p.default_to("name", "");
             p.default_to("protocol", "TCP");
         }
     }
-    // Of an older version.
-    for endpoint in v.get_mut("endpoints").map(Value::items_mut).unwrap_or_default() {
+
+    // `deprecatedTopology` is left over from v1beta1 and cannot be written in v1.
+    for endpoint in obj.get_mut("endpoints").map(Value::items_mut).unwrap_or_default() {
         endpoint.remove("deprecatedTopology");
     }
 }
 
-/// Secret: `stringData` is written into `data`.
-pub fn secret(v: &mut Value) {
+/// Sets the defaults of a Secret and merges `stringData` into `data`.
+pub fn default_secret(obj: &mut Value) {
     use base64::Engine as _;
-    text(v, "type", "Opaque");
-    if let Some(Value::Object(plain)) = v.remove("stringData") {
+    default_string(obj, "type", "Opaque");
+
+    if let Some(Value::Object(plain)) = obj.remove("stringData") {
         for (key, value) in plain {
-            let coded = base64::engine::general_purpose::STANDARD.encode(value.text());
-            v.make_object().entry("data").make_object().insert(key, coded);
+            let encoded = base64::engine::general_purpose::STANDARD.encode(value.text());
+            obj.make_object().entry("data").make_object().insert(key, encoded);
         }
     }
 }
 
-/// Namespace.
-pub fn namespace(v: &mut Value) {
-    let name = apimachinery::meta::name(v).to_owned();
+/// Sets the defaults of a Namespace.
+pub fn default_namespace(obj: &mut Value) {
+    let name = apimachinery::meta::name(obj).to_owned();
     if !name.is_empty() {
-        v.set_at(&["metadata", "labels", "kubernetes.io/metadata.name"], name);
+        obj.set_at(&["metadata", "labels", "kubernetes.io/metadata.name"], name);
     }
-    let status = v.make_object().entry("status").make_object_in_place();
-    text(status, "phase", "Active");
+
+    let status = obj.make_object().entry("status").make_object_in_place();
+    default_string(status, "phase", "Active");
 }
 
-/// Node.
-pub fn node(v: &mut Value) {
-    if let Some(spec) = v.get_mut("spec") {
-        super::pod::one_and_many(spec, "podCIDR", |cidr| cidr);
-        // Agents were configured by these once.
-        spec.remove("configSource");
+/// Sets the defaults of a Node.
+pub fn default_node(obj: &mut Value) {
+    if let Some(spec_mut) = obj.get_mut("spec") {
+        super::pod::sync_singular_and_plural(spec_mut, "podCIDR", |cidr| cidr);
+        // These fields belong to dynamic kubelet configuration, which was removed.
+        spec_mut.remove("configSource");
     }
-    v.remove_at(&["status", "config"]);
-    if let Some(status) = v.get_mut("status") {
+
+    obj.remove_at(&["status", "config"]);
+    if let Some(status) = obj.get_mut("status") {
         if status["allocatable"].is_empty() && !status["capacity"].is_empty() {
             let capacity = status["capacity"].clone();
             status.set("allocatable", capacity);
         }
+
         for list in ["allocatable", "capacity"] {
             if let Some(l) = status.get_mut(list) {
-                resource_list(l);
+                round_resource_list(l);
             }
         }
     }
 }
 
-/// PersistentVolume.
-pub fn persistent_volume(v: &mut Value) {
-    let s = spec(v);
-    text(s, "persistentVolumeReclaimPolicy", "Retain");
-    s.default_to("volumeMode", "Filesystem");
-    if let Some(h) = s.get_mut("hostPath") {
+/// Sets the defaults of a PersistentVolume.
+pub fn default_persistent_volume(obj: &mut Value) {
+    let spec = spec_mut(obj);
+    default_string(spec, "persistentVolumeReclaimPolicy", "Retain");
+    spec.default_to("volumeMode", "Filesystem");
+
+    if let Some(h) = spec.get_mut("hostPath") {
         h.default_to("type", "");
     }
-    if let Some(d) = s.get_mut("azureDisk") {
+
+    if let Some(d) = spec.get_mut("azureDisk") {
         for (key, value) in [("cachingMode", "ReadWrite"), ("kind", "Shared"), ("fsType", "ext4")] {
             d.default_to(key, value);
         }
         d.default_to("readOnly", false);
     }
-    let status = v.make_object().entry("status").make_object_in_place();
-    text(status, "phase", "Pending");
+
+    let status = obj.make_object().entry("status").make_object_in_place();
+    default_string(status, "phase", "Pending");
 }
 
-/// PersistentVolumeClaim.
-pub fn persistent_volume_claim(v: &mut Value) {
-    claim_defaults(v);
+/// Sets the defaults of a PersistentVolumeClaim.
+pub fn default_persistent_volume_claim(obj: &mut Value) {
+    claim_defaults(obj);
 }
 
-fn claim_defaults(v: &mut Value) {
-    let status = v.make_object().entry("status").make_object_in_place();
-    text(status, "phase", "Pending");
-    let s = spec(v);
-    s.default_to("volumeMode", "Filesystem");
+fn claim_defaults(obj: &mut Value) {
+    let status = obj.make_object().entry("status").make_object_in_place();
+    default_string(status, "phase", "Pending");
+
+    let spec = spec_mut(obj);
+    spec.default_to("volumeMode", "Filesystem");
+
     for list in ["limits", "requests"] {
-        if let Some(l) = s.at_mut(&["resources", list]) {
-            resource_list(l);
+        if let Some(l) = spec.at_mut(&["resources", list]) {
+            round_resource_list(l);
         }
     }
 }
 
-/// LimitRange: limits and requests of containers follow from each other.
-pub fn limit_range(v: &mut Value) {
-    for item in v.at_mut(&["spec", "limits"]).map(Value::items_mut).unwrap_or(&mut []) {
+/// Sets the defaults of a LimitRange. For containers, `default` falls back to `max`, and
+/// `defaultRequest` to `default` and then `min`.
+pub fn default_limit_range(obj: &mut Value) {
+    for item in obj.at_mut(&["spec", "limits"]).map(Value::items_mut).unwrap_or(&mut []) {
         for list in ["max", "min", "default", "defaultRequest", "maxLimitRequestRatio"] {
             if let Some(l) = item.get_mut(list) {
-                resource_list(l);
+                round_resource_list(l);
             }
         }
+
         if item["type"].text() != "Container" {
             continue;
         }
+
         for (target, source) in
             [("default", "max"), ("defaultRequest", "default"), ("defaultRequest", "min")]
         {
@@ -330,84 +367,89 @@ pub fn limit_range(v: &mut Value) {
     }
 }
 
-/// ResourceQuota.
-pub fn resource_quota(v: &mut Value) {
-    if let Some(hard) = v.at_mut(&["spec", "hard"]) {
-        resource_list(hard);
+/// Sets the defaults of a ResourceQuota.
+pub fn default_resource_quota(obj: &mut Value) {
+    if let Some(hard) = obj.at_mut(&["spec", "hard"]) {
+        round_resource_list(hard);
     }
 }
 
-/// StorageClass.
-pub fn storage_class(v: &mut Value) {
-    v.default_to("reclaimPolicy", "Delete");
-    v.default_to("volumeBindingMode", "Immediate");
+/// Sets the defaults of a StorageClass.
+pub fn default_storage_class(obj: &mut Value) {
+    obj.default_to("reclaimPolicy", "Delete");
+    obj.default_to("volumeBindingMode", "Immediate");
 }
 
-/// CSIDriver.
-pub fn csi_driver(v: &mut Value) {
-    let s = spec(v);
-    s.default_to("attachRequired", true);
-    s.default_to("podInfoOnMount", false);
-    s.default_to("storageCapacity", false);
-    s.default_to("fsGroupPolicy", "ReadWriteOnceWithFSType");
-    s.default_to("requiresRepublish", false);
-    s.default_to("seLinuxMount", false);
-    if s["volumeLifecycleModes"].is_empty() {
-        s.set("volumeLifecycleModes", vec![Value::from("Persistent")]);
+/// Sets the defaults of a CSIDriver.
+pub fn default_csi_driver(obj: &mut Value) {
+    let spec = spec_mut(obj);
+    spec.default_to("attachRequired", true);
+    spec.default_to("podInfoOnMount", false);
+    spec.default_to("storageCapacity", false);
+    spec.default_to("fsGroupPolicy", "ReadWriteOnceWithFSType");
+    spec.default_to("requiresRepublish", false);
+    spec.default_to("seLinuxMount", false);
+
+    if spec["volumeLifecycleModes"].is_empty() {
+        spec.set("volumeLifecycleModes", vec![Value::from("Persistent")]);
     }
 }
 
-/// IngressClass.
-pub fn ingress_class(v: &mut Value) {
-    if let Some(p) = v.at_mut(&["spec", "parameters"]) {
+/// Sets the defaults of an IngressClass.
+pub fn default_ingress_class(obj: &mut Value) {
+    if let Some(p) = obj.at_mut(&["spec", "parameters"]) {
         p.default_to("scope", "Cluster");
     }
 }
 
-/// NetworkPolicy.
-pub fn network_policy(v: &mut Value) {
-    let s = spec(v);
+/// Sets the defaults of a NetworkPolicy.
+pub fn default_network_policy(obj: &mut Value) {
+    let spec = spec_mut(obj);
     for (list, _) in [("ingress", "from"), ("egress", "to")] {
-        for rule in s.get_mut(list).map(Value::items_mut).unwrap_or(&mut []) {
+        for rule in spec.get_mut(list).map(Value::items_mut).unwrap_or(&mut []) {
             if let Some(ports) = rule.get_mut("ports") {
                 ports.items_mut().iter_mut().for_each(|p| p.default_to("protocol", "TCP"));
             }
         }
     }
-    if s["policyTypes"].is_empty() {
+
+    if spec["policyTypes"].is_empty() {
         let mut types = vec![Value::from("Ingress")];
-        if !s["egress"].is_empty() {
+        if !spec["egress"].is_empty() {
             types.push(Value::from("Egress"));
         }
-        s.set("policyTypes", types);
+        spec.set("policyTypes", types);
     }
 }
 
-const RBAC: &str = "rbac.authorization.k8s.io";
+const RBAC_GROUP: &str = "rbac.authorization.k8s.io";
 
-/// RoleBinding and ClusterRoleBinding.
-pub fn role_binding(v: &mut Value) {
-    let role = v.make_object().entry("roleRef").make_object_in_place();
-    text(role, "apiGroup", RBAC);
-    for s in v.get_mut("subjects").map(Value::items_mut).unwrap_or(&mut []) {
-        if matches!(s["kind"].text(), "User" | "Group") {
-            text(s, "apiGroup", RBAC);
+/// Sets the defaults of a RoleBinding or ClusterRoleBinding.
+pub fn default_role_binding(obj: &mut Value) {
+    let role = obj.make_object().entry("roleRef").make_object_in_place();
+    default_string(role, "apiGroup", RBAC_GROUP);
+
+    for subject in obj.get_mut("subjects").map(Value::items_mut).unwrap_or(&mut []) {
+        if matches!(subject["kind"].text(), "User" | "Group") {
+            default_string(subject, "apiGroup", RBAC_GROUP);
         }
     }
 }
 
-/// HorizontalPodAutoscaler v2.
-pub fn autoscaler_v2(v: &mut Value) {
-    let s = spec(v);
-    s.default_to("minReplicas", 1_i64);
-    if s["metrics"].is_empty() {
-        s.set(
+/// Sets the defaults of a v2 HorizontalPodAutoscaler.
+pub fn default_hpa_v2(obj: &mut Value) {
+    let spec = spec_mut(obj);
+    spec.default_to("minReplicas", 1_i64);
+
+    if spec["metrics"].is_empty() {
+        spec.set(
             "metrics",
             apimachinery::json!([{"type": "Resource", "resource": {"name": "cpu",
                 "target": {"type": "Utilization", "averageUtilization": 80}}}]),
         );
     }
-    if let Some(b) = s.get_mut("behavior") {
+
+    if let Some(behavior) = spec.get_mut("behavior") {
         let rules = |window: Option<i64>| {
             let mut r = apimachinery::json!({"selectPolicy": "Max"});
             if let Some(w) = window {
@@ -415,13 +457,14 @@ pub fn autoscaler_v2(v: &mut Value) {
             }
             r
         };
+
         let percent = apimachinery::json!({"type": "Percent", "value": 100, "periodSeconds": 15});
         let pods = apimachinery::json!({"type": "Pods", "value": 4, "periodSeconds": 15});
         for (key, window, policies) in
             [("scaleUp", Some(0), vec![pods, percent.clone()]), ("scaleDown", None, vec![percent])]
         {
-            b.default_to(key, rules(window));
-            if let Some(r) = b.get_mut(key) {
+            behavior.default_to(key, rules(window));
+            if let Some(r) = behavior.get_mut(key) {
                 r.default_to("selectPolicy", "Max");
                 if let Some(w) = window {
                     r.default_to("stabilizationWindowSeconds", w);
@@ -434,15 +477,16 @@ pub fn autoscaler_v2(v: &mut Value) {
     }
 }
 
-/// HorizontalPodAutoscaler v1.
-pub fn autoscaler_v1(v: &mut Value) {
-    spec(v).default_to("minReplicas", 1_i64);
+/// Sets the defaults of a v1 HorizontalPodAutoscaler.
+pub fn default_hpa_v1(obj: &mut Value) {
+    spec_mut(obj).default_to("minReplicas", 1_i64);
 }
 
-fn match_resources(m: &mut Value) {
+fn default_match_resources(m: &mut Value) {
     m.default_to("matchPolicy", "Equivalent");
     m.default_to("namespaceSelector", Value::object());
     m.default_to("objectSelector", Value::object());
+
     for list in ["resourceRules", "excludeResourceRules"] {
         if let Some(rules) = m.get_mut(list) {
             rules.items_mut().iter_mut().for_each(|r| r.default_to("scope", "*"));
@@ -450,75 +494,78 @@ fn match_resources(m: &mut Value) {
     }
 }
 
-/// ValidatingWebhookConfiguration.
-pub fn validating_webhooks(v: &mut Value) {
-    webhooks(v, false);
+/// Sets the defaults of a ValidatingWebhookConfiguration.
+pub fn default_validating_webhooks(obj: &mut Value) {
+    default_webhooks(obj, false);
 }
 
-/// MutatingWebhookConfiguration.
-pub fn mutating_webhooks(v: &mut Value) {
-    webhooks(v, true);
+/// Sets the defaults of a MutatingWebhookConfiguration.
+pub fn default_mutating_webhooks(obj: &mut Value) {
+    default_webhooks(obj, true);
 }
 
-fn webhooks(v: &mut Value, mutating: bool) {
-    for w in v.get_mut("webhooks").map(Value::items_mut).unwrap_or(&mut []) {
-        w.default_to("failurePolicy", "Fail");
-        w.default_to("matchPolicy", "Equivalent");
-        w.default_to("namespaceSelector", Value::object());
-        w.default_to("objectSelector", Value::object());
-        w.default_to("timeoutSeconds", 10_i64);
+fn default_webhooks(obj: &mut Value, mutating: bool) {
+    for webhook in obj.get_mut("webhooks").map(Value::items_mut).unwrap_or(&mut []) {
+        webhook.default_to("failurePolicy", "Fail");
+        webhook.default_to("matchPolicy", "Equivalent");
+        webhook.default_to("namespaceSelector", Value::object());
+        webhook.default_to("objectSelector", Value::object());
+        webhook.default_to("timeoutSeconds", 10_i64);
+
         if mutating {
-            w.default_to("reinvocationPolicy", "Never");
+            webhook.default_to("reinvocationPolicy", "Never");
         }
-        if let Some(s) = w.at_mut(&["clientConfig", "service"]) {
-            s.default_to("port", 443_i64);
+        if let Some(service) = webhook.at_mut(&["clientConfig", "service"]) {
+            service.default_to("port", 443_i64);
         }
-        if let Some(rules) = w.get_mut("rules") {
+        if let Some(rules) = webhook.get_mut("rules") {
             rules.items_mut().iter_mut().for_each(|r| r.default_to("scope", "*"));
         }
     }
 }
 
-/// ValidatingAdmissionPolicy and MutatingAdmissionPolicy.
-pub fn admission_policy(v: &mut Value) {
-    let s = spec(v);
-    s.default_to("failurePolicy", "Fail");
-    if let Some(m) = s.get_mut("matchConstraints") {
-        match_resources(m);
+/// Sets the defaults of a ValidatingAdmissionPolicy or MutatingAdmissionPolicy.
+pub fn default_admission_policy(obj: &mut Value) {
+    let spec = spec_mut(obj);
+    spec.default_to("failurePolicy", "Fail");
+    if let Some(m) = spec.get_mut("matchConstraints") {
+        default_match_resources(m);
     }
 }
 
-/// Bindings of admission policies.
-pub fn admission_policy_binding(v: &mut Value) {
-    let s = spec(v);
-    if let Some(m) = s.get_mut("matchResources") {
-        match_resources(m);
+/// Sets the defaults of an admission policy binding.
+pub fn default_admission_policy_binding(obj: &mut Value) {
+    let spec = spec_mut(obj);
+    if let Some(m) = spec.get_mut("matchResources") {
+        default_match_resources(m);
     }
 }
 
-/// PriorityClass.
-pub fn priority_class(v: &mut Value) {
-    v.default_to("preemptionPolicy", "PreemptLowerPriority");
+/// Sets the defaults of a PriorityClass.
+pub fn default_priority_class(obj: &mut Value) {
+    obj.default_to("preemptionPolicy", "PreemptLowerPriority");
 }
 
-/// FlowSchema.
-pub fn flow_schema(v: &mut Value) {
-    let s = spec(v);
-    if s["matchingPrecedence"].as_int().unwrap_or(0) == 0 {
-        s.set("matchingPrecedence", 1000_i64);
+/// Sets the defaults of a FlowSchema.
+pub fn default_flow_schema(obj: &mut Value) {
+    let spec = spec_mut(obj);
+    if spec["matchingPrecedence"].as_int().unwrap_or(0) == 0 {
+        spec.set("matchingPrecedence", 1000_i64);
     }
 }
 
-/// PriorityLevelConfiguration.
-pub fn priority_level(v: &mut Value) {
-    let s = spec(v);
-    if let Some(e) = s.get_mut("exempt") {
+/// Sets the defaults of a PriorityLevelConfiguration.
+pub fn default_priority_level(obj: &mut Value) {
+    let spec = spec_mut(obj);
+    if let Some(e) = spec.get_mut("exempt") {
         e.default_to("nominalConcurrencyShares", 0_i64);
         e.default_to("lendablePercent", 0_i64);
     }
-    if let Some(l) = s.get_mut("limited") {
+
+    if let Some(l) = spec.get_mut("limited") {
         l.default_to("nominalConcurrencyShares", 30_i64);
         l.default_to("lendablePercent", 0_i64);
+
         if let Some(q) = l.at_mut(&["limitResponse", "queuing"]) {
             for (key, value) in [("queues", 64), ("handSize", 8), ("queueLengthLimit", 50)] {
                 if q[key].as_int().unwrap_or(0) == 0 {
@@ -529,62 +576,66 @@ pub fn priority_level(v: &mut Value) {
     }
 }
 
-/// CustomResourceDefinition.
-pub fn custom_resource_definition(v: &mut Value) {
-    let s = spec(v);
-    if let Some(names) = s.get_mut("names") {
+/// Sets the defaults of a CustomResourceDefinition.
+pub fn default_crd(obj: &mut Value) {
+    let spec = spec_mut(obj);
+    if let Some(names) = spec.get_mut("names") {
         let kind = names["kind"].text().to_owned();
         if !kind.is_empty() {
-            text(names, "singular", &kind.to_lowercase());
-            text(names, "listKind", &format!("{kind}List"));
+            default_string(names, "singular", &kind.to_lowercase());
+            default_string(names, "listKind", &format!("{kind}List"));
         }
     }
-    s.default_to("conversion", apimachinery::json!({"strategy": "None"}));
-    if let Some(service) = s.at_mut(&["conversion", "webhook", "clientConfig", "service"]) {
+
+    spec.default_to("conversion", apimachinery::json!({"strategy": "None"}));
+    if let Some(service) = spec.at_mut(&["conversion", "webhook", "clientConfig", "service"]) {
         service.default_to("port", 443_i64);
     }
 }
 
-/// APIService.
-pub fn api_service(v: &mut Value) {
-    if let Some(s) = v.at_mut(&["spec", "service"]) {
-        s.default_to("port", 443_i64);
+/// Sets the defaults of an APIService.
+pub fn default_api_service(obj: &mut Value) {
+    if let Some(service) = obj.at_mut(&["spec", "service"]) {
+        service.default_to("port", 443_i64);
     }
 }
 
-/// ResourceClaim.
-pub fn resource_claim(v: &mut Value) {
-    device_claim(v.at_mut(&["spec", "devices"]));
+/// Sets the defaults of a ResourceClaim.
+pub fn default_resource_claim(obj: &mut Value) {
+    default_device_claim(obj.at_mut(&["spec", "devices"]));
 }
 
-/// ResourceClaimTemplate.
-pub fn resource_claim_template(v: &mut Value) {
-    device_claim(v.at_mut(&["spec", "spec", "devices"]));
+/// Sets the defaults of a ResourceClaimTemplate.
+pub fn default_resource_claim_template(obj: &mut Value) {
+    default_device_claim(obj.at_mut(&["spec", "spec", "devices"]));
 }
 
-fn device_claim(devices: Option<&mut Value>) {
+fn default_device_claim(devices: Option<&mut Value>) {
     let Some(requests) = devices.and_then(|d| d.get_mut("requests")) else { return };
-    for r in requests.items_mut() {
-        if let Some(exact) = r.get_mut("exactly") {
-            device_request(exact);
+    for request in requests.items_mut() {
+        if let Some(exact) = request.get_mut("exactly") {
+            default_device_request(exact);
         }
-        if let Some(list) = r.get_mut("firstAvailable") {
-            list.items_mut().iter_mut().for_each(device_request);
+        if let Some(list) = request.get_mut("firstAvailable") {
+            list.items_mut().iter_mut().for_each(default_device_request);
         }
     }
 }
 
-fn device_request(r: &mut Value) {
-    text(r, "allocationMode", "ExactCount");
-    if r["allocationMode"].text() == "ExactCount" && r["count"].as_int().unwrap_or(0) == 0 {
-        r.set("count", 1_i64);
+fn default_device_request(request: &mut Value) {
+    default_string(request, "allocationMode", "ExactCount");
+    if request["allocationMode"].text() == "ExactCount"
+        && request["count"].as_int().unwrap_or(0) == 0
+    {
+        request.set("count", 1_i64);
     }
-    for t in r.get_mut("tolerations").map(Value::items_mut).unwrap_or(&mut []) {
-        text(t, "operator", "Equal");
+
+    for t in request.get_mut("tolerations").map(Value::items_mut).unwrap_or(&mut []) {
+        default_string(t, "operator", "Equal");
     }
 }
 
-/// TokenRequest.
-pub fn token_request(v: &mut Value) {
-    spec(v).default_to("expirationSeconds", 3600_i64);
+/// Sets the defaults of a TokenRequest.
+pub fn default_token_request(obj: &mut Value) {
+    spec_mut(obj).default_to("expirationSeconds", 3600_i64);
 }

@@ -1,4 +1,6 @@
-//! Defaults of pods and of the pod templates in other kinds.
+//! Defaulting for pods and pod templates.
+//!
+//! Upstream: `pkg/apis/core/v1/defaults.go`.
 
 use std::sync::LazyLock;
 
@@ -7,53 +9,60 @@ use regex::Regex;
 use apimachinery::quantity::Quantity;
 use apimachinery::value::Value;
 
-/// A pod.
-pub fn pod(v: &mut Value) {
-    // What is still text has them.
-    let changed = |v: &&mut Value| v.as_unread().is_none();
-    if let Some(spec) = Some(v.make_object().entry("spec")).filter(changed) {
+/// Sets the defaults of a Pod.
+pub fn default_pod(pod: &mut Value) {
+    // Raw JSON comes from storage and is already defaulted.
+    let is_parsed = |pod: &&mut Value| pod.as_raw_json().is_none();
+    if let Some(spec) = Some(pod.make_object().entry("spec")).filter(is_parsed) {
         if spec.is_null() {
             *spec = Value::object();
         }
-        requests_from_limits(spec, true);
+
+        default_requests_from_limits(spec, true);
         spec.default_to("enableServiceLinks", true);
+
         if spec["terminationGracePeriodSeconds"].as_int().is_some_and(|s| s < 0) {
             spec.set("terminationGracePeriodSeconds", 1_i64);
         }
         if spec["hostNetwork"].as_bool() == Some(true) {
-            host_ports(spec);
+            default_host_ports(spec);
         }
-        pod_spec(spec);
+
+        default_pod_spec(spec);
     }
-    if let Some(status) = v.get_mut("status").filter(changed) {
-        one_and_many(status, "podIP", |ip| apimachinery::json!({ "ip": ip }));
+
+    if let Some(status) = pod.get_mut("status").filter(is_parsed) {
+        sync_singular_and_plural(status, "podIP", |ip| apimachinery::json!({ "ip": ip }));
     }
 }
 
-/// What was one value once and is a list now: each is filled from the other, and the single one counts.
-pub(super) fn one_and_many(v: &mut Value, one: &str, item: fn(Value) -> Value) {
-    let list = format!("{one}s");
-    let (single, first) = (v[one].clone(), v[list.as_str()].items().first().cloned());
+/// Keeps a legacy singular field and its plural list in sync, such as `podIP` and `podIPs`. The
+/// singular field wins on conflict.
+pub(super) fn sync_singular_and_plural(v: &mut Value, singular: &str, item: fn(Value) -> Value) {
+    let list = format!("{singular}s");
+    let single = v[singular].clone();
+    let first = v[list.as_str()].items().first().cloned();
+
     if !single.text().is_empty() {
-        let made = item(single);
-        if first.as_ref() != Some(&made) {
-            v.set(&list, vec![made]);
+        let first_item = item(single);
+        if first.as_ref() != Some(&first_item) {
+            v.set(&list, vec![first_item]);
         }
     } else if let Some(first) = first {
         let single = if first.has("ip") { first["ip"].clone() } else { first };
-        v.set(one, single);
+        v.set(singular, single);
     }
 }
 
-/// A pod template, as deployments and the like hold it.
-pub fn template(v: &mut Value) {
+/// Sets the defaults of a PodTemplateSpec.
+pub fn default_pod_template_spec(v: &mut Value) {
     if let Some(spec) = v.make_object().entry("spec").make_object_if_null() {
-        pod_spec(spec);
+        default_pod_spec(spec);
     }
 }
 
-/// The template at `path`, which is made if the parent exists.
-pub fn template_at(v: &mut Value, path: &[&str]) {
+/// Defaults the pod template at `path`, creating it if its parent exists.
+pub fn default_template_at(v: &mut Value, path: &[&str]) {
     let Some((last, parents)) = path.split_last() else { return };
     if let Some(parent) = v.at_mut(parents)
         && parent.as_object().is_some()
@@ -62,16 +71,17 @@ pub fn template_at(v: &mut Value, path: &[&str]) {
         if t.is_null() {
             *t = Value::object();
         }
-        template(t);
+        default_pod_template_spec(t);
     }
 }
 
-fn pod_spec(spec: &mut Value) {
+fn default_pod_spec(spec: &mut Value) {
     spec.default_to("dnsPolicy", "ClusterFirst");
     spec.default_to("restartPolicy", "Always");
     spec.default_to("securityContext", Value::object());
     spec.default_to("terminationGracePeriodSeconds", 30_i64);
     spec.default_to("schedulerName", "default-scheduler");
+
     for (key, fallback) in [
         ("dnsPolicy", "ClusterFirst"),
         ("restartPolicy", "Always"),
@@ -81,29 +91,32 @@ fn pod_spec(spec: &mut Value) {
             spec.set(key, fallback);
         }
     }
-    service_account_alias(spec);
+
+    sync_service_account_alias(spec);
     for list in ["containers", "initContainers", "ephemeralContainers"] {
         if let Some(items) = spec.get_mut(list) {
-            items.items_mut().iter_mut().for_each(container);
+            items.items_mut().iter_mut().for_each(default_container);
         }
     }
+
     if let Some(volumes) = spec.get_mut("volumes") {
-        volumes.items_mut().iter_mut().for_each(volume);
+        volumes.items_mut().iter_mut().for_each(default_volume);
     }
     if let Some(r) = spec.get_mut("resources") {
-        resources(r);
+        default_resources(r);
     }
     if let Some(overhead) = spec.get_mut("overhead") {
-        resource_list(overhead);
+        round_resource_list(overhead);
     }
 }
 
-/// The old field `serviceAccount` always says the same as `serviceAccountName`.
-fn service_account_alias(spec: &mut Value) {
+/// Keeps the deprecated `serviceAccount` field equal to `serviceAccountName`.
+fn sync_service_account_alias(spec: &mut Value) {
     let name = match spec["serviceAccountName"].text() {
         "" => spec["serviceAccount"].text(),
         name => name,
     };
+
     if !name.is_empty() {
         let name = name.to_owned();
         spec.set("serviceAccount", name.as_str());
@@ -111,7 +124,8 @@ fn service_account_alias(spec: &mut Value) {
     }
 }
 
-fn host_ports(spec: &mut Value) {
+/// Defaults `hostPort` to `containerPort`, for pods on the host network.
+fn default_host_ports(spec: &mut Value) {
     for list in ["containers", "initContainers"] {
         let Some(items) = spec.get_mut(list) else { continue };
         for port in items
@@ -128,8 +142,8 @@ fn host_ports(spec: &mut Value) {
     }
 }
 
-/// What is limited and not requested is requested up to its limit.
-fn requests_from_limits(spec: &mut Value, with_pod: bool) {
+/// Defaults each missing resource request to its limit.
+fn default_requests_from_limits(spec: &mut Value, with_pod: bool) {
     let fill = |holder: &mut Value| {
         let Some(resources) = holder.get_mut("resources") else { return };
         let limits = resources["limits"].clone();
@@ -140,102 +154,116 @@ fn requests_from_limits(spec: &mut Value, with_pod: bool) {
             }
         }
     };
+
     for list in ["containers", "initContainers"] {
         if let Some(items) = spec.get_mut(list) {
             items.items_mut().iter_mut().for_each(fill);
         }
     }
+
     if with_pod {
-        pod_level_requests(spec);
+        default_pod_level_requests(spec);
     }
 }
 
-/// Requests of the pod as a whole: what containers ask for, else the pod's limit.
-pub(crate) fn pod_level_requests(spec: &mut Value) {
+/// Defaults pod-level requests to the sum of the container requests, or else to the pod-level
+/// limit.
+pub(crate) fn default_pod_level_requests(spec: &mut Value) {
     let limits = spec["resources"]["limits"].clone();
     if limits.is_empty() {
         return;
     }
-    let is_shared = |key: &str| matches!(key, "cpu" | "memory");
-    let asked = crate::quota::containers_total(spec, "requests");
-    let asked = asked.iter().filter(|(key, _)| is_shared(key));
-    let asked = asked.map(|(key, amount)| (key.as_str(), Value::from(amount.to_string())));
-    let limited =
-        limits.members().filter(|(key, _)| is_shared(key) || key.starts_with("hugepages-"));
-    for (key, amount) in asked.chain(limited.map(|(key, limit)| (key, limit.clone()))) {
+
+    let is_pod_level_resource = |key: &str| matches!(key, "cpu" | "memory");
+    let requested = crate::quota::containers_total(spec, "requests");
+    let requested = requested.iter().filter(|(key, _)| is_pod_level_resource(key));
+    let requested = requested.map(|(key, amount)| (key.as_str(), Value::from(amount.to_string())));
+    let limited = limits
+        .members()
+        .filter(|(key, _)| is_pod_level_resource(key) || key.starts_with("hugepages-"));
+
+    for (key, amount) in requested.chain(limited.map(|(key, limit)| (key, limit.clone()))) {
         if !spec["resources"]["requests"].has(key) {
             spec.set_at(&["resources", "requests", key], amount);
         }
     }
 }
 
-fn container(c: &mut Value) {
-    if !c.has("imagePullPolicy") || c["imagePullPolicy"].text().is_empty() {
-        let policy = pull_policy(c["image"].text());
-        c.set("imagePullPolicy", policy);
+fn default_container(container: &mut Value) {
+    if !container.has("imagePullPolicy") || container["imagePullPolicy"].text().is_empty() {
+        let policy = default_pull_policy(container["image"].text());
+        container.set("imagePullPolicy", policy);
     }
-    c.default_to("terminationMessagePath", "/dev/termination-log");
-    c.default_to("terminationMessagePolicy", "File");
-    if c["terminationMessagePath"].text().is_empty() {
-        c.set("terminationMessagePath", "/dev/termination-log");
+
+    container.default_to("terminationMessagePath", "/dev/termination-log");
+    container.default_to("terminationMessagePolicy", "File");
+
+    if container["terminationMessagePath"].text().is_empty() {
+        container.set("terminationMessagePath", "/dev/termination-log");
     }
-    if c["terminationMessagePolicy"].text().is_empty() {
-        c.set("terminationMessagePolicy", "File");
+    if container["terminationMessagePolicy"].text().is_empty() {
+        container.set("terminationMessagePolicy", "File");
     }
+
     for probe in ["livenessProbe", "readinessProbe", "startupProbe"] {
-        if let Some(p) = c.get_mut(probe) {
-            self::probe(p);
+        if let Some(p) = container.get_mut(probe) {
+            self::default_probe(p);
         }
     }
+
     for hook in ["postStart", "preStop"] {
-        if let Some(h) = c.at_mut(&["lifecycle", hook, "httpGet"]) {
-            http_get(h);
+        if let Some(h) = container.at_mut(&["lifecycle", hook, "httpGet"]) {
+            default_http_get(h);
         }
     }
-    if let Some(env) = c.get_mut("env") {
+
+    if let Some(env) = container.get_mut("env") {
         for e in env.items_mut() {
-            field_ref(e.at_mut(&["valueFrom", "fieldRef"]));
+            default_field_ref(e.at_mut(&["valueFrom", "fieldRef"]));
         }
     }
-    if let Some(r) = c.get_mut("resources") {
-        resources(r);
+
+    if let Some(r) = container.get_mut("resources") {
+        default_resources(r);
     }
 }
 
-/// An image that is named without a tag or with `latest`, and without a digest.
-static LATEST: LazyLock<Option<Regex>> = LazyLock::new(|| {
+/// Matches an image reference with no digest and either no tag or `latest`.
+static LATEST_IMAGE: LazyLock<Option<Regex>> = LazyLock::new(|| {
     let part = r"[a-z0-9]+(?:(?:[._]|__|-+)[a-z0-9]+)*";
     let host = r"(?:[[:alnum:]](?:[[:alnum:].-]*[[:alnum:]])?|\[[[:xdigit:]:]+\])(?::\d+)?";
     Regex::new(&format!("^(?:{host}/)?{part}(?:/{part})*(?::latest)?$")).ok()
 });
 
-/// `Always` for images that may be others tomorrow.
-fn pull_policy(image: &str) -> &'static str {
+/// Returns the default `imagePullPolicy`: `Always` for an untagged or `latest` image, otherwise
+/// `IfNotPresent`.
+fn default_pull_policy(image: &str) -> &'static str {
     let digest = image.len() == 64 && image.bytes().all(|b| b.is_ascii_hexdigit());
-    let latest = LATEST.as_ref().is_some_and(|form| form.is_match(image));
+    let latest = LATEST_IMAGE.as_ref().is_some_and(|regex| regex.is_match(image));
     if latest && !digest && image.len() < 256 { "Always" } else { "IfNotPresent" }
 }
 
-fn probe(p: &mut Value) {
+fn default_probe(probe: &mut Value) {
     for (key, value) in [
         ("timeoutSeconds", 1),
         ("periodSeconds", 10),
         ("successThreshold", 1),
         ("failureThreshold", 3),
     ] {
-        if p[key].as_int().unwrap_or(0) == 0 {
-            p.set(key, value as i64);
+        if probe[key].as_int().unwrap_or(0) == 0 {
+            probe.set(key, value as i64);
         }
     }
-    if let Some(h) = p.get_mut("httpGet") {
-        http_get(h);
+
+    if let Some(h) = probe.get_mut("httpGet") {
+        default_http_get(h);
     }
-    if let Some(g) = p.get_mut("grpc") {
+    if let Some(g) = probe.get_mut("grpc") {
         g.default_to("service", "");
     }
 }
 
-fn http_get(h: &mut Value) {
+fn default_http_get(h: &mut Value) {
     if h["path"].text().is_empty() {
         h.set("path", "/");
     }
@@ -244,7 +272,7 @@ fn http_get(h: &mut Value) {
     }
 }
 
-fn field_ref(v: Option<&mut Value>) {
+fn default_field_ref(v: Option<&mut Value>) {
     if let Some(v) = v
         && v["apiVersion"].text().is_empty()
     {
@@ -252,16 +280,16 @@ fn field_ref(v: Option<&mut Value>) {
     }
 }
 
-fn resources(r: &mut Value) {
+fn default_resources(r: &mut Value) {
     for list in ["limits", "requests"] {
         if let Some(l) = r.get_mut(list) {
-            resource_list(l);
+            round_resource_list(l);
         }
     }
 }
 
-/// Quantities of resources are rounded up to thousandths.
-pub fn resource_list(list: &mut Value) {
+/// Rounds the quantities of a ResourceList up to milli-units.
+pub fn round_resource_list(list: &mut Value) {
     let Some(map) = list.as_object_mut() else { return };
     for (_, v) in map.iter_mut() {
         let Ok(q) = Quantity::parse(v.text()) else { continue };
@@ -274,35 +302,40 @@ pub fn resource_list(list: &mut Value) {
 
 const SOURCES_WITH_MODE: [&str; 4] = ["secret", "configMap", "downwardAPI", "projected"];
 
-fn volume(v: &mut Value) {
-    let has_source = v.members().any(|(k, source)| k != "name" && !source.is_null());
+fn default_volume(volume: &mut Value) {
+    let has_source = volume.members().any(|(k, source)| k != "name" && !source.is_null());
     if !has_source {
-        v.set("emptyDir", Value::object());
+        volume.set("emptyDir", Value::object());
     }
+
     for source in SOURCES_WITH_MODE {
-        if let Some(s) = v.get_mut(source) {
+        if let Some(s) = volume.get_mut(source) {
             s.default_to("defaultMode", 420_i64);
         }
     }
-    if let Some(items) = v.at_mut(&["downwardAPI", "items"]) {
-        items.items_mut().iter_mut().for_each(|i| field_ref(i.get_mut("fieldRef")));
+
+    if let Some(items) = volume.at_mut(&["downwardAPI", "items"]) {
+        items.items_mut().iter_mut().for_each(|i| default_field_ref(i.get_mut("fieldRef")));
     }
-    if let Some(sources) = v.at_mut(&["projected", "sources"]) {
-        sources.items_mut().iter_mut().for_each(projection);
+    if let Some(sources) = volume.at_mut(&["projected", "sources"]) {
+        sources.items_mut().iter_mut().for_each(default_volume_projection);
     }
-    if let Some(h) = v.get_mut("hostPath") {
+    if let Some(h) = volume.get_mut("hostPath") {
         h.default_to("type", "");
     }
-    if let Some(image) = v.get_mut("image")
+
+    if let Some(image) = volume.get_mut("image")
         && image["pullPolicy"].text().is_empty()
     {
-        let policy = pull_policy(image["reference"].text());
+        let policy = default_pull_policy(image["reference"].text());
         image.set("pullPolicy", policy);
     }
-    if let Some(spec) = v.at_mut(&["ephemeral", "volumeClaimTemplate", "spec"]) {
+
+    if let Some(spec) = volume.at_mut(&["ephemeral", "volumeClaimTemplate", "spec"]) {
         spec.default_to("volumeMode", "Filesystem");
     }
-    if let Some(d) = v.get_mut("azureDisk") {
+
+    if let Some(d) = volume.get_mut("azureDisk") {
         for (key, value) in [("cachingMode", "ReadWrite"), ("kind", "Shared"), ("fsType", "ext4")] {
             d.default_to(key, value);
         }
@@ -310,12 +343,12 @@ fn volume(v: &mut Value) {
     }
 }
 
-fn projection(source: &mut Value) {
+fn default_volume_projection(source: &mut Value) {
     if let Some(t) = source.get_mut("serviceAccountToken") {
         t.default_to("expirationSeconds", 3600_i64);
     }
     if let Some(items) = source.at_mut(&["downwardAPI", "items"]) {
-        items.items_mut().iter_mut().for_each(|i| field_ref(i.get_mut("fieldRef")));
+        items.items_mut().iter_mut().for_each(|i| default_field_ref(i.get_mut("fieldRef")));
     }
     if let Some(p) = source.get_mut("podCertificate") {
         p.default_to("maxExpirationSeconds", 86_400_i64);

@@ -1,44 +1,46 @@
-//! Sets of field paths and their `fieldsV1` form.
+//! Sets of field paths and their `fieldsV1` encoding.
 //!
-//! A path element is kept as clients see it: `f:name`, `k:{"name":"c"}`, `v:"x"`.
+//! Path elements are kept in wire form: `f:name`, `k:{"name":"c"}`, `v:"x"`.
+//!
+//! Upstream: `sigs.k8s.io/structured-merge-diff/fieldpath`.
 
 use compact_str::CompactString;
 
 use apimachinery::codec::raw_json::members;
 use apimachinery::value::{Map, Value, write_string};
 
-/// Most records are no longer than this.
+/// The initial buffer size, which fits most `fieldsV1` values.
 const TYPICAL_BYTES: usize = 2048;
 
-/// A set of paths, as a tree.
+/// A set of field paths, stored as a trie.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Set {
-    /// The path that leads here is in the set.
-    pub here: bool,
-    /// What continues the path.
-    pub below: Map<Set>,
+pub struct FieldSet {
+    /// Whether the path to this node is itself in the set.
+    pub is_member: bool,
+    /// The child nodes by path element.
+    pub children: Map<FieldSet>,
 }
 
-/// The element of a member.
-pub fn field(name: &str) -> CompactString {
+/// Returns the path element for a field name: `f:name`.
+pub fn field_element(name: &str) -> CompactString {
     let mut out = CompactString::const_new("f:");
     out.push_str(name);
     out
 }
 
-impl Set {
-    /// Whether no path is in it.
+impl FieldSet {
+    /// Returns whether the set contains no path.
     pub fn is_empty(&self) -> bool {
-        !self.here && self.below.values().all(Set::is_empty)
+        !self.is_member && self.children.values().all(FieldSet::is_empty)
     }
 
-    /// The set below `element`, made if absent.
-    pub fn child(&mut self, element: &str) -> &mut Set {
-        self.below.entry(element)
+    /// Returns the child for `element`, inserting it if it is absent.
+    pub fn child(&mut self, element: &str) -> &mut FieldSet {
+        self.children.entry(element)
     }
 
-    /// The set of what `members` say, in any order.
-    pub fn of(mut members: Vec<(CompactString, Set)>) -> Set {
+    /// Builds a set from children in any order, merging duplicates.
+    pub fn from_children(mut members: Vec<(CompactString, FieldSet)>) -> FieldSet {
         members.sort_by(|a, b| a.0.cmp(&b.0));
         members.dedup_by(|next, kept| {
             let same = next.0 == kept.0;
@@ -47,76 +49,80 @@ impl Set {
             }
             same
         });
-        Set { here: false, below: Map::from_unsorted(members) }
+
+        FieldSet { is_member: false, children: Map::from_unsorted(members) }
     }
 
-    /// All paths of both.
-    pub fn union(&mut self, other: Set) {
-        let here = self.here || other.here;
-        let own = std::mem::take(&mut self.below);
-        let all = match (own.is_empty(), other.below.is_empty()) {
+    /// Adds all paths of `other`.
+    pub fn union(&mut self, other: FieldSet) {
+        let is_member = self.is_member || other.is_member;
+        let own = std::mem::take(&mut self.children);
+        let all = match (own.is_empty(), other.children.is_empty()) {
             (_, true) => own,
-            (true, false) => other.below,
-            (false, false) => Set::of(own.into_iter().chain(other.below).collect()).below,
+            (true, false) => other.children,
+            (false, false) => {
+                FieldSet::from_children(own.into_iter().chain(other.children).collect()).children
+            }
         };
-        *self = Set { here, below: all };
+        *self = FieldSet { is_member, children: all };
     }
 
-    /// Without the paths of `other`.
-    pub fn subtract(&mut self, other: &Set) {
-        self.here &= !other.here;
-        self.below.retain(|k, s| {
-            if let Some(o) = other.below.get(k) {
+    /// Removes all paths of `other`.
+    pub fn subtract(&mut self, other: &FieldSet) {
+        self.is_member &= !other.is_member;
+        self.children.retain(|k, s| {
+            if let Some(o) = other.children.get(k) {
                 s.subtract(o);
             }
             !s.is_empty()
         });
     }
 
-    /// Only the paths that both have.
+    /// Returns the paths that are in both sets.
     #[must_use]
-    pub fn intersection(&self, other: &Set) -> Set {
-        let below = self.below.iter().filter_map(|(k, s)| {
-            let both = s.intersection(other.below.get(k)?);
+    pub fn intersection(&self, other: &FieldSet) -> FieldSet {
+        let children = self.children.iter().filter_map(|(k, s)| {
+            let both = s.intersection(other.children.get(k)?);
             (!both.is_empty()).then_some((k, both))
         });
-        Set { here: self.here && other.here, below: below.collect() }
+        FieldSet { is_member: self.is_member && other.is_member, children: children.collect() }
     }
 
-    /// Drops a path and all below it.
-    pub fn cut(&mut self, path: &[&str]) {
+    /// Removes a path and all its descendants.
+    pub fn remove_subtree(&mut self, path: &[&str]) {
         match path {
-            [] => *self = Set::default(),
+            [] => *self = FieldSet::default(),
             [last] => {
-                self.below.remove(last);
+                self.children.remove(last);
             }
             [first, rest @ ..] => {
-                if let Some(s) = self.below.get_mut(first) {
-                    s.cut(rest);
+                if let Some(s) = self.children.get_mut(first) {
+                    s.remove_subtree(rest);
                     if s.is_empty() {
-                        self.below.remove(first);
+                        self.children.remove(first);
                     }
                 }
             }
         }
     }
 
-    /// Drops one path, keeping what is below it.
-    pub fn drop_path(&mut self, path: &[&str]) {
+    /// Removes one path but keeps its descendants.
+    pub fn remove_path(&mut self, path: &[&str]) {
         match path {
-            [] => self.here = false,
+            [] => self.is_member = false,
             [first, rest @ ..] => {
-                if let Some(s) = self.below.get_mut(first) {
-                    s.drop_path(rest);
+                if let Some(s) = self.children.get_mut(first) {
+                    s.remove_path(rest);
                     if s.is_empty() {
-                        self.below.remove(first);
+                        self.children.remove(first);
                     }
                 }
             }
         }
     }
 
-    /// The paths as people read them, `.spec.ports[port=80]`: direct members first, then what lies deeper.
+    /// Returns the paths in display form, such as `.spec.ports[port=80]`. Direct members come
+    /// before deeper ones.
     pub fn render(&self) -> Vec<String> {
         let mut out = Vec::new();
         self.render_into("", &mut out);
@@ -124,94 +130,110 @@ impl Set {
     }
 
     fn render_into(&self, prefix: &str, out: &mut Vec<String>) {
-        for (k, _) in self.below.iter().filter(|(_, s)| s.here) {
+        for (k, _) in self.children.iter().filter(|(_, s)| s.is_member) {
             out.push(format!("{prefix}{}", render_element(k)));
         }
-        for (k, s) in self.below.iter() {
-            if !s.below.is_empty() {
+
+        for (k, s) in self.children.iter() {
+            if !s.children.is_empty() {
                 s.render_into(&format!("{prefix}{}", render_element(k)), out);
             }
         }
     }
 
-    /// The `fieldsV1` form, as text.
+    /// Encodes the set as `fieldsV1`, in raw JSON.
     pub fn to_value(&self) -> Value {
         let mut out = Vec::with_capacity(TYPICAL_BYTES);
         self.write_to(&mut out);
+
         match String::from_utf8(out) {
-            Ok(text) => Value::unread(text),
-            Err(_) => unreachable!("made of strings"),
+            Ok(text) => Value::from_raw_json(text),
+            Err(_) => unreachable!("the buffer holds only UTF-8 strings"),
         }
     }
 
     fn write_to(&self, out: &mut Vec<u8>) {
         out.push(b'{');
-        if self.here && !self.below.is_empty() {
-            // The dot comes before all elements.
+        if self.is_member && !self.children.is_empty() {
+            // `.` sorts before all other elements.
             out.extend_from_slice(b"\".\":{},");
         }
-        for (i, (element, below)) in self.below.iter().enumerate() {
+
+        for (i, (element, child)) in self.children.iter().enumerate() {
             if i > 0 {
                 out.push(b',');
             }
+
             write_string(element, out);
             out.push(b':');
-            below.write_to(out);
+            child.write_to(out);
         }
+
         out.push(b'}');
     }
 
-    /// Reads the `fieldsV1` form.
-    pub fn from_value(v: &Value) -> Set {
-        let mut out = Set::default();
+    /// Decodes a `fieldsV1` value.
+    pub fn from_value(v: &Value) -> FieldSet {
+        let mut out = FieldSet::default();
         for (k, child) in v.members() {
             if k == "." {
-                out.here = true;
+                out.is_member = true;
                 continue;
             }
-            let mut s = Set::from_value(child);
-            if s.below.is_empty() {
-                s.here = true;
+
+            let mut s = FieldSet::from_value(child);
+            if s.children.is_empty() {
+                s.is_member = true;
             }
-            out.below.insert(normal(k), s);
+
+            out.children.insert(normalize_element(k), s);
         }
+
         out
     }
 }
 
-/// Whether `fieldsV1`, as it was written by a [`Set`], has all paths of `set`.
-pub fn covers(fields: &str, set: &Set) -> bool {
-    (!set.here || is_path(fields))
-        && set.below.iter().all(|(k, s)| below(fields, k).is_some_and(|child| covers(child, s)))
+/// Returns whether `fields`, a `fieldsV1` text written by `FieldSet`, contains every path of `set`.
+pub fn covers(fields: &str, set: &FieldSet) -> bool {
+    (!set.is_member || is_member_text(fields))
+        && set
+            .children
+            .iter()
+            .all(|(k, s)| child_text(fields, k).is_some_and(|child| covers(child, s)))
 }
 
-/// Whether `fieldsV1`, as it was written by a [`Set`], has no path of `set`.
-pub fn disjoint(fields: &str, set: &Set) -> bool {
-    !(set.here && is_path(fields))
-        && set.below.iter().all(|(k, s)| below(fields, k).is_none_or(|child| disjoint(child, s)))
+/// Returns whether `fields`, a `fieldsV1` text written by `FieldSet`, contains no path of `set`.
+pub fn disjoint(fields: &str, set: &FieldSet) -> bool {
+    !(set.is_member && is_member_text(fields))
+        && set
+            .children
+            .iter()
+            .all(|(k, s)| child_text(fields, k).is_none_or(|child| disjoint(child, s)))
 }
 
-/// Whether the path that leads to this part of `fieldsV1` is in the set itself.
-fn is_path(fields: &str) -> bool {
+/// Returns whether the path to this `fieldsV1` node is itself in the set.
+fn is_member_text(fields: &str) -> bool {
     fields == "{}" || fields.starts_with("{\".\"")
 }
 
-/// The part of `fieldsV1` below `element`. Nothing is read into memory for it: most records are long, most questions short.
-fn below<'f>(fields: &'f str, element: &str) -> Option<&'f str> {
-    let mut written = Vec::with_capacity(element.len() + 16);
-    write_string(element, &mut written);
-    let name = written.get(1..written.len() - 1)?;
+/// Returns the `fieldsV1` text under `element` without parsing it, since the text is usually long
+/// and the query short.
+fn child_text<'f>(fields: &'f str, element: &str) -> Option<&'f str> {
+    let mut quoted = Vec::with_capacity(element.len() + 16);
+    write_string(element, &mut quoted);
+    let name = quoted.get(1..quoted.len() - 1)?;
     let (_, value) = members(fields.as_bytes()).find(|(found, _)| *found == name)?;
     fields.get(value)
 }
 
-/// Key and value elements are compared as canonical JSON.
-fn normal(element: &str) -> CompactString {
+/// Canonicalizes the JSON in key and value elements, so that they compare as strings.
+fn normalize_element(element: &str) -> CompactString {
     if let Some((kind @ ("k" | "v"), text)) = element.split_once(':')
         && let Ok(v) = apimachinery::codec::json::parse(text.as_bytes())
     {
         return compact_str::format_compact!("{kind}:{v}");
     }
+
     element.into()
 }
 
@@ -237,24 +259,26 @@ mod tests {
     use apimachinery::json;
 
     #[test]
-    fn sets_read_what_they_write() {
+    fn fields_v1_round_trips() {
         let v = json!({"f:a": {}, "f:b": {".": {}, "k:{\"x\":1}": {"f:y": {}}}, "f:c": {"v:\"q\"": {}}});
-        let s = Set::from_value(&v);
+        let s = FieldSet::from_value(&v);
         assert_eq!(s.to_value().to_string(), v.to_string());
         assert_eq!(s.render(), [".a", ".b", ".b[x=1].y", ".c[=\"q\"]"]);
     }
 
     #[test]
-    fn algebra() {
-        let set = |v| Set::from_value(&v);
+    fn set_operations_work() {
+        let set = |v| FieldSet::from_value(&v);
         let mut a = set(json!({"f:a": {}, "f:b": {"f:c": {}, "f:d": {}}}));
         let b = set(json!({"f:b": {"f:c": {}}}));
         assert_eq!(a.intersection(&b), b);
         a.subtract(&b);
-        let text = |s: &Set| s.to_value().to_string();
+
+        let text = |s: &FieldSet| s.to_value().to_string();
         assert_eq!(text(&a), r#"{"f:a":{},"f:b":{"f:d":{}}}"#);
         a.union(b.clone());
         assert_eq!(text(&a), r#"{"f:a":{},"f:b":{"f:c":{},"f:d":{}}}"#);
+
         let named = json!({"k:{\"name\":\"}\"}": {"f:x": {}}});
         let stored = set(json!({"f:a": {}, "f:b": {".": {}, "f:c": {}}, "f:l": named}));
         let stored = stored.to_value().to_string();
@@ -264,32 +288,34 @@ mod tests {
         assert!(disjoint(&stored, &set(json!({"f:a": {"f:x": {}}, "f:e": {}}))));
     }
 
-    fn sets() -> impl proptest::strategy::Strategy<Value = Set> {
+    fn arbitrary_set() -> impl proptest::strategy::Strategy<Value = FieldSet> {
         use proptest::prelude::*;
         let element = prop_oneof![
-            "[a-c]".prop_map(|name| field(&name)),
+            "[a-c]".prop_map(|name| field_element(&name)),
             "[a-c{}\"\\\\,]{1,3}"
-                .prop_map(|name| { normal(&format!("k:{}", json!({"name": name}))) }),
+                .prop_map(|name| { normalize_element(&format!("k:{}", json!({"name": name}))) }),
         ];
-        let leaf = Just(Set { here: true, below: Map::new() });
+
+        let leaf = Just(FieldSet { is_member: true, children: Map::new() });
         leaf.prop_recursive(3, 24, 4, move |inner| {
-            (any::<bool>(), prop::collection::vec((element.clone(), inner), 1..4))
-                .prop_map(|(here, members)| Set { here, ..Set::of(members) })
+            (any::<bool>(), prop::collection::vec((element.clone(), inner), 1..4)).prop_map(
+                |(is_member, members)| FieldSet { is_member, ..FieldSet::from_children(members) },
+            )
         })
-        // Nobody owns an object itself.
-        .prop_map(|set| Set::of(vec![(field("z"), set)]))
+        // The root itself is never in a set.
+        .prop_map(|set| FieldSet::from_children(vec![(field_element("z"), set)]))
     }
 
     proptest::proptest! {
         #[test]
-        fn text_is_compared_as_sets_are(a in sets(), b in sets()) {
+        fn text_queries_match_set_operations(a in arbitrary_set(), b in arbitrary_set()) {
             let text = a.to_value().to_string();
             let mut rest = b.clone();
             rest.subtract(&a);
             proptest::prop_assert_eq!(covers(&text, &b), rest.is_empty());
             proptest::prop_assert_eq!(disjoint(&text, &b), a.intersection(&b).is_empty());
             proptest::prop_assert!(covers(&text, &a));
-            proptest::prop_assert_eq!(Set::from_value(&a.to_value()), a);
+            proptest::prop_assert_eq!(FieldSet::from_value(&a.to_value()), a);
         }
     }
 }

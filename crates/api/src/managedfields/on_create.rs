@@ -1,66 +1,77 @@
-//! Who writes an object first owns all that it says: the record of that is written straight from the object.
+//! Fast path for `managedFields` on create: writes `fieldsV1` directly from the object.
 //!
-//! Comparing with an empty object and collecting paths in sets comes to the same and takes several times as long, and
-//! creations are what a server is busiest with. What counts as said is up to [`super::typed::compare`].
+//! Comparing against an empty object and collecting paths in sets gives the same result, but takes
+//! several times as long, and creates dominate server load. `typed::compare` defines which fields
+//! count as set.
 
-use super::UNOWNED;
-use super::typed::{Kind, is_leaf, kind_of, named};
+use super::UNOWNED_METADATA;
+use super::typed::{MergeKind, is_leaf, keyed_items, merge_kind_of};
 use crate::catalog::Resource;
-use apimachinery::schema::{ListType, Place};
+use apimachinery::schema::{FieldCursor, ListType};
 use apimachinery::value::{Value, write_string};
 
-/// Most records are no longer than this.
+/// The initial buffer size, which fits most `fieldsV1` values.
 const TYPICAL_BYTES: usize = 2048;
 
-/// The `fieldsV1` of all that `new` says beyond `blank`, an empty object of its kind.
+/// Returns the `fieldsV1` of everything that `new` sets beyond `blank`, the empty object of its
+/// kind.
 ///
-/// None if items of one list share a name: sets sort that out.
-pub(crate) fn fields(resource: &Resource, blank: &Value, new: &Value) -> Option<Value> {
-    let mut record = Record(Vec::with_capacity(TYPICAL_BYTES));
-    record.0.push(b'{');
-    record.below(Kind::Struct(&resource.schema), Some(blank), new, Level::Object(resource))?;
-    record.0.push(b'}');
-    Some(Value::unread(String::from_utf8(record.0).ok()?))
+/// Returns `None` if a list has duplicate keys, which only the set-based path handles.
+pub(crate) fn fields_for_create(resource: &Resource, blank: &Value, new: &Value) -> Option<Value> {
+    let mut writer = FieldsV1Writer(Vec::with_capacity(TYPICAL_BYTES));
+    writer.0.push(b'{');
+    writer.write_children(
+        MergeKind::Struct(&resource.schema),
+        Some(blank),
+        new,
+        Level::Root(resource),
+    )?;
+
+    writer.0.push(b'}');
+    Some(Value::from_raw_json(String::from_utf8(writer.0).ok()?))
 }
 
-/// Where members are that nobody owns.
+/// The position in the object, which decides which fields are unowned.
 #[derive(Clone, Copy)]
 enum Level<'a> {
-    Object(&'a Resource),
+    Root(&'a Resource),
     Metadata,
     Deeper,
 }
 
 impl Level<'_> {
-    fn unowned(self, name: &str) -> bool {
+    fn is_unowned(self, name: &str) -> bool {
         match self {
-            Self::Object(of) => match name {
+            Self::Root(resource) => match name {
                 "apiVersion" | "kind" => true,
-                "status" => of.status_reset,
-                "spec" => of.status_reset && of.plural == "certificatesigningrequests",
+                "status" => resource.has_status_subresource,
+                "spec" => {
+                    resource.has_status_subresource
+                        && resource.plural == "certificatesigningrequests"
+                }
                 _ => false,
             },
-            Self::Metadata => UNOWNED.iter().any(|element| element[2..] == *name),
+            Self::Metadata => UNOWNED_METADATA.iter().any(|element| element[2..] == *name),
             Self::Deeper => false,
         }
     }
 
-    fn below(self, name: &str) -> Self {
+    fn child_level(self, name: &str) -> Self {
         match self {
-            Self::Object(_) if name == "metadata" => Self::Metadata,
+            Self::Root(_) if name == "metadata" => Self::Metadata,
             _ => Self::Deeper,
         }
     }
 }
 
-struct Record(Vec<u8>);
+struct FieldsV1Writer(Vec<u8>);
 
-impl Record {
-    /// One element with all below it, if there is anything to say.
-    fn element(
+impl FieldsV1Writer {
+    /// Writes one path element and its children, unless nothing under it is owned.
+    fn write_element(
         &mut self,
         write_name: impl FnOnce(&mut Vec<u8>),
-        kind: Kind<'_>,
+        kind: MergeKind<'_>,
         old: Option<&Value>,
         new: &Value,
         level: Level<'_>,
@@ -69,18 +80,21 @@ impl Record {
         if self.0.last() != Some(&b'{') {
             self.0.push(b',');
         }
+
         write_name(&mut self.0);
         self.0.push(b':');
-        if !self.value(kind, old, new, level)? {
+
+        if !self.write_value(kind, old, new, level)? {
             self.0.truncate(start);
         }
+
         Some(())
     }
 
-    /// The set below an element; false if it is empty.
-    fn value(
+    /// Writes the set under an element. Returns `false` if it is empty.
+    fn write_value(
         &mut self,
-        kind: Kind<'_>,
+        kind: MergeKind<'_>,
         old: Option<&Value>,
         new: &Value,
         level: Level<'_>,
@@ -88,63 +102,83 @@ impl Record {
         if old == Some(new) {
             return Some(false);
         }
+
         let leaf = is_leaf(kind, old, Some(new));
         let new_set =
-            matches!(kind, Kind::List(ListType::Set, _)) && old.is_some_and(Value::is_null);
-        let here = (leaf || new_set || old.is_none()) && !matches!(level, Level::Metadata);
+            matches!(kind, MergeKind::List(ListType::Set, _)) && old.is_some_and(Value::is_null);
+        let is_member = (leaf || new_set || old.is_none()) && !matches!(level, Level::Metadata);
         self.0.push(b'{');
+
         let start = self.0.len();
         if !leaf {
-            if here {
+            if is_member {
                 self.0.extend_from_slice(b"\".\":{}");
             }
+
             let dot = self.0.len();
-            self.below(kind, old, new, level)?;
+            self.write_children(kind, old, new, level)?;
+
             if self.0.len() == dot {
                 self.0.truncate(start);
             }
         }
-        let some = here || self.0.len() > start;
+
+        let non_empty = is_member || self.0.len() > start;
         self.0.push(b'}');
-        Some(some)
+        Some(non_empty)
     }
 
-    fn below(
+    fn write_children(
         &mut self,
-        kind: Kind<'_>,
+        kind: MergeKind<'_>,
         old: Option<&Value>,
         new: &Value,
         level: Level<'_>,
     ) -> Option<()> {
-        if let Kind::List(rule, item) = kind {
-            let olds = named(rule, item, old);
-            let mut news = named(rule, item, Some(new));
-            news.sort_by(|a, b| a.0.cmp(&b.0));
-            if news.windows(2).any(|two| two[0].0 == two[1].0) {
+        if let MergeKind::List(rule, item) = kind {
+            let old_items = keyed_items(rule, item, old);
+            let mut new_items = keyed_items(rule, item, Some(new));
+            new_items.sort_by(|a, b| a.0.cmp(&b.0));
+
+            if new_items.windows(2).any(|pair| pair[0].0 == pair[1].0) {
                 return None;
             }
-            for (name, new) in news {
-                let old = olds.iter().find(|(own, _)| *own == name).map(|(_, v)| *v);
+
+            for (name, new) in new_items {
+                let old = old_items.iter().find(|(old_name, _)| *old_name == name).map(|(_, v)| *v);
                 let write = |text: &mut Vec<u8>| write_string(&name, text);
-                self.element(write, kind_of(item), old, new, level.below(""))?;
+                self.write_element(write, merge_kind_of(item), old, new, level.child_level(""))?;
             }
+
             return Some(());
         }
-        let mut last = Place::default();
-        for (name, new) in new.members().filter(|(name, _)| !level.unowned(name)) {
+
+        let mut cursor = FieldCursor::default();
+        for (name, new) in new.members().filter(|(name, _)| !level.is_unowned(name)) {
             let kind = match kind {
-                Kind::Struct(ty) => ty.next_field(name, &mut last).map_or(Kind::Deduced, kind_of),
+                MergeKind::Struct(ty) => {
+                    ty.next_field(name, &mut cursor).map_or(MergeKind::Deduced, merge_kind_of)
+                }
                 _ => kind.member(name).0,
             };
+
             let write = |text: &mut Vec<u8>| {
                 text.extend_from_slice(b"\"f");
-                // The quote before the name becomes the colon of `f:`.
+                // Overwrite the name's opening quote with the colon of `f:`.
                 let quote = text.len();
                 write_string(name, text);
                 text[quote] = b':';
             };
-            self.element(write, kind, old.and_then(|o| o.get(name)), new, level.below(name))?;
+
+            self.write_element(
+                write,
+                kind,
+                old.and_then(|o| o.get(name)),
+                new,
+                level.child_level(name),
+            )?;
         }
+
         Some(())
     }
 }

@@ -1,71 +1,80 @@
-//! Walks objects by the schema's merge rules: comparing, merging, collecting and removing fields.
+//! Schema-aware operations for server-side apply: compare, merge, collect and prune fields.
+//!
+//! Upstream: `sigs.k8s.io/structured-merge-diff/typed`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 
 use compact_str::CompactString;
 
-use super::fieldpath::{Set, field};
-use apimachinery::codec::go_text;
+use super::fieldpath::{FieldSet, field_element};
+use apimachinery::codec::format_go_value;
 use apimachinery::schema::{Field, ListType, Shape, Type};
 use apimachinery::value::{Map, Value};
 
 /// How a value is merged.
 #[derive(Clone, Copy)]
-pub(crate) enum Kind<'a> {
-    /// Known fields.
+pub(crate) enum MergeKind<'a> {
+    /// A struct with declared fields.
     Struct(&'a Type),
-    /// A map of this element.
+    /// A granular map, with its element type.
     Map(&'a Field),
-    /// A list whose items have identity: the list's rule and its element.
+    /// An associative list (set or map), with its list type and element type.
     List(&'a ListType, &'a Field),
-    /// Owned as a whole; with the shape it must have.
+    /// An atomic value, with the shape that it must have.
     Leaf(Option<&'a Shape>),
-    /// Without a schema: objects are maps, all else is a leaf.
+    /// A value without a schema: objects are maps and everything else is atomic.
     Deduced,
 }
 
-/// The merge rule of a field.
-pub(crate) fn kind_of(f: &Field) -> Kind<'_> {
+/// Returns how a field is merged.
+pub(crate) fn merge_kind_of(f: &Field) -> MergeKind<'_> {
     match &f.shape {
-        Shape::Object(ty) if f.atomic || (ty.atomic && !f.granular) => Kind::Leaf(Some(&f.shape)),
-        Shape::Object(ty) => Kind::Struct(ty),
-        Shape::Map(_) if f.atomic => Kind::Leaf(Some(&f.shape)),
-        Shape::Map(item) => Kind::Map(item),
-        Shape::List(_) if f.list == ListType::Atomic => Kind::Leaf(Some(&f.shape)),
-        Shape::List(item) => Kind::List(&f.list, item),
-        _ => Kind::Leaf(Some(&f.shape)),
+        Shape::Object(ty) if f.atomic || (ty.atomic && !f.granular) => {
+            MergeKind::Leaf(Some(&f.shape))
+        }
+        Shape::Object(ty) => MergeKind::Struct(ty),
+        Shape::Map(_) if f.atomic => MergeKind::Leaf(Some(&f.shape)),
+        Shape::Map(item) => MergeKind::Map(item),
+        Shape::List(_) if f.list == ListType::Atomic => MergeKind::Leaf(Some(&f.shape)),
+        Shape::List(item) => MergeKind::List(&f.list, item),
+        _ => MergeKind::Leaf(Some(&f.shape)),
     }
 }
 
-impl<'a> Kind<'a> {
-    /// The rule of a member, and whether the schema names it.
-    pub(crate) fn member(self, name: &str) -> (Kind<'a>, bool) {
+impl<'a> MergeKind<'a> {
+    /// Returns how a member is merged, and whether the schema declares it.
+    pub(crate) fn member(self, name: &str) -> (MergeKind<'a>, bool) {
         match self {
-            Kind::Struct(ty) => match ty.field(name) {
-                Some(f) => (kind_of(f), true),
-                None => (Kind::Deduced, false),
+            MergeKind::Struct(ty) => match ty.field(name) {
+                Some(f) => (merge_kind_of(f), true),
+                None => (MergeKind::Deduced, false),
             },
-            Kind::Map(item) => (kind_of(item), false),
-            _ => (Kind::Deduced, false),
+            MergeKind::Map(item) => (merge_kind_of(item), false),
+            _ => (MergeKind::Deduced, false),
         }
     }
 
     fn is_leaf_for(self, v: Option<&Value>) -> bool {
         match self {
-            Kind::Leaf(_) => true,
-            Kind::Deduced => !matches!(v, Some(Value::Object(_) | Value::Unread(_))),
-            Kind::Struct(_) | Kind::Map(_) => {
-                !matches!(v, None | Some(Value::Object(_) | Value::Unread(_) | Value::Null))
+            MergeKind::Leaf(_) => true,
+            MergeKind::Deduced => !matches!(v, Some(Value::Object(_) | Value::Raw(_))),
+            MergeKind::Struct(_) | MergeKind::Map(_) => {
+                !matches!(v, None | Some(Value::Object(_) | Value::Raw(_) | Value::Null))
             }
-            Kind::List(..) => !matches!(v, None | Some(Value::Array(_) | Value::Null)),
+            MergeKind::List(..) => !matches!(v, None | Some(Value::Array(_) | Value::Null)),
         }
     }
 }
 
-/// The element that names `item` in its list; `None` if it lacks all keys.
-fn element(rule: &ListType, item_field: &Field, item: &Value) -> Option<CompactString> {
-    match rule {
+/// Returns the path element that identifies `item` in its list, or `None` if it has none of the key
+/// fields.
+fn list_item_element(
+    list_type: &ListType,
+    item_field: &Field,
+    item: &Value,
+) -> Option<CompactString> {
+    match list_type {
         ListType::Map(keys) => {
             let mut key = Map::with_capacity(keys.len());
             for k in keys.iter() {
@@ -73,25 +82,29 @@ fn element(rule: &ListType, item_field: &Field, item: &Value) -> Option<CompactS
                     key.insert(k.as_ref(), value);
                 }
             }
-            (!key.is_empty()).then(|| named_by("k:", &Value::Object(key)))
+
+            (!key.is_empty()).then(|| path_element("k:", &Value::Object(key)))
         }
-        _ => Some(named_by("v:", item)),
+        _ => Some(path_element("v:", item)),
     }
 }
 
-fn named_by(kind: &str, value: &Value) -> CompactString {
+fn path_element(kind: &str, value: &Value) -> CompactString {
     let mut out = kind.as_bytes().to_vec();
     value.write_to(&mut out);
+
     match CompactString::from_utf8(out) {
         Ok(text) => text,
-        Err(_) => unreachable!("made of strings"),
+        Err(_) => unreachable!("the buffer holds only UTF-8 strings"),
     }
 }
 
 fn default_key(item: &Field, key: &str) -> Option<Value> {
     let Shape::Object(ty) = &item.shape else { return None };
     let f = ty.field(key)?;
-    // What Go always writes has its zero as default; so has, for old clients, the name of a pull secret.
+
+    // Non-`omitempty` fields default to their zero value. For old clients, so does the name of an
+    // image pull secret.
     let has_zero = (f.keep && !f.pointer) || ty.name.ends_with(".LocalObjectReference");
     match f.shape {
         _ if !f.default.is_empty() => apimachinery::codec::json::parse(f.default.as_bytes()).ok(),
@@ -101,17 +114,17 @@ fn default_key(item: &Field, key: &str) -> Option<Value> {
     }
 }
 
-/// What changed between two objects.
+/// The difference between two objects.
 #[derive(Default)]
 pub(crate) struct Comparison {
-    pub(crate) added: Set,
-    pub(crate) modified: Set,
-    pub(crate) removed: Set,
+    pub(crate) added: FieldSet,
+    pub(crate) modified: FieldSet,
+    pub(crate) removed: FieldSet,
 }
 
 /// Compares two objects.
 pub(crate) fn compare(
-    kind: Kind<'_>,
+    kind: MergeKind<'_>,
     old: Option<&Value>,
     new: Option<&Value>,
     out: &mut Comparison,
@@ -122,100 +135,108 @@ pub(crate) fn compare(
 
 type Path = Vec<CompactString>;
 
-fn mark(set: &mut Set, path: &Path) {
-    let mut here = set;
+fn insert_path(set: &mut FieldSet, path: &Path) {
+    let mut node = set;
     for e in path {
-        here = here.child(e);
+        node = node.child(e);
     }
-    here.here = true;
+    node.is_member = true;
 }
 
-fn add(set: &mut Set, path: &Path, what: Set) {
-    let mut here = set;
+fn insert_subtree(set: &mut FieldSet, path: &Path, subtree: FieldSet) {
+    let mut node = set;
     for e in path {
-        here = here.child(e);
+        node = node.child(e);
     }
-    if here.is_empty() {
-        *here = what;
+
+    if node.is_empty() {
+        *node = subtree;
     } else {
-        here.union(what);
+        node.union(subtree);
     }
 }
 
-fn leaf(old: Option<&Value>, new: Option<&Value>, path: &Path, out: &mut Comparison) {
+fn compare_leaves(old: Option<&Value>, new: Option<&Value>, path: &Path, out: &mut Comparison) {
     if old != new {
-        mark(&mut out.modified, path);
+        insert_path(&mut out.modified, path);
     }
 }
 
 fn has_content(v: Option<&Value>) -> bool {
-    let held = v.filter(|v| matches!(v, Value::Object(_) | Value::Unread(_) | Value::Array(_)));
-    held.is_some_and(|v| !v.is_empty())
+    let container = v.filter(|v| matches!(v, Value::Object(_) | Value::Raw(_) | Value::Array(_)));
+    container.is_some_and(|v| !v.is_empty())
 }
 
-/// Whether the value at a path is compared as one.
-pub(crate) fn is_leaf(kind: Kind<'_>, old: Option<&Value>, new: Option<&Value>) -> bool {
+/// Returns whether the values are compared atomically.
+pub(crate) fn is_leaf(kind: MergeKind<'_>, old: Option<&Value>, new: Option<&Value>) -> bool {
     let empty = !has_content(old) && !has_content(new);
     match kind {
-        Kind::Deduced => new.or(old).is_some() && (kind.is_leaf_for(new.or(old)) || empty),
+        MergeKind::Deduced => new.or(old).is_some() && (kind.is_leaf_for(new.or(old)) || empty),
         _ => kind.is_leaf_for(old) || kind.is_leaf_for(new) || empty,
     }
 }
 
 fn walk_compare(
-    kind: Kind<'_>,
+    kind: MergeKind<'_>,
     old: Option<&Value>,
     new: Option<&Value>,
     path: &mut Path,
     out: &mut Comparison,
 ) {
     match (old, new) {
-        (None, Some(new)) => return add(&mut out.added, path, whole(kind, new)),
-        (Some(old), None) => return add(&mut out.removed, path, whole(kind, old)),
+        (None, Some(new)) => return insert_subtree(&mut out.added, path, all_fields(kind, new)),
+        (Some(old), None) => return insert_subtree(&mut out.removed, path, all_fields(kind, old)),
         _ => {}
     }
+
     if is_leaf(kind, old, new) {
-        leaf(old, new, path, out);
+        compare_leaves(old, new, path, out);
         return;
     }
+
     match kind {
-        Kind::List(rule, item) => compare_lists(rule, item, old, new, path, out),
+        MergeKind::List(list_type, item) => compare_lists(list_type, item, old, new, path, out),
         _ => compare_maps(kind, old, new, path, out),
     }
-    // A set that was null is new as a whole.
-    let set = matches!(kind, Kind::List(ListType::Set, _));
-    let there = |v: &&Value| !(set && v.is_null());
-    match (old.filter(there), new.filter(there)) {
-        (None, Some(_)) => mark(&mut out.added, path),
-        (Some(_), None) => mark(&mut out.removed, path),
+
+    // A set that changes from or to null is added or removed as a whole.
+    let set = matches!(kind, MergeKind::List(ListType::Set, _));
+    let is_present = |v: &&Value| !(set && v.is_null());
+    match (old.filter(is_present), new.filter(is_present)) {
+        (None, Some(_)) => insert_path(&mut out.added, path),
+        (Some(_), None) => insert_path(&mut out.removed, path),
         _ => {}
     }
 }
 
 fn compare_maps(
-    kind: Kind<'_>,
+    kind: MergeKind<'_>,
     old: Option<&Value>,
     new: Option<&Value>,
     path: &mut Path,
     out: &mut Comparison,
 ) {
-    let olds = old.and_then(Value::as_object);
-    let news = new.and_then(Value::as_object);
-    if let Some(olds) = olds {
-        for (k, o) in olds.iter() {
-            let n = news.and_then(|m| m.get(k));
-            // Most of an object is unchanged: equal parts need no walk.
+    let old_items = old.and_then(Value::as_object);
+    let new_items = new.and_then(Value::as_object);
+    if let Some(old_items) = old_items {
+        for (k, o) in old_items.iter() {
+            let n = new_items.and_then(|m| m.get(k));
+
+            // Most of an object is unchanged, so skip equal subtrees.
             if n.is_some_and(|n| n == o) {
                 continue;
             }
-            path.push(field(k));
+
+            path.push(field_element(k));
             walk_compare(kind.member(k).0, Some(o), n, path, out);
             path.pop();
         }
     }
-    if let Some(news) = news {
-        for (k, n) in news.iter().filter(|(k, _)| olds.is_none_or(|m| !m.contains_key(k))) {
-            path.push(field(k));
+
+    if let Some(new_items) = new_items {
+        for (k, n) in new_items.iter().filter(|(k, _)| old_items.is_none_or(|m| !m.contains_key(k)))
+        {
+            path.push(field_element(k));
             walk_compare(kind.member(k).0, None, Some(n), path, out);
             path.pop();
         }
@@ -223,116 +244,138 @@ fn compare_maps(
 }
 
 fn compare_lists(
-    rule: &ListType,
+    list_type: &ListType,
     item: &Field,
     old: Option<&Value>,
     new: Option<&Value>,
     path: &mut Path,
     out: &mut Comparison,
 ) {
-    let (olds, news) = (named(rule, item, old), named(rule, item, new));
-    // Of two with one name the first counts.
-    let after: BTreeMap<&CompactString, &Value> = news.iter().rev().map(|(e, v)| (e, *v)).collect();
-    let before: BTreeSet<&CompactString> = olds.iter().map(|(e, _)| e).collect();
-    // But the second has not changed for that.
-    let twice = after.len() < news.len();
-    let kept: BTreeSet<_> = news.iter().filter(|_| twice).map(|(_, n)| n.to_bytes()).collect();
-    for (e, o) in olds.iter().filter(|(_, o)| !(twice && kept.contains(&o.to_bytes()))) {
+    let old_items = keyed_items(list_type, item, old);
+    let new_items = keyed_items(list_type, item, new);
+
+    // If two items have the same key, the first one is used.
+    let after: BTreeMap<&CompactString, &Value> =
+        new_items.iter().rev().map(|(e, v)| (e, *v)).collect();
+    let before: BTreeSet<&CompactString> = old_items.iter().map(|(e, _)| e).collect();
+
+    // An unchanged duplicate must not be reported as modified.
+    let has_duplicates = after.len() < new_items.len();
+    let unchanged: BTreeSet<_> =
+        new_items.iter().filter(|_| has_duplicates).map(|(_, n)| n.to_bytes()).collect();
+
+    for (e, o) in
+        old_items.iter().filter(|(_, o)| !(has_duplicates && unchanged.contains(&o.to_bytes())))
+    {
         let n = after.get(e).copied();
         path.push(e.clone());
-        walk_compare(kind_of(item), Some(*o), n, path, out);
+        walk_compare(merge_kind_of(item), Some(*o), n, path, out);
         path.pop();
     }
-    for (e, n) in news.iter().filter(|(e, _)| !before.contains(e)) {
+
+    for (e, n) in new_items.iter().filter(|(e, _)| !before.contains(e)) {
         path.push(e.clone());
-        walk_compare(kind_of(item), None, Some(*n), path, out);
+        walk_compare(merge_kind_of(item), None, Some(*n), path, out);
         path.pop();
     }
 }
 
-/// The items of a list that have a name, with it.
-pub(crate) fn named<'v>(
-    rule: &ListType,
+/// Returns the items of a list that have a key, each with its path element.
+pub(crate) fn keyed_items<'v>(
+    list_type: &ListType,
     item: &Field,
     list: Option<&'v Value>,
 ) -> Vec<(CompactString, &'v Value)> {
     let items = list.map(Value::items).unwrap_or(&[]).iter();
-    items.filter_map(|i| Some((element(rule, item, i)?, i))).collect()
+    items.filter_map(|i| Some((list_item_element(list_type, item, i)?, i))).collect()
 }
 
-/// All fields of a value that came or went as a whole.
-fn whole(kind: Kind<'_>, v: &Value) -> Set {
-    let mut out = Set { here: true, ..Set::default() };
+/// Returns all fields of a value that was added or removed as a whole.
+fn all_fields(kind: MergeKind<'_>, v: &Value) -> FieldSet {
+    let mut out = FieldSet { is_member: true, ..FieldSet::default() };
     if kind.is_leaf_for(Some(v)) || !has_content(Some(v)) {
         return out;
     }
-    if let Kind::List(rule, item) = kind {
-        let items = named(rule, item, Some(v)).into_iter();
-        out.below = Set::of(items.map(|(e, i)| (e, whole(kind_of(item), i))).collect()).below;
+
+    if let MergeKind::List(list_type, item) = kind {
+        let items = keyed_items(list_type, item, Some(v)).into_iter();
+        out.children = FieldSet::from_children(
+            items.map(|(e, i)| (e, all_fields(merge_kind_of(item), i))).collect(),
+        )
+        .children;
     } else {
-        let below = v.members().map(|(k, child)| (field(k), whole(kind.member(k).0, child)));
-        out.below = below.collect();
+        let children =
+            v.members().map(|(k, child)| (field_element(k), all_fields(kind.member(k).0, child)));
+        out.children = children.collect();
     }
+
     out
 }
 
-/// All fields an apply configuration sets.
-pub(crate) fn to_set(kind: Kind<'_>, v: &Value) -> Set {
-    let mut out = Set::default();
+/// Returns the set of fields that an apply configuration specifies.
+pub(crate) fn to_field_set(kind: MergeKind<'_>, v: &Value) -> FieldSet {
+    let mut out = FieldSet::default();
     if kind.is_leaf_for(Some(v)) {
-        out.here = true;
+        out.is_member = true;
         return out;
     }
-    match (kind, v.opened()) {
-        (Kind::List(rule, item), Value::Array(items)) => {
-            let mut below = Vec::with_capacity(items.len());
+
+    match (kind, v.parsed()) {
+        (MergeKind::List(list_type, item), Value::Array(items)) => {
+            let mut children = Vec::with_capacity(items.len());
             for i in items {
-                let Some(e) = element(rule, item, i) else { continue };
-                let mut s = to_set(kind_of(item), i);
-                s.here = true;
-                below.push((e, s));
+                let Some(e) = list_item_element(list_type, item, i) else { continue };
+                let mut s = to_field_set(merge_kind_of(item), i);
+                s.is_member = true;
+                children.push((e, s));
             }
-            out.below = Map::from_unsorted(below);
+
+            out.children = Map::from_unsorted(children);
         }
         (_, Value::Object(map)) => {
             for (k, child) in map.iter() {
-                let (kind, named) = kind.member(k);
-                let mut s = to_set(kind, child);
+                let (kind, declared) = kind.member(k);
+                let mut s = to_field_set(kind, child);
                 let empty = child.is_null() || child.as_object().is_some_and(Map::is_empty);
-                s.here |= empty || !named;
-                // An empty list has no path: it would be read back as a field that is owned.
+                s.is_member |= empty || !declared;
+
+                // Skip an empty list, because its path would decode as an owned field.
                 if !s.is_empty() {
-                    out.below.insert(field(k), s);
+                    out.children.insert(field_element(k), s);
                 }
             }
         }
         _ => {}
     }
+
     out
 }
 
 /// Merges an apply configuration into an object.
-pub(crate) fn merge(kind: Kind<'_>, live: Option<&Value>, config: &Value) -> Value {
-    // Nothing is said of what is below: it stays, but for what the writer had there before.
-    let stays = config.is_null() && has_content(live) && !kind.is_leaf_for(live);
-    if let Some(live) = live.filter(|_| stays) {
+pub(crate) fn merge(kind: MergeKind<'_>, live: Option<&Value>, config: &Value) -> Value {
+    // A null keeps the live content. Fields that this manager owned before are pruned separately.
+    let keep_live = config.is_null() && has_content(live) && !kind.is_leaf_for(live);
+    if let Some(live) = live.filter(|_| keep_live) {
         return live.clone();
     }
     if kind.is_leaf_for(Some(config)) || live.is_none_or(|l| kind.is_leaf_for(Some(l))) {
         return config.clone();
     }
-    match (kind, live.map(Value::opened), config) {
-        (Kind::List(rule, item), Some(Value::Array(live)), Value::Array(config)) => {
-            Value::Array(merge_lists(rule, item, live, config))
+
+    match (kind, live.map(Value::parsed), config) {
+        (MergeKind::List(list_type, item), Some(Value::Array(live)), Value::Array(config)) => {
+            Value::Array(merge_lists(list_type, item, live, config))
         }
-        (Kind::List(..), _, _) => config.clone(),
+        (MergeKind::List(..), _, _) => config.clone(),
         (_, Some(Value::Object(live)), Value::Object(config)) => {
             let mut out = live.clone();
-            let text = matches!(kind, Kind::Map(item) if matches!(item.shape, Shape::String));
+            let is_string_map =
+                matches!(kind, MergeKind::Map(item) if matches!(item.shape, Shape::String));
             let empty = Value::from("");
             let changes = config.iter().map(|(k, c)| (k.into(), c));
+
             let Ok(()) = out.merge(changes, |k, old, c| {
-                let c = if text && c.is_null() { &empty } else { c };
+                let c = if is_string_map && c.is_null() { &empty } else { c };
                 Ok::<_, Infallible>(Some(merge(kind.member(k).0, old.as_ref(), c)))
             });
             Value::Object(out)
@@ -341,86 +384,104 @@ pub(crate) fn merge(kind: Kind<'_>, live: Option<&Value>, config: &Value) -> Val
     }
 }
 
-/// Both orders are kept: the configuration's among its items, the object's among the others.
-fn merge_lists(rule: &ListType, item: &Field, live: &[Value], config: &[Value]) -> Vec<Value> {
+/// Merges associative lists. Applied items take the configuration's order, and the others keep
+/// their live order.
+fn merge_lists(list_type: &ListType, item: &Field, live: &[Value], config: &[Value]) -> Vec<Value> {
     let name = |list: &[Value]| -> Vec<Option<CompactString>> {
-        list.iter().map(|v| element(rule, item, v)).collect()
+        list.iter().map(|v| list_item_element(list_type, item, v)).collect()
     };
-    let (lefts, rights) = (name(live), name(config));
-    let mut places: BTreeMap<&Option<CompactString>, Option<&Value>> = BTreeMap::new();
-    for (left, old) in lefts.iter().zip(live) {
-        // What is there twice is replaced.
-        places.entry(left).and_modify(|one| *one = None).or_insert(Some(old));
+    let live_keys = name(live);
+    let config_keys = name(config);
+    let mut live_by_key: BTreeMap<&Option<CompactString>, Option<&Value>> = BTreeMap::new();
+
+    for (left, old) in live_keys.iter().zip(live) {
+        // An item with a duplicated key is replaced instead of merged.
+        live_by_key.entry(left).and_modify(|one| *one = None).or_insert(Some(old));
     }
-    let given: BTreeSet<&Option<CompactString>> = rights.iter().collect();
-    let mut next_shared = rights.iter().filter(|r| places.contains_key(r)).peekable();
-    let merged = |r: usize| match places.get(&rights[r]) {
-        Some(old) => merge(kind_of(item), *old, &config[r]),
+
+    let config_key_set: BTreeSet<&Option<CompactString>> = config_keys.iter().collect();
+    let mut next_shared = config_keys.iter().filter(|r| live_by_key.contains_key(r)).peekable();
+    let merged = |r: usize| match live_by_key.get(&config_keys[r]) {
+        Some(old) => merge(merge_kind_of(item), *old, &config[r]),
         None => config[r].clone(),
     };
-    let (mut l, mut r) = (0, 0);
+
+    let mut l = 0;
+    let mut r = 0;
     let mut out = Vec::with_capacity(live.len() + config.len());
+
     while l < live.len() || r < config.len() {
         if l < live.len() && r < config.len() {
-            if lefts[l] == rights[r] {
+            if live_keys[l] == config_keys[r] {
                 out.push(merged(r));
                 next_shared.next();
                 (l, r) = (l + 1, r + 1);
                 continue;
             }
-            if given.contains(&lefts[l]) && next_shared.peek().is_none_or(|s| **s != lefts[l]) {
-                // It comes later, at the place the configuration gives it.
+
+            if config_key_set.contains(&live_keys[l])
+                && next_shared.peek().is_none_or(|s| **s != live_keys[l])
+            {
+                // This item is emitted later, at its position in the configuration.
                 l += 1;
                 continue;
             }
         }
+
         if l < live.len() {
-            if !given.contains(&lefts[l]) {
+            if !config_key_set.contains(&live_keys[l]) {
                 out.push(live[l].clone());
                 l += 1;
                 continue;
             }
+
             if r >= config.len() {
                 l += 1;
                 continue;
             }
         }
+
         if r < config.len() {
             out.push(merged(r));
-            if next_shared.peek().is_some_and(|s| **s == rights[r]) {
+            if next_shared.peek().is_some_and(|s| **s == config_keys[r]) {
                 next_shared.next();
             }
             r += 1;
         }
     }
+
     out
 }
 
-/// Removes from `v` what is in `last` and neither itself nor below in `keep`.
-pub(crate) fn prune(kind: Kind<'_>, v: &mut Value, last: &Set, keep: &Set) {
-    let none = Set::default();
-    match (kind, v.open()) {
-        (Kind::List(rule, item), Value::Array(items)) => {
+/// Removes the fields in `last` from `v`, unless `keep` contains them or one of their descendants.
+pub(crate) fn prune(kind: MergeKind<'_>, v: &mut Value, last: &FieldSet, keep: &FieldSet) {
+    let empty_set = FieldSet::default();
+    match (kind, v.parsed_mut()) {
+        (MergeKind::List(list_type, item), Value::Array(items)) => {
             items.retain_mut(|i| {
-                let Some(e) = element(rule, item, i) else { return true };
-                let Some(last) = last.below.get(&e) else { return true };
-                let keep = keep.below.get(&e).unwrap_or(&none);
-                // Who owns only some of its fields does not hold an item.
-                if keep.is_empty() || (last.here && !keep.here) {
+                let Some(e) = list_item_element(list_type, item, i) else { return true };
+                let Some(last) = last.children.get(&e) else { return true };
+                let keep = keep.children.get(&e).unwrap_or(&empty_set);
+
+                // Owning only some fields of an item does not keep the item.
+                if keep.is_empty() || (last.is_member && !keep.is_member) {
                     return false;
                 }
-                prune(kind_of(item), i, last, keep);
+
+                prune(merge_kind_of(item), i, last, keep);
                 true
             });
         }
         (_, Value::Object(map)) => {
             map.retain(|k, child| {
-                let e = field(k);
-                let Some(last) = last.below.get(&e) else { return true };
-                let keep = keep.below.get(&e).unwrap_or(&none);
+                let e = field_element(k);
+                let Some(last) = last.children.get(&e) else { return true };
+                let keep = keep.children.get(&e).unwrap_or(&empty_set);
+
                 if keep.is_empty() {
                     return false;
                 }
+
                 prune(kind.member(k).0, child, last, keep);
                 true
             });
@@ -429,57 +490,69 @@ pub(crate) fn prune(kind: Kind<'_>, v: &mut Value, last: &Set, keep: &Set) {
     }
 }
 
-/// Checks an apply configuration against the schema. Of the fields of one object that the schema does not know, the first
-/// one is reported.
-pub(crate) fn check(kind: Kind<'_>, v: &Value, path: &str, errs: &mut Vec<String>) {
-    let enough = |errs: &[String]| errs.len() >= apimachinery::codec::json::COMPLAINTS_MAX;
-    if v.is_null() || enough(errs) {
+/// Validates an apply configuration against the schema. Only the first unknown field of each object
+/// is reported.
+pub(crate) fn validate_typed(kind: MergeKind<'_>, v: &Value, path: &str, errs: &mut Vec<String>) {
+    let at_limit = |errs: &[String]| errs.len() >= apimachinery::codec::json::MAX_STRICT_ERRORS;
+    if v.is_null() || at_limit(errs) {
         return;
     }
-    let wrong = |what: &str| format!("{path}: expected {what}, got &{{{}}}", go_text(v));
+
+    let type_error =
+        |subtree: &str| format!("{path}: expected {subtree}, got &{{{}}}", format_go_value(v));
     match (kind, v) {
-        (Kind::Deduced | Kind::Leaf(None), _) => {}
-        (Kind::Struct(ty), Value::Object(map)) => {
+        (MergeKind::Deduced | MergeKind::Leaf(None), _) => {}
+        (MergeKind::Struct(ty), Value::Object(map)) => {
             for (k, child) in map.iter() {
-                let here = format!("{path}.{k}");
+                let child_path = format!("{path}.{k}");
                 if ty.field(k).is_none() && !ty.preserve_unknown {
-                    errs.push(format!("{here}: field not declared in schema"));
+                    errs.push(format!("{child_path}: field not declared in schema"));
                     break;
                 }
-                check(kind.member(k).0, child, &here, errs);
+
+                validate_typed(kind.member(k).0, child, &child_path, errs);
             }
         }
-        (Kind::Map(item), Value::Object(map)) => {
-            map.iter().for_each(|(k, c)| check(kind_of(item), c, &format!("{path}.{k}"), errs));
+        (MergeKind::Map(item), Value::Object(map)) => {
+            map.iter().for_each(|(k, c)| {
+                validate_typed(merge_kind_of(item), c, &format!("{path}.{k}"), errs)
+            });
         }
-        // A free field may have no type at all; validation sees to those that have.
-        (Kind::Struct(ty), _) if ty.custom && ty.preserve_unknown => {}
-        (Kind::Struct(_) | Kind::Map(_), _) => errs.push(wrong("map")),
-        (Kind::List(rule, item), Value::Array(items)) => {
+        // A preserve-unknown-fields node may have no type. Schema validation checks those that do.
+        (MergeKind::Struct(ty), _) if ty.custom && ty.preserve_unknown => {}
+        (MergeKind::Struct(_) | MergeKind::Map(_), _) => errs.push(type_error("map")),
+        (MergeKind::List(list_type, item), Value::Array(items)) => {
             let mut seen = BTreeSet::new();
             for (i, child) in items.iter().enumerate() {
-                if enough(errs) {
+                if at_limit(errs) {
                     return;
                 }
-                let Some(e) = element(rule, item, child) else {
-                    errs.push(missing_key(rule, path, i));
+
+                let Some(e) = list_item_element(list_type, item, child) else {
+                    errs.push(missing_key(list_type, path, i));
                     continue;
                 };
-                let shown = Set::of(vec![(e.clone(), Set { here: true, ..Set::default() })]);
-                let shown = shown.render().concat();
+
+                let rendered = FieldSet::from_children(vec![(
+                    e.clone(),
+                    FieldSet { is_member: true, ..FieldSet::default() },
+                )]);
+
+                let rendered = rendered.render().concat();
                 if !seen.insert(e) {
-                    errs.push(format!("{path}: duplicate entries for key {shown}"));
+                    errs.push(format!("{path}: duplicate entries for key {rendered}"));
                 }
-                check(kind_of(item), child, &format!("{path}{shown}"), errs);
+
+                validate_typed(merge_kind_of(item), child, &format!("{path}{rendered}"), errs);
             }
         }
-        (Kind::List(..), _) => errs.push(wrong("list")),
-        (Kind::Leaf(Some(shape)), _) => check_leaf(shape, v, path, errs),
+        (MergeKind::List(..), _) => errs.push(type_error("list")),
+        (MergeKind::Leaf(Some(shape)), _) => validate_leaf(shape, v, path, errs),
     }
 }
 
-fn missing_key(rule: &ListType, path: &str, i: usize) -> String {
-    let ListType::Map(keys) = rule else { return String::new() };
+fn missing_key(list_type: &ListType, path: &str, i: usize) -> String {
+    let ListType::Map(keys) = list_type else { return String::new() };
     let keys: Vec<String> = keys.iter().map(|key| format!("{key:?}")).collect();
     format!(
         "{path}: element {i}: associative list with keys has an element that omits all key fields [{}] \
@@ -488,8 +561,8 @@ fn missing_key(rule: &ListType, path: &str, i: usize) -> String {
     )
 }
 
-fn check_leaf(shape: &Shape, v: &Value, path: &str, errs: &mut Vec<String>) {
-    let wanted = match (shape, v) {
+fn validate_leaf(shape: &Shape, v: &Value, path: &str, errs: &mut Vec<String>) {
+    let expected = match (shape, v) {
         (
             Shape::String | Shape::Bytes | Shape::Time | Shape::MicroTime | Shape::Duration,
             Value::Str(_),
@@ -501,11 +574,15 @@ fn check_leaf(shape: &Shape, v: &Value, path: &str, errs: &mut Vec<String>) {
         )
         | (Shape::Quantity | Shape::IntOrString, Value::Str(_) | Value::Int(_) | Value::Float(_))
         | (Shape::Json | Shape::RawObject | Shape::SchemaOr(_), _) => return,
-        (Shape::Object(ty), Value::Object(_)) => return check(Kind::Struct(ty), v, path, errs),
-        (Shape::Map(item), Value::Object(_)) => return check(Kind::Map(item), v, path, errs),
+        (Shape::Object(ty), Value::Object(_)) => {
+            return validate_typed(MergeKind::Struct(ty), v, path, errs);
+        }
+        (Shape::Map(item), Value::Object(_)) => {
+            return validate_typed(MergeKind::Map(item), v, path, errs);
+        }
         (Shape::List(item), Value::Array(items)) => {
             for (i, c) in items.iter().enumerate() {
-                check(kind_of(item), c, &format!("{path}[{i}]"), errs);
+                validate_typed(merge_kind_of(item), c, &format!("{path}[{i}]"), errs);
             }
             return;
         }
@@ -518,12 +595,13 @@ fn check_leaf(shape: &Shape, v: &Value, path: &str, errs: &mut Vec<String>) {
         (Shape::Object(_) | Shape::Map(_), _) => "map",
         (Shape::List(_), _) => "list",
     };
-    // Upstream's code has three ways to print what it found.
-    let got = match (wanted, v) {
+
+    // Upstream prints the actual value in three different formats.
+    let got = match (expected, v) {
         ("string", _) => format!("&value.valueUnstructured{{Value:{v}}}"),
         ("numeric (int or float)", Value::Str(_)) => "string".to_owned(),
         ("numeric (int or float)", Value::Bool(_)) => "bool".to_owned(),
-        _ => format!("&{{{}}}", go_text(v)),
+        _ => format!("&{{{}}}", format_go_value(v)),
     };
-    errs.push(format!("{path}: expected {wanted}, got {got}"));
+    errs.push(format!("{path}: expected {expected}, got {got}"));
 }

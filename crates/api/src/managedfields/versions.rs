@@ -1,18 +1,24 @@
-//! Owners that wrote in another version of a kind name their fields as that version does.
+//! Cross-version field ownership. A manager's field paths use the API version that it wrote in.
 //!
-//! Built-in kinds are converted to be compared there. Versions of a custom kind are taken to have the same fields.
+//! Built-in kinds are converted to that version for comparison. All versions of a custom resource
+//! are assumed to have the same fields.
 
 use std::sync::LazyLock;
 
 use crate::catalog::{Catalog, Resource};
 use apimachinery::meta::split_api_version;
 
-/// The row of the same objects in `api_version`, if that is another one.
-pub(crate) fn other(resource: &Resource, api_version: &str) -> Option<&'static Resource> {
+/// Returns the built-in resource for the same kind in `api_version`, or `None` if no conversion is
+/// needed.
+pub(crate) fn resource_in_version(
+    resource: &Resource,
+    api_version: &str,
+) -> Option<&'static Resource> {
     static BUILTIN: LazyLock<Catalog> = LazyLock::new(Catalog::builtin);
     let (group, version) = split_api_version(api_version);
     if resource.custom || (resource.group == group && resource.version == version) {
         return None;
     }
-    BUILTIN.find_kind(group, version, &resource.kind).map(|row| &**row)
+
+    BUILTIN.find_kind(group, version, &resource.kind).map(|found| &**found)
 }

@@ -1,47 +1,48 @@
-//! Cells of the core group's other kinds.
+//! Table printers for the core group, except pods and workloads.
 
-use super::{age, label_map, or};
+use super::{age_cell, cell_or, labels_cell};
 use apimachinery::meta;
 use apimachinery::time::{self, Timestamp};
 use apimachinery::value::Value;
 
-fn name(v: &Value) -> Value {
-    meta::name(v).into()
+fn name_cell(obj: &Value) -> Value {
+    meta::name(obj).into()
 }
 
-/// ConfigMap.
-pub fn config_map(v: &Value, now: Timestamp) -> Vec<Value> {
-    let n = v["data"].members().count() + v["binaryData"].members().count();
-    vec![name(v), Value::Int(n as i64), age(v, now)]
+/// Returns the table cells of a ConfigMap.
+pub fn print_config_map(obj: &Value, now: Timestamp) -> Vec<Value> {
+    let n = obj["data"].members().count() + obj["binaryData"].members().count();
+    vec![name_cell(obj), Value::Int(n as i64), age_cell(obj, now)]
 }
 
-/// Secret.
-pub fn secret(v: &Value, now: Timestamp) -> Vec<Value> {
-    let n = v["data"].members().count() as i64;
-    vec![name(v), v["type"].clone(), Value::Int(n), age(v, now)]
+/// Returns the table cells of a Secret.
+pub fn print_secret(obj: &Value, now: Timestamp) -> Vec<Value> {
+    let n = obj["data"].members().count() as i64;
+    vec![name_cell(obj), obj["type"].clone(), Value::Int(n), age_cell(obj, now)]
 }
 
-/// ServiceAccount and other kinds that show only their age.
-pub fn aged(v: &Value, now: Timestamp) -> Vec<Value> {
-    vec![name(v), age(v, now)]
+/// Returns the table cells of kinds that show only name and age, such as ServiceAccount.
+pub fn print_name_and_age(obj: &Value, now: Timestamp) -> Vec<Value> {
+    vec![name_cell(obj), age_cell(obj, now)]
 }
 
-/// Namespace.
-pub fn namespace(v: &Value, now: Timestamp) -> Vec<Value> {
-    vec![name(v), v["status"]["phase"].clone(), age(v, now)]
+/// Returns the table cells of a Namespace.
+pub fn print_namespace(obj: &Value, now: Timestamp) -> Vec<Value> {
+    vec![name_cell(obj), obj["status"]["phase"].clone(), age_cell(obj, now)]
 }
 
-/// Endpoints.
-pub fn endpoints(v: &Value, now: Timestamp) -> Vec<Value> {
-    const SHOWN_MAX: usize = 3;
+/// Returns the table cells of an Endpoints object.
+pub fn print_endpoints(obj: &Value, now: Timestamp) -> Vec<Value> {
+    const MAX_SHOWN: usize = 3;
     let mut list = Vec::new();
-    for subset in v["subsets"].items() {
+    for subset in obj["subsets"].items() {
         let ports = subset["ports"].items();
         for a in subset["addresses"].items() {
             let ip = a["ip"].text();
             if ports.is_empty() {
                 list.push(ip.to_owned());
             }
+
             for p in ports {
                 let port = p["port"].as_int().unwrap_or(0);
                 list.push(if ip.contains(':') {
@@ -52,84 +53,96 @@ pub fn endpoints(v: &Value, now: Timestamp) -> Vec<Value> {
             }
         }
     }
+
     let shown = match list.len() {
         0 => "<none>".to_owned(),
-        n if n > SHOWN_MAX => {
-            format!("{} + {} more...", list[..SHOWN_MAX].join(","), n - SHOWN_MAX)
+        n if n > MAX_SHOWN => {
+            format!("{} + {} more...", list[..MAX_SHOWN].join(","), n - MAX_SHOWN)
         }
         _ => list.join(","),
     };
-    vec![name(v), shown.into(), age(v, now)]
+    vec![name_cell(obj), shown.into(), age_cell(obj, now)]
 }
 
-/// Event, in both groups.
-pub fn event(v: &Value, now: Timestamp) -> Vec<Value> {
-    let pick = |names: [&str; 2]| {
-        let found = names.iter().find_map(|n| v[*n].as_str().filter(|s| !s.is_empty()));
+/// Returns the table cells of a core or `events.k8s.io` Event.
+pub fn print_event(obj: &Value, now: Timestamp) -> Vec<Value> {
+    let first_non_empty = |names: [&str; 2]| {
+        let found = names.iter().find_map(|n| obj[*n].as_str().filter(|s| !s.is_empty()));
         found.unwrap_or("").to_owned()
     };
-    let first = match pick(["firstTimestamp", "deprecatedFirstTimestamp"]) {
-        s if s.is_empty() => v["eventTime"].text().to_owned(),
+
+    let first = match first_non_empty(["firstTimestamp", "deprecatedFirstTimestamp"]) {
+        s if s.is_empty() => obj["eventTime"].text().to_owned(),
         s => s,
     };
+
     let last = match (
-        v["series"]["lastObservedTime"].as_str(),
-        pick(["lastTimestamp", "deprecatedLastTimestamp"]),
+        obj["series"]["lastObservedTime"].as_str(),
+        first_non_empty(["lastTimestamp", "deprecatedLastTimestamp"]),
     ) {
         (Some(s), _) => s.to_owned(),
         (None, s) if !s.is_empty() => s,
         _ => first.clone(),
     };
-    let object = if v.has("involvedObject") { &v["involvedObject"] } else { &v["regarding"] };
+
+    let object = if obj.has("involvedObject") { &obj["involvedObject"] } else { &obj["regarding"] };
     let kind = object["kind"].text().to_lowercase();
     let target = match object["name"].text() {
         "" => kind,
         n => format!("{kind}/{n}"),
     };
-    let source = if v.has("source") { &v["source"] } else { &v["deprecatedSource"] };
-    let (mut component, mut host) = (source["component"].text(), source["host"].text());
+
+    let source = if obj.has("source") { &obj["source"] } else { &obj["deprecatedSource"] };
+    let mut component = source["component"].text();
+    let mut host = source["host"].text();
+
     if component.is_empty() {
-        component = match v["reportingComponent"].text() {
-            "" => v["reportingController"].text(),
+        component = match obj["reportingComponent"].text() {
+            "" => obj["reportingController"].text(),
             c => c,
         };
-        host = v["reportingInstance"].text();
+        host = obj["reportingInstance"].text();
     }
+
     let source =
         if host.is_empty() { component.to_owned() } else { format!("{component}, {host}") };
-    let count = [&v["series"]["count"], &v["count"], &v["deprecatedCount"]]
+    let count = [&obj["series"]["count"], &obj["count"], &obj["deprecatedCount"]]
         .into_iter()
         .find_map(|c| c.as_int().filter(|n| *n > 0));
     let ago = |s: &str| Value::from(time::age(Some(s).filter(|s| !s.is_empty()), now));
-    let message = match v["message"].text() {
-        "" => v["note"].text(),
+
+    let message = match obj["message"].text() {
+        "" => obj["note"].text(),
         m => m,
     };
+
     vec![
         ago(&last),
-        v["type"].text().into(),
-        v["reason"].text().into(),
+        obj["type"].text().into(),
+        obj["reason"].text().into(),
         target.into(),
         object["fieldPath"].text().into(),
         source.into(),
         message.trim().into(),
         ago(&first),
         Value::Int(count.unwrap_or(1)),
-        name(v),
+        name_cell(obj),
     ]
 }
 
-/// Node.
-pub fn node(v: &Value, now: Timestamp) -> Vec<Value> {
-    let mut state = match meta::condition(v, "Ready") {
+/// Returns the table cells of a Node.
+pub fn print_node(obj: &Value, now: Timestamp) -> Vec<Value> {
+    let mut state = match meta::condition(obj, "Ready") {
         Some(c) if c["status"].text() == "True" => "Ready".to_owned(),
         Some(_) => "NotReady".to_owned(),
         None => "Unknown".to_owned(),
     };
-    if v["spec"]["unschedulable"].as_bool() == Some(true) {
+
+    if obj["spec"]["unschedulable"].as_bool() == Some(true) {
         state.push_str(",SchedulingDisabled");
     }
-    let mut roles: Vec<&str> = meta::labels(v)
+
+    let mut roles: Vec<&str> = meta::labels(obj)
         .filter_map(|(k, value)| match k.strip_prefix("node-role.kubernetes.io/") {
             Some(role) => Some(role),
             None if k == "kubernetes.io/role" => Some(value),
@@ -139,64 +152,69 @@ pub fn node(v: &Value, now: Timestamp) -> Vec<Value> {
         .collect();
     roles.sort_unstable();
     roles.dedup();
+
     let roles = if roles.is_empty() { "<none>".to_owned() } else { roles.join(",") };
     let address = |kind: &str| {
-        let list = v["status"]["addresses"].items();
+        let list = obj["status"]["addresses"].items();
         let found = list.iter().find(|a| a["type"].text() == kind);
         found.map(|a| a["address"].clone()).unwrap_or_else(|| Value::from("<none>"))
     };
-    let info = &v["status"]["nodeInfo"];
+
+    let info = &obj["status"]["nodeInfo"];
     vec![
-        name(v),
+        name_cell(obj),
         state.into(),
         roles.into(),
-        age(v, now),
+        age_cell(obj, now),
         info["kubeletVersion"].text().into(),
         address("InternalIP"),
         address("ExternalIP"),
-        or(&info["osImage"], "<unknown>"),
-        or(&info["kernelVersion"], "<unknown>"),
-        or(&info["containerRuntimeVersion"], "<unknown>"),
+        cell_or(&info["osImage"], "<unknown>"),
+        cell_or(&info["kernelVersion"], "<unknown>"),
+        cell_or(&info["containerRuntimeVersion"], "<unknown>"),
     ]
 }
 
-/// Service.
-pub fn service(v: &Value, now: Timestamp) -> Vec<Value> {
-    let spec = &v["spec"];
+/// Returns the table cells of a Service.
+pub fn print_service(obj: &Value, now: Timestamp) -> Vec<Value> {
+    let spec = &obj["spec"];
     let kind = spec["type"].text();
     let cluster_ip = match spec["clusterIPs"].items().first() {
         Some(ip) => ip.text(),
         None => spec["clusterIP"].text(),
     };
-    let ports: Vec<String> = spec["ports"].items().iter().map(service_port).collect();
+
+    let ports: Vec<String> = spec["ports"].items().iter().map(format_service_port).collect();
     vec![
-        name(v),
+        name_cell(obj),
         kind.into(),
         if cluster_ip.is_empty() { "<none>".into() } else { cluster_ip.into() },
-        external_ip(v, kind).into(),
+        format_external_ip(obj, kind).into(),
         if ports.is_empty() { "<none>".into() } else { ports.join(",").into() },
-        age(v, now),
-        label_map(&spec["selector"]),
+        age_cell(obj, now),
+        labels_cell(&spec["selector"]),
     ]
 }
 
-fn service_port(p: &Value) -> String {
-    let (port, protocol) = (p["port"].as_int().unwrap_or(0), p["protocol"].text());
+fn format_service_port(p: &Value) -> String {
+    let port = p["port"].as_int().unwrap_or(0);
+    let protocol = p["protocol"].text();
     match p["nodePort"].as_int() {
         Some(n) if n > 0 => format!("{port}:{n}/{protocol}"),
         _ => format!("{port}/{protocol}"),
     }
 }
 
-fn external_ip(v: &Value, kind: &str) -> String {
-    let spec = &v["spec"];
+fn format_external_ip(obj: &Value, kind: &str) -> String {
+    let spec = &obj["spec"];
     let external: Vec<&str> = spec["externalIPs"].items().iter().map(Value::text).collect();
     let none = || "<none>".to_owned();
+
     match kind {
         "ClusterIP" | "NodePort" if external.is_empty() => none(),
         "ClusterIP" | "NodePort" => external.join(","),
         "LoadBalancer" => {
-            let ingress = v["status"]["loadBalancer"]["ingress"].items().iter();
+            let ingress = obj["status"]["loadBalancer"]["ingress"].items().iter();
             let mut all: Vec<&str> = ingress
                 .map(|i| match i["ip"].text() {
                     "" => i["hostname"].text(),
@@ -212,7 +230,7 @@ fn external_ip(v: &Value, kind: &str) -> String {
     }
 }
 
-fn access_modes(list: &Value) -> String {
+fn format_access_modes(list: &Value) -> String {
     let mut out: Vec<&str> = Vec::new();
     for (mode, short) in [
         ("ReadWriteOnce", "RWO"),
@@ -224,82 +242,87 @@ fn access_modes(list: &Value) -> String {
             out.push(short);
         }
     }
+
     out.join(",")
 }
 
-fn phase(v: &Value) -> Value {
-    if meta::deletion_timestamp(v).is_some() {
+fn phase_cell(obj: &Value) -> Value {
+    if meta::deletion_timestamp(obj).is_some() {
         return Value::from("Terminating");
     }
-    Value::from(v["status"]["phase"].text())
+    Value::from(obj["status"]["phase"].text())
 }
 
-/// PersistentVolume.
-pub fn persistent_volume(v: &Value, now: Timestamp) -> Vec<Value> {
-    let spec = &v["spec"];
+/// Returns the table cells of a PersistentVolume.
+pub fn print_persistent_volume(obj: &Value, now: Timestamp) -> Vec<Value> {
+    let spec = &obj["spec"];
     let claim = match &spec["claimRef"] {
         c if c.is_null() => String::new(),
         c => format!("{}/{}", c["namespace"].text(), c["name"].text()),
     };
+
     vec![
-        name(v),
+        name_cell(obj),
         spec["capacity"]["storage"].text().into(),
-        access_modes(&spec["accessModes"]).into(),
+        format_access_modes(&spec["accessModes"]).into(),
         spec["persistentVolumeReclaimPolicy"].text().into(),
-        phase(v),
+        phase_cell(obj),
         claim.into(),
-        storage_class(v).into(),
-        or(&spec["volumeAttributesClassName"], "<unset>"),
-        v["status"]["reason"].text().into(),
-        age(v, now),
-        or(&spec["volumeMode"], "<unset>"),
+        storage_class_name(obj).into(),
+        cell_or(&spec["volumeAttributesClassName"], "<unset>"),
+        obj["status"]["reason"].text().into(),
+        age_cell(obj, now),
+        cell_or(&spec["volumeMode"], "<unset>"),
     ]
 }
 
-fn storage_class(v: &Value) -> &str {
-    match meta::annotation(v, "volume.beta.kubernetes.io/storage-class") {
+fn storage_class_name(obj: &Value) -> &str {
+    match meta::annotation(obj, "volume.beta.kubernetes.io/storage-class") {
         Some(c) => c,
-        None => v["spec"]["storageClassName"].text(),
+        None => obj["spec"]["storageClassName"].text(),
     }
 }
 
-/// PersistentVolumeClaim.
-pub fn persistent_volume_claim(v: &Value, now: Timestamp) -> Vec<Value> {
-    let spec = &v["spec"];
+/// Returns the table cells of a PersistentVolumeClaim.
+pub fn print_persistent_volume_claim(obj: &Value, now: Timestamp) -> Vec<Value> {
+    let spec = &obj["spec"];
     let bound = !spec["volumeName"].text().is_empty();
     let (capacity, modes) = if bound {
-        let capacity = v["status"]["capacity"]["storage"].text();
-        (capacity.to_owned(), access_modes(&v["status"]["accessModes"]))
+        let capacity = obj["status"]["capacity"]["storage"].text();
+        (capacity.to_owned(), format_access_modes(&obj["status"]["accessModes"]))
     } else {
         (String::new(), String::new())
     };
+
     vec![
-        name(v),
-        phase(v),
+        name_cell(obj),
+        phase_cell(obj),
         spec["volumeName"].text().into(),
         capacity.into(),
         modes.into(),
-        storage_class(v).into(),
-        or(&spec["volumeAttributesClassName"], "<unset>"),
-        age(v, now),
-        or(&spec["volumeMode"], "<unset>"),
+        storage_class_name(obj).into(),
+        cell_or(&spec["volumeAttributesClassName"], "<unset>"),
+        age_cell(obj, now),
+        cell_or(&spec["volumeMode"], "<unset>"),
     ]
 }
 
-/// ResourceQuota.
-pub fn resource_quota(v: &Value, now: Timestamp) -> Vec<Value> {
-    let (mut requests, mut limits) = (Vec::new(), Vec::new());
-    for (key, hard) in v["status"]["hard"].members() {
-        let used = or(&v["status"]["used"][key], "0");
+/// Returns the table cells of a ResourceQuota.
+pub fn print_resource_quota(obj: &Value, now: Timestamp) -> Vec<Value> {
+    let mut requests = Vec::new();
+    let mut limits = Vec::new();
+    for (key, hard) in obj["status"]["hard"].members() {
+        let used = cell_or(&obj["status"]["used"][key], "0");
         let text = format!("{key}: {}/{}", used.text(), hard.text());
         if key.starts_with("limits.") { limits.push(text) } else { requests.push(text) }
     }
-    vec![name(v), requests.join(", ").into(), limits.join(", ").into(), age(v, now)]
+
+    vec![name_cell(obj), requests.join(", ").into(), limits.join(", ").into(), age_cell(obj, now)]
 }
 
-/// ComponentStatus.
-pub fn component_status(v: &Value, _: Timestamp) -> Vec<Value> {
-    let healthy = v["conditions"].items().iter().find(|c| c["type"].text() == "Healthy");
+/// Returns the table cells of a ComponentStatus.
+pub fn print_component_status(obj: &Value, _: Timestamp) -> Vec<Value> {
+    let healthy = obj["conditions"].items().iter().find(|c| c["type"].text() == "Healthy");
     let (status, message, error) = match healthy {
         Some(c) if c["status"].text() == "True" => {
             ("Healthy", c["message"].text(), c["error"].text())
@@ -307,5 +330,5 @@ pub fn component_status(v: &Value, _: Timestamp) -> Vec<Value> {
         Some(c) => ("Unhealthy", c["message"].text(), c["error"].text()),
         None => ("Unknown", "", ""),
     };
-    vec![name(v), status.into(), message.into(), error.into()]
+    vec![name_cell(obj), status.into(), message.into(), error.into()]
 }

@@ -1,62 +1,67 @@
-//! Cells of the kinds outside the core and workload groups.
+//! Table printers for the kinds outside the core and workload groups.
 
-use super::{age, int, or, selector};
+use super::{age_cell, cell_or, int_cell, selector_cell};
 use apimachinery::meta;
 use apimachinery::quantity::Quantity;
 use apimachinery::time::{self, Timestamp};
 use apimachinery::value::Value;
 
-fn name(v: &Value) -> Value {
-    meta::name(v).into()
+fn name_cell(obj: &Value) -> Value {
+    meta::name(obj).into()
 }
 
-fn joined<'a>(parts: impl Iterator<Item = &'a str>) -> String {
+fn join_with_commas<'a>(parts: impl Iterator<Item = &'a str>) -> String {
     parts.collect::<Vec<_>>().join(",")
 }
 
-/// APIService.
-pub fn api_service(v: &Value, now: Timestamp) -> Vec<Value> {
-    let service = match &v["spec"]["service"] {
+/// Returns the table cells of an APIService.
+pub fn print_api_service(obj: &Value, now: Timestamp) -> Vec<Value> {
+    let service = match &obj["spec"]["service"] {
         s if s.is_null() => "Local".to_owned(),
         s => format!("{}/{}", s["namespace"].text(), s["name"].text()),
     };
-    let available = match meta::condition(v, "Available") {
+
+    let available = match meta::condition(obj, "Available") {
         Some(c) if c["status"].text() == "True" => "True".to_owned(),
         Some(c) => format!("{} ({})", c["status"].text(), c["reason"].text()),
         None => "Unknown".to_owned(),
     };
-    vec![name(v), service.into(), available.into(), age(v, now)]
+    vec![name_cell(obj), service.into(), available.into(), age_cell(obj, now)]
 }
 
-/// HorizontalPodAutoscaler v2.
-pub fn autoscaler_v2(v: &Value, now: Timestamp) -> Vec<Value> {
-    let spec = &v["spec"];
+/// Returns the table cells of a v2 HorizontalPodAutoscaler.
+pub fn print_hpa_v2(obj: &Value, now: Timestamp) -> Vec<Value> {
+    let spec = &obj["spec"];
     let reference = &spec["scaleTargetRef"];
-    let current = v["status"]["currentMetrics"].items();
+    let current = obj["status"]["currentMetrics"].items();
+
     let targets: Vec<String> = spec["metrics"]
         .items()
         .iter()
         .enumerate()
-        .map(|(i, m)| metric(m, current.get(i)))
+        .map(|(i, m)| format_hpa_metric(m, current.get(i)))
         .collect();
+
     let shown = match targets.len() {
         0 => "<none>".to_owned(),
         n if n > 2 => format!("{} + {} more...", targets[..2].join(", "), n - 2),
         _ => targets.join(", "),
     };
+
     vec![
-        name(v),
+        name_cell(obj),
         format!("{}/{}", reference["kind"].text(), reference["name"].text()).into(),
         shown.into(),
-        or(&spec["minReplicas"], "<unset>"),
-        int(&spec["maxReplicas"]),
-        int(&v["status"]["currentReplicas"]),
-        age(v, now),
+        cell_or(&spec["minReplicas"], "<unset>"),
+        int_cell(&spec["maxReplicas"]),
+        int_cell(&obj["status"]["currentReplicas"]),
+        age_cell(obj, now),
     ]
 }
 
-fn metric(m: &Value, current: Option<&Value>) -> String {
-    let (source, key) = match m["type"].text() {
+/// Formats one HPA metric as `current/target`.
+fn format_hpa_metric(metric: &Value, current: Option<&Value>) -> String {
+    let (source, key) = match metric["type"].text() {
         "External" => ("external", ""),
         "Pods" => ("pods", ""),
         "Object" => ("object", ""),
@@ -64,57 +69,66 @@ fn metric(m: &Value, current: Option<&Value>) -> String {
         "ContainerResource" => ("containerResource", "name"),
         _ => return "<unknown type>".to_owned(),
     };
-    let target = &m[source]["target"];
-    let label = if key.is_empty() { String::new() } else { format!("{}: ", m[source][key].text()) };
-    let now = current.map(|c| &c[source]["current"]);
+
+    let target = &metric[source]["target"];
+    let label =
+        if key.is_empty() { String::new() } else { format!("{}: ", metric[source][key].text()) };
+    let observed = current.map(|c| &c[source]["current"]);
+
     let read = |field: &str| {
-        let v = now.map(|n| n[field].clone()).unwrap_or_default();
-        if v.is_null() { None } else { Some(or(&v, "").text().to_owned()) }
+        let value = observed.map(|n| n[field].clone()).unwrap_or_default();
+        if value.is_null() { None } else { Some(cell_or(&value, "").text().to_owned()) }
     };
+
     let unknown = || "<unknown>".to_owned();
     if let Some(p) = target["averageUtilization"].as_int() {
-        let now = read("averageUtilization").map(|v| format!("{v}%")).unwrap_or_else(unknown);
-        return format!("{label}{now}/{p}%");
+        let observed =
+            read("averageUtilization").map(|value| format!("{value}%")).unwrap_or_else(unknown);
+        return format!("{label}{observed}/{p}%");
     }
+
     if target.has("averageValue") {
-        let now = read("averageValue").unwrap_or_else(unknown);
+        let observed = read("averageValue").unwrap_or_else(unknown);
         let average = if label.is_empty() && source != "pods" { " (avg)" } else { "" };
-        return format!("{label}{now}/{}{average}", target["averageValue"].text());
+        return format!("{label}{observed}/{}{average}", target["averageValue"].text());
     }
-    let now = read("value").unwrap_or_else(unknown);
-    format!("{label}{now}/{}", target["value"].text())
+
+    let observed = read("value").unwrap_or_else(unknown);
+    format!("{label}{observed}/{}", target["value"].text())
 }
 
-/// HorizontalPodAutoscaler v1.
-pub fn autoscaler_v1(v: &Value, now: Timestamp) -> Vec<Value> {
-    let spec = &v["spec"];
+/// Returns the table cells of a v1 HorizontalPodAutoscaler.
+pub fn print_hpa_v1(obj: &Value, now: Timestamp) -> Vec<Value> {
+    let spec = &obj["spec"];
     let reference = &spec["scaleTargetRef"];
     let targets = match spec["targetCPUUtilizationPercentage"].as_int() {
-        Some(t) => match v["status"]["currentCPUUtilizationPercentage"].as_int() {
+        Some(t) => match obj["status"]["currentCPUUtilizationPercentage"].as_int() {
             Some(c) => format!("cpu: {c}%/{t}%"),
             None => format!("cpu: <unknown>/{t}%"),
         },
         None => "<none>".to_owned(),
     };
+
     vec![
-        name(v),
+        name_cell(obj),
         format!("{}/{}", reference["kind"].text(), reference["name"].text()).into(),
         targets.into(),
-        or(&spec["minReplicas"], "<unset>"),
-        int(&spec["maxReplicas"]),
-        int(&v["status"]["currentReplicas"]),
-        age(v, now),
+        cell_or(&spec["minReplicas"], "<unset>"),
+        int_cell(&spec["maxReplicas"]),
+        int_cell(&obj["status"]["currentReplicas"]),
+        age_cell(obj, now),
     ]
 }
 
-/// CertificateSigningRequest.
-pub fn signing_request(v: &Value, now: Timestamp) -> Vec<Value> {
-    let spec = &v["spec"];
+/// Returns the table cells of a CertificateSigningRequest.
+pub fn print_csr(obj: &Value, now: Timestamp) -> Vec<Value> {
+    let spec = &obj["spec"];
     let duration = match spec["expirationSeconds"].as_int() {
         Some(s) => time::human_duration(s),
         None => "<none>".to_owned(),
     };
-    let has = |kind: &str| meta::condition(v, kind).is_some();
+
+    let has = |kind: &str| meta::condition(obj, kind).is_some();
     let mut state = if has("Denied") {
         "Denied"
     } else if has("Approved") {
@@ -123,93 +137,109 @@ pub fn signing_request(v: &Value, now: Timestamp) -> Vec<Value> {
         "Pending"
     }
     .to_owned();
+
     if has("Failed") {
         state.push_str(",Failed");
     }
-    if !v["status"]["certificate"].text().is_empty() {
+    if !obj["status"]["certificate"].text().is_empty() {
         state.push_str(",Issued");
     }
+
     vec![
-        name(v),
-        age(v, now),
-        or(&spec["signerName"], "<none>"),
+        name_cell(obj),
+        age_cell(obj, now),
+        cell_or(&spec["signerName"], "<none>"),
         spec["username"].text().into(),
         duration.into(),
         state.into(),
     ]
 }
 
-/// IngressClass.
-pub fn ingress_class(v: &Value, now: Timestamp) -> Vec<Value> {
-    let p = &v["spec"]["parameters"];
-    let parameters = if p.is_null() {
+/// Returns the table cells of an IngressClass.
+pub fn print_ingress_class(obj: &Value, now: Timestamp) -> Vec<Value> {
+    let params = &obj["spec"]["parameters"];
+    let parameters = if params.is_null() {
         "<none>".to_owned()
     } else {
-        let group = p["apiGroup"].text();
+        let group = params["apiGroup"].text();
         let dot = if group.is_empty() { "" } else { "." };
-        format!("{}{dot}{group}/{}", p["kind"].text(), p["name"].text())
+        format!("{}{dot}{group}/{}", params["kind"].text(), params["name"].text())
     };
-    vec![name(v), v["spec"]["controller"].text().into(), parameters.into(), age(v, now)]
-}
 
-/// Ingress.
-pub fn ingress(v: &Value, now: Timestamp) -> Vec<Value> {
-    let spec = &v["spec"];
-    let hosts =
-        joined(spec["rules"].items().iter().map(|r| r["host"].text()).filter(|h| !h.is_empty()));
-    let address =
-        joined(v["status"]["loadBalancer"]["ingress"].items().iter().map(
-            |i| match i["ip"].text() {
-                "" => i["hostname"].text(),
-                ip => ip,
-            },
-        ));
-    let ports = if spec["tls"].items().is_empty() { "80" } else { "80, 443" };
-    let hosts = if hosts.is_empty() { "*".to_owned() } else { hosts };
     vec![
-        name(v),
-        or(&spec["ingressClassName"], "<none>"),
-        hosts.into(),
-        address.into(),
-        ports.into(),
-        age(v, now),
+        name_cell(obj),
+        obj["spec"]["controller"].text().into(),
+        parameters.into(),
+        age_cell(obj, now),
     ]
 }
 
-/// IPAddress.
-pub fn ip_address(v: &Value, _: Timestamp) -> Vec<Value> {
-    let p = &v["spec"]["parentRef"];
-    let mut parts = vec![p["resource"].text().to_owned()];
-    if !p["group"].text().is_empty() {
-        parts[0].push_str(&format!(".{}", p["group"].text()));
+/// Returns the table cells of an Ingress.
+pub fn print_ingress(obj: &Value, now: Timestamp) -> Vec<Value> {
+    let spec = &obj["spec"];
+    let hosts = join_with_commas(
+        spec["rules"].items().iter().map(|r| r["host"].text()).filter(|h| !h.is_empty()),
+    );
+
+    let address =
+        join_with_commas(obj["status"]["loadBalancer"]["ingress"].items().iter().map(|i| {
+            match i["ip"].text() {
+                "" => i["hostname"].text(),
+                ip => ip,
+            }
+        }));
+
+    let ports = if spec["tls"].items().is_empty() { "80" } else { "80, 443" };
+    let hosts = if hosts.is_empty() { "*".to_owned() } else { hosts };
+    vec![
+        name_cell(obj),
+        cell_or(&spec["ingressClassName"], "<none>"),
+        hosts.into(),
+        address.into(),
+        ports.into(),
+        age_cell(obj, now),
+    ]
+}
+
+/// Returns the table cells of an IPAddress.
+pub fn print_ip_address(obj: &Value, _: Timestamp) -> Vec<Value> {
+    let parent = &obj["spec"]["parentRef"];
+    let mut parts = vec![parent["resource"].text().to_owned()];
+    if !parent["group"].text().is_empty() {
+        parts[0].push_str(&format!(".{}", parent["group"].text()));
     }
-    if !p["namespace"].text().is_empty() {
-        parts.push(p["namespace"].text().to_owned());
+    if !parent["namespace"].text().is_empty() {
+        parts.push(parent["namespace"].text().to_owned());
     }
-    parts.push(p["name"].text().to_owned());
-    vec![name(v), parts.join("/").into()]
+
+    parts.push(parent["name"].text().to_owned());
+    vec![name_cell(obj), parts.join("/").into()]
 }
 
-/// NetworkPolicy.
-pub fn network_policy(v: &Value, now: Timestamp) -> Vec<Value> {
-    vec![name(v), selector(&v["spec"]["podSelector"]), age(v, now)]
+/// Returns the table cells of a NetworkPolicy.
+pub fn print_network_policy(obj: &Value, now: Timestamp) -> Vec<Value> {
+    vec![name_cell(obj), selector_cell(&obj["spec"]["podSelector"]), age_cell(obj, now)]
 }
 
-/// ServiceCIDR.
-pub fn service_cidr(v: &Value, now: Timestamp) -> Vec<Value> {
-    vec![name(v), joined(v["spec"]["cidrs"].items().iter().map(Value::text)).into(), age(v, now)]
+/// Returns the table cells of a ServiceCIDR.
+pub fn print_service_cidr(obj: &Value, now: Timestamp) -> Vec<Value> {
+    vec![
+        name_cell(obj),
+        join_with_commas(obj["spec"]["cidrs"].items().iter().map(Value::text)).into(),
+        age_cell(obj, now),
+    ]
 }
 
-/// What a node uses.
-pub fn node_metrics(v: &Value, _: Timestamp) -> Vec<Value> {
-    let used = |name: &str| v.str_at(&["usage", name]).unwrap_or("0").to_owned();
-    vec![name(v), used("cpu").into(), used("memory").into(), window(v)]
+/// Returns the table cells of a NodeMetrics object.
+pub fn print_node_metrics(obj: &Value, _: Timestamp) -> Vec<Value> {
+    let used = |name: &str| obj.str_at(&["usage", name]).unwrap_or("0").to_owned();
+    vec![name_cell(obj), used("cpu").into(), used("memory").into(), window_cell(obj)]
 }
 
-/// What all containers of a pod use.
-pub fn pod_metrics(v: &Value, _: Timestamp) -> Vec<Value> {
+/// Returns the table cells of a PodMetrics object, summed over its containers.
+pub fn print_pod_metrics(obj: &Value, _: Timestamp) -> Vec<Value> {
     let used = |name: &str| {
-        let containers = v.at(&["containers"]).map(Value::items).unwrap_or_default();
+        let containers = obj.at(&["containers"]).map(Value::items).unwrap_or_default();
         let each = containers.iter().filter_map(|c| c.str_at(&["usage", name]));
         let sum = each
             .filter_map(|text| Quantity::parse(text).ok())
@@ -217,28 +247,28 @@ pub fn pod_metrics(v: &Value, _: Timestamp) -> Vec<Value> {
             .map_or_else(|| "0".to_owned(), |sum| sum.to_string());
         Value::from(sum)
     };
-    vec![name(v), used("cpu"), used("memory"), window(v)]
+    vec![name_cell(obj), used("cpu"), used("memory"), window_cell(obj)]
 }
 
-fn window(v: &Value) -> Value {
-    v.str_at(&["window"]).unwrap_or_default().into()
+fn window_cell(obj: &Value) -> Value {
+    obj.str_at(&["window"]).unwrap_or_default().into()
 }
 
-/// PodDisruptionBudget.
-pub fn disruption_budget(v: &Value, now: Timestamp) -> Vec<Value> {
+/// Returns the table cells of a PodDisruptionBudget.
+pub fn print_pdb(obj: &Value, now: Timestamp) -> Vec<Value> {
     vec![
-        name(v),
-        or(&v["spec"]["minAvailable"], "N/A"),
-        or(&v["spec"]["maxUnavailable"], "N/A"),
-        int(&v["status"]["disruptionsAllowed"]),
-        age(v, now),
+        name_cell(obj),
+        cell_or(&obj["spec"]["minAvailable"], "N/A"),
+        cell_or(&obj["spec"]["maxUnavailable"], "N/A"),
+        int_cell(&obj["status"]["disruptionsAllowed"]),
+        age_cell(obj, now),
     ]
 }
 
-/// RoleBinding and ClusterRoleBinding.
-pub fn role_binding(v: &Value, now: Timestamp) -> Vec<Value> {
-    let of = |kind: &str| {
-        let subjects = v["subjects"].items().iter().filter(|s| s["kind"].text() == kind);
+/// Returns the table cells of a RoleBinding or ClusterRoleBinding.
+pub fn print_role_binding(obj: &Value, now: Timestamp) -> Vec<Value> {
+    let subjects_of_kind = |kind: &str| {
+        let subjects = obj["subjects"].items().iter().filter(|s| s["kind"].text() == kind);
         let names: Vec<String> = subjects
             .map(|s| match (kind, s["namespace"].text()) {
                 ("ServiceAccount", ns) if !ns.is_empty() => format!("{ns}/{}", s["name"].text()),
@@ -247,218 +277,233 @@ pub fn role_binding(v: &Value, now: Timestamp) -> Vec<Value> {
             .collect();
         Value::from(names.join(", "))
     };
-    let role = &v["roleRef"];
+
+    let role = &obj["roleRef"];
     vec![
-        name(v),
+        name_cell(obj),
         format!("{}/{}", role["kind"].text(), role["name"].text()).into(),
-        age(v, now),
-        of("User"),
-        of("Group"),
-        of("ServiceAccount"),
+        age_cell(obj, now),
+        subjects_of_kind("User"),
+        subjects_of_kind("Group"),
+        subjects_of_kind("ServiceAccount"),
     ]
 }
 
-/// CSIDriver.
-pub fn csi_driver(v: &Value, now: Timestamp) -> Vec<Value> {
-    let spec = &v["spec"];
+/// Returns the table cells of a CSIDriver.
+pub fn print_csi_driver(obj: &Value, now: Timestamp) -> Vec<Value> {
+    let spec = &obj["spec"];
     let flag = |key: &str| Value::Bool(spec[key].as_bool().unwrap_or(key == "attachRequired"));
-    let tokens = joined(spec["tokenRequests"].items().iter().map(|t| t["audience"].text()));
+    let tokens =
+        join_with_commas(spec["tokenRequests"].items().iter().map(|t| t["audience"].text()));
     let tokens =
         if spec["tokenRequests"].items().is_empty() { "<unset>".to_owned() } else { tokens };
+
     vec![
-        name(v),
+        name_cell(obj),
         flag("attachRequired"),
         flag("podInfoOnMount"),
         flag("storageCapacity"),
         tokens.into(),
         flag("requiresRepublish"),
-        joined(spec["volumeLifecycleModes"].items().iter().map(Value::text)).into(),
-        age(v, now),
+        join_with_commas(spec["volumeLifecycleModes"].items().iter().map(Value::text)).into(),
+        age_cell(obj, now),
     ]
 }
 
-/// CSINode.
-pub fn csi_node(v: &Value, now: Timestamp) -> Vec<Value> {
-    vec![name(v), Value::Int(v["spec"]["drivers"].items().len() as i64), age(v, now)]
+/// Returns the table cells of a CSINode.
+pub fn print_csi_node(obj: &Value, now: Timestamp) -> Vec<Value> {
+    vec![
+        name_cell(obj),
+        Value::Int(obj["spec"]["drivers"].items().len() as i64),
+        age_cell(obj, now),
+    ]
 }
 
-/// StorageClass.
-pub fn storage_class(v: &Value, now: Timestamp) -> Vec<Value> {
+/// Returns the table cells of a StorageClass.
+pub fn print_storage_class(obj: &Value, now: Timestamp) -> Vec<Value> {
     let is_default = [
         "storageclass.kubernetes.io/is-default-class",
         "storageclass.beta.kubernetes.io/is-default-class",
     ]
     .iter()
-    .any(|a| meta::annotation(v, a) == Some("true"));
+    .any(|a| meta::annotation(obj, a) == Some("true"));
+
     let mark = if is_default { " (default)" } else { "" };
     vec![
-        format!("{}{mark}", meta::name(v)).into(),
-        v["provisioner"].clone(),
-        or(&v["reclaimPolicy"], "Delete"),
-        or(&v["volumeBindingMode"], "Immediate"),
-        Value::Bool(v["allowVolumeExpansion"].as_bool().unwrap_or(false)),
-        age(v, now),
+        format!("{}{mark}", meta::name(obj)).into(),
+        obj["provisioner"].clone(),
+        cell_or(&obj["reclaimPolicy"], "Delete"),
+        cell_or(&obj["volumeBindingMode"], "Immediate"),
+        Value::Bool(obj["allowVolumeExpansion"].as_bool().unwrap_or(false)),
+        age_cell(obj, now),
     ]
 }
 
-/// VolumeAttachment.
-pub fn volume_attachment(v: &Value, now: Timestamp) -> Vec<Value> {
-    let spec = &v["spec"];
+/// Returns the table cells of a VolumeAttachment.
+pub fn print_volume_attachment(obj: &Value, now: Timestamp) -> Vec<Value> {
+    let spec = &obj["spec"];
     vec![
-        name(v),
+        name_cell(obj),
         spec["attacher"].clone(),
         spec["source"]["persistentVolumeName"].text().into(),
         spec["nodeName"].text().into(),
-        Value::Bool(v["status"]["attached"].as_bool().unwrap_or(false)),
-        age(v, now),
+        Value::Bool(obj["status"]["attached"].as_bool().unwrap_or(false)),
+        age_cell(obj, now),
     ]
 }
 
-/// VolumeAttributesClass.
-pub fn volume_attributes_class(v: &Value, now: Timestamp) -> Vec<Value> {
+/// Returns the table cells of a VolumeAttributesClass.
+pub fn print_volume_attributes_class(obj: &Value, now: Timestamp) -> Vec<Value> {
     let is_default =
-        meta::annotation(v, "volumeattributesclass.alpha.kubernetes.io/is-default-class");
+        meta::annotation(obj, "volumeattributesclass.alpha.kubernetes.io/is-default-class");
     let mark = if is_default == Some("true") { " (default)" } else { "" };
-    vec![format!("{}{mark}", meta::name(v)).into(), v["driverName"].clone(), age(v, now)]
+    vec![format!("{}{mark}", meta::name(obj)).into(), obj["driverName"].clone(), age_cell(obj, now)]
 }
 
-/// Webhook configurations.
-pub fn webhooks(v: &Value, now: Timestamp) -> Vec<Value> {
-    vec![name(v), Value::Int(v["webhooks"].items().len() as i64), age(v, now)]
+/// Returns the table cells of a mutating or validating webhook configuration.
+pub fn print_webhook_configuration(obj: &Value, now: Timestamp) -> Vec<Value> {
+    vec![name_cell(obj), Value::Int(obj["webhooks"].items().len() as i64), age_cell(obj, now)]
 }
 
-/// ValidatingAdmissionPolicy and MutatingAdmissionPolicy.
-pub fn admission_policy(v: &Value, now: Timestamp) -> Vec<Value> {
-    let spec = &v["spec"];
+/// Returns the table cells of a ValidatingAdmissionPolicy or MutatingAdmissionPolicy.
+pub fn print_admission_policy(obj: &Value, now: Timestamp) -> Vec<Value> {
+    let spec = &obj["spec"];
     let n = spec["validations"].items().len() + spec["mutations"].items().len();
-    let p = &spec["paramKind"];
-    let param = if p.is_null() {
+    let param_kind = &spec["paramKind"];
+
+    let param = if param_kind.is_null() {
         "<unset>".to_owned()
     } else {
-        format!("{}/{}", p["apiVersion"].text(), p["kind"].text())
+        format!("{}/{}", param_kind["apiVersion"].text(), param_kind["kind"].text())
     };
-    vec![name(v), Value::Int(n as i64), param.into(), age(v, now)]
+    vec![name_cell(obj), Value::Int(n as i64), param.into(), age_cell(obj, now)]
 }
 
-/// Bindings of admission policies.
-pub fn policy_binding(v: &Value, now: Timestamp) -> Vec<Value> {
-    let p = &v["spec"]["paramRef"];
-    let param = match (p["namespace"].text(), p["name"].text()) {
-        _ if p.is_null() => "<unset>".to_owned(),
-        ("", "") => format!("*/{}", selector(&p["selector"]).text()),
+/// Returns the table cells of an admission policy binding.
+pub fn print_policy_binding(obj: &Value, now: Timestamp) -> Vec<Value> {
+    let param_ref = &obj["spec"]["paramRef"];
+    let param = match (param_ref["namespace"].text(), param_ref["name"].text()) {
+        _ if param_ref.is_null() => "<unset>".to_owned(),
+        ("", "") => format!("*/{}", selector_cell(&param_ref["selector"]).text()),
         ("", n) => n.to_owned(),
-        (ns, "") => format!("{ns}/{}", selector(&p["selector"]).text()),
+        (ns, "") => format!("{ns}/{}", selector_cell(&param_ref["selector"]).text()),
         (ns, n) => format!("{ns}/{n}"),
     };
-    vec![name(v), v["spec"]["policyName"].text().into(), param.into(), age(v, now)]
+    vec![name_cell(obj), obj["spec"]["policyName"].text().into(), param.into(), age_cell(obj, now)]
 }
 
-/// PriorityClass.
-pub fn priority_class(v: &Value, now: Timestamp) -> Vec<Value> {
+/// Returns the table cells of a PriorityClass.
+pub fn print_priority_class(obj: &Value, now: Timestamp) -> Vec<Value> {
     vec![
-        name(v),
-        int(&v["value"]),
-        Value::Bool(v["globalDefault"].as_bool().unwrap_or(false)),
-        age(v, now),
-        v["preemptionPolicy"].text().into(),
+        name_cell(obj),
+        int_cell(&obj["value"]),
+        Value::Bool(obj["globalDefault"].as_bool().unwrap_or(false)),
+        age_cell(obj, now),
+        obj["preemptionPolicy"].text().into(),
     ]
 }
 
-/// Lease.
-pub fn lease(v: &Value, now: Timestamp) -> Vec<Value> {
-    vec![name(v), v["spec"]["holderIdentity"].text().into(), age(v, now)]
+/// Returns the table cells of a Lease.
+pub fn print_lease(obj: &Value, now: Timestamp) -> Vec<Value> {
+    vec![name_cell(obj), obj["spec"]["holderIdentity"].text().into(), age_cell(obj, now)]
 }
 
-/// RuntimeClass.
-pub fn runtime_class(v: &Value, now: Timestamp) -> Vec<Value> {
-    vec![name(v), v["handler"].text().into(), age(v, now)]
+/// Returns the table cells of a RuntimeClass.
+pub fn print_runtime_class(obj: &Value, now: Timestamp) -> Vec<Value> {
+    vec![name_cell(obj), obj["handler"].text().into(), age_cell(obj, now)]
 }
 
-/// EndpointSlice.
-pub fn endpoint_slice(v: &Value, now: Timestamp) -> Vec<Value> {
-    const SHOWN_MAX: usize = 3;
+/// Returns the table cells of an EndpointSlice.
+pub fn print_endpoint_slice(obj: &Value, now: Timestamp) -> Vec<Value> {
+    const MAX_SHOWN: usize = 3;
     let shorten = |list: Vec<String>, none: &str| match list.len() {
         _ if list.join(",").is_empty() => none.to_owned(),
-        n if n > SHOWN_MAX => {
-            format!("{} + {} more...", list[..SHOWN_MAX].join(","), n - SHOWN_MAX)
+        n if n > MAX_SHOWN => {
+            format!("{} + {} more...", list[..MAX_SHOWN].join(","), n - MAX_SHOWN)
         }
         _ => list.join(","),
     };
-    let ports = v["ports"].items().iter().map(|p| match p["port"].as_int() {
+
+    let ports = obj["ports"].items().iter().map(|p| match p["port"].as_int() {
         Some(n) => n.to_string(),
         None => p["name"].as_str().unwrap_or("*").to_owned(),
     });
-    let addresses = v["endpoints"].items().iter().flat_map(|e| e["addresses"].items());
+
+    let addresses = obj["endpoints"].items().iter().flat_map(|e| e["addresses"].items());
     let addresses = addresses.map(|a| a.text().to_owned()).collect();
     vec![
-        name(v),
-        v["addressType"].text().into(),
+        name_cell(obj),
+        obj["addressType"].text().into(),
         shorten(ports.collect(), "<unset>").into(),
         shorten(addresses, "<unset>").into(),
-        age(v, now),
+        age_cell(obj, now),
     ]
 }
 
-/// ResourceClaim.
-pub fn resource_claim(v: &Value, now: Timestamp) -> Vec<Value> {
+/// Returns the table cells of a ResourceClaim.
+pub fn print_resource_claim(obj: &Value, now: Timestamp) -> Vec<Value> {
     let mut states = Vec::new();
-    if meta::deletion_timestamp(v).is_some() {
+    if meta::deletion_timestamp(obj).is_some() {
         states.push("deleted");
     }
-    if !v["status"].has("allocation") {
+
+    if !obj["status"].has("allocation") {
         if states.is_empty() {
             states.push("pending");
         }
     } else {
         states.push("allocated");
-        if !v["status"]["reservedFor"].items().is_empty() {
+        if !obj["status"]["reservedFor"].items().is_empty() {
             states.push("reserved");
         }
     }
-    vec![name(v), states.join(",").into(), age(v, now)]
+
+    vec![name_cell(obj), states.join(",").into(), age_cell(obj, now)]
 }
 
-/// ResourceSlice.
-pub fn resource_slice(v: &Value, now: Timestamp) -> Vec<Value> {
-    let spec = &v["spec"];
+/// Returns the table cells of a ResourceSlice.
+pub fn print_resource_slice(obj: &Value, now: Timestamp) -> Vec<Value> {
+    let spec = &obj["spec"];
     vec![
-        name(v),
+        name_cell(obj),
         spec["nodeName"].text().into(),
         spec["driver"].text().into(),
         spec["pool"]["name"].text().into(),
-        age(v, now),
+        age_cell(obj, now),
     ]
 }
 
-/// FlowSchema.
-pub fn flow_schema(v: &Value, now: Timestamp) -> Vec<Value> {
-    let spec = &v["spec"];
-    let missing = match meta::condition(v, "Dangling") {
+/// Returns the table cells of a FlowSchema.
+pub fn print_flow_schema(obj: &Value, now: Timestamp) -> Vec<Value> {
+    let spec = &obj["spec"];
+    let missing = match meta::condition(obj, "Dangling") {
         Some(c) => c["status"].text(),
         None => "?",
     };
+
     vec![
-        name(v),
+        name_cell(obj),
         spec["priorityLevelConfiguration"]["name"].text().into(),
-        int(&spec["matchingPrecedence"]),
-        or(&spec["distinguisherMethod"]["type"], "<none>"),
-        age(v, now),
+        int_cell(&spec["matchingPrecedence"]),
+        cell_or(&spec["distinguisherMethod"]["type"], "<none>"),
+        age_cell(obj, now),
         missing.into(),
     ]
 }
 
-/// PriorityLevelConfiguration.
-pub fn priority_level(v: &Value, now: Timestamp) -> Vec<Value> {
-    let limited = &v["spec"]["limited"];
+/// Returns the table cells of a PriorityLevelConfiguration.
+pub fn print_priority_level(obj: &Value, now: Timestamp) -> Vec<Value> {
+    let limited = &obj["spec"]["limited"];
     let queuing = &limited["limitResponse"]["queuing"];
-    let number = |v: &Value| if v.is_null() { Value::from("<none>") } else { v.clone() };
+    let number = |obj: &Value| if obj.is_null() { Value::from("<none>") } else { obj.clone() };
+
     vec![
-        name(v),
-        v["spec"]["type"].text().into(),
+        name_cell(obj),
+        obj["spec"]["type"].text().into(),
         number(&limited["nominalConcurrencyShares"]),
         number(&queuing["queues"]),
         number(&queuing["handSize"]),
         number(&queuing["queueLengthLimit"]),
-        age(v, now),
+        age_cell(obj, now),
     ]
 }

@@ -1,99 +1,113 @@
-//! Cells of pods and of the kinds that make them.
+//! Table printers for pods and workload controllers.
 
-use super::{age, containers, int, label_map, or, selector};
+use super::{age_cell, cell_or, container_cells, int_cell, labels_cell, selector_cell};
 use apimachinery::meta;
 use apimachinery::time::{self, Timestamp};
 use apimachinery::value::Value;
 
-/// Pod.
-pub fn pod(v: &Value, now: Timestamp) -> Vec<Value> {
-    let s = summary(v, now);
-    let ips = v["status"]["podIPs"].items();
+/// Returns the table cells of a Pod.
+pub fn print_pod(obj: &Value, now: Timestamp) -> Vec<Value> {
+    let summary = summarize_pod(obj, now);
+    let ips = obj["status"]["podIPs"].items();
     let ip = match ips.first() {
         Some(ip) => &ip["ip"],
-        None => &v["status"]["podIP"],
+        None => &obj["status"]["podIP"],
     };
-    let gates = v["spec"]["readinessGates"].items();
+
+    let gates = obj["spec"]["readinessGates"].items();
     let ready_gates = if gates.is_empty() {
         "<none>".to_owned()
     } else {
         let met = gates.iter().filter(|g| {
-            let c = meta::condition(v, g["conditionType"].text());
+            let c = meta::condition(obj, g["conditionType"].text());
             c.is_some_and(|c| c["status"].text() == "True")
         });
         format!("{}/{}", met.count(), gates.len())
     };
+
     vec![
-        meta::name(v).into(),
-        format!("{}/{}", s.ready, s.total).into(),
-        s.reason.into(),
-        s.restarts.into(),
-        age(v, now),
-        or(ip, "<none>"),
-        or(&v["spec"]["nodeName"], "<none>"),
-        or(&v["status"]["nominatedNodeName"], "<none>"),
+        meta::name(obj).into(),
+        format!("{}/{}", summary.ready, summary.total).into(),
+        summary.reason.into(),
+        summary.restarts.into(),
+        age_cell(obj, now),
+        cell_or(ip, "<none>"),
+        cell_or(&obj["spec"]["nodeName"], "<none>"),
+        cell_or(&obj["status"]["nominatedNodeName"], "<none>"),
         ready_gates.into(),
     ]
 }
 
-struct Summary {
+struct PodSummary {
     ready: usize,
     total: usize,
     reason: String,
     restarts: String,
 }
 
-/// What the STATUS column says, and why: init containers first, then containers, then deletion.
-fn summary(v: &Value, now: Timestamp) -> Summary {
-    let (spec, status) = (&v["spec"], &v["status"]);
+/// Computes the READY, STATUS and RESTARTS columns as upstream's `printPod` does: init containers
+/// first, then containers, then deletion.
+fn summarize_pod(obj: &Value, now: Timestamp) -> PodSummary {
+    let spec = &obj["spec"];
+    let status = &obj["status"];
     let mut reason = match status["reason"].text() {
         "" => status["phase"].text().to_owned(),
         r => r.to_owned(),
     };
+
     for c in status["conditions"].items() {
         if c["type"].text() == "PodScheduled" && c["reason"].text() == "SchedulingGated" {
             reason = "SchedulingGated".to_owned();
         }
     }
+
     let init_specs = spec["initContainers"].items();
     let sidecar = |name: &str| {
         init_specs.iter().any(|c| c["name"].text() == name && c["restartPolicy"].text() == "Always")
     };
     let sidecars = init_specs.iter().filter(|c| sidecar(c["name"].text())).count();
-    let mut s = Summary {
+
+    let mut summary = PodSummary {
         ready: 0,
         total: spec["containers"].items().len() + sidecars,
         reason: String::new(),
         restarts: String::new(),
     };
-    let mut restarts = Restarts::default();
-    let mut sidecar_restarts = Restarts::default();
+
+    let mut restarts = RestartStats::default();
+    let mut sidecar_restarts = RestartStats::default();
     let mut initializing = false;
+
     for (i, c) in status["initContainerStatuses"].items().iter().enumerate() {
-        restarts.count(c);
+        restarts.record(c);
         let is_sidecar = sidecar(c["name"].text());
         if is_sidecar {
-            sidecar_restarts.count(c);
+            sidecar_restarts.record(c);
         }
+
         let state = &c["state"];
         if state["terminated"]["exitCode"].as_int() == Some(0) && state.has("terminated") {
             continue;
         }
+
         if is_sidecar && c["started"].as_bool() == Some(true) {
-            s.ready += usize::from(c["ready"].as_bool() == Some(true));
+            summary.ready += usize::from(c["ready"].as_bool() == Some(true));
             continue;
         }
+
         reason = init_reason(state, i, init_specs.len());
         initializing = true;
         break;
     }
+
     if !initializing
-        || meta::condition(v, "Initialized").is_some_and(|c| c["status"].text() == "True")
+        || meta::condition(obj, "Initialized").is_some_and(|c| c["status"].text() == "True")
     {
+        // After initialization, only the restarts of sidecars and regular containers count.
         restarts = sidecar_restarts;
         let mut running = false;
         for c in status["containerStatuses"].items().iter().rev() {
-            restarts.count(c);
+            restarts.record(c);
             let state = &c["state"];
             if !state["waiting"]["reason"].text().is_empty() {
                 reason = state["waiting"]["reason"].text().to_owned();
@@ -101,24 +115,26 @@ fn summary(v: &Value, now: Timestamp) -> Summary {
                 reason = terminated_reason(&state["terminated"]);
             } else if c["ready"].as_bool() == Some(true) && state.has("running") {
                 running = true;
-                s.ready += 1;
+                summary.ready += 1;
             }
         }
+
         if reason == "Completed" && running {
-            let ready = meta::condition(v, "Ready").is_some_and(|c| c["status"].text() == "True");
+            let ready = meta::condition(obj, "Ready").is_some_and(|c| c["status"].text() == "True");
             reason = if ready { "Running" } else { "NotReady" }.to_owned();
         }
     }
-    reason = deleted_reason(v).unwrap_or(reason);
-    s.reason = reason;
-    s.restarts = restarts.text(now);
-    s
+
+    reason = deleted_reason(obj).unwrap_or(reason);
+    summary.reason = reason;
+    summary.restarts = restarts.format(now);
+    summary
 }
 
-/// What a pod says that is being deleted.
-fn deleted_reason(v: &Value) -> Option<String> {
-    meta::deletion_timestamp(v)?;
-    let status = &v["status"];
+/// Returns the STATUS override for a pod that is being deleted, if any.
+fn deleted_reason(obj: &Value) -> Option<String> {
+    meta::deletion_timestamp(obj)?;
+    let status = &obj["status"];
     let text = if status["reason"].text() == "NodeLost" {
         "Unknown"
     } else if matches!(status["phase"].text(), "Failed" | "Succeeded") {
@@ -133,201 +149,221 @@ fn init_reason(state: &Value, i: usize, total: usize) -> String {
     let terminated = &state["terminated"];
     if state.has("terminated") {
         return match terminated["reason"].text() {
-            "" => format!("Init:{}", exit_text(terminated)),
+            "" => format!("Init:{}", format_exit(terminated)),
             r => format!("Init:{r}"),
         };
     }
+
     match state["waiting"]["reason"].text() {
         "" | "PodInitializing" => format!("Init:{i}/{total}"),
         r => format!("Init:{r}"),
     }
 }
 
-fn terminated_reason(t: &Value) -> String {
-    match t["reason"].text() {
-        "" => exit_text(t),
+fn terminated_reason(terminated: &Value) -> String {
+    match terminated["reason"].text() {
+        "" => format_exit(terminated),
         r => r.to_owned(),
     }
 }
 
-fn exit_text(t: &Value) -> String {
-    match t["signal"].as_int() {
+fn format_exit(terminated: &Value) -> String {
+    match terminated["signal"].as_int() {
         Some(signal) if signal != 0 => format!("Signal:{signal}"),
-        _ => format!("ExitCode:{}", t["exitCode"].as_int().unwrap_or(0)),
+        _ => format!("ExitCode:{}", terminated["exitCode"].as_int().unwrap_or(0)),
     }
 }
 
 #[derive(Default)]
-struct Restarts {
-    n: i64,
+struct RestartStats {
+    count: i64,
     last: Option<Timestamp>,
 }
 
-impl Restarts {
-    fn count(&mut self, status: &Value) {
-        self.n += status["restartCount"].as_int().unwrap_or(0);
+impl RestartStats {
+    fn record(&mut self, status: &Value) {
+        self.count += status["restartCount"].as_int().unwrap_or(0);
         let finished =
             status.str_at(&["lastState", "terminated", "finishedAt"]).and_then(time::parse);
         self.last = self.last.max(finished);
     }
 
-    fn text(&self, now: Timestamp) -> String {
+    fn format(&self, now: Timestamp) -> String {
         match self.last {
-            Some(t) if self.n > 0 => {
+            Some(t) if self.count > 0 => {
                 let ago = time::human_duration(now.as_second() - t.as_second());
-                format!("{} ({ago} ago)", self.n)
+                format!("{} ({ago} ago)", self.count)
             }
-            _ => self.n.to_string(),
+            _ => self.count.to_string(),
         }
     }
 }
 
-/// Deployment.
-pub fn deployment(v: &Value, now: Timestamp) -> Vec<Value> {
-    let (spec, status) = (&v["spec"], &v["status"]);
-    let (names, images) = containers(&spec["template"]["spec"]);
+/// Returns the table cells of a Deployment.
+pub fn print_deployment(obj: &Value, now: Timestamp) -> Vec<Value> {
+    let spec = &obj["spec"];
+    let status = &obj["status"];
+    let (names, images) = container_cells(&spec["template"]["spec"]);
     let ready = status["readyReplicas"].as_int().unwrap_or(0);
-    let wanted = spec["replicas"].as_int().unwrap_or(0);
+    let desired = spec["replicas"].as_int().unwrap_or(0);
+
     vec![
-        meta::name(v).into(),
-        format!("{ready}/{wanted}").into(),
-        int(&status["updatedReplicas"]),
-        int(&status["availableReplicas"]),
-        age(v, now),
+        meta::name(obj).into(),
+        format!("{ready}/{desired}").into(),
+        int_cell(&status["updatedReplicas"]),
+        int_cell(&status["availableReplicas"]),
+        age_cell(obj, now),
         names,
         images,
-        selector(&spec["selector"]),
+        selector_cell(&spec["selector"]),
     ]
 }
 
-/// ReplicaSet.
-pub fn replica_set(v: &Value, now: Timestamp) -> Vec<Value> {
-    replicas(v, now, selector(&v["spec"]["selector"]))
+/// Returns the table cells of a ReplicaSet.
+pub fn print_replica_set(obj: &Value, now: Timestamp) -> Vec<Value> {
+    replica_cells(obj, now, selector_cell(&obj["spec"]["selector"]))
 }
 
-/// ReplicationController.
-pub fn replication_controller(v: &Value, now: Timestamp) -> Vec<Value> {
-    replicas(v, now, label_map(&v["spec"]["selector"]))
+/// Returns the table cells of a ReplicationController.
+pub fn print_replication_controller(obj: &Value, now: Timestamp) -> Vec<Value> {
+    replica_cells(obj, now, labels_cell(&obj["spec"]["selector"]))
 }
 
-fn replicas(v: &Value, now: Timestamp, selector: Value) -> Vec<Value> {
-    let (names, images) = containers(&v["spec"]["template"]["spec"]);
+fn replica_cells(obj: &Value, now: Timestamp, selector: Value) -> Vec<Value> {
+    let (names, images) = container_cells(&obj["spec"]["template"]["spec"]);
     vec![
-        meta::name(v).into(),
-        int(&v["spec"]["replicas"]),
-        int(&v["status"]["replicas"]),
-        int(&v["status"]["readyReplicas"]),
-        age(v, now),
+        meta::name(obj).into(),
+        int_cell(&obj["spec"]["replicas"]),
+        int_cell(&obj["status"]["replicas"]),
+        int_cell(&obj["status"]["readyReplicas"]),
+        age_cell(obj, now),
         names,
         images,
         selector,
     ]
 }
 
-/// DaemonSet.
-pub fn daemon_set(v: &Value, now: Timestamp) -> Vec<Value> {
-    let (spec, status) = (&v["spec"], &v["status"]);
-    let (names, images) = containers(&spec["template"]["spec"]);
+/// Returns the table cells of a DaemonSet.
+pub fn print_daemon_set(obj: &Value, now: Timestamp) -> Vec<Value> {
+    let spec = &obj["spec"];
+    let status = &obj["status"];
+    let (names, images) = container_cells(&spec["template"]["spec"]);
+
     vec![
-        meta::name(v).into(),
-        int(&status["desiredNumberScheduled"]),
-        int(&status["currentNumberScheduled"]),
-        int(&status["numberReady"]),
-        int(&status["updatedNumberScheduled"]),
-        int(&status["numberAvailable"]),
-        label_map(&spec["template"]["spec"]["nodeSelector"]),
-        age(v, now),
+        meta::name(obj).into(),
+        int_cell(&status["desiredNumberScheduled"]),
+        int_cell(&status["currentNumberScheduled"]),
+        int_cell(&status["numberReady"]),
+        int_cell(&status["updatedNumberScheduled"]),
+        int_cell(&status["numberAvailable"]),
+        labels_cell(&spec["template"]["spec"]["nodeSelector"]),
+        age_cell(obj, now),
         names,
         images,
-        selector(&spec["selector"]),
+        selector_cell(&spec["selector"]),
     ]
 }
 
-/// StatefulSet.
-pub fn stateful_set(v: &Value, now: Timestamp) -> Vec<Value> {
-    let (names, images) = containers(&v["spec"]["template"]["spec"]);
-    let ready = v["status"]["readyReplicas"].as_int().unwrap_or(0);
-    let wanted = v["spec"]["replicas"].as_int().unwrap_or(0);
-    vec![meta::name(v).into(), format!("{ready}/{wanted}").into(), age(v, now), names, images]
+/// Returns the table cells of a StatefulSet.
+pub fn print_stateful_set(obj: &Value, now: Timestamp) -> Vec<Value> {
+    let (names, images) = container_cells(&obj["spec"]["template"]["spec"]);
+    let ready = obj["status"]["readyReplicas"].as_int().unwrap_or(0);
+    let desired = obj["spec"]["replicas"].as_int().unwrap_or(0);
+
+    vec![
+        meta::name(obj).into(),
+        format!("{ready}/{desired}").into(),
+        age_cell(obj, now),
+        names,
+        images,
+    ]
 }
 
-/// Job.
-pub fn job(v: &Value, now: Timestamp) -> Vec<Value> {
-    let (spec, status) = (&v["spec"], &v["status"]);
-    let done = status["succeeded"].as_int().unwrap_or(0);
+/// Returns the table cells of a Job.
+pub fn print_job(obj: &Value, now: Timestamp) -> Vec<Value> {
+    let spec = &obj["spec"];
+    let status = &obj["status"];
+    let succeeded = status["succeeded"].as_int().unwrap_or(0);
+
     let completions = match (spec["completions"].as_int(), spec["parallelism"].as_int()) {
-        (Some(n), _) => format!("{done}/{n}"),
-        (None, Some(p)) if p > 1 => format!("{done}/1 of {p}"),
-        _ => format!("{done}/1"),
+        (Some(n), _) => format!("{succeeded}/{n}"),
+        (None, Some(p)) if p > 1 => format!("{succeeded}/1 of {p}"),
+        _ => format!("{succeeded}/1"),
     };
+
     let start = status["startTime"].as_str().and_then(time::parse);
     let end = status["completionTime"].as_str().and_then(time::parse);
     let duration = match start {
         None => String::new(),
         Some(s) => time::human_duration(end.unwrap_or(now).as_second() - s.as_second()),
     };
-    let holds = |kind: &str| meta::condition(v, kind).is_some_and(|c| c["status"].text() == "True");
-    let state = if holds("Complete") {
+
+    let has_condition =
+        |kind: &str| meta::condition(obj, kind).is_some_and(|c| c["status"].text() == "True");
+    let state = if has_condition("Complete") {
         "Complete"
-    } else if holds("Failed") {
+    } else if has_condition("Failed") {
         "Failed"
-    } else if meta::deletion_timestamp(v).is_some() {
+    } else if meta::deletion_timestamp(obj).is_some() {
         "Terminating"
-    } else if holds("Suspended") {
+    } else if has_condition("Suspended") {
         "Suspended"
-    } else if holds("FailureTarget") {
+    } else if has_condition("FailureTarget") {
         "FailureTarget"
-    } else if holds("SuccessCriteriaMet") {
+    } else if has_condition("SuccessCriteriaMet") {
         "SuccessCriteriaMet"
     } else {
         "Running"
     };
-    let (names, images) = containers(&spec["template"]["spec"]);
+
+    let (names, images) = container_cells(&spec["template"]["spec"]);
     vec![
-        meta::name(v).into(),
+        meta::name(obj).into(),
         state.into(),
         completions.into(),
         duration.into(),
-        age(v, now),
+        age_cell(obj, now),
         names,
         images,
-        selector(&spec["selector"]),
+        selector_cell(&spec["selector"]),
     ]
 }
 
-/// CronJob.
-pub fn cron_job(v: &Value, now: Timestamp) -> Vec<Value> {
-    let spec = &v["spec"];
+/// Returns the table cells of a CronJob.
+pub fn print_cron_job(obj: &Value, now: Timestamp) -> Vec<Value> {
+    let spec = &obj["spec"];
     let job = &spec["jobTemplate"]["spec"];
-    let (names, images) = containers(&job["template"]["spec"]);
-    let last = match v["status"]["lastScheduleTime"].as_str() {
+    let (names, images) = container_cells(&job["template"]["spec"]);
+
+    let last = match obj["status"]["lastScheduleTime"].as_str() {
         Some(t) => time::age(Some(t), now),
         None => "<none>".to_owned(),
     };
+
     let suspend = if spec["suspend"].as_bool() == Some(true) { "True" } else { "False" };
     vec![
-        meta::name(v).into(),
+        meta::name(obj).into(),
         spec["schedule"].clone(),
-        or(&spec["timeZone"], "<none>"),
+        cell_or(&spec["timeZone"], "<none>"),
         suspend.into(),
-        Value::Int(v["status"]["active"].items().len() as i64),
+        Value::Int(obj["status"]["active"].items().len() as i64),
         last.into(),
-        age(v, now),
+        age_cell(obj, now),
         names,
         images,
-        selector(&job["selector"]),
+        selector_cell(&job["selector"]),
     ]
 }
 
-/// PodTemplate.
-pub fn pod_template(v: &Value, _: Timestamp) -> Vec<Value> {
-    let (names, images) = containers(&v["template"]["spec"]);
-    vec![meta::name(v).into(), names, images, label_map(&v["template"]["metadata"]["labels"])]
+/// Returns the table cells of a PodTemplate.
+pub fn print_pod_template(obj: &Value, _: Timestamp) -> Vec<Value> {
+    let (names, images) = container_cells(&obj["template"]["spec"]);
+    vec![meta::name(obj).into(), names, images, labels_cell(&obj["template"]["metadata"]["labels"])]
 }
 
-/// ControllerRevision.
-pub fn controller_revision(v: &Value, now: Timestamp) -> Vec<Value> {
-    let owner = match meta::controller(v) {
+/// Returns the table cells of a ControllerRevision.
+pub fn print_controller_revision(obj: &Value, now: Timestamp) -> Vec<Value> {
+    let owner = match meta::controller(obj) {
         Some(o) => {
             let kind = o["kind"].text().to_lowercase();
             let (group, _) = apimachinery::meta::split_api_version(o["apiVersion"].text());
@@ -336,5 +372,5 @@ pub fn controller_revision(v: &Value, now: Timestamp) -> Vec<Value> {
         }
         None => "<none>".to_owned(),
     };
-    vec![meta::name(v).into(), owner.into(), int(&v["revision"]), age(v, now)]
+    vec![meta::name(obj).into(), owner.into(), int_cell(&obj["revision"]), age_cell(obj, now)]
 }

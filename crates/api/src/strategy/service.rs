@@ -1,136 +1,164 @@
-//! Services: what an update leaves out and the server had chosen stays; what a new type has no use for goes.
+//! The Service update strategy: keeps server-allocated values that an update omits, and drops
+//! fields that the new type does not use.
+//!
+//! Upstream: `patchAllocatedValues` and `dropTypeDependentFields` in `pkg/registry/core/service`.
 
 use apimachinery::value::Value;
 
-/// Takes from the old service what only the server writes, as long as the type still needs it.
-pub(crate) fn update(new: &mut Value, old: &Value) {
-    let (Some(n), o) = (new.get_mut("spec"), &old["spec"]) else { return };
-    keep_allocated(n, o);
-    align_addresses(n, o);
-    drop_unused(n, o);
-    if kind(n) != "LoadBalancer" {
+/// Carries over allocated values from the old Service if the new type still needs them.
+pub(crate) fn prepare_service_update(new: &mut Value, old: &Value) {
+    let (Some(new_spec), old_spec) = (new.get_mut("spec"), &old["spec"]) else { return };
+    patch_allocated_values(new_spec, old_spec);
+    normalize_cluster_ips(new_spec, old_spec);
+    drop_type_dependent_fields(new_spec, old_spec);
+
+    if service_type(new_spec) != "LoadBalancer" {
         new.remove_at(&["status", "loadBalancer", "ingress"]);
     }
 }
 
-/// A new service that names its address once, names it in the list too.
-pub(crate) fn create(v: &mut Value) {
-    let one = v["spec"]["clusterIP"].clone();
-    if !one.is_empty() && v["spec"]["clusterIPs"].is_empty() {
-        v.set_at(&["spec", "clusterIPs"], vec![one]);
+/// Fills in `clusterIPs` from `clusterIP` for a new Service.
+pub(crate) fn prepare_service_create(service: &mut Value) {
+    let cluster_ip = service["spec"]["clusterIP"].clone();
+    if !cluster_ip.is_empty() && service["spec"]["clusterIPs"].is_empty() {
+        service.set_at(&["spec", "clusterIPs"], vec![cluster_ip]);
     }
 }
 
-fn kind(spec: &Value) -> &str {
+fn service_type(spec: &Value) -> &str {
     spec["type"].text()
 }
 
-fn needs_address(spec: &Value) -> bool {
-    kind(spec) != "ExternalName"
+fn needs_cluster_ip(spec: &Value) -> bool {
+    service_type(spec) != "ExternalName"
 }
 
 fn needs_node_port(spec: &Value) -> bool {
-    // One that gets none any more keeps those it has.
-    matches!(kind(spec), "NodePort" | "LoadBalancer")
+    // A load balancer that stops allocating node ports keeps those it has.
+    matches!(service_type(spec), "NodePort" | "LoadBalancer")
 }
 
-/// Whether a port for health checks is needed.
-pub(crate) fn needs_health_port(spec: &Value) -> bool {
-    kind(spec) == "LoadBalancer" && spec["externalTrafficPolicy"].text() == "Local"
+/// Returns whether the Service needs a `healthCheckNodePort`.
+pub(crate) fn needs_health_check_node_port(spec: &Value) -> bool {
+    service_type(spec) == "LoadBalancer" && spec["externalTrafficPolicy"].text() == "Local"
 }
 
-/// Whether it is reached from outside the cluster.
-pub(crate) fn is_external(spec: &Value) -> bool {
-    matches!(kind(spec), "LoadBalancer" | "NodePort")
-        || (kind(spec) == "ClusterIP" && !spec["externalIPs"].is_empty())
+/// Returns whether the Service is accessible from outside the cluster.
+pub(crate) fn is_externally_accessible(spec: &Value) -> bool {
+    matches!(service_type(spec), "LoadBalancer" | "NodePort")
+        || (service_type(spec) == "ClusterIP" && !spec["externalIPs"].is_empty())
 }
 
-fn keep_allocated(n: &mut Value, o: &Value) {
-    if needs_address(n) && needs_address(o) {
-        if n["clusterIP"].is_empty() {
-            take(n, o, "clusterIP");
+fn patch_allocated_values(new_spec: &mut Value, old_spec: &Value) {
+    if needs_cluster_ip(new_spec) && needs_cluster_ip(old_spec) {
+        if new_spec["clusterIP"].is_empty() {
+            copy_field(new_spec, old_spec, "clusterIP");
         }
-        if n["clusterIPs"].is_empty() && n["clusterIP"] == o["clusterIP"] {
-            take(n, o, "clusterIPs");
+        if new_spec["clusterIPs"].is_empty() && new_spec["clusterIP"] == old_spec["clusterIP"] {
+            copy_field(new_spec, old_spec, "clusterIPs");
         }
-        // One address keeps its family; two may become one, of which the server then decides.
-        if n["clusterIPs"] == o["clusterIPs"] {
+
+        // Unchanged cluster IPs keep their families and policy. Otherwise the allocator decides.
+        if new_spec["clusterIPs"] == old_spec["clusterIPs"] {
             for key in ["ipFamilies", "ipFamilyPolicy"] {
-                if !n.has(key) {
-                    take(n, o, key);
+                if !new_spec.has(key) {
+                    copy_field(new_spec, old_spec, key);
                 }
             }
         }
     }
-    let chosen = |spec: &Value| {
-        let by_hand = spec["allocateLoadBalancerNodePorts"].as_bool() == Some(false);
-        needs_node_port(spec) && !(by_hand && kind(spec) == "LoadBalancer")
+
+    let allocates_node_ports = |spec: &Value| {
+        let allocation_disabled = spec["allocateLoadBalancerNodePorts"].as_bool() == Some(false);
+        needs_node_port(spec) && !(allocation_disabled && service_type(spec) == "LoadBalancer")
     };
-    if chosen(n) && chosen(o) {
-        keep_node_ports(n, o);
+
+    if allocates_node_ports(new_spec) && allocates_node_ports(old_spec) {
+        keep_node_ports(new_spec, old_spec);
     }
-    if needs_health_port(n) && needs_health_port(o) && n["healthCheckNodePort"].is_empty() {
-        take(n, o, "healthCheckNodePort");
+
+    if needs_health_check_node_port(new_spec)
+        && needs_health_check_node_port(old_spec)
+        && new_spec["healthCheckNodePort"].is_empty()
+    {
+        copy_field(new_spec, old_spec, "healthCheckNodePort");
     }
 }
 
-/// Ports are told apart by name; a number that another port of the new service has is not given twice.
-fn keep_node_ports(n: &mut Value, o: &Value) {
+/// Carries over node ports by port name, unless another port of the new Service already uses the
+/// number.
+fn keep_node_ports(new_spec: &mut Value, old_spec: &Value) {
     let number = |p: &Value| p["nodePort"].as_int().unwrap_or(0);
-    let used: Vec<i64> = n["ports"].items().iter().map(number).filter(|p| *p != 0).collect();
-    let Some(ports) = n.get_mut("ports") else { return };
+    let used: Vec<i64> = new_spec["ports"].items().iter().map(number).filter(|p| *p != 0).collect();
+    let Some(ports) = new_spec.get_mut("ports") else { return };
+
     for port in ports.items_mut().iter_mut().filter(|p| number(p) == 0) {
-        let twin = o["ports"].items().iter().find(|p| p["name"].text() == port["name"].text());
-        if let Some(kept) = twin.map(number).filter(|p| *p != 0 && !used.contains(p)) {
+        let old_port =
+            old_spec["ports"].items().iter().find(|p| p["name"].text() == port["name"].text());
+        if let Some(kept) = old_port.map(number).filter(|p| *p != 0 && !used.contains(p)) {
             port.set("nodePort", kept);
         }
     }
 }
 
-/// Clients that know only one of the two fields change only that one.
-fn align_addresses(n: &mut Value, o: &Value) {
-    if n["clusterIP"] == o["clusterIP"] || n["clusterIPs"] != o["clusterIPs"] {
+/// Updates `clusterIPs` for clients that change only `clusterIP`.
+fn normalize_cluster_ips(new_spec: &mut Value, old_spec: &Value) {
+    if new_spec["clusterIP"] == old_spec["clusterIP"]
+        || new_spec["clusterIPs"] != old_spec["clusterIPs"]
+    {
         return;
     }
-    match n["clusterIP"].clone() {
-        one if one.is_empty() => {
-            n.remove("clusterIPs");
+
+    match new_spec["clusterIP"].clone() {
+        cluster_ip if cluster_ip.is_empty() => {
+            new_spec.remove("clusterIPs");
         }
-        one => n.set("clusterIPs", vec![one]),
+        cluster_ip => new_spec.set("clusterIPs", vec![cluster_ip]),
     }
 }
 
-/// Drops what the old type needed and the new one does not, unless the client changed it.
-fn drop_unused(n: &mut Value, o: &Value) {
-    let external_name = needs_address(o) && !needs_address(n);
-    let balanced = kind(o) == "LoadBalancer" && kind(n) != "LoadBalancer";
-    for (gone, keys) in [
+/// Drops the fields that only the old type needed, unless the client changed them.
+fn drop_type_dependent_fields(new_spec: &mut Value, old_spec: &Value) {
+    let external_name = needs_cluster_ip(old_spec) && !needs_cluster_ip(new_spec);
+    let left_load_balancer =
+        service_type(old_spec) == "LoadBalancer" && service_type(new_spec) != "LoadBalancer";
+
+    for (unneeded, keys) in [
         (external_name, &["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy"][..]),
-        (needs_health_port(o) && !needs_health_port(n), &["healthCheckNodePort"]),
-        (balanced, &["allocateLoadBalancerNodePorts", "loadBalancerClass"]),
-        (is_external(o) && !is_external(n), &["externalTrafficPolicy"]),
+        (
+            needs_health_check_node_port(old_spec) && !needs_health_check_node_port(new_spec),
+            &["healthCheckNodePort"],
+        ),
+        (left_load_balancer, &["allocateLoadBalancerNodePorts", "loadBalancerClass"]),
+        (
+            is_externally_accessible(old_spec) && !is_externally_accessible(new_spec),
+            &["externalTrafficPolicy"],
+        ),
     ] {
-        for key in keys.iter().filter(|_| gone) {
-            if n[*key] == o[*key] {
-                n.remove(key);
+        for key in keys.iter().filter(|_| unneeded) {
+            if new_spec[*key] == old_spec[*key] {
+                new_spec.remove(key);
             }
         }
     }
+
     let numbers = |spec: &Value| -> Vec<i64> {
         spec["ports"].items().iter().map(|p| p["nodePort"].as_int().unwrap_or(0)).collect()
     };
-    let had = numbers(o);
-    let has_new = numbers(n).iter().any(|number| *number != 0 && !had.contains(number));
-    if needs_node_port(o) && !needs_node_port(n) && !has_new {
-        for port in n.get_mut("ports").map(Value::items_mut).unwrap_or_default() {
+    let old_ports = numbers(old_spec);
+    let has_new =
+        numbers(new_spec).iter().any(|number| *number != 0 && !old_ports.contains(number));
+
+    if needs_node_port(old_spec) && !needs_node_port(new_spec) && !has_new {
+        for port in new_spec.get_mut("ports").map(Value::items_mut).unwrap_or_default() {
             port.remove("nodePort");
         }
     }
 }
 
-fn take(n: &mut Value, o: &Value, key: &str) {
-    if let Some(value) = o.get(key) {
-        n.set(key, value.clone());
+fn copy_field(new_spec: &mut Value, old_spec: &Value, key: &str) {
+    if let Some(value) = old_spec.get(key) {
+        new_spec.set(key, value.clone());
     }
 }
 
@@ -140,15 +168,17 @@ mod tests {
 
     fn updated(new: &str, old: &str) -> String {
         let parse = |text: &str| apimachinery::codec::json::parse(text.as_bytes()).unwrap();
-        let (mut n, mut o) = (Value::object(), Value::object());
-        n.set("spec", parse(new));
-        o.set("spec", parse(old));
-        update(&mut n, &o);
-        n["spec"].to_string()
+        let mut new_spec = Value::object();
+        let mut old_spec = Value::object();
+        new_spec.set("spec", parse(new));
+        old_spec.set("spec", parse(old));
+        prepare_service_update(&mut new_spec, &old_spec);
+
+        new_spec["spec"].to_string()
     }
 
     #[test]
-    fn what_was_given_stays_and_what_is_of_no_use_goes() {
+    fn update_keeps_allocated_and_drops_unused_fields() {
         let cases = [
             (
                 r#"{"type":"ClusterIP"}"#,
@@ -176,31 +206,32 @@ mod tests {
                 r#"{"ports":[{}],"type":"ClusterIP"}"#,
             ),
         ];
-        for (new, old, wanted) in cases {
-            assert_eq!(updated(new, old), wanted);
+
+        for (new, old, expected) in cases {
+            assert_eq!(updated(new, old), expected);
         }
     }
 
     #[test]
-    fn what_the_server_chose_is_kept_and_goes_with_its_type() {
+    fn allocated_values_follow_service_type() {
         let node_port = r#"{"type":"NodePort","clusterIP":"10.0.0.9","clusterIPs":["10.0.0.9"],"externalTrafficPolicy":"Cluster",
             "ports":[{"name":"a","port":1,"nodePort":30001},{"name":"b","port":2,"nodePort":30002}]}"#;
         let cases = [
-            // Replaced from a file.
+            // A full replace from a manifest.
             (
                 node_port,
                 r#"{"type":"NodePort","ports":[{"name":"b","port":3},{"name":"c","port":4},{"name":"a","port":1}]}"#,
                 r#"{"type":"NodePort","clusterIP":"10.0.0.9","clusterIPs":["10.0.0.9"],
                 "ports":[{"name":"b","port":3,"nodePort":30002},{"name":"c","port":4},{"name":"a","port":1,"nodePort":30001}]}"#,
             ),
-            // A port that moved to another entry is not given twice.
+            // A node port that moved to another entry is not assigned twice.
             (
                 node_port,
                 r#"{"type":"NodePort","ports":[{"name":"a","port":1},{"name":"b","port":2,"nodePort":30001}]}"#,
                 r#"{"type":"NodePort","clusterIP":"10.0.0.9","clusterIPs":["10.0.0.9"],
                 "ports":[{"name":"a","port":1},{"name":"b","port":2,"nodePort":30001}]}"#,
             ),
-            // Another type, by a patch that says nothing else.
+            // A patch that changes only the type.
             (
                 node_port,
                 r#"{"type":"ClusterIP","clusterIP":"10.0.0.9","clusterIPs":["10.0.0.9"],"externalTrafficPolicy":"Cluster",
@@ -213,22 +244,24 @@ mod tests {
                 r#"{"type":"ExternalName","externalName":"x.example","clusterIP":"10.0.0.9","clusterIPs":["10.0.0.9"]}"#,
                 r#"{"type":"ExternalName","externalName":"x.example"}"#,
             ),
-            // A change of the address is left for validation to refuse.
+            // A changed cluster IP is left for validation to reject.
             (
                 r#"{"clusterIP":"10.0.0.9","clusterIPs":["10.0.0.9"]}"#,
                 r#"{"clusterIP":"10.0.0.8","clusterIPs":["10.0.0.9"]}"#,
                 r#"{"clusterIP":"10.0.0.8","clusterIPs":["10.0.0.8"]}"#,
             ),
         ];
+
         let service = |spec: &str| {
             let mut service = Value::object();
             service.set("spec", apimachinery::codec::json::parse(spec.as_bytes()).unwrap());
             service
         };
-        for (old, new, wanted) in cases {
+
+        for (old, new, expected) in cases {
             let mut got = service(new);
-            update(&mut got, &service(old));
-            assert_eq!(got, service(wanted), "{new}");
+            prepare_service_update(&mut got, &service(old));
+            assert_eq!(got, service(expected), "{new}");
         }
     }
 }

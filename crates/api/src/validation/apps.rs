@@ -1,117 +1,154 @@
-//! Rules of the kinds that make pods: deployments and the like, jobs.
+//! Validation of Deployment, ReplicaSet, ReplicationController, DaemonSet, StatefulSet and
+//! ControllerRevision.
+//!
+//! Upstream: `pkg/apis/apps/validation`.
 
 use super::core::pod;
 use super::{
-    At, IMMUTABLE, among, int_or_percent, internal, label_selector, labels, non_negative,
-    not_above_100_percent, one_of_if_set, reasons, selector_matches, selects_all,
+    FIELD_IMMUTABLE, FieldPath, add_invalid, is_empty_selector, selector_matches,
+    to_go_field_names, validate_enum, validate_int_or_percent, validate_label_selector,
+    validate_labels, validate_max_100_percent, validate_non_negative, validate_optional_enum,
 };
 use apimachinery::error::FieldErrors;
-use apimachinery::intstr::{int_or_zero, percent};
+use apimachinery::intstr::{int_or_zero, parse_percent};
 use apimachinery::names;
 use apimachinery::value::Value;
 
-pub(super) const MISMATCH: &str = "`selector` does not match template `labels`";
+pub(super) const SELECTOR_MISMATCH: &str = "`selector` does not match template `labels`";
 
-/// How messages name a kind of workload.
-struct Words {
-    /// Of an empty selector.
+/// The kind-specific wording of workload error messages.
+struct WorkloadMessages {
+    /// The kind in the "empty selector" message.
     kind: &'static str,
-    /// Of pods that end by themselves.
+    /// The kind in the `activeDeadlineSeconds` message.
     owner: &'static str,
-    /// Of a selector that cannot be read; the template is then not looked at. Daemon sets say nothing of it, nor of a
-    /// selector that is missing.
-    unreadable: Option<&'static str>,
+    /// The message for an unparsable selector, which also skips template validation. `None` for
+    /// DaemonSets, which report neither an unparsable nor a missing selector.
+    invalid_selector: Option<&'static str>,
 }
 
-/// ReplicaSet has the words of Deployment.
-const DEPLOYMENT: Words =
-    Words { kind: "deployment", owner: "ReplicaSet", unreadable: Some("invalid label selector") };
-const DAEMON_SET: Words = Words { kind: "daemonset", owner: "DaemonSet", unreadable: None };
-const STATEFUL_SET: Words =
-    Words { kind: "statefulset", owner: "StatefulSet", unreadable: Some("") };
+/// ReplicaSets use the same wording as Deployments.
+const DEPLOYMENT: WorkloadMessages = WorkloadMessages {
+    kind: "deployment",
+    owner: "ReplicaSet",
+    invalid_selector: Some("invalid label selector"),
+};
+const DAEMON_SET: WorkloadMessages =
+    WorkloadMessages { kind: "daemonset", owner: "DaemonSet", invalid_selector: None };
+const STATEFUL_SET: WorkloadMessages =
+    WorkloadMessages { kind: "statefulset", owner: "StatefulSet", invalid_selector: Some("") };
 
-/// Selector and template of a workload.
-fn selector_and_template(spec: &Value, words: &Words, errs: &mut FieldErrors) {
-    let (selector, template) = (&spec["selector"], &spec["template"]);
-    let mut readable = apimachinery::selector::LabelSelector::from_object(selector).is_ok();
+/// Validates a workload's selector and pod template, and that they match.
+fn validate_selector_and_template(
+    spec: &Value,
+    messages: &WorkloadMessages,
+    errs: &mut FieldErrors,
+) {
+    let selector = &spec["selector"];
+    let template = &spec["template"];
+    let mut parsable = apimachinery::selector::LabelSelector::from_object(selector).is_ok();
+
     if !selector.is_null() {
         let before = errs.len();
-        label_selector(format_args!("spec.selector"), selector, errs);
-        readable &= errs.len() == before;
-        if selects_all(selector) {
-            let text = format!("empty selector is invalid for {}", words.kind);
+        validate_label_selector(format_args!("spec.selector"), selector, errs);
+        parsable &= errs.len() == before;
+
+        if is_empty_selector(selector) {
+            let text = format!("empty selector is invalid for {}", messages.kind);
             errs.invalid("spec.selector", selector.clone(), text);
         }
-    } else if words.unreadable.is_some() {
+    } else if messages.invalid_selector.is_some() {
         errs.required("spec.selector", "");
     }
-    if readable {
-        let found = &template["metadata"]["labels"];
-        let unselected =
-            selector.is_null() || (!selects_all(selector) && !selector_matches(selector, found));
+
+    if parsable {
+        let template_labels = &template["metadata"]["labels"];
+        let unselected = selector.is_null()
+            || (!is_empty_selector(selector) && !selector_matches(selector, template_labels));
+
         if unselected {
-            errs.invalid("spec.template.metadata.labels", found.clone(), MISMATCH);
+            errs.invalid(
+                "spec.template.metadata.labels",
+                template_labels.clone(),
+                SELECTOR_MISMATCH,
+            );
         }
-    } else if let Some(text) = words.unreadable {
+    } else if let Some(text) = messages.invalid_selector {
         errs.invalid("spec.selector", selector.clone(), text);
         return;
     }
-    template_rules(format_args!("spec.template"), template, errs);
-    always(template, words.owner, errs);
+
+    validate_pod_template_spec(format_args!("spec.template"), template, errs);
+    validate_long_running_template(template, messages.owner, errs);
 }
 
-pub(super) fn template_rules(path: At<'_>, template: &Value, errs: &mut FieldErrors) {
-    labels(format_args!("{path}.labels"), &template["metadata"]["labels"], errs);
-    let at = format_args!("{path}.annotations");
+pub(super) fn validate_pod_template_spec(
+    path: FieldPath<'_>,
+    template: &Value,
+    errs: &mut FieldErrors,
+) {
+    validate_labels(format_args!("{path}.labels"), &template["metadata"]["labels"], errs);
+    let field_path = format_args!("{path}.annotations");
     for (key, _) in template["metadata"]["annotations"].members() {
-        reasons(at, key, names::qualified(&key.to_lowercase()), errs);
+        add_invalid(field_path, key, names::validate_qualified_name(&key.to_lowercase()), errs);
     }
-    pod::annotations(at, template, &template["spec"], errs);
-    pod::spec(format_args!("{path}.spec"), &template["spec"], errs);
+
+    pod::validate_pod_annotations(field_path, template, &template["spec"], errs);
+    pod::validate_template_pod_spec(format_args!("{path}.spec"), &template["spec"], errs);
 }
 
-/// Pods that are replaced do not end by themselves.
-fn always(template: &Value, owner: &str, errs: &mut FieldErrors) {
+/// Requires `restartPolicy: Always` and forbids `activeDeadlineSeconds` for pods that a controller
+/// keeps running.
+fn validate_long_running_template(template: &Value, owner: &str, errs: &mut FieldErrors) {
     let policy = &template["spec"]["restartPolicy"];
-    among(format_args!("spec.template.spec.restartPolicy"), policy, &["Always"], errs);
+    validate_enum(format_args!("spec.template.spec.restartPolicy"), policy, &["Always"], errs);
+
     if template["spec"].has("activeDeadlineSeconds") {
         let text = format!("activeDeadlineSeconds in {owner} is not Supported");
         errs.forbidden("spec.template.spec.activeDeadlineSeconds", text);
     }
 }
 
-fn fixed_selector(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
+fn validate_selector_immutable(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
     if let Some(old) = old
         && new["spec"]["selector"] != old["spec"]["selector"]
     {
-        errs.invalid("spec.selector", new["spec"]["selector"].clone(), IMMUTABLE);
+        errs.invalid("spec.selector", new["spec"]["selector"].clone(), FIELD_IMMUTABLE);
     }
 }
 
-/// Deployment.
-pub fn deployment(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
+/// Validates a Deployment.
+pub fn validate_deployment(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
     let spec = &new["spec"];
-    non_negative(format_args!("spec.replicas"), &spec["replicas"], errs);
-    selector_and_template(spec, &DEPLOYMENT, errs);
-    deployment_strategy(&spec["strategy"], errs);
-    non_negative(format_args!("spec.minReadySeconds"), &spec["minReadySeconds"], errs);
-    non_negative(format_args!("spec.revisionHistoryLimit"), &spec["revisionHistoryLimit"], errs);
+    validate_non_negative(format_args!("spec.replicas"), &spec["replicas"], errs);
+    validate_selector_and_template(spec, &DEPLOYMENT, errs);
+    validate_deployment_strategy(&spec["strategy"], errs);
+    validate_non_negative(format_args!("spec.minReadySeconds"), &spec["minReadySeconds"], errs);
+
+    validate_non_negative(
+        format_args!("spec.revisionHistoryLimit"),
+        &spec["revisionHistoryLimit"],
+        errs,
+    );
+
     if let Some(n) = spec["progressDeadlineSeconds"].as_int() {
-        non_negative(
+        validate_non_negative(
             format_args!("spec.progressDeadlineSeconds"),
             &spec["progressDeadlineSeconds"],
             errs,
         );
+
         if n <= spec["minReadySeconds"].as_int().unwrap_or(0) {
             errs.invalid("spec.progressDeadlineSeconds", n, "must be greater than minReadySeconds");
         }
     }
-    fixed_selector(new, old, errs);
+
+    validate_selector_immutable(new, old, errs);
 }
 
-fn deployment_strategy(s: &Value, errs: &mut FieldErrors) {
-    let rolling = &s["rollingUpdate"];
-    match s["type"].text() {
+fn validate_deployment_strategy(strategy: &Value, errs: &mut FieldErrors) {
+    let rolling = &strategy["rollingUpdate"];
+    match strategy["type"].text() {
         "Recreate" => {
             if !rolling.is_null() {
                 errs.forbidden(
@@ -128,90 +165,114 @@ fn deployment_strategy(s: &Value, errs: &mut FieldErrors) {
                 );
                 return;
             }
+
             let path = "spec.strategy.rollingUpdate";
-            let (unavailable, surge) = (&rolling["maxUnavailable"], &rolling["maxSurge"]);
-            int_or_percent(format_args!("{path}.maxUnavailable"), unavailable, errs);
-            int_or_percent(format_args!("{path}.maxSurge"), surge, errs);
-            let zero =
-                |v: &Value| percent(v).unwrap_or_else(|| int_or_zero(v)) == 0 && well_formed(v);
-            if zero(unavailable) && zero(surge) {
+            let unavailable = &rolling["maxUnavailable"];
+            let surge = &rolling["maxSurge"];
+            validate_int_or_percent(format_args!("{path}.maxUnavailable"), unavailable, errs);
+            validate_int_or_percent(format_args!("{path}.maxSurge"), surge, errs);
+
+            let is_zero = |v: &Value| {
+                parse_percent(v).unwrap_or_else(|| int_or_zero(v)) == 0 && is_int_or_percent(v)
+            };
+
+            if is_zero(unavailable) && is_zero(surge) {
                 let text = "may not be 0 when `maxSurge` is 0";
                 errs.invalid(format!("{path}.maxUnavailable"), unavailable.clone(), text);
             }
-            not_above_100_percent(format_args!("{path}.maxUnavailable"), unavailable, errs);
+
+            validate_max_100_percent(format_args!("{path}.maxUnavailable"), unavailable, errs);
         }
-        _ => errs.not_supported("spec.strategy", internal(s), &["Recreate", "RollingUpdate"]),
+        _ => errs.not_supported(
+            "spec.strategy",
+            to_go_field_names(strategy),
+            &["Recreate", "RollingUpdate"],
+        ),
     }
 }
 
-fn well_formed(v: &Value) -> bool {
-    v.as_str().is_none() || percent(v).is_some()
+fn is_int_or_percent(v: &Value) -> bool {
+    v.as_str().is_none() || parse_percent(v).is_some()
 }
 
-/// ReplicaSet.
-pub fn replica_set(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
+/// Validates a ReplicaSet.
+pub fn validate_replica_set(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
     let spec = &new["spec"];
-    non_negative(format_args!("spec.replicas"), &spec["replicas"], errs);
-    non_negative(format_args!("spec.minReadySeconds"), &spec["minReadySeconds"], errs);
-    selector_and_template(spec, &DEPLOYMENT, errs);
-    fixed_selector(new, old, errs);
+    validate_non_negative(format_args!("spec.replicas"), &spec["replicas"], errs);
+    validate_non_negative(format_args!("spec.minReadySeconds"), &spec["minReadySeconds"], errs);
+    validate_selector_and_template(spec, &DEPLOYMENT, errs);
+    validate_selector_immutable(new, old, errs);
 }
 
-/// ReplicationController.
-pub fn replication_controller(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
+/// Validates a ReplicationController.
+pub fn validate_replication_controller(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
     let spec = &new["spec"];
-    non_negative(format_args!("spec.minReadySeconds"), &spec["minReadySeconds"], errs);
+    validate_non_negative(format_args!("spec.minReadySeconds"), &spec["minReadySeconds"], errs);
+
     if spec["selector"].is_empty() {
         errs.required("spec.selector", "");
     }
-    non_negative(format_args!("spec.replicas"), &spec["replicas"], errs);
+
+    validate_non_negative(format_args!("spec.replicas"), &spec["replicas"], errs);
     let template = &spec["template"];
     if template.is_null() {
         errs.required("spec.template", "");
         return;
     }
-    let found = &template["metadata"]["labels"];
+
+    let template_labels = &template["metadata"]["labels"];
     let selector = apimachinery::selector::LabelSelector::from_map(&spec["selector"]);
-    if !selector.is_empty() && !selector.matches_labels(found) {
-        errs.invalid("spec.template.metadata.labels", found.clone(), MISMATCH);
+    if !selector.is_empty() && !selector.matches_labels(template_labels) {
+        errs.invalid("spec.template.metadata.labels", template_labels.clone(), SELECTOR_MISMATCH);
     }
-    template_rules(format_args!("spec.template"), template, errs);
-    always(template, "ReplicationController", errs);
+
+    validate_pod_template_spec(format_args!("spec.template"), template, errs);
+    validate_long_running_template(template, "ReplicationController", errs);
 }
 
-/// DaemonSet.
-pub fn daemon_set(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
+/// Validates a DaemonSet.
+pub fn validate_daemon_set(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
     let spec = &new["spec"];
-    selector_and_template(spec, &DAEMON_SET, errs);
-    non_negative(format_args!("spec.minReadySeconds"), &spec["minReadySeconds"], errs);
+    validate_selector_and_template(spec, &DAEMON_SET, errs);
+    validate_non_negative(format_args!("spec.minReadySeconds"), &spec["minReadySeconds"], errs);
+
     let strategy = &spec["updateStrategy"];
     match strategy["type"].text() {
         "OnDelete" => {}
-        "RollingUpdate" => daemon_set_rolling(&strategy["rollingUpdate"], errs),
+        "RollingUpdate" => validate_daemon_set_rolling_update(&strategy["rollingUpdate"], errs),
         _ => errs.not_supported(
             "spec.updateStrategy",
-            internal(strategy),
+            to_go_field_names(strategy),
             &["RollingUpdate", "OnDelete"],
         ),
     }
-    non_negative(format_args!("spec.revisionHistoryLimit"), &spec["revisionHistoryLimit"], errs);
-    fixed_selector(new, old, errs);
+
+    validate_non_negative(
+        format_args!("spec.revisionHistoryLimit"),
+        &spec["revisionHistoryLimit"],
+        errs,
+    );
+
+    validate_selector_immutable(new, old, errs);
 }
 
-fn daemon_set_rolling(r: &Value, errs: &mut FieldErrors) {
+fn validate_daemon_set_rolling_update(rolling: &Value, errs: &mut FieldErrors) {
     let path = "spec.updateStrategy.rollingUpdate";
-    if r.is_null() {
+    if rolling.is_null() {
         errs.required(path, "");
         return;
     }
-    let (unavailable, surge) = (&r["maxUnavailable"], &r["maxSurge"]);
+
+    let unavailable = &rolling["maxUnavailable"];
+    let surge = &rolling["maxSurge"];
     for (key, v) in [("maxUnavailable", unavailable), ("maxSurge", surge)] {
-        let at = format_args!("{path}.{key}");
-        int_or_percent(at, v, errs);
-        not_above_100_percent(at, v, errs);
+        let field_path = format_args!("{path}.{key}");
+        validate_int_or_percent(field_path, v, errs);
+        validate_max_100_percent(field_path, v, errs);
     }
-    let some = |v: &Value| percent(v).unwrap_or_else(|| int_or_zero(v)) != 0;
-    match (some(unavailable), some(surge)) {
+
+    let non_zero = |v: &Value| parse_percent(v).unwrap_or_else(|| int_or_zero(v)) != 0;
+    match (non_zero(unavailable), non_zero(surge)) {
         (true, true) => {
             let text = "may not be set when maxUnavailable is non-zero";
             errs.invalid(format!("{path}.maxSurge"), surge.clone(), text);
@@ -223,7 +284,7 @@ fn daemon_set_rolling(r: &Value, errs: &mut FieldErrors) {
     }
 }
 
-const STATEFUL_ALLOWED: [&str; 7] = [
+const STATEFUL_SET_MUTABLE_FIELDS: [&str; 7] = [
     "replicas",
     "ordinals",
     "template",
@@ -233,45 +294,63 @@ const STATEFUL_ALLOWED: [&str; 7] = [
     "minReadySeconds",
 ];
 
-/// StatefulSet.
-pub fn stateful_set(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
+/// Validates a StatefulSet.
+pub fn validate_stateful_set(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
     let spec = &new["spec"];
     let policy = spec["podManagementPolicy"].text();
     if !matches!(policy, "OrderedReady" | "Parallel") {
         let text = "must be 'OrderedReady' or 'Parallel'";
         errs.invalid("spec.podManagementPolicy", policy, text);
     }
-    // Its pods' host names are made of it. What is no name at all has been said.
-    let own = apimachinery::meta::name(new);
-    if old.is_none() && names::dns_subdomain(own).is_empty() {
-        reasons(format_args!("metadata.name"), own, names::dns_label(own), errs);
+
+    // Pod host names derive from the name, so it must be a DNS label. An invalid subdomain was
+    // already reported.
+    let set_name = apimachinery::meta::name(new);
+    if old.is_none() && names::validate_dns_subdomain(set_name).is_empty() {
+        add_invalid(
+            format_args!("metadata.name"),
+            set_name,
+            names::validate_dns_label(set_name),
+            errs,
+        );
     }
+
     let service = spec["serviceName"].text();
     if old.is_none() && !service.is_empty() {
-        reasons(format_args!("spec.serviceName"), service, names::dns_label(service), errs);
+        add_invalid(
+            format_args!("spec.serviceName"),
+            service,
+            names::validate_dns_label(service),
+            errs,
+        );
     }
+
     let claims = spec["volumeClaimTemplates"].items();
     for (i, claim) in claims.iter().enumerate().filter(|_| old.is_none()) {
-        let at = format_args!("spec.volumeClaimTemplates[{i}].spec");
-        super::core::claim_spec(at, &claim["spec"], errs);
+        let field_path = format_args!("spec.volumeClaimTemplates[{i}].spec");
+        super::core::validate_pvc_spec(field_path, &claim["spec"], errs);
     }
-    stateful_strategy(&spec["updateStrategy"], errs);
+
+    validate_stateful_set_strategy(&spec["updateStrategy"], errs);
     for key in ["whenDeleted", "whenScaled"] {
         let policy = &spec["persistentVolumeClaimRetentionPolicy"][key];
-        let at = format_args!("spec.persistentVolumeClaimRetentionPolicy.{key}");
-        one_of_if_set(at, policy, &["Retain", "Delete"], errs);
+        let field_path = format_args!("spec.persistentVolumeClaimRetentionPolicy.{key}");
+        validate_optional_enum(field_path, policy, &["Retain", "Delete"], errs);
     }
-    non_negative(format_args!("spec.replicas"), &spec["replicas"], errs);
-    non_negative(format_args!("spec.minReadySeconds"), &spec["minReadySeconds"], errs);
-    non_negative(format_args!("spec.ordinals.start"), &spec["ordinals"]["start"], errs);
-    selector_and_template(&with_claims(spec), &STATEFUL_SET, errs);
+
+    validate_non_negative(format_args!("spec.replicas"), &spec["replicas"], errs);
+    validate_non_negative(format_args!("spec.minReadySeconds"), &spec["minReadySeconds"], errs);
+    validate_non_negative(format_args!("spec.ordinals.start"), &spec["ordinals"]["start"], errs);
+    validate_selector_and_template(&with_claim_volumes(spec), &STATEFUL_SET, errs);
+
     if let Some(old) = old {
-        let bare = |v: &Value| {
+        let immutable_part = |v: &Value| {
             let mut s = v["spec"].clone();
-            STATEFUL_ALLOWED.iter().for_each(|k| drop(s.remove(k)));
+            STATEFUL_SET_MUTABLE_FIELDS.iter().for_each(|k| drop(s.remove(k)));
             s
         };
-        if bare(new) != bare(old) {
+
+        if immutable_part(new) != immutable_part(old) {
             errs.forbidden(
                 "spec",
                 "updates to statefulset spec for fields other than 'replicas', 'ordinals', 'template', \
@@ -282,64 +361,85 @@ pub fn stateful_set(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
     }
 }
 
-/// The spec with the volumes that its pods will have, and without the names that they will be given.
-fn with_claims(spec: &Value) -> Value {
+/// Returns the spec as its pods will see it: with a volume per claim template, and without
+/// `hostname` and `subdomain`, which the controller sets.
+fn with_claim_volumes(spec: &Value) -> Value {
     let mut spec = spec.clone();
     let claims = spec["volumeClaimTemplates"].clone();
     let Some(pod) = spec.at_mut(&["template", "spec"]) else { return spec };
     pod.remove("hostname");
     pod.remove("subdomain");
+
     let mut names: Vec<&str> = claims.items().iter().map(apimachinery::meta::name).collect();
     let mut seen = std::collections::BTreeSet::new();
     names.retain(|name| seen.insert(*name));
-    let claimed = |name: &&str| apimachinery::json!({"name": *name, "persistentVolumeClaim": {"claimName": *name}});
-    let mut volumes: Vec<Value> = names.iter().map(claimed).collect();
+
+    let claim_volume = |name: &&str| apimachinery::json!({"name": *name, "persistentVolumeClaim": {"claimName": *name}});
+    let mut volumes: Vec<Value> = names.iter().map(claim_volume).collect();
     let others = pod["volumes"].items().iter().filter(|v| !names.contains(&v["name"].text()));
     volumes.extend(others.cloned());
+
     if !volumes.is_empty() {
         pod.set("volumes", volumes);
     }
+
     spec
 }
 
-fn stateful_strategy(strategy: &Value, errs: &mut FieldErrors) {
-    let (at, rolling) = ("spec.updateStrategy", &strategy["rollingUpdate"]);
+fn validate_stateful_set_strategy(strategy: &Value, errs: &mut FieldErrors) {
+    let field_path = "spec.updateStrategy";
+    let rolling = &strategy["rollingUpdate"];
     match strategy["type"].text() {
         "OnDelete" if !rolling.is_null() => {
             let text = "only allowed for updateStrategy 'RollingUpdate'";
-            errs.invalid(format!("{at}.rollingUpdate"), internal(rolling), text);
+            errs.invalid(format!("{field_path}.rollingUpdate"), to_go_field_names(rolling), text);
         }
         "OnDelete" => {}
         "RollingUpdate" => {
-            non_negative(format_args!("{at}.rollingUpdate.partition"), &rolling["partition"], errs);
-            let (at, most) =
-                (format!("{at}.rollingUpdate.maxUnavailable"), &rolling["maxUnavailable"]);
-            int_or_percent(format_args!("{at}"), most, errs);
-            if !most.is_null() && percent(most).unwrap_or_else(|| int_or_zero(most)) == 0 {
-                errs.invalid(&at, most.clone(), "cannot be 0");
+            validate_non_negative(
+                format_args!("{field_path}.rollingUpdate.partition"),
+                &rolling["partition"],
+                errs,
+            );
+
+            let field_path = format!("{field_path}.rollingUpdate.maxUnavailable");
+            let max_unavailable = &rolling["maxUnavailable"];
+            validate_int_or_percent(format_args!("{field_path}"), max_unavailable, errs);
+
+            if !max_unavailable.is_null()
+                && parse_percent(max_unavailable).unwrap_or_else(|| int_or_zero(max_unavailable))
+                    == 0
+            {
+                errs.invalid(&field_path, max_unavailable.clone(), "cannot be 0");
             }
-            not_above_100_percent(format_args!("{at}"), most, errs);
+
+            validate_max_100_percent(format_args!("{field_path}"), max_unavailable, errs);
         }
-        _ => errs.invalid(at, internal(strategy), "must be 'RollingUpdate' or 'OnDelete'"),
+        _ => errs.invalid(
+            field_path,
+            to_go_field_names(strategy),
+            "must be 'RollingUpdate' or 'OnDelete'",
+        ),
     }
 }
 
-/// Numbers in the status of what runs replicas.
-pub fn replica_counts(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
-    counts(new, old, "readyReplicas", errs);
+/// Validates the status of a Deployment, ReplicaSet or ReplicationController.
+pub fn validate_replica_status(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
+    validate_replica_counts(new, old, "readyReplicas", errs);
 }
 
-/// The same for a StatefulSet, whose messages name the field in full.
-pub fn stateful_counts(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
-    counts(new, old, "status.readyReplicas", errs);
+/// Validates the status of a StatefulSet, whose messages use the full field path.
+pub fn validate_stateful_set_status(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
+    validate_replica_counts(new, old, "status.readyReplicas", errs);
 }
 
-fn counts(new: &Value, old: Option<&Value>, ready: &str, errs: &mut FieldErrors) {
+fn validate_replica_counts(new: &Value, old: Option<&Value>, ready: &str, errs: &mut FieldErrors) {
     let status = &new["status"];
     let count = |key: &str| status[key].as_int().unwrap_or(0);
     for key in ["replicas", "observedGeneration", "unavailableReplicas", "terminatingReplicas"] {
-        non_negative(format_args!("status.{key}"), &status[key], errs);
+        validate_non_negative(format_args!("status.{key}"), &status[key], errs);
     }
+
     let parts = [
         "fullyLabeledReplicas",
         "updatedReplicas",
@@ -347,31 +447,36 @@ fn counts(new: &Value, old: Option<&Value>, ready: &str, errs: &mut FieldErrors)
         "readyReplicas",
         "availableReplicas",
     ];
+
     for key in parts {
-        let at = format_args!("status.{key}");
-        non_negative(at, &status[key], errs);
+        let field_path = format_args!("status.{key}");
+        validate_non_negative(field_path, &status[key], errs);
+
         if status.has(key) && count(key) > count("replicas") {
-            errs.invalid(at, count(key), "cannot be greater than status.replicas");
+            errs.invalid(field_path, count(key), "cannot be greater than status.replicas");
         }
         if key == "availableReplicas" && count(key) > count("readyReplicas") {
-            errs.invalid(at, count(key), format!("cannot be greater than {ready}"));
+            errs.invalid(field_path, count(key), format!("cannot be greater than {ready}"));
         }
     }
-    collisions(new, old, errs);
+
+    validate_collision_count(new, old, errs);
 }
 
-/// How often a name was taken only grows.
-fn collisions(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
-    let (at, count) = ("status.collisionCount", &new["status"]["collisionCount"]);
-    non_negative(format_args!("{at}"), count, errs);
+/// Validates that `status.collisionCount` never decreases.
+fn validate_collision_count(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
+    let field_path = "status.collisionCount";
+    let count = &new["status"]["collisionCount"];
+    validate_non_negative(format_args!("{field_path}"), count, errs);
+
     let before = old.and_then(|old| old["status"]["collisionCount"].as_int());
     if before.is_some_and(|before| count.as_int().is_none_or(|now| now < before)) {
-        errs.invalid(at, count.as_int().unwrap_or(0), "cannot be decremented");
+        errs.invalid(field_path, count.as_int().unwrap_or(0), "cannot be decremented");
     }
 }
 
-/// Numbers in the status of a DaemonSet.
-pub fn daemon_counts(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
+/// Validates the status of a DaemonSet.
+pub fn validate_daemon_set_status(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
     for key in [
         "currentNumberScheduled",
         "numberMisscheduled",
@@ -382,20 +487,22 @@ pub fn daemon_counts(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
         "numberAvailable",
         "numberUnavailable",
     ] {
-        non_negative(format_args!("status.{key}"), &new["status"][key], errs);
+        validate_non_negative(format_args!("status.{key}"), &new["status"][key], errs);
     }
-    collisions(new, old, errs);
+
+    validate_collision_count(new, old, errs);
 }
 
-/// ControllerRevision: what a workload once was.
-pub fn controller_revision(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
-    non_negative(format_args!("revision"), &new["revision"], errs);
-    match new["data"].opened() {
+/// Validates a ControllerRevision.
+pub fn validate_controller_revision(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
+    validate_non_negative(format_args!("revision"), &new["revision"], errs);
+    match new["data"].parsed() {
         Value::Null => errs.required("data", "data is mandatory"),
         Value::Object(_) => {}
         _ => errs.required("data", "data must be a valid JSON object"),
     }
+
     if old.is_some_and(|old| old["data"] != new["data"]) {
-        errs.invalid("data", internal(&new["data"]), IMMUTABLE);
+        errs.invalid("data", to_go_field_names(&new["data"]), FIELD_IMMUTABLE);
     }
 }

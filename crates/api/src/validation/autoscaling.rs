@@ -1,15 +1,21 @@
-//! Rules of horizontal autoscalers, in the newer form; the older one has none of its own.
+//! Validation of HorizontalPodAutoscaler. The rules are those of v2, and v1 has none of its own.
+//!
+//! Upstream: `pkg/apis/autoscaling/validation`.
 
-use super::{At, NON_NEGATIVE, among, non_negative, one_of_if_set, reasons};
+use super::{
+    FieldPath, NON_NEGATIVE, add_invalid, validate_enum, validate_non_negative,
+    validate_optional_enum,
+};
 use apimachinery::error::FieldErrors;
 use apimachinery::names;
 use apimachinery::quantity::Quantity;
 use apimachinery::value::Value;
 
-const WINDOW_S_MAX: i64 = 3600;
-const PERIOD_S_MAX: i64 = 1800;
-/// Each kind of metric and the member that describes it.
-const SOURCES: [(&str, &str); 5] = [
+const MAX_STABILIZATION_WINDOW_SECONDS: i64 = 3600;
+const MAX_PERIOD_SECONDS: i64 = 1800;
+
+/// Each metric source type and the field that holds it.
+const METRIC_SOURCES: [(&str, &str); 5] = [
     ("ContainerResource", "containerResource"),
     ("External", "external"),
     ("Object", "object"),
@@ -17,41 +23,58 @@ const SOURCES: [(&str, &str); 5] = [
     ("Resource", "resource"),
 ];
 
-/// HorizontalPodAutoscaler, both versions.
-pub fn autoscaler(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
+/// Validates a v1 or v2 HorizontalPodAutoscaler.
+pub fn validate_hpa(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
     let spec = &new["spec"];
     if spec["minReplicas"].as_int().is_some_and(|n| n < 1) {
         let shown = spec["minReplicas"].clone();
         errs.invalid("spec.minReplicas", shown, "must be greater than or equal to 1");
     }
+
     let max = spec["maxReplicas"].as_int().unwrap_or(0);
     match max {
         0 => errs.required("spec.maxReplicas", "must be set and greater than 0"),
         ..0 => errs.invalid("spec.maxReplicas", max, "must be greater than or equal to 1"),
         _ => {}
     }
+
     if spec["minReplicas"].as_int().is_some_and(|n| max < n) {
         errs.invalid("spec.maxReplicas", max, "must be greater than or equal to `minReplicas`");
     }
+
     let target = &spec["scaleTargetRef"];
-    reference(format_args!("spec.scaleTargetRef"), target, errs);
-    // What was stored before this was asked for may stay.
-    let same = |old: &Value| {
+    validate_object_reference(format_args!("spec.scaleTargetRef"), target, errs);
+
+    // Objects stored before this check existed may keep their reference.
+    let unchanged = |old: &Value| {
         ["apiVersion", "kind"].iter().all(|key| old["spec"]["scaleTargetRef"][*key] == target[*key])
     };
-    if !old.is_some_and(same) {
-        let any = target["kind"].text() == "ReplicationController";
-        api_version(format_args!("spec.scaleTargetRef.apiVersion"), target, any, errs);
+
+    if !old.is_some_and(unchanged) {
+        let allow_core_group = target["kind"].text() == "ReplicationController";
+        validate_api_version(
+            format_args!("spec.scaleTargetRef.apiVersion"),
+            target,
+            allow_core_group,
+            errs,
+        );
     }
-    // Shown where the newer form has it, as upstream does.
+
+    // As upstream does, report the v1 field under its v2 path.
     let percent = &spec["targetCPUUtilizationPercentage"];
-    at_least_one(format_args!("spec.metrics[0].resource.target.averageUtilization"), percent, errs);
-    for (i, m) in spec["metrics"].items().iter().enumerate() {
-        metric(format_args!("spec.metrics[{i}]"), m, errs);
+    validate_positive(
+        format_args!("spec.metrics[0].resource.target.averageUtilization"),
+        percent,
+        errs,
+    );
+
+    for (i, metric_spec) in spec["metrics"].items().iter().enumerate() {
+        validate_metric(format_args!("spec.metrics[{i}]"), metric_spec, errs);
     }
+
     for direction in ["scaleUp", "scaleDown"] {
         if spec["behavior"].has(direction) {
-            scaling_rules(
+            validate_scaling_rules(
                 format_args!("spec.behavior.{direction}"),
                 &spec["behavior"][direction],
                 errs,
@@ -60,175 +83,260 @@ pub fn autoscaler(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
     }
 }
 
-/// How many there are, and how many there should be.
-pub fn autoscaler_status(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
+/// Validates the replica counts in a HorizontalPodAutoscaler's status.
+pub fn validate_hpa_status(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
     for key in ["currentReplicas", "desiredReplicas"] {
-        non_negative(format_args!("status.{key}"), &new["status"][key], errs);
+        validate_non_negative(format_args!("status.{key}"), &new["status"][key], errs);
     }
 }
 
-/// The version of what is referred to, with its group unless `any` will do.
-fn api_version(at: At<'_>, v: &Value, any: bool, errs: &mut FieldErrors) {
+/// Validates the `apiVersion` of an object reference. It must name a group unless
+/// `allow_core_group` is set.
+fn validate_api_version(
+    field_path: FieldPath<'_>,
+    v: &Value,
+    allow_core_group: bool,
+    errs: &mut FieldErrors,
+) {
     let text = v["apiVersion"].text();
     if text.matches('/').count() > 1 {
-        errs.invalid(at, text, format!("unexpected GroupVersion string: {text}"));
-    } else if !any && text.split_once('/').is_none_or(|(group, _)| group.is_empty()) {
-        errs.invalid(at, text, "apiVersion must specify API group");
+        errs.invalid(field_path, text, format!("unexpected GroupVersion string: {text}"));
+    } else if !allow_core_group && text.split_once('/').is_none_or(|(group, _)| group.is_empty()) {
+        errs.invalid(field_path, text, "apiVersion must specify API group");
     }
 }
 
-fn reference(at: At<'_>, v: &Value, errs: &mut FieldErrors) {
+fn validate_object_reference(field_path: FieldPath<'_>, v: &Value, errs: &mut FieldErrors) {
     for key in ["kind", "name"] {
         match v[key].text() {
-            "" => errs.required(format!("{at}.{key}"), ""),
-            text => reasons(format_args!("{at}.{key}"), text, names::path_segment(text), errs),
+            "" => errs.required(format!("{field_path}.{key}"), ""),
+            text => add_invalid(
+                format_args!("{field_path}.{key}"),
+                text,
+                names::validate_path_segment(text),
+                errs,
+            ),
         }
     }
 }
 
-fn at_least_one(at: At<'_>, v: &Value, errs: &mut FieldErrors) {
+fn validate_positive(field_path: FieldPath<'_>, v: &Value, errs: &mut FieldErrors) {
     if v.as_int().is_some_and(|n| n < 1) {
-        errs.invalid(at, v.clone(), "must be greater than 0");
+        errs.invalid(field_path, v.clone(), "must be greater than 0");
     }
 }
 
-fn metric(at: At<'_>, m: &Value, errs: &mut FieldErrors) {
-    let kind = m["type"].text();
-    let known: Vec<&str> = SOURCES.iter().map(|(kind, _)| *kind).collect();
+fn validate_metric(field_path: FieldPath<'_>, metric_spec: &Value, errs: &mut FieldErrors) {
+    let kind = metric_spec["type"].text();
+    let known: Vec<&str> = METRIC_SOURCES.iter().map(|(kind, _)| *kind).collect();
     if kind.is_empty() {
-        errs.required(format!("{at}.type"), "must specify a metric source type");
+        errs.required(format!("{field_path}.type"), "must specify a metric source type");
     }
-    // Upstream looks twice, and reports it twice.
+
+    // Upstream checks this twice and so reports it twice.
     for _ in (0..2).filter(|_| !known.contains(&kind)) {
-        errs.not_supported(format!("{at}.type"), kind, &known);
+        errs.not_supported(format!("{field_path}.type"), kind, &known);
     }
-    let wanted = SOURCES.iter().find(|(known, _)| *known == kind).map_or("", |(_, key)| *key);
-    if !wanted.is_empty() && !m.has(wanted) {
+
+    let source_field =
+        METRIC_SOURCES.iter().find(|(known, _)| *known == kind).map_or("", |(_, key)| *key);
+    if !source_field.is_empty() && !metric_spec.has(source_field) {
         let text = "must populate information for the given metric source";
-        errs.required(format!("{at}.{wanted}"), text);
+        errs.required(format!("{field_path}.{source_field}"), text);
     }
-    // Upstream looks at the first of them in this order.
+
+    // Upstream validates only the first source that is present, in this order.
     let order = ["object", "external", "pods", "resource", "containerResource"];
-    let present: Vec<&str> = order.into_iter().filter(|key| m.has(key)).collect();
+    let present: Vec<&str> = order.into_iter().filter(|key| metric_spec.has(key)).collect();
     if let Some(first) = present.first() {
-        source(format_args!("{at}.{first}"), first, &m[*first], errs);
+        validate_metric_source(
+            format_args!("{field_path}.{first}"),
+            first,
+            &metric_spec[*first],
+            errs,
+        );
     }
-    for key in present.iter().filter(|key| present.len() != 1 && **key != wanted) {
-        errs.forbidden(format!("{at}.{key}"), "must populate the given metric source only");
+
+    for key in present.iter().filter(|key| present.len() != 1 && **key != source_field) {
+        errs.forbidden(format!("{field_path}.{key}"), "must populate the given metric source only");
     }
 }
 
-fn source(at: At<'_>, kind: &str, s: &Value, errs: &mut FieldErrors) {
-    let t = &s["target"];
-    let needs = |key: &str, text: &str, errs: &mut FieldErrors| {
-        if s[key].text().is_empty() {
-            errs.required(format!("{at}.{key}"), text);
+fn validate_metric_source(
+    field_path: FieldPath<'_>,
+    kind: &str,
+    source_spec: &Value,
+    errs: &mut FieldErrors,
+) {
+    let metric_target = &source_spec["target"];
+    let require = |key: &str, text: &str, errs: &mut FieldErrors| {
+        if source_spec[key].text().is_empty() {
+            errs.required(format!("{field_path}.{key}"), text);
         }
     };
+
     if matches!(kind, "resource" | "containerResource") {
-        needs("name", "must specify a resource name", errs);
+        require("name", "must specify a resource name", errs);
     } else {
-        match s["metric"]["name"].text() {
-            "" => errs.required(format!("{at}.metric.name"), "must specify a metric name"),
-            n => reasons(format_args!("{at}.metric.name"), n, names::path_segment(n), errs),
+        match source_spec["metric"]["name"].text() {
+            "" => errs.required(format!("{field_path}.metric.name"), "must specify a metric name"),
+            n => add_invalid(
+                format_args!("{field_path}.metric.name"),
+                n,
+                names::validate_path_segment(n),
+                errs,
+            ),
         }
     }
+
     if kind == "containerResource" {
-        needs("container", "must specify a container", errs);
-        let (resource, container) = (s["name"].text(), s["container"].text());
+        require("container", "must specify a container", errs);
+        let resource = source_spec["name"].text();
+        let container = source_spec["container"].text();
+
         if !resource.is_empty() {
-            super::core::resources::resource_name(format_args!("{at}.name"), resource, errs);
+            super::core::resources::validate_container_resource_name(
+                format_args!("{field_path}.name"),
+                resource,
+                errs,
+            );
         }
+
         if !container.is_empty() {
-            let wrong = names::dns_label(container);
-            reasons(format_args!("{at}.container"), container, wrong, errs);
+            let messages = names::validate_dns_label(container);
+            add_invalid(format_args!("{field_path}.container"), container, messages, errs);
         }
     }
+
     if kind == "object" {
-        let field = format_args!("{at}.describedObject.apiVersion");
-        api_version(field, &s["describedObject"], true, errs);
-        reference(format_args!("{at}.describedObject"), &s["describedObject"], errs);
+        let field = format_args!("{field_path}.describedObject.apiVersion");
+        validate_api_version(field, &source_spec["describedObject"], true, errs);
+        validate_object_reference(
+            format_args!("{field_path}.describedObject"),
+            &source_spec["describedObject"],
+            errs,
+        );
     }
-    let at = format_args!("{at}.target");
-    target(at, t, errs);
-    let (value, average, percent) =
-        (t.has("value"), t.has("averageValue"), t.has("averageUtilization"));
+
+    let field_path = format_args!("{field_path}.target");
+    validate_metric_target(field_path, metric_target, errs);
+
+    let value = metric_target.has("value");
+    let average = metric_target.has("averageValue");
+    let percent = metric_target.has("averageUtilization");
+
     match kind {
         "pods" if !average => {
             let text = "must specify a positive target averageValue";
-            errs.required(format!("{at}.averageValue"), text);
+            errs.required(format!("{field_path}.averageValue"), text);
         }
         "object" if !value && !average => {
             let text = "must set either a target value or averageValue";
-            errs.required(format!("{at}.averageValue"), text);
+            errs.required(format!("{field_path}.averageValue"), text);
         }
         "external" if !value && !average => errs.required(
-            format!("{at}.averageValue"),
+            format!("{field_path}.averageValue"),
             "must set either a target value for metric or a per-pod target",
         ),
         "external" if value && average => errs.forbidden(
-            format!("{at}.value"),
+            format!("{field_path}.value"),
             "may not set both a target value for metric and a per-pod target",
         ),
         "resource" | "containerResource" if !average && !percent => errs.required(
-            format!("{at}.averageUtilization"),
+            format!("{field_path}.averageUtilization"),
             "must set either a target raw value or a target utilization",
         ),
         "resource" | "containerResource" if average && percent => errs.forbidden(
-            format!("{at}.averageValue"),
+            format!("{field_path}.averageValue"),
             "may not set both a target raw value and a target utilization",
         ),
         _ => {}
     }
 }
 
-fn target(at: At<'_>, t: &Value, errs: &mut FieldErrors) {
-    let kind = t["type"].text();
+fn validate_metric_target(
+    field_path: FieldPath<'_>,
+    metric_target: &Value,
+    errs: &mut FieldErrors,
+) {
+    let kind = metric_target["type"].text();
     if kind.is_empty() {
-        errs.required(format!("{at}.type"), "must specify a metric target type");
+        errs.required(format!("{field_path}.type"), "must specify a metric target type");
     }
+
     if !matches!(kind, "Utilization" | "Value" | "AverageValue") {
         let text = "must be either Utilization, Value, or AverageValue";
-        errs.invalid(format!("{at}.type"), kind, text);
+        errs.invalid(format!("{field_path}.type"), kind, text);
     }
+
     for key in ["value", "averageValue"] {
-        if Quantity::parse(t[key].text()).is_ok_and(|q| t.has(key) && q <= Quantity::ZERO) {
-            errs.invalid(format!("{at}.{key}"), t[key].clone(), "must be positive");
+        if Quantity::parse(metric_target[key].text())
+            .is_ok_and(|q| metric_target.has(key) && q <= Quantity::ZERO)
+        {
+            errs.invalid(
+                format!("{field_path}.{key}"),
+                metric_target[key].clone(),
+                "must be positive",
+            );
         }
     }
-    at_least_one(format_args!("{at}.averageUtilization"), &t["averageUtilization"], errs);
+
+    validate_positive(
+        format_args!("{field_path}.averageUtilization"),
+        &metric_target["averageUtilization"],
+        errs,
+    );
 }
 
-fn scaling_rules(at: At<'_>, r: &Value, errs: &mut FieldErrors) {
-    let window = format!("{at}.stabilizationWindowSeconds");
-    match r["stabilizationWindowSeconds"].as_int() {
+fn validate_scaling_rules(field_path: FieldPath<'_>, rules: &Value, errs: &mut FieldErrors) {
+    let window = format!("{field_path}.stabilizationWindowSeconds");
+    match rules["stabilizationWindowSeconds"].as_int() {
         Some(n) if n < 0 => errs.invalid(window, n, "must be greater than or equal to zero"),
-        Some(n) if n > WINDOW_S_MAX => {
-            errs.invalid(window, n, format!("must be less than or equal to {WINDOW_S_MAX}"));
+        Some(n) if n > MAX_STABILIZATION_WINDOW_SECONDS => {
+            errs.invalid(
+                window,
+                n,
+                format!("must be less than or equal to {MAX_STABILIZATION_WINDOW_SECONDS}"),
+            );
         }
         _ => {}
     }
-    let selects = ["Disabled", "Max", "Min"];
-    one_of_if_set(format_args!("{at}.selectPolicy"), &r["selectPolicy"], &selects, errs);
-    let policies = r["policies"].items();
+
+    let select_policies = ["Disabled", "Max", "Min"];
+    validate_optional_enum(
+        format_args!("{field_path}.selectPolicy"),
+        &rules["selectPolicy"],
+        &select_policies,
+        errs,
+    );
+
+    let policies = rules["policies"].items();
     if policies.is_empty() {
-        errs.required(format!("{at}.policies"), "must specify at least one Policy");
+        errs.required(format!("{field_path}.policies"), "must specify at least one Policy");
     }
-    for (i, p) in policies.iter().enumerate() {
-        let at = format_args!("{at}.policies[{i}]");
-        among(format_args!("{at}.type"), &p["type"], &["Percent", "Pods"], errs);
+
+    for (i, policy) in policies.iter().enumerate() {
+        let field_path = format_args!("{field_path}.policies[{i}]");
+        validate_enum(
+            format_args!("{field_path}.type"),
+            &policy["type"],
+            &["Percent", "Pods"],
+            errs,
+        );
+
         for key in ["value", "periodSeconds"] {
-            let n = p[key].as_int().unwrap_or(0);
+            let n = policy[key].as_int().unwrap_or(0);
             if n <= 0 {
-                errs.invalid(format!("{at}.{key}"), n, "must be greater than zero");
-            } else if key == "periodSeconds" && n > PERIOD_S_MAX {
-                let text = format!("must be less than or equal to {PERIOD_S_MAX}");
-                errs.invalid(format!("{at}.{key}"), n, text);
+                errs.invalid(format!("{field_path}.{key}"), n, "must be greater than zero");
+            } else if key == "periodSeconds" && n > MAX_PERIOD_SECONDS {
+                let text = format!("must be less than or equal to {MAX_PERIOD_SECONDS}");
+                errs.invalid(format!("{field_path}.{key}"), n, text);
             }
         }
     }
-    if Quantity::parse(r["tolerance"].text()).is_ok_and(Quantity::is_negative) {
-        errs.invalid(format!("{at}.tolerance"), r["tolerance"].clone(), NON_NEGATIVE);
+
+    if Quantity::parse(rules["tolerance"].text()).is_ok_and(Quantity::is_negative) {
+        errs.invalid(format!("{field_path}.tolerance"), rules["tolerance"].clone(), NON_NEGATIVE);
     }
 }
 
@@ -237,7 +345,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_metric_has_one_source_with_one_target() {
+    fn metric_requires_one_source_and_target() {
         let cases = [
             (
                 apimachinery::json!({"type": "Resource", "resource": {"name": "cpu",
@@ -255,11 +363,12 @@ mod tests {
                 vec!["m.object", "m.resource.target.averageValue"],
             ),
         ];
-        for (m, wanted) in cases {
+
+        for (metric_spec, expected) in cases {
             let mut errs = FieldErrors::new();
-            metric(format_args!("m"), &m, &mut errs);
+            validate_metric(format_args!("m"), &metric_spec, &mut errs);
             let fields: Vec<&str> = errs.iter().map(|e| e.field.as_str()).collect();
-            assert_eq!(fields, wanted, "{m}");
+            assert_eq!(fields, expected, "{metric_spec}");
         }
     }
 }

@@ -1,4 +1,6 @@
-//! Rules of the core group's kinds other than pods and services.
+//! Validation of the core group's kinds other than pods and services, and of Lease.
+//!
+//! Upstream: `pkg/apis/core/validation`.
 
 pub(crate) mod affinity;
 pub(crate) mod container;
@@ -15,49 +17,59 @@ pub(crate) mod volumes;
 
 use std::collections::BTreeSet;
 
-use super::{At, IMMUTABLE, among, difference, ip, non_negative, one_of, reasons};
+use super::{
+    FIELD_IMMUTABLE, FieldPath, add_invalid, diff, ip, validate_enum, validate_non_negative,
+    validate_required_enum,
+};
 use apimachinery::error::{FieldErrors, FieldReason};
 use apimachinery::quantity::Quantity;
 use apimachinery::value::Value;
 use apimachinery::{meta, names};
 
-/// The most bytes a ConfigMap or Secret may hold.
-pub const DATA_BYTES_MAX: usize = 1024 * 1024;
+/// Maximum total size of the data in a ConfigMap or Secret.
+pub const MAX_DATA_BYTES: usize = 1024 * 1024;
 
-/// ConfigMap.
-pub fn config_map(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
+/// Validates a ConfigMap.
+pub fn validate_config_map(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
     if let Some(old) = old.filter(|o| o["immutable"].as_bool() == Some(true)) {
-        frozen(new, old, &["data", "binaryData"], errs);
+        validate_immutable_data(new, old, &["data", "binaryData"], errs);
     }
+
     let mut total = 0;
     for (key, value) in new["data"].members() {
-        let at = format_args!("data[{key}]");
-        reasons(at, key, names::config_key(key), errs);
+        let field_path = format_args!("data[{key}]");
+        add_invalid(field_path, key, names::validate_config_key(key), errs);
+
         if new["binaryData"].get(key).is_some() {
-            errs.invalid(at, key, "duplicate of key present in binaryData");
+            errs.invalid(field_path, key, "duplicate of key present in binaryData");
         }
+
         total += value.text().len();
     }
+
     for (key, value) in new["binaryData"].members() {
-        reasons(format_args!("binaryData[{key}]"), key, names::config_key(key), errs);
+        add_invalid(format_args!("binaryData[{key}]"), key, names::validate_config_key(key), errs);
         total += decoded_len(value.text());
     }
-    if total > DATA_BYTES_MAX {
-        errs.too_long("", DATA_BYTES_MAX);
+
+    if total > MAX_DATA_BYTES {
+        errs.too_long("", MAX_DATA_BYTES);
     }
 }
 
-/// How many bytes a text in base64 stands for.
-fn decoded_len(coded: &str) -> usize {
-    let bytes = coded.len() / 4 * 3;
-    bytes.saturating_sub(coded.bytes().rev().take_while(|byte| *byte == b'=').count())
+/// Returns the decoded length of base64 data.
+fn decoded_len(encoded: &str) -> usize {
+    let bytes = encoded.len() / 4 * 3;
+    bytes.saturating_sub(encoded.bytes().rev().take_while(|byte| *byte == b'=').count())
 }
 
-fn frozen(new: &Value, old: &Value, fields: &[&str], errs: &mut FieldErrors) {
+/// Validates an update of a ConfigMap or Secret that has `immutable: true`.
+fn validate_immutable_data(new: &Value, old: &Value, fields: &[&str], errs: &mut FieldErrors) {
     const MESSAGE: &str = "field is immutable when `immutable` is set";
     if new["immutable"].as_bool() != Some(true) {
         errs.forbidden("immutable", MESSAGE);
     }
+
     for f in fields {
         if new[*f] != old[*f] {
             errs.forbidden(*f, MESSAGE);
@@ -65,30 +77,34 @@ fn frozen(new: &Value, old: &Value, fields: &[&str], errs: &mut FieldErrors) {
     }
 }
 
-/// Secret.
-pub fn secret(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
+/// Validates a Secret.
+pub fn validate_secret(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
     if let Some(old) = old {
         if new["type"] != old["type"] {
-            errs.invalid("type", new["type"].clone(), IMMUTABLE);
+            errs.invalid("type", new["type"].clone(), FIELD_IMMUTABLE);
         }
         if old["immutable"].as_bool() == Some(true) {
-            frozen(new, old, &["data"], errs);
+            validate_immutable_data(new, old, &["data"], errs);
         }
     }
+
     let data = &new["data"];
     let mut total = 0;
     for (key, value) in data.members() {
-        reasons(format_args!("data[{key}]"), key, names::config_key(key), errs);
+        add_invalid(format_args!("data[{key}]"), key, names::validate_config_key(key), errs);
         total += decoded_len(value.text());
     }
-    if total > DATA_BYTES_MAX {
-        errs.too_long("data", DATA_BYTES_MAX);
+
+    if total > MAX_DATA_BYTES {
+        errs.too_long("data", MAX_DATA_BYTES);
     }
-    let need = |key: &str, errs: &mut FieldErrors| {
+
+    let require_key = |key: &str, errs: &mut FieldErrors| {
         if data.get(key).is_none() {
             errs.required(format!("data[{key}]"), "");
         }
     };
+
     match new["type"].text() {
         "kubernetes.io/service-account-token"
             if meta::annotation(new, "kubernetes.io/service-account.name")
@@ -97,8 +113,8 @@ pub fn secret(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
         {
             errs.required("metadata.annotations[kubernetes.io/service-account.name]", "");
         }
-        "kubernetes.io/dockercfg" => docker_config(data, ".dockercfg", errs),
-        "kubernetes.io/dockerconfigjson" => docker_config(data, ".dockerconfigjson", errs),
+        "kubernetes.io/dockercfg" => validate_docker_config(data, ".dockercfg", errs),
+        "kubernetes.io/dockerconfigjson" => validate_docker_config(data, ".dockerconfigjson", errs),
         "kubernetes.io/basic-auth"
             if data.get("username").is_none() && data.get("password").is_none() =>
         {
@@ -109,160 +125,210 @@ pub fn secret(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
             errs.required("data[ssh-privatekey]", "");
         }
         "kubernetes.io/tls" => {
-            need("tls.crt", errs);
-            need("tls.key", errs);
+            require_key("tls.crt", errs);
+            require_key("tls.key", errs);
         }
         _ => {}
     }
 }
 
-fn docker_config(data: &Value, key: &str, errs: &mut FieldErrors) {
+fn validate_docker_config(data: &Value, key: &str, errs: &mut FieldErrors) {
     use base64::Engine as _;
-    let at = format_args!("data[{key}]");
+    let field_path = format_args!("data[{key}]");
     let Some(text) = data.get(key).and_then(Value::as_str) else {
-        errs.required(at, "");
+        errs.required(field_path, "");
         return;
     };
+
     let plain = base64::engine::general_purpose::STANDARD.decode(text).unwrap_or_default();
     if let Err(e) = apimachinery::codec::json::parse(&plain) {
-        errs.invalid(at, "<secret contents redacted>", e.message());
+        errs.invalid(field_path, "<secret contents redacted>", e.message());
     }
 }
 
-/// Namespace.
-pub fn namespace(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
+/// Validates a Namespace.
+pub fn validate_namespace(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
     for f in new["spec"]["finalizers"].items() {
-        let at = format_args!("spec.finalizers");
-        super::meta::finalizer(at, at, f.text(), errs);
+        let field_path = format_args!("spec.finalizers");
+        super::meta::validate_finalizer_name(field_path, field_path, f.text(), errs);
     }
 }
 
-/// A namespace is in its last phase when it is being deleted, and only then.
-pub fn namespace_status(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
-    let (wanted, is) = match meta::deletion_timestamp(new) {
+/// Validates that a Namespace's phase is `Terminating` if and only if it is being deleted.
+pub fn validate_namespace_status(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
+    let (expected, state) = match meta::deletion_timestamp(new) {
         None => ("Active", "is empty"),
         Some(_) => ("Terminating", "is not empty"),
     };
+
     let phase = new["status"]["phase"].text();
-    if phase != wanted {
-        let text = format!("may only be '{wanted}' if `deletionTimestamp` {is}");
+    if phase != expected {
+        let text = format!("may only be '{expected}' if `deletionTimestamp` {state}");
         errs.invalid("status.Phase", phase, text);
     }
 }
 
-/// Node.
-pub fn node(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
-    node_parts(new, errs);
-    let (cidrs, mut before) = (new["spec"]["podCIDRs"].items(), BTreeSet::new());
+/// Validates a Node.
+pub fn validate_node(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
+    validate_node_common(new, errs);
+    let cidrs = new["spec"]["podCIDRs"].items();
+    let mut seen = BTreeSet::new();
+
     for (i, cidr) in cidrs.iter().enumerate() {
-        ip::cidr(format_args!("spec.podCIDRs[{i}]"), cidr.text(), errs);
-        if !before.insert(cidr.text()) {
+        ip::validate_cidr(format_args!("spec.podCIDRs[{i}]"), cidr.text(), errs);
+        if !seen.insert(cidr.text()) {
             errs.duplicate(format!("spec.podCIDRs[{i}]"), cidr.clone());
         }
     }
-    let sixes = cidrs.iter().filter(|cidr| cidr.text().contains(':')).count();
-    if cidrs.len() > 2 || (cidrs.len() == 2 && sixes != 1) {
+
+    let ipv6_count = cidrs.iter().filter(|cidr| cidr.text().contains(':')).count();
+    if cidrs.len() > 2 || (cidrs.len() == 2 && ipv6_count != 1) {
         let text = "may specify no more than one CIDR for each IP family";
         errs.invalid("spec.podCIDRs", new["spec"]["podCIDRs"].clone(), text);
     }
-    node_status(new, old, errs);
+
+    validate_node_update(new, old, errs);
 }
 
-/// What a change of a node is asked for, also through its status.
-pub fn node_status(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
+/// Validates a Node update, through the main resource or the status subresource.
+pub fn validate_node_update(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
     let Some(old) = old else { return };
-    node_parts(new, errs);
+    validate_node_common(new, errs);
+
     let mut addresses = BTreeSet::new();
     for (i, address) in new["status"]["addresses"].items().iter().enumerate() {
         if !addresses.insert((address["type"].text(), address["address"].text())) {
-            errs.duplicate(format!("status.addresses[{i}]"), super::internal(address));
+            errs.duplicate(format!("status.addresses[{i}]"), super::to_go_field_names(address));
         }
     }
-    let (n, o) = (&new["spec"], &old["spec"]);
-    let (now, before) = (n["podCIDRs"].items(), o["podCIDRs"].items());
-    let changed = match now.len() == before.len() {
-        true => now.iter().zip(before).filter(|(a, b)| a != b).count(),
-        false => usize::from(!before.is_empty()),
+
+    let new_spec = &new["spec"];
+    let old_spec = &old["spec"];
+    let new_cidrs = new_spec["podCIDRs"].items();
+    let old_cidrs = old_spec["podCIDRs"].items();
+
+    let changed = match new_cidrs.len() == old_cidrs.len() {
+        true => new_cidrs.iter().zip(old_cidrs).filter(|(a, b)| a != b).count(),
+        false => usize::from(!old_cidrs.is_empty()),
     };
+
     for _ in 0..changed {
         let text = "node updates may not change podCIDR except from \"\" to valid";
         errs.forbidden("spec.podCIDRs", text);
     }
-    if n["externalID"] != o["externalID"] {
+
+    if new_spec["externalID"] != old_spec["externalID"] {
         errs.forbidden("spec.externalID", "may not be updated");
     }
-    if !o["providerID"].text().is_empty() && n["providerID"] != o["providerID"] {
+
+    if !old_spec["providerID"].text().is_empty() && new_spec["providerID"] != old_spec["providerID"]
+    {
         let text = "node updates may not change providerID except from \"\" to valid";
         errs.forbidden("spec.providerID", text);
     }
 }
 
-fn node_parts(new: &Value, errs: &mut FieldErrors) {
-    taint_list(format_args!("metadata.taints"), &new["spec"]["taints"], errs);
+fn validate_node_common(new: &Value, errs: &mut FieldErrors) {
+    validate_taints(format_args!("metadata.taints"), &new["spec"]["taints"], errs);
     for list in ["capacity", "allocatable"] {
         for (key, v) in new["status"][list].members() {
-            super::core::resources::quantity(format_args!("status.{list}.{key}"), key, v, errs);
+            super::core::resources::validate_resource_quantity(
+                format_args!("status.{list}.{key}"),
+                key,
+                v,
+                errs,
+            );
         }
     }
 }
 
-fn taint_list(path: At<'_>, v: &Value, errs: &mut FieldErrors) {
+fn validate_taints(path: FieldPath<'_>, v: &Value, errs: &mut FieldErrors) {
     let mut pairs = BTreeSet::new();
-    for (i, t) in v.items().iter().enumerate() {
-        let at = format_args!("{path}[{i}]");
-        let key = t["key"].text();
-        reasons(format_args!("{at}.key"), key, names::qualified(key), errs);
-        let (value, wrong) = (t["value"].text(), names::label_value(t["value"].text()));
-        if !wrong.is_empty() {
-            errs.invalid(format!("{at}.value"), value, wrong.join(";"));
+    for (i, taint) in v.items().iter().enumerate() {
+        let field_path = format_args!("{path}[{i}]");
+        let key = taint["key"].text();
+        add_invalid(
+            format_args!("{field_path}.key"),
+            key,
+            names::validate_qualified_name(key),
+            errs,
+        );
+
+        let messages = names::validate_label_value(taint["value"].text());
+        let value = taint["value"].text();
+        if !messages.is_empty() {
+            errs.invalid(format!("{field_path}.value"), value, messages.join(";"));
         }
-        let known = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
-        one_of(format_args!("{at}.effect"), &t["effect"], &known, errs);
-        if !pairs.insert((key, t["effect"].text())) {
+
+        let supported = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
+        validate_required_enum(
+            format_args!("{field_path}.effect"),
+            &taint["effect"],
+            &supported,
+            errs,
+        );
+
+        if !pairs.insert((key, taint["effect"].text())) {
             let text = "taints must be unique by key and effect pair".to_owned();
-            errs.push(at, FieldReason::Duplicate(super::internal(t), text));
+            errs.push(field_path, FieldReason::Duplicate(super::to_go_field_names(taint), text));
         }
     }
 }
 
-/// Endpoints.
-pub fn endpoints(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
-    // What older rules let in stays in.
+/// Validates an Endpoints object.
+pub fn validate_endpoints(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
+    // Unchanged subsets that older validation accepted stay valid.
     if old.is_some_and(|old| old["subsets"] == new["subsets"]) {
         return;
     }
+
     for (i, subset) in new["subsets"].items().iter().enumerate() {
-        let at = format_args!("subsets[{i}]");
-        let both = [
+        let field_path = format_args!("subsets[{i}]");
+        let address_lists = [
             ("addresses", &subset["addresses"]),
             ("notReadyAddresses", &subset["notReadyAddresses"]),
         ];
-        if both.iter().all(|(_, l)| l.items().is_empty()) {
-            errs.required(at, "must specify `addresses` or `notReadyAddresses`");
+
+        if address_lists.iter().all(|(_, l)| l.items().is_empty()) {
+            errs.required(field_path, "must specify `addresses` or `notReadyAddresses`");
         }
-        for (list, addresses) in both {
+
+        for (list, addresses) in address_lists {
             for (j, a) in addresses.items().iter().enumerate() {
-                endpoint_address(format_args!("{at}.{list}[{j}]"), a, errs);
+                validate_endpoint_address(format_args!("{field_path}.{list}[{j}]"), a, errs);
             }
         }
+
         let ports = subset["ports"].items();
         for (j, p) in ports.iter().enumerate() {
-            let at = format_args!("{at}.ports[{j}]");
+            let field_path = format_args!("{field_path}.ports[{j}]");
             if p["name"].text().is_empty() {
                 if ports.len() > 1 {
-                    errs.required(format!("{at}.name"), "");
+                    errs.required(format!("{field_path}.name"), "");
                 }
             } else {
                 let n = p["name"].text();
-                reasons(format_args!("{at}.name"), n, names::dns_label(n), errs);
+                add_invalid(
+                    format_args!("{field_path}.name"),
+                    n,
+                    names::validate_dns_label(n),
+                    errs,
+                );
             }
-            super::port_number(format_args!("{at}.port"), &p["port"], errs);
-            one_of(format_args!("{at}.protocol"), &p["protocol"], &["SCTP", "TCP", "UDP"], errs);
+
+            super::validate_port_number(format_args!("{field_path}.port"), &p["port"], errs);
+            validate_required_enum(
+                format_args!("{field_path}.protocol"),
+                &p["protocol"],
+                &["SCTP", "TCP", "UDP"],
+                errs,
+            );
+
             if let Some(protocol) = p.get("appProtocol").map(Value::text) {
-                reasons(
-                    format_args!("{at}.appProtocol"),
+                add_invalid(
+                    format_args!("{field_path}.appProtocol"),
                     protocol,
-                    names::qualified(protocol),
+                    names::validate_qualified_name(protocol),
                     errs,
                 );
             }
@@ -270,117 +336,145 @@ pub fn endpoints(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
     }
 }
 
-fn endpoint_address(at: At<'_>, a: &Value, errs: &mut FieldErrors) {
-    let (field, text) = (format!("{at}.ip"), a["ip"].text());
-    match ip::ip(format_args!("{field}"), text, errs) {
-        Some(ip) => ip::of_endpoint(format_args!("{field}"), ip, errs),
-        // Upstream reads it twice.
-        None if ip::without_zeros(text).is_none() => {
+fn validate_endpoint_address(field_path: FieldPath<'_>, a: &Value, errs: &mut FieldErrors) {
+    let field = format!("{field_path}.ip");
+    let text = a["ip"].text();
+    match ip::validate_ip(format_args!("{field}"), text, errs) {
+        Some(ip) => ip::validate_endpoint_ip(format_args!("{field}"), ip, errs),
+        // Upstream parses the address twice and so reports a second error.
+        None if ip::parse_ip_sloppy(text).is_none() => {
             errs.invalid(field, text, "must be a valid IP address");
         }
         None => {}
     }
+
     if !a["hostname"].text().is_empty() {
         let h = a["hostname"].text();
-        reasons(format_args!("{at}.hostname"), h, names::dns_label(h), errs);
+        add_invalid(format_args!("{field_path}.hostname"), h, names::validate_dns_label(h), errs);
     }
+
     if a.has("nodeName") {
         let n = a["nodeName"].text();
-        reasons(format_args!("{at}.nodeName"), n, names::dns_subdomain(n), errs);
+        add_invalid(
+            format_args!("{field_path}.nodeName"),
+            n,
+            names::validate_dns_subdomain(n),
+            errs,
+        );
     }
 }
 
-/// ServiceAccount has nothing to check beyond metadata.
-pub fn service_account(_: &Value, _: Option<&Value>, _: &mut FieldErrors) {}
+/// Validates a ServiceAccount, which has nothing to check beyond metadata.
+pub fn validate_service_account(_: &Value, _: Option<&Value>, _: &mut FieldErrors) {}
 
-/// PersistentVolumeClaim.
-pub fn persistent_volume_claim(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
-    claim_spec(format_args!("spec"), &new["spec"], errs);
+/// Validates a PersistentVolumeClaim.
+pub fn validate_pvc(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
+    validate_pvc_spec(format_args!("spec"), &new["spec"], errs);
     if let Some(old) = old {
-        claim_update(new, old, errs);
+        validate_pvc_update(new, old, errs);
     }
 }
 
-const CLASS: &str = "volume.beta.kubernetes.io/storage-class";
+const BETA_STORAGE_CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
 
-/// A claim says once what it wants; when it is bound it may ask for more, and for another class of attributes.
-fn claim_update(new: &Value, old: &Value, errs: &mut FieldErrors) {
-    let (n, o) = (&new["spec"], &old["spec"]);
-    let (mut now, mut before) = (n.clone(), o.clone());
-    if o["volumeName"].text().is_empty() {
-        now.remove("volumeName");
-        before.remove("volumeName");
+/// Validates a PVC update. The spec is immutable, except that a bound claim may change its storage
+/// request and VolumeAttributesClass.
+fn validate_pvc_update(new: &Value, old: &Value, errs: &mut FieldErrors) {
+    let new_spec = &new["spec"];
+    let old_spec = &old["spec"];
+    let mut new_masked = new_spec.clone();
+    let mut old_masked = old_spec.clone();
+
+    if old_spec["volumeName"].text().is_empty() {
+        new_masked.remove("volumeName");
+        old_masked.remove("volumeName");
     }
-    // A class may be named where there was none, and has to be the one that an annotation named.
-    let (class, was) = (meta::annotation(new, CLASS), meta::annotation(old, CLASS));
-    let named = !o.has("storageClassName") && n.has("storageClassName");
-    let named = named && was.is_none_or(|class| class == n["storageClassName"].text());
-    if named {
-        now.remove("storageClassName");
+
+    // `storageClassName` may be set once, and must then match the beta annotation if there is one.
+    let class = meta::annotation(new, BETA_STORAGE_CLASS_ANNOTATION);
+    let old_class = meta::annotation(old, BETA_STORAGE_CLASS_ANNOTATION);
+    let sets_class = !old_spec.has("storageClassName") && new_spec.has("storageClassName");
+    let sets_class =
+        sets_class && old_class.is_none_or(|class| class == new_spec["storageClassName"].text());
+
+    if sets_class {
+        new_masked.remove("storageClassName");
     }
-    if class != was && !(named && class.is_none()) {
-        let at = format_args!("metadata.annotations.{CLASS}");
-        errs.invalid(at, class.unwrap_or_default(), IMMUTABLE);
+
+    if class != old_class && !(sets_class && class.is_none()) {
+        let field_path = format_args!("metadata.annotations.{BETA_STORAGE_CLASS_ANNOTATION}");
+        errs.invalid(field_path, class.unwrap_or_default(), FIELD_IMMUTABLE);
     }
+
     if new["status"]["phase"].text() == "Bound" {
         for path in [&["resources", "requests", "storage"][..], &["volumeAttributesClassName"]] {
-            match o.at(path) {
-                Some(v) => now.set_at(path, v.clone()),
-                None => drop(now.remove_at(path)),
+            match old_spec.at(path) {
+                Some(v) => new_masked.set_at(path, v.clone()),
+                None => drop(new_masked.remove_at(path)),
             }
         }
     }
-    if now != before {
+
+    if new_masked != old_masked {
         let text = "spec is immutable after creation except resources.requests and volumeAttributesClassName for \
                     bound claims";
-        errs.forbidden("spec", format!("{text}{}", difference(&before, &now)));
+        errs.forbidden("spec", format!("{text}{}", diff(&old_masked, &new_masked)));
     }
-    let read = |v: &Value| v.as_str().and_then(|s| Quantity::parse(s).ok());
-    let storage = |spec: &Value| read(&spec["resources"]["requests"]["storage"]);
-    let capacity = read(&old["status"]["capacity"]["storage"]).unwrap_or(Quantity::ZERO);
-    if let (Some(wanted), Some(had)) = (storage(n), storage(o))
-        && wanted < had
-        && wanted <= capacity
+
+    let parse = |v: &Value| v.as_str().and_then(|s| Quantity::parse(s).ok());
+    let storage = |spec: &Value| parse(&spec["resources"]["requests"]["storage"]);
+    let capacity = parse(&old["status"]["capacity"]["storage"]).unwrap_or(Quantity::ZERO);
+
+    if let (Some(requested), Some(previous)) = (storage(new_spec), storage(old_spec))
+        && requested < previous
+        && requested <= capacity
     {
         let text = "field can not be less than status.capacity";
         errs.forbidden("spec.resources.requests.storage", text);
     }
-    if n["volumeMode"] != o["volumeMode"] {
-        errs.invalid("volumeMode", n["volumeMode"].clone(), IMMUTABLE);
+
+    if new_spec["volumeMode"] != old_spec["volumeMode"] {
+        errs.invalid("volumeMode", new_spec["volumeMode"].clone(), FIELD_IMMUTABLE);
     }
-    let attributes = &n["volumeAttributesClassName"];
+
+    let attributes = &new_spec["volumeAttributesClassName"];
     if old["status"].has("currentVolumeAttributesClassName") && attributes.text().is_empty() {
-        let what = if attributes.is_null() { "nil" } else { "empty string" };
-        let why = "is forbidden when status.currentVolumeAttributesClassName is not nil";
-        errs.forbidden("spec.volumeAttributesClassName", format!("update to {what} {why}"));
+        let kind = if attributes.is_null() { "nil" } else { "empty string" };
+        let detail = "is forbidden when status.currentVolumeAttributesClassName is not nil";
+        errs.forbidden("spec.volumeAttributesClassName", format!("update to {kind} {detail}"));
     }
 }
 
-/// What the status of a claim may say.
-pub fn claim_status(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
+/// Validates the status of a PersistentVolumeClaim.
+pub fn validate_pvc_status(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
     let status = &new["status"];
     for (key, v) in status["capacity"].members() {
-        basic_quantity(format_args!("status.capacity[{key}]"), v, errs);
+        validate_basic_quantity(format_args!("status.capacity[{key}]"), v, errs);
     }
+
     for list in ["allocatedResourceStatuses", "allocatedResources"] {
-        let at = format_args!("status.{list}");
+        let field_path = format_args!("status.{list}");
         for (key, v) in status[list].members() {
-            let wrong = names::qualified(key);
-            if wrong.is_empty() && super::core::resources::is_native(key) && key != "storage" {
-                errs.not_supported(at, key, &["storage"]);
+            let messages = names::validate_qualified_name(key);
+            if messages.is_empty()
+                && super::core::resources::is_native_resource(key)
+                && key != "storage"
+            {
+                errs.not_supported(field_path, key, &["storage"]);
             }
-            reasons(at, key, wrong, errs);
+
+            add_invalid(field_path, key, messages, errs);
             if list == "allocatedResources" {
-                basic_quantity(format_args!("{at}[{key}]"), v, errs);
-            } else if !RESIZES.contains(&v.text()) {
-                errs.not_supported(at, key, &RESIZES);
+                validate_basic_quantity(format_args!("{field_path}[{key}]"), v, errs);
+            } else if !RESIZE_STATUSES.contains(&v.text()) {
+                errs.not_supported(field_path, key, &RESIZE_STATUSES);
             }
         }
     }
 }
 
-/// How far the growth of a volume has come.
-const RESIZES: [&str; 5] = [
+/// The valid states of a volume expansion.
+const RESIZE_STATUSES: [&str; 5] = [
     "ControllerResizeInProgress",
     "ControllerResizeInfeasible",
     "NodeResizeInProgress",
@@ -388,61 +482,80 @@ const RESIZES: [&str; 5] = [
     "NodeResizePending",
 ];
 
-fn basic_quantity(at: At<'_>, v: &Value, errs: &mut FieldErrors) {
+fn validate_basic_quantity(field_path: FieldPath<'_>, v: &Value, errs: &mut FieldErrors) {
     if let Some(q) = Quantity::parse(v.text()).ok().filter(|q| q.is_negative()) {
-        errs.invalid(at, q.value(), "must be a valid resource quantity");
+        errs.invalid(field_path, q.value(), "must be a valid resource quantity");
     }
 }
 
-fn access_modes(at: At<'_>, modes: &[Value], errs: &mut FieldErrors) {
-    modes.iter().for_each(|mode| among(at, mode, &ACCESS_MODES, errs));
-    let alone = |m: &Value| m.text() == "ReadWriteOncePod";
-    if modes.iter().any(alone)
-        && modes.iter().any(|m| !alone(m) && ACCESS_MODES.contains(&m.text()))
+fn validate_access_modes(field_path: FieldPath<'_>, modes: &[Value], errs: &mut FieldErrors) {
+    modes.iter().for_each(|mode| validate_enum(field_path, mode, &ACCESS_MODES, errs));
+    let is_rwop = |m: &Value| m.text() == "ReadWriteOncePod";
+    if modes.iter().any(is_rwop)
+        && modes.iter().any(|m| !is_rwop(m) && ACCESS_MODES.contains(&m.text()))
     {
-        errs.forbidden(at, "may not use ReadWriteOncePod with other access modes");
+        errs.forbidden(field_path, "may not use ReadWriteOncePod with other access modes");
     }
 }
 
-/// Classes and mode, of claims and volumes alike.
-fn volume_classes(path: At<'_>, spec: &Value, errs: &mut FieldErrors) {
+/// Validates the class names and the volume mode of a PV or PVC.
+fn validate_classes_and_mode(path: FieldPath<'_>, spec: &Value, errs: &mut FieldErrors) {
     for key in ["storageClassName", "volumeAttributesClassName"] {
         let class = spec[key].text();
         if !class.is_empty() {
-            reasons(format_args!("{path}.{key}"), class, names::dns_subdomain(class), errs);
+            add_invalid(
+                format_args!("{path}.{key}"),
+                class,
+                names::validate_dns_subdomain(class),
+                errs,
+            );
         }
     }
-    let (mode, known) = (&spec["volumeMode"], ["Block", "Filesystem"]);
-    super::one_of_if_set(format_args!("{path}.volumeMode"), mode, &known, errs);
+
+    let mode = &spec["volumeMode"];
+    let supported = ["Block", "Filesystem"];
+    super::validate_optional_enum(format_args!("{path}.volumeMode"), mode, &supported, errs);
 }
 
-/// Where the content of a new volume comes from.
-fn data_sources(path: At<'_>, spec: &Value, errs: &mut FieldErrors) {
+/// Validates `dataSource` and `dataSourceRef`.
+fn validate_data_sources(path: FieldPath<'_>, spec: &Value, errs: &mut FieldErrors) {
     for key in ["dataSource", "dataSourceRef"] {
         let Some(source) = spec.get(key) else { continue };
-        let at = format_args!("{path}.{key}");
+        let field_path = format_args!("{path}.{key}");
         for field in ["name", "kind"].iter().filter(|f| source[**f].text().is_empty()) {
-            errs.required(format!("{at}.{field}"), "");
+            errs.required(format!("{field_path}.{field}"), "");
         }
-        let (group, kind) = (source["apiGroup"].text(), source["kind"].text());
+
+        let group = source["apiGroup"].text();
+        let kind = source["kind"].text();
         if !group.is_empty() {
-            reasons(format_args!("{at}.apiGroup"), group, names::dns_subdomain(group), errs);
+            add_invalid(
+                format_args!("{field_path}.apiGroup"),
+                group,
+                names::validate_dns_subdomain(group),
+                errs,
+            );
         } else if kind != "PersistentVolumeClaim" {
             let text = "must be 'PersistentVolumeClaim' when referencing the default apiGroup";
-            errs.invalid(at, kind, text);
+            errs.invalid(field_path, kind, text);
         }
+
         let namespace = source["namespace"].text();
         if !namespace.is_empty() {
-            let field = format_args!("{at}.namespace");
-            reasons(field, namespace, names::dns_label(namespace), errs);
+            let field = format_args!("{field_path}.namespace");
+            add_invalid(field, namespace, names::validate_dns_label(namespace), errs);
         }
     }
-    let (one, other) = (&spec["dataSource"], &spec["dataSourceRef"]);
-    let same = ["apiGroup", "kind", "name"].iter().all(|key| one[*key] == other[*key]);
-    if !one.is_null() && !other["namespace"].text().is_empty() {
+
+    let data_source = &spec["dataSource"];
+    let data_source_ref = &spec["dataSourceRef"];
+    let same =
+        ["apiGroup", "kind", "name"].iter().all(|key| data_source[*key] == data_source_ref[*key]);
+
+    if !data_source.is_null() && !data_source_ref["namespace"].text().is_empty() {
         let text = "may not be specified when dataSourceRef.namespace is specified";
         errs.invalid(path, format!("{path}.dataSource"), text);
-    } else if !one.is_null() && !other.is_null() && !same {
+    } else if !data_source.is_null() && !data_source_ref.is_null() && !same {
         errs.invalid(path, Value::object(), "must match dataSourceRef");
     }
 }
@@ -450,12 +563,13 @@ fn data_sources(path: At<'_>, spec: &Value, errs: &mut FieldErrors) {
 const ACCESS_MODES: [&str; 4] =
     ["ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"];
 
-pub(crate) fn claim_spec(path: At<'_>, spec: &Value, errs: &mut FieldErrors) {
+pub(crate) fn validate_pvc_spec(path: FieldPath<'_>, spec: &Value, errs: &mut FieldErrors) {
     let modes = spec["accessModes"].items();
     if modes.is_empty() {
         errs.required(format!("{path}.accessModes"), "at least 1 access mode is required");
     }
-    access_modes(format_args!("{path}.accessModes"), modes, errs);
+
+    validate_access_modes(format_args!("{path}.accessModes"), modes, errs);
     match spec["resources"]["requests"]["storage"].as_str() {
         None => errs.required(format!("{path}.resources[storage]"), ""),
         Some(s) => {
@@ -464,14 +578,16 @@ pub(crate) fn claim_spec(path: At<'_>, spec: &Value, errs: &mut FieldErrors) {
             }
         }
     }
-    volume_classes(path, spec, errs);
-    data_sources(path, spec, errs);
+
+    validate_classes_and_mode(path, spec, errs);
+    validate_data_sources(path, spec, errs);
+
     if spec.has("selector") {
-        super::label_selector(format_args!("{path}.selector"), &spec["selector"], errs);
+        super::validate_label_selector(format_args!("{path}.selector"), &spec["selector"], errs);
     }
 }
 
-const VOLUME_SETTINGS: [&str; 9] = [
+const NON_SOURCE_FIELDS: [&str; 9] = [
     "accessModes",
     "capacity",
     "claimRef",
@@ -483,105 +599,129 @@ const VOLUME_SETTINGS: [&str; 9] = [
     "volumeMode",
 ];
 
-/// PersistentVolume.
-pub fn persistent_volume(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
+/// Validates a PersistentVolume.
+pub fn validate_pv(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
     let spec = &new["spec"];
     if spec["accessModes"].is_empty() {
         errs.required("spec.accessModes", "");
     }
-    access_modes(format_args!("spec.accessModes"), spec["accessModes"].items(), errs);
+
+    validate_access_modes(format_args!("spec.accessModes"), spec["accessModes"].items(), errs);
     let capacity = &spec["capacity"];
     if capacity.is_empty() {
         errs.required("spec.capacity", "");
     }
+
     if capacity.get("storage").is_none() || capacity.members().count() > 1 {
         let shown = if capacity.is_null() { Value::object() } else { capacity.clone() };
         errs.not_supported("spec.capacity", shown, &["storage"]);
     }
+
     for (key, v) in capacity.members() {
-        let at = format_args!("spec.capacity[{key}]");
-        basic_quantity(at, v, errs);
+        let field_path = format_args!("spec.capacity[{key}]");
+        validate_basic_quantity(field_path, v, errs);
         if Quantity::parse(v.text()).is_ok_and(|q| q <= Quantity::ZERO) {
-            errs.invalid(at, v.clone(), "must be greater than zero");
+            errs.invalid(field_path, v.clone(), "must be greater than zero");
         }
     }
-    let (policy, root) = (&spec["persistentVolumeReclaimPolicy"], spec["hostPath"]["path"].text());
-    let known = ["Delete", "Recycle", "Retain"];
-    one_of(format_args!("spec.persistentVolumeReclaimPolicy"), policy, &known, errs);
+
+    let policy = &spec["persistentVolumeReclaimPolicy"];
+    let root = spec["hostPath"]["path"].text();
+    let supported = ["Delete", "Recycle", "Retain"];
+
+    validate_required_enum(
+        format_args!("spec.persistentVolumeReclaimPolicy"),
+        policy,
+        &supported,
+        errs,
+    );
+
     if spec.has("nodeAffinity") {
         let required = &spec["nodeAffinity"]["required"];
         if required.is_null() {
             let text = "must specify required node constraints";
             errs.required("spec.nodeAffinity.required", text);
         } else {
-            super::core::affinity::node_selector(
+            super::core::affinity::validate_node_selector(
                 format_args!("spec.nodeAffinity.required"),
                 required,
                 errs,
             );
         }
     }
-    super::core::volumes::sources(format_args!("spec"), spec, true, errs);
+
+    super::core::volumes::validate_volume_source(format_args!("spec"), spec, true, errs);
     if spec.has("local") && spec["nodeAffinity"].is_null() {
         errs.required("spec.nodeAffinity", "Local volume requires node affinity");
     }
+
     if policy.text() == "Recycle" && !root.is_empty() && root.trim_matches('/').is_empty() {
         let text = "may not be 'recycle' for a hostPath mount of '/'";
         errs.forbidden("spec.persistentVolumeReclaimPolicy", text);
     }
-    volume_classes(format_args!("spec"), spec, errs);
+
+    validate_classes_and_mode(format_args!("spec"), spec, errs);
     if spec.has("volumeAttributesClassName") {
         if spec["volumeAttributesClassName"].text().is_empty() {
             let text = "an empty string is disallowed";
             errs.required("spec.volumeAttributesClassName", text);
         }
+
         if !spec.has("csi") {
             let text = "has to be specified when using volumeAttributesClassName";
             errs.required("spec.csi", text);
         }
     }
+
     if let Some(old) = old {
-        volume_update(new, old, errs);
+        validate_pv_update(new, old, errs);
     }
 }
 
-fn volume_update(new: &Value, old: &Value, errs: &mut FieldErrors) {
+fn validate_pv_update(new: &Value, old: &Value, errs: &mut FieldErrors) {
     let source = |v: &Value, other: &Value| {
         let mut spec = v["spec"].clone();
-        VOLUME_SETTINGS.iter().for_each(|key| drop(spec.remove(key)));
-        // A secret for growing may come later.
-        let grow = ["csi", "controllerExpandSecretRef"];
-        if other["spec"].has("csi") && !other["spec"]["csi"].has(grow[1]) {
-            spec.remove_at(&grow);
+        NON_SOURCE_FIELDS.iter().for_each(|key| drop(spec.remove(key)));
+
+        // `controllerExpandSecretRef` may be added after creation.
+        let expand_secret_path = ["csi", "controllerExpandSecretRef"];
+        if other["spec"].has("csi") && !other["spec"]["csi"].has(expand_secret_path[1]) {
+            spec.remove_at(&expand_secret_path);
         }
+
         spec
     };
-    let (n, o) = (&new["spec"], &old["spec"]);
+
+    let new_spec = &new["spec"];
+    let old_spec = &old["spec"];
     if source(new, old) != source(old, old) {
-        let hunk = difference(o, n);
+        let hunk = diff(old_spec, new_spec);
         let text = format!("spec.persistentvolumesource is immutable after creation{hunk}");
         errs.forbidden("spec.persistentvolumesource", text);
     }
-    if n["volumeMode"] != o["volumeMode"] {
-        errs.invalid("volumeMode", n["volumeMode"].clone(), IMMUTABLE);
+
+    if new_spec["volumeMode"] != old_spec["volumeMode"] {
+        errs.invalid("volumeMode", new_spec["volumeMode"].clone(), FIELD_IMMUTABLE);
     }
-    if o.has("nodeAffinity") && n["nodeAffinity"] != o["nodeAffinity"] {
-        let text = format!("{IMMUTABLE}, except for updating from beta label to GA");
-        errs.invalid("nodeAffinity", super::internal(&n["nodeAffinity"]), text);
+
+    if old_spec.has("nodeAffinity") && new_spec["nodeAffinity"] != old_spec["nodeAffinity"] {
+        let text = format!("{FIELD_IMMUTABLE}, except for updating from beta label to GA");
+        errs.invalid("nodeAffinity", super::to_go_field_names(&new_spec["nodeAffinity"]), text);
     }
-    if o.has("volumeAttributesClassName") && !n.has("volumeAttributesClassName") {
+
+    if old_spec.has("volumeAttributesClassName") && !new_spec.has("volumeAttributesClassName") {
         let text = "update from non-nil value to nil is forbidden";
         errs.forbidden("spec.volumeAttributesClassName", text);
     }
 }
 
-/// PodTemplate.
-pub fn pod_template(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
-    super::apps::template_rules(format_args!("template"), &new["template"], errs);
+/// Validates a PodTemplate.
+pub fn validate_pod_template(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
+    super::apps::validate_pod_template_spec(format_args!("template"), &new["template"], errs);
 }
 
-/// Lease.
-pub fn lease(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
+/// Validates a Lease.
+pub fn validate_lease(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
     let spec = &new["spec"];
     if spec["leaseDurationSeconds"].as_int().is_some_and(|n| n <= 0) {
         errs.invalid(
@@ -590,5 +730,6 @@ pub fn lease(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
             "must be greater than 0",
         );
     }
-    non_negative(format_args!("spec.leaseTransitions"), &spec["leaseTransitions"], errs);
+
+    validate_non_negative(format_args!("spec.leaseTransitions"), &spec["leaseTransitions"], errs);
 }

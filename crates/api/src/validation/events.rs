@@ -1,58 +1,73 @@
-//! Rules of events, in the older form and the newer one.
+//! Validation of core and `events.k8s.io` Events.
+//!
+//! Upstream: `pkg/apis/core/validation/events.go`.
 
-use super::{IMMUTABLE, reasons};
+use super::{FIELD_IMMUTABLE, add_invalid};
 use apimachinery::error::FieldErrors;
 use apimachinery::value::Value;
 use apimachinery::{meta, names};
 
-/// Event of the core group.
-pub fn event(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
+/// Validates a core Event.
+pub fn validate_core_event(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
     let legacy = new["eventTime"].is_null() && old.is_none_or(|o| o["eventTime"].is_null());
     let namespace = new["involvedObject"]["namespace"].text();
     if legacy {
-        let of_event = meta::namespace(new);
-        if namespace != of_event && !(namespace.is_empty() && of_event == "default") {
+        let event_namespace = meta::namespace(new);
+        if namespace != event_namespace && !(namespace.is_empty() && event_namespace == "default") {
             errs.invalid("involvedObject.namespace", namespace, "does not match event.namespace");
         }
         return;
     }
-    strict_event(new, "reportingComponent", errs);
+
+    validate_strict_event(new, "reportingComponent", errs);
 }
 
-/// An Event in its newer form: more is asked of it, under the names of the older form.
-pub fn new_event(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
-    let core = |v: &Value| {
+/// Validates an `events.k8s.io` Event. The rules are stricter, but errors use the core field names.
+pub fn validate_events_v1_event(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
+    let to_core = |v: &Value| {
         let mut v = v.clone();
         crate::conversion::events::event_to_core(&mut v);
         v
     };
-    let new = core(new);
-    let (of, own) = (new["involvedObject"]["namespace"].text(), meta::namespace(&new));
-    let timed = !new["eventTime"].is_null();
-    let fits = if of.is_empty() {
-        own == "default" || (timed && own == "kube-system")
+
+    let new = to_core(new);
+    let object_namespace = new["involvedObject"]["namespace"].text();
+    let event_namespace = meta::namespace(&new);
+    let has_event_time = !new["eventTime"].is_null();
+
+    let namespace_ok = if object_namespace.is_empty() {
+        event_namespace == "default" || (has_event_time && event_namespace == "kube-system")
     } else {
-        timed || of == own
+        has_event_time || object_namespace == event_namespace
     };
-    if !fits {
-        errs.invalid("involvedObject.namespace", of, "does not match event.namespace");
+
+    if !namespace_ok {
+        errs.invalid(
+            "involvedObject.namespace",
+            object_namespace,
+            "does not match event.namespace",
+        );
     }
-    if timed {
-        strict_event(&new, "reportingController", errs);
+
+    if has_event_time {
+        validate_strict_event(&new, "reportingController", errs);
     } else if old.is_none() {
         errs.required("eventTime", "");
     }
+
     if old.is_none() {
-        event_type(&new, errs);
+        validate_event_type(&new, errs);
         for key in ["firstTimestamp", "lastTimestamp", "count", "source"] {
             if !new[key].is_empty() {
                 errs.invalid(key, "", "needs to be unset");
             }
         }
     }
-    let Some(old) = old.map(core) else { return };
-    // Upstream compares the reason twice.
-    let fixed = [
+
+    let Some(old) = old.map(to_core) else { return };
+
+    // Upstream compares `reason` twice.
+    let immutable_fields = [
         ("involvedObject", "involvedObject"),
         ("reason", "reason"),
         ("message", "message"),
@@ -68,27 +83,36 @@ pub fn new_event(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
         ("reportingComponent", "reportingController"),
         ("reportingInstance", "reportingInstance"),
     ];
-    for (key, field) in fixed {
+
+    for (key, field) in immutable_fields {
         if new[key] != old[key] {
-            errs.invalid(field, super::internal(&new[key]), IMMUTABLE);
+            errs.invalid(field, super::to_go_field_names(&new[key]), FIELD_IMMUTABLE);
         }
     }
 }
 
-fn event_type(new: &Value, errs: &mut FieldErrors) {
+fn validate_event_type(new: &Value, errs: &mut FieldErrors) {
     let kind = new["type"].text();
     if !matches!(kind, "Normal" | "Warning") {
         errs.invalid("type", "", format!("has invalid value: {kind}"));
     }
 }
 
-/// `by` is what the form in which it came calls its reporter.
-fn strict_event(new: &Value, by: &str, errs: &mut FieldErrors) {
+/// Applies the strict rules for events with `eventTime`. `controller_field` is the name of the
+/// reporting controller field in the request's API version.
+fn validate_strict_event(new: &Value, controller_field: &str, errs: &mut FieldErrors) {
     let controller = new["reportingComponent"].text();
     if controller.is_empty() {
-        errs.required(by, "");
+        errs.required(controller_field, "");
     }
-    reasons(format_args!("{by}"), controller, names::qualified(controller), errs);
+
+    add_invalid(
+        format_args!("{controller_field}"),
+        controller,
+        names::validate_qualified_name(controller),
+        errs,
+    );
+
     for (field, key, max) in [
         ("reportingInstance", "reportingInstance", 128),
         ("action", "action", 128),
@@ -101,9 +125,11 @@ fn strict_event(new: &Value, by: &str, errs: &mut FieldErrors) {
             errs.invalid(field, "", format!("can have at most {max} characters"));
         }
     }
+
     if new["message"].text().len() > 1024 {
         errs.invalid("message", "", "can have at most 1024 characters");
     }
+
     let series = &new["series"];
     if !series.is_null() {
         if series["count"].as_int().unwrap_or(0) < 2 {

@@ -1,23 +1,28 @@
-//! Rules of flow control.
+//! Validation of FlowSchema and PriorityLevelConfiguration (API Priority and Fairness).
+//!
+//! Upstream: `pkg/apis/flowcontrol/validation`.
 
 use std::collections::BTreeSet;
 
-use super::admissionregistration::webhook::alone;
-use super::{At, internal, reasons};
+use super::admissionregistration::webhook::validate_wildcard_alone;
+use super::{FieldPath, add_invalid, to_go_field_names};
 use apimachinery::error::{FieldErrors, FieldReason};
 use apimachinery::value::Value;
 use apimachinery::{meta, names};
 
 const VERBS: [&str; 9] =
     ["create", "delete", "deletecollection", "get", "list", "patch", "proxy", "update", "watch"];
-/// The kinds of subjects and the member that describes each.
-const SUBJECTS: [(&str, &str); 3] =
-    [("Group", "group"), ("ServiceAccount", "serviceAccount"), ("User", "user")];
-/// Bits that choose the queues of a flow; more than a hash has would leave some never chosen.
-const ENTROPY_BITS_MAX: f64 = 60.0;
 
-/// FlowSchema.
-pub fn schema(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
+/// Each subject kind and the field that holds it.
+const SUBJECT_KINDS: [(&str, &str); 3] =
+    [("Group", "group"), ("ServiceAccount", "serviceAccount"), ("User", "user")];
+
+/// Maximum hash bits for shuffle sharding. Needing more would leave some queue combinations
+/// unreachable.
+const MAX_HASH_BITS: f64 = 60.0;
+
+/// Validates a FlowSchema.
+pub fn validate_flow_schema(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
     let spec = &new["spec"];
     let precedence = spec["matchingPrecedence"].as_int().unwrap_or(0);
     if precedence <= 0 {
@@ -26,137 +31,183 @@ pub fn schema(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
     if precedence > 10_000 {
         errs.invalid("spec.matchingPrecedence", precedence, "must not be greater than 10000");
     }
+
     if precedence == 1 && meta::name(new) != "exempt" {
         let text = "only the schema named 'exempt' may have matchingPrecedence 1";
         errs.invalid("spec.matchingPrecedence", precedence, text);
     }
+
     let method = &spec["distinguisherMethod"];
     if !method.is_null() && !matches!(method["type"].text(), "ByNamespace" | "ByUser") {
         let known = ["ByNamespace", "ByUser"].map(str::to_owned).to_vec();
         errs.push(
             "spec.distinguisherMethod.type",
-            FieldReason::NotSupported(internal(method), known),
+            FieldReason::NotSupported(to_go_field_names(method), known),
         );
     }
-    let at = format_args!("spec.priorityLevelConfiguration.name");
+
+    let field_path = format_args!("spec.priorityLevelConfiguration.name");
     match spec["priorityLevelConfiguration"]["name"].text() {
-        "" => errs.required(at, "must reference a priority level"),
-        level => reasons(at, level, names::dns_subdomain(level), errs),
+        "" => errs.required(field_path, "must reference a priority level"),
+        level => add_invalid(field_path, level, names::validate_dns_subdomain(level), errs),
     }
+
     for (i, rule) in spec["rules"].items().iter().enumerate() {
-        policy(format_args!("spec.rules[{i}]"), rule, errs);
+        validate_policy_rules(format_args!("spec.rules[{i}]"), rule, errs);
     }
-    let everything = apimachinery::json!({"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"],
+
+    let all_resources = apimachinery::json!({"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"],
         "namespaces": ["*"], "clusterScope": true});
     let group = |name: &str| apimachinery::json!({"kind": "Group", "group": {"name": name}});
-    let fixed = |precedence: i64, subjects: Vec<Value>| {
-        let anywhere = apimachinery::json!({"verbs": ["*"], "nonResourceURLs": ["*"]});
+
+    let mandatory_spec = |precedence: i64, subjects: Vec<Value>| {
+        let all_urls = apimachinery::json!({"verbs": ["*"], "nonResourceURLs": ["*"]});
         apimachinery::json!({"matchingPrecedence": precedence,
             "priorityLevelConfiguration": {"name": meta::name(new)},
-            "rules": [{"subjects": subjects, "resourceRules": [everything.clone()],
-                "nonResourceRules": [anywhere]}]})
+            "rules": [{"subjects": subjects, "resourceRules": [all_resources.clone()],
+                "nonResourceRules": [all_urls]}]})
     };
+
     match meta::name(new) {
-        "exempt" => must_equal(new, &fixed(1, vec![group("system:masters")]), errs),
+        "exempt" => {
+            validate_mandatory_spec(new, &mandatory_spec(1, vec![group("system:masters")]), errs)
+        }
         "catch-all" => {
             let all = ["system:unauthenticated", "system:authenticated"].map(group).to_vec();
-            let mut wanted = fixed(10_000, all);
-            wanted.set("distinguisherMethod", apimachinery::json!({"type": "ByUser"}));
-            must_equal(new, &wanted, errs);
+            let mut expected = mandatory_spec(10_000, all);
+            expected.set("distinguisherMethod", apimachinery::json!({"type": "ByUser"}));
+            validate_mandatory_spec(new, &expected, errs);
         }
         _ => {}
     }
 }
 
-/// What every cluster relies on is not changed.
-fn must_equal(new: &Value, wanted: &Value, errs: &mut FieldErrors) {
-    if new["spec"] != *wanted {
+/// Requires a mandatory object (`exempt` or `catch-all`) to have its fixed spec.
+fn validate_mandatory_spec(new: &Value, expected: &Value, errs: &mut FieldErrors) {
+    if new["spec"] != *expected {
         let text = format!("spec of '{}' must equal the fixed value", meta::name(new));
-        errs.invalid("spec", internal(&new["spec"]), text);
+        errs.invalid("spec", to_go_field_names(&new["spec"]), text);
     }
 }
 
-/// What is found of a FlowSchema or a PriorityLevelConfiguration.
-pub fn status(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
-    let mut before = BTreeSet::new();
+/// Validates the status conditions of a FlowSchema or PriorityLevelConfiguration.
+pub fn validate_flow_control_status(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
+    let mut seen = BTreeSet::new();
     for (i, condition) in new["status"]["conditions"].items().iter().enumerate() {
-        let (at, kind) = (format!("status.conditions[{i}].type"), &condition["type"]);
-        if !before.insert(kind.text()) {
-            errs.duplicate(&at, kind.clone());
+        let field_path = format!("status.conditions[{i}].type");
+        let kind = &condition["type"];
+        if !seen.insert(kind.text()) {
+            errs.duplicate(&field_path, kind.clone());
         }
         if kind.text().is_empty() {
-            errs.required(at, "must not be empty");
+            errs.required(field_path, "must not be empty");
         }
     }
 }
 
-fn policy(at: At<'_>, rule: &Value, errs: &mut FieldErrors) {
+fn validate_policy_rules(field_path: FieldPath<'_>, rule: &Value, errs: &mut FieldErrors) {
     if rule["subjects"].is_empty() {
-        errs.required(format!("{at}.subjects"), "subjects must contain at least one value");
+        errs.required(format!("{field_path}.subjects"), "subjects must contain at least one value");
     }
     for (i, s) in rule["subjects"].items().iter().enumerate() {
-        subject(format_args!("{at}.subjects[{i}]"), s, errs);
+        validate_subject(format_args!("{field_path}.subjects[{i}]"), s, errs);
     }
+
     if rule["resourceRules"].is_empty() && rule["nonResourceRules"].is_empty() {
-        errs.required(at, "at least one of resourceRules and nonResourceRules has to be non-empty");
+        errs.required(
+            field_path,
+            "at least one of resourceRules and nonResourceRules has to be non-empty",
+        );
     }
+
     for (i, r) in rule["resourceRules"].items().iter().enumerate() {
-        let at = format_args!("{at}.resourceRules[{i}]");
-        verbs(format_args!("{at}.verbs"), &r["verbs"], errs);
+        let field_path = format_args!("{field_path}.resourceRules[{i}]");
+        validate_verbs(format_args!("{field_path}.verbs"), &r["verbs"], errs);
+
         let text = "resource rules must supply at least one api group";
-        some(format_args!("{at}.apiGroups"), &r["apiGroups"], (text, "api groups"), errs);
+        validate_wildcard_list(
+            format_args!("{field_path}.apiGroups"),
+            &r["apiGroups"],
+            (text, "api groups"),
+            errs,
+        );
+
         let text = "resource rules must supply at least one resource";
-        some(format_args!("{at}.resources"), &r["resources"], (text, "resources"), errs);
+        validate_wildcard_list(
+            format_args!("{field_path}.resources"),
+            &r["resources"],
+            (text, "resources"),
+            errs,
+        );
+
         if r["namespaces"].is_empty() && r["clusterScope"].as_bool() == Some(true) {
             continue;
         }
+
         let text = "resource rules that are not cluster scoped must supply at least one namespace";
-        let at = format_args!("{at}.namespaces");
-        for (j, n) in some(at, &r["namespaces"], (text, "namespaces"), errs).iter().enumerate() {
-            for wrong in names::dns_label(n.text()) {
+        let field_path = format_args!("{field_path}.namespaces");
+        for (j, n) in
+            validate_wildcard_list(field_path, &r["namespaces"], (text, "namespaces"), errs)
+                .iter()
+                .enumerate()
+        {
+            for message in names::validate_dns_label(n.text()) {
                 let text =
-                    format!("each member of this list must be '*' or a DNS-1123 label; {wrong}");
-                errs.invalid(format!("{at}[{j}]"), n.clone(), text);
+                    format!("each member of this list must be '*' or a DNS-1123 label; {message}");
+                errs.invalid(format!("{field_path}[{j}]"), n.clone(), text);
             }
         }
     }
+
     for (i, r) in rule["nonResourceRules"].items().iter().enumerate() {
-        let at = format_args!("{at}.nonResourceRules[{i}]");
-        verbs(format_args!("{at}.verbs"), &r["verbs"], errs);
-        let (at, paths) = (format_args!("{at}.nonResourceURLs"), &r["nonResourceURLs"]);
+        let field_path = format_args!("{field_path}.nonResourceRules[{i}]");
+        validate_verbs(format_args!("{field_path}.verbs"), &r["verbs"], errs);
+
+        let field_path = format_args!("{field_path}.nonResourceURLs");
+        let paths = &r["nonResourceURLs"];
         let text = "nonResourceURLs must contain at least one value";
-        for (j, path) in some(at, paths, (text, "non-resource URLs"), errs).iter().enumerate() {
-            if let Some(wrong) = path_fault(path.text()) {
-                errs.invalid(format!("{at}[{j}]"), path.clone(), wrong);
+
+        for (j, path) in
+            validate_wildcard_list(field_path, paths, (text, "non-resource URLs"), errs)
+                .iter()
+                .enumerate()
+        {
+            if let Some(message) = non_resource_url_error(path.text()) {
+                errs.invalid(format!("{field_path}[{j}]"), path.clone(), message);
             }
         }
     }
 }
 
-/// A list that is not empty (or the first text is the answer) and names all by `*` or some: those it gives.
-fn some<'v>(
-    at: At<'_>,
+/// Validates a non-empty list in which `*` must be the only item. Returns the items to validate
+/// further, which are none for `*`.
+fn validate_wildcard_list<'v>(
+    field_path: FieldPath<'_>,
     list: &'v Value,
-    (needed, what): (&str, &str),
+    (required_message, noun): (&str, &str),
     errs: &mut FieldErrors,
 ) -> &'v [Value] {
     if list.is_empty() {
-        errs.required(at, needed);
+        errs.required(field_path, required_message);
     }
-    alone(at, list, what, errs);
+
+    validate_wildcard_alone(field_path, list, noun, errs);
     let all = list.items().iter().any(|item| item.text() == "*");
     if all { &[] } else { list.items() }
 }
 
-fn verbs(at: At<'_>, list: &Value, errs: &mut FieldErrors) {
+fn validate_verbs(field_path: FieldPath<'_>, list: &Value, errs: &mut FieldErrors) {
     let text = "verbs must contain at least one value";
-    if some(at, list, (text, "verbs"), errs).iter().any(|verb| !VERBS.contains(&verb.text())) {
-        errs.not_supported(at, list.clone(), &VERBS);
+    if validate_wildcard_list(field_path, list, (text, "verbs"), errs)
+        .iter()
+        .any(|verb| !VERBS.contains(&verb.text()))
+    {
+        errs.not_supported(field_path, list.clone(), &VERBS);
     }
 }
 
-/// What is wrong with a path that is no resource's.
-fn path_fault(path: &str) -> Option<&'static str> {
+/// Returns the error message for an invalid non-resource URL.
+fn non_resource_url_error(path: &str) -> Option<&'static str> {
     let stars = path.matches('*').count();
     match path {
         "" => Some("must not be empty"),
@@ -170,56 +221,66 @@ fn path_fault(path: &str) -> Option<&'static str> {
     }
 }
 
-/// Whom a rule is about, described by the member for its kind and no other.
-fn subject(at: At<'_>, s: &Value, errs: &mut FieldErrors) {
+/// Validates a subject, which must set only the field for its kind.
+fn validate_subject(field_path: FieldPath<'_>, s: &Value, errs: &mut FieldErrors) {
     let kind = s["kind"].text();
-    let Some((_, own)) = SUBJECTS.iter().find(|(known, _)| *known == kind) else {
-        let known = SUBJECTS.map(|(kind, _)| kind);
-        return errs.not_supported(format!("{at}.kind"), kind, &known);
+    let Some((_, kind_field)) = SUBJECT_KINDS.iter().find(|(known, _)| *known == kind) else {
+        let known = SUBJECT_KINDS.map(|(kind, _)| kind);
+        return errs.not_supported(format!("{field_path}.kind"), kind, &known);
     };
-    let field = format_args!("{at}.{own}");
-    let (n, namespace) = (s[*own]["name"].text(), s[*own]["namespace"].text());
-    if !s.has(own) {
-        errs.required(field, format!("{own} is required when subject kind is '{kind}'"));
+
+    let field = format_args!("{field_path}.{kind_field}");
+    let n = s[*kind_field]["name"].text();
+    let namespace = s[*kind_field]["namespace"].text();
+
+    if !s.has(kind_field) {
+        errs.required(field, format!("{kind_field} is required when subject kind is '{kind}'"));
     } else if n.is_empty() {
         errs.required(format!("{field}.name"), "");
     }
-    if s.has(own) && kind == "ServiceAccount" {
+
+    if s.has(kind_field) && kind == "ServiceAccount" {
         if !matches!(n, "" | "*") {
-            reasons(format_args!("{field}.name"), n, names::dns_subdomain(n), errs);
+            add_invalid(format_args!("{field}.name"), n, names::validate_dns_subdomain(n), errs);
         }
+
         let field = format_args!("{field}.namespace");
         match namespace {
             "" => errs.required(field, "must specify namespace for service account"),
-            text => reasons(field, text, names::dns_label(text), errs),
+            text => add_invalid(field, text, names::validate_dns_label(text), errs),
         }
     }
-    for (other, member) in SUBJECTS.iter().filter(|(_, member)| member != own && s.has(member)) {
+
+    for (other, member) in
+        SUBJECT_KINDS.iter().filter(|(_, member)| member != kind_field && s.has(member))
+    {
         let text = format!("{member} is forbidden when subject kind is not '{other}'");
-        errs.forbidden(format!("{at}.{member}"), text);
+        errs.forbidden(format!("{field_path}.{member}"), text);
     }
 }
 
-/// PriorityLevelConfiguration.
-pub fn level(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
+/// Validates a PriorityLevelConfiguration.
+pub fn validate_priority_level(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
     let spec = &new["spec"];
     let kind = spec["type"].text();
     if (meta::name(new) == "exempt") != (kind == "Exempt") {
         errs.invalid("spec.type", kind, "must be 'Exempt' if and only if `name` is 'exempt'");
     }
+
     match kind {
         "Exempt" => {
             if spec.has("limited") {
                 errs.forbidden("spec.limited", "must be nil if the type is not Limited");
             }
-            shares("spec.exempt", &spec["exempt"], errs);
+            validate_shares("spec.exempt", &spec["exempt"], errs);
         }
         "Limited" => {
             if spec.has("exempt") {
                 errs.forbidden("spec.exempt", "must be nil if the type is Limited");
             }
+
             if spec.has("limited") {
-                limited(&spec["limited"], errs);
+                validate_limited(&spec["limited"], errs);
             } else {
                 errs.required("spec.limited", "must not be empty when type is Limited");
             }
@@ -227,78 +288,94 @@ pub fn level(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
         "" => errs.required("spec.type", ""),
         _ => errs.not_supported("spec.type", kind, &["Exempt", "Limited"]),
     }
+
     if meta::name(new) == "catch-all" {
         let limited = apimachinery::json!({"nominalConcurrencyShares": 5, "lendablePercent": 0,
             "limitResponse": {"type": "Reject"}});
-        must_equal(new, &apimachinery::json!({"type": "Limited", "limited": limited}), errs);
+        validate_mandatory_spec(
+            new,
+            &apimachinery::json!({"type": "Limited", "limited": limited}),
+            errs,
+        );
     }
 }
 
-/// What a level has of the server, and how much of it others may use meanwhile.
-fn shares(at: &str, v: &Value, errs: &mut FieldErrors) {
-    let (shares, lendable) = (&v["nominalConcurrencyShares"], &v["lendablePercent"]);
+/// Validates `nominalConcurrencyShares` and `lendablePercent`.
+fn validate_shares(field_path: &str, v: &Value, errs: &mut FieldErrors) {
+    let shares = &v["nominalConcurrencyShares"];
+    let lendable = &v["lendablePercent"];
     if shares.as_int().is_some_and(|n| n < 0) {
-        let at = format!("{at}.nominalConcurrencyShares");
-        errs.invalid(at, shares.clone(), "must be a non-negative integer");
+        let field_path = format!("{field_path}.nominalConcurrencyShares");
+        errs.invalid(field_path, shares.clone(), "must be a non-negative integer");
     }
+
     if lendable.as_int().is_some_and(|n| !(0..=100).contains(&n)) {
-        let at = format!("{at}.lendablePercent");
-        errs.invalid(at, lendable.clone(), "must be between 0 and 100, inclusive");
+        let field_path = format!("{field_path}.lendablePercent");
+        errs.invalid(field_path, lendable.clone(), "must be between 0 and 100, inclusive");
     }
 }
 
-fn limited(limited: &Value, errs: &mut FieldErrors) {
-    let at = "spec.limited";
-    shares(at, limited, errs);
+fn validate_limited(limited: &Value, errs: &mut FieldErrors) {
+    let field_path = "spec.limited";
+    validate_shares(field_path, limited, errs);
+
     let borrowed = &limited["borrowingLimitPercent"];
     if borrowed.as_int().is_some_and(|n| n < 0) {
         let text = "if specified, must be a non-negative integer";
-        errs.invalid(format!("{at}.borrowingLimitPercent"), borrowed.clone(), text);
+        errs.invalid(format!("{field_path}.borrowingLimitPercent"), borrowed.clone(), text);
     }
+
     let response = &limited["limitResponse"];
-    let (kind, queuing) = (response["type"].text(), &response["queuing"]);
-    let at = format_args!("{at}.limitResponse");
+    let kind = response["type"].text();
+    let queuing = &response["queuing"];
+    let field_path = format_args!("{field_path}.limitResponse");
+
     match kind {
         "Reject" if !queuing.is_null() => {
             errs.forbidden(
-                format!("{at}.queuing"),
+                format!("{field_path}.queuing"),
                 "must be nil if limited.limitResponse.type is not Limited",
             );
         }
         "Reject" => {}
         "Queue" if queuing.is_null() => errs.required(
-            format!("{at}.queuing"),
+            format!("{field_path}.queuing"),
             "must not be empty if limited.limitResponse.type is Limited",
         ),
         "Queue" => {
-            let at = format_args!("{at}.queuing");
+            let field_path = format_args!("{field_path}.queuing");
             let count = |key: &str| queuing[key].as_int().unwrap_or(0);
             for key in ["queueLengthLimit", "queues", "handSize"] {
                 if count(key) <= 0 {
-                    errs.invalid(format!("{at}.{key}"), count(key), "must be positive");
+                    errs.invalid(format!("{field_path}.{key}"), count(key), "must be positive");
                 }
             }
+
             if count("queues") > 10_000_000 {
                 errs.invalid(
-                    format!("{at}.queues"),
+                    format!("{field_path}.queues"),
                     count("queues"),
                     "must not be greater than 10000000",
                 );
             }
-            let (queues, hand) = (count("queues"), count("handSize"));
-            if hand > queues {
+
+            let queues = count("queues");
+            let hand_size = count("handSize");
+            if hand_size > queues {
                 let text = format!("should not be greater than queues ({queues})");
-                errs.invalid(format!("{at}.handSize"), hand, text);
-            } else if hand > 0 && ((queues as f64).log2() * hand as f64).ceil() > ENTROPY_BITS_MAX {
+                errs.invalid(format!("{field_path}.handSize"), hand_size, text);
+            } else if hand_size > 0
+                && ((queues as f64).log2() * hand_size as f64).ceil() > MAX_HASH_BITS
+            {
                 let text = format!(
-                    "required entropy bits of deckSize {queues} and handSize {hand} should not be greater than \
-                     {ENTROPY_BITS_MAX}"
+                    "required entropy bits of deckSize {queues} and handSize {hand_size} should not be greater than \
+                     {MAX_HASH_BITS}"
                 );
-                errs.invalid(format!("{at}.handSize"), hand, text);
+                errs.invalid(format!("{field_path}.handSize"), hand_size, text);
             }
         }
-        "" => errs.required(format!("{at}.type"), ""),
-        other => errs.not_supported(format!("{at}.type"), other, &["Queue", "Reject"]),
+        "" => errs.required(format!("{field_path}.type"), ""),
+        other => errs.not_supported(format!("{field_path}.type"), other, &["Queue", "Reject"]),
     }
 }
 
@@ -307,14 +384,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn levels_and_schemas_are_refused_for_what_is_wrong_with_them() {
+    fn invalid_flow_control_fields_are_reported() {
         type Check = fn(&Value, Option<&Value>, &mut FieldErrors);
         let rule = apimachinery::json!({"subjects": [{"kind": "User", "group": {}}, {"kind": "Foo"}],
             "resourceRules": [{"verbs": ["*", "get"], "apiGroups": [""], "resources": ["pods"]}],
             "nonResourceRules": [{"verbs": ["look"], "nonResourceURLs": ["/a/*", "b"]}]});
+
         let cases: [(Check, Value, &[&str]); 9] = [
             (
-                schema,
+                validate_flow_schema,
                 apimachinery::json!({"spec": {"matchingPrecedence": 2, "priorityLevelConfiguration": {"name": "a"},
                     "rules": [rule]}}),
                 &[
@@ -328,50 +406,55 @@ mod tests {
                 ],
             ),
             (
-                schema,
+                validate_flow_schema,
                 apimachinery::json!({"metadata": {"name": "exempt"}, "spec": {"matchingPrecedence": 1,
                     "priorityLevelConfiguration": {"name": "exempt"}}}),
                 &["spec"],
             ),
             (
-                level,
+                validate_priority_level,
                 apimachinery::json!({"spec": {"type": "Limited", "limited": {"limitResponse": {"type": "Queue",
                 "queuing": {"queues": 1024, "handSize": 7, "queueLengthLimit": 1}}}}}),
                 &["spec.limited.limitResponse.queuing.handSize"],
             ),
             (
-                level,
+                validate_priority_level,
                 apimachinery::json!({"metadata": {"name": "a"}, "spec": {"type": "Exempt", "limited": {}}}),
                 &["spec.type", "spec.limited"],
             ),
-            (level, apimachinery::json!({"spec": {"type": "Foo"}}), &["spec.type"]),
             (
-                level,
+                validate_priority_level,
+                apimachinery::json!({"spec": {"type": "Foo"}}),
+                &["spec.type"],
+            ),
+            (
+                validate_priority_level,
                 apimachinery::json!({"spec": {"type": "Limited", "limited": {"limitResponse": {"type": "Queue",
                 "queuing": {"queues": 1, "handSize": 5, "queueLengthLimit": 1}}}}}),
                 &["spec.limited.limitResponse.queuing.handSize"],
             ),
             (
-                schema,
+                validate_flow_schema,
                 apimachinery::json!({"spec": {"matchingPrecedence": 20000}}),
                 &["spec.matchingPrecedence", "spec.priorityLevelConfiguration.name"],
             ),
             (
-                status,
+                validate_flow_control_status,
                 apimachinery::json!({"status": {"conditions": [{"type": "Dangling"}, {}, {"type": "Dangling"}]}}),
                 &["status.conditions[1].type", "status.conditions[2].type"],
             ),
             (
-                crate::validation::admissionregistration::webhook::api_service_status,
+                crate::validation::admissionregistration::webhook::validate_api_service_status,
                 apimachinery::json!({"status": {"conditions": [{"status": "True"}, {"status": "true"}]}}),
                 &["status.conditions[1].status"],
             ),
         ];
-        for (check, object, wanted) in cases {
+
+        for (check, object, expected) in cases {
             let mut errs = FieldErrors::new();
             check(&object, None, &mut errs);
             let fields: Vec<&str> = errs.iter().map(|e| e.field.as_str()).collect();
-            assert_eq!(fields, wanted, "{object}");
+            assert_eq!(fields, expected, "{object}");
         }
     }
 }

@@ -1,182 +1,244 @@
-//! Rules of metadata, the same for all kinds.
+//! Validation of `ObjectMeta` and `metav1.Condition`, shared by all kinds.
+//!
+//! Upstream: `k8s.io/apimachinery/pkg/api/validation`.
 
 use std::collections::{BTreeSet, HashSet};
 
-use super::{At, IMMUTABLE, labels, reasons};
+use super::{FIELD_IMMUTABLE, FieldPath, add_invalid, validate_labels};
 use crate::catalog::{NameRule, Resource};
 use apimachinery::error::{FieldErrors, FieldReason};
 use apimachinery::meta::split_api_version;
 use apimachinery::value::Value;
 use apimachinery::{meta, names};
 
-/// The most bytes all annotations of an object may have.
-const ANNOTATIONS_BYTES_MAX: usize = 256 * 1024;
-/// Of a condition.
-const REASON_BYTES_MAX: usize = 1024;
-const MESSAGE_BYTES_MAX: usize = 32 * 1024;
+/// Maximum total size of an object's annotations.
+const MAX_ANNOTATIONS_BYTES: usize = 256 * 1024;
 
-/// Checks metadata by itself.
-pub fn validate(resource: &Resource, v: &Value, errs: &mut FieldErrors) {
-    let m = &v["metadata"];
-    let generate = meta::generate_name(v);
+/// Maximum size of a condition's `reason`.
+const MAX_REASON_BYTES: usize = 1024;
+const MAX_MESSAGE_BYTES: usize = 32 * 1024;
+
+/// Validates an object's metadata.
+pub fn validate_object_meta(resource: &Resource, obj: &Value, errs: &mut FieldErrors) {
+    let metadata = &obj["metadata"];
+    let generate = meta::generate_name(obj);
     if !generate.is_empty() {
         let masked = generate.strip_suffix('-').map(|p| format!("{p}a"));
         let text = masked.as_deref().unwrap_or(generate);
-        reasons(
+        add_invalid(
             format_args!("metadata.generateName"),
             generate,
-            name_reasons(resource, text),
+            name_errors(resource, text),
             errs,
         );
     }
-    match meta::name(v) {
+
+    match meta::name(obj) {
         "" => errs.required("metadata.name", "name or generateName is required"),
-        n => reasons(format_args!("metadata.name"), n, name_reasons(resource, n), errs),
+        n => add_invalid(format_args!("metadata.name"), n, name_errors(resource, n), errs),
     }
-    let namespace = meta::namespace(v);
+
+    let namespace = meta::namespace(obj);
     match (resource.namespaced, namespace) {
         (true, "") => errs.required("metadata.namespace", ""),
-        (true, ns) => reasons(format_args!("metadata.namespace"), ns, names::dns_label(ns), errs),
+        (true, ns) => {
+            add_invalid(format_args!("metadata.namespace"), ns, names::validate_dns_label(ns), errs)
+        }
         (false, "") => {}
         (false, _) => errs.forbidden("metadata.namespace", "not allowed on this type"),
     }
-    super::non_negative(format_args!("metadata.generation"), &m["generation"], errs);
-    labels(format_args!("metadata.labels"), &m["labels"], errs);
-    annotations(format_args!("metadata.annotations"), &m["annotations"], errs);
-    owner_references(&m["ownerReferences"], errs);
-    finalizers(m, resource, errs);
+
+    super::validate_non_negative(
+        format_args!("metadata.generation"),
+        &metadata["generation"],
+        errs,
+    );
+
+    validate_labels(format_args!("metadata.labels"), &metadata["labels"], errs);
+    validate_annotations(format_args!("metadata.annotations"), &metadata["annotations"], errs);
+    validate_owner_references(&metadata["ownerReferences"], errs);
+    validate_finalizers(metadata, resource, errs);
 }
 
-fn name_reasons(resource: &Resource, text: &str) -> Vec<String> {
+fn name_errors(resource: &Resource, text: &str) -> Vec<String> {
     match resource.name_rule {
-        NameRule::Subdomain => names::dns_subdomain(text),
-        NameRule::Label => names::dns_label(text),
-        NameRule::PathSegment => names::path_segment(text),
-        NameRule::Ip | NameRule::Free => Vec::new(),
+        NameRule::Subdomain => names::validate_dns_subdomain(text),
+        NameRule::Label => names::validate_dns_label(text),
+        NameRule::PathSegment => names::validate_path_segment(text),
+        NameRule::Ip | NameRule::KindSpecific => Vec::new(),
     }
 }
 
-fn annotations(at: At<'_>, v: &Value, errs: &mut FieldErrors) {
+fn validate_annotations(field_path: FieldPath<'_>, v: &Value, errs: &mut FieldErrors) {
     let mut total = 0;
     for (key, value) in v.members() {
-        reasons(at, key, names::qualified(&key.to_lowercase()), errs);
+        add_invalid(field_path, key, names::validate_qualified_name(&key.to_lowercase()), errs);
         total += key.len() + value.text().len();
     }
-    if total > ANNOTATIONS_BYTES_MAX {
-        errs.too_long(at, ANNOTATIONS_BYTES_MAX);
+
+    if total > MAX_ANNOTATIONS_BYTES {
+        errs.too_long(field_path, MAX_ANNOTATIONS_BYTES);
     }
 }
 
-fn owner_references(v: &Value, errs: &mut FieldErrors) {
+fn validate_owner_references(v: &Value, errs: &mut FieldErrors) {
     let mut controller: Option<&Value> = None;
-    for o in v.items() {
-        owner_reference(o, errs);
-        if o["controller"].as_bool() == Some(true) && !errs.is_full() {
+    for owner in v.items() {
+        validate_owner_reference(owner, errs);
+        if owner["controller"].as_bool() == Some(true) && !errs.is_full() {
             if let Some(first) = controller {
-                let text = |o: &Value| format!("{}/{}", o["kind"].text(), o["name"].text());
-                let why = format!(
+                let text =
+                    |owner: &Value| format!("{}/{}", owner["kind"].text(), owner["name"].text());
+                let detail = format!(
                     "Only one reference can have Controller set to true. Found \"true\" in references for {} and {}",
                     text(first),
-                    text(o)
+                    text(owner)
                 );
-                errs.push("metadata.ownerReferences", FieldReason::InvalidAs(shown(v), why));
+
+                errs.push(
+                    "metadata.ownerReferences",
+                    FieldReason::InvalidAs(format_metadata(v), detail),
+                );
             } else {
-                controller = Some(o);
+                controller = Some(owner);
             }
         }
     }
 }
 
-fn owner_reference(o: &Value, errs: &mut FieldErrors) {
+fn validate_owner_reference(owner: &Value, errs: &mut FieldErrors) {
     let path = "metadata.ownerReferences";
-    let api_version = o["apiVersion"].text();
+    let api_version = owner["apiVersion"].text();
     let (group, version) = split_api_version(api_version);
     let version = if api_version.matches('/').count() > 1 { "" } else { version };
+
     if version.is_empty() {
         errs.invalid(format!("{path}.apiVersion"), api_version, "version must not be empty");
     }
+
     for key in ["kind", "name", "uid"] {
-        if o[key].text().is_empty() {
+        if owner[key].text().is_empty() {
             errs.invalid(format!("{path}.{key}"), "", "must not be empty");
         }
     }
-    if group.is_empty() && version == "v1" && o["kind"].text() == "Event" && !errs.is_full() {
+
+    if group.is_empty() && version == "v1" && owner["kind"].text() == "Event" && !errs.is_full() {
         let message = "/v1, Kind=Event is disallowed from being an owner";
-        errs.push(path, FieldReason::InvalidAs(shown(o), message.to_owned()));
+        errs.push(path, FieldReason::InvalidAs(format_metadata(owner), message.to_owned()));
     }
 }
 
-/// Type and metadata of an object that is embedded in a custom one; `prefix` begins the paths of its fields.
-pub(crate) fn embedded(prefix: &str, v: &Value, errs: &mut FieldErrors) {
+/// Validates the type and metadata of a resource embedded in a custom resource. `prefix` is
+/// prepended to the field paths.
+pub(crate) fn validate_embedded_resource(prefix: &str, v: &Value, errs: &mut FieldErrors) {
     for key in ["apiVersion", "kind"] {
-        let (at, text) = (format!("{prefix}{key}"), v[key].text());
+        let field_path = format!("{prefix}{key}");
+        let text = v[key].text();
         if v.get(key).is_none() {
-            errs.required(at, "");
+            errs.required(field_path, "");
         } else if text.is_empty() {
-            errs.invalid(at, text, "must not be empty");
+            errs.invalid(field_path, text, "must not be empty");
         } else if key == "kind" {
-            let why = names::dns_label_1035(&text.to_lowercase()).join(",");
-            if !why.is_empty() {
+            let detail = names::validate_dns1035_label(&text.to_lowercase()).join(",");
+            if !detail.is_empty() {
                 errs.invalid(
-                    at,
+                    field_path,
                     text,
-                    format!("may have mixed case, but should otherwise match: {why}"),
+                    format!("may have mixed case, but should otherwise match: {detail}"),
                 );
             }
         } else if text.matches('/').count() > 1 {
-            errs.invalid(at, text, format!("unexpected GroupVersion string: {text}"));
+            errs.invalid(field_path, text, format!("unexpected GroupVersion string: {text}"));
         }
     }
-    let (m, own) = (&v["metadata"], meta::name(v));
-    reasons(format_args!("{prefix}metadata.name"), own, names::path_segment(own), errs);
-    labels(format_args!("{prefix}metadata.labels"), &m["labels"], errs);
-    annotations(format_args!("{prefix}metadata.annotations"), &m["annotations"], errs);
+
+    let metadata = &v["metadata"];
+    let object_name = meta::name(v);
+    add_invalid(
+        format_args!("{prefix}metadata.name"),
+        object_name,
+        names::validate_path_segment(object_name),
+        errs,
+    );
+
+    validate_labels(format_args!("{prefix}metadata.labels"), &metadata["labels"], errs);
+    validate_annotations(
+        format_args!("{prefix}metadata.annotations"),
+        &metadata["annotations"],
+        errs,
+    );
 }
 
-/// Metadata of what is made from a template: labels and annotations, nothing else.
-pub(super) fn of_template(at: At<'_>, m: &Value, errs: &mut FieldErrors) {
-    annotations(format_args!("{at}.annotations"), &m["annotations"], errs);
-    labels(format_args!("{at}.labels"), &m["labels"], errs);
-    for (key, _) in m.members() {
+/// Validates template metadata, which may have only labels and annotations.
+pub(super) fn validate_template_meta(
+    field_path: FieldPath<'_>,
+    metadata: &Value,
+    errs: &mut FieldErrors,
+) {
+    validate_annotations(format_args!("{field_path}.annotations"), &metadata["annotations"], errs);
+    validate_labels(format_args!("{field_path}.labels"), &metadata["labels"], errs);
+
+    for (key, _) in metadata.members() {
         if !matches!(key, "annotations" | "labels" | "creationTimestamp") {
-            errs.forbidden(format_args!("{at}.{key}"), "cannot be set");
+            errs.forbidden(format_args!("{field_path}.{key}"), "cannot be set");
         }
     }
 }
 
-/// Conditions of the kind that all newer APIs share.
-pub(super) fn conditions(at: At<'_>, list: &Value, errs: &mut FieldErrors) {
+/// Validates a list of `metav1.Condition`.
+pub(super) fn validate_conditions(field_path: FieldPath<'_>, list: &Value, errs: &mut FieldErrors) {
     let mut seen = HashSet::new();
     for (i, condition) in list.items().iter().enumerate() {
-        let at = format_args!("{at}[{i}]");
+        let field_path = format_args!("{field_path}[{i}]");
         let kind = condition["type"].text();
         if !seen.insert(kind) {
-            errs.duplicate(format_args!("{at}.type"), kind);
+            errs.duplicate(format_args!("{field_path}.type"), kind);
         }
-        reasons(format_args!("{at}.type"), kind, names::qualified(kind), errs);
-        let (field, known) = (format_args!("{at}.status"), ["False", "True", "Unknown"]);
-        super::among(field, &condition["status"], &known, errs);
+
+        add_invalid(
+            format_args!("{field_path}.type"),
+            kind,
+            names::validate_qualified_name(kind),
+            errs,
+        );
+
+        let field = format_args!("{field_path}.status");
+        let known = ["False", "True", "Unknown"];
+        super::validate_enum(field, &condition["status"], &known, errs);
+
         let generation = &condition["observedGeneration"];
-        super::non_negative(format_args!("{at}.observedGeneration"), generation, errs);
+        super::validate_non_negative(
+            format_args!("{field_path}.observedGeneration"),
+            generation,
+            errs,
+        );
+
         if condition["lastTransitionTime"].text().is_empty() {
-            errs.required(format_args!("{at}.lastTransitionTime"), "");
+            errs.required(format_args!("{field_path}.lastTransitionTime"), "");
         }
+
         match condition["reason"].text() {
-            "" => errs.required(format_args!("{at}.reason"), ""),
+            "" => errs.required(format_args!("{field_path}.reason"), ""),
             text => {
-                reasons(format_args!("{at}.reason"), text, names::condition_reason(text), errs);
+                add_invalid(
+                    format_args!("{field_path}.reason"),
+                    text,
+                    names::validate_condition_reason(text),
+                    errs,
+                );
             }
         }
-        for (key, max) in [("reason", REASON_BYTES_MAX), ("message", MESSAGE_BYTES_MAX)] {
+
+        for (key, max) in [("reason", MAX_REASON_BYTES), ("message", MAX_MESSAGE_BYTES)] {
             if condition[key].text().len() > max {
-                errs.too_long(format_args!("{at}.{key}"), max);
+                errs.too_long(format_args!("{field_path}.{key}"), max);
             }
         }
     }
 }
 
-/// Fields of metadata in upstream's order; others come behind, by name.
-const ORDER: &[&str] = &[
+/// The order of metadata fields in upstream's structs. Other fields follow by name.
+const METADATA_FIELD_ORDER: &[&str] = &[
     "manager",
     "operation",
     "apiVersion",
@@ -204,76 +266,105 @@ const ORDER: &[&str] = &[
     "blockOwnerDeletion",
 ];
 
-/// A part of metadata as upstream's messages show it: JSON in the order of its declaration.
-pub(crate) fn shown(v: &Value) -> String {
-    shown_in(v, ORDER)
+/// Formats a part of the metadata as upstream's messages do: as JSON in struct field order.
+pub(crate) fn format_metadata(v: &Value) -> String {
+    format_json_in_order(v, METADATA_FIELD_ORDER)
 }
 
-/// JSON with members in this order, others behind them.
-pub(crate) fn shown_in(v: &Value, order: &[&str]) -> String {
-    match v.opened() {
+/// Formats JSON with the members in `order` first.
+pub(crate) fn format_json_in_order(v: &Value, order: &[&str]) -> String {
+    match v.parsed() {
         Value::Array(items) => {
             format!(
                 "[{}]",
-                items.iter().map(|item| shown_in(item, order)).collect::<Vec<_>>().join(",")
+                items
+                    .iter()
+                    .map(|item| format_json_in_order(item, order))
+                    .collect::<Vec<_>>()
+                    .join(",")
             )
         }
         Value::Object(map) => {
             let mut fields: Vec<(&str, &Value)> = map.iter().collect();
-            let place = |key: &str| order.iter().position(|k| *k == key).unwrap_or(order.len());
-            fields.sort_by_key(|(key, _)| place(key));
-            let each = fields
-                .iter()
-                .map(|(key, value)| format!("{}:{}", Value::from(*key), shown_in(value, order)));
-            format!("{{{}}}", each.collect::<Vec<_>>().join(","))
+            let rank = |key: &str| order.iter().position(|k| *k == key).unwrap_or(order.len());
+            fields.sort_by_key(|(key, _)| rank(key));
+
+            let members = fields.iter().map(|(key, value)| {
+                format!("{}:{}", Value::from(*key), format_json_in_order(value, order))
+            });
+            format!("{{{}}}", members.collect::<Vec<_>>().join(","))
         }
         other => other.to_string(),
     }
 }
 
-/// The name of a finalizer: one of Kubernetes' own, or one with a domain. Upstream names two fields.
-pub(super) fn finalizer(list: At<'_>, item: At<'_>, text: &str, errs: &mut FieldErrors) {
-    reasons(list, text, names::qualified(text), errs);
+/// Validates a finalizer name, which must be standard or domain-qualified. Upstream reports one
+/// error on the list and the other on the item.
+pub(super) fn validate_finalizer_name(
+    list: FieldPath<'_>,
+    item: FieldPath<'_>,
+    text: &str,
+    errs: &mut FieldErrors,
+) {
+    add_invalid(list, text, names::validate_qualified_name(text), errs);
     let standard = matches!(text, "kubernetes" | "orphan" | "foregroundDeletion");
     if !text.contains('/') && !standard {
-        let why = "name is neither a standard finalizer name nor is it fully qualified";
-        errs.invalid(item, text, why);
+        let detail = "name is neither a standard finalizer name nor is it fully qualified";
+        errs.invalid(item, text, detail);
     }
 }
 
-fn finalizers(m: &Value, resource: &Resource, errs: &mut FieldErrors) {
-    // These ask for a name and no more.
+fn validate_finalizers(metadata: &Value, resource: &Resource, errs: &mut FieldErrors) {
+    // These groups require only a qualified name, with or without a domain.
     let lenient = ["apiextensions", "apiregistration", "admissionregistration", "coordination"];
-    let any = resource.custom
+    let allow_unqualified = resource.custom
         || resource.group.strip_suffix(".k8s.io").is_some_and(|group| lenient.contains(&group));
-    for (i, f) in m["finalizers"].items().iter().enumerate() {
-        let (at, text) = ("metadata.finalizers", f.text());
-        if any {
-            reasons(format_args!("{at}"), text, names::qualified(text), errs);
+
+    for (i, f) in metadata["finalizers"].items().iter().enumerate() {
+        let field_path = "metadata.finalizers";
+        let text = f.text();
+        if allow_unqualified {
+            add_invalid(
+                format_args!("{field_path}"),
+                text,
+                names::validate_qualified_name(text),
+                errs,
+            );
         } else {
-            finalizer(format_args!("{at}"), format_args!("{at}[{i}]"), text, errs);
+            validate_finalizer_name(
+                format_args!("{field_path}"),
+                format_args!("{field_path}[{i}]"),
+                text,
+                errs,
+            );
         }
     }
-    let both = |f: &str| m["finalizers"].items().iter().any(|x| x.text() == f);
-    if both("orphan") && both("foregroundDeletion") {
+
+    let has_finalizer = |f: &str| metadata["finalizers"].items().iter().any(|x| x.text() == f);
+    if has_finalizer("orphan") && has_finalizer("foregroundDeletion") {
         errs.invalid(
             "metadata.finalizers",
-            m["finalizers"].clone(),
+            metadata["finalizers"].clone(),
             "finalizer orphan and foregroundDeletion cannot be both set",
         );
     }
 }
 
-/// Checks metadata against what it was.
-pub fn validate_update(new: &Value, old: &Value, errs: &mut FieldErrors) {
-    let (n, o) = (&new["metadata"], &old["metadata"]);
-    labels(format_args!("metadata.labels"), &n["labels"], errs);
-    annotations(format_args!("metadata.annotations"), &n["annotations"], errs);
-    owner_references(&n["ownerReferences"], errs);
+/// Validates a metadata update against the old object.
+pub fn validate_object_meta_update(new: &Value, old: &Value, errs: &mut FieldErrors) {
+    let new_meta = &new["metadata"];
+    let old_meta = &old["metadata"];
+    validate_labels(format_args!("metadata.labels"), &new_meta["labels"], errs);
+    validate_annotations(format_args!("metadata.annotations"), &new_meta["annotations"], errs);
+    validate_owner_references(&new_meta["ownerReferences"], errs);
+
     if meta::deletion_timestamp(old).is_some() {
-        let olds: BTreeSet<&str> = meta::finalizers(old).collect();
-        let added: Vec<String> =
-            meta::finalizers(new).filter(|f| !olds.contains(f)).map(|f| format!("{f:?}")).collect();
+        let existing: BTreeSet<&str> = meta::finalizers(old).collect();
+        let added: Vec<String> = meta::finalizers(new)
+            .filter(|f| !existing.contains(f))
+            .map(|f| format!("{f:?}"))
+            .collect();
+
         if !added.is_empty() {
             errs.forbidden(
                 "metadata.finalizers",
@@ -285,9 +376,15 @@ pub fn validate_update(new: &Value, old: &Value, errs: &mut FieldErrors) {
             );
         }
     }
-    if n["generation"].as_int() < o["generation"].as_int() {
-        errs.invalid("metadata.generation", n["generation"].clone(), "must not be decremented");
+
+    if new_meta["generation"].as_int() < old_meta["generation"].as_int() {
+        errs.invalid(
+            "metadata.generation",
+            new_meta["generation"].clone(),
+            "must not be decremented",
+        );
     }
+
     for key in [
         "name",
         "namespace",
@@ -296,8 +393,9 @@ pub fn validate_update(new: &Value, old: &Value, errs: &mut FieldErrors) {
         "deletionTimestamp",
         "deletionGracePeriodSeconds",
     ] {
-        if n[key] != o[key] && !(n[key].is_empty() && o[key].is_empty()) {
-            errs.invalid(format!("metadata.{key}"), n[key].clone(), IMMUTABLE);
+        if new_meta[key] != old_meta[key] && !(new_meta[key].is_empty() && old_meta[key].is_empty())
+        {
+            errs.invalid(format!("metadata.{key}"), new_meta[key].clone(), FIELD_IMMUTABLE);
         }
     }
 }

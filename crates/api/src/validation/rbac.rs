@@ -1,25 +1,29 @@
-//! Rules of role-based access control.
+//! Validation of RBAC roles and bindings.
+//!
+//! Upstream: `pkg/apis/rbac/validation`.
 
-use crate::validation::{At, among, label_selector};
+use crate::validation::{FieldPath, validate_enum, validate_label_selector};
 use apimachinery::error::FieldErrors;
 use apimachinery::value::Value;
 
-/// Role.
-pub fn role(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
-    for (i, r) in new["rules"].items().iter().enumerate() {
-        policy_rule(format_args!("rules[{i}]"), r, true, errs);
+/// Validates a Role.
+pub fn validate_role(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
+    for (i, rule) in new["rules"].items().iter().enumerate() {
+        validate_policy_rule(format_args!("rules[{i}]"), rule, true, errs);
     }
 }
 
-/// ClusterRole.
-pub fn cluster_role(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
-    for (i, r) in new["rules"].items().iter().enumerate() {
-        policy_rule(format_args!("rules[{i}]"), r, false, errs);
+/// Validates a ClusterRole.
+pub fn validate_cluster_role(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
+    for (i, rule) in new["rules"].items().iter().enumerate() {
+        validate_policy_rule(format_args!("rules[{i}]"), rule, false, errs);
     }
+
     let aggregation = &new["aggregationRule"];
     if aggregation.is_null() {
         return;
     }
+
     let path = "aggregationRule.clusterRoleSelectors";
     let selectors = aggregation["clusterRoleSelectors"].items();
     if selectors.is_empty() {
@@ -28,41 +32,53 @@ pub fn cluster_role(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
             "at least one clusterRoleSelector required if aggregationRule is non-nil",
         );
     }
-    for (i, s) in selectors.iter().enumerate() {
-        let at = format_args!("{path}[{i}]");
+
+    for (i, selector) in selectors.iter().enumerate() {
+        let field_path = format_args!("{path}[{i}]");
         let before = errs.len();
-        label_selector(at, s, errs);
+        validate_label_selector(field_path, selector, errs);
+
         if errs.len() > before {
-            errs.invalid(at, Value::Null, "invalid label selector.");
+            errs.invalid(field_path, Value::Null, "invalid label selector.");
         }
     }
 }
 
-fn policy_rule(path: At<'_>, r: &Value, namespaced: bool, errs: &mut FieldErrors) {
-    if r["verbs"].is_empty() {
+fn validate_policy_rule(
+    path: FieldPath<'_>,
+    rule: &Value,
+    namespaced: bool,
+    errs: &mut FieldErrors,
+) {
+    if rule["verbs"].is_empty() {
         errs.required(format!("{path}.verbs"), "verbs must contain at least one value");
     }
-    if !r["nonResourceURLs"].is_empty() {
-        let at = format_args!("{path}.nonResourceURLs");
+
+    if !rule["nonResourceURLs"].is_empty() {
+        let field_path = format_args!("{path}.nonResourceURLs");
         if namespaced {
             let text = "namespaced rules cannot apply to non-resource URLs";
-            errs.invalid(at, r["nonResourceURLs"].clone(), text);
+            errs.invalid(field_path, rule["nonResourceURLs"].clone(), text);
         }
+
         let resource =
-            ["apiGroups", "resources", "resourceNames"].iter().any(|k| !r[*k].is_empty());
+            ["apiGroups", "resources", "resourceNames"].iter().any(|k| !rule[*k].is_empty());
         if resource {
             let text = "rules cannot apply to both regular resources and non-resource URLs";
-            errs.invalid(at, r["nonResourceURLs"].clone(), text);
+            errs.invalid(field_path, rule["nonResourceURLs"].clone(), text);
         }
+
         return;
     }
-    if r["apiGroups"].is_empty() {
+
+    if rule["apiGroups"].is_empty() {
         errs.required(
             format!("{path}.apiGroups"),
             "resource rules must supply at least one api group",
         );
     }
-    if r["resources"].is_empty() {
+
+    if rule["resources"].is_empty() {
         errs.required(
             format!("{path}.resources"),
             "resource rules must supply at least one resource",
@@ -70,70 +86,86 @@ fn policy_rule(path: At<'_>, r: &Value, namespaced: bool, errs: &mut FieldErrors
     }
 }
 
-/// RoleBinding.
-pub fn role_binding(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
-    binding(new, old, true, errs);
+/// Validates a RoleBinding.
+pub fn validate_role_binding(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
+    validate_binding(new, old, true, errs);
 }
 
-/// ClusterRoleBinding.
-pub fn cluster_role_binding(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
-    binding(new, old, false, errs);
+/// Validates a ClusterRoleBinding.
+pub fn validate_cluster_role_binding(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
+    validate_binding(new, old, false, errs);
 }
 
-const GROUP: &str = "rbac.authorization.k8s.io";
+const RBAC_GROUP: &str = "rbac.authorization.k8s.io";
 
-fn binding(new: &Value, old: Option<&Value>, namespaced: bool, errs: &mut FieldErrors) {
+fn validate_binding(new: &Value, old: Option<&Value>, namespaced: bool, errs: &mut FieldErrors) {
     let role = &new["roleRef"];
-    among(format_args!("roleRef.apiGroup"), &role["apiGroup"], &[GROUP], errs);
+    validate_enum(format_args!("roleRef.apiGroup"), &role["apiGroup"], &[RBAC_GROUP], errs);
+
     let kinds: &[&str] = if namespaced { &["Role", "ClusterRole"] } else { &["ClusterRole"] };
-    among(format_args!("roleRef.kind"), &role["kind"], kinds, errs);
+    validate_enum(format_args!("roleRef.kind"), &role["kind"], kinds, errs);
+
     match role["name"].text() {
         "" => errs.required("roleRef.name", ""),
-        n => super::reasons(
+        n => super::add_invalid(
             format_args!("roleRef.name"),
             n,
-            apimachinery::names::path_segment(n),
+            apimachinery::names::validate_path_segment(n),
             errs,
         ),
     }
-    for (i, s) in new["subjects"].items().iter().enumerate() {
-        subject(format_args!("subjects[{i}]"), s, namespaced, errs);
+
+    for (i, subject) in new["subjects"].items().iter().enumerate() {
+        validate_subject(format_args!("subjects[{i}]"), subject, namespaced, errs);
     }
+
     if let Some(old) = old
         && old["roleRef"] != *role
     {
-        errs.invalid("roleRef", super::internal(role), "cannot change roleRef");
+        errs.invalid("roleRef", super::to_go_field_names(role), "cannot change roleRef");
     }
 }
 
-fn subject(path: At<'_>, s: &Value, namespaced: bool, errs: &mut FieldErrors) {
-    let name = s["name"].text();
+fn validate_subject(
+    path: FieldPath<'_>,
+    subject: &Value,
+    namespaced: bool,
+    errs: &mut FieldErrors,
+) {
+    let name = subject["name"].text();
     if name.is_empty() {
         errs.required(format!("{path}.name"), "");
     }
-    match s["kind"].text() {
+
+    match subject["kind"].text() {
         "ServiceAccount" => {
             if !name.is_empty() {
-                super::reasons(
+                super::add_invalid(
                     format_args!("{path}.name"),
                     name,
-                    apimachinery::names::dns_subdomain(name),
+                    apimachinery::names::validate_dns_subdomain(name),
                     errs,
                 );
             }
-            if !s["apiGroup"].text().is_empty() {
-                errs.not_supported(format!("{path}.apiGroup"), s["apiGroup"].clone(), &[""]);
+
+            if !subject["apiGroup"].text().is_empty() {
+                errs.not_supported(format!("{path}.apiGroup"), subject["apiGroup"].clone(), &[""]);
             }
-            if !namespaced && s["namespace"].text().is_empty() {
+            if !namespaced && subject["namespace"].text().is_empty() {
                 errs.required(format!("{path}.namespace"), "");
             }
         }
         "User" | "Group" => {
-            among(format_args!("{path}.apiGroup"), &s["apiGroup"], &[GROUP], errs);
+            validate_enum(
+                format_args!("{path}.apiGroup"),
+                &subject["apiGroup"],
+                &[RBAC_GROUP],
+                errs,
+            );
         }
         _ => {
             let known = ["ServiceAccount", "User", "Group"];
-            among(format_args!("{path}.kind"), &s["kind"], &known, errs);
+            validate_enum(format_args!("{path}.kind"), &subject["kind"], &known, errs);
         }
     }
 }

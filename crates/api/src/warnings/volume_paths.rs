@@ -1,86 +1,112 @@
-//! Warnings about files of one volume that would lie at the same place, or one within the other.
+//! Warnings about overlapping file paths in ConfigMap, Secret, downward API and projected volumes.
 
 use std::collections::BTreeMap;
 
-use super::ENOUGH;
-use crate::validation::At;
+use super::MAX_WARNINGS;
+use crate::validation::FieldPath;
 use apimachinery::value::Value;
 
-/// Where a file is to lie, and where it comes from (empty if the volume has one source).
-type Place = (String, String);
+/// A file path and the source that writes it. The source is empty if the volume has only one.
+type VolumePath = (String, String);
 
-/// Volumes of a pod whose items get in each other's way.
-pub(crate) fn volumes(spec: &Value, out: &mut Vec<String>) {
+/// Warns about each volume of a pod whose item paths overlap.
+pub(crate) fn warn_overlapping_volume_paths(spec: &Value, out: &mut Vec<String>) {
     for volume in spec["volumes"].items() {
         let name = volume["name"].text();
-        let (map, secret) = (&volume["configMap"], &volume["secret"]);
-        let what = format_args!("ConfigMap {:?}", map["name"].text());
-        warn(name, what, paths(&map["items"], ""), out);
-        let what = format_args!("Secret {:?}", secret["secretName"].text());
-        warn(name, what, paths(&secret["items"], ""), out);
-        let what = format_args!("DownwardAPI");
-        warn(name, what, paths(&volume["downwardAPI"]["items"], ""), out);
-        let mut places = Vec::new();
+        let map = &volume["configMap"];
+        let secret = &volume["secret"];
+        let description = format_args!("ConfigMap {:?}", map["name"].text());
+        warn_overlaps(name, description, item_paths(&map["items"], ""), out);
+
+        let description = format_args!("Secret {:?}", secret["secretName"].text());
+        warn_overlaps(name, description, item_paths(&secret["items"], ""), out);
+
+        let description = format_args!("DownwardAPI");
+        warn_overlaps(name, description, item_paths(&volume["downwardAPI"]["items"], ""), out);
+
+        let mut volume_paths = Vec::new();
         for source in volume["projected"]["sources"].items() {
             if source.is_empty() {
                 out.push(format!("volume {name:?} (Projected) has no sources provided"));
             }
-            places.extend(projected(source));
+            volume_paths.extend(projected_paths(source));
         }
-        warn(name, format_args!("Projected"), places, out);
+
+        warn_overlaps(name, format_args!("Projected"), volume_paths, out);
     }
 }
 
-fn paths(items: &Value, from: &str) -> Vec<Place> {
-    items.items().iter().map(|item| (item["path"].text().to_owned(), from.to_owned())).collect()
+fn item_paths(items: &Value, origin: &str) -> Vec<VolumePath> {
+    items.items().iter().map(|item| (item["path"].text().to_owned(), origin.to_owned())).collect()
 }
 
-fn projected(source: &Value) -> Vec<Place> {
+fn projected_paths(source: &Value) -> Vec<VolumePath> {
     for (key, shown) in [("configMap", "ConfigMap "), ("secret", "Secret ")] {
         if source[key].has("items") {
-            let from = format!("{shown}{:?}", source[key]["name"].text());
-            return paths(&source[key]["items"], &from);
+            let origin = format!("{shown}{:?}", source[key]["name"].text());
+            return item_paths(&source[key]["items"], &origin);
         }
     }
+
     if source["downwardAPI"].has("items") {
-        return paths(&source["downwardAPI"]["items"], "DownwardAPI");
+        return item_paths(&source["downwardAPI"]["items"], "DownwardAPI");
     }
-    let one = |v: &Value, from: String| vec![(v.text().to_owned(), from)];
+
+    let single = |v: &Value, origin: String| vec![(v.text().to_owned(), origin)];
     let bundle = &source["clusterTrustBundle"];
     if source.has("serviceAccountToken") {
-        one(&source["serviceAccountToken"]["path"], "ServiceAccountToken".to_owned())
+        single(&source["serviceAccountToken"]["path"], "ServiceAccountToken".to_owned())
     } else if bundle.is_null() {
         Vec::new()
     } else {
         let name = bundle.get("name").unwrap_or(&bundle["signerName"]).text();
-        one(&bundle["path"], format!("ClusterTrustBundle {name:?}"))
+        single(&bundle["path"], format!("ClusterTrustBundle {name:?}"))
     }
 }
 
-fn warn(volume: &str, what: At<'_>, places: Vec<Place>, out: &mut Vec<String>) {
-    let shown = |(path, from): &Place| match from.as_str() {
+fn warn_overlaps(
+    volume: &str,
+    description: FieldPath<'_>,
+    volume_paths: Vec<VolumePath>,
+    out: &mut Vec<String>,
+) {
+    let shown = |(path, origin): &VolumePath| match origin.as_str() {
         "" => format!("{path:?}"),
-        from => format!("{path:?} ({from})"),
+        origin => format!("{path:?} ({origin})"),
     };
-    let mut seen: Vec<Place> = Vec::new();
-    let mut at: BTreeMap<String, Vec<usize>> = BTreeMap::new();
-    for (path, from) in places {
-        let place = (path.trim_end_matches('/').to_owned(), from);
-        if place.0.is_empty() || out.len() > ENOUGH {
+
+    let mut seen: Vec<VolumePath> = Vec::new();
+    let mut index_by_path: BTreeMap<String, Vec<usize>> = BTreeMap::new();
+    for (path, origin) in volume_paths {
+        let entry = (path.trim_end_matches('/').to_owned(), origin);
+        if entry.0.is_empty() || out.len() > MAX_WARNINGS {
             continue;
         }
-        // What it lies in, and what lies in it.
-        let above = place.0.match_indices('/').filter_map(|(end, _)| at.get(&place.0[..end]));
-        let below = at.range(format!("{}/", place.0)..format!("{}0", place.0)).map(|(_, all)| all);
-        let mut others: Vec<usize> =
-            above.chain(at.get(&place.0)).chain(below).flatten().copied().take(ENOUGH).collect();
+
+        // Find the earlier paths that are ancestors or descendants of this one. `0` is the
+        // character after `/`.
+        let ancestors =
+            entry.0.match_indices('/').filter_map(|(end, _)| index_by_path.get(&entry.0[..end]));
+        let descendants = index_by_path
+            .range(format!("{}/", entry.0)..format!("{}0", entry.0))
+            .map(|(_, all)| all);
+
+        let mut others: Vec<usize> = ancestors
+            .chain(index_by_path.get(&entry.0))
+            .chain(descendants)
+            .flatten()
+            .copied()
+            .take(MAX_WARNINGS)
+            .collect();
         others.sort_unstable();
+
         for other in others {
-            let both = format!("{} with {}", shown(&place), shown(&seen[other]));
-            out.push(format!("volume {volume:?} ({what}): overlapping paths: {both}"));
+            let pair = format!("{} with {}", shown(&entry), shown(&seen[other]));
+            out.push(format!("volume {volume:?} ({description}): overlapping paths: {pair}"));
         }
-        at.entry(place.0.clone()).or_default().push(seen.len());
-        seen.push(place);
+
+        index_by_path.entry(entry.0.clone()).or_default().push(seen.len());
+        seen.push(entry);
     }
 }
 
@@ -89,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_and_a_folder_of_one_name_are_spoken_of() {
+    fn overlapping_paths_produce_warnings() {
         let spec = apimachinery::json!({"volumes": [
             {"name": "v", "configMap": {"name": "m", "items": [{"path": "a"}, {"path": "a/b"}, {"path": "ab"}]}},
             {"name": "p", "projected": {"sources": [
@@ -98,13 +124,15 @@ mod tests {
                 {}
             ]}}
         ]});
+
         let mut out = Vec::new();
-        volumes(&spec, &mut out);
-        let wanted = [
+        warn_overlapping_volume_paths(&spec, &mut out);
+
+        let expected = [
             "volume \"v\" (ConfigMap \"m\"): overlapping paths: \"a/b\" with \"a\"",
             "volume \"p\" (Projected) has no sources provided",
             "volume \"p\" (Projected): overlapping paths: \"token\" (Secret \"s\") with \"token\" (ServiceAccountToken)",
         ];
-        assert_eq!(out, wanted);
+        assert_eq!(out, expected);
     }
 }

@@ -1,6 +1,7 @@
-//! Reads JSON, checking types against a schema while parsing.
+//! The JSON parser, which checks types against a schema while parsing.
 //!
-//! A wrong type ends the reading; an unknown or repeated field is pruned (the last one wins) and reported.
+//! A type mismatch is an error. Unknown fields are pruned, the last duplicate wins, and both are
+//! reported as strict decoding errors.
 
 use std::collections::BTreeSet;
 
@@ -8,264 +9,301 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use compact_str::CompactString;
 
-use super::raw_json::{plain_end, value_end};
-use super::{DEPTH_MAX, DecodeError, Decoded};
+use super::raw_json::{unescaped_prefix_len, value_end};
+use super::{DecodeError, Decoded, MAX_DEPTH};
 use crate::error::{ApiError, Result};
 use crate::quantity::{self, Quantity};
-use crate::schema::{Place, Shape, Type};
+use crate::schema::{FieldCursor, Shape, Type};
 use crate::time;
-use crate::value::{Map, Value, before};
+use crate::value::{Map, Value, key_less_than};
 
 /// Parses JSON without a schema.
 pub fn parse(bytes: &[u8]) -> Result<Value> {
     match parse_with(bytes, None) {
-        Ok(d) => Ok(d.value),
+        Ok(decoded) => Ok(decoded.value),
         Err(e) => Err(ApiError::BadRequest(e.message())),
     }
 }
 
-/// Parses an object as it is stored: like [`parse`], but all objects in it stay text until somebody looks into them, save for
-/// metadata; and there the fields that each manager owns.
+/// Parses a stored object lazily. Top-level objects other than `metadata`, and each `fieldsV1` in
+/// `managedFields`, stay raw JSON until they are accessed.
 pub fn parse_stored(bytes: &[u8]) -> Result<Value> {
-    let mut p = Parser::new(bytes).map_err(|e| ApiError::BadRequest(e.message()))?;
-    let value = p.stored().and_then(|value| p.end(value));
-    value.map(|d| d.value).map_err(|e| ApiError::BadRequest(e.message()))
+    let mut parser = Parser::new(bytes).map_err(|e| ApiError::BadRequest(e.message()))?;
+    let value = parser.parse_stored_object().and_then(|value| parser.finish(value));
+    value.map(|decoded| decoded.value).map_err(|e| ApiError::BadRequest(e.message()))
 }
 
-/// Parses JSON without a schema, reporting repeated fields.
+/// Parses JSON without a schema and reports duplicate fields.
 pub fn parse_strict(bytes: &[u8]) -> std::result::Result<Decoded, DecodeError> {
     parse_with(bytes, None)
 }
 
-/// Parses JSON of type `ty`: prunes unknown fields, refuses wrong types.
+/// Parses JSON of type `ty`, pruning unknown fields and rejecting type mismatches.
 pub fn decode(bytes: &[u8], ty: &Type) -> std::result::Result<Decoded, DecodeError> {
     parse_with(bytes, Some(ty))
 }
 
 fn parse_with(bytes: &[u8], ty: Option<&Type>) -> std::result::Result<Decoded, DecodeError> {
-    let mut p = Parser::new(bytes)?;
+    let mut parser = Parser::new(bytes)?;
     let value = match ty {
-        Some(ty) => p.typed_object(ty),
-        None => p.any(),
+        Some(ty) => parser.parse_typed_object(ty),
+        None => parser.parse_value(),
     };
-    let read = value.and_then(|value| p.end(value));
-    read.map_err(|e| match ty {
-        Some(ty) => e.within(ty),
+
+    let result = value.and_then(|value| parser.finish(value));
+    result.map_err(|e| match ty {
+        Some(ty) => e.with_struct_name(ty),
         None => *e,
     })
 }
 
-/// Something a strict reader objects to; its path grows from the inside out.
-pub(super) struct Complaint {
+/// An unknown or duplicate field. Its path is built from the leaf outwards as the parser returns.
+pub(super) struct StrictError {
     pub(super) duplicate: bool,
     pub(super) path: String,
 }
 
-/// Of more complaints about one body nobody is told, and of longer names only the beginning: each repeats its whole path.
-pub const COMPLAINTS_MAX: usize = 100;
-const NAME_CHARS_MAX: usize = 512;
+/// Maximum number of strict errors per body. Each repeats its whole path, so long field names are
+/// truncated too.
+pub const MAX_STRICT_ERRORS: usize = 100;
+const MAX_NAME_CHARS: usize = 512;
 
-impl Complaint {
-    /// Adds one about the member `key`, if there is room.
+impl StrictError {
+    /// Records an error for the field `key`, unless the limit is reached.
     pub(super) fn add(list: &mut Vec<Self>, duplicate: bool, key: &str) {
-        if list.len() < COMPLAINTS_MAX {
+        if list.len() < MAX_STRICT_ERRORS {
             list.push(Self { duplicate, path: key.to_owned() });
         }
     }
 
     pub(super) fn render(self) -> String {
-        let what = if self.duplicate { "duplicate" } else { "unknown" };
-        format!("{what} field \"{}\"", self.path)
+        let kind = if self.duplicate { "duplicate" } else { "unknown" };
+        format!("{kind} field \"{}\"", self.path)
     }
 }
 
-/// Puts `head` before the paths of complaints made since there were `from`.
-pub(super) fn prefix(list: &mut [Complaint], from: usize, head: &str) {
+/// Prepends `head` to the path of each error from index `from` on.
+pub(super) fn prefix_error_paths(list: &mut [StrictError], from: usize, head: &str) {
     for c in &mut list[from..] {
         let dot = if c.path.starts_with('[') { "" } else { "." };
-        c.path = format!("{head:.NAME_CHARS_MAX$}{dot}{}", c.path);
+        c.path = format!("{head:.MAX_NAME_CHARS$}{dot}{}", c.path);
     }
 }
 
 struct Parser<'a> {
     text: &'a str,
-    at: usize,
+    pos: usize,
     depth: usize,
-    strict: Vec<Complaint>,
-    /// The names that lead to the value being read, for what is said of a wrong one.
+    strict_errors: Vec<StrictError>,
+    /// The field path of the current value, for error messages.
     path: Vec<&'a str>,
-    /// Members of all objects that are still open, the innermost last: how many there will be is not known before.
+    /// A shared stack of the members of all open objects, innermost last. An object's size is
+    /// unknown until it ends.
     members: Vec<(CompactString, Value)>,
 }
 
-/// Room for what defaults and the server add to an object.
+/// Extra capacity for the fields that defaulting and the server add to an object.
 const SPARE_MEMBERS: usize = 3;
 
-/// Errors are rare and large, and every value is handed up through many hands.
-pub(super) type Parse<T> = std::result::Result<T, Box<DecodeError>>;
+/// The error is boxed because it is large and rare, and results pass through many stack frames.
+pub(super) type ParseResult<T> = std::result::Result<T, Box<DecodeError>>;
 
 impl<'a> Parser<'a> {
     fn new(bytes: &'a [u8]) -> std::result::Result<Self, DecodeError> {
         let text = std::str::from_utf8(bytes)
             .map_err(|_| DecodeError::Syntax("invalid UTF-8 in body".to_owned()))?;
-        let (strict, path, members) =
-            (Vec::new(), Vec::new(), Vec::with_capacity((bytes.len() / 16).min(32)));
-        let mut p = Self { text, at: 0, depth: 0, strict, path, members };
-        p.space();
-        Ok(p)
+        let strict_errors = Vec::new();
+        let path = Vec::new();
+        let members = Vec::with_capacity((bytes.len() / 16).min(32));
+        let mut parser = Self { text, pos: 0, depth: 0, strict_errors, path, members };
+
+        parser.skip_whitespace();
+        Ok(parser)
     }
 
-    /// After the whole value.
-    fn end(&mut self, value: Value) -> Parse<Decoded> {
-        self.space();
-        if self.at < self.text.len() {
+    /// Checks that only whitespace follows the top-level value.
+    fn finish(&mut self, value: Value) -> ParseResult<Decoded> {
+        self.skip_whitespace();
+        if self.pos < self.text.len() {
             return Err(self.unexpected("after top-level value"));
         }
-        let strict = std::mem::take(&mut self.strict).into_iter().map(Complaint::render).collect();
-        Ok(Decoded { value, strict })
+
+        let strict_errors =
+            std::mem::take(&mut self.strict_errors).into_iter().map(StrictError::render).collect();
+        Ok(Decoded { value, strict_errors })
     }
 
     fn peek(&self) -> Option<u8> {
-        self.text.as_bytes().get(self.at).copied()
+        self.text.as_bytes().get(self.pos).copied()
     }
 
-    fn space(&mut self) {
+    fn skip_whitespace(&mut self) {
         while matches!(self.peek(), Some(b' ' | b'\t' | b'\n' | b'\r')) {
-            self.at += 1;
+            self.pos += 1;
         }
     }
 
-    fn unexpected(&self, place: &str) -> Box<DecodeError> {
-        Box::new(DecodeError::Syntax(match self.text[self.at..].chars().next() {
+    fn unexpected(&self, context: &str) -> Box<DecodeError> {
+        Box::new(DecodeError::Syntax(match self.text[self.pos..].chars().next() {
             Some(c) if c.is_ascii_control() => {
-                format!("invalid character '\\x{:02x}' {place}", u32::from(c))
+                format!("invalid character '\\x{:02x}' {context}", u32::from(c))
             }
-            Some(c) => format!("invalid character '{c}' {place}"),
+            Some(c) => format!("invalid character '{c}' {context}"),
             None => "unexpected end of JSON input".to_owned(),
         }))
     }
 
-    fn enter(&mut self) -> Parse<()> {
+    fn enter(&mut self) -> ParseResult<()> {
         self.depth += 1;
-        if self.depth > DEPTH_MAX {
+        if self.depth > MAX_DEPTH {
             return Err(Box::new(DecodeError::Syntax("exceeded max depth".to_owned())));
         }
-        self.at += 1;
-        self.space();
+
+        self.pos += 1;
+        self.skip_whitespace();
         Ok(())
     }
 
-    /// After a member or item: true if another follows.
-    fn more(&mut self, close: u8, place: &str) -> Parse<bool> {
-        self.space();
+    /// Consumes the separator after a member or item. Returns `true` if another follows.
+    fn next_element(&mut self, close: u8, context: &str) -> ParseResult<bool> {
+        self.skip_whitespace();
         match self.peek() {
             Some(b',') => {
-                self.at += 1;
-                self.space();
+                self.pos += 1;
+                self.skip_whitespace();
                 Ok(true)
             }
             Some(b) if b == close => {
-                self.at += 1;
+                self.pos += 1;
                 self.depth -= 1;
                 Ok(false)
             }
-            _ => Err(self.unexpected(place)),
+            _ => Err(self.unexpected(context)),
         }
     }
 
-    /// At the start of an object or array: true if it is empty.
-    fn closed(&mut self, close: u8) -> bool {
+    /// Consumes the closing bracket if the object or array is empty, and returns whether it was.
+    fn eat_empty_close(&mut self, close: u8) -> bool {
         let closed = self.peek() == Some(close);
         if closed {
-            self.at += 1;
+            self.pos += 1;
             self.depth -= 1;
         }
+
         closed
     }
 
-    fn key(&mut self) -> Parse<CompactString> {
+    fn parse_key(&mut self) -> ParseResult<CompactString> {
         if self.peek() != Some(b'"') {
             return Err(self.unexpected("looking for beginning of object key string"));
         }
-        let key = self.string()?;
-        self.space();
+
+        let key = self.parse_string()?;
+        self.skip_whitespace();
+
         if self.peek() != Some(b':') {
             return Err(self.unexpected("after object key"));
         }
-        self.at += 1;
-        self.space();
+
+        self.pos += 1;
+        self.skip_whitespace();
         Ok(key)
     }
 
-    fn any(&mut self) -> Parse<Value> {
+    fn parse_value(&mut self) -> ParseResult<Value> {
         match self.peek() {
-            Some(b'{') => self.members(|p, key, _| {
-                let from = p.strict.len();
-                let v = p.any()?;
-                prefix(&mut p.strict, from, key);
+            Some(b'{') => self.parse_object(|parser, key, _| {
+                let from = parser.strict_errors.len();
+                let v = parser.parse_value()?;
+                prefix_error_paths(&mut parser.strict_errors, from, key);
                 Ok(Some(v))
             }),
-            Some(b'[') => self.list(|p| p.any()),
-            _ => self.scalar(),
+            Some(b'[') => self.parse_array(|parser| parser.parse_value()),
+            _ => self.parse_scalar(),
         }
     }
 
-    /// An object as it is stored.
-    fn stored(&mut self) -> Parse<Value> {
-        let record = |p: &mut Self| match p.peek() {
-            Some(b'[') => p.list(|p| p.but("fieldsV1", Self::unread, Self::any)),
-            _ => p.any(),
+    /// Parses a stored object. See `parse_stored`.
+    fn parse_stored_object(&mut self) -> ParseResult<Value> {
+        let managed_fields = |parser: &mut Self| match parser.peek() {
+            Some(b'[') => parser.parse_array(|parser| {
+                parser.parse_with_special_member("fieldsV1", Self::parse_raw, Self::parse_value)
+            }),
+            _ => parser.parse_value(),
         };
-        self.but("metadata", |p| p.but("managedFields", record, Self::any), Self::unread)
+
+        self.parse_with_special_member(
+            "metadata",
+            |parser| {
+                parser.parse_with_special_member("managedFields", managed_fields, Self::parse_value)
+            },
+            Self::parse_raw,
+        )
     }
 
-    /// Any value, but the member `name` of an object is read by `read` and the others by `others`.
-    fn but(
+    /// Parses any value. In an object, the member `name` is parsed by `read` and the rest by
+    /// `others`.
+    fn parse_with_special_member(
         &mut self,
         name: &str,
-        read: impl Fn(&mut Self) -> Parse<Value>,
-        others: impl Fn(&mut Self) -> Parse<Value>,
-    ) -> Parse<Value> {
+        read: impl Fn(&mut Self) -> ParseResult<Value>,
+        others: impl Fn(&mut Self) -> ParseResult<Value>,
+    ) -> ParseResult<Value> {
         if self.peek() != Some(b'{') {
-            return self.any();
+            return self.parse_value();
         }
-        self.members(|p, key, _| if key == name { read(p) } else { others(p) }.map(Some))
+
+        self.parse_object(|parser, key, _| {
+            if key == name { read(parser) } else { others(parser) }.map(Some)
+        })
     }
 
-    /// An object that we once wrote, so that its text is canonical; or any other value.
-    fn unread(&mut self) -> Parse<Value> {
+    /// Keeps an object as raw JSON, which is canonical because we wrote it. Other values are parsed
+    /// normally.
+    fn parse_raw(&mut self) -> ParseResult<Value> {
         if self.peek() != Some(b'{') {
-            return self.any();
+            return self.parse_value();
         }
-        let start = self.at;
-        let Some(end) = value_end(self.text.as_bytes(), start) else { return self.any() };
-        self.at = end;
-        Ok(Value::unread(&self.text[start..end]))
+
+        let start = self.pos;
+        let Some(end) = value_end(self.text.as_bytes(), start) else { return self.parse_value() };
+        self.pos = end;
+        Ok(Value::from_raw_json(&self.text[start..end]))
     }
 
-    /// `member` is given the name, and the name as it is written.
-    fn members(
+    /// Parses an object. `member` receives the decoded key and its source text, and returns `None`
+    /// to drop the member.
+    fn parse_object(
         &mut self,
-        mut member: impl FnMut(&mut Self, &CompactString, &'a str) -> Parse<Option<Value>>,
-    ) -> Parse<Value> {
+        mut member: impl FnMut(&mut Self, &CompactString, &'a str) -> ParseResult<Option<Value>>,
+    ) -> ParseResult<Value> {
         self.enter()?;
-        if self.closed(b'}') {
+        if self.eat_empty_close(b'}') {
             return Ok(Value::object());
         }
-        let (first, mut sorted, mut names) = (self.members.len(), true, BTreeSet::new());
+
+        let first = self.members.len();
+        let mut sorted = true;
+        let mut names = BTreeSet::new();
+
         loop {
-            let from = self.at + 1;
-            let key = self.key()?;
-            let written = self.text.get(from..from + key.len()).unwrap_or("");
-            if let Some(value) = member(self, &key, written)? {
-                let own = &self.members[first..];
-                sorted = sorted && own.last().is_none_or(|(last, _)| before(last, &key));
-                if !sorted && repeats(own, &mut names, &key) {
-                    Complaint::add(&mut self.strict, true, &key);
+            let from = self.pos + 1;
+            let key = self.parse_key()?;
+            let raw_key = self.text.get(from..from + key.len()).unwrap_or("");
+
+            if let Some(value) = member(self, &key, raw_key)? {
+                let siblings = &self.members[first..];
+                sorted =
+                    sorted && siblings.last().is_none_or(|(last, _)| key_less_than(last, &key));
+
+                if !sorted && is_duplicate_key(siblings, &mut names, &key) {
+                    StrictError::add(&mut self.strict_errors, true, &key);
                 }
+
                 self.members.push((key, value));
             }
-            if !self.more(b'}', "after object key:value pair")? {
+
+            if !self.next_element(b'}', "after object key:value pair")? {
                 let mut out = Vec::with_capacity(self.members.len() - first + SPARE_MEMBERS);
                 out.extend(self.members.drain(first..));
                 let map = if sorted { Map::from_sorted(out) } else { Map::from_unsorted(out) };
@@ -274,100 +312,112 @@ impl<'a> Parser<'a> {
         }
     }
 
-    fn list(&mut self, mut item: impl FnMut(&mut Self) -> Parse<Value>) -> Parse<Value> {
+    fn parse_array(
+        &mut self,
+        mut item: impl FnMut(&mut Self) -> ParseResult<Value>,
+    ) -> ParseResult<Value> {
         self.enter()?;
         let mut out = Vec::new();
-        if self.closed(b']') {
+        if self.eat_empty_close(b']') {
             return Ok(Value::Array(out));
         }
+
         loop {
-            let from = self.strict.len();
+            let from = self.strict_errors.len();
             let v = item(self)?;
-            if self.strict.len() > from {
-                prefix(&mut self.strict, from, &format!("[{}]", out.len()));
+            if self.strict_errors.len() > from {
+                prefix_error_paths(&mut self.strict_errors, from, &format!("[{}]", out.len()));
             }
+
             out.push(v);
-            if !self.more(b']', "after array element")? {
+            if !self.next_element(b']', "after array element")? {
                 return Ok(Value::Array(out));
             }
         }
     }
 
-    fn typed_object(&mut self, ty: &Type) -> Parse<Value> {
+    fn parse_typed_object(&mut self, ty: &Type) -> ParseResult<Value> {
         if self.peek() != Some(b'{') {
-            let got = self.any()?;
+            let got = self.parse_value()?;
             if got.is_null() && self.path.is_empty() {
                 return Ok(Value::object());
             }
-            return mismatch(&got, ty.custom, &self.path, &go_name(ty));
+            return type_mismatch(&got, ty.custom, &self.path, &go_type_name(ty));
         }
-        let free = ty.preserve_unknown;
-        let mut last = Place::default();
-        self.members(|p, key, written| {
-            let from = p.strict.len();
-            let value = match ty.next_field(key, &mut last) {
+
+        let preserve_unknown = ty.preserve_unknown;
+        let mut cursor = FieldCursor::default();
+        self.parse_object(|parser, key, raw_key| {
+            let from = parser.strict_errors.len();
+            let value = match ty.next_field(key, &mut cursor) {
                 Some(field) => {
-                    p.path.push(written);
-                    let v = p.shaped(&field.shape, is_custom(ty, key, p.path.len()))?;
-                    p.path.pop();
+                    parser.path.push(raw_key);
+                    let v = parser.parse_typed_value(
+                        &field.shape,
+                        is_custom_field(ty, key, parser.path.len()),
+                    )?;
+                    parser.path.pop();
+
                     (!v.is_null() || field.nullable || ty.custom).then_some(v)
                 }
-                None if free => Some(p.any()?),
+                None if preserve_unknown => Some(parser.parse_value()?),
                 None => {
-                    p.any()?;
-                    p.strict.truncate(from);
-                    Complaint::add(&mut p.strict, false, key);
+                    parser.parse_value()?;
+                    parser.strict_errors.truncate(from);
+                    StrictError::add(&mut parser.strict_errors, false, key);
                     return Ok(None);
                 }
             };
-            prefix(&mut p.strict, from, key);
+
+            prefix_error_paths(&mut parser.strict_errors, from, key);
             Ok(value)
         })
     }
 
-    fn shaped(&mut self, shape: &Shape, custom: bool) -> Parse<Value> {
+    fn parse_typed_value(&mut self, shape: &Shape, custom: bool) -> ParseResult<Value> {
         match (shape, self.peek()) {
-            (Shape::Object(ty), Some(b'{')) => self.typed_object(ty),
-            (Shape::List(item), Some(b'[')) => self.list(|p| {
-                let v = p.shaped(&item.shape, custom)?;
-                Ok(if v.is_null() && !custom { zero(&item.shape) } else { v })
+            (Shape::Object(ty), Some(b'{')) => self.parse_typed_object(ty),
+            (Shape::List(item), Some(b'[')) => self.parse_array(|parser| {
+                let v = parser.parse_typed_value(&item.shape, custom)?;
+                Ok(if v.is_null() && !custom { zero_value(&item.shape) } else { v })
             }),
-            (Shape::Map(item), Some(b'{')) => self.members(|p, key, _| {
-                let from = p.strict.len();
-                let v = p.shaped(&item.shape, custom)?;
-                prefix(&mut p.strict, from, key);
-                Ok(Some(if v.is_null() && !custom { zero(&item.shape) } else { v }))
+            (Shape::Map(item), Some(b'{')) => self.parse_object(|parser, key, _| {
+                let from = parser.strict_errors.len();
+                let v = parser.parse_typed_value(&item.shape, custom)?;
+                prefix_error_paths(&mut parser.strict_errors, from, key);
+                Ok(Some(if v.is_null() && !custom { zero_value(&item.shape) } else { v }))
             }),
             _ => {
-                let v = self.any()?;
-                leaf(v, shape, custom, &self.path)
+                let v = self.parse_value()?;
+                normalize_leaf(v, shape, custom, &self.path)
             }
         }
     }
 
-    fn scalar(&mut self) -> Parse<Value> {
+    fn parse_scalar(&mut self) -> ParseResult<Value> {
         match self.peek() {
-            Some(b'"') => Ok(Value::Str(self.string()?)),
-            Some(b'-' | b'0'..=b'9') => self.number(),
+            Some(b'"') => Ok(Value::Str(self.parse_string()?)),
+            Some(b'-' | b'0'..=b'9') => self.parse_number(),
             _ => {
                 for (word, value) in [
                     ("true", Value::Bool(true)),
                     ("false", Value::Bool(false)),
                     ("null", Value::Null),
                 ] {
-                    if self.text[self.at..].starts_with(word) {
-                        self.at += word.len();
+                    if self.text[self.pos..].starts_with(word) {
+                        self.pos += word.len();
                         return Ok(value);
                     }
                 }
+
                 Err(self.unexpected("looking for beginning of value"))
             }
         }
     }
 
-    fn number(&mut self) -> Parse<Value> {
+    fn parse_number(&mut self) -> ParseResult<Value> {
         let bytes = self.text.as_bytes();
-        let start = self.at;
+        let start = self.pos;
         let digits = |mut at: usize| {
             let from = at;
             while bytes.get(at).is_some_and(u8::is_ascii_digit) {
@@ -375,28 +425,34 @@ impl<'a> Parser<'a> {
             }
             (at, at > from)
         };
+
         let after_sign = start + usize::from(bytes[start] == b'-');
-        let (mut at, some) = digits(after_sign);
-        let mut ok = some && !(bytes[after_sign] == b'0' && at > after_sign + 1);
-        let mut whole = true;
+        let (mut at, has_digits) = digits(after_sign);
+        let mut ok = has_digits && !(bytes[after_sign] == b'0' && at > after_sign + 1);
+        let mut is_integer = true;
+
         if bytes.get(at) == Some(&b'.') {
-            let (next, some) = digits(at + 1);
-            (at, ok, whole) = (next, ok && some, false);
+            let (next, has_digits) = digits(at + 1);
+            (at, ok, is_integer) = (next, ok && has_digits, false);
         }
+
         if matches!(bytes.get(at), Some(b'e' | b'E')) {
             let signed = matches!(bytes.get(at + 1), Some(b'+' | b'-'));
-            let (next, some) = digits(at + 1 + usize::from(signed));
-            (at, ok, whole) = (next, ok && some, false);
+            let (next, has_digits) = digits(at + 1 + usize::from(signed));
+            (at, ok, is_integer) = (next, ok && has_digits, false);
         }
+
         if !ok {
-            self.at = at;
+            self.pos = at;
             return Err(self.unexpected("in numeric literal"));
         }
-        self.at = at;
+
+        self.pos = at;
         let text = &self.text[start..at];
-        if whole && let Ok(i) = text.parse::<i64>() {
+        if is_integer && let Ok(i) = text.parse::<i64>() {
             return Ok(Value::Int(i));
         }
+
         match text.parse::<f64>() {
             Ok(f) if f.is_finite() => Ok(Value::Float(f)),
             _ => Err(Box::new(DecodeError::Type(format!(
@@ -405,47 +461,48 @@ impl<'a> Parser<'a> {
         }
     }
 
-    fn string(&mut self) -> Parse<CompactString> {
-        let start = self.at + 1;
+    fn parse_string(&mut self) -> ParseResult<CompactString> {
+        let start = self.pos + 1;
         let rest = &self.text[start..];
-        let stop = plain_end(rest.as_bytes());
-        self.at = start + stop;
+        let stop = unescaped_prefix_len(rest.as_bytes());
+        self.pos = start + stop;
+
         match self.peek() {
             Some(b'"') => {
-                self.at += 1;
+                self.pos += 1;
                 Ok(CompactString::new(&rest[..stop]))
             }
-            Some(b'\\') => self.escaped(start),
+            Some(b'\\') => self.parse_escaped_string(start),
             _ => Err(self.unexpected("in string literal")),
         }
     }
 
-    fn escaped(&mut self, start: usize) -> Parse<CompactString> {
-        let mut out = String::from(&self.text[start..self.at]);
+    fn parse_escaped_string(&mut self, start: usize) -> ParseResult<CompactString> {
+        let mut out = String::from(&self.text[start..self.pos]);
         loop {
             match self.peek() {
                 Some(b'"') => {
-                    self.at += 1;
+                    self.pos += 1;
                     return Ok(out.into());
                 }
                 Some(b'\\') => {
-                    self.at += 1;
-                    let c = self.escape()?;
+                    self.pos += 1;
+                    let c = self.parse_escape()?;
                     out.push(c);
                 }
                 Some(0x20..) => {
-                    let from = self.at;
+                    let from = self.pos;
                     while matches!(self.peek(), Some(b) if b >= 0x20 && b != b'"' && b != b'\\') {
-                        self.at += 1;
+                        self.pos += 1;
                     }
-                    out.push_str(&self.text[from..self.at]);
+                    out.push_str(&self.text[from..self.pos]);
                 }
                 _ => return Err(self.unexpected("in string literal")),
             }
         }
     }
 
-    fn escape(&mut self) -> Parse<char> {
+    fn parse_escape(&mut self) -> ParseResult<char> {
         let b = self.peek();
         let c = match b {
             Some(b'"') => '"',
@@ -456,62 +513,72 @@ impl<'a> Parser<'a> {
             Some(b'n') => '\n',
             Some(b'r') => '\r',
             Some(b't') => '\t',
-            Some(b'u') => return self.unicode(),
+            Some(b'u') => return self.parse_unicode_escape(),
             _ => return Err(self.unexpected("in string escape code")),
         };
-        self.at += 1;
+
+        self.pos += 1;
         Ok(c)
     }
 
-    fn unicode(&mut self) -> Parse<char> {
-        let first = self.hex4()?;
-        if (0xD800..0xDC00).contains(&first) && self.text[self.at..].starts_with("\\u") {
-            let back = self.at;
-            self.at += 1;
-            let second = self.hex4()?;
+    fn parse_unicode_escape(&mut self) -> ParseResult<char> {
+        let first = self.parse_hex4()?;
+
+        // A high surrogate combines with a following low surrogate. Lone surrogates become U+FFFD.
+        if (0xD800..0xDC00).contains(&first) && self.text[self.pos..].starts_with("\\u") {
+            let back = self.pos;
+            self.pos += 1;
+
+            let second = self.parse_hex4()?;
             if (0xDC00..0xE000).contains(&second) {
                 let code = 0x10000 + ((first - 0xD800) << 10) + (second - 0xDC00);
                 return Ok(char::from_u32(code).unwrap_or('\u{FFFD}'));
             }
-            self.at = back;
+
+            self.pos = back;
         }
+
         Ok(char::from_u32(first).unwrap_or('\u{FFFD}'))
     }
 
-    fn hex4(&mut self) -> Parse<u32> {
-        self.at += 1;
-        let digits = self.text.get(self.at..self.at + 4).unwrap_or("");
+    fn parse_hex4(&mut self) -> ParseResult<u32> {
+        self.pos += 1;
+        let digits = self.text.get(self.pos..self.pos + 4).unwrap_or("");
         if digits.len() == 4 && digits.bytes().all(|b| b.is_ascii_hexdigit()) {
-            self.at += 4;
+            self.pos += 4;
             return Ok(u32::from_str_radix(digits, 16).unwrap_or(0));
         }
+
         Err(self.unexpected("in \\u hexadecimal character escape"))
     }
 }
 
-/// Whether `key` is among the members before it. `names` is kept for objects with many, which would take minutes otherwise.
-fn repeats(
+/// Returns whether `key` duplicates an earlier member. Large objects use the `names` set to avoid
+/// quadratic time.
+fn is_duplicate_key(
     before: &[(CompactString, Value)],
     names: &mut BTreeSet<CompactString>,
     key: &CompactString,
 ) -> bool {
-    const SCANNED_MAX: usize = 32;
-    if before.len() <= SCANNED_MAX {
+    const LINEAR_SCAN_LIMIT: usize = 32;
+    if before.len() <= LINEAR_SCAN_LIMIT {
         return before.iter().any(|(name, _)| name == key);
     }
     if names.is_empty() {
         names.extend(before.iter().map(|(name, _)| name.clone()));
     }
+
     !names.insert(key.clone())
 }
 
-/// Whether a field, `depth` names deep, is read by the rules of custom objects: all but what every object has.
-pub(super) fn is_custom(ty: &Type, key: &str, depth: usize) -> bool {
+/// Returns whether a field at `depth` follows custom resource rules. That is every field of a
+/// custom type except `apiVersion`, `kind` and `metadata`.
+pub(super) fn is_custom_field(ty: &Type, key: &str, depth: usize) -> bool {
     ty.custom && !((depth == 1 || ty.embedded) && matches!(key, "metadata" | "apiVersion" | "kind"))
 }
 
-/// What Go has where JSON says `null`.
-pub(super) fn zero(shape: &Shape) -> Value {
+/// Returns the Go zero value that JSON `null` decodes to.
+pub(super) fn zero_value(shape: &Shape) -> Value {
     match shape {
         Shape::String | Shape::Bytes | Shape::Duration => Value::from(""),
         Shape::Bool => Value::Bool(false),
@@ -528,16 +595,17 @@ pub(super) fn zero(shape: &Shape) -> Value {
     }
 }
 
-/// Checks a value that is not walked further and brings it into canonical form.
-pub(super) fn leaf<P: AsRef<str>>(
+/// Type-checks a leaf value and returns its canonical form.
+pub(super) fn normalize_leaf<P: AsRef<str>>(
     value: Value,
     shape: &Shape,
     custom: bool,
     path: &[P],
-) -> Parse<Value> {
+) -> ParseResult<Value> {
     if value.is_null() || custom {
         return Ok(value);
     }
+
     let ok = match (shape, &value) {
         (Shape::Json | Shape::RawObject | Shape::SchemaOr(_), _)
         | (Shape::String | Shape::Duration, Value::Str(_))
@@ -546,18 +614,19 @@ pub(super) fn leaf<P: AsRef<str>>(
         | (Shape::Float | Shape::Number, Value::Int(_) | Value::Float(_)) => return Ok(value),
         (Shape::IntOrString, Value::Str(_)) => return Ok(value),
         (Shape::Int32 | Shape::IntOrString, Value::Int(i)) => i32::try_from(*i).is_ok(),
-        (Shape::Quantity, Value::Str(s)) => return quantity_text(s),
+        (Shape::Quantity, Value::Str(s)) => return normalize_quantity(s),
         (Shape::Quantity, Value::Int(_) | Value::Float(_)) => {
-            return quantity_text(&value.to_string());
+            return normalize_quantity(&value.to_string());
         }
-        (Shape::Bytes, Value::Str(s)) => return base64_text(s),
+        (Shape::Bytes, Value::Str(s)) => return normalize_base64(s),
         (Shape::Time, Value::Str(s)) => {
-            return time_text(s, time::format, "2006-01-02T15:04:05Z07:00");
+            return normalize_time(s, time::format, "2006-01-02T15:04:05Z07:00");
         }
         (Shape::MicroTime, Value::Str(s)) => {
             let layout = "2006-01-02T15:04:05.000000Z07:00";
             let rest = s.get(SECONDS_LEN..).unwrap_or_default();
             let micros = rest.strip_prefix('.').and_then(|digits| digits.get(..6));
+
             if time::parse(s).is_some()
                 && !micros.is_some_and(|m| m.bytes().all(|b| b.is_ascii_digit()))
             {
@@ -565,28 +634,30 @@ pub(super) fn leaf<P: AsRef<str>>(
                     "parsing time \"{s}\" as \"{layout}\": cannot parse \"{rest}\" as \".000000\""
                 ))));
             }
-            return time_text(s, time::format_micro, layout);
+
+            return normalize_time(s, time::format_micro, layout);
         }
         _ => false,
     };
+
     match shape {
         _ if ok => Ok(value),
         Shape::Quantity => Err(Box::new(DecodeError::Type(quantity::PARSE_ERROR.to_owned()))),
-        _ => mismatch(&value, custom, path, &go_type(shape)),
+        _ => type_mismatch(&value, custom, path, &go_type(shape)),
     }
 }
 
-/// A time up to its seconds, in bytes.
+/// Length in bytes of an RFC 3339 timestamp up to and including the seconds.
 const SECONDS_LEN: usize = "2006-01-02T15:04:05".len();
 
-/// As `v1.Container`.
-pub(super) fn go_name(ty: &Type) -> String {
+/// Returns the Go name of a type, such as `v1.Container`.
+pub(super) fn go_type_name(ty: &Type) -> String {
     let mut parts = ty.name.rsplit('.');
     let name = parts.next().unwrap_or_default();
     format!("{}.{name}", parts.next().unwrap_or_default())
 }
 
-/// What upstream's code wants to read there.
+/// Returns the Go type that upstream decodes this shape into.
 fn go_type(shape: &Shape) -> String {
     match shape {
         Shape::String | Shape::Time | Shape::MicroTime | Shape::Duration | Shape::Quantity => {
@@ -598,7 +669,7 @@ fn go_type(shape: &Shape) -> String {
         Shape::Float | Shape::Number => "float64",
         Shape::Bytes => "[]uint8",
         Shape::RawObject | Shape::Json | Shape::SchemaOr(_) => "map[string]interface {}",
-        Shape::Object(ty) => return go_name(ty),
+        Shape::Object(ty) => return go_type_name(ty),
         Shape::List(item) => return format!("[]{}", go_type(&item.shape)),
         Shape::Map(item) if matches!(item.shape, Shape::Quantity) => "v1.ResourceList",
         Shape::Map(item) => return format!("map[string]{}", go_type(&item.shape)),
@@ -606,15 +677,18 @@ fn go_type(shape: &Shape) -> String {
     .to_owned()
 }
 
-pub(super) fn mismatch<P: AsRef<str>>(
+/// Returns a type mismatch error. Custom resource values pass through, because schema validation
+/// checks them later.
+pub(super) fn type_mismatch<P: AsRef<str>>(
     got: &Value,
     custom: bool,
     path: &[P],
     want: &str,
-) -> Parse<Value> {
+) -> ParseResult<Value> {
     if custom {
         return Ok(got.clone());
     }
+
     let kind = match got {
         Value::Null => "null".to_owned(),
         Value::Bool(_) => "bool".to_owned(),
@@ -622,24 +696,33 @@ pub(super) fn mismatch<P: AsRef<str>>(
         Value::Int(_) | Value::Float(_) => format!("number {got}"),
         Value::Str(_) => "string".to_owned(),
         Value::Array(_) => "array".to_owned(),
-        Value::Object(_) | Value::Unread(_) => "object".to_owned(),
+        Value::Object(_) | Value::Raw(_) => "object".to_owned(),
     };
+
     let path: Vec<&str> = path.iter().map(AsRef::as_ref).collect();
-    let (path, of) = (path.join("."), String::new());
-    Err(Box::new(DecodeError::Mismatch { found: kind, path, of, wanted: want.to_owned() }))
+    let path = path.join(".");
+    let of = String::new();
+
+    Err(Box::new(DecodeError::Mismatch {
+        actual: kind,
+        path,
+        struct_name: of,
+        expected: want.to_owned(),
+    }))
 }
 
-fn quantity_text(s: &str) -> Parse<Value> {
-    if quantity::is_short(s) {
+fn normalize_quantity(s: &str) -> ParseResult<Value> {
+    if quantity::is_trivially_canonical(s) {
         return Ok(Value::from(s));
     }
+
     match Quantity::parse(s.trim_matches(' ')) {
         Ok(q) => Ok(Value::from(q.to_string())),
         Err(_) => Err(Box::new(DecodeError::Type(quantity::PARSE_ERROR.to_owned()))),
     }
 }
 
-fn base64_text(s: &str) -> Parse<Value> {
+fn normalize_base64(s: &str) -> ParseResult<Value> {
     let clean: CompactString = s.chars().filter(|c| !matches!(c, '\r' | '\n')).collect();
     match STANDARD.decode(clean.as_bytes()) {
         Ok(_) => Ok(Value::Str(clean)),
@@ -651,7 +734,11 @@ fn base64_text(s: &str) -> Parse<Value> {
     }
 }
 
-fn time_text(s: &str, format: fn(time::Timestamp) -> String, layout: &str) -> Parse<Value> {
+fn normalize_time(
+    s: &str,
+    format: fn(time::Timestamp) -> String,
+    layout: &str,
+) -> ParseResult<Value> {
     match time::parse(s) {
         Some(t) => Ok(Value::from(format(t))),
         None => Err(Box::new(DecodeError::Type(format!(
@@ -666,26 +753,26 @@ mod tests {
     use crate::{json, schema};
     use proptest::prelude::*;
 
-    fn read(ty: &str, text: &str) -> std::result::Result<Decoded, DecodeError> {
-        decode(text.as_bytes(), schema::find(ty).unwrap())
+    fn decode_as(ty: &str, text: &str) -> std::result::Result<Decoded, DecodeError> {
+        decode(text.as_bytes(), schema::find_type(ty).unwrap())
     }
 
     #[test]
-    fn unknown_and_repeated_fields_are_reported_with_their_path() {
+    fn unknown_and_duplicate_fields_are_reported_with_path() {
         let text = r#"{"foo":1,"metadata":{"bad":1,"name":"a","name":"b"},"spec":{"containers":[{"x":1}]}}"#;
-        let d = read("io.k8s.api.core.v1.Pod", text).unwrap();
+        let decoded = decode_as("io.k8s.api.core.v1.Pod", text).unwrap();
         let want = [
             "unknown field \"foo\"",
             "unknown field \"metadata.bad\"",
             "duplicate field \"metadata.name\"",
             "unknown field \"spec.containers[0].x\"",
         ];
-        assert_eq!(d.strict, want);
-        assert_eq!(d.value, json!({"metadata": {"name": "b"}, "spec": {"containers": [{}]}}));
+        assert_eq!(decoded.strict_errors, want);
+        assert_eq!(decoded.value, json!({"metadata": {"name": "b"}, "spec": {"containers": [{}]}}));
     }
 
     #[test]
-    fn wrong_types_are_refused() {
+    fn type_mismatches_are_rejected() {
         let cm = "io.k8s.api.core.v1.ConfigMap";
         for (text, want) in [
             (
@@ -698,25 +785,26 @@ mod tests {
             ),
             (r#"{"binaryData":{"a":"-"}}"#, "illegal base64 data at input byte 0"),
         ] {
-            assert_eq!(read(cm, text).map_err(|e| e.message()), Err(want.to_owned()));
+            assert_eq!(decode_as(cm, text).map_err(|e| e.message()), Err(want.to_owned()));
         }
     }
 
     #[test]
-    fn leaves_become_canonical() {
+    fn leaf_values_are_canonicalized() {
         let text = r#"{"spec":{"containers":[{"resources":{"limits":{"cpu":0.5,"memory":"1024Ki"}}}],"hostname":null}}"#;
-        let d = read("io.k8s.api.core.v1.Pod", text).unwrap();
-        let limits = &d.value["spec"]["containers"].items()[0]["resources"]["limits"];
+        let decoded = decode_as("io.k8s.api.core.v1.Pod", text).unwrap();
+        let limits = &decoded.value["spec"]["containers"].items()[0]["resources"]["limits"];
         assert_eq!(*limits, json!({"cpu": "500m", "memory": "1Mi"}));
-        assert!(!d.value["spec"].has("hostname"));
+        assert!(!decoded.value["spec"].has("hostname"));
     }
 
     #[test]
-    fn broken_text_is_refused() {
+    fn malformed_json_is_rejected() {
         for bad in ["", "{", "[1,]", "01", "1.", "\"\\x\"", "\"\u{1}\"", "{\"a\" 1}", "nul", "{} x"]
         {
             assert!(parse(bad.as_bytes()).is_err(), "{bad}");
         }
+
         let deep = "[".repeat(100_000);
         assert!(parse(deep.as_bytes()).is_err());
     }
@@ -725,36 +813,41 @@ mod tests {
         #[test]
         fn never_panics(text in ".{0,64}") {
             let _ = parse(text.as_bytes());
-            let _ = read("io.k8s.api.core.v1.Pod", &text);
+            let _ = decode_as("io.k8s.api.core.v1.Pod", &text);
         }
 
         #[test]
-        fn what_is_stored_reads_the_same(v in crate::value::arbitrary()) {
+        fn parse_stored_round_trips_lazily(v in crate::value::arbitrary()) {
             let entry = json!({"manager": "m", "fieldsV1": {"f:a": {"k:{\"n\":\"}\"}": {}}}});
             let mut object = v.clone();
             object.set("fieldsV1", v.clone());
             object.set_at(&["metadata", "managedFields"], vec![entry]);
-            let read = parse_stored(&object.to_bytes()).unwrap();
-            prop_assert_eq!(read.to_bytes(), object.to_bytes());
-            let fields = &read["metadata"]["managedFields"].items()[0]["fieldsV1"];
-            prop_assert!(fields.as_unread().is_some());
-            prop_assert_eq!(read["fieldsV1"].as_unread().is_some(), v.as_object().is_some());
-            prop_assert_eq!(&read["fieldsV1"], &v);
-            let mut opened = read["fieldsV1"].clone();
-            prop_assert_eq!(opened.open(), &v);
+            let parsed = parse_stored(&object.to_bytes()).unwrap();
+            prop_assert_eq!(parsed.to_bytes(), object.to_bytes());
+            let fields = &parsed["metadata"]["managedFields"].items()[0]["fieldsV1"];
+            prop_assert!(fields.as_raw_json().is_some());
+            prop_assert_eq!(parsed["fieldsV1"].as_raw_json().is_some(), v.as_object().is_some());
+            prop_assert_eq!(&parsed["fieldsV1"], &v);
+            let mut opened = parsed["fieldsV1"].clone();
+            prop_assert_eq!(opened.parsed_mut(), &v);
         }
 
         #[test]
-        fn reads_what_it_writes(v in crate::value::arbitrary()) {
+        fn json_round_trips(v in crate::value::arbitrary()) {
             prop_assert_eq!(parse(&v.to_bytes()).unwrap(), v);
         }
     }
 
     #[test]
-    fn a_repeated_member_is_found_among_very_many_that_are_not_sorted() {
+    fn duplicates_are_found_in_large_unsorted_objects() {
         let members: String = (0..200_000).rev().map(|n| format!("\"{n}\":0,")).collect();
-        let read = parse_strict(format!("{{{members}\"199999\":1,\"7\":2}}").as_bytes()).unwrap();
-        assert_eq!(read.strict, ["duplicate field \"199999\"", "duplicate field \"7\""]);
-        assert_eq!((read.value.members().count(), &read.value["7"]), (200_000, &Value::Int(2)));
+        let decoded =
+            parse_strict(format!("{{{members}\"199999\":1,\"7\":2}}").as_bytes()).unwrap();
+        assert_eq!(decoded.strict_errors, ["duplicate field \"199999\"", "duplicate field \"7\""]);
+
+        assert_eq!(
+            (decoded.value.members().count(), &decoded.value["7"]),
+            (200_000, &Value::Int(2))
+        );
     }
 }

@@ -1,95 +1,120 @@
-//! Brings a tree that was made in memory, as by a patch, into the form in which JSON of its type is read.
+//! Normalizes a tree built in memory, for example by a patch, into the form that decoding its JSON
+//! would give.
 
-use super::json::{Complaint, Parse, go_name, is_custom, leaf, mismatch, prefix, zero};
+use super::json::{
+    ParseResult, StrictError, go_type_name, is_custom_field, normalize_leaf, prefix_error_paths,
+    type_mismatch, zero_value,
+};
 use super::{DecodeError, Decoded};
-use crate::schema::{Place, Shape, Type};
+use crate::schema::{FieldCursor, Shape, Type};
 use crate::value::Value;
 
-/// Checks an already parsed tree against `ty`, as `decode` does, for patched objects.
-pub fn conform(value: Value, ty: &Type) -> std::result::Result<Decoded, DecodeError> {
-    conform_named(value, ty, None)
+/// Checks and normalizes a parsed tree against `ty`, as `decode` does for text. Used for patched
+/// objects.
+pub fn normalize(value: Value, ty: &Type) -> std::result::Result<Decoded, DecodeError> {
+    normalize_patched(value, ty, None)
 }
 
-/// The same where only members that `patch` names can be wrong; all of them where there is none.
-pub fn conform_named<'t>(
+/// Like `normalize`, but checks only the top-level fields that `patch` contains, or all of them if
+/// it is `None`.
+pub fn normalize_patched<'t>(
     mut value: Value,
     ty: &'t Type,
     patch: Option<&'t Value>,
 ) -> std::result::Result<Decoded, DecodeError> {
-    let mut c = Conformer { strict: Vec::new(), path: Vec::new(), patch };
-    c.object(&mut value, ty).map_err(|e| e.within(ty))?;
-    Ok(Decoded { value, strict: c.strict.into_iter().map(Complaint::render).collect() })
+    let mut normalizer = Normalizer { strict_errors: Vec::new(), path: Vec::new(), patch };
+    normalizer.normalize_object(&mut value, ty).map_err(|e| e.with_struct_name(ty))?;
+    Ok(Decoded {
+        value,
+        strict_errors: normalizer.strict_errors.into_iter().map(StrictError::render).collect(),
+    })
 }
 
-/// The checks of a parser, on a tree that is changed in place.
-struct Conformer<'t> {
-    strict: Vec<Complaint>,
+/// Applies the JSON parser's checks to a tree, in place.
+struct Normalizer<'t> {
+    strict_errors: Vec<StrictError>,
     path: Vec<&'t str>,
     patch: Option<&'t Value>,
 }
 
-impl<'t> Conformer<'t> {
-    fn object(&mut self, value: &mut Value, ty: &'t Type) -> Parse<()> {
+impl<'t> Normalizer<'t> {
+    fn normalize_object(&mut self, value: &mut Value, ty: &'t Type) -> ParseResult<()> {
         let Value::Object(map) = value else {
-            *value = mismatch(value, ty.custom, &self.path, &go_name(ty))?;
+            *value = type_mismatch(value, ty.custom, &self.path, &go_type_name(ty))?;
             return Ok(());
         };
-        let (mut wrong, mut last) = (None, Place::default());
+
+        let mut error = None;
+        let mut cursor = FieldCursor::default();
         map.retain(|key, v| {
-            let named = !self.path.is_empty() || self.patch.is_none_or(|patch| patch.has(key));
-            if wrong.is_some() || !named {
+            let needs_check =
+                !self.path.is_empty() || self.patch.is_none_or(|patch| patch.has(key));
+            if error.is_some() || !needs_check {
                 return true;
             }
-            let Some(field) = ty.next_field(key, &mut last) else {
+
+            let Some(field) = ty.next_field(key, &mut cursor) else {
                 if !ty.preserve_unknown {
-                    Complaint::add(&mut self.strict, false, key);
+                    StrictError::add(&mut self.strict_errors, false, key);
                 }
                 return ty.preserve_unknown;
             };
-            let from = self.strict.len();
+
+            let first_error = self.strict_errors.len();
             self.path.push(&field.name);
-            wrong = self.shaped(v, &field.shape, is_custom(ty, key, self.path.len())).err();
+            error = self
+                .normalize_value(v, &field.shape, is_custom_field(ty, key, self.path.len()))
+                .err();
             self.path.pop();
-            prefix(&mut self.strict, from, key);
+            prefix_error_paths(&mut self.strict_errors, first_error, key);
+
             !v.is_null() || field.nullable || ty.custom
         });
-        wrong.map_or(Ok(()), Err)
+
+        error.map_or(Ok(()), Err)
     }
 
-    fn shaped(&mut self, value: &mut Value, shape: &'t Shape, custom: bool) -> Parse<()> {
-        let settle = |v: &mut Value, item: &Shape| {
+    fn normalize_value(
+        &mut self,
+        value: &mut Value,
+        shape: &'t Shape,
+        custom: bool,
+    ) -> ParseResult<()> {
+        let replace_null = |v: &mut Value, item: &Shape| {
             if v.is_null() && !custom {
-                *v = zero(item);
+                *v = zero_value(item);
             }
         };
 
         // These shapes accept any object, so there is no need to parse one that is still raw JSON.
         // All others must be checked: a JSON patch can copy raw JSON from anywhere in the object.
-        if value.as_unread().is_some() && matches!(shape, Shape::RawObject | Shape::Json) {
+        if value.as_raw_json().is_some() && matches!(shape, Shape::RawObject | Shape::Json) {
             return Ok(());
         }
 
-        match (shape, value.open()) {
-            (Shape::Object(ty), v @ Value::Object(_)) => self.object(v, ty)?,
+        match (shape, value.parsed_mut()) {
+            (Shape::Object(ty), v @ Value::Object(_)) => self.normalize_object(v, ty)?,
             (Shape::List(item), Value::Array(list)) => {
                 for (i, v) in list.iter_mut().enumerate() {
-                    let from = self.strict.len();
-                    self.shaped(v, &item.shape, custom)?;
-                    if self.strict.len() > from {
-                        prefix(&mut self.strict, from, &format!("[{i}]"));
+                    let first_error = self.strict_errors.len();
+                    self.normalize_value(v, &item.shape, custom)?;
+
+                    if self.strict_errors.len() > first_error {
+                        prefix_error_paths(&mut self.strict_errors, first_error, &format!("[{i}]"));
                     }
-                    settle(v, &item.shape);
+
+                    replace_null(v, &item.shape);
                 }
             }
             (Shape::Map(item), Value::Object(map)) => {
                 for (key, v) in map.iter_mut() {
-                    let from = self.strict.len();
-                    self.shaped(v, &item.shape, custom)?;
-                    prefix(&mut self.strict, from, key);
-                    settle(v, &item.shape);
+                    let first_error = self.strict_errors.len();
+                    self.normalize_value(v, &item.shape, custom)?;
+                    prefix_error_paths(&mut self.strict_errors, first_error, key);
+                    replace_null(v, &item.shape);
                 }
             }
-            (_, v) => *v = leaf(std::mem::take(v), shape, custom, &self.path)?,
+            (_, v) => *v = normalize_leaf(std::mem::take(v), shape, custom, &self.path)?,
         }
         Ok(())
     }
@@ -101,10 +126,10 @@ mod tests {
 
     #[test]
     fn raw_json_is_checked_against_the_schema() {
-        let pod_schema = crate::schema::find("io.k8s.api.core.v1.Pod").unwrap();
+        let pod_schema = crate::schema::find_type("io.k8s.api.core.v1.Pod").unwrap();
         let mut pod = Value::object();
-        pod.set("spec", Value::unread(r#"{"containers":7}"#));
+        pod.set("spec", Value::from_raw_json(r#"{"containers":7}"#));
 
-        assert!(conform(pod, pod_schema).is_err());
+        assert!(normalize(pod, pod_schema).is_err());
     }
 }

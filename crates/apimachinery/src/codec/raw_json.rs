@@ -1,205 +1,243 @@
-//! Objects as text: members are found, and parts copied, without a tree. For JSON that the store has; what is none ends early.
+//! Scans and projects raw JSON text without building a tree.
+//!
+//! The input is expected to be valid JSON from the store. On malformed input, scanning stops early.
 
 use std::ops::Range;
 
-/// The members of the object that `text` is: each name as it is written, and where its value stands.
+/// Iterates over the members of a JSON object, yielding each raw key and the byte range of its
+/// value.
 pub fn members(text: &[u8]) -> impl Iterator<Item = (&[u8], Range<usize>)> {
-    let mut at = usize::from(text.first() == Some(&b'{'));
+    let mut pos = usize::from(text.first() == Some(&b'{'));
     std::iter::from_fn(move || {
-        let name = skip(text, at);
+        let name = skip_separators(text, pos);
         if text.get(name) != Some(&b'"') {
             return None;
         }
+
         let quote = string_end(text, name)?;
-        let value = skip(text, quote + 1);
-        at = value_end(text, value)?;
-        Some((&text[name + 1..quote], value..at))
+        let value = skip_separators(text, quote + 1);
+        pos = value_end(text, value)?;
+        Some((&text[name + 1..quote], value..pos))
     })
 }
 
-/// Where something stands again, from a place between two values on.
-fn skip(text: &[u8], from: usize) -> usize {
-    let between = |b: &&u8| matches!(b, b' ' | b'\n' | b'\r' | b'\t' | b',' | b':');
-    from + text.get(from..).unwrap_or_default().iter().take_while(between).count()
+/// Skips whitespace, commas and colons, and returns the offset of the next token.
+fn skip_separators(text: &[u8], from: usize) -> usize {
+    let is_separator = |b: &&u8| matches!(b, b' ' | b'\n' | b'\r' | b'\t' | b',' | b':');
+    from + text.get(from..).unwrap_or_default().iter().take_while(is_separator).count()
 }
 
-/// Where a value ends that begins at `start`.
+/// Returns the offset just past the value that starts at `start`, or `None` if it is malformed.
 pub(crate) fn value_end(text: &[u8], start: usize) -> Option<usize> {
     match text.get(start)? {
         b'"' => Some(string_end(text, start)? + 1),
         b'{' | b'[' => nested_end(text, start),
         b'}' | b']' => None,
         _ => {
-            let ends = |b: &u8| matches!(b, b',' | b'}' | b']' | b' ' | b'\n' | b'\r' | b'\t');
-            Some(text[start..].iter().position(ends).map_or(text.len(), |length| start + length))
+            let is_terminator =
+                |b: &u8| matches!(b, b',' | b'}' | b']' | b' ' | b'\n' | b'\r' | b'\t');
+            Some(
+                text[start..]
+                    .iter()
+                    .position(is_terminator)
+                    .map_or(text.len(), |length| start + length),
+            )
         }
     }
 }
 
-/// Where an object or a list ends. Eight bytes are looked at together, without a branch for each: in a record of managed fields
-/// every third byte is a quote or a brace, and no processor guesses which.
+/// Returns the offset just past an object or array.
+///
+/// Scans eight bytes at a time without per-byte branches (SWAR). In `managedFields` every third
+/// byte is a quote or brace, which defeats branch prediction.
 fn nested_end(text: &[u8], start: usize) -> Option<usize> {
-    // Of bytes that are 0 or 1, this makes each the sum of those up to it.
-    let sums = |ones: u64| ones.wrapping_mul(every(1));
-    let (mut at, mut depth, mut quoted) = (start + 1, 1_u64, 0_u64);
+    // Given bytes that are 0 or 1, this computes their prefix sums.
+    let prefix_sums = |bits: u64| bits.wrapping_mul(splat(1));
+    let mut pos = start + 1;
+    let mut depth = 1_u64;
+    let mut quoted = 0_u64;
+
     loop {
-        let rest = text.get(at..).filter(|rest| !rest.is_empty())?;
+        let rest = text.get(pos..).filter(|rest| !rest.is_empty())?;
         let padded = || std::array::from_fn(|i| rest.get(i).copied().unwrap_or(0));
         let mut word = u64::from_le_bytes(rest.first_chunk().copied().unwrap_or_else(padded));
-        let (escapes, mut step) = (ones(word, b'\\'), 8);
+        let escapes = match_bytes(word, b'\\');
+        let mut step = 8;
+
         if escapes != 0 {
-            // Only up to the first backslash; it is passed over with the byte behind it.
+            // Process only up to the first backslash, then skip it and the escaped byte.
             word &= (1 << escapes.trailing_zeros()) - 1;
             step = escapes.trailing_zeros() as usize / 8 + 2;
         }
-        let inside = sums(ones(word, b'"') ^ quoted) & every(1);
-        // A bracket is a brace but for one bit.
+
+        let inside = prefix_sums(match_bytes(word, b'"') ^ quoted) & splat(1);
+
+        // Brackets and braces differ only in bit 0x20.
         let [opened, closed] =
-            [b'{', b'}'].map(|brace| sums(ones(word | every(0x20), brace) & !inside));
-        // The depth behind each byte, 8 too high so that none borrows from the next. More than 8 cannot end here.
-        let ended = ones(opened + every(8) + depth.min(9) * every(1) - closed, 8);
+            [b'{', b'}'].map(|brace| prefix_sums(match_bytes(word | splat(0x20), brace) & !inside));
+
+        // Compute the depth after each byte, biased by 8 to prevent borrows between bytes. A depth
+        // above 8 cannot reach zero in this word.
+        let ended = match_bytes(opened + splat(8) + depth.min(9) * splat(1) - closed, 8);
         if ended != 0 {
-            return Some(at + ended.trailing_zeros() as usize / 8 + 1);
+            return Some(pos + ended.trailing_zeros() as usize / 8 + 1);
         }
-        (at, depth, quoted) = (at + step, depth + (opened >> 56) - (closed >> 56), inside >> 56);
+
+        (pos, depth, quoted) = (pos + step, depth + (opened >> 56) - (closed >> 56), inside >> 56);
     }
 }
 
-/// 1 for each byte that is this one, 0 for the others.
-const fn ones(word: u64, byte: u8) -> u64 {
-    let other = word ^ every(byte);
-    !((((other & every(0x7F)) + every(0x7F)) | other) >> 7) & every(1)
+/// Returns a word with 1 in each byte that equals `byte` and 0 elsewhere.
+const fn match_bytes(word: u64, byte: u8) -> u64 {
+    let other = word ^ splat(byte);
+    !((((other & splat(0x7F)) + splat(0x7F)) | other) >> 7) & splat(1)
 }
 
-/// Where the quote stands that ends the string that one at `start` begins.
+/// Returns the offset of the closing quote of the string that opens at `start`.
 pub fn string_end(text: &[u8], start: usize) -> Option<usize> {
-    let mut at = start + 1;
+    let mut pos = start + 1;
     loop {
-        // Most strings are short: looking at eight bytes at a time takes less than a call of `memchr`.
-        while let Some(word) = text.get(at..)?.first_chunk() {
+        // Most strings are short, so scanning eight bytes at a time is faster than calling
+        // `memchr`.
+        while let Some(word) = text.get(pos..)?.first_chunk() {
             let word = u64::from_le_bytes(*word);
-            let found = zeros(word ^ every(b'"')) | zeros(word ^ every(b'\\'));
+            let found = zero_bytes(word ^ splat(b'"')) | zero_bytes(word ^ splat(b'\\'));
             if found != 0 {
-                at += found.trailing_zeros() as usize / 8;
+                pos += found.trailing_zeros() as usize / 8;
                 break;
             }
-            at += 8;
+
+            pos += 8;
         }
-        match text.get(at)? {
-            b'"' => return Some(at),
-            b'\\' => at += 2,
-            _ => at += 1,
+
+        match text.get(pos)? {
+            b'"' => return Some(pos),
+            b'\\' => pos += 2,
+            _ => pos += 1,
         }
     }
 }
 
-/// How many bytes of a string stand for themselves: up to a quote, a backslash or a control character.
-pub(super) fn plain_end(text: &[u8]) -> usize {
+/// Returns the number of bytes before the first quote, backslash or control character.
+pub(super) fn unescaped_prefix_len(text: &[u8]) -> usize {
     let (words, rest) = text.as_chunks();
-    for (at, word) in words.iter().enumerate() {
+    for (index, word) in words.iter().enumerate() {
         let word = u64::from_le_bytes(*word);
-        let found =
-            zeros(word ^ every(b'"')) | zeros(word ^ every(b'\\')) | zeros(word & every(0xE0));
+        let found = zero_bytes(word ^ splat(b'"'))
+            | zero_bytes(word ^ splat(b'\\'))
+            | zero_bytes(word & splat(0xE0));
+
         if found != 0 {
-            return 8 * at + found.trailing_zeros() as usize / 8;
+            return 8 * index + found.trailing_zeros() as usize / 8;
         }
     }
+
     8 * words.len() + rest.iter().take_while(|b| !matches!(b, ..0x20 | b'"' | b'\\')).count()
 }
 
-const fn every(byte: u8) -> u64 {
+const fn splat(byte: u8) -> u64 {
     u64::from_le_bytes([byte; 8])
 }
 
-/// The highest bit of each byte that is zero; perhaps of some behind the first of these, too.
-const fn zeros(word: u64) -> u64 {
-    word.wrapping_sub(every(1)) & !word & every(0x80)
+/// Sets the high bit of each zero byte. Bytes after the first zero may be false positives.
+const fn zero_bytes(word: u64) -> u64 {
+    word.wrapping_sub(splat(1)) & !word & splat(0x80)
 }
 
-/// Which parts of an object are copied.
+/// A selection of the fields to copy from a JSON object.
 #[derive(Clone, Debug, Default)]
-pub struct Keep {
-    /// What of these members.
-    named: Vec<(String, Self)>,
-    /// Whether all others.
-    others: bool,
+pub struct FieldFilter {
+    /// Projections for specific members.
+    fields: Vec<(String, Self)>,
+    /// Whether all other members are kept.
+    keep_others: bool,
 }
 
-impl Keep {
-    /// Wants all that is at a path, or nothing of it. Later words count more. A path leads into all items of a list.
-    pub fn set(&mut self, path: &[impl AsRef<str>], wanted: bool) {
+impl FieldFilter {
+    /// Includes or excludes everything under `path`. Later calls override earlier ones, and a path
+    /// applies to every item of a list.
+    pub fn set(&mut self, path: &[impl AsRef<str>], include: bool) {
         let Some((first, rest)) = path.split_first() else {
-            *self = Self { named: Vec::new(), others: wanted };
+            *self = Self { fields: Vec::new(), keep_others: include };
             return;
         };
-        let at = self.named.iter().position(|(name, _)| name == first.as_ref());
-        let at = at.unwrap_or_else(|| {
-            let part = Self { named: Vec::new(), others: self.others };
-            self.named.push((first.as_ref().to_owned(), part));
-            self.named.len() - 1
+
+        let index = self.fields.iter().position(|(name, _)| name == first.as_ref());
+        let index = index.unwrap_or_else(|| {
+            let part = Self { fields: Vec::new(), keep_others: self.keep_others };
+            self.fields.push((first.as_ref().to_owned(), part));
+            self.fields.len() - 1
         });
-        self.named[at].1.set(rest, wanted);
+        self.fields[index].1.set(rest, include);
     }
 
-    /// Whether that is everything.
+    /// Returns whether the projection keeps the whole object.
     #[must_use]
-    pub fn is_all(&self) -> bool {
-        self.others && self.named.is_empty()
+    pub fn keeps_everything(&self) -> bool {
+        self.keep_others && self.fields.is_empty()
     }
 
-    /// Copies what is wanted of an object.
+    /// Returns a copy of the JSON object with only the selected fields.
     #[must_use]
-    pub fn copy(&self, text: &[u8]) -> Vec<u8> {
+    pub fn project(&self, text: &[u8]) -> Vec<u8> {
         let mut out = Vec::with_capacity(text.len() / 2);
-        if !self.append(text, &mut 0, &mut out) {
+        if !self.project_into(text, &mut 0, &mut out) {
             out.extend_from_slice(b"{}");
         }
         out
     }
 
-    /// Copies what is wanted of the value at `at`, which is behind that value then: all is gone through once. Whether there
-    /// was anything.
-    fn append(&self, text: &[u8], at: &mut usize, out: &mut Vec<u8>) -> bool {
-        let open = text.get(*at).copied();
-        if self.named.is_empty() || !matches!(open, Some(b'{' | b'[')) {
-            let end = value_end(text, *at).unwrap_or(text.len());
-            out.extend_from_slice(if self.others { &text[*at..end] } else { b"" });
-            *at = end;
-            return self.others;
+    /// Appends the selected parts of the value at `pos` in one pass, and advances `pos` past it.
+    /// Returns whether anything was written.
+    fn project_into(&self, text: &[u8], pos: &mut usize, out: &mut Vec<u8>) -> bool {
+        let open = text.get(*pos).copied();
+        if self.fields.is_empty() || !matches!(open, Some(b'{' | b'[')) {
+            let end = value_end(text, *pos).unwrap_or(text.len());
+            out.extend_from_slice(if self.keep_others { &text[*pos..end] } else { b"" });
+            *pos = end;
+            return self.keep_others;
         }
+
         let start = out.len();
-        *at = skip(text, *at + 1);
+        *pos = skip_separators(text, *pos + 1);
+
         if open == Some(b'[') {
             out.push(b'[');
-            while text.get(*at).is_some_and(|b| *b != b']') {
+            while text.get(*pos).is_some_and(|b| *b != b']') {
                 out.extend_from_slice(if out.len() > start + 1 { b"," } else { b"" });
-                if !self.append(text, at, out) {
-                    // How many there are is to be seen.
+                if !self.project_into(text, pos, out) {
+                    // Keep a placeholder so that the list length is preserved.
                     out.extend_from_slice(b"{}");
                 }
-                *at = skip(text, *at);
+
+                *pos = skip_separators(text, *pos);
             }
+
             out.push(b']');
         } else {
-            let others = Self { named: Vec::new(), others: self.others };
-            while text.get(*at) == Some(&b'"')
-                && let Some(quote) = string_end(text, *at)
+            let others = Self { fields: Vec::new(), keep_others: self.keep_others };
+            while text.get(*pos) == Some(&b'"')
+                && let Some(quote) = string_end(text, *pos)
             {
-                let name = &text[*at + 1..quote];
-                let part = self.named.iter().find(|(named, _)| named.as_bytes() == name);
+                let name = &text[*pos + 1..quote];
+                let part = self.fields.iter().find(|(field, _)| field.as_bytes() == name);
                 let before = out.len();
                 out.extend_from_slice(if before == start { b"{\"" } else { b",\"" });
                 out.extend_from_slice(name);
                 out.extend_from_slice(b"\":");
-                *at = skip(text, quote + 1);
-                if !part.map_or(&others, |(_, part)| part).append(text, at, out) {
+                *pos = skip_separators(text, quote + 1);
+
+                if !part.map_or(&others, |(_, part)| part).project_into(text, pos, out) {
                     out.truncate(before);
                 }
-                *at = skip(text, *at);
+
+                *pos = skip_separators(text, *pos);
             }
+
             out.extend_from_slice(if out.len() > start { b"}" } else { b"" });
         }
-        *at = text.len().min(*at + 1);
+
+        *pos = text.len().min(*pos + 1);
         out.len() > start
     }
 }
@@ -212,44 +250,51 @@ mod tests {
 
     const TEXT: &str = r#"{"a":"x\"}","m":{"f":[{"b":"]"}],"n":"\\","u":null},"s":{"a":{"b":-1.5},"c":true},"z":[1,2]}"#;
 
-    fn copied(all: bool, paths: &[(&[&str], bool)]) -> String {
-        let mut keep = Keep::default();
-        keep.set(&[] as &[&str], all);
-        paths.iter().for_each(|(path, wanted)| keep.set(path, *wanted));
-        String::from_utf8(keep.copy(TEXT.as_bytes())).unwrap()
+    fn project_sample(all: bool, paths: &[(&[&str], bool)]) -> String {
+        let mut projection = FieldFilter::default();
+        projection.set(&[] as &[&str], all);
+        paths.iter().for_each(|(path, include)| projection.set(path, *include));
+        String::from_utf8(projection.project(TEXT.as_bytes())).unwrap()
     }
 
     #[test]
-    fn parts_are_copied() {
-        assert_eq!(copied(true, &[]), TEXT);
+    fn projection_copies_selected_fields() {
+        assert_eq!(project_sample(true, &[]), TEXT);
         let without =
             r#"{"a":"x\"}","m":{"n":"\\","u":null},"s":{"a":{"b":-1.5},"c":true},"z":[1,2]}"#;
-        assert_eq!(copied(true, &[(&["m", "f"], false)]), without);
+        assert_eq!(project_sample(true, &[(&["m", "f"], false)]), without);
+
         let some: [(&[&str], bool); 4] =
             [(&["m", "n"], true), (&["s", "a", "b"], true), (&["a", "b"], true), (&["z"], true)];
-        assert_eq!(copied(false, &some), r#"{"m":{"n":"\\"},"s":{"a":{"b":-1.5}},"z":[1,2]}"#);
         assert_eq!(
-            copied(false, &[(&["m"], true), (&["m", "f"], false)]),
+            project_sample(false, &some),
+            r#"{"m":{"n":"\\"},"s":{"a":{"b":-1.5}},"z":[1,2]}"#
+        );
+
+        assert_eq!(
+            project_sample(false, &[(&["m"], true), (&["m", "f"], false)]),
             r#"{"m":{"n":"\\","u":null}}"#
         );
-        assert_eq!(copied(false, &[(&["s", "x"], true)]), "{}");
+
+        assert_eq!(project_sample(false, &[(&["s", "x"], true)]), "{}");
         let of_items: [(&[&str], bool); 2] = [(&["m", "f", "b"], true), (&["m", "f", "c"], true)];
-        assert_eq!(copied(false, &of_items), r#"{"m":{"f":[{"b":"]"}]}}"#);
-        assert_eq!(copied(false, &of_items[1..]), r#"{"m":{"f":[{}]}}"#);
+        assert_eq!(project_sample(false, &of_items), r#"{"m":{"f":[{"b":"]"}]}}"#);
+        assert_eq!(project_sample(false, &of_items[1..]), r#"{"m":{"f":[{}]}}"#);
+
         assert_eq!(
-            copied(true, &[(&["m"], false), (&["s"], false), (&["z", "x"], false)]),
+            project_sample(true, &[(&["m"], false), (&["s"], false), (&["z", "x"], false)]),
             r#"{"a":"x\"}","z":[1,2]}"#
         );
     }
 
     #[test]
-    fn damaged_text_ends_early() {
+    fn truncated_json_stops_iteration() {
         for end in 0..TEXT.len() - 1 {
             assert!(members(&TEXT.as_bytes()[..end]).count() < 4);
         }
     }
 
-    /// Any JSON whose strings are made of what could be taken for its structure.
+    /// Generates JSON whose strings consist of structural characters.
     fn nested() -> impl Strategy<Value = crate::value::Value> {
         use crate::value::Value;
         const WORD: &str = r#"[{}\[\]"\\a\\ ü;{]{0,12}"#;
@@ -259,20 +304,21 @@ mod tests {
                 Value::Object(all.iter().map(|(name, v)| (name.as_str(), v.clone())).collect())
             };
             let items = proptest::collection::vec(inner, 0..3);
+
             prop_oneof![items.prop_map(Value::Array), members.prop_map(object)]
         })
     }
 
     proptest! {
         #[test]
-        fn a_value_ends_where_it_was_written_to(value in nested(), deeper in 0..20_usize, behind in "[\\]}\"]{0,9}") {
-            let text = [b"[".repeat(deeper), value.to_bytes(), b"]".repeat(deeper)].concat();
-            prop_assert_eq!(value_end(&[&text, behind.as_bytes()].concat(), 0), Some(text.len()));
+        fn value_end_matches_serialized_length(value in nested(), extra_depth in 0..20_usize, trailing in "[\\]}\"]{0,9}") {
+            let text = [b"[".repeat(extra_depth), value.to_bytes(), b"]".repeat(extra_depth)].concat();
+            prop_assert_eq!(value_end(&[&text, trailing.as_bytes()].concat(), 0), Some(text.len()));
             prop_assert_eq!(value_end(&text[..text.len() - 1], 0), None);
         }
 
         #[test]
-        fn members_are_those_of_the_tree(names in proptest::collection::btree_map("\\PC{0,4}", "\\PC{0,20}", 0..5)) {
+        fn members_match_parsed_object(names in proptest::collection::btree_map("\\PC{0,4}", "\\PC{0,20}", 0..5)) {
             let mut object = crate::value::Value::object();
             for (name, value) in &names {
                 object.set(name, value.as_str());

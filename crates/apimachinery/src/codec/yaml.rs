@@ -1,134 +1,144 @@
-//! Reads and writes YAML by way of JSON trees. Only this file names the YAML parser.
+//! YAML decoding and encoding via JSON value trees. This is the only module that uses the YAML
+//! parser.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use saphyr_parser::{Event, Parser, ScalarStyle, Span};
 
-use super::{Copies, DEPTH_MAX, DecodeError, Decoded, json};
+use super::{DecodeError, Decoded, ExpansionBudget, MAX_DEPTH, json};
 use crate::error::{ApiError, Result};
 use crate::schema::Type;
 use crate::value::Value;
 
-/// Parses one YAML document (JSON is YAML too); duplicate keys come back as strict complaints.
+/// Parses one YAML or JSON document. Duplicate keys are reported as strict decoding errors.
 pub fn parse(bytes: &[u8]) -> Result<Decoded> {
-    read(bytes).map_err(|e| ApiError::BadRequest(e.message()))
+    parse_untyped(bytes).map_err(|e| ApiError::BadRequest(e.message()))
 }
 
 /// Parses one YAML document of type `ty`.
 pub fn decode(bytes: &[u8], ty: &Type) -> std::result::Result<Decoded, DecodeError> {
-    let raw = read(bytes)?;
-    let mut typed = super::conform(raw.value, ty)?;
-    typed.strict.splice(0..0, raw.strict);
+    let raw = parse_untyped(bytes)?;
+    let mut typed = super::normalize(raw.value, ty)?;
+    typed.strict_errors.splice(0..0, raw.strict_errors);
     Ok(typed)
 }
 
-fn read(bytes: &[u8]) -> std::result::Result<Decoded, DecodeError> {
+fn parse_untyped(bytes: &[u8]) -> std::result::Result<Decoded, DecodeError> {
     let text = std::str::from_utf8(bytes)
         .map_err(|_| DecodeError::Syntax("yaml: invalid UTF-8 in body".to_owned()))?;
     if text.trim_start().starts_with('{')
-        && let Ok(d) = json::parse_strict(bytes)
+        && let Ok(decoded) = json::parse_strict(bytes)
     {
-        return Ok(d);
+        return Ok(decoded);
     }
+
     let mut reader = Reader {
         events: Parser::new_from_str(text),
         anchors: BTreeMap::new(),
-        copies: Copies::new(),
-        repeated: Vec::new(),
+        budget: ExpansionBudget::new(),
+        duplicate_keys: Vec::new(),
     };
-    let value = reader.document()?;
+
+    let value = reader.read_document()?;
     let mut strict = Vec::new();
-    if !reader.repeated.is_empty() {
-        strict.push(format!("yaml: unmarshal errors:\n{}", reader.repeated.join("\n")));
+    if !reader.duplicate_keys.is_empty() {
+        strict.push(format!("yaml: unmarshal errors:\n{}", reader.duplicate_keys.join("\n")));
     }
-    Ok(Decoded { value, strict })
+
+    Ok(Decoded { value, strict_errors: strict })
 }
 
 struct Reader<'a> {
     events: Parser<'a, saphyr_parser::StrInput<'a>>,
     anchors: BTreeMap<usize, Value>,
-    copies: Copies,
-    repeated: Vec<String>,
+    budget: ExpansionBudget,
+    duplicate_keys: Vec<String>,
 }
 
-type Read<T> = std::result::Result<T, DecodeError>;
+type ReadResult<T> = std::result::Result<T, DecodeError>;
 
-fn syntax(text: impl std::fmt::Display) -> DecodeError {
+fn syntax_error(text: impl std::fmt::Display) -> DecodeError {
     DecodeError::Syntax(format!("error converting YAML to JSON: yaml: {text}"))
 }
 
 impl<'a> Reader<'a> {
-    fn next(&mut self) -> Read<(Event<'a>, Span)> {
+    fn next_event(&mut self) -> ReadResult<(Event<'a>, Span)> {
         match self.events.next() {
             Some(Ok(e)) => Ok(e),
-            Some(Err(e)) => Err(syntax(e)),
-            None => Err(syntax("unexpected end of stream")),
+            Some(Err(e)) => Err(syntax_error(e)),
+            None => Err(syntax_error("unexpected end of stream")),
         }
     }
 
-    fn document(&mut self) -> Read<Value> {
+    fn read_document(&mut self) -> ReadResult<Value> {
         loop {
-            match self.next()? {
+            match self.next_event()? {
                 (Event::StreamEnd, _) => return Ok(Value::Null),
                 (Event::StreamStart | Event::DocumentStart(_) | Event::Nothing, _) => {}
-                other => return self.node(other, 0),
+                other => return self.read_node(other, 0),
             }
         }
     }
 
-    fn node(&mut self, (event, _): (Event<'a>, Span), depth: usize) -> Read<Value> {
-        if depth >= DEPTH_MAX {
-            return Err(syntax("exceeded max depth"));
+    fn read_node(&mut self, (event, _): (Event<'a>, Span), depth: usize) -> ReadResult<Value> {
+        if depth >= MAX_DEPTH {
+            return Err(syntax_error("exceeded max depth"));
         }
+
         let (value, anchor) = match event {
             Event::Scalar(text, style, anchor, tag) => {
                 let tagged =
                     tag.as_ref().filter(|t| t.handle.contains("yaml.org") || t.handle == "!!");
                 let suffix = tagged.map(|t| t.suffix.as_str());
-                (scalar(&text, style, suffix), anchor)
+                (resolve_scalar(&text, style, suffix), anchor)
             }
-            Event::SequenceStart(anchor, _) => (self.sequence(depth)?, anchor),
-            Event::MappingStart(anchor, _) => (self.mapping(depth)?, anchor),
+            Event::SequenceStart(anchor, _) => (self.read_sequence(depth)?, anchor),
+            Event::MappingStart(anchor, _) => (self.read_mapping(depth)?, anchor),
             Event::Alias(id) => {
-                let value =
-                    self.anchors.get(&id).ok_or_else(|| syntax("unknown anchor referenced"))?;
-                return copy(&mut self.copies, value, depth);
+                let value = self
+                    .anchors
+                    .get(&id)
+                    .ok_or_else(|| syntax_error("unknown anchor referenced"))?;
+                return expand_alias(&mut self.budget, value, depth);
             }
-            _ => return Err(syntax("unexpected content")),
+            _ => return Err(syntax_error("unexpected content")),
         };
+
         if anchor > 0 {
-            self.anchors.insert(anchor, copy(&mut self.copies, &value, depth)?);
+            self.anchors.insert(anchor, expand_alias(&mut self.budget, &value, depth)?);
         }
+
         Ok(value)
     }
 
-    fn sequence(&mut self, depth: usize) -> Read<Value> {
+    fn read_sequence(&mut self, depth: usize) -> ReadResult<Value> {
         let mut out = Vec::new();
         loop {
-            match self.next()? {
+            match self.next_event()? {
                 (Event::SequenceEnd, _) => return Ok(Value::Array(out)),
-                other => out.push(self.node(other, depth + 1)?),
+                other => out.push(self.read_node(other, depth + 1)?),
             }
         }
     }
 
-    fn mapping(&mut self, depth: usize) -> Read<Value> {
+    fn read_mapping(&mut self, depth: usize) -> ReadResult<Value> {
         let mut out = BTreeMap::new();
         let mut merged: Vec<Value> = Vec::new();
         loop {
-            let (key, line) = match self.next()? {
+            let (key, line) = match self.next_event()? {
                 (Event::MappingEnd, _) => break,
                 (event, span) => {
-                    let plain =
+                    let is_merge_key =
                         matches!(&event, Event::Scalar(t, ScalarStyle::Plain, ..) if t == "<<");
-                    let key = self.node((event, span), depth + 1)?;
+                    let key = self.read_node((event, span), depth + 1)?;
                     let line = span.start.line();
-                    (if plain { None } else { Some(key_text(&key)?) }, line)
+                    (if is_merge_key { None } else { Some(key_to_string(&key)?) }, line)
                 }
             };
-            let next = self.next()?;
-            let value = self.node(next, depth + 1)?;
+
+            let next = self.next_event()?;
+            let value = self.read_node(next, depth + 1)?;
             match key {
                 None => match value {
                     Value::Array(list) => merged.extend(list),
@@ -136,13 +146,15 @@ impl<'a> Reader<'a> {
                 },
                 Some(key) => {
                     if out.contains_key(&key) {
-                        self.repeated
+                        self.duplicate_keys
                             .push(format!("  line {line}: key {key:?} already set in map"));
                     }
                     out.insert(key, value);
                 }
             }
         }
+
+        // Merge keys (`<<`) only fill in keys that the mapping does not set itself.
         for m in merged {
             if let Value::Object(m) = m {
                 for (k, v) in m {
@@ -150,28 +162,31 @@ impl<'a> Reader<'a> {
                 }
             }
         }
+
         Ok(Value::Object(out.into_iter().collect()))
     }
 }
 
-fn copy(copies: &mut Copies, value: &Value, depth: usize) -> Read<Value> {
-    let copy = copies.allow(value, depth).then(|| value.clone());
-    copy.ok_or_else(|| syntax("document contains excessive aliasing"))
+fn expand_alias(budget: &mut ExpansionBudget, value: &Value, depth: usize) -> ReadResult<Value> {
+    let copy = budget.try_charge(value, depth).then(|| value.clone());
+    copy.ok_or_else(|| syntax_error("document contains excessive aliasing"))
 }
 
-fn key_text(key: &Value) -> Read<String> {
+fn key_to_string(key: &Value) -> ReadResult<String> {
     match key {
         Value::Str(s) => Ok(s.to_string()),
         Value::Int(_) | Value::Float(_) | Value::Bool(_) => Ok(key.to_string()),
         Value::Null => Ok("null".to_owned()),
-        _ => Err(syntax("unsupported map key of type object")),
+        _ => Err(syntax_error("unsupported map key of type object")),
     }
 }
 
-fn scalar(text: &str, style: ScalarStyle, tag: Option<&str>) -> Value {
+/// Resolves a scalar by YAML 1.1 rules, as `sigs.k8s.io/yaml` does: `yes` and `on` are booleans.
+fn resolve_scalar(text: &str, style: ScalarStyle, tag: Option<&str>) -> Value {
     if style != ScalarStyle::Plain || matches!(tag, Some("str" | "binary")) {
         return Value::from(text);
     }
+
     match text {
         "" | "~" | "null" | "Null" | "NULL" => return Value::Null,
         "y" | "Y" | "true" | "True" | "TRUE" | "yes" | "Yes" | "YES" | "on" | "On" | "ON" => {
@@ -182,21 +197,24 @@ fn scalar(text: &str, style: ScalarStyle, tag: Option<&str>) -> Value {
         }
         _ => {}
     }
-    number(text).unwrap_or_else(|| Value::from(text))
+
+    parse_number(text).unwrap_or_else(|| Value::from(text))
 }
 
-fn number(text: &str) -> Option<Value> {
+fn parse_number(text: &str) -> Option<Value> {
     let first = text.bytes().next()?;
     if !(first.is_ascii_digit() || matches!(first, b'+' | b'-' | b'.')) {
         return None;
     }
+
     let plain: String = text.chars().filter(|c| *c != '_').collect();
     let (negative, body) = match plain.strip_prefix('-') {
         Some(rest) => (true, rest),
         None => (false, plain.strip_prefix('+').unwrap_or(&plain)),
     };
+
     let radix = |digits: &str, radix| i64::from_str_radix(digits, radix).ok();
-    let whole = if let Some(hex) = body.strip_prefix("0x") {
+    let integer = if let Some(hex) = body.strip_prefix("0x") {
         radix(hex, 16)
     } else if let Some(octal) = body.strip_prefix("0o") {
         radix(octal, 8)
@@ -212,20 +230,25 @@ fn number(text: &str) -> Option<Value> {
     } else {
         None
     };
-    if let Some(n) = whole {
+
+    if let Some(n) = integer {
         return Some(Value::Int(if negative { -n } else { n }));
     }
+
     let float_like =
         body.bytes().all(|b| b.is_ascii_digit() || matches!(b, b'.' | b'e' | b'E' | b'+' | b'-'))
             && body.bytes().any(|b| b.is_ascii_digit());
+
     if !float_like {
         return None;
     }
+
     plain.parse::<f64>().ok().filter(|f| f.is_finite()).map(Value::Float)
 }
 
-/// A key that is longer has to say that it is one: readers look no further for its colon (YAML 1.2, 7.4).
-const KEY_BYTES_MAX: usize = 1000;
+/// Longer keys need the explicit `? ` indicator, because parsers limit their lookahead for the
+/// colon (YAML 1.2, section 7.4).
+const MAX_IMPLICIT_KEY_BYTES: usize = 1000;
 
 /// Writes a tree as YAML.
 pub fn encode(value: &Value) -> Vec<u8> {
@@ -238,6 +261,7 @@ pub fn encode(value: &Value) -> Vec<u8> {
             out.push('\n');
         }
     }
+
     out.into_bytes()
 }
 
@@ -246,19 +270,22 @@ fn write_map(map: &crate::Map, indent: usize, out: &mut String) {
         if i > 0 {
             let _ = write!(out, "{:indent$}", "");
         }
+
         let from = out.len();
         write_text(key, indent, out);
-        if out.len() - from > KEY_BYTES_MAX {
+
+        if out.len() - from > MAX_IMPLICIT_KEY_BYTES {
             out.insert_str(from, "? ");
             let _ = write!(out, "\n{:indent$}", "");
         }
+
         out.push(':');
         write_member(value, indent, out);
     }
 }
 
 fn write_member(value: &Value, indent: usize, out: &mut String) {
-    match value.opened() {
+    match value.parsed() {
         Value::Object(m) if !m.is_empty() => {
             let _ = write!(out, "\n{:width$}", "", width = indent + 2);
             write_map(m, indent + 2, out);
@@ -280,6 +307,7 @@ fn write_list(list: &[Value], indent: usize, out: &mut String) {
         if i > 0 {
             let _ = write!(out, "{:indent$}", "");
         }
+
         out.push_str("- ");
         match item {
             Value::Object(m) if !m.is_empty() => write_map(m, indent + 2, out),
@@ -303,21 +331,24 @@ fn write_scalar(value: &Value, indent: usize, out: &mut String) {
     }
 }
 
-/// Plain where it reads back as the same string, otherwise in JSON's quotes.
+/// Writes a string unquoted if it parses back as the same string, and JSON-quoted otherwise.
 fn write_text(s: &str, _indent: usize, out: &mut String) {
     let plain_start = s
         .bytes()
         .next()
         .is_some_and(|b| b.is_ascii_alphanumeric() || matches!(b, b'/' | b'_' | b'.'));
+
     let plain_rest = s.bytes().all(|b| {
         b.is_ascii_alphanumeric()
             || matches!(b, b'/' | b'_' | b'.' | b'-' | b' ' | b'+' | b'=' | b'(' | b')')
     });
-    let same = matches!(scalar(s, ScalarStyle::Plain, None), Value::Str(_));
+
+    let stays_string = matches!(resolve_scalar(s, ScalarStyle::Plain, None), Value::Str(_));
     let timelike = s.len() >= 10 && s.as_bytes()[4] == b'-' && s.as_bytes()[0].is_ascii_digit();
-    // What begins with three dots ends a document where a line begins.
-    let ends = s.ends_with(' ') || s.starts_with("...");
-    if plain_start && plain_rest && same && !timelike && !ends {
+
+    // `...` at the start of a line is the document end marker.
+    let ambiguous = s.ends_with(' ') || s.starts_with("...");
+    if plain_start && plain_rest && stays_string && !timelike && !ambiguous {
         out.push_str(s);
     } else {
         let mut quoted = Vec::with_capacity(s.len() + 2);
@@ -340,19 +371,20 @@ mod tests {
     }
 
     #[test]
-    fn repeated_keys_are_reported_with_their_line() {
-        let ty = schema::find("io.k8s.api.core.v1.ConfigMap").unwrap();
+    fn duplicate_keys_are_reported_with_line() {
+        let ty = schema::find_type("io.k8s.api.core.v1.ConfigMap").unwrap();
         let text = "apiVersion: v1\nkind: ConfigMap\nmetadata:\n  name: i\ndata:\n  a: '1'\n  a: '2'\nzzz: 1\n";
-        let d = decode(text.as_bytes(), ty).unwrap();
+        let decoded = decode(text.as_bytes(), ty).unwrap();
+
         let want = [
             "yaml: unmarshal errors:\n  line 7: key \"a\" already set in map",
             "unknown field \"zzz\"",
         ];
-        assert_eq!(d.strict, want);
+        assert_eq!(decoded.strict_errors, want);
     }
 
     #[test]
-    fn long_keys_are_read_back() {
+    fn long_keys_round_trip() {
         for (length, more) in [(999, 1), (2000, 2)] {
             let key = "k".repeat(length);
             let inner = crate::json!({(key.as_str()): [1, {"a": more}], "b": null});
@@ -362,14 +394,14 @@ mod tests {
     }
 
     #[test]
-    fn three_dots_end_no_document() {
+    fn document_end_marker_is_quoted() {
         for value in [crate::json!("... a"), crate::json!({"...": "..."})] {
             assert_eq!(parse(&encode(&value)).unwrap().value, value);
         }
     }
 
     #[test]
-    fn aliases_cannot_explode() {
+    fn billion_laughs_is_rejected() {
         let mut text = String::from("a0: &a0 [x,x,x,x,x,x,x,x,x,x]\n");
         for i in 1..12 {
             let p = i - 1;
@@ -378,6 +410,7 @@ mod tests {
                 "a{i}: &a{i} [*a{p},*a{p},*a{p},*a{p},*a{p},*a{p},*a{p},*a{p},*a{p},*a{p}]"
             );
         }
+
         assert!(parse(text.as_bytes()).is_err());
     }
 
@@ -388,7 +421,7 @@ mod tests {
         }
 
         #[test]
-        fn reads_what_it_writes(v in crate::value::arbitrary()) {
+        fn yaml_round_trips(v in crate::value::arbitrary()) {
             let text = encode(&v);
             let got = parse(&text);
             prop_assert!(got.is_ok(), "{}", String::from_utf8_lossy(&text));
@@ -397,10 +430,12 @@ mod tests {
     }
 
     #[test]
-    fn aliases_make_a_document_neither_huge_nor_deep() {
+    fn alias_expansion_is_bounded_in_size_and_depth() {
         let long = format!("a: &a {}\nb: [{}]", "x".repeat(1 << 20), "*a,".repeat(100));
-        let (open, close) = ("[".repeat(100), "]".repeat(100));
+        let open = "[".repeat(100);
+        let close = "]".repeat(100);
         let deep = format!("a: &a {open}{close}\nb: &b {open}*a{close}\nc: {open}*b{close}");
+
         for text in [long, deep] {
             assert!(parse(text.as_bytes()).is_err_and(|e| e.message().contains("aliasing")));
         }

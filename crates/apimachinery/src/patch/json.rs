@@ -1,68 +1,75 @@
-//! JSON patch (RFC 6902), with the leniency servers have: `replace` may add a member.
+//! JSON Patch (RFC 6902). As in kube-apiserver, `replace` may add a missing member.
 
-use crate::codec::Copies;
+use crate::codec::ExpansionBudget;
 use crate::error::{ApiError, Result};
 use crate::value::Value;
 
-/// The most operations one patch may have.
-pub const OPERATIONS_MAX: usize = 10_000;
+/// Maximum number of operations in a patch.
+pub const MAX_OPERATIONS: usize = 10_000;
 
-/// What a client hears when the patch doesn't fit.
-const REJECTED: &str = "the server rejected our request due to an error in our request";
+/// The error message for a patch that cannot be applied.
+const REJECTED_MESSAGE: &str = "the server rejected our request due to an error in our request";
 
 fn rejected() -> ApiError {
-    ApiError::Unprocessable(REJECTED.to_owned())
+    ApiError::Unprocessable(REJECTED_MESSAGE.to_owned())
 }
 
-fn unreadable(patch: &Value, wanted: &str) -> ApiError {
-    let why = crate::codec::misread(patch, wanted);
-    ApiError::BadRequest(format!("error decoding patch: {why}"))
+fn decode_error(patch: &Value, go_type: &str) -> ApiError {
+    let detail = crate::codec::unmarshal_error_message(patch, go_type);
+    ApiError::BadRequest(format!("error decoding patch: {detail}"))
 }
 
 /// Applies the operations of `patch` to `target`.
 pub fn apply(mut target: Value, patch: &Value) -> Result<Value> {
     let Some(operations) = patch.as_array() else {
-        return Err(unreadable(patch, "[]handlers.jsonPatchOp"));
+        return Err(decode_error(patch, "[]handlers.jsonPatchOp"));
     };
-    if operations.len() > OPERATIONS_MAX {
+
+    if operations.len() > MAX_OPERATIONS {
         return Err(ApiError::TooLarge(format!(
-            "The allowed maximum operations in a JSON patch is {OPERATIONS_MAX}, got {}",
+            "The allowed maximum operations in a JSON patch is {MAX_OPERATIONS}, got {}",
             operations.len()
         )));
     }
-    if let Some(odd) = operations.iter().find(|op| op.as_object().is_none()) {
-        return Err(unreadable(odd, "handlers.jsonPatchOp"));
+
+    if let Some(invalid) = operations.iter().find(|op| op.as_object().is_none()) {
+        return Err(decode_error(invalid, "handlers.jsonPatchOp"));
     }
-    let mut copies = Copies::new();
+
+    let mut budget = ExpansionBudget::new();
     for op in operations {
-        step(&mut target, op, &mut copies)?;
+        apply_operation(&mut target, op, &mut budget)?;
     }
+
     Ok(target)
 }
 
-fn step(target: &mut Value, op: &Value, copies: &mut Copies) -> Result<()> {
-    let path = pointer(&op["path"])?;
-    let mut put = |target: &mut Value, value: Value, anew| match copies.allow(&value, path.len()) {
-        true => put(target, &path, value, anew),
-        false => Err(rejected()),
-    };
+fn apply_operation(target: &mut Value, op: &Value, budget: &mut ExpansionBudget) -> Result<()> {
+    let path = parse_pointer(&op["path"])?;
+    let mut put_bounded =
+        |target: &mut Value, value: Value, insert| match budget.try_charge(&value, path.len()) {
+            true => put_value(target, &path, value, insert),
+            false => Err(rejected()),
+        };
+
     match op["op"].text() {
         kind @ ("add" | "replace") => {
             let value = op.get("value").cloned().ok_or_else(rejected)?;
-            put(target, value, kind == "add")
+            put_bounded(target, value, kind == "add")
         }
         "remove" => remove(target, &path).map(drop),
         "move" => {
-            let from = pointer(&op["from"])?;
+            let from = parse_pointer(&op["from"])?;
             if path.len() > from.len() && path.starts_with(&from) {
                 return Err(rejected());
             }
+
             let v = remove(target, &from)?;
-            put(target, v, true)
+            put_bounded(target, v, true)
         }
         "copy" => {
-            let v = find(target, &pointer(&op["from"])?).cloned().ok_or_else(rejected)?;
-            put(target, v, true)
+            let v = find(target, &parse_pointer(&op["from"])?).cloned().ok_or_else(rejected)?;
+            put_bounded(target, v, true)
         }
         "test" => {
             let got = find(target, &path).unwrap_or(&Value::Null);
@@ -72,70 +79,75 @@ fn step(target: &mut Value, op: &Value, copies: &mut Copies) -> Result<()> {
     }
 }
 
-fn pointer(v: &Value) -> Result<Vec<String>> {
+fn parse_pointer(v: &Value) -> Result<Vec<String>> {
     let text = v.as_str().ok_or_else(rejected)?;
     if text.is_empty() {
         return Ok(Vec::new());
     }
+
     let rest = text.strip_prefix('/').ok_or_else(rejected)?;
     Ok(rest.split('/').map(|p| p.replace("~1", "/").replace("~0", "~")).collect())
 }
 
-fn index(text: &str, len: usize) -> Option<usize> {
+fn parse_index(text: &str, len: usize) -> Option<usize> {
     let i: i64 = text.parse().ok()?;
     let i = if i < 0 { i64::try_from(len).ok()?.checked_add(i)? } else { i };
     usize::try_from(i).ok()
 }
 
 fn find<'a>(v: &'a Value, path: &[String]) -> Option<&'a Value> {
-    path.iter().try_fold(v, |v, p| match v.opened() {
+    path.iter().try_fold(v, |v, p| match v.parsed() {
         Value::Object(m) => m.get(p),
-        Value::Array(a) => a.get(index(p, a.len())?),
+        Value::Array(a) => a.get(parse_index(p, a.len())?),
         _ => None,
     })
 }
 
-fn parent<'a, 'p>(v: &'a mut Value, path: &'p [String]) -> Result<(&'a mut Value, &'p str)> {
+fn parent_mut<'a, 'p>(v: &'a mut Value, path: &'p [String]) -> Result<(&'a mut Value, &'p str)> {
     let (last, parents) = path.split_last().ok_or_else(rejected)?;
-    let holder = parents.iter().try_fold(v, |v, p| match v.open() {
+    let container = parents.iter().try_fold(v, |v, p| match v.parsed_mut() {
         Value::Object(m) => m.get_mut(p),
         Value::Array(a) => {
-            let i = index(p, a.len())?;
+            let i = parse_index(p, a.len())?;
             a.get_mut(i)
         }
         _ => None,
     });
-    Ok((holder.ok_or_else(rejected)?.open(), last))
+    Ok((container.ok_or_else(rejected)?.parsed_mut(), last))
 }
 
-/// Puts a value at a path: into a list as a new item, or in place of one.
-fn put(target: &mut Value, path: &[String], value: Value, anew: bool) -> Result<()> {
+/// Sets the value at a path. In a list, it is inserted if `insert` is set and otherwise replaces
+/// the item.
+fn put_value(target: &mut Value, path: &[String], value: Value, insert: bool) -> Result<()> {
     if path.is_empty() {
         *target = value;
         return Ok(());
     }
-    let (holder, last) = parent(target, path)?;
-    match holder {
+
+    let (container, last) = parent_mut(target, path)?;
+    match container {
         Value::Object(m) => drop(m.insert(last, value)),
         Value::Array(a) => {
-            let most = a.len() + usize::from(anew);
-            let at = if anew && last == "-" { Some(a.len()) } else { index(last, most) };
-            let at = at.filter(|i| *i < most).ok_or_else(rejected)?;
-            if anew { a.insert(at, value) } else { a[at] = value }
+            let bound = a.len() + usize::from(insert);
+            let position =
+                if insert && last == "-" { Some(a.len()) } else { parse_index(last, bound) };
+            let position = position.filter(|i| *i < bound).ok_or_else(rejected)?;
+            if insert { a.insert(position, value) } else { a[position] = value }
         }
         _ => return Err(rejected()),
     }
+
     Ok(())
 }
 
 fn remove(target: &mut Value, path: &[String]) -> Result<Value> {
-    let (holder, last) = parent(target, path)?;
-    let gone = match holder {
+    let (container, last) = parent_mut(target, path)?;
+    let removed = match container {
         Value::Object(m) => m.remove(last),
-        Value::Array(a) => index(last, a.len()).filter(|i| *i < a.len()).map(|i| a.remove(i)),
+        Value::Array(a) => parse_index(last, a.len()).filter(|i| *i < a.len()).map(|i| a.remove(i)),
         _ => None,
     };
-    gone.ok_or_else(rejected)
+    removed.ok_or_else(rejected)
 }
 
 #[cfg(test)]
@@ -145,7 +157,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn operations() {
+    fn json_patch_operations_follow_rfc6902() {
         let doc = json!({"a": {"x/y": 1}, "l": [1, 2]});
         for (patch, want) in [
             (
@@ -187,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn copies_make_an_object_neither_huge_nor_deep() {
+    fn copy_expansion_is_bounded_in_size_and_depth() {
         let copies = |count: usize, to: fn(usize) -> String| {
             let all = (0..count).map(|n| json!({"op": "copy", "from": "/a", "path": to(n)}));
             apply(json!({"a": {}}), &all.collect::<Vec<_>>().into()).is_ok()

@@ -4,8 +4,10 @@ use std::convert::Infallible;
 
 use crate::value::Value;
 
-/// Merges `patch` into `target`: `null` removes, objects merge, all else replaces. Unlike the RFC and like Kubernetes, objects
-/// in lists lose their members that are `null`, too.
+/// Merges `patch` into `target`: `null` removes a member, objects merge, and anything else
+/// replaces.
+///
+/// As in Kubernetes, but unlike the RFC, `null` members are also dropped from objects inside lists.
 pub fn apply(target: &mut Value, patch: Value) {
     let Value::Object(patch) = patch else {
         *target = patch;
@@ -13,14 +15,17 @@ pub fn apply(target: &mut Value, patch: Value) {
             let given = std::mem::take(item);
             apply(item, given);
         }
+
         return;
     };
+
     let Ok(()) = target.make_object().merge(patch.into_iter(), |_, old, value| {
         let mut new = old.unwrap_or_default();
         let kept = !value.is_null();
         if kept {
             apply(&mut new, value);
         }
+
         Ok::<_, Infallible>(kept.then_some(new))
     });
 }
@@ -31,7 +36,7 @@ mod tests {
     use crate::json;
 
     #[test]
-    fn merges_as_the_rfc_says() {
+    fn merge_patch_follows_rfc7386() {
         for (target, patch, want) in [
             (json!({"a": "b"}), json!({"a": "c"}), json!({"a": "c"})),
             (json!({"a": "b", "b": "c"}), json!({"a": null}), json!({"b": "c"})),

@@ -1,4 +1,7 @@
-//! Strategic merge patch: merge rules come from the schema, exceptions from `$` directives in the patch.
+//! Strategic merge patch. Merge rules come from the schema, and `$` directives in the patch
+//! override them.
+//!
+//! Upstream: `k8s.io/apimachinery/pkg/util/strategicpatch`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -9,8 +12,8 @@ use crate::value::{Map, Value};
 
 const DIRECTIVE: &str = "$patch";
 const RETAIN_KEYS: &str = "$retainKeys";
-const ORDER: &str = "$setElementOrder/";
-const DELETE_PRIMITIVES: &str = "$deleteFromPrimitiveList/";
+const SET_ELEMENT_ORDER: &str = "$setElementOrder/";
+const DELETE_FROM_PRIMITIVE_LIST: &str = "$deleteFromPrimitiveList/";
 
 /// Merges `patch` into `target` of type `ty`.
 pub fn apply(target: Value, patch: &Value, ty: &Type) -> Result<Value> {
@@ -19,36 +22,37 @@ pub fn apply(target: Value, patch: &Value, ty: &Type) -> Result<Value> {
             "json: cannot unmarshal array into Go value of type map[string]interface {}",
         ));
     };
-    Ok(Value::Object(merge_map(target, patch, Rule::Struct(ty))?))
+
+    Ok(Value::Object(merge_map(target, patch, MergeSchema::Struct(ty))?))
 }
 
-/// What is known of the object being merged.
+/// The schema of the object being merged, if it is known.
 #[derive(Clone, Copy)]
-enum Rule<'a> {
+enum MergeSchema<'a> {
     Struct(&'a Type),
     Map(&'a Field),
     Unknown,
 }
 
-impl<'a> Rule<'a> {
+impl<'a> MergeSchema<'a> {
     fn field(self, name: &str) -> Option<&'a Field> {
         match self {
-            Rule::Struct(ty) => ty.field(name),
-            Rule::Map(item) => Some(item),
-            Rule::Unknown => None,
+            MergeSchema::Struct(ty) => ty.field(name),
+            MergeSchema::Map(item) => Some(item),
+            MergeSchema::Unknown => None,
         }
     }
 }
 
-fn rule_of(f: Option<&Field>) -> Rule<'_> {
+fn merge_schema_of(f: Option<&Field>) -> MergeSchema<'_> {
     match f.map(|f| &f.shape) {
-        Some(Shape::Object(ty)) => Rule::Struct(ty),
-        Some(Shape::Map(item)) => Rule::Map(item),
-        _ => Rule::Unknown,
+        Some(Shape::Object(ty)) => MergeSchema::Struct(ty),
+        Some(Shape::Map(item)) => MergeSchema::Map(item),
+        _ => MergeSchema::Unknown,
     }
 }
 
-fn merge_map(mut target: Map, patch: &Map, rule: Rule<'_>) -> Result<Map> {
+fn merge_map(mut target: Map, patch: &Map, schema: MergeSchema<'_>) -> Result<Map> {
     match patch.get(DIRECTIVE).map(Value::text) {
         Some("replace") => {
             let mut out = patch.clone();
@@ -59,46 +63,54 @@ fn merge_map(mut target: Map, patch: &Map, rule: Rule<'_>) -> Result<Map> {
         None => {}
         Some(other) => return Err(unknown_directive(other, patch)),
     }
+
     if let Some(keys) = patch.get(RETAIN_KEYS) {
         let keys: BTreeSet<&str> = keys.items().iter().map(Value::text).collect();
         target.retain(|k, _| keys.contains(k));
     }
+
     for (key, value) in patch.iter() {
-        let list = key.strip_prefix(DELETE_PRIMITIVES).and_then(|list| target.get_mut(list));
+        let list =
+            key.strip_prefix(DELETE_FROM_PRIMITIVE_LIST).and_then(|list| target.get_mut(list));
         if let Some(Value::Array(items)) = list {
-            let gone = places(value.items(), "");
-            items.retain(|i| !gone.contains_key(&i.to_string()));
+            let deleted = index_by_key(value.items(), "");
+            items.retain(|i| !deleted.contains_key(&i.to_string()));
         }
     }
+
     let is_directive = |key: &str| {
-        let lists = [ORDER, DELETE_PRIMITIVES];
+        let lists = [SET_ELEMENT_ORDER, DELETE_FROM_PRIMITIVE_LIST];
         matches!(key, DIRECTIVE | RETAIN_KEYS) || lists.iter().any(|prefix| key.starts_with(prefix))
     };
+
     let changes = patch.iter().filter(|(key, _)| !is_directive(key));
     target.merge(changes.map(|(key, value)| (key.into(), value)), |key, old, value| {
         if value.is_null() {
             return Ok(None);
         }
-        let order = patch.get(&format!("{ORDER}{key}"));
-        merge_value(old, value, rule.field(key), order)
+        let order = patch.get(&format!("{SET_ELEMENT_ORDER}{key}"));
+        merge_value(old, value, schema.field(key), order)
     })?;
-    reorder_untouched(&mut target, patch, rule)?;
+
+    reorder_untouched(&mut target, patch, schema)?;
     Ok(target)
 }
 
-/// `$setElementOrder` for lists that the patch doesn't otherwise touch.
-fn reorder_untouched(target: &mut Map, patch: &Map, rule: Rule<'_>) -> Result<()> {
+/// Applies `$setElementOrder` to lists that the patch does not otherwise touch.
+fn reorder_untouched(target: &mut Map, patch: &Map, schema: MergeSchema<'_>) -> Result<()> {
     for (key, order) in patch.iter() {
-        let Some(list) = key.strip_prefix(ORDER) else { continue };
+        let Some(list) = key.strip_prefix(SET_ELEMENT_ORDER) else { continue };
         if patch.contains_key(list) {
             continue;
         }
-        let merge_key = rule.field(list).map(|f| f.merge_key.as_ref()).unwrap_or("");
+
+        let merge_key = schema.field(list).map(|f| f.merge_key.as_ref()).unwrap_or("");
         if let Some(Value::Array(items)) = target.get_mut(list) {
             let original = items.clone();
-            *items = in_order(std::mem::take(items), order.items(), &original, merge_key);
+            *items = reorder(std::mem::take(items), order.items(), &original, merge_key);
         }
     }
+
     Ok(())
 }
 
@@ -108,13 +120,13 @@ fn merge_value(
     field: Option<&Field>,
     order: Option<&Value>,
 ) -> Result<Option<Value>> {
-    let target = target.map(|mut target| std::mem::take(target.open()));
+    let target = target.map(|mut target| std::mem::take(target.parsed_mut()));
     match (target, patch) {
         (Some(Value::Object(t)), Value::Object(p)) if !field.is_some_and(|f| f.patch_replace) => {
             if p.get(DIRECTIVE).is_some_and(|d| d.text() == "delete") && p.len() == 1 {
                 return Ok(None);
             }
-            Ok(Some(Value::Object(merge_map(t, p, rule_of(field))?)))
+            Ok(Some(Value::Object(merge_map(t, p, merge_schema_of(field))?)))
         }
         (Some(Value::Array(t)), Value::Array(p)) if field.is_some_and(|f| f.patch_merge) => {
             let key = field.map(|f| f.merge_key.as_ref()).unwrap_or("");
@@ -128,21 +140,21 @@ fn merge_value(
             if p.get(DIRECTIVE).is_some_and(|d| d.text() == "delete") {
                 return Ok(None);
             }
-            Ok(Some(Value::Object(merge_map(Map::new(), p, rule_of(field))?)))
+            Ok(Some(Value::Object(merge_map(Map::new(), p, merge_schema_of(field))?)))
         }
         (_, Value::Array(p)) => {
             let item = match field.map(|f| &f.shape) {
                 Some(Shape::List(item)) => Some(&**item),
                 _ => None,
             };
-            Ok(Some(Value::Array(clean_list(p, item)?)))
+            Ok(Some(Value::Array(resolve_list_directives(p, item)?)))
         }
         (_, other) => Ok(Some(other.clone())),
     }
 }
 
-/// A list that has no counterpart: directives are carried out on nothing.
-fn clean_list(patch: &[Value], item: Option<&Field>) -> Result<Vec<Value>> {
+/// Resolves the directives in a patch list that has no target to merge with.
+fn resolve_list_directives(patch: &[Value], item: Option<&Field>) -> Result<Vec<Value>> {
     let mut out = Vec::with_capacity(patch.len());
     for p in patch {
         match p {
@@ -153,13 +165,16 @@ fn clean_list(patch: &[Value], item: Option<&Field>) -> Result<Vec<Value>> {
                         m.remove(DIRECTIVE);
                         out.push(Value::Object(m));
                     }
+
                     continue;
                 }
-                out.push(Value::Object(merge_map(Map::new(), m, rule_of(item))?));
+
+                out.push(Value::Object(merge_map(Map::new(), m, merge_schema_of(item))?));
             }
             other => out.push(other.clone()),
         }
     }
+
     Ok(out)
 }
 
@@ -173,18 +188,22 @@ fn merge_list(
     if merge_key.is_empty() {
         return Ok(merge_primitives(target, patch, order));
     }
+
     check_order(patch, order, merge_key)?;
     let original = target.clone();
     if patch.iter().any(|p| p.get(DIRECTIVE).is_some_and(|d| d.text() == "replace")) {
         let kept = patch.iter().filter(|p| p.get(DIRECTIVE).is_none());
         return Ok(kept.cloned().collect());
     }
-    let mut at: BTreeMap<String, Vec<usize>> = BTreeMap::new();
+
+    let mut indices_by_key: BTreeMap<String, Vec<usize>> = BTreeMap::new();
     for (i, item) in target.iter().enumerate() {
-        at.entry(identity(item, merge_key).to_string()).or_default().push(i);
+        indices_by_key.entry(identity(item, merge_key).to_string()).or_default().push(i);
     }
+
     let mut out: Vec<Option<Value>> = target.into_iter().map(Some).collect();
-    // Deletions are first, wherever they stand.
+
+    // Apply deletions first, regardless of their position in the patch.
     let deletes = |p: &&Value| p[DIRECTIVE].text() == "delete";
     for p in patch.iter().filter(deletes).chain(patch.iter().filter(|p| !deletes(p))) {
         let Value::Object(map) = p else {
@@ -192,54 +211,61 @@ fn merge_list(
                 "expected an object in a list with merge key {merge_key}"
             )));
         };
+
         let Some(key) = map.get(merge_key) else {
             return Err(ApiError::Unexpected(format!(
                 "map: {} does not contain declared merge key: {merge_key}",
                 go_print(p)
             )));
         };
-        let here = at.entry(key.to_string()).or_default();
+
+        let indices = indices_by_key.entry(key.to_string()).or_default();
         match map.get(DIRECTIVE).map(Value::text) {
             Some("delete") => {
-                here.drain(..).for_each(|i| out[i] = None);
+                indices.drain(..).for_each(|i| out[i] = None);
                 continue;
             }
             None | Some("merge") => {}
             Some(other) => return Err(unknown_directive(other, map)),
         }
-        match here.first() {
+
+        match indices.first() {
             Some(first) => {
                 if let Some(Value::Object(t)) = out[*first].take() {
-                    out[*first] = Some(Value::Object(merge_map(t, map, rule_of(item))?));
+                    out[*first] = Some(Value::Object(merge_map(t, map, merge_schema_of(item))?));
                 }
             }
             None => {
-                here.push(out.len());
-                out.push(Some(Value::Object(merge_map(Map::new(), map, rule_of(item))?)));
+                indices.push(out.len());
+                out.push(Some(Value::Object(merge_map(Map::new(), map, merge_schema_of(item))?)));
             }
         }
     }
+
     let order = order.map_or(patch, Value::items);
-    Ok(in_order(out.into_iter().flatten().collect(), order, &original, merge_key))
+    Ok(reorder(out.into_iter().flatten().collect(), order, &original, merge_key))
 }
 
 fn merge_primitives(target: Vec<Value>, patch: &[Value], order: Option<&Value>) -> Vec<Value> {
-    let (original, mut known) = (target.clone(), places(&target, ""));
+    let original = target.clone();
+    let mut known = index_by_key(&target, "");
     let mut all = target;
+
     for p in patch {
         if known.insert(p.to_string(), 0).is_none() {
             all.push(p.clone());
         }
     }
-    in_order(all, order.map_or(patch, Value::items), &original, "")
+
+    reorder(all, order.map_or(patch, Value::items), &original, "")
 }
 
 fn identity<'a>(v: &'a Value, merge_key: &str) -> &'a Value {
     if merge_key.is_empty() { v } else { &v[merge_key] }
 }
 
-/// Where each item stands first, by what names it.
-fn places(items: &[Value], merge_key: &str) -> BTreeMap<String, usize> {
+/// Maps each item's merge key to the index of its first occurrence.
+fn index_by_key(items: &[Value], merge_key: &str) -> BTreeMap<String, usize> {
     let mut out = BTreeMap::new();
     for (i, item) in items.iter().enumerate() {
         out.entry(identity(item, merge_key).to_string()).or_insert(i);
@@ -247,43 +273,51 @@ fn places(items: &[Value], merge_key: &str) -> BTreeMap<String, usize> {
     out
 }
 
-/// Items named in `order` (the patch itself, where it gives none) stand in that order; the others stay near their old neighbours,
-/// as they stood in the original, before what stood after them.
-fn in_order(items: Vec<Value>, order: &[Value], original: &[Value], merge_key: &str) -> Vec<Value> {
-    let (ranks, places) = (places(order, merge_key), places(original, merge_key));
-    let (mut named, mut rest) = (Vec::new(), Vec::new());
+/// Sorts the items named in `order`, which is the patch list if there is no `$setElementOrder`. The
+/// other items keep their original position relative to these.
+fn reorder(items: Vec<Value>, order: &[Value], original: &[Value], merge_key: &str) -> Vec<Value> {
+    let ranks = index_by_key(order, merge_key);
+    let original_index = index_by_key(original, merge_key);
+    let mut named = Vec::new();
+    let mut rest = Vec::new();
+
     for item in items {
         let name = identity(&item, merge_key).to_string();
-        let place = places.get(&name).copied();
+        let position = original_index.get(&name).copied();
         match ranks.get(&name) {
-            Some(rank) => named.push((*rank, place, item)),
-            None => rest.push((place, item)),
+            Some(rank) => named.push((*rank, position, item)),
+            None => rest.push((position, item)),
         }
     }
+
     named.sort_by_key(|(rank, ..)| *rank);
     let mut out = Vec::with_capacity(named.len() + rest.len());
     let mut rest = rest.into_iter().peekable();
-    for (_, place, item) in named {
+
+    for (_, position, item) in named {
         let before =
-            |other: &(Option<usize>, Value)| other.0.is_some_and(|other| Some(other) < place);
+            |other: &(Option<usize>, Value)| other.0.is_some_and(|other| Some(other) < position);
         while let Some((_, other)) = rest.next_if(before) {
             out.push(other);
         }
+
         out.push(item);
     }
+
     out.extend(rest.map(|(_, item)| item));
     out
 }
 
-/// The patch's items must come in the order the directive gives.
+/// Checks that the patch's items are in the order given by `$setElementOrder`.
 fn check_order(patch: &[Value], order: Option<&Value>, merge_key: &str) -> Result<()> {
     let Some(order) = order.map(Value::items) else { return Ok(()) };
-    let mut at = 0;
+    let mut cursor = 0;
     let live = patch.iter().filter(|p| p.get(DIRECTIVE).is_none());
+
     for p in live {
-        let found = order[at..].iter().position(|o| o.get(merge_key) == p.get(merge_key));
+        let found = order[cursor..].iter().position(|o| o.get(merge_key) == p.get(merge_key));
         match found {
-            Some(i) => at += i + 1,
+            Some(i) => cursor += i + 1,
             None => {
                 return Err(ApiError::Unexpected(format!(
                     "The order in patch list:\n{}\n doesn't match $setElementOrder list:\n{}\n",
@@ -293,6 +327,7 @@ fn check_order(patch: &[Value], order: Option<&Value>, merge_key: &str) -> Resul
             }
         }
     }
+
     Ok(())
 }
 
@@ -301,7 +336,7 @@ fn unknown_directive(directive: &str, map: &Map) -> ApiError {
     ApiError::Unexpected(format!("unknown patch type: {directive} in map: {shown}"))
 }
 
-/// A value as Go's `%v` prints it, which is what these messages contain.
+/// Formats a value as Go's `%v` does, for upstream's error messages.
 fn go_print(v: &Value) -> String {
     match v {
         Value::Str(s) => s.to_string(),
@@ -312,6 +347,7 @@ fn go_print(v: &Value) -> String {
                 let space = if i > 0 { " " } else { "" };
                 let _ = write!(out, "{space}{k}:{}", go_print(v));
             }
+
             out + "]"
         }
         Value::Null => "<nil>".to_owned(),
@@ -330,7 +366,7 @@ mod tests {
     use crate::{json, schema};
 
     fn pod_spec(target: Value, patch: Value) -> Result<Value> {
-        apply(target, &patch, schema::find("io.k8s.api.core.v1.PodSpec").unwrap())
+        apply(target, &patch, schema::find_type("io.k8s.api.core.v1.PodSpec").unwrap())
     }
 
     #[test]
@@ -342,26 +378,29 @@ mod tests {
     }
 
     #[test]
-    fn order_is_set_and_checked() {
+    fn set_element_order_is_applied_and_validated() {
         let target = json!({"containers": [{"name": "a"}, {"name": "b"}]});
         let patch = json!({"$setElementOrder/containers": [{"name": "b"}, {"name": "a"}], "containers": [{"name": "b", "image": "x"}]});
         let want = json!({"containers": [{"name": "b", "image": "x"}, {"name": "a"}]});
         assert_eq!(pod_spec(target.clone(), patch).unwrap(), want);
+
         let patch = json!({"$setElementOrder/containers": [{"name": "b"}, {"name": "a"}], "containers": [{"name": "a"}, {"name": "b"}]});
         assert!(pod_spec(target, patch).is_err());
     }
 
     #[test]
-    fn directives() {
+    fn replace_directive_and_missing_merge_key() {
         let target = json!({"tolerations": [{"key": "a"}], "nodeSelector": {"a": "b"}});
         let patch =
             json!({"tolerations": [{"key": "b"}], "nodeSelector": {"$patch": "replace", "c": "d"}});
         let want = json!({"tolerations": [{"key": "b"}], "nodeSelector": {"c": "d"}});
         assert_eq!(pod_spec(target, patch).unwrap(), want);
+
         let bad = pod_spec(
             json!({"containers": [{"name": "a"}]}),
             json!({"containers": [{"image": "x"}]}),
         );
+
         assert_eq!(
             bad.unwrap_err().message(),
             "map: map[image:x] does not contain declared merge key: name"

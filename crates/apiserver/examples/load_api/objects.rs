@@ -1,17 +1,17 @@
-//! What is written to the server: a pod of 2.5 KiB, a ConfigMap of 1 KiB, a node's Lease.
+//! The objects that the load generator writes: a 2.5 KiB pod, a 1 KiB ConfigMap and a node Lease.
 
 use bytes::Bytes;
 
-/// The namespace that everything is in.
+/// The namespace of all generated objects.
 pub(crate) const NAMESPACE: &str = "load";
 
-/// A kind of object, as the command line names it.
+/// The object kind selected on the command line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// Of the same template as all others, as a controller's are.
+    /// A pod with the same spec as all others, like the replicas of a controller.
     Pod,
-    /// Of a template of its own.
-    LonePod,
+    /// A pod with a unique spec.
+    UniquePod,
     ConfigMap,
     Lease,
 }
@@ -20,28 +20,29 @@ impl Kind {
     pub(crate) fn parse(text: &str) -> Option<Self> {
         match text {
             "pod" => Some(Self::Pod),
-            "lonepod" => Some(Self::LonePod),
+            "lonepod" => Some(Self::UniquePod),
             "configmap" => Some(Self::ConfigMap),
             "lease" => Some(Self::Lease),
             _ => None,
         }
     }
 
-    /// The path of all of them.
+    /// Returns the collection's URL path.
     pub(crate) fn path(self) -> String {
-        let place = |root: &str, plural: &str| format!("{root}/namespaces/{NAMESPACE}/{plural}");
+        let collection =
+            |root: &str, plural: &str| format!("{root}/namespaces/{NAMESPACE}/{plural}");
         match self {
-            Self::Pod | Self::LonePod => place("/api/v1", "pods"),
-            Self::ConfigMap => place("/api/v1", "configmaps"),
-            Self::Lease => place("/apis/coordination.k8s.io/v1", "leases"),
+            Self::Pod | Self::UniquePod => collection("/api/v1", "pods"),
+            Self::ConfigMap => collection("/api/v1", "configmaps"),
+            Self::Lease => collection("/apis/coordination.k8s.io/v1", "leases"),
         }
     }
 
-    /// A new one called `name`.
+    /// Builds the JSON of a new object called `name`.
     pub(crate) fn body(self, name: &str) -> Bytes {
         let text = match self {
             Self::Pod => POD.replace("NAME", name),
-            Self::LonePod => POD.replace("NAME", name).replace("SELF", name),
+            Self::UniquePod => POD.replace("NAME", name).replace("SELF", name),
             Self::ConfigMap => {
                 let setting = "v".repeat(120);
                 let data: Vec<String> = (0..6)
@@ -51,6 +52,7 @@ impl Kind {
             }
             Self::Lease => LEASE.replace("NAME", name),
         };
+
         text.into()
     }
 }
@@ -61,7 +63,8 @@ const CONFIG_MAP: &str = r#"{"apiVersion":"v1","kind":"ConfigMap","metadata":{"n
 const LEASE: &str = r#"{"apiVersion":"coordination.k8s.io/v1","kind":"Lease","metadata":{"name":"NAME"},
 "spec":{"holderIdentity":"NAME","leaseDurationSeconds":40,"renewTime":"2026-01-01T00:00:00.000000Z"}}"#;
 
-/// Two containers as somebody who takes care writes them; no scheduler knows it, so that nobody touches it.
+/// A realistic pod with two containers. Its scheduler name matches no scheduler, so it stays
+/// pending.
 const POD: &str = r#"{"apiVersion":"v1","kind":"Pod","metadata":{"name":"NAME","labels":{
 "app.kubernetes.io/name":"shop","app.kubernetes.io/instance":"shop-1","app.kubernetes.io/component":"front",
 "app.kubernetes.io/managed-by":"load","tier":"web","round":"0"},"annotations":{

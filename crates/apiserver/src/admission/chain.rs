@@ -1,22 +1,24 @@
-//! Who may change what is written beside the built-in plugins: first policies, then webhooks, each in the order of their names.
+//! Runs the MutatingAdmissionPolicy and MutatingAdmissionWebhook plugins: policies first, then
+//! webhooks, each in name order.
 //!
-//! Some want to look again at what others changed after them. As upstream does it, there is one more round for those.
+//! As upstream, those with `reinvocationPolicy: IfNeeded` are invoked once more if the object
+//! changed after their first call.
 
 use std::collections::BTreeSet;
 
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 
-use super::Review;
-use super::policy::{self, Bound};
-use super::webhook::{self, Hook};
+use super::AdmissionAttributes;
+use super::policy::{self, BoundPolicy};
+use super::webhook::{self, Webhook};
 
-enum Link {
-    Policy(Bound),
-    Webhook(Hook),
+enum Mutator {
+    Policy(BoundPolicy),
+    Webhook(Webhook),
 }
 
-impl Link {
+impl Mutator {
     fn id(&self) -> String {
         match self {
             Self::Policy(bound) => bound.name.clone(),
@@ -24,78 +26,98 @@ impl Link {
         }
     }
 
-    fn looks_again(&self) -> bool {
+    fn is_reinvocable(&self) -> bool {
         match self {
             Self::Policy(bound) => bound.policy["spec"]["reinvocationPolicy"].text() == "IfNeeded",
-            Self::Webhook(hook) => hook.looks_again(),
+            Self::Webhook(hook) => hook.is_reinvocable(),
         }
     }
 }
 
-/// What the first round leaves for the second.
+/// The reinvocation state of one request. Upstream: `ReinvocationContext`.
 #[derive(Default)]
-pub(super) struct Chain {
-    /// Who looked, wants to look again, and saw everything so far.
-    content: BTreeSet<String>,
-    /// Who has to look again.
-    due: BTreeSet<String>,
-    /// The object as it was after the first round; `None` where nobody changed it.
-    left: Option<Value>,
+pub(super) struct MutationChain {
+    /// The reinvocable mutators that have seen the latest version of the object.
+    up_to_date: BTreeSet<String>,
+    /// The mutators that must be reinvoked.
+    needs_reinvocation: BTreeSet<String>,
+    /// The object after the last mutation, or `None` if nothing changed it.
+    last_output: Option<Value>,
 }
 
-impl Chain {
-    /// Asks everyone once. Whether the object changed, so that the built-in plugins have to see it again, and then
-    /// [`Self::again`].
+impl MutationChain {
+    /// Invokes every mutator once. Returns whether the object changed, in which case the caller
+    /// must rerun the built-in plugins and then call `reinvoke`.
     ///
     /// # Errors
-    /// The first refusal.
-    pub(super) async fn run(&mut self, review: &mut Review<'_>) -> Result<bool, ApiError> {
-        for link in links(review).await? {
-            Box::pin(self.ask(review, &link)).await?;
+    ///
+    /// Returns the first rejection.
+    pub(super) async fn run(
+        &mut self,
+        attrs: &mut AdmissionAttributes<'_>,
+    ) -> Result<bool, ApiError> {
+        for mutator in mutators(attrs).await? {
+            Box::pin(self.invoke(attrs, &mutator)).await?;
         }
-        Ok(self.left.is_some())
+        Ok(self.last_output.is_some())
     }
 
-    /// Asks those who want to look again at what changed after them.
+    /// Reinvokes the mutators whose input changed after their first call.
     ///
     /// # Errors
-    /// The first refusal.
-    pub(super) async fn again(mut self, review: &mut Review<'_>) -> Result<(), ApiError> {
-        if self.left.as_ref() != Some(review.object) {
-            self.due.append(&mut self.content);
+    ///
+    /// Returns the first rejection.
+    pub(super) async fn reinvoke(
+        mut self,
+        attrs: &mut AdmissionAttributes<'_>,
+    ) -> Result<(), ApiError> {
+        if self.last_output.as_ref() != Some(attrs.object) {
+            self.needs_reinvocation.append(&mut self.up_to_date);
         }
-        if self.due.is_empty() {
+        if self.needs_reinvocation.is_empty() {
             return Ok(());
         }
-        for link in links(review).await? {
-            if self.due.contains(&link.id()) {
-                Box::pin(self.ask(review, &link)).await?;
+
+        for mutator in mutators(attrs).await? {
+            if self.needs_reinvocation.contains(&mutator.id()) {
+                Box::pin(self.invoke(attrs, &mutator)).await?;
             }
         }
+
         Ok(())
     }
 
-    async fn ask(&mut self, review: &mut Review<'_>, link: &Link) -> Result<(), ApiError> {
-        let changed = match link {
-            Link::Policy(bound) => policy::mutate(review, bound).await?,
-            Link::Webhook(hook) => webhook::mutate(review, hook).await?,
+    async fn invoke(
+        &mut self,
+        attrs: &mut AdmissionAttributes<'_>,
+        mutator: &Mutator,
+    ) -> Result<(), ApiError> {
+        let changed = match mutator {
+            Mutator::Policy(bound) => policy::mutate(attrs, bound).await?,
+            Mutator::Webhook(hook) => webhook::mutate(attrs, hook).await?,
         };
+
         if changed {
-            self.due.append(&mut self.content);
-            self.left = Some(review.object.clone());
+            self.needs_reinvocation.append(&mut self.up_to_date);
+            self.last_output = Some(attrs.object.clone());
         }
-        if link.looks_again() {
-            self.content.insert(link.id());
+
+        if mutator.is_reinvocable() {
+            self.up_to_date.insert(mutator.id());
         }
+
         Ok(())
     }
 }
 
-async fn links(review: &Review<'_>) -> Result<Vec<Link>, ApiError> {
-    let policies = match review.deletes() {
+/// Returns the mutating policies and webhooks in invocation order. Policies do not apply to
+/// deletes.
+async fn mutators(attrs: &AdmissionAttributes<'_>) -> Result<Vec<Mutator>, ApiError> {
+    let policies = match attrs.is_delete() {
         true => Vec::new(),
-        false => policy::bound(review, "mutating").await?,
+        false => policy::matching_policies(attrs, "mutating").await?,
     };
-    let webhooks = webhook::hooks(review, "mutating").into_iter().map(Link::Webhook);
-    Ok(policies.into_iter().map(Link::Policy).chain(webhooks).collect())
+
+    let webhooks = webhook::list_webhooks(attrs, "mutating").into_iter().map(Mutator::Webhook);
+    Ok(policies.into_iter().map(Mutator::Policy).chain(webhooks).collect())
 }

@@ -1,202 +1,241 @@
-//! What policies and webhooks see of a write, and whether they are meant at all.
+//! Shared by the admission policy and admission webhook plugins: rule and selector matching, the
+//! `AdmissionRequest`, and the CEL activation.
 
 use std::borrow::Cow;
 use std::sync::Arc;
 
 use api::catalog::Resource;
-use api::validation::admissionregistration::policy::{MAKING_NAMES, NAMES};
+use api::validation::admissionregistration::policy::{MUTATION_VARIABLES, VALIDATION_VARIABLES};
 use apimachinery::error::ApiError;
 use apimachinery::json;
 use apimachinery::selector::LabelSelector;
 use apimachinery::value::Value;
 use auth::User;
-use cel::{Authorizer, Error, Question, Val};
+use cel::{Authorizer, AuthzCheck, Error, Val};
 
-use super::Review;
+use super::AdmissionAttributes;
 use crate::authorization::rbac::Attributes;
-use crate::request::{Action, FieldValidation, OWN, WriteOptions};
+use crate::request::{APISERVER_USER, Action, FieldValidation, WriteOptions};
 
-/// The group whose objects are never held against themselves.
+/// The API group that is exempt from policies and webhooks, so that a broken one can always be
+/// removed.
 const GROUP: &str = "admissionregistration.k8s.io";
 
-/// Whether nobody but the server itself has a say. What it writes by itself cannot wait for a webhook whose pods need it to
-/// start; what follows from a binding, a scale (a change without a body) or an eviction has been asked about as that.
-pub(super) fn exempt(review: &Review<'_>) -> bool {
-    let request = review.request;
-    let follows = match &request.action {
-        Action::Get { .. } => review.old.is_some(),
+/// Returns whether policies and webhooks are skipped for this request.
+///
+/// The API server's own writes cannot wait for a webhook whose pods depend on them. Writes that
+/// result from a binding, a scale (an update without a body) or an eviction were already admitted
+/// as that subresource.
+pub(super) fn is_exempt(attrs: &AdmissionAttributes<'_>) -> bool {
+    let request = attrs.request;
+    let already_admitted = match &request.action {
+        Action::Get { .. } => attrs.old.is_some(),
         Action::Delete(_) => request.subresource == "eviction",
         _ => false,
     };
-    request.resource.group == GROUP || request.user.name == OWN || follows
+    request.resource.group == GROUP || request.user.name == APISERVER_USER || already_admitted
 }
 
-/// The row of the kind of what is written, which is not always that of the resource it is sent to.
-pub(super) fn kind_of<'a>(review: &Review<'a>, seen_as: &'a Resource) -> &'a Resource {
-    if has_own_kind(review) { review.resource } else { seen_as }
+/// Returns the resource that describes the written object's kind. For some subresources it differs
+/// from the requested resource.
+pub(super) fn object_resource<'a>(
+    attrs: &AdmissionAttributes<'a>,
+    matched: &'a Resource,
+) -> &'a Resource {
+    if has_own_kind(attrs) { attrs.resource } else { matched }
 }
 
-fn has_own_kind(review: &Review<'_>) -> bool {
-    !std::ptr::eq(review.resource, &raw const *review.request.resource)
+fn has_own_kind(attrs: &AdmissionAttributes<'_>) -> bool {
+    !std::ptr::eq(attrs.resource, &raw const *attrs.request.resource)
 }
 
-/// The namespace of a write, if there is one.
-pub(super) fn place(review: &Review<'_>) -> Option<Arc<Value>> {
-    let place = review.api.cache.shelf("namespaces").get(&review.request.namespace);
-    place.map(|entry| entry.tree())
+/// Returns the request's Namespace object from the watch cache, if any.
+pub(super) fn request_namespace(attrs: &AdmissionAttributes<'_>) -> Option<Arc<Value>> {
+    let namespace_object = attrs.api.cache.resource("namespaces").get(&attrs.request.namespace);
+    namespace_object.map(|entry| entry.parsed())
 }
 
-/// What is done, as rules name it.
-pub(super) fn operation(review: &Review<'_>) -> &'static str {
-    let part = review.request.subresource.as_str();
-    match (review.deletes(), review.old.is_none()) {
-        _ if ["attach", "exec", "portforward", "proxy"].contains(&part) => "CONNECT",
+/// Returns the admission operation: `CREATE`, `UPDATE`, `DELETE` or `CONNECT`.
+pub(super) fn operation(attrs: &AdmissionAttributes<'_>) -> &'static str {
+    let subresource = attrs.request.subresource.as_str();
+    match (attrs.is_delete(), attrs.old.is_none()) {
+        _ if ["attach", "exec", "portforward", "proxy"].contains(&subresource) => "CONNECT",
         (true, _) => "DELETE",
         (_, true) => "CREATE",
         _ => "UPDATE",
     }
 }
 
-/// The row in whose version `constraints` speak of a write: the request's, or another one of the same objects if they
-/// take it for equivalent. `None` where they do not mean it.
-pub(super) fn meant(
-    review: &Review<'_>,
+/// Matches the request against the selectors and rules in `constraints`. Returns the resource
+/// version that matched, which may be an equivalent one under `matchPolicy: Equivalent`, or `None`.
+pub(super) fn match_resource(
+    attrs: &AdmissionAttributes<'_>,
     constraints: &Value,
-    place: Option<&Value>,
+    namespace_object: Option<&Value>,
 ) -> Option<Arc<Resource>> {
     let selected = |selector: &Value, object: &Value| {
         LabelSelector::from_object(selector).is_ok_and(|selector| selector.matches(object))
     };
-    let own_namespace = review.resource.group.is_empty() && review.resource.plural == "namespaces";
-    let place = if own_namespace { Some(&*review.object) } else { place };
-    let spaces = &constraints["namespaceSelector"];
-    if !spaces.is_null() && place.is_some_and(|place| !selected(spaces, place)) {
+    let is_namespace = attrs.resource.group.is_empty() && attrs.resource.plural == "namespaces";
+    let namespace_object = if is_namespace { Some(&*attrs.object) } else { namespace_object };
+    let namespace_selector = &constraints["namespaceSelector"];
+
+    if !namespace_selector.is_null()
+        && namespace_object
+            .is_some_and(|namespace_object| !selected(namespace_selector, namespace_object))
+    {
         return None;
     }
-    let labels = &constraints["objectSelector"];
-    let either =
-        || selected(labels, review.object) || review.old.is_some_and(|o| selected(labels, o));
-    if !labels.is_null() && !either() {
+
+    let object_selector = &constraints["objectSelector"];
+    let either = || {
+        selected(object_selector, attrs.object)
+            || attrs.old.is_some_and(|o| selected(object_selector, o))
+    };
+
+    if !object_selector.is_null() && !either() {
         return None;
     }
+
     let policy = constraints.has("resourceRules") || !constraints.has("rules");
     let rules = &constraints[if policy { "resourceRules" } else { "rules" }];
-    let named = |row: &Arc<Resource>| {
-        let speaks = |rule: &Value| speaks_of(review, row, rule);
-        !constraints["excludeResourceRules"].items().iter().any(speaks)
-            && ((policy && rules.is_empty()) || rules.items().iter().any(speaks))
+    let rules_match = |candidate: &Arc<Resource>| {
+        let applies = |rule: &Value| rule_matches(attrs, candidate, rule);
+        !constraints["excludeResourceRules"].items().iter().any(applies)
+            && ((policy && rules.is_empty()) || rules.items().iter().any(applies))
     };
-    let own = &review.request.resource;
-    if named(own) {
-        return Some(own.clone());
+
+    let requested = &attrs.request.resource;
+    if rules_match(requested) {
+        return Some(requested.clone());
     }
     if constraints["matchPolicy"].text() == "Exact" {
         return None;
     }
-    let catalog = review.api.catalog.load();
-    let same = |row: &&Arc<Resource>| {
-        row.stored && row.storage_prefix == own.storage_prefix && !Arc::ptr_eq(row, own)
+
+    let catalog = attrs.api.catalog.load();
+    let is_equivalent = |candidate: &&Arc<Resource>| {
+        candidate.stored
+            && candidate.storage_prefix == requested.storage_prefix
+            && !Arc::ptr_eq(candidate, requested)
     };
-    catalog.all().iter().filter(same).find(|row| named(row)).cloned()
+    catalog.all().iter().filter(is_equivalent).find(|candidate| rules_match(candidate)).cloned()
 }
 
-/// Whether a rule names this operation on this resource.
-fn speaks_of(review: &Review<'_>, resource: &Resource, rule: &Value) -> bool {
-    let lists = |key: &str, wanted: &str| {
-        let all = rule[key].items();
-        all.iter().any(|v| v.text() == "*" || v.text() == wanted)
+/// Returns whether a rule matches this operation on this resource.
+fn rule_matches(attrs: &AdmissionAttributes<'_>, resource: &Resource, rule: &Value) -> bool {
+    let list_matches = |key: &str, wanted: &str| {
+        let items = rule[key].items();
+        items.iter().any(|v| v.text() == "*" || v.text() == wanted)
     };
-    let part = review.request.subresource.as_str();
-    let named = rule["resources"].items().iter().any(|named| {
-        let (name, of) = named.text().split_once('/').unwrap_or((named.text(), ""));
+
+    let subresource = attrs.request.subresource.as_str();
+    let resource_matches = rule["resources"].items().iter().any(|resource_matches| {
+        let (name, rule_subresource) =
+            resource_matches.text().split_once('/').unwrap_or((resource_matches.text(), ""));
         (name == "*" || name == resource.plural)
-            && (of == part || (of == "*" && named.text() != "*"))
+            && (rule_subresource == subresource
+                || (rule_subresource == "*" && resource_matches.text() != "*"))
     });
+
     let scope = match rule["scope"].text() {
         "Cluster" => !resource.namespaced,
         "Namespaced" => resource.namespaced,
         _ => true,
     };
+
     let names = rule["resourceNames"].items();
-    lists("operations", operation(review))
-        && lists("apiGroups", &resource.group)
-        && lists("apiVersions", &resource.version)
-        && named
+    list_matches("operations", operation(attrs))
+        && list_matches("apiGroups", &resource.group)
+        && list_matches("apiVersions", &resource.version)
+        && resource_matches
         && scope
-        && (names.is_empty() || names.iter().any(|n| n.text() == name_of(review)))
+        && (names.is_empty() || names.iter().any(|n| n.text() == object_name(attrs)))
 }
 
-fn name_of<'a>(review: &'a Review<'_>) -> &'a str {
-    match apimachinery::meta::name(review.object) {
-        "" => &review.request.name,
+fn object_name<'a>(attrs: &'a AdmissionAttributes<'_>) -> &'a str {
+    match apimachinery::meta::name(attrs.object) {
+        "" => &attrs.request.name,
         name => name,
     }
 }
 
-/// A write in the version that a policy or webhook speaks of.
-pub(super) struct Seen<'a> {
-    /// The row of that version.
+/// The request's objects in the version that a policy or webhook matched. Upstream:
+/// `admission.VersionedAttributes`.
+pub(super) struct VersionedAttributes<'a> {
+    /// The matched resource version.
     pub(super) resource: Arc<Resource>,
-    /// The object as it would be stored; `Null` for a deletion.
+    /// The object as it would be stored, or `Null` for a delete.
     pub(super) object: Cow<'a, Value>,
-    /// The object as it is; `Null` for a new one.
+    /// The existing object, or `Null` for a create.
     pub(super) old: Cow<'a, Value>,
 }
 
-/// A write as seen by who speaks of it in the version of `resource`.
+/// Converts the request's objects to the version of `resource`.
 ///
 /// # Errors
-/// When an object cannot be converted.
-pub(super) async fn seen<'a>(
-    review: &'a Review<'_>,
+///
+/// Fails if conversion fails.
+pub(super) async fn to_versioned<'a>(
+    attrs: &'a AdmissionAttributes<'_>,
     resource: Arc<Resource>,
-) -> Result<Seen<'a>, ApiError> {
-    let nothing = Cow::Owned(Value::Null);
-    let (object, old) = match review.deletes() {
-        true => (nothing, Cow::Borrowed(&*review.object)),
-        false => (Cow::Borrowed(&*review.object), review.old.map_or(nothing, Cow::Borrowed)),
+) -> Result<VersionedAttributes<'a>, ApiError> {
+    let null = Cow::Owned(Value::Null);
+    let (object, old) = match attrs.is_delete() {
+        true => (null, Cow::Borrowed(&*attrs.object)),
+        false => (Cow::Borrowed(&*attrs.object), attrs.old.map_or(null, Cow::Borrowed)),
     };
-    let mut seen = Seen { resource, object, old };
-    if !Arc::ptr_eq(&seen.resource, &review.request.resource) && !has_own_kind(review) {
-        for object in [&mut seen.object, &mut seen.old] {
+
+    let mut versioned = VersionedAttributes { resource, object, old };
+    if !Arc::ptr_eq(&versioned.resource, &attrs.request.resource) && !has_own_kind(attrs) {
+        for object in [&mut versioned.object, &mut versioned.old] {
             if !object.is_null() {
-                let other = review.api.converted(object, review.resource, &seen.resource).await?;
+                let other =
+                    attrs.api.convert_between(object, attrs.resource, &versioned.resource).await?;
                 *object = Cow::Owned(other);
             }
         }
     }
-    Ok(seen)
+
+    Ok(versioned)
 }
 
-/// The request of an `AdmissionReview`, without its objects and uid.
-pub(super) fn asked(review: &Review<'_>, seen: &Seen<'_>) -> Value {
-    let request = review.request;
+/// Builds the `AdmissionRequest`, without its objects and UID.
+pub(super) fn admission_request(
+    attrs: &AdmissionAttributes<'_>,
+    versioned: &VersionedAttributes<'_>,
+) -> Value {
+    let request = attrs.request;
     let kind = |resource: &Resource, object: &Value| {
-        // Who connects to a pod does not send a pod.
+        // For `CONNECT`, the object is an options kind rather than a Pod.
         let (version, kind) = match apimachinery::meta::type_meta(object) {
             (version, kind) if !kind.is_empty() => (version.to_owned(), kind),
             _ => (resource.api_version(), resource.kind.as_ref()),
         };
+
         let (group, version) = apimachinery::meta::split_api_version(&version);
         json!({"group": group, "version": version, "kind": kind})
     };
+
     let plural = |resource: &Resource| {
         json!({
             "group": resource.group.as_ref(), "version": resource.version.as_ref(),
             "resource": resource.plural.as_ref(),
         })
     };
+
     let user = &request.user;
-    let list = |all: &[String]| Value::Array(all.iter().map(|v| v.as_str().into()).collect());
-    let extra = user.extra.iter().map(|(key, all)| (key.as_str(), list(all)));
-    let shown = if seen.object.is_null() { &seen.old } else { &seen.object };
-    let (dry_run, options) = options(review);
+    let list = |items: &[String]| Value::Array(items.iter().map(|v| v.as_str().into()).collect());
+    let extra = user.extra.iter().map(|(key, items)| (key.as_str(), list(items)));
+    let subject = if versioned.object.is_null() { &versioned.old } else { &versioned.object };
+    let (dry_run, options) = request_options(attrs);
+
     json!({
-        "kind": kind(&seen.resource, shown), "requestKind": kind(review.resource, review.object),
-        "resource": plural(&seen.resource), "requestResource": plural(&request.resource),
+        "kind": kind(&versioned.resource, subject), "requestKind": kind(attrs.resource, attrs.object),
+        "resource": plural(&versioned.resource), "requestResource": plural(&request.resource),
         "subResource": request.subresource.as_str(), "requestSubResource": request.subresource.as_str(),
-        "name": name_of(review), "namespace": request.namespace.as_str(),
-        "operation": operation(review), "dryRun": dry_run, "options": options,
+        "name": object_name(attrs), "namespace": request.namespace.as_str(),
+        "operation": operation(attrs), "dryRun": dry_run, "options": options,
         "userInfo": {
             "username": user.name.as_str(), "uid": user.uid.as_str(), "groups": list(&user.groups),
             "extra": Value::Object(extra.collect()),
@@ -204,153 +243,166 @@ pub(super) fn asked(review: &Review<'_>, seen: &Seen<'_>) -> Value {
     })
 }
 
-/// Whether nothing will be stored, and the options of the request as an object.
-pub(super) fn options(review: &Review<'_>) -> (bool, Value) {
-    let of = |kind: &str, dry_run: bool| {
+/// Returns whether the request is a dry run, and its options as an API object.
+pub(super) fn request_options(attrs: &AdmissionAttributes<'_>) -> (bool, Value) {
+    let base_options = |kind: &str, dry_run: bool| {
         let mut options = json!({"apiVersion": "meta.k8s.io/v1", "kind": kind});
         if dry_run {
             options.set("dryRun", Value::Array(vec!["All".into()]));
         }
         options
     };
+
     let write = |kind: &str, given: &WriteOptions| {
-        let mut options = of(kind, given.dry_run);
+        let mut options = base_options(kind, given.dry_run);
         if given.manager_given {
             options.set("fieldManager", given.manager.as_str());
         }
+
         let validation = match given.validation {
             FieldValidation::Ignore => "Ignore",
             FieldValidation::Warn => "Warn",
             FieldValidation::Strict => "Strict",
         };
         options.set("fieldValidation", validation);
+
         (given.dry_run, options)
     };
-    match &review.request.action {
+
+    match &attrs.request.action {
         Action::Create { options, .. } => write("CreateOptions", options),
         Action::Update { options, .. } | Action::Patch { options, .. } => {
-            write(if review.old.is_some() { "UpdateOptions" } else { "CreateOptions" }, options)
+            write(if attrs.old.is_some() { "UpdateOptions" } else { "CreateOptions" }, options)
         }
         Action::Delete(given) | Action::DeleteCollection { options: given, .. } => {
-            let mut options = of("DeleteOptions", given.dry_run);
-            if let Some(grace_s) = given.grace_s {
+            let mut options = base_options("DeleteOptions", given.dry_run);
+            if let Some(grace_s) = given.grace_period_seconds {
                 options.set("gracePeriodSeconds", grace_s);
             }
             if let Some(policy) = &given.propagation {
                 options.set("propagationPolicy", policy.as_str());
             }
+
             (given.dry_run, options)
         }
         _ => (false, Value::Null),
     }
 }
 
-/// Whom expressions ask who may do what.
-fn authorizer(review: &Review<'_>) -> Val {
-    let (request, authorizer) = (review.request, review.api.authorizer.clone());
+/// Builds the CEL `authorizer` variable.
+fn cel_authorizer(attrs: &AdmissionAttributes<'_>) -> Val {
+    let request = attrs.request;
+    let authorizer = attrs.api.authorizer.clone();
     let user = request.user.clone();
-    let judge = move |asked: &Question, verb: &str| {
-        let account =
-            asked.account.as_ref().map(|(space, name)| User::service_account(space, name));
+
+    let authorize = move |check: &AuthzCheck, verb: &str| {
+        let account = check
+            .service_account
+            .as_ref()
+            .map(|(account_namespace, name)| User::service_account(account_namespace, name));
+
         let attributes = Attributes {
             verb,
-            group: &asked.group,
-            resource: &asked.resource,
-            subresource: &asked.subresource,
-            namespace: &asked.namespace,
-            name: &asked.name,
+            group: &check.group,
+            resource: &check.resource,
+            subresource: &check.subresource,
+            namespace: &check.namespace,
+            name: &check.name,
             fields: "",
-            path: &asked.path,
+            path: &check.path,
         };
+
         let user = account.as_ref().unwrap_or(&user);
         let (allowed, reason) = authorizer.explain(user, &attributes);
         (allowed, reason.unwrap_or_default())
     };
-    let asked = Question {
+
+    let check = AuthzCheck {
         group: request.resource.group.to_string(),
         resource: request.resource.plural.to_string(),
         subresource: request.subresource.clone(),
         namespace: request.namespace.clone(),
-        name: name_of(review).to_owned(),
-        ..Question::default()
+        name: object_name(attrs).to_owned(),
+        ..AuthzCheck::default()
     };
-    Authorizer::new(Arc::new(judge), asked).into()
+    Authorizer::new(Arc::new(authorize), check).into()
 }
 
-/// What expressions see of a write.
-pub(super) struct Scene {
+/// The variables that CEL expressions can read.
+pub(super) struct Activation {
     values: Vec<(&'static str, Val)>,
     variables: Vec<(String, Val)>,
 }
 
-impl Scene {
-    /// Sets it for one policy; `params` are `Null` for one without.
-    pub(super) fn set(
-        review: &Review<'_>,
-        seen: &Seen<'_>,
-        place: Option<&Value>,
+impl Activation {
+    /// Builds the activation for one evaluation. `params` is `Null` if there are none.
+    pub(super) fn new(
+        attrs: &AdmissionAttributes<'_>,
+        versioned: &VersionedAttributes<'_>,
+        namespace_object: Option<&Value>,
         params: &Value,
     ) -> Self {
         let values = vec![
-            ("object", Val::from(&*seen.object)),
-            ("oldObject", Val::from(&*seen.old)),
-            ("request", Val::from(&asked(review, seen))),
+            ("object", Val::from(&*versioned.object)),
+            ("oldObject", Val::from(&*versioned.old)),
+            ("request", Val::from(&admission_request(attrs, versioned))),
             ("params", Val::from(params)),
-            ("namespaceObject", place.map_or(Val::Null, Val::from)),
-            ("authorizer", authorizer(review)),
+            ("namespaceObject", namespace_object.map_or(Val::Null, Val::from)),
+            ("authorizer", cel_authorizer(attrs)),
         ];
         Self { values, variables: Vec::new() }
     }
 
-    /// The same after the object was changed.
+    /// Replaces the `object` variable after a mutation.
     pub(super) fn with_object(mut self, object: &Value) -> Self {
         self.values[0].1 = Val::from(object);
         self
     }
 
-    /// The value of an expression.
-    pub(super) fn run(&self, text: &str) -> Result<Val, Error> {
-        self.run_with(text, &NAMES)
+    /// Evaluates an expression.
+    pub(super) fn eval(&self, text: &str) -> Result<Val, Error> {
+        self.eval_with(text, &VALIDATION_VARIABLES)
     }
 
-    /// The value of one that makes objects.
-    pub(super) fn make(&self, text: &str) -> Result<Val, Error> {
-        self.run_with(text, &MAKING_NAMES)
+    /// Evaluates a mutation expression, which may construct objects.
+    pub(super) fn eval_mutation(&self, text: &str) -> Result<Val, Error> {
+        self.eval_with(text, &MUTATION_VARIABLES)
     }
 
-    fn run_with(&self, text: &str, names: &'static [&'static str]) -> Result<Val, Error> {
-        let program = cel::read(text, names);
+    fn eval_with(&self, text: &str, names: &'static [&'static str]) -> Result<Val, Error> {
+        let program = cel::compile_cached(text, names);
         let program = program.as_ref().as_ref().map_err(Clone::clone)?;
         let mut values = self.values.clone();
         values.push(("variables", Val::map(self.variables.iter().cloned(), false)));
         program.run(&values)
     }
 
-    /// Whether an expression is true.
-    pub(super) fn holds(&self, text: &str) -> Result<bool, Error> {
-        match self.run(text)? {
-            Val::Bool(holds) => Ok(holds),
+    /// Evaluates a boolean expression.
+    pub(super) fn eval_bool(&self, text: &str) -> Result<bool, Error> {
+        match self.eval(text)? {
+            Val::Bool(result) => Ok(result),
             _ => Err(Error("must evaluate to bool".to_owned())),
         }
     }
 
-    /// Whether all conditions are met under which a policy or webhook wants to be asked.
-    pub(super) fn meets(&self, conditions: &Value) -> Result<bool, Error> {
-        let mut all = Ok(true);
+    /// Evaluates `matchConditions`. A false condition takes precedence over an error in another.
+    pub(super) fn matches_conditions(&self, conditions: &Value) -> Result<bool, Error> {
+        let mut items = Ok(true);
         for condition in conditions.items() {
-            match self.holds(condition["expression"].text()) {
+            match self.eval_bool(condition["expression"].text()) {
                 Ok(false) => return Ok(false),
-                one => all = all.and(one),
+                one => items = items.and(one),
             }
         }
-        all
+
+        items
     }
 
-    /// Reckons a policy's variables.
-    pub(super) fn define(&mut self, variables: &Value) {
+    /// Evaluates a policy's `variables` in order.
+    pub(super) fn bind_variables(&mut self, variables: &Value) {
         for variable in variables.items() {
-            // One that has no value is missed by whoever uses it.
-            if let Ok(value) = self.run(variable["expression"].text()) {
+            // A variable that fails to evaluate causes an error only in expressions that use it.
+            if let Ok(value) = self.eval(variable["expression"].text()) {
                 self.variables.push((variable["name"].text().to_owned(), value));
             }
         }

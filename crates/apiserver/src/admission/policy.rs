@@ -1,8 +1,8 @@
-//! Admission policies: rules that a cluster makes for itself, as expressions.
+//! The ValidatingAdmissionPolicy and MutatingAdmissionPolicy admission plugins, which evaluate CEL
+//! expressions. A policy takes effect only through a binding. Audit annotations are not supported.
 //!
-//! Specified by <https://kubernetes.io/docs/reference/access-authn-authz/validating-admission-policy/> and
-//! <https://kubernetes.io/docs/reference/access-authn-authz/mutating-admission-policy/>. A policy counts where a binding
-//! brings it into force. Not there: audit annotations.
+//! See <https://kubernetes.io/docs/reference/access-authn-authz/validating-admission-policy/> and
+//! <https://kubernetes.io/docs/reference/access-authn-authz/mutating-admission-policy/>.
 
 use std::sync::Arc;
 
@@ -11,227 +11,287 @@ use apimachinery::error::ApiError;
 use apimachinery::selector::LabelSelector;
 use apimachinery::value::Value;
 
-use super::Review;
-use super::matching::{Scene, exempt, kind_of, meant, place, seen};
+use super::AdmissionAttributes;
+use super::matching::{
+    Activation, is_exempt, match_resource, object_resource, request_namespace, to_versioned,
+};
 use crate::authorization::rbac::Attributes;
 use crate::registry::Api;
 
-/// A policy that a binding brings into force for a write.
-pub(super) struct Bound {
-    /// As messages name it: policy and binding.
+/// A policy and one of its bindings that match the request.
+pub(super) struct BoundPolicy {
+    /// The policy and binding names, formatted for messages.
     pub(super) name: String,
     pub(super) policy: Arc<Value>,
     binding: Arc<Value>,
-    /// The row in whose version it speaks of the write.
+    /// The resource version in which the policy sees the request.
     resource: Arc<Resource>,
-    /// What its parameters may be; one `Null` for a policy without.
+    /// The parameter objects, or a single `Null` if the policy has no parameters.
     params: Vec<Value>,
 }
 
-/// The policies of a kind that are in force for a write; `kind` begins the names of both resources.
+/// Returns the policy bindings that match the request. `kind` is `validating` or `mutating`.
 ///
 /// # Errors
-/// The refusal of one whose parameters are missing.
-pub(super) async fn bound(review: &Review<'_>, kind: &str) -> Result<Vec<Bound>, ApiError> {
-    let cache = &review.api.cache;
-    let bindings = cache.shelf(&[kind, "admissionpolicybindings"].concat());
+///
+/// Denies the request if a binding's parameters cannot be resolved, unless its `failurePolicy` is
+/// `Ignore`.
+pub(super) async fn matching_policies(
+    attrs: &AdmissionAttributes<'_>,
+    kind: &str,
+) -> Result<Vec<BoundPolicy>, ApiError> {
+    let cache = &attrs.api.cache;
+    let bindings = cache.resource(&[kind, "admissionpolicybindings"].concat());
     let mut found = Vec::new();
-    if bindings.len() == 0 || exempt(review) {
+
+    if bindings.len() == 0 || is_exempt(attrs) {
         return Ok(found);
     }
-    let policies = cache.shelf(&format!("{kind}admissionpolicies"));
-    let place = place(review);
+
+    let policies = cache.resource(&format!("{kind}admissionpolicies"));
+    let namespace_object = request_namespace(attrs);
     for (_, binding) in bindings.list("", "") {
-        let binding = binding.tree();
+        let binding = binding.parsed();
         let name = binding["spec"]["policyName"].text();
-        let Some(policy) = policies.get(name).map(|entry| entry.tree()) else { continue };
-        let narrower = &binding["spec"]["matchResources"];
-        let meant = |constraints| meant(review, constraints, place.as_deref());
-        let Some(resource) = meant(&policy["spec"]["matchConstraints"]) else { continue };
-        if !narrower.is_null() && meant(narrower).is_none() {
+        let Some(policy) = policies.get(name).map(|entry| entry.parsed()) else { continue };
+        let binding_constraints = &binding["spec"]["matchResources"];
+        let match_constraints =
+            |constraints| match_resource(attrs, constraints, namespace_object.as_deref());
+        let Some(resource) = match_constraints(&policy["spec"]["matchConstraints"]) else {
+            continue;
+        };
+
+        if !binding_constraints.is_null() && match_constraints(binding_constraints).is_none() {
             continue;
         }
-        let what = if kind == "validating" { "ValidatingAdmissionPolicy" } else { "policy" };
-        let name = format!("{what} '{name}' with binding '{}'", apimachinery::meta::name(&binding));
-        match params(review, &policy, &binding).await {
-            Ok(params) => found.push(Bound { name, policy, binding, resource, params }),
+
+        let label = if kind == "validating" { "ValidatingAdmissionPolicy" } else { "policy" };
+        let name =
+            format!("{label} '{name}' with binding '{}'", apimachinery::meta::name(&binding));
+
+        match resolve_params(attrs, &policy, &binding).await {
+            Ok(params) => found.push(BoundPolicy { name, policy, binding, resource, params }),
             Err(_) if policy["spec"]["failurePolicy"].text() == "Ignore" => {}
-            Err(why) => {
-                return Err(denied(review, "Invalid", format!("{name} denied request: {why}")));
+            Err(error) => {
+                return Err(denied(attrs, "Invalid", format!("{name} denied request: {error}")));
             }
         }
     }
+
     Ok(found)
 }
 
-/// Holds a write against all validating policies in force.
+/// The ValidatingAdmissionPolicy plugin: evaluates every matching policy.
 ///
 /// # Errors
-/// The refusal of the first policy whose binding denies.
-pub(super) async fn validate(review: &mut Review<'_>) -> Result<(), ApiError> {
-    for bound in bound(review, "validating").await? {
-        let place = place(review);
+///
+/// Returns the first violation whose binding has the `Deny` action.
+pub(super) async fn validate(attrs: &mut AdmissionAttributes<'_>) -> Result<(), ApiError> {
+    for bound in matching_policies(attrs, "validating").await? {
+        let namespace_object = request_namespace(attrs);
         let mut found = Vec::new();
-        let seen = seen(review, bound.resource).await?;
+        let versioned = to_versioned(attrs, bound.resource).await?;
+
         for params in &bound.params {
-            let scene = Scene::set(review, &seen, place.as_deref(), params);
-            found.extend(violations(&bound.policy["spec"], scene));
+            let activation =
+                Activation::new(attrs, &versioned, namespace_object.as_deref(), params);
+            found.extend(evaluate_validations(&bound.policy["spec"], activation));
         }
-        drop(seen);
-        for (reason, why) in found {
+
+        drop(versioned);
+        for (reason, error) in found {
             let actions = bound.binding["spec"]["validationActions"].items();
-            let acts = |action: &str| actions.iter().any(|a| a.text() == action);
-            if acts("Deny") {
-                let message = format!("{} denied request: {why}", bound.name);
-                return Err(denied(review, &reason, message));
+            let has_action = |action: &str| actions.iter().any(|a| a.text() == action);
+            if has_action("Deny") {
+                let message = format!("{} denied request: {error}", bound.name);
+                return Err(denied(attrs, &reason, message));
             }
-            if acts("Warn") {
-                let text = format!("Validation failed for {}: {why}", bound.name);
-                review.request.warnings.add([text]);
+
+            if has_action("Warn") {
+                let text = format!("Validation failed for {}: {error}", bound.name);
+                attrs.request.warnings.add([text]);
             }
         }
     }
+
     Ok(())
 }
 
-fn denied(review: &Review<'_>, reason: &str, message: String) -> ApiError {
+fn denied(attrs: &AdmissionAttributes<'_>, reason: &str, message: String) -> ApiError {
     let code = match reason {
         "Unauthorized" => 401,
         "Forbidden" => 403,
         "RequestEntityTooLarge" => 413,
         _ => 422,
     };
-    let name = match apimachinery::meta::name(review.object) {
-        "" => apimachinery::meta::generate_name(review.object),
+
+    let name = match apimachinery::meta::name(attrs.object) {
+        "" => apimachinery::meta::generate_name(attrs.object),
         name => name,
     };
-    let resource = review.request.resource.resource_name();
+
+    let resource = attrs.request.resource.resource_name();
     ApiError::Denied { resource, name: name.to_owned(), message, code }
 }
 
-/// What a write breaks of a policy: reason and message of each.
-fn violations(spec: &Value, mut scene: Scene) -> Vec<(String, String)> {
-    let ignores = spec["failurePolicy"].text() == "Ignore";
-    let fails = |why: String| if ignores { Vec::new() } else { vec![("Invalid".to_owned(), why)] };
-    match scene.meets(&spec["matchConditions"]) {
+/// Evaluates a policy's validations, and returns the reason and message of each one that fails.
+fn evaluate_validations(spec: &Value, mut activation: Activation) -> Vec<(String, String)> {
+    let ignore_failures = spec["failurePolicy"].text() == "Ignore";
+    let on_error =
+        |why: String| if ignore_failures { Vec::new() } else { vec![("Invalid".to_owned(), why)] };
+
+    match activation.matches_conditions(&spec["matchConditions"]) {
         Ok(true) => {}
         Ok(false) => return Vec::new(),
-        Err(error) => return fails(error.to_string()),
+        Err(error) => return on_error(error.to_string()),
     }
-    scene.define(&spec["variables"]);
+
+    activation.bind_variables(&spec["variables"]);
     let mut found = Vec::new();
     for rule in spec["validations"].items() {
         let text = rule["expression"].text();
-        match scene.holds(text) {
+        match activation.eval_bool(text) {
             Ok(true) => {}
-            Ok(false) => found.push((rule["reason"].text().to_owned(), said(rule, text, &scene))),
+            Ok(false) => found
+                .push((rule["reason"].text().to_owned(), failure_message(rule, text, &activation))),
             Err(error) => {
-                found.extend(fails(format!("expression '{text}' resulted in error: {error}")));
+                found.extend(on_error(format!("expression '{text}' resulted in error: {error}")));
             }
         }
     }
+
     found
 }
 
-/// What is said of a broken rule.
-fn said(rule: &Value, expression: &str, scene: &Scene) -> String {
-    let made = match rule["messageExpression"].text() {
+/// Returns the message for a failed validation: its `messageExpression`, else its `message`, else a
+/// default.
+fn failure_message(rule: &Value, expression: &str, activation: &Activation) -> String {
+    let evaluated = match rule["messageExpression"].text() {
         "" => None,
-        text => scene.run(text).ok(),
+        text => activation.eval(text).ok(),
     };
-    match (made, rule["message"].text()) {
-        (Some(cel::Val::Text(text)), _) if text.trim().lines().count() == 1 => text.to_string(),
+
+    match (evaluated, rule["message"].text()) {
+        (Some(cel::Val::String(text)), _) if text.trim().lines().count() == 1 => text.to_string(),
         (_, "") => format!("failed expression: {}", expression.trim()),
         (_, message) => message.trim().to_owned(),
     }
 }
 
-/// Changes an object as a mutating policy says. Whether anything changed.
+/// The MutatingAdmissionPolicy plugin: applies one policy and returns whether the object changed.
 ///
 /// # Errors
-/// The policy's refusal when it cannot be followed, unless it ignores that.
-pub(super) async fn mutate(review: &mut Review<'_>, bound: &Bound) -> Result<bool, ApiError> {
-    let place = place(review);
+///
+/// Denies the request if the policy fails, unless its `failurePolicy` is `Ignore`.
+pub(super) async fn mutate(
+    attrs: &mut AdmissionAttributes<'_>,
+    bound: &BoundPolicy,
+) -> Result<bool, ApiError> {
+    let namespace_object = request_namespace(attrs);
     let spec = &bound.policy["spec"];
-    let before = review.object.clone();
+    let before = attrs.object.clone();
+
     for params in &bound.params {
-        match changed(review, bound, place.as_deref(), params).await {
-            Ok(object) => *review.object = object,
-            Err(why) if spec["failurePolicy"].text() == "Ignore" => {
-                tracing::info!(policy = bound.name, why, "ignored");
+        match apply_mutations(attrs, bound, namespace_object.as_deref(), params).await {
+            Ok(object) => *attrs.object = object,
+            Err(error) if spec["failurePolicy"].text() == "Ignore" => {
+                tracing::info!(
+                    policy = bound.name,
+                    error,
+                    "ignoring failed mutating admission policy"
+                );
             }
-            Err(why) => {
-                let message = format!("{} denied request: {why}", bound.name);
-                return Err(denied(review, "Invalid", message));
+            Err(error) => {
+                let message = format!("{} denied request: {error}", bound.name);
+                return Err(denied(attrs, "Invalid", message));
             }
         }
     }
-    Ok(*review.object != before)
+
+    Ok(*attrs.object != before)
 }
 
-async fn changed(
-    review: &Review<'_>,
-    bound: &Bound,
-    place: Option<&Value>,
+/// Applies the policy's mutations for one parameter object and returns the result.
+async fn apply_mutations(
+    attrs: &AdmissionAttributes<'_>,
+    bound: &BoundPolicy,
+    namespace_object: Option<&Value>,
     params: &Value,
 ) -> Result<Value, String> {
     let spec = &bound.policy["spec"];
-    let mut seen = seen(review, bound.resource.clone()).await.map_err(|error| error.message())?;
-    let mut scene = Scene::set(review, &seen, place, params);
-    if !scene.meets(&spec["matchConditions"]).map_err(|error| error.to_string())? {
-        return Ok(review.object.clone());
+    let mut versioned =
+        to_versioned(attrs, bound.resource.clone()).await.map_err(|error| error.message())?;
+    let mut activation = Activation::new(attrs, &versioned, namespace_object, params);
+
+    if !activation
+        .matches_conditions(&spec["matchConditions"])
+        .map_err(|error| error.to_string())?
+    {
+        return Ok(attrs.object.clone());
     }
-    scene.define(&spec["variables"]);
-    let row = kind_of(review, &bound.resource);
+
+    activation.bind_variables(&spec["variables"]);
+    let target = object_resource(attrs, &bound.resource);
     for mutation in spec["mutations"].items() {
-        let applies = mutation["patchType"].text() == "ApplyConfiguration";
-        let kind = if applies { "applyConfiguration" } else { "jsonPatch" };
-        let made = scene.make(mutation[kind]["expression"].text());
-        let made = made.and_then(|made| made.value()).map_err(|error| error.to_string())?;
-        let new = match applies {
-            true => api::managedfields::merged(&seen.object, &made, row),
-            false => apimachinery::patch::json::apply(seen.object.clone().into_owned(), &made),
+        let is_apply_configuration = mutation["patchType"].text() == "ApplyConfiguration";
+        let kind = if is_apply_configuration { "applyConfiguration" } else { "jsonPatch" };
+        let evaluated = activation.eval_mutation(mutation[kind]["expression"].text());
+        let evaluated = evaluated
+            .and_then(|evaluated| evaluated.to_json())
+            .map_err(|error| error.to_string())?;
+
+        let new = match is_apply_configuration {
+            true => api::managedfields::merge_untracked(&versioned.object, &evaluated, target),
+            false => {
+                apimachinery::patch::json::apply(versioned.object.clone().into_owned(), &evaluated)
+            }
         };
+
         let new = new.map_err(|error| error.message())?;
-        let new = apimachinery::codec::conform(new, &row.schema);
-        *seen.object.to_mut() = new.map_err(|error| error.message())?.value;
-        scene = scene.with_object(&seen.object);
+        let new = apimachinery::codec::normalize(new, &target.schema);
+        *versioned.object.to_mut() = new.map_err(|error| error.message())?.value;
+        activation = activation.with_object(&versioned.object);
     }
-    let new = review.api.converted(&seen.object, row, review.resource).await;
+
+    let new = attrs.api.convert_between(&versioned.object, target, attrs.resource).await;
     new.map_err(|error| error.message())
 }
 
-/// The objects that the policy's parameters are; one `null` for a policy without.
-async fn params(
-    review: &Review<'_>,
+/// Resolves the binding's `paramRef`. Returns a single `Null` if the policy has no parameters.
+async fn resolve_params(
+    attrs: &AdmissionAttributes<'_>,
     policy: &Value,
     binding: &Value,
 ) -> Result<Vec<Value>, String> {
-    let (kind, reference) = (&policy["spec"]["paramKind"], &binding["spec"]["paramRef"]);
+    let kind = &policy["spec"]["paramKind"];
+    let reference = &binding["spec"]["paramRef"];
     if kind.is_null() || reference.is_null() {
         return Ok(vec![Value::Null]);
     }
-    let resource = param_resource(review.api, kind)?;
+
+    let resource = param_resource(attrs.api, kind)?;
     let namespace = match reference["namespace"].text() {
-        "" if resource.namespaced => review.request.namespace.as_str(),
+        "" if resource.namespaced => attrs.request.namespace.as_str(),
         given if resource.namespaced || given.is_empty() => given,
         _ => {
             let why = "paramRef.namespace must not be provided for a cluster-scoped `paramKind`";
             return Err(format!("failed to configure binding: {why}"));
         }
     };
+
     let mut found = Vec::new();
     let name = reference["name"].text();
     if name.is_empty() {
         let selector = LabelSelector::from_object(&reference["selector"]);
         let selector = selector.map_err(|error| error.message())?;
         let prefix = if resource.namespaced { format!("{namespace}/") } else { String::new() };
-        let all = review.api.shelf(&resource).list(&prefix, "");
+        let all = attrs.api.resource_cache(&resource).list(&prefix, "");
         found.extend(all.iter().map(|(_, entry)| entry.parse()).filter(|o| selector.matches(o)));
     } else {
-        let object = review.api.find(&resource, namespace, name).await;
+        let object = attrs.api.get_consistent(&resource, namespace, name).await;
         found.extend(object.map_err(|error| error.message())?.map(|entry| entry.parse()));
     }
+
     match (found.is_empty(), reference["parameterNotFoundAction"].text()) {
         (true, "Allow") => Ok(Vec::new()),
         (true, _) => Err(
@@ -242,48 +302,69 @@ async fn params(
     }
 }
 
-/// A policy can tell what its parameters hold: who names them in it or in a binding must be allowed to read them.
+/// Requires the author of a policy or binding to have read access to its parameters, because a
+/// policy can reveal their contents.
 ///
 /// # Errors
-/// 422 for one who is not.
-pub(super) async fn author_reads_params(review: &Review<'_>) -> Result<(), ApiError> {
-    let (row, spec) = (review.resource, &review.object["spec"]);
-    if row.group != "admissionregistration.k8s.io" {
+///
+/// Returns 422 if the user lacks that access.
+pub(super) async fn authorize_param_access(
+    attrs: &AdmissionAttributes<'_>,
+) -> Result<(), ApiError> {
+    let target = attrs.resource;
+    let spec = &attrs.object["spec"];
+    if target.group != "admissionregistration.k8s.io" {
         return Ok(());
     }
-    let binds = row.plural.strip_suffix("policybindings");
-    let field = if binds.is_some() { "paramRef" } else { "paramKind" };
-    let kept = |key: &str| review.old.is_some_and(|old| old["spec"][key] == spec[key]);
-    if spec[field].is_null() || (kept(field) && kept("policyName")) {
+
+    let binding_prefix = target.plural.strip_suffix("policybindings");
+    let field = if binding_prefix.is_some() { "paramRef" } else { "paramKind" };
+    let unchanged = |key: &str| attrs.old.is_some_and(|old| old["spec"][key] == spec[key]);
+
+    if spec[field].is_null() || (unchanged(field) && unchanged("policyName")) {
         return Ok(());
     }
-    let kind = if let Some(stem) = binds {
-        review.api.catch_up().await?;
-        let policies = review.api.cache.shelf(&format!("{stem}policies"));
+
+    let kind = if let Some(stem) = binding_prefix {
+        attrs.api.wait_until_fresh().await?;
+        let policies = attrs.api.cache.resource(&format!("{stem}policies"));
         let policy = policies.get(spec["policyName"].text());
-        policy.map(|entry| entry.tree()["spec"]["paramKind"].clone()).unwrap_or_default()
+        policy.map(|entry| entry.parsed()["spec"]["paramKind"].clone()).unwrap_or_default()
     } else {
         spec[field].clone()
     };
-    // What is not known yet may become anything.
-    let of = param_resource(review.api, &kind).ok();
-    let (group, resource) = of.as_ref().map_or(("*", "*"), |of| (&*of.group, &*of.plural));
+
+    // If the kind cannot be resolved yet, require access to all resources.
+    let param_kind = param_resource(attrs.api, &kind).ok();
+    let (group, resource) = param_kind
+        .as_ref()
+        .map_or(("*", "*"), |param_kind| (&*param_kind.group, &*param_kind.plural));
     let [namespace, name] = ["namespace", "name"].map(|key| spec["paramRef"][key].text());
     let verb = if spec["paramRef"].has("selector") { "list" } else { "get" };
-    let ask = Attributes { verb, group, resource, namespace, name, ..Attributes::default() };
-    if review.api.authorizer.allows(&review.request.user, &ask) {
+    let attributes = Attributes { verb, group, resource, namespace, name, ..Attributes::default() };
+
+    if attrs.api.authorizer.allows(&attrs.request.user, &attributes) {
         return Ok(());
     }
+
     let mut errors = apimachinery::error::FieldErrors::new();
-    let why = format!("the user must have {verb:?} permission on what {field} refers to");
-    errors.forbidden(format!("spec.{field}"), why);
-    Err(ApiError::invalid(&row.group, &row.kind, apimachinery::meta::name(review.object), errors))
+    let error = format!("the user must have {verb:?} permission on what {field} refers to");
+    errors.forbidden(format!("spec.{field}"), error);
+
+    Err(ApiError::invalid(
+        &target.group,
+        &target.kind,
+        apimachinery::meta::name(attrs.object),
+        errors,
+    ))
 }
 
 fn param_resource(api: &Api, kind: &Value) -> Result<Arc<Resource>, String> {
-    let (version, name) = (kind["apiVersion"].text(), kind["kind"].text());
+    let version = kind["apiVersion"].text();
+    let name = kind["kind"].text();
     let (group, version) = apimachinery::meta::split_api_version(version);
     let found = api.catalog.load().find_kind(group, version, name).cloned();
+
     found.ok_or_else(|| {
         format!("failed to configure policy: failed to find resource referenced by paramKind: '{group}/{version}, Kind={name}'")
     })

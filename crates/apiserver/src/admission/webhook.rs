@@ -1,7 +1,8 @@
-//! Admission webhooks: programs that are asked about writes, and may change or refuse them.
+//! The MutatingAdmissionWebhook and ValidatingAdmissionWebhook admission plugins. Audit annotations
+//! are not supported.
 //!
-//! Specified by <https://kubernetes.io/docs/reference/access-authn-authz/extensible-admission-controllers/>. Not there: audit
-//! annotations.
+//! Upstream: `k8s.io/apiserver/pkg/admission/plugin/webhook`. See
+//! <https://kubernetes.io/docs/reference/access-authn-authz/extensible-admission-controllers/>.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,158 +13,197 @@ use apimachinery::value::Value;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-use super::Review;
-use super::matching::{Scene, asked, exempt, kind_of, meant, options, place, seen};
+use super::AdmissionAttributes;
+use super::matching::{
+    Activation, admission_request, is_exempt, match_resource, object_resource, request_namespace,
+    request_options, to_versioned,
+};
 use crate::egress::webhook;
 
-const TIMEOUT_S: i64 = 10;
+const DEFAULT_TIMEOUT_SECONDS: i64 = 10;
 
-/// One webhook of a configuration.
-pub(super) struct Hook {
+/// One entry in a webhook configuration.
+pub(super) struct Webhook {
     config: Arc<Value>,
-    at: usize,
+    index: usize,
 }
 
-impl Hook {
+impl Webhook {
     fn value(&self) -> &Value {
-        &self.config["webhooks"].items()[self.at]
+        &self.config["webhooks"].items()[self.index]
     }
 
-    /// What tells it from all others.
+    /// Returns a unique identifier: `<configuration>/<webhook>`.
     pub(super) fn id(&self) -> String {
         format!("{}/{}", apimachinery::meta::name(&self.config), self.value()["name"].text())
     }
 
-    /// Whether it wants to see what others change after it.
-    pub(super) fn looks_again(&self) -> bool {
+    /// Returns whether `reinvocationPolicy` is `IfNeeded`.
+    pub(super) fn is_reinvocable(&self) -> bool {
         self.value()["reinvocationPolicy"].text() == "IfNeeded"
     }
 }
 
-/// All webhooks of a kind, `validating` or `mutating`, in the order in which they are asked.
-pub(super) fn hooks(review: &Review<'_>, kind: &str) -> Vec<Hook> {
-    let configs = review.api.cache.shelf(&[kind, "webhookconfigurations"].concat());
-    if configs.len() == 0 || exempt(review) {
+/// Returns all webhooks of a kind, `validating` or `mutating`, in invocation order.
+pub(super) fn list_webhooks(attrs: &AdmissionAttributes<'_>, kind: &str) -> Vec<Webhook> {
+    let configs = attrs.api.cache.resource(&[kind, "webhookconfigurations"].concat());
+    if configs.len() == 0 || is_exempt(attrs) {
         return Vec::new();
     }
-    let of = |config: Arc<Value>| {
+
+    let entries = |config: Arc<Value>| {
         let count = config["webhooks"].items().len();
-        (0..count).map(move |at| Hook { config: config.clone(), at })
+        (0..count).map(move |index| Webhook { config: config.clone(), index })
     };
-    configs.list("", "").into_iter().flat_map(|(_, entry)| of(entry.tree())).collect()
+    configs.list("", "").into_iter().flat_map(|(_, entry)| entries(entry.parsed())).collect()
 }
 
-/// Asks all validating webhooks at the same time.
+/// The ValidatingAdmissionWebhook plugin: calls all matching webhooks concurrently.
 ///
 /// # Errors
-/// The refusal of the first one that refuses, or cannot be asked and has to be.
-pub(super) async fn validate(review: &mut Review<'_>) -> Result<(), ApiError> {
-    let hooks = hooks(review, "validating");
+///
+/// Returns the first denial, or the first call failure with `failurePolicy: Fail`.
+pub(super) async fn validate(attrs: &mut AdmissionAttributes<'_>) -> Result<(), ApiError> {
+    let hooks = list_webhooks(attrs, "validating");
     if hooks.is_empty() {
         return Ok(());
     }
-    let asked = hooks.iter().map(|hook| ask(review, hook));
-    for answer in futures::future::join_all(asked).await {
-        if let Some(answer) = answer? {
-            warn(review, &answer);
+
+    let calls = hooks.iter().map(|hook| call_webhook(attrs, hook));
+    for response in futures::future::join_all(calls).await {
+        if let Some(response) = response? {
+            add_warnings(attrs, &response);
         }
     }
+
     Ok(())
 }
 
-/// Asks a webhook that may change the object. Whether it did.
+/// The MutatingAdmissionWebhook plugin: calls one webhook, applies its patch, and returns whether
+/// the object changed.
 ///
 /// # Errors
-/// Its refusal, or that it cannot be asked and has to be.
-pub(super) async fn mutate(review: &mut Review<'_>, hook: &Hook) -> Result<bool, ApiError> {
-    let Some(answer) = ask(review, hook).await? else { return Ok(false) };
-    warn(review, &answer);
-    let patch = answer["patch"].text();
-    if patch.is_empty() || review.deletes() {
+///
+/// Returns the webhook's denial, or a call failure with `failurePolicy: Fail`.
+pub(super) async fn mutate(
+    attrs: &mut AdmissionAttributes<'_>,
+    hook: &Webhook,
+) -> Result<bool, ApiError> {
+    let Some(response) = call_webhook(attrs, hook).await? else { return Ok(false) };
+    add_warnings(attrs, &response);
+
+    let patch = response["patch"].text();
+    if patch.is_empty() || attrs.is_delete() {
         return Ok(false);
     }
-    let wrong = |why: String| {
-        ApiError::Internal(format!("webhook {:?}: patch: {why}", hook.value()["name"].text()))
+
+    let patch_error = |reason: String| {
+        ApiError::Internal(format!("webhook {:?}: patch: {reason}", hook.value()["name"].text()))
     };
-    let patch = STANDARD.decode(patch).map_err(|error| wrong(error.to_string()))?;
-    let patch = apimachinery::codec::json::parse(&patch).map_err(|error| wrong(error.message()))?;
-    // It speaks of the object in the version in which it was shown.
-    let place = place(review);
-    let resource = meant(review, hook.value(), place.as_deref());
-    let resource = resource.unwrap_or_else(|| review.request.resource.clone());
-    let seen = seen(review, resource).await?;
-    let new = apimachinery::patch::json::apply(seen.object.into_owned(), &patch);
-    let new = new.map_err(|error| wrong(error.message()))?;
-    let new = review.api.converted(&new, kind_of(review, &seen.resource), review.resource).await?;
-    let new = apimachinery::codec::conform(new, &review.resource.schema);
-    let new = new.map_err(|error| wrong(error.message()))?.value;
-    let changed = new != *review.object;
-    *review.object = new;
+    let patch = STANDARD.decode(patch).map_err(|error| patch_error(error.to_string()))?;
+    let patch =
+        apimachinery::codec::json::parse(&patch).map_err(|error| patch_error(error.message()))?;
+
+    // The patch applies to the version of the object that the webhook was sent.
+    let namespace_object = request_namespace(attrs);
+    let resource = match_resource(attrs, hook.value(), namespace_object.as_deref());
+    let resource = resource.unwrap_or_else(|| attrs.request.resource.clone());
+    let versioned = to_versioned(attrs, resource).await?;
+    let new = apimachinery::patch::json::apply(versioned.object.into_owned(), &patch);
+    let new = new.map_err(|error| patch_error(error.message()))?;
+
+    let new = attrs
+        .api
+        .convert_between(&new, object_resource(attrs, &versioned.resource), attrs.resource)
+        .await?;
+
+    let new = apimachinery::codec::normalize(new, &attrs.resource.schema);
+    let new = new.map_err(|error| patch_error(error.message()))?.value;
+    let changed = new != *attrs.object;
+    *attrs.object = new;
+
     Ok(changed)
 }
 
-fn warn(review: &mut Review<'_>, answer: &Value) {
-    let texts = answer["warnings"].items().iter().map(|text| text.text().to_owned());
-    review.request.warnings.add(texts);
+fn add_warnings(attrs: &mut AdmissionAttributes<'_>, response: &Value) {
+    let texts = response["warnings"].items().iter().map(|text| text.text().to_owned());
+    attrs.request.warnings.add(texts);
 }
 
-/// What a webhook says of a write that it allows; none where it is not to be asked, or need not answer.
-async fn ask(review: &Review<'_>, hook: &Hook) -> Result<Option<Value>, ApiError> {
+/// Calls a webhook and returns its response if it allows the request. Returns `None` if the webhook
+/// does not match, or if it failed with `failurePolicy: Ignore`.
+async fn call_webhook(
+    attrs: &AdmissionAttributes<'_>,
+    hook: &Webhook,
+) -> Result<Option<Value>, ApiError> {
     let hook = hook.value();
     let name = hook["name"].text();
-    let place = place(review);
-    let Some(resource) = meant(review, hook, place.as_deref()) else { return Ok(None) };
-    let seen = seen(review, resource).await?;
-    let failed = |why: String| {
+    let namespace_object = request_namespace(attrs);
+    let Some(resource) = match_resource(attrs, hook, namespace_object.as_deref()) else {
+        return Ok(None);
+    };
+
+    let versioned = to_versioned(attrs, resource).await?;
+    let failed = |reason: String| {
         if hook["failurePolicy"].text() == "Ignore" {
-            tracing::info!(webhook = name, why, "not asked, and not needed");
+            tracing::info!(webhook = name, reason, "failed calling webhook, failing open");
             return Ok(None);
         }
-        Err(ApiError::Internal(format!("failed calling webhook {name:?}: {why}")))
+        Err(ApiError::Internal(format!("failed calling webhook {name:?}: {reason}")))
     };
+
     let conditions = &hook["matchConditions"];
     if !conditions.is_empty() {
-        match Scene::set(review, &seen, place.as_deref(), &Value::Null).meets(conditions) {
+        match Activation::new(attrs, &versioned, namespace_object.as_deref(), &Value::Null)
+            .matches_conditions(conditions)
+        {
             Ok(true) => {}
             Ok(false) => return Ok(None),
             Err(error) if hook["failurePolicy"].text() != "Ignore" => {
-                return Err(review.forbidden(error.to_string()));
+                return Err(attrs.forbidden(error.to_string()));
             }
             Err(error) => return failed(format!("match conditions: {error}")),
         }
     }
-    let harmless = ["None", "NoneOnDryRun"].contains(&hook["sideEffects"].text());
-    if options(review).0 && !harmless {
-        let why = format!("admission webhook {name:?} does not support dry run");
-        return Err(ApiError::BadRequest(why));
+
+    let supports_dry_run = ["None", "NoneOnDryRun"].contains(&hook["sideEffects"].text());
+    if request_options(attrs).0 && !supports_dry_run {
+        let reason = format!("admission webhook {name:?} does not support dry run");
+        return Err(ApiError::BadRequest(reason));
     }
-    let mut request = asked(review, &seen);
+
+    let mut request = admission_request(attrs, &versioned);
     request.set("uid", uuid::Uuid::new_v4().to_string());
-    request.set("object", seen.object.into_owned());
-    request.set("oldObject", seen.old.into_owned());
-    let version = webhook::version(&hook["admissionReviewVersions"]);
-    let question = json!({
+    request.set("object", versioned.object.into_owned());
+    request.set("oldObject", versioned.old.into_owned());
+
+    let version = webhook::review_version(&hook["admissionReviewVersions"]);
+    let admission_review = json!({
         "apiVersion": format!("admission.k8s.io/{version}"), "kind": "AdmissionReview", "request": request,
     });
-    let timeout_s = hook["timeoutSeconds"].as_int().unwrap_or(TIMEOUT_S);
-    let (query, timeout) = (format!("?timeout={timeout_s}s"), timeout_s.unsigned_abs());
+    let timeout_s = hook["timeoutSeconds"].as_int().unwrap_or(DEFAULT_TIMEOUT_SECONDS);
+    let query = format!("?timeout={timeout_s}s");
+    let timeout = timeout_s.unsigned_abs();
     let client = &hook["clientConfig"];
     let timeout = Duration::from_secs(timeout);
-    let answer = webhook::ask(&review.api.cache, client, &query, &question, timeout).await;
-    match answer {
-        Ok(answer) if answer["allowed"].as_bool() == Some(true) => Ok(Some(answer)),
-        Ok(mut answer) => Err(denied(name, answer.remove("status").unwrap_or_default())),
-        Err(why) => failed(format!("failed to call webhook: {why}")),
+    let response =
+        webhook::post_review(&attrs.api.cache, client, &query, &admission_review, timeout).await;
+
+    match response {
+        Ok(response) if response["allowed"].as_bool() == Some(true) => Ok(Some(response)),
+        Ok(mut response) => Err(denied(name, response.remove("status").unwrap_or_default())),
+        Err(reason) => failed(format!("failed to call webhook: {reason}")),
     }
 }
 
-/// A webhook's refusal, in its own words and with its own code.
+/// Converts a webhook's denial to an API error, keeping its message and status code.
 fn denied(name: &str, mut status: Value) -> ApiError {
     let mut message = format!("admission webhook {name:?} denied the request");
     match (status["message"].text(), status["reason"].text()) {
         ("", "") => message.push_str(" without explanation"),
-        ("", why) | (why, _) => message = format!("{message}: {why}"),
+        ("", reason) | (reason, _) => message = format!("{message}: {reason}"),
     }
+
     status.make_object_if_null();
     let code = status["code"].as_int().unwrap_or(0).max(400);
     for (key, value) in [
@@ -176,6 +216,7 @@ fn denied(name: &str, mut status: Value) -> ApiError {
     ] {
         status.set(key, value);
     }
+
     ApiError::Status(Box::new(status))
 }
 
@@ -184,15 +225,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_says_who_refuses_and_why() {
-        let said = |status: Value| {
+    fn denial_includes_webhook_name_and_reason() {
+        let code_and_message = |status: Value| {
             let error = denied("w.example.org", status);
             (error.status().0, error.message())
         };
-        let begin = "admission webhook \"w.example.org\" denied the request";
-        assert_eq!(said(Value::Null), (400, format!("{begin} without explanation")));
-        assert_eq!(said(json!({"reason": "Forbidden"})), (400, format!("{begin}: Forbidden")));
-        assert_eq!(said(json!({"code": 403, "message": "no"})), (403, format!("{begin}: no")));
-        assert_eq!(said(json!({"code": 200, "message": "no"})), (400, format!("{begin}: no")));
+
+        let prefix = "admission webhook \"w.example.org\" denied the request";
+        assert_eq!(code_and_message(Value::Null), (400, format!("{prefix} without explanation")));
+        assert_eq!(
+            code_and_message(json!({"reason": "Forbidden"})),
+            (400, format!("{prefix}: Forbidden"))
+        );
+
+        assert_eq!(
+            code_and_message(json!({"code": 403, "message": "no"})),
+            (403, format!("{prefix}: no"))
+        );
+
+        assert_eq!(
+            code_and_message(json!({"code": 200, "message": "no"})),
+            (400, format!("{prefix}: no"))
+        );
     }
 }

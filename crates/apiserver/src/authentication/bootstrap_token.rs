@@ -1,58 +1,72 @@
-//! The user behind a bootstrap token: a machine that joins and has no certificate yet.
+//! Bootstrap token authentication, for joining nodes that have no certificate yet.
 //!
-//! Specified by <https://kubernetes.io/docs/reference/access-authn-authz/bootstrap-tokens/>.
+//! See <https://kubernetes.io/docs/reference/access-authn-authz/bootstrap-tokens/>.
 
 use apimachinery::value::Value;
 use auth::User;
-use auth::bootstrap::{SECRET_HASH, SECRET_PREFIX, SECRET_TYPE, hash, same};
+use auth::bootstrap::{SECRET_HASH, SECRET_PREFIX, SECRET_TYPE, constant_time_eq, hash_secret};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use jiff::Timestamp;
 
 const ID_LENGTH: usize = 6;
 const SECRET_LENGTH: usize = 16;
-/// The group of all such users, and what the names of further ones begin with.
-const GROUP: &str = "system:bootstrappers";
-const GROUP_NAME_MAX: usize = 256;
 
-/// Name of the Secret in `kube-system` that a token speaks of; none for what is no bootstrap token.
-pub(crate) fn secret_name(token: &str) -> Option<String> {
-    let (id, secret) = token.split_once('.')?;
-    let plain = |text: &str| text.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit());
-    let token = id.len() == ID_LENGTH && secret.len() == SECRET_LENGTH;
-    (token && plain(id) && plain(secret)).then(|| format!("{SECRET_PREFIX}{id}"))
+/// The group of every bootstrap user, and the required prefix of extra groups.
+const BOOTSTRAP_GROUP: &str = "system:bootstrappers";
+const MAX_GROUP_NAME_LENGTH: usize = 256;
+
+/// Returns the name of the token's Secret in `kube-system`, or `None` if `token` is not a bootstrap
+/// token.
+pub(crate) fn secret_name(has_valid_length: &str) -> Option<String> {
+    let (id, secret) = has_valid_length.split_once('.')?;
+    let is_alphanumeric =
+        |text: &str| text.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit());
+    let has_valid_length = id.len() == ID_LENGTH && secret.len() == SECRET_LENGTH;
+
+    (has_valid_length && is_alphanumeric(id) && is_alphanumeric(secret))
+        .then(|| format!("{SECRET_PREFIX}{id}"))
 }
 
-/// Whom `token` stands for by its Secret; none if it is not, or no longer, good for that.
-pub(crate) fn user(token: &str, secret: &Value, now: Timestamp) -> Option<User> {
-    let (id, proof) = token.split_once('.')?;
+/// Validates `token` against its Secret. Returns `None` if it does not match, has expired, or is
+/// not enabled for authentication.
+pub(crate) fn authenticate(token: &str, secret: &Value, now: Timestamp) -> Option<User> {
+    let (id, token_secret) = token.split_once('.')?;
     let text = |key: &str| {
-        let coded = secret.str_at(&["data", key]).unwrap_or_default();
-        BASE64_STANDARD.decode(coded).ok().and_then(|bytes| String::from_utf8(bytes).ok())
+        let encoded = secret.str_at(&["data", key]).unwrap_or_default();
+        BASE64_STANDARD.decode(encoded).ok().and_then(|bytes| String::from_utf8(bytes).ok())
     };
-    let is = |key: &str, wanted: &str| text(key).is_some_and(|text| text == wanted);
+
+    let field_equals = |key: &str, expected: &str| text(key).is_some_and(|text| text == expected);
     let expiration = text("expiration")?;
-    let good = secret.str_at(&["type"]) == Some(SECRET_TYPE)
+    let valid = secret.str_at(&["type"]) == Some(SECRET_TYPE)
         && secret.at(&["metadata", "deletionTimestamp"]).is_none_or(Value::is_null)
-        && (same(&text("token-secret")?, proof) || same(&text(SECRET_HASH)?, &hash(proof)))
-        && is("token-id", id)
+        && (constant_time_eq(&text("token-secret")?, token_secret)
+            || constant_time_eq(&text(SECRET_HASH)?, &hash_secret(token_secret)))
+        && field_equals("token-id", id)
         && (expiration.is_empty() || expiration.parse::<Timestamp>().is_ok_and(|end| end > now))
-        && is("usage-bootstrap-authentication", "true");
+        && field_equals("usage-bootstrap-authentication", "true");
+
     let extra = text("auth-extra-groups")?;
     let mut groups: Vec<&str> = extra.split(',').filter(|group| !group.is_empty()).collect();
-    if !good || !groups.iter().all(|group| is_group(group)) {
+    if !valid || !groups.iter().all(|group| is_valid_extra_group(group)) {
         return None;
     }
-    groups.push(GROUP);
+
+    groups.push(BOOTSTRAP_GROUP);
     groups.sort_unstable();
     groups.dedup();
     Some(User::authenticated(&format!("system:bootstrap:{id}"), &groups))
 }
 
-fn is_group(name: &str) -> bool {
-    let rest = name.strip_prefix(GROUP).and_then(|rest| rest.strip_prefix(':')).unwrap_or_default();
+fn is_valid_extra_group(name: &str) -> bool {
+    let rest = name
+        .strip_prefix(BOOTSTRAP_GROUP)
+        .and_then(|rest| rest.strip_prefix(':'))
+        .unwrap_or_default();
+
     let word = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
-    (1..=GROUP_NAME_MAX).contains(&rest.len())
+    (1..=MAX_GROUP_NAME_LENGTH).contains(&rest.len())
         && rest.bytes().all(|b| word(b) || b == b':' || b == b'-')
         && rest.bytes().last().is_some_and(word)
 }
@@ -63,32 +77,37 @@ mod tests {
 
     const TOKEN: &str = "abcdef.0123456789abcdef";
 
-    fn who(change: &[(&str, &str)]) -> Option<Vec<String>> {
+    fn groups_with(overrides: &[(&str, &str)]) -> Option<Vec<String>> {
         let mut data = Value::object();
-        let usual = [
+        let defaults = [
             ("token-id", "abcdef"),
             ("token-secret", "0123456789abcdef"),
             ("usage-bootstrap-authentication", "true"),
         ];
-        for (key, text) in usual.iter().chain(change) {
+
+        for (key, text) in defaults.iter().chain(overrides) {
             data.set(key, BASE64_STANDARD.encode(text));
         }
+
         let mut secret = Value::object();
         secret.set("type", SECRET_TYPE);
         secret.set("data", data);
+
         let now = "2026-12-17T12:00:00Z".parse().unwrap();
-        let user = user(TOKEN, &secret, now)?;
+        let user = authenticate(TOKEN, &secret, now)?;
         assert_eq!(user.name, "system:bootstrap:abcdef");
         Some(user.groups)
     }
 
     #[test]
-    fn a_token_is_good_for_what_its_secret_says() {
-        let all = "system:authenticated";
-        assert_eq!(who(&[]).unwrap(), [GROUP, all]);
-        let groups = who(&[("auth-extra-groups", "system:bootstrappers:a:b-1")]).unwrap();
-        assert_eq!(groups, [GROUP, "system:bootstrappers:a:b-1", all]);
-        assert!(who(&[("expiration", "2026-12-17T12:00:01Z")]).is_some());
+    fn token_is_validated_against_its_secret() {
+        let authenticated = "system:authenticated";
+        assert_eq!(groups_with(&[]).unwrap(), [BOOTSTRAP_GROUP, authenticated]);
+
+        let groups = groups_with(&[("auth-extra-groups", "system:bootstrappers:a:b-1")]).unwrap();
+        assert_eq!(groups, [BOOTSTRAP_GROUP, "system:bootstrappers:a:b-1", authenticated]);
+        assert!(groups_with(&[("expiration", "2026-12-17T12:00:01Z")]).is_some());
+
         for (key, text) in [
             ("expiration", "2026-12-17T12:00:00Z"),
             ("expiration", "soon"),
@@ -99,12 +118,12 @@ mod tests {
             ("auth-extra-groups", "system:bootstrappers:"),
             ("auth-extra-groups", "system:bootstrappers:a-"),
         ] {
-            assert_eq!(who(&[(key, text)]), None, "{key}={text}");
+            assert_eq!(groups_with(&[(key, text)]), None, "{key}={text}");
         }
     }
 
     #[test]
-    fn other_tokens_speak_of_no_secret() {
+    fn malformed_tokens_have_no_secret_name() {
         assert_eq!(secret_name(TOKEN).unwrap(), "bootstrap-token-abcdef");
         for token in ["", "abcdef", "abcde.0123456789abcdef", "Abcdef.0123456789abcdef", "a.b.c"] {
             assert_eq!(secret_name(token), None, "{token}");
@@ -112,10 +131,10 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_may_have_only_the_hash() {
-        let by = |kept: &str| who(&[("token-secret", ""), (SECRET_HASH, kept)]);
-        assert!(by(&hash("0123456789abcdef")).is_some());
-        assert!(by(&hash("0123456789abcdeg")).is_none());
-        assert!(by("").is_none());
+    fn secret_may_store_only_a_hash() {
+        let with_hash = |stored: &str| groups_with(&[("token-secret", ""), (SECRET_HASH, stored)]);
+        assert!(with_hash(&hash_secret("0123456789abcdef")).is_some());
+        assert!(with_hash(&hash_secret("0123456789abcdeg")).is_none());
+        assert!(with_hash("").is_none());
     }
 }

@@ -5,7 +5,7 @@
 
 use std::sync::{Arc, LazyLock};
 
-use apimachinery::codec::raw_json::Keep;
+use apimachinery::codec::raw_json::FieldFilter;
 use apimachinery::value::Value;
 use auth::User;
 use auth::node_component::{
@@ -15,11 +15,11 @@ use auth::node_component::{
 use super::rbac::Attributes;
 use crate::request::Request;
 use crate::storage::cacher::entry::Entry;
-use crate::storage::cacher::{Cache, Shelf};
+use crate::storage::cacher::{ResourceCache, WatchCache};
 
 /// The pod fields that NetworkPolicy and host ports need. Annotations are left out on purpose:
 /// `kubectl apply` copies the whole spec into one.
-static POD_NETWORK_FIELDS: LazyLock<Keep> = LazyLock::new(|| {
+static POD_NETWORK_FIELDS: LazyLock<FieldFilter> = LazyLock::new(|| {
     keep(&[
         "apiVersion",
         "kind",
@@ -45,11 +45,11 @@ static POD_NETWORK_FIELDS: LazyLock<Keep> = LazyLock::new(|| {
     ])
 });
 
-static NODE_BINDING_FIELDS: LazyLock<Keep> =
+static NODE_BINDING_FIELDS: LazyLock<FieldFilter> =
     LazyLock::new(|| keep(&["metadata.annotations", "metadata.deletionTimestamp"]));
 
-fn keep(paths: &[&str]) -> Keep {
-    let mut keep = Keep::default();
+fn keep(paths: &[&str]) -> FieldFilter {
+    let mut keep = FieldFilter::default();
     for path in paths {
         keep.set(&path.split('.').collect::<Vec<_>>(), true);
     }
@@ -58,7 +58,7 @@ fn keep(paths: &[&str]) -> Keep {
 
 /// Removes the fields that a user may not see from the objects of a list or watch.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Redaction(Option<&'static Keep>);
+pub(crate) struct Redaction(Option<&'static FieldFilter>);
 
 impl Redaction {
     pub(crate) fn for_request(request: &Request) -> Self {
@@ -71,7 +71,7 @@ impl Redaction {
 
     pub(crate) fn apply(self, entry: Arc<Entry>) -> Arc<Entry> {
         match self.0 {
-            Some(fields) => Entry::served(fields.copy(&entry.bytes).into(), entry.revision),
+            Some(fields) => Entry::from_json(fields.project(&entry.bytes).into(), entry.revision),
             None => entry,
         }
     }
@@ -80,7 +80,7 @@ impl Redaction {
 /// Ties a proxy or DNS certificate to the existence of a Node.
 #[derive(Debug)]
 pub(crate) struct NodeBinding {
-    nodes: Arc<Shelf>,
+    nodes: Arc<ResourceCache>,
     owner: Owner,
     /// The Node that satisfied the last check. A watch checks before every batch of events.
     last_match: Option<NodeVersion>,
@@ -101,8 +101,12 @@ struct NodeVersion {
 
 impl NodeBinding {
     /// Returns the binding that a request depends on, if any.
-    pub(crate) fn for_request(cache: &Cache, user: &User, ask: &Attributes<'_>) -> Option<Self> {
-        if !is_node_component(&user.name) || is_api_server_discovery(ask) {
+    pub(crate) fn for_request(
+        cache: &WatchCache,
+        user: &User,
+        attributes: &Attributes<'_>,
+    ) -> Option<Self> {
+        if !is_node_component(&user.name) || is_api_server_discovery(attributes) {
             return None;
         }
 
@@ -111,7 +115,7 @@ impl NodeBinding {
             None if user.in_group(LEGACY_GROUP) => Owner::AnyLegacyNode,
             None => return None,
         };
-        Some(Self { nodes: cache.shelf("minions"), owner, last_match: None })
+        Some(Self { nodes: cache.resource("minions"), owner, last_match: None })
     }
 
     /// Returns whether the Node that the certificate belongs to exists now.
@@ -129,7 +133,7 @@ impl NodeBinding {
     fn find_owner(&self) -> Option<NodeVersion> {
         let (candidates, _) = match &self.owner {
             Owner::Node(name) => return self.matching(name, &*self.nodes.get(name)?),
-            Owner::AnyLegacyNode => self.nodes.within(""),
+            Owner::AnyLegacyNode => self.nodes.list_scope(""),
         };
 
         candidates.iter().find_map(|(name, node)| self.matching(name, node))
@@ -137,7 +141,7 @@ impl NodeBinding {
 
     fn matching(&self, name: &str, entry: &Entry) -> Option<NodeVersion> {
         let node: Value =
-            apimachinery::codec::json::parse(&NODE_BINDING_FIELDS.copy(&entry.bytes)).ok()?;
+            apimachinery::codec::json::parse(&NODE_BINDING_FIELDS.project(&entry.bytes)).ok()?;
 
         // A node can put a finalizer on its own Node, so deletion counts from its start.
         let deleted = apimachinery::meta::deletion_timestamp(&node).is_some();
@@ -150,11 +154,11 @@ impl NodeBinding {
 }
 
 /// A worker looks up the API servers' addresses before its Node is registered.
-fn is_api_server_discovery(ask: &Attributes<'_>) -> bool {
-    let selects_kubernetes = ask.fields == "metadata.name=kubernetes";
+fn is_api_server_discovery(attributes: &Attributes<'_>) -> bool {
+    let selects_kubernetes = attributes.fields == "metadata.name=kubernetes";
 
-    matches!(ask.verb, "list" | "watch")
-        && (ask.group, ask.resource) == ("discovery.k8s.io", "endpointslices")
-        && ask.namespace == "default"
+    matches!(attributes.verb, "list" | "watch")
+        && (attributes.group, attributes.resource) == ("discovery.k8s.io", "endpointslices")
+        && attributes.namespace == "default"
         && selects_kubernetes
 }

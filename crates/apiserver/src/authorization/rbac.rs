@@ -1,6 +1,7 @@
-//! Who may do what: RBAC rules and bindings as an index by subject. Pure.
+//! The RBAC authorizer: roles and bindings, indexed by subject.
 //!
-//! Specified by <https://kubernetes.io/docs/reference/access-authn-authz/rbac/>.
+//! Upstream: `plugin/pkg/auth/authorizer/rbac`. See
+//! <https://kubernetes.io/docs/reference/access-authn-authz/rbac/>.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -8,25 +9,25 @@ use std::sync::Arc;
 use apimachinery::value::Value;
 use auth::User;
 
-/// What somebody wants to do.
+/// The request being authorized. Upstream: `authorizer.Attributes`.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Attributes<'a> {
     pub(crate) verb: &'a str,
     pub(crate) group: &'a str,
-    /// Plural name; empty for a path that is no resource.
+    /// The plural resource name, or empty for a non-resource request.
     pub(crate) resource: &'a str,
     pub(crate) subresource: &'a str,
     pub(crate) namespace: &'a str,
     pub(crate) name: &'a str,
     /// The field selector of a list or watch.
     pub(crate) fields: &'a str,
-    /// Where there is no resource.
+    /// The URL path of a non-resource request.
     pub(crate) path: &'a str,
 }
 
 /// One `PolicyRule`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Rule {
+pub(crate) struct PolicyRule {
     pub(crate) verbs: Vec<String>,
     pub(crate) groups: Vec<String>,
     pub(crate) resources: Vec<String>,
@@ -39,9 +40,9 @@ fn strings(value: &Value, key: &str) -> Vec<String> {
     items.iter().filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
-impl Rule {
-    /// Reads one element of a role's `rules`.
-    pub(crate) fn read(value: &Value) -> Self {
+impl PolicyRule {
+    /// Parses one element of a role's `rules`.
+    pub(crate) fn from_value(value: &Value) -> Self {
         Self {
             verbs: strings(value, "verbs"),
             groups: strings(value, "apiGroups"),
@@ -51,39 +52,49 @@ impl Rule {
         }
     }
 
-    /// Whether the rule grants what is asked for.
-    pub(crate) fn allows(&self, ask: &Attributes<'_>) -> bool {
-        if !has(&self.verbs, ask.verb) {
+    /// Returns whether the rule allows the request.
+    pub(crate) fn allows(&self, attributes: &Attributes<'_>) -> bool {
+        if !matches_any(&self.verbs, attributes.verb) {
             return false;
         }
-        if ask.resource.is_empty() {
-            return self.paths.iter().any(|path| path_covers(path, ask.path));
+        if attributes.resource.is_empty() {
+            return self.paths.iter().any(|path| path_covers(path, attributes.path));
         }
-        has(&self.groups, ask.group)
-            && self.resources.iter().any(|r| resource_covers(r, ask.resource, ask.subresource))
-            && (self.names.is_empty() || self.names.iter().any(|n| n == ask.name))
+
+        matches_any(&self.groups, attributes.group)
+            && self
+                .resources
+                .iter()
+                .any(|r| resource_covers(r, attributes.resource, attributes.subresource))
+            && (self.names.is_empty() || self.names.iter().any(|n| n == attributes.name))
     }
 
-    /// The permissions of this rule that none of `held` grants.
-    pub(crate) fn lacking<'a>(&'a self, held: &'a [&Rule]) -> impl Iterator<Item = Attributes<'a>> {
-        // The empty name stands for all of them here, and in a rule that lists it only for itself.
-        let is_wide = |rule: &Rule| rule.names.is_empty() || !self.names.is_empty();
-        self.pieces().filter(move |piece| !held.iter().any(|r| is_wide(r) && r.allows(piece)))
+    /// Returns the permissions of this rule that no rule in `held` grants.
+    pub(crate) fn uncovered_by<'a>(
+        &'a self,
+        held: &'a [&PolicyRule],
+    ) -> impl Iterator<Item = Attributes<'a>> {
+        // In an expanded permission the empty name means all names. A held rule that lists the
+        // empty name does not cover that.
+        let covers_names = |rule: &PolicyRule| rule.names.is_empty() || !self.names.is_empty();
+        self.expand()
+            .filter(move |permission| !held.iter().any(|r| covers_names(r) && r.allows(permission)))
     }
 
-    /// How many single permissions the rule names at most.
-    pub(crate) fn permissions(&self) -> usize {
+    /// Returns an upper bound on the number of individual permissions in the rule.
+    pub(crate) fn permission_count(&self) -> usize {
         let lists = [&self.verbs, &self.groups, &self.resources, &self.names, &self.paths];
         lists.iter().map(|list| list.len().max(1)).fold(1, usize::saturating_mul)
     }
 
-    /// Every single permission the rule names.
-    fn pieces(&self) -> impl Iterator<Item = Attributes<'_>> {
+    /// Expands the rule into individual permissions. Upstream: `BreakdownRule`.
+    fn expand(&self) -> impl Iterator<Item = Attributes<'_>> {
         let names: Vec<&str> = if self.names.is_empty() {
             vec![""]
         } else {
             self.names.iter().map(String::as_str).collect()
         };
+
         self.verbs.iter().flat_map(move |verb| {
             let names = names.clone();
             let resources = self.groups.iter().flat_map(move |group| {
@@ -101,6 +112,7 @@ impl Rule {
                     })
                 })
             });
+
             let paths = self.paths.iter().map(move |path| Attributes {
                 verb,
                 path,
@@ -111,8 +123,8 @@ impl Rule {
     }
 }
 
-fn has(list: &[String], wanted: &str) -> bool {
-    list.iter().any(|item| item == "*" || item == wanted)
+fn matches_any(list: &[String], value: &str) -> bool {
+    list.iter().any(|item| item == "*" || item == value)
 }
 
 fn path_covers(rule: &str, path: &str) -> bool {
@@ -120,10 +132,11 @@ fn path_covers(rule: &str, path: &str) -> bool {
 }
 
 fn resource_covers(rule: &str, resource: &str, subresource: &str) -> bool {
-    // A review may ask for `pods/exec` as its resource.
+    // An access review may give `pods/exec` as its resource.
     if rule == "*" || (subresource.is_empty() && rule == resource) {
         return true;
     }
+
     match rule.split_once('/').filter(|_| !subresource.is_empty()) {
         None => false,
         Some(("*", sub)) => sub == subresource,
@@ -131,27 +144,27 @@ fn resource_covers(rule: &str, resource: &str, subresource: &str) -> bool {
     }
 }
 
-/// A role's rules where a binding makes them hold.
+/// A role's rules, with the scope that a binding gives them.
 #[derive(Debug, Clone)]
 struct Grant {
-    /// Empty: everywhere.
+    /// Empty for a ClusterRoleBinding.
     namespace: String,
-    rules: Arc<Vec<Rule>>,
-    /// Binding, role and subject, as reviews name them.
+    rules: Arc<Vec<PolicyRule>>,
+    /// Describes the binding, role and subject, for the reason in access reviews.
     source: Arc<str>,
 }
 
-/// All bindings, by whom they bind.
+/// All RBAC bindings, indexed by user and group.
 #[derive(Debug, Default)]
-pub(crate) struct Policy {
+pub(crate) struct RbacPolicy {
     users: HashMap<String, Vec<Grant>>,
     groups: HashMap<String, Vec<Grant>>,
-    roles: HashMap<(String, String), Arc<Vec<Rule>>>,
+    roles: HashMap<(String, String), Arc<Vec<PolicyRule>>>,
 }
 
-/// The objects a policy is made of.
+/// The RBAC objects that a policy is built from.
 #[derive(Debug, Default)]
-pub(crate) struct Objects {
+pub(crate) struct RbacObjects {
     pub(crate) cluster_roles: Vec<Value>,
     pub(crate) roles: Vec<Value>,
     pub(crate) cluster_role_bindings: Vec<Value>,
@@ -162,48 +175,56 @@ fn meta<'a>(object: &'a Value, key: &str) -> &'a str {
     object.str_at(&["metadata", key]).unwrap_or("")
 }
 
-impl Policy {
+impl RbacPolicy {
     /// Indexes roles and bindings.
-    pub(crate) fn new(objects: &Objects) -> Self {
+    pub(crate) fn new(objects: &RbacObjects) -> Self {
         let mut policy = Self::default();
         for role in objects.cluster_roles.iter().chain(&objects.roles) {
             let rules = role.get("rules").map(Value::items).unwrap_or_default();
-            let rules = Arc::new(rules.iter().map(Rule::read).collect());
+            let rules = Arc::new(rules.iter().map(PolicyRule::from_value).collect());
             policy
                 .roles
                 .insert((meta(role, "namespace").to_owned(), meta(role, "name").to_owned()), rules);
         }
+
         for binding in objects.cluster_role_bindings.iter().chain(&objects.role_bindings) {
-            policy.bind(binding);
+            policy.add_binding(binding);
         }
+
         policy
     }
 
-    fn bind(&mut self, binding: &Value) {
+    fn add_binding(&mut self, binding: &Value) {
         let namespace = meta(binding, "namespace");
         let kind = binding.str_at(&["roleRef", "kind"]).unwrap_or("");
         let name = binding.str_at(&["roleRef", "name"]).unwrap_or("");
         let Some(rules) = self.role(if kind == "Role" { namespace } else { "" }, name) else {
             return;
         };
-        let place = if namespace.is_empty() { String::new() } else { format!("/{namespace}") };
-        let bound = if namespace.is_empty() { "ClusterRoleBinding" } else { "RoleBinding" };
-        let binding_name = format!("{}{place}", meta(binding, "name"));
+
+        let suffix = if namespace.is_empty() { String::new() } else { format!("/{namespace}") };
+        let binding_kind = if namespace.is_empty() { "ClusterRoleBinding" } else { "RoleBinding" };
+        let binding_name = format!("{}{suffix}", meta(binding, "name"));
+
         for subject in binding.get("subjects").map(Value::items).unwrap_or_default() {
-            let who = subject.str_at(&["name"]).unwrap_or("").to_owned();
+            let subject_name = subject.str_at(&["name"]).unwrap_or("").to_owned();
             let subject_kind = subject.str_at(&["kind"]).unwrap_or("");
-            let home = subject.str_at(&["namespace"]).unwrap_or(namespace);
-            let (index, key, shown) = match subject_kind {
-                "User" => (&mut self.users, who.clone(), who),
-                "Group" => (&mut self.groups, who.clone(), who),
+            let subject_namespace = subject.str_at(&["namespace"]).unwrap_or(namespace);
+
+            let (index, key, display_name) = match subject_kind {
+                "User" => (&mut self.users, subject_name.clone(), subject_name),
+                "Group" => (&mut self.groups, subject_name.clone(), subject_name),
                 "ServiceAccount" => {
-                    let user = format!("system:serviceaccount:{home}:{who}");
-                    (&mut self.users, user, format!("{who}/{home}"))
+                    let user = format!("system:serviceaccount:{subject_namespace}:{subject_name}");
+                    (&mut self.users, user, format!("{subject_name}/{subject_namespace}"))
                 }
                 _ => continue,
             };
-            let source =
-                format!("{bound} {binding_name:?} of {kind} {name:?} to {subject_kind} {shown:?}");
+
+            let source = format!(
+                "{binding_kind} {binding_name:?} of {kind} {name:?} to {subject_kind} {display_name:?}"
+            );
+
             let grant = Grant {
                 namespace: namespace.to_owned(),
                 rules: rules.clone(),
@@ -213,39 +234,45 @@ impl Policy {
         }
     }
 
-    /// The rules of a role; an empty namespace means a ClusterRole.
-    pub(crate) fn role(&self, namespace: &str, name: &str) -> Option<Arc<Vec<Rule>>> {
+    /// Returns the rules of a role. An empty namespace means a ClusterRole.
+    pub(crate) fn role(&self, namespace: &str, name: &str) -> Option<Arc<Vec<PolicyRule>>> {
         self.roles.get(&(namespace.to_owned(), name.to_owned())).cloned()
     }
 
     fn grants(&self, user: &User) -> impl Iterator<Item = &Grant> {
-        let own = self.users.get(&user.name).into_iter().flatten();
-        own.chain(user.groups.iter().filter_map(|g| self.groups.get(g)).flatten())
+        let direct = self.users.get(&user.name).into_iter().flatten();
+        direct.chain(user.groups.iter().filter_map(|g| self.groups.get(g)).flatten())
     }
 
-    /// All rules that hold for `user` in `namespace` (empty: those that hold everywhere).
+    /// Returns all rules that apply to `user` in `namespace`. An empty namespace gives the
+    /// cluster-wide rules only.
     pub(crate) fn rules<'a>(
         &'a self,
         user: &'a User,
         namespace: &'a str,
-    ) -> impl Iterator<Item = &'a Rule> {
+    ) -> impl Iterator<Item = &'a PolicyRule> {
         self.grants(user)
             .filter(move |grant| grant.namespace.is_empty() || grant.namespace == namespace)
             .flat_map(|grant| grant.rules.iter())
     }
 
-    /// Whether some binding lets `user` do this.
-    pub(crate) fn allows(&self, user: &User, ask: &Attributes<'_>) -> bool {
-        user.in_group(auth::identity::MASTERS) || self.source(user, ask).is_some()
+    /// Returns whether `user` is in `system:masters` or a binding allows the request.
+    pub(crate) fn allows(&self, user: &User, attributes: &Attributes<'_>) -> bool {
+        user.in_group(auth::identity::MASTERS) || self.allowing_binding(user, attributes).is_some()
     }
 
-    /// The binding that lets `user` do this, in words.
-    pub(crate) fn source(&self, user: &User, ask: &Attributes<'_>) -> Option<Arc<str>> {
-        let holds = |grant: &&Grant| grant.namespace.is_empty() || grant.namespace == ask.namespace;
+    /// Describes the binding that allows the request, if there is one.
+    pub(crate) fn allowing_binding(
+        &self,
+        user: &User,
+        attributes: &Attributes<'_>,
+    ) -> Option<Arc<str>> {
+        let in_scope =
+            |grant: &&Grant| grant.namespace.is_empty() || grant.namespace == attributes.namespace;
         let found = self
             .grants(user)
-            .filter(holds)
-            .find(|grant| grant.rules.iter().any(|rule| rule.allows(ask)));
+            .filter(in_scope)
+            .find(|grant| grant.rules.iter().any(|rule| rule.allows(attributes)));
         found.map(|grant| grant.source.clone())
     }
 }
@@ -254,42 +281,42 @@ impl Policy {
 mod tests {
     use super::*;
 
-    fn rule(verbs: &[&str], groups: &[&str], resources: &[&str]) -> Rule {
-        let own = |list: &[&str]| list.iter().map(ToString::to_string).collect();
-        Rule {
-            verbs: own(verbs),
-            groups: own(groups),
-            resources: own(resources),
-            ..Rule::default()
+    fn rule(verbs: &[&str], groups: &[&str], resources: &[&str]) -> PolicyRule {
+        let to_strings = |list: &[&str]| list.iter().map(ToString::to_string).collect();
+        PolicyRule {
+            verbs: to_strings(verbs),
+            groups: to_strings(groups),
+            resources: to_strings(resources),
+            ..PolicyRule::default()
         }
     }
 
-    fn ask<'a>(verb: &'a str, resource: &'a str, subresource: &'a str) -> Attributes<'a> {
+    fn request<'a>(verb: &'a str, resource: &'a str, subresource: &'a str) -> Attributes<'a> {
         Attributes { verb, resource, subresource, namespace: "ns", ..Attributes::default() }
     }
 
     #[test]
-    fn a_rule_covers_its_resources_and_not_their_subresources() {
+    fn resource_rule_does_not_cover_subresources() {
         let pods = rule(&["get"], &[""], &["pods", "*/scale"]);
-        assert!(pods.allows(&ask("get", "pods", "")));
-        assert!(!pods.allows(&ask("get", "pods", "log")));
-        assert!(pods.allows(&ask("get", "deployments", "scale")));
-        assert!(!pods.allows(&ask("list", "pods", "")));
-        assert!(rule(&["*"], &["*"], &["*"]).allows(&ask("get", "pods", "log")));
+        assert!(pods.allows(&request("get", "pods", "")));
+        assert!(!pods.allows(&request("get", "pods", "log")));
+        assert!(pods.allows(&request("get", "deployments", "scale")));
+        assert!(!pods.allows(&request("list", "pods", "")));
+        assert!(rule(&["*"], &["*"], &["*"]).allows(&request("get", "pods", "log")));
     }
 
     #[test]
-    fn paths_match_whole_or_by_a_trailing_star() {
-        let rule = Rule { paths: vec!["/healthz/*".into()], ..rule(&["get"], &[], &[]) };
+    fn non_resource_urls_match_exactly_or_by_prefix() {
+        let rule = PolicyRule { paths: vec!["/healthz/*".into()], ..rule(&["get"], &[], &[]) };
         let path = |path| Attributes { verb: "get", path, ..Attributes::default() };
         assert!(rule.allows(&path("/healthz/ping")));
         assert!(!rule.allows(&path("/metrics")));
     }
 
     #[test]
-    fn a_role_binding_holds_in_its_namespace_only() {
+    fn role_binding_applies_only_in_its_namespace() {
         let parse = |text: &str| apimachinery::codec::json::parse(text.as_bytes()).unwrap();
-        let policy = Policy::new(&Objects {
+        let policy = RbacPolicy::new(&RbacObjects {
             cluster_roles: vec![parse(
                 r#"{"metadata":{"name":"r"},"rules":[{"apiGroups":[""],"resources":["pods"],"verbs":["get"]}]}"#,
             )],
@@ -297,27 +324,31 @@ mod tests {
                 r#"{"metadata":{"name":"b","namespace":"ns"},"roleRef":{"kind":"ClusterRole","name":"r"},
                     "subjects":[{"kind":"ServiceAccount","name":"sa","namespace":"home"}]}"#,
             )],
-            ..Objects::default()
+            ..RbacObjects::default()
         });
+
         let user = User::authenticated("system:serviceaccount:home:sa", &[]);
-        assert!(policy.allows(&user, &ask("get", "pods", "")));
+        assert!(policy.allows(&user, &request("get", "pods", "")));
         assert_eq!(
-            policy.source(&user, &ask("get", "pods", "")).as_deref(),
+            policy.allowing_binding(&user, &request("get", "pods", "")).as_deref(),
             Some(r#"RoleBinding "b/ns" of ClusterRole "r" to ServiceAccount "sa/home""#)
         );
-        let elsewhere = Attributes { namespace: "other", ..ask("get", "pods", "") };
+
+        let elsewhere = Attributes { namespace: "other", ..request("get", "pods", "") };
         assert!(!policy.allows(&user, &elsewhere));
     }
 
     #[test]
     fn a_rule_is_covered_only_if_each_permission_is() {
-        let wanted = rule(&["get", "list"], &[""], &["pods"]);
-        let (get, list) = (rule(&["get"], &[""], &["*"]), rule(&["list"], &["*"], &["pods"]));
-        assert_eq!(wanted.lacking(&[&get, &list]).count(), 0);
-        assert_eq!(wanted.lacking(&[&get]).count(), 1);
-        let nameless = Rule { names: vec![String::new()], ..wanted.clone() };
-        assert_eq!(wanted.lacking(&[&nameless]).count(), 2);
-        assert_eq!(nameless.lacking(&[&nameless]).count(), 0);
-        assert_eq!(wanted.lacking(&[&rule(&["*"], &["*"], &["*/", "pods/"])]).count(), 2);
+        let requested = rule(&["get", "list"], &[""], &["pods"]);
+        let get = rule(&["get"], &[""], &["*"]);
+        let list = rule(&["list"], &["*"], &["pods"]);
+        assert_eq!(requested.uncovered_by(&[&get, &list]).count(), 0);
+        assert_eq!(requested.uncovered_by(&[&get]).count(), 1);
+
+        let nameless = PolicyRule { names: vec![String::new()], ..requested.clone() };
+        assert_eq!(requested.uncovered_by(&[&nameless]).count(), 2);
+        assert_eq!(nameless.uncovered_by(&[&nameless]).count(), 0);
+        assert_eq!(requested.uncovered_by(&[&rule(&["*"], &["*"], &["*/", "pods/"])]).count(), 2);
     }
 }

@@ -1,6 +1,8 @@
-//! What every cluster begins with: namespaces, roles and bindings, priority classes, the `kubernetes` Service.
+//! Creates the objects that every cluster needs: system namespaces, default RBAC roles and
+//! bindings, PriorityClasses and the `kubernetes` Service.
 //!
-//! The objects are data in `deploy/manifests`. The Service's endpoints are kept by `presence`.
+//! The objects are defined in `deploy/manifests`. `endpoint_reconciler` maintains the Service's
+//! endpoints.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,8 +13,8 @@ use daemon::Context;
 
 use crate::controllers::endpoint_reconciler;
 use crate::registry::Api;
-use crate::registry::create::Track;
-use crate::registry::update::Change;
+use crate::registry::create::FieldTracking;
+use crate::registry::update::UpdatedObject;
 use crate::request::{Action, Request, WriteOptions};
 
 const MANIFESTS: [&str; 3] = [
@@ -20,86 +22,105 @@ const MANIFESTS: [&str; 3] = [
     include_str!("../../../../deploy/manifests/rbac.jsonl"),
     include_str!("../../../../deploy/manifests/components.jsonl"),
 ];
+
 /// Rules that earlier releases granted and that an upgrade removes. One role per line.
 const RETIRED_RULES: &str = include_str!("../../../../deploy/manifests/retired-rules.jsonl");
-/// Who owns what the server writes by itself.
+
+/// The field manager of the API server's own writes.
 pub(crate) const MANAGER: &str = "kube-apiserver";
-/// Upstream's part that keeps flow control has a name of its own.
-const FLOW_MANAGER: &str = "api-priority-and-fairness-config-producer-v1";
-const FLOW_GROUP: &str = "flowcontrol.apiserver.k8s.io";
-/// All services are looked through at most so often.
-const REPAIR_PAUSE: std::time::Duration = std::time::Duration::from_secs(10);
+
+/// The field manager that upstream uses for the default API Priority and Fairness objects.
+const FLOW_CONTROL_MANAGER: &str = "api-priority-and-fairness-config-producer-v1";
+const FLOW_CONTROL_GROUP: &str = "flowcontrol.apiserver.k8s.io";
+
+/// The minimum interval between runs of the Service repair loop.
+const MIN_REPAIR_INTERVAL: std::time::Duration = std::time::Duration::from_secs(10);
 const RBAC_GROUP: &str = "rbac.authorization.k8s.io";
 
-/// Creates what is missing, and announces this server.
-pub(crate) async fn create(
+/// Creates missing bootstrap objects and starts publishing this server's endpoint.
+pub(crate) async fn ensure_bootstrap_objects(
     api: &Arc<Api>,
     advertised: SocketAddr,
     ctx: &Context,
 ) -> anyhow::Result<()> {
     for line in MANIFESTS.iter().flat_map(|text| text.lines()).filter(|l| !l.is_empty()) {
-        let object = parse(line)?;
-        ensure(api, object.clone()).await?;
-        reconcile(api, &object).await?;
+        let object = parse_manifest(line)?;
+        ensure_exists(api, object.clone()).await?;
+        reconcile_rbac(api, &object).await?;
     }
-    ensure(api, cidr(api)).await?;
-    ensure(api, service(api, advertised)?).await?;
-    ensure(api, tracking(api)).await?;
-    ctx.tasks.endless("repair of services", repair(api.clone(), service(api, advertised)?));
+
+    ensure_exists(api, default_service_cidr(api)).await?;
+    ensure_exists(api, default_kubernetes_service(api, advertised)?).await?;
+    ensure_exists(api, token_tracking_config_map(api)).await?;
+
+    ctx.tasks.spawn_loop(
+        "service repair",
+        run_service_repair(api.clone(), default_kubernetes_service(api, advertised)?),
+    );
+
     endpoint_reconciler::start(api, advertised, ctx).await
 }
 
-/// Brings back the `kubernetes` Service and the claims of addresses, whenever there is a change among these.
-async fn repair(api: Arc<Api>, own: Value) {
-    let mut changes = api.cache.shelf("ipaddresses").follow();
+/// Recreates the `kubernetes` Service and repairs IPAddress allocations whenever an IPAddress
+/// changes.
+async fn run_service_repair(api: Arc<Api>, kubernetes_service: Value) {
+    let mut changes = api.cache.resource("ipaddresses").subscribe();
     loop {
         changes.mark_unchanged();
-        let done = ensure(&api, own.clone())
+        let result = ensure_exists(&api, kubernetes_service.clone())
             .await
-            .and(crate::registry::resources::service::repair(&api).await);
-        tokio::time::sleep(REPAIR_PAUSE).await;
-        match done {
+            .and(crate::registry::resources::service::repair_ip_allocations(&api).await);
+        tokio::time::sleep(MIN_REPAIR_INTERVAL).await;
+
+        match result {
             Ok(()) => drop(changes.changed().await),
-            Err(error) => tracing::warn!(error = format!("{error:#}"), "services not repaired"),
+            Err(error) => tracing::warn!(
+                error = format!("{error:#}"),
+                "failed to repair service IP allocations"
+            ),
         }
     }
 }
 
-/// Reads an object of ours.
-pub(crate) fn parse(line: &str) -> anyhow::Result<Value> {
+/// Parses one line of an embedded manifest.
+pub(crate) fn parse_manifest(line: &str) -> anyhow::Result<Value> {
     apimachinery::codec::json::parse(line.as_bytes())
         .map_err(|error| anyhow::anyhow!("manifest {line:.60}: {error}"))
 }
 
 /// Returns a request by the API server itself for `object`.
-pub(crate) fn request(api: &Api, object: &Value) -> anyhow::Result<Request> {
+pub(crate) fn internal_request(api: &Api, object: &Value) -> anyhow::Result<Request> {
     let (version, kind) = apimachinery::meta::type_meta(object);
     let (group, version) = apimachinery::meta::split_api_version(version);
     let catalog = api.catalog.load();
+
     let resource = catalog
         .find_kind(group, version, kind)
         .cloned()
         .ok_or_else(|| anyhow::anyhow!("manifest of unknown kind {kind}"))?;
-    let place = (apimachinery::meta::namespace(object), apimachinery::meta::name(object));
-    Ok(Request::own(resource, "", place, Action::Get { version: String::new() }))
+
+    let namespaced_name = (apimachinery::meta::namespace(object), apimachinery::meta::name(object));
+    Ok(Request::internal(resource, "", namespaced_name, Action::Get { version: String::new() }))
 }
 
 /// Returns the options of the API server's own writes.
-pub(crate) fn options() -> WriteOptions {
+pub(crate) fn internal_write_options() -> WriteOptions {
     WriteOptions { manager: MANAGER.into(), manager_given: true, ..WriteOptions::default() }
 }
 
-/// Creates an object unless one of its name is there.
-pub(crate) async fn ensure(api: &Arc<Api>, object: Value) -> anyhow::Result<()> {
-    let request = request(api, &object)?;
-    if api.shelf(&request.resource).get(&request.key()).is_some() {
+/// Creates an object unless one with its name exists.
+pub(crate) async fn ensure_exists(api: &Arc<Api>, object: Value) -> anyhow::Result<()> {
+    let request = internal_request(api, &object)?;
+    if api.resource_cache(&request.resource).get(&request.key()).is_some() {
         return Ok(());
     }
-    let mut options = options();
-    if request.resource.group == FLOW_GROUP {
-        FLOW_MANAGER.clone_into(&mut options.manager);
+
+    let mut options = internal_write_options();
+    if request.resource.group == FLOW_CONTROL_GROUP {
+        FLOW_CONTROL_MANAGER.clone_into(&mut options.manager);
     }
-    match api.insert(&request, object, &Track::Update(&options), false).await {
+
+    match api.insert(&request, object, &FieldTracking::Update(&options), false).await {
         Ok(_) | Err(ApiError::AlreadyExists { .. }) => Ok(()),
         Err(error) => {
             let kind = &request.resource.kind;
@@ -108,30 +129,33 @@ pub(crate) async fn ensure(api: &Arc<Api>, object: Value) -> anyhow::Result<()> 
     }
 }
 
-/// Gives roles and bindings of ours back what they lost: rules, subjects, labels and annotations. What somebody added
-/// stays, and an object that says `autoupdate: false` is left alone.
-async fn reconcile(api: &Arc<Api>, wanted: &Value) -> anyhow::Result<()> {
-    let request = request(api, wanted)?;
+/// Reconciles a default role or binding: restores missing rules, subjects, labels and annotations,
+/// and keeps user additions. An object annotated `autoupdate: false` is left alone.
+async fn reconcile_rbac(api: &Arc<Api>, desired: &Value) -> anyhow::Result<()> {
+    let request = internal_request(api, desired)?;
     if request.resource.group != RBAC_GROUP {
         return Ok(());
     }
-    let retired = retired_rules(wanted)?;
+
+    let retired = retired_rules(desired)?;
     let change = |old: Option<&Value>| {
         let old = old.ok_or_else(|| request.not_found())?;
-        Ok(Change::to(restored(old, wanted, &retired)))
+        Ok(UpdatedObject::unconditional(reconciled_rbac_object(old, desired, &retired)))
     };
-    let options = options();
-    let track = Track::Update(&options);
-    api.modify(&request, change, &track, false)
+
+    let options = internal_write_options();
+    let track = FieldTracking::Update(&options);
+    api.guaranteed_update(&request, change, &track, false)
         .await
         .map_err(|error| anyhow::anyhow!("{} {}: {error}", request.resource.kind, request.name))?;
+
     Ok(())
 }
 
 /// Returns the rules that earlier releases put into `role` and that it must no longer have.
 fn retired_rules(role: &Value) -> anyhow::Result<Vec<Value>> {
     for line in RETIRED_RULES.lines() {
-        let retired = parse(line)?;
+        let retired = parse_manifest(line)?;
         if retired["kind"] == role["kind"]
             && apimachinery::meta::namespace(&retired) == apimachinery::meta::namespace(role)
             && apimachinery::meta::name(&retired) == apimachinery::meta::name(role)
@@ -143,94 +167,106 @@ fn retired_rules(role: &Value) -> anyhow::Result<Vec<Value>> {
     Ok(Vec::new())
 }
 
-/// An object of ours with everything that it should have, and without the `retired` rules. Pure.
-fn restored(old: &Value, wanted: &Value, retired: &[Value]) -> Value {
+/// Returns `old` with everything in `desired` added and the `retired` rules removed.
+fn reconciled_rbac_object(old: &Value, desired: &Value, retired: &[Value]) -> Value {
     let mut object = old.clone();
     if apimachinery::meta::annotation(old, "rbac.authorization.kubernetes.io/autoupdate")
         == Some("false")
     {
         return object;
     }
+
     for field in ["labels", "annotations"] {
-        for (key, value) in wanted["metadata"][field].members() {
+        for (key, value) in desired["metadata"][field].members() {
             object.set_at(&["metadata", field, key], value.clone());
         }
     }
+
     if let Some(rules) = object.get_mut("rules").and_then(Value::as_array_mut) {
         rules.retain(|rule| !retired.contains(rule));
     }
+
     // The rules of an aggregated role belong to the controller.
     let lists =
-        if wanted.has("aggregationRule") { &["subjects"][..] } else { &["rules", "subjects"] };
+        if desired.has("aggregationRule") { &["subjects"][..] } else { &["rules", "subjects"] };
     for list in lists {
         let mut items = object[*list].items().to_vec();
-        let missing = wanted[*list].items().iter().filter(|item| !items.contains(item)).cloned();
+        let missing = desired[*list].items().iter().filter(|item| !items.contains(item)).cloned();
         let missing: Vec<Value> = missing.collect();
+
         if !missing.is_empty() {
             items.extend(missing);
             object.set(list, Value::Array(items));
         }
     }
+
     object
 }
 
-fn cidr(api: &Api) -> Value {
-    let mut object = head("networking.k8s.io/v1", "ServiceCIDR", "", "kubernetes");
-    let ranges = std::iter::once(api.network.range).chain(api.network.second);
-    let ranges = ranges.map(|range| range.to_string().into()).collect();
-    object.set_at(&["spec", "cidrs"], Value::Array(ranges));
+fn default_service_cidr(api: &Api) -> Value {
+    let mut object = new_object("networking.k8s.io/v1", "ServiceCIDR", "", "kubernetes");
+    let cidrs = std::iter::once(api.service_network.primary).chain(api.service_network.secondary);
+    let cidrs = cidrs.map(|range| range.to_string().into()).collect();
+    object.set_at(&["spec", "cidrs"], Value::Array(cidrs));
     object
 }
 
-/// Since when the use of tokens in Secrets is written down: upstream's controller, which removes unused ones, asks.
-fn tracking(api: &Api) -> Value {
+/// Builds the ConfigMap that records when tracking of legacy service account tokens began.
+/// Upstream's legacy token cleaner reads it.
+fn token_tracking_config_map(api: &Api) -> Value {
     let name = "kube-apiserver-legacy-service-account-token-tracking";
-    let mut object = head("v1", "ConfigMap", "kube-system", name);
+    let mut object = new_object("v1", "ConfigMap", "kube-system", name);
     object.set_at(&["data", "since"], api.clock.now().strftime("%Y-%m-%d").to_string());
     object
 }
 
-/// An object with its type and name.
-pub(crate) fn head(version: &str, kind: &str, namespace: &str, name: &str) -> Value {
+/// Creates an object with only its type and name set.
+pub(crate) fn new_object(version: &str, kind: &str, namespace: &str, name: &str) -> Value {
     let mut object = Value::Object(Map::default());
     object.set("apiVersion", version);
     object.set("kind", kind);
     object.set_at(&["metadata", "name"], name);
+
     if !namespace.is_empty() {
         object.set_at(&["metadata", "namespace"], namespace);
     }
+
     object
 }
 
-fn service(api: &Api, advertised: SocketAddr) -> anyhow::Result<Value> {
-    let mut object = head("v1", "Service", "default", "kubernetes");
+fn default_kubernetes_service(api: &Api, advertised: SocketAddr) -> anyhow::Result<Value> {
+    let mut object = new_object("v1", "Service", "default", "kubernetes");
     object.set_at(&["metadata", "labels", "component"], "apiserver");
     object.set_at(&["metadata", "labels", "provider"], "kubernetes");
-    object.set_at(&["spec", "clusterIP"], api.network.first().to_string());
+    object.set_at(&["spec", "clusterIP"], api.service_network.kubernetes_service_ip().to_string());
+
     let port = format!(
         r#"[{{"name":"https","port":443,"protocol":"TCP","targetPort":{}}}]"#,
         advertised.port()
     );
-    object.set_at(&["spec", "ports"], parse(&port)?);
+    object.set_at(&["spec", "ports"], parse_manifest(&port)?);
+
     Ok(object)
 }
 
-/// Creates an object, or makes the one there the same.
-pub(crate) async fn replace(api: &Arc<Api>, object: Value) -> anyhow::Result<()> {
-    ensure(api, object.clone()).await?;
-    let request = request(api, &object)?;
+/// Creates an object, or overwrites everything but the metadata of the existing one.
+pub(crate) async fn create_or_replace(api: &Arc<Api>, object: Value) -> anyhow::Result<()> {
+    ensure_exists(api, object.clone()).await?;
+    let request = internal_request(api, &object)?;
     let change = |old: Option<&Value>| {
-        let mut wanted = object.clone();
+        let mut desired = object.clone();
         if let Some(metadata) = old.and_then(|o| o.get("metadata")) {
-            wanted.set("metadata", metadata.clone());
+            desired.set("metadata", metadata.clone());
         }
-        Ok(Change::to(wanted))
+        Ok(UpdatedObject::unconditional(desired))
     };
-    let options = options();
-    let track = Track::Update(&options);
-    api.modify(&request, change, &track, false)
+
+    let options = internal_write_options();
+    let track = FieldTracking::Update(&options);
+    api.guaranteed_update(&request, change, &track, false)
         .await
         .map_err(|error| anyhow::anyhow!("{}: {error}", request.name))?;
+
     Ok(())
 }
 
@@ -239,11 +275,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn roles_get_back_what_they_lost_and_keep_what_they_gained() {
-        let object = |text: &str| parse(text).unwrap();
-        let wanted = object(
+    fn rbac_reconciliation_restores_defaults_and_keeps_additions() {
+        let object = |text: &str| parse_manifest(text).unwrap();
+        let desired = object(
             r#"{"metadata":{"labels":{"a":"b"}},"rules":[{"verbs":["get"]},{"verbs":["list"]}]}"#,
         );
+
         let cases = [
             (r#"{"metadata":{},"rules":[{"verbs":["get"]}]}"#, "b", 2),
             (
@@ -257,8 +294,9 @@ mod tests {
                 0,
             ),
         ];
+
         for (old, label, rules) in cases {
-            let restored = restored(&object(old), &wanted, &[]);
+            let restored = reconciled_rbac_object(&object(old), &desired, &[]);
             assert_eq!(restored["metadata"]["labels"]["a"].text(), label, "{old}");
             assert_eq!(restored["rules"].items().len(), rules, "{old}");
         }

@@ -1,5 +1,8 @@
-//! Custom resources: follows the definitions, keeps the catalog in step with them, grants them their names, and
-//! deletes the objects of those that go.
+//! The CustomResourceDefinition (CRD) controller: keeps the catalog in sync with the CRDs, accepts
+//! their names and establishes them, and deletes the custom resources of terminating CRDs.
+//!
+//! Upstream: the naming, establishing and finalizer controllers in
+//! `k8s.io/apiextensions-apiserver`.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -13,212 +16,248 @@ use daemon::Context;
 
 use crate::registry::Api;
 use crate::request::{Action, Body, DeleteOptions, FieldValidation, Format, Request, WriteOptions};
-use crate::storage::cacher::Found;
+use crate::storage::cacher::KeyedEntries;
 use crate::storage::cacher::entry::Entry;
 
-pub(crate) const SHELF: &str = "apiextensions.k8s.io/customresourcedefinitions";
+pub(crate) const CRDS_PREFIX: &str = "apiextensions.k8s.io/customresourcedefinitions";
 const QUEUE: &str = "crdEstablishing";
 const MANAGER: &str = "kube-apiserver";
-/// When what failed is tried again.
-const RETRY: Duration = Duration::from_secs(1);
-/// How long a request waits for the catalog.
-const CATCH_UP_MAX: Duration = Duration::from_secs(1);
-/// When objects that were asked to go are looked at again, if nothing is heard of them.
-const LOOK_AGAIN: Duration = Duration::from_secs(10);
 
-/// A definition, read once for each change of its own: schemas are large, and a cluster has hundreds.
-struct Definition {
+/// Delay before retrying after a failure.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Maximum time a request waits for the catalog to catch up.
+const CATALOG_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How often terminating custom resources are rechecked if no event arrives.
+const FINALIZER_POLL_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A parsed CRD. It is reparsed only when it changes, because schemas are large and a cluster can
+/// have hundreds.
+struct CachedCrd {
     entry: Arc<Entry>,
-    /// The object without its versions, which hold the schemas.
-    outline: Value,
-    rows: Vec<Resource>,
+    /// The CRD without `spec.versions`, which holds the schemas.
+    summary: Value,
+    resources: Vec<Resource>,
 }
 
-impl Definition {
-    fn read(entry: Arc<Entry>) -> Self {
-        let mut outline = entry.parse();
-        let rows = api::apiextensions::resources(&outline);
-        outline.remove_at(&["spec", "versions"]);
-        Self { entry, outline, rows }
+impl CachedCrd {
+    fn from_entry(entry: Arc<Entry>) -> Self {
+        let mut summary = entry.parse();
+        let resources = api::apiextensions::served_resources(&summary);
+        summary.remove_at(&["spec", "versions"]);
+        Self { entry, summary, resources }
     }
 }
 
-/// Reads the definitions there are, and follows them as a part of the daemon.
+/// Loads the existing CRDs into the catalog and starts the controller.
 pub(crate) fn start(api: &Arc<Api>, ctx: &Context) {
-    let mut definitions = refresh(api, Vec::new());
-    let (api, ctx) = (api.clone(), ctx.clone());
+    let mut crds = refresh_catalog(api, Vec::new());
+    let api = api.clone();
+    let ctx = ctx.clone();
     let tasks = ctx.tasks.clone();
-    tasks.part("custom resources", async move {
-        let mut changed = api.cache.shelf(SHELF).follow();
-        let mut emptying: BTreeSet<String> = BTreeSet::new();
+
+    tasks.spawn_critical("custom resources", async move {
+        let mut changed = api.cache.resource(CRDS_PREFIX).subscribe();
+        let mut finalizing: BTreeSet<String> = BTreeSet::new();
         loop {
-            definitions = refresh(&api, definitions);
-            api.metrics.queued(QUEUE, 1);
-            let settled = settle(&api, &definitions).await;
-            api.metrics.queued(QUEUE, 0);
-            emptying.retain(|uid| {
-                definitions.iter().any(|d| apimachinery::meta::uid(&d.outline) == uid)
-            });
-            for definition in definitions.iter().filter(|d| goes(&d.outline)) {
-                // Each is emptied by a task of its own, which ends when the definition is gone.
-                if emptying.insert(apimachinery::meta::uid(&definition.outline).to_owned()) {
-                    empty(&api, &ctx, definition.entry.parse());
+            crds = refresh_catalog(&api, crds);
+            api.metrics.set_queue_depth(QUEUE, 1);
+
+            let succeeded = accept_names(&api, &crds).await;
+            api.metrics.set_queue_depth(QUEUE, 0);
+            finalizing
+                .retain(|uid| crds.iter().any(|d| apimachinery::meta::uid(&d.summary) == uid));
+
+            for crd in crds.iter().filter(|d| needs_finalizing(&d.summary)) {
+                // Each terminating CRD gets its own finalizer task.
+                if finalizing.insert(apimachinery::meta::uid(&crd.summary).to_owned()) {
+                    spawn_finalizer(&api, &ctx, crd.entry.parse());
                 }
             }
+
             tokio::select! {
                 () = ctx.shutdown.cancelled() => return Ok(()),
                 more = changed.changed() => if more.is_err() { return Ok(()) },
-                () = tokio::time::sleep(RETRY), if !settled => {}
+                () = tokio::time::sleep(RETRY_DELAY), if !succeeded => {}
             }
         }
     });
 }
 
-/// Waits until the catalog shows all definitions that a client can have seen here: who has heard that one is established uses it
-/// at once.
-pub(crate) async fn catch_up(api: &Api) {
-    reach(api, api.cache.shelf(SHELF).changed()).await;
+/// Waits until the catalog reflects every CRD in the watch cache, so that a client can use a CRD as
+/// soon as it sees it established.
+pub(crate) async fn wait_for_catalog(api: &Api) {
+    wait_for_catalog_revision(api, api.cache.resource(CRDS_PREFIX).last_change_revision()).await;
 }
 
-/// Waits until the catalog shows the definitions as they were at `revision`, or later.
-pub(crate) async fn reach(api: &Api, revision: i64) {
-    let mut defined = api.defined.subscribe();
-    // After that the catalog answers as it is.
-    let _late = tokio::time::timeout(CATCH_UP_MAX, defined.wait_for(|at| *at >= revision)).await;
+/// Waits until the catalog reflects the CRDs at `revision` or later.
+pub(crate) async fn wait_for_catalog_revision(api: &Api, revision: i64) {
+    let mut catalog_revision = api.catalog_revision.subscribe();
+    // On timeout, serve from the catalog as it is.
+    let _late =
+        tokio::time::timeout(CATALOG_WAIT_TIMEOUT, catalog_revision.wait_for(|at| *at >= revision))
+            .await;
 }
 
-/// Whether a definition waits for its objects to be gone.
-fn goes(definition: &Value) -> bool {
-    apimachinery::meta::deletion_timestamp(definition).is_some()
-        && apimachinery::meta::finalizers(definition).any(|f| f == naming::CLEANUP)
+/// Returns whether the CRD is terminating and still has the cleanup finalizer.
+fn needs_finalizing(crd: &Value) -> bool {
+    apimachinery::meta::deletion_timestamp(crd).is_some()
+        && apimachinery::meta::finalizers(crd).any(|f| f == naming::CLEANUP_FINALIZER)
 }
 
-/// The definitions on a shelf; those that are `known` and have not changed are not read again.
-fn reread(found: Found, known: Vec<Definition>) -> Vec<Definition> {
+/// Parses the listed CRDs, reusing those in `known` that have not changed.
+fn parse_changed(found: KeyedEntries, known: Vec<CachedCrd>) -> Vec<CachedCrd> {
     let mut known: HashMap<_, _> = known.into_iter().map(|d| (Arc::as_ptr(&d.entry), d)).collect();
     let each = found.into_iter().map(|(_, entry)| {
-        known.remove(&Arc::as_ptr(&entry)).unwrap_or_else(|| Definition::read(entry))
+        known.remove(&Arc::as_ptr(&entry)).unwrap_or_else(|| CachedCrd::from_entry(entry))
     });
     each.collect()
 }
 
-fn refresh(api: &Api, known: Vec<Definition>) -> Vec<Definition> {
-    let (found, changed) = api.cache.shelf(SHELF).snapshot("", "");
-    let definitions = reread(found, known);
-    let rows: Vec<_> = definitions.iter().flat_map(|d| &d.rows).cloned().collect();
-    let catalog = api.catalog.load().with_custom(rows);
+/// Rebuilds the catalog from the CRDs in the watch cache.
+fn refresh_catalog(api: &Api, known: Vec<CachedCrd>) -> Vec<CachedCrd> {
+    let (found, changed) = api.cache.resource(CRDS_PREFIX).snapshot("", "");
+    let crds = parse_changed(found, known);
+    let resources: Vec<_> = crds.iter().flat_map(|d| &d.resources).cloned().collect();
+    let catalog = api.catalog.load().with_custom(resources);
     api.catalog.store(Arc::new(catalog));
-    api.defined.send_replace(changed);
-    definitions
+    api.catalog_revision.send_replace(changed);
+
+    crds
 }
 
-/// The row of the definitions themselves.
-pub(crate) fn resource(api: &Api) -> Arc<Resource> {
+/// Returns the `customresourcedefinitions` resource.
+pub(crate) fn crd_resource(api: &Api) -> Arc<Resource> {
     api.resource("apiextensions.k8s.io", "v1", "customresourcedefinitions")
 }
 
-/// Grants names, the oldest definition first. Whether that worked; another writer's change comes back as a change.
-async fn settle(api: &Api, definitions: &[Definition]) -> bool {
-    let mut by_age: Vec<&Definition> = definitions.iter().collect();
-    by_age.sort_by_cached_key(|d| d.outline["metadata"]["creationTimestamp"].text().to_owned());
-    let mut all: Vec<Value> = by_age.iter().map(|d| d.outline.clone()).collect();
-    let mut worked = true;
-    for (i, definition) in by_age.into_iter().enumerate() {
-        let Some(new) = naming::settled(&all[i], &all, api.clock.now()) else { continue };
-        let mut whole = definition.entry.parse();
-        whole.set("status", new["status"].clone());
-        match write(api, &resource(api), &whole, "status").await {
+/// Accepts or rejects each CRD's names, oldest first. Returns `false` if a retry is needed. A
+/// conflict needs none, because the other write triggers another pass.
+async fn accept_names(api: &Api, crds: &[CachedCrd]) -> bool {
+    let mut by_age: Vec<&CachedCrd> = crds.iter().collect();
+    by_age.sort_by_cached_key(|d| d.summary["metadata"]["creationTimestamp"].text().to_owned());
+
+    let mut all: Vec<Value> = by_age.iter().map(|d| d.summary.clone()).collect();
+    let mut succeeded = true;
+    for (i, crd) in by_age.into_iter().enumerate() {
+        let Some(new) = naming::reconcile_names(&all[i], &all, api.clock.now()) else { continue };
+        let mut full = crd.entry.parse();
+        full.set("status", new["status"].clone());
+
+        match update_object(api, &crd_resource(api), &full, "status").await {
             Ok(()) => all[i] = new,
             Err(ApiError::Conflict { .. } | ApiError::NotFound { .. }) => {}
             Err(error) => {
-                tracing::warn!(definition = apimachinery::meta::name(&new), %error, "cannot settle names");
-                worked = false;
+                tracing::warn!(definition = apimachinery::meta::name(&new), %error, "failed to update CRD status");
+                succeeded = false;
             }
         }
     }
-    worked
+
+    succeeded
 }
 
-/// Deletes all objects of a definition, waits until they are gone, and lets the definition go.
-fn empty(api: &Arc<Api>, ctx: &Context, definition: Value) {
-    let (api, shutdown) = (api.clone(), ctx.shutdown.clone());
-    ctx.tasks.job(async move {
-        let name = apimachinery::meta::name(&definition).to_owned();
+/// Spawns a task that deletes all custom resources of a CRD, waits until they are gone, and removes
+/// the CRD's finalizer.
+fn spawn_finalizer(api: &Arc<Api>, ctx: &Context, crd: Value) {
+    let api = api.clone();
+    let shutdown = ctx.shutdown.clone();
+    ctx.tasks.spawn(async move {
+        let name = apimachinery::meta::name(&crd).to_owned();
         let work = async {
-            while let Err(error) = empty_now(&api, &definition).await {
-                tracing::warn!(definition = name, %error, "cannot delete its objects; trying again");
-                tokio::time::sleep(RETRY).await;
+            while let Err(error) = finalize(&api, &crd).await {
+                tracing::warn!(definition = name, %error, "failed to delete custom resources, retrying");
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         };
+
         tokio::select! {
             () = shutdown.cancelled() => {}
-            () = work => tracing::info!(definition = name, "all its objects are gone"),
+            () = work => tracing::info!(definition = name, "deleted all custom resources"),
         }
     });
 }
 
-async fn empty_now(api: &Api, definition: &Value) -> Result<(), ApiError> {
-    let key = apimachinery::meta::name(definition).to_owned();
-    let doing = ("InstanceDeletionInProgress", "CustomResource deletion is in progress");
-    change(api, &key, "status", |new| naming::terminating(new, true, doing, api.clock.now()))
-        .await?;
-    let row = api::apiextensions::stored(definition).filter(|row| !api.catalog.load().shadows(row));
-    if let Some(row) = row.map(Arc::new) {
-        let shelf = api.shelf(&row);
-        let mut changed = shelf.follow();
+async fn finalize(api: &Api, crd: &Value) -> Result<(), ApiError> {
+    let key = apimachinery::meta::name(crd).to_owned();
+    let in_progress = ("InstanceDeletionInProgress", "CustomResource deletion is in progress");
+    update_crd(api, &key, "status", |new| {
+        naming::set_terminating(new, true, in_progress, api.clock.now())
+    })
+    .await?;
+
+    let resource = api::apiextensions::storage_resource(crd)
+        .filter(|resource| !api.catalog.load().shadows(resource));
+    if let Some(resource) = resource.map(Arc::new) {
+        let cache = api.resource_cache(&resource);
+        let mut changed = cache.subscribe();
         loop {
-            let left = shelf.list("", "");
-            if left.is_empty() {
+            let remaining = cache.list("", "");
+            if remaining.is_empty() {
                 break;
             }
-            for (_, entry) in &left {
-                delete(api, &row, &entry.parse()).await?;
+            for (_, entry) in &remaining {
+                delete_object(api, &resource, &entry.parse()).await?;
             }
-            // Those with finalizers stay until somebody else is done with them.
-            if !shelf.list("", "").is_empty() {
-                drop(tokio::time::timeout(LOOK_AGAIN, changed.changed()).await);
+
+            // Objects with finalizers remain until their controllers remove those.
+            if !cache.list("", "").is_empty() {
+                drop(tokio::time::timeout(FINALIZER_POLL_INTERVAL, changed.changed()).await);
             }
         }
     }
+
     let done = ("InstanceDeletionCompleted", "removed all instances");
-    change(api, &key, "status", |new| naming::terminating(new, false, done, api.clock.now()))
-        .await?;
-    change(api, &key, "", |new| {
-        let left =
-            apimachinery::meta::finalizers(new).filter(|f| *f != naming::CLEANUP).map(Value::from);
-        let left: Vec<Value> = left.collect();
-        apimachinery::meta::set(new, "finalizers", left);
+    update_crd(api, &key, "status", |new| {
+        naming::set_terminating(new, false, done, api.clock.now())
+    })
+    .await?;
+
+    update_crd(api, &key, "", |new| {
+        let remaining = apimachinery::meta::finalizers(new)
+            .filter(|f| *f != naming::CLEANUP_FINALIZER)
+            .map(Value::from);
+        let remaining: Vec<Value> = remaining.collect();
+        apimachinery::meta::set_field(new, "finalizers", remaining);
     })
     .await
 }
 
-/// Deletes an object that may be gone already.
-pub(crate) async fn delete(api: &Api, row: &Arc<Resource>, object: &Value) -> Result<(), ApiError> {
+/// Deletes an object, ignoring one that is already terminating or gone.
+pub(crate) async fn delete_object(
+    api: &Api,
+    resource: &Arc<Resource>,
+    object: &Value,
+) -> Result<(), ApiError> {
     if apimachinery::meta::deletion_timestamp(object).is_some() {
         return Ok(());
     }
+
     let action = Action::Delete(DeleteOptions::default());
-    let (namespace, name) =
-        (apimachinery::meta::namespace(object), apimachinery::meta::name(object));
-    match api.run(&Request::own(row.clone(), "", (namespace, name), action)).await {
+    let namespace = apimachinery::meta::namespace(object);
+    let name = apimachinery::meta::name(object);
+
+    match api.run(&Request::internal(resource.clone(), "", (namespace, name), action)).await {
         Ok(_) | Err(ApiError::NotFound { .. }) => Ok(()),
         Err(error) => Err(error),
     }
 }
 
-/// Changes a definition as it is now, again if somebody else changes it meanwhile; one that is gone is left so.
-async fn change(
+/// Applies `mutate` to the current CRD, retrying on conflict. Does nothing if the CRD is gone.
+async fn update_crd(
     api: &Api,
     name: &str,
     subresource: &str,
-    how: impl Fn(&mut Value),
+    mutate: impl Fn(&mut Value),
 ) -> Result<(), ApiError> {
-    let resource = resource(api);
+    let resource = crd_resource(api);
     loop {
-        let Some(entry) = api.stored(&resource, "", name).await? else { return Ok(()) };
-        let mut new = crate::registry::list::parsed(&resource, &entry);
-        how(&mut new);
-        match write(api, &resource, &new, subresource).await {
+        let Some(entry) = api.get_from_store(&resource, "", name).await? else { return Ok(()) };
+        let mut new = crate::registry::list::parse_as(&resource, &entry);
+        mutate(&mut new);
+
+        match update_object(api, &resource, &new, subresource).await {
             Err(ApiError::Conflict { .. }) => {}
             Err(ApiError::NotFound { .. }) => return Ok(()),
             done => return done,
@@ -226,10 +265,10 @@ async fn change(
     }
 }
 
-/// Writes an object of the server's own, or a part of it.
-pub(crate) async fn write(
+/// Updates an object or one of its subresources as the API server itself.
+pub(crate) async fn update_object(
     api: &Api,
-    row: &Arc<Resource>,
+    resource: &Arc<Resource>,
     object: &Value,
     subresource: &str,
 ) -> Result<(), ApiError> {
@@ -239,10 +278,13 @@ pub(crate) async fn write(
         validation: FieldValidation::Ignore,
         ..WriteOptions::default()
     };
+
     let body = Body { bytes: object.to_bytes().into(), format: Format::Json };
     let action = Action::Update { body, options };
-    let place = (apimachinery::meta::namespace(object), apimachinery::meta::name(object));
-    api.run(&Request::own(row.clone(), subresource, place, action)).await.map(drop)
+    let namespaced_name = (apimachinery::meta::namespace(object), apimachinery::meta::name(object));
+    api.run(&Request::internal(resource.clone(), subresource, namespaced_name, action))
+        .await
+        .map(drop)
 }
 
 #[cfg(test)]
@@ -250,20 +292,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_definitions_that_changed_are_read_again() {
+    fn only_changed_crds_are_reparsed() {
         let entry =
             |at: i64| Entry::new(br#"{"metadata":{},"spec":{"group":"g","versions":[]}}"#, at);
-        let mut found: Found =
+        let mut found: KeyedEntries =
             ["a", "b", "c"].map(|name| (compact_str::CompactString::from(name), entry(1))).to_vec();
-        let mut known = reread(found.clone(), Vec::new());
-        for definition in &mut known {
-            assert!(definition.outline.at(&["spec", "versions"]).is_none());
-            definition.outline.set_at(&["spec", "group"], "kept");
+        let mut known = parse_changed(found.clone(), Vec::new());
+
+        for crd in &mut known {
+            assert!(crd.summary.at(&["spec", "versions"]).is_none());
+            crd.summary.set_at(&["spec", "group"], "kept");
         }
+
         found.truncate(2);
         found[1].1 = entry(2);
-        let now = reread(found, known);
-        let groups: Vec<&str> = now.iter().map(|d| d.outline["spec"]["group"].text()).collect();
+
+        let now = parse_changed(found, known);
+        let groups: Vec<&str> = now.iter().map(|d| d.summary["spec"]["group"].text()).collect();
         assert_eq!(groups, ["kept", "g"]);
     }
 }

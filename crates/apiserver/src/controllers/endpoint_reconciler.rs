@@ -1,8 +1,11 @@
-//! Which API servers there are. Each keeps a key in the store under a lease, and those that are there are the endpoints of the
+//! The lease endpoint reconciler, which publishes the live API servers as the endpoints of the
 //! `kubernetes` Service.
 //!
-//! The keys lie where upstream's servers have theirs. All servers watch them, so that one that was killed is gone from the
-//! endpoints when its lease ends, and one that stops takes its key with it.
+//! Each server keeps a leased key under `/registry/masterleases/`, as upstream, and watches those
+//! of the others. A server that crashes drops out when its lease expires, and one that shuts down
+//! deletes its key.
+//!
+//! Upstream: `pkg/controlplane/reconcilers`.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -13,132 +16,173 @@ use anyhow::Context as _;
 use apimachinery::value::Value;
 use daemon::Context;
 
-use crate::controllers::bootstrap::{head, parse, replace};
+use crate::controllers::bootstrap::{create_or_replace, new_object, parse_manifest};
 use crate::registry::Api;
 use crate::storage::etcd::Write;
 
-/// Where the keys are in the cache.
-pub(crate) const SHELF: &str = "masterleases";
-/// How long a server counts as there after its last sign of life, and how often it gives one.
-const LIFE_S: i64 = 15;
-const RENEWAL: Duration = Duration::from_secs(5);
+/// The storage prefix of the lease keys.
+pub(crate) const MASTER_LEASES_PREFIX: &str = "masterleases";
 
-/// Announces the server at `own`, and writes the endpoints before anybody is served.
+/// The TTL of a server's lease, and the interval at which it is renewed.
+const LEASE_TTL_SECONDS: i64 = 15;
+const RENEW_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Registers this server at `advertised` and publishes the endpoints before serving starts.
 ///
 /// # Errors
-/// When the store does not take it.
-pub(crate) async fn start(api: &Arc<Api>, own: SocketAddr, ctx: &Context) -> anyhow::Result<()> {
-    if own.ip().is_loopback() || own.ip().is_unspecified() {
-        // Nothing but this machine reaches us, so there is nothing to tell pods.
-        tracing::info!(%own, "the kubernetes Service has no endpoint: set `advertise`");
+///
+/// Fails if the store rejects the writes.
+pub(crate) async fn start(
+    api: &Arc<Api>,
+    advertised: SocketAddr,
+    ctx: &Context,
+) -> anyhow::Result<()> {
+    if advertised.ip().is_loopback() || advertised.ip().is_unspecified() {
+        // Pods cannot reach this address, so do not publish it.
+        tracing::info!(%advertised, "the kubernetes Service has no endpoint: set `advertise`");
         return Ok(());
     }
-    let presence = Presence { api: api.clone(), own };
-    presence.renew().await?;
-    presence.publish(&presence.others().into_iter().chain([own.ip()]).collect()).await?;
-    ctx.tasks.part("presence", presence.keep(ctx.clone()));
+
+    let reconciler = EndpointReconciler { api: api.clone(), advertised };
+    reconciler.renew_lease().await?;
+    reconciler
+        .publish(&reconciler.live_servers().into_iter().chain([advertised.ip()]).collect())
+        .await?;
+    ctx.tasks.spawn_critical("endpoint reconciler", reconciler.run(ctx.clone()));
+
     Ok(())
 }
 
-/// One server among others.
+/// Maintains this server's lease and the endpoints of the `kubernetes` Service.
 #[derive(Debug, Clone)]
-struct Presence {
+struct EndpointReconciler {
     api: Arc<Api>,
-    own: SocketAddr,
+    advertised: SocketAddr,
 }
 
-impl Presence {
+impl EndpointReconciler {
     fn key(&self) -> bytes::Bytes {
-        format!("/registry/{SHELF}/{}", self.own.ip()).into()
+        format!("/registry/{MASTER_LEASES_PREFIX}/{}", self.advertised.ip()).into()
     }
 
-    async fn renew(&self) -> anyhow::Result<()> {
-        let lease = self.api.etcd.grant(LIFE_S).await.context("lease")?;
-        let mut value = head("v1", "Endpoints", "", &self.own.ip().to_string());
-        value.set("subsets", subsets([self.own.ip()], self.own.port())?);
+    async fn renew_lease(&self) -> anyhow::Result<()> {
+        let lease = self
+            .api
+            .etcd
+            .grant_lease(LEASE_TTL_SECONDS)
+            .await
+            .context("failed to grant the API server lease")?;
+
+        let mut value = new_object("v1", "Endpoints", "", &self.advertised.ip().to_string());
+        value.set("subsets", subsets([self.advertised.ip()], self.advertised.port())?);
+
         let value = value.to_bytes().into();
         self.api.etcd.txn(&[], vec![Write::Put { key: self.key(), value, lease }]).await?;
         Ok(())
     }
 
-    /// The servers that give signs of life.
-    fn others(&self) -> BTreeSet<IpAddr> {
-        let keys = self.api.cache.shelf(SHELF).list("", "");
+    /// Returns the addresses of all servers that hold a lease.
+    fn live_servers(&self) -> BTreeSet<IpAddr> {
+        let keys = self.api.cache.resource(MASTER_LEASES_PREFIX).list("", "");
         keys.iter().filter_map(|(key, _)| key.parse().ok()).collect()
     }
 
-    async fn keep(self, ctx: Context) -> anyhow::Result<()> {
-        let shelf = self.api.cache.shelf(SHELF);
-        let mut changes = shelf.follow();
-        let mut renewal = tokio::time::interval(RENEWAL);
+    async fn run(self, ctx: Context) -> anyhow::Result<()> {
+        let leases = self.api.cache.resource(MASTER_LEASES_PREFIX);
+        let mut changes = leases.subscribe();
+        let mut renewal = tokio::time::interval(RENEW_INTERVAL);
         let mut published = BTreeSet::new();
+
         loop {
             tokio::select! {
                 () = ctx.shutdown.cancelled() => break,
                 _ = renewal.tick() => {
-                    if let Err(error) = self.renew().await {
-                        tracing::info!(error = format!("{error:#}"), "no sign of life given");
+                    if let Err(error) = self.renew_lease().await {
+                        tracing::info!(error = format!("{error:#}"), "failed to renew the API server lease");
                     }
                 }
-                changed = changes.changed() => changed.context("the cache is gone")?,
+                changed = changes.changed() => changed.context("the watch cache stopped")?,
             }
-            let servers = self.others();
-            // Not while our own key is on its way, or its lease was lost with the store's connection.
-            if servers != published && servers.contains(&self.own.ip()) {
+
+            let servers = self.live_servers();
+
+            // Do not publish while this server's own key is missing: it may not be cached yet, or
+            // its lease expired during a store outage.
+            if servers != published && servers.contains(&self.advertised.ip()) {
                 match self.publish(&servers).await {
                     Ok(()) => published = servers,
                     Err(error) => {
-                        tracing::info!(error = format!("{error:#}"), "endpoints not written");
+                        tracing::info!(
+                            error = format!("{error:#}"),
+                            "failed to update the endpoints of the kubernetes Service"
+                        );
                     }
                 }
             }
         }
-        self.leave().await
+
+        self.deregister().await
     }
 
-    /// Takes us out, so that nobody is sent here any more.
-    async fn leave(&self) -> anyhow::Result<()> {
-        let mut servers = self.others();
-        servers.remove(&self.own.ip());
-        // The last one leaves the address: whoever starts here again is found there.
+    /// Removes this server from the endpoints on shutdown.
+    async fn deregister(&self) -> anyhow::Result<()> {
+        let mut servers = self.live_servers();
+        servers.remove(&self.advertised.ip());
+
+        // The last server keeps its endpoint, so that it is reachable as soon as it restarts.
         if servers.is_empty() {
             return Ok(());
         }
-        let gone = self.api.etcd.txn(&[], vec![Write::Delete { key: self.key() }]).await;
+
+        let deleted = self.api.etcd.txn(&[], vec![Write::Delete { key: self.key() }]).await;
         let written = self.publish(&servers).await;
-        if let Err(error) = gone.map_err(anyhow::Error::from).and(written) {
-            tracing::info!(error = format!("{error:#}"), "could not take our leave");
+        if let Err(error) = deleted.map_err(anyhow::Error::from).and(written) {
+            tracing::info!(
+                error = format!("{error:#}"),
+                "failed to remove this server from the endpoints of the kubernetes Service"
+            );
         }
+
         Ok(())
     }
 
-    /// Writes the Endpoints and EndpointSlice, which no controller keeps. Servers share one port, as the Service has one.
+    /// Writes the Endpoints and EndpointSlice, which no other controller manages. All servers must
+    /// use the same port, because the Service has only one.
     async fn publish(&self, servers: &BTreeSet<IpAddr>) -> anyhow::Result<()> {
-        let port = self.own.port();
-        let mut endpoints = head("v1", "Endpoints", "default", "kubernetes");
-        let unmirrored = "endpointslice.kubernetes.io/skip-mirror";
-        endpoints.set_at(&["metadata", "labels", unmirrored], "true");
+        let port = self.advertised.port();
+        let mut endpoints = new_object("v1", "Endpoints", "default", "kubernetes");
+        let skip_mirror_label = "endpointslice.kubernetes.io/skip-mirror";
+        endpoints.set_at(&["metadata", "labels", skip_mirror_label], "true");
         endpoints.set("subsets", subsets(servers.iter().copied(), port)?);
-        replace(&self.api, endpoints).await?;
-        let mut slice = head("discovery.k8s.io/v1", "EndpointSlice", "default", "kubernetes");
+        create_or_replace(&self.api, endpoints).await?;
+
+        let mut slice = new_object("discovery.k8s.io/v1", "EndpointSlice", "default", "kubernetes");
         slice.set_at(&["metadata", "labels", "kubernetes.io/service-name"], "kubernetes");
-        let is_v4 = self.own.is_ipv4();
+
+        let is_v4 = self.advertised.is_ipv4();
         slice.set("addressType", if is_v4 { "IPv4" } else { "IPv6" });
-        let same = servers.iter().filter(|ip| ip.is_ipv4() == is_v4);
-        let each =
-            |ip| parse(&format!(r#"{{"addresses":["{ip}"],"conditions":{{"ready":true}}}}"#));
-        slice.set("endpoints", same.map(each).collect::<anyhow::Result<Vec<Value>>>()?);
-        slice.set("ports", parse(&ports(port))?);
-        replace(&self.api, slice).await
+
+        let same_family = servers.iter().filter(|ip| ip.is_ipv4() == is_v4);
+        let endpoint = |ip| {
+            parse_manifest(&format!(r#"{{"addresses":["{ip}"],"conditions":{{"ready":true}}}}"#))
+        };
+        slice.set("endpoints", same_family.map(endpoint).collect::<anyhow::Result<Vec<Value>>>()?);
+        slice.set("ports", parse_manifest(&ports_json(port))?);
+
+        create_or_replace(&self.api, slice).await
     }
 }
 
-fn ports(port: u16) -> String {
+fn ports_json(port: u16) -> String {
     format!(r#"[{{"name":"https","port":{port},"protocol":"TCP"}}]"#)
 }
 
 fn subsets(servers: impl IntoIterator<Item = IpAddr>, port: u16) -> anyhow::Result<Value> {
     let addresses: Vec<String> =
         servers.into_iter().map(|ip| format!(r#"{{"ip":"{ip}"}}"#)).collect();
-    parse(&format!(r#"[{{"addresses":[{}],"ports":{}}}]"#, addresses.join(","), ports(port)))
+    parse_manifest(&format!(
+        r#"[{{"addresses":[{}],"ports":{}}}]"#,
+        addresses.join(","),
+        ports_json(port)
+    ))
 }

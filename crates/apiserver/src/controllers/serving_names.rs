@@ -21,8 +21,8 @@ use wire::etcdserverpb::cluster_client::ClusterClient;
 use crate::Config;
 use crate::controllers::{bootstrap, endpoint_reconciler};
 use crate::registry::Api;
-use crate::registry::create::Track;
-use crate::registry::update::Change;
+use crate::registry::create::FieldTracking;
+use crate::registry::update::UpdatedObject;
 
 const SYNC_PERIOD: Duration = Duration::from_secs(10);
 const MEMBER_LIST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -56,9 +56,9 @@ pub(crate) fn start(
     let own_names = auth::previous_certificate::subject_alt_names(&certificate);
     let api = api.clone();
 
-    ctx.tasks.endless("API server names", async move {
+    ctx.tasks.spawn_loop("API server names", async move {
         loop {
-            let leases = api.cache.shelf(endpoint_reconciler::SHELF).list("", "");
+            let leases = api.cache.resource(endpoint_reconciler::MASTER_LEASES_PREFIX).list("", "");
             let control_plane = ControlPlane {
                 own_address,
                 own_names: own_names.clone(),
@@ -89,8 +89,8 @@ async fn store_members(store: Channel) -> BTreeSet<IpAddr> {
 }
 
 async fn sync(api: &Arc<Api>, control_plane: &ControlPlane) -> anyhow::Result<()> {
-    let empty = bootstrap::head("v1", "ConfigMap", CONFIG_MAP_NAMESPACE, CONFIG_MAP_NAME);
-    let request = bootstrap::request(api, &empty)?;
+    let empty = bootstrap::new_object("v1", "ConfigMap", CONFIG_MAP_NAMESPACE, CONFIG_MAP_NAME);
+    let request = bootstrap::internal_request(api, &empty)?;
     let updated = |stored: &Value| {
         let entries = stored["data"].members();
         let entries = entries.map(|(key, names)| (key.to_owned(), names.text().to_owned()));
@@ -103,15 +103,21 @@ async fn sync(api: &Arc<Api>, control_plane: &ControlPlane) -> anyhow::Result<()
         object
     };
 
-    match api.shelf(&request.resource).get(&request.key()).map(|entry| entry.parse()) {
-        None => bootstrap::ensure(api, updated(&empty)).await,
+    match api.resource_cache(&request.resource).get(&request.key()).map(|entry| entry.parse()) {
+        None => bootstrap::ensure_exists(api, updated(&empty)).await,
         Some(stored) if updated(&stored)["data"] == stored["data"] => Ok(()),
         Some(_) => {
             let change = |stored: Option<&Value>| {
-                Ok(Change::to(updated(stored.ok_or_else(|| request.not_found())?)))
+                Ok(UpdatedObject::unconditional(updated(
+                    stored.ok_or_else(|| request.not_found())?,
+                )))
             };
-            let options = bootstrap::options();
-            let result = api.modify(&request, change, &Track::Update(&options), false).await;
+
+            let options = bootstrap::internal_write_options();
+            let result = api
+                .guaranteed_update(&request, change, &FieldTracking::Update(&options), false)
+                .await;
+
             result.map(drop).map_err(|error| anyhow::anyhow!("{error}"))
         }
     }

@@ -1,4 +1,5 @@
-//! The way to a node's agent: the one call that does not go through the hub.
+//! Connections from the API server to node agents, for logs, exec, attach, port forwarding and
+//! stats. Upstream: `pkg/kubelet/client`.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,67 +13,70 @@ use wire::apiserver::node_client::NodeClient;
 
 use crate::registry::Api;
 use crate::request::Request;
-use crate::storage::cacher::Cache;
+use crate::storage::cacher::WatchCache;
 
-/// A client of one agent.
-pub(crate) type Agent = NodeClient<Channel>;
+/// A gRPC client for one node agent.
+pub(crate) type AgentClient = NodeClient<Channel>;
 
-/// Agents whose connection is kept.
-const CHANNELS_MAX: usize = 4096;
-const MESSAGE_BYTES_MAX: usize = 64 << 20;
+/// Maximum number of cached connections.
+const MAX_CACHED_CHANNELS: usize = 4096;
+const MAX_MESSAGE_BYTES: usize = 64 << 20;
 
-/// Finds and calls node agents.
+/// Resolves and connects to node agents.
 #[derive(Debug)]
-pub(crate) struct Nodes {
-    cache: Arc<Cache>,
+pub(crate) struct NodeConnections {
+    cache: Arc<WatchCache>,
     tls: Option<ClientTls>,
-    /// Agents in this process, by node name.
+    /// In-process node agents, by node name.
     local: Arc<Mutex<HashMap<String, Channel>>>,
     remote: Mutex<HashMap<String, Channel>>,
 }
 
-/// Where a process that is the whole cluster puts its own agent.
+/// The registry through which a single-process cluster exposes its in-process node agent.
 #[derive(Debug, Clone, Default)]
 pub struct LocalAgents(Arc<Mutex<HashMap<String, Channel>>>);
 
 impl LocalAgents {
-    /// Reaches the agent of `node` through `channel` from now on.
+    /// Routes calls for `node` through `channel`.
     pub fn insert(&self, node: &str, channel: Channel) {
         self.0.lock().insert(node.to_owned(), channel);
     }
 }
 
-impl Nodes {
-    /// Reaches agents over TLS with our certificate, or in this process.
-    pub(crate) fn new(cache: Arc<Cache>, tls: Option<ClientTls>, local: &LocalAgents) -> Self {
+impl NodeConnections {
+    /// Creates a client that reaches remote agents over TLS, and those in `local` in-process.
+    pub(crate) fn new(cache: Arc<WatchCache>, tls: Option<ClientTls>, local: &LocalAgents) -> Self {
         Self { cache, tls, local: local.0.clone(), remote: Mutex::default() }
     }
 
-    /// A client of the agent on `node` for one stream, with a connection of its own: a few whose readers stall would use up
-    /// the window of one that they share.
+    /// Returns a client with a dedicated connection, for one long-lived stream. A few stalled
+    /// readers would exhaust the flow-control window of a shared connection.
     ///
     /// # Errors
-    /// As [`Nodes::client`].
-    pub(crate) fn session(&self, node: &str) -> Result<Agent, ApiError> {
+    ///
+    /// The same as `shared_client`.
+    pub(crate) fn dedicated_client(&self, node: &str) -> Result<AgentClient, ApiError> {
         let local = self.local.lock().get(node).cloned();
-        local.map_or_else(|| self.connect(&self.url(node)?), Ok).map(agent)
+        local.map_or_else(|| self.connect(&self.url(node)?), Ok).map(agent_client)
     }
 
-    /// A client of the agent on `node`, for short calls.
+    /// Returns a client on a shared connection, for short calls.
     ///
     /// # Errors
-    /// 404 for a node that is not there, 500 for one that says no address.
-    pub(crate) fn client(&self, node: &str) -> Result<Agent, ApiError> {
-        self.channel(node).map(agent)
+    ///
+    /// Returns 404 if the node does not exist, and 500 if it has no internal IP.
+    pub(crate) fn shared_client(&self, node: &str) -> Result<AgentClient, ApiError> {
+        self.channel(node).map(agent_client)
     }
 
-    /// The way to a node's agent.
+    /// Returns the shared channel to a node's agent.
     ///
     /// # Errors
-    /// 404 for a node that is not there, 500 for one that says no address.
+    ///
+    /// Returns 404 if the node does not exist, and 500 if it has no internal IP.
     pub(crate) fn channel(&self, node: &str) -> Result<Channel, ApiError> {
         let local = self.local.lock().get(node).cloned();
-        local.map_or_else(|| self.remote(node), Ok)
+        local.map_or_else(|| self.cached_channel(node), Ok)
     }
 
     fn connect(&self, url: &str) -> Result<Channel, ApiError> {
@@ -81,100 +85,116 @@ impl Nodes {
     }
 
     fn url(&self, node: &str) -> Result<String, ApiError> {
-        let entry = self.cache.shelf("minions").get(node).ok_or_else(|| ApiError::NotFound {
+        let entry = self.cache.resource("minions").get(node).ok_or_else(|| ApiError::NotFound {
             resource: apimachinery::error::ResourceName::new("", "nodes"),
             name: node.to_owned(),
         })?;
+
         let object = entry.parse();
         let addresses = object.at(&["status", "addresses"]).map(Value::items).unwrap_or_default();
         let internal = addresses.iter().find(|a| a.str_at(&["type"]) == Some("InternalIP"));
         let host = internal.and_then(|a| a.str_at(&["address"])).ok_or_else(|| {
             ApiError::Internal(format!("no preferred addresses found for node {node:?}"))
         })?;
+
         let port = object
             .int_at(&["status", "daemonEndpoints", "kubeletEndpoint", "Port"])
             .filter(|port| *port > 0)
             .unwrap_or(10250);
-        Ok(format!("https://{}", crate::egress::service_resolver::joined(host, port)))
+        Ok(format!("https://{}", crate::egress::service_resolver::join_host_port(host, port)))
     }
 
-    fn remote(&self, node: &str) -> Result<Channel, ApiError> {
+    fn cached_channel(&self, node: &str) -> Result<Channel, ApiError> {
         let url = self.url(node)?;
         if let Some(channel) = self.remote.lock().get(&url) {
             return Ok(channel.clone());
         }
+
         let channel = self.connect(&url)?;
         let mut remote = self.remote.lock();
-        if remote.len() >= CHANNELS_MAX {
+        if remote.len() >= MAX_CACHED_CHANNELS {
             remote.clear();
         }
+
         remote.insert(url, channel.clone());
         Ok(channel)
     }
 }
 
-fn agent(channel: Channel) -> Agent {
-    NodeClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX)
+fn agent_client(channel: Channel) -> AgentClient {
+    NodeClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES)
 }
 
-/// Where a container runs.
+/// The node, pod UID and container name that a streaming request targets.
 #[derive(Debug)]
-pub(crate) struct Place {
+pub(crate) struct ContainerLocation {
     pub(crate) node: String,
     pub(crate) uid: String,
-    /// Empty where only the pod was asked for.
+    /// Empty if the request targets the whole pod.
     pub(crate) container: String,
 }
 
 impl Api {
-    /// Where a pod's container runs: the one named, or the only one where the name is empty; with none asked for, where
-    /// the pod itself is.
+    /// Locates a container of a scheduled pod. An empty name selects the only container, and `None`
+    /// locates just the pod.
     ///
     /// # Errors
-    /// 404 without the pod, 400 without the container or before the pod has a node.
-    pub(crate) async fn place(
+    ///
+    /// Returns 404 if the pod does not exist, and 400 if the container is invalid or the pod has no
+    /// node.
+    pub(crate) async fn locate_container(
         &self,
         request: &Request,
         container: Option<&str>,
-    ) -> Result<Place, ApiError> {
-        let place = self.whereabouts(request, container).await?;
-        if place.node.is_empty() {
+    ) -> Result<ContainerLocation, ApiError> {
+        let location = self.locate_container_if_scheduled(request, container).await?;
+        if location.node.is_empty() {
             return Err(ApiError::BadRequest(format!(
                 "pod {} does not have a host assigned",
                 request.name
             )));
         }
-        Ok(place)
+
+        Ok(location)
     }
 
-    /// The same for a pod that may not have a node yet; the node's name is empty then.
+    /// Like `locate_container`, but returns an empty node name for an unscheduled pod.
     ///
     /// # Errors
-    /// 404 without the pod, 400 without the container.
-    pub(crate) async fn whereabouts(
+    ///
+    /// Returns 404 if the pod does not exist, and 400 if the container is invalid.
+    pub(crate) async fn locate_container_if_scheduled(
         &self,
         request: &Request,
         container: Option<&str>,
-    ) -> Result<Place, ApiError> {
-        let found = self.find(&request.resource, &request.namespace, &request.name).await?;
+    ) -> Result<ContainerLocation, ApiError> {
+        let found =
+            self.get_consistent(&request.resource, &request.namespace, &request.name).await?;
         let pod = found.ok_or_else(|| request.not_found())?.parse();
+
         let container = match container {
-            Some(wanted) => container_of(&pod, &request.name, wanted)?,
+            Some(requested) => resolve_container_name(&pod, &request.name, requested)?,
             None => String::new(),
         };
+
         let node = pod.str_at(&["spec", "nodeName"]).unwrap_or("").to_owned();
-        Ok(Place { node, uid: apimachinery::meta::uid(&pod).to_owned(), container })
+        Ok(ContainerLocation { node, uid: apimachinery::meta::uid(&pod).to_owned(), container })
     }
 }
 
-fn container_of(pod: &Value, pod_name: &str, wanted: &str) -> Result<String, ApiError> {
+fn resolve_container_name(
+    pod: &Value,
+    pod_name: &str,
+    requested: &str,
+) -> Result<String, ApiError> {
     let names: Vec<&str> = ["initContainers", "containers", "ephemeralContainers"]
         .iter()
         .flat_map(|list| pod.at(&["spec", list]).map(Value::items).unwrap_or_default())
         .filter_map(|c| c.str_at(&["name"]))
         .collect();
+
     let main = pod.at(&["spec", "containers"]).map(Value::items).unwrap_or_default();
-    match (wanted, main) {
+    match (requested, main) {
         ("", [only]) => Ok(only.str_at(&["name"]).unwrap_or("").to_owned()),
         ("", _) => Err(ApiError::BadRequest(format!(
             "a container name must be specified for pod {pod_name}, choose one of: [{}]",
@@ -187,7 +207,7 @@ fn container_of(pod: &Value, pod_name: &str, wanted: &str) -> Result<String, Api
     }
 }
 
-/// What an agent's failure is for the client.
+/// Converts a node agent's gRPC error to an API error.
 pub(crate) fn agent_error(status: &tonic::Status) -> ApiError {
     match status.code() {
         tonic::Code::NotFound => ApiError::Unexpected(status.message().to_owned()),

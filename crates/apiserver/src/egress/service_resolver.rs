@@ -1,48 +1,58 @@
-//! Where the API server reaches a Service: at one of its ready pods, so that no proxy has to run on this machine.
+//! Resolves a Service to one of its ready endpoints, so that the API server's host needs no service
+//! proxy. Upstream: `--enable-aggregator-routing`.
 
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 use rand::seq::IndexedRandom as _;
 
-use crate::storage::cacher::Cache;
+use crate::storage::cacher::WatchCache;
 
-/// Where a port of a Service is reached, as `host:port`.
+/// Resolves a Service port to `host:port`.
 ///
 /// # Errors
-/// 503 for a Service that is not there or has nobody behind it.
-pub(crate) fn address(
-    cache: &Cache,
+///
+/// Returns 503 if the Service does not exist or has no ready endpoints.
+pub(crate) fn resolve_service(
+    cache: &WatchCache,
     namespace: &str,
     name: &str,
     port: i64,
 ) -> Result<String, ApiError> {
-    let found = cache.shelf("services/specs").get(&format!("{namespace}/{name}"));
+    let found = cache.resource("services/specs").get(&format!("{namespace}/{name}"));
     let missing = || ApiError::Unavailable(format!("service {name:?} not found"));
-    address_of(cache, &found.ok_or_else(missing)?.tree(), &port.to_string())
+    resolve_endpoint(cache, &found.ok_or_else(missing)?.parsed(), &port.to_string())
 }
 
-/// The same for a Service that was read, whose port is given by name or number.
+/// Resolves a port of `service`, given by name or number, to a random ready endpoint.
 ///
 /// # Errors
-/// 503 when nobody is behind it.
-pub(crate) fn address_of(cache: &Cache, service: &Value, port: &str) -> Result<String, ApiError> {
+///
+/// Returns 503 if there is none.
+pub(crate) fn resolve_endpoint(
+    cache: &WatchCache,
+    service: &Value,
+    port: &str,
+) -> Result<String, ApiError> {
     if service["spec"]["type"].text() == "ExternalName" {
         return Ok(format!("{}:{port}", service["spec"]["externalName"].text()));
     }
-    let slices = cache.shelf("endpointslices");
+
+    let slices = cache.resource("endpointslices");
     let slices = slices.list(&format!("{}/", apimachinery::meta::namespace(service)), "");
     let slices: Vec<Value> = slices.into_iter().map(|(_, entry)| entry.parse()).collect();
-    let all = service_addresses(service, port, &slices)?;
-    all.choose(&mut rand::rng())
+    let endpoints = service_addresses(service, port, &slices)?;
+
+    endpoints
+        .choose(&mut rand::rng())
         .cloned()
         .ok_or_else(|| no_endpoints(apimachinery::meta::name(service)))
 }
 
-pub(crate) fn items<'a>(value: &'a Value, path: &[&str]) -> &'a [Value] {
+pub(crate) fn items_at<'a>(value: &'a Value, path: &[&str]) -> &'a [Value] {
     value.at(path).map(Value::items).unwrap_or_default()
 }
 
-pub(crate) fn joined(ip: &str, port: i64) -> String {
+pub(crate) fn join_host_port(ip: &str, port: i64) -> String {
     if ip.contains(':') { format!("[{ip}]:{port}") } else { format!("{ip}:{port}") }
 }
 
@@ -50,41 +60,45 @@ pub(crate) fn no_endpoints(name: &str) -> ApiError {
     ApiError::Unavailable(format!("no endpoints available for service {name:?}"))
 }
 
-/// The ready addresses behind a Service's port, which is given by name or number.
+/// Returns the ready endpoints of a Service port, given by name or number.
 fn service_addresses(
     service: &Value,
     port: &str,
     slices: &[Value],
 ) -> Result<Vec<String>, ApiError> {
     let name = apimachinery::meta::name(service);
-    let mut wanted = port;
+    let mut port_name = port;
     if let Ok(number) = port.parse::<i64>() {
-        let ports = items(service, &["spec", "ports"]);
+        let ports = items_at(service, &["spec", "ports"]);
         let found =
             ports.iter().find(|p| p.int_at(&["port"]) == Some(number)).ok_or_else(|| {
                 ApiError::Unavailable(format!(
                     "no service port {number} found for service {name:?}"
                 ))
             })?;
-        wanted = found.str_at(&["name"]).unwrap_or("");
+        port_name = found.str_at(&["name"]).unwrap_or("");
     }
+
     let mut found = Vec::new();
-    let own = slices
+    let service_slices = slices
         .iter()
         .filter(|s| apimachinery::meta::label(s, "kubernetes.io/service-name") == Some(name));
-    for slice in own {
-        let target = items(slice, &["ports"])
+
+    for slice in service_slices {
+        let target = items_at(slice, &["ports"])
             .iter()
-            .find(|p| p.str_at(&["name"]).unwrap_or("") == wanted)
+            .find(|p| p.str_at(&["name"]).unwrap_or("") == port_name)
             .and_then(|p| p.int_at(&["port"]));
+
         let Some(target) = target else { continue };
-        for endpoint in items(slice, &["endpoints"]) {
+        for endpoint in items_at(slice, &["endpoints"]) {
             if endpoint.bool_at(&["conditions", "ready"]) != Some(false) {
-                let first = items(endpoint, &["addresses"]).first();
-                found.extend(first.map(|ip| joined(ip.text(), target)));
+                let first = items_at(endpoint, &["addresses"]).first();
+                found.extend(first.map(|ip| join_host_port(ip.text(), target)));
             }
         }
     }
+
     if found.is_empty() { Err(no_endpoints(name)) } else { Ok(found) }
 }
 
@@ -97,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_is_reached_at_its_ready_pods() {
+    fn service_resolves_to_ready_endpoints_only() {
         let service =
             value(r#"{"metadata":{"name":"s"},"spec":{"ports":[{"name":"web","port":80}]}}"#);
         let slice = value(
@@ -105,10 +119,11 @@ mod tests {
             "ports":[{"name":"web","port":8080}],"endpoints":[{"addresses":["10.0.0.1"]},
             {"addresses":["10.0.0.2"],"conditions":{"ready":false}}]}"#,
         );
-        let reach = |port| service_addresses(&service, port, std::slice::from_ref(&slice));
-        assert_eq!(reach("80").unwrap(), ["10.0.0.1:8080"]);
-        assert_eq!(reach("web").unwrap(), ["10.0.0.1:8080"]);
-        assert_eq!(reach("").unwrap_err().status().0, 503);
-        assert_eq!(reach("81").unwrap_err().status().0, 503);
+
+        let resolve = |port| service_addresses(&service, port, std::slice::from_ref(&slice));
+        assert_eq!(resolve("80").unwrap(), ["10.0.0.1:8080"]);
+        assert_eq!(resolve("web").unwrap(), ["10.0.0.1:8080"]);
+        assert_eq!(resolve("").unwrap_err().status().0, 503);
+        assert_eq!(resolve("81").unwrap_err().status().0, 503);
     }
 }

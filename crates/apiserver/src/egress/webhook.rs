@@ -1,70 +1,87 @@
-//! Asks webhooks, which admission and the conversion of custom resources have in common: a review is posted, its answer read.
+//! The HTTP client shared by admission webhooks and CRD conversion webhooks.
 
 use std::time::Duration;
 
 use apimachinery::value::Value;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use daemon::net::http_client::Callee;
+use daemon::net::http_client::HttpEndpoint;
 use daemon::net::tls::ClientTls;
 
 use crate::egress::service_resolver;
-use crate::storage::cacher::Cache;
+use crate::storage::cacher::WatchCache;
 
-/// Posts `review` to whom a `clientConfig` names, and returns the `response` of what comes back. `query` ends the URL.
+/// Posts `review` to the webhook that a `clientConfig` names, and returns the review's `response`.
+/// `query` is appended to the URL.
 ///
 /// # Errors
-/// Says why there is no usable answer in time.
-pub(crate) async fn ask(
-    cache: &Cache,
-    client: &Value,
+///
+/// Fails on a connection error, a timeout or an invalid response.
+pub(crate) async fn post_review(
+    cache: &WatchCache,
+    client_config: &Value,
     query: &str,
     review: &Value,
     timeout: Duration,
 ) -> Result<Value, String> {
-    let tls = ClientTls { ca: authority(client)?, identity: None, server_name: None };
-    let service = &client["service"];
-    let (mut url, mut address) = (client["url"].text().to_owned(), None);
+    let tls = ClientTls { ca: decode_ca_bundle(client_config)?, identity: None, server_name: None };
+    let service = &client_config["service"];
+    let mut url = client_config["url"].text().to_owned();
+    let mut address = None;
+
     if !service.is_null() {
-        let (namespace, name) = (service["namespace"].text(), service["name"].text());
+        let namespace = service["namespace"].text();
+        let name = service["name"].text();
         let port = service["port"].as_int().unwrap_or(443);
         let path = service["path"].text().trim_start_matches('/');
         url = format!("https://{name}.{namespace}.svc:{port}/{path}");
-        let found = service_resolver::address(cache, namespace, name, port);
+
+        let found = service_resolver::resolve_service(cache, namespace, name, port);
         address = Some(found.map_err(|error| format!("Post \"{url}{query}\": {error}"))?);
     }
+
     url.push_str(query);
-    let callee =
-        Callee { url: &url, address: address.as_deref(), tls: Some(&tls), unproved: false };
-    // Boxed, as all that is large and rare: or each request would carry room for it.
-    let answer = Box::pin(callee.post(review.to_bytes(), timeout)).await;
-    let (status, body) = answer.map_err(|error| format!("{error:#}"))?;
-    let mut answer = match apimachinery::codec::json::parse(&body) {
-        Ok(answer) if status.is_success() => answer,
-        Ok(answer) if !answer["message"].text().is_empty() => {
-            return Err(answer["message"].text().to_owned());
-        }
-        _ => return Err(format!("the webhook answered {status}")),
+    let callee = HttpEndpoint {
+        url: &url,
+        address: address.as_deref(),
+        tls: Some(&tls),
+        insecure_skip_verify: false,
     };
-    let response = answer.remove("response").filter(|response| response.as_object().is_some());
-    let response = response.ok_or("the answer has no response")?;
-    let (wanted, found) = (review["request"]["uid"].text(), response["uid"].text());
-    if found != wanted && (review["apiVersion"].text().ends_with("/v1") || !found.is_empty()) {
-        return Err(format!("expected response.uid={wanted:?}, got {found:?}"));
+
+    // Box this large, rarely used future, so that it does not enlarge that of every request.
+    let reply = Box::pin(callee.post(review.to_bytes(), timeout)).await;
+    let (status, body) = reply.map_err(|error| format!("{error:#}"))?;
+    let mut reply = match apimachinery::codec::json::parse(&body) {
+        Ok(reply) if status.is_success() => reply,
+        Ok(reply) if !reply["message"].text().is_empty() => {
+            return Err(reply["message"].text().to_owned());
+        }
+        _ => return Err(format!("the webhook returned HTTP status {status}")),
+    };
+
+    let response = reply.remove("response").filter(|response| response.as_object().is_some());
+    let response = response.ok_or("webhook response was absent")?;
+    let expected = review["request"]["uid"].text();
+    let found = response["uid"].text();
+
+    if found != expected && (review["apiVersion"].text().ends_with("/v1") || !found.is_empty()) {
+        return Err(format!("expected response.uid={expected:?}, got {found:?}"));
     }
+
     Ok(response)
 }
 
-/// The authority in a `caBundle`, as text; empty where there is none.
+/// Decodes `caBundle` to PEM. Returns an empty string if it is unset.
 ///
 /// # Errors
-/// When it is no text in base64.
-pub(crate) fn authority(config: &Value) -> Result<String, String> {
+///
+/// Fails if it is not base64-encoded UTF-8.
+pub(crate) fn decode_ca_bundle(config: &Value) -> Result<String, String> {
     let bytes = STANDARD.decode(config["caBundle"].text()).map_err(|error| error.to_string());
     bytes.and_then(|bytes| String::from_utf8(bytes).map_err(|error| error.to_string()))
 }
 
-/// The newest version of a review that both sides know.
-pub(crate) fn version(known: &Value) -> &'static str {
-    if known.items().iter().any(|version| version.text() == "v1") { "v1" } else { "v1beta1" }
+/// Returns the newest review version that the webhook supports.
+pub(crate) fn review_version(supported: &Value) -> &'static str {
+    if supported.items().iter().any(|version| version.text() == "v1") { "v1" } else { "v1beta1" }
 }

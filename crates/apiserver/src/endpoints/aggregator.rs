@@ -1,8 +1,12 @@
-//! The aggregation layer: groups of the API that other servers answer, as APIServices say.
+//! The aggregation layer: proxies API groups to the extension API servers that APIServices
+//! register.
 //!
-//! Specified by <https://kubernetes.io/docs/tasks/extend-kubernetes/configure-aggregation-layer/>. Requests go on with the name
-//! of their user in headers, under a certificate by which those servers know us. Its authority is in the store, so that all API
-//! servers have the same. Groups that this server answers itself have APIServices too, as upstream lists them.
+//! Proxied requests carry the user in `X-Remote-*` headers and authenticate with a front-proxy
+//! client certificate. The front-proxy CA is kept in the store, so all API servers share it. As
+//! upstream, locally served groups also get APIServices.
+//!
+//! Upstream: `k8s.io/kube-aggregator`. See
+//! <https://kubernetes.io/docs/tasks/extend-kubernetes/configure-aggregation-layer/>.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -14,39 +18,44 @@ use apimachinery::json;
 use apimachinery::value::Value;
 use arc_swap::ArcSwap;
 use auth::User;
-use auth::pki::{Authority, LEAF_LIFE, Pair, Subject};
+use auth::pki::{CertKeyPair, CertificateAuthority, LEAF_VALIDITY, Subject};
 use daemon::Context;
-use daemon::net::http_client::Callee;
+use daemon::net::http_client::HttpEndpoint;
 use daemon::net::tls::ClientTls;
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, Method};
 use parking_lot::Mutex;
 use tonic::body::Body;
 
-use crate::controllers::bootstrap::{ensure, head, replace};
+use crate::controllers::bootstrap::{create_or_replace, ensure_exists, new_object};
 use crate::controllers::crd;
 use crate::egress::{service_resolver, webhook};
-use crate::endpoints::request_info::{Target, parse};
-use crate::endpoints::rest::{HttpResponse, forward};
+use crate::endpoints::request_info::{RequestTarget, parse};
+use crate::endpoints::rest::{HttpResponse, proxy_request};
 use crate::registry::Api;
-use crate::storage::etcd::{Expect, TxnEnd, Write};
+use crate::storage::etcd::{Precondition, TxnResult, Write};
 
 const GROUP: &str = "apiregistration.k8s.io";
-const SHELF: &str = "apiregistration.k8s.io/apiservices";
-const DEFINITIONS: &str = "apiextensions.k8s.io/customresourcedefinitions";
-/// Says that an APIService is ours: from the start, or for as long as there is a definition.
-const MANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
-/// Where the authority of our certificate is.
-const AUTHORITY: &str = "/registry/ironclad/front-proxy";
-/// The name in that certificate.
-const NAME: &str = "front-proxy-client";
-/// How often servers are asked whether they are there: those that were not, and the others.
-const MISSING_EVERY: Duration = Duration::from_secs(1);
-const PRESENT_EVERY: Duration = Duration::from_secs(30);
+const API_SERVICES_PREFIX: &str = "apiregistration.k8s.io/apiservices";
+const CRDS_PREFIX: &str = "apiextensions.k8s.io/customresourcedefinitions";
+
+/// Marks an auto-registered APIService: `onstart` for a built-in group, `true` for one that exists
+/// as long as its CRD.
+const AUTOMANAGED_LABEL: &str = "kube-aggregator.kubernetes.io/automanaged";
+
+/// The storage key of the front-proxy CA.
+const FRONT_PROXY_CA_KEY: &str = "/registry/ironclad/front-proxy";
+
+/// The common name of the front-proxy client certificate.
+const FRONT_PROXY_CLIENT_NAME: &str = "front-proxy-client";
+
+/// The intervals between availability checks: while something is unavailable, and otherwise.
+const UNAVAILABLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const AVAILABLE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How groups are ranked, as upstream ranks them: the group, then its versions. All others are custom.
-const RANKS: [(&str, i64, i64); 20] = [
+/// Upstream's `groupPriorityMinimum` and `versionPriority` for each built-in group.
+const GROUP_PRIORITIES: [(&str, i64, i64); 20] = [
     ("", 18000, 1),
     ("apps", 17800, 15),
     ("events.k8s.io", 17750, 15),
@@ -69,111 +78,135 @@ const RANKS: [(&str, i64, i64); 20] = [
     ("flowcontrol.apiserver.k8s.io", 16100, 21),
 ];
 
-/// A group and version that another server answers.
+/// A group and version that an extension API server serves.
 #[derive(Debug)]
-pub(crate) struct Served {
+pub(crate) struct RemoteApiService {
     pub(crate) group: String,
     pub(crate) version: String,
     /// The APIService.
     service: Arc<Value>,
-    /// The `resources` that the server lists; `Err` says why it can't be asked.
+    /// The `resources` from the server's discovery document, or the reason and message of its
+    /// unavailability.
     pub(crate) resources: Result<Value, (&'static str, String)>,
 }
 
-/// All that other servers answer.
+/// The aggregation layer's state.
 #[derive(Debug, Default)]
-pub(crate) struct Aggregate {
-    served: ArcSwap<Vec<Arc<Served>>>,
-    front: OnceLock<Front>,
+pub(crate) struct Aggregator {
+    remote: ArcSwap<Vec<Arc<RemoteApiService>>>,
+    front_proxy: OnceLock<FrontProxyCerts>,
 }
 
-/// What proves to other servers that it is us.
+/// Issues the client certificate that authenticates this server to extension API servers.
 #[derive(Debug)]
-struct Front {
-    authority: Authority,
-    /// The certificate in use, and until when, in Unix seconds.
-    pair: Mutex<Option<(Pair, i64)>>,
+struct FrontProxyCerts {
+    ca: CertificateAuthority,
+    /// The current certificate and its renewal time in Unix seconds.
+    pair: Mutex<Option<(CertKeyPair, i64)>>,
 }
 
-impl Front {
+impl FrontProxyCerts {
+    /// Returns the PEM certificate and key, renewing them at half their lifetime.
     fn identity(&self, now: i64) -> Result<(String, String), ApiError> {
-        let mut kept = self.pair.lock();
-        let pair = match kept.take() {
+        let mut cached = self.pair.lock();
+        let pair = match cached.take() {
             Some((pair, until)) if until > now => {
-                *kept = Some((pair.clone(), until));
+                *cached = Some((pair.clone(), until));
                 pair
             }
             _ => {
-                let made = self.authority.issue(&Subject::client(NAME, None), now, LEAF_LIFE);
-                let pair = made.map_err(|error| ApiError::Internal(error.to_string()))?;
-                let half = i64::try_from(LEAF_LIFE.as_secs() / 2).unwrap_or(i64::MAX);
-                *kept = Some((pair.clone(), now.saturating_add(half)));
+                let generated = self.ca.issue(
+                    &Subject::client(FRONT_PROXY_CLIENT_NAME, None),
+                    now,
+                    LEAF_VALIDITY,
+                );
+
+                let pair = generated.map_err(|error| ApiError::Internal(error.to_string()))?;
+                let half = i64::try_from(LEAF_VALIDITY.as_secs() / 2).unwrap_or(i64::MAX);
+                *cached = Some((pair.clone(), now.saturating_add(half)));
                 pair
             }
         };
+
         Ok((pair.cert, pair.key))
     }
 }
 
-impl Aggregate {
-    /// Everything that other servers answer, in the order of the APIServices.
-    pub(crate) fn all(&self) -> Arc<Vec<Arc<Served>>> {
-        self.served.load_full()
+impl Aggregator {
+    /// Returns all remote APIServices in name order.
+    pub(crate) fn all(&self) -> Arc<Vec<Arc<RemoteApiService>>> {
+        self.remote.load_full()
     }
 
-    /// Who answers a path, if it is another server.
-    pub(crate) fn of(&self, path: &str, target: &Target) -> Option<Arc<Served>> {
-        let all = self.served.load();
+    /// Returns the remote APIService that serves a path, if any.
+    pub(crate) fn find_for_path(
+        &self,
+        path: &str,
+        target: &RequestTarget,
+    ) -> Option<Arc<RemoteApiService>> {
+        let all = self.remote.load();
         if all.is_empty() {
             return None;
         }
-        let described = path.strip_prefix("/openapi/v3").map(parse);
-        let (group, version) = match described.as_ref().unwrap_or(target) {
-            Target::Version { group, version } => (group, version),
-            Target::Resource(path) => (&path.group, &path.version),
+
+        let openapi_target = path.strip_prefix("/openapi/v3").map(parse);
+        let (group, version) = match openapi_target.as_ref().unwrap_or(target) {
+            RequestTarget::Version { group, version } => (group, version),
+            RequestTarget::Resource(path) => (&path.group, &path.version),
             _ => return None,
         };
-        all.iter().find(|served| served.group == *group && served.version == *version).cloned()
+        all.iter().find(|remote| remote.group == *group && remote.version == *version).cloned()
     }
 }
 
-/// How to call a server at a path of its own.
-struct Way {
+/// The URL and TLS settings for one call to an extension API server.
+struct ProxyTarget {
     url: String,
     address: String,
     tls: ClientTls,
-    unproved: bool,
+    insecure_skip_verify: bool,
 }
 
-impl Way {
-    fn to(api: &Api, service: &Value, path: &str) -> Result<Self, ApiError> {
-        let (spec, of) = (&service["spec"], &service["spec"]["service"]);
-        let (namespace, name) = (of["namespace"].text(), of["name"].text());
-        let port = of["port"].as_int().unwrap_or(443);
-        let address = service_resolver::address(&api.cache, namespace, name, port)?;
-        let front = api.aggregate.front.get();
-        let identity =
-            front.map(|front| front.identity(api.clock.now().as_second())).transpose()?;
-        let ca = webhook::authority(spec).map_err(ApiError::Internal)?;
+impl ProxyTarget {
+    fn resolve(api: &Api, service: &Value, path: &str) -> Result<Self, ApiError> {
+        let reference = &service["spec"]["service"];
+        let spec = &service["spec"];
+        let namespace = reference["namespace"].text();
+        let name = reference["name"].text();
+        let port = reference["port"].as_int().unwrap_or(443);
+        let address = service_resolver::resolve_service(&api.cache, namespace, name, port)?;
+        let front_proxy = api.aggregator.front_proxy.get();
+        let identity = front_proxy
+            .map(|front_proxy| front_proxy.identity(api.clock.now().as_second()))
+            .transpose()?;
+        let ca = webhook::decode_ca_bundle(spec).map_err(ApiError::Internal)?;
         let server_name = Some(format!("{name}.{namespace}.svc"));
         let tls = ClientTls { ca, identity, server_name };
         let url = format!("https://{address}{path}");
-        let unproved = spec["insecureSkipTLSVerify"].as_bool() == Some(true);
-        Ok(Self { url, address, tls, unproved })
+        let insecure_skip_verify = spec["insecureSkipTLSVerify"].as_bool() == Some(true);
+
+        Ok(Self { url, address, tls, insecure_skip_verify })
     }
 
-    fn callee(&self) -> Callee<'_> {
-        let (url, tls) = (self.url.as_str(), Some(&self.tls));
-        Callee { url, address: Some(&self.address), tls, unproved: self.unproved }
+    fn callee(&self) -> HttpEndpoint<'_> {
+        let url = self.url.as_str();
+        let tls = Some(&self.tls);
+        HttpEndpoint {
+            url,
+            address: Some(&self.address),
+            tls,
+            insecure_skip_verify: self.insecure_skip_verify,
+        }
     }
 }
 
-impl Served {
-    /// Sends a request on in its user's name.
+impl RemoteApiService {
+    /// Proxies a request on behalf of `user`.
     ///
     /// # Errors
-    /// 503 when the server is not there.
-    pub(crate) async fn answer(
+    ///
+    /// Returns 503 if the APIService is unavailable.
+    pub(crate) async fn proxy(
         &self,
         api: &Api,
         ctx: &Context,
@@ -184,81 +217,96 @@ impl Served {
         if self.resources.is_err() {
             return Err(ApiError::Unavailable("service unavailable".to_owned()));
         }
+
         let path = parts.uri.path_and_query().map_or("/", |path| path.as_str());
-        let way = Way::to(api, &self.service, path)?;
-        forward(ctx, parts, body, &way.callee(), &remote(user)).await
+        let target = ProxyTarget::resolve(api, &self.service, path)?;
+        proxy_request(ctx, parts, body, &target.callee(), &remote_user_headers(user)).await
     }
 }
 
-/// Headers that say who asks.
-fn remote(user: &User) -> Vec<(HeaderName, HeaderValue)> {
+/// Builds the `X-Remote-*` headers that identify the user.
+fn remote_user_headers(user: &User) -> Vec<(HeaderName, HeaderValue)> {
     let mut all = vec![("x-remote-user".to_owned(), user.name.clone())];
     if !user.uid.is_empty() {
         all.push(("x-remote-uid".to_owned(), user.uid.clone()));
     }
+
     all.extend(user.groups.iter().map(|group| ("x-remote-group".to_owned(), group.clone())));
     for (key, values) in &user.extra {
         let key = percent_encoding::utf8_percent_encode(key, percent_encoding::NON_ALPHANUMERIC);
         let name = format!("x-remote-extra-{key}").to_ascii_lowercase();
         all.extend(values.iter().map(|value| (name.clone(), value.clone())));
     }
+
     let header = |(name, value): (String, String)| {
         Some((name.parse().ok()?, HeaderValue::from_str(&value).ok()?))
     };
     all.into_iter().filter_map(header).collect()
 }
 
-/// Follows the APIServices as a part of the daemon. `client_ca` is the authority of our clients.
+/// Starts the APIService registration and availability controller. `client_ca` is the client CA
+/// bundle in PEM.
 pub(crate) fn start(api: &Arc<Api>, ctx: &Context, client_ca: String) {
-    let (api, ctx) = (api.clone(), ctx.clone());
+    let api = api.clone();
+    let ctx = ctx.clone();
     let tasks = ctx.tasks.clone();
-    tasks.part("api services", async move {
-        let mut services = api.cache.shelf(SHELF).follow();
-        let mut definitions = api.cache.shelf(DEFINITIONS).follow();
-        let mut introduced = false;
+
+    tasks.spawn_critical("api services", async move {
+        let mut services = api.cache.resource(API_SERVICES_PREFIX).subscribe();
+        let mut crds = api.cache.resource(CRDS_PREFIX).subscribe();
+        let mut auth_config_published = false;
+
         loop {
-            let missing = tokio::select! {
+            let needs_retry = tokio::select! {
                 () = ctx.shutdown.cancelled() => return Ok(()),
-                missing = round(&api, &client_ca, &mut introduced) => missing,
+                needs_retry = reconcile(&api, &client_ca, &mut auth_config_published) => needs_retry,
             };
-            let again = if missing { MISSING_EVERY } else { PRESENT_EVERY };
-            let wait = missing || !api.aggregate.all().is_empty();
+
+            let interval = if needs_retry { UNAVAILABLE_CHECK_INTERVAL } else { AVAILABLE_CHECK_INTERVAL };
+            let wait = needs_retry || !api.aggregator.all().is_empty();
             tokio::select! {
                 () = ctx.shutdown.cancelled() => return Ok(()),
-                more = services.changed() => if more.is_err() { return Ok(()) },
-                more = definitions.changed() => if more.is_err() { return Ok(()) },
-                () = tokio::time::sleep(again), if wait => {}
+                changed = services.changed() => if changed.is_err() { return Ok(()) },
+                changed = crds.changed() => if changed.is_err() { return Ok(()) },
+                () = tokio::time::sleep(interval), if wait => {}
             }
         }
     });
 }
 
-/// Brings everything up to date once. Whether something is still missing.
-async fn round(api: &Arc<Api>, client_ca: &str, introduced: &mut bool) -> bool {
-    let mut missing = false;
-    let mut heard = |done: anyhow::Result<()>| {
-        if let Err(error) = &done {
-            tracing::info!(error = format!("{error:#}"), "APIServices are not as they should be");
+/// Runs one reconciliation. Returns whether anything failed or is unavailable, so that it should be
+/// retried soon.
+async fn reconcile(api: &Arc<Api>, client_ca: &str, auth_config_published: &mut bool) -> bool {
+    let mut needs_retry = false;
+    let mut record = |result: anyhow::Result<()>| {
+        if let Err(error) = &result {
+            tracing::info!(error = format!("{error:#}"), "failed to reconcile APIServices");
         }
-        missing |= done.is_err();
-        done.is_ok()
+        needs_retry |= result.is_err();
+        result.is_ok()
     };
-    *introduced = *introduced || heard(introduce(api, client_ca).await);
-    heard(settle(api).await);
-    let all = look(api).await;
-    missing |= all.iter().any(|served| served.resources.is_err());
-    api.aggregate.served.store(Arc::new(all));
-    missing
+
+    *auth_config_published =
+        *auth_config_published || record(publish_authentication_config(api, client_ca).await);
+    record(sync_local_api_services(api).await);
+
+    let all = check_remote_api_services(api).await;
+    needs_retry |= all.iter().any(|remote| remote.resources.is_err());
+    api.aggregator.remote.store(Arc::new(all));
+    needs_retry
 }
 
-/// Tells other servers how they know us and our clients.
-async fn introduce(api: &Arc<Api>, client_ca: &str) -> anyhow::Result<()> {
-    let authority = authority(api).await?;
-    let mut map = head("v1", "ConfigMap", "kube-system", "extension-apiserver-authentication");
+/// Publishes the `extension-apiserver-authentication` ConfigMap, which tells extension API servers
+/// how to authenticate this server and its clients.
+async fn publish_authentication_config(api: &Arc<Api>, client_ca: &str) -> anyhow::Result<()> {
+    let ca = load_or_create_front_proxy_ca(api).await?;
+    let mut map =
+        new_object("v1", "ConfigMap", "kube-system", "extension-apiserver-authentication");
+
     for (key, value) in [
         ("client-ca-file", client_ca),
         ("requestheader-allowed-names", r#"["front-proxy-client"]"#),
-        ("requestheader-client-ca-file", &authority.pair().cert),
+        ("requestheader-client-ca-file", &ca.pair().cert),
         ("requestheader-extra-headers-prefix", r#"["X-Remote-Extra-"]"#),
         ("requestheader-group-headers", r#"["X-Remote-Group"]"#),
         ("requestheader-uid-headers", r#"["X-Remote-Uid"]"#),
@@ -266,159 +314,203 @@ async fn introduce(api: &Arc<Api>, client_ca: &str) -> anyhow::Result<()> {
     ] {
         map.set_at(&["data", key], value);
     }
-    let _present = api.aggregate.front.set(Front { authority, pair: Mutex::default() });
-    replace(api, map).await
+
+    let _present = api.aggregator.front_proxy.set(FrontProxyCerts { ca, pair: Mutex::default() });
+    create_or_replace(api, map).await
 }
 
-/// The authority of our certificate, made by the first server that needs it.
-async fn authority(api: &Api) -> anyhow::Result<Authority> {
-    let key = bytes::Bytes::from_static(AUTHORITY.as_bytes());
+/// Loads the front-proxy CA from the store. The first API server to start creates it.
+async fn load_or_create_front_proxy_ca(api: &Api) -> anyhow::Result<CertificateAuthority> {
+    let key = bytes::Bytes::from_static(FRONT_PROXY_CA_KEY.as_bytes());
     loop {
-        let (found, _) = api.etcd.get(&key).await.context("read the authority")?;
+        let (found, _) = api.etcd.get(&key).await.context("failed to read the front-proxy CA")?;
         if let Some(found) = found {
             let pair = apimachinery::codec::json::parse(&found.value)
                 .map_err(|e| anyhow::anyhow!("{e}"))?;
             let text = |key: &str| pair[key].text().to_owned();
-            return Ok(Authority::load(&Pair { cert: text("cert"), key: text("key") })?);
+
+            return Ok(CertificateAuthority::load(&CertKeyPair {
+                cert: text("cert"),
+                key: text("key"),
+            })?);
         }
-        let made = Authority::generate("front-proxy-ca", api.clock.now().as_second())?;
-        let Pair { cert, key: secret } = made.pair().clone();
+
+        let generated =
+            CertificateAuthority::generate("front-proxy-ca", api.clock.now().as_second())?;
+        let CertKeyPair { cert, key: secret } = generated.pair().clone();
         let value = json!({"cert": cert, "key": secret}).to_bytes().into();
         let write = Write::Put { key: key.clone(), value, lease: 0 };
-        let expect = Expect { key: key.clone(), revision: 0 };
-        if let TxnEnd::Done(_) = api.etcd.txn(&[expect], vec![write]).await? {
-            return Ok(made);
+        let expect = Precondition { key: key.clone(), revision: 0 };
+
+        if let TxnResult::Committed(_) = api.etcd.txn(&[expect], vec![write]).await? {
+            return Ok(generated);
         }
     }
 }
 
-/// Sees to it that each group that is answered here has its APIService, and none that is gone.
-async fn settle(api: &Arc<Api>) -> anyhow::Result<()> {
-    let (catalog, shelf) = (api.catalog.load_full(), api.cache.shelf(SHELF));
-    for wanted in local(&catalog) {
-        let name = apimachinery::meta::name(&wanted).to_owned();
-        if shelf.get(&name).is_none() {
-            ensure(api, wanted).await?;
-            api.catch_up().await?;
+/// Creates an APIService for each locally served group and version, and deletes those of removed
+/// CRDs. Upstream: the `autoregister` controller.
+async fn sync_local_api_services(api: &Arc<Api>) -> anyhow::Result<()> {
+    let catalog = api.catalog.load_full();
+    let cache = api.cache.resource(API_SERVICES_PREFIX);
+    for desired in local_api_services(&catalog) {
+        let name = apimachinery::meta::name(&desired).to_owned();
+        if cache.get(&name).is_none() {
+            ensure_exists(api, desired).await?;
+            api.wait_until_fresh().await?;
         }
-        let Some(service) = shelf.get(&name).map(|entry| entry.parse()) else { continue };
+
+        let Some(service) = cache.get(&name).map(|entry| entry.parse()) else { continue };
         if service["spec"]["service"].is_null() {
-            let why = ("Local", "Local APIServices are always available".to_owned());
-            report(api, service, true, &why).await?;
+            let reason = ("Local", "Local APIServices are always available".to_owned());
+            set_available_condition(api, service, true, &reason).await?;
         }
     }
+
     let resource = api.resource(GROUP, "v1", "apiservices");
-    for (_, entry) in shelf.list("", "") {
-        let service = entry.tree();
-        let (group, version) = (service["spec"]["group"].text(), service["spec"]["version"].text());
-        if apimachinery::meta::label(&service, MANAGED) == Some("true")
+    for (_, entry) in cache.list("", "") {
+        let service = entry.parsed();
+        let group = service["spec"]["group"].text();
+        let version = service["spec"]["version"].text();
+
+        if apimachinery::meta::label(&service, AUTOMANAGED_LABEL) == Some("true")
             && !catalog.has_version(group, version)
         {
-            crd::delete(api, &resource, &service).await?;
+            crd::delete_object(api, &resource, &service).await?;
         }
     }
+
     Ok(())
 }
 
-/// The APIServices of what is answered here.
-fn local(catalog: &Catalog) -> Vec<Value> {
+/// Builds the APIServices for the locally served groups.
+fn local_api_services(catalog: &Catalog) -> Vec<Value> {
     let mut all = Vec::new();
     for group in catalog.groups().iter().filter(|group| group.name != GROUP) {
-        let rank = RANKS.iter().find(|(name, ..)| *name == group.name);
+        let priorities = GROUP_PRIORITIES.iter().find(|(name, ..)| *name == group.name);
         for (i, version) in group.versions.iter().enumerate() {
-            let mut rows = catalog.of_version(&group.name, version);
-            let custom = rows.any(|row: &Arc<Resource>| row.custom);
-            let place = i64::try_from(group.versions.len() - i).unwrap_or(1);
-            let (first, second) = match rank {
-                Some((_, first, second)) => (*first, if place > 1 { 30 } else { *second }),
-                None => (if custom { 1000 } else { 100 }, 99 + place),
+            let mut resources = catalog.resources_in_version(&group.name, version);
+            let custom = resources.any(|resource: &Arc<Resource>| resource.custom);
+            let position = i64::try_from(group.versions.len() - i).unwrap_or(1);
+
+            let (group_priority, version_priority) = match priorities {
+                Some((_, group_priority, version_priority)) => {
+                    (*group_priority, if position > 1 { 30 } else { *version_priority })
+                }
+                None => (if custom { 1000 } else { 100 }, 99 + position),
             };
-            let mut service = head(
+
+            let mut service = new_object(
                 &api_version(GROUP, "v1"),
                 "APIService",
                 "",
                 &format!("{version}.{}", group.name),
             );
-            service
-                .set_at(&["metadata", "labels", MANAGED], if custom { "true" } else { "onstart" });
+
+            service.set_at(
+                &["metadata", "labels", AUTOMANAGED_LABEL],
+                if custom { "true" } else { "onstart" },
+            );
+
             if !group.name.is_empty() {
                 service.set_at(&["spec", "group"], group.name.as_ref());
             }
+
             service.set_at(&["spec", "version"], version.as_ref());
-            service.set_at(&["spec", "groupPriorityMinimum"], first);
-            service.set_at(&["spec", "versionPriority"], second);
+            service.set_at(&["spec", "groupPriorityMinimum"], group_priority);
+            service.set_at(&["spec", "versionPriority"], version_priority);
             all.push(service);
         }
     }
+
     all
 }
 
-/// Asks all other servers at the same time what they have, and says in their APIServices what came of it.
-async fn look(api: &Arc<Api>) -> Vec<Arc<Served>> {
-    let services = api.cache.shelf(SHELF).list("", "");
-    let services = services.into_iter().map(|(_, entry)| entry.tree());
-    let others = services.filter(|service| !service["spec"]["service"].is_null());
-    futures::future::join_all(others.map(|service| ask(api, service))).await
+/// Checks all remote APIServices concurrently and updates their `Available` conditions.
+async fn check_remote_api_services(api: &Arc<Api>) -> Vec<Arc<RemoteApiService>> {
+    let services = api.cache.resource(API_SERVICES_PREFIX).list("", "");
+    let services = services.into_iter().map(|(_, entry)| entry.parsed());
+    let remotes = services.filter(|service| !service["spec"]["service"].is_null());
+    futures::future::join_all(remotes.map(|service| check_availability(api, service))).await
 }
 
-async fn ask(api: &Arc<Api>, service: Arc<Value>) -> Arc<Served> {
+async fn check_availability(api: &Arc<Api>, service: Arc<Value>) -> Arc<RemoteApiService> {
     let text = |key: &str| service["spec"][key].text().to_owned();
-    let (group, version) = (text("group"), text("version"));
+    let group = text("group");
+    let version = text("version");
     let resources = discover(api, &service, &format!("/apis/{group}/{version}")).await;
-    let why = match &resources {
+
+    let reason = match &resources {
         Ok(_) => ("Passed", "all checks passed".to_owned()),
-        Err(why) => why.clone(),
+        Err(reason) => reason.clone(),
     };
-    if let Err(error) = report(api, (*service).clone(), resources.is_ok(), &why).await {
-        tracing::info!(%error, "cannot say whether a server is there");
+
+    if let Err(error) =
+        set_available_condition(api, (*service).clone(), resources.is_ok(), &reason).await
+    {
+        tracing::info!(%error, "failed to update APIService availability");
     }
-    Arc::new(Served { group, version, service, resources })
+
+    Arc::new(RemoteApiService { group, version, service, resources })
 }
 
+/// Fetches an extension API server's resource list. The error is the reason and message for the
+/// `Available` condition.
 async fn discover(api: &Api, service: &Value, path: &str) -> Result<Value, (&'static str, String)> {
-    let of = &service["spec"]["service"];
-    let place = format!("{}/{}", of["namespace"].text(), of["name"].text());
-    if api.cache.shelf("services/specs").get(&place).is_none() {
+    let reference = &service["spec"]["service"];
+    let service_key = format!("{}/{}", reference["namespace"].text(), reference["name"].text());
+    if api.cache.resource("services/specs").get(&service_key).is_none() {
         return Err((
             "ServiceNotFound",
-            format!("service/{} in {:?} is not present", of["name"].text(), of["namespace"].text()),
+            format!(
+                "service/{} in {:?} is not present",
+                reference["name"].text(),
+                reference["namespace"].text()
+            ),
         ));
     }
-    let way = Way::to(api, service, path);
-    let way = way.map_err(|error| ("MissingEndpoints", error.message()))?;
-    let failed = |why: String| {
-        let text = format!("failing or missing response from {}: {why}", way.url);
+
+    let target = ProxyTarget::resolve(api, service, path);
+    let target = target.map_err(|error| ("MissingEndpoints", error.message()))?;
+    let failed = |reason: String| {
+        let text = format!("failing or missing response from {}: {reason}", target.url);
         ("FailedDiscoveryCheck", text)
     };
-    let who =
+
+    let headers =
         [("x-remote-user", "system:kube-aggregator"), ("x-remote-group", auth::identity::MASTERS)];
-    let answer = way.callee().ask(Method::GET, &who, Vec::new(), CHECK_TIMEOUT).await;
-    let (status, body) = answer.map_err(|error| failed(format!("{error:#}")))?;
+    let response = target.callee().request(Method::GET, &headers, Vec::new(), CHECK_TIMEOUT).await;
+    let (status, body) = response.map_err(|error| failed(format!("{error:#}")))?;
+
     if !status.is_success() {
-        return Err(failed(format!("bad status from {}: {}", way.url, status.as_u16())));
+        return Err(failed(format!("bad status from {}: {}", target.url, status.as_u16())));
     }
+
     let mut list =
         apimachinery::codec::json::parse(&body).map_err(|error| failed(error.message()))?;
     Ok(list.remove("resources").unwrap_or_default())
 }
 
-/// Writes the condition `Available` where it says something else.
-async fn report(
+/// Writes the `Available` condition if it changed.
+async fn set_available_condition(
     api: &Arc<Api>,
     mut service: Value,
     available: bool,
     (reason, message): &(&str, String),
 ) -> Result<(), ApiError> {
     let status = if available { "True" } else { "False" };
-    let known = apimachinery::meta::condition(&service, "Available");
-    let text = |key: &str| known.map_or("", |known| known[key].text());
+    let current = apimachinery::meta::condition(&service, "Available");
+    let text = |key: &str| current.map_or("", |current| current[key].text());
+
     if [text("status"), text("reason"), text("message")] == [status, reason, message] {
         return Ok(());
     }
+
     let since = match text("lastTransitionTime") {
         since if text("status") == status => since.to_owned(),
         _ => apimachinery::time::format(api.clock.now()),
     };
+
     apimachinery::meta::set_condition(
         &mut service,
         json!({
@@ -426,11 +518,12 @@ async fn report(
             "lastTransitionTime": since,
         }),
     );
+
     let resource = api.resource(GROUP, "v1", "apiservices");
-    match crd::write(api, &resource, &service, "status").await {
-        // Whoever was faster is heard of.
+    match crd::update_object(api, &resource, &service, "status").await {
+        // The concurrent change triggers another reconciliation.
         Err(ApiError::Conflict { .. } | ApiError::NotFound { .. }) => Ok(()),
-        done => done,
+        result => result,
     }
 }
 
@@ -439,33 +532,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_answered_here_is_ranked_as_upstream_ranks_it() {
-        let ranks = |name: &str| {
-            let all = local(&Catalog::builtin());
+    fn local_api_services_use_upstream_priorities() {
+        let priorities_of = |name: &str| {
+            let all = local_api_services(&Catalog::builtin());
             let found = all.iter().find(|service| apimachinery::meta::name(service) == name);
             found.map(|s| {
                 [&s["spec"]["groupPriorityMinimum"], &s["spec"]["versionPriority"]]
                     .map(Value::as_int)
             })
         };
-        assert_eq!(ranks("v1."), Some([Some(18000), Some(1)]));
-        assert_eq!(ranks("v1.autoscaling"), Some([Some(17500), Some(15)]));
-        assert_eq!(ranks("v2.autoscaling"), Some([Some(17500), Some(30)]));
-        assert_eq!(ranks("v1.resource.k8s.io"), Some([Some(16200), Some(21)]));
-        assert_eq!(ranks("v1.apiregistration.k8s.io"), None);
+        assert_eq!(priorities_of("v1."), Some([Some(18000), Some(1)]));
+        assert_eq!(priorities_of("v1.autoscaling"), Some([Some(17500), Some(15)]));
+        assert_eq!(priorities_of("v2.autoscaling"), Some([Some(17500), Some(30)]));
+        assert_eq!(priorities_of("v1.resource.k8s.io"), Some([Some(16200), Some(21)]));
+        assert_eq!(priorities_of("v1.apiregistration.k8s.io"), None);
     }
 
     #[test]
-    fn another_server_hears_who_asks() {
+    fn proxied_request_carries_remote_user_headers() {
         let mut user = User::authenticated("ann", &["dev"]);
         user.extra.insert("example.org/a".into(), vec!["b".into()]);
-        let headers = remote(&user);
-        let said: Vec<String> = headers
+
+        let headers = remote_user_headers(&user);
+        let lines: Vec<String> = headers
             .iter()
             .map(|(name, value)| format!("{name}={}", value.to_str().unwrap()))
             .collect();
-        assert!(said.contains(&"x-remote-user=ann".to_owned()), "{said:?}");
-        assert!(said.contains(&"x-remote-group=dev".to_owned()), "{said:?}");
-        assert!(said.contains(&"x-remote-extra-example%2eorg%2fa=b".to_owned()), "{said:?}");
+        assert!(lines.contains(&"x-remote-user=ann".to_owned()), "{lines:?}");
+        assert!(lines.contains(&"x-remote-group=dev".to_owned()), "{lines:?}");
+        assert!(lines.contains(&"x-remote-extra-example%2eorg%2fa=b".to_owned()), "{lines:?}");
     }
 }

@@ -1,4 +1,5 @@
-//! What the server serves, in the forms clients discover it: plain, aggregated, OpenAPI, health, version, keys.
+//! API discovery (legacy and aggregated) and the non-resource endpoints: OpenAPI, health checks,
+//! version, metrics and OIDC discovery.
 
 pub(crate) mod cache;
 
@@ -11,19 +12,20 @@ use base64::Engine as _;
 use http::StatusCode;
 use sha2::{Digest as _, Sha256};
 
-use super::request_info::Target;
-use super::rest::negotiation::{self, Form};
+use super::request_info::RequestTarget;
+use super::rest::negotiation::{self, ResponseTransform};
 use super::rest::query::Query;
-use super::rest::{HttpResponse, full, response};
-use crate::endpoints::aggregator::Served;
+use super::rest::{HttpResponse, full_response, response};
+use crate::endpoints::aggregator::RemoteApiService;
 use crate::registry::Api;
 use crate::request::Format;
 
-/// What stands in every name of OpenAPI v2 in protobuf, and the name under which it is given.
+/// The substring common to all protobuf media types for OpenAPI v2, and the media type of the
+/// response.
 const OPENAPI_V2: &str = "com.github.proto-openapi.spec.v2";
 const OPENAPI_V2_PROTOBUF: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
 
-/// The Kubernetes version whose API this is.
+/// The Kubernetes minor version whose API this server implements.
 pub(crate) const KUBERNETES_MINOR: &str = "36";
 
 fn object(fields: &[(&str, Value)]) -> Value {
@@ -34,92 +36,103 @@ fn object(fields: &[(&str, Value)]) -> Value {
     value
 }
 
-fn texts<T: AsRef<str>>(items: &[T]) -> Value {
+fn string_array<T: AsRef<str>>(items: &[T]) -> Value {
     Value::Array(items.iter().map(|s| Value::from(s.as_ref())).collect())
 }
 
-fn reply(value: &Value, format: Format) -> HttpResponse {
+fn encode_response(value: &Value, format: Format) -> HttpResponse {
     let name = format!("io.k8s.apimachinery.pkg.apis.meta.v1.{}", value["kind"].text());
-    match (format, apimachinery::schema::find(&name)) {
-        (Format::Protobuf, Some(ty)) => full(
+    match (format, apimachinery::schema::find_type(&name)) {
+        (Format::Protobuf, Some(ty)) => full_response(
             StatusCode::OK,
             response::PROTOBUF,
             apimachinery::codec::protobuf::encode(value, ty),
         ),
-        (Format::Yaml, _) => {
-            full(StatusCode::OK, "application/yaml", apimachinery::codec::yaml::encode(value))
-        }
-        _ => full(StatusCode::OK, "application/json", value.to_bytes()),
+        (Format::Yaml, _) => full_response(
+            StatusCode::OK,
+            "application/yaml",
+            apimachinery::codec::yaml::encode(value),
+        ),
+        _ => full_response(StatusCode::OK, "application/json", value.to_bytes()),
     }
 }
 
-/// `/api…` and `/apis…` above the resources.
-pub(crate) fn answer(
+/// Serves the discovery documents under `/api` and `/apis`.
+pub(crate) fn serve_discovery(
     api: &Arc<Api>,
-    target: &Target,
+    target: &RequestTarget,
     accept: Option<&str>,
 ) -> Result<HttpResponse, ApiError> {
     let catalog = api.catalog.load();
-    let form = negotiation::accept(accept, false).map(|accepted| accepted.form);
-    if let (Ok(Form::Discovery { beta }), Target::Groups { legacy }) = (form, target) {
+    let form = negotiation::negotiate_response(accept, false).map(|accepted| accepted.transform);
+    if let (Ok(ResponseTransform::Discovery { beta }), RequestTarget::Groups { legacy }) =
+        (form, target)
+    {
         let content = if beta {
             "application/json;g=apidiscovery.k8s.io;v=v2beta1;as=APIGroupDiscoveryList"
         } else {
             "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList"
         };
-        let (name, remote) =
-            (format!("discovery legacy={legacy} beta={beta}"), api.aggregate.all());
-        let build = || aggregated(&catalog, &remote, *legacy, beta);
-        return Ok(full(
+
+        let name = format!("discovery legacy={legacy} beta={beta}");
+        let remote = api.aggregator.all();
+        let build = || aggregated_discovery(&catalog, &remote, *legacy, beta);
+
+        return Ok(full_response(
             StatusCode::OK,
             content,
-            api.documents.get(&name, &catalog, &remote, build),
+            api.discovery_cache.get(&name, &catalog, &remote, build),
         ));
     }
-    let format = negotiation::plain(accept)?;
-    let groups = groups(&catalog, &api.aggregate.all());
+
+    let format = negotiation::negotiate_plain_format(accept)?;
+    let groups = all_groups(&catalog, &api.aggregator.all());
     let value = match target {
-        Target::Groups { legacy: true } => legacy_versions(),
-        Target::Groups { legacy: false } => {
+        RequestTarget::Groups { legacy: true } => legacy_versions(),
+        RequestTarget::Groups { legacy: false } => {
             let groups = groups.iter().filter(|g| !g.name.is_empty());
             object(&[
                 ("kind", "APIGroupList".into()),
                 ("apiVersion", "v1".into()),
-                ("groups", Value::Array(groups.map(group).collect())),
+                ("groups", Value::Array(groups.map(api_group).collect())),
             ])
         }
-        Target::Group(name) => {
+        RequestTarget::Group(name) => {
             let found = groups.iter().find(|g| g.name == *name && !g.name.is_empty());
-            let mut value = group(found.ok_or(ApiError::NoSuchPath)?);
+            let mut value = api_group(found.ok_or(ApiError::NoSuchPath)?);
             value.set("kind", "APIGroup");
             value.set("apiVersion", "v1");
             value
         }
-        Target::Version { group, version } if catalog.has_version(group, version) => {
+        RequestTarget::Version { group, version } if catalog.has_version(group, version) => {
             let mut list: Vec<Value> = Vec::new();
-            for resource in catalog.of_version(group, version) {
-                plain_rows(resource, &mut list);
+            for resource in catalog.resources_in_version(group, version) {
+                push_api_resources(resource, &mut list);
             }
+
             list.sort_by(|a, b| a.str_at(&["name"]).cmp(&b.str_at(&["name"])));
             let mut value = object(&[
                 ("kind", "APIResourceList".into()),
                 ("groupVersion", api::catalog::api_version(group, version).into()),
                 ("resources", Value::Array(list)),
             ]);
+
             if !group.is_empty() {
                 value.set("apiVersion", "v1");
             }
+
             value
         }
         _ => return Err(ApiError::NoSuchPath),
     };
-    Ok(reply(&value, format))
+
+    Ok(encode_response(&value, format))
 }
 
-/// The groups of this server and of those behind it.
-fn groups(catalog: &api::Catalog, remote: &[Arc<Served>]) -> Vec<Group> {
+/// Returns the local API groups merged with those of extension API servers.
+fn all_groups(catalog: &api::Catalog, remote: &[Arc<RemoteApiService>]) -> Vec<Group> {
     let mut groups = catalog.groups().to_vec();
-    for Served { group, version, .. } in remote.iter().map(|served| &**served) {
+    for RemoteApiService { group, version, .. } in remote.iter().map(|served| &**served) {
         let version = std::borrow::Cow::Owned(version.clone());
         match groups.iter_mut().find(|known| known.name == *group) {
             Some(known) if known.versions.contains(&version) => {}
@@ -127,6 +140,7 @@ fn groups(catalog: &api::Catalog, remote: &[Arc<Served>]) -> Vec<Group> {
             None => groups.push(Group { name: group.clone().into(), versions: vec![version] }),
         }
     }
+
     groups
 }
 
@@ -134,18 +148,19 @@ fn legacy_versions() -> Value {
     let address = object(&[("clientCIDR", "0.0.0.0/0".into()), ("serverAddress", "".into())]);
     object(&[
         ("kind", "APIVersions".into()),
-        ("versions", texts(&["v1"])),
+        ("versions", string_array(&["v1"])),
         ("serverAddressByClientCIDRs", Value::Array(vec![address])),
     ])
 }
 
-fn group(group: &Group) -> Value {
+fn api_group(group: &Group) -> Value {
     let version = |version: &str| {
         object(&[
             ("groupVersion", api::catalog::api_version(&group.name, version).into()),
             ("version", version.into()),
         ])
     };
+
     let versions: Vec<Value> = group.versions.iter().map(|v| version(v)).collect();
     object(&[
         ("name", group.name.as_ref().into()),
@@ -154,23 +169,25 @@ fn group(group: &Group) -> Value {
     ])
 }
 
-/// A resource and its subresources as the plain list has them.
-fn plain_rows(resource: &Resource, list: &mut Vec<Value>) {
-    let mut row = object(&[
+/// Appends the `APIResource` entries for a resource and its subresources.
+fn push_api_resources(resource: &Resource, list: &mut Vec<Value>) {
+    let mut entry = object(&[
         ("name", resource.plural.as_ref().into()),
         ("singularName", resource.singular.as_ref().into()),
         ("namespaced", Value::Bool(resource.namespaced)),
         ("kind", resource.kind.as_ref().into()),
-        ("verbs", texts(&resource.verbs)),
+        ("verbs", string_array(&resource.verbs)),
     ]);
+
     if !resource.short_names.is_empty() {
-        row.set("shortNames", texts(&resource.short_names));
+        entry.set("shortNames", string_array(&resource.short_names));
     }
     if !resource.categories.is_empty() {
-        row.set("categories", texts(&resource.categories));
+        entry.set("categories", string_array(&resource.categories));
     }
+
     if resource.stored {
-        row.set(
+        entry.set(
             "storageVersionHash",
             storage_version_hash(&format!(
                 "{}/{}/{}",
@@ -178,70 +195,92 @@ fn plain_rows(resource: &Resource, list: &mut Vec<Value>) {
             )),
         );
     }
-    list.push(row);
+
+    list.push(entry);
     for sub in &resource.subresources {
-        let mut row = object(&[
+        let mut entry = object(&[
             ("name", format!("{}/{}", resource.plural, sub.name).into()),
             ("singularName", "".into()),
             ("namespaced", Value::Bool(resource.namespaced)),
             ("kind", sub.kind.as_ref().into()),
-            ("verbs", texts(&sub.verbs)),
+            ("verbs", string_array(&sub.verbs)),
         ]);
+
         if !sub.version.is_empty() {
-            row.set("group", sub.group.as_ref());
-            row.set("version", sub.version.as_ref());
+            entry.set("group", sub.group.as_ref());
+            entry.set("version", sub.version.as_ref());
         }
-        list.push(row);
+        list.push(entry);
     }
 }
 
-/// What clients compare to see whether a kind is stored in another version now: as upstream computes it, since they may
-/// have seen it there.
+/// Computes `storageVersionHash` exactly as upstream, because clients may compare it with a value
+/// that they saw there.
 fn storage_version_hash(stored: &str) -> String {
     base64::engine::general_purpose::STANDARD.encode(&Sha256::digest(stored)[..8])
 }
 
-fn aggregated(catalog: &api::Catalog, remote: &[Arc<Served>], legacy: bool, beta: bool) -> Vec<u8> {
+/// Builds the aggregated discovery document (`APIGroupDiscoveryList`) for `/api` if `legacy` is
+/// set, otherwise for `/apis`.
+fn aggregated_discovery(
+    catalog: &api::Catalog,
+    remote: &[Arc<RemoteApiService>],
+    legacy: bool,
+    beta: bool,
+) -> Vec<u8> {
     let version = if beta { "v2beta1" } else { "v2" };
-    let groups = groups(catalog, remote);
+    let groups = all_groups(catalog, remote);
     let groups = groups.iter().filter(|g| g.name.is_empty() == legacy);
+
     let items = groups.map(|group| {
         let versions = group.versions.iter().map(|version| {
-            let other = remote.iter().find(|s| s.group == group.name && s.version == *version);
-            if let Some(other) = other {
-                let (rows, freshness) = match &other.resources {
-                    Ok(rows) => (aggregated_rows(rows.items(), &group.name, version), "Current"),
+            let remote_service =
+                remote.iter().find(|s| s.group == group.name && s.version == *version);
+            if let Some(remote_service) = remote_service {
+                let (entries, freshness) = match &remote_service.resources {
+                    Ok(entries) => {
+                        (to_aggregated_resources(entries.items(), &group.name, version), "Current")
+                    }
                     Err(_) => (Vec::new(), "Stale"),
                 };
+
                 return object(&[
                     ("version", version.as_ref().into()),
-                    ("resources", Value::Array(rows)),
+                    ("resources", Value::Array(entries)),
                     ("freshness", freshness.into()),
                 ]);
             }
-            let mut rows: Vec<&Arc<Resource>> = catalog.of_version(&group.name, version).collect();
-            rows.sort_by(|a, b| a.plural.cmp(&b.plural));
-            let rows = rows.into_iter().flat_map(|row| {
+
+            let mut entries: Vec<&Arc<Resource>> =
+                catalog.resources_in_version(&group.name, version).collect();
+            entries.sort_by(|a, b| a.plural.cmp(&b.plural));
+
+            let entries = entries.into_iter().flat_map(|entry| {
                 let mut plain = Vec::new();
-                plain_rows(row, &mut plain);
-                // Built-in kinds do not say whose they are.
+                push_api_resources(entry, &mut plain);
+
+                // Built-in resources leave the group and version of `responseKind` empty.
                 let (group, version) =
-                    if row.custom { (&*row.group, &**version) } else { ("", "") };
-                aggregated_rows(&plain, group, version)
+                    if entry.custom { (&*entry.group, &**version) } else { ("", "") };
+                to_aggregated_resources(&plain, group, version)
             });
+
             object(&[
                 ("version", version.as_ref().into()),
-                ("resources", Value::Array(rows.collect())),
+                ("resources", Value::Array(entries.collect())),
                 ("freshness", "Current".into()),
             ])
         });
+
         let versions = Value::Array(versions.collect());
         let mut metadata = object(&[]);
         if !legacy {
             metadata.set("name", group.name.as_ref());
         }
+
         object(&[("metadata", metadata), ("versions", versions)])
     });
+
     let value = object(&[
         ("kind", "APIGroupDiscoveryList".into()),
         ("apiVersion", format!("apidiscovery.k8s.io/{version}").into()),
@@ -251,53 +290,61 @@ fn aggregated(catalog: &api::Catalog, remote: &[Arc<Served>], legacy: bool, beta
     value.to_bytes()
 }
 
-/// What is listed in the plain form, in the aggregated one. Kinds are of this group and version where they say nothing else.
-fn aggregated_rows(plain: &[Value], group: &str, version: &str) -> Vec<Value> {
-    let kind = |row: &Value| {
-        let text = |key: &str, otherwise: &str| match row[key].text() {
+/// Converts `APIResource` entries to the aggregated format. `group` and `version` are the defaults
+/// for each `responseKind`.
+fn to_aggregated_resources(plain: &[Value], group: &str, version: &str) -> Vec<Value> {
+    let kind = |entry: &Value| {
+        let text = |key: &str, otherwise: &str| match entry[key].text() {
             "" => Value::from(otherwise),
             given => given.into(),
         };
+
         object(&[
             ("group", text("group", group)),
             ("version", text("version", version)),
-            ("kind", row["kind"].clone()),
+            ("kind", entry["kind"].clone()),
         ])
     };
-    let mut rows: Vec<Value> = Vec::new();
-    for row in plain.iter().filter(|row| !row["name"].text().contains('/')) {
+
+    let mut entries: Vec<Value> = Vec::new();
+    for entry in plain.iter().filter(|entry| !entry["name"].text().contains('/')) {
         let scope =
-            if row["namespaced"].as_bool() == Some(true) { "Namespaced" } else { "Cluster" };
+            if entry["namespaced"].as_bool() == Some(true) { "Namespaced" } else { "Cluster" };
         let mut new = object(&[
-            ("resource", row["name"].clone()),
-            ("responseKind", kind(row)),
+            ("resource", entry["name"].clone()),
+            ("responseKind", kind(entry)),
             ("scope", scope.into()),
-            ("singularResource", row["singularName"].clone()),
-            ("verbs", row["verbs"].clone()),
+            ("singularResource", entry["singularName"].clone()),
+            ("verbs", entry["verbs"].clone()),
         ]);
-        for list in ["shortNames", "categories"].into_iter().filter(|list| row.has(list)) {
-            new.set(list, row[list].clone());
+
+        for list in ["shortNames", "categories"].into_iter().filter(|list| entry.has(list)) {
+            new.set(list, entry[list].clone());
         }
-        let parts = plain.iter().filter_map(|part| {
-            let (of, name) = part["name"].text().split_once('/')?;
+
+        let subresources = plain.iter().filter_map(|subresource| {
+            let (parent, name) = subresource["name"].text().split_once('/')?;
             let fields = [
                 ("subresource", name.into()),
-                ("responseKind", kind(part)),
-                ("verbs", part["verbs"].clone()),
+                ("responseKind", kind(subresource)),
+                ("verbs", subresource["verbs"].clone()),
             ];
-            (of == row["name"].text()).then(|| object(&fields))
+            (parent == entry["name"].text()).then(|| object(&fields))
         });
-        let parts: Vec<Value> = parts.collect();
-        if !parts.is_empty() {
-            new.set("subresources", Value::Array(parts));
+
+        let subresources: Vec<Value> = subresources.collect();
+        if !subresources.is_empty() {
+            new.set("subresources", Value::Array(subresources));
         }
-        rows.push(new);
+
+        entries.push(new);
     }
-    rows
+
+    entries
 }
 
-/// Paths that are no part of the resource tree.
-pub(crate) fn other(
+/// Serves the non-resource paths.
+pub(crate) fn serve_non_resource(
     api: &Arc<Api>,
     ctx: &daemon::Context,
     path: &str,
@@ -305,28 +352,34 @@ pub(crate) fn other(
     accept: Option<&str>,
 ) -> Result<HttpResponse, ApiError> {
     let query = Query::new(query);
-    let text = |text: String| full(StatusCode::OK, "text/plain; charset=utf-8", text);
-    let missing =
-        || full(StatusCode::NOT_FOUND, "text/plain; charset=utf-8", "404 page not found\n");
+    let text = |text: String| full_response(StatusCode::OK, "text/plain; charset=utf-8", text);
+    let missing = || {
+        full_response(StatusCode::NOT_FOUND, "text/plain; charset=utf-8", "404 page not found\n")
+    };
     let path = path.trim_end_matches('/');
-    if let Some(response) = health(ctx, path, &query) {
+
+    if let Some(response) = serve_health(ctx, path, &query) {
         return Ok(response);
     }
+
     let catalog = api.catalog.load_full();
     Ok(match path {
-        "" => reply(&object(&[("paths", texts(&paths(&catalog)))]), Format::Json),
-        "/version" => reply(&version(), Format::Json),
+        "" => encode_response(
+            &object(&[("paths", string_array(&root_paths(&catalog)))]),
+            Format::Json,
+        ),
+        "/version" => encode_response(&version_info(), Format::Json),
         "/metrics" => {
-            for row in catalog.all().iter().filter(|row| row.stored) {
-                let objects = api.shelf(row).len();
-                api.metrics.stored(row.resource_name().to_string(), objects);
+            for entry in catalog.all().iter().filter(|entry| entry.stored) {
+                let objects = api.resource_cache(entry).len();
+                api.metrics.set_object_count(entry.resource_name().to_string(), objects);
             }
             text(ctx.metrics.render())
         }
         "/openid/v1/jwks" => {
             let keys = serde_json::to_vec(&api.authenticator.signer.jwks());
             let keys = keys.map_err(|error| ApiError::Internal(error.to_string()))?;
-            full(StatusCode::OK, "application/jwk-set+json", keys)
+            full_response(StatusCode::OK, "application/jwk-set+json", keys)
         }
         "/.well-known/openid-configuration" => {
             let issuer = api.authenticator.signer.issuer();
@@ -335,54 +388,62 @@ pub(crate) fn other(
                 "response_types_supported": ["id_token"], "subject_types_supported": ["public"],
                 "id_token_signing_alg_values_supported": ["RS256"],
             });
-            reply(&configuration, Format::Json)
+            encode_response(&configuration, Format::Json)
         }
-        _ => openapi(api, &catalog, path, accept).unwrap_or_else(missing),
+        _ => serve_openapi(api, &catalog, path, accept).unwrap_or_else(missing),
     })
 }
 
-/// The OpenAPI document at `path`, if there is one.
-fn openapi(
+/// Serves the OpenAPI document at `path`, or returns `None` if there is none.
+fn serve_openapi(
     api: &Api,
     catalog: &Arc<api::Catalog>,
     path: &str,
     accept: Option<&str>,
 ) -> Option<HttpResponse> {
     let json = |name: &str, build: &dyn Fn() -> Value| {
-        let bytes = api.documents.get(name, catalog, &[], || build().to_bytes());
-        full(StatusCode::OK, "application/json", bytes)
+        let bytes = api.discovery_cache.get(name, catalog, &[], || build().to_bytes());
+        full_response(StatusCode::OK, "application/json", bytes)
     };
+
     Some(match path {
-        // Go clients take nothing but protobuf, and name it in one of two ways.
+        // Go clients accept only protobuf, under either of two media types.
         "/openapi/v2" if accept.is_some_and(|accept| accept.contains(OPENAPI_V2)) => {
-            let bytes =
-                api.documents.get(OPENAPI_V2, catalog, &[], || api::openapi::encoded(catalog));
-            full(StatusCode::OK, OPENAPI_V2_PROTOBUF, bytes)
+            let bytes = api
+                .discovery_cache
+                .get(OPENAPI_V2, catalog, &[], || api::openapi::v2_protobuf(catalog));
+            full_response(StatusCode::OK, OPENAPI_V2_PROTOBUF, bytes)
         }
-        "/openapi/v2" => json(path, &|| api::openapi::swagger(catalog)),
+        "/openapi/v2" => json(path, &|| api::openapi::v2_document(catalog)),
         "/openapi/v3" => {
-            // Answers are not to be cached, so that the number of kinds says enough of what changed.
+            // Responses are not cacheable, so the number of resources is a good enough hash input.
             let hash = |path: &str| {
                 format!("{:X}", Sha256::digest(format!("{}/{path}", catalog.all().len())))
             };
-            let mut index = api::openapi::index(catalog, &hash);
-            for other in api.aggregate.all().iter() {
-                let path = format!("apis/{}/{}", other.group, other.version);
+            let mut index = api::openapi::v3_index(catalog, &hash);
+
+            for remote_service in api.aggregator.all().iter() {
+                let path = format!("apis/{}/{}", remote_service.group, remote_service.version);
                 let url = format!("/openapi/v3/{path}");
                 index.set_at(&["paths", &path, "serverRelativeURL"], url);
             }
-            reply(&index, Format::Json)
+
+            encode_response(&index, Format::Json)
         }
         _ => {
-            let of = path.strip_prefix("/openapi/v3/")?;
-            match super::request_info::parse(of) {
-                Target::Version { group, version } if catalog.has_version(&group, &version) => {
+            let document_path = path.strip_prefix("/openapi/v3/")?;
+            match super::request_info::parse(document_path) {
+                RequestTarget::Version { group, version }
+                    if catalog.has_version(&group, &version) =>
+                {
                     let name = format!("/openapi/v3/{group}/{version}");
-                    json(&name, &|| api::openapi::document(catalog, &group, &version))
+                    json(&name, &|| api::openapi::v3_document(catalog, &group, &version))
                 }
-                // client-go fetches all that the index names.
-                _ if api::openapi::index(catalog, &|_| String::new())["paths"].has(of) => {
-                    reply(&api::openapi::plain_document(of), Format::Json)
+                // client-go fetches every document that the index lists.
+                _ if api::openapi::v3_index(catalog, &|_| String::new())["paths"]
+                    .has(document_path) =>
+                {
+                    encode_response(&api::openapi::stub_document(document_path), Format::Json)
                 }
                 _ => return None,
             }
@@ -390,7 +451,7 @@ fn openapi(
     })
 }
 
-fn version() -> Value {
+fn version_info() -> Value {
     let version = format!("v1.{KUBERNETES_MINOR}.0+ironclad-{}", env!("CARGO_PKG_VERSION"));
     apimachinery::json!({
         "major": "1", "minor": KUBERNETES_MINOR, "gitVersion": version,
@@ -401,7 +462,7 @@ fn version() -> Value {
     })
 }
 
-fn paths(catalog: &api::Catalog) -> Vec<String> {
+fn root_paths(catalog: &api::Catalog) -> Vec<String> {
     let mut paths: Vec<String> = [
         "/.well-known/openid-configuration",
         "/api",
@@ -418,41 +479,51 @@ fn paths(catalog: &api::Catalog) -> Vec<String> {
     ]
     .map(str::to_owned)
     .into();
+
     for group in catalog.groups().iter().filter(|g| !g.name.is_empty()) {
         paths.push(format!("/apis/{}", group.name));
         paths.extend(group.versions.iter().map(|v| format!("/apis/{}/{v}", group.name)));
     }
+
     paths.sort();
     paths
 }
 
-/// `/healthz`, `/livez`, `/readyz`, and each check below them.
-fn health(ctx: &daemon::Context, path: &str, query: &Query) -> Option<HttpResponse> {
+/// Serves `/healthz`, `/livez`, `/readyz` and their individual checks. Returns `None` for other
+/// paths.
+fn serve_health(ctx: &daemon::Context, path: &str, query: &Query) -> Option<HttpResponse> {
     let mut parts = path.trim_start_matches('/').splitn(2, '/');
     let endpoint = parts.next().filter(|e| matches!(*e, "healthz" | "livez" | "readyz"))?;
-    let lacks = ctx.health.lacks();
+    let unready = ctx.health.failing_checks();
     let mut checks = vec!["ping", "etcd"];
+
     if endpoint == "readyz" {
         checks.extend(["informer-sync", "shutdown"]);
     }
+
     let plain = "text/plain; charset=utf-8";
     if let Some(check) = parts.next() {
         return Some(match checks.contains(&check) {
-            true if lacks.contains(&check) => {
-                full(StatusCode::INTERNAL_SERVER_ERROR, plain, "internal server error: not ready\n")
-            }
-            true => full(StatusCode::OK, plain, "ok"),
-            false => full(StatusCode::NOT_FOUND, plain, "404 page not found\n"),
+            true if unready.contains(&check) => full_response(
+                StatusCode::INTERNAL_SERVER_ERROR,
+                plain,
+                "internal server error: not ready\n",
+            ),
+            true => full_response(StatusCode::OK, plain, "ok"),
+            false => full_response(StatusCode::NOT_FOUND, plain, "404 page not found\n"),
         });
     }
+
     let excluded = query.all("exclude");
     let failed: Vec<&&str> = checks
         .iter()
-        .filter(|check| lacks.contains(*check) && !excluded.iter().any(|e| e == **check))
+        .filter(|check| unready.contains(*check) && !excluded.iter().any(|e| e == **check))
         .collect();
+
     if failed.is_empty() && query.get("verbose").is_none() {
-        return Some(full(StatusCode::OK, plain, "ok"));
+        return Some(full_response(StatusCode::OK, plain, "ok"));
     }
+
     let mut body = String::new();
     for check in &checks {
         let line = if excluded.iter().any(|e| e == check) {
@@ -464,11 +535,13 @@ fn health(ctx: &daemon::Context, path: &str, query: &Query) -> Option<HttpRespon
         };
         body.push_str(&line);
     }
-    let (code, end) = if failed.is_empty() {
+
+    let (code, outcome) = if failed.is_empty() {
         (StatusCode::OK, "passed")
     } else {
         (StatusCode::INTERNAL_SERVER_ERROR, "failed")
     };
-    body.push_str(&format!("{endpoint} check {end}\n"));
-    Some(full(code, plain, body))
+    body.push_str(&format!("{endpoint} check {outcome}\n"));
+
+    Some(full_response(code, plain, body))
 }

@@ -1,71 +1,76 @@
-//! What a request path means.
+//! Parses request paths. Upstream: `RequestInfoFactory` in
+//! `k8s.io/apiserver/pkg/endpoints/request`.
 
 use std::borrow::Cow;
 
-/// A path below `/api` or `/apis`, taken apart. Nothing is decoded or checked against the catalog.
+/// The components of a resource path under `/api` or `/apis`. They are not checked against the
+/// catalog.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ResourcePath {
     pub(crate) group: String,
     pub(crate) version: String,
     pub(crate) namespace: String,
-    /// Plural name.
+    /// The plural resource name.
     pub(crate) resource: String,
     pub(crate) name: String,
     pub(crate) subresource: String,
-    /// What follows a proxy subresource.
-    pub(crate) rest: String,
-    /// The deprecated `/watch/` form.
+    /// The remainder of the path after a `proxy` subresource.
+    pub(crate) proxy_path: String,
+    /// Whether the path uses the deprecated `/watch/` prefix.
     pub(crate) watch: bool,
 }
 
-/// Where a path leads.
+/// What a request path refers to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Target {
-    /// `/api` or `/apis`: the groups.
+pub(crate) enum RequestTarget {
+    /// `/api` (legacy) or `/apis`: group discovery.
     Groups { legacy: bool },
     /// `/apis/<group>`
     Group(String),
-    /// `/api/v1` or `/apis/<group>/<version>`: its resources.
+    /// `/api/v1` or `/apis/<group>/<version>`: resource discovery.
     Version { group: String, version: String },
-    /// A resource.
+    /// A collection, an object or a subresource.
     Resource(ResourcePath),
     /// Anything else, such as `/healthz`.
     Other,
 }
 
-/// Reads a path (without query).
-pub(crate) fn parse(path: &str) -> Target {
+/// Parses a path without its query string.
+pub(crate) fn parse(path: &str) -> RequestTarget {
     let decoded: Vec<Cow<'_, str>> = path
         .split('/')
         .filter(|s| !s.is_empty())
         .map(|s| percent_encoding::percent_decode_str(s).decode_utf8_lossy())
         .collect();
+
     if path.contains("//") {
-        return Target::Other;
+        return RequestTarget::Other;
     }
+
     let parts: Vec<&str> = decoded.iter().map(AsRef::as_ref).collect();
     match parts.as_slice() {
-        ["api"] => Target::Groups { legacy: true },
-        ["apis"] => Target::Groups { legacy: false },
+        ["api"] => RequestTarget::Groups { legacy: true },
+        ["apis"] => RequestTarget::Groups { legacy: false },
         ["api", version] => {
-            Target::Version { group: String::new(), version: (*version).to_owned() }
+            RequestTarget::Version { group: String::new(), version: (*version).to_owned() }
         }
-        ["apis", group] => Target::Group((*group).to_owned()),
+        ["apis", group] => RequestTarget::Group((*group).to_owned()),
         ["apis", group, version] => {
-            Target::Version { group: (*group).to_owned(), version: (*version).to_owned() }
+            RequestTarget::Version { group: (*group).to_owned(), version: (*version).to_owned() }
         }
-        ["api", version, rest @ ..] => resource("", version, rest),
-        ["apis", group, version, rest @ ..] => resource(group, version, rest),
-        _ => Target::Other,
+        ["api", version, rest @ ..] => parse_resource_path("", version, rest),
+        ["apis", group, version, rest @ ..] => parse_resource_path(group, version, rest),
+        _ => RequestTarget::Other,
     }
 }
 
-fn resource(group: &str, version: &str, rest: &[&str]) -> Target {
+fn parse_resource_path(group: &str, version: &str, rest: &[&str]) -> RequestTarget {
     let mut path = ResourcePath {
         group: group.to_owned(),
         version: version.to_owned(),
         ..ResourcePath::default()
     };
+
     let rest = match rest {
         ["watch", rest @ ..] if !rest.is_empty() => {
             path.watch = true;
@@ -73,7 +78,9 @@ fn resource(group: &str, version: &str, rest: &[&str]) -> Target {
         }
         rest => rest,
     };
-    // `/namespaces/x/pods` is about pods, `/namespaces/x/finalize` about the namespace.
+
+    // `/namespaces/x/pods` refers to pods, but `/namespaces/x/finalize` to a subresource of the
+    // namespace.
     let rest = match rest {
         ["namespaces", namespace, resource, ..] if !matches!(*resource, "status" | "finalize") => {
             path.namespace = (*namespace).to_owned();
@@ -81,27 +88,30 @@ fn resource(group: &str, version: &str, rest: &[&str]) -> Target {
         }
         rest => rest,
     };
+
     let mut parts = rest.iter().map(ToString::to_string);
     path.resource = parts.next().unwrap_or_default();
     path.name = parts.next().unwrap_or_default();
     path.subresource = parts.next().unwrap_or_default();
-    path.rest = parts.collect::<Vec<_>>().join("/");
+    path.proxy_path = parts.collect::<Vec<_>>().join("/");
+
     if path.resource == "namespaces" && path.namespace.is_empty() {
         path.namespace.clone_from(&path.name);
     }
-    if !path.rest.is_empty() && path.subresource != "proxy" {
-        return Target::Other;
+    if !path.proxy_path.is_empty() && path.subresource != "proxy" {
+        return RequestTarget::Other;
     }
-    Target::Resource(path)
+
+    RequestTarget::Resource(path)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn read(path: &str) -> String {
+    fn describe(path: &str) -> String {
         match parse(path) {
-            Target::Resource(p) => format!(
+            RequestTarget::Resource(p) => format!(
                 "{}/{} ns={} {} {} {} {}{}",
                 p.group,
                 p.version,
@@ -109,7 +119,7 @@ mod tests {
                 p.resource,
                 p.name,
                 p.subresource,
-                p.rest,
+                p.proxy_path,
                 if p.watch { "watch" } else { "" }
             ),
             other => format!("{other:?}"),
@@ -117,8 +127,8 @@ mod tests {
     }
 
     #[test]
-    fn paths_mean_what_kubernetes_means() {
-        for (path, meaning) in [
+    fn paths_are_parsed_like_upstream() {
+        for (path, expected) in [
             ("/api/v1/pods", "/v1 ns= pods   "),
             ("/api/v1/namespaces/a/pods/p/log", "/v1 ns=a pods p log "),
             ("/api/v1/namespaces/a", "/v1 ns=a namespaces a  "),
@@ -131,7 +141,7 @@ mod tests {
             ("/version", "Other"),
             ("/api/v1/namespaces/a//pods", "Other"),
         ] {
-            assert_eq!(read(path), meaning, "{path}");
+            assert_eq!(describe(path), expected, "{path}");
         }
     }
 }

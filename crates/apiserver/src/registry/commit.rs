@@ -1,4 +1,4 @@
-//! One conditional transaction for one decision.
+//! Commits each write as one conditional transaction.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,113 +11,122 @@ use parking_lot::Mutex;
 
 use super::{Api, store_error};
 use crate::storage::cacher::entry::Entry;
-use crate::storage::etcd::{Expect, TxnEnd, Write};
+use crate::storage::etcd::{Precondition, TxnResult, Write};
 use crate::storage::keys;
 
-/// What else has to be true, and is written, in an object's transaction: claims on addresses and ports.
+/// Additional preconditions and writes for an object's transaction: IP and port allocations, quota
+/// updates, and checks on its namespace and CRD.
 #[derive(Debug, Default)]
-pub(crate) struct Claims {
-    pub(crate) expect: Vec<Expect>,
+pub(crate) struct TxnExtras {
+    pub(crate) expect: Vec<Precondition>,
     pub(crate) writes: Vec<Write>,
 }
 
-/// How a commit ended.
+/// The result of a commit.
 #[derive(Debug)]
-pub(crate) enum Committed {
-    /// Written; the object as it now is.
+pub(crate) enum CommitResult {
+    /// The write succeeded. Holds the stored object.
     Done(Arc<Entry>),
-    /// The object is not what was expected, but this (or absent).
-    Changed(Option<Arc<Entry>>),
-    /// A claim was taken by somebody else in the meantime.
-    ClaimTaken,
+    /// The object changed concurrently. Holds its current state, or `None` if it is absent.
+    Conflict(Option<Arc<Entry>>),
+    /// One of the additional preconditions failed because of a concurrent write.
+    PreconditionFailed,
 }
 
-/// How long events are kept.
+/// How long Events are kept. kube-apiserver: `--event-ttl`.
 pub(crate) const EVENT_TTL: Duration = Duration::from_secs(3600);
-/// Objects that expire together: a lease is shared by what is written within this time.
-const LEASE_SHARED: Duration = Duration::from_secs(60);
 
-/// The store's lease under which events are written.
+/// Events written within this period share one lease, and so expire together.
+const LEASE_REUSE_DURATION: Duration = Duration::from_secs(60);
+
+/// The current store lease for Events, and when it was granted.
 #[derive(Debug, Default)]
-pub(crate) struct Leases(Mutex<Option<(i64, Duration)>>);
+pub(crate) struct EventLeaseCache(Mutex<Option<(i64, Duration)>>);
 
-/// The bytes that are stored: the object without its revision.
-pub(crate) fn stored_bytes(resource: &Resource, object: &Value) -> Bytes {
+/// Encodes an object for storage: in its storage version and without `resourceVersion`.
+pub(crate) fn encode_for_storage_version(resource: &Resource, object: &Value) -> Bytes {
     let version = resource.storage_api_version();
     let (given, _) = apimachinery::meta::type_meta(object);
-    let bare = apimachinery::meta::resource_version(object).is_empty();
-    if resource.to_storage.is_none() && bare && given == version {
+    let has_no_version = apimachinery::meta::resource_version(object).is_empty();
+
+    if resource.to_storage.is_none() && has_no_version && given == version {
         return object.to_bytes().into();
     }
+
     let mut object = object.clone();
     if let Some(convert) = resource.to_storage {
         convert(&mut object);
     }
+
     object.remove_at(&["metadata", "resourceVersion"]);
     object.set("apiVersion", version);
     object.to_bytes().into()
 }
 
-/// An object ready to be stored.
+/// An object encoded for storage.
 ///
-/// It takes the place of the object's tree while the store works: memory that is given back before the wait is still in
-/// the processor's caches for the next request, and what is freed on the thread that took it is freed fast.
+/// It replaces the parsed object while the store call is in flight. Memory freed before the await
+/// is still in the CPU cache for the next request, and freeing on the allocating thread is faster.
 #[derive(Debug)]
-pub(crate) struct Ready {
+pub(crate) struct EncodedObject {
     key: Bytes,
     value: Bytes,
 }
 
-impl Ready {
+impl EncodedObject {
     pub(crate) fn new(resource: &Resource, object: Value) -> Self {
-        let (namespace, name) =
-            (apimachinery::meta::namespace(&object), apimachinery::meta::name(&object));
-        let key = keys::object(resource, namespace, name);
-        Self { key, value: stored_bytes(resource, &object) }
+        let namespace = apimachinery::meta::namespace(&object);
+        let name = apimachinery::meta::name(&object);
+        let key = keys::object_key(resource, namespace, name);
+        Self { key, value: encode_for_storage_version(resource, &object) }
     }
 
-    /// As it is served once it is stored at `revision`; a dry run shows it without.
+    /// Returns the object as served at `revision`. A dry-run create passes 0.
     pub(crate) fn entry(&self, revision: i64) -> Arc<Entry> {
         Entry::new(&self.value, revision)
     }
 
-    /// The object again, for another try.
-    pub(crate) fn object(&self, resource: &Resource) -> Value {
-        let mut object = super::list::parsed(resource, &self.entry(0));
+    /// Decodes the object again for a retry.
+    pub(crate) fn decode(&self, resource: &Resource) -> Value {
+        let mut object = super::list::parse_as(resource, &self.entry(0));
         object.remove_at(&["metadata", "resourceVersion"]);
         object
     }
 }
 
 impl Api {
-    /// Stores an object if its key was last written at `expected` (0: absent) and all claims hold.
+    /// Stores an object if its key is at revision `expected` (0 means absent) and all other
+    /// preconditions hold.
     pub(crate) async fn put(
         &self,
         resource: &Resource,
-        object: &Ready,
+        object: &EncodedObject,
         expected: i64,
-        claims: Claims,
-    ) -> Result<Committed, ApiError> {
-        let (key, value) = (object.key.clone(), object.value.clone());
+        extras: TxnExtras,
+    ) -> Result<CommitResult, ApiError> {
+        let key = object.key.clone();
+        let value = object.value.clone();
         let lease = if resource.storage_prefix == "events" { self.event_lease().await? } else { 0 };
         let write = Write::Put { key: key.clone(), value, lease };
-        match self.transact(resource, key, write, expected, claims).await? {
-            Ok(revision) => Ok(Committed::Done(object.entry(revision))),
+
+        match self.transact(resource, key, write, expected, extras).await? {
+            Ok(revision) => Ok(CommitResult::Done(object.entry(revision))),
             Err(other) => Ok(other),
         }
     }
 
-    /// Removes the object of `entry` if it is still at that revision; `last` is how its end is shown.
+    /// Deletes an object if it is still at the revision of `entry`. `last` is the final state to
+    /// return to the client.
     pub(crate) async fn remove(
         &self,
         resource: &Resource,
-        last: Ready,
+        last: EncodedObject,
         entry: &Entry,
-        claims: Claims,
-    ) -> Result<Committed, ApiError> {
+        extras: TxnExtras,
+    ) -> Result<CommitResult, ApiError> {
         let write = Write::Delete { key: last.key.clone() };
-        match self.transact(resource, last.key, write, entry.revision, claims).await? {
-            Ok(revision) => Ok(Committed::Done(Entry::new(&last.value, revision))),
+        match self.transact(resource, last.key, write, entry.revision, extras).await? {
+            Ok(revision) => Ok(CommitResult::Done(Entry::new(&last.value, revision))),
             Err(other) => Ok(other),
         }
     }
@@ -128,26 +137,32 @@ impl Api {
         key: Bytes,
         write: Write,
         expected: i64,
-        claims: Claims,
-    ) -> Result<Result<i64, Committed>, ApiError> {
-        let mut expect = vec![Expect { key, revision: expected }];
-        expect.extend(claims.expect);
+        extras: TxnExtras,
+    ) -> Result<Result<i64, CommitResult>, ApiError> {
+        let mut expect = vec![Precondition { key, revision: expected }];
+        expect.extend(extras.expect);
+
         let mut writes = vec![write];
-        writes.extend(claims.writes);
-        debug_assert!(writes.len() <= crate::storage::etcd::WRITES_MAX);
+        writes.extend(extras.writes);
+        debug_assert!(writes.len() <= crate::storage::etcd::MAX_WRITES_PER_TXN);
+
         match self.etcd.txn(&expect, writes).await.map_err(store_error)? {
-            TxnEnd::Done(revision) => {
-                // It has to count for the writer's next request. It is written all the same if the cache is too late.
-                if crate::admission::judges_by(resource) && !self.cache.wait(revision).await {
+            TxnResult::Committed(revision) => {
+                // Wait for the watch cache, so that the change applies to the client's next
+                // request. The write has succeeded even if the wait times out.
+                if crate::admission::is_policy_input(resource)
+                    && !self.cache.wait_for_revision(revision).await
+                {
                     tracing::info!(revision, "the watch cache is behind the store");
                 }
+
                 Ok(Ok(revision))
             }
-            TxnEnd::Failed(own) => {
-                if own.as_ref().map_or(0, |stored| stored.revision) == expected {
-                    return Ok(Err(Committed::ClaimTaken));
+            TxnResult::Failed(current) => {
+                if current.as_ref().map_or(0, |stored| stored.revision) == expected {
+                    return Ok(Err(CommitResult::PreconditionFailed));
                 }
-                Ok(Err(Committed::Changed(own.as_ref().map(Entry::of))))
+                Ok(Err(CommitResult::Conflict(current.as_ref().map(Entry::from_stored))))
             }
         }
     }
@@ -155,15 +170,17 @@ impl Api {
     /// The lease for events written now.
     async fn event_lease(&self) -> Result<i64, ApiError> {
         let now = self.clock.monotonic();
-        if let Some((lease, since)) = *self.leases.0.lock()
-            && now.saturating_sub(since) < LEASE_SHARED
+        if let Some((lease, since)) = *self.event_lease_cache.0.lock()
+            && now.saturating_sub(since) < LEASE_REUSE_DURATION
         {
             return Ok(lease);
         }
-        let ttl = EVENT_TTL.as_secs() + LEASE_SHARED.as_secs();
-        let granted = self.etcd.grant(i64::try_from(ttl).unwrap_or(i64::MAX)).await;
+
+        let ttl = EVENT_TTL.as_secs() + LEASE_REUSE_DURATION.as_secs();
+        let granted = self.etcd.grant_lease(i64::try_from(ttl).unwrap_or(i64::MAX)).await;
         let lease = granted.map_err(store_error)?;
-        *self.leases.0.lock() = Some((lease, now));
+        *self.event_lease_cache.0.lock() = Some((lease, now));
+
         Ok(lease)
     }
 }

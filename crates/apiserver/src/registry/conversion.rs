@@ -1,128 +1,158 @@
-//! Custom resources in other versions than they are stored in, and with defaults that came later.
+//! Converts custom resources between versions, and applies schema defaults on read.
 //!
-//! Versions that differ by more than their names are converted by the definition's webhook
-//! (<https://kubernetes.io/docs/tasks/extend-kubernetes/custom-resources/custom-resource-definition-versioning/>). What comes
-//! of it is kept with the object, so that reads and watches of it ask once.
+//! Versions that differ in more than their name use the CRD's conversion webhook. Results are
+//! cached with the object, so reads and watches call the webhook only once.
+//!
+//! See
+//! <https://kubernetes.io/docs/tasks/extend-kubernetes/custom-resources/custom-resource-definition-versioning/>.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::catalog::{Form, Resource, api_version};
+use api::catalog::{CustomConversion, Resource, api_version};
 use apimachinery::error::ApiError;
 use apimachinery::json;
 use apimachinery::value::Value;
 use bytes::Bytes;
 
 use super::Api;
-use super::commit::Ready;
+use super::commit::EncodedObject;
 use crate::egress::webhook;
-use crate::storage::cacher::Cache;
+use crate::storage::cacher::WatchCache;
 use crate::storage::cacher::entry::Entry;
 
-/// How long a conversion may take.
-const TIMEOUT: Duration = Duration::from_secs(30);
+/// The timeout of a conversion webhook call.
+const CONVERSION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Entries as `resource` shows them today.
+/// Converts entries to `resource`'s version and applies its current defaults.
 ///
 /// # Errors
-/// 500 when a webhook does not convert them.
-pub(crate) async fn shown(
-    cache: &Cache,
+///
+/// Returns 500 if the conversion webhook fails.
+pub(crate) async fn convert_entries(
+    cache: &WatchCache,
     resource: &Resource,
     mut entries: Vec<Arc<Entry>>,
 ) -> Result<Vec<Arc<Entry>>, ApiError> {
-    let Some(form) = &resource.form else { return Ok(entries) };
-    let (mut left, version) = (Vec::new(), resource.api_version());
-    for (at, entry) in entries.iter_mut().enumerate() {
-        match entry.form(&form.id) {
-            Some(known) => *entry = known,
-            None if !form.fills && entry.revision >= form.since && entry.is_of(&version) => {}
-            None => left.push(at),
+    let Some(form) = &resource.conversion else { return Ok(entries) };
+    let mut pending = Vec::new();
+    let version = resource.api_version();
+
+    for (index, entry) in entries.iter_mut().enumerate() {
+        match entry.cached_conversion(&form.id) {
+            Some(cached) => *entry = cached,
+            None if !form.has_defaults
+                && entry.revision >= form.crd_revision
+                && entry.has_api_version(&version) => {}
+            None => pending.push(index),
         }
     }
-    if left.is_empty() {
+
+    if pending.is_empty() {
         return Ok(entries);
     }
-    let stored: Vec<Value> = left.iter().map(|at| entries[*at].parse()).collect();
+
+    let stored: Vec<Value> = pending.iter().map(|index| entries[*index].parse()).collect();
     let converted = convert(cache, resource, form, &version, stored.clone()).await?;
-    for ((at, stored), mut object) in left.into_iter().zip(stored).zip(converted) {
-        let entry = &mut entries[at];
-        // What is newer only by the latest schema: a watch outlives the schema that it began with.
-        if (entry.revision < form.since
-            || (!entry.is_of(&version) && latest(cache, resource, form)))
-            && let Ok(known) = apimachinery::codec::conform(object.clone(), &resource.schema)
+    for ((index, stored), mut object) in pending.into_iter().zip(stored).zip(converted) {
+        let entry = &mut entries[index];
+
+        // Prune newer objects only with the latest schema, because a watch can outlive the schema
+        // that it started with.
+        if (entry.revision < form.crd_revision
+            || (!entry.has_api_version(&version) && is_latest_generation(cache, resource, form)))
+            && let Ok(cached) = apimachinery::codec::normalize(object.clone(), &resource.schema)
         {
-            object = known.value;
+            object = cached.value;
         }
-        api::defaults::apply(&mut object, resource);
-        let other = (object != stored).then(|| Entry::other(&object, entry.revision));
-        entry.keep_form(&form.id, other.clone());
-        if let Some(other) = other {
-            // Shown again, it is as it should be.
-            other.keep_form(&form.id, None);
-            *entry = other;
+
+        api::defaults::apply_defaults(&mut object, resource);
+        let changed = (object != stored).then(|| Entry::from_object(&object, entry.revision));
+        entry.cache_conversion(&form.id, changed.clone());
+
+        if let Some(changed) = changed {
+            // The converted entry needs no further conversion.
+            changed.cache_conversion(&form.id, None);
+            *entry = changed;
         }
     }
+
     Ok(entries)
 }
 
-/// Whether the definition still says what `form` was made of.
-fn latest(cache: &Cache, resource: &Resource, form: &Form) -> bool {
+/// Returns whether `form` was built from the CRD's current generation.
+fn is_latest_generation(cache: &WatchCache, resource: &Resource, form: &CustomConversion) -> bool {
     let name = format!("{}.{}", resource.plural, resource.group);
-    let found = cache.shelf(crate::controllers::crd::SHELF).get(&name);
-    found.is_some_and(|definition| {
-        apimachinery::meta::generation(&definition.tree()) == form.generation
-    })
+    let found = cache.resource(crate::controllers::crd::CRDS_PREFIX).get(&name);
+    found.is_some_and(|crd| apimachinery::meta::generation(&crd.parsed()) == form.generation)
 }
 
-/// Objects in another version of their resource.
+/// Converts objects to `version`, through the webhook if the CRD has one.
 async fn convert(
-    cache: &Cache,
+    cache: &WatchCache,
     resource: &Resource,
-    form: &Form,
+    form: &CustomConversion,
     version: &str,
     mut objects: Vec<Value>,
 ) -> Result<Vec<Value>, ApiError> {
-    let mut foreign: Vec<&mut Value> = objects
+    let mut to_convert: Vec<&mut Value> = objects
         .iter_mut()
         .filter(|object| apimachinery::meta::type_meta(object).0 != version)
         .collect();
-    if foreign.is_empty() {
+
+    if to_convert.is_empty() {
         return Ok(objects);
     }
+
     if form.webhook.is_null() {
-        foreign.iter_mut().for_each(|object| object.set("apiVersion", version));
+        to_convert.iter_mut().for_each(|object| object.set("apiVersion", version));
         return Ok(objects);
     }
-    let failed = |why: String| {
+
+    let failed = |reason: String| {
         let kind = &resource.kind;
-        ApiError::Internal(format!("conversion webhook for {version}, Kind={kind} failed: {why}"))
+        ApiError::Internal(format!(
+            "conversion webhook for {version}, Kind={kind} failed: {reason}"
+        ))
     };
-    let of = webhook::version(&form.webhook["conversionReviewVersions"]);
+
+    let review_version = webhook::review_version(&form.webhook["conversionReviewVersions"]);
     let review = json!({
-        "apiVersion": format!("apiextensions.k8s.io/{of}"), "kind": "ConversionReview",
+        "apiVersion": format!("apiextensions.k8s.io/{review_version}"), "kind": "ConversionReview",
         "request": {
             "uid": uuid::Uuid::new_v4().to_string(), "desiredAPIVersion": version,
-            "objects": Value::Array(foreign.iter().map(|object| (**object).clone()).collect()),
+            "objects": Value::Array(to_convert.iter().map(|object| (**object).clone()).collect()),
         },
     });
+
     let client = &form.webhook["clientConfig"];
-    let mut answer = webhook::ask(cache, client, "", &review, TIMEOUT).await.map_err(failed)?;
-    if answer["result"]["status"].text() != "Success" {
-        return Err(failed(answer["result"]["message"].text().to_owned()));
+    let mut response = webhook::post_review(cache, client, "", &review, CONVERSION_TIMEOUT)
+        .await
+        .map_err(failed)?;
+
+    if response["result"]["status"].text() != "Success" {
+        return Err(failed(response["result"]["message"].text().to_owned()));
     }
-    let made = answer.remove("convertedObjects").unwrap_or_default();
-    let made = made.items();
-    if made.len() != foreign.len() {
-        return Err(failed(format!("expected {} objects, got {}", foreign.len(), made.len())));
+
+    let results = response.remove("convertedObjects").unwrap_or_default();
+    let results = results.items();
+    if results.len() != to_convert.len() {
+        return Err(failed(format!(
+            "expected {} objects, got {}",
+            to_convert.len(),
+            results.len()
+        )));
     }
-    for (object, new) in foreign.into_iter().zip(made) {
+
+    for (object, new) in to_convert.into_iter().zip(results) {
         if apimachinery::meta::type_meta(new) != (version, resource.kind.as_ref()) {
             let (version, kind) = apimachinery::meta::type_meta(new);
             return Err(failed(format!("got an object of {version}, Kind={kind}")));
         }
+
         let mut new = new.clone();
-        // Of what all objects have, only these are its business.
+
+        // A webhook may change only the labels and annotations in `metadata`.
         let mut metadata = object["metadata"].clone();
         for key in ["labels", "annotations"] {
             match new["metadata"].get(key).cloned() {
@@ -130,70 +160,78 @@ async fn convert(
                 None => drop(metadata.remove(key)),
             }
         }
+
         new.set("metadata", metadata);
         *object = new;
     }
+
     Ok(objects)
 }
 
 impl Api {
-    /// An entry as `resource` shows it today.
+    /// Converts an entry to `resource`'s version and applies its current defaults.
     ///
     /// # Errors
-    /// 500 when a webhook does not convert it.
-    pub(crate) async fn shown(
+    ///
+    /// Returns 500 if the conversion webhook fails.
+    pub(crate) async fn convert_to_request_version(
         &self,
         resource: &Resource,
         entry: Arc<Entry>,
     ) -> Result<Arc<Entry>, ApiError> {
-        if resource.form.is_none() {
+        if resource.conversion.is_none() {
             return Ok(entry);
         }
-        let mut shown = shown(&self.cache, resource, vec![entry.clone()]).await?;
-        Ok(shown.pop().unwrap_or(entry))
+        let mut entries = convert_entries(&self.cache, resource, vec![entry.clone()]).await?;
+        Ok(entries.pop().unwrap_or(entry))
     }
 
-    /// The bytes of an entry as this resource serves them.
+    /// Returns an entry's JSON as `resource` serves it.
     ///
     /// # Errors
-    /// 500 when a webhook does not convert it.
-    pub(crate) async fn serve(
+    ///
+    /// Returns 500 if the conversion webhook fails.
+    pub(crate) async fn response_bytes(
         &self,
         resource: &Resource,
         entry: &Arc<Entry>,
     ) -> Result<Bytes, ApiError> {
-        let entry = self.shown(resource, entry.clone()).await?;
+        let entry = self.convert_to_request_version(resource, entry.clone()).await?;
         if entry.revision == 0 {
-            // Never stored: a dry run has no revision to show.
-            let mut value = super::list::parsed(resource, &entry);
+            // A dry-run create was never stored, so it has no `resourceVersion`.
+            let mut value = super::list::parse_as(resource, &entry);
             value.remove_at(&["metadata", "resourceVersion"]);
             return Ok(value.to_bytes().into());
         }
-        Ok(super::list::served(resource, entry).bytes.clone())
+
+        Ok(super::list::to_served_version(resource, entry).bytes.clone())
     }
 
-    /// An object ready to be stored, in the version for that.
+    /// Converts an object to its storage version and encodes it.
     ///
     /// # Errors
-    /// 500 when a webhook does not convert it.
-    pub(crate) async fn ready(
+    ///
+    /// Returns 500 if the conversion webhook fails.
+    pub(crate) async fn encode_for_storage(
         &self,
         resource: &Resource,
         mut object: Value,
-    ) -> Result<Ready, ApiError> {
-        if let Some(form) = resource.form.as_ref().filter(|form| !form.webhook.is_null()) {
+    ) -> Result<EncodedObject, ApiError> {
+        if let Some(form) = resource.conversion.as_ref().filter(|form| !form.webhook.is_null()) {
             let version = resource.storage_api_version();
-            let made = convert(&self.cache, resource, form, &version, vec![object]).await?;
-            object = made.into_iter().next().unwrap_or_default();
+            let results = convert(&self.cache, resource, form, &version, vec![object]).await?;
+            object = results.into_iter().next().unwrap_or_default();
         }
-        Ok(Ready::new(resource, object))
+
+        Ok(EncodedObject::new(resource, object))
     }
 
-    /// An object of one row as it is in another row of the same objects.
+    /// Converts an object between two versions of the same resource.
     ///
     /// # Errors
-    /// 500 when a webhook does not convert it.
-    pub(crate) async fn converted(
+    ///
+    /// Returns 500 if the conversion webhook fails.
+    pub(crate) async fn convert_between(
         &self,
         object: &Value,
         from: &Resource,
@@ -204,10 +242,12 @@ impl Api {
         if api_version(&from.group, &from.version) == version {
             return Ok(object);
         }
-        if let Some(form) = &to.form {
-            let made = convert(&self.cache, to, form, &version, vec![object]).await?;
-            return Ok(made.into_iter().next().unwrap_or_default());
+
+        if let Some(form) = &to.conversion {
+            let results = convert(&self.cache, to, form, &version, vec![object]).await?;
+            return Ok(results.into_iter().next().unwrap_or_default());
         }
+
         Ok(from.convert(&object, to))
     }
 }

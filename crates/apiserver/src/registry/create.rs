@@ -1,12 +1,12 @@
-//! POST: a new object.
+//! The `create` verb.
 
 use api::catalog::Resource;
-use api::managedfields::Writer;
-use api::strategy::{self, Birth};
+use api::managedfields::FieldManager;
+use api::strategy::{self, CreateContext};
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 
-use super::commit::{Claims, Committed};
+use super::commit::{CommitResult, TxnExtras};
 use super::{Api, decode};
 use crate::admission;
 use crate::admission::plugins::resource_quota;
@@ -14,26 +14,29 @@ use crate::registry::resources;
 use crate::request::{Body, Outcome, Request, WriteOptions};
 use crate::storage::cacher::entry::Entry;
 
-/// Names tried for one `generateName`.
-const GENERATE_TRIES: usize = 8;
-/// Times a claim (an address, a port) is tried again after somebody else took it.
-const CLAIM_TRIES: usize = 64;
-/// Of these, how many want namespace and definition unchanged. One that is written all the time must not keep objects out:
-/// after that it is enough that it was there an instant before.
-const HOLD_TRIES: usize = 8;
+/// Maximum number of names tried for one `generateName`.
+const MAX_GENERATE_NAME_ATTEMPTS: usize = 8;
 
-/// Writes that lost a race for a quota or an object wait in line: in a crowd that tries again together, only one wins each time.
+/// Maximum number of attempts when an allocation or quota precondition fails.
+const MAX_CREATE_ATTEMPTS: usize = 64;
+
+/// The number of those attempts that also require the namespace and CRD to be unchanged. Later ones
+/// only check them just beforehand, so that constant updates to either cannot block creates.
+const MAX_GUARDED_ATTEMPTS: usize = 8;
+
+/// Serializes writers that lost a race for a quota or an object. If they all retried at once, only
+/// one would win each round.
 #[derive(Debug, Default)]
-pub(crate) struct Turns {
-    lines: [tokio::sync::Mutex<()>; 32],
+pub(crate) struct StripedLock {
+    stripes: [tokio::sync::Mutex<()>; 32],
     hasher: std::hash::RandomState,
 }
 
-impl Turns {
-    /// Waits for those who were before in the line for what has this name.
-    pub(super) async fn take(&self, name: &str) -> tokio::sync::MutexGuard<'_, ()> {
-        let [line, ..] = std::hash::BuildHasher::hash_one(&self.hasher, name).to_le_bytes();
-        self.lines[usize::from(line) % self.lines.len()].lock().await
+impl StripedLock {
+    /// Locks the stripe for `name`. Waiters are served in FIFO order.
+    pub(super) async fn lock(&self, name: &str) -> tokio::sync::MutexGuard<'_, ()> {
+        let [stripe, ..] = std::hash::BuildHasher::hash_one(&self.hasher, name).to_le_bytes();
+        self.stripes[usize::from(stripe) % self.stripes.len()].lock().await
     }
 }
 
@@ -49,109 +52,144 @@ impl Api {
             return Err(ApiError::MethodNotAllowed);
         }
 
-        let mut object = decode::object(body, resource, options.validation, &request.warnings)?;
+        let mut object =
+            decode::decode_object(body, resource, options.validation, &request.warnings)?;
         let namespace = if resource.namespaced { request.namespace.as_str() } else { "" };
-        decode::place(&mut object, namespace, &request.name)?;
+        decode::ensure_name_and_namespace(&mut object, namespace, &request.name)?;
 
-        let entry = self.insert(request, object, &Track::Update(options), options.dry_run).await?;
-        Ok(Outcome::object(self.serve(resource, &entry).await?, true))
+        let entry =
+            self.insert(request, object, &FieldTracking::Update(options), options.dry_run).await?;
+        Ok(Outcome::object(self.response_bytes(resource, &entry).await?, true))
     }
 
-    /// Completes, checks and stores a new object.
+    /// Defaults, admits, validates and stores a new object.
     pub(crate) async fn insert(
         &self,
         request: &Request,
         mut object: Value,
-        track: &Track<'_>,
+        tracking: &FieldTracking<'_>,
         dry_run: bool,
     ) -> Result<std::sync::Arc<Entry>, ApiError> {
         let resource = &request.resource;
         let generated = apimachinery::meta::name(&object).is_empty()
             && !apimachinery::meta::generate_name(&object).is_empty();
-        for _ in 0..GENERATE_TRIES {
-            // Only a name that was made up is worth another try.
+
+        for _ in 0..MAX_GENERATE_NAME_ATTEMPTS {
+            // Only a generated name can be retried, so only then is a copy needed.
             let new = if generated { object.clone() } else { std::mem::take(&mut object) };
-            let mut candidate = self.prepare(request, new, track).await?;
+            let mut candidate = self.prepare_for_create(request, new, tracking).await?;
             if dry_run {
-                // Shows what it would get; nothing is claimed.
-                let mut claims = self.admit_new(request, &mut candidate).await?;
+                // A dry run reports what would be allocated without committing it.
+                let mut extras = self.admit_new(request, &mut candidate).await?;
                 if self.exists(resource, &candidate).await? {
-                    return Err(taken(resource, &candidate, None));
+                    return Err(already_exists(resource, &candidate, None));
                 }
-                resource_quota::claim(self, resource, &candidate, None, &mut claims)?;
-                return Ok(self.ready(resource, candidate).await?.entry(0));
+
+                resource_quota::charge_quota(self, resource, &candidate, None, &mut extras)?;
+                return Ok(self.encode_for_storage(resource, candidate).await?.entry(0));
             }
+
             match self.store_new(request, candidate).await {
                 Err(ApiError::GeneratedNameTaken { .. }) if generated => {}
                 done => return done,
             }
         }
-        Err(taken(resource, &object, None))
+
+        Err(already_exists(resource, &object, None))
     }
 
     async fn exists(&self, resource: &Resource, object: &Value) -> Result<bool, ApiError> {
-        let (namespace, name) =
-            (apimachinery::meta::namespace(object), apimachinery::meta::name(object));
-        Ok(self.find(resource, namespace, name).await?.is_some())
+        let namespace = apimachinery::meta::namespace(object);
+        let name = apimachinery::meta::name(object);
+        Ok(self.get_consistent(resource, namespace, name).await?.is_some())
     }
 
-    /// Chooses what a valid new object leaves open, and shows it so to those who may refuse it; returns its claims.
-    async fn admit_new(&self, request: &Request, object: &mut Value) -> Result<Claims, ApiError> {
+    /// Allocates IPs and ports for a new object, then runs validating admission on the result.
+    /// Returns the allocations to commit.
+    async fn admit_new(
+        &self,
+        request: &Request,
+        object: &mut Value,
+    ) -> Result<TxnExtras, ApiError> {
         let resource = &request.resource;
-        let claims = resources::choose(self, resource, object, None)?;
-        let mut review = admission::Review { api: self, request, resource, object, old: None };
-        admission::validate(&mut review).await?;
-        Ok(claims)
+        let extras = resources::allocate(self, resource, object, None)?;
+        let mut attrs =
+            admission::AdmissionAttributes { api: self, request, resource, object, old: None };
+        admission::validate(&mut attrs).await?;
+
+        Ok(extras)
     }
 
-    /// Stores a valid new object with its claims, if it is admitted.
+    /// Admits and stores a new object together with its allocations and quota charges.
     async fn store_new(
         &self,
         request: &Request,
         mut object: Value,
     ) -> Result<std::sync::Arc<Entry>, ApiError> {
         let resource = &request.resource;
-        // As it was before anything was chosen for it.
-        let blank =
-            (resources::chooses(resource) || resource.form.is_some()).then(|| object.clone());
-        let mut turn = None;
-        for attempt in 0..CLAIM_TRIES {
-            let mut claims = match attempt == 0 || resources::chooses(resource) {
+
+        // Keep the object as it was before allocation and conversion, for retries.
+        let pristine = (resources::allocates(resource) || resource.conversion.is_some())
+            .then(|| object.clone());
+        let mut guard = None;
+
+        for attempt in 0..MAX_CREATE_ATTEMPTS {
+            let mut extras = match attempt == 0 || resources::allocates(resource) {
                 true => self.admit_new(request, &mut object).await?,
-                false => Claims::default(),
+                false => TxnExtras::default(),
             };
-            let review =
-                admission::Review { api: self, request, resource, object: &mut object, old: None };
-            let holds = admission::plugins::namespace_lifecycle::admit(&review).await?;
-            claims.expect.extend(holds.into_iter().filter(|_| attempt < HOLD_TRIES));
-            resource_quota::claim(self, resource, &object, None, &mut claims)?;
-            let ready = self.ready(resource, object).await?;
-            match self.put(resource, &ready, 0, claims).await? {
-                Committed::Done(entry) => return Ok(entry),
-                Committed::Changed(by) => {
-                    return Err(taken(resource, &ready.object(resource), by.as_deref()));
+
+            let attrs = admission::AdmissionAttributes {
+                api: self,
+                request,
+                resource,
+                object: &mut object,
+                old: None,
+            };
+
+            let preconditions = admission::plugins::namespace_lifecycle::admit(&attrs).await?;
+            extras
+                .expect
+                .extend(preconditions.into_iter().filter(|_| attempt < MAX_GUARDED_ATTEMPTS));
+            resource_quota::charge_quota(self, resource, &object, None, &mut extras)?;
+
+            let encoded = self.encode_for_storage(resource, object).await?;
+            match self.put(resource, &encoded, 0, extras).await? {
+                CommitResult::Done(entry) => return Ok(entry),
+                CommitResult::Conflict(existing) => {
+                    return Err(already_exists(
+                        resource,
+                        &encoded.decode(resource),
+                        existing.as_deref(),
+                    ));
                 }
-                // Somebody else took it: look again when we can see that.
-                Committed::ClaimTaken => {
-                    object = blank.clone().unwrap_or_else(|| ready.object(resource));
-                    if turn.is_none() {
-                        turn = Some(
-                            self.claim_turns.take(apimachinery::meta::namespace(&object)).await,
+                // Retry once the watch cache shows the conflicting write.
+                CommitResult::PreconditionFailed => {
+                    object = pristine.clone().unwrap_or_else(|| encoded.decode(resource));
+                    if guard.is_none() {
+                        guard = Some(
+                            self.allocation_locks
+                                .lock(apimachinery::meta::namespace(&object))
+                                .await,
                         );
                     }
-                    self.catch_up().await?;
+
+                    self.wait_until_fresh().await?;
                 }
             }
         }
-        Err(ApiError::Internal("could not claim what the object needs; try again".into()))
+
+        Err(ApiError::Internal(
+            "too many conflicts while allocating resources for the object; try again".into(),
+        ))
     }
 
-    /// Makes a whole and valid object of the body.
-    async fn prepare(
+    /// Applies defaults, mutating admission and the create strategy, then validates the object.
+    async fn prepare_for_create(
         &self,
         request: &Request,
         mut object: Value,
-        track: &Track<'_>,
+        tracking: &FieldTracking<'_>,
     ) -> Result<Value, ApiError> {
         let resource = &request.resource;
         if !matches!(apimachinery::meta::resource_version(&object), "" | "0") {
@@ -159,46 +197,56 @@ impl Api {
                 "resourceVersion should not be set on objects to be created".into(),
             ));
         }
-        api::defaults::apply(&mut object, resource);
+
+        api::defaults::apply_defaults(&mut object, resource);
         let now = self.clock.now();
-        track.record(None, &mut object, request, now);
-        let mut review =
-            admission::Review { api: self, request, resource, object: &mut object, old: None };
-        admission::mutate(&mut review).await?;
+        tracking.record(None, &mut object, request, now);
+
+        let mut attrs = admission::AdmissionAttributes {
+            api: self,
+            request,
+            resource,
+            object: &mut object,
+            old: None,
+        };
+        admission::mutate(&mut attrs).await?;
+
         let uid = uuid::Builder::from_random_bytes(rand::random()).as_uuid().to_string();
         let namespace = if resource.namespaced { request.namespace.as_str() } else { "" };
-        let birth = Birth { uid: &uid, now, namespace, random: rand::random() };
-        strategy::prepare_for_create(review.object, resource, birth);
-        resources::complete(self, resource, review.object, None);
-        resources::sign(request, review.object);
-        let errors = api::validation::validate_create(resource, review.object);
+        let create_context = CreateContext { uid: &uid, now, namespace, random: rand::random() };
+        strategy::prepare_for_create(attrs.object, resource, create_context);
+        resources::prepare(self, resource, attrs.object, None);
+        resources::set_requesting_user(request, attrs.object);
+
+        let errors = api::validation::validate_create(resource, attrs.object);
         if !errors.is_empty() {
-            let name = match apimachinery::meta::name(review.object) {
-                "" => apimachinery::meta::generate_name(review.object),
+            let name = match apimachinery::meta::name(attrs.object) {
+                "" => apimachinery::meta::generate_name(attrs.object),
                 name => name,
             };
             return Err(ApiError::invalid(&resource.storage_group, &resource.kind, name, errors));
         }
-        request.warnings.add(api::validation::warnings(resource, review.object, None));
+
+        request.warnings.add(api::validation::collect_warnings(resource, attrs.object, None));
         Ok(object)
     }
 }
 
-/// How a write is recorded in managedFields.
+/// How a write is recorded in `managedFields`.
 #[derive(Debug)]
-pub(crate) enum Track<'a> {
-    /// As an update by this manager.
+pub(crate) enum FieldTracking<'a> {
+    /// As an update by the given field manager.
     Update(&'a WriteOptions),
-    /// As an apply, which has recorded itself.
+    /// As a server-side apply, which has already updated `managedFields`.
     Apply,
-    /// As an update through `scale`, which is one of the object itself.
+    /// As an update of the parent object through `scale`.
     Scale(&'a WriteOptions),
-    /// Not at all, as upstream's binding.
+    /// Not recorded, like upstream's binding.
     None,
 }
 
-impl Track<'_> {
-    /// Records the write of an object that has its defaults, before admission.
+impl FieldTracking<'_> {
+    /// Records the write in `managedFields`. Call this after defaulting and before admission.
     pub(crate) fn record(
         &self,
         old: Option<&Value>,
@@ -206,25 +254,28 @@ impl Track<'_> {
         request: &Request,
         now: jiff::Timestamp,
     ) {
-        let through = match self {
+        let tracked = match self {
             Self::Update(options) => Some((options, request.subresource.as_str())),
             Self::Scale(options) => Some((options, "scale")),
             Self::Apply | Self::None => None,
         };
-        if let Some((options, subresource)) = through {
-            let writer = Writer { manager: &options.manager, subresource, now };
+
+        if let Some((options, subresource)) = tracked {
+            let writer = FieldManager { manager: &options.manager, subresource, now };
             api::managedfields::track_update(old, new, &request.resource, writer);
         }
     }
 }
 
-fn taken(resource: &Resource, object: &Value, by: Option<&Entry>) -> ApiError {
+fn already_exists(resource: &Resource, object: &Value, existing: Option<&Entry>) -> ApiError {
     let name = apimachinery::meta::name(object).to_owned();
     let resource = resource.resource_name();
     if apimachinery::meta::generate_name(object).is_empty() {
-        let going =
-            by.is_some_and(|by| apimachinery::meta::deletion_timestamp(&by.parse()).is_some());
-        return ApiError::AlreadyExists { resource, name, going };
+        let terminating = existing.is_some_and(|existing| {
+            apimachinery::meta::deletion_timestamp(&existing.parse()).is_some()
+        });
+        return ApiError::AlreadyExists { resource, name, terminating };
     }
+
     ApiError::GeneratedNameTaken { resource, name }
 }

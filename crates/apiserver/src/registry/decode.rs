@@ -1,4 +1,4 @@
-//! From the bytes of a body to an object of the request's kind.
+//! Decodes request bodies into objects of the expected kind.
 
 use api::catalog::Resource;
 use apimachinery::codec::{Decoded, json, protobuf, strict_error, yaml};
@@ -7,47 +7,56 @@ use apimachinery::value::Value;
 
 use crate::request::{Body, FieldValidation, Format, Warnings};
 
-/// Reads a body as an object of `resource`'s kind (or of `kind`, for a subresource's own). What a strict reader would
-/// object to is refused or added to `warnings`, as the client asked.
-pub(crate) fn object(
+/// Decodes a body as `resource`'s kind. Unknown and duplicate fields are ignored, added to
+/// `warnings` or rejected, according to `validation`.
+pub(crate) fn decode_object(
     body: &Body,
     resource: &Resource,
     validation: FieldValidation,
     warnings: &Warnings,
 ) -> Result<Value, ApiError> {
     let mut decoded = decode(body, resource)?;
-    strictness(&decoded.strict, resource, validation, warnings)?;
+    handle_strict_errors(&decoded.strict_errors, resource, validation, warnings)?;
+
     if resource.custom {
-        say_kind(&decoded.value, body, resource)?;
+        require_type_meta(&decoded.value, body, resource)?;
     } else {
-        assume_kind(&mut decoded.value, resource);
+        default_type_meta(&mut decoded.value, resource);
     }
+
     check_kind(&decoded.value, resource)?;
-    owners_once(&mut decoded.value, "", warnings);
+    dedup_owner_references(&mut decoded.value, "", warnings);
     Ok(decoded.value)
 }
 
-/// Removes owner references that are there twice, and says so. `when` follows "entries" in the warning.
-pub(crate) fn owners_once(object: &mut Value, when: &str, warnings: &Warnings) {
+/// Removes duplicate owner references and adds a warning. `when` is inserted into it after
+/// "entries".
+pub(crate) fn dedup_owner_references(object: &mut Value, when: &str, warnings: &Warnings) {
     let owners = object.at_mut(&["metadata", "ownerReferences"]).and_then(Value::as_array_mut);
     let Some(owners) = owners.filter(|owners| owners.len() > 1) else { return };
-    let (mut seen, mut twice) = (std::collections::HashSet::new(), Vec::new());
+    let mut seen = std::collections::HashSet::new();
+    let mut duplicates = Vec::new();
+
     for owner in owners.extract_if(.., |owner| !seen.insert(owner.to_string())) {
-        twice.push(owner["uid"].text().to_owned());
+        duplicates.push(owner["uid"].text().to_owned());
     }
-    if !twice.is_empty() {
+
+    if !duplicates.is_empty() {
         warnings.add([format!(
             ".metadata.ownerReferences contains duplicate entries{when}; API server dedups owner references in 1.20+, and may \
              reject such requests as early as 1.24; please fix your requests; duplicate UID(s) observed: {}",
-            twice.join(", ")
+            duplicates.join(", ")
         )]);
     }
 }
 
-/// What a typed object does not say of its kind is what the path says: many clients leave it out.
-pub(crate) fn assume_kind(value: &mut Value, resource: &Resource) {
+/// Defaults a built-in object's `apiVersion` and `kind` from the path, because many clients omit
+/// them.
+pub(crate) fn default_type_meta(value: &mut Value, resource: &Resource) {
     let (version, kind) = apimachinery::meta::type_meta(value);
-    let (no_version, no_kind) = (version.is_empty(), kind.is_empty());
+    let no_version = version.is_empty();
+    let no_kind = kind.is_empty();
+
     if no_version {
         value.set("apiVersion", resource.api_version());
     }
@@ -56,23 +65,24 @@ pub(crate) fn assume_kind(value: &mut Value, resource: &Resource) {
     }
 }
 
-/// A custom object has to say it.
-fn say_kind(value: &Value, body: &Body, resource: &Resource) -> Result<(), ApiError> {
+/// Requires a custom resource to state its `apiVersion` and `kind`.
+fn require_type_meta(value: &Value, body: &Body, resource: &Resource) -> Result<(), ApiError> {
     let missing = match apimachinery::meta::type_meta(value) {
         (_, "") => "Kind",
         ("", _) => "apiVersion",
         _ => return Ok(()),
     };
+
     let text = String::from_utf8_lossy(&body.bytes);
     Err(ApiError::BadRequest(format!(
         "the object provided is unrecognized (must be of type {}): Object '{missing}' is missing in '{text}' ({})",
         resource.kind,
-        apimachinery::codec::summary(&body.bytes)
+        apimachinery::codec::summarize_body(&body.bytes)
     )))
 }
 
-/// Refuses or reports what a strict reader objects to.
-pub(crate) fn strictness(
+/// Handles strict decoding errors according to `fieldValidation`.
+pub(crate) fn handle_strict_errors(
     strict: &[String],
     resource: &Resource,
     validation: FieldValidation,
@@ -86,6 +96,7 @@ pub(crate) fn strictness(
             return Err(strict_error(&resource.version, &resource.kind, strict));
         }
     }
+
     Ok(())
 }
 
@@ -94,84 +105,102 @@ fn decode(body: &Body, resource: &Resource) -> Result<Decoded, ApiError> {
         Format::Json => json::decode(&body.bytes, &resource.schema),
         Format::Yaml => yaml::decode(&body.bytes, &resource.schema),
         Format::Protobuf => {
-            let envelope = protobuf::open(&body.bytes)?;
+            let envelope = protobuf::decode_envelope(&body.bytes)?;
             let mut value = protobuf::decode(envelope.raw, &resource.schema)?;
             value.set("apiVersion", envelope.api_version);
             value.set("kind", envelope.kind);
-            Ok(Decoded { value, strict: Vec::new() })
+            Ok(Decoded { value, strict_errors: Vec::new() })
         }
     };
-    result.map_err(|error| error.for_body(&resource.version, &resource.kind, &body.bytes))
+    result.map_err(|error| error.to_api_error(&resource.version, &resource.kind, &body.bytes))
 }
 
-/// The object's own words about its kind have to agree with the path.
+/// Checks that the object's `apiVersion` and `kind` match the path.
 fn check_kind(value: &Value, resource: &Resource) -> Result<(), ApiError> {
     let (version, kind) = apimachinery::meta::type_meta(value);
     let expected = resource.api_version();
-    // Tools that drain nodes still send it.
+
+    // Some node drain tools still send `policy/v1beta1` Evictions.
     let is_old_eviction = (kind, version) == ("Eviction", "policy/v1beta1");
     if kind == resource.kind && (version == expected || is_old_eviction) {
         return Ok(());
     }
-    let (group, number) = apimachinery::meta::split_api_version(version);
-    let is_known = apimachinery::schema::of_kind(group, number, kind).is_some()
-        || (group == resource.group && kind == resource.kind && number.contains("beta"));
+
+    let (group, api_version_name) = apimachinery::meta::split_api_version(version);
+    let is_known = apimachinery::schema::type_for_kind(group, api_version_name, kind).is_some()
+        || (group == resource.group && kind == resource.kind && api_version_name.contains("beta"));
+
     if !resource.custom && (!is_known || kind != resource.kind) {
         let detail = if is_known {
-            let wanted = resource.internal_name();
-            format!("converting ({number}.{kind}) to ({wanted}): unknown conversion")
+            let internal_name = resource.internal_name();
+            format!(
+                "converting ({api_version_name}.{kind}) to ({internal_name}): unknown conversion"
+            )
         } else {
             format!(
                 "no kind {kind:?} is registered for version {version:?} in scheme \
                  \"k8s.io/kubernetes/pkg/api/legacyscheme/scheme.go:30\""
             )
         };
+
         return Err(ApiError::BadRequest(format!(
-            "{kind} in version {number:?} cannot be handled as a {}: {detail}",
+            "{kind} in version {api_version_name:?} cannot be handled as a {}: {detail}",
             resource.kind
         )));
     }
+
     if version.is_empty() || version != expected {
         return Err(ApiError::BadRequest(format!(
             "the API version in the data ({version}) does not match the expected API version ({expected})"
         )));
     }
+
     Err(wrong_custom_kind(value, resource))
 }
 
-/// For a custom object, another kind than the path's is an invalid field.
+/// Builds the error for a custom resource with the wrong `kind`, which upstream reports as an
+/// invalid field.
 pub(super) fn wrong_custom_kind(value: &Value, resource: &Resource) -> ApiError {
-    let (kind, mut errors) = (value["kind"].text(), apimachinery::error::FieldErrors::new());
+    let kind = value["kind"].text();
+    let mut errors = apimachinery::error::FieldErrors::new();
     errors.invalid("kind", kind, format!("must be {}", resource.kind));
     ApiError::invalid(&resource.group, kind, apimachinery::meta::name(value), errors)
 }
 
-/// Name and namespace of the object agree with the path, or are taken from it.
-pub(crate) fn place(value: &mut Value, namespace: &str, name: &str) -> Result<(), ApiError> {
+/// Checks that the object's name and namespace match the path, defaulting them if they are empty.
+pub(crate) fn ensure_name_and_namespace(
+    value: &mut Value,
+    namespace: &str,
+    name: &str,
+) -> Result<(), ApiError> {
     if namespace.is_empty() {
-        // Manifests often name one for a kind that has none.
+        // Manifests often set a namespace on cluster-scoped objects.
         value.remove_at(&["metadata", "namespace"]);
     }
-    let own = apimachinery::meta::namespace(value);
-    if !own.is_empty() && own != namespace {
+
+    let in_body = apimachinery::meta::namespace(value);
+    if !in_body.is_empty() && in_body != namespace {
         return Err(ApiError::BadRequest(
             "the namespace of the provided object does not match the namespace sent on the request"
                 .into(),
         ));
     }
-    if own.is_empty() && !namespace.is_empty() {
-        apimachinery::meta::set(value, "namespace", namespace);
+
+    if in_body.is_empty() && !namespace.is_empty() {
+        apimachinery::meta::set_field(value, "namespace", namespace);
     }
+
     if !name.is_empty() {
-        let own = apimachinery::meta::name(value);
-        if own.is_empty() {
-            apimachinery::meta::set(value, "name", name);
-        } else if own != name {
+        let in_body = apimachinery::meta::name(value);
+        if in_body.is_empty() {
+            apimachinery::meta::set_field(value, "name", name);
+        } else if in_body != name {
             return Err(ApiError::BadRequest(format!(
-                "the name of the object ({own}) does not match the name on the URL ({name})"
+                "the name of the object ({in_body}) does not match the name on the URL ({name})"
             )));
         }
     }
+
     Ok(())
 }
 
@@ -181,34 +210,38 @@ mod tests {
 
     fn read(text: &str, resource: &Resource) -> Result<Value, String> {
         let body = Body { bytes: text.to_owned().into(), format: Format::Json };
-        let read = object(&body, resource, FieldValidation::Strict, &Warnings::default());
+        let read = decode_object(&body, resource, FieldValidation::Strict, &Warnings::default());
         read.map_err(|error| error.to_string())
     }
 
     #[test]
-    fn a_typed_object_need_not_say_what_it_is_and_a_custom_one_must() {
+    fn type_meta_is_optional_only_for_built_in_kinds() {
         let catalog = api::catalog::Catalog::builtin();
-        let mut row = (**catalog.find("apps", "v1", "deployments").unwrap()).clone();
+        let mut resource = (**catalog.find("apps", "v1", "deployments").unwrap()).clone();
         for text in [
             r#"{"metadata":{"name":"a"}}"#,
             r#"{"apiVersion":"apps/v1"}"#,
             r#"{"kind":"Deployment"}"#,
         ] {
-            let read = read(text, &row).unwrap();
+            let read = read(text, &resource).unwrap();
             assert_eq!(apimachinery::meta::type_meta(&read), ("apps/v1", "Deployment"));
         }
+
         assert!(
-            read(r#"{"kind":"Pod"}"#, &row)
+            read(r#"{"kind":"Pod"}"#, &resource)
                 .unwrap_err()
                 .contains("Pod in version \"v1\" cannot be handled as a Deployment")
         );
-        let refused = read(r#"{"apiVersion":"v1"}"#, &row).unwrap_err();
-        assert!(refused.contains("no kind \"Deployment\" is registered for version \"v1\""));
-        row.custom = true;
-        let refused = read(r#"{"apiVersion":"apps/v1","metadata":{}}"#, &row).unwrap_err();
-        assert!(refused.contains("Object 'Kind' is missing in '{"), "{refused}");
-        assert!(refused.ends_with(r#"({"apiVersion":"apps/v1","metad ...)"#), "{refused}");
-        let refused = read(r#"{"kind":"Deployment"}"#, &row).unwrap_err();
-        assert!(refused.contains("Object 'apiVersion' is missing in "), "{refused}");
+
+        let error = read(r#"{"apiVersion":"v1"}"#, &resource).unwrap_err();
+        assert!(error.contains("no kind \"Deployment\" is registered for version \"v1\""));
+        resource.custom = true;
+
+        let error = read(r#"{"apiVersion":"apps/v1","metadata":{}}"#, &resource).unwrap_err();
+        assert!(error.contains("Object 'Kind' is missing in '{"), "{error}");
+        assert!(error.ends_with(r#"({"apiVersion":"apps/v1","metad ...)"#), "{error}");
+
+        let error = read(r#"{"kind":"Deployment"}"#, &resource).unwrap_err();
+        assert!(error.contains("Object 'apiVersion' is missing in "), "{error}");
     }
 }

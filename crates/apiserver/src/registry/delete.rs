@@ -1,4 +1,5 @@
-//! DELETE of one object and of many: at once, gracefully, or when its finalizers are done.
+//! The `delete` and `deletecollection` verbs, including graceful deletion, finalizers and
+//! propagation policies.
 
 use std::sync::Arc;
 
@@ -7,35 +8,38 @@ use apimachinery::error::{ApiError, FieldErrors, ResourceName};
 use apimachinery::value::{Map, Value};
 use futures::{StreamExt as _, TryStreamExt as _};
 
-use super::commit::Committed;
+use super::commit::CommitResult;
 use super::{Api, list};
 use crate::admission;
 use crate::registry::resources;
 use crate::request::{Action, DeleteOptions, List, ListOptions, Outcome, Request};
 use crate::storage::cacher::entry::Entry;
 
-const ORPHAN: &str = "orphan";
-const FOREGROUND: &str = "foregroundDeletion";
-/// Attempts against concurrent writers.
-const TRIES_MAX: usize = 64;
-/// Objects of a collection that are deleted at the same time.
-const DELETED_AT_ONCE: usize = 32;
+const ORPHAN_FINALIZER: &str = "orphan";
+const FOREGROUND_FINALIZER: &str = "foregroundDeletion";
 
-/// Whether an object that is being deleted is held by nothing any more.
-pub(crate) fn released(resource: &Resource, object: &Value) -> bool {
+/// Maximum number of attempts when concurrent writes conflict.
+const MAX_ATTEMPTS: usize = 64;
+
+/// Maximum number of objects that `deletecollection` deletes concurrently.
+const DELETE_COLLECTION_CONCURRENCY: usize = 32;
+
+/// Returns whether a terminating object can be removed: it has no finalizers and no remaining grace
+/// period.
+pub(crate) fn is_ready_for_removal(resource: &Resource, object: &Value) -> bool {
     apimachinery::meta::deletion_timestamp(object).is_some()
         && apimachinery::meta::finalizers(object).next().is_none()
         && object.int_at(&["metadata", "deletionGracePeriodSeconds"]).unwrap_or(0) == 0
-        && !resources::holds(resource, object)
+        && !resources::blocks_deletion(resource, object)
 }
 
-/// What a deletion does to an object.
-enum Step {
-    /// It goes now; the object as it is shown for the last time.
+/// What a delete request does to an object.
+enum DeleteAction {
+    /// Remove the object now. Holds its final state.
     Remove(Box<Value>),
-    /// It stays for the moment, changed like this.
-    Mark(Box<Value>),
-    /// It is on its way already.
+    /// Keep the object and store this terminating state.
+    MarkTerminating(Box<Value>),
+    /// The object is already terminating, and nothing changes.
     Nothing,
 }
 
@@ -45,109 +49,127 @@ impl Api {
         request: &Request,
         options: &DeleteOptions,
     ) -> Result<Outcome, ApiError> {
-        check(options)?;
-        let (entry, gone) = self.delete_one(request, options).await?;
+        validate_delete_options(options)?;
+        let (entry, removed) = self.delete_one(request, options).await?;
         let resource = &request.resource;
-        let unsaid = options.propagation.is_none() && options.orphan.is_none();
-        let warning = resources::orphan_warning(resource).filter(|_| unsaid);
+        let no_policy = options.propagation.is_none() && options.orphan.is_none();
+        let warning = resources::orphan_warning(resource).filter(|_| no_policy);
+
         request.warnings.add(warning.map(str::to_owned));
-        if gone && !resources::returns_deleted(resource) {
+        if removed && !resources::returns_deleted(resource) {
             let uid = apimachinery::meta::uid(&entry.parse()).to_owned();
-            let status = success(resource, &request.name, &uid);
+            let status = deleted_status(resource, &request.name, &uid);
             return Ok(Outcome::Status { status, code: 200 });
         }
-        Ok(Outcome::object(self.serve(resource, &entry).await?, false))
+
+        Ok(Outcome::object(self.response_bytes(resource, &entry).await?, false))
     }
 
-    /// Deletes one object; the object as it last was, and whether it is gone.
+    /// Deletes one object. Returns its last state and whether it was removed from storage.
     async fn delete_one(
         &self,
         request: &Request,
         options: &DeleteOptions,
     ) -> Result<(Arc<Entry>, bool), ApiError> {
         let resource = &request.resource;
-        let mut current = self.shelf(resource).get(&request.key());
-        let (mut fresh, mut options) = (false, options.clone());
-        for _ in 0..TRIES_MAX {
-            let decided = match &current {
+        let mut current = self.resource_cache(resource).get(&request.key());
+        let mut fresh = false;
+        let mut options = options.clone();
+
+        for _ in 0..MAX_ATTEMPTS {
+            let planned = match &current {
                 None => Err(request.not_found()),
-                Some(entry) => self.deletion(request, &options, entry).await,
+                Some(entry) => self.plan_deletion(request, &options, entry).await,
             };
-            let (step, old) = match decided {
+
+            let (action, old) = match planned {
+                // The error may stem from a stale cache, so reread from the store once.
                 Err(error) if !fresh => {
                     fresh = true;
-                    if !self.refresh(request, &mut current).await? {
+                    if !self.refresh_from_store(request, &mut current).await? {
                         return Err(error);
                     }
                     continue;
                 }
-                decided => decided?,
+                planned => planned?,
             };
+
             let Some(entry) = current.clone() else { return Err(request.not_found()) };
-            let (committed, gone) = match step {
-                Step::Nothing => (Committed::Done(entry.clone()), false),
-                Step::Remove(object) if options.dry_run => {
-                    let shown = self.ready(resource, *object).await?;
-                    (Committed::Done(shown.entry(entry.revision)), true)
+            let (committed, removed) = match action {
+                DeleteAction::Nothing => (CommitResult::Done(entry.clone()), false),
+                DeleteAction::Remove(object) if options.dry_run => {
+                    let encoded = self.encode_for_storage(resource, *object).await?;
+                    (CommitResult::Done(encoded.entry(entry.revision)), true)
                 }
-                Step::Mark(object) if options.dry_run => {
-                    let shown = self.ready(resource, *object).await?;
-                    (Committed::Done(shown.entry(entry.revision)), false)
+                DeleteAction::MarkTerminating(object) if options.dry_run => {
+                    let encoded = self.encode_for_storage(resource, *object).await?;
+                    (CommitResult::Done(encoded.entry(entry.revision)), false)
                 }
-                Step::Remove(object) => {
-                    let claims = resources::on_delete(self, resource, &old);
+                DeleteAction::Remove(object) => {
+                    let extras = resources::release_allocations(self, resource, &old);
                     drop(old);
-                    let last = self.ready(resource, *object).await?;
-                    (self.remove(resource, last, &entry, claims).await?, true)
+                    let last = self.encode_for_storage(resource, *object).await?;
+                    (self.remove(resource, last, &entry, extras).await?, true)
                 }
-                Step::Mark(object) => {
-                    let claims = super::commit::Claims::default();
-                    let over = released(resource, &object);
-                    let ready = self.ready(resource, *object).await?;
-                    let marked = self.put(resource, &ready, entry.revision, claims).await?;
-                    if let (Committed::Done(now), true) = (&marked, over) {
-                        // Watchers see that its time is over before they see it gone.
+                DeleteAction::MarkTerminating(object) => {
+                    let extras = super::commit::TxnExtras::default();
+                    let removable = is_ready_for_removal(resource, &object);
+                    let ready = self.encode_for_storage(resource, *object).await?;
+                    let marked = self.put(resource, &ready, entry.revision, extras).await?;
+
+                    if let (CommitResult::Done(now), true) = (&marked, removable) {
+                        // Watchers see the grace period drop to zero before they see the deletion.
                         current = Some(now.clone());
-                        options.version = None; // it has held, and we have made another
+
+                        // the precondition held, and this write changed the version
+                        options.version = None;
                         fresh = true;
                         continue;
                     }
+
                     (marked, false)
                 }
             };
+
             match committed {
-                Committed::Done(entry) => return Ok((entry, gone)),
-                Committed::Changed(now) => {
+                CommitResult::Done(entry) => return Ok((entry, removed)),
+                CommitResult::Conflict(now) => {
                     current = now;
                     fresh = true;
                 }
-                Committed::ClaimTaken => {}
+                CommitResult::PreconditionFailed => {}
             }
         }
+
         Err(ApiError::modified(resource.resource_name(), &request.name))
     }
 
-    /// What this deletion does to the object of `entry`.
-    async fn deletion(
+    /// Checks preconditions, runs admission, and decides what to do with the object.
+    async fn plan_deletion(
         &self,
         request: &Request,
         options: &DeleteOptions,
         entry: &Arc<Entry>,
-    ) -> Result<(Step, Value), ApiError> {
+    ) -> Result<(DeleteAction, Value), ApiError> {
         let resource = &request.resource;
-        let old = list::parsed(resource, &*self.shown(resource, entry.clone()).await?);
-        preconditions(resource, &old, options)?;
+        let old = list::parse_as(
+            resource,
+            &*self.convert_to_request_version(resource, entry.clone()).await?,
+        );
+        check_preconditions(resource, &old, options)?;
+
         let mut object = old.clone();
-        let mut review = admission::Review {
+        let mut attrs = admission::AdmissionAttributes {
             api: self,
             request,
             resource,
             object: &mut object,
             old: Some(&old),
         };
-        admission::validate(&mut review).await?;
-        let step = decide(resource, object, &old, options, self.clock.now());
-        Ok((step, old))
+        admission::validate(&mut attrs).await?;
+
+        let action = decide_deletion(resource, object, &old, options, self.clock.now());
+        Ok((action, old))
     }
 
     pub(crate) async fn delete_collection(
@@ -159,24 +181,27 @@ impl Api {
         if request.resource.namespaced && request.namespace.is_empty() {
             return Err(ApiError::MethodNotAllowed);
         }
-        check(options)?;
-        let page = self.entries(request, selection).await?;
+
+        validate_delete_options(options)?;
+        let page = self.list_page(request, selection).await?;
         let deletions = futures::stream::iter(page.entries).map(|(_, entry)| async move {
             let object = entry.parse();
-            let one = Request {
+            let item_request = Request {
                 namespace: apimachinery::meta::namespace(&object).to_owned(),
                 name: apimachinery::meta::name(&object).to_owned(),
                 action: Action::Delete(options.clone()),
                 ..request.clone()
             };
-            match self.delete_one(&one, options).await {
-                // Shown as it was found.
-                Ok(_) => Ok(Some(list::served(&request.resource, entry))),
+
+            match self.delete_one(&item_request, options).await {
+                // Return the object as it was listed.
+                Ok(_) => Ok(Some(list::to_served_version(&request.resource, entry))),
                 Err(ApiError::NotFound { .. }) => Ok(None),
                 Err(error) => Err(error),
             }
         });
-        let items: Vec<_> = deletions.buffered(DELETED_AT_ONCE).try_collect().await?;
+
+        let items: Vec<_> = deletions.buffered(DELETE_COLLECTION_CONCURRENCY).try_collect().await?;
         Ok(Outcome::List(List {
             revision: page.revision,
             items: items.into_iter().flatten().collect(),
@@ -186,78 +211,107 @@ impl Api {
     }
 }
 
-fn decide(
+/// Applies the deletion rules to the object. Upstream: `rest.BeforeDelete`.
+fn decide_deletion(
     resource: &Resource,
     mut object: Value,
     before: &Value,
     options: &DeleteOptions,
     now: jiff::Timestamp,
-) -> Step {
-    resources::on_ask(resource, &mut object, now);
-    propagate(resource, &mut object, options);
-    let graceful = resources::grace_s(resource, &object, options.grace_s);
-    let grace_s = graceful.unwrap_or(0);
+) -> DeleteAction {
+    resources::before_delete(resource, &mut object, now);
+    apply_propagation_policy(resource, &mut object, options);
+
+    let graceful = resources::grace_period_seconds(resource, &object, options.grace_period_seconds);
+    let grace_seconds = graceful.unwrap_or(0);
     let deleting = apimachinery::meta::deletion_timestamp(&object).is_some();
-    let held = apimachinery::meta::finalizers(&object).next().is_some()
-        || resources::holds(resource, &object);
+    let blocked = apimachinery::meta::finalizers(&object).next().is_some()
+        || resources::blocks_deletion(resource, &object);
+
+    // A repeated delete can only shorten the grace period.
     if deleting {
-        let left = object.int_at(&["metadata", "deletionGracePeriodSeconds"]).unwrap_or(0);
-        if grace_s < left && (options.grace_s.is_some() || grace_s == 0) {
-            let began =
+        let current_grace_seconds =
+            object.int_at(&["metadata", "deletionGracePeriodSeconds"]).unwrap_or(0);
+        if grace_seconds < current_grace_seconds
+            && (options.grace_period_seconds.is_some() || grace_seconds == 0)
+        {
+            let deadline =
                 apimachinery::meta::deletion_timestamp(&object).and_then(apimachinery::time::parse);
-            mark(&mut object, began.unwrap_or(now), left, grace_s);
+            set_deletion_timestamp(
+                &mut object,
+                deadline.unwrap_or(now),
+                current_grace_seconds,
+                grace_seconds,
+            );
         }
-    } else if graceful.is_some() || held {
-        mark(&mut object, now, 0, grace_s);
+    } else if graceful.is_some() || blocked {
+        set_deletion_timestamp(&mut object, now, 0, grace_seconds);
         if apimachinery::meta::generation(&object) > 0 {
             let generation = apimachinery::meta::generation(&object) + 1;
-            apimachinery::meta::set(&mut object, "generation", generation);
+            apimachinery::meta::set_field(&mut object, "generation", generation);
         }
     }
-    resources::on_mark(resource, &mut object);
-    let left = object.int_at(&["metadata", "deletionGracePeriodSeconds"]).unwrap_or(0);
+
+    resources::on_terminating(resource, &mut object);
+    let current_grace_seconds =
+        object.int_at(&["metadata", "deletionGracePeriodSeconds"]).unwrap_or(0);
     let changed = object != *before;
-    let cut_short = deleting && !held && changed && !options.dry_run;
-    // What is stored has no revision.
+    let grace_shortened = deleting && !blocked && changed && !options.dry_run;
+
+    // Stored objects carry no `resourceVersion`.
     object.remove_at(&["metadata", "resourceVersion"]);
-    if !held && left == 0 && !cut_short {
-        return Step::Remove(Box::new(object));
+    if !blocked && current_grace_seconds == 0 && !grace_shortened {
+        return DeleteAction::Remove(Box::new(object));
     }
-    if changed { Step::Mark(Box::new(object)) } else { Step::Nothing }
+
+    if changed { DeleteAction::MarkTerminating(Box::new(object)) } else { DeleteAction::Nothing }
 }
 
-/// Sets when the object is to be gone. `began` is when a grace period of `left` seconds ends.
-fn mark(object: &mut Value, began: jiff::Timestamp, left: i64, grace_s: i64) {
-    let shift = jiff::SignedDuration::from_secs(grace_s - left);
-    let end = began.checked_add(shift).unwrap_or(began);
-    apimachinery::meta::set(object, "deletionTimestamp", apimachinery::time::format(end));
-    apimachinery::meta::metadata_mut(object).set("deletionGracePeriodSeconds", grace_s);
+/// Sets the deletion timestamp and grace period. `deadline` is when the current grace period of
+/// `current_grace_seconds` ends.
+fn set_deletion_timestamp(
+    object: &mut Value,
+    deadline: jiff::Timestamp,
+    current_grace_seconds: i64,
+    grace_seconds: i64,
+) {
+    let shift = jiff::SignedDuration::from_secs(grace_seconds - current_grace_seconds);
+    let end = deadline.checked_add(shift).unwrap_or(deadline);
+    apimachinery::meta::set_field(object, "deletionTimestamp", apimachinery::time::format(end));
+    apimachinery::meta::metadata_mut(object).set("deletionGracePeriodSeconds", grace_seconds);
 }
 
-/// Finalizers that tell the garbage collector what to do with dependents.
-fn propagate(resource: &Resource, object: &mut Value, options: &DeleteOptions) {
-    let asked = options.propagation.as_deref();
-    let older = options.orphan.map(|orphan| if orphan { "Orphan" } else { "Background" });
-    let policy = match asked.or(older) {
+/// Sets the `orphan` or `foregroundDeletion` finalizer for the garbage collector, according to the
+/// propagation policy.
+fn apply_propagation_policy(resource: &Resource, object: &mut Value, options: &DeleteOptions) {
+    let requested = options.propagation.as_deref();
+    let legacy = options.orphan.map(|orphan| if orphan { "Orphan" } else { "Background" });
+    let policy = match requested.or(legacy) {
         Some(policy) => policy,
-        None if apimachinery::meta::finalizers(object).any(|f| f == ORPHAN || f == FOREGROUND) => {
+        None if apimachinery::meta::finalizers(object)
+            .any(|f| f == ORPHAN_FINALIZER || f == FOREGROUND_FINALIZER) =>
+        {
             return;
         }
         None if resources::orphans_by_default(resource) => "Orphan",
         None => "Background",
     };
-    let wanted = match policy {
-        "Orphan" => Some(ORPHAN),
-        "Foreground" => Some(FOREGROUND),
+
+    let finalizer = match policy {
+        "Orphan" => Some(ORPHAN_FINALIZER),
+        "Foreground" => Some(FOREGROUND_FINALIZER),
         _ => None,
     };
+
     let mut finalizers: Vec<Value> = apimachinery::meta::finalizers(object)
-        .filter(|f| *f != ORPHAN && *f != FOREGROUND)
+        .filter(|f| *f != ORPHAN_FINALIZER && *f != FOREGROUND_FINALIZER)
         .map(Value::from)
         .collect();
-    if let Some(wanted) = wanted {
-        finalizers.push(Value::from(wanted));
+
+    if let Some(finalizer) = finalizer {
+        finalizers.push(Value::from(finalizer));
     }
+
     let metadata = apimachinery::meta::metadata_mut(object);
     if finalizers.is_empty() {
         metadata.remove("finalizers");
@@ -266,7 +320,7 @@ fn propagate(resource: &Resource, object: &mut Value, options: &DeleteOptions) {
     }
 }
 
-pub(super) fn preconditions(
+pub(super) fn check_preconditions(
     resource: &Resource,
     object: &Value,
     options: &DeleteOptions,
@@ -276,24 +330,27 @@ pub(super) fn preconditions(
         name: apimachinery::meta::name(object).to_owned(),
         message,
     };
-    let (uid, version) =
-        (apimachinery::meta::uid(object), apimachinery::meta::resource_version(object));
-    if let Some(wanted) = options.uid.as_deref().filter(|wanted| *wanted != uid) {
+
+    let uid = apimachinery::meta::uid(object);
+    let version = apimachinery::meta::resource_version(object);
+    if let Some(expected) = options.uid.as_deref().filter(|expected| *expected != uid) {
         return Err(conflict(format!(
-            "the UID in the precondition ({wanted}) does not match the UID in record ({uid}). The object might have \
+            "the UID in the precondition ({expected}) does not match the UID in record ({uid}). The object might have \
              been deleted and then recreated"
         )));
     }
-    if let Some(wanted) = options.version.as_deref().filter(|wanted| *wanted != version) {
+
+    if let Some(expected) = options.version.as_deref().filter(|expected| *expected != version) {
         return Err(conflict(format!(
-            "the ResourceVersion in the precondition ({wanted}) does not match the ResourceVersion in record \
+            "the ResourceVersion in the precondition ({expected}) does not match the ResourceVersion in record \
              ({version}). The object might have been modified"
         )));
     }
+
     Ok(())
 }
 
-fn check(options: &DeleteOptions) -> Result<(), ApiError> {
+fn validate_delete_options(options: &DeleteOptions) -> Result<(), ApiError> {
     let mut errors = FieldErrors::new();
     if options.orphan.is_some()
         && let Some(policy) = &options.propagation
@@ -304,10 +361,12 @@ fn check(options: &DeleteOptions) -> Result<(), ApiError> {
             "orphanDependents and deletionPropagation cannot be both set",
         );
     }
+
     if options.dry_run_given.iter().any(|d| d != "All") {
         let given = options.dry_run_given.iter().map(|d| Value::from(d.as_str())).collect();
         errors.not_supported("dryRun", Value::Array(given), &["All"]);
     }
+
     if let Some(policy) = &options.propagation
         && !matches!(policy.as_str(), "Orphan" | "Background" | "Foreground")
     {
@@ -317,26 +376,32 @@ fn check(options: &DeleteOptions) -> Result<(), ApiError> {
             &["Foreground", "Background", "Orphan", "nil"],
         );
     }
+
     if errors.is_empty() {
         return Ok(());
     }
+
     Err(ApiError::invalid("meta.k8s.io", "DeleteOptions", "", errors))
 }
 
-/// The `Status` of a deletion that is done.
-fn success(resource: &Resource, name: &str, uid: &str) -> Value {
+/// Builds the `Status` of a completed deletion.
+fn deleted_status(resource: &Resource, name: &str, uid: &str) -> Value {
     let mut details = Value::Object(Map::default());
     details.set("name", name);
+
     if !resource.group.is_empty() {
         details.set("group", resource.group.as_ref());
     }
+
     details.set("kind", resource.plural.as_ref());
     details.set("uid", uid);
+
     let mut status = Value::Object(Map::default());
     status.set("kind", "Status");
     status.set("apiVersion", "v1");
     status.set("metadata", Value::Object(Map::default()));
     status.set("status", "Success");
     status.set("details", details);
+
     status
 }

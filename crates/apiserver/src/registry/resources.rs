@@ -1,13 +1,15 @@
-//! The few kinds that do more than be stored: what a write claims, what a deletion waits for, what is filled in.
+//! Per-resource strategies for the few resources that need more than generic storage: allocation,
+//! deletion behaviour and server-set fields.
 //!
-//! One table, [`HOOKS`], by group and resource. Everything else is data in the kind's row.
+//! `STRATEGIES` lists them by group and resource. All other behaviour is data in the catalog.
+//! Upstream: the `strategy.go` files in `pkg/registry`.
 
 use api::catalog::Resource;
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 
 use crate::registry::Api;
-use crate::registry::commit::Claims;
+use crate::registry::commit::TxnExtras;
 use crate::request::Request;
 
 pub(crate) mod crd;
@@ -19,103 +21,117 @@ pub(crate) mod reviews;
 pub(crate) mod service;
 pub(crate) mod token_request;
 
-/// What is special about a kind. Every member has a default that does nothing.
-struct Hook {
+/// Resource-specific behaviour. `DEFAULT_STRATEGY` provides a no-op for every field.
+struct ResourceStrategy {
     group: &'static str,
     resource: &'static str,
-    /// Fills in what depends on more than the object's schema.
-    complete: fn(&Api, &mut Value, Option<&Value>),
-    /// Whether something but finalizers keeps an object that is being deleted.
-    holds: fn(&Value) -> bool,
-    /// Seconds a deletion waits, from what the client asked for; `None` for kinds that know no grace.
-    grace_s: fn(&Value, Option<i64>) -> Option<i64>,
-    /// Changes an object that is asked to go, before anything is decided.
-    on_ask: fn(&mut Value, jiff::Timestamp),
-    /// Changes an object whose deletion begins.
-    on_mark: fn(&mut Value),
-    /// A deletion answers with the object and not with a Status.
+    /// Sets fields that depend on more than the object's schema.
+    prepare: fn(&Api, &mut Value, Option<&Value>),
+    /// Returns whether something other than `metadata.finalizers` blocks removal of a terminating
+    /// object.
+    blocks_deletion: fn(&Value) -> bool,
+    /// Returns the grace period in seconds, given the requested one, or `None` if the resource has
+    /// no graceful deletion.
+    grace_period_seconds: fn(&Value, Option<i64>) -> Option<i64>,
+    /// Mutates the object at the start of a delete request.
+    before_delete: fn(&mut Value, jiff::Timestamp),
+    /// Mutates the object when it is marked as terminating.
+    on_terminating: fn(&mut Value),
+    /// Whether a delete returns the object instead of a `Status`.
     returns_deleted: bool,
-    /// Dependents are orphaned unless the client says otherwise (an old promise of these kinds).
-    orphans: bool,
-    /// What a client is told that leaves it at that.
+    /// Whether dependents are orphaned by default, which these resources keep for backward
+    /// compatibility.
+    orphan_dependents: bool,
+    /// The warning for a client that relies on that default.
     orphan_warning: &'static str,
 }
 
-const PLAIN: Hook = Hook {
+const DEFAULT_STRATEGY: ResourceStrategy = ResourceStrategy {
     group: "",
     resource: "",
-    complete: |_, _, _| {},
-    holds: |_| false,
-    grace_s: |_, _| None,
-    on_ask: |_, _| {},
-    on_mark: |_| {},
+    prepare: |_, _, _| {},
+    blocks_deletion: |_| false,
+    grace_period_seconds: |_, _| None,
+    before_delete: |_, _| {},
+    on_terminating: |_| {},
     returns_deleted: false,
-    orphans: false,
+    orphan_dependents: false,
     orphan_warning: "",
 };
 
-const fn returning(group: &'static str, resource: &'static str) -> Hook {
-    Hook { group, resource, returns_deleted: true, ..PLAIN }
+const fn returning_deleted(group: &'static str, resource: &'static str) -> ResourceStrategy {
+    ResourceStrategy { group, resource, returns_deleted: true, ..DEFAULT_STRATEGY }
 }
 
-static HOOKS: &[Hook] = &[
-    Hook { grace_s: pod::grace_s, ..returning("", "pods") },
-    Hook {
-        resource: "namespaces",
-        holds: namespace::holds,
-        complete: namespace::complete,
-        on_mark: namespace::on_mark,
-        returns_deleted: true,
-        ..PLAIN
+static STRATEGIES: &[ResourceStrategy] = &[
+    ResourceStrategy {
+        grace_period_seconds: pod::grace_period_seconds,
+        ..returning_deleted("", "pods")
     },
-    Hook {
+    ResourceStrategy {
+        resource: "namespaces",
+        blocks_deletion: namespace::blocks_deletion,
+        prepare: namespace::prepare,
+        on_terminating: namespace::on_terminating,
+        returns_deleted: true,
+        ..DEFAULT_STRATEGY
+    },
+    ResourceStrategy {
         group: "apiextensions.k8s.io",
         resource: "customresourcedefinitions",
-        on_ask: crd::on_ask,
-        ..PLAIN
+        before_delete: crd::before_delete,
+        ..DEFAULT_STRATEGY
     },
-    Hook { resource: "replicationcontrollers", orphans: true, ..PLAIN },
-    Hook {
+    ResourceStrategy {
+        resource: "replicationcontrollers",
+        orphan_dependents: true,
+        ..DEFAULT_STRATEGY
+    },
+    ResourceStrategy {
         group: "batch",
         resource: "jobs",
-        orphans: true,
+        orphan_dependents: true,
         orphan_warning: "child pods are preserved by default when jobs are deleted; set \
                          propagationPolicy=Background to remove them or set propagationPolicy=Orphan to suppress this \
                          warning",
-        ..PLAIN
+        ..DEFAULT_STRATEGY
     },
-    returning("", "podtemplates"),
-    returning("", "services"),
-    returning("", "serviceaccounts"),
-    Hook { complete: volume_phase, ..returning("", "persistentvolumes") },
-    returning("", "persistentvolumeclaims"),
-    returning("", "resourcequotas"),
-    returning("resource.k8s.io", "resourceclaims"),
-    returning("resource.k8s.io", "resourceclaimtemplates"),
-    returning("resource.k8s.io", "deviceclasses"),
-    returning("resource.k8s.io", "resourceslices"),
-    returning("storage.k8s.io", "storageclasses"),
-    returning("storage.k8s.io", "csinodes"),
-    returning("storage.k8s.io", "csidrivers"),
-    returning("storage.k8s.io", "volumeattachments"),
-    returning("storage.k8s.io", "volumeattributesclasses"),
-    Hook {
+    returning_deleted("", "podtemplates"),
+    returning_deleted("", "services"),
+    returning_deleted("", "serviceaccounts"),
+    ResourceStrategy {
+        prepare: set_phase_transition_time,
+        ..returning_deleted("", "persistentvolumes")
+    },
+    returning_deleted("", "persistentvolumeclaims"),
+    returning_deleted("", "resourcequotas"),
+    returning_deleted("resource.k8s.io", "resourceclaims"),
+    returning_deleted("resource.k8s.io", "resourceclaimtemplates"),
+    returning_deleted("resource.k8s.io", "deviceclasses"),
+    returning_deleted("resource.k8s.io", "resourceslices"),
+    returning_deleted("storage.k8s.io", "storageclasses"),
+    returning_deleted("storage.k8s.io", "csinodes"),
+    returning_deleted("storage.k8s.io", "csidrivers"),
+    returning_deleted("storage.k8s.io", "volumeattachments"),
+    returning_deleted("storage.k8s.io", "volumeattributesclasses"),
+    ResourceStrategy {
         group: "certificates.k8s.io",
         resource: "certificatesigningrequests",
-        complete: date_conditions,
-        ..PLAIN
+        prepare: set_csr_condition_times,
+        ..DEFAULT_STRATEGY
     },
 ];
 
-/// Gives conditions the times that their writer has left out.
-fn date_conditions(api: &Api, request: &mut Value, old: Option<&Value>) {
+/// Defaults the timestamps of a CertificateSigningRequest's conditions.
+fn set_csr_condition_times(api: &Api, csr: &mut Value, old: Option<&Value>) {
     let now = Value::from(apimachinery::time::format(api.clock.now()));
-    let mut all = request["status"]["conditions"].items().to_vec();
-    for condition in &mut all {
+    let mut conditions = csr["status"]["conditions"].items().to_vec();
+    for condition in &mut conditions {
         let mut before = old.iter().flat_map(|old| old["status"]["conditions"].items());
         let same =
             before.find(|c| c["type"] == condition["type"] && c["status"] == condition["status"]);
         let since = same.map(|same| &same["lastTransitionTime"]).filter(|at| !at.is_null());
+
         for (field, at) in [("lastUpdateTime", &now), ("lastTransitionTime", since.unwrap_or(&now))]
         {
             if condition[field].is_null() {
@@ -123,102 +139,112 @@ fn date_conditions(api: &Api, request: &mut Value, old: Option<&Value>) {
             }
         }
     }
-    if !all.is_empty() {
-        request.set_at(&["status", "conditions"], Value::Array(all));
+
+    if !conditions.is_empty() {
+        csr.set_at(&["status", "conditions"], Value::Array(conditions));
     }
 }
 
-/// Notes when a volume's phase changed.
-fn volume_phase(api: &Api, volume: &mut Value, old: Option<&Value>) {
+/// Maintains a PersistentVolume's `status.lastPhaseTransitionTime`.
+fn set_phase_transition_time(api: &Api, volume: &mut Value, old: Option<&Value>) {
     let phase = |v: &Value| v["status"]["phase"].clone();
     let at = ["status", "lastPhaseTransitionTime"];
-    if let Some(then) = old.and_then(|old| old.at(&at)).filter(|_| volume.at(&at).is_none()) {
-        volume.set_at(&at, then.clone());
+    if let Some(previous) = old.and_then(|old| old.at(&at)).filter(|_| volume.at(&at).is_none()) {
+        volume.set_at(&at, previous.clone());
     }
-    let noted = old.is_some_and(|old| volume.at(&at) != old.at(&at));
-    if !noted && old.is_none_or(|old| phase(old) != phase(volume)) {
+
+    let set_by_client = old.is_some_and(|old| volume.at(&at) != old.at(&at));
+    if !set_by_client && old.is_none_or(|old| phase(old) != phase(volume)) {
         volume.set_at(&at, apimachinery::time::format(api.clock.now()));
     }
 }
 
-fn hook(resource: &Resource) -> &'static Hook {
-    HOOKS
+fn strategy_for(resource: &Resource) -> &'static ResourceStrategy {
+    STRATEGIES
         .iter()
         .find(|h| h.group == resource.group && h.resource == resource.plural)
-        .unwrap_or(&PLAIN)
+        .unwrap_or(&DEFAULT_STRATEGY)
 }
 
-/// Fills in what depends on more than the object's schema.
-pub(crate) fn complete(api: &Api, resource: &Resource, object: &mut Value, old: Option<&Value>) {
-    (hook(resource).complete)(api, object, old);
+/// Sets fields that depend on more than the object's schema.
+pub(crate) fn prepare(api: &Api, resource: &Resource, object: &mut Value, old: Option<&Value>) {
+    (strategy_for(resource).prepare)(api, object, old);
 }
 
-/// Whether something but finalizers keeps an object that is being deleted.
-pub(crate) fn holds(resource: &Resource, object: &Value) -> bool {
-    (hook(resource).holds)(object)
+/// Returns whether something other than `metadata.finalizers` blocks removal of a terminating
+/// object.
+pub(crate) fn blocks_deletion(resource: &Resource, object: &Value) -> bool {
+    (strategy_for(resource).blocks_deletion)(object)
 }
 
-/// Seconds a deletion waits, from what the client asked for; `None` for kinds that know no grace.
-pub(crate) fn grace_s(resource: &Resource, object: &Value, asked: Option<i64>) -> Option<i64> {
-    (hook(resource).grace_s)(object, asked)
+/// Returns the grace period in seconds, given the requested one, or `None` if the resource has no
+/// graceful deletion.
+pub(crate) fn grace_period_seconds(
+    resource: &Resource,
+    object: &Value,
+    requested: Option<i64>,
+) -> Option<i64> {
+    (strategy_for(resource).grace_period_seconds)(object, requested)
 }
 
-/// Changes an object that is asked to go, before anything is decided.
-pub(crate) fn on_ask(resource: &Resource, object: &mut Value, now: jiff::Timestamp) {
-    (hook(resource).on_ask)(object, now);
+/// Mutates the object at the start of a delete request.
+pub(crate) fn before_delete(resource: &Resource, object: &mut Value, now: jiff::Timestamp) {
+    (strategy_for(resource).before_delete)(object, now);
 }
 
-/// Changes an object whose deletion begins.
-pub(crate) fn on_mark(resource: &Resource, object: &mut Value) {
-    (hook(resource).on_mark)(object);
+/// Mutates the object when it is marked as terminating.
+pub(crate) fn on_terminating(resource: &Resource, object: &mut Value) {
+    (strategy_for(resource).on_terminating)(object);
 }
 
-/// Whether a deletion answers with the object.
+/// Returns whether a delete responds with the object instead of a `Status`.
 pub(crate) fn returns_deleted(resource: &Resource) -> bool {
-    hook(resource).returns_deleted
+    strategy_for(resource).returns_deleted
 }
 
-/// Whether dependents are orphaned unless the client says otherwise.
+/// Returns whether dependents are orphaned when the client sets no propagation policy.
 pub(crate) fn orphans_by_default(resource: &Resource) -> bool {
-    hook(resource).orphans
+    strategy_for(resource).orphan_dependents
 }
 
-/// What to tell a client that deletes without saying what becomes of dependents.
+/// Returns the warning for a delete without a propagation policy, if the resource has one.
 pub(crate) fn orphan_warning(resource: &Resource) -> Option<&'static str> {
-    Some(hook(resource).orphan_warning).filter(|text| !text.is_empty())
+    Some(strategy_for(resource).orphan_warning).filter(|text| !text.is_empty())
 }
 
-/// Whether something is chosen for objects of this kind when they are claimed.
-pub(crate) fn chooses(resource: &Resource) -> bool {
+/// Returns whether writes of this resource allocate cluster IPs or node ports.
+pub(crate) fn allocates(resource: &Resource) -> bool {
     resource.group.is_empty() && resource.plural == "services"
 }
 
-/// Fills in what is chosen for an object; returns what its write has to claim for that.
-pub(crate) fn choose(
+/// Allocates the object's cluster IPs and node ports, and returns the operations to add to its
+/// transaction.
+pub(crate) fn allocate(
     api: &Api,
     resource: &Resource,
     object: &mut Value,
     old: Option<&Value>,
-) -> Result<Claims, ApiError> {
-    if chooses(resource) { service::claim(api, object, old) } else { Ok(Claims::default()) }
+) -> Result<TxnExtras, ApiError> {
+    if allocates(resource) { service::allocate(api, object, old) } else { Ok(TxnExtras::default()) }
 }
 
-/// What the deletion of this object gives back.
-pub(crate) fn on_delete(api: &Api, resource: &Resource, object: &Value) -> Claims {
+/// Returns the operations that release a deleted object's allocations.
+pub(crate) fn release_allocations(api: &Api, resource: &Resource, object: &Value) -> TxnExtras {
     match (resource.group.as_ref(), resource.plural.as_ref()) {
         ("", "services") => service::release(api, object),
-        _ => Claims::default(),
+        _ => TxnExtras::default(),
     }
 }
 
-/// Puts into a new object what only the server knows of its maker.
-pub(crate) fn sign(request: &Request, object: &mut Value) {
+/// Records the requesting user in a new CertificateSigningRequest.
+pub(crate) fn set_requesting_user(request: &Request, object: &mut Value) {
     let resource = &request.resource;
     if (resource.group.as_ref(), resource.plural.as_ref())
         != ("certificates.k8s.io", "certificatesigningrequests")
     {
         return;
     }
+
     let user = reviews::user_info(&request.user);
     for field in ["username", "uid", "groups", "extra"] {
         match user.get(field) {
@@ -230,7 +256,7 @@ pub(crate) fn sign(request: &Request, object: &mut Value) {
     }
 }
 
-/// Keeps a write through a subresource of its own kind to what that subresource may touch.
+/// Restricts an update through a special subresource to the fields that it may change.
 pub(crate) fn prepare_subresource(
     request: &Request,
     object: &mut Value,
@@ -241,7 +267,7 @@ pub(crate) fn prepare_subresource(
             namespace::prepare_finalize(object, old, &request.resource);
             Ok(())
         }
-        // The change itself touches nothing else.
+        // The binding code changes only the fields that it should.
         ("pods", "binding") => Ok(()),
         ("pods", "ephemeralcontainers") => {
             pod::prepare_ephemeral(object, old);
@@ -253,20 +279,22 @@ pub(crate) fn prepare_subresource(
         }
         ("certificatesigningrequests", "approval") => {
             api::strategy::prepare_for_status_update(object, old, &request.resource);
-            // Only its signer answers a request.
-            let answer = ["status", "certificate"];
-            match old.at(&answer) {
-                Some(certificate) => object.set_at(&answer, certificate.clone()),
-                None => drop(object.remove_at(&answer)),
+
+            // Only the signer may set the certificate, through the status subresource.
+            let certificate_path = ["status", "certificate"];
+            match old.at(&certificate_path) {
+                Some(certificate) => object.set_at(&certificate_path, certificate.clone()),
+                None => drop(object.remove_at(&certificate_path)),
             }
+
             Ok(())
         }
         _ => Err(ApiError::NoSuchPath),
     }
 }
 
-/// Checks a write through a subresource that has rules of its own, beside those of status.
-pub(crate) fn check_subresource(
+/// Runs the additional validation of subresources that have their own rules.
+pub(crate) fn validate_subresource(
     request: &Request,
     object: &Value,
     old: &Value,
@@ -274,11 +302,20 @@ pub(crate) fn check_subresource(
 ) {
     match (request.resource.plural.as_ref(), request.subresource.as_str()) {
         ("pods", "ephemeralcontainers") => {
-            api::validation::core::pod_update::ephemeral_containers(object, old, errors);
+            api::validation::core::pod_update::validate_ephemeral_containers_update(
+                object, old, errors,
+            );
         }
-        ("pods", "resize") => api::validation::core::pod_update::resize(object, old, errors),
-        ("certificatesigningrequests", part) => {
-            api::validation::certificates::decisions(object, old, part == "approval", errors);
+        ("pods", "resize") => {
+            api::validation::core::pod_update::validate_pod_resize(object, old, errors)
+        }
+        ("certificatesigningrequests", subresource) => {
+            api::validation::certificates::validate_csr_status_transition(
+                object,
+                old,
+                subresource == "approval",
+                errors,
+            );
         }
         _ => {}
     }

@@ -1,4 +1,5 @@
-//! PUT and PATCH: read, change, compare and swap, and again if somebody else was faster.
+//! The `update` and `patch` verbs, including server-side apply. Each reads the object, changes it,
+//! and commits with compare-and-swap, retrying on conflict.
 
 use std::sync::Arc;
 
@@ -9,8 +10,8 @@ use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 use parking_lot::Mutex;
 
-use super::commit::{Claims, Committed};
-use super::create::Track;
+use super::commit::{CommitResult, TxnExtras};
+use super::create::FieldTracking;
 use super::{Api, decode};
 use crate::admission;
 use crate::admission::plugins::resource_quota;
@@ -18,28 +19,32 @@ use crate::registry::resources;
 use crate::request::{Body, FieldValidation, Format, Outcome, PatchType, Request, WriteOptions};
 use crate::storage::cacher::entry::Entry;
 
-/// What a patch is to upstream's code.
-const ANY_OBJECT: &str = "map[string]interface {}";
-/// Attempts of one update against concurrent writers.
-const TRIES_MAX: usize = 64;
-/// After so many it waits in line.
-const TRIES_OUT_OF_TURN: usize = 3;
-/// Attempts of an update that names the revision it expects: one, and one more if our own view was old.
-const PINNED_TRIES: usize = 2;
+/// The Go type that upstream decodes a patch into, for error messages.
+const GO_UNSTRUCTURED_TYPE: &str = "map[string]interface {}";
 
-/// What a change asks for.
+/// Maximum number of attempts when concurrent writes conflict.
+const MAX_ATTEMPTS: usize = 64;
+
+/// After this many attempts, the writer takes the object's lock.
+const ATTEMPTS_BEFORE_LOCKING: usize = 3;
+
+/// Maximum number of attempts for an update with a `resourceVersion` precondition: one, plus one in
+/// case the cache was stale.
+const MAX_PRECONDITION_ATTEMPTS: usize = 2;
+
+/// The result of applying a request to the current object.
 #[derive(Debug)]
-pub(crate) struct Change {
-    /// The object as it should be, before strategy and defaults.
+pub(crate) struct UpdatedObject {
+    /// The desired object, before defaulting and the update strategy.
     pub(crate) object: Value,
-    /// The resourceVersion the client expects, if it named one.
-    pub(crate) pinned: bool,
+    /// Whether the object's `resourceVersion` is a precondition set by the client.
+    pub(crate) has_precondition: bool,
 }
 
-impl Change {
-    /// A change of which there is nothing more to say.
-    pub(crate) fn to(object: Value) -> Self {
-        Self { object, pinned: false }
+impl UpdatedObject {
+    /// Creates a change without a `resourceVersion` precondition.
+    pub(crate) fn unconditional(object: Value) -> Self {
+        Self { object, has_precondition: false }
     }
 }
 
@@ -51,13 +56,17 @@ impl Api {
         options: &WriteOptions,
     ) -> Result<Outcome, ApiError> {
         let resource = &request.resource;
-        let mut object = decode::object(body, resource, options.validation, &request.warnings)?;
+        let mut object =
+            decode::decode_object(body, resource, options.validation, &request.warnings)?;
         let namespace = if resource.namespaced { request.namespace.as_str() } else { "" };
+
         if apimachinery::meta::name(&object).is_empty() {
-            return Err(nameless(request));
+            return Err(missing_name_error(request));
         }
-        decode::place(&mut object, namespace, &request.name)?;
-        // Version 0 is none.
+
+        decode::ensure_name_and_namespace(&mut object, namespace, &request.name)?;
+
+        // A `resourceVersion` of 0 counts as unset.
         let version =
             apimachinery::meta::resource_version(&object).trim_start_matches('0').to_owned();
         if !version.is_empty() && version.parse::<u64>().is_err() {
@@ -65,38 +74,48 @@ impl Api {
                 "strconv.ParseUint: parsing {version:?}: invalid syntax"
             )));
         }
+
         let uid = apimachinery::meta::uid(&object).to_owned();
-        let track = Track::Update(options);
-        // Most objects are written at the first try: only another one reads the body again.
+        let tracking = FieldTracking::Update(options);
+
+        // Most updates succeed at once, so the first attempt takes the decoded object and only
+        // retries decode again.
         let first = Mutex::new(Some(object));
-        let wanted = || match first.lock().take() {
+        let take_object = || match first.lock().take() {
             Some(object) => Ok(object),
             None => {
-                let known = FieldValidation::Ignore;
-                let mut object = decode::object(body, resource, known, &request.warnings)?;
-                decode::place(&mut object, namespace, &request.name)?;
+                let already_validated = FieldValidation::Ignore;
+                let mut object =
+                    decode::decode_object(body, resource, already_validated, &request.warnings)?;
+                decode::ensure_name_and_namespace(&mut object, namespace, &request.name)?;
                 Ok::<_, ApiError>(object)
             }
         };
+
         let change = |old: Option<&Value>| match old {
             None if resource.create_on_update && request.subresource.is_empty() => {
                 if !uid.is_empty() {
                     return Err(uid_conflict(request, &uid, ""));
                 }
-                Ok(Change::to(wanted()?))
+                Ok(UpdatedObject::unconditional(take_object()?))
             }
             None => Err(request.not_found()),
             Some(old) => {
                 if !uid.is_empty() && uid != apimachinery::meta::uid(old) {
                     return Err(uid_conflict(request, &uid, apimachinery::meta::uid(old)));
                 }
-                if version.is_empty() && resource.update_needs_version {
-                    return Err(needs_version(request));
+                if version.is_empty() && resource.update_requires_resource_version {
+                    return Err(missing_resource_version_error(request));
                 }
-                Ok(Change { pinned: !version.is_empty(), ..Change::to(wanted()?) })
+
+                Ok(UpdatedObject {
+                    has_precondition: !version.is_empty(),
+                    ..UpdatedObject::unconditional(take_object()?)
+                })
             }
         };
-        self.modify(request, change, &track, options.dry_run).await
+
+        self.guaranteed_update(request, change, &tracking, options.dry_run).await
     }
 
     pub(crate) async fn patch(
@@ -110,11 +129,13 @@ impl Api {
         if kind == PatchType::Apply {
             return self.apply(request, body, force, options).await;
         }
+
         let resource = &request.resource;
         if kind == PatchType::Strategic && resource.custom {
             return Err(ApiError::UnsupportedPatchType);
         }
-        let Decoded { value: patch, strict } = read_patch(body, kind)?;
+
+        let Decoded { value: patch, strict_errors: strict } = parse_patch(body, kind)?;
         let change = |old: Option<&Value>| {
             let old = old.ok_or_else(|| request.not_found())?;
             let patched = || -> Result<Value, ApiError> {
@@ -132,55 +153,66 @@ impl Api {
                     }
                 })
             };
-            // Once more, to be shown as it was before it was read as its kind.
-            let badly = |detail| match patched() {
+
+            // For the error message, reapply the patch to show the result before schema decoding.
+            let invalid_patch = |detail| match patched() {
                 _ if kind == PatchType::Strategic => {
-                    patched_badly(apimachinery::codec::go_text(&patch), detail)
+                    invalid_patch_error(apimachinery::codec::format_go_value(&patch), detail)
                 }
-                Ok(shown) => patched_badly(shown.to_string(), detail),
+                Ok(rendered) => invalid_patch_error(rendered.to_string(), detail),
                 Err(error) => error,
             };
-            // What a patch does not name is as it was stored.
+
+            // Fields that the patch does not mention are already in their stored form.
             let named = (kind != PatchType::Json && !resource.custom).then_some(&patch);
-            let decoded = apimachinery::codec::conform_named(patched()?, &resource.schema, named);
+            let decoded =
+                apimachinery::codec::normalize_patched(patched()?, &resource.schema, named);
+
             let decoded = decoded.map_err(|error| {
                 let detail = match &error {
-                    apimachinery::codec::DecodeError::Mismatch { found, wanted, .. }
-                        if kind == PatchType::Strategic =>
-                    {
-                        not_restored(found, wanted)
-                    }
+                    apimachinery::codec::DecodeError::Mismatch {
+                        actual: found,
+                        expected: wanted,
+                        ..
+                    } if kind == PatchType::Strategic => type_mismatch_message(found, wanted),
                     other => other.message(),
                 };
-                badly(detail)
+                invalid_patch(detail)
             })?;
-            let strict = [&strict[..], &decoded.strict].concat();
+
+            let strict = [&strict[..], &decoded.strict_errors].concat();
             if options.validation == FieldValidation::Strict && !strict.is_empty() {
-                return Err(badly(format!("strict decoding error: {}", strict.join(", "))));
+                return Err(invalid_patch(format!("strict decoding error: {}", strict.join(", "))));
             }
-            decode::strictness(&strict, resource, options.validation, &request.warnings)?;
+
+            decode::handle_strict_errors(&strict, resource, options.validation, &request.warnings)?;
             let mut object = decoded.value;
             let version = apimachinery::meta::resource_version(&object);
-            let pinned =
+            let has_precondition =
                 !version.is_empty() && version != apimachinery::meta::resource_version(old);
+
             if apimachinery::meta::name(&object).is_empty() {
-                return Err(nameless(request));
+                return Err(missing_name_error(request));
             }
             if !resource.custom {
-                decode::assume_kind(&mut object, resource);
+                decode::default_type_meta(&mut object, resource);
             }
-            same_kind(&mut object, old, resource)?;
-            decode::place(
+
+            check_same_kind(&mut object, old, resource)?;
+            decode::ensure_name_and_namespace(
                 &mut object,
                 apimachinery::meta::namespace(old),
                 apimachinery::meta::name(old),
             )?;
-            Ok(Change { object, pinned })
+
+            Ok(UpdatedObject { object, has_precondition })
         };
-        let track = Track::Update(options);
-        self.modify(request, change, &track, options.dry_run).await
+
+        let tracking = FieldTracking::Update(options);
+        self.guaranteed_update(request, change, &tracking, options.dry_run).await
     }
 
+    /// Handles server-side apply, creating the object if it does not exist.
     async fn apply(
         &self,
         request: &Request,
@@ -190,296 +222,376 @@ impl Api {
     ) -> Result<Outcome, ApiError> {
         let resource = &request.resource;
         if !options.manager_given {
-            return Err(no_manager());
+            return Err(missing_field_manager_error());
         }
+
         let decoded = match body.format {
             Format::Json | Format::Protobuf => apimachinery::codec::json::parse(&body.bytes)
-                .map(|value| Decoded { value, strict: Vec::new() }),
+                .map(|value| Decoded { value, strict_errors: Vec::new() }),
             Format::Yaml => apimachinery::codec::yaml::parse(&body.bytes),
         }
         .map_err(|error| {
             ApiError::BadRequest(format!("error decoding YAML: {}", error.message()))
         })?;
-        if options.validation == FieldValidation::Strict && !decoded.strict.is_empty() {
+
+        if options.validation == FieldValidation::Strict && !decoded.strict_errors.is_empty() {
             return Err(ApiError::BadRequest(format!(
                 "error strict decoding YAML: error converting YAML to JSON: {}",
-                decoded.strict.join(", ")
+                decoded.strict_errors.join(", ")
             )));
         }
-        decode::strictness(&decoded.strict, resource, options.validation, &request.warnings)?;
+
+        decode::handle_strict_errors(
+            &decoded.strict_errors,
+            resource,
+            options.validation,
+            &request.warnings,
+        )?;
+
         let patch = decoded.value;
         if patch.as_object().is_none() {
-            let why = apimachinery::codec::misread(&patch, ANY_OBJECT);
+            let reason = apimachinery::codec::unmarshal_error_message(&patch, GO_UNSTRUCTURED_TYPE);
             return Err(ApiError::BadRequest(format!(
-                "error decoding YAML: error unmarshaling JSON: while decoding JSON: {why}"
+                "error decoding YAML: error unmarshaling JSON: while decoding JSON: {reason}"
             )));
         }
-        check_applied(&patch, resource)?;
-        let track = Track::Apply;
+
+        validate_apply_configuration(&patch, resource)?;
+        let tracking = FieldTracking::Apply;
         let now = self.clock.now();
+
         let change = |old: Option<&Value>| {
             if old.is_none()
                 && (!request.subresource.is_empty() || !apimachinery::meta::uid(&patch).is_empty())
             {
                 return Err(match apimachinery::meta::uid(&patch) {
                     "" => request.not_found(),
-                    uid => no_such_uid(request, uid),
+                    uid => uid_not_found_error(request, uid),
                 });
             }
-            let writer = api::managedfields::Writer {
+
+            let writer = api::managedfields::FieldManager {
                 manager: &options.manager,
                 subresource: &request.subresource,
                 now,
             };
+
             let merged = api::managedfields::apply(old, &patch, resource, writer, force)?;
-            let mut object = as_its_kind(merged, &patch, request)?;
+            let mut object = conform_applied(merged, &patch, request)?;
             if apimachinery::meta::name(&object).is_empty() && !options.named_by_key {
-                return Err(nameless(request));
+                return Err(missing_name_error(request));
             }
+
             let namespace = if resource.namespaced { request.namespace.as_str() } else { "" };
-            decode::place(&mut object, namespace, &request.name)?;
+            decode::ensure_name_and_namespace(&mut object, namespace, &request.name)?;
+
             let version = apimachinery::meta::resource_version(&patch);
             if !version.is_empty() {
-                apimachinery::meta::set(&mut object, "resourceVersion", version);
+                apimachinery::meta::set_field(&mut object, "resourceVersion", version);
             }
-            Ok(Change { pinned: !version.is_empty(), ..Change::to(object) })
+
+            Ok(UpdatedObject {
+                has_precondition: !version.is_empty(),
+                ..UpdatedObject::unconditional(object)
+            })
         };
-        self.modify(request, change, &track, options.dry_run).await
+
+        self.guaranteed_update(request, change, &tracking, options.dry_run).await
     }
 
-    /// Replaces what the cache had by what the store has. Whether it was behind: only then are webhooks asked again.
-    pub(super) async fn refresh(
+    /// Rereads `current` from the store. Returns whether it was stale, since only then is a retry,
+    /// with its webhook calls, worthwhile.
+    pub(super) async fn refresh_from_store(
         &self,
         request: &Request,
         current: &mut Option<std::sync::Arc<Entry>>,
     ) -> Result<bool, ApiError> {
-        let stored = self.stored(&request.resource, &request.namespace, &request.name).await?;
+        let stored =
+            self.get_from_store(&request.resource, &request.namespace, &request.name).await?;
         let before = std::mem::replace(current, stored);
         Ok(before.map(|entry| entry.revision) != current.as_ref().map(|entry| entry.revision))
     }
 
-    /// Runs `change` on the object as it is and stores the result, again while others write at the same time.
-    pub(crate) async fn modify(
+    /// Applies `change` to the current object and stores the result, retrying on conflict.
+    /// Upstream: `GuaranteedUpdate`.
+    pub(crate) async fn guaranteed_update(
         &self,
         request: &Request,
-        change: impl Fn(Option<&Value>) -> Result<Change, ApiError>,
-        track: &Track<'_>,
+        change: impl Fn(Option<&Value>) -> Result<UpdatedObject, ApiError>,
+        tracking: &FieldTracking<'_>,
         dry_run: bool,
     ) -> Result<Outcome, ApiError> {
-        let (resource, key) = (&request.resource, request.key());
-        let mut current = self.shelf(resource).get(&key);
-        let stored = || self.stored(resource, &request.namespace, &request.name);
-        let (mut fresh, mut _turn) = (current.is_none(), None);
+        let resource = &request.resource;
+        let key = request.key();
+        let mut current = self.resource_cache(resource).get(&key);
+        let stored = || self.get_from_store(resource, &request.namespace, &request.name);
+        let mut fresh = current.is_none();
+        let mut _guard = None;
+
         if fresh {
-            // Perhaps it is newer than the cache. So may its namespace be, whose rules admission looks for there.
-            current = self.find(resource, &request.namespace, &request.name).await?;
+            // The object may be newer than the cache. So may its namespace, which admission reads
+            // from there.
+            current = self.get_consistent(resource, &request.namespace, &request.name).await?;
         }
-        for attempt in 0..TRIES_MAX {
-            if attempt == TRIES_OUT_OF_TURN {
-                (_turn, current) = (Some(self.object_turns.take(&key).await), stored().await?);
+
+        for attempt in 0..MAX_ATTEMPTS {
+            if attempt == ATTEMPTS_BEFORE_LOCKING {
+                (_guard, current) = (Some(self.object_locks.lock(&key).await), stored().await?);
             }
+
             let old = match &current {
-                Some(entry) => Some(self.shown(resource, entry.clone()).await?),
+                Some(entry) => {
+                    Some(self.convert_to_request_version(resource, entry.clone()).await?)
+                }
                 None => None,
             };
-            let old = old.map(|entry| super::list::parsed(resource, &entry));
-            let decided = self.decide(request, old.as_ref(), &change, track).await;
-            let decided = match decided {
+
+            let old = old.map(|entry| super::list::parse_as(resource, &entry));
+            let prepared = self.prepare_update(request, old.as_ref(), &change, tracking).await;
+            let prepared = match prepared {
+                // The error may stem from a stale cache, so reread from the store once.
                 Err(error) if !fresh => {
                     fresh = true;
-                    if !self.refresh(request, &mut current).await? {
+                    if !self.refresh_from_store(request, &mut current).await? {
                         return Err(error);
                     }
                     continue;
                 }
-                decided => decided?,
+                prepared => prepared?,
             };
-            let Decided { object, pinned, mut claims } = decided;
+
+            let PreparedUpdate { object, has_precondition, mut extras } = prepared;
             let (Some(entry), Some(old)) = (&current.clone(), old) else {
-                match Box::pin(self.insert_instead(request, object, track, dry_run)).await {
-                    // Somebody else was faster: now there is something to change.
+                match Box::pin(self.create_on_update(request, object, tracking, dry_run)).await {
+                    // Another client created the object first, so update that one.
                     Err(ApiError::AlreadyExists { .. }) => current = stored().await?,
                     done => return done,
                 }
+
                 continue;
             };
-            // What was stored in another version is stored anew by any write.
-            let unchanged = same(&object, &old)
-                && (resource.form.is_none() || entry.is_of(&resource.storage_api_version()));
+
+            // Any write migrates an object that is stored in an old version.
+            let unchanged = is_no_op(&object, &old)
+                && (resource.conversion.is_none()
+                    || entry.has_api_version(&resource.storage_api_version()));
+
             let committed = if unchanged {
                 if !std::mem::replace(&mut fresh, true)
                     && !dry_run
-                    && self.refresh(request, &mut current).await?
+                    && self.refresh_from_store(request, &mut current).await?
                 {
                     continue;
                 }
-                Committed::Done(entry.clone())
+
+                CommitResult::Done(entry.clone())
             } else if dry_run {
-                resource_quota::claim(self, resource, &object, Some(&old), &mut claims)?;
-                Committed::Done(self.ready(resource, object).await?.entry(entry.revision))
+                resource_quota::charge_quota(self, resource, &object, Some(&old), &mut extras)?;
+                CommitResult::Done(
+                    self.encode_for_storage(resource, object).await?.entry(entry.revision),
+                )
             } else {
-                self.swap(resource, object, old, entry, claims).await?
+                self.commit_update(resource, object, old, entry, extras).await?
             };
+
             match committed {
-                Committed::Done(entry) => {
-                    return Ok(Outcome::object(self.serve(resource, &entry).await?, false));
+                CommitResult::Done(entry) => {
+                    return Ok(Outcome::object(
+                        self.response_bytes(resource, &entry).await?,
+                        false,
+                    ));
                 }
-                Committed::Changed(now) => {
+                CommitResult::Conflict(now) => {
                     current = now;
                     fresh = true;
                 }
-                Committed::ClaimTaken => {
-                    self.catch_up().await?;
+                CommitResult::PreconditionFailed => {
+                    self.wait_until_fresh().await?;
                 }
             }
-            if pinned && attempt + 1 >= PINNED_TRIES {
+
+            if has_precondition && attempt + 1 >= MAX_PRECONDITION_ATTEMPTS {
                 break;
             }
         }
+
         Err(ApiError::modified(resource.resource_name(), &request.name))
     }
 
-    /// Stores the new state, or removes the object if nothing holds it any more.
-    async fn swap(
+    /// Stores the new state, or removes a terminating object whose last finalizer is gone.
+    async fn commit_update(
         &self,
         resource: &Resource,
         mut object: Value,
         old: Value,
         entry: &Arc<Entry>,
-        mut claims: Claims,
-    ) -> Result<Committed, ApiError> {
+        mut extras: TxnExtras,
+    ) -> Result<CommitResult, ApiError> {
         object.remove_at(&["metadata", "resourceVersion"]);
-        if super::delete::released(resource, &object) {
-            let claims = resources::on_delete(self, resource, &old);
-            // The answer shows the object as this write left it.
-            return self.remove(resource, self.ready(resource, object).await?, entry, claims).await;
+        if super::delete::is_ready_for_removal(resource, &object) {
+            let extras = resources::release_allocations(self, resource, &old);
+            // The response shows the object as this write left it.
+            return self
+                .remove(resource, self.encode_for_storage(resource, object).await?, entry, extras)
+                .await;
         }
-        resource_quota::claim(self, resource, &object, Some(&old), &mut claims)?;
+
+        resource_quota::charge_quota(self, resource, &object, Some(&old), &mut extras)?;
         drop(old);
-        self.put(resource, &self.ready(resource, object).await?, entry.revision, claims).await
+        self.put(
+            resource,
+            &self.encode_for_storage(resource, object).await?,
+            entry.revision,
+            extras,
+        )
+        .await
     }
 
-    async fn insert_instead(
+    /// Creates the object for an update or apply that found none. This also requires the `create`
+    /// verb.
+    async fn create_on_update(
         &self,
         request: &Request,
         mut object: Value,
-        track: &Track<'_>,
+        tracking: &FieldTracking<'_>,
         dry_run: bool,
     ) -> Result<Outcome, ApiError> {
         let create =
             crate::authorization::rbac::Attributes { verb: "create", ..request.attributes() };
         self.authorizer.check(&request.user, &create)?;
+
         if !request.resource.has_verb("create") && !request.resource.custom {
             return Err(ApiError::MethodNotAllowed);
         }
+
         object.remove_at(&["metadata", "resourceVersion"]);
-        let entry = self.insert(request, object, track, dry_run).await?;
-        Ok(Outcome::object(self.serve(&request.resource, &entry).await?, true))
+        let entry = self.insert(request, object, tracking, dry_run).await?;
+        Ok(Outcome::object(self.response_bytes(&request.resource, &entry).await?, true))
     }
 
-    /// Everything between the change and the transaction.
-    async fn decide(
+    /// Runs the steps before the commit: the change, defaulting, admission, the update strategy,
+    /// validation and allocation.
+    async fn prepare_update(
         &self,
         request: &Request,
         old: Option<&Value>,
-        change: &impl Fn(Option<&Value>) -> Result<Change, ApiError>,
-        track: &Track<'_>,
-    ) -> Result<Decided, ApiError> {
+        change: &impl Fn(Option<&Value>) -> Result<UpdatedObject, ApiError>,
+        tracking: &FieldTracking<'_>,
+    ) -> Result<PreparedUpdate, ApiError> {
         let resource = &request.resource;
         if let Some(old) = old {
             admission::plugins::node_restriction::check_before_update(request, old)?;
         }
-        let Change { mut object, pinned } = change(old)?;
+
+        let UpdatedObject { mut object, has_precondition } = change(old)?;
         let Some(old) = old else {
-            return Ok(Decided { object, pinned, claims: Claims::default() });
+            return Ok(PreparedUpdate { object, has_precondition, extras: TxnExtras::default() });
         };
-        if pinned
+
+        if has_precondition
             && apimachinery::meta::resource_version(&object)
                 != apimachinery::meta::resource_version(old)
         {
             return Err(ApiError::modified(resource.resource_name(), &request.name));
         }
-        api::defaults::apply(&mut object, resource);
+
+        api::defaults::apply_defaults(&mut object, resource);
         let now = self.clock.now();
-        track.record(Some(old), &mut object, request, now);
-        let mut review =
-            admission::Review { api: self, request, resource, object: &mut object, old: Some(old) };
-        admission::mutate(&mut review).await?;
-        let respelled = strategy::in_notation_of(review.object, old, resource);
-        let compared = respelled.as_ref().unwrap_or(old);
+        tracking.record(Some(old), &mut object, request, now);
+
+        let mut attrs = admission::AdmissionAttributes {
+            api: self,
+            request,
+            resource,
+            object: &mut object,
+            old: Some(old),
+        };
+        admission::mutate(&mut attrs).await?;
+
+        let normalized_old = strategy::align_quantity_notation(attrs.object, old, resource);
+        let compared = normalized_old.as_ref().unwrap_or(old);
         match request.subresource.as_str() {
-            "" => strategy::prepare_for_update(review.object, compared, resource),
-            "status" => strategy::prepare_for_status_update(review.object, old, resource),
+            "" => strategy::prepare_for_update(attrs.object, compared, resource),
+            "status" => strategy::prepare_for_status_update(attrs.object, old, resource),
             _ => {
-                resources::prepare_subresource(request, review.object, old)?;
-                api::defaults::apply(review.object, resource);
+                resources::prepare_subresource(request, attrs.object, old)?;
+                api::defaults::apply_defaults(attrs.object, resource);
             }
         }
-        resources::complete(self, resource, review.object, Some(old));
-        // Only now is it known what of the change is left: an empty list may be stored as none.
-        api::managedfields::settle_unchanged(old, review.object);
+
+        resources::prepare(self, resource, attrs.object, Some(old));
+
+        // Only now is the effective change known, since an empty list may be stored as absent.
+        api::managedfields::restore_if_unchanged(old, attrs.object);
         let errors = match request.subresource.as_str() {
-            "" => api::validation::validate_update(resource, review.object, compared),
-            // What these write is not the client's own choice.
+            "" => api::validation::validate_update(resource, attrs.object, compared),
+            // The server restricts what these subresources write, so they need no validation.
             "binding" | "finalize" => apimachinery::error::FieldErrors::new(),
             _ => {
                 let mut errors =
-                    api::validation::validate_status_update(resource, review.object, old);
-                resources::check_subresource(request, review.object, old, &mut errors);
+                    api::validation::validate_status_update(resource, attrs.object, old);
+                resources::validate_subresource(request, attrs.object, old, &mut errors);
                 errors
             }
         };
+
         if !errors.is_empty() {
             let group = &resource.storage_group;
             return Err(ApiError::invalid(group, &resource.kind, &request.name, errors));
         }
-        request.warnings.add(api::validation::warnings(resource, review.object, Some(old)));
-        let claims = match super::delete::released(resource, review.object) {
-            true => Claims::default(),
-            false => resources::choose(self, resource, review.object, Some(old))?,
+
+        request.warnings.add(api::validation::collect_warnings(resource, attrs.object, Some(old)));
+        let extras = match super::delete::is_ready_for_removal(resource, attrs.object) {
+            true => TxnExtras::default(),
+            false => resources::allocate(self, resource, attrs.object, Some(old))?,
         };
-        admission::validate(&mut review).await?;
-        Ok(Decided { object, pinned, claims })
+        admission::validate(&mut attrs).await?;
+
+        Ok(PreparedUpdate { object, has_precondition, extras })
     }
 }
 
-struct Decided {
+struct PreparedUpdate {
     object: Value,
-    pinned: bool,
-    /// What was chosen for it.
-    claims: Claims,
+    has_precondition: bool,
+    /// The allocations to commit with the object.
+    extras: TxnExtras,
 }
 
-/// Whether a write would change nothing. The record of owners keeps its times then.
-fn same(new: &Value, old: &Value) -> bool {
-    apimachinery::meta::same_but(new, old, "resourceVersion")
+/// Returns whether the write is a no-op. In that case `managedFields` keeps its timestamps.
+fn is_no_op(new: &Value, old: &Value) -> bool {
+    apimachinery::meta::equal_except_field(new, old, "resourceVersion")
 }
 
-fn same_kind(object: &mut Value, old: &Value, resource: &Resource) -> Result<(), ApiError> {
+fn check_same_kind(object: &mut Value, old: &Value, resource: &Resource) -> Result<(), ApiError> {
     let (version, kind) = apimachinery::meta::type_meta(object);
     let (expected_version, expected) = apimachinery::meta::type_meta(old);
     if kind != expected && resource.custom {
         return Err(decode::wrong_custom_kind(object, resource));
     }
+
     if kind != expected {
         return Err(ApiError::BadRequest(format!(
             "the kind in the data ({kind}) does not match the expected kind ({expected})"
         )));
     }
+
     if version != expected_version {
         return Err(ApiError::BadRequest(format!(
             "the API version in the data ({version}) does not match the expected API version ({})",
             resource.api_version()
         )));
     }
+
     Ok(())
 }
 
-/// A patch, and what a strict reader objects to in it. Those that are merged are objects.
-fn read_patch(body: &Body, kind: PatchType) -> Result<Decoded, ApiError> {
+/// Parses a patch and collects its strict decoding errors. A merge patch must be an object.
+fn parse_patch(body: &Body, kind: PatchType) -> Result<Decoded, ApiError> {
     let mut patch = apimachinery::codec::json::parse_strict(&body.bytes).map_err(|error| {
         ApiError::BadRequest(format!("error decoding patch: {}", error.message()))
     })?;
+
     if kind == PatchType::Json {
         let unknown = patch.value.items().iter().enumerate().flat_map(|(at, operation)| {
             let names = operation.members().map(|(name, _)| name);
@@ -487,35 +599,44 @@ fn read_patch(body: &Body, kind: PatchType) -> Result<Decoded, ApiError> {
                 .filter(|name| !["op", "path", "from", "value"].contains(name))
                 .map(move |name| format!("unknown field \"[{at}].{name}\""))
         });
-        let mut all: Vec<String> = patch.strict.into_iter().chain(unknown).collect();
-        // By operation, as upstream comes upon them.
-        all.sort_by_key(|said| said.split(['[', ']']).nth(1).and_then(|at| at.parse::<u32>().ok()));
-        patch.strict = all.iter().map(|said| format!("json patch {said}")).collect();
+
+        let mut problems: Vec<String> = patch.strict_errors.into_iter().chain(unknown).collect();
+
+        // Sort by operation index, the order in which upstream reports them.
+        problems.sort_by_key(|problem| {
+            problem.split(['[', ']']).nth(1).and_then(|at| at.parse::<u32>().ok())
+        });
+        patch.strict_errors =
+            problems.iter().map(|problem| format!("json patch {problem}")).collect();
         return Ok(patch);
     }
+
     if patch.value.as_object().is_some() {
         return Ok(patch);
     }
-    let why = apimachinery::codec::misread(&patch.value, ANY_OBJECT);
+
+    let reason = apimachinery::codec::unmarshal_error_message(&patch.value, GO_UNSTRUCTURED_TYPE);
     let head = if kind == PatchType::Merge { "error decoding patch: " } else { "" };
-    Err(ApiError::BadRequest(format!("{head}{why}")))
+    Err(ApiError::BadRequest(format!("{head}{reason}")))
 }
 
-/// A patch whose result is no object of its kind; the result is shown as text, as upstream does.
-pub(super) fn patched_badly(shown: String, detail: String) -> ApiError {
+/// Builds the error for a patch whose result is not a valid object of its kind. As upstream, it
+/// quotes the result.
+pub(super) fn invalid_patch_error(rendered: String, detail: String) -> ApiError {
     let mut errors = apimachinery::error::FieldErrors::new();
-    errors.invalid("patch", shown, detail);
+    errors.invalid("patch", rendered, detail);
     ApiError::invalid("", "", "", errors)
 }
 
-/// How upstream's code says that a part of a strategic patch is of the wrong type.
-fn not_restored(found: &str, wanted: &str) -> String {
+/// Returns upstream's message for a value of the wrong type in a strategic merge patch.
+fn type_mismatch_message(found: &str, wanted: &str) -> String {
     let kind = match found.split(' ').next() {
         Some("object") => "map",
         Some("array") => "slice",
         Some("number") => "int64",
         other => other.unwrap_or_default(),
     };
+
     match wanted {
         "string" if kind == "int64" => format!("cannot convert {kind} to {wanted}"),
         _ if wanted.starts_with("[]") => format!("cannot restore slice from {kind}"),
@@ -527,25 +648,29 @@ fn not_restored(found: &str, wanted: &str) -> String {
     }
 }
 
-/// What an apply has made, with amounts, times and bytes read as in any other write.
-fn as_its_kind(merged: Value, patch: &Value, request: &Request) -> Result<Value, ApiError> {
+/// Decodes the result of an apply against the schema, normalizing quantities, timestamps and bytes
+/// as for any other write.
+fn conform_applied(merged: Value, patch: &Value, request: &Request) -> Result<Value, ApiError> {
     let resource = &request.resource;
     if resource.custom {
-        let errors = api::apiextensions::applied_nulls(resource, &merged, &request.subresource);
+        let errors =
+            api::apiextensions::validate_applied_nulls(resource, &merged, &request.subresource);
         if errors.is_empty() {
             return Ok(merged);
         }
+
         return Err(ApiError::invalid(&resource.group, &resource.kind, &request.name, errors));
     }
-    let read = apimachinery::codec::conform_named(merged, &resource.schema, Some(patch));
+
+    let read = apimachinery::codec::normalize_patched(merged, &resource.schema, Some(patch));
     read.map(|read| read.value).map_err(|error| {
-        let why = error.message();
-        ApiError::Unexpected(format!("failed to convert new object to proper version: {why}"))
+        let reason = error.message();
+        ApiError::Unexpected(format!("failed to convert new object to proper version: {reason}"))
     })
 }
 
-/// What an apply configuration must and must not say of itself.
-fn check_applied(patch: &Value, resource: &Resource) -> Result<(), ApiError> {
+/// Checks that an apply configuration has the right type and no `managedFields`.
+fn validate_apply_configuration(patch: &Value, resource: &Resource) -> Result<(), ApiError> {
     let (version, kind) = apimachinery::meta::type_meta(patch);
     if kind != resource.kind || version != resource.api_version() {
         let (group, version) = apimachinery::meta::split_api_version(version);
@@ -553,13 +678,15 @@ fn check_applied(patch: &Value, resource: &Resource) -> Result<(), ApiError> {
             "invalid object type: {group}/{version}, Kind={kind}"
         )));
     }
+
     if patch.at(&["metadata", "managedFields"]).is_some_and(|m| !m.items().is_empty()) {
         return Err(ApiError::BadRequest("metadata.managedFields must be nil".into()));
     }
+
     Ok(())
 }
 
-fn no_such_uid(request: &Request, uid: &str) -> ApiError {
+fn uid_not_found_error(request: &Request, uid: &str) -> ApiError {
     ApiError::Conflict {
         resource: request.resource.resource_name(),
         name: request.name.clone(),
@@ -569,34 +696,35 @@ fn no_such_uid(request: &Request, uid: &str) -> ApiError {
     }
 }
 
-pub(super) fn no_manager() -> ApiError {
+pub(super) fn missing_field_manager_error() -> ApiError {
     let mut errors = apimachinery::error::FieldErrors::new();
     errors.required("fieldManager", "is required for apply patch");
     ApiError::invalid("meta.k8s.io", "PatchOptions", "", errors)
 }
 
-fn nameless(request: &Request) -> ApiError {
+fn missing_name_error(request: &Request) -> ApiError {
     ApiError::BadRequest(format!(
         "the name of the object ({} based on URL) was undeterminable: name must be provided",
         request.name
     ))
 }
 
-fn needs_version(request: &Request) -> ApiError {
+fn missing_resource_version_error(request: &Request) -> ApiError {
     let mut errors = apimachinery::error::FieldErrors::new();
     errors.invalid("metadata.resourceVersion", 0, "must be specified for an update");
     let resource = &request.resource;
     ApiError::invalid(&resource.group, &resource.plural, &request.name, errors)
 }
 
-pub(super) fn uid_conflict(request: &Request, asked: &str, found: &str) -> ApiError {
-    let key = crate::storage::keys::object(&request.resource, &request.namespace, &request.name);
+pub(super) fn uid_conflict(request: &Request, expected: &str, found: &str) -> ApiError {
+    let key =
+        crate::storage::keys::object_key(&request.resource, &request.namespace, &request.name);
     ApiError::Conflict {
         resource: request.resource.resource_name(),
         name: request.name.clone(),
         message: format!(
             "StorageError: invalid object, Code: 4, Key: {}, ResourceVersion: 0, AdditionalErrorMsg: Precondition \
-             failed: UID in precondition: {asked}, UID in object meta: {found}",
+             failed: UID in precondition: {expected}, UID in object meta: {found}",
             String::from_utf8_lossy(&key)
         ),
     }

@@ -1,4 +1,4 @@
-//! A watch: a cursor into a shelf's changes, and the form events take for it.
+//! The `watch` verb. A watcher is a cursor into its resource's change history in the watch cache.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -7,18 +7,18 @@ use api::catalog::Resource;
 use apimachinery::error::ApiError;
 use tokio::sync::oneshot::error::TryRecvError;
 
-use super::list::{Filter, converts, parse_version, served};
-use super::{Api, conversion, shelf_key};
+use super::list::{SelectionPredicate, needs_conversion, parse_version, to_served_version};
+use super::{Api, cache_key, conversion};
 use crate::authorization::node_component::{NodeBinding, Redaction};
 use crate::request::{ListOptions, Outcome, Request, WatchOptions};
 use crate::storage::cacher::entry::Entry;
-use crate::storage::cacher::watcher_index::{Alarm, Interest};
-use crate::storage::cacher::{Cache, Change, Next, Shelf};
+use crate::storage::cacher::watcher_index::{Wakeup, WatchScope};
+use crate::storage::cacher::{CacheEvent, HistoryRead, ResourceCache, WatchCache};
 
-/// Changes taken from the shelf at once.
-const BATCH_CHANGES: usize = 256;
+/// Maximum number of changes read from the history at once.
+const MAX_CHANGES_PER_BATCH: usize = 256;
 
-/// What happened to an object, as the watcher sees it.
+/// The type of a watch event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum EventKind {
     Added,
@@ -28,7 +28,7 @@ pub(crate) enum EventKind {
 }
 
 impl EventKind {
-    /// As the API writes it.
+    /// Returns the type's name in the API.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Added => "ADDED",
@@ -39,162 +39,189 @@ impl EventKind {
     }
 }
 
-/// One event of a watch.
+/// One watch event.
 #[derive(Debug, Clone)]
-pub(crate) struct Event {
+pub(crate) struct WatchEvent {
     pub(crate) kind: EventKind,
-    /// The object as it is served; for a bookmark, one with only a resourceVersion.
+    /// The object as served. A bookmark's object has only a `resourceVersion`.
     pub(crate) entry: Arc<Entry>,
-    /// The bookmark that ends the initial events.
+    /// Whether this is the bookmark that ends the initial events.
     pub(crate) initial_end: bool,
 }
 
-/// A watcher: nothing is queued for it, it reads on from where it is.
+/// One watch. The cache buffers nothing for it, and it reads the shared history at its own pace.
+/// Upstream: `cacheWatcher`.
 #[derive(Debug)]
 pub(crate) struct Watcher {
     pub(crate) resource: Arc<Resource>,
-    /// Whether it serves objects in another version than they are stored in.
-    converts: bool,
-    shelf: Arc<Shelf>,
-    cache: Arc<Cache>,
-    interest: Interest,
-    /// Set while it has seen all that concerns it.
-    alarm: Option<Alarm>,
-    filter: Filter,
+    /// Whether objects must be converted from their storage version.
+    convert_version: bool,
+    resource_cache: Arc<ResourceCache>,
+    cache: Arc<WatchCache>,
+    watch_scope: WatchScope,
+    /// Set while the watcher is caught up and waiting for a relevant change.
+    wakeup: Option<Wakeup>,
+    filter: SelectionPredicate,
     redaction: Redaction,
     /// The Node that the client's certificate depends on. The watch ends when it is deleted.
     node_binding: Option<NodeBinding>,
-    /// Key prefix, or the one key.
+    /// The key prefix being watched, or a single key.
     scope: String,
-    at: i64,
-    ready: VecDeque<Event>,
-    /// When the watch ends by itself.
+    revision: i64,
+    pending: VecDeque<WatchEvent>,
+    /// The timeout after which the watch ends.
     pub(crate) timeout: Option<std::time::Duration>,
-    /// Whether bookmarks were asked for.
+    /// Whether the client allows bookmarks.
     pub(crate) bookmarks: bool,
 }
 
 impl Watcher {
-    /// The next event; waits for one.
+    /// Waits for the next event.
     ///
     /// # Errors
-    /// 410 when the watcher is too far behind.
-    pub(crate) async fn next(&mut self) -> Result<Event, ApiError> {
+    ///
+    /// Returns 410 if the watcher has fallen behind the history, and 401 if the Node of its
+    /// certificate was deleted.
+    pub(crate) async fn next(&mut self) -> Result<WatchEvent, ApiError> {
         loop {
-            if let Some(event) = self.ready.pop_front() {
+            if let Some(event) = self.pending.pop_front() {
                 return Ok(event);
             }
-            if let Some(alarm) = &mut self.alarm {
-                let first = alarm.await;
+
+            if let Some(wakeup) = &mut self.wakeup {
+                let first = wakeup.await;
                 self.wake(first.ok());
             }
-            if !self.pull().await? {
-                // The initial events may have been very many.
-                self.ready.shrink_to(BATCH_CHANGES);
-                self.alarm = self.shelf.sleep(self.at, &self.interest);
+
+            if !self.fetch_changes().await? {
+                // Release the memory that a large set of initial events used.
+                self.pending.shrink_to(MAX_CHANGES_PER_BATCH);
+                self.wakeup = self.resource_cache.register_idle(self.revision, &self.watch_scope);
             }
         }
     }
 
-    /// Ends the sleep, and passes over all before the `first` change of interest.
+    /// Leaves the idle state and skips ahead to the `first` relevant change.
     fn wake(&mut self, first: Option<i64>) {
-        self.alarm = None;
-        self.at = first.map_or(self.at, |first| self.at.max(first - 1));
+        self.wakeup = None;
+        self.revision = first.map_or(self.revision, |first| self.revision.max(first - 1));
     }
 
-    /// The next event if there is one already.
-    pub(crate) fn try_next(&mut self) -> Result<Option<Event>, ApiError> {
-        // Objects that may have to be converted are worth a wait of their own.
-        while self.ready.is_empty() && self.resource.form.is_none() {
-            let changes = self.changes()?;
-            if !self.take(&changes) {
+    /// Returns the next event if one is available without waiting.
+    pub(crate) fn try_next(&mut self) -> Result<Option<WatchEvent>, ApiError> {
+        // Custom resources may need an asynchronous conversion, so they are left to `next`.
+        while self.pending.is_empty() && self.resource.conversion.is_none() {
+            let changes = self.next_changes()?;
+            if !self.enqueue(&changes) {
                 break;
             }
         }
-        Ok(self.ready.pop_front())
+
+        Ok(self.pending.pop_front())
     }
 
-    /// Takes the next changes; false when there are none yet.
-    async fn pull(&mut self) -> Result<bool, ApiError> {
-        let mut changes = self.changes()?;
-        if self.resource.form.is_some() {
+    /// Reads the next batch of changes. Returns `false` if there are none.
+    async fn fetch_changes(&mut self) -> Result<bool, ApiError> {
+        let mut changes = self.next_changes()?;
+        if self.resource.conversion.is_some() {
             for change in &mut changes {
-                *change = Arc::new(self.shown(change).await?);
+                *change = Arc::new(self.convert_change(change).await?);
             }
         }
-        Ok(self.take(&changes))
+
+        Ok(self.enqueue(&changes))
     }
 
-    fn changes(&mut self) -> Result<Vec<Arc<Change>>, ApiError> {
+    fn next_changes(&mut self) -> Result<Vec<Arc<CacheEvent>>, ApiError> {
         if self.node_binding.as_mut().is_some_and(|binding| !binding.is_valid()) {
             return Err(ApiError::Unauthorized);
         }
 
-        match self.shelf.after(self.at, BATCH_CHANGES) {
-            Next::Gone => Err(too_old(self.at)),
-            Next::Changes(changes) => Ok(changes),
+        match self.resource_cache.changes_after(self.revision, MAX_CHANGES_PER_BATCH) {
+            HistoryRead::Expired => Err(too_old(self.revision)),
+            HistoryRead::Changes(changes) => Ok(changes),
         }
     }
 
-    fn take(&mut self, changes: &[Arc<Change>]) -> bool {
+    fn enqueue(&mut self, changes: &[Arc<CacheEvent>]) -> bool {
         let Some(last) = changes.last() else { return false };
-        self.at = last.revision;
+        self.revision = last.revision;
+
         for change in changes {
-            if let Some(event) = self.event(change) {
-                self.ready.push_back(event);
+            if let Some(event) = self.to_event(change) {
+                self.pending.push_back(event);
             }
         }
+
         true
     }
 
-    /// A change with its objects as the resource shows them.
-    async fn shown(&self, change: &Change) -> Result<Change, ApiError> {
+    /// Converts a change's objects to the watched version.
+    async fn convert_change(&self, change: &CacheEvent) -> Result<CacheEvent, ApiError> {
         let entries = change.before.iter().chain([&change.entry]).cloned().collect();
-        let mut shown = conversion::shown(&self.cache, &self.resource, entries).await?;
-        let entry = shown.pop().unwrap_or_else(|| change.entry.clone());
-        let Change { revision, deleted, .. } = *change;
-        Ok(Change { revision, key: change.key.clone(), entry, before: shown.pop(), deleted })
+        let mut converted =
+            conversion::convert_entries(&self.cache, &self.resource, entries).await?;
+        let entry = converted.pop().unwrap_or_else(|| change.entry.clone());
+        let CacheEvent { revision, deleted, .. } = *change;
+
+        Ok(CacheEvent {
+            revision,
+            key: change.key.clone(),
+            entry,
+            before: converted.pop(),
+            deleted,
+        })
     }
 
-    /// A bookmark for now: everything before it has been delivered.
-    pub(crate) fn bookmark(&mut self) -> Option<Event> {
-        // What the cache has reached before the shelf was seen empty.
+    /// Returns a bookmark at the current revision, or `None` if events are still undelivered.
+    pub(crate) fn bookmark(&mut self) -> Option<WatchEvent> {
+        // Read the revision before checking for pending changes, so that the bookmark cannot skip
+        // one.
         let revision = self.cache.revision();
-        match self.alarm.as_mut().map(Alarm::try_recv) {
+        match self.wakeup.as_mut().map(Wakeup::try_recv) {
             None | Some(Err(TryRecvError::Empty)) => {}
             Some(first) => self.wake(first.ok()),
         }
-        if !self.ready.is_empty() || (self.alarm.is_none() && self.shelf.changed() > self.at) {
+
+        if !self.pending.is_empty()
+            || (self.wakeup.is_none() && self.resource_cache.last_change_revision() > self.revision)
+        {
             return None;
         }
-        self.at = self.at.max(revision);
-        Some(bookmark(&self.resource, self.at, false))
+
+        self.revision = self.revision.max(revision);
+        Some(bookmark_event(&self.resource, self.revision, false))
     }
 
-    fn event(&self, change: &Change) -> Option<Event> {
+    /// Converts a change to an event, given which of the old and new objects match the selectors.
+    fn to_event(&self, change: &CacheEvent) -> Option<WatchEvent> {
         if !self.in_scope(&change.key) {
             return None;
         }
-        let before = change.before.as_ref().is_some_and(|entry| self.filter.passes(entry));
-        let now = !change.deleted && self.filter.passes(&change.entry);
-        let kind = match (before, now) {
+
+        let matched_before = change.before.as_ref().is_some_and(|entry| self.filter.matches(entry));
+        let matches_now = !change.deleted && self.filter.matches(&change.entry);
+        let kind = match (matched_before, matches_now) {
             (false, true) => EventKind::Added,
             (true, true) => EventKind::Modified,
             (true, false) => EventKind::Deleted,
             (false, false) => return None,
         };
+
         Some(match (&change.before, kind, change.deleted) {
-            // Out of the selection, not gone: the object as it last passed, under the new revision.
-            (Some(before), EventKind::Deleted, false) => {
-                self.show(kind, before.at(change.revision))
+            // The object stopped matching but still exists. Send its last matching state with the
+            // new revision.
+            (Some(matched_before), EventKind::Deleted, false) => {
+                self.make_event(kind, matched_before.with_revision(change.revision))
             }
-            _ => self.show(kind, change.entry.clone()),
+            _ => self.make_event(kind, change.entry.clone()),
         })
     }
 
-    fn show(&self, kind: EventKind, entry: Arc<Entry>) -> Event {
-        let entry = if self.converts { served(&self.resource, entry) } else { entry };
-        Event { kind, entry: self.redaction.apply(entry), initial_end: false }
+    fn make_event(&self, kind: EventKind, entry: Arc<Entry>) -> WatchEvent {
+        let entry =
+            if self.convert_version { to_served_version(&self.resource, entry) } else { entry };
+        WatchEvent { kind, entry: self.redaction.apply(entry), initial_end: false }
     }
 
     fn in_scope(&self, key: &str) -> bool {
@@ -207,7 +234,7 @@ impl Watcher {
     }
 }
 
-fn bookmark(resource: &Resource, revision: i64, initial_end: bool) -> Event {
+fn bookmark_event(resource: &Resource, revision: i64, initial_end: bool) -> WatchEvent {
     let annotations =
         if initial_end { "\"annotations\":{\"k8s.io/initial-events-end\":\"true\"}," } else { "" };
     let json = format!(
@@ -215,7 +242,12 @@ fn bookmark(resource: &Resource, revision: i64, initial_end: bool) -> Event {
         resource.api_version(),
         resource.kind
     );
-    Event { kind: EventKind::Bookmark, entry: Entry::served(json.into(), revision), initial_end }
+
+    WatchEvent {
+        kind: EventKind::Bookmark,
+        entry: Entry::from_json(json.into(), revision),
+        initial_end,
+    }
 }
 
 fn too_old(revision: i64) -> ApiError {
@@ -230,28 +262,32 @@ impl Api {
     ) -> Result<Outcome, ApiError> {
         let resource = &request.resource;
         let list = &options.list;
-        check(options)?;
-        let filter = Filter::new(request, list)?;
-        let shelf = self.shelf(resource);
+        validate_watch_options(options)?;
+
+        let filter = SelectionPredicate::new(request, list)?;
+        let resource_cache = self.resource_cache(resource);
         let namespace = if resource.namespaced { request.namespace.as_str() } else { "" };
+
         let scope = match filter.name() {
             Some(name) if !resource.namespaced || !namespace.is_empty() => {
-                shelf_key(resource, namespace, name)
+                cache_key(resource, namespace, name)
             }
             _ if namespace.is_empty() => String::new(),
             _ => format!("{namespace}/"),
         };
-        let interest = match filter.node() {
-            Some(node) => Interest::Node(node.into()),
-            None => Interest::Scope(scope.as_str().into()),
+
+        let watch_scope = match filter.node() {
+            Some(node) => WatchScope::Node(node.into()),
+            None => WatchScope::Keys(scope.as_str().into()),
         };
+
         let mut watcher = Watcher {
             resource: resource.clone(),
-            converts: converts(resource),
-            interest,
-            alarm: None,
+            convert_version: needs_conversion(resource),
+            watch_scope,
+            wakeup: None,
             cache: self.cache.clone(),
-            shelf,
+            resource_cache,
             filter,
             redaction: Redaction::for_request(request),
             node_binding: NodeBinding::for_request(
@@ -260,52 +296,63 @@ impl Api {
                 &request.attributes(),
             ),
             scope,
-            at: 0,
-            ready: VecDeque::new(),
+            revision: 0,
+            pending: VecDeque::new(),
             timeout: options.timeout,
             bookmarks: options.bookmarks,
         };
+
         let from_now = matches!(list.version.as_str(), "" | "0");
         if options.initial_events.unwrap_or(from_now) {
-            watcher.at = self.reach(&list.version).await?;
-            self.initial(&mut watcher, options).await?;
+            watcher.revision = self.wait_for_resource_version(&list.version).await?;
+            self.queue_initial_events(&mut watcher, options).await?;
         } else if from_now {
-            watcher.at = self.reach(&list.version).await?;
+            watcher.revision = self.wait_for_resource_version(&list.version).await?;
         } else {
-            watcher.at = parse_version(&list.version).map_err(|_| {
+            watcher.revision = parse_version(&list.version).map_err(|_| {
                 let text = &list.version;
                 ApiError::Unexpected(format!(
                     "resourceVersion: Invalid value: {text:?}: strconv.ParseUint: parsing {text:?}: invalid syntax"
                 ))
             })?;
-            self.reach(&list.version).await?;
+
+            self.wait_for_resource_version(&list.version).await?;
         }
+
         Ok(Outcome::Watch(Box::new(watcher)))
     }
 
-    /// Puts the present objects in front of what will change.
-    async fn initial(&self, watcher: &mut Watcher, options: &WatchOptions) -> Result<(), ApiError> {
+    /// Queues an `ADDED` event for each existing object.
+    async fn queue_initial_events(
+        &self,
+        watcher: &mut Watcher,
+        options: &WatchOptions,
+    ) -> Result<(), ApiError> {
         let (found, changed) = match watcher.filter.node() {
-            Some(node) => watcher.shelf.on_node(node, &watcher.scope),
-            None => watcher.shelf.within(&watcher.scope),
+            Some(node) => watcher.resource_cache.list_by_node(node, &watcher.scope),
+            None => watcher.resource_cache.list_scope(&watcher.scope),
         };
-        let newest = changed.max(watcher.at);
-        watcher.at = newest;
+
+        let newest = changed.max(watcher.revision);
+        watcher.revision = newest;
+
         let found = found.into_iter().map(|(_, entry)| entry).collect();
-        for entry in conversion::shown(&self.cache, &watcher.resource, found).await? {
-            if watcher.filter.passes(&entry) {
-                watcher.ready.push_back(watcher.show(EventKind::Added, entry));
+        for entry in conversion::convert_entries(&self.cache, &watcher.resource, found).await? {
+            if watcher.filter.matches(&entry) {
+                watcher.pending.push_back(watcher.make_event(EventKind::Added, entry));
             }
         }
+
         if options.initial_events == Some(true) {
-            watcher.ready.push_back(bookmark(&watcher.resource, newest, true));
+            watcher.pending.push_back(bookmark_event(&watcher.resource, newest, true));
         }
+
         Ok(())
     }
 }
 
-/// Refuses options that make no sense together.
-fn check(options: &WatchOptions) -> Result<(), ApiError> {
+/// Validates the combination of `sendInitialEvents` and `resourceVersionMatch`.
+fn validate_watch_options(options: &WatchOptions) -> Result<(), ApiError> {
     let list: &ListOptions = &options.list;
     let mut errors = apimachinery::error::FieldErrors::new();
     if options.initial_events.is_some() {
@@ -321,8 +368,10 @@ fn check(options: &WatchOptions) -> Result<(), ApiError> {
             "resourceVersionMatch is forbidden for watch unless sendInitialEvents is provided",
         );
     }
+
     if errors.is_empty() {
         return Ok(());
     }
+
     Err(ApiError::invalid("meta.k8s.io", "ListOptions", "", errors))
 }

@@ -1,6 +1,8 @@
-//! Transactions that wait at the same time go to the store in one call: a call costs both sides more than a small write does.
+//! Batches concurrent transactions into one store call, because a call costs both sides more than a
+//! small write does.
 //!
-//! Nobody waits for company. A batch is what came while earlier ones were under way.
+//! No write is delayed to fill a batch. A batch is whatever arrived while earlier ones were in
+//! flight.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,107 +17,126 @@ use wire::etcdserverpb::{TxnRequest, TxnResponse};
 use wire::store::batches_client::BatchesClient;
 use wire::store::{TxnOutcome, TxnsRequest};
 
-use super::etcd::{MESSAGE_BYTES_MAX, within};
+use super::etcd::{MAX_MESSAGE_BYTES, with_timeout};
 
-/// Batches under way: one is synced while the other travels.
-const CALLS_MAX: usize = 2;
-/// What the store takes in one.
-const BATCH_TXNS_MAX: usize = 128;
-/// A batch that has so much is full, and a transaction that has goes alone: if it is too large, nobody else fails for it.
-const FULL_BYTES: usize = 512 << 10;
-/// More than these wait for their place in the queue.
-const QUEUED_MAX: usize = 1024;
+/// Maximum number of batches in flight: one can be syncing to disk while the next is in transit.
+const MAX_IN_FLIGHT_BATCHES: usize = 2;
 
-type Answer = oneshot::Sender<Result<TxnResponse, Status>>;
+/// The store's limit on transactions per batch.
+const MAX_TXNS_PER_BATCH: usize = 128;
+
+/// A batch closes at this size. A transaction this large is sent alone, so that its rejection
+/// cannot fail others.
+const MAX_BATCH_BYTES: usize = 512 << 10;
+
+/// The queue's capacity. Further writers wait for space.
+const QUEUE_CAPACITY: usize = 1024;
+
+type Responder = oneshot::Sender<Result<TxnResponse, Status>>;
 
 #[derive(Debug)]
-struct Queued {
+struct QueuedTxn {
     txn: TxnRequest,
     bytes: usize,
-    answer: Answer,
+    responder: Responder,
 }
 
-/// The way into batches. Clones share it.
+/// A handle for submitting transactions to the batcher. Clones share one queue.
 #[derive(Clone, Debug)]
-pub(super) struct Batches {
-    queue: mpsc::Sender<Queued>,
-    /// The store has said that it takes none: it is an etcd.
-    unknown: Arc<AtomicBool>,
+pub(super) struct TxnBatcher {
+    queue: mpsc::Sender<QueuedTxn>,
+    /// Set once the store reports that it does not support batches, as etcd does.
+    unsupported: Arc<AtomicBool>,
 }
 
-impl Batches {
-    /// Sends batches over `channel` until shutdown; what is queued then is still sent.
+impl TxnBatcher {
+    /// Sends batches over `channel` until shutdown, and then flushes the queue.
     pub(super) fn start(channel: Channel, ctx: &Context) -> Self {
-        let client = BatchesClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let (queue, queued) = mpsc::channel(QUEUED_MAX);
-        let batches =
-            futures::stream::unfold((queued, ctx.shutdown.clone()), |(mut queued, end)| async {
-                Some((gather(&mut queued, &end).await?, (queued, end)))
-            });
-        let sending =
-            batches.for_each_concurrent(CALLS_MAX, move |batch| send(client.clone(), batch));
-        ctx.tasks.job(sending);
-        Self { queue, unknown: Arc::default() }
+        let client = BatchesClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
+        let (queue, queued) = mpsc::channel(QUEUE_CAPACITY);
+        let batches = futures::stream::unfold(
+            (queued, ctx.shutdown.clone()),
+            |(mut queued, shutdown)| async {
+                Some((next_batch(&mut queued, &shutdown).await?, (queued, shutdown)))
+            },
+        );
+
+        let sending = batches.for_each_concurrent(MAX_IN_FLIGHT_BATCHES, move |batch| {
+            send_batch(client.clone(), batch)
+        });
+        ctx.tasks.spawn(sending);
+
+        Self { queue, unsupported: Arc::default() }
     }
 
-    /// What the store says of a transaction; `None` if it was not done and needs a call of its own.
+    /// Submits a transaction. Returns `None` if it was not executed and the caller must send it on
+    /// its own.
     pub(super) async fn txn(&self, txn: TxnRequest) -> Option<Result<TxnResponse, Status>> {
         let bytes = txn.encoded_len();
-        if bytes >= FULL_BYTES || self.unknown.load(Ordering::Relaxed) {
+        if bytes >= MAX_BATCH_BYTES || self.unsupported.load(Ordering::Relaxed) {
             return None;
         }
-        let (answer, answered) = oneshot::channel();
-        self.queue.send(Queued { txn, bytes, answer }).await.ok()?;
-        match answered.await {
+
+        let (responder, receiver) = oneshot::channel();
+        self.queue.send(QueuedTxn { txn, bytes, responder }).await.ok()?;
+
+        match receiver.await {
             Ok(Err(status)) if status.code() == Code::Unimplemented => {
-                self.unknown.store(true, Ordering::Relaxed);
+                self.unsupported.store(true, Ordering::Relaxed);
                 None
             }
-            Ok(said) => Some(said),
-            Err(_) => Some(Err(Status::unavailable("no answer for a transaction"))),
+            Ok(result) => Some(result),
+            Err(_) => Some(Err(Status::unavailable(
+                "the batcher dropped the transaction without a response",
+            ))),
         }
     }
 }
 
-/// The next batch.
-async fn gather(
-    queued: &mut mpsc::Receiver<Queued>,
-    end: &CancellationToken,
-) -> Option<Vec<Queued>> {
+/// Waits for the next batch. Returns `None` once the queue is closed and drained.
+async fn next_batch(
+    queued: &mut mpsc::Receiver<QueuedTxn>,
+    shutdown: &CancellationToken,
+) -> Option<Vec<QueuedTxn>> {
     let first = tokio::select! {
         biased;
         first = queued.recv() => first?,
-        () = end.cancelled() => {
+        () = shutdown.cancelled() => {
             queued.close();
             queued.recv().await?
         }
     };
-    // Requests that have come already get as far as their writes.
+
+    // Yield, so that requests that have already arrived can reach their writes.
     tokio::task::yield_now().await;
-    let (mut bytes, mut batch) = (first.bytes, vec![first]);
-    while batch.len() < BATCH_TXNS_MAX
-        && bytes < FULL_BYTES
+    let mut bytes = first.bytes;
+    let mut batch = vec![first];
+
+    while batch.len() < MAX_TXNS_PER_BATCH
+        && bytes < MAX_BATCH_BYTES
         && let Ok(next) = queued.try_recv()
     {
         bytes += next.bytes;
         batch.push(next);
     }
+
     Some(batch)
 }
 
-async fn send(mut client: BatchesClient<Channel>, batch: Vec<Queued>) {
-    // What nobody waits for any more is not begun.
-    let wanted = batch.into_iter().filter(|queued| !queued.answer.is_closed());
-    let (txns, answers): (Vec<_>, Vec<_>) = wanted.map(|q| (q.txn, q.answer)).unzip();
-    let said = match within(client.txns(TxnsRequest { txns })).await {
-        Ok(reply) => reply.outcomes.into_iter().map(read).collect(),
-        Err(status) => vec![Err(status); answers.len()],
+async fn send_batch(mut client: BatchesClient<Channel>, batch: Vec<QueuedTxn>) {
+    // Skip transactions whose callers have gone away.
+    let live = batch.into_iter().filter(|queued| !queued.responder.is_closed());
+    let (txns, responders): (Vec<_>, Vec<_>) = live.map(|q| (q.txn, q.responder)).unzip();
+    let results = match with_timeout(client.txns(TxnsRequest { txns })).await {
+        Ok(reply) => reply.outcomes.into_iter().map(outcome_to_result).collect(),
+        Err(status) => vec![Err(status); responders.len()],
     };
-    for (answer, said) in answers.into_iter().zip(said) {
-        let _gone = answer.send(said);
+
+    for (responder, results) in responders.into_iter().zip(results) {
+        let _dropped = responder.send(results);
     }
 }
 
-fn read(outcome: TxnOutcome) -> Result<TxnResponse, Status> {
+fn outcome_to_result(outcome: TxnOutcome) -> Result<TxnResponse, Status> {
     outcome.response.ok_or_else(|| Status::new(outcome.code.into(), outcome.message))
 }

@@ -1,6 +1,7 @@
-//! Lets the store forget old history: what was newest one interval ago is compacted, as kube-apiserver does it.
+//! Periodically compacts the store's history up to the revision that was current one interval ago.
 //!
-//! With several API servers, also kube-apiservers on the same etcd, one of them does it each time.
+//! Several API servers, including kube-apiservers on the same etcd, coordinate so that one compacts
+//! per interval. Upstream: `k8s.io/apiserver/pkg/storage/etcd3/compact.go`.
 
 use std::time::Duration;
 
@@ -8,20 +9,22 @@ use daemon::Context;
 
 use super::etcd::Etcd;
 
-/// Compacts every so often, until shutdown.
-pub(crate) async fn run(etcd: Etcd, every: Duration, ctx: Context) {
-    let (mut turn, mut revision) = (0, 0);
+/// Compacts once per `interval` until shutdown.
+pub(crate) async fn run(etcd: Etcd, interval: Duration, ctx: Context) {
+    let mut version = 0;
+    let mut revision = 0;
     loop {
         tokio::select! {
             () = ctx.shutdown.cancelled() => return,
-            () = tokio::time::sleep(daemon::jitter(every)) => {}
+            () = tokio::time::sleep(daemon::jitter(interval)) => {}
         }
-        match etcd.compact(turn, revision).await {
+
+        match etcd.compact(version, revision).await {
             Ok((next, now)) => {
                 tracing::debug!(revision, turn = next, "compaction");
-                (turn, revision) = (next, now);
+                (version, revision) = (next, now);
             }
-            Err(error) => tracing::info!(%error, "history was not compacted, trying again later"),
+            Err(error) => tracing::info!(%error, "failed to compact the store, will retry"),
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The etcd client: reads and conditional transactions, in the few forms the registry needs.
+//! The etcd v3 client: the reads, conditional transactions, leases and compaction that the registry
+//! needs.
 
 use std::time::Duration;
 
@@ -14,30 +15,35 @@ use wire::etcdserverpb::{
     RangeResponse, RequestOp, TxnRequest, compare, request_op, response_op,
 };
 
-use super::batch::Batches;
+use super::batch::TxnBatcher;
 use super::pager::PAGE_BYTES;
 
-/// How long the store may take to answer before the client hears of it.
-const TIMEOUT: Duration = Duration::from_secs(10);
-/// Answers may hold a page of large objects.
-pub(super) const MESSAGE_BYTES_MAX: usize = 256 << 20;
+/// The timeout of each store request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Maximum size of a response, which may hold a page of large objects.
+pub(super) const MAX_MESSAGE_BYTES: usize = 256 << 20;
+
 /// Request metadata that asks our store to end a range after this many bytes. etcd ignores it.
 const RANGE_BYTES_HEADER: &str = "ironclad-range-bytes";
-/// The key on which API servers agree who compacts, upstream's.
-const COMPACTED: &[u8] = b"compact_rev_key";
-/// Half of the operations that etcd allows: a transaction and one within it share them.
-const TXN_OPS_MAX: usize = 64;
-/// The writes that fit one transaction then.
-pub(crate) const WRITES_MAX: usize = TXN_OPS_MAX * TXN_OPS_MAX;
 
-/// A stored value and when it was written.
+/// The key on which API servers coordinate compaction. It is the same as upstream's.
+const COMPACT_REV_KEY: &[u8] = b"compact_rev_key";
+
+/// Half of etcd's default `--max-txn-ops`, because a transaction and a nested one share that limit.
+const MAX_TXN_OPS: usize = 64;
+
+/// Maximum number of writes in one transaction, using one level of nesting.
+pub(crate) const MAX_WRITES_PER_TXN: usize = MAX_TXN_OPS * MAX_TXN_OPS;
+
+/// A key-value pair with its modification revision.
 #[derive(Debug, Clone)]
-pub(crate) struct Stored {
-    /// The whole key.
+pub(crate) struct StoredValue {
+    /// The full storage key.
     pub(crate) key: Bytes,
-    /// The object as it is stored.
+    /// The stored value.
     pub(crate) value: Bytes,
-    /// The revision that wrote it.
+    /// The revision of the last write.
     pub(crate) revision: i64,
 }
 
@@ -46,25 +52,25 @@ pub(crate) struct Stored {
 pub(crate) struct Page {
     /// The store's revision at which the page was read.
     pub(crate) revision: i64,
-    /// In key order.
-    pub(crate) items: Vec<Stored>,
-    /// How many keys there are behind the last item.
-    pub(crate) more: i64,
+    /// The items, in key order.
+    pub(crate) items: Vec<StoredValue>,
+    /// The number of keys after the last item.
+    pub(crate) remaining: i64,
 }
 
-/// Why the store did not do as asked.
+/// A failed store request.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StoreError {
-    /// The revision asked for is gone.
+    /// The requested revision has been compacted.
     #[error("revision compacted")]
     Compacted,
-    /// The revision asked for is yet to come.
+    /// The requested revision does not exist yet.
     #[error("revision in the future")]
-    Future,
-    /// The object is larger than the store takes.
+    FutureRevision,
+    /// The request or response exceeds a size limit.
     #[error("request is too large")]
     TooLarge,
-    /// There is no room for anything new.
+    /// The store's quota or disk space is exhausted.
     #[error("etcdserver: mvcc: database space exceeded")]
     Full,
     /// The store did not respond in time.
@@ -81,9 +87,9 @@ impl From<Status> for StoreError {
         if message.contains("has been compacted") {
             Self::Compacted
         } else if message.contains("is a future revision") {
-            Self::Future
+            Self::FutureRevision
         } else if message.contains("too large") || message.contains("larger than max") {
-            // By the store itself, or by its transport before that.
+            // Either the store or its gRPC transport rejected the size.
             Self::TooLarge
         } else if message.contains("space exceeded") {
             Self::Full
@@ -98,27 +104,29 @@ impl From<Status> for StoreError {
 /// A write within a transaction.
 #[derive(Debug, Clone)]
 pub(crate) enum Write {
-    /// Store this value, under a lease if not 0.
+    /// Stores a value. A `lease` of 0 means no lease.
     Put { key: Bytes, value: Bytes, lease: i64 },
-    /// Remove this key.
+    /// Deletes a key.
     Delete { key: Bytes },
 }
 
-/// A condition of a transaction: the key was last written at this revision, 0 for absent. One that ends in a slash stands
-/// for all below it: none of them was written after this revision.
+/// A transaction precondition: the key was last written at `revision`, or is absent if that is 0.
+///
+/// A key that ends in a slash is a prefix, and requires that no key under it was written after
+/// `revision`.
 #[derive(Debug, Clone)]
-pub(crate) struct Expect {
+pub(crate) struct Precondition {
     pub(crate) key: Bytes,
     pub(crate) revision: i64,
 }
 
-/// How a transaction ended.
+/// The result of a transaction.
 #[derive(Debug)]
-pub(crate) enum TxnEnd {
-    /// Written at this revision.
-    Done(i64),
-    /// Some condition failed; the present value of the first key expected.
-    Failed(Option<Stored>),
+pub(crate) enum TxnResult {
+    /// Committed at this revision.
+    Committed(i64),
+    /// A precondition failed. Holds the current value of the first precondition's key.
+    Failed(Option<StoredValue>),
 }
 
 /// A client of the store. Clones share the connection.
@@ -127,24 +135,24 @@ pub(crate) struct Etcd {
     kv: KvClient<Channel>,
     watch: WatchClient<Channel>,
     lease: LeaseClient<Channel>,
-    batches: Batches,
-    /// The transactions that are under way.
-    writing: TaskTracker,
+    batcher: TxnBatcher,
+    /// Tracks the transactions in flight.
+    in_flight: TaskTracker,
 }
 
 impl Etcd {
-    /// A client over `channel`.
+    /// Creates a client on `channel`.
     pub(crate) fn new(channel: Channel, ctx: &Context) -> Self {
         Self {
-            kv: KvClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX),
-            watch: WatchClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX),
+            kv: KvClient::new(channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES),
+            watch: WatchClient::new(channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES),
             lease: LeaseClient::new(channel.clone()),
-            batches: Batches::start(channel, ctx),
-            writing: TaskTracker::new(),
+            batcher: TxnBatcher::start(channel, ctx),
+            in_flight: TaskTracker::new(),
         }
     }
 
-    /// The watch service.
+    /// Returns a client for the watch service.
     pub(crate) fn watch(&self) -> WatchClient<Channel> {
         self.watch.clone()
     }
@@ -154,27 +162,28 @@ impl Etcd {
         request: impl IntoRequest<RangeRequest>,
     ) -> Result<RangeResponse, StoreError> {
         let mut kv = self.kv.clone();
-        Ok(Box::pin(within(kv.range(request))).await?)
+        Ok(Box::pin(with_timeout(kv.range(request))).await?)
     }
 
-    /// The value of one key, newest, or `None`; with the store's revision.
-    pub(crate) async fn get(&self, key: &Bytes) -> Result<(Option<Stored>, i64), StoreError> {
+    /// Returns the current value of a key, if any, and the store's revision.
+    pub(crate) async fn get(&self, key: &Bytes) -> Result<(Option<StoredValue>, i64), StoreError> {
         let request = RangeRequest { key: key.clone(), ..RangeRequest::default() };
-        let answer = self.range(request).await?;
-        let revision = answer.header.unwrap_or_default().revision;
-        Ok((answer.kvs.into_iter().next().map(stored), revision))
+        let response = self.range(request).await?;
+        let revision = response.header.unwrap_or_default().revision;
+        Ok((response.kvs.into_iter().next().map(to_stored), revision))
     }
 
-    /// The store's present revision, by a linearizable read.
+    /// Returns the store's current revision, using a linearizable read.
     pub(crate) async fn revision(&self) -> Result<i64, StoreError> {
         let key = Bytes::from_static(b"/registry/~");
         let request = RangeRequest { key, count_only: true, ..RangeRequest::default() };
         Ok(self.range(request).await?.header.unwrap_or_default().revision)
     }
 
-    /// At most `limit` keys from `start` to `end` (exclusive) at `revision` (0: newest).
+    /// Reads up to `limit` keys from `start` to `end` (exclusive) at `revision`, or at the latest
+    /// one if that is 0.
     ///
-    /// The page may be shorter although more keys follow. Read ranges through [`super::pager::Pager`].
+    /// The page may be shorter although more keys follow, so read ranges through `Pager`.
     pub(super) async fn page(
         &self,
         start: Bytes,
@@ -187,113 +196,128 @@ impl Etcd {
         let mut request = Request::new(request);
         request.metadata_mut().insert(RANGE_BYTES_HEADER, PAGE_BYTES.into());
 
-        let answer = self.range(request).await?;
-        let returned = i64::try_from(answer.kvs.len()).unwrap_or(i64::MAX);
-        let at = if revision > 0 { revision } else { answer.header.unwrap_or_default().revision };
+        let response = self.range(request).await?;
+        let returned = i64::try_from(response.kvs.len()).unwrap_or(i64::MAX);
+        let at = if revision > 0 { revision } else { response.header.unwrap_or_default().revision };
         Ok(Page {
             revision: at,
-            items: answer.kvs.into_iter().map(stored).collect(),
-            more: if answer.more { (answer.count - returned).max(1) } else { 0 },
+            items: response.kvs.into_iter().map(to_stored).collect(),
+            remaining: if response.more { (response.count - returned).max(1) } else { 0 },
         })
     }
 
-    /// Writes all or nothing, if every expectation holds.
+    /// Commits all writes atomically if every precondition holds.
     pub(crate) async fn txn(
         &self,
-        expect: &[Expect],
+        preconditions: &[Precondition],
         writes: Vec<Write>,
-    ) -> Result<TxnEnd, StoreError> {
+    ) -> Result<TxnResult, StoreError> {
         let request = || TxnRequest {
-            compare: expect.iter().map(unchanged).collect(),
-            success: operations(&writes),
-            failure: expect.iter().take(1).map(|e| read(&e.key)).collect(),
+            compare: preconditions.iter().map(to_compare).collect(),
+            success: write_ops(&writes),
+            failure: preconditions.iter().take(1).map(|e| range_op(&e.key)).collect(),
         };
+
         let call = async {
-            // One that is alone is spared the way through the task of the batches, and that task's wake-ups.
-            let (is_alone, _writing) = (self.writing.is_empty(), self.writing.token());
-            match if is_alone { None } else { self.batches.txn(request()).await } {
-                Some(said) => said.map(Response::new),
+            // With nothing else in flight, bypass the batcher and save its task wake-ups.
+            let is_alone = self.in_flight.is_empty();
+            let _in_flight = self.in_flight.token();
+            match if is_alone { None } else { self.batcher.txn(request()).await } {
+                Some(result) => result.map(Response::new),
                 None => Box::pin(self.kv.clone().txn(request())).await,
             }
         };
-        let answer = within(call).await?;
-        if answer.succeeded {
-            return Ok(TxnEnd::Done(answer.header.unwrap_or_default().revision));
+
+        let response = with_timeout(call).await?;
+        if response.succeeded {
+            return Ok(TxnResult::Committed(response.header.unwrap_or_default().revision));
         }
-        let present = answer.responses.into_iter().find_map(|op| match op.response {
+
+        let current = response.responses.into_iter().find_map(|op| match op.response {
             Some(response_op::Response::ResponseRange(range)) => range.kvs.into_iter().next(),
             _ => None,
         });
-        Ok(TxnEnd::Failed(present.map(stored)))
+        Ok(TxnResult::Failed(current.map(to_stored)))
     }
 
-    /// One turn of compacting, of which each interval has one among all API servers: whoever still knows the newest
-    /// `turn` takes it and compacts up to `revision` (0: not yet). The turn to know next time, and the store's
-    /// revision by now.
-    pub(crate) async fn compact(&self, turn: i64, revision: i64) -> Result<(i64, i64), StoreError> {
-        let key = Bytes::from_static(COMPACTED);
+    /// Runs one round of compaction. The API server whose `version` matches that of the
+    /// coordination key wins the round and compacts up to `revision`, unless that is 0.
+    ///
+    /// Returns the version to pass next time and the store's current revision.
+    pub(crate) async fn compact(
+        &self,
+        version: i64,
+        revision: i64,
+    ) -> Result<(i64, i64), StoreError> {
+        let key = Bytes::from_static(COMPACT_REV_KEY);
         let value = Bytes::from(revision.to_string());
         let put = PutRequest { key: key.clone(), value, ..PutRequest::default() };
+
         let request = TxnRequest {
             compare: vec![Compare {
                 key: key.clone(),
                 target: compare::CompareTarget::Version.into(),
                 result: compare::CompareResult::Equal.into(),
-                target_union: Some(compare::TargetUnion::Version(turn)),
+                target_union: Some(compare::TargetUnion::Version(version)),
                 range_end: Bytes::new(),
             }],
             success: vec![RequestOp { request: Some(request_op::Request::RequestPut(put)) }],
-            failure: vec![read(&key)],
+            failure: vec![range_op(&key)],
         };
+
         let mut kv = self.kv.clone();
-        let answer = within(kv.txn(request)).await?;
-        let now = answer.header.unwrap_or_default().revision;
-        if !answer.succeeded {
-            let taken = answer.responses.into_iter().find_map(|op| match op.response {
+        let response = with_timeout(kv.txn(request)).await?;
+        let now = response.header.unwrap_or_default().revision;
+
+        if !response.succeeded {
+            let current = response.responses.into_iter().find_map(|op| match op.response {
                 Some(response_op::Response::ResponseRange(range)) => range.kvs.into_iter().next(),
                 _ => None,
             });
-            return Ok((taken.map_or(0, |kv| kv.version), now));
+            return Ok((current.map_or(0, |kv| kv.version), now));
         }
+
         if revision > 0 {
             let mut kv = self.kv.clone();
             let request = CompactionRequest { revision, physical: false };
-            match within(kv.compact(request)).await.map_err(StoreError::from) {
-                // Somebody else compacts as well.
+            match with_timeout(kv.compact(request)).await.map_err(StoreError::from) {
+                // Another client already compacted this revision.
                 Ok(_) | Err(StoreError::Compacted) => {}
                 Err(error) => return Err(error),
             }
         }
-        Ok((turn + 1, now))
+
+        Ok((version + 1, now))
     }
 
-    /// A lease that ends after `ttl_s` seconds, for keys that should vanish by themselves.
-    pub(crate) async fn grant(&self, ttl_s: i64) -> Result<i64, StoreError> {
+    /// Grants a lease that expires after `ttl_seconds`.
+    pub(crate) async fn grant_lease(&self, ttl_seconds: i64) -> Result<i64, StoreError> {
         let mut lease = self.lease.clone();
-        let request = LeaseGrantRequest { ttl: ttl_s, id: 0 };
-        Ok(Box::pin(within(lease.lease_grant(request))).await?.id)
+        let request = LeaseGrantRequest { ttl: ttl_seconds, id: 0 };
+        Ok(Box::pin(with_timeout(lease.lease_grant(request))).await?.id)
     }
 }
 
-/// The answer to a call, if it comes in time.
-pub(super) async fn within<T>(
+/// Awaits a store call with the request timeout.
+pub(super) async fn with_timeout<T>(
     call: impl Future<Output = Result<Response<T>, Status>>,
 ) -> Result<T, Status> {
-    let answer = tokio::time::timeout(TIMEOUT, call).await;
-    Ok(answer.map_err(|_| Status::deadline_exceeded("no answer in time"))??.into_inner())
+    let response = tokio::time::timeout(REQUEST_TIMEOUT, call).await;
+    Ok(response.map_err(|_| Status::deadline_exceeded("store request timed out"))??.into_inner())
 }
 
-fn stored(kv: wire::mvccpb::KeyValue) -> Stored {
-    Stored { key: kv.key, value: kv.value, revision: kv.mod_revision }
+fn to_stored(kv: wire::mvccpb::KeyValue) -> StoredValue {
+    StoredValue { key: kv.key, value: kv.value, revision: kv.mod_revision }
 }
 
-fn unchanged(Expect { key, revision }: &Expect) -> Compare {
+fn to_compare(Precondition { key, revision }: &Precondition) -> Compare {
     let (result, revision, range_end) = match str::from_utf8(key) {
         Ok(prefix) if prefix.ends_with('/') => {
-            (compare::CompareResult::Less, revision + 1, super::keys::end_of(prefix))
+            (compare::CompareResult::Less, revision + 1, super::keys::prefix_range_end(prefix))
         }
         _ => (compare::CompareResult::Equal, *revision, Bytes::new()),
     };
+
     Compare {
         key: key.clone(),
         target: compare::CompareTarget::Mod.into(),
@@ -303,23 +327,25 @@ fn unchanged(Expect { key, revision }: &Expect) -> Compare {
     }
 }
 
-fn operations(writes: &[Write]) -> Vec<RequestOp> {
-    if writes.len() <= 2 * TXN_OPS_MAX {
-        return writes.iter().cloned().map(operation).collect();
+/// Converts writes to operations, nesting them if there are too many for one transaction.
+fn write_ops(writes: &[Write]) -> Vec<RequestOp> {
+    if writes.len() <= 2 * MAX_TXN_OPS {
+        return writes.iter().cloned().map(write_op).collect();
     }
-    let nested = |some| {
-        let txn = TxnRequest { success: operations(some), ..TxnRequest::default() };
+
+    let nested = |chunk| {
+        let txn = TxnRequest { success: write_ops(chunk), ..TxnRequest::default() };
         RequestOp { request: Some(request_op::Request::RequestTxn(txn)) }
     };
-    writes.chunks(TXN_OPS_MAX).map(nested).collect()
+    writes.chunks(MAX_TXN_OPS).map(nested).collect()
 }
 
-fn read(key: &Bytes) -> RequestOp {
+fn range_op(key: &Bytes) -> RequestOp {
     let range = RangeRequest { key: key.clone(), ..RangeRequest::default() };
     RequestOp { request: Some(request_op::Request::RequestRange(range)) }
 }
 
-fn operation(write: Write) -> RequestOp {
+fn write_op(write: Write) -> RequestOp {
     RequestOp {
         request: Some(match write {
             Write::Put { key, value, lease } => request_op::Request::RequestPut(PutRequest {

@@ -1,35 +1,38 @@
-//! Where an object lies in the store: `/registry/<resource>/<namespace>/<name>`, as upstream has it.
+//! The storage key layout, identical to upstream's: `/registry/<resource>/<namespace>/<name>`.
 
 use api::catalog::Resource;
 use bytes::Bytes;
 
-/// Everything that Kubernetes stores is below this.
+/// The prefix of all Kubernetes keys.
 pub(crate) const ROOT: &str = "/registry/";
 
-/// The key of one object.
-pub(crate) fn object(resource: &Resource, namespace: &str, name: &str) -> Bytes {
+/// Returns the storage key of an object.
+pub(crate) fn object_key(resource: &Resource, namespace: &str, name: &str) -> Bytes {
     let mut key = prefix(resource, namespace);
     key.push_str(name);
     key.into()
 }
 
-/// What all keys of a resource (in one namespace, if given) begin with.
+/// Returns the key prefix of a resource, within `namespace` if that is not empty.
 pub(crate) fn prefix(resource: &Resource, namespace: &str) -> String {
     let mut key = String::with_capacity(64);
     key.push_str(ROOT);
     key.push_str(&resource.storage_prefix);
     key.push('/');
+
     if resource.namespaced && !namespace.is_empty() {
         key.push_str(namespace);
         key.push('/');
     }
+
     key
 }
 
-/// The first key behind all that begin with `prefix`.
-pub(crate) fn end_of(prefix: &str) -> Bytes {
+/// Returns the exclusive range end for all keys that start with `prefix`.
+pub(crate) fn prefix_range_end(prefix: &str) -> Bytes {
     let mut end = prefix.as_bytes().to_vec();
-    // Prefixes end in '/', which has a successor.
+
+    // Prefixes end in '/', so the increment cannot overflow.
     if let Some(last) = end.last_mut() {
         *last += 1;
     }
@@ -41,8 +44,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_end_of_a_prefix_is_behind_all_its_keys() {
-        let end = end_of("/registry/pods/");
+    fn range_end_sorts_after_all_prefixed_keys() {
+        let end = prefix_range_end("/registry/pods/");
         assert!(end.as_ref() > b"/registry/pods/\xff".as_slice());
         assert!(end.as_ref() <= b"/registry/pods0".as_slice());
     }

@@ -6,13 +6,15 @@
 
 use bytes::Bytes;
 
-use super::etcd::{Etcd, Page, StoreError, Stored};
+use super::etcd::{Etcd, Page, StoreError, StoredValue};
 
 /// Target size of a page.
 pub(super) const PAGE_BYTES: usize = 8 << 20;
+
 /// Keys in the first page, when nothing is known about value sizes.
 const FIRST_PAGE_KEYS: usize = 32;
-const PAGE_KEYS_MAX: usize = 1000;
+const MAX_PAGE_KEYS: usize = 1000;
+
 /// Factor by which the key count may grow after a page, and by which it shrinks after a failure.
 const RESIZE_FACTOR: usize = 4;
 
@@ -47,15 +49,15 @@ impl<'a> Pager<'a> {
     /// Reads the next page of at most `keys_max` keys. Returns `None` after the last page.
     pub(crate) async fn next(
         &mut self,
-        keys_max: usize,
-    ) -> Result<Option<Vec<Stored>>, StoreError> {
-        if self.remaining == Some(0) || keys_max == 0 {
+        max_keys: usize,
+    ) -> Result<Option<Vec<StoredValue>>, StoreError> {
+        if self.remaining == Some(0) || max_keys == 0 {
             return Ok(None);
         }
 
-        let page = self.read_page(keys_max).await?;
+        let page = self.read_page(max_keys).await?;
         self.revision = page.revision;
-        self.remaining = Some(page.more);
+        self.remaining = Some(page.remaining);
 
         let Some(last) = page.items.last() else { return Ok(None) };
         self.start = [&last.key[..], &[0]].concat().into();
@@ -63,9 +65,9 @@ impl<'a> Pager<'a> {
         Ok(Some(page.items))
     }
 
-    async fn read_page(&mut self, keys_max: usize) -> Result<Page, StoreError> {
+    async fn read_page(&mut self, max_keys: usize) -> Result<Page, StoreError> {
         loop {
-            let keys = self.page_keys.min(keys_max);
+            let keys = self.page_keys.min(max_keys);
             let limit = i64::try_from(keys).unwrap_or(i64::MAX);
 
             match self.etcd.page(self.start.clone(), self.end.clone(), limit, self.revision).await {
@@ -80,11 +82,11 @@ impl<'a> Pager<'a> {
 }
 
 /// Returns how many keys like `items` fit into [`PAGE_BYTES`], limiting growth over `previous`.
-fn next_page_keys(previous: usize, items: &[Stored]) -> usize {
+fn next_page_keys(previous: usize, items: &[StoredValue]) -> usize {
     let bytes: usize = items.iter().map(|item| item.key.len() + item.value.len()).sum();
     let mean_bytes = bytes / items.len().max(1);
 
-    (PAGE_BYTES / mean_bytes.max(1)).min(previous * RESIZE_FACTOR).clamp(1, PAGE_KEYS_MAX)
+    (PAGE_BYTES / mean_bytes.max(1)).min(previous * RESIZE_FACTOR).clamp(1, MAX_PAGE_KEYS)
 }
 
 #[cfg(test)]
@@ -97,7 +99,7 @@ mod tests {
             [(32, 10, 128), (512, 10, 1000), (1000, 1 << 20, 8), (8, 20 << 20, 1)]
         {
             let item =
-                Stored { key: Bytes::new(), value: vec![0; value_bytes].into(), revision: 1 };
+                StoredValue { key: Bytes::new(), value: vec![0; value_bytes].into(), revision: 1 };
             assert_eq!(next_page_keys(previous, &[item]), expected, "{value_bytes} bytes");
         }
     }

@@ -1,17 +1,15 @@
-//! `ironclad-pki DIR [HOST]... [--node NAME=ADDRESS]...`: makes a cluster's certificates for daemons that run apart.
-#![allow(clippy::disallowed_methods)] // a program of its own, which needs the date once
+//! `ironclad-pki`: generates a cluster's certificates for daemons that run as separate processes.
+#![allow(clippy::disallowed_methods)] // A standalone binary that reads the system time once.
 
 use anyhow::Context as _;
-use auth::cert_dir::Cluster;
+use auth::cert_dir::CertDir;
 use auth::pki::Subject;
 
-const USAGE: &str = "ironclad-pki makes what is missing of a cluster's certificates
-
-Usage: ironclad-pki DIR [HOST]... [--node NAME=ADDRESS]...
-
-  DIR                    where the files are written: ca, apiserver, admin, scheduler, …
-  HOST                   names and addresses of the API server, beside the usual ones
-  --node NAME=ADDRESS    also node-NAME, with which a node is client and server";
+const USAGE: &str = "Generate any missing certificates of an Ironclad cluster\n\nUsage: ironclad-pki DIR \
+     [HOST]... [--node NAME=ADDRESS]...\n\n  DIR                    Output directory for ca, \
+     apiserver, admin, scheduler and other files\n  HOST                   Additional DNS names \
+     and IP addresses of the API server\n  --node NAME=ADDRESS    Also issue node-NAME, a \
+     client and serving certificate for that node";
 
 fn main() -> anyhow::Result<()> {
     let mut args = std::env::args().skip(1);
@@ -19,7 +17,9 @@ fn main() -> anyhow::Result<()> {
         println!("{USAGE}");
         return Ok(());
     };
-    let (mut hosts, mut nodes) = (Vec::new(), Vec::new());
+
+    let mut hosts = Vec::new();
+    let mut nodes = Vec::new();
     while let Some(arg) = args.next() {
         match arg.as_str() {
             "--node" => {
@@ -31,16 +31,24 @@ fn main() -> anyhow::Result<()> {
             _ => hosts.push(arg),
         }
     }
+
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?.as_secs();
-    let cluster = Cluster::open(std::path::Path::new(&dir), i64::try_from(now)?)?;
-    cluster.components()?;
+    let cluster = CertDir::open(std::path::Path::new(&dir), i64::try_from(now)?)?;
+    cluster.ensure_component_credentials()?;
+
     let hosts = auth::cert_dir::API_HOSTS.iter().map(ToString::to_string).chain(hosts);
     let subject = Subject::client("kube-apiserver", None).serving(hosts);
-    cluster.pair("apiserver", &subject, true)?;
+    cluster.ensure_certificate("apiserver", &subject, true)?;
+
     for (name, address) in nodes {
         let subject = Subject::client(&format!("system:node:{name}"), Some("system:nodes"));
-        cluster.pair(&format!("node-{name}"), &subject.serving([name, address]), true)?;
+        cluster.ensure_certificate(
+            &format!("node-{name}"),
+            &subject.serving([name, address]),
+            true,
+        )?;
     }
+
     println!("certificates are in {dir}");
     Ok(())
 }

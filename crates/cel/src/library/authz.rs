@@ -1,4 +1,7 @@
-//! Kubernetes' library that says who may do what: `authorizer.group('apps').resource('deployments').check('create').allowed()`.
+//! The CEL authorizer library:
+//! `authorizer.group('apps').resource('deployments').check('create').allowed()`.
+//!
+//! Upstream: `k8s.io/apiserver/pkg/cel/library/authz.go`.
 
 use std::fmt;
 use std::sync::Arc;
@@ -7,7 +10,7 @@ use crate::eval::no_overload;
 use crate::{Result, Val, fail};
 use apimachinery::names;
 
-/// Names, whether they stand behind a value, and the fewest and most arguments.
+/// Function signatures as (name, is a member function, minimum arguments, maximum arguments).
 pub(crate) const FUNCTIONS: &[(&str, bool, usize, usize)] = &[
     ("path", true, 1, 1),
     ("group", true, 1, 1),
@@ -25,13 +28,13 @@ pub(crate) const FUNCTIONS: &[(&str, bool, usize, usize)] = &[
     ("error", true, 0, 0),
 ];
 
-/// What an expression wants to know, but for the verb.
+/// The attributes of an authorization check, except for the verb.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[allow(missing_docs)] // as in a SubjectAccessReview
-pub struct Question {
-    /// Namespace and name of the service account that is meant; without one it is who makes the request.
-    pub account: Option<(String, String)>,
-    /// What is no resource.
+#[allow(missing_docs)] // The fields are those of a SubjectAccessReview.
+pub struct AuthzCheck {
+    /// Namespace and name of the service account to check. `None` means the requesting user.
+    pub service_account: Option<(String, String)>,
+    /// The non-resource URL path. Empty for a resource check.
     pub path: String,
     pub group: String,
     pub resource: String,
@@ -40,88 +43,110 @@ pub struct Question {
     pub name: String,
 }
 
-/// Says whether a verb is allowed, and why.
-pub type Judge = Arc<dyn Fn(&Question, &str) -> (bool, String) + Send + Sync>;
+/// Authorizes a check with the given verb. Returns whether it is allowed, and the reason.
+pub type AuthorizeFn = Arc<dyn Fn(&AuthzCheck, &str) -> (bool, String) + Send + Sync>;
 
-/// How far a question has come.
+/// The state of the check builder, which decides the functions that may be called next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
-    Begun,
+enum BuilderStage {
+    Initial,
     Group,
-    /// A path or a resource: it can be asked.
-    Whole,
+    /// A path or resource is set, so `check` may be called.
+    Complete,
 }
 
-/// Whom an expression asks.
+/// The value of the `authorizer` variable, and of each check built from it.
 #[derive(Clone)]
 pub struct Authorizer {
-    judge: Judge,
-    /// The resource of the request.
-    request: Arc<Question>,
-    asked: Question,
-    stage: Stage,
+    authorize: AuthorizeFn,
+    /// The attributes of the request being admitted, for `requestResource`.
+    request: Arc<AuthzCheck>,
+    check: AuthzCheck,
+    stage: BuilderStage,
 }
 
 impl fmt::Debug for Authorizer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.asked.fmt(f)
+        self.check.fmt(f)
     }
 }
 
 impl Authorizer {
-    /// One for a request about `request`.
+    /// Creates the authorizer for an admission request with the given attributes.
     #[must_use]
-    pub fn new(judge: Judge, request: Question) -> Self {
-        Self { judge, request: request.into(), asked: Question::default(), stage: Stage::Begun }
+    pub fn new(authorize: AuthorizeFn, request: AuthzCheck) -> Self {
+        Self {
+            authorize,
+            request: request.into(),
+            check: AuthzCheck::default(),
+            stage: BuilderStage::Initial,
+        }
     }
 
-    /// `authorizer.requestResource`.
-    pub(crate) fn part(&self, name: &str) -> Option<Val> {
-        (name == "requestResource" && self.stage == Stage::Begun).then(|| {
-            let asked = Question { account: self.asked.account.clone(), ..(*self.request).clone() };
-            Self { asked, stage: Stage::Whole, ..self.clone() }.into()
+    /// Selects a field. The only one is `authorizer.requestResource`.
+    pub(crate) fn select_field(&self, name: &str) -> Option<Val> {
+        (name == "requestResource" && self.stage == BuilderStage::Initial).then(|| {
+            let check = AuthzCheck {
+                service_account: self.check.service_account.clone(),
+                ..(*self.request).clone()
+            };
+            Self { check, stage: BuilderStage::Complete, ..self.clone() }.into()
         })
     }
 
-    /// Calls one of the functions.
+    /// Calls a builder function or `check`.
     pub(crate) fn call(&self, function: &str, args: &[Val]) -> Result<Val> {
         let mut next = self.clone();
-        let asked = &mut next.asked;
-        let text = |at: usize| match args.get(at) {
-            Some(Val::Text(text)) => Ok(text.to_string()),
+        let check = &mut next.check;
+        let string_arg = |index: usize| match args.get(index) {
+            Some(Val::String(string_arg)) => Ok(string_arg.to_string()),
             _ => no_overload(),
         };
-        let resource = asked.path.is_empty();
+
+        let is_resource_check = check.path.is_empty();
         match (self.stage, function) {
-            (Stage::Begun, "path") => {
-                asked.path = text(0)?;
-                if asked.path.is_empty() {
+            (BuilderStage::Initial, "path") => {
+                check.path = string_arg(0)?;
+                if check.path.is_empty() {
                     return fail("path must not be empty");
                 }
-                next.stage = Stage::Whole;
+                next.stage = BuilderStage::Complete;
             }
-            (Stage::Begun, "group") => (asked.group, next.stage) = (text(0)?, Stage::Group),
-            (Stage::Begun, "serviceAccount") => {
-                let (namespace, account) = (text(0)?, text(1)?);
-                if !names::dns_label(&namespace).is_empty()
-                    || !names::dns_subdomain(&account).is_empty()
+            (BuilderStage::Initial, "group") => {
+                (check.group, next.stage) = (string_arg(0)?, BuilderStage::Group)
+            }
+            (BuilderStage::Initial, "serviceAccount") => {
+                let namespace = string_arg(0)?;
+                let account = string_arg(1)?;
+                if !names::validate_dns_label(&namespace).is_empty()
+                    || !names::validate_dns_subdomain(&account).is_empty()
                 {
                     return fail("Invalid service account");
                 }
-                asked.account = Some((namespace, account));
+
+                check.service_account = Some((namespace, account));
             }
-            (Stage::Group, "resource") => (asked.resource, next.stage) = (text(0)?, Stage::Whole),
-            (Stage::Whole, "subresource") if resource => asked.subresource = text(0)?,
-            (Stage::Whole, "namespace") if resource => asked.namespace = text(0)?,
-            (Stage::Whole, "name") if resource => asked.name = text(0)?,
-            // Roles do not look at selectors.
-            (Stage::Whole, "fieldSelector" | "labelSelector") if resource => drop(text(0)?),
-            (Stage::Whole, "check") => {
-                let (allowed, reason) = (self.judge)(&self.asked, &text(0)?);
+            (BuilderStage::Group, "resource") => {
+                (check.resource, next.stage) = (string_arg(0)?, BuilderStage::Complete)
+            }
+            (BuilderStage::Complete, "subresource") if is_resource_check => {
+                check.subresource = string_arg(0)?
+            }
+            (BuilderStage::Complete, "namespace") if is_resource_check => {
+                check.namespace = string_arg(0)?
+            }
+            (BuilderStage::Complete, "name") if is_resource_check => check.name = string_arg(0)?,
+            // RBAC ignores selectors, so only the argument type is checked.
+            (BuilderStage::Complete, "fieldSelector" | "labelSelector") if is_resource_check => {
+                drop(string_arg(0)?)
+            }
+            (BuilderStage::Complete, "check") => {
+                let (allowed, reason) = (self.authorize)(&self.check, &string_arg(0)?);
                 return Ok(Val::Decision(allowed, reason.into()));
             }
             _ => return no_overload(),
         }
+
         Ok(next.into())
     }
 }
@@ -132,12 +157,16 @@ impl From<Authorizer> for Val {
     }
 }
 
-/// What a decision says.
-pub(crate) fn said(allowed: bool, reason: &Arc<str>, function: &str) -> Result<Val> {
+/// Calls a member function of a decision.
+pub(crate) fn call_decision_method(
+    allowed: bool,
+    reason: &Arc<str>,
+    function: &str,
+) -> Result<Val> {
     Ok(match function {
         "allowed" => Val::Bool(allowed),
-        "reason" => Val::Text(reason.clone()),
-        // Ours is never at a loss.
+        "reason" => Val::String(reason.clone()),
+        // Our authorizers never return an error.
         "errored" => Val::Bool(false),
         "error" => Val::text(""),
         _ => return no_overload(),
@@ -150,23 +179,26 @@ mod tests {
     use crate::Program;
 
     #[test]
-    fn questions_are_asked_as_they_are_written() {
-        let judge = |asked: &Question, verb: &str| {
-            let who = asked.account.as_ref().map(|(space, name)| format!("{space}/{name} "));
-            let Question { path, group, resource, subresource, namespace, name, .. } = asked;
+    fn authorizer_builder_passes_check_attributes() {
+        let authorize = |check: &AuthzCheck, verb: &str| {
+            let subject = check.service_account.as_ref().map(|(ns, name)| format!("{ns}/{name} "));
+            let AuthzCheck { path, group, resource, subresource, namespace, name, .. } = check;
             let text =
                 [path, group, resource, subresource, namespace, name].map(String::as_str).join("|");
-            (verb == "get", format!("{}{verb} {text}", who.unwrap_or_default()))
+            (verb == "get", format!("{}{verb} {text}", subject.unwrap_or_default()))
         };
-        let request = Question { resource: "pods".into(), name: "a".into(), ..Question::default() };
-        let authorizer = Val::from(Authorizer::new(Arc::new(judge), request));
+
+        let request =
+            AuthzCheck { resource: "pods".into(), name: "a".into(), ..AuthzCheck::default() };
+        let authorizer = Val::from(Authorizer::new(Arc::new(authorize), request));
         let run = |text: &str| {
             Program::compile(text, &["authorizer"])?.run(&[("authorizer", authorizer.clone())])
         };
         let reason =
             |text: &str| run(&format!("{text}.reason()")).map(|val| val == Val::text("")).is_ok();
+
         assert!(reason("authorizer.path('/healthz').check('get')"));
-        for (text, wanted) in [
+        for (text, expected) in [
             ("authorizer.path('/healthz').check('get')", "get /healthz|||||"),
             ("authorizer.requestResource.check('create')", "create ||pods|||a"),
             (
@@ -175,13 +207,15 @@ mod tests {
                 "ns/sa get |apps|deployments|scale|n|x",
             ),
         ] {
-            assert_eq!(run(&format!("{text}.reason()")), Ok(Val::text(wanted)), "{text}");
+            assert_eq!(run(&format!("{text}.reason()")), Ok(Val::text(expected)), "{text}");
         }
-        let holds = |text: &str| run(text).unwrap() == Val::Bool(true);
-        assert!(holds("authorizer.requestResource.check('get').allowed()"));
-        assert!(holds("!authorizer.requestResource.check('create').allowed()"));
-        assert!(holds("!authorizer.path('/a').check('get').errored()"));
-        for wrong in [
+
+        let is_true = |text: &str| run(text).unwrap() == Val::Bool(true);
+        assert!(is_true("authorizer.requestResource.check('get').allowed()"));
+        assert!(is_true("!authorizer.requestResource.check('create').allowed()"));
+        assert!(is_true("!authorizer.path('/a').check('get').errored()"));
+
+        for invalid in [
             "authorizer.check('get')",
             "authorizer.group('').check('get')",
             "authorizer.path('')",
@@ -189,7 +223,7 @@ mod tests {
             "authorizer.serviceAccount('A', 'b')",
             "authorizer.other",
         ] {
-            assert!(run(wrong).is_err(), "{wrong}");
+            assert!(run(invalid).is_err(), "{invalid}");
         }
     }
 }

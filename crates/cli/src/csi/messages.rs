@@ -1,11 +1,11 @@
-//! What a driver is asked for a claim or a volume, and the PersistentVolume that its answer stands for. Pure.
+//! Converts between Kubernetes objects and CSI controller messages.
 
 use std::collections::{BTreeMap, HashMap};
 
 use anyhow::{Context as _, bail, ensure};
 use apimachinery::quantity::Quantity;
 use client::client::Object;
-use client::plan::reference;
+use client::plan::object_reference;
 use k8s_openapi::api::core::v1::{
     CSIPersistentVolumeSource, Node, PersistentVolume, PersistentVolumeClaim, SecretReference,
 };
@@ -17,40 +17,44 @@ pub(super) use wire::csi::controller_service_capability::rpc::Type as Ability;
 use wire::csi::volume_capability::access_mode::Mode;
 use wire::csi::volume_capability::{AccessMode, AccessType, BlockVolume, MountVolume};
 
-/// The finalizer of a volume that the driver may have to delete.
-pub(super) const PROVISIONED: &str = "external-provisioner.volume.kubernetes.io/finalizer";
-/// The annotation that names the driver which made a volume.
+/// Finalizer on a PV that the driver may have to delete.
+pub(super) const PROVISIONER_FINALIZER: &str =
+    "external-provisioner.volume.kubernetes.io/finalizer";
+
+/// Annotation that names the driver which provisioned a volume.
 pub(super) const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
-/// The class may be gone when its volume is deleted.
+
+/// Records the deletion Secret on the PV, because the StorageClass may be deleted first.
 const SECRET_NAME: &str = "volume.kubernetes.io/provisioner-deletion-secret-name";
 const SECRET_NAMESPACE: &str = "volume.kubernetes.io/provisioner-deletion-secret-namespace";
-/// Parameters of a class that begin so are for us, not for the driver.
-const RESERVED: &str = "csi.storage.k8s.io/";
 
-/// What a driver says of itself.
-pub(super) struct Driver {
+/// Prefix of StorageClass parameters that are for the controller and not passed to the driver.
+const RESERVED_PARAMETER_PREFIX: &str = "csi.storage.k8s.io/";
+
+/// The name and capabilities of a CSI driver.
+pub(super) struct DriverInfo {
     pub(super) name: String,
-    pub(super) abilities: Vec<Ability>,
-    /// Not every node reaches every volume.
+    pub(super) capabilities: Vec<Ability>,
+    /// The driver's volumes are not accessible from every node.
     pub(super) has_topology: bool,
 }
 
-impl Driver {
-    pub(super) fn can(&self, ability: Ability) -> bool {
-        self.abilities.contains(&ability)
+impl DriverInfo {
+    pub(super) fn supports(&self, ability: Ability) -> bool {
+        self.capabilities.contains(&ability)
     }
 
-    /// The finalizer of its attachments and their volumes.
+    /// Returns the finalizer for the driver's attachments and their volumes.
     pub(super) fn finalizer(&self) -> String {
         format!("external-attacher/{}", self.name.replace(['.', '_'], "-"))
     }
 
-    /// What a node says of it.
+    /// Returns the driver's entry in a CSINode.
     pub(super) fn entry<'a>(&self, drivers: &'a CSINode) -> Option<&'a CSINodeDriver> {
         drivers.spec.drivers.iter().find(|entry| entry.name == self.name)
     }
 
-    /// Where a node is in its eyes.
+    /// Returns a node's topology segments for this driver.
     pub(super) fn topology(&self, drivers: &CSINode, node: &Node) -> Option<pb::Topology> {
         let mut segments = HashMap::new();
         for key in self.entry(drivers)?.topology_keys.as_ref()? {
@@ -59,81 +63,92 @@ impl Driver {
         Some(pb::Topology { segments })
     }
 
-    /// The call, without secrets, that makes a claim's volume in one of `topologies`.
-    pub(super) fn creation(
+    /// Builds the `CreateVolume` request for a claim, without secrets.
+    pub(super) fn create_volume_request(
         &self,
         claim: &PersistentVolumeClaim,
         class: &StorageClass,
         topologies: Vec<pb::Topology>,
     ) -> anyhow::Result<pb::CreateVolumeRequest> {
-        ensure!(self.can(Ability::CreateDeleteVolume), "the driver does not create volumes");
+        ensure!(self.supports(Ability::CreateDeleteVolume), "the driver does not create volumes");
         let spec = claim.spec.as_ref().context("no spec")?;
-        // An empty volume in place of a copy would pass for a success.
+
+        // Reject unsupported fields rather than provision an empty volume in place of a clone.
         let is_plain = spec.data_source.is_none()
             && spec.data_source_ref.is_none()
             && spec.selector.is_none()
             && spec.volume_attributes_class_name.as_deref().is_none_or(str::is_empty);
         ensure!(is_plain, "data sources, selectors and VolumeAttributesClasses are not supported");
+
         let mut requisite = Vec::new();
         for topology in topologies {
-            if allows(class, &topology) && !requisite.contains(&topology) {
+            if is_topology_allowed(class, &topology) && !requisite.contains(&topology) {
                 requisite.push(topology);
             }
         }
+
         ensure!(!self.has_topology || !requisite.is_empty(), "no available topology found");
-        // Drivers take the first: it differs by claim, and is the same at each try.
+
+        // Drivers pick the first entry. Rotate by claim to spread volumes, while staying stable
+        // across retries.
         let mut preferred = requisite.clone();
         let first: usize = volume_name(claim).bytes().map(usize::from).sum();
         preferred.rotate_left(first % requisite.len().max(1));
-        let places = pb::TopologyRequirement { preferred, requisite };
-        // This also refuses a faulty class before the driver has made anything.
-        let planned = volume(claim, class, &pb::Volume::default())?;
+
+        let requirement = pb::TopologyRequirement { preferred, requisite };
+
+        // This also rejects an invalid class before the driver creates anything.
+        let planned = build_persistent_volume(claim, class, &pb::Volume::default())?;
         let modes = spec.access_modes.iter().flatten();
         let parameters = class.parameters.clone().into_iter().flatten();
         let required_bytes = requested(claim)?.value();
+
         Ok(pb::CreateVolumeRequest {
             name: volume_name(claim),
             capacity_range: Some(pb::CapacityRange { required_bytes, limit_bytes: 0 }),
             volume_capabilities: modes.map(|mode| self.capability(&planned, mode)).collect(),
-            parameters: parameters.filter(|(key, _)| !key.starts_with(RESERVED)).collect(),
+            parameters: parameters
+                .filter(|(key, _)| !key.starts_with(RESERVED_PARAMETER_PREFIX))
+                .collect(),
             secrets: HashMap::new(),
-            accessibility_requirements: self.has_topology.then_some(places),
+            accessibility_requirements: self.has_topology.then_some(requirement),
         })
     }
 
-    /// The call, without secrets, that attaches a volume to a node.
-    pub(super) fn publication(
+    /// Builds the `ControllerPublishVolume` request, without secrets.
+    pub(super) fn publish_volume_request(
         &self,
         volume: &PersistentVolume,
         node_id: &str,
     ) -> anyhow::Result<pb::ControllerPublishVolumeRequest> {
-        let csi = source(volume)?;
+        let csi = csi_source(volume)?;
         Ok(pb::ControllerPublishVolumeRequest {
             volume_id: csi.volume_handle.clone(),
             node_id: node_id.to_owned(),
-            volume_capability: self.widest(volume),
-            readonly: csi.read_only == Some(true) && self.can(Ability::PublishReadonly),
+            volume_capability: self.widest_capability(volume),
+            readonly: csi.read_only == Some(true) && self.supports(Ability::PublishReadonly),
             secrets: HashMap::new(),
             volume_context: csi.volume_attributes.clone().into_iter().flatten().collect(),
         })
     }
 
-    /// The call, without secrets, that enlarges a volume to `bytes`.
-    pub(super) fn expansion(
+    /// Builds the `ControllerExpandVolume` request, without secrets.
+    pub(super) fn expand_volume_request(
         &self,
         volume: &PersistentVolume,
         bytes: i64,
     ) -> anyhow::Result<pb::ControllerExpandVolumeRequest> {
         Ok(pb::ControllerExpandVolumeRequest {
-            volume_id: source(volume)?.volume_handle.clone(),
+            volume_id: csi_source(volume)?.volume_handle.clone(),
             capacity_range: Some(pb::CapacityRange { required_bytes: bytes, limit_bytes: 0 }),
             secrets: HashMap::new(),
-            volume_capability: self.widest(volume),
+            volume_capability: self.widest_capability(volume),
         })
     }
 
-    /// What serves all pods that have a volume is for the mode that allows most.
-    fn widest(&self, volume: &PersistentVolume) -> Option<pb::VolumeCapability> {
+    /// Returns the capability of the volume's most permissive access mode, for calls that serve all
+    /// of its pods.
+    fn widest_capability(&self, volume: &PersistentVolume) -> Option<pb::VolumeCapability> {
         let modes = volume.spec.iter().flat_map(|spec| spec.access_modes.iter().flatten());
         let mode = modes.max_by_key(|mode| (mode.contains("Write"), mode.ends_with("Many")));
         mode.map(|mode| self.capability(volume, mode))
@@ -141,13 +156,14 @@ impl Driver {
 
     fn capability(&self, volume: &PersistentVolume, mode: &str) -> pb::VolumeCapability {
         let spec = volume.spec.clone().unwrap_or_default();
-        let mode = match (mode, self.can(Ability::SingleNodeMultiWriter)) {
+        let mode = match (mode, self.supports(Ability::SingleNodeMultiWriter)) {
             ("ReadOnlyMany", _) => Mode::MultiNodeReaderOnly,
             ("ReadWriteMany", _) => Mode::MultiNodeMultiWriter,
             ("ReadWriteOncePod", true) => Mode::SingleNodeSingleWriter,
             (_, true) => Mode::SingleNodeMultiWriter,
             (_, false) => Mode::SingleNodeWriter,
         };
+
         let access = match spec.volume_mode.as_deref() {
             Some("Block") => AccessType::Block(BlockVolume {}),
             _ => AccessType::Mount(MountVolume {
@@ -156,50 +172,57 @@ impl Driver {
                 volume_mount_group: String::new(),
             }),
         };
+
         let access_mode = Some(AccessMode { mode: mode.into() });
         pb::VolumeCapability { access_type: Some(access), access_mode }
     }
 }
 
-/// The PersistentVolume for what a driver has made.
-pub(super) fn volume(
+/// Builds the PersistentVolume for a volume that the driver created.
+pub(super) fn build_persistent_volume(
     claim: &PersistentVolumeClaim,
     class: &StorageClass,
-    made: &pb::Volume,
+    created: &pb::Volume,
 ) -> anyhow::Result<PersistentVolume> {
     let spec = claim.spec.as_ref().context("no spec")?;
-    // Zero says that the driver does not know.
-    let capacity = match made.capacity_bytes {
+
+    // Zero means that the capacity is unknown.
+    let capacity = match created.capacity_bytes {
         0 => requested(claim)?.to_string(),
-        bytes => amount(bytes)?,
+        bytes => format_bytes(bytes)?,
     };
+
     let mut annotations = json!({PROVISIONED_BY: class.provisioner});
-    if let Some(secret) = secret("provisioner", claim, class)? {
+    if let Some(secret) = secret_reference("provisioner", claim, class)? {
         annotations[SECRET_NAME] = json!(secret.name);
         annotations[SECRET_NAMESPACE] = json!(secret.namespace);
     }
+
     let is_block = spec.volume_mode.as_deref() == Some("Block");
     let csi = CSIPersistentVolumeSource {
         driver: class.provisioner.clone(),
-        volume_handle: made.volume_id.clone(),
-        volume_attributes: Some(made.volume_context.clone().into_iter().collect()),
+        volume_handle: created.volume_id.clone(),
+        volume_attributes: Some(created.volume_context.clone().into_iter().collect()),
         fs_type: parameter(class, "fstype").filter(|_| !is_block),
-        controller_publish_secret_ref: secret("controller-publish", claim, class)?,
-        controller_expand_secret_ref: secret("controller-expand", claim, class)?,
-        node_stage_secret_ref: secret("node-stage", claim, class)?,
-        node_publish_secret_ref: secret("node-publish", claim, class)?,
-        node_expand_secret_ref: secret("node-expand", claim, class)?,
+        controller_publish_secret_ref: secret_reference("controller-publish", claim, class)?,
+        controller_expand_secret_ref: secret_reference("controller-expand", claim, class)?,
+        node_stage_secret_ref: secret_reference("node-stage", claim, class)?,
+        node_publish_secret_ref: secret_reference("node-publish", claim, class)?,
+        node_expand_secret_ref: secret_reference("node-expand", claim, class)?,
         read_only: None,
     };
-    let terms: Vec<Value> = made.accessible_topology.iter().filter_map(term).collect();
+
+    let terms: Vec<Value> =
+        created.accessible_topology.iter().filter_map(node_selector_term).collect();
     let affinity = (!terms.is_empty()).then(|| json!({"required": {"nodeSelectorTerms": terms}}));
+
     Ok(serde_json::from_value(json!({
-        "metadata": {"name": volume_name(claim), "annotations": annotations, "finalizers": [PROVISIONED]},
+        "metadata": {"name": volume_name(claim), "annotations": annotations, "finalizers": [PROVISIONER_FINALIZER]},
         "spec": {
             "capacity": {"storage": capacity},
             "accessModes": spec.access_modes,
             "volumeMode": spec.volume_mode,
-            "claimRef": reference(claim),
+            "claimRef": object_reference(claim),
             "storageClassName": class.metadata.name,
             "persistentVolumeReclaimPolicy": class.reclaim_policy,
             "mountOptions": class.mount_options,
@@ -209,50 +232,53 @@ pub(super) fn volume(
     }))?)
 }
 
-/// So many bytes as the API writes them.
-pub(super) fn amount(bytes: i64) -> anyhow::Result<String> {
+/// Formats a byte count as a quantity.
+pub(super) fn format_bytes(bytes: i64) -> anyhow::Result<String> {
     let text = if bytes % 1024 == 0 { format!("{}Ki", bytes / 1024) } else { bytes.to_string() };
     Ok(quantity(&text)?.to_string())
 }
 
-/// The bytes to which a claim's volume is to be enlarged now, by the states of KEP-1790.
-pub(super) fn growth(claim: &PersistentVolumeClaim) -> Option<i64> {
+/// Returns the size in bytes to expand a claim's volume to, following the states of KEP-1790.
+pub(super) fn pending_expansion_bytes(claim: &PersistentVolumeClaim) -> Option<i64> {
     let status = claim.status.as_ref().filter(|status| status.phase.as_deref() == Some("Bound"))?;
-    let bytes = |of: &Option<BTreeMap<String, Amount>>| {
-        Some(quantity(&of.as_ref()?.get("storage")?.0).ok()?.value())
+    let bytes = |item: &Option<BTreeMap<String, Amount>>| {
+        Some(quantity(&item.as_ref()?.get("storage")?.0).ok()?.value())
     };
-    let (wanted, begun) = (requested(claim).ok()?.value(), bytes(&status.allocated_resources));
+    let wanted = requested(claim).ok()?.value();
+    let allocated = bytes(&status.allocated_resources);
     let state = status.allocated_resource_statuses.as_ref().and_then(|all| all.get("storage"));
+
     match state.map(String::as_str) {
-        // The driver may have done it, so that no other size can be asked for yet.
-        Some("ControllerResizeInProgress") => begun.or(Some(wanted)),
-        Some("ControllerResizeInfeasible") => (begun != Some(wanted)).then_some(wanted),
-        // The node's turn, which may be long in coming for a volume that no pod has.
-        Some(_) => (Some(wanted) > begun && begun.is_some()).then_some(wanted),
+        // The driver may already have completed this size, so finish it before requesting another.
+        Some("ControllerResizeInProgress") => allocated.or(Some(wanted)),
+        Some("ControllerResizeInfeasible") => (allocated != Some(wanted)).then_some(wanted),
+        // Node expansion is pending, possibly for long if no pod uses the volume.
+        Some(_) => (Some(wanted) > allocated && allocated.is_some()).then_some(wanted),
         None => (wanted > bytes(&status.capacity)?).then_some(wanted),
     }
 }
 
-/// The same at every try, by which the driver knows a repeated call.
+/// Returns the volume name, which is stable so that `CreateVolume` is idempotent.
 pub(super) fn volume_name(claim: &PersistentVolumeClaim) -> String {
     format!("pvc-{}", claim.metadata.uid.as_deref().unwrap_or_default())
 }
 
-/// The Secret that a class names for one sort of call, such as `node-stage`.
-pub(super) fn secret(
+/// Resolves the Secret that a class configures for one kind of call, such as `node-stage`.
+pub(super) fn secret_reference(
     call: &str,
     claim: &PersistentVolumeClaim,
     class: &StorageClass,
 ) -> anyhow::Result<Option<SecretReference>> {
-    let key = client::Key::of(&claim.metadata);
-    let filled = |part: &str| {
+    let key = client::Key::from_meta(&claim.metadata);
+    let expand = |part: &str| {
         let text = parameter(class, &format!("{call}-secret-{part}"))?;
         let text = text.replace("${pv.name}", &volume_name(claim));
         Some(text.replace("${pvc.namespace}", &key.namespace))
     };
-    // The claim's author chooses its name, and must not choose a namespace by it.
-    let name = filled("name").map(|name| name.replace("${pvc.name}", &key.name));
-    match (name, filled("namespace")) {
+
+    // Never expand `${pvc.name}` in the namespace, or a user could read any namespace's Secrets.
+    let name = expand("name").map(|name| name.replace("${pvc.name}", &key.name));
+    match (name, expand("namespace")) {
         (None, None) => Ok(None),
         (Some(name), Some(namespace)) if !name.contains('$') && !namespace.contains('$') => {
             Ok(Some(SecretReference { name: Some(name), namespace: Some(namespace) }))
@@ -261,14 +287,14 @@ pub(super) fn secret(
     }
 }
 
-/// The Secret with which a volume was made.
+/// Returns the provisioner Secret recorded on a volume.
 pub(super) fn deletion_secret(volume: &PersistentVolume) -> Option<SecretReference> {
     let name = annotation(volume, SECRET_NAME).filter(|name| !name.is_empty())?;
     let namespace = annotation(volume, SECRET_NAMESPACE).map(str::to_owned);
     Some(SecretReference { name: Some(name.to_owned()), namespace })
 }
 
-pub(super) fn source(volume: &PersistentVolume) -> anyhow::Result<&CSIPersistentVolumeSource> {
+pub(super) fn csi_source(volume: &PersistentVolume) -> anyhow::Result<&CSIPersistentVolumeSource> {
     volume.spec.as_ref().and_then(|spec| spec.csi.as_ref()).context("not a CSI volume")
 }
 
@@ -277,7 +303,7 @@ pub(super) fn annotation<'a, T: Object>(object: &'a T, key: &str) -> Option<&'a 
 }
 
 fn parameter(class: &StorageClass, name: &str) -> Option<String> {
-    class.parameters.as_ref()?.get(&format!("{RESERVED}{name}")).cloned()
+    class.parameters.as_ref()?.get(&format!("{RESERVED_PARAMETER_PREFIX}{name}")).cloned()
 }
 
 fn requested(claim: &PersistentVolumeClaim) -> anyhow::Result<Quantity> {
@@ -289,19 +315,22 @@ fn quantity(text: &str) -> anyhow::Result<Quantity> {
     Quantity::parse(text).map_err(anyhow::Error::msg)
 }
 
-fn allows(class: &StorageClass, topology: &pb::Topology) -> bool {
+fn is_topology_allowed(class: &StorageClass, topology: &pb::Topology) -> bool {
     let terms = class.allowed_topologies.as_deref().unwrap_or_default();
     terms.is_empty()
         || terms.iter().any(|term| {
             let mut wanted = term.match_label_expressions.iter().flatten();
-            wanted.all(|of| topology.segments.get(&of.key).is_some_and(|is| of.values.contains(is)))
+            wanted.all(|item| {
+                topology.segments.get(&item.key).is_some_and(|value| item.values.contains(value))
+            })
         })
 }
 
-/// The node selector term for a topology.
-fn term(topology: &pb::Topology) -> Option<Value> {
+/// Converts a topology to a node selector term.
+fn node_selector_term(topology: &pb::Topology) -> Option<Value> {
     let sorted: BTreeMap<_, _> = topology.segments.iter().collect();
-    let all = sorted.iter().map(|(key, is)| json!({"key": key, "operator": "In", "values": [is]}));
+    let all =
+        sorted.iter().map(|(key, value)| json!({"key": key, "operator": "In", "values": [value]}));
     let all: Vec<Value> = all.collect();
     (!all.is_empty()).then(|| json!({"matchExpressions": all}))
 }
@@ -314,29 +343,31 @@ mod tests {
         pb::Topology { segments: HashMap::from([("zone".to_owned(), name.to_owned())]) }
     }
 
-    fn creation(mut spec: Value, mut class: Value) -> anyhow::Result<pb::CreateVolumeRequest> {
+    fn request_for(mut spec: Value, mut class: Value) -> anyhow::Result<pb::CreateVolumeRequest> {
         spec["resources"] = json!({"requests": {"storage": "1Ki"}});
         class["provisioner"] = json!("d");
+
         let claim = json!({"metadata": {"name": "c", "namespace": "n", "uid": "1"}, "spec": spec});
-        let abilities = vec![Ability::CreateDeleteVolume];
-        let driver = Driver { name: "d".to_owned(), abilities, has_topology: true };
+        let capabilities = vec![Ability::CreateDeleteVolume];
+        let driver = DriverInfo { name: "d".to_owned(), capabilities, has_topology: true };
         let claim: PersistentVolumeClaim = serde_json::from_value(claim).unwrap();
         let class: StorageClass = serde_json::from_value(class).unwrap();
-        driver.creation(&claim, &class, vec![zone("a"), zone("b"), zone("b")])
+
+        driver.create_volume_request(&claim, &class, vec![zone("a"), zone("b"), zone("b")])
     }
 
     #[test]
-    fn a_volume_is_made_where_its_class_allows() {
+    fn topology_is_limited_to_allowed_topologies() {
         let within = |zone: &str| {
             let term = json!({"matchLabelExpressions": [{"key": "zone", "values": [zone]}]});
-            creation(json!({}), json!({"allowedTopologies": [term]}))
+            request_for(json!({}), json!({"allowedTopologies": [term]}))
         };
         assert_eq!(within("b").unwrap().accessibility_requirements.unwrap().requisite, [zone("b")]);
         assert!(within("c").is_err());
     }
 
     #[test]
-    fn what_was_begun_is_finished_and_what_was_refused_is_not_asked_again() {
+    fn expansion_follows_resize_status() {
         for (wanted, state, expected) in [
             (1, None, None),
             (3, None, Some(3)),
@@ -349,8 +380,9 @@ mod tests {
             let claim = json!({"metadata": {}, "spec": {"resources": {"requests": {"storage": wanted.to_string()}}},
                 "status": {"phase": "Bound", "capacity": {"storage": "2"}, "allocatedResources": {"storage": "5"},
                     "allocatedResourceStatuses": state.map(|state| json!({"storage": state}))}});
+
             assert_eq!(
-                growth(&serde_json::from_value(claim).unwrap()),
+                pending_expansion_bytes(&serde_json::from_value(claim).unwrap()),
                 expected,
                 "{wanted} {state:?}"
             );
@@ -358,19 +390,19 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_is_not_made_empty() {
+    fn claim_with_data_source_is_rejected() {
         let copy = json!({"dataSource": {"kind": "PersistentVolumeClaim", "name": "other"}});
-        assert!(creation(copy, json!({})).is_err());
+        assert!(request_for(copy, json!({})).is_err());
     }
 
     #[test]
-    fn a_claims_name_chooses_no_namespace() {
+    fn pvc_name_cannot_select_secret_namespace() {
         let with = |namespace: &str| {
             let parameters = json!({
                 "csi.storage.k8s.io/node-stage-secret-name": "${pvc.name}",
                 "csi.storage.k8s.io/node-stage-secret-namespace": namespace,
             });
-            creation(json!({}), json!({"parameters": parameters}))
+            request_for(json!({}), json!({"parameters": parameters}))
         };
         assert!(with("${pvc.namespace}").unwrap().parameters.is_empty());
         assert!(with("${pvc.name}").is_err());

@@ -1,5 +1,7 @@
-//! A worker with a service for each daemon. What `ironclad join` does within its process, a timer does here from outside: it
-//! renews certificates through the API, and lists the API servers in the environment, among which each daemon fails over by itself.
+//! Installs a worker with one service per daemon.
+//!
+//! A timer renews certificates through the API and writes the list of API servers to the
+//! environment file. Each daemon fails over among them.
 
 use std::net::IpAddr;
 
@@ -12,168 +14,214 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Args, DAEMONS, DISCOVER, ENVIRONMENT, File, NODE_IP, Place, SETTINGS, enroll, environment,
-    put_common, unit, variable,
+    Args, CONFIG_DIR, DAEMONS, DISCOVER_TIMER, ENVIRONMENT_FILE, InstallTarget, InstalledFile,
+    NODE_IP, enroll, environment_value, install_shared_files, render_environment, unit_path,
 };
-use crate::layout::Layout;
-use crate::member::{Member, NODE, SERVING};
+use crate::layout::DataDir;
+use crate::member::{NODE_CERT, NodeCredentials, SERVING_CERT};
 use crate::rejoin::rejoin_if_expired;
 use crate::{address, join, node, servers, target};
 
 const AGENT: &str = "node-agent";
-/// The daemons of a worker.
-const OWN: [&str; 3] = ["proxy", "dns", AGENT];
 
-/// Whether this is such a worker.
-pub(super) fn has_units(place: &Place) -> anyhow::Result<bool> {
-    let layout = place.layout();
-    Ok(Member::open(&layout)?.is_some_and(|member| member.place.initial_cluster.is_none())
-        && layout.installed_pki().is_some()
-        && !place.at(&unit("ironclad")).exists())
+/// The daemons that a worker runs.
+const WORKER_DAEMONS: [&str; 3] = ["proxy", "dns", AGENT];
+
+/// Returns whether this host is a worker with one service per daemon.
+pub(super) fn is_installed_worker(host: &InstallTarget) -> anyhow::Result<bool> {
+    let data_dir = host.data_dir();
+    Ok(NodeCredentials::open(&data_dir)?
+        .is_some_and(|member| member.config.initial_cluster.is_none())
+        && data_dir.installed_pki().is_some()
+        && !host.resolve(&unit_path("ironclad")).exists())
 }
 
-/// Whether it is to become one. An image without an address gets the one service, which finds that out when it starts.
-pub(super) fn joins(args: &Args) -> bool {
+/// Returns whether this run joins as such a worker. An image without `--address` gets the single
+/// service, which detects its address at boot.
+pub(super) fn is_joining(args: &Args) -> bool {
     args.invitation.server.is_some()
         && !args.invitation.control_plane
         && !args.one_process
-        && !args.place.layout().member().exists()
+        && !args.place.data_dir().member().exists()
         && (args.place.root.is_none() || !args.address.is_empty())
 }
 
-/// Runs `install` on a worker, for a person or for the timer.
-pub(super) fn install(args: &Args, layout: &Layout) -> anyhow::Result<()> {
-    let place = &args.place;
-    place.check()?;
-    ensure!(!args.one_process, "each daemon of this worker is a service");
+/// Runs `install` on a worker, interactively or from the timer.
+pub(super) fn install(args: &Args, data_dir: &DataDir) -> anyhow::Result<()> {
+    let host = &args.place;
+    host.check_prerequisites()?;
+    ensure!(!args.one_process, "cannot use --one-process: this worker runs one service per daemon");
     let only: Vec<&str> = args.only.iter().map(String::as_str).collect();
-    ensure!(only.iter().all(|name| OWN.contains(name)), "a worker has only {}", OWN.join(", "));
-    if place.dry_run || !only.is_empty() {
-        let (names, cluster) =
-            (if only.is_empty() { OWN.to_vec() } else { only }, place.networks()?);
+    ensure!(
+        only.iter().all(|name| WORKER_DAEMONS.contains(name)),
+        "a worker runs only these daemons: {}",
+        WORKER_DAEMONS.join(", ")
+    );
+    if host.dry_run || !only.is_empty() {
+        let names = if only.is_empty() { WORKER_DAEMONS.to_vec() } else { only };
+        let cluster = host.networks()?;
         let mut chosen = DAEMONS.iter().filter(|daemon| names.contains(&daemon.name));
-        return chosen.try_for_each(|daemon| place.renew(daemon, &cluster, false));
+        return chosen.try_for_each(|daemon| host.upgrade_daemon(daemon, &cluster, false));
     }
-    if joins(args) {
-        let left = layout.dir().join("pki").exists() || place.at(&unit("ironclad")).exists();
+    if is_joining(args) {
+        let has_leftovers =
+            data_dir.dir().join("pki").exists() || host.resolve(&unit_path("ironclad")).exists();
         ensure!(
-            !left,
-            "something of another cluster is here: `ironclad uninstall --purge` removes it"
+            !has_leftovers,
+            "this host has files from another cluster. Delete them with 'ironclad \
+                 uninstall --purge'"
         );
-        enroll(args, layout)?;
-    }
-    layout.prepare()?;
 
-    // The timer waits for an upgrade, and an upgrade for the timer.
-    let turn = std::fs::File::open(place.at(SETTINGS)).context("open the settings")?;
-    turn.lock().context("lock the settings")?;
-    let rejoined = rejoin_if_expired(&args.invitation, layout)?;
-    let mut member = Member::open(layout)?.context("this machine has not joined")?;
+        enroll(args, data_dir)?;
+    }
+    data_dir.prepare()?;
+
+    // Serialize upgrades and timer runs.
+    let lock = std::fs::File::open(host.resolve(CONFIG_DIR))
+        .context("open the configuration directory")?;
+    lock.lock().context("lock the configuration directory")?;
+    let rejoined = rejoin_if_expired(&args.invitation, data_dir)?;
+    let mut member =
+        NodeCredentials::open(data_dir)?.context("this host has not joined a cluster")?;
     let ctx = Context::new(CancellationToken::new());
-    // It asks with the proxy's certificate, which may be what has to be renewed.
-    let discovered = target::block(discover(&mut member, layout));
-    let own = addresses(args, &member)?;
-    let changed = put_environment(place, &member, &own)? || rejoined;
+
+    // Discovery uses the proxy's certificate, which may have expired, so report its error only
+    // after renewal.
+    let discovered = target::block_on(discover_api_servers(&mut member, data_dir));
+    let local = worker_addresses(args, &member)?;
+    let changed = write_environment(host, &member, &local)? || rejoined;
     if args.discover || args.certificates {
-        // Even if renewal fails: the next run would not know that the environment has changed.
-        let renewed = target::block(member.renew(&ctx));
-        restart(place, &OWN, changed || matches!(renewed, Ok(true)))?;
+        // Restart even if renewal fails, because the next run would not see the environment change.
+        let renewed = target::block_on(member.renew_client_certificates(&ctx));
+        restart(host, &WORKER_DAEMONS, changed || matches!(renewed, Ok(true)))?;
         renewed?;
         discovered?;
     } else {
         // An upgrade replaces legacy certificates before the new node agent reports that it has.
-        let changed = target::block(member.renew(&ctx))? || changed;
+        let changed = target::block_on(member.renew_client_certificates(&ctx))? || changed;
         discovered?;
-        let cluster = place.networks()?;
-        node::remember_services(layout, &cluster.service_cidr)?;
-        place.in_turn(put_common(place)? || changed, |daemon, owed| {
+
+        let cluster = host.networks()?;
+        node::record_service_network(data_dir, &cluster.service_cidr)?;
+        host.for_each_daemon(install_shared_files(host)? || changed, |daemon, restart_pending| {
             if daemon.name != AGENT {
                 return Ok(());
             }
 
             // The proxy and DNS become ready only after the agent has registered the Node.
-            place.renew(daemon, &cluster, owed)?;
-            let mut others = DAEMONS.iter().filter(|d| d.name != AGENT && OWN.contains(&d.name));
-            others.try_for_each(|other| place.renew(other, &cluster, owed))
+            host.upgrade_daemon(daemon, &cluster, restart_pending)?;
+            let mut others =
+                DAEMONS.iter().filter(|d| d.name != AGENT && WORKER_DAEMONS.contains(&d.name));
+            others.try_for_each(|other| host.upgrade_daemon(other, &cluster, restart_pending))
         })?;
-        place.start(DISCOVER, false)?;
-        if !place.is_live() {
+
+        host.start_service(DISCOVER_TIMER, false)?;
+        if !host.is_live() {
             return Ok(());
         }
     }
-    // Last, since it is given to a node that has registered. Until then the agent shows a certificate that nobody accepts.
-    let before = read_pair(&layout.pki(), SERVING)?.map(|pair| pair.cert);
-    let serving = target::block(member.serving(&node::list(&own), &ctx))?;
-    let changed = put_environment(place, &member, &own)?;
-    restart(place, &[AGENT], changed || before != Some(serving.cert))
+
+    // This comes last, because only a registered node gets a serving certificate. Until then the
+    // agent presents one that no client accepts.
+    let before = read_pair(&data_dir.pki(), SERVING_CERT)?.map(|pair| pair.cert);
+    let serving =
+        target::block_on(member.ensure_serving_certificate(&node::join_addresses(&local), &ctx))?;
+    let changed = write_environment(host, &member, &local)?;
+    restart(host, &[AGENT], changed || before != Some(serving.cert))
 }
 
-/// Learns of new API servers. One that is away stays on the list until then: its loss should not restart the daemons of all workers.
-async fn discover(member: &mut Member, layout: &Layout) -> anyhow::Result<()> {
-    let mut known = member.place.servers.clone();
+/// Updates the list of API servers when a new one appears. A removal alone is ignored, so that
+/// losing a server does not restart every worker.
+async fn discover_api_servers(
+    member: &mut NodeCredentials,
+    data_dir: &DataDir,
+) -> anyhow::Result<()> {
+    let mut known = member.config.servers.clone();
     servers::reachable_first(&mut known);
     member.servers.set(known.clone());
+
     let client = Client::new(member.channel(node::PROXY.file)?, "ironclad");
-    // A proxy may list slices, but not get one.
+
+    // The proxy may list EndpointSlices but not get them.
     let only = Scope {
         namespace: "default".into(),
         fields: "metadata.name=kubernetes".into(),
         ..Scope::default()
     };
-    let (slices, _) =
-        client.list::<EndpointSlice>(&only).await.context("ask for the API servers")?;
-    let urls: Vec<String> = slices.iter().flat_map(servers::urls).collect();
+
+    let (slices, _) = client.list::<EndpointSlice>(&only).await.context("list the API servers")?;
+    let urls: Vec<String> = slices.iter().flat_map(servers::urls_from_slice).collect();
     if urls.iter().all(|url| known.contains(url)) {
         return Ok(());
     }
-    member.place.servers = urls;
-    member.place.write(layout)
+
+    member.config.servers = urls;
+    member.config.write(data_dir)
 }
 
-/// The machine's addresses: those given, or those from before while it has them. With others it needs another certificate.
-fn addresses(args: &Args, member: &Member) -> anyhow::Result<Vec<IpAddr>> {
-    let place = &args.place;
-    let before = std::fs::read_to_string(place.at(ENVIRONMENT)).unwrap_or_default();
-    let known = variable(&before, NODE_IP).into_iter().flat_map(|own| own.split(','));
-    let known: Vec<IpAddr> = known.filter_map(|own| own.parse().ok()).collect();
-    let own = if !args.address.is_empty() {
+/// Returns this host's addresses: from the flags, from the last run, or detected. Deletes the
+/// serving certificate if they changed.
+fn worker_addresses(args: &Args, member: &NodeCredentials) -> anyhow::Result<Vec<IpAddr>> {
+    let host = &args.place;
+    let before = std::fs::read_to_string(host.resolve(ENVIRONMENT_FILE)).unwrap_or_default();
+    let known = environment_value(&before, NODE_IP).into_iter().flat_map(|local| local.split(','));
+    let known: Vec<IpAddr> = known.filter_map(|local| local.parse().ok()).collect();
+
+    let local = if !args.address.is_empty() {
         args.address.clone()
-    } else if known.first().is_some_and(|own| place.root.is_some() || address::is_own(*own)) {
+    } else if known
+        .first()
+        .is_some_and(|local| host.root.is_some() || address::is_local_address(*local))
+    {
         known.clone()
     } else {
-        let url = member.place.servers.first().context("no API server is known")?;
-        join::own_addresses(url, &member.place.service_cidr)?
+        let url = member.config.servers.first().context("no API server is known")?;
+        join::node_addresses(url, &member.config.service_cidr)?
     };
-    let serving = place.layout().pki().join(format!("{SERVING}.crt"));
-    if own != known && serving.exists() {
-        std::fs::remove_file(serving).context("remove the old address's certificate")?;
+
+    let serving = host.data_dir().pki().join(format!("{SERVING_CERT}.crt"));
+    if local != known && serving.exists() {
+        std::fs::remove_file(serving)
+            .context("remove the serving certificate of the old address")?;
     }
-    Ok(own)
+
+    Ok(local)
 }
 
-/// Writes the variables of the services; whether they are others now.
-fn put_environment(place: &Place, member: &Member, own: &[IpAddr]) -> anyhow::Result<bool> {
+/// Writes the environment file. Returns whether it changed.
+fn write_environment(
+    host: &InstallTarget,
+    member: &NodeCredentials,
+    local: &[IpAddr],
+) -> anyhow::Result<bool> {
     let mut more = Vec::new();
     for daemon in ["PROXY", "DNS", "NODE_AGENT"] {
-        more.push((format!("IRONCLAD_{daemon}__SERVER"), member.place.servers.join(",")));
+        more.push((format!("IRONCLAD_{daemon}__SERVER"), member.config.servers.join(",")));
     }
-    let name = if read_pair(&place.layout().pki(), SERVING)?.is_some() { SERVING } else { NODE };
-    for (key, end) in [("CERT", "crt"), ("KEY", "key")] {
+
+    let name = if read_pair(&host.data_dir().pki(), SERVING_CERT)?.is_some() {
+        SERVING_CERT
+    } else {
+        NODE_CERT
+    };
+
+    for (key, extension) in [("CERT", "crt"), ("KEY", "key")] {
         more.push((
             format!("IRONCLAD_NODE_AGENT__SERVING__{key}"),
-            format!("{SETTINGS}/pki/{name}.{end}"),
+            format!("{CONFIG_DIR}/pki/{name}.{extension}"),
         ));
     }
-    let before = std::fs::read_to_string(place.at(ENVIRONMENT)).unwrap_or_default();
-    let text = environment(&before, &member.place.node, own, &more);
-    place.put(&File::text(ENVIRONMENT.to_owned(), &text))
+
+    let before = std::fs::read_to_string(host.resolve(ENVIRONMENT_FILE)).unwrap_or_default();
+    let text = render_environment(&before, &member.config.node, local, &more);
+    host.install_file(&InstalledFile::text(ENVIRONMENT_FILE.to_owned(), &text))
 }
 
-/// Starts those of these daemons again that run, if something has `changed`.
-fn restart(place: &Place, names: &[&str], changed: bool) -> anyhow::Result<()> {
-    place.in_turn(changed, |daemon, owed| {
-        match owed && place.is_live() && names.contains(&daemon.name) {
-            true => place.systemctl(&["try-restart", &daemon.service()]),
+/// Restarts the named daemons if they are running and a restart is needed.
+fn restart(host: &InstallTarget, names: &[&str], changed: bool) -> anyhow::Result<()> {
+    host.for_each_daemon(changed, |daemon, restart_pending| {
+        match restart_pending && host.is_live() && names.contains(&daemon.name) {
+            true => host.systemctl(&["try-restart", &daemon.service()]),
             false => Ok(()),
         }
     })

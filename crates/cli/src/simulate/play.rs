@@ -1,6 +1,7 @@
-//! What a simulated node plays of a pod's life: pure over the pod and the manner of playing.
+//! The lifecycle of a simulated pod, as pure functions.
 //!
-//! Every draw follows from the seed, the pod's uid and how often it restarted, so that a run is repeated by its seed.
+//! All randomness derives from the seed, the pod's UID and its restart count, so a seed reproduces
+//! a run.
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::time::Duration;
@@ -10,114 +11,137 @@ use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::{Value, json};
 
-/// How long containers of a simulated node wait after a crash.
+/// Delay before a crashed container restarts.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
-/// What a failed container exits with.
-const FAILED: i32 = 1;
 
-/// How pods are played.
+/// Exit code of a failed container.
+const FAILURE_EXIT_CODE: i32 = 1;
+
+/// Timing and failure rate of simulated pods.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Manner {
-    /// What all draws follow from.
+pub(crate) struct SimulationConfig {
+    /// The random seed.
     pub(crate) seed: u64,
-    /// About how long a bound pod takes to run.
+    /// Average time from binding until the pod runs.
     pub(crate) start: Duration,
-    /// About how long a pod marked for deletion takes to end.
+    /// Average time for a deleted pod to terminate.
     pub(crate) stop: Duration,
-    /// About how long a container that ends runs.
+    /// Average run time of a container that exits.
     pub(crate) run: Duration,
-    /// How many of a hundred runs fail.
+    /// Percentage of runs that fail.
     pub(crate) failing_percent: u8,
 }
 
-/// What comes next in a pod's life.
+/// A step in a simulated pod's lifecycle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Scene {
-    /// It is bound: its containers start.
+pub(crate) enum PodTransition {
+    /// The containers of a bound pod start.
     Start,
-    /// Its containers fail, and will be started again.
+    /// The containers fail and will be restarted.
     Crash,
-    /// They are started again.
+    /// The containers restart.
     Restart,
-    /// They have done their work.
+    /// The containers complete successfully.
     Succeed,
-    /// They have failed for good.
+    /// The containers fail permanently.
     Fail,
-    /// It is marked for deletion: it goes.
+    /// The terminating pod is removed.
     Stop,
 }
 
-/// The next scene of a bound pod and when it is due; none when nothing is to happen any more.
-pub(crate) fn next(pod: &Pod, manner: Manner) -> Option<(Scene, Duration)> {
+/// Returns a bound pod's next transition and its delay, or `None` if there is none.
+pub(crate) fn next_transition(
+    pod: &Pod,
+    config: SimulationConfig,
+) -> Option<(PodTransition, Duration)> {
     let status = pod.status.as_ref();
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     let containers = status.and_then(|s| s.container_statuses.as_deref()).unwrap_or_default();
     let restarts = containers.iter().map(|c| c.restart_count).max().unwrap_or(0);
-    let draw = |what: &str| {
+
+    let random = |purpose: &str| {
         let mut hasher = DefaultHasher::new();
-        (manner.seed, uid, restarts, what).hash(&mut hasher);
+        (config.seed, uid, restarts, purpose).hash(&mut hasher);
         hasher.finish()
     };
-    // Between a half and one and a half of what is usual.
-    let about = |usual: Duration, what: &str| usual * (500 + (draw(what) % 1000) as u32) / 1000;
+
+    // Between 50% and 150% of the average.
+    let jittered =
+        |average: Duration, purpose: &str| average * (500 + (random(purpose) % 1000) as u32) / 1000;
     if pod.metadata.deletion_timestamp.is_some() {
-        return Some((Scene::Stop, about(manner.stop, "stop")));
+        return Some((PodTransition::Stop, jittered(config.stop, "stop")));
     }
+
     let policy = pod.spec.as_ref().and_then(|s| s.restart_policy.as_deref()).unwrap_or("Always");
     match status.and_then(|s| s.phase.as_deref()).unwrap_or("Pending") {
-        "Pending" => Some((Scene::Start, about(manner.start, "start"))),
-        "Running" if containers.iter().any(|c| !c.ready) => Some((Scene::Restart, RESTART_DELAY)),
+        "Pending" => Some((PodTransition::Start, jittered(config.start, "start"))),
+        "Running" if containers.iter().any(|c| !c.ready) => {
+            Some((PodTransition::Restart, RESTART_DELAY))
+        }
         "Running" => {
-            let scene = match (policy, draw("fail") % 100 < u64::from(manner.failing_percent)) {
-                ("Always", false) => return None,
-                ("Never", true) => Scene::Fail,
-                (_, true) => Scene::Crash,
-                (_, false) => Scene::Succeed,
-            };
-            Some((scene, about(manner.run, "run")))
+            let transition =
+                match (policy, random("fail") % 100 < u64::from(config.failing_percent)) {
+                    ("Always", false) => return None,
+                    ("Never", true) => PodTransition::Fail,
+                    (_, true) => PodTransition::Crash,
+                    (_, false) => PodTransition::Succeed,
+                };
+            Some((transition, jittered(config.run, "run")))
         }
         _ => None,
     }
 }
 
-/// The status that a scene gives the pod, as a merge patch has it; none for the scene that ends it.
-pub(crate) fn status(pod: &Pod, scene: Scene, address: &str, now: Timestamp) -> Option<Value> {
-    let (phase, ready, reason) = match scene {
-        Scene::Stop => return None,
-        Scene::Start | Scene::Restart => ("Running", true, None),
-        Scene::Crash => ("Running", false, Some("ContainersNotReady")),
-        Scene::Succeed => ("Succeeded", false, Some("PodCompleted")),
-        Scene::Fail => ("Failed", false, Some("PodFailed")),
+/// Returns the status merge patch for a transition, or `None` for `Stop`.
+pub(crate) fn status_patch(
+    pod: &Pod,
+    transition: PodTransition,
+    address: &str,
+    now: Timestamp,
+) -> Option<Value> {
+    let (phase, ready, reason) = match transition {
+        PodTransition::Stop => return None,
+        PodTransition::Start | PodTransition::Restart => ("Running", true, None),
+        PodTransition::Crash => ("Running", false, Some("ContainersNotReady")),
+        PodTransition::Succeed => ("Succeeded", false, Some("PodCompleted")),
+        PodTransition::Fail => ("Failed", false, Some("PodFailed")),
     };
+
     let old = pod.status.as_ref();
-    let held = old.and_then(|s| s.conditions.as_deref()).unwrap_or_default();
+    let existing = old.and_then(|s| s.conditions.as_deref()).unwrap_or_default();
     let mut conditions: Vec<Value> = Vec::new();
-    let ours = ["PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady"];
-    for (kind, holds) in ours.into_iter().zip([phase == "Running", true, ready, ready]) {
-        let status = if holds { "True" } else { "False" };
-        let same = held.iter().find(|c| c.type_ == kind && c.status == status);
+    let managed = ["PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady"];
+
+    for (kind, is_true) in managed.into_iter().zip([phase == "Running", true, ready, ready]) {
+        let status = if is_true { "True" } else { "False" };
+        let same = existing.iter().find(|c| c.type_ == kind && c.status == status);
         let since = same.and_then(|c| c.last_transition_time.clone()).unwrap_or(Time(now));
         conditions.push(json!({"type": kind, "status": status, "lastTransitionTime": since,
-            "reason": reason.filter(|_| !holds)}));
+            "reason": reason.filter(|_| !is_true)}));
     }
-    conditions.extend(held.iter().filter(|c| !ours.contains(&c.type_.as_str())).map(|c| json!(c)));
+
+    conditions
+        .extend(existing.iter().filter(|c| !managed.contains(&c.type_.as_str())).map(|c| json!(c)));
+
     let spec = pod.spec.as_ref();
     let containers = spec.map(|s| s.containers.as_slice()).unwrap_or_default();
     let before = old.and_then(|s| s.container_statuses.as_deref()).unwrap_or_default();
+
     let statuses: Vec<Value> = containers
         .iter()
         .map(|container| {
             let before = before.iter().find(|s| s.name == container.name);
-            container_status(container, before, scene, now)
+            container_status(container, before, transition, now)
         })
         .collect();
+
     let address = old.and_then(|s| s.pod_ip.as_deref()).unwrap_or(address);
-    let began = old.and_then(|s| s.start_time.clone()).unwrap_or(Time(now));
+    let started = old.and_then(|s| s.start_time.clone()).unwrap_or(Time(now));
     Some(json!({"status": {
         "phase": phase,
         "podIP": address,
         "podIPs": [{"ip": address}],
-        "startTime": began,
+        "startTime": started,
         "conditions": conditions,
         "containerStatuses": statuses,
     }}))
@@ -126,26 +150,28 @@ pub(crate) fn status(pod: &Pod, scene: Scene, address: &str, now: Timestamp) -> 
 fn container_status(
     container: &Container,
     before: Option<&ContainerStatus>,
-    scene: Scene,
+    transition: PodTransition,
     now: Timestamp,
 ) -> Value {
     let running = before.and_then(|s| s.state.as_ref()?.running.as_ref()?.started_at.clone());
-    let ended = |code: i32, reason: &str| {
+    let terminated = |code: i32, reason: &str| {
         json!({"terminated": {"exitCode": code, "reason": reason, "finishedAt": Time(now),
             "startedAt": running.clone().unwrap_or(Time(now))}})
     };
+
     let waiting = json!({"waiting": {"reason": "CrashLoopBackOff"}});
-    let began = json!({"running": {"startedAt": Time(now)}});
-    let (state, last) = match scene {
-        Scene::Crash => (waiting, Some(ended(FAILED, "Error"))),
-        Scene::Fail => (ended(FAILED, "Error"), None),
-        Scene::Succeed => (ended(0, "Completed"), None),
-        Scene::Start | Scene::Restart | Scene::Stop => {
-            (began, before.and_then(|s| s.last_state.as_ref()).map(|s| json!(s)))
+    let started = json!({"running": {"startedAt": Time(now)}});
+    let (state, last) = match transition {
+        PodTransition::Crash => (waiting, Some(terminated(FAILURE_EXIT_CODE, "Error"))),
+        PodTransition::Fail => (terminated(FAILURE_EXIT_CODE, "Error"), None),
+        PodTransition::Succeed => (terminated(0, "Completed"), None),
+        PodTransition::Start | PodTransition::Restart | PodTransition::Stop => {
+            (started, before.and_then(|s| s.last_state.as_ref()).map(|s| json!(s)))
         }
     };
-    let restarted = i32::from(scene == Scene::Restart);
-    let runs = matches!(scene, Scene::Start | Scene::Restart);
+
+    let restarted = i32::from(transition == PodTransition::Restart);
+    let runs = matches!(transition, PodTransition::Start | PodTransition::Restart);
     json!({
         "name": container.name,
         "image": container.image,
@@ -163,7 +189,7 @@ fn container_status(
 mod tests {
     use super::*;
 
-    const MANNER: Manner = Manner {
+    const CONFIG: SimulationConfig = SimulationConfig {
         seed: 1,
         start: Duration::from_secs(1),
         stop: Duration::from_secs(1),
@@ -180,43 +206,66 @@ mod tests {
         serde_json::from_value(pod).unwrap()
     }
 
-    /// Plays until nothing is due, or `most` scenes.
-    fn played(pod: &mut Pod, manner: Manner, most: usize) -> Vec<Scene> {
-        let mut scenes = Vec::new();
-        while let Some((scene, _)) = next(pod, manner).filter(|_| scenes.len() < most) {
-            scenes.push(scene);
-            let Some(patch) = status(pod, scene, "10.1.2.3", Timestamp::UNIX_EPOCH) else { break };
+    /// Applies transitions until none is due, up to `limit`.
+    fn simulate(pod: &mut Pod, config: SimulationConfig, limit: usize) -> Vec<PodTransition> {
+        let mut transitions = Vec::new();
+        while let Some((transition, _)) =
+            next_transition(pod, config).filter(|_| transitions.len() < limit)
+        {
+            transitions.push(transition);
+            let Some(patch) = status_patch(pod, transition, "10.1.2.3", Timestamp::UNIX_EPOCH)
+            else {
+                break;
+            };
+
             pod.status = serde_json::from_value(patch["status"].clone()).unwrap();
         }
-        scenes
+
+        transitions
     }
 
     #[test]
-    fn a_service_starts_and_runs_on() {
+    fn long_running_pod_starts_and_stays_running() {
         let mut service = pod("Always");
-        assert_eq!(played(&mut service, MANNER, 9), [Scene::Start]);
+        assert_eq!(simulate(&mut service, CONFIG, 9), [PodTransition::Start]);
+
         let status = service.status.clone().unwrap();
         assert_eq!(status.pod_ip.as_deref(), Some("10.1.2.3"));
+
         let kinds: Vec<String> = status.conditions.unwrap().into_iter().map(|c| c.type_).collect();
         assert!(kinds.contains(&"PodScheduled".to_owned()), "{kinds:?}");
         service.metadata.deletion_timestamp = Some(Time(Timestamp::UNIX_EPOCH));
-        assert_eq!(played(&mut service, MANNER, 9), [Scene::Stop]);
+        assert_eq!(simulate(&mut service, CONFIG, 9), [PodTransition::Stop]);
     }
 
     #[test]
-    fn work_ends_well_or_badly_as_drawn() {
-        let failing = Manner { failing_percent: 100, ..MANNER };
-        assert_eq!(played(&mut pod("Never"), MANNER, 9), [Scene::Start, Scene::Succeed]);
-        assert_eq!(played(&mut pod("Never"), failing, 9), [Scene::Start, Scene::Fail]);
+    fn batch_pod_outcome_follows_failure_rate() {
+        let failing = SimulationConfig { failing_percent: 100, ..CONFIG };
+        assert_eq!(
+            simulate(&mut pod("Never"), CONFIG, 9),
+            [PodTransition::Start, PodTransition::Succeed]
+        );
+
+        assert_eq!(
+            simulate(&mut pod("Never"), failing, 9),
+            [PodTransition::Start, PodTransition::Fail]
+        );
+
         let mut again = pod("OnFailure");
-        let crashed = [Scene::Start, Scene::Crash, Scene::Restart, Scene::Crash];
-        assert_eq!(played(&mut again, failing, 4), crashed);
+        let crashed = [
+            PodTransition::Start,
+            PodTransition::Crash,
+            PodTransition::Restart,
+            PodTransition::Crash,
+        ];
+        assert_eq!(simulate(&mut again, failing, 4), crashed);
         assert_eq!(again.status.unwrap().container_statuses.unwrap()[0].restart_count, 1);
     }
 
     #[test]
     fn delays_follow_from_the_seed() {
-        let due = |seed| next(&pod("Always"), Manner { seed, ..MANNER }).unwrap().1;
+        let due =
+            |seed| next_transition(&pod("Always"), SimulationConfig { seed, ..CONFIG }).unwrap().1;
         assert_eq!(due(1), due(1));
         assert!((1..20).any(|seed| due(seed) != due(1)));
         assert!((1..200).all(|seed| (500..1500).contains(&due(seed).as_millis())));

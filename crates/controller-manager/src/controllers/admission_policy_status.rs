@@ -1,12 +1,16 @@
-//! ValidatingAdmissionPolicies: says in the status which of their expressions can never hold for what they are for, and which
-//! generation has been looked at. Only rules without wildcards tell what that is, and custom resources are not looked into.
+//! The ValidatingAdmissionPolicy status controller: type-checks CEL expressions and reports
+//! warnings in the status.
+//!
+//! Only built-in resources matched by rules without wildcards are checked.
+//!
+//! Upstream: `pkg/controller/validatingadmissionpolicystatus`.
 
 use std::sync::{Arc, LazyLock};
 
 use api::catalog::{Catalog, Resource};
-use api::validation::admissionregistration::policy::NAMES;
+use api::validation::admissionregistration::policy::VALIDATION_VARIABLES;
 use cel::Type;
-use client::{Cache, Controller, Key, Plan, Wake};
+use client::{Cache, Controller, Key, Plan, Trigger};
 use jiff::Timestamp;
 use k8s_openapi::api::admissionregistration::v1::{
     ExpressionWarning, ValidatingAdmissionPolicy, ValidatingAdmissionPolicySpec,
@@ -15,45 +19,48 @@ use serde_json::json;
 
 static CATALOG: LazyLock<Catalog> = LazyLock::new(Catalog::builtin);
 
-/// The controller.
+/// Writes `status.typeChecking` once per policy generation.
 #[derive(Debug)]
-pub struct PolicyStatus;
+pub struct ValidatingAdmissionPolicyStatusController;
 
-impl Controller for PolicyStatus {
+impl Controller for ValidatingAdmissionPolicyStatusController {
     const NAME: &'static str = "validatingadmissionpolicy-status";
-    type Seen = Arc<ValidatingAdmissionPolicy>;
-    const WAKES: &'static [Wake] = &[Wake::own("ValidatingAdmissionPolicy")];
+    type State = Arc<ValidatingAdmissionPolicy>;
+    const TRIGGERS: &'static [Trigger] = &[Trigger::own("ValidatingAdmissionPolicy")];
 
-    fn observe(cache: &Cache, key: &Key) -> Option<Self::Seen> {
-        cache.at::<ValidatingAdmissionPolicy>(key)
+    fn observe(cache: &Cache, key: &Key) -> Option<Self::State> {
+        cache.get_by_key::<ValidatingAdmissionPolicy>(key)
     }
 
-    fn reconcile(policy: &Self::Seen, _: Timestamp) -> Plan {
+    fn reconcile(policy: &Self::State, _: Timestamp) -> Plan {
         let observed = policy.status.as_ref().and_then(|s| s.observed_generation);
         if observed == policy.metadata.generation {
             return Plan::new();
         }
-        let warnings = policy.spec.as_ref().map(warnings).unwrap_or_default();
+
+        let warnings = policy.spec.as_ref().map(type_check_policy).unwrap_or_default();
         let checked = match warnings.is_empty() {
             true => json!({}),
             false => json!({"expressionWarnings": warnings}),
         };
+
         let generation = policy.metadata.generation;
         let status = json!({"observedGeneration": generation, "typeChecking": checked});
         Plan::new().status(&**policy, status)
     }
 }
 
-fn warnings(spec: &ValidatingAdmissionPolicySpec) -> Vec<ExpressionWarning> {
-    let rows = rows(spec);
+fn type_check_policy(spec: &ValidatingAdmissionPolicySpec) -> Vec<ExpressionWarning> {
+    let matched = matched_resources(spec);
     let mut found = Vec::new();
     for (at, rule) in spec.validations.iter().flatten().enumerate() {
         let message = rule.message_expression.as_ref().map(|text| ("messageExpression", text));
         for (field, text) in [("expression", &rule.expression)].into_iter().chain(message) {
-            let all = rows.iter().filter_map(|row| {
-                let Resource { group, version, kind, .. } = row;
-                Some(format!("{group}/{version}, Kind={kind}: {}\n", fault(text, row)?))
+            let all = matched.iter().filter_map(|resource| {
+                let Resource { group, version, kind, .. } = resource;
+                Some(format!("{group}/{version}, Kind={kind}: {}\n", type_error(text, resource)?))
             });
+
             let all: Vec<String> = all.collect();
             if !all.is_empty() {
                 let field_ref = format!("spec.validations[{at}].{field}");
@@ -61,35 +68,37 @@ fn warnings(spec: &ValidatingAdmissionPolicySpec) -> Vec<ExpressionWarning> {
             }
         }
     }
+
     found
 }
 
-/// What is wrong with an expression where `object` is of this resource.
-fn fault(text: &str, row: &Resource) -> Option<cel::Error> {
-    let read = cel::read(text, &NAMES);
-    let object = || Type::Built(&row.schema);
+/// Type-checks an expression with `object` and `oldObject` of the given resource.
+fn type_error(text: &str, resource: &Resource) -> Option<cel::Error> {
+    let parsed = cel::compile_cached(text, &VALIDATION_VARIABLES);
+    let object = || Type::Builtin(&resource.schema);
     let known = [("object", object()), ("oldObject", object())];
-    // What cannot be read was refused when it was written.
-    read.as_ref().as_ref().ok()?.type_of(text, &known).err()
+    // The API server already rejects expressions that do not parse.
+    parsed.as_ref().as_ref().ok()?.type_of(text, &known).err()
 }
 
-/// The built-in resources that a policy names, in the order of their kinds.
-fn rows(spec: &ValidatingAdmissionPolicySpec) -> Vec<&'static Resource> {
+/// Returns the built-in resources that a policy matches, sorted by group, version and kind.
+fn matched_resources(spec: &ValidatingAdmissionPolicySpec) -> Vec<&'static Resource> {
     let rules = spec.match_constraints.iter().flat_map(|c| c.resource_rules.iter().flatten());
-    let mut rows = Vec::new();
+    let mut matched = Vec::new();
     for rule in rules {
         let lists = [&rule.api_groups, &rule.api_versions, &rule.resources];
         let [groups, versions, resources] = lists.map(|list| list.as_deref().unwrap_or_default());
         for group in groups {
             for version in versions {
-                let of = |plural: &String| Some(&**CATALOG.find(group, version, plural)?);
-                rows.extend(resources.iter().filter_map(of));
+                let find = |plural: &String| Some(&**CATALOG.find(group, version, plural)?);
+                matched.extend(resources.iter().filter_map(find));
             }
         }
     }
-    rows.sort_by_key(|row| (&row.group, &row.version, &row.kind));
-    rows.dedup_by_key(|row| (&row.group, &row.version, &row.kind));
-    rows
+
+    matched.sort_by_key(|resource| (&resource.group, &resource.version, &resource.kind));
+    matched.dedup_by_key(|resource| (&resource.group, &resource.version, &resource.kind));
+    matched
 }
 
 #[cfg(test)]
@@ -102,14 +111,14 @@ mod tests {
             let policy = json!({"metadata": {"name": "p", "generation": 2}, "spec": {},
                 "status": {"observedGeneration": observed}});
             let policy = Arc::new(serde_json::from_value(policy).unwrap());
-            PolicyStatus::reconcile(&policy, Timestamp::UNIX_EPOCH)
+            ValidatingAdmissionPolicyStatusController::reconcile(&policy, Timestamp::UNIX_EPOCH)
         };
         assert_eq!(plan(1).actions.len(), 1);
         assert!(plan(2).is_empty());
     }
 
     #[test]
-    fn confused_types_are_told() {
+    fn type_mismatches_produce_warnings() {
         let spec = json!({
             "matchConstraints": {"resourceRules": [
                 {"apiGroups": ["apps"], "apiVersions": ["v1"], "resources": ["deployments", "*/scale"]},
@@ -120,14 +129,16 @@ mod tests {
                 {"expression": "object.spec.replicas > '1'", "messageExpression": "'got ' + object.spec.replicas"},
             ],
         });
-        let found = warnings(&serde_json::from_value(spec).unwrap());
-        let told: Vec<(&str, &str)> = found
+
+        let found = type_check_policy(&serde_json::from_value(spec).unwrap());
+        let actual: Vec<(&str, &str)> = found
             .iter()
             .map(|w| (w.field_ref.as_str(), w.warning.lines().next().unwrap()))
             .collect();
+
         let overload = "apps/v1, Kind=Deployment: ERROR: <input>:1:";
         assert_eq!(
-            told,
+            actual,
             [
                 (
                     "spec.validations[1].expression",

@@ -1,43 +1,53 @@
-//! Bootstrap tokens ([`auth::bootstrap`]): those that have expired are deleted, and the others sign what a machine that joins
-//! reads first, the ConfigMap `cluster-info` of `kube-public`.
+//! Bootstrap token controllers: `TokenCleaner` deletes expired tokens, and `BootstrapSigner` signs
+//! the `kube-public/cluster-info` ConfigMap that joining nodes read.
+//!
+//! Upstream: `pkg/controller/bootstrap`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use auth::bootstrap::{SECRET_PREFIX, SECRET_TYPE, sign_detached};
-use client::{Action, Cache, Client, Controller, Executor, Key, Plan, Select, Wake, controller};
+use client::{
+    Action, Cache, Client, Controller, Executor, InformerSpec, Key, Plan, Trigger, controller,
+};
 use daemon::Context;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-const TOKENS: &str = "kube-system";
-const INFO: &str = "cluster-info";
-const INFO_NAMESPACE: &str = "kube-public";
+const TOKEN_NAMESPACE: &str = "kube-system";
+const CLUSTER_INFO: &str = "cluster-info";
+const CLUSTER_INFO_NAMESPACE: &str = "kube-public";
 const KUBECONFIG: &str = "kubeconfig";
-/// What the names of signatures begin with; the token's id follows.
-const SIGNATURE: &str = "jws-kubeconfig-";
 
-/// Runs both controllers on a cache of their own: nobody else here reads Secrets.
+/// Prefix of signature keys in `cluster-info`. The token ID follows it.
+const SIGNATURE_PREFIX: &str = "jws-kubeconfig-";
+
+/// Runs both controllers with their own informers, because the shared cache holds no Secrets.
 pub async fn run(client: Client, executor: Executor, ctx: Context, leading: CancellationToken) {
     let cache = Cache::builder(client)
-        .kind::<Secret>(Select::all().namespace(TOKENS).fields(&format!("type={SECRET_TYPE}")))
+        .kind::<Secret>(
+            InformerSpec::all().namespace(TOKEN_NAMESPACE).fields(&format!("type={SECRET_TYPE}")),
+        )
         .kind::<ConfigMap>(
-            Select::all().namespace(INFO_NAMESPACE).fields(&format!("metadata.name={INFO}")),
+            InformerSpec::all()
+                .namespace(CLUSTER_INFO_NAMESPACE)
+                .fields(&format!("metadata.name={CLUSTER_INFO}")),
         )
         .start(&ctx);
+
     tokio::join!(
         controller::run(
-            controller::Row::of::<TokenCleaner>(),
+            controller::DynController::new::<TokenCleaner>(),
             cache.clone(),
             executor.clone(),
             ctx.clone(),
             leading.clone()
         ),
         controller::run(
-            controller::Row::of::<BootstrapSigner>(),
+            controller::DynController::new::<BootstrapSigner>(),
             cache,
             executor,
             ctx.clone(),
@@ -46,114 +56,125 @@ pub async fn run(client: Client, executor: Executor, ctx: Context, leading: Canc
     );
 }
 
-fn text<'s>(secret: &'s Secret, key: &str) -> &'s str {
+fn secret_field<'s>(secret: &'s Secret, key: &str) -> &'s str {
     let bytes = secret.data.as_ref().and_then(|data| data.get(key));
     bytes.and_then(|bytes| std::str::from_utf8(&bytes.0).ok()).unwrap_or_default()
 }
 
-/// How long a token is still good for: for ever, a time, or no longer, also where its expiry cannot be read.
+/// The remaining lifetime of a token. An unparsable expiration counts as expired.
 #[derive(Debug, PartialEq, Eq)]
-enum Left {
-    Ever,
-    For(Duration),
-    Nothing,
+enum TokenLifetime {
+    Unlimited,
+    Remaining(Duration),
+    Expired,
 }
 
-fn left(secret: &Secret, now: Timestamp) -> Left {
-    let expiration = text(secret, "expiration");
+fn token_lifetime(secret: &Secret, now: Timestamp) -> TokenLifetime {
+    let expiration = secret_field(secret, "expiration");
     if expiration.is_empty() {
-        return Left::Ever;
+        return TokenLifetime::Unlimited;
     }
+
     let end = expiration.parse::<Timestamp>().ok();
-    let left = end.and_then(|end| Duration::try_from(end.duration_since(now)).ok());
-    left.filter(|left| !left.is_zero()).map_or(Left::Nothing, Left::For)
+    let remaining = end.and_then(|end| Duration::try_from(end.duration_since(now)).ok());
+    remaining
+        .filter(|remaining| !remaining.is_zero())
+        .map_or(TokenLifetime::Expired, TokenLifetime::Remaining)
 }
 
-/// Deletes tokens when their time is over.
+/// Deletes expired bootstrap tokens.
 #[derive(Debug)]
 pub struct TokenCleaner;
 
 impl Controller for TokenCleaner {
     const NAME: &'static str = "token-cleaner";
-    type Seen = Arc<Secret>;
-    const WAKES: &'static [Wake] = &[Wake::own("Secret")];
+    type State = Arc<Secret>;
+    const TRIGGERS: &'static [Trigger] = &[Trigger::own("Secret")];
 
     fn observe(cache: &Cache, key: &Key) -> Option<Arc<Secret>> {
-        cache.at::<Secret>(key)
+        cache.get_by_key::<Secret>(key)
     }
 
     fn reconcile(secret: &Arc<Secret>, now: Timestamp) -> Plan {
-        match left(secret, now) {
-            Left::Ever => Plan::new(),
-            Left::For(time) => Plan::new().requeue_after(time),
-            Left::Nothing => Plan::new().push(Action::delete(&**secret)),
+        match token_lifetime(secret, now) {
+            TokenLifetime::Unlimited => Plan::new(),
+            TokenLifetime::Remaining(time) => Plan::new().requeue_after(time),
+            TokenLifetime::Expired => Plan::new().push(Action::delete(&**secret)),
         }
     }
 }
 
-/// Keeps the signatures of `cluster-info`: one by each token that is meant for it, and no other.
+/// Keeps exactly one JWS signature per signing token in `cluster-info`.
 #[derive(Debug)]
 pub struct BootstrapSigner;
 
 impl Controller for BootstrapSigner {
     const NAME: &'static str = "bootstrap-signer";
-    type Seen = (Arc<ConfigMap>, Vec<Arc<Secret>>);
-    const WAKES: &'static [Wake] = &[
-        Wake::own("ConfigMap"),
-        Wake::keys("Secret", |_, _| vec![Key::new(INFO_NAMESPACE, INFO)]),
+    type State = (Arc<ConfigMap>, Vec<Arc<Secret>>);
+    const TRIGGERS: &'static [Trigger] = &[
+        Trigger::own("ConfigMap"),
+        Trigger::keys("Secret", |_, _| vec![Key::new(CLUSTER_INFO_NAMESPACE, CLUSTER_INFO)]),
     ];
 
-    fn observe(cache: &Cache, key: &Key) -> Option<Self::Seen> {
-        Some((cache.at::<ConfigMap>(key)?, cache.list::<Secret>()))
+    fn observe(cache: &Cache, key: &Key) -> Option<Self::State> {
+        Some((cache.get_by_key::<ConfigMap>(key)?, cache.list::<Secret>()))
     }
 
-    fn reconcile((info, tokens): &Self::Seen, now: Timestamp) -> Plan {
+    fn reconcile((info, tokens): &Self::State, now: Timestamp) -> Plan {
         let empty = BTreeMap::new();
         let data = info.data.as_ref().unwrap_or(&empty);
         let Some(kubeconfig) = data.get(KUBECONFIG).filter(|text| !text.is_empty()) else {
             return Plan::new();
         };
+
         let signatures: BTreeMap<String, String> = tokens
             .iter()
-            .filter_map(|token| signing(token, now))
+            .filter_map(|token| signing_credentials(token, now))
             .filter_map(|(id, secret)| {
                 let made = sign_detached(kubeconfig.as_bytes(), id, secret);
-                Some((format!("{SIGNATURE}{id}"), made.ok()?))
+                Some((format!("{SIGNATURE_PREFIX}{id}"), made.ok()?))
             })
             .collect();
+
         let mut change = serde_json::Map::new();
-        for stale in data.keys().filter(|k| k.starts_with(SIGNATURE)) {
+        for stale in data.keys().filter(|k| k.starts_with(SIGNATURE_PREFIX)) {
             if !signatures.contains_key(stale) {
                 change.insert(stale.clone(), Value::Null);
             }
         }
+
         for (name, signature) in signatures {
             if data.get(&name) != Some(&signature) {
                 change.insert(name, signature.into());
             }
         }
+
         if change.is_empty() {
             return Plan::new();
         }
+
         Plan::new().push(Action::merge_if_unchanged(&**info, json!({"data": change})))
     }
 }
 
-/// A token's id and secret, if it may sign.
-fn signing(token: &Secret, now: Timestamp) -> Option<(&str, &str)> {
-    let (id, secret) = (text(token, "token-id"), text(token, "token-secret"));
+/// Returns the token's ID and secret if it is valid and has the signing usage.
+fn signing_credentials(token: &Secret, now: Timestamp) -> Option<(&str, &str)> {
+    let id = secret_field(token, "token-id");
+    let secret = secret_field(token, "token-secret");
     let name = token.metadata.name.as_deref().unwrap_or_default();
-    let plain = |text: &str, length| {
+
+    let is_token_part = |text: &str, length| {
         text.len() == length
             && text.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
     };
-    let good = plain(id, 6)
+
+    let valid = is_token_part(id, 6)
         && !secret.is_empty()
         && name.strip_prefix(SECRET_PREFIX) == Some(id)
-        && text(token, "usage-bootstrap-signing") == "true"
+        && secret_field(token, "usage-bootstrap-signing") == "true"
         && token.metadata.deletion_timestamp.is_none()
-        && left(token, now) != Left::Nothing;
-    good.then_some((id, secret))
+        && token_lifetime(token, now) != TokenLifetime::Expired;
+    valid.then_some((id, secret))
 }
 
 #[cfg(test)]
@@ -163,11 +184,13 @@ mod tests {
     fn token(id: &str, more: &[(&str, &str)]) -> Arc<Secret> {
         let mut secret = Secret::default();
         secret.metadata.name = Some(format!("{SECRET_PREFIX}{id}"));
-        secret.metadata.namespace = Some(TOKENS.to_owned());
+        secret.metadata.namespace = Some(TOKEN_NAMESPACE.to_owned());
+
         let all = [("token-id", id), ("token-secret", "0123456789abcdef")];
         let all = all.iter().chain(more);
         let bytes = |text: &str| k8s_openapi::ByteString(text.as_bytes().to_vec());
         secret.data = Some(all.map(|(k, v)| ((*k).to_owned(), bytes(v))).collect());
+
         Arc::new(secret)
     }
 
@@ -176,23 +199,23 @@ mod tests {
     }
 
     #[test]
-    fn a_token_goes_when_its_time_is_over() {
+    fn expired_token_is_deleted() {
         for (expiration, wanted) in [
-            ("", Left::Ever),
-            ("2026-11-24T12:00:05Z", Left::For(Duration::from_secs(5))),
-            ("2026-11-24T12:00:00Z", Left::Nothing),
-            ("2026-11-24T14:00:00+02:00", Left::Nothing),
-            ("soon", Left::Nothing),
+            ("", TokenLifetime::Unlimited),
+            ("2026-11-24T12:00:05Z", TokenLifetime::Remaining(Duration::from_secs(5))),
+            ("2026-11-24T12:00:00Z", TokenLifetime::Expired),
+            ("2026-11-24T14:00:00+02:00", TokenLifetime::Expired),
+            ("soon", TokenLifetime::Expired),
         ] {
             let token = token("abcdef", &[("expiration", expiration)]);
-            assert_eq!(left(&token, now()), wanted, "{expiration}");
+            assert_eq!(token_lifetime(&token, now()), wanted, "{expiration}");
             let plan = TokenCleaner::reconcile(&token, now());
-            assert_eq!(plan.is_empty(), wanted != Left::Nothing, "{expiration}");
+            assert_eq!(plan.is_empty(), wanted != TokenLifetime::Expired, "{expiration}");
         }
     }
 
     #[test]
-    fn only_tokens_that_may_sign_do() {
+    fn only_valid_signing_tokens_sign() {
         let signs = ("usage-bootstrap-signing", "true");
         for (token, wanted) in [
             (token("abcdef", &[signs]), true),
@@ -203,59 +226,62 @@ mod tests {
             (token("abcdef", &[signs, ("token-id", "ghijkl")]), false),
             (token("abcdef", &[signs, ("token-secret", "")]), false),
         ] {
-            assert_eq!(signing(&token, now()).is_some(), wanted, "{token:?}");
+            assert_eq!(signing_credentials(&token, now()).is_some(), wanted, "{token:?}");
         }
     }
 
     #[test]
-    fn signatures_follow_tokens_and_what_they_sign() {
+    fn signatures_track_tokens_and_kubeconfig() {
         let map = |data: &[(&str, &str)]| {
             let mut map = ConfigMap::default();
-            map.metadata.name = Some(INFO.to_owned());
-            map.metadata.namespace = Some(INFO_NAMESPACE.to_owned());
+            map.metadata.name = Some(CLUSTER_INFO.to_owned());
+            map.metadata.namespace = Some(CLUSTER_INFO_NAMESPACE.to_owned());
             map.data = Some(data.iter().map(|(k, v)| ((*k).into(), (*v).into())).collect());
             Arc::new(map)
         };
-        let good = vec![token("abcdef", &[("usage-bootstrap-signing", "true")])];
+
+        let valid = vec![token("abcdef", &[("usage-bootstrap-signing", "true")])];
         let jws = sign_detached(b"x", "abcdef", "0123456789abcdef").unwrap();
         let signed = [("kubeconfig", "x"), ("jws-kubeconfig-abcdef", jws.as_str())];
         let plan = |data: &[(&str, &str)], tokens: &[Arc<Secret>]| {
             format!("{:?}", BootstrapSigner::reconcile(&(map(data), tokens.to_vec()), now()))
         };
         let nothing = format!("{:?}", Plan::new());
-        assert_eq!(plan(&signed, &good), nothing);
-        assert_eq!(plan(&[], &good), nothing);
-        assert!(plan(&[("kubeconfig", "x")], &good).contains(&jws));
-        assert!(plan(&[("kubeconfig", "y"), signed[1]], &good).contains("jws-kubeconfig-abcdef"));
+
+        assert_eq!(plan(&signed, &valid), nothing);
+        assert_eq!(plan(&[], &valid), nothing);
+        assert!(plan(&[("kubeconfig", "x")], &valid).contains(&jws));
+        assert!(plan(&[("kubeconfig", "y"), signed[1]], &valid).contains("jws-kubeconfig-abcdef"));
+
         let gone = plan(&signed, &[]);
         assert!(gone.contains("jws-kubeconfig-abcdef") && gone.contains("Null"), "{gone}");
     }
 
     proptest::proptest! {
         #[test]
-        fn one_patch_leaves_just_the_signatures_that_are_due(states: [(bool, bool); 3]) {
+        fn one_patch_converges_signatures(states: [(bool, bool); 3]) {
             let (mut data, mut tokens) = (json!({KUBECONFIG: "x"}), Vec::new());
             for (id, (signs, has_signed)) in ["aaaaaa", "bbbbbb", "cccccc"].into_iter().zip(states) {
                 tokens.extend(signs.then(|| token(id, &[("usage-bootstrap-signing", "true")])));
                 if has_signed {
-                    data[format!("{SIGNATURE}{id}")] = json!("stale");
+                    data[format!("{SIGNATURE_PREFIX}{id}")] = json!("stale");
                 }
             }
             let mut info: ConfigMap = serde_json::from_value(json!({"data": data})).unwrap();
             let plan = |info: &ConfigMap| BootstrapSigner::reconcile(&(Arc::new(info.clone()), tokens.clone()), now());
             for action in plan(&info).actions {
                 let client::plan::Op::Patch { patch: client::Patch::Merge(change), .. } = action.op else { panic!("a merge") };
-                info = crate::controllers::merged(&info, &change);
+                info = crate::controllers::apply_merge_patch(&info, &change);
             }
             assert!(plan(&info).is_empty());
             assert_eq!(info.data.unwrap().len(), 1 + tokens.len());
         }
 
         #[test]
-        fn a_token_signs_for_just_as_long_as_it_is_kept(seconds in -50..50_i64) {
+        fn token_signs_until_it_expires(seconds in -50..50_i64) {
             let end = (now() + jiff::SignedDuration::from_secs(seconds)).to_string();
             let token = token("abcdef", &[("usage-bootstrap-signing", "true"), ("expiration", end.as_str())]);
-            assert_eq!(signing(&token, now()).is_some(), seconds > 0);
+            assert_eq!(signing_credentials(&token, now()).is_some(), seconds > 0);
             assert_eq!(TokenCleaner::reconcile(&token, now()).is_empty(), seconds > 0);
         }
     }

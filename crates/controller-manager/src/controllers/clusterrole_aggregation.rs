@@ -1,63 +1,68 @@
-//! Cluster roles with an aggregation rule have the rules of all roles that it selects.
+//! ClusterRole aggregation: fills a role that has an `aggregationRule` with the rules of the roles
+//! it selects.
+//!
+//! Upstream: `pkg/controller/clusterroleaggregation`.
 
 use std::sync::Arc;
 
-use client::{Action, Cache, Controller, Key, Plan, Wake};
+use client::{Action, Cache, Controller, Key, Plan, Trigger};
 use jiff::Timestamp;
 use k8s_openapi::api::rbac::v1::{ClusterRole, PolicyRule};
 use serde_json::json;
 
-use crate::pod_control::selects;
+use crate::pod_control::selector_matches;
 
-/// The controller.
+/// Keeps the rules of aggregated ClusterRoles up to date.
 #[derive(Debug)]
-pub struct RoleAggregation;
+pub struct ClusterRoleAggregationController;
 
-/// A role and the rules it should have.
+/// An aggregated ClusterRole and its desired rules.
 #[derive(Debug)]
-pub struct Seen {
+pub struct AggregationState {
     role: Arc<ClusterRole>,
     rules: Vec<PolicyRule>,
 }
 
-impl Controller for RoleAggregation {
+impl Controller for ClusterRoleAggregationController {
     const NAME: &'static str = "clusterrole-aggregation";
-    type Seen = Seen;
-    const WAKES: &'static [Wake] = &[
-        Wake::own("ClusterRole"),
-        Wake::keys("ClusterRole", |cache, _| {
+    type State = AggregationState;
+    const TRIGGERS: &'static [Trigger] = &[
+        Trigger::own("ClusterRole"),
+        Trigger::keys("ClusterRole", |cache, _| {
             let all = cache.list::<ClusterRole>();
             all.iter()
                 .filter(|r| r.aggregation_rule.is_some())
-                .map(|r| Key::of(&r.metadata))
+                .map(|r| Key::from_meta(&r.metadata))
                 .collect()
         }),
     ];
 
-    fn observe(cache: &Cache, key: &Key) -> Option<Seen> {
-        let role = cache.at::<ClusterRole>(key)?;
-        let rules = aggregated(&role, &cache.list::<ClusterRole>())?;
-        Some(Seen { role, rules })
+    fn observe(cache: &Cache, key: &Key) -> Option<AggregationState> {
+        let role = cache.get_by_key::<ClusterRole>(key)?;
+        let rules = aggregate_rules(&role, &cache.list::<ClusterRole>())?;
+        Some(AggregationState { role, rules })
     }
 
-    fn reconcile(seen: &Seen, _: Timestamp) -> Plan {
-        if seen.role.rules.clone().unwrap_or_default() == seen.rules {
+    fn reconcile(state: &AggregationState, _: Timestamp) -> Plan {
+        if state.role.rules.clone().unwrap_or_default() == state.rules {
             return Plan::new();
         }
-        Plan::new().push(Action::merge(&*seen.role, json!({"rules": seen.rules})))
+        Plan::new().push(Action::merge(&*state.role, json!({"rules": state.rules})))
     }
 }
 
-/// The rules of the roles that `role` selects, in the order of their names, each once; `None` if it selects none.
-fn aggregated(role: &ClusterRole, all: &[Arc<ClusterRole>]) -> Option<Vec<PolicyRule>> {
+/// Collects the distinct rules of the roles that `role` selects, ordered by selector and role name.
+/// Returns `None` if `role` has no selectors.
+fn aggregate_rules(role: &ClusterRole, all: &[Arc<ClusterRole>]) -> Option<Vec<PolicyRule>> {
     let selectors = role.aggregation_rule.as_ref()?.cluster_role_selectors.as_deref()?;
     let mut rules: Vec<PolicyRule> = Vec::new();
     for selector in selectors {
         for other in all {
-            let own = other.metadata.name == role.metadata.name;
-            if own || !selects(Some(selector), other.metadata.labels.as_ref()) {
+            let is_self = other.metadata.name == role.metadata.name;
+            if is_self || !selector_matches(Some(selector), other.metadata.labels.as_ref()) {
                 continue;
             }
+
             for rule in other.rules.iter().flatten() {
                 if !rules.contains(rule) {
                     rules.push(rule.clone());
@@ -65,6 +70,7 @@ fn aggregated(role: &ClusterRole, all: &[Arc<ClusterRole>]) -> Option<Vec<Policy
             }
         }
     }
+
     Some(rules)
 }
 
@@ -77,22 +83,30 @@ mod tests {
     }
 
     #[test]
-    fn a_role_takes_the_rules_it_selects_and_rests() {
+    fn aggregation_collects_selected_rules_and_converges() {
         let rule = json!({"apiGroups": [""], "resources": ["pods"], "verbs": ["get"]});
         let part = role(
             json!({"metadata": {"name": "part", "labels": {"to": "all"}}, "rules": [rule, rule]}),
         );
         let other = role(json!({"metadata": {"name": "other"}, "rules": [rule]}));
-        let whole = |rules: serde_json::Value| {
+
+        let aggregate = |rules: serde_json::Value| {
             role(json!({"metadata": {"name": "whole", "labels": {"to": "all"}}, "rules": rules,
                 "aggregationRule": {"clusterRoleSelectors": [{"matchLabels": {"to": "all"}}]}}))
         };
-        let plan = |whole: Arc<ClusterRole>| {
-            let rules = aggregated(&whole, &[part.clone(), other.clone(), whole.clone()]).unwrap();
-            RoleAggregation::reconcile(&Seen { role: whole, rules }, Timestamp::UNIX_EPOCH)
+
+        let plan = |aggregate: Arc<ClusterRole>| {
+            let rules =
+                aggregate_rules(&aggregate, &[part.clone(), other.clone(), aggregate.clone()])
+                    .unwrap();
+
+            ClusterRoleAggregationController::reconcile(
+                &AggregationState { role: aggregate, rules },
+                Timestamp::UNIX_EPOCH,
+            )
         };
-        assert_eq!(plan(whole(json!([]))).actions.len(), 1);
-        assert!(plan(whole(json!([rule]))).is_empty());
-        assert!(aggregated(&part, &[]).is_none());
+        assert_eq!(plan(aggregate(json!([]))).actions.len(), 1);
+        assert!(plan(aggregate(json!([rule]))).is_empty());
+        assert!(aggregate_rules(&part, &[]).is_none());
     }
 }

@@ -1,14 +1,16 @@
-//! DaemonSets: one pod on each node that the template allows.
+//! The DaemonSet controller: runs one pod on every eligible node and performs rolling updates.
 //!
-//! Which node a pod belongs to is in its affinity, so that the scheduler places it (upstream's ScheduleDaemonSetPods).
+//! Each pod is tied to its node with node affinity, so that the scheduler binds it.
+//!
+//! Upstream: `pkg/controller/daemon`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::plan::controlled_by;
-use client::scheduling_helpers::{selected, tolerates};
-use client::{Action, Cache, Controller, Error, Key, Plan, Wake};
+use client::plan::controller_ref;
+use client::scheduling_helpers::{matches_node_selector_and_affinity, tolerates};
+use client::{Action, Cache, Controller, Error, Key, Plan, Trigger};
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet};
 use k8s_openapi::api::core::v1::{Node, Pod, PodSpec, Toleration};
@@ -17,17 +19,21 @@ use parking_lot::Mutex;
 use serde_json::json;
 
 use crate::creation_limits::CreationBatch;
-use crate::history::{self, HASH, Newest, hash_of};
+use crate::history::{self, REVISION_HASH_LABEL, UpdateRevision, pod_revision_hash};
 use crate::pod_control::{
-    adopters, available_in, claim, inherited, is_controlled, is_ready, orphans, phase, picks, share,
+    adoptable_pods, claim_objects, is_controlled, is_ready, metadata_from_template, phase,
+    potential_adopters, scaled_int_or_percent, seconds_until_available, selects_object,
 };
 
-/// Pods created or deleted at once.
-const BURST_PODS: usize = 250;
-/// A failed pod is left for so long, so that one that always fails does not spin.
-const FAILED_KEPT_S: i64 = 5;
-/// What every daemon pod puts up with, as upstream adds it.
-const TOLERATED: [(&str, &str); 6] = [
+/// Maximum number of pods created, and of pods deleted, per reconcile.
+const BURST_REPLICAS: usize = 250;
+
+/// Minimum age in seconds of a terminal pod before it is deleted. Prevents a hot loop when pods
+/// always fail.
+const FAILED_POD_BACKOFF_SECONDS: i64 = 5;
+
+/// Tolerations (key, effect) that are added to every daemon pod.
+const DEFAULT_TOLERATIONS: [(&str, &str); 6] = [
     ("node.kubernetes.io/not-ready", "NoExecute"),
     ("node.kubernetes.io/unreachable", "NoExecute"),
     ("node.kubernetes.io/disk-pressure", "NoSchedule"),
@@ -35,254 +41,325 @@ const TOLERATED: [(&str, &str); 6] = [
     ("node.kubernetes.io/pid-pressure", "NoSchedule"),
     ("node.kubernetes.io/unschedulable", "NoSchedule"),
 ];
-const GENERATION: &str = "deprecated.daemonset.template.generation";
+const TEMPLATE_GENERATION_ANNOTATION: &str = "deprecated.daemonset.template.generation";
 
-/// What a node is to a DaemonSet.
+/// Whether a DaemonSet's pod may run on one node.
 #[derive(Debug)]
-struct Fit {
+struct NodeEligibility {
     node: String,
-    /// It should have a pod.
-    should: bool,
-    /// It may keep one that it has.
-    may: bool,
+    /// The node should have a daemon pod.
+    should_run: bool,
+    /// An existing daemon pod may keep running on the node.
+    should_continue_running: bool,
 }
 
-/// All nodes, and the DaemonSet that they were compared with.
-type Compared = (Arc<DaemonSet>, Arc<[Fit]>);
+/// A DaemonSet and the node eligibility computed for it.
+type CachedEligibility = (Arc<DaemonSet>, Arc<[NodeEligibility]>);
 
-/// By the uid of the set. Its pods change far more often than its template or the labels and taints of nodes.
-static COMPARED: Mutex<BTreeMap<String, Compared>> = Mutex::new(BTreeMap::new());
+/// Cached node eligibility, keyed by DaemonSet UID. Pods change far more often than the template or
+/// node labels and taints.
+static ELIGIBILITY_CACHE: Mutex<BTreeMap<String, CachedEligibility>> = Mutex::new(BTreeMap::new());
 
-/// Nodes have changed, or may have while another was leading.
-pub(crate) fn forget_nodes() {
-    COMPARED.lock().clear();
+/// Clears the eligibility cache. Call it when a node changes or leadership is acquired.
+pub(crate) fn invalidate_node_eligibility() {
+    ELIGIBILITY_CACHE.lock().clear();
 }
 
-/// Reads the nodes only if they or the set's spec have changed since the last time.
-fn fits(cache: &Cache, uid: &str, set: &Arc<DaemonSet>) -> Arc<[Fit]> {
-    // Held while nodes are read, so that a change of one meanwhile discards the result.
-    let mut compared = COMPARED.lock();
-    if let Some((_, fits)) = compared.get(uid).filter(|(old, _)| old.spec == set.spec) {
+/// Returns the eligibility of every node, recomputing it only if a node or the spec has changed.
+fn cached_node_eligibility(
+    cache: &Cache,
+    uid: &str,
+    set: &Arc<DaemonSet>,
+) -> Arc<[NodeEligibility]> {
+    // Hold the lock while listing nodes, so that a concurrent node change discards the result.
+    let mut cached = ELIGIBILITY_CACHE.lock();
+    if let Some((_, fits)) = cached.get(uid).filter(|(old, _)| old.spec == set.spec) {
         return fits.clone();
     }
-    let fits = compare(set, &cache.list::<Node>());
-    compared.insert(uid.to_owned(), (set.clone(), fits.clone()));
+
+    let fits = compute_node_eligibility(set, &cache.list::<Node>());
+    cached.insert(uid.to_owned(), (set.clone(), fits.clone()));
     fits
 }
 
-/// A DaemonSet with the nodes, its pods and its history.
+/// A DaemonSet with its pods, ControllerRevisions and node eligibility.
 #[derive(Debug)]
-pub struct Seen {
+pub struct DaemonSetState {
     set: Arc<DaemonSet>,
-    nodes: Arc<[Fit]>,
-    /// Controlled by the set, selected or not.
-    own: Vec<Arc<Pod>>,
-    /// Selected, and controlled by nobody.
+    nodes: Arc<[NodeEligibility]>,
+    /// Pods controlled by the DaemonSet, whether or not they match its selector.
+    owned: Vec<Arc<Pod>>,
+    /// Matching pods without a controller.
     orphans: Vec<Arc<Pod>>,
     revisions: Vec<Arc<ControllerRevision>>,
-    /// Selected revisions that nobody controls, as a namesake leaves them.
-    strays: Vec<Arc<ControllerRevision>>,
-    /// Names of revisions that belong to others.
-    taken: BTreeSet<String>,
+    /// Matching revisions without a controller, such as those orphaned by an earlier DaemonSet of
+    /// the same name.
+    orphaned_revisions: Vec<Arc<ControllerRevision>>,
+    /// Names of the namespace's other revisions, for detecting hash collisions.
+    other_revision_names: BTreeSet<String>,
 }
 
-/// The controller.
+/// Reconciles DaemonSets.
 #[derive(Debug)]
-pub struct DaemonSets;
+pub struct DaemonSetController;
 
 fn selector(set: &DaemonSet) -> Option<&LabelSelector> {
     set.spec.as_ref().map(|s| &s.selector)
 }
 
-impl Controller for DaemonSets {
+impl Controller for DaemonSetController {
     const NAME: &'static str = "daemonset";
-    type Seen = Seen;
-    const WAKES: &'static [Wake] = &[
-        Wake::own("DaemonSet"),
-        Wake::owner_of("Pod"),
-        Wake::owner_of("ControllerRevision"),
-        Wake::keys("Pod", |cache, changed| {
-            adopters::<DaemonSet, Pod>(cache, changed, |set, pod| picks(selector(set), pod))
+    type State = DaemonSetState;
+    const TRIGGERS: &'static [Trigger] = &[
+        Trigger::own("DaemonSet"),
+        Trigger::owner_of("Pod"),
+        Trigger::owner_of("ControllerRevision"),
+        Trigger::keys("Pod", |cache, changed| {
+            potential_adopters::<DaemonSet, Pod>(cache, changed, |set, pod| {
+                selects_object(selector(set), pod)
+            })
         }),
-        Wake::keys("Node", |cache, changed| {
-            let (old, new) = (changed.old_as::<Node>(), changed.new_as::<Node>());
-            // Heartbeats change nothing that decides where pods are.
+        Trigger::keys("Node", |cache, changed| {
+            let old = changed.old_as::<Node>();
+            let new = changed.new_as::<Node>();
+
+            // Ignore heartbeats: only the spec and labels affect eligibility.
             let same = old.zip(new).is_some_and(|(old, new)| {
                 old.spec == new.spec && old.metadata.labels == new.metadata.labels
             });
+
             if same {
                 return Vec::new();
             }
-            forget_nodes();
+
+            invalidate_node_eligibility();
             cache.keys("DaemonSet")
         }),
     ];
 
-    fn observe(cache: &Cache, key: &Key) -> Option<Seen> {
-        let Some(set) = cache.at::<DaemonSet>(key) else {
-            COMPARED.lock().retain(|_, (set, _)| Key::of(&set.metadata) != *key);
+    fn observe(cache: &Cache, key: &Key) -> Option<DaemonSetState> {
+        let Some(set) = cache.get_by_key::<DaemonSet>(key) else {
+            ELIGIBILITY_CACHE.lock().retain(|_, (set, _)| Key::from_meta(&set.metadata) != *key);
             return None;
         };
+
         let uid = set.metadata.uid.as_deref().unwrap_or_default();
-        let revisions = cache.find::<ControllerRevision>("owner", uid);
-        let own: BTreeSet<_> = revisions.iter().map(|r| r.metadata.uid.clone()).collect();
-        let others = cache.find::<ControllerRevision>("namespace", &key.namespace);
-        let others = others.iter().filter(|r| !own.contains(&r.metadata.uid));
-        Some(Seen {
-            nodes: fits(cache, uid, &set),
-            own: cache.find::<Pod>("owner", uid),
-            orphans: orphans(cache, &key.namespace, selector(&set)),
-            strays: others
+        let revisions = cache.by_index::<ControllerRevision>("owner", uid);
+        let owned: BTreeSet<_> = revisions.iter().map(|r| r.metadata.uid.clone()).collect();
+        let others = cache.by_index::<ControllerRevision>("namespace", &key.namespace);
+        let others = others.iter().filter(|r| !owned.contains(&r.metadata.uid));
+
+        Some(DaemonSetState {
+            nodes: cached_node_eligibility(cache, uid, &set),
+            owned: cache.by_index::<Pod>("owner", uid),
+            orphans: adoptable_pods(cache, &key.namespace, selector(&set)),
+            orphaned_revisions: others
                 .clone()
-                .filter(|r| !is_controlled(&r.metadata) && picks(selector(&set), r.as_ref()))
+                .filter(|r| {
+                    !is_controlled(&r.metadata) && selects_object(selector(&set), r.as_ref())
+                })
                 .cloned()
                 .collect(),
-            taken: others.filter_map(|r| r.metadata.name.clone()).collect(),
+            other_revision_names: others.filter_map(|r| r.metadata.name.clone()).collect(),
             revisions,
             set,
         })
     }
 
-    fn reconcile(seen: &Seen, now: Timestamp) -> Plan {
-        let set = &*seen.set;
+    fn reconcile(state: &DaemonSetState, now: Timestamp) -> Plan {
+        let set = &*state.set;
         let Some(spec) = &set.spec else { return Plan::new() };
-        let (plan, _) = claim(Plan::new(), set, selector(set), &[], &seen.strays);
+        let (plan, _) =
+            claim_objects(Plan::new(), set, selector(set), &[], &state.orphaned_revisions);
+
         if !plan.is_empty() {
             return plan;
         }
-        let (mut plan, own) = claim(plan, set, selector(set), &seen.own, &seen.orphans);
-        // Until they are its own, they would be made a second time.
+
+        let (mut plan, owned) =
+            claim_objects(plan, set, selector(set), &state.owned, &state.orphans);
+
+        // Wait until adoption completes, or duplicate pods would be created.
         if !plan.is_empty() {
             return plan;
         }
-        let by_node = by_node(&own);
+
+        let by_node = group_by_node(&owned);
         if set.metadata.deletion_timestamp.is_some() {
-            return status(plan, seen, &by_node, "", now);
+            return update_status(plan, state, &by_node, "", now);
         }
+
         let collisions = set.status.as_ref().and_then(|s| s.collision_count);
-        let taken = |name: &str| seen.taken.contains(name);
-        let (next, newest) =
-            history::sync(plan, set, &spec.template, &seen.revisions, collisions, taken);
+        let is_name_taken = |name: &str| state.other_revision_names.contains(name);
+        let (next, newest) = history::sync_revisions(
+            plan,
+            set,
+            &spec.template,
+            &state.revisions,
+            collisions,
+            is_name_taken,
+        );
         plan = next;
+
         let Some(newest) = newest else {
             let count = json!({"collisionCount": collisions.unwrap_or(0) + 1});
             return plan.status(set, count);
         };
-        let relabelled = relabel(&own, &seen.revisions, &newest);
+
+        let relabelled = relabel_duplicate_revision_pods(&owned, &state.revisions, &newest);
         if !relabelled.is_empty() {
             return relabelled;
         }
-        let turn = Turn { set, hash: &newest.hash, by_node: &by_node, nodes: &seen.nodes, now };
-        let (mut create, mut delete, wait) = turn.missing_and_extra();
-        let rolled = spec.update_strategy.as_ref().and_then(|s| s.type_.as_deref());
-        if rolled != Some("OnDelete") {
-            turn.roll(&mut create, &mut delete);
+
+        let sync =
+            DaemonSetSync { set, hash: &newest.hash, by_node: &by_node, nodes: &state.nodes, now };
+        let (mut create, mut delete, wait) = sync.plan_pod_changes();
+        let strategy = spec.update_strategy.as_ref().and_then(|s| s.type_.as_deref());
+
+        if strategy != Some("OnDelete") {
+            sync.plan_rolling_update(&mut create, &mut delete);
         }
-        // First, since a quota may refuse new pods until these are gone.
-        for pod in delete.into_iter().take(BURST_PODS) {
-            let node = node_of(pod).unwrap_or_default();
+
+        // Delete first, because a ResourceQuota may reject new pods until these are gone.
+        for pod in delete.into_iter().take(BURST_REPLICAS) {
+            let node = target_node(pod).unwrap_or_default();
             let name = pod.metadata.name.as_deref().unwrap_or_default();
             let ended = match phase(pod) {
                 "Failed" => Some(("Warning", "FailedDaemonPod", "failed")),
                 "Succeeded" => Some(("Normal", "SucceededDaemonPod", "succeeded")),
                 _ => None,
             };
-            plan = plan.maybe(ended.map(|(severity, reason, how)| {
+
+            plan = plan.push_optional(ended.map(|(severity, reason, outcome)| {
                 let namespace = set.metadata.namespace.as_deref().unwrap_or_default();
-                let end = if how == "failed" { "kill" } else { "delete" };
+                let verb = if outcome == "failed" { "kill" } else { "delete" };
                 let text = format!(
-                    "Found {how} daemon pod {namespace}/{name} on node {node}, will try to {end} it"
+                    "Found {outcome} daemon pod {namespace}/{name} on node {node}, will try to {verb} it"
                 );
+
                 Action::event(set, severity, reason, text)
             }));
-            plan =
-                plan.push(Action::delete(pod).announce(set, "SuccessfulDelete", "Deleted pod: {}"));
+
+            plan = plan.push(Action::delete(pod).with_event(
+                set,
+                "SuccessfulDelete",
+                "Deleted pod: {}",
+            ));
         }
-        let creations = create.into_iter().take(BURST_PODS).map(|node| {
-            Action::create(&turn.pod(node))
-                .announce(set, "SuccessfulCreate", "Created pod: {}")
-                .or_warn("FailedCreate", "Error creating: {}")
+
+        let creations = create.into_iter().take(BURST_REPLICAS).map(|node| {
+            Action::create(&sync.new_pod(node))
+                .with_event(set, "SuccessfulCreate", "Created pod: {}")
+                .with_failure_event("FailedCreate", "Error creating: {}")
         });
         plan.actions.extend(CreationBatch::default().fill(creations));
+
         if let Some(wait) = wait {
             plan = plan.requeue_after(Duration::from_secs(wait.unsigned_abs()));
         }
-        let live = own.iter().map(|pod| hash_of(pod)).chain([newest.hash.as_str()]).collect();
-        plan = history::prune(plan, &seen.revisions, &live, spec.revision_history_limit);
-        status(plan, seen, &by_node, &newest.hash, now)
+
+        let live =
+            owned.iter().map(|pod| pod_revision_hash(pod)).chain([newest.hash.as_str()]).collect();
+        plan = history::prune(plan, &state.revisions, &live, spec.revision_history_limit);
+        update_status(plan, state, &by_node, &newest.hash, now)
     }
 
-    fn refused(seen: &Seen, _: &Error, now: Timestamp) -> Plan {
-        Self::reconcile(seen, now).statuses()
+    fn on_error(state: &DaemonSetState, _: &Error, now: Timestamp) -> Plan {
+        Self::reconcile(state, now).retain_status_updates()
     }
 }
 
-/// Pods of a duplicate of the newest revision are up to date: they get its hash instead of being replaced.
-fn relabel(own: &[Arc<Pod>], history: &[Arc<ControllerRevision>], newest: &Newest) -> Plan {
+/// Relabels pods of duplicates of the newest revision with its hash, so that they are not replaced.
+fn relabel_duplicate_revision_pods(
+    owned: &[Arc<Pod>],
+    history: &[Arc<ControllerRevision>],
+    newest: &UpdateRevision,
+) -> Plan {
     let kept = history.iter().find(|r| r.metadata.name.as_ref() == Some(&newest.name));
     let same = history.iter().filter(|r| kept.is_some_and(|kept| kept.data == r.data));
     let hashes: Vec<_> = same.map(|r| history::hash(r)).filter(|h| *h != newest.hash).collect();
-    Plan::new().each(own.iter().filter(|pod| hashes.contains(&hash_of(pod))), |pod| {
-        Action::merge(&**pod, json!({"metadata": {"labels": {HASH: newest.hash}}}))
-    })
+
+    Plan::new().push_each(
+        owned.iter().filter(|pod| hashes.contains(&pod_revision_hash(pod))),
+        |pod| {
+            Action::merge(
+                &**pod,
+                json!({"metadata": {"labels": {REVISION_HASH_LABEL: newest.hash}}}),
+            )
+        },
+    )
 }
 
-/// The pods by the node that they are for.
-type ByNode<'a> = BTreeMap<&'a str, Vec<&'a Pod>>;
+/// Daemon pods by target node, oldest first.
+type PodsByNode<'a> = BTreeMap<&'a str, Vec<&'a Pod>>;
 
-/// The node a pod is on, or waits for.
-fn node_of(pod: &Pod) -> Option<&str> {
+/// Returns the node that a pod is bound to, or that its affinity targets.
+fn target_node(pod: &Pod) -> Option<&str> {
     let spec = pod.spec.as_ref()?;
     if let Some(name) = spec.node_name.as_deref().filter(|n| !n.is_empty()) {
         return Some(name);
     }
-    let terms = &client::scheduling_helpers::required(spec)?.node_selector_terms;
+
+    let terms = &client::scheduling_helpers::required_node_affinity(spec)?.node_selector_terms;
     let fields = terms.iter().flat_map(|t| t.match_fields.iter().flatten());
     let names = fields.filter(|f| f.key == "metadata.name" && f.operator == "In");
     names.flat_map(|f| f.values.iter().flatten()).next().map(String::as_str)
 }
 
-fn by_node(own: &[Arc<Pod>]) -> ByNode<'_> {
-    let mut by_node = ByNode::new();
-    for pod in own {
-        if let Some(node) = node_of(pod) {
+fn group_by_node(owned: &[Arc<Pod>]) -> PodsByNode<'_> {
+    let mut by_node = PodsByNode::new();
+    for pod in owned {
+        if let Some(node) = target_node(pod) {
             by_node.entry(node).or_default().push(pod);
         }
     }
+
     for pods in by_node.values_mut() {
         pods.sort_by_key(|p| {
             (p.metadata.creation_timestamp.as_ref().map(|t| t.0), p.metadata.name.as_deref())
         });
     }
+
     by_node
 }
 
-fn compare(set: &DaemonSet, nodes: &[Arc<Node>]) -> Arc<[Fit]> {
+fn compute_node_eligibility(set: &DaemonSet, nodes: &[Arc<Node>]) -> Arc<[NodeEligibility]> {
     let spec = set.spec.as_ref().and_then(|s| s.template.spec.clone()).unwrap_or_default();
     let named = spec.node_name.as_deref().filter(|n| !n.is_empty());
-    let tolerations = tolerations(&spec);
+    let tolerations = daemon_tolerations(&spec);
+
     let fit = |node: &Arc<Node>| {
         let name = node.metadata.name.as_deref().unwrap_or_default();
         let taints = node.spec.as_ref().and_then(|s| s.taints.as_deref()).unwrap_or_default();
-        let repels =
+        let has_untolerated_taint =
             |effect: &str| taints.iter().any(|t| t.effect == effect && !tolerates(&tolerations, t));
-        let may = named.is_none_or(|n| n == name) && selected(&spec, node) && !repels("NoExecute");
-        Fit { node: name.to_owned(), should: may && !repels("NoSchedule"), may }
+        let should_continue_running = named.is_none_or(|n| n == name)
+            && matches_node_selector_and_affinity(&spec, node)
+            && !has_untolerated_taint("NoExecute");
+
+        NodeEligibility {
+            node: name.to_owned(),
+            should_run: should_continue_running && !has_untolerated_taint("NoSchedule"),
+            should_continue_running,
+        }
     };
+
     nodes.iter().map(fit).collect()
 }
 
-fn tolerations(spec: &PodSpec) -> Vec<Toleration> {
+fn daemon_tolerations(spec: &PodSpec) -> Vec<Toleration> {
     let mut all = spec.tolerations.clone().unwrap_or_default();
     let network = ("node.kubernetes.io/network-unavailable", "NoSchedule");
     let more = (spec.host_network == Some(true)).then_some(network);
-    for (key, effect) in TOLERATED.into_iter().chain(more) {
+
+    for (key, effect) in DEFAULT_TOLERATIONS.into_iter().chain(more) {
         let known = |t: &Toleration| {
             t.key.as_deref() == Some(key)
                 && t.effect.as_deref() == Some(effect)
                 && t.operator.as_deref() == Some("Exists")
         };
         all.iter_mut().filter(|t| known(t)).for_each(|t| t.toleration_seconds = None);
+
         if !all.iter().any(known) {
             all.push(Toleration {
                 key: Some(key.to_owned()),
@@ -292,124 +369,151 @@ fn tolerations(spec: &PodSpec) -> Vec<Toleration> {
             });
         }
     }
+
     all
 }
 
-/// One look at all nodes.
-struct Turn<'a> {
+/// The inputs for deciding which daemon pods to create and delete.
+struct DaemonSetSync<'a> {
     set: &'a DaemonSet,
-    /// The hash of the template of now.
+    /// The hash of the current template.
     hash: &'a str,
-    by_node: &'a ByNode<'a>,
-    nodes: &'a [Fit],
+    by_node: &'a PodsByNode<'a>,
+    nodes: &'a [NodeEligibility],
     now: Timestamp,
 }
 
-impl<'a> Turn<'a> {
-    fn surge(&self) -> (i32, i32) {
+impl<'a> DaemonSetSync<'a> {
+    /// Returns `maxSurge` and `maxUnavailable` as pod counts.
+    fn rolling_update_limits(&self) -> (i32, i32) {
         let spec = self.set.spec.as_ref();
-        let desired = self.nodes.iter().filter(|fit| fit.should);
+        let desired = self.nodes.iter().filter(|fit| fit.should_run);
         let desired = i32::try_from(desired.count()).unwrap_or(i32::MAX);
         let rolling = spec.and_then(|s| s.update_strategy.as_ref());
         let rolling = rolling.and_then(|s| s.rolling_update.as_ref());
-        let surge = share(rolling.and_then(|r| r.max_surge.as_ref()), desired, 0);
-        let unavailable = share(rolling.and_then(|r| r.max_unavailable.as_ref()), desired, 1);
-        // Both zero would never get anywhere.
+        let surge = scaled_int_or_percent(rolling.and_then(|r| r.max_surge.as_ref()), desired, 0);
+        let unavailable =
+            scaled_int_or_percent(rolling.and_then(|r| r.max_unavailable.as_ref()), desired, 1);
+
+        // A rollout cannot progress if both are zero.
         (surge, if surge == 0 { unavailable.max(1) } else { unavailable })
     }
 
-    fn available(&self, pod: &Pod) -> bool {
+    fn is_available(&self, pod: &Pod) -> bool {
         let min_ready_s = self.set.spec.as_ref().and_then(|s| s.min_ready_seconds).unwrap_or(0);
-        available_in(pod, min_ready_s, self.now) == Some(0)
+        seconds_until_available(pod, min_ready_s, self.now) == Some(0)
     }
 
-    fn leaving(pod: &Pod) -> bool {
+    fn is_terminating(pod: &Pod) -> bool {
         pod.metadata.deletion_timestamp.is_some()
     }
 
-    /// Nodes that lack a pod, pods that are too many, and in how many seconds to look again.
-    fn missing_and_extra(&self) -> (Vec<&'a str>, Vec<&'a Pod>, Option<i64>) {
-        let (mut create, mut delete, mut wait) = (Vec::new(), Vec::new(), None::<i64>);
-        let surging = self.surge().0 > 0;
+    /// Returns the nodes that need a pod, the pods to delete, and the requeue delay in seconds.
+    fn plan_pod_changes(&self) -> (Vec<&'a str>, Vec<&'a Pod>, Option<i64>) {
+        let mut create = Vec::new();
+        let mut delete = Vec::new();
+        let mut wait = None::<i64>;
+        let surging = self.rolling_update_limits().0 > 0;
         let mut known = BTreeSet::new();
+
         for fit in self.nodes {
             let name = fit.node.as_str();
             known.insert(name);
+
             let pods = self.by_node.get(name).map(Vec::as_slice).unwrap_or_default();
-            if !fit.may {
-                delete.extend(pods.iter().copied().filter(|p| !Self::leaving(p)));
+            if !fit.should_continue_running {
+                delete.extend(pods.iter().copied().filter(|p| !Self::is_terminating(p)));
                 continue;
             }
-            if fit.should && pods.is_empty() {
+
+            if fit.should_run && pods.is_empty() {
                 create.push(name);
             }
+
             let mut running: Vec<&Pod> = Vec::new();
-            for pod in pods.iter().copied().filter(|p| !Self::leaving(p)) {
+            for pod in pods.iter().copied().filter(|p| !Self::is_terminating(p)) {
                 if !matches!(phase(pod), "Failed" | "Succeeded") {
                     running.push(pod);
                     continue;
                 }
+
                 let created = pod.metadata.creation_timestamp.as_ref().map_or(self.now, |t| t.0);
                 let age = self.now.as_second() - created.as_second();
-                if age >= FAILED_KEPT_S {
+                if age >= FAILED_POD_BACKOFF_SECONDS {
                     delete.push(pod);
                 } else {
-                    wait = Some(wait.map_or(FAILED_KEPT_S - age, |w| w.min(FAILED_KEPT_S - age)));
+                    wait = Some(wait.map_or(FAILED_POD_BACKOFF_SECONDS - age, |w| {
+                        w.min(FAILED_POD_BACKOFF_SECONDS - age)
+                    }));
                 }
             }
+
             if surging {
                 let (new, old): (Vec<&Pod>, Vec<&Pod>) =
-                    running.iter().copied().partition(|p| hash_of(p) == self.hash);
+                    running.iter().copied().partition(|p| pod_revision_hash(p) == self.hash);
                 delete.extend(new.into_iter().skip(1));
                 delete.extend(old.into_iter().skip(1));
             } else {
                 delete.extend(running.into_iter().skip(1));
             }
         }
-        // Pods of nodes that are gone are the pod garbage collector's, unless no node has them yet.
-        let lost = self.by_node.iter().filter(|(name, _)| !known.contains(**name));
-        let unplaced = |p: &&Pod| {
-            !Self::leaving(p)
+
+        // PodGC deletes bound pods of deleted nodes. Unscheduled ones are deleted here.
+        let on_deleted_nodes = self.by_node.iter().filter(|(name, _)| !known.contains(**name));
+        let is_unscheduled = |p: &&Pod| {
+            !Self::is_terminating(p)
                 && p.spec.as_ref().is_none_or(|s| s.node_name.as_deref().unwrap_or("").is_empty())
         };
-        delete.extend(lost.flat_map(|(_, pods)| pods.iter().copied()).filter(unplaced));
+
+        delete.extend(
+            on_deleted_nodes.flat_map(|(_, pods)| pods.iter().copied()).filter(is_unscheduled),
+        );
+
         for pod in self.by_node.values().flatten().filter(|p| is_ready(p)) {
             let min_ready_s = self.set.spec.as_ref().and_then(|s| s.min_ready_seconds);
-            let left = available_in(pod, min_ready_s.unwrap_or(0), self.now).unwrap_or(0);
+            let left =
+                seconds_until_available(pod, min_ready_s.unwrap_or(0), self.now).unwrap_or(0);
+
             if left > 0 {
                 wait = Some(wait.map_or(left, |w| w.min(left)));
             }
         }
+
         (create, delete, wait)
     }
 
-    /// Adds what brings the template of now to nodes that have an older one.
-    fn roll(&self, create: &mut Vec<&'a str>, delete: &mut Vec<&'a Pod>) {
-        let (max_surge, max_unavailable) = self.surge();
-        let (mut surged, mut unavailable) = (0, 0);
-        let (mut at_once, mut in_turn) = (Vec::new(), Vec::new());
-        for fit in self.nodes.iter().filter(|fit| fit.should) {
+    /// Adds the creations and deletions for the next step of a rolling update.
+    fn plan_rolling_update(&self, create: &mut Vec<&'a str>, delete: &mut Vec<&'a Pod>) {
+        let (max_surge, max_unavailable) = self.rolling_update_limits();
+        let mut surged = 0;
+        let mut unavailable = 0;
+        let mut unavailable_old = Vec::new();
+        let mut available_old = Vec::new();
+
+        for fit in self.nodes.iter().filter(|fit| fit.should_run) {
             let name = fit.node.as_str();
             let pods = self.by_node.get(name).map(Vec::as_slice).unwrap_or_default();
-            let of = |new: bool| {
+            let latest_pod = |new: bool| {
                 pods.iter().copied().rev().find(|p| {
-                    // A new one that has failed counts until it is deleted, or others would be made as fast as they fail.
-                    !Self::leaving(p)
+                    // Count a failed new pod until it is deleted, or replacements would be created
+                    // in a hot loop.
+                    !Self::is_terminating(p)
                         && (new || !matches!(phase(p), "Failed" | "Succeeded"))
-                        && (hash_of(p) == self.hash) == new
+                        && (pod_revision_hash(p) == self.hash) == new
                 })
             };
-            match (of(false), of(true)) {
-                (Some(old), None) if !self.available(old) => {
+
+            match (latest_pod(false), latest_pod(true)) {
+                (Some(old), None) if !self.is_available(old) => {
                     unavailable += 1;
-                    at_once.push((name, old));
+                    unavailable_old.push((name, old));
                 }
-                (Some(old), None) => in_turn.push((name, old)),
+                (Some(old), None) => available_old.push((name, old)),
                 (None, new) if max_surge == 0 => {
-                    unavailable += i32::from(!new.is_some_and(|pod| self.available(pod)));
+                    unavailable += i32::from(!new.is_some_and(|pod| self.is_available(pod)));
                 }
                 (Some(old), Some(new)) if max_surge > 0 => {
-                    if !self.available(old) || self.available(new) {
+                    if !self.is_available(old) || self.is_available(new) {
                         delete.push(old);
                     } else {
                         surged += 1;
@@ -419,13 +523,15 @@ impl<'a> Turn<'a> {
                 (None, _) => {}
             }
         }
+
         let (left, surging) = if max_surge > 0 {
             (max_surge - surged, true)
         } else {
             (max_unavailable - unavailable, false)
         };
-        let turns = in_turn.into_iter().take(usize::try_from(left).unwrap_or(0));
-        for (name, old) in at_once.into_iter().chain(turns) {
+
+        let allowed = available_old.into_iter().take(usize::try_from(left).unwrap_or(0));
+        for (name, old) in unavailable_old.into_iter().chain(allowed) {
             if surging {
                 create.push(name);
             } else if !delete.iter().any(|p| p.metadata.uid == old.metadata.uid) {
@@ -434,68 +540,89 @@ impl<'a> Turn<'a> {
         }
     }
 
-    /// A new pod for a node.
-    fn pod(&self, node: &str) -> Pod {
+    /// Builds a daemon pod for `node`.
+    fn new_pod(&self, node: &str) -> Pod {
         let template = self.set.spec.as_ref().map(|s| s.template.clone()).unwrap_or_default();
-        let mut metadata = inherited(template.metadata);
+        let mut metadata = metadata_from_template(template.metadata);
         let name = self.set.metadata.name.as_deref().unwrap_or_default();
-        metadata.generate_name = Some(crate::pod_control::prefix(name));
+        metadata.generate_name = Some(crate::pod_control::pod_name_prefix(name));
         metadata.namespace.clone_from(&self.set.metadata.namespace);
-        metadata.owner_references = Some(vec![controlled_by(self.set)]);
+        metadata.owner_references = Some(vec![controller_ref(self.set)]);
+
         let labels = metadata.labels.get_or_insert_default();
-        labels.insert(HASH.to_owned(), self.hash.to_owned());
+        labels.insert(REVISION_HASH_LABEL.to_owned(), self.hash.to_owned());
+
         let annotations = self.set.metadata.annotations.as_ref();
-        if let Some(generation) = annotations.and_then(|a| a.get(GENERATION)) {
+        if let Some(generation) = annotations.and_then(|a| a.get(TEMPLATE_GENERATION_ANNOTATION)) {
             labels.insert("pod-template-generation".to_owned(), generation.clone());
         }
+
         let mut spec = template.spec.unwrap_or_default();
-        spec.tolerations = Some(tolerations(&spec));
+        spec.tolerations = Some(daemon_tolerations(&spec));
+
         let field = json!([{"key": "metadata.name", "operator": "In", "values": [node]}]);
         let mut affinity = json!(spec.affinity.unwrap_or_default());
         let required =
             &mut affinity["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"];
+
         match required["nodeSelectorTerms"].as_array_mut() {
             Some(terms) if !terms.is_empty() => {
                 terms.iter_mut().for_each(|term| term["matchFields"] = field.clone());
             }
             _ => required["nodeSelectorTerms"] = json!([{"matchFields": field}]),
         }
+
         spec.affinity = serde_json::from_value(affinity).ok();
         Pod { metadata, spec: Some(spec), status: None }
     }
 }
 
-fn status(plan: Plan, seen: &Seen, by_node: &ByNode<'_>, hash: &str, now: Timestamp) -> Plan {
-    let set = &*seen.set;
+fn update_status(
+    plan: Plan,
+    state: &DaemonSetState,
+    by_node: &PodsByNode<'_>,
+    hash: &str,
+    now: Timestamp,
+) -> Plan {
+    let set = &*state.set;
     let Some(spec) = &set.spec else { return plan };
-    let (mut desired, mut current, mut stray) = (0, 0, 0);
-    let (mut ready, mut available, mut updated) = (0, 0, 0);
-    for fit in seen.nodes.iter() {
+    let mut desired = 0;
+    let mut current = 0;
+    let mut misscheduled = 0;
+    let mut ready = 0;
+    let mut available = 0;
+    let mut updated = 0;
+
+    for fit in state.nodes.iter() {
         let pods = by_node.get(fit.node.as_str());
-        if !fit.should {
-            stray += i32::from(pods.is_some());
+        if !fit.should_run {
+            misscheduled += i32::from(pods.is_some());
             continue;
         }
+
         desired += 1;
         let Some(first) = pods.and_then(|pods| pods.first()) else { continue };
         current += 1;
+
         let min_ready_s = spec.min_ready_seconds.unwrap_or(0);
-        // The oldest stands for its node: one that is to replace it counts when it has.
+
+        // The oldest pod represents the node, so a surge pod counts only after it has replaced it.
         ready += i32::from(is_ready(first));
-        available += i32::from(available_in(first, min_ready_s, now) == Some(0));
-        updated += i32::from(!hash.is_empty() && hash_of(first) == hash);
+        available += i32::from(seconds_until_available(first, min_ready_s, now) == Some(0));
+        updated += i32::from(!hash.is_empty() && pod_revision_hash(first) == hash);
     }
-    let some = |n: i32| if n == 0 { serde_json::Value::Null } else { json!(n) };
+
+    let null_if_zero = |n: i32| if n == 0 { serde_json::Value::Null } else { json!(n) };
     plan.status(
         set,
         json!({
             "desiredNumberScheduled": desired,
             "currentNumberScheduled": current,
-            "numberMisscheduled": stray,
+            "numberMisscheduled": misscheduled,
             "numberReady": ready,
-            "numberAvailable": some(available),
-            "numberUnavailable": some(desired - available),
-            "updatedNumberScheduled": some(updated),
+            "numberAvailable": null_if_zero(available),
+            "numberUnavailable": null_if_zero(desired - available),
+            "updatedNumberScheduled": null_if_zero(updated),
             "observedGeneration": set.metadata.generation,
         }),
     )

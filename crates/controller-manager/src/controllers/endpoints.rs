@@ -1,11 +1,13 @@
-//! Endpoints, the older form: all addresses behind a Service in one object. What a pod has to do with a Service is here for
-//! [`super::endpointslice`] as well.
+//! The Endpoints controller, and the pod and Service helpers that it shares with the EndpointSlice
+//! controller.
+//!
+//! Upstream: `pkg/controller/endpoint`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use client::informer::Changed;
-use client::{Action, Cache, Controller, Key, Plan, Wake};
+use client::informer::Delta;
+use client::{Action, Cache, Controller, Key, Plan, Trigger};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     EndpointAddress, EndpointPort, EndpointSubset, Endpoints, ObjectReference, Pod, Service,
@@ -14,61 +16,69 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::{Value, json};
 
-use crate::pod_control::{candidates, condition, is_ended, is_ready};
+use crate::pod_control::{candidate_pods, condition, is_ready, is_terminal};
 
-/// The label of what is behind a Service without an address of its own.
-pub(super) const HEADLESS: &str = "service.kubernetes.io/headless";
+/// Label on the endpoints of a headless Service.
+pub(super) const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
 const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
 const MANAGER: &str = "endpoint-controller";
-/// Says that there are more addresses than are listed.
+
+/// Annotation that marks a truncated Endpoints object.
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
-/// Addresses of one Endpoints object.
+
+/// Maximum number of addresses in an Endpoints object.
 const ENDPOINTS_MAX: usize = 1000;
+
 /// Most combinations of a pod and a port that are published for one Service.
 const POD_PORTS_MAX: usize = 100_000;
 
-/// When the first change came that a write tells of: proxies measure by it how late they are.
-pub(super) const TRIGGER_TIME: &str = "endpoints.kubernetes.io/last-change-trigger-time";
+/// Annotation with the time of the earliest change in an update. Proxies use it to measure network
+/// programming latency.
+pub(super) const TRIGGER_TIME_ANNOTATION: &str = "endpoints.kubernetes.io/last-change-trigger-time";
 
-/// What proxies heard last of a pod: its uid, and whether it was ready.
-pub(super) type Heard = BTreeSet<(Option<String>, bool)>;
+/// The UID and readiness of each pod that is currently published.
+pub(super) type PublishedPods = BTreeSet<(Option<String>, bool)>;
 
-/// A Service, the pods it selects, and what has been written about them.
+/// A Service, the pods it selects, and its Endpoints object.
 #[derive(Debug)]
-pub struct Seen {
+pub struct EndpointsState {
     service: Arc<Service>,
     pods: Vec<Arc<Pod>>,
     endpoints: Option<Arc<Endpoints>>,
 }
 
-/// A pod wakes the Services that select it, before and after its change.
-pub(super) fn services_of(cache: &Cache, changed: &Changed<'_>) -> Vec<Key> {
-    let services = cache.find::<Service>("namespace", &changed.key.namespace);
-    let of = |pod: Option<&Pod>| -> Vec<Key> {
+/// Returns the Services that select the old or new version of the pod.
+pub(super) fn services_for_pod(cache: &Cache, changed: &Delta<'_>) -> Vec<Key> {
+    let services = cache.by_index::<Service>("namespace", &changed.key.namespace);
+    let matching = |pod: Option<&Pod>| -> Vec<Key> {
         let Some(labels) = pod.and_then(|p| p.metadata.labels.as_ref()) else { return Vec::new() };
         let selected = services.iter().filter(|service| {
             let selector = service.spec.as_ref().and_then(|s| s.selector.as_ref());
             selector
                 .is_some_and(|s| !s.is_empty() && s.iter().all(|(k, v)| labels.get(k) == Some(v)))
         });
-        selected.map(|service| Key::of(&service.metadata)).collect()
+        selected.map(|service| Key::from_meta(&service.metadata)).collect()
     };
-    let mut keys = of(changed.old_as::<Pod>());
-    keys.extend(of(changed.new_as::<Pod>()));
+
+    let mut keys = matching(changed.old_as::<Pod>());
+    keys.extend(matching(changed.new_as::<Pod>()));
     keys.sort();
     keys.dedup();
+
     keys
 }
 
-/// The pods that a Service selects; none when it selects none by itself.
-pub(super) fn selected(cache: &Cache, service: &Service) -> Option<Vec<Arc<Pod>>> {
+/// Returns the pods that a Service selects, or `None` if it has no selector.
+pub(super) fn selected_pods(cache: &Cache, service: &Service) -> Option<Vec<Arc<Pod>>> {
     let selector = service.spec.as_ref()?.selector.clone().filter(|s| !s.is_empty())?;
     let namespace = service.metadata.namespace.as_deref().unwrap_or_default();
-    let mut pods = candidates(cache, namespace, selector.iter());
+    let mut pods = candidate_pods(cache, namespace, selector.iter());
+
     pods.retain(|pod| {
         let labels = pod.metadata.labels.as_ref();
         selector.iter().all(|(k, v)| labels.and_then(|l| l.get(k)) == Some(v))
     });
+
     Some(pods)
 }
 
@@ -78,44 +88,45 @@ pub(super) fn published_pods_max(service: &Service) -> usize {
     (POD_PORTS_MAX / ports.max(1)).max(1)
 }
 
-/// The pod's address of a family, `IPv4` or `IPv6`.
-pub(super) fn address<'a>(pod: &'a Pod, family: &str) -> Option<&'a str> {
+/// Returns the pod's IP of a family, `IPv4` or `IPv6`.
+pub(super) fn pod_ip<'a>(pod: &'a Pod, family: &str) -> Option<&'a str> {
     let status = pod.status.as_ref()?;
     let all = status.pod_ips.iter().flatten().map(|ip| ip.ip.as_str());
     let mut all = all.chain(status.pod_ip.as_deref()).filter(|ip| !ip.is_empty());
-    all.find(|ip| family_of(ip) == family)
+    all.find(|ip| ip_family(ip) == family)
 }
 
-/// The family of an address.
-pub(super) fn family_of(address: &str) -> &'static str {
+/// Returns the IP family of an address.
+pub(super) fn ip_family(address: &str) -> &'static str {
     if address.contains(':') { "IPv6" } else { "IPv4" }
 }
 
-/// The families of a Service's addresses, the first first.
-pub(super) fn families(service: &Service) -> Vec<String> {
+/// Returns the Service's IP families, primary first.
+pub(super) fn ip_families(service: &Service) -> Vec<String> {
     let spec = service.spec.as_ref();
-    let said = spec.and_then(|s| s.ip_families.clone()).filter(|f| !f.is_empty());
+    let declared = spec.and_then(|s| s.ip_families.clone()).filter(|f| !f.is_empty());
     let by_address = || {
         let ip = spec.and_then(|s| s.cluster_ip.as_deref()).unwrap_or_default();
-        vec![family_of(ip).to_owned()]
+        vec![ip_family(ip).to_owned()]
     };
-    said.unwrap_or_else(by_address)
+    declared.unwrap_or_else(by_address)
 }
 
-/// Whether traffic goes to pods that are not ready as well.
-pub(super) fn publishes_unready(service: &Service) -> bool {
+/// Returns whether the Service sets `publishNotReadyAddresses`.
+pub(super) fn publishes_not_ready(service: &Service) -> bool {
     service.spec.as_ref().and_then(|s| s.publish_not_ready_addresses) == Some(true)
 }
 
-/// The name that a pod has below its Service's.
+/// Returns the pod's hostname if its subdomain is the Service's name.
 pub(super) fn hostname(service: &Service, pod: &Pod) -> Option<String> {
     let spec = pod.spec.as_ref()?;
-    let below = spec.subdomain.as_ref() == service.metadata.name.as_ref();
-    spec.hostname.clone().filter(|name| below && !name.is_empty())
+    let in_subdomain = spec.subdomain.as_ref() == service.metadata.name.as_ref();
+    spec.hostname.clone().filter(|name| in_subdomain && !name.is_empty())
 }
 
-/// A reference without its version, which would change with every change of the pod.
-pub(super) fn reference(pod: &Pod) -> ObjectReference {
+/// Returns a reference to the pod without `resourceVersion`, which would change on every pod
+/// update.
+pub(super) fn pod_reference(pod: &Pod) -> ObjectReference {
     ObjectReference {
         kind: Some("Pod".into()),
         namespace: pod.metadata.namespace.clone(),
@@ -125,12 +136,12 @@ pub(super) fn reference(pod: &Pod) -> ObjectReference {
     }
 }
 
-pub(super) fn headless(service: &Service) -> bool {
+pub(super) fn is_headless(service: &Service) -> bool {
     service.spec.as_ref().and_then(|s| s.cluster_ip.as_deref()) == Some("None")
 }
 
-/// The port number a Service's port has in this pod.
-fn target(pod: &Pod, port: &ServicePort) -> Option<i32> {
+/// Resolves the `targetPort` of a Service port for this pod.
+fn resolve_target_port(pod: &Pod, port: &ServicePort) -> Option<i32> {
     match &port.target_port {
         None => Some(port.port),
         Some(IntOrString::Int(0)) => Some(port.port),
@@ -142,9 +153,11 @@ fn target(pod: &Pod, port: &ServicePort) -> Option<i32> {
                 .iter()
                 .flatten()
                 .filter(|c| c.restart_policy.as_deref() == Some("Always"));
+
             let ports =
                 spec.containers.iter().chain(sidecars).flat_map(|c| c.ports.iter().flatten());
             let protocol = port.protocol.as_deref().unwrap_or("TCP");
+
             ports
                 .filter(|p| p.protocol.as_deref().unwrap_or("TCP") == protocol)
                 .find(|p| p.name.as_deref() == Some(name))
@@ -153,16 +166,16 @@ fn target(pod: &Pod, port: &ServicePort) -> Option<i32> {
     }
 }
 
-/// Ports as a pod has them, in a form that can be compared and sorted.
-pub(super) type Ports = Vec<(String, String, i32, Option<String>)>;
+/// Resolved ports as sortable tuples: name, protocol, number and application protocol.
+pub(super) type ResolvedPorts = Vec<(String, String, i32, Option<String>)>;
 
-pub(super) fn ports_of(service: &Service, pod: &Pod) -> Ports {
+pub(super) fn resolve_ports(service: &Service, pod: &Pod) -> ResolvedPorts {
     let spec = service.spec.as_ref();
     let ports = spec.and_then(|s| s.ports.as_deref()).unwrap_or_default();
     ports
         .iter()
         .filter_map(|port| {
-            let number = target(pod, port)?;
+            let number = resolve_target_port(pod, port)?;
             let protocol = port.protocol.clone().unwrap_or_else(|| "TCP".into());
             Some((
                 port.name.clone().unwrap_or_default(),
@@ -174,25 +187,26 @@ pub(super) fn ports_of(service: &Service, pod: &Pod) -> Ports {
         .collect()
 }
 
-/// The first time at which one of those that are not as was `heard` became ready or unready; for a new Service also that
-/// of its creation.
-pub(super) fn triggered<'a>(
+/// Returns the earliest readiness transition among pods that differ from `published`. For a new
+/// Service, its creation time counts too.
+pub(super) fn last_change_trigger_time<'a>(
     service: &Service,
-    heard: Option<&Heard>,
+    published: Option<&PublishedPods>,
     pods: impl Iterator<Item = (&'a Pod, bool)>,
 ) -> Option<String> {
-    let news = pods.filter(|(pod, ready)| {
-        heard.is_none_or(|heard| !heard.contains(&(pod.metadata.uid.clone(), *ready)))
+    let changed_pods = pods.filter(|(pod, ready)| {
+        published.is_none_or(|published| !published.contains(&(pod.metadata.uid.clone(), *ready)))
     });
-    let turned = |(pod, _): (&Pod, bool)| {
+    let transition_time = |(pod, _): (&Pod, bool)| {
         condition(pod, "Ready").and_then(|c| c.last_transition_time.as_ref()).map(|t| t.0)
     };
-    let made = service.metadata.creation_timestamp.as_ref().filter(|_| heard.is_none());
-    let first = news.filter_map(turned).chain(made.map(|t| t.0)).min()?;
+    let created = service.metadata.creation_timestamp.as_ref().filter(|_| published.is_none());
+    let first = changed_pods.filter_map(transition_time).chain(created.map(|t| t.0)).min()?;
+
     Some(first.strftime("%Y-%m-%dT%H:%M:%SZ").to_string())
 }
 
-fn heard(endpoints: &Endpoints) -> Heard {
+fn published_pods(endpoints: &Endpoints) -> PublishedPods {
     let subsets = endpoints.subsets.iter().flatten();
     let uid = |a: &EndpointAddress| a.target_ref.as_ref().and_then(|t| t.uid.clone());
     let all = subsets.flat_map(|subset| {
@@ -202,138 +216,157 @@ fn heard(endpoints: &Endpoints) -> Heard {
     all.collect()
 }
 
-/// Writes the older Endpoints objects.
+/// Maintains the Endpoints object of each Service with a selector.
 #[derive(Debug)]
-pub struct EndpointsObjects;
+pub struct EndpointController;
 
-impl Controller for EndpointsObjects {
+impl Controller for EndpointController {
     const NAME: &'static str = "endpoints";
-    type Seen = Seen;
-    const WAKES: &'static [Wake] = &[
-        Wake::own("Service"),
-        Wake::keys("Pod", services_of),
-        Wake::keys("Endpoints", |_, changed| vec![changed.key.clone()]),
+    type State = EndpointsState;
+    const TRIGGERS: &'static [Trigger] = &[
+        Trigger::own("Service"),
+        Trigger::keys("Pod", services_for_pod),
+        Trigger::keys("Endpoints", |_, changed| vec![changed.key.clone()]),
     ];
 
-    fn observe(cache: &Cache, key: &Key) -> Option<Seen> {
-        let service = cache.at::<Service>(key)?;
-        let pods = selected(cache, &service)?;
-        Some(Seen { service, pods, endpoints: cache.at::<Endpoints>(key) })
+    fn observe(cache: &Cache, key: &Key) -> Option<EndpointsState> {
+        let service = cache.get_by_key::<Service>(key)?;
+        let pods = selected_pods(cache, &service)?;
+        Some(EndpointsState { service, pods, endpoints: cache.get_by_key::<Endpoints>(key) })
     }
 
-    fn reconcile(seen: &Seen, _: Timestamp) -> Plan {
-        let service = &*seen.service;
-        let is_alias =
+    fn reconcile(state: &EndpointsState, _: Timestamp) -> Plan {
+        let service = &*state.service;
+        let is_external_name =
             service.spec.as_ref().and_then(|spec| spec.type_.as_deref()) == Some("ExternalName");
-        if is_alias {
+
+        if is_external_name {
             return Plan::new();
         }
-        let (subsets, cut) = subsets(seen);
+
+        let (subsets, truncated) = build_subsets(state);
         let mut labels = service.metadata.labels.clone().unwrap_or_default();
         labels.insert(MANAGED_BY.into(), MANAGER.into());
-        if headless(service) {
-            labels.insert(HEADLESS.into(), String::new());
+
+        if is_headless(service) {
+            labels.insert(HEADLESS_LABEL.into(), String::new());
         }
-        let heard = seen.endpoints.as_ref().map(|old| heard(old));
-        let told = seen.pods.iter().filter(|pod| !is_ended(pod));
-        let told = told.map(|pod| (&**pod, publishes_unready(service) || is_ready(pod)));
-        let triggered = triggered(service, heard.as_ref(), told);
-        let Some(old) = &seen.endpoints else {
+
+        let published = state.endpoints.as_ref().map(|old| published_pods(old));
+        let readiness = state.pods.iter().filter(|pod| !is_terminal(pod));
+        let readiness =
+            readiness.map(|pod| (&**pod, publishes_not_ready(service) || is_ready(pod)));
+        let trigger_time = last_change_trigger_time(service, published.as_ref(), readiness);
+        let Some(old) = &state.endpoints else {
             let mut endpoints = Endpoints::default();
             endpoints.metadata.name.clone_from(&service.metadata.name);
             endpoints.metadata.namespace.clone_from(&service.metadata.namespace);
             endpoints.metadata.labels = Some(labels);
-            let cut = cut.then(|| (OVER_CAPACITY.to_owned(), "truncated".to_owned()));
-            let triggered = triggered.map(|at| (TRIGGER_TIME.to_owned(), at));
-            let annotations: BTreeMap<String, String> = cut.into_iter().chain(triggered).collect();
+
+            let truncated = truncated.then(|| (OVER_CAPACITY.to_owned(), "truncated".to_owned()));
+            let trigger_time = trigger_time.map(|at| (TRIGGER_TIME_ANNOTATION.to_owned(), at));
+            let annotations: BTreeMap<String, String> =
+                truncated.into_iter().chain(trigger_time).collect();
             endpoints.metadata.annotations = Some(annotations).filter(|a| !a.is_empty());
             endpoints.subsets = Some(subsets);
             return Plan::new().push(Action::create(&endpoints));
         };
+
         let marked = old.metadata.annotations.as_ref().and_then(|a| a.get(OVER_CAPACITY));
         let same = old.subsets.clone().unwrap_or_default() == subsets
             && old.metadata.labels.as_ref() == Some(&labels)
-            && marked.is_some() == cut;
+            && marked.is_some() == truncated;
+
         if same {
             return Plan::new();
         }
-        // Labels that the Service has lost go.
+
+        // Remove labels that the Service no longer has.
         let mut merged = json!(labels);
         for name in old.metadata.labels.iter().flatten().map(|(name, _)| name) {
             if !labels.contains_key(name) {
                 merged[name] = Value::Null;
             }
         }
-        let mark = if cut { json!("truncated") } else { Value::Null };
+
+        let mark = if truncated { json!("truncated") } else { Value::Null };
         let change = json!({
-            "metadata": {"labels": merged, "annotations": {OVER_CAPACITY: mark, TRIGGER_TIME: triggered}},
+            "metadata": {"labels": merged, "annotations": {OVER_CAPACITY: mark, TRIGGER_TIME_ANNOTATION: trigger_time}},
             "subsets": subsets,
         });
         Plan::new().push(Action::merge(&**old, change))
     }
 }
 
-/// Deletes Endpoints objects that were written for a Service that is gone.
+/// Deletes managed Endpoints objects whose Service no longer exists.
 #[derive(Debug)]
-pub struct EndpointsLeft;
+pub struct EndpointsCleanupController;
 
-impl Controller for EndpointsLeft {
+impl Controller for EndpointsCleanupController {
     const NAME: &'static str = "endpoints-cleaner";
-    type Seen = Arc<Endpoints>;
-    const WAKES: &'static [Wake] =
-        &[Wake::own("Endpoints"), Wake::keys("Service", |_, changed| vec![changed.key.clone()])];
+    type State = Arc<Endpoints>;
+    const TRIGGERS: &'static [Trigger] = &[
+        Trigger::own("Endpoints"),
+        Trigger::keys("Service", |_, changed| vec![changed.key.clone()]),
+    ];
 
-    fn observe(cache: &Cache, key: &Key) -> Option<Self::Seen> {
-        if cache.at::<Service>(key).is_some() {
+    fn observe(cache: &Cache, key: &Key) -> Option<Self::State> {
+        if cache.get_by_key::<Service>(key).is_some() {
             return None;
         }
-        // Those of others may well be without one.
+
+        // Endpoints managed by others may exist without a Service.
         let ours = |endpoints: &Arc<Endpoints>| {
             let labels = endpoints.metadata.labels.as_ref();
             labels.and_then(|l| l.get(MANAGED_BY)).is_some_and(|by| by == MANAGER)
         };
-        cache.at::<Endpoints>(key).filter(ours)
+        cache.get_by_key::<Endpoints>(key).filter(ours)
     }
 
-    fn reconcile(endpoints: &Self::Seen, _: Timestamp) -> Plan {
+    fn reconcile(endpoints: &Self::State, _: Timestamp) -> Plan {
         Plan::new().push(Action::delete(&**endpoints))
     }
 }
 
-/// The addresses by ports, and whether there were too many.
-fn subsets(seen: &Seen) -> (Vec<EndpointSubset>, bool) {
-    let service = &*seen.service;
-    let families = families(service);
+/// Groups addresses by port set. Also returns whether they were truncated.
+fn build_subsets(state: &EndpointsState) -> (Vec<EndpointSubset>, bool) {
+    let service = &*state.service;
+    let families = ip_families(service);
     let family = families.first().map_or("IPv4", String::as_str);
-    let address = |pod: &Pod| address(pod, family).map(str::to_owned);
-    let mut groups: BTreeMap<Ports, (Vec<EndpointAddress>, Vec<EndpointAddress>)> = BTreeMap::new();
-    let mut pods: Vec<&Arc<Pod>> = seen
+    let address = |pod: &Pod| pod_ip(pod, family).map(str::to_owned);
+    let mut groups: BTreeMap<ResolvedPorts, (Vec<EndpointAddress>, Vec<EndpointAddress>)> =
+        BTreeMap::new();
+
+    let mut pods: Vec<&Arc<Pod>> = state
         .pods
         .iter()
-        .filter(|pod| !is_ended(pod) && address(pod).is_some())
-        .filter(|pod| publishes_unready(service) || pod.metadata.deletion_timestamp.is_none())
+        .filter(|pod| !is_terminal(pod) && address(pod).is_some())
+        .filter(|pod| publishes_not_ready(service) || pod.metadata.deletion_timestamp.is_none())
         .collect();
     pods.sort_by_cached_key(|pod| address(pod));
+
     let limit = ENDPOINTS_MAX.min(published_pods_max(service));
-    let cut = pods.len() > limit;
+    let truncated = pods.len() > limit;
     for pod in pods.into_iter().take(limit) {
         let entry = EndpointAddress {
             ip: address(pod).unwrap_or_default(),
             hostname: hostname(service, pod),
             node_name: pod.spec.as_ref().and_then(|s| s.node_name.clone()),
-            target_ref: Some(reference(pod)),
+            target_ref: Some(pod_reference(pod)),
         };
-        let (ready, unready) = groups.entry(ports_of(service, pod)).or_default();
-        if publishes_unready(service) || is_ready(pod) { ready } else { unready }.push(entry);
+
+        let (ready, unready) = groups.entry(resolve_ports(service, pod)).or_default();
+        if publishes_not_ready(service) || is_ready(pod) { ready } else { unready }.push(entry);
     }
-    let some = |list: Vec<EndpointAddress>| Some(list).filter(|l| !l.is_empty());
+
+    let non_empty = |list: Vec<EndpointAddress>| Some(list).filter(|l| !l.is_empty());
     let portless = service.spec.as_ref().and_then(|s| s.ports.as_ref()).is_none_or(Vec::is_empty);
     let subsets = groups
         .into_iter()
         .filter(|(ports, _)| !ports.is_empty() || portless)
         .map(|(ports, (ready, unready))| EndpointSubset {
-            addresses: some(ready),
-            not_ready_addresses: some(unready),
+            addresses: non_empty(ready),
+            not_ready_addresses: non_empty(unready),
             ports: Some(
                 ports
                     .into_iter()
@@ -348,7 +381,8 @@ fn subsets(seen: &Seen) -> (Vec<EndpointSubset>, bool) {
             .filter(|p: &Vec<EndpointPort>| !p.is_empty()),
         })
         .collect();
-    (subsets, cut)
+
+    (subsets, truncated)
 }
 
 #[cfg(test)]
@@ -364,16 +398,17 @@ mod tests {
                 "status": {"podIP": format!("10.0.{}.{}", nth / 256, nth % 256),
                     "conditions": [{"type": "Ready", "status": if nth == 0 { "False" } else { "True" }}]}})
         };
+
         let pods: Vec<Value> = (0..pods).map(pod).collect();
-        let seen = Seen {
+        let state = EndpointsState {
             service: serde_json::from_value(service).unwrap(),
             pods: serde_json::from_value(json!(pods)).unwrap(),
             endpoints: None,
         };
-        EndpointsObjects::reconcile(&seen, Timestamp::UNIX_EPOCH)
+        EndpointController::reconcile(&state, Timestamp::UNIX_EPOCH)
     }
 
-    fn made(plan: &Plan) -> Endpoints {
+    fn created_endpoints(plan: &Plan) -> Endpoints {
         match &plan.actions[0].op {
             client::plan::Op::Create { body, .. } => {
                 serde_json::from_value(body.as_ref().clone()).unwrap()
@@ -383,8 +418,8 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_ready_or_not_and_have_their_names() {
-        let subset = made(&plan(2)).subsets.unwrap().remove(0);
+    fn addresses_are_split_by_readiness_and_have_hostnames() {
+        let subset = created_endpoints(&plan(2)).subsets.unwrap().remove(0);
         let ips = |list: Option<Vec<EndpointAddress>>| list.unwrap()[0].ip.clone();
         assert_eq!(subset.addresses.as_ref().unwrap()[0].hostname.as_deref(), Some("h"));
         assert_eq!(ips(subset.addresses), "10.0.0.1");
@@ -392,50 +427,61 @@ mod tests {
     }
 
     #[test]
-    fn a_write_says_when_its_first_change_came() {
+    fn trigger_time_is_earliest_unpublished_change() {
         let at = |s: i64| format!("2026-01-01T00:00:{s:02}Z");
         let pod = |name: &str, ready: &str, since: i64| -> Pod {
             serde_json::from_value(json!({"metadata": {"uid": name}, "status": {"conditions": [
                 {"type": "Ready", "status": ready, "lastTransitionTime": at(since)}]}}))
             .unwrap()
         };
+
         let service = json!({"metadata": {"creationTimestamp": at(5)}});
         let service: Service = serde_json::from_value(service).unwrap();
         let pods = [pod("a", "True", 10), pod("b", "True", 30), pod("c", "False", 20)];
-        let told = || pods.iter().map(|pod| (pod, is_ready(pod)));
-        assert_eq!(triggered(&service, None, told()), Some(at(5)));
-        let mut heard = Heard::from([(Some("a".to_owned()), true), (Some("c".to_owned()), true)]);
-        assert_eq!(triggered(&service, Some(&heard), told()), Some(at(20)));
-        heard.extend([(Some("b".to_owned()), true), (Some("c".to_owned()), false)]);
-        assert_eq!(triggered(&service, Some(&heard), told()), None, "something has only gone");
+        let readiness = || pods.iter().map(|pod| (pod, is_ready(pod)));
+        assert_eq!(last_change_trigger_time(&service, None, readiness()), Some(at(5)));
+
+        let mut published =
+            PublishedPods::from([(Some("a".to_owned()), true), (Some("c".to_owned()), true)]);
+        assert_eq!(last_change_trigger_time(&service, Some(&published), readiness()), Some(at(20)));
+        published.extend([(Some("b".to_owned()), true), (Some("c".to_owned()), false)]);
+
+        assert_eq!(
+            last_change_trigger_time(&service, Some(&published), readiness()),
+            None,
+            "removals have no trigger time"
+        );
     }
 
     #[test]
-    fn what_was_written_for_a_service_goes_with_it() {
+    fn managed_endpoints_are_deleted_with_service() {
         let object = |manager: &str| {
             let labels = json!({MANAGED_BY: manager});
             let metadata = json!({"name": "web", "namespace": "ns", "labels": labels});
             json!({ "metadata": metadata })
         };
-        let seen = |manager: &str, services: usize| {
+
+        let observe = |manager: &str, services: usize| {
             let endpoints: Endpoints = serde_json::from_value(object(manager)).unwrap();
             let service: Service = serde_json::from_value(object("")).unwrap();
-            let cache = Cache::fixed()
-                .with::<Endpoints>(client::Select::all(), vec![endpoints])
-                .with::<Service>(client::Select::all(), vec![service; services]);
-            EndpointsLeft::observe(&cache, &Key::new("ns", "web"))
+            let cache = Cache::fake()
+                .with_objects::<Endpoints>(client::InformerSpec::all(), vec![endpoints])
+                .with_objects::<Service>(client::InformerSpec::all(), vec![service; services]);
+
+            EndpointsCleanupController::observe(&cache, &Key::new("ns", "web"))
         };
-        let left = seen(MANAGER, 0).unwrap();
-        let plan = EndpointsLeft::reconcile(&left, Timestamp::UNIX_EPOCH);
+
+        let left = observe(MANAGER, 0).unwrap();
+        let plan = EndpointsCleanupController::reconcile(&left, Timestamp::UNIX_EPOCH);
         assert_eq!(plan.actions[0].to_string(), "delete endpoints ns/web");
-        assert!(seen(MANAGER, 1).is_none());
-        assert!(seen("somebody", 0).is_none());
+        assert!(observe(MANAGER, 1).is_none());
+        assert!(observe("somebody", 0).is_none());
     }
 
     #[test]
-    fn more_than_a_thousand_are_cut_and_said_to_be() {
-        let few = made(&plan(1000));
-        let many = made(&plan(1001));
+    fn over_capacity_endpoints_are_truncated_and_annotated() {
+        let few = created_endpoints(&plan(1000));
+        let many = created_endpoints(&plan(1001));
         assert_eq!(few.metadata.annotations, None);
         assert_eq!(many.metadata.annotations.unwrap()[OVER_CAPACITY], "truncated");
         assert_eq!(many.subsets.unwrap()[0].addresses.as_ref().unwrap().len(), 999);

@@ -1,26 +1,30 @@
-//! EndpointSlices: which pods are behind a Service, at which ports, in slices of a hundred.
+//! The EndpointSlice controller: publishes the pods behind a Service in slices of up to 100
+//! endpoints.
 //!
-//! A change touches as few slices as it can ([`settle`]), since each is sent to every node. [`hints`] says which zone or node
-//! an endpoint is meant for; [`mirroring`] makes slices of Endpoints that somebody wrote.
+//! Every slice update is sent to every node, so `reconcile_slices` changes as few slices as
+//! possible.
+//!
+//! Upstream: `pkg/controller/endpointslice`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use client::client::Object;
-use client::informer::Changed;
-use client::plan::{Op, controlled_by};
-use client::{Action, Cache, Controller, Key, Plan, Wake};
+use client::informer::Delta;
+use client::plan::{Op, controller_ref};
+use client::{Action, Cache, Controller, Key, Plan, Trigger};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
 use serde_json::{Value, json};
 
 use super::endpoints::{
-    HEADLESS, Heard, Ports, TRIGGER_TIME, address, families, headless, hostname, ports_of,
-    published_pods_max, publishes_unready, reference, selected, services_of,
+    HEADLESS_LABEL, PublishedPods, ResolvedPorts, TRIGGER_TIME_ANNOTATION, hostname, ip_families,
+    is_headless, pod_ip, pod_reference, published_pods_max, publishes_not_ready, resolve_ports,
+    selected_pods, services_for_pod,
 };
 use crate::creation_limits::json_bytes;
-use crate::pod_control::{is_ended, is_ready};
+use crate::pod_control::{is_ready, is_terminal};
 
 pub(crate) mod hints;
 pub mod mirroring;
@@ -28,81 +32,92 @@ pub mod mirroring;
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
 const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 const MANAGER: &str = "endpointslice-controller.k8s.io";
-/// Endpoints of one slice.
+
+/// Maximum number of endpoints per slice.
 const SLICE_ENDPOINTS_MAX: usize = 100;
-/// Slices of one Service.
+
+/// Maximum number of slices per Service.
 const SLICES_MAX: usize = 2000;
+
 /// Total size, as JSON, of the metadata and ports that each slice of a Service repeats.
 const REPEATED_BYTES_MAX: usize = 8 << 20;
 const ZONE: &str = "topology.kubernetes.io/zone";
 
-/// A Service, the pods it selects with their nodes, and the slices there are.
+/// A Service, the pods it selects with their nodes, and its existing slices.
 #[derive(Debug)]
-pub struct Seen {
+pub struct EndpointSliceState {
     service: Arc<Service>,
     pods: Vec<(Arc<Pod>, Option<Arc<Node>>)>,
     slices: Vec<Arc<EndpointSlice>>,
-    /// Processors of ready nodes by zone, in thousandths; only where hints are to follow from them.
+    /// Allocatable millicores of ready nodes per zone. Empty unless topology-aware hints need it.
     zones: BTreeMap<String, i64>,
 }
 
-/// The slices of a Service that `manager` keeps.
-fn slices_of(cache: &Cache, key: &Key, manager: &str) -> Vec<Arc<EndpointSlice>> {
+/// Returns the Service's slices that are managed by `manager`, sorted by name.
+fn managed_slices(cache: &Cache, key: &Key, manager: &str) -> Vec<Arc<EndpointSlice>> {
     let mut slices =
-        cache.find::<EndpointSlice>("service", &format!("{}/{}", key.namespace, key.name));
+        cache.by_index::<EndpointSlice>("service", &format!("{}/{}", key.namespace, key.name));
     slices.retain(|slice| {
         slice.metadata.labels.as_ref().and_then(|l| l.get(MANAGED_BY)).is_some_and(|m| m == manager)
     });
     slices.sort_by(|a, b| a.metadata.name.cmp(&b.metadata.name));
+
     slices
 }
 
-/// A slice wakes the Service it is of.
-fn service_of(_: &Cache, changed: &Changed<'_>) -> Vec<Key> {
-    let slice = changed.any_as::<EndpointSlice>();
+/// Returns the Service that the changed slice belongs to.
+fn service_for_slice(_: &Cache, changed: &Delta<'_>) -> Vec<Key> {
+    let slice = changed.latest_as::<EndpointSlice>();
     let labels = slice.and_then(|s| s.metadata.labels.as_ref());
     let service = labels.and_then(|l| l.get(SERVICE_NAME));
     service.map(|name| Key::new(changed.key.namespace.clone(), name.clone())).into_iter().collect()
 }
 
-/// Writes EndpointSlices.
+/// Maintains the EndpointSlices of each Service with a selector.
 #[derive(Debug)]
-pub struct EndpointSlices;
+pub struct EndpointSliceController;
 
-impl Controller for EndpointSlices {
+impl Controller for EndpointSliceController {
     const NAME: &'static str = "endpointslice";
-    type Seen = Seen;
-    const WAKES: &'static [Wake] = &[
-        Wake::own("Service"),
-        Wake::keys("Pod", services_of),
-        Wake::keys("EndpointSlice", service_of),
-        Wake::keys("Node", hints::services_of),
+    type State = EndpointSliceState;
+    const TRIGGERS: &'static [Trigger] = &[
+        Trigger::own("Service"),
+        Trigger::keys("Pod", services_for_pod),
+        Trigger::keys("EndpointSlice", service_for_slice),
+        Trigger::keys("Node", hints::services_for_node),
     ];
 
-    fn observe(cache: &Cache, key: &Key) -> Option<Seen> {
-        let service = cache.at::<Service>(key)?;
+    fn observe(cache: &Cache, key: &Key) -> Option<EndpointSliceState> {
+        let service = cache.get_by_key::<Service>(key)?;
         let with_node = |pod: Arc<Pod>| {
             let node = pod
                 .spec
                 .as_ref()
                 .and_then(|s| s.node_name.as_ref())
                 .map(|name| cache.get::<Node>("", name));
-            // Nobody answers for a pod whose node is gone.
-            (!matches!(node, Some(None)) || publishes_unready(&service))
+
+            // Skip pods whose node no longer exists.
+            (!matches!(node, Some(None)) || publishes_not_ready(&service))
                 .then(|| (pod, node.flatten()))
         };
-        let pods = selected(cache, &service)?.into_iter().filter_map(with_node).collect();
-        let zones = hints::zones(cache, &service);
-        Some(Seen { pods, slices: slices_of(cache, key, MANAGER), zones, service })
+
+        let pods = selected_pods(cache, &service)?.into_iter().filter_map(with_node).collect();
+        let zones = hints::cpu_by_zone(cache, &service);
+        Some(EndpointSliceState {
+            pods,
+            slices: managed_slices(cache, key, MANAGER),
+            zones,
+            service,
+        })
     }
 
-    fn reconcile(seen: &Seen, _: Timestamp) -> Plan {
-        let service = &*seen.service;
+    fn reconcile(state: &EndpointSliceState, _: Timestamp) -> Plan {
+        let service = &*state.service;
         if service.spec.as_ref().and_then(|s| s.type_.as_deref()) == Some("ExternalName") {
             return Plan::new();
         }
 
-        let mut pods: Vec<_> = seen.pods.iter().filter(|(pod, _)| !is_ended(pod)).collect();
+        let mut pods: Vec<_> = state.pods.iter().filter(|(pod, _)| !is_terminal(pod)).collect();
         let pods_max = published_pods_max(service);
         let mut is_truncated = pods.len() > pods_max;
         if is_truncated {
@@ -110,74 +125,85 @@ impl Controller for EndpointSlices {
             pods.truncate(pods_max);
         }
 
-        let mut groups: BTreeMap<(String, Ports), Vec<Endpoint>> = BTreeMap::new();
-        for family in families(service) {
+        let mut groups: BTreeMap<(String, ResolvedPorts), Vec<Endpoint>> = BTreeMap::new();
+        for family in ip_families(service) {
             let mut endpoints = Vec::new();
             for (pod, node) in &pods {
-                let Some(ip) = address(pod, &family) else { continue };
-                endpoints
-                    .push((ports_of(service, pod), endpoint(service, pod, node.as_deref(), ip)));
+                let Some(ip) = pod_ip(pod, &family) else { continue };
+                endpoints.push((
+                    resolve_ports(service, pod),
+                    pod_to_endpoint(service, pod, node.as_deref(), ip),
+                ));
             }
-            hints::give(service, &seen.zones, endpoints.iter_mut().map(|(_, endpoint)| endpoint));
+
+            hints::assign_hints(
+                service,
+                &state.zones,
+                endpoints.iter_mut().map(|(_, endpoint)| endpoint),
+            );
+
             if endpoints.is_empty() {
-                // One slice without endpoints says that there are none.
-                groups.insert((family.clone(), Ports::new()), Vec::new());
+                // Publish an empty placeholder slice.
+                groups.insert((family.clone(), ResolvedPorts::new()), Vec::new());
             }
+
             for (ports, endpoint) in endpoints {
                 groups.entry((family.clone(), ports)).or_default().push(endpoint);
             }
         }
-        let wanted = groups.into_iter().map(|((family, ports), endpoints)| Wanted {
+        let desired = groups.into_iter().map(|((family, ports), endpoints)| EndpointGroup {
             family,
-            ports: ports.into_iter().map(port).collect(),
+            ports: ports.into_iter().map(endpoint_port).collect(),
             endpoints,
         });
-        let mut form = form(service);
-        form.metadata.annotations =
-            triggered(seen).map(|at| BTreeMap::from([(TRIGGER_TIME.to_owned(), at)]));
-        let mut wanted = wanted.collect();
-        is_truncated |= truncate_to_slice_limits(&mut wanted, &form);
-        let mut plan = settle(&seen.slices, wanted, &form);
+        let mut template = slice_template(service);
+        template.metadata.annotations = trigger_time(state)
+            .map(|at| BTreeMap::from([(TRIGGER_TIME_ANNOTATION.to_owned(), at)]));
+        let mut desired = desired.collect();
+        is_truncated |= truncate_to_slice_limits(&mut desired, &template);
+        let mut plan = reconcile_slices(&state.slices, desired, &template);
         let creates = plan.actions.iter().any(|action| matches!(action.op, Op::Create { .. }));
         if creates && service.metadata.deletion_timestamp.is_some() {
-            // It serves until it is gone, but new slices would only be collected again.
+            // Keep updating a terminating Service, but new slices would only be garbage collected.
             plan.actions
                 .retain(|action| !matches!(action.op, Op::Create { .. } | Op::Delete { .. }));
         }
-        plan.maybe(is_truncated.then(|| truncation_warning(service)))
+        plan.push_optional(is_truncated.then(|| truncation_warning(service)))
     }
 }
 
-/// When the first change came that these slices do not tell of yet.
-fn triggered(seen: &Seen) -> Option<String> {
-    let endpoints = seen.slices.iter().flat_map(|slice| slice.endpoints.iter().flatten());
-    let heard: Heard = endpoints
+/// Returns the time of the earliest change that the slices do not reflect yet.
+fn trigger_time(state: &EndpointSliceState) -> Option<String> {
+    let endpoints = state.slices.iter().flat_map(|slice| slice.endpoints.iter().flatten());
+    let published: PublishedPods = endpoints
         .map(|endpoint| {
             let uid = endpoint.target_ref.as_ref().and_then(|target| target.uid.clone());
             let ready = endpoint.conditions.as_ref().and_then(|c| c.ready);
             (uid, ready == Some(true))
         })
         .collect();
-    let heard = (!seen.slices.is_empty()).then_some(&heard);
-    let pods = seen.pods.iter().filter(|(pod, _)| !is_ended(pod));
-    let told = pods.map(|(pod, _)| (&**pod, counts_as_ready(&seen.service, pod)));
-    super::endpoints::triggered(&seen.service, heard, told)
+
+    let published = (!state.slices.is_empty()).then_some(&published);
+    let pods = state.pods.iter().filter(|(pod, _)| !is_terminal(pod));
+    let readiness = pods.map(|(pod, _)| (&**pod, counts_as_ready(&state.service, pod)));
+    super::endpoints::last_change_trigger_time(&state.service, published, readiness)
 }
 
 fn counts_as_ready(service: &Service, pod: &Pod) -> bool {
-    publishes_unready(service) || is_ready(pod) && pod.metadata.deletion_timestamp.is_none()
+    publishes_not_ready(service) || is_ready(pod) && pod.metadata.deletion_timestamp.is_none()
 }
 
-fn port(
+fn endpoint_port(
     (name, protocol, port, app_protocol): (String, String, i32, Option<String>),
 ) -> EndpointPort {
     EndpointPort { name: Some(name), protocol: Some(protocol), port: Some(port), app_protocol }
 }
 
-fn endpoint(service: &Service, pod: &Pod, node: Option<&Node>, ip: &str) -> Endpoint {
+fn pod_to_endpoint(service: &Service, pod: &Pod, node: Option<&Node>, ip: &str) -> Endpoint {
     let terminating = pod.metadata.deletion_timestamp.is_some();
     let serving = is_ready(pod);
     let labels = node.and_then(|node| node.metadata.labels.as_ref());
+
     Endpoint {
         addresses: vec![ip.to_owned()],
         conditions: Some(EndpointConditions {
@@ -188,47 +214,50 @@ fn endpoint(service: &Service, pod: &Pod, node: Option<&Node>, ip: &str) -> Endp
         node_name: pod.spec.as_ref().and_then(|s| s.node_name.clone()),
         zone: labels.and_then(|labels| labels.get(ZONE).cloned()),
         hostname: hostname(service, pod),
-        target_ref: Some(reference(pod)),
+        target_ref: Some(pod_reference(pod)),
         ..Endpoint::default()
     }
 }
 
-/// What all slices of a Service have in common: its labels, and whose they are.
-fn form(service: &Service) -> EndpointSlice {
+/// Returns the metadata that all slices of a Service share: labels and owner.
+fn slice_template(service: &Service) -> EndpointSlice {
     let mut labels = service.metadata.labels.clone().unwrap_or_default();
     let name = service.metadata.name.clone().unwrap_or_default();
     labels.insert(SERVICE_NAME.into(), name.clone());
     labels.insert(MANAGED_BY.into(), MANAGER.into());
-    if headless(service) {
-        labels.insert(HEADLESS.into(), String::new());
+
+    if is_headless(service) {
+        labels.insert(HEADLESS_LABEL.into(), String::new());
     } else {
-        labels.remove(HEADLESS);
+        labels.remove(HEADLESS_LABEL);
     }
-    let mut form = EndpointSlice::default();
-    form.metadata.generate_name = Some(format!("{name}-"));
-    form.metadata.namespace.clone_from(&service.metadata.namespace);
-    form.metadata.labels = Some(labels);
-    form.metadata.owner_references = Some(vec![controlled_by(service)]);
-    form
+
+    let mut template = EndpointSlice::default();
+    template.metadata.generate_name = Some(format!("{name}-"));
+    template.metadata.namespace.clone_from(&service.metadata.namespace);
+    template.metadata.labels = Some(labels);
+    template.metadata.owner_references = Some(vec![controller_ref(service)]);
+
+    template
 }
 
-/// The endpoints of one family that have the same ports.
+/// The desired endpoints of one IP family and port set.
 #[derive(Debug)]
-struct Wanted {
+struct EndpointGroup {
     family: String,
     ports: Vec<EndpointPort>,
     endpoints: Vec<Endpoint>,
 }
 
-/// Drops the endpoints that exceed [`SLICES_MAX`] or [`REPEATED_BYTES_MAX`], and returns whether
-/// there were any. Every slice repeats the metadata of `form` and the ports of its group.
-fn truncate_to_slice_limits(wanted: &mut Vec<Wanted>, form: &EndpointSlice) -> bool {
-    let metadata_bytes = json_bytes(&form.metadata);
+/// Drops the endpoints that exceed `SLICES_MAX` or `REPEATED_BYTES_MAX`, and returns whether there
+/// were any. Every slice repeats the metadata of `template` and the ports of its group.
+fn truncate_to_slice_limits(desired: &mut Vec<EndpointGroup>, template: &EndpointSlice) -> bool {
+    let metadata_bytes = json_bytes(&template.metadata);
     let mut slices_left = SLICES_MAX;
     let mut bytes_left = REPEATED_BYTES_MAX;
     let mut is_truncated = false;
 
-    wanted.retain_mut(|group| {
+    desired.retain_mut(|group| {
         let slice_bytes = metadata_bytes + json_bytes(&group.ports);
         let needed = group.endpoints.len().div_ceil(SLICE_ENDPOINTS_MAX).max(1);
         let granted = needed.min(slices_left).min(bytes_left / slice_bytes);
@@ -255,78 +284,95 @@ fn port_key(port: &EndpointPort) -> PortKey<'_> {
     (&port.name, &port.protocol, port.port, &port.app_protocol)
 }
 
-/// What an endpoint is known by while what is said of it changes.
-fn identity(endpoint: &Endpoint) -> (Vec<String>, Option<String>) {
+/// Returns the key that identifies an endpoint across updates: its addresses and pod UID.
+fn endpoint_key(endpoint: &Endpoint) -> (Vec<String>, Option<String>) {
     let uid = endpoint.target_ref.as_ref().and_then(|target| target.uid.clone());
     (endpoint.addresses.clone(), uid)
 }
 
-/// Makes `slices` say what is wanted. Endpoints stay in their slices; new ones go to slices that change anyway, then to
-/// those with room.
-fn settle(slices: &[Arc<EndpointSlice>], wanted: Vec<Wanted>, form: &EndpointSlice) -> Plan {
-    let mut left: Vec<&Arc<EndpointSlice>> = slices.iter().collect();
+/// Plans the changes from `slices` to the desired endpoints. Existing endpoints stay in their
+/// slices. New ones go first to slices that change anyway, then to slices with free capacity.
+fn reconcile_slices(
+    slices: &[Arc<EndpointSlice>],
+    desired: Vec<EndpointGroup>,
+    template: &EndpointSlice,
+) -> Plan {
+    let mut unmatched: Vec<&Arc<EndpointSlice>> = slices.iter().collect();
     let mut plan = Plan::new();
-    for group in wanted {
+    for group in desired {
         let group_ports: BTreeSet<_> = group.ports.iter().map(port_key).collect();
-        let alike = |slice: &EndpointSlice| {
+        let matches_group = |slice: &EndpointSlice| {
             let ports = slice.ports.as_deref().unwrap_or_default();
             slice.address_type == group.family
                 && ports.len() == group.ports.len()
                 && ports.iter().all(|port| group_ports.contains(&port_key(port)))
         };
-        let (same, others) = left.into_iter().partition(|slice| alike(slice));
-        left = others;
+
+        let (same, others) = unmatched.into_iter().partition(|slice| matches_group(slice));
+        unmatched = others;
+
         if group.endpoints.is_empty() {
-            // Any slice of the family will do.
-            let any = left.iter().position(|slice| slice.address_type == group.family);
-            let kept = same.first().copied().or_else(|| any.map(|at| left.remove(at)));
-            left.extend(same.into_iter().skip(1));
-            let empty = filled(form, &group.family, &[], Vec::new());
+            // Reuse any slice of the family as the placeholder.
+            let any = unmatched.iter().position(|slice| slice.address_type == group.family);
+            let kept = same.first().copied().or_else(|| any.map(|at| unmatched.remove(at)));
+            unmatched.extend(same.into_iter().skip(1));
+
+            let empty = build_slice(template, &group.family, &[], Vec::new());
             plan = match kept {
-                Some(kept) => plan.maybe(changed(kept, &empty)),
+                Some(kept) => plan.push_optional(patch_if_changed(kept, &empty)),
                 None => plan.push(Action::create(&empty)),
             };
+
             continue;
         }
-        plan = distribute(plan, &same, group, form);
+
+        plan = distribute_endpoints(plan, &same, group, template);
     }
-    plan.each(left, |slice| Action::delete(&**slice))
+
+    plan.push_each(unmatched, |slice| Action::delete(&**slice))
 }
 
-fn distribute(
+fn distribute_endpoints(
     mut plan: Plan,
     same: &[&Arc<EndpointSlice>],
-    group: Wanted,
-    form: &EndpointSlice,
+    group: EndpointGroup,
+    template: &EndpointSlice,
 ) -> Plan {
     let mut new: BTreeMap<_, Endpoint> =
-        group.endpoints.into_iter().map(|endpoint| (identity(&endpoint), endpoint)).collect();
+        group.endpoints.into_iter().map(|endpoint| (endpoint_key(&endpoint), endpoint)).collect();
     let mut kept: Vec<(&Arc<EndpointSlice>, Vec<Endpoint>, bool)> = Vec::new();
+
     for slice in same {
         let old = slice.endpoints.as_deref().unwrap_or_default();
-        let stay: Vec<Endpoint> = old.iter().filter_map(|e| new.remove(&identity(e))).collect();
-        let changes = stay != old;
-        kept.push((slice, stay, changes));
+        let retained: Vec<Endpoint> =
+            old.iter().filter_map(|e| new.remove(&endpoint_key(e))).collect();
+        let changes = retained != old;
+        kept.push((slice, retained, changes));
     }
-    // Those that change anyway come first, the fuller ones before the emptier.
-    kept.sort_by_key(|(_, stay, changes)| (!changes, std::cmp::Reverse(stay.len())));
+
+    // Fill slices that change anyway first, fullest first.
+    kept.sort_by_key(|(_, retained, changes)| (!changes, std::cmp::Reverse(retained.len())));
     let mut new: Vec<Endpoint> = new.into_values().collect();
     for (slice, mut endpoints, _) in kept {
-        let room = SLICE_ENDPOINTS_MAX.saturating_sub(endpoints.len()).min(new.len());
-        endpoints.extend(new.drain(..room));
+        let free = SLICE_ENDPOINTS_MAX.saturating_sub(endpoints.len()).min(new.len());
+        endpoints.extend(new.drain(..free));
         plan = if endpoints.is_empty() {
             plan.push(Action::delete(&**slice))
         } else {
-            plan.maybe(changed(slice, &filled(form, &group.family, &group.ports, endpoints)))
+            plan.push_optional(patch_if_changed(
+                slice,
+                &build_slice(template, &group.family, &group.ports, endpoints),
+            ))
         };
     }
-    plan.each(new.chunks(SLICE_ENDPOINTS_MAX), |chunk| {
-        Action::create(&filled(form, &group.family, &group.ports, chunk.to_vec()))
+
+    plan.push_each(new.chunks(SLICE_ENDPOINTS_MAX), |chunk| {
+        Action::create(&build_slice(template, &group.family, &group.ports, chunk.to_vec()))
     })
 }
 
-fn filled(
-    form: &EndpointSlice,
+fn build_slice(
+    template: &EndpointSlice,
     family: &str,
     ports: &[EndpointPort],
     endpoints: Vec<Endpoint>,
@@ -335,27 +381,30 @@ fn filled(
         address_type: family.to_owned(),
         ports: Some(ports.to_vec()).filter(|p| !p.is_empty()),
         endpoints: Some(endpoints),
-        ..form.clone()
+        ..template.clone()
     }
 }
 
-/// The patch that makes `old` what is wanted, if it is not.
-fn changed(old: &Arc<EndpointSlice>, wanted: &EndpointSlice) -> Option<Action> {
-    let of = |slice: &EndpointSlice| {
+/// Returns the patch from `old` to `desired`, or `None` if at most the trigger time differs.
+fn patch_if_changed(old: &Arc<EndpointSlice>, desired: &EndpointSlice) -> Option<Action> {
+    let content = |slice: &EndpointSlice| {
         (
             slice.endpoints.clone().unwrap_or_default(),
             slice.ports.clone().unwrap_or_default(),
             slice.metadata.labels.clone().unwrap_or_default(),
         )
     };
-    let lasting = |slice: &EndpointSlice| {
+
+    let stable_annotations = |slice: &EndpointSlice| {
         let mut annotations = slice.metadata.annotations.clone().unwrap_or_default();
-        annotations.remove(TRIGGER_TIME);
+        annotations.remove(TRIGGER_TIME_ANNOTATION);
         annotations
     };
-    if of(old) == of(wanted) && lasting(old) == lasting(wanted) {
+
+    if content(old) == content(desired) && stable_annotations(old) == stable_annotations(desired) {
         return None;
     }
+
     let replaced = |old: &Option<BTreeMap<String, String>>,
                     new: &Option<BTreeMap<String, String>>| {
         let mut map = json!(new.clone().unwrap_or_default());
@@ -364,15 +413,17 @@ fn changed(old: &Arc<EndpointSlice>, wanted: &EndpointSlice) -> Option<Action> {
                 map[name] = Value::Null;
             }
         }
+
         map
     };
+
     let change = json!({
         "metadata": {
-            "labels": replaced(&old.metadata.labels, &wanted.metadata.labels),
-            "annotations": replaced(&old.metadata.annotations, &wanted.metadata.annotations),
+            "labels": replaced(&old.metadata.labels, &desired.metadata.labels),
+            "annotations": replaced(&old.metadata.annotations, &desired.metadata.annotations),
         },
-        "endpoints": wanted.endpoints,
-        "ports": wanted.ports,
+        "endpoints": desired.endpoints,
+        "ports": desired.ports,
     });
     Some(Action::merge(&**old, change))
 }

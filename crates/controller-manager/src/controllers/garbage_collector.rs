@@ -1,9 +1,11 @@
-//! The garbage collector: dependents go when their owners are gone, before them, or are let go.
+//! The garbage collector: background, foreground and orphan deletion through owner references.
 //!
-//! One graph of all objects by uid, kept by a watch of every kind's metadata; [`Graph::decide`] is pure. An owner that the
-//! graph does not know may only not have been seen yet: nothing goes before the API server was asked. The same holds
-//! for dependents: an owner that waits for them goes when all watches have caught up. Specified by
-//! <https://kubernetes.io/docs/concepts/architecture/garbage-collection/>.
+//! Metadata watches on every resource feed a dependency graph keyed by UID, and
+//! `DependencyGraph::decide` is pure. Because watches can lag, an owner missing from the graph is
+//! confirmed with the API server before a dependent is deleted, and an owner's finalizer is removed
+//! only after the watches have caught up.
+//!
+//! Upstream: `pkg/controller/garbagecollector`.
 
 mod owners;
 
@@ -12,7 +14,7 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::client::{Delete, Scope};
+use client::client::{DeleteOptions, Scope};
 use client::{Client, Key, Kind, Patch, Recorder};
 use daemon::{Backoff, Context};
 use futures::StreamExt as _;
@@ -24,43 +26,52 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use wire::apiserver as pb;
 
-use super::resource_quota::Dirty;
-use owners::{Kinds, Unsettled};
+use super::resource_quota::DirtyQuotas;
+use owners::{GcError, OwnerResolver};
 
 const ORPHAN: &str = "orphan";
 const FOREGROUND: &str = "foregroundDeletion";
-/// How often the list of kinds is read again if no definition changes.
-const KINDS_EVERY: Duration = Duration::from_secs(30);
-/// How long after one did, and once more, in case the server was not done with it.
-const KINDS_AFTER: Duration = Duration::from_millis(100);
-const KINDS_AGAIN: Duration = Duration::from_secs(1);
-/// Where kinds come from.
-const DEFINITIONS: &str = "customresourcedefinitions";
-/// How many of the objects that went are remembered.
-const GONE_MAX: usize = 20_000;
-/// Objects about which something is done at the same time.
-const SETTLED_AT_ONCE: usize = 64;
-const RETRY_FIRST: Duration = Duration::from_millis(100);
-const RETRY_MOST: Duration = Duration::from_secs(30);
-/// Kinds that come and go by the thousand and own nothing.
-const IGNORED: [&str; 1] = ["events"];
-/// How long all others wait for a kind that cannot be listed.
+
+/// Discovery interval when no CRD changes.
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Delay of discovery after a CRD change. It repeats after `DISCOVERY_RECHECK`, in case the
+/// resource was not served yet.
+const DISCOVERY_DELAY: Duration = Duration::from_millis(100);
+const DISCOVERY_RECHECK: Duration = Duration::from_secs(1);
+
+/// The resource whose changes trigger discovery.
+const CRD_RESOURCE: &str = "customresourcedefinitions";
+
+/// Number of deleted UIDs to remember.
+const MAX_DELETED_UIDS: usize = 20_000;
+
+/// Maximum number of objects processed concurrently.
+const MAX_CONCURRENT_ACTIONS: usize = 64;
+const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
+
+/// High-churn resources that never own anything.
+const IGNORED_RESOURCES: [&str; 1] = ["events"];
+
+/// How long collection waits for a resource that cannot be listed.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long they wait for a watch that is behind.
+
+/// How long finalizer removal waits for a lagging watch.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The metadata that matters here.
+/// The object metadata that the garbage collector needs.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct Meta {
+struct GcMetadata {
     deletion_timestamp: Option<String>,
     finalizers: Vec<String>,
-    owner_references: Vec<Owner>,
+    owner_references: Vec<OwnerRef>,
 }
 
 #[derive(Debug, Default, Clone, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct Owner {
+struct OwnerRef {
     api_version: String,
     kind: String,
     name: String,
@@ -70,25 +81,27 @@ struct Owner {
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct Partial {
-    metadata: Meta,
+struct PartialObject {
+    metadata: GcMetadata,
 }
 
-/// One object.
+/// An object in the dependency graph.
 #[derive(Debug, Clone, PartialEq)]
-struct Node {
+struct GraphNode {
     kind: Arc<Kind>,
     key: Key,
     revision: i64,
     deleting: bool,
     finalizers: Vec<String>,
-    owners: Vec<Owner>,
+    owners: Vec<OwnerRef>,
 }
 
-impl Node {
-    fn read(kind: &Arc<Kind>, object: &pb::Object) -> Self {
-        let Partial { mut metadata } = serde_json::from_slice(&object.json).unwrap_or_default();
+impl GraphNode {
+    fn from_object(kind: &Arc<Kind>, object: &pb::Object) -> Self {
+        let PartialObject { mut metadata } =
+            serde_json::from_slice(&object.json).unwrap_or_default();
         metadata.owner_references.shrink_to_fit();
+
         Self {
             kind: kind.clone(),
             key: Key::new(object.namespace.clone(), object.name.clone()),
@@ -104,30 +117,37 @@ impl Node {
     }
 }
 
-/// What is to be done about an object.
+/// An action on one object.
 #[derive(Debug, Clone, PartialEq)]
-enum Step {
-    /// Delete it, with this propagation policy, if it is true that the owners are gone.
-    Delete { node: Node, uid: String, propagation: &'static str, gone: Vec<Owner> },
-    /// Take a finalizer off.
-    Unfinalize { kind: Arc<Kind>, key: Key, uid: String, finalizer: &'static str },
-    /// Take owners off, if it is true that those in `gone` are.
-    Disown { kind: Arc<Kind>, key: Key, uid: String, owners: Vec<String>, gone: Vec<Owner> },
-    /// Its owners need not wait for it.
+enum GcAction {
+    /// Deletes the object with this propagation policy, after confirming that the `unconfirmed`
+    /// owners are gone.
+    Delete { node: GraphNode, uid: String, propagation: &'static str, unconfirmed: Vec<OwnerRef> },
+    /// Removes a finalizer.
+    RemoveFinalizer { kind: Arc<Kind>, key: Key, uid: String, finalizer: &'static str },
+    /// Removes owner references, after confirming that the `unconfirmed` owners are gone.
+    RemoveOwners {
+        kind: Arc<Kind>,
+        key: Key,
+        uid: String,
+        owners: Vec<String>,
+        unconfirmed: Vec<OwnerRef>,
+    },
+    /// Clears `blockOwnerDeletion` on all owner references.
     Unblock { kind: Arc<Kind>, key: Key, uid: String },
 }
 
-/// All objects and who owns whom.
+/// The ownership graph of all objects, keyed by UID.
 #[derive(Debug, Default)]
-struct Graph {
-    nodes: HashMap<String, Node>,
+struct DependencyGraph {
+    nodes: HashMap<String, GraphNode>,
     dependents: HashMap<String, BTreeSet<String>>,
     dirty: BTreeSet<String>,
-    /// Those with an owner of a kind that nobody knows yet.
-    strays: BTreeSet<String>,
-    /// Those that were seen to go, by a hash of their uid.
-    gone: HashSet<u64>,
-    gone_order: VecDeque<u64>,
+    /// Objects with an owner whose kind is not in discovery yet.
+    unknown_owner_kind: BTreeSet<String>,
+    /// Hashed UIDs of objects whose deletion was observed.
+    deleted_uids: HashSet<u64>,
+    deletion_order: VecDeque<u64>,
 }
 
 fn hash(uid: &str) -> u64 {
@@ -136,92 +156,108 @@ fn hash(uid: &str) -> u64 {
     hasher.finish()
 }
 
-impl Graph {
-    /// Owners of an object that are not in sight; those that were seen to go need not be asked for.
-    fn missing<'n>(&self, node: &'n Node) -> (Vec<&'n Owner>, Vec<Owner>) {
-        let there = |owner: &&Owner| {
+impl DependencyGraph {
+    /// Splits a node's owners into those that are in the graph and those that are not.
+    fn classify_owners<'n>(&self, node: &'n GraphNode) -> (Vec<&'n OwnerRef>, Vec<OwnerRef>) {
+        let present = |owner: &&OwnerRef| {
             let found = self.nodes.get(&owner.uid).map(|owner| owner.key.namespace.as_str());
             found.is_some_and(|namespace| namespace.is_empty() || *namespace == node.key.namespace)
         };
-        let (there, missing): (Vec<&Owner>, Vec<&Owner>) = node.owners.iter().partition(there);
-        (there, missing.into_iter().cloned().collect())
+
+        let (present, missing): (Vec<&OwnerRef>, Vec<&OwnerRef>) =
+            node.owners.iter().partition(present);
+        (present, missing.into_iter().cloned().collect())
     }
 
-    /// Whether an owner is in a namespace from which it cannot own the object at `key`.
-    fn is_elsewhere(&self, owner: &Owner, key: &Key) -> bool {
+    /// Returns whether the owner is in another namespace than the object at `key`, which makes the
+    /// reference invalid.
+    fn is_in_other_namespace(&self, owner: &OwnerRef, key: &Key) -> bool {
         let found = self.nodes.get(&owner.uid).map(|owner| owner.key.namespace.as_str());
         found.is_some_and(|namespace| !namespace.is_empty() && namespace != key.namespace)
     }
 
-    /// Those that nobody has seen go.
-    fn unsure(&self, missing: &[Owner]) -> Vec<Owner> {
-        missing.iter().filter(|owner| !self.gone.contains(&hash(&owner.uid))).cloned().collect()
+    /// Returns the missing owners whose deletion was not observed.
+    fn unconfirmed_owners(&self, missing: &[OwnerRef]) -> Vec<OwnerRef> {
+        missing
+            .iter()
+            .filter(|owner| !self.deleted_uids.contains(&hash(&owner.uid)))
+            .cloned()
+            .collect()
     }
 
-    fn put(&mut self, uid: &str, node: Node) {
-        // Most changes of an object are none to us.
+    fn upsert(&mut self, uid: &str, node: GraphNode) {
+        // Most updates do not affect ownership.
         if let Some(old) = self.nodes.get_mut(uid) {
             old.revision = node.revision;
             if *old == node {
                 return;
             }
         }
+
         self.unlink(uid);
-        // An owner that it no longer has may have waited for just that.
+
+        // A former owner may have been waiting for this reference to be removed.
         let before = self.nodes.get(uid).map(|old| old.owners.clone()).unwrap_or_default();
         self.dirty.extend(before.into_iter().map(|owner| owner.uid));
+
         for owner in &node.owners {
             self.dependents.entry(owner.uid.clone()).or_default().insert(uid.to_owned());
             self.dirty.insert(owner.uid.clone());
         }
+
         if node.waits_for(FOREGROUND) {
-            // Nothing else may ever happen to them.
+            // Queue the dependents, which may get no event of their own.
             self.dirty.extend(self.dependents.get(uid).into_iter().flatten().cloned());
         }
+
         if node.deleting || !node.owners.is_empty() {
             self.dirty.insert(uid.to_owned());
         }
+
         self.nodes.insert(uid.to_owned(), node);
     }
 
-    /// An object was seen to go.
+    /// Records the observed deletion of an object.
     fn remove(&mut self, uid: &str) {
         if self.forget(uid) {
-            self.gone.insert(hash(uid));
-            self.gone_order.push_back(hash(uid));
-            if self.gone_order.len() > GONE_MAX
-                && let Some(oldest) = self.gone_order.pop_front()
+            self.deleted_uids.insert(hash(uid));
+            self.deletion_order.push_back(hash(uid));
+
+            if self.deletion_order.len() > MAX_DELETED_UIDS
+                && let Some(oldest) = self.deletion_order.pop_front()
             {
-                self.gone.remove(&oldest);
+                self.deleted_uids.remove(&oldest);
             }
         }
     }
 
-    /// An object is out of sight, which says nothing about whether it is there. Whether it was known.
+    /// Drops an object from the graph without treating it as deleted. Returns whether it was
+    /// present.
     fn forget(&mut self, uid: &str) -> bool {
         self.unlink(uid);
         let node = self.nodes.remove(uid);
         let known = node.is_some();
         self.dirty.extend(node.into_iter().flat_map(|node| node.owners).map(|o| o.uid));
         self.dirty.extend(self.dependents.get(uid).into_iter().flatten().cloned());
+
         known
     }
 
-    /// The objects of a kind.
-    fn of_kind(&self, kind: &Kind) -> Vec<String> {
+    /// Returns the UIDs of all objects of a kind.
+    fn uids_of_kind(&self, kind: &Kind) -> Vec<String> {
         let found = self.nodes.iter().filter(|(_, node)| *node.kind == *kind);
         found.map(|(uid, _)| uid.clone()).collect()
     }
 
-    /// Looks again at those whose owners' kinds were unknown.
-    fn place(&mut self) {
-        self.dirty.append(&mut self.strays);
+    /// Requeues objects whose owners' kinds were unknown.
+    fn requeue_unknown_owner_kinds(&mut self) {
+        self.dirty.append(&mut self.unknown_owner_kind);
     }
 
-    /// Looks again at those with owners that are not in sight. They were there when the API server was asked, and may have
-    /// gone before a new watch began, so that nothing was heard of it.
-    fn doubt(&mut self) {
-        let unseen = |owner: &Owner| !self.nodes.contains_key(&owner.uid);
+    /// Requeues objects with owners that are not in the graph. Such an owner may have been deleted
+    /// between a lookup and the start of a watch, which produces no event.
+    fn requeue_missing_owners(&mut self) {
+        let unseen = |owner: &OwnerRef| !self.nodes.contains_key(&owner.uid);
         let lost = self.nodes.iter().filter(|(_, node)| node.owners.iter().any(unseen));
         let lost: Vec<String> = lost.map(|(uid, _)| uid.clone()).collect();
         self.dirty.extend(lost);
@@ -238,82 +274,92 @@ impl Graph {
         }
     }
 
-    fn children(&self, uid: &str) -> impl Iterator<Item = (&String, &Node)> {
+    fn children(&self, uid: &str) -> impl Iterator<Item = (&String, &GraphNode)> {
         let uids = self.dependents.get(uid).into_iter().flatten();
         uids.filter_map(|uid| self.nodes.get_key_value(uid))
     }
 
-    /// What to do about one object.
-    fn decide(&self, uid: &str) -> Vec<Step> {
+    /// Returns the actions to take for one object.
+    fn decide(&self, uid: &str) -> Vec<GcAction> {
         let Some(node) = self.nodes.get(uid) else { return Vec::new() };
         if node.waits_for(ORPHAN) {
-            return self.let_go(uid, node);
+            return self.orphan_dependents(uid, node);
         }
         if node.waits_for(FOREGROUND) {
-            return self.before(uid, node);
+            return self.finish_foreground_deletion(uid, node);
         }
         if node.deleting || node.owners.is_empty() {
             return Vec::new();
         }
-        let (there, missing) = self.missing(node);
-        let gone = self.unsure(&missing);
-        let (leaving, staying): (Vec<&Owner>, Vec<&Owner>) =
-            there.into_iter().partition(|o| self.nodes[&o.uid].waits_for(FOREGROUND));
-        let (kind, key, uid) = (node.kind.clone(), node.key.clone(), uid.to_owned());
-        if !staying.is_empty() {
+
+        let (present, missing) = self.classify_owners(node);
+        let unconfirmed = self.unconfirmed_owners(&missing);
+        let (waiting, solid): (Vec<&OwnerRef>, Vec<&OwnerRef>) =
+            present.into_iter().partition(|o| self.nodes[&o.uid].waits_for(FOREGROUND));
+        let kind = node.kind.clone();
+        let key = node.key.clone();
+        let uid = uid.to_owned();
+
+        if !solid.is_empty() {
             let owners: Vec<String> =
-                missing.iter().chain(leaving).map(|owner| owner.uid.clone()).collect();
+                missing.iter().chain(waiting).map(|owner| owner.uid.clone()).collect();
             if owners.is_empty() {
                 return Vec::new();
             }
-            return vec![Step::Disown { kind, key, uid, owners, gone }];
+
+            return vec![GcAction::RemoveOwners { kind, key, uid, owners, unconfirmed }];
         }
+
         let mut steps = Vec::new();
-        let waits = !leaving.is_empty() && self.children(&uid).next().is_some();
+        let waits = !waiting.is_empty() && self.children(&uid).next().is_some();
         if waits && self.children(&uid).any(|(_, child)| child.waits_for(FOREGROUND)) {
-            // Perhaps a circle, in which each would wait for the next.
-            steps.push(Step::Unblock { kind, key, uid: uid.clone() });
+            // Break a possible ownership cycle, in which each object would wait for the next.
+            steps.push(GcAction::Unblock { kind, key, uid: uid.clone() });
         }
-        // A policy takes the finalizers of the others off, so the object's own choice is repeated.
+
+        // A propagation policy replaces the other policies' finalizers, so repeat the one that the
+        // object already has.
         let has = |finalizer| node.finalizers.iter().any(|f| f == finalizer);
         let propagation = match waits || has(FOREGROUND) {
             true => "Foreground",
             false if has(ORPHAN) => "Orphan",
             false => "Background",
         };
-        steps.push(Step::Delete { node: node.clone(), uid, propagation, gone });
+        steps.push(GcAction::Delete { node: node.clone(), uid, propagation, unconfirmed });
+
         steps
     }
 
-    /// The dependents lose this owner, then it goes.
-    fn let_go(&self, uid: &str, node: &Node) -> Vec<Step> {
-        let mut steps: Vec<Step> = self
+    /// Orphan deletion: removes the owner from its dependents, then removes the finalizer.
+    fn orphan_dependents(&self, uid: &str, node: &GraphNode) -> Vec<GcAction> {
+        let mut steps: Vec<GcAction> = self
             .children(uid)
-            .map(|(child, n)| Step::Disown {
+            .map(|(child, n)| GcAction::RemoveOwners {
                 kind: n.kind.clone(),
                 key: n.key.clone(),
                 uid: child.clone(),
                 owners: vec![uid.to_owned()],
-                gone: Vec::new(),
+                unconfirmed: Vec::new(),
             })
             .collect();
+
         if steps.is_empty() {
-            steps.push(without(uid, node, ORPHAN));
+            steps.push(remove_finalizer(uid, node, ORPHAN));
         }
         steps
     }
 
-    /// The dependents that block it go first, then it goes.
-    fn before(&self, uid: &str, node: &Node) -> Vec<Step> {
+    /// Foreground deletion: removes the finalizer once no blocking dependents remain.
+    fn finish_foreground_deletion(&self, uid: &str, node: &GraphNode) -> Vec<GcAction> {
         let blocking = self
             .children(uid)
             .any(|(_, child)| child.owners.iter().any(|o| o.uid == uid && o.block_owner_deletion));
-        if blocking { Vec::new() } else { vec![without(uid, node, FOREGROUND)] }
+        if blocking { Vec::new() } else { vec![remove_finalizer(uid, node, FOREGROUND)] }
     }
 }
 
-fn without(uid: &str, node: &Node, finalizer: &'static str) -> Step {
-    Step::Unfinalize {
+fn remove_finalizer(uid: &str, node: &GraphNode, finalizer: &'static str) -> GcAction {
+    GcAction::RemoveFinalizer {
         kind: node.kind.clone(),
         key: node.key.clone(),
         uid: uid.to_owned(),
@@ -321,250 +367,292 @@ fn without(uid: &str, node: &Node, finalizer: &'static str) -> Step {
     }
 }
 
-/// What the collector's tasks share.
+/// State shared by the garbage collector's tasks.
 #[derive(Debug)]
-struct Shared {
+struct GarbageCollector {
     client: Client,
     recorder: Recorder,
-    graph: Mutex<Graph>,
-    kinds: Kinds,
-    /// There is something to collect, perhaps.
-    woken: Notify,
-    /// The list of kinds is old.
-    outdated: Notify,
-    /// Where something goes, quotas are counted again.
-    counted: Arc<Dirty>,
+    graph: Mutex<DependencyGraph>,
+    kinds: OwnerResolver,
+    /// Signals that the graph may have dirty objects.
+    work_available: Notify,
+    /// Signals that discovery is out of date.
+    discovery_stale: Notify,
+    /// Namespaces whose quota usage must be recalculated after a deletion.
+    dirty_quotas: Arc<DirtyQuotas>,
     /// A StorageVersionMigration has changed.
     migrations: Arc<Notify>,
 }
 
-/// A kind that is watched.
+/// The handle of one resource's watch.
 #[derive(Debug)]
-struct Followed {
-    /// The revision up to which the graph has the kind; 0 while no watch runs that has brought all of it.
-    reached: watch::Receiver<i64>,
+struct MonitorHandle {
+    /// The revision up to which the graph reflects this resource, or 0 while no watch is synced.
+    synced_revision: watch::Receiver<i64>,
     since: Instant,
-    end: CancellationToken,
+    stop: CancellationToken,
 }
 
-/// Collects until `leading` ends.
+/// Runs the garbage collector until `leading` is cancelled.
 pub async fn run(
     client: Client,
     ctx: Context,
-    counted: Arc<Dirty>,
+    dirty_quotas: Arc<DirtyQuotas>,
     migrations: Arc<Notify>,
     leading: CancellationToken,
 ) {
-    let shared = Arc::new(Shared {
+    let gc = Arc::new(GarbageCollector {
         recorder: Recorder::start(client.clone(), "garbage-collector-controller", "", &ctx),
         client,
         graph: Mutex::default(),
-        kinds: Kinds::default(),
-        woken: Notify::new(),
-        outdated: Notify::new(),
-        counted,
+        kinds: OwnerResolver::default(),
+        work_available: Notify::new(),
+        discovery_stale: Notify::new(),
+        dirty_quotas,
         migrations,
     });
-    let mut followed: BTreeMap<Kind, Followed> = BTreeMap::new();
-    let (mut refresh, mut changed) = (Instant::now(), false);
-    // Tried again together: with a retry of its own for each there would soon be nothing else.
-    let (mut failed, mut retry) = (Vec::new(), Instant::now());
-    let [mut unread, mut unsettled] = [(); 2].map(|()| Backoff::new(RETRY_FIRST, KINDS_AGAIN));
+
+    let mut monitors: BTreeMap<Kind, MonitorHandle> = BTreeMap::new();
+    let mut refresh = Instant::now();
+    let mut changed = false;
+
+    // Retry all failures on one timer, so that retries cannot crowd out other work.
+    let mut failed = Vec::new();
+    let mut retry = Instant::now();
+    let [mut discovery_backoff, mut retry_backoff] =
+        [(); 2].map(|()| Backoff::new(INITIAL_BACKOFF, DISCOVERY_RECHECK));
+
     loop {
         tokio::select! {
             () = leading.cancelled() => return,
-            () = tokio::time::sleep_until(refresh) => match shared.client.resources().await {
+            () = tokio::time::sleep_until(refresh) => match gc.client.resources().await {
                 Ok(kinds) => {
-                    shared.kinds.set(&kinds);
+                    gc.kinds.set(&kinds);
                     let kinds = collectable(kinds).into_keys().collect();
-                    follow(&shared, kinds, &mut followed, &ctx, &leading);
-                    shared.graph.lock().place();
-                    shared.woken.notify_one();
-                    let next = if std::mem::take(&mut changed) { KINDS_AGAIN } else { KINDS_EVERY };
+                    sync_monitors(&gc, kinds, &mut monitors, &ctx, &leading);
+                    gc.graph.lock().requeue_unknown_owner_kinds();
+                    gc.work_available.notify_one();
+                    let next = if std::mem::take(&mut changed) { DISCOVERY_RECHECK } else { DISCOVERY_INTERVAL };
                     refresh = Instant::now() + next;
                 }
                 Err(error) => {
-                    tracing::info!(%error, "kinds could not be read, trying again");
-                    refresh = Instant::now() + unread.delay();
+                    tracing::info!(%error, "API discovery failed, will retry");
+                    refresh = Instant::now() + discovery_backoff.delay();
                 }
             },
-            () = shared.outdated.notified() => {
-                // Never later than before, or a steady stream of changes would put it off for good.
-                refresh = refresh.min(Instant::now() + KINDS_AFTER);
+            () = gc.discovery_stale.notified() => {
+                // Never postpone the refresh, or a stream of CRD changes would starve it.
+                refresh = refresh.min(Instant::now() + DISCOVERY_DELAY);
                 changed = true;
             }
             () = tokio::time::sleep_until(retry), if !failed.is_empty() => {
-                shared.graph.lock().dirty.extend(failed.drain(..));
-                shared.woken.notify_one();
+                gc.graph.lock().dirty.extend(failed.drain(..));
+                gc.work_available.notify_one();
             }
-            () = shared.woken.notified() => {
-                let synced = |f: &Followed| *f.reached.borrow() > 0 || f.since.elapsed() >= SYNC_TIMEOUT;
-                if !followed.values().all(synced) || followed.is_empty() {
+            () = gc.work_available.notified() => {
+                let synced = |f: &MonitorHandle| *f.synced_revision.borrow() > 0 || f.since.elapsed() >= SYNC_TIMEOUT;
+                if !monitors.values().all(synced) || monitors.is_empty() {
                     continue;
                 }
                 if failed.is_empty() {
-                    retry = Instant::now() + unsettled.delay();
+                    retry = Instant::now() + retry_backoff.delay();
                 }
-                let round = leading.run_until_cancelled(collect(&shared, &followed));
+                let round = leading.run_until_cancelled(collect(&gc, &monitors));
                 failed.extend(round.await.into_iter().flatten());
                 if failed.is_empty() {
-                    unsettled.reset();
+                    retry_backoff.reset();
                 }
             }
         }
     }
 }
 
-/// Watches the kinds there are, and no others.
-fn follow(
-    shared: &Arc<Shared>,
+/// Starts and stops monitors to match `kinds`.
+fn sync_monitors(
+    gc: &Arc<GarbageCollector>,
     kinds: BTreeSet<Kind>,
-    followed: &mut BTreeMap<Kind, Followed>,
+    monitors: &mut BTreeMap<Kind, MonitorHandle>,
     ctx: &Context,
     leading: &CancellationToken,
 ) {
-    followed.retain(|kind, old| {
+    monitors.retain(|kind, old| {
         if !kinds.contains(kind) {
-            old.end.cancel();
-            // Not served is not gone: their dependents stay until the server says that they have no owner.
-            let mut graph = shared.graph.lock();
-            for uid in graph.of_kind(kind) {
+            old.stop.cancel();
+
+            // An unserved resource is not deleted: keep dependents until the API server confirms
+            // that the owner is gone.
+            let mut graph = gc.graph.lock();
+            for uid in graph.uids_of_kind(kind) {
                 graph.forget(&uid);
             }
         }
+
         kinds.contains(kind)
     });
+
     for kind in kinds {
-        followed.entry(kind).or_insert_with_key(|kind| {
-            let ((told, reached), end) = (watch::channel(0), leading.child_token());
-            let follower =
-                Follower { shared: shared.clone(), kind: Arc::new(kind.clone()), reached: told };
-            ctx.tasks.job(follower.run(end.clone()));
-            Followed { reached, since: Instant::now(), end }
+        monitors.entry(kind).or_insert_with_key(|kind| {
+            let (sender, synced_revision) = watch::channel(0);
+            let stop = leading.child_token();
+            let monitor = ResourceMonitor {
+                gc: gc.clone(),
+                kind: Arc::new(kind.clone()),
+                synced_revision: sender,
+            };
+            ctx.tasks.spawn(monitor.run(stop.clone()));
+
+            MonitorHandle { synced_revision, since: Instant::now(), stop }
         });
     }
 }
 
-/// The kinds whose objects can be collected, each in one version, and when they last changed if that was asked.
+/// Returns one version of each collectable resource, with the revision of its last change if that
+/// was requested.
 fn collectable(kinds: Vec<pb::ResourceKind>) -> BTreeMap<Kind, i64> {
     let mut seen = BTreeSet::new();
     kinds
         .into_iter()
         .filter(|k| ["delete", "list", "watch"].iter().all(|v| k.verbs.iter().any(|w| w == v)))
         .filter_map(|k| Some((k.resource?, k.changed)))
-        .filter(|(r, _)| !IGNORED.contains(&r.resource.as_str()))
+        .filter(|(r, _)| !IGNORED_RESOURCES.contains(&r.resource.as_str()))
         .filter(|(r, _)| seen.insert((r.group.clone(), r.resource.clone())))
         .map(|(r, at)| (Kind { group: r.group, version: r.version, resource: r.resource }, at))
         .collect()
 }
 
-/// Takes what has changed and does what follows; those with which it failed.
-async fn collect(shared: &Shared, followed: &BTreeMap<Kind, Followed>) -> Vec<String> {
-    let steps: Vec<(String, Vec<Step>)> = {
-        let mut graph = shared.graph.lock();
+/// Processes all dirty objects. Returns the UIDs that failed.
+async fn collect(gc: &GarbageCollector, monitors: &BTreeMap<Kind, MonitorHandle>) -> Vec<String> {
+    let steps: Vec<(String, Vec<GcAction>)> = {
+        let mut graph = gc.graph.lock();
         let dirty = std::mem::take(&mut graph.dirty);
         dirty.into_iter().map(|uid| (graph.decide(&uid), uid)).map(|(s, uid)| (uid, s)).collect()
     };
+
     let steps = steps.into_iter().filter(|(_, steps)| !steps.is_empty());
     let (mut owners, others): (Vec<_>, Vec<_>) =
-        steps.partition(|(_, steps)| matches!(steps[..], [Step::Unfinalize { .. }]));
-    let mut failed = settle_all(shared, others).await;
+        steps.partition(|(_, steps)| matches!(steps[..], [GcAction::RemoveFinalizer { .. }]));
+    let mut failed = process_items(gc, others).await;
+
     if owners.is_empty() {
         return failed;
     }
-    let caught_up = tokio::time::timeout(CATCH_UP_TIMEOUT, catch_up(shared, followed)).await;
-    // With whom it is otherwise now, the next round deals.
-    owners.retain(|(uid, steps)| shared.graph.lock().decide(uid) == *steps);
+
+    let caught_up = tokio::time::timeout(CATCH_UP_TIMEOUT, catch_up(gc, monitors)).await;
+
+    // Leave objects whose decision has changed to the next round.
+    owners.retain(|(uid, steps)| gc.graph.lock().decide(uid) == *steps);
     if caught_up != Ok(Some(())) {
-        // A dependent that is missed is deleted later. That is soon enough, but not for one that was to stay.
-        let orphans = |(_, steps): &mut (String, Vec<Step>)| {
-            matches!(steps[..], [Step::Unfinalize { finalizer: ORPHAN, .. }])
+        // A missed dependent is deleted later. That is acceptable for foreground deletion, but not
+        // for orphaning.
+        let orphans = |(_, steps): &mut (String, Vec<GcAction>)| {
+            matches!(steps[..], [GcAction::RemoveFinalizer { finalizer: ORPHAN, .. }])
         };
         failed.extend(owners.extract_if(.., orphans).map(|(uid, _)| uid));
     }
-    failed.extend(settle_all(shared, owners).await);
+
+    failed.extend(process_items(gc, owners).await);
     failed
 }
 
-/// Waits until the graph has everything that was written before this call; `None` where that cannot be known.
-async fn catch_up(shared: &Shared, followed: &BTreeMap<Kind, Followed>) -> Option<()> {
-    let kinds = shared.client.last_changes().await;
-    let kinds =
-        kinds.inspect_err(|error| tracing::info!(%error, "kinds could not be read")).ok()?;
+/// Waits until the graph reflects all writes before this call. Returns `None` if that cannot be
+/// established.
+async fn catch_up(gc: &GarbageCollector, monitors: &BTreeMap<Kind, MonitorHandle>) -> Option<()> {
+    let kinds = gc.client.last_changes().await;
+    let kinds = kinds.inspect_err(|error| tracing::info!(%error, "API discovery failed")).ok()?;
     let mut is_known = true;
+
     for (kind, changed) in collectable(kinds) {
-        let mut reached = 0;
-        if let Some(mut watch) = followed.get(&kind).map(|it| it.reached.clone()) {
-            reached = watch.wait_for(|at| *at == 0 || *at >= changed).await.map_or(0, |at| *at);
+        let mut synced_revision = 0;
+        if let Some(mut watch) = monitors.get(&kind).map(|it| it.synced_revision.clone()) {
+            synced_revision =
+                watch.wait_for(|at| *at == 0 || *at >= changed).await.map_or(0, |at| *at);
         }
-        is_known &= reached >= changed;
+
+        is_known &= synced_revision >= changed;
     }
+
     is_known.then_some(())
 }
 
-/// Does what follows for each object; those with which it failed.
-async fn settle_all(shared: &Shared, steps: Vec<(String, Vec<Step>)>) -> Vec<String> {
-    let settled = futures::stream::iter(steps).map(|(uid, steps)| settle(shared, uid, steps));
-    settled.buffer_unordered(SETTLED_AT_ONCE).filter_map(std::future::ready).collect().await
+/// Executes the actions of many objects concurrently. Returns the UIDs that failed.
+async fn process_items(gc: &GarbageCollector, steps: Vec<(String, Vec<GcAction>)>) -> Vec<String> {
+    let results = futures::stream::iter(steps).map(|(uid, steps)| process_item(gc, uid, steps));
+    results.buffer_unordered(MAX_CONCURRENT_ACTIONS).filter_map(std::future::ready).collect().await
 }
 
-/// Does what follows for one object; its uid if that failed.
-async fn settle(shared: &Shared, uid: String, steps: Vec<Step>) -> Option<String> {
+/// Executes the actions of one object. Returns its UID on failure.
+async fn process_item(gc: &GarbageCollector, uid: String, steps: Vec<GcAction>) -> Option<String> {
     let mut failed = false;
     for step in steps {
-        tracing::debug!(?step, "collecting");
-        match act(shared, &step).await {
-            Err(Unsettled::Refused(error)) if !error.is_not_found() => {
-                tracing::info!(?step, %error, "could not collect, trying again");
+        tracing::debug!(?step, "executing garbage collection action");
+        match execute_action(gc, &step).await {
+            Err(GcError::Api(error)) if !error.is_not_found() => {
+                tracing::info!(?step, %error, "garbage collection action failed, will retry");
                 failed = true;
             }
-            Err(Unsettled::UnknownKind) => {
-                shared.graph.lock().strays.insert(uid.clone());
+            Err(GcError::UnknownKind) => {
+                gc.graph.lock().unknown_owner_kind.insert(uid.clone());
             }
-            Ok(()) | Err(Unsettled::Refused(_)) => {}
+            Ok(()) | Err(GcError::Api(_)) => {}
         }
     }
+
     failed.then_some(uid)
 }
 
-async fn act(shared: &Shared, step: &Step) -> Result<(), Unsettled> {
-    let client = &shared.client;
-    if let Step::Delete { node: Node { kind, key, .. }, uid, gone, .. }
-    | Step::Disown { kind, key, uid, gone, .. } = step
+async fn execute_action(gc: &GarbageCollector, step: &GcAction) -> Result<(), GcError> {
+    let client = &gc.client;
+    if let GcAction::Delete { node: GraphNode { kind, key, .. }, uid, unconfirmed: gone, .. }
+    | GcAction::RemoveOwners { kind, key, uid, unconfirmed: gone, .. } = step
     {
         for owner in gone {
-            if shared.graph.lock().is_elsewhere(owner, key) {
-                let about = shared.kinds.reference(kind, key, uid);
-                let (Owner { api_version, kind, name, uid, .. }, namespace) =
-                    (owner, &key.namespace);
+            if gc.graph.lock().is_in_other_namespace(owner, key) {
+                let about = gc.kinds.reference(kind, key, uid);
+                let OwnerRef { api_version, kind, name, uid, .. } = owner;
+                let namespace = &key.namespace;
                 let text = format!(
                     "ownerRef [{api_version}/{kind}, namespace: {namespace}, name: {name}, uid: {uid}] does not exist in namespace {namespace:?}"
                 );
-                shared.recorder.record(about, "Warning", "OwnerRefInvalidNamespace", text);
+                gc.recorder.record(about, "Warning", "OwnerRefInvalidNamespace", text);
             }
-            if shared.kinds.is_there(client, owner, &key.namespace).await? {
-                // The graph hears of it in its time.
+
+            if gc.kinds.owner_exists(client, owner, &key.namespace).await? {
+                // The owner exists, and the watch will deliver it.
                 return Ok(());
             }
         }
     }
+
     match step {
-        Step::Delete {
-            node: Node { kind, key, revision, owners, .. }, uid, propagation, ..
+        GcAction::Delete {
+            node: GraphNode { kind, key, revision, owners, .. },
+            uid,
+            propagation,
+            ..
         } => {
             let delete = |revision: i64| {
-                let (uid, resource_version) = (uid.clone(), revision.to_string());
+                let uid = uid.clone();
+                let resource_version = revision.to_string();
                 client.delete_raw(
                     kind,
                     key,
-                    Delete { uid, resource_version, propagation, grace_period_s: None },
+                    DeleteOptions {
+                        uid,
+                        resource_version,
+                        propagation,
+                        grace_period_seconds: None,
+                    },
                 )
             };
+
             match delete(*revision).await {
-                // It may have got another owner since.
+                // The object may have gained an owner, so retry only if its owners are unchanged.
                 Err(error) if error.is_conflict() => {
-                    let now =
-                        Node::read(kind, &client.get_raw(kind, &key.namespace, &key.name).await?);
+                    let now = GraphNode::from_object(
+                        kind,
+                        &client.get_raw(kind, &key.namespace, &key.name).await?,
+                    );
+
                     if now.owners == *owners {
                         delete(now.revision).await?;
                     }
@@ -572,27 +660,32 @@ async fn act(shared: &Shared, step: &Step) -> Result<(), Unsettled> {
                 done => drop(done?),
             }
         }
-        Step::Unfinalize { kind, key, uid, finalizer } => {
-            edit(client, kind, key, uid, "finalizers", |all| all.retain(|f| f != finalizer))
-                .await?;
+        GcAction::RemoveFinalizer { kind, key, uid, finalizer } => {
+            edit_metadata_list(client, kind, key, uid, "finalizers", |all| {
+                all.retain(|f| f != finalizer)
+            })
+            .await?;
         }
-        Step::Disown { kind, key, uid, owners, .. } => {
-            edit(client, kind, key, uid, "ownerReferences", |all| {
+        GcAction::RemoveOwners { kind, key, uid, owners, .. } => {
+            edit_metadata_list(client, kind, key, uid, "ownerReferences", |all| {
                 all.retain(|owner| !owners.iter().any(|uid| owner["uid"] == *uid));
             })
             .await?;
         }
-        Step::Unblock { kind, key, uid } => {
+        GcAction::Unblock { kind, key, uid } => {
             let unblock = |owner: &mut Value| owner["blockOwnerDeletion"] = json!(false);
-            edit(client, kind, key, uid, "ownerReferences", |all| all.iter_mut().for_each(unblock))
-                .await?;
+            edit_metadata_list(client, kind, key, uid, "ownerReferences", |all| {
+                all.iter_mut().for_each(unblock)
+            })
+            .await?;
         }
     }
+
     Ok(())
 }
 
-/// Changes a list in the metadata of an object, unless somebody else changes the object meanwhile.
-async fn edit(
+/// Edits a list in an object's metadata, with a resource version precondition.
+async fn edit_metadata_list(
     client: &Client,
     kind: &Kind,
     key: &Key,
@@ -607,90 +700,103 @@ async fn edit(
         _ => Vec::new(),
     };
     change(&mut items);
+
     let version = &value["metadata"]["resourceVersion"];
     let metadata = json!({"uid": uid, "resourceVersion": version, list: items});
     client.patch_raw(kind, key, "", Patch::Merge(json!({ "metadata": metadata }))).await.map(drop)
 }
 
-/// Follows one kind.
-struct Follower {
-    shared: Arc<Shared>,
+/// Watches one resource and feeds the graph.
+struct ResourceMonitor {
+    gc: Arc<GarbageCollector>,
     kind: Arc<Kind>,
-    reached: watch::Sender<i64>,
+    synced_revision: watch::Sender<i64>,
 }
 
-impl Follower {
-    async fn run(self, end: CancellationToken) {
-        let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MOST);
+impl ResourceMonitor {
+    async fn run(self, stop: CancellationToken) {
+        let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
         loop {
             tokio::select! {
-                () = end.cancelled() => return,
-                done = self.session(&mut backoff) => if let Err(error) = done {
-                    tracing::debug!(kind = %self.kind, %error, "watch ended, trying again");
+                () = stop.cancelled() => return,
+                done = self.watch_once(&mut backoff) => if let Err(error) = done {
+                    tracing::debug!(kind = %self.kind, %error, "watch failed, will retry");
                 },
             }
-            self.reached.send_replace(0);
+
+            self.synced_revision.send_replace(0);
             tokio::select! {
-                () = end.cancelled() => return,
+                () = stop.cancelled() => return,
                 () = tokio::time::sleep(backoff.delay()) => {}
             }
         }
     }
 
-    /// One watch from the present state on.
-    async fn session(&self, backoff: &mut Backoff) -> Result<(), client::Error> {
+    /// Runs one watch, starting with the current state.
+    async fn watch_once(&self, backoff: &mut Backoff) -> Result<(), client::Error> {
         let projection =
             ["deletionTimestamp", "finalizers", "ownerReferences"].map(|f| format!("metadata.{f}"));
         let scope = Scope { projection: projection.into(), ..Scope::default() };
-        let mut events = self.shared.client.watch_raw(&self.kind, &scope, 0).await?;
+        let mut events = self.gc.client.watch_raw(&self.kind, &scope, 0).await?;
         let mut seen = Some(BTreeSet::new());
+
         while let Some(event) = events.next().await {
             let Ok(event) = event else { return Ok(()) };
             backoff.reset();
+
             let revision = event.object.as_ref().map_or(0, |object| object.revision);
             if event.initial_done {
                 if let Some(seen) = seen.take() {
-                    // What a new watch does not show any more went while nobody watched.
-                    let mut graph = self.shared.graph.lock();
-                    let known = graph.of_kind(&self.kind);
+                    // Objects missing from the initial list were deleted while no watch was
+                    // running.
+                    let mut graph = self.gc.graph.lock();
+                    let known = graph.uids_of_kind(&self.kind);
                     known
                         .iter()
                         .filter(|uid| !seen.contains(*uid))
                         .for_each(|uid| graph.remove(uid));
-                    graph.doubt();
+
+                    graph.requeue_missing_owners();
                 }
-                self.reached.send_replace(revision);
-                self.shared.woken.notify_one();
+
+                self.synced_revision.send_replace(revision);
+                self.gc.work_available.notify_one();
                 continue;
             }
+
             let kind = event.r#type();
             let Some(object) = event.object.filter(|o| !o.uid.is_empty()) else {
-                self.reached.send_replace(revision);
+                self.synced_revision.send_replace(revision);
                 continue;
             };
-            let mut graph = self.shared.graph.lock();
+
+            let mut graph = self.gc.graph.lock();
             if kind == pb::watch_event::Type::Deleted {
                 graph.remove(&object.uid);
-                self.shared.counted.mark(&object.namespace);
+                self.gc.dirty_quotas.mark(&object.namespace);
             } else {
                 if let Some(seen) = &mut seen {
                     seen.insert(object.uid.clone());
                 }
-                graph.put(&object.uid, Node::read(&self.kind, &object));
+                graph.upsert(&object.uid, GraphNode::from_object(&self.kind, &object));
             }
+
             if !graph.dirty.is_empty() {
-                self.shared.woken.notify_one();
+                self.gc.work_available.notify_one();
             }
+
             drop(graph);
             if seen.is_none() {
-                self.reached.send_replace(revision);
+                self.synced_revision.send_replace(revision);
             }
-            if self.kind.resource == DEFINITIONS {
-                self.shared.outdated.notify_one();
+
+            if self.kind.resource == CRD_RESOURCE {
+                self.gc.discovery_stale.notify_one();
             } else if self.kind.group == super::storage_version_migrator::GROUP {
-                self.shared.migrations.notify_one();
+                self.gc.migrations.notify_one();
             }
         }
+
         Ok(())
     }
 }
@@ -699,8 +805,8 @@ impl Follower {
 mod tests {
     use super::*;
 
-    fn node(name: &str, owners: &[(&str, bool)], finalizer: Option<&str>) -> Node {
-        Node {
+    fn node(name: &str, owners: &[(&str, bool)], finalizer: Option<&str>) -> GraphNode {
+        GraphNode {
             kind: Arc::new(Kind::of::<k8s_openapi::api::core::v1::Pod>()),
             key: Key::new("ns", name),
             revision: 1,
@@ -708,35 +814,43 @@ mod tests {
             finalizers: finalizer.into_iter().map(str::to_owned).collect(),
             owners: owners
                 .iter()
-                .map(|(uid, block)| Owner {
+                .map(|(uid, block)| OwnerRef {
                     uid: (*uid).into(),
                     block_owner_deletion: *block,
-                    ..Owner::default()
+                    ..OwnerRef::default()
                 })
                 .collect(),
         }
     }
 
-    fn steps(graph: &Graph, uid: &str) -> Vec<String> {
-        let name = |step: &Step| match step {
-            Step::Delete { node: Node { key, .. }, propagation, gone, .. } if gone.is_empty() => {
+    fn steps(graph: &DependencyGraph, uid: &str) -> Vec<String> {
+        let name = |step: &GcAction| match step {
+            GcAction::Delete {
+                node: GraphNode { key, .. },
+                propagation,
+                unconfirmed: gone,
+                ..
+            } if gone.is_empty() => {
                 format!("delete {} {propagation}", key.name)
             }
-            Step::Delete { node: Node { key, .. }, gone, .. } => {
+            GcAction::Delete { node: GraphNode { key, .. }, unconfirmed: gone, .. } => {
                 format!("ask for {}, delete {}", gone[0].uid, key.name)
             }
-            Step::Unfinalize { key, .. } => format!("unfinalize {}", key.name),
-            Step::Disown { key, owners, .. } => format!("disown {} {}", key.name, owners.join(",")),
-            Step::Unblock { key, .. } => format!("unblock {}", key.name),
+            GcAction::RemoveFinalizer { key, .. } => format!("unfinalize {}", key.name),
+            GcAction::RemoveOwners { key, owners, .. } => {
+                format!("disown {} {}", key.name, owners.join(","))
+            }
+            GcAction::Unblock { key, .. } => format!("unblock {}", key.name),
         };
+
         graph.decide(uid).iter().map(name).collect()
     }
 
     #[test]
-    fn a_dependent_goes_with_its_last_owner() {
-        let mut graph = Graph::default();
-        graph.put("owner", node("owner", &[], None));
-        graph.put("child", node("child", &[("owner", true)], None));
+    fn dependent_is_deleted_with_last_owner() {
+        let mut graph = DependencyGraph::default();
+        graph.upsert("owner", node("owner", &[], None));
+        graph.upsert("child", node("child", &[("owner", true)], None));
         assert!(steps(&graph, "child").is_empty());
         graph.remove("owner");
         assert!(graph.dirty.contains("child"));
@@ -744,59 +858,63 @@ mod tests {
     }
 
     #[test]
-    fn a_dependent_with_another_owner_only_forgets_the_one_that_is_gone() {
-        let mut graph = Graph::default();
-        graph.put("b", node("b", &[], None));
-        graph.put("child", node("child", &[("a", false), ("b", false)], None));
+    fn dependent_with_live_owner_drops_dangling_reference() {
+        let mut graph = DependencyGraph::default();
+        graph.upsert("b", node("b", &[], None));
+        graph.upsert("child", node("child", &[("a", false), ("b", false)], None));
         assert_eq!(steps(&graph, "child"), ["disown child a"]);
     }
 
     #[test]
-    fn an_owner_that_was_never_seen_is_asked_for() {
-        let mut graph = Graph::default();
-        graph.put("child", node("child", &[("owner", true)], None));
+    fn unobserved_owner_is_confirmed_first() {
+        let mut graph = DependencyGraph::default();
+        graph.upsert("child", node("child", &[("owner", true)], None));
         assert_eq!(steps(&graph, "child"), ["ask for owner, delete child"]);
-        // One of another namespace is none.
+
+        // An owner in another namespace does not count.
         let mut elsewhere = node("owner", &[], None);
         elsewhere.key = Key::new("other", "owner");
-        graph.put("owner", elsewhere);
+        graph.upsert("owner", elsewhere);
+
         let child = graph.nodes["child"].clone();
-        assert!(graph.is_elsewhere(&child.owners[0], &child.key));
+        assert!(graph.is_in_other_namespace(&child.owners[0], &child.key));
         assert_eq!(steps(&graph, "child"), ["ask for owner, delete child"]);
+
         let mut cluster = node("owner", &[], None);
         cluster.key = Key::new("", "owner");
-        graph.put("owner", cluster);
-        assert!(!graph.is_elsewhere(&child.owners[0], &child.key));
+        graph.upsert("owner", cluster);
+        assert!(!graph.is_in_other_namespace(&child.owners[0], &child.key));
         assert!(steps(&graph, "child").is_empty());
     }
 
     #[test]
-    fn an_owner_out_of_sight_is_asked_for() {
-        let mut graph = Graph::default();
-        graph.put("owner", node("owner", &[], None));
-        graph.put("child", node("child", &[("owner", true)], None));
+    fn owner_of_unserved_kind_is_confirmed_first() {
+        let mut graph = DependencyGraph::default();
+        graph.upsert("owner", node("owner", &[], None));
+        graph.upsert("child", node("child", &[("owner", true)], None));
         graph.dirty.clear();
+
         let kind = graph.nodes["owner"].kind.clone();
-        assert_eq!(graph.of_kind(&kind).len(), 2);
+        assert_eq!(graph.uids_of_kind(&kind).len(), 2);
         assert!(graph.forget("owner") && graph.dirty.contains("child"));
         assert_eq!(steps(&graph, "child"), ["ask for owner, delete child"]);
     }
 
     #[test]
-    fn an_owner_that_went_unseen_is_asked_for_again() {
-        let mut graph = Graph::default();
-        graph.put("child", node("child", &[("owner", true)], None));
-        graph.put("other", node("other", &[], None));
+    fn missing_owner_is_rechecked_after_resync() {
+        let mut graph = DependencyGraph::default();
+        graph.upsert("child", node("child", &[("owner", true)], None));
+        graph.upsert("other", node("other", &[], None));
         graph.dirty.clear();
-        graph.doubt();
+        graph.requeue_missing_owners();
         assert_eq!(graph.dirty, BTreeSet::from(["child".to_owned()]));
     }
 
     #[test]
-    fn in_the_foreground_the_owner_waits_for_those_who_block_it() {
-        let mut graph = Graph::default();
-        graph.put("owner", node("owner", &[], Some(FOREGROUND)));
-        graph.put("child", node("child", &[("owner", true)], None));
+    fn foreground_deletion_waits_for_blocking_dependents() {
+        let mut graph = DependencyGraph::default();
+        graph.upsert("owner", node("owner", &[], Some(FOREGROUND)));
+        graph.upsert("child", node("child", &[("owner", true)], None));
         assert!(steps(&graph, "owner").is_empty());
         assert_eq!(steps(&graph, "child"), ["delete child Background"]);
         graph.remove("child");
@@ -804,66 +922,68 @@ mod tests {
     }
 
     #[test]
-    fn dependents_are_looked_at_when_their_owner_begins_to_wait() {
-        let mut graph = Graph::default();
-        graph.put("owner", node("owner", &[], None));
-        graph.put("child", node("child", &[("owner", true)], None));
+    fn foreground_deletion_queues_dependents() {
+        let mut graph = DependencyGraph::default();
+        graph.upsert("owner", node("owner", &[], None));
+        graph.upsert("child", node("child", &[("owner", true)], None));
         graph.dirty.clear();
-        graph.put("owner", node("owner", &[], Some(FOREGROUND)));
+        graph.upsert("owner", node("owner", &[], Some(FOREGROUND)));
         assert!(graph.dirty.contains("child"));
     }
 
     #[test]
-    fn a_circle_does_not_wait_for_itself() {
-        let mut graph = Graph::default();
-        graph.put("a", node("a", &[("c", true)], Some(FOREGROUND)));
-        graph.put("b", node("b", &[("a", true)], None));
-        graph.put("c", node("c", &[("b", true)], None));
+    fn ownership_cycle_does_not_deadlock() {
+        let mut graph = DependencyGraph::default();
+        graph.upsert("a", node("a", &[("c", true)], Some(FOREGROUND)));
+        graph.upsert("b", node("b", &[("a", true)], None));
+        graph.upsert("c", node("c", &[("b", true)], None));
         assert_eq!(steps(&graph, "b"), ["delete b Foreground"]);
-        graph.put("b", node("b", &[("a", true)], Some(FOREGROUND)));
+        graph.upsert("b", node("b", &[("a", true)], Some(FOREGROUND)));
         assert_eq!(steps(&graph, "c"), ["unblock c", "delete c Foreground"]);
-        graph.put("c", node("c", &[("b", false)], Some(FOREGROUND)));
+        graph.upsert("c", node("c", &[("b", false)], Some(FOREGROUND)));
         assert_eq!(steps(&graph, "b"), ["unfinalize b"]);
         graph.remove("b");
         assert_eq!(steps(&graph, "a"), ["unfinalize a"]);
     }
 
     #[test]
-    fn orphans_are_let_go_first() {
-        let mut graph = Graph::default();
-        graph.put("owner", node("owner", &[], Some(ORPHAN)));
-        graph.put("child", node("child", &[("owner", true)], None));
+    fn dependents_are_orphaned_before_finalizer_removal() {
+        let mut graph = DependencyGraph::default();
+        graph.upsert("owner", node("owner", &[], Some(ORPHAN)));
+        graph.upsert("child", node("child", &[("owner", true)], None));
         assert_eq!(steps(&graph, "owner"), ["disown child owner"]);
         graph.dirty.clear();
-        graph.put("child", node("child", &[], None));
-        // Nothing else may ever happen to the owner.
+        graph.upsert("child", node("child", &[], None));
+
+        // The owner may get no event of its own.
         assert!(graph.dirty.contains("owner"));
         assert_eq!(steps(&graph, "owner"), ["unfinalize owner"]);
     }
 
     proptest::proptest! {
-        /// Whoever owns whom, in circles too: just those go whose owners have all gone.
+        /// For any ownership graph, cycles included, exactly the objects whose owners are all gone
+        /// are deleted.
         #[test]
-        fn what_has_an_owner_stays(owners in proptest::array::uniform6(0..64_u8), deleted in 0..64_u8) {
+        fn only_objects_without_owners_are_collected(owners in proptest::array::uniform6(0..64_u8), deleted in 0..64_u8) {
             let names = ["a", "b", "c", "d", "e", "f"];
             let named = |set: u8| (0..6).filter(move |at| set >> at & 1 == 1).map(move |at| names[at]);
-            let mut graph = Graph::default();
+            let mut graph = DependencyGraph::default();
             for (name, set) in names.iter().zip(owners) {
-                graph.put(name, node(name, &Vec::from_iter(named(set).map(|o| (o, true))), None));
+                graph.upsert(name, node(name, &Vec::from_iter(named(set).map(|o| (o, true))), None));
             }
             graph.dirty.clear();
             named(deleted).for_each(|name| graph.remove(name));
             while let Some(uid) = graph.dirty.pop_first() {
                 match graph.decide(&uid).pop() {
-                    Some(Step::Delete { .. }) => graph.remove(&uid),
-                    Some(Step::Disown { owners, .. }) => {
+                    Some(GcAction::Delete { .. }) => graph.remove(&uid),
+                    Some(GcAction::RemoveOwners { owners, .. }) => {
                         let mut node = graph.nodes[&uid].clone();
                         node.owners.retain(|owner| !owners.contains(&owner.uid));
-                        graph.put(&uid, node);
+                        graph.upsert(&uid, node);
                     }
                     _ => {}
                 }
-                assert!(graph.decide(&uid).is_empty(), "one round is enough");
+                assert!(graph.decide(&uid).is_empty(), "one round should be enough");
             }
             assert!(names.iter().all(|name| graph.decide(name).is_empty()));
             let follow = |gone: u8, at: usize| gone | u8::from(owners[at] != 0 && owners[at] & !gone == 0) << at;

@@ -1,5 +1,7 @@
-//! Namespaces that are being deleted: their pods go first, then the rest of their content, then their finalizer, and with it
-//! they. Conditions say what is left and why.
+//! The namespace controller: deletes the pods of a terminating namespace, then its other content,
+//! then removes its finalizer. Conditions report what remains.
+//!
+//! Upstream: `pkg/controller/namespace`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,11 +16,13 @@ use serde_json::json;
 use tokio_util::sync::CancellationToken;
 use wire::apiserver::ResourceKind;
 
-const RETRY_FIRST: Duration = Duration::from_millis(200);
-const RETRY_MOST: Duration = Duration::from_secs(5);
-/// The finalizer that is ours to take off.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
+const MAX_BACKOFF: Duration = Duration::from_secs(5);
+
+/// The `spec.finalizers` entry that this controller owns.
 const FINALIZER: &str = "kubernetes";
-/// Each condition, with reason and message while all is well.
+
+/// Each condition type with its reason and message when there is no problem.
 const CONDITIONS: [[&str; 3]; 5] = [
     [
         "NamespaceDeletionDiscoveryFailure",
@@ -39,105 +43,122 @@ const CONDITIONS: [[&str; 3]; 5] = [
     ["NamespaceFinalizersRemaining", "ContentRemoved", "All content successfully removed"],
 ];
 
-/// Empties namespaces until `leading` ends.
+/// Runs the namespace controller until `leading` is cancelled.
 pub async fn run(client: Client, cache: Cache, ctx: Context, leading: CancellationToken) {
     let (changed, mut changes) = tokio::sync::watch::channel(());
     cache.on_change::<Namespace>(move |_| changed.send_replace(()));
-    let mut working = BTreeSet::new();
-    let (done, mut ended) = tokio::sync::mpsc::channel::<Key>(64);
+
+    let mut in_progress = BTreeSet::new();
+    let (done, mut finished) = tokio::sync::mpsc::channel::<Key>(64);
     loop {
         for namespace in cache.list::<Namespace>() {
-            let key = Key::of(&namespace.metadata);
-            if !waits(&namespace) || !working.insert(key.clone()) {
+            let key = Key::from_meta(&namespace.metadata);
+            if !needs_finalizing(&namespace) || !in_progress.insert(key.clone()) {
                 continue;
             }
-            let (client, leading, done) = (client.clone(), leading.clone(), done.clone());
+
+            let client = client.clone();
+            let leading = leading.clone();
+            let done = done.clone();
             let clock = ctx.clock.clone();
-            ctx.tasks.job(async move {
+
+            ctx.tasks.spawn(async move {
                 tokio::select! {
                     () = leading.cancelled() => {}
-                    () = empty(&client, &clock, &key.name) => {}
+                    () = delete_until_empty(&client, &clock, &key.name) => {}
                 }
-                // Nobody listens any more once leadership is lost.
+
+                // The receiver is gone once leadership is lost.
                 let _ = done.send(key).await;
             });
         }
+
         tokio::select! {
             () = leading.cancelled() => return,
-            key = ended.recv() => { key.map(|key| working.remove(&key)); }
+            key = finished.recv() => { key.map(|key| in_progress.remove(&key)); }
             changed = changes.changed() => if changed.is_err() { return },
         }
     }
 }
 
-/// Whether a namespace waits for us to empty it.
-fn waits(namespace: &Namespace) -> bool {
+/// Returns whether the namespace is terminating and still has this controller's finalizer.
+fn needs_finalizing(namespace: &Namespace) -> bool {
     let mut finalizers = namespace.spec.iter().flat_map(|spec| spec.finalizers.iter().flatten());
     namespace.metadata.deletion_timestamp.is_some() && finalizers.any(|f| f == FINALIZER)
 }
 
-/// Deletes all there is in a namespace, again and again until nothing is left.
-async fn empty(client: &Client, clock: &Clock, name: &str) {
-    let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MOST);
+/// Deletes a namespace's content, retrying with backoff until none remains.
+async fn delete_until_empty(client: &Client, clock: &Clock, name: &str) {
+    let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
     loop {
-        match look(client, clock, name).await {
+        match sync_namespace(client, clock, name).await {
             Ok(true) => return,
             Ok(false) => tracing::debug!(name, "namespace is not empty yet"),
             Err(error) if error.is_not_found() => return,
-            Err(error) => tracing::info!(name, %error, "could not empty, trying again"),
+            Err(error) => {
+                tracing::info!(name, %error, "failed to delete namespace content, will retry")
+            }
         }
+
         tokio::time::sleep(backoff.delay()).await;
     }
 }
 
-/// Deletes what can be deleted now and says what is left; whether that was all.
-async fn look(client: &Client, clock: &Clock, name: &str) -> Result<bool, client::Error> {
-    // The cache may still show an earlier one of this name.
+/// Runs one deletion pass and updates the conditions. Returns `true` when the namespace is
+/// finalized.
+async fn sync_namespace(client: &Client, clock: &Clock, name: &str) -> Result<bool, client::Error> {
+    // Read from the API server, because the cache may hold an earlier namespace of the same name.
     let mut namespace: Namespace = client.get("", name).await?;
-    if !waits(&namespace) {
+    if !needs_finalizing(&namespace) {
         return Ok(true);
     }
-    let mut left = Left::default();
-    left.sweep(client, name).await;
+
+    let mut remaining = RemainingContent::default();
+    remaining.delete_all_content(client, name).await;
+
     let present = namespace.status.as_ref().and_then(|s| s.conditions.clone()).unwrap_or_default();
-    let conditions = left.conditions(&present, clock.now());
+    let conditions = remaining.conditions(&present, clock.now());
     if conditions != present {
         let uid = &namespace.metadata.uid;
         let change = json!({"metadata": {"uid": uid}, "status": {"conditions": conditions}});
         namespace = client.patch("", name, "status", Patch::Merge(change)).await?;
     }
-    if !left.is_nothing() {
+
+    if !remaining.is_empty() {
         return Ok(false);
     }
+
     let finalizers = namespace.spec.get_or_insert_default().finalizers.get_or_insert_default();
     finalizers.retain(|f| f != FINALIZER);
     client.update(&namespace, "finalize").await?;
     Ok(true)
 }
 
-/// What is left of a namespace's content.
+/// The content that remains after a deletion pass.
 #[derive(Debug, Default)]
-struct Left {
-    /// Why the kinds could not be read.
-    unknown: Option<String>,
+struct RemainingContent {
+    /// Set if API discovery failed.
+    discovery_error: Option<String>,
     failures: Vec<String>,
-    /// Objects by kind.
+    /// Number of remaining objects per resource.
     objects: BTreeMap<String, usize>,
-    /// Objects by what holds them.
-    held: BTreeMap<String, usize>,
+    /// Number of remaining objects per finalizer.
+    by_finalizer: BTreeMap<String, usize>,
 }
 
-impl Left {
-    fn is_nothing(&self) -> bool {
-        self.unknown.is_none() && self.failures.is_empty() && self.objects.is_empty()
+impl RemainingContent {
+    fn is_empty(&self) -> bool {
+        self.discovery_error.is_none() && self.failures.is_empty() && self.objects.is_empty()
     }
 
-    /// Deletes every object of every kind. Pods may still need the rest, so that it waits for them.
-    async fn sweep(&mut self, client: &Client, name: &str) {
+    /// Deletes all namespaced objects. Other resources wait until the pods are gone, because pods
+    /// may depend on them.
+    async fn delete_all_content(&mut self, client: &Client, name: &str) {
         let rows = match client.resources().await {
             Ok(rows) => rows,
-            Err(error) => return self.unknown = Some(error.to_string()),
+            Err(error) => return self.discovery_error = Some(error.to_string()),
         };
+
         let has = |row: &ResourceKind, verb: &str| row.verbs.iter().any(|v| v == verb);
         let kinds = rows.into_iter().filter(|r| r.namespaced && has(r, "list") && has(r, "delete"));
         let kinds = kinds.filter_map(|row| row.resource).map(|r| Kind {
@@ -145,21 +166,23 @@ impl Left {
             version: r.version,
             resource: r.resource,
         });
+
         let (pods, others): (Vec<Kind>, Vec<Kind>) =
             kinds.partition(|kind| kind.group.is_empty() && kind.resource == "pods");
         for kinds in [pods, others] {
             for kind in kinds {
-                if let Err(error) = self.delete(client, name, &kind).await {
+                if let Err(error) = self.delete_collection(client, name, &kind).await {
                     self.failures.push(error.to_string());
                 }
             }
-            if !self.is_nothing() {
+
+            if !self.is_empty() {
                 return;
             }
         }
     }
 
-    async fn delete(
+    async fn delete_collection(
         &mut self,
         client: &Client,
         name: &str,
@@ -170,34 +193,40 @@ impl Left {
             projection: vec!["metadata.finalizers".into()],
             ..Scope::default()
         };
+
         if client.list_raw(kind, &scope).await?.0.is_empty() {
             return Ok(());
         }
-        client.delete_all_raw(kind, &scope).await?;
+
+        client.delete_collection_raw(kind, &scope).await?;
         for object in client.list_raw(kind, &scope).await?.0 {
             *self.objects.entry(format!("{}.{}", kind.resource, kind.group)).or_default() += 1;
             let object: serde_json::Value =
                 serde_json::from_slice(&object.json).unwrap_or_default();
-            for holder in object["metadata"]["finalizers"].as_array().into_iter().flatten() {
-                let holder = holder.as_str().unwrap_or_default().to_owned();
-                *self.held.entry(holder).or_default() += 1;
+
+            for finalizer in object["metadata"]["finalizers"].as_array().into_iter().flatten() {
+                let finalizer = finalizer.as_str().unwrap_or_default().to_owned();
+                *self.by_finalizer.entry(finalizer).or_default() += 1;
             }
         }
+
         Ok(())
     }
 
-    /// What is wrong by each condition: reason and message.
-    fn wrong(&self, kind: &str) -> Option<(&'static str, String)> {
-        let list = |what: &BTreeMap<String, usize>, how: fn(&String, &usize) -> String| {
-            what.iter().map(|(name, count)| how(name, count)).collect::<Vec<_>>().join(", ")
+    /// Returns the reason and message if the condition type reports a problem.
+    fn problem_for(&self, kind: &str) -> Option<(&'static str, String)> {
+        let list = |counts: &BTreeMap<String, usize>, describe: fn(&String, &usize) -> String| {
+            counts.iter().map(|(name, count)| describe(name, count)).collect::<Vec<_>>().join(", ")
         };
+
         match kind {
             "NamespaceDeletionDiscoveryFailure" => {
-                self.unknown.clone().map(|why| ("DiscoveryFailed", why))
+                self.discovery_error.clone().map(|error| ("DiscoveryFailed", error))
             }
             "NamespaceDeletionContentFailure" if !self.failures.is_empty() => {
                 let mut failures = self.failures.clone();
                 failures.sort();
+
                 let message = format!(
                     "Failed to delete all resource types, {} remaining: {}",
                     failures.len(),
@@ -210,32 +239,35 @@ impl Left {
                     list(&self.objects, |kind, n| format!("{kind} has {n} resource instances"));
                 Some(("SomeResourcesRemain", format!("Some resources are remaining: {all}")))
             }
-            "NamespaceFinalizersRemaining" if !self.held.is_empty() => {
-                let all =
-                    list(&self.held, |holder, n| format!("{holder} in {n} resource instances"));
+            "NamespaceFinalizersRemaining" if !self.by_finalizer.is_empty() => {
+                let all = list(&self.by_finalizer, |finalizer, n| {
+                    format!("{finalizer} in {n} resource instances")
+                });
                 let message =
                     format!("Some content in the namespace has finalizers remaining: {all}");
+
                 Some(("SomeFinalizersRemain", message))
             }
             _ => None,
         }
     }
 
-    /// The conditions to come; those of others stay.
+    /// Returns the new conditions, preserving those of other types.
     fn conditions(
         &self,
         present: &[NamespaceCondition],
         now: Timestamp,
     ) -> Vec<NamespaceCondition> {
-        // The API keeps whole seconds.
+        // API timestamps have second precision.
         let now = Timestamp::from_second(now.as_second()).unwrap_or(now);
         let mut all = present.to_vec();
-        for [kind, well, all_well] in CONDITIONS {
-            let wrong = self.wrong(kind);
-            let status = if wrong.is_some() { "True" } else { "False" };
-            let (reason, message) = wrong.unwrap_or((well, all_well.to_owned()));
+        for [kind, ok_reason, ok_message] in CONDITIONS {
+            let problem = self.problem_for(kind);
+            let status = if problem.is_some() { "True" } else { "False" };
+            let (reason, message) = problem.unwrap_or((ok_reason, ok_message.to_owned()));
             let known = all.iter().position(|c| c.type_ == kind);
             let since = known.map(|at| &all[at]).filter(|c| c.status == status);
+
             let next = NamespaceCondition {
                 type_: kind.to_owned(),
                 status: status.to_owned(),
@@ -244,11 +276,13 @@ impl Left {
                 last_transition_time: since
                     .map_or(Some(Time(now)), |c| c.last_transition_time.clone()),
             };
+
             match known {
                 Some(at) => all[at] = next,
                 None => all.push(next),
             }
         }
+
         all
     }
 }
@@ -262,49 +296,66 @@ mod tests {
     }
 
     #[test]
-    fn conditions_say_what_is_left_and_since_when() {
-        let left = Left {
+    fn conditions_report_remaining_content() {
+        let remaining = RemainingContent {
             objects: BTreeMap::from([("pods.".to_owned(), 2), ("jobs.batch".to_owned(), 1)]),
-            held: BTreeMap::from([("example.com/x".to_owned(), 2)]),
-            ..Left::default()
+            by_finalizer: BTreeMap::from([("example.com/x".to_owned(), 2)]),
+            ..RemainingContent::default()
         };
-        let first = left.conditions(&[], at(10));
-        let said = |all: &[NamespaceCondition], kind: &str| {
+
+        let first = remaining.conditions(&[], at(10));
+        let summary = |all: &[NamespaceCondition], kind: &str| {
             let one = all.iter().find(|c| c.type_ == kind).unwrap().clone();
             let since = one.last_transition_time.unwrap().0.as_second();
             format!("{} {since} {} {}", one.status, one.reason.unwrap(), one.message.unwrap())
         };
+
         assert_eq!(
-            said(&first, "NamespaceContentRemaining"),
+            summary(&first, "NamespaceContentRemaining"),
             "True 10 SomeResourcesRemain Some resources are remaining: \
              jobs.batch has 1 resource instances, pods. has 2 resource instances"
         );
+
         assert_eq!(
-            said(&first, "NamespaceFinalizersRemaining"),
+            summary(&first, "NamespaceFinalizersRemaining"),
             "True 10 SomeFinalizersRemain Some content in the namespace has finalizers remaining: \
              example.com/x in 2 resource instances"
         );
-        let well =
+
+        let ok_reason =
             "ContentDeleted All content successfully deleted, may be waiting on finalization";
-        assert_eq!(said(&first, "NamespaceDeletionContentFailure"), format!("False 10 {well}"));
-        assert_eq!(left.conditions(&first, at(20)), first, "nothing new");
-        let done = Left::default().conditions(&first, at(30));
+        assert_eq!(
+            summary(&first, "NamespaceDeletionContentFailure"),
+            format!("False 10 {ok_reason}")
+        );
+
+        assert_eq!(
+            remaining.conditions(&first, at(20)),
+            first,
+            "unchanged content should keep the conditions"
+        );
+
+        let done = RemainingContent::default().conditions(&first, at(30));
         let gone = "ContentRemoved All content successfully removed";
-        assert_eq!(said(&done, "NamespaceContentRemaining"), format!("False 30 {gone}"));
-        assert_eq!(said(&done, "NamespaceDeletionContentFailure"), format!("False 10 {well}"));
+        assert_eq!(summary(&done, "NamespaceContentRemaining"), format!("False 30 {gone}"));
+
+        assert_eq!(
+            summary(&done, "NamespaceDeletionContentFailure"),
+            format!("False 10 {ok_reason}")
+        );
     }
 
     proptest::proptest! {
         #[test]
-        fn conditions_settle_and_name_whatever_holds_a_namespace(looks: Vec<[bool; 3]>) {
+        fn conditions_converge_and_report_every_blocker(looks: Vec<[bool; 3]>) {
             let mut all: Vec<NamespaceCondition> = Vec::new();
-            for look in looks {
-                let [unknown, failure, object] = look.map(|is| is.then(String::new));
+            for sync_namespace in looks {
+                let [discovery_error, failure, object] = sync_namespace.map(|is| is.then(String::new));
                 let objects = object.into_iter().zip([1]).collect();
-                let left = Left { unknown, failures: Vec::from_iter(failure), objects, ..Left::default() };
-                all = left.conditions(&all, at(1));
-                assert_eq!(left.conditions(&all, at(2)), all);
-                assert_eq!(left.is_nothing(), all.iter().all(|c| c.status == "False"));
+                let remaining = RemainingContent { discovery_error, failures: Vec::from_iter(failure), objects, ..RemainingContent::default() };
+                all = remaining.conditions(&all, at(1));
+                assert_eq!(remaining.conditions(&all, at(2)), all);
+                assert_eq!(remaining.is_empty(), all.iter().all(|c| c.status == "False"));
             }
         }
     }

@@ -1,14 +1,17 @@
-//! The state of nodes: what happens when one is not heard of any more, and the taints that follow from conditions.
+//! The node lifecycle controller: marks nodes without heartbeats as unreachable and taints nodes by
+//! condition.
 //!
-//! Whether a node was heard of is judged by our own clock ([`Pulses`]), since a node's may be wrong. Taints that evict are
-//! added one node after the other in each zone, and not at all while no node of the cluster is ready: then it is
-//! more likely we who are cut off. The zones are counted as nodes change ([`Zones`]), not anew for each lost node.
+//! Heartbeats are timed on the controller's own clock, because a node's clock may be wrong.
+//! NoExecute taints are rate limited per zone, and suspended while no node is Ready, since the
+//! control plane itself is then probably partitioned.
+//!
+//! Upstream: `pkg/controller/nodelifecycle`.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Action, Cache, Controller, Key, Plan, Wake};
+use client::{Action, Cache, Controller, Key, Plan, Trigger};
 use daemon::Clock;
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
@@ -17,280 +20,322 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use parking_lot::{Mutex, RwLock};
 use serde_json::{Value, json};
 
-/// Silence after which a node's state is unknown.
-const GRACE: Duration = Duration::from_secs(50);
-/// Nodes renew their leases this often at least. When we heard nothing of any node for longer, we may have been cut off.
-const RENEWAL: Duration = Duration::from_secs(15);
-/// Between two nodes of a zone from which pods are evicted; more while most of a large zone is lost.
-const EVICTION: Duration = Duration::from_secs(10);
-const SLOW_EVICTION: Duration = Duration::from_secs(100);
-/// A zone is lost for the most part when more than two nodes and this many of a hundred are not ready.
-const LOST_NODES: usize = 2;
-const LOST_PERCENT: usize = 55;
-/// In a zone of fewer nodes that is lost for the most part nothing is evicted.
+/// Time without a heartbeat after which a node's conditions become `Unknown`.
+const NODE_MONITOR_GRACE_PERIOD: Duration = Duration::from_secs(50);
+
+/// Upper bound on the lease renewal interval. A longer gap across all nodes suggests that the
+/// controller was disconnected.
+const LEASE_RENEW_INTERVAL: Duration = Duration::from_secs(15);
+
+/// Minimum interval between NoExecute taints within a zone. A partially disrupted large zone uses
+/// the secondary interval.
+const EVICTION_INTERVAL: Duration = Duration::from_secs(10);
+const SECONDARY_EVICTION_INTERVAL: Duration = Duration::from_secs(100);
+
+/// A zone is partially disrupted if more than this many nodes, and at least
+/// `UNHEALTHY_ZONE_PERCENT`, are not ready.
+const UNHEALTHY_ZONE_NODES: usize = 2;
+const UNHEALTHY_ZONE_PERCENT: usize = 55;
+
+/// Partially disrupted zones of at most this size evict nothing.
 const LARGE_ZONE_NODES: usize = 50;
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
 const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
-/// Taints that follow from conditions.
-const FOLLOWING: [(&str, &str); 4] = [
+
+/// Node conditions and the taints that they cause.
+const CONDITION_TAINTS: [(&str, &str); 4] = [
     ("MemoryPressure", "node.kubernetes.io/memory-pressure"),
     ("DiskPressure", "node.kubernetes.io/disk-pressure"),
     ("PIDPressure", "node.kubernetes.io/pid-pressure"),
     ("NetworkUnavailable", "node.kubernetes.io/network-unavailable"),
 ];
 
-/// When each node was last heard of, by our clock, and how the zones are.
+/// Tracks node heartbeats and zone health.
 #[derive(Debug)]
-pub struct Pulses {
+pub struct NodeHealthTracker {
     clock: Clock,
-    heard: Mutex<Heard>,
-    zones: Mutex<Zones>,
-    /// Taints of nodes that evict and do not say since when, with when they were first seen.
-    tainted: Mutex<HashMap<String, Vec<Taint>>>,
+    heartbeats: Mutex<Heartbeats>,
+    zones: Mutex<ZoneStates>,
+    /// NoExecute taints without `timeAdded`, stamped with the time they were first observed, by
+    /// node name.
+    taint_times: Mutex<HashMap<String, Vec<Taint>>>,
 }
 
-/// When nodes were last heard of.
+/// Node heartbeat times on the monotonic clock.
 #[derive(Debug, Default)]
-struct Heard {
-    /// Since when we listen.
-    began: Duration,
-    /// When any node was.
+struct Heartbeats {
+    /// When observation started or resumed.
+    observing_since: Duration,
+    /// The latest heartbeat of any node.
     last: Duration,
     nodes: HashMap<String, Duration>,
 }
 
-impl Heard {
-    /// We listen again, after having lost the API server maybe. If no node was heard of in the meantime, all have
-    /// as long as if we had just started: else all would be called lost before they can renew their leases.
+impl Heartbeats {
+    /// Handles a restart of the lease watch. If no heartbeat arrived recently, restarts every
+    /// node's grace period, so that an API server outage does not mark all nodes unreachable.
     fn resume(&mut self, now: Duration) {
-        if now.saturating_sub(self.last) > RENEWAL {
-            self.began = now;
+        if now.saturating_sub(self.last) > LEASE_RENEW_INTERVAL {
+            self.observing_since = now;
         }
     }
 
-    /// For how long nothing was heard of a node.
-    fn silence(&self, name: &str, now: Duration) -> Duration {
+    /// Returns the time since a node's last heartbeat.
+    fn heartbeat_age(&self, name: &str, now: Duration) -> Duration {
         let last = self.nodes.get(name).copied().unwrap_or_default();
-        now.saturating_sub(last.max(self.began))
+        now.saturating_sub(last.max(self.observing_since))
     }
 }
 
-static PULSES: RwLock<Option<Arc<Pulses>>> = RwLock::new(None);
+static NODE_HEALTH: RwLock<Option<Arc<NodeHealthTracker>>> = RwLock::new(None);
 
-impl Pulses {
-    /// Listens to leases and to what nodes say of themselves; [`NodeLifecycle`] goes by it from now on.
-    pub fn listen(cache: &Cache, clock: &Clock) {
-        let began = clock.monotonic();
-        let pulses = Arc::new(Self {
+impl NodeHealthTracker {
+    /// Starts tracking Lease and Node updates, and installs the tracker that
+    /// `NodeLifecycleController` reads.
+    pub fn start(cache: &Cache, clock: &Clock) {
+        let observing_since = clock.monotonic();
+        let tracker = Arc::new(Self {
             clock: clock.clone(),
-            heard: Mutex::new(Heard { began, ..Heard::default() }),
+            heartbeats: Mutex::new(Heartbeats { observing_since, ..Heartbeats::default() }),
             zones: Mutex::default(),
-            tainted: Mutex::default(),
+            taint_times: Mutex::default(),
         });
-        let leases = pulses.clone();
-        cache.on_change::<Lease>(move |change| leases.note(change.key, change.new.is_some()));
-        let listening = pulses.clone();
-        cache.on_begin::<Lease>(move || {
-            listening.heard.lock().resume(listening.clock.monotonic());
+
+        let leases = tracker.clone();
+        cache.on_change::<Lease>(move |change| {
+            leases.record_heartbeat(change.key, change.new.is_some())
         });
-        let nodes = pulses.clone();
+
+        let on_resume = tracker.clone();
+        cache.on_watch_start::<Lease>(move || {
+            on_resume.heartbeats.lock().resume(on_resume.clock.monotonic());
+        });
+
+        let nodes = tracker.clone();
         cache.on_change::<Node>(move |change| {
-            let beat = |node: Option<&Node>| node.and_then(last_beat);
-            nodes.zones.lock().count(change.old_as(), change.new_as());
-            nodes.date(&change.key.name, change.new_as());
-            let (old, new) = (beat(change.old_as()), beat(change.new_as()));
+            let heartbeat = |node: Option<&Node>| node.and_then(last_heartbeat);
+            nodes.zones.lock().update_counts(change.old_as(), change.new_as());
+            nodes.record_taint_times(&change.key.name, change.new_as());
+
+            let old = heartbeat(change.old_as());
+            let new = heartbeat(change.new_as());
             if change.new.is_none() || old != new {
-                nodes.note(change.key, change.new.is_some());
+                nodes.record_heartbeat(change.key, change.new.is_some());
             }
         });
-        *PULSES.write() = Some(pulses);
+
+        *NODE_HEALTH.write() = Some(tracker);
     }
 
-    fn note(&self, key: &Key, there: bool) {
-        let mut heard = self.heard.lock();
-        if there {
-            heard.last = self.clock.monotonic();
-            let now = heard.last;
-            heard.nodes.insert(key.name.clone(), now);
+    fn record_heartbeat(&self, key: &Key, exists: bool) {
+        let mut heartbeats = self.heartbeats.lock();
+        if exists {
+            heartbeats.last = self.clock.monotonic();
+            let now = heartbeats.last;
+            heartbeats.nodes.insert(key.name.clone(), now);
         } else {
-            heard.nodes.remove(&key.name);
+            heartbeats.nodes.remove(&key.name);
         }
     }
 
-    /// Remembers when taints came.
-    fn date(&self, name: &str, node: Option<&Node>) {
-        let mut tainted = self.tainted.lock();
-        let known = tainted.remove(name).unwrap_or_default();
-        let undated = node.into_iter().flat_map(no_execute).filter(|t| t.time_added.is_none());
-        let dated: Vec<Taint> =
-            undated.map(|taint| dated(taint, &known, self.clock.now())).collect();
-        if !dated.is_empty() {
-            tainted.insert(name.to_owned(), dated);
+    /// Records when taints without `timeAdded` were first observed.
+    fn record_taint_times(&self, name: &str, node: Option<&Node>) {
+        let mut taint_times = self.taint_times.lock();
+        let known = taint_times.remove(name).unwrap_or_default();
+        let unstamped =
+            node.into_iter().flat_map(no_execute_taints).filter(|t| t.time_added.is_none());
+        let stamped: Vec<Taint> =
+            unstamped.map(|taint| with_time_added(taint, &known, self.clock.now())).collect();
+
+        if !stamped.is_empty() {
+            taint_times.insert(name.to_owned(), stamped);
         }
     }
 
-    fn turn(&self, node: &Node) -> Option<Duration> {
-        self.zones.lock().turn(node, self.clock.monotonic())
+    fn reserve_eviction(&self, node: &Node) -> Option<Duration> {
+        self.zones.lock().reserve_eviction(node, self.clock.monotonic())
     }
 }
 
-/// The taints of a node that evict, each with the time since which it does.
-pub(super) fn evicting_taints(node: &Node) -> Vec<Taint> {
-    let mut taints: Vec<Taint> = no_execute(node).cloned().collect();
+/// Returns the node's NoExecute taints with `timeAdded` filled in.
+pub(super) fn timed_no_execute_taints(node: &Node) -> Vec<Taint> {
+    let mut taints: Vec<Taint> = no_execute_taints(node).cloned().collect();
     if taints.iter().any(|taint| taint.time_added.is_none())
-        && let Some(pulses) = PULSES.read().clone()
+        && let Some(tracker) = NODE_HEALTH.read().clone()
     {
         let name = node.metadata.name.as_deref().unwrap_or_default();
-        let known = pulses.tainted.lock().get(name).cloned().unwrap_or_default();
-        let now = pulses.clock.now();
-        taints = taints.iter().map(|taint| dated(taint, &known, now)).collect();
+        let known = tracker.taint_times.lock().get(name).cloned().unwrap_or_default();
+        let now = tracker.clock.now();
+        taints = taints.iter().map(|taint| with_time_added(taint, &known, now)).collect();
     }
+
     taints
 }
 
-pub(super) fn no_execute(node: &Node) -> impl Iterator<Item = &Taint> {
+pub(super) fn no_execute_taints(node: &Node) -> impl Iterator<Item = &Taint> {
     let taints = node.spec.as_ref().and_then(|s| s.taints.as_deref()).unwrap_or_default();
     taints.iter().filter(|taint| taint.effect == "NoExecute")
 }
 
-/// A taint with its time: its own, that of the same one among `known`, or now.
-fn dated(taint: &Taint, known: &[Taint], now: Timestamp) -> Taint {
+/// Fills in `timeAdded` from the matching taint in `known`, or with `now`.
+fn with_time_added(taint: &Taint, known: &[Taint], now: Timestamp) -> Taint {
     let same = |other: &&Taint| other.key == taint.key && other.value == taint.value;
     let before = known.iter().find(same).and_then(|other| other.time_added.clone());
     let time_added = taint.time_added.clone().or(before).or(Some(Time(now)));
     Taint { time_added, ..taint.clone() }
 }
 
-fn last_beat(node: &Node) -> Option<Timestamp> {
+fn last_heartbeat(node: &Node) -> Option<Timestamp> {
     conditions(node).iter().filter_map(|c| c.last_heartbeat_time.as_ref()).map(|t| t.0).max()
 }
 
-/// How many nodes of each zone are ready and how many are not.
+/// Ready and not-ready node counts per region and zone, updated incrementally.
 #[derive(Debug, Default)]
-struct Zones(HashMap<[String; 2], Zone>);
+struct ZoneStates(HashMap<[String; 2], ZoneState>);
 
 #[derive(Debug, Default)]
-struct Zone {
+struct ZoneState {
     ready: usize,
-    lost: usize,
-    /// When the next node may begin to lose its pods.
-    next: Duration,
-    /// Whose turn it is until then: what is written for it may have to be written again.
-    holder: String,
+    not_ready: usize,
+    /// The earliest time at which another node may be tainted.
+    next_eviction: Duration,
+    /// The node that holds the current slot. It keeps the slot in case its patch must be retried.
+    slot_holder: String,
 }
 
-impl Zones {
-    fn count(&mut self, old: Option<&Node>, new: Option<&Node>) {
+impl ZoneStates {
+    fn update_counts(&mut self, old: Option<&Node>, new: Option<&Node>) {
         let is_ready = |node: &Node| ready_status(node) == "True";
         if let Some(node) = new {
-            let zone = self.0.entry(zone(node)).or_default();
-            *(if is_ready(node) { &mut zone.ready } else { &mut zone.lost }) += 1;
+            let zone = self.0.entry(zone_key(node)).or_default();
+            *(if is_ready(node) { &mut zone.ready } else { &mut zone.not_ready }) += 1;
         }
+
         if let Some(node) = old
-            && let Some(zone) = self.0.get_mut(&zone(node))
+            && let Some(zone) = self.0.get_mut(&zone_key(node))
         {
-            let count = if is_ready(node) { &mut zone.ready } else { &mut zone.lost };
+            let count = if is_ready(node) { &mut zone.ready } else { &mut zone.not_ready };
             *count = count.saturating_sub(1);
         }
     }
 
-    /// In how long a node that is not ready may lose its pods; none for not at all. Its turn is taken as it comes:
-    /// the next node of the zone waits, even before the taint of this one is seen.
-    fn turn(&mut self, node: &Node, now: Duration) -> Option<Duration> {
+    /// Returns the wait until an unready node may be tainted NoExecute, or `None` if evictions are
+    /// suspended. A zero wait reserves the zone's slot.
+    fn reserve_eviction(&mut self, node: &Node, now: Duration) -> Option<Duration> {
         if !self.0.values().any(|zone| zone.ready > 0) {
             return None;
         }
-        // A node that is losing its pods goes on doing so.
-        if evicting(node) {
+
+        // A node that is already tainted stays tainted.
+        if has_eviction_taint(node) {
             return Some(Duration::ZERO);
         }
-        let zone = self.0.entry(zone(node)).or_default();
-        let pace = zone.pace()?;
-        let wait = zone.next.saturating_sub(now);
+
+        let zone = self.0.entry(zone_key(node)).or_default();
+        let interval = zone.eviction_interval()?;
+        let wait = zone.next_eviction.saturating_sub(now);
         let name = node.metadata.name.as_deref().unwrap_or_default();
+
         if wait.is_zero() {
-            zone.next = now + pace;
-            name.clone_into(&mut zone.holder);
+            zone.next_eviction = now + interval;
+            name.clone_into(&mut zone.slot_holder);
         }
-        Some(if zone.holder == name { Duration::ZERO } else { wait })
+
+        Some(if zone.slot_holder == name { Duration::ZERO } else { wait })
     }
 }
 
-impl Zone {
-    /// The time between two nodes; none while nothing is evicted.
-    fn pace(&self) -> Option<Duration> {
-        let all = self.ready + self.lost;
-        let mostly_lost =
-            self.ready > 0 && self.lost > LOST_NODES && self.lost * 100 >= all * LOST_PERCENT;
-        match mostly_lost {
-            false => Some(EVICTION),
-            true if all > LARGE_ZONE_NODES => Some(SLOW_EVICTION),
+impl ZoneState {
+    /// Returns the interval between evictions, or `None` if they are suspended.
+    fn eviction_interval(&self) -> Option<Duration> {
+        let all = self.ready + self.not_ready;
+        let partially_disrupted = self.ready > 0
+            && self.not_ready > UNHEALTHY_ZONE_NODES
+            && self.not_ready * 100 >= all * UNHEALTHY_ZONE_PERCENT;
+
+        match partially_disrupted {
+            false => Some(EVICTION_INTERVAL),
+            true if all > LARGE_ZONE_NODES => Some(SECONDARY_EVICTION_INTERVAL),
             true => None,
         }
     }
 }
 
-fn zone(node: &Node) -> [String; 2] {
+fn zone_key(node: &Node) -> [String; 2] {
     let label = |name: &str| node.metadata.labels.as_ref().and_then(|l| l.get(name));
     ["topology.kubernetes.io/region", "topology.kubernetes.io/zone"]
         .map(|name| label(name).cloned().unwrap_or_default())
 }
 
-/// A node, and what is known of it.
+/// A node, its heartbeat age and its eviction delay.
 #[derive(Debug)]
-pub struct SeenNode {
+pub struct NodeLifecycleState {
     node: Arc<Node>,
-    silence: Duration,
-    /// In how long its pods may be evicted, if it is not ready; none for not at all.
-    turn: Option<Duration>,
+    heartbeat_age: Duration,
+    /// The wait until the node may be tainted NoExecute. `None` if it is healthy or evictions are
+    /// suspended.
+    eviction_delay: Option<Duration>,
 }
 
-/// Whether a node has a taint that evicts its pods because it is not ready.
-fn evicting(node: &Node) -> bool {
-    no_execute(node).any(|t| [NOT_READY, UNREACHABLE].contains(&t.key.as_str()))
+/// Returns whether the node has a not-ready or unreachable NoExecute taint.
+fn has_eviction_taint(node: &Node) -> bool {
+    no_execute_taints(node).any(|t| [NOT_READY, UNREACHABLE].contains(&t.key.as_str()))
 }
 
-/// Marks nodes that are not heard of, and keeps the taints that follow from conditions.
+/// Marks unresponsive nodes and maintains condition taints.
 #[derive(Debug)]
-pub struct NodeLifecycle;
+pub struct NodeLifecycleController;
 
-impl Controller for NodeLifecycle {
+impl Controller for NodeLifecycleController {
     const NAME: &'static str = "node-lifecycle";
-    type Seen = SeenNode;
-    const WAKES: &'static [Wake] = &[Wake::own("Node")];
+    type State = NodeLifecycleState;
+    const TRIGGERS: &'static [Trigger] = &[Trigger::own("Node")];
 
-    fn observe(cache: &Cache, key: &Key) -> Option<SeenNode> {
-        let node = cache.at::<Node>(key)?;
-        let pulses = PULSES.read().clone()?;
-        let silence = pulses.heard.lock().silence(&key.name, pulses.clock.monotonic());
-        let fine = silence <= GRACE && matches!(ready_status(&node), "True" | "");
-        let turn = if fine { None } else { pulses.turn(&node) };
-        Some(SeenNode { node, silence, turn })
+    fn observe(cache: &Cache, key: &Key) -> Option<NodeLifecycleState> {
+        let node = cache.get_by_key::<Node>(key)?;
+        let tracker = NODE_HEALTH.read().clone()?;
+        let heartbeat_age =
+            tracker.heartbeats.lock().heartbeat_age(&key.name, tracker.clock.monotonic());
+        let healthy = heartbeat_age <= NODE_MONITOR_GRACE_PERIOD
+            && matches!(ready_status(&node), "True" | "");
+        let eviction_delay = if healthy { None } else { tracker.reserve_eviction(&node) };
+
+        Some(NodeLifecycleState { node, heartbeat_age, eviction_delay })
     }
 
-    fn reconcile(seen: &SeenNode, now: Timestamp) -> Plan {
-        let node = &*seen.node;
+    fn reconcile(state: &NodeLifecycleState, now: Timestamp) -> Plan {
+        let node = &*state.node;
         let mut plan = Plan::new();
         let mut ready = ready_status(node).to_owned();
-        if seen.silence > GRACE && ready != "Unknown" {
-            plan = plan.push(Action::status(node, unknown(node, now)));
+
+        if state.heartbeat_age > NODE_MONITOR_GRACE_PERIOD && ready != "Unknown" {
+            plan = plan.push(Action::status(node, unknown_conditions(node, now)));
             plan = plan.push(Action::event(
                 node,
                 "Normal",
                 "NodeNotReady",
-                format!("Node {} status is now: NodeNotReady", Key::of(&node.metadata).name),
+                format!("Node {} status is now: NodeNotReady", Key::from_meta(&node.metadata).name),
             ));
+
             ready = "Unknown".into();
         }
-        let evict = seen.turn.is_some_and(|wait| wait.is_zero());
-        plan = plan.maybe(taints(node, &ready, evict, now));
-        if let (false, false, Some(wait)) = (ready == "True", evict, seen.turn) {
+
+        let evict = state.eviction_delay.is_some_and(|wait| wait.is_zero());
+        plan = plan.push_optional(sync_taints(node, &ready, evict, now));
+
+        if let (false, false, Some(wait)) = (ready == "True", evict, state.eviction_delay) {
             plan = plan.requeue_after(wait.max(Duration::from_secs(1)));
         }
-        let grace_left = GRACE.saturating_sub(seen.silence) + Duration::from_secs(1);
-        plan.requeue_after(if seen.silence > GRACE { GRACE } else { grace_left })
+
+        let grace_left =
+            NODE_MONITOR_GRACE_PERIOD.saturating_sub(state.heartbeat_age) + Duration::from_secs(1);
+        plan.requeue_after(if state.heartbeat_age > NODE_MONITOR_GRACE_PERIOD {
+            NODE_MONITOR_GRACE_PERIOD
+        } else {
+            grace_left
+        })
     }
 }
 
@@ -298,50 +343,53 @@ fn conditions(node: &Node) -> &[NodeCondition] {
     node.status.as_ref().and_then(|s| s.conditions.as_deref()).unwrap_or_default()
 }
 
-/// Empty for a node that has not reported yet, which is lost only once it has been silent for as long as any other.
+/// Returns the status of the Ready condition, or an empty string if the node has never reported it.
 pub(super) fn ready_status(node: &Node) -> &str {
     conditions(node).iter().find(|c| c.type_ == "Ready").map_or("", |c| c.status.as_str())
 }
 
-/// Since when a node has not been ready.
+/// Returns when the node stopped being Ready.
 pub(super) fn unready_since(node: &Node) -> Option<Timestamp> {
     let ready = conditions(node).iter().find(|c| c.type_ == "Ready" && c.status != "True")?;
     ready.last_transition_time.as_ref().map(|t| t.0)
 }
 
-/// Whether somebody has said that a node is down for good.
+/// Returns whether the node has the `out-of-service` taint.
 pub(super) fn is_out_of_service(node: &Node) -> bool {
     let taints = node.spec.as_ref().and_then(|s| s.taints.as_deref()).unwrap_or_default();
     taints.iter().any(|taint| taint.key == OUT_OF_SERVICE)
 }
 
-/// Every condition of a node that says nothing any more.
-fn unknown(node: &Node, now: Timestamp) -> Value {
+/// Returns the status patch that sets the node agent's conditions to `Unknown`.
+fn unknown_conditions(node: &Node, now: Timestamp) -> Value {
     let at = now.strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
     let kinds = ["MemoryPressure", "DiskPressure", "PIDPressure", "Ready"];
-    let of_others = conditions(node).iter().filter(|c| !kinds.contains(&c.type_.as_str()));
-    let mut list: Vec<Value> = of_others.map(|condition| json!(condition)).collect();
+    let other_conditions = conditions(node).iter().filter(|c| !kinds.contains(&c.type_.as_str()));
+    let mut list: Vec<Value> = other_conditions.map(|condition| json!(condition)).collect();
+
     for kind in kinds {
         let old = conditions(node).iter().find(|c| c.type_ == kind);
-        let beat = old.and_then(|c| c.last_heartbeat_time.as_ref()).map(|t| json!(t));
+        let heartbeat = old.and_then(|c| c.last_heartbeat_time.as_ref()).map(|t| json!(t));
         let (reason, message) = match old {
             Some(_) => ("NodeStatusUnknown", "Kubelet stopped posting node status."),
             None => ("NodeStatusNeverUpdated", "Kubelet never posted node status."),
         };
+
         list.push(json!({
             "type": kind,
             "status": "Unknown",
             "reason": reason,
             "message": message,
-            "lastHeartbeatTime": beat.unwrap_or_else(|| json!(at)),
+            "lastHeartbeatTime": heartbeat.unwrap_or_else(|| json!(at)),
             "lastTransitionTime": at,
         }));
     }
+
     json!({ "conditions": list })
 }
 
-/// The taints that the node's conditions bring, if they are not what it has.
-fn taints(node: &Node, ready: &str, evict: bool, now: Timestamp) -> Option<Action> {
+/// Returns the patch that aligns the node's taints with its conditions, if they differ.
+fn sync_taints(node: &Node, ready: &str, evict: bool, now: Timestamp) -> Option<Action> {
     let present = node.spec.as_ref().and_then(|s| s.taints.clone()).unwrap_or_default();
     let mut wanted: Vec<(&str, &str)> = Vec::new();
     let not_ready = match ready {
@@ -351,23 +399,28 @@ fn taints(node: &Node, ready: &str, evict: bool, now: Timestamp) -> Option<Actio
     };
     wanted.extend(not_ready.map(|key| (key, "NoSchedule")));
     wanted.extend(not_ready.filter(|_| evict).map(|key| (key, "NoExecute")));
-    for (kind, taint) in FOLLOWING {
+
+    for (kind, taint) in CONDITION_TAINTS {
         if conditions(node).iter().any(|c| c.type_ == kind && c.status == "True") {
             wanted.push((taint, "NoSchedule"));
         }
     }
+
     if node.spec.as_ref().and_then(|s| s.unschedulable) == Some(true) {
         wanted.push((UNSCHEDULABLE, "NoSchedule"));
     }
-    let ours = |key: &str| {
+
+    let is_managed = |key: &str| {
         [NOT_READY, UNREACHABLE, UNSCHEDULABLE].contains(&key)
-            || FOLLOWING.iter().any(|(_, taint)| *taint == key)
+            || CONDITION_TAINTS.iter().any(|(_, taint)| *taint == key)
     };
+
     let mut next: Vec<Taint> = present
         .iter()
-        .filter(|t| !ours(&t.key) || wanted.contains(&(t.key.as_str(), t.effect.as_str())))
+        .filter(|t| !is_managed(&t.key) || wanted.contains(&(t.key.as_str(), t.effect.as_str())))
         .cloned()
         .collect();
+
     for (key, effect) in wanted {
         if !next.iter().any(|t| t.key == key && t.effect == effect) {
             next.push(Taint {
@@ -378,9 +431,11 @@ fn taints(node: &Node, ready: &str, evict: bool, now: Timestamp) -> Option<Actio
             });
         }
     }
+
     if next == present {
         return None;
     }
+
     let taints = if next.is_empty() { Value::Null } else { json!(next) };
     Some(Action::merge_if_unchanged(node, json!({"spec": {"taints": taints}})))
 }
@@ -402,16 +457,22 @@ mod tests {
         Arc::new(serde_json::from_value(node).unwrap())
     }
 
-    fn zones(nodes: &[Arc<Node>]) -> Zones {
-        let mut zones = Zones::default();
-        nodes.iter().for_each(|node| zones.count(None, Some(node)));
+    fn zones(nodes: &[Arc<Node>]) -> ZoneStates {
+        let mut zones = ZoneStates::default();
+        nodes.iter().for_each(|node| zones.update_counts(None, Some(node)));
         zones
     }
 
-    /// What is planned for a node after `silent_s`, with the taints.
-    fn plan(node: &Arc<Node>, turn: Option<u64>, silent_s: u64) -> (Vec<String>, String) {
-        let (silence, turn) = (Duration::from_secs(silent_s), turn.map(Duration::from_secs));
-        let plan = NodeLifecycle::reconcile(&SeenNode { node: node.clone(), silence, turn }, at(9));
+    /// Reconciles a node whose last heartbeat was `silent_s` seconds ago. Returns the actions, and
+    /// the last one in debug form.
+    fn plan(node: &Arc<Node>, eviction_delay: Option<u64>, silent_s: u64) -> (Vec<String>, String) {
+        let heartbeat_age = Duration::from_secs(silent_s);
+        let eviction_delay = eviction_delay.map(Duration::from_secs);
+        let plan = NodeLifecycleController::reconcile(
+            &NodeLifecycleState { node: node.clone(), heartbeat_age, eviction_delay },
+            at(9),
+        );
+
         let taints = format!("{:?}", plan.actions.last().map(|a| &a.op));
         (plan.actions.iter().map(ToString::to_string).collect(), taints)
     }
@@ -424,67 +485,109 @@ mod tests {
     fn a_silent_node_becomes_unknown_and_is_tainted() {
         let silent = node("a", "z", "True", Value::Null);
         assert!(plan(&silent, None, 10).0.is_empty());
+
         let (lines, taints) = plan(&silent, Some(0), 51);
         assert_eq!(lines, ["status nodes a", "event a NodeNotReady", "patch nodes a"]);
         assert!(taints.contains("NoExecute"), "{taints}");
-        assert!(!plan(&silent, Some(5), 51).1.contains("NoExecute"), "it is not its turn");
+
+        assert!(
+            !plan(&silent, Some(5), 51).1.contains("NoExecute"),
+            "a rate-limited node should not be tainted NoExecute"
+        );
+
         let (lines, taints) = plan(&node("a", "z", "Unknown", evicted()), None, 60);
-        assert_eq!(lines, ["patch nodes a"], "nothing is evicted any more: it gets its pods back");
+        assert_eq!(
+            lines,
+            ["patch nodes a"],
+            "suspending evictions should remove the NoExecute taint"
+        );
+
         assert!(!taints.contains("NoExecute"), "{taints}");
     }
 
     #[test]
-    fn nodes_are_not_lost_while_it_was_we_who_heard_nothing() {
+    fn grace_period_restarts_after_controller_disconnect() {
         let s = Duration::from_secs;
-        let mut heard =
-            Heard { last: s(10), nodes: [("a".into(), s(10))].into(), ..Heard::default() };
-        heard.resume(s(20));
-        assert_eq!(heard.silence("a", s(21)), s(11), "the watch was only begun anew");
-        heard.resume(s(100));
-        assert_eq!(heard.silence("a", s(101)), s(1));
-        assert_eq!(heard.silence("new", s(101)), s(1));
+        let mut heartbeats = Heartbeats {
+            last: s(10),
+            nodes: [("a".into(), s(10))].into(),
+            ..Heartbeats::default()
+        };
+        heartbeats.resume(s(20));
+
+        assert_eq!(
+            heartbeats.heartbeat_age("a", s(21)),
+            s(11),
+            "a quick watch restart should not reset the grace period"
+        );
+
+        heartbeats.resume(s(100));
+        assert_eq!(heartbeats.heartbeat_age("a", s(101)), s(1));
+        assert_eq!(heartbeats.heartbeat_age("new", s(101)), s(1));
     }
 
     #[test]
-    fn pods_of_one_node_of_a_zone_are_evicted_at_a_time() {
-        let lost = |name: &str, zone: &str| node(name, zone, "Unknown", Value::Null);
-        let (a, b, other) = (lost("a", "z"), lost("b", "z"), lost("c", "other"));
+    fn evictions_are_rate_limited_per_zone() {
+        let not_ready = |name: &str, zone: &str| node(name, zone, "Unknown", Value::Null);
+        let a = not_ready("a", "z");
+        let b = not_ready("b", "z");
+        let other = not_ready("c", "other");
         let ready = node("d", "z", "True", Value::Null);
         let mut zones = zones(&[a.clone(), b.clone(), other.clone(), ready]);
-        let mut turn = |node: &Node, s: u64| {
-            zones.turn(node, Duration::from_secs(s)).map(|wait| wait.as_secs())
+        let mut eviction_delay = |node: &Node, s: u64| {
+            zones.reserve_eviction(node, Duration::from_secs(s)).map(|wait| wait.as_secs())
         };
-        assert_eq!([turn(&a, 100), turn(&b, 100), turn(&other, 100)], [Some(0), Some(10), Some(0)]);
-        assert_eq!(turn(&a, 101), Some(0), "its taint was not written yet");
-        assert_eq!(turn(&node("a", "z", "Unknown", evicted()), 101), Some(0), "it goes on");
-        assert_eq!([turn(&b, 110), turn(&a, 110)], [Some(0), Some(10)]);
+
+        assert_eq!(
+            [eviction_delay(&a, 100), eviction_delay(&b, 100), eviction_delay(&other, 100)],
+            [Some(0), Some(10), Some(0)]
+        );
+
+        assert_eq!(
+            eviction_delay(&a, 101),
+            Some(0),
+            "the node should keep its slot until its taint is written"
+        );
+
+        assert_eq!(
+            eviction_delay(&node("a", "z", "Unknown", evicted()), 101),
+            Some(0),
+            "a tainted node should stay tainted"
+        );
+
+        assert_eq!([eviction_delay(&b, 110), eviction_delay(&a, 110)], [Some(0), Some(10)]);
     }
 
     #[test]
-    fn nothing_is_evicted_when_no_node_is_ready_or_most_of_a_small_zone_is_lost() {
-        let turn = |lost: usize, ready: usize| {
+    fn zone_disruption_slows_or_suspends_evictions() {
+        let eviction_delay = |not_ready: usize, ready: usize| {
             let node = |n: usize, ready: &str| node(&n.to_string(), "z", ready, evicted());
-            let mut nodes: Vec<_> = (0..lost).map(|n| node(n, "Unknown")).collect();
+            let mut nodes: Vec<_> = (0..not_ready).map(|n| node(n, "Unknown")).collect();
             nodes.extend((0..ready).map(|n| node(n, "True")));
+
             let mut zones = zones(&nodes);
             let fresh = super::tests::node("new", "z", "Unknown", Value::Null);
-            let first = zones.turn(&fresh, Duration::ZERO);
+            let first = zones.reserve_eviction(&fresh, Duration::ZERO);
             let other = super::tests::node("other", "z", "Unknown", Value::Null);
-            first.map(|_| zones.turn(&other, Duration::ZERO).unwrap_or_default().as_secs())
+
+            first.map(|_| {
+                zones.reserve_eviction(&other, Duration::ZERO).unwrap_or_default().as_secs()
+            })
         };
-        assert_eq!(turn(1, 0), None);
-        assert_eq!(turn(3, 2), None);
-        assert_eq!(turn(2, 2), Some(10));
-        assert_eq!(turn(40, 20), Some(100));
-        assert_eq!(turn(20, 40), Some(10));
+
+        assert_eq!(eviction_delay(1, 0), None);
+        assert_eq!(eviction_delay(3, 2), None);
+        assert_eq!(eviction_delay(2, 2), Some(10));
+        assert_eq!(eviction_delay(40, 20), Some(100));
+        assert_eq!(eviction_delay(20, 40), Some(10));
     }
 
     #[test]
-    fn a_taint_without_a_time_keeps_the_one_at_which_it_was_seen() {
+    fn taint_without_time_added_keeps_first_observed_time() {
         let taint = |key: &str| Taint { key: key.into(), ..Taint::default() };
-        let first = dated(&taint("a"), &[], at(5));
-        assert_eq!(dated(&taint("a"), std::slice::from_ref(&first), at(9)), first);
-        assert_eq!(dated(&taint("b"), &[first], at(9)).time_added, Some(Time(at(9))));
+        let first = with_time_added(&taint("a"), &[], at(5));
+        assert_eq!(with_time_added(&taint("a"), std::slice::from_ref(&first), at(9)), first);
+        assert_eq!(with_time_added(&taint("b"), &[first], at(9)).time_added, Some(Time(at(9))));
     }
 
     #[test]
@@ -492,11 +595,12 @@ mod tests {
         let [was, is] = ["True", "Unknown"].map(|ready| node("a", "z", ready, Value::Null));
         let moved = node("a", "y", "True", Value::Null);
         let mut zones = zones(std::slice::from_ref(&was));
+
         let mut counts = |old: Option<&Node>, new: Option<&Node>| {
-            zones.count(old, new);
+            zones.update_counts(old, new);
             ["z", "y"].map(|name| {
                 let zone = zones.0.get(&[String::new(), name.to_owned()]);
-                zone.map_or((0, 0), |zone| (zone.ready, zone.lost))
+                zone.map_or((0, 0), |zone| (zone.ready, zone.not_ready))
             })
         };
         assert_eq!(counts(Some(&was), Some(&is)), [(0, 1), (0, 0)]);
@@ -505,8 +609,8 @@ mod tests {
     }
 
     #[test]
-    fn a_ready_node_loses_the_taint_it_began_with() {
+    fn initial_not_ready_taint_is_removed_when_ready() {
         let begun = json!([{"key": NOT_READY, "effect": "NoSchedule"}]);
-        assert!(taints(&node("a", "z", "True", begun), "True", true, at(0)).is_some());
+        assert!(sync_taints(&node("a", "z", "True", begun), "True", true, at(0)).is_some());
     }
 }

@@ -1,14 +1,16 @@
-//! Collects pods that nobody will finish: of nodes that are gone or out of service, without a node, and the oldest of too
-//! many that have ended.
+//! The pod garbage collector (PodGC). Force-deletes pods of deleted nodes, terminating pods that
+//! are unscheduled or on out-of-service nodes, and the oldest terminal pods above a threshold.
 //!
-//! A node is gone when it has been missing for a while: pods and nodes reach the cache by different watches, and a node that
-//! is registered anew keeps its pods.
+//! A node must be missing for a quarantine period first, because pod and node watches are not
+//! ordered and a re-registered node keeps its pods.
+//!
+//! Upstream: `pkg/controller/podgc`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::client::Delete;
+use client::client::DeleteOptions;
 use client::{Action, Cache, Client, Executor, Plan};
 use daemon::{Context, jitter};
 use futures::StreamExt as _;
@@ -17,21 +19,25 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use tokio_util::sync::CancellationToken;
 
 use super::node_lifecycle::{is_out_of_service, ready_status};
-use crate::pod_control::{disrupted, is_ended, node_of};
+use crate::pod_control::{is_terminal, mark_disruption_target, node_name_of};
 
-/// How often pods are looked through. Only the cache is: nothing is asked of the API server.
-const PERIOD: Duration = Duration::from_secs(20);
-/// How long a node has to be missing.
-const MISSING: SignedDuration = SignedDuration::from_secs(40);
-/// How many pods that have ended are kept.
-const ENDED_MAX: usize = 12_500;
-/// How many pods are collected at a time.
-const PODS_MAX: usize = 8;
-/// The values of [`stage_of`].
-const LEAVING: &str = "leaving";
-const ENDED: &str = "ended";
+/// Interval between scans of the informer cache.
+const GC_CHECK_PERIOD: Duration = Duration::from_secs(20);
 
-/// Collects until `leading` ends.
+/// How long a node must be missing before its pods are deleted.
+const NODE_QUARANTINE: SignedDuration = SignedDuration::from_secs(40);
+
+/// Number of terminal pods to keep. Upstream: `--terminated-pod-gc-threshold`.
+const TERMINATED_POD_THRESHOLD: usize = 12_500;
+
+/// Maximum number of concurrent deletions.
+const MAX_CONCURRENT_DELETIONS: usize = 8;
+
+/// The values of `index_by_gc_stage`.
+const TERMINATING: &str = "leaving";
+const TERMINATED: &str = "ended";
+
+/// Runs PodGC until `leading` is cancelled.
 pub async fn run(
     client: Client,
     cache: Cache,
@@ -43,128 +49,156 @@ pub async fn run(
     loop {
         tokio::select! {
             () = leading.cancelled() => return,
-            () = tokio::time::sleep(jitter(PERIOD)) => {}
+            () = tokio::time::sleep(jitter(GC_CHECK_PERIOD)) => {}
         }
+
         if !cache.is_synced() {
             continue;
         }
+
         let now = ctx.clock.now();
-        let (pods, nodes) = suspects(&cache);
-        let mut gone = BTreeSet::new();
-        for name in missed(&mut missing, &pods, &nodes, now) {
-            // Asked of the server as well: what follows cannot be taken back.
+        let (pods, nodes) = gc_candidates(&cache);
+        let mut deleted_nodes = BTreeSet::new();
+
+        for name in expired_quarantines(&mut missing, &pods, &nodes, now) {
+            // Confirm with the API server, because the deletion is irreversible.
             if matches!(client.get::<Node>("", &name).await, Err(error) if error.is_not_found()) {
-                gone.insert(name);
+                deleted_nodes.insert(name);
             }
         }
-        let plans = futures::stream::iter(collect(&pods, &nodes, &gone, ENDED_MAX, now));
-        let runs = plans.map(|plan| executor.run(plan)).buffer_unordered(PODS_MAX);
+
+        let plans = futures::stream::iter(plan_deletions(
+            &pods,
+            &nodes,
+            &deleted_nodes,
+            TERMINATED_POD_THRESHOLD,
+            now,
+        ));
+
+        let runs = plans.map(|plan| executor.run(plan)).buffer_unordered(MAX_CONCURRENT_DELETIONS);
         runs.for_each(|done| async move {
             if let Some(error) = done.error {
-                tracing::info!(%error, "a pod could not be collected, trying again");
+                tracing::info!(%error, "failed to garbage collect pod, will retry");
             }
         })
         .await;
     }
 }
 
-/// Index function: whether a pod is being deleted, or has ended.
-pub fn stage_of(pod: &Pod) -> Vec<String> {
-    let leaving = pod.metadata.deletion_timestamp.is_some().then_some(LEAVING);
-    leaving.or(is_ended(pod).then_some(ENDED)).into_iter().map(str::to_owned).collect()
+/// Indexes pods that are terminating or terminal.
+pub fn index_by_gc_stage(pod: &Pod) -> Vec<String> {
+    let terminating = pod.metadata.deletion_timestamp.is_some().then_some(TERMINATING);
+    terminating.or(is_terminal(pod).then_some(TERMINATED)).into_iter().map(str::to_owned).collect()
 }
 
-/// The pods that may have to be collected, and their nodes. Of most there is no need to know more than the indexes say.
-fn suspects(cache: &Cache) -> (Vec<Arc<Pod>>, Vec<Arc<Node>>) {
-    let mut pods = cache.find::<Pod>("stage", LEAVING);
-    if cache.count_at::<Pod>("stage", ENDED) > ENDED_MAX {
-        pods.extend(cache.find("stage", ENDED));
+/// Returns the pods that may need collecting and their nodes, using indexes to avoid parsing the
+/// rest.
+fn gc_candidates(cache: &Cache) -> (Vec<Arc<Pod>>, Vec<Arc<Node>>) {
+    let mut pods = cache.by_index::<Pod>("stage", TERMINATING);
+    if cache.count_by_index::<Pod>("stage", TERMINATED) > TERMINATED_POD_THRESHOLD {
+        pods.extend(cache.by_index("stage", TERMINATED));
     }
-    let there: BTreeSet<String> = cache.keys("Node").into_iter().map(|key| key.name).collect();
-    for node in cache.values::<Pod>("node").iter().filter(|node| !there.contains(*node)) {
-        pods.extend(cache.find("node", node));
+
+    let existing: BTreeSet<String> = cache.keys("Node").into_iter().map(|key| key.name).collect();
+    for node in cache.index_values::<Pod>("node").iter().filter(|node| !existing.contains(*node)) {
+        pods.extend(cache.by_index("node", node));
     }
+
     pods.sort_by(|a, b| a.metadata.uid.cmp(&b.metadata.uid));
     pods.dedup_by(|a, b| a.metadata.uid == b.metadata.uid);
-    let nodes = pods.iter().filter_map(|pod| cache.get("", node_of(pod))).collect();
+
+    let nodes = pods.iter().filter_map(|pod| cache.get("", node_name_of(pod))).collect();
     (pods, nodes)
 }
 
-/// Nodes that pods name and that have been missing for long enough; `missing` remembers since when.
-fn missed(
+/// Returns the nodes whose quarantine has elapsed. `missing` tracks when each was first found
+/// missing.
+fn expired_quarantines(
     missing: &mut BTreeMap<String, Timestamp>,
     pods: &[Arc<Pod>],
     nodes: &[Arc<Node>],
     now: Timestamp,
 ) -> Vec<String> {
-    let there: BTreeSet<&str> =
+    let existing: BTreeSet<&str> =
         nodes.iter().filter_map(|node| node.metadata.name.as_deref()).collect();
     let named: BTreeSet<&str> = pods
         .iter()
-        .map(|pod| node_of(pod))
-        .filter(|n| !n.is_empty() && !there.contains(n))
+        .map(|pod| node_name_of(pod))
+        .filter(|n| !n.is_empty() && !existing.contains(n))
         .collect();
     missing.retain(|name, _| named.contains(name.as_str()));
+
     for name in named {
         if !missing.contains_key(name) {
             missing.insert(name.to_owned(), now);
         }
     }
-    let long = missing.iter().filter(|(_, since)| now.duration_since(**since) >= MISSING);
-    long.map(|(name, _)| name.clone()).collect()
+
+    let expired =
+        missing.iter().filter(|(_, since)| now.duration_since(**since) >= NODE_QUARANTINE);
+    expired.map(|(name, _)| name.clone()).collect()
 }
 
-/// A plan for each pod to collect.
-fn collect(
+/// Returns a plan for each pod to delete.
+fn plan_deletions(
     pods: &[Arc<Pod>],
     nodes: &[Arc<Node>],
-    gone: &BTreeSet<String>,
-    ended_max: usize,
+    deleted_nodes: &BTreeSet<String>,
+    threshold: usize,
     now: Timestamp,
 ) -> Vec<Plan> {
-    let dead = |node: &&Arc<Node>| ready_status(node) != "True" && is_out_of_service(node);
-    let dead: BTreeSet<&str> =
-        nodes.iter().filter(dead).filter_map(|n| n.metadata.name.as_deref()).collect();
+    let out_of_service =
+        |node: &&Arc<Node>| ready_status(node) != "True" && is_out_of_service(node);
+    let out_of_service: BTreeSet<&str> =
+        nodes.iter().filter(out_of_service).filter_map(|n| n.metadata.name.as_deref()).collect();
     let mut plans = Vec::new();
-    let mut ended: Vec<&Arc<Pod>> = Vec::new();
+    let mut terminated: Vec<&Arc<Pod>> = Vec::new();
+
     for pod in pods {
-        let node = node_of(pod);
+        let node = node_name_of(pod);
         let terminating = pod.metadata.deletion_timestamp.is_some();
-        if gone.contains(node) {
+        if deleted_nodes.contains(node) {
             let message = "PodGC: node no longer exists";
-            plans.push(finish(
+            plans.push(force_delete(
                 pod,
-                Some(disrupted(pod, "DeletionByPodGC", message, fails(pod), now)),
+                Some(mark_disruption_target(
+                    pod,
+                    "DeletionByPodGC",
+                    message,
+                    failed_phase_if_active(pod),
+                    now,
+                )),
             ));
-        } else if terminating && dead.contains(node) {
-            let fail = fails(pod).map(|phase| {
+        } else if terminating && out_of_service.contains(node) {
+            let fail = failed_phase_if_active(pod).map(|phase| {
                 let message = "PodGC: node is out of service";
-                disrupted(pod, "DeletionByPodGC", message, Some(phase), now)
+                mark_disruption_target(pod, "DeletionByPodGC", message, Some(phase), now)
             });
-            plans.push(finish(pod, fail));
+            plans.push(force_delete(pod, fail));
         } else if terminating && node.is_empty() {
-            // Or a Job would wait for its end for ever.
-            let fail =
-                fails(pod).map(|phase| Action::status(&**pod, serde_json::json!({"phase": phase})));
-            plans.push(finish(pod, fail));
-        } else if is_ended(pod) && !terminating {
-            ended.push(pod);
+            // Mark the pod failed, or its Job would wait for it forever.
+            let fail = failed_phase_if_active(pod)
+                .map(|phase| Action::status(&**pod, serde_json::json!({"phase": phase})));
+            plans.push(force_delete(pod, fail));
+        } else if is_terminal(pod) && !terminating {
+            terminated.push(pod);
         }
     }
-    ended.sort_by_key(|pod| pod.metadata.creation_timestamp.as_ref().map(|t| t.0));
-    let too_many = ended.len().saturating_sub(ended_max);
-    plans.extend(ended.into_iter().take(too_many).map(|pod| finish(pod, None)));
+
+    terminated.sort_by_key(|pod| pod.metadata.creation_timestamp.as_ref().map(|t| t.0));
+    let too_many = terminated.len().saturating_sub(threshold);
+    plans.extend(terminated.into_iter().take(too_many).map(|pod| force_delete(pod, None)));
     plans
 }
 
-/// The phase of a pod that had not ended.
-fn fails(pod: &Pod) -> Option<&'static str> {
-    (!is_ended(pod)).then_some("Failed")
+/// Returns `Failed` if the pod is not terminal yet.
+fn failed_phase_if_active(pod: &Pod) -> Option<&'static str> {
+    (!is_terminal(pod)).then_some("Failed")
 }
 
-fn finish(pod: &Pod, first: Option<Action>) -> Plan {
-    let how = Delete { grace_period_s: Some(0), ..Delete::default() };
-    Plan::new().maybe(first).push(Action::delete_with(pod, how))
+fn force_delete(pod: &Pod, first: Option<Action>) -> Plan {
+    let options = DeleteOptions { grace_period_seconds: Some(0), ..DeleteOptions::default() };
+    Plan::new().push_optional(first).push(Action::delete_with(pod, options))
 }
 
 #[cfg(test)]
@@ -173,7 +207,7 @@ mod tests {
 
     use super::*;
 
-    fn pods(of: Value) -> Vec<Arc<Pod>> {
+    fn pods(rows: Value) -> Vec<Arc<Pod>> {
         let pod = |row: &Value| {
             json!({
                 "metadata": {"name": row[0], "namespace": "ns", "uid": row[0],
@@ -182,7 +216,12 @@ mod tests {
                 "status": {"phase": row[2]},
             })
         };
-        of.as_array().unwrap().iter().map(|row| serde_json::from_value(pod(row)).unwrap()).collect()
+
+        rows.as_array()
+            .unwrap()
+            .iter()
+            .map(|row| serde_json::from_value(pod(row)).unwrap())
+            .collect()
     }
 
     fn lines(plans: &[Plan]) -> Vec<String> {
@@ -192,35 +231,42 @@ mod tests {
     const T: &str = "2026-01-01T00:00:00Z";
 
     #[test]
-    fn a_node_is_gone_after_a_while() {
+    fn missing_node_is_quarantined() {
         let at = |s| Timestamp::from_second(s).unwrap();
         let pods =
             pods(json!([["a", "lost", "Running", T, null], ["b", null, "Pending", T, null]]));
         let mut missing = BTreeMap::new();
-        assert!(missed(&mut missing, &pods, &[], at(0)).is_empty());
-        assert!(missed(&mut missing, &pods, &[], at(39)).is_empty());
-        assert_eq!(missed(&mut missing, &pods, &[], at(40)), ["lost"]);
+        assert!(expired_quarantines(&mut missing, &pods, &[], at(0)).is_empty());
+        assert!(expired_quarantines(&mut missing, &pods, &[], at(39)).is_empty());
+        assert_eq!(expired_quarantines(&mut missing, &pods, &[], at(40)), ["lost"]);
+
         let mut back = Node::default();
         back.metadata.name = Some("lost".into());
-        assert!(missed(&mut missing, &pods, &[Arc::new(back)], at(50)).is_empty());
-        assert!(missed(&mut missing, &pods, &[], at(60)).is_empty(), "it counts anew");
+        assert!(expired_quarantines(&mut missing, &pods, &[Arc::new(back)], at(50)).is_empty());
+
+        assert!(
+            expired_quarantines(&mut missing, &pods, &[], at(60)).is_empty(),
+            "the quarantine should restart"
+        );
     }
 
     #[test]
-    fn pods_of_lost_nodes_fail_and_go() {
+    fn pods_of_lost_nodes_are_failed_and_deleted() {
         let node = json!({"metadata": {"name": "out"},
             "spec": {"taints": [{"key": "node.kubernetes.io/out-of-service", "effect": "NoExecute"}]},
             "status": {"conditions": [{"type": "Ready", "status": "Unknown"}]}});
         let nodes: Vec<Arc<Node>> = vec![serde_json::from_value(node).unwrap()];
+
         let pods = pods(json!([
             ["a", "lost", "Running", T, null],
             ["b", "out", "Running", T, T],
             ["c", "out", "Running", T, null],
             ["d", null, "Pending", T, T],
         ]));
-        let gone = BTreeSet::from(["lost".to_owned()]);
+
+        let deleted_nodes = BTreeSet::from(["lost".to_owned()]);
         assert_eq!(
-            lines(&collect(&pods, &nodes, &gone, 10, Timestamp::UNIX_EPOCH)),
+            lines(&plan_deletions(&pods, &nodes, &deleted_nodes, 10, Timestamp::UNIX_EPOCH)),
             [
                 "patch pods/status ns/a",
                 "delete pods ns/a",
@@ -233,37 +279,38 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_of_too_many_ended_pods_go() {
+    fn oldest_terminated_pods_above_threshold_are_deleted() {
         let pods = pods(json!([
             ["new", "n", "Succeeded", "2026-01-03T00:00:00Z", null],
             ["old", "n", "Failed", "2026-01-01T00:00:00Z", null],
             ["mid", "n", "Failed", "2026-01-02T00:00:00Z", null],
         ]));
-        let plans = collect(&pods, &[], &BTreeSet::new(), 2, Timestamp::UNIX_EPOCH);
+
+        let plans = plan_deletions(&pods, &[], &BTreeSet::new(), 2, Timestamp::UNIX_EPOCH);
         assert_eq!(lines(&plans), ["delete pods ns/old"]);
     }
 
     proptest::proptest! {
         #[test]
-        fn one_round_collects_all_there_is_to_collect(kinds: Vec<[bool; 3]>, most: u8) {
-            let rows = kinds.iter().enumerate().map(|(nth, &[lost, ended, leaving])| {
-                let (node, phase) = (lost.then_some("lost"), ended.then_some("Failed"));
-                json!([nth.to_string(), node, phase, T, leaving.then_some(T)])
+        fn one_round_collects_everything(kinds: Vec<[bool; 3]>, threshold: u8) {
+            let rows = kinds.iter().enumerate().map(|(nth, &[lost, terminated, terminating])| {
+                let (node, phase) = (lost.then_some("lost"), terminated.then_some("Failed"));
+                json!([nth.to_string(), node, phase, T, terminating.then_some(T)])
             });
-            let (mut pods, gone) = (pods(rows.collect()), BTreeSet::from(["lost".to_owned()]));
-            let round = |pods: &[Arc<Pod>]| lines(&collect(pods, &[], &gone, usize::from(most / 32), Timestamp::UNIX_EPOCH));
+            let (mut pods, deleted_nodes) = (pods(rows.collect()), BTreeSet::from(["lost".to_owned()]));
+            let round = |pods: &[Arc<Pod>]| lines(&plan_deletions(pods, &[], &deleted_nodes, usize::from(threshold / 32), Timestamp::UNIX_EPOCH));
             let first = round(&pods);
             pods.retain(|pod| !first.contains(&Action::delete(&**pod).to_string()));
             assert!(round(&pods).is_empty());
         }
 
         #[test]
-        fn of_a_node_that_is_there_only_the_surplus_of_ended_pods_goes(ended: Vec<bool>, most: u8) {
-            let most = usize::from(most / 8);
-            let phases = ended.iter().map(|ended| if *ended { "Failed" } else { "Running" });
+        fn only_surplus_terminated_pods_of_live_nodes_are_deleted(terminated: Vec<bool>, threshold: u8) {
+            let threshold = usize::from(threshold / 8);
+            let phases = terminated.iter().map(|terminated| if *terminated { "Failed" } else { "Running" });
             let pods = pods(phases.map(|phase| json!([phase, "n", phase, T, null])).collect());
-            let plans = collect(&pods, &[], &BTreeSet::new(), most, Timestamp::UNIX_EPOCH);
-            let surplus = ended.iter().filter(|ended| **ended).count().saturating_sub(most);
+            let plans = plan_deletions(&pods, &[], &BTreeSet::new(), threshold, Timestamp::UNIX_EPOCH);
+            let surplus = terminated.iter().filter(|terminated| **terminated).count().saturating_sub(threshold);
             assert_eq!(lines(&plans), vec!["delete pods ns/Failed"; surplus]);
         }
     }

@@ -1,4 +1,6 @@
-//! ReplicaSets and ReplicationControllers: as many pods as the spec says, made from its template.
+//! The ReplicaSet and ReplicationController controllers: keep the desired number of pods running.
+//!
+//! Upstream: `pkg/controller/replicaset` and `pkg/controller/replication`.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -6,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::client::Object;
-use client::plan::controlled_by;
-use client::{Action, Cache, Controller, Error, Key, Plan, Wake};
+use client::plan::controller_ref;
+use client::{Action, Cache, Controller, Error, Key, Plan, Trigger};
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec, ReplicationController};
@@ -16,64 +18,74 @@ use serde_json::{Value, json};
 
 use crate::creation_limits::PendingPodLimit;
 use crate::pod_control::{
-    adopters, available_in, claim, inherited, is_active, is_ended, is_ready, orphans, picks,
-    rank_for_deletion,
+    adoptable_pods, claim_objects, is_active, is_ready, is_terminal, metadata_from_template,
+    potential_adopters, rank_for_deletion, seconds_until_available, selects_object,
 };
 
-/// Pods created by one plan: about a second's work. Between two plans none is made, and all are read again.
+/// Maximum number of pods created per reconcile, about one second of work. Each reconcile rereads
+/// all pods, so small batches are slow.
 const CREATIONS_MAX: usize = 2500;
-/// Pods deleted at once.
-const BURST_PODS: usize = 500;
-/// The condition that says that pods could not be created or deleted.
-pub(super) const FAILURE: &str = "ReplicaFailure";
 
-/// A ReplicaSet and the pods it has to do with.
+/// Maximum number of pods deleted per reconcile.
+const BURST_PODS: usize = 500;
+
+/// The condition that reports failures to create or delete pods.
+pub(super) const REPLICA_FAILURE: &str = "ReplicaFailure";
+
+/// A ReplicaSet with its owned and adoptable pods.
 #[derive(Debug)]
-pub struct Seen {
+pub struct ReplicaSetState {
     set: Arc<ReplicaSet>,
-    /// Controlled by the set, selected or not.
-    own: Vec<Arc<Pod>>,
-    /// Selected, and controlled by nobody.
+    /// Pods controlled by the ReplicaSet, whether or not they match its selector.
+    owned: Vec<Arc<Pod>>,
+    /// Matching pods without a controller.
     orphans: Vec<Arc<Pod>>,
 }
 
-/// The controller.
+/// Reconciles ReplicaSets.
 #[derive(Debug)]
-pub struct ReplicaSets;
+pub struct ReplicaSetController;
 
-impl Controller for ReplicaSets {
+impl Controller for ReplicaSetController {
     const NAME: &'static str = "replicaset";
-    type Seen = Seen;
-    const WAKES: &'static [Wake] = &[
-        Wake::own("ReplicaSet"),
-        Wake::owner_of("Pod"),
-        Wake::keys("Pod", |cache, changed| {
-            adopters::<ReplicaSet, Pod>(cache, changed, |set, pod| picks(selector(set), pod))
+    type State = ReplicaSetState;
+    const TRIGGERS: &'static [Trigger] = &[
+        Trigger::own("ReplicaSet"),
+        Trigger::owner_of("Pod"),
+        Trigger::keys("Pod", |cache, changed| {
+            potential_adopters::<ReplicaSet, Pod>(cache, changed, |set, pod| {
+                selects_object(selector(set), pod)
+            })
         }),
     ];
 
-    fn observe(cache: &Cache, key: &Key) -> Option<Seen> {
-        let set = cache.at::<ReplicaSet>(key)?;
-        let own = cache.find::<Pod>("owner", set.metadata.uid.as_deref().unwrap_or_default());
-        let orphans = orphans(cache, &key.namespace, selector(&set));
-        Some(Seen { set, own, orphans })
+    fn observe(cache: &Cache, key: &Key) -> Option<ReplicaSetState> {
+        let set = cache.get_by_key::<ReplicaSet>(key)?;
+        let owned = cache.by_index::<Pod>("owner", set.metadata.uid.as_deref().unwrap_or_default());
+        let orphans = adoptable_pods(cache, &key.namespace, selector(&set));
+        Some(ReplicaSetState { set, owned, orphans })
     }
 
-    fn reconcile(seen: &Seen, now: Timestamp) -> Plan {
-        let plan = |wanted: Wanted<'_>| wanted.plan(&*seen.set, &seen.own, &seen.orphans, now);
-        seen.wanted().map(plan).unwrap_or_default()
+    fn reconcile(state: &ReplicaSetState, now: Timestamp) -> Plan {
+        let plan = |desired: ReplicaSpec<'_>| {
+            desired.manage_replicas(&*state.set, &state.owned, &state.orphans, now)
+        };
+        state.replica_spec().map(plan).unwrap_or_default()
     }
 
-    fn refused(seen: &Seen, why: &Error, now: Timestamp) -> Plan {
-        let plan = |wanted: Wanted<'_>| wanted.refused(&*seen.set, &seen.own, why, now);
-        seen.wanted().map(plan).unwrap_or_default()
+    fn on_error(state: &ReplicaSetState, error: &Error, now: Timestamp) -> Plan {
+        let plan = |desired: ReplicaSpec<'_>| {
+            desired.report_failure(&*state.set, &state.owned, error, now)
+        };
+        state.replica_spec().map(plan).unwrap_or_default()
     }
 }
 
-impl Seen {
-    fn wanted(&self) -> Option<Wanted<'_>> {
-        let (spec, status) = (self.set.spec.as_ref()?, self.set.status.as_ref());
-        Some(Wanted {
+impl ReplicaSetState {
+    fn replica_spec(&self) -> Option<ReplicaSpec<'_>> {
+        let spec = self.set.spec.as_ref()?;
+        let status = self.set.status.as_ref();
+        Some(ReplicaSpec {
             replicas: spec.replicas.unwrap_or(1),
             selector: Cow::Borrowed(&spec.selector),
             template: spec.template.as_ref(),
@@ -83,55 +95,59 @@ impl Seen {
     }
 }
 
-/// A ReplicationController and the pods it has to do with.
+/// A ReplicationController with its owned and adoptable pods.
 #[derive(Debug)]
-pub struct SeenByController {
+pub struct ReplicationControllerState {
     controller: Arc<ReplicationController>,
-    own: Vec<Arc<Pod>>,
+    owned: Vec<Arc<Pod>>,
     orphans: Vec<Arc<Pod>>,
 }
 
-/// The controller of ReplicationControllers.
+/// Reconciles ReplicationControllers.
 #[derive(Debug)]
-pub struct ReplicationControllers;
+pub struct ReplicationManager;
 
-impl Controller for ReplicationControllers {
+impl Controller for ReplicationManager {
     const NAME: &'static str = "replicationcontroller";
-    type Seen = SeenByController;
-    const WAKES: &'static [Wake] = &[
-        Wake::own("ReplicationController"),
-        Wake::owner_of("Pod"),
-        Wake::keys("Pod", |cache, changed| {
-            adopters::<ReplicationController, Pod>(cache, changed, |rc, pod| {
-                picks(map_selector(rc).as_ref(), pod)
+    type State = ReplicationControllerState;
+    const TRIGGERS: &'static [Trigger] = &[
+        Trigger::own("ReplicationController"),
+        Trigger::owner_of("Pod"),
+        Trigger::keys("Pod", |cache, changed| {
+            potential_adopters::<ReplicationController, Pod>(cache, changed, |rc, pod| {
+                selects_object(map_selector(rc).as_ref(), pod)
             })
         }),
     ];
 
-    fn observe(cache: &Cache, key: &Key) -> Option<SeenByController> {
-        let controller = cache.at::<ReplicationController>(key)?;
+    fn observe(cache: &Cache, key: &Key) -> Option<ReplicationControllerState> {
+        let controller = cache.get_by_key::<ReplicationController>(key)?;
         let uid = controller.metadata.uid.as_deref().unwrap_or_default();
-        let own = cache.find::<Pod>("owner", uid);
-        let orphans = orphans(cache, &key.namespace, map_selector(&controller).as_ref());
-        Some(SeenByController { controller, own, orphans })
+        let owned = cache.by_index::<Pod>("owner", uid);
+        let orphans = adoptable_pods(cache, &key.namespace, map_selector(&controller).as_ref());
+        Some(ReplicationControllerState { controller, owned, orphans })
     }
 
-    fn reconcile(seen: &SeenByController, now: Timestamp) -> Plan {
-        let plan =
-            |wanted: Wanted<'_>| wanted.plan(&*seen.controller, &seen.own, &seen.orphans, now);
-        seen.wanted().map(plan).unwrap_or_default()
+    fn reconcile(state: &ReplicationControllerState, now: Timestamp) -> Plan {
+        let plan = |desired: ReplicaSpec<'_>| {
+            desired.manage_replicas(&*state.controller, &state.owned, &state.orphans, now)
+        };
+        state.replica_spec().map(plan).unwrap_or_default()
     }
 
-    fn refused(seen: &SeenByController, why: &Error, now: Timestamp) -> Plan {
-        let plan = |wanted: Wanted<'_>| wanted.refused(&*seen.controller, &seen.own, why, now);
-        seen.wanted().map(plan).unwrap_or_default()
+    fn on_error(state: &ReplicationControllerState, error: &Error, now: Timestamp) -> Plan {
+        let plan = |desired: ReplicaSpec<'_>| {
+            desired.report_failure(&*state.controller, &state.owned, error, now)
+        };
+        state.replica_spec().map(plan).unwrap_or_default()
     }
 }
 
-impl SeenByController {
-    fn wanted(&self) -> Option<Wanted<'_>> {
-        let (spec, status) = (self.controller.spec.as_ref()?, self.controller.status.as_ref());
-        Some(Wanted {
+impl ReplicationControllerState {
+    fn replica_spec(&self) -> Option<ReplicaSpec<'_>> {
+        let spec = self.controller.spec.as_ref()?;
+        let status = self.controller.status.as_ref();
+        Some(ReplicaSpec {
             replicas: spec.replicas.unwrap_or(1),
             selector: Cow::Owned(map_selector(&self.controller)?),
             template: spec.template.as_ref(),
@@ -141,7 +157,7 @@ impl SeenByController {
     }
 }
 
-/// The plain map of a ReplicationController as a selector.
+/// Converts a ReplicationController's label map to a `LabelSelector`.
 fn map_selector(rc: &ReplicationController) -> Option<LabelSelector> {
     let labels = rc.spec.as_ref()?.selector.clone()?;
     Some(LabelSelector { match_labels: Some(labels), match_expressions: None })
@@ -151,119 +167,144 @@ fn selector(set: &ReplicaSet) -> Option<&LabelSelector> {
     set.spec.as_ref().map(|s| &s.selector)
 }
 
-/// What both kinds ask for.
-struct Wanted<'a> {
+/// The fields that ReplicaSets and ReplicationControllers have in common.
+struct ReplicaSpec<'a> {
     replicas: i32,
     selector: Cow<'a, LabelSelector>,
     template: Option<&'a PodTemplateSpec>,
     min_ready_s: i32,
-    /// As the status has them now.
+    /// The current `status.conditions`.
     conditions: Value,
 }
 
-impl Wanted<'_> {
-    fn plan<T: Object>(
+impl ReplicaSpec<'_> {
+    fn manage_replicas<T: Object>(
         &self,
         owner: &T,
-        own: &[Arc<Pod>],
+        owned: &[Arc<Pod>],
         orphans: &[Arc<Pod>],
         now: Timestamp,
     ) -> Plan {
-        let (mut plan, own) = claim(Plan::new(), owner, Some(&self.selector), own, orphans);
-        let active: Vec<&Pod> = own.iter().map(|p| &**p).filter(|p| is_active(p)).collect();
-        let wanted = usize::try_from(self.replicas).unwrap_or(0);
+        let (mut plan, owned) =
+            claim_objects(Plan::new(), owner, Some(&self.selector), owned, orphans);
+        let active: Vec<&Pod> = owned.iter().map(|p| &**p).filter(|p| is_active(p)).collect();
+        let desired = usize::try_from(self.replicas).unwrap_or(0);
+
         if owner.metadata().deletion_timestamp.is_none() {
             let have = active.len() + orphans.len();
-            let mut missing = wanted.saturating_sub(have).min(CREATIONS_MAX);
+            let mut missing = desired.saturating_sub(have).min(CREATIONS_MAX);
             if missing > 0 {
-                let limit = PendingPodLimit::new(&own, &self.template);
+                let limit = PendingPodLimit::new(&owned, &self.template);
                 missing = missing.min(limit.available());
-                plan = plan.maybe(limit.warning(owner));
+                plan = plan.push_optional(limit.warning(owner));
             }
+
             if missing > 0 {
-                let create = Action::create(&self.pod(owner))
-                    .announce(owner, "SuccessfulCreate", "Created pod: {}")
-                    .or_warn("FailedCreate", "Error creating: {}");
+                let create = Action::create(&self.new_pod(owner))
+                    .with_event(owner, "SuccessfulCreate", "Created pod: {}")
+                    .with_failure_event("FailedCreate", "Error creating: {}");
                 plan.actions.extend(std::iter::repeat_n(create, missing));
             }
-            let (mut ranked, extra) = (active, have.saturating_sub(wanted).min(BURST_PODS));
+
+            let mut ranked = active;
+            let extra = have.saturating_sub(desired).min(BURST_PODS);
             if extra > 0 {
                 rank_for_deletion(&mut ranked);
             }
-            plan = plan.each(ranked.into_iter().take(extra), |pod| {
-                Action::delete(pod).announce(owner, "SuccessfulDelete", "Deleted pod: {}")
+
+            plan = plan.push_each(ranked.into_iter().take(extra), |pod| {
+                Action::delete(pod).with_event(owner, "SuccessfulDelete", "Deleted pod: {}")
             });
         }
-        self.status(plan, owner, &own, self.conditions(None, now), now)
+
+        self.update_status(plan, owner, &owned, self.next_conditions(None, now), now)
     }
 
-    /// Says in the status why pods could not be created or deleted.
-    fn refused<T: Object>(&self, owner: &T, own: &[Arc<Pod>], why: &Error, now: Timestamp) -> Plan {
-        let (_, own) = claim(Plan::new(), owner, Some(&self.selector), own, &[]);
-        let active = own.iter().filter(|pod| is_active(pod)).count();
+    /// Sets the ReplicaFailure condition after a failed creation or deletion.
+    fn report_failure<T: Object>(
+        &self,
+        owner: &T,
+        owned: &[Arc<Pod>],
+        error: &Error,
+        now: Timestamp,
+    ) -> Plan {
+        let (_, owned) = claim_objects(Plan::new(), owner, Some(&self.selector), owned, &[]);
+        let active = owned.iter().filter(|pod| is_active(pod)).count();
         let reason = match active.cmp(&usize::try_from(self.replicas).unwrap_or(0)) {
             Ordering::Less => "FailedCreate",
             Ordering::Greater => "FailedDelete",
-            // It was something else.
+            // The failed action was neither a creation nor a deletion.
             Ordering::Equal => return Plan::new(),
         };
-        let conditions = self.conditions(Some((reason, why)), now);
-        self.status(Plan::new(), owner, &own, conditions, now)
+
+        let conditions = self.next_conditions(Some((reason, error)), now);
+        self.update_status(Plan::new(), owner, &owned, conditions, now)
     }
 
-    /// The conditions to come: what others wrote stays, and a failure keeps its first message.
-    fn conditions(&self, failure: Option<(&str, &Error)>, now: Timestamp) -> Vec<Value> {
+    /// Returns the new conditions. Other types are preserved, and an existing failure keeps its
+    /// message.
+    fn next_conditions(&self, failure: Option<(&str, &Error)>, now: Timestamp) -> Vec<Value> {
         let mut all = self.conditions.as_array().cloned().unwrap_or_default();
-        let known = all.iter().position(|c| c["type"] == FAILURE);
+        let known = all.iter().position(|c| c["type"] == REPLICA_FAILURE);
         match (failure, known) {
-            (Some((reason, why)), None) => all.push(json!({
-                "type": FAILURE,
+            (Some((reason, error)), None) => all.push(json!({
+                "type": REPLICA_FAILURE,
                 "status": "True",
                 "reason": reason,
-                "message": why.to_string(),
+                "message": error.to_string(),
                 "lastTransitionTime": Time(now),
             })),
             (None, Some(at)) => drop(all.remove(at)),
             _ => {}
         }
+
         all
     }
 
-    fn status<T: Object>(
+    fn update_status<T: Object>(
         &self,
         plan: Plan,
         owner: &T,
-        own: &[Arc<Pod>],
+        owned: &[Arc<Pod>],
         conditions: Vec<Value>,
         now: Timestamp,
     ) -> Plan {
-        let active: Vec<&Pod> = own.iter().map(|p| &**p).filter(|p| is_active(p)).collect();
-        let leaving = |pod: &&Arc<Pod>| pod.metadata.deletion_timestamp.is_some() && !is_ended(pod);
-        let terminating = own.iter().filter(leaving).count();
+        let active: Vec<&Pod> = owned.iter().map(|p| &**p).filter(|p| is_active(p)).collect();
+        let is_terminating =
+            |pod: &&Arc<Pod>| pod.metadata.deletion_timestamp.is_some() && !is_terminal(pod);
+        let terminating = owned.iter().filter(is_terminating).count();
         let metadata = self.template.and_then(|t| t.metadata.as_ref());
         let labels = metadata.and_then(|m| m.labels.clone()).unwrap_or_default();
-        let fully = active.iter().filter(|pod| {
-            let own = pod.metadata.labels.as_ref();
-            labels.iter().all(|(k, v)| own.and_then(|o| o.get(k)) == Some(v))
+
+        let fully_labeled = active.iter().filter(|pod| {
+            let owned = pod.metadata.labels.as_ref();
+            labels.iter().all(|(k, v)| owned.and_then(|o| o.get(k)) == Some(v))
         });
+
         let ready = active.iter().filter(|pod| is_ready(pod)).count();
-        let waits: Vec<i64> =
-            active.iter().filter_map(|pod| available_in(pod, self.min_ready_s, now)).collect();
+        let waits: Vec<i64> = active
+            .iter()
+            .filter_map(|pod| seconds_until_available(pod, self.min_ready_s, now))
+            .collect();
+
         let available = waits.iter().filter(|wait| **wait == 0).count();
-        // Absent, not zero, as the API server leaves out zeros of optional fields.
-        let some = |n: usize| if n == 0 { serde_json::Value::Null } else { json!(n) };
+
+        // The API server omits zero values of optional fields.
+        let null_if_zero = |n: usize| if n == 0 { serde_json::Value::Null } else { json!(n) };
         let mut status = json!({
             "replicas": active.len(),
-            "fullyLabeledReplicas": some(fully.count()),
-            "readyReplicas": some(ready),
-            "availableReplicas": some(available),
+            "fullyLabeledReplicas": null_if_zero(fully_labeled.count()),
+            "readyReplicas": null_if_zero(ready),
+            "availableReplicas": null_if_zero(available),
             "observedGeneration": owner.metadata().generation,
             "conditions": conditions,
         });
+
         // ReplicationControllers have no such field.
         if T::KIND == "ReplicaSet" {
             status["terminatingReplicas"] = json!(terminating);
         }
+
         let plan = plan.status(owner, status);
         match waits.into_iter().filter(|wait| *wait > 0).min() {
             Some(wait) => plan.requeue_after(Duration::from_secs(wait.unsigned_abs())),
@@ -271,14 +312,15 @@ impl Wanted<'_> {
         }
     }
 
-    /// A new pod from the template.
-    fn pod<T: Object>(&self, owner: &T) -> Pod {
+    /// Builds a pod from the template.
+    fn new_pod<T: Object>(&self, owner: &T) -> Pod {
         let template = self.template.cloned().unwrap_or_default();
-        let mut metadata = inherited(template.metadata);
+        let mut metadata = metadata_from_template(template.metadata);
         let name = owner.metadata().name.as_deref().unwrap_or_default();
-        metadata.generate_name = Some(crate::pod_control::prefix(name));
+        metadata.generate_name = Some(crate::pod_control::pod_name_prefix(name));
         metadata.namespace.clone_from(&owner.metadata().namespace);
-        metadata.owner_references = Some(vec![controlled_by(owner)]);
+        metadata.owner_references = Some(vec![controller_ref(owner)]);
+
         Pod { metadata, spec: template.spec, status: None }
     }
 }
@@ -309,14 +351,14 @@ mod tests {
         )
     }
 
-    fn plan(replicas: i32, own: Vec<Arc<Pod>>) -> Vec<String> {
-        let seen = Seen { set: Arc::new(set(replicas)), own, orphans: Vec::new() };
-        let plan = ReplicaSets::reconcile(&seen, Timestamp::UNIX_EPOCH);
+    fn plan(replicas: i32, owned: Vec<Arc<Pod>>) -> Vec<String> {
+        let state = ReplicaSetState { set: Arc::new(set(replicas)), owned, orphans: Vec::new() };
+        let plan = ReplicaSetController::reconcile(&state, Timestamp::UNIX_EPOCH);
         plan.actions.iter().map(ToString::to_string).collect()
     }
 
     #[test]
-    fn an_ended_pod_is_replaced_and_the_healthy_one_left_alone() {
+    fn failed_pod_is_replaced() {
         assert_eq!(
             plan(2, vec![pod("a", "Running"), pod("b", "Failed")]),
             ["create pods ns/web-*", "status replicasets.apps ns/web"]
@@ -324,10 +366,10 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_that_is_no_longer_selected_is_let_go_and_replaced() {
-        let mut stray = (*pod("a", "Running")).clone();
-        stray.metadata.labels = None;
-        let actions = plan(1, vec![Arc::new(stray)]);
+    fn unselected_pod_is_released_and_replaced() {
+        let mut unlabeled = (*pod("a", "Running")).clone();
+        unlabeled.metadata.labels = None;
+        let actions = plan(1, vec![Arc::new(unlabeled)]);
         assert_eq!(actions[..2], ["patch pods ns/a", "create pods ns/web-*"]);
     }
 
@@ -338,57 +380,64 @@ mod tests {
     }
 
     #[test]
-    fn the_pod_missed_least_is_deleted() {
+    fn scale_down_deletes_pending_pod_first() {
         let actions = plan(1, vec![pod("a", "Running"), pod("b", "Pending")]);
         assert_eq!(actions[0], "delete pods ns/b");
     }
 
     #[test]
-    fn why_pods_are_missing_is_said_until_they_are_there() {
-        let why = Error::Api {
+    fn replica_failure_condition_is_set_and_cleared() {
+        let error = Error::Api {
             code: 403,
             reason: "Forbidden".into(),
             message: "exceeded quota".into(),
             retry_after: None,
         };
-        let told = |set: &ReplicaSet, own: Vec<Arc<Pod>>| {
-            let seen = Seen { set: Arc::new(set.clone()), own, orphans: Vec::new() };
-            ReplicaSets::refused(&seen, &why, Timestamp::UNIX_EPOCH)
+
+        let fail = |set: &ReplicaSet, owned: Vec<Arc<Pod>>| {
+            let state = ReplicaSetState { set: Arc::new(set.clone()), owned, orphans: Vec::new() };
+            ReplicaSetController::on_error(&state, &error, Timestamp::UNIX_EPOCH)
         };
+
         let status = |plan: &Plan| match &plan.actions.last().unwrap().op {
             client::plan::Op::Status { patch, .. } => patch["status"].clone(),
             other => panic!("{other:?}"),
         };
+
         let mut set = set(2);
         let one = || vec![pod("a", "Running")];
-        let said = status(&told(&set, one()));
-        let condition = &said["conditions"][0];
+        let reported = status(&fail(&set, one()));
+        let condition = &reported["conditions"][0];
         assert_eq!(condition["reason"], "FailedCreate");
+
         assert_eq!(
-            (&condition["message"], &said["replicas"]),
+            (&condition["message"], &reported["replicas"]),
             (&json!("exceeded quota"), &json!(1))
         );
-        set.status = serde_json::from_value(said).unwrap();
-        assert!(told(&set, one()).is_empty(), "once is enough");
-        assert!(told(&set, vec![pod("a", "Running"), pod("b", "Running")]).is_empty());
-        let own = vec![pod("a", "Running"), pod("b", "Running")];
-        let seen = Seen { set: Arc::new(set), own, orphans: Vec::new() };
-        let well = ReplicaSets::reconcile(&seen, Timestamp::UNIX_EPOCH);
-        assert_eq!(status(&well)["conditions"], json!([]));
+
+        set.status = serde_json::from_value(reported).unwrap();
+        assert!(fail(&set, one()).is_empty(), "the condition should be written only once");
+        assert!(fail(&set, vec![pod("a", "Running"), pod("b", "Running")]).is_empty());
+
+        let owned = vec![pod("a", "Running"), pod("b", "Running")];
+        let state = ReplicaSetState { set: Arc::new(set), owned, orphans: Vec::new() };
+        let recovered = ReplicaSetController::reconcile(&state, Timestamp::UNIX_EPOCH);
+        assert_eq!(status(&recovered)["conditions"], json!([]));
     }
 
     #[test]
-    fn a_replication_controller_does_the_same() {
+    fn replication_controller_creates_missing_pods() {
         let rc = json!({
             "metadata": {"name": "web", "namespace": "ns", "uid": "u"},
             "spec": {"replicas": 2, "selector": {"app": "web"}, "template": {"metadata": {"labels": {"app": "web"}}}}
         });
+
         let controller = Arc::new(serde_json::from_value(rc).unwrap());
-        let own = vec![pod("a", "Running")];
-        let seen = SeenByController { controller, own, orphans: Vec::new() };
-        let plan = ReplicationControllers::reconcile(&seen, Timestamp::UNIX_EPOCH);
-        let deeds: Vec<String> = plan.actions.iter().map(ToString::to_string).collect();
-        assert_eq!(deeds, ["create pods ns/web-*", "status replicationcontrollers ns/web"]);
+        let owned = vec![pod("a", "Running")];
+        let state = ReplicationControllerState { controller, owned, orphans: Vec::new() };
+        let plan = ReplicationManager::reconcile(&state, Timestamp::UNIX_EPOCH);
+        let actions: Vec<String> = plan.actions.iter().map(ToString::to_string).collect();
+        assert_eq!(actions, ["create pods ns/web-*", "status replicationcontrollers ns/web"]);
     }
 
     #[test]

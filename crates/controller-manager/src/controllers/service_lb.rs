@@ -1,8 +1,8 @@
-//! Services of type LoadBalancer get an address out of the pools, which the proxies announce; without pools the nodes' own
-//! addresses. Those that ask for a provider by name are left alone, unless the name is ours.
+//! The built-in load balancer controller: assigns ingress IPs to Services of type LoadBalancer.
 //!
-//! Without pools each node sends what arrives there at the Service's port to its pods, so that nothing has to be installed or announced.
-//! Two Services cannot have the same port of the same nodes: the older one keeps it, and the other waits.
+//! With address pools, it allocates an IP per family, which the proxies announce. Without pools, it
+//! publishes the node IPs, and each node forwards the Service's ports. Two Services then cannot
+//! share a port, so the later one waits. Services with another `loadBalancerClass` are ignored.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -10,54 +10,59 @@ use std::ops::RangeInclusive;
 use std::sync::{Arc, OnceLock};
 
 use anyhow::{Context as _, ensure};
-use client::{Action, Cache, Controller, Key, Plan, Wake};
+use client::{Action, Cache, Controller, Key, Plan, Trigger};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, NodeAddress, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use serde_json::json;
 
-use crate::controllers::endpoints::{families, family_of};
+use crate::controllers::endpoints::{ip_families, ip_family};
 
-/// Nodes with this label take no part.
-const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
-/// The class by which pools are asked for.
-const CLASS: &str = "ironclad.io/pool";
+/// Label that excludes a node from load balancing.
+const EXCLUDE_FROM_LB_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 
-/// Writes the addresses into Services' statuses.
+/// The `loadBalancerClass` that this controller implements.
+const LOAD_BALANCER_CLASS: &str = "ironclad.io/pool";
+
+/// Maintains `status.loadBalancer` of LoadBalancer Services.
 #[derive(Debug)]
-pub struct Balancer;
+pub struct ServiceLbController;
 
-/// A Service, and where it can be reached.
+/// A Service and its desired ingress IPs.
 #[derive(Debug)]
-pub struct Seen {
+pub struct ServiceLbState {
     service: Arc<Service>,
     addresses: BTreeSet<String>,
-    /// Why it gets none.
-    lacks: Option<String>,
+    /// The reason that no address could be allocated.
+    allocation_error: Option<String>,
 }
 
-/// Addresses that Services may have.
+/// The address pools for LoadBalancer Services.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Pools(Vec<RangeInclusive<IpAddr>>);
+pub struct AddressPools(Vec<RangeInclusive<IpAddr>>);
 
-static POOLS: OnceLock<Pools> = OnceLock::new();
+static POOLS: OnceLock<AddressPools> = OnceLock::new();
 
-impl Pools {
-    /// Reads ranges like `192.0.2.64/27` and `192.0.2.10-192.0.2.20`.
+impl AddressPools {
+    /// Parses CIDRs such as `192.0.2.64/27` and ranges such as `192.0.2.10-192.0.2.20`.
     ///
     /// # Errors
-    /// Names the first that is no range.
+    ///
+    /// Names the first invalid entry.
     pub fn parse(texts: &[String]) -> anyhow::Result<Self> {
         let pool = |text: &String| {
-            range(text).with_context(|| {
-                format!("load_balancer_pools: {text:?} is neither like 192.0.2.64/27 nor like 192.0.2.10-192.0.2.20")
+            parse_pool(text).with_context(|| {
+                format!(
+                    "load_balancer_pools: {text:?} must be a CIDR such as 192.0.2.64/27 or a \
+                     range such as 192.0.2.10-192.0.2.20"
+                )
             })
         };
         Ok(Self(texts.iter().map(pool).collect::<Result<_, _>>()?))
     }
 
-    /// Makes them the ones that the controller deals out.
-    pub fn publish(self) {
+    /// Sets the pools that the controller allocates from. Only the first call has an effect.
+    pub fn install(self) {
         POOLS.get_or_init(|| self);
     }
 
@@ -71,33 +76,38 @@ impl Pools {
         self.0.iter().any(|pool| pool.contains(&address))
     }
 
-    /// The address of a family for a Service: what it `wants`, else what it has, else the first that is free; none where no pool is
-    /// of that family.
-    fn choose(
+    /// Picks an address of one IP family: the requested one, else the current one, else the first
+    /// free one. Returns `None` if the family has no pool.
+    fn allocate(
         &self,
         family: &str,
-        wants: Option<&str>,
-        has: Option<&str>,
+        requested: Option<&str>,
+        current: Option<&str>,
         taken: &BTreeSet<String>,
     ) -> Result<Option<String>, String> {
-        let four = family == "IPv4";
-        let pools: Vec<_> = self.0.iter().filter(|pool| pool.start().is_ipv4() == four).collect();
-        let ours = |text: &str| {
+        let ipv4 = family == "IPv4";
+        let pools: Vec<_> = self.0.iter().filter(|pool| pool.start().is_ipv4() == ipv4).collect();
+        let in_pool = |text: &str| {
             let address = text.parse::<IpAddr>().ok();
             address.is_some_and(|address| pools.iter().any(|pool| pool.contains(&address)))
         };
-        let good = |text: &&str| ours(text) && !taken.contains(*text);
-        match (wants, has.filter(good)) {
-            (Some(wants), _) if !ours(wants) => Err(format!("{wants} is in no pool")),
-            (Some(wants), _) if taken.contains(wants) => {
-                Err(format!("another Service has {wants}"))
+
+        let is_available = |text: &&str| in_pool(text) && !taken.contains(*text);
+        match (requested, current.filter(is_available)) {
+            (Some(requested), _) if !in_pool(requested) => {
+                Err(format!("{requested} is in no pool"))
+            }
+            (Some(requested), _) if taken.contains(requested) => {
+                Err(format!("another Service has {requested}"))
             }
             (Some(address), _) | (None, Some(address)) => Ok(Some(address.to_owned())),
             (None, None) if pools.is_empty() => Ok(None),
             (None, None) => {
-                let numbers =
-                    pools.iter().flat_map(|pool| number(*pool.start())..=number(*pool.end()));
-                let mut all = numbers.map(|number| address(four, number).to_string());
+                let numbers = pools
+                    .iter()
+                    .flat_map(|pool| address_to_bits(*pool.start())..=address_to_bits(*pool.end()));
+                let mut all = numbers.map(|number| address_from_bits(ipv4, number).to_string());
+
                 all.find(|address| !taken.contains(address))
                     .ok_or("no address is free".into())
                     .map(Some)
@@ -106,99 +116,120 @@ impl Pools {
     }
 }
 
-fn number(address: IpAddr) -> u128 {
+fn address_to_bits(address: IpAddr) -> u128 {
     match address {
         IpAddr::V4(address) => address.to_bits().into(),
         IpAddr::V6(address) => address.to_bits(),
     }
 }
 
-fn address(four: bool, number: u128) -> IpAddr {
+fn address_from_bits(ipv4: bool, number: u128) -> IpAddr {
     match u32::try_from(number) {
-        Ok(number) if four => Ipv4Addr::from_bits(number).into(),
+        Ok(number) if ipv4 => Ipv4Addr::from_bits(number).into(),
         _ => Ipv6Addr::from_bits(number).into(),
     }
 }
 
-fn range(text: &str) -> anyhow::Result<RangeInclusive<IpAddr>> {
+fn parse_pool(text: &str) -> anyhow::Result<RangeInclusive<IpAddr>> {
     if let Some((first, last)) = text.split_once('-') {
-        let (first, last): (IpAddr, IpAddr) = (first.trim().parse()?, last.trim().parse()?);
-        ensure!(first.is_ipv4() == last.is_ipv4(), "it begins in one family and ends in another");
-        ensure!(first <= last, "it ends before it begins");
+        let first: IpAddr = first.trim().parse()?;
+        let last: IpAddr = last.trim().parse()?;
+        ensure!(
+            first.is_ipv4() == last.is_ipv4(),
+            "the first and last address are of different IP families"
+        );
+
+        ensure!(first <= last, "the last address is lower than the first");
         return Ok(first..=last);
     }
-    let (base, prefix) = text.split_once('/').context("no prefix")?;
-    let (base, prefix): (IpAddr, u32) = (base.trim().parse()?, prefix.trim().parse()?);
-    let (four, bits) = (base.is_ipv4(), if base.is_ipv4() { 32 } else { 128 });
+
+    let (base, prefix) = text.split_once('/').context("missing prefix length")?;
+    let base: IpAddr = base.trim().parse()?;
+    let prefix: u32 = prefix.trim().parse()?;
+    let ipv4 = base.is_ipv4();
+    let bits = if base.is_ipv4() { 32 } else { 128 };
+
     ensure!((8..=bits).contains(&prefix), "the prefix must be /8 to /{bits}");
-    let rest = (1_u128 << (bits - prefix)) - 1;
-    let first = number(base) & !rest;
-    // The first and the last address of a network are nobody's.
+    let host_mask = (1_u128 << (bits - prefix)) - 1;
+    let first = address_to_bits(base) & !host_mask;
+
+    // Skip the network and broadcast addresses.
     let edge = u128::from(prefix < bits - 1);
-    Ok(address(four, first + edge)..=address(four, first + rest - edge))
+    Ok(address_from_bits(ipv4, first + edge)..=address_from_bits(ipv4, first + host_mask - edge))
 }
 
-fn is_ours(service: &Service) -> bool {
+fn is_managed(service: &Service) -> bool {
     service.spec.as_ref().is_some_and(|spec| {
         spec.type_.as_deref() == Some("LoadBalancer")
-            && spec.load_balancer_class.as_deref().is_none_or(|class| class == CLASS)
+            && spec.load_balancer_class.as_deref().is_none_or(|class| class == LOAD_BALANCER_CLASS)
     })
 }
 
-fn local(service: &Service) -> bool {
+fn is_traffic_policy_local(service: &Service) -> bool {
     let policy = service.spec.as_ref().and_then(|spec| spec.external_traffic_policy.as_deref());
     policy == Some("Local")
 }
 
-/// The addresses that a Service has.
-fn present(service: &Service) -> BTreeSet<String> {
+/// Returns the ingress IPs in the Service's status.
+fn ingress_ips(service: &Service) -> BTreeSet<String> {
     let status = service.status.as_ref().and_then(|s| s.load_balancer.as_ref());
     let present = status.into_iter().flat_map(|s| s.ingress.iter().flatten());
     present.filter_map(|i| i.ip.clone()).collect()
 }
 
-/// Who comes first where two want the same: who has addresses keeps them, and then who is older.
-fn age(service: &Service) -> impl Ord + use<> {
+/// Sort key for conflicts: Services that already have addresses win, then older ones.
+fn precedence(service: &Service) -> impl Ord + use<> {
     let meta = &service.metadata;
-    (present(service).is_empty(), meta.creation_timestamp.clone(), meta.uid.clone())
+    (ingress_ips(service).is_empty(), meta.creation_timestamp.clone(), meta.uid.clone())
 }
 
-/// Whether a port that `service` has is taken by another one, or wanted by an older one.
-fn waits(service: &Service, others: &[Arc<Service>]) -> bool {
+/// Returns whether a Service with higher precedence uses one of this Service's ports.
+fn has_port_conflict(service: &Service, others: &[Arc<Service>]) -> bool {
     let ports = |service: &Service| -> BTreeSet<(String, i32)> {
         let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
         let protocol = |p: Option<&String>| p.cloned().unwrap_or_else(|| "TCP".to_owned());
         ports.map(|port| (protocol(port.protocol.as_ref()), port.port)).collect()
     };
-    let (own, born) = (ports(service), age(service));
-    others.iter().any(|s| is_ours(s) && age(s) < born && !ports(s).is_disjoint(&own))
+
+    let own = ports(service);
+    let own_precedence = precedence(service);
+    others
+        .iter()
+        .any(|s| is_managed(s) && precedence(s) < own_precedence && !ports(s).is_disjoint(&own))
 }
 
-/// The addresses that a Service gets out of the pools, one of each of its families that there is a pool for; or why it gets none.
-fn pooled(
+/// Allocates one address for each of the Service's IP families that has a pool. The error is the
+/// text for an event.
+fn allocate_from_pools(
     service: &Service,
     others: &[Arc<Service>],
-    pools: &Pools,
+    pools: &AddressPools,
 ) -> Result<BTreeSet<String>, String> {
-    let born = age(service);
-    let older = others.iter().filter(|other| is_ours(other) && age(other) < born);
-    let (taken, has) = (older.flat_map(|other| present(other)).collect(), present(service));
-    let wants = service.spec.as_ref().and_then(|spec| spec.load_balancer_ip.as_deref());
-    let (mut wants, mut chosen) = (wants.filter(|wants| !wants.is_empty()), BTreeSet::new());
-    for family in families(service) {
-        let wanted = wants.take_if(|wants| family_of(wants) == family);
-        let had = has.iter().find(|had| family_of(had) == family).map(String::as_str);
-        chosen.extend(pools.choose(&family, wanted, had, &taken)?);
+    let own_precedence = precedence(service);
+    let older =
+        others.iter().filter(|other| is_managed(other) && precedence(other) < own_precedence);
+    let taken = older.flat_map(|other| ingress_ips(other)).collect();
+    let current = ingress_ips(service);
+    let requested = service.spec.as_ref().and_then(|spec| spec.load_balancer_ip.as_deref());
+    let mut requested = requested.filter(|requested| !requested.is_empty());
+    let mut chosen = BTreeSet::new();
+
+    for family in ip_families(service) {
+        let wanted = requested.take_if(|requested| ip_family(requested) == family);
+        let had = current.iter().find(|had| ip_family(had) == family).map(String::as_str);
+        chosen.extend(pools.allocate(&family, wanted, had, &taken)?);
     }
-    match wants {
-        Some(wants) => Err(format!("{wants} is not of the Service's families")),
+
+    match requested {
+        Some(requested) => Err(format!("{requested} is not of the Service's families")),
         None if chosen.is_empty() => Err("there is no pool of its families".into()),
         None => Ok(chosen),
     }
 }
 
-/// The addresses of the nodes that serve, in a Service's families; with one of policy Local, those that have a ready pod of it.
-fn addresses(
+/// Returns the internal IPs of eligible nodes in the given families. `with_pods` restricts the
+/// nodes for `externalTrafficPolicy: Local`.
+fn node_ips(
     nodes: &[Arc<Node>],
     with_pods: Option<&BTreeSet<String>>,
     families: &[String],
@@ -207,112 +238,141 @@ fn addresses(
         let name = node.metadata.name.as_deref().unwrap_or_default();
         with_pods.is_none_or(|with| with.contains(name))
     };
+
     let all = nodes.iter().filter(serves).flat_map(|node| {
-        let addresses = offered(node).into_iter().flatten();
-        let inside: Vec<_> = addresses.filter(|a| a.type_ == "InternalIP").collect();
-        let of = |family: &String| inside.iter().find(|a| family_of(&a.address) == family).copied();
+        let addresses = eligible_addresses(node).into_iter().flatten();
+        let internal: Vec<_> = addresses.filter(|a| a.type_ == "InternalIP").collect();
+        let of =
+            |family: &String| internal.iter().find(|a| ip_family(&a.address) == family).copied();
         families.iter().filter_map(of).map(|a| a.address.clone()).collect::<Vec<_>>()
     });
     all.collect()
 }
 
-/// The addresses of a node that takes part in balancing. Nothing else of it counts, and a heartbeat does not change them.
-fn offered(node: &Node) -> Option<&Vec<NodeAddress>> {
+/// Returns the node's addresses if it is Ready and not excluded. The result is stable across
+/// heartbeats.
+fn eligible_addresses(node: &Node) -> Option<&Vec<NodeAddress>> {
     let status = node.status.as_ref()?;
     let ready =
         status.conditions.iter().flatten().any(|c| c.type_ == "Ready" && c.status == "True");
-    let excluded =
-        node.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(EXCLUDED));
+
+    let excluded = node
+        .metadata
+        .labels
+        .as_ref()
+        .is_some_and(|labels| labels.contains_key(EXCLUDE_FROM_LB_LABEL));
     status.addresses.as_ref().filter(|_| ready && !excluded)
 }
 
-fn balanced(cache: &Cache) -> Vec<Key> {
+fn managed_services(cache: &Cache) -> Vec<Key> {
     let services = cache.list::<Service>();
-    services.iter().filter(|s| is_ours(s)).map(|s| Key::of(&s.metadata)).collect()
+    services.iter().filter(|s| is_managed(s)).map(|s| Key::from_meta(&s.metadata)).collect()
 }
 
-impl Controller for Balancer {
+impl Controller for ServiceLbController {
     const NAME: &'static str = "service-lb";
-    type Seen = Seen;
-    // Two must not choose the same address.
-    const KEYS_MAX: usize = 1;
-    const WAKES: &'static [Wake] = &[
-        Wake::own("Service"),
-        // Those that wait for what another one leaves, or have to give way to it.
-        Wake::keys("Service", |cache, changed| {
+    type State = ServiceLbState;
+
+    // Reconcile serially, so that two Services never pick the same address.
+    const MAX_CONCURRENT_RECONCILES: usize = 1;
+    const TRIGGERS: &'static [Trigger] = &[
+        Trigger::own("Service"),
+        // Requeue Services that wait for a released address or port, or that must give one up.
+        Trigger::keys("Service", |cache, changed| {
             let both = [changed.old_as::<Service>(), changed.new_as::<Service>()];
-            let [asked, asks] = both.map(|side| side.filter(|s| is_ours(s)).map(|s| &s.spec));
-            if asked != asks {
-                return balanced(cache);
+            let [old_spec, new_spec] =
+                both.map(|side| side.filter(|s| is_managed(s)).map(|s| &s.spec));
+
+            if old_spec != new_spec {
+                return managed_services(cache);
             }
-            let had = changed.old_as::<Service>().map(present).unwrap_or_default();
-            let has = changed.new_as::<Service>().map(present).unwrap_or_default();
-            let lost = !had.is_subset(&has);
-            let waiting =
-                |key: &Key| cache.at::<Service>(key).is_some_and(|s| present(&s).is_empty());
-            if lost { balanced(cache).into_iter().filter(waiting).collect() } else { Vec::new() }
+
+            let had = changed.old_as::<Service>().map(ingress_ips).unwrap_or_default();
+            let current = changed.new_as::<Service>().map(ingress_ips).unwrap_or_default();
+            let lost = !had.is_subset(&current);
+            let waiting = |key: &Key| {
+                cache.get_by_key::<Service>(key).is_some_and(|s| ingress_ips(&s).is_empty())
+            };
+
+            if lost {
+                managed_services(cache).into_iter().filter(waiting).collect()
+            } else {
+                Vec::new()
+            }
         }),
-        Wake::keys("Node", |cache, changed| {
-            let same = changed.old_as::<Node>().and_then(offered)
-                == changed.new_as::<Node>().and_then(offered);
-            if same { Vec::new() } else { balanced(cache) }
+        Trigger::keys("Node", |cache, changed| {
+            let same = changed.old_as::<Node>().and_then(eligible_addresses)
+                == changed.new_as::<Node>().and_then(eligible_addresses);
+            if same { Vec::new() } else { managed_services(cache) }
         }),
-        Wake::keys("EndpointSlice", |cache, changed| {
-            let slice = changed.any_as::<EndpointSlice>();
+        Trigger::keys("EndpointSlice", |cache, changed| {
+            let slice = changed.latest_as::<EndpointSlice>();
             let labels = slice.and_then(|slice| slice.metadata.labels.clone()).unwrap_or_default();
             let name = labels.get("kubernetes.io/service-name");
             let key = name.map(|name| Key::new(changed.key.namespace.clone(), name.clone()));
-            let local =
-                |key: &Key| cache.at::<Service>(key).is_some_and(|s| is_ours(&s) && local(&s));
+
+            let local = |key: &Key| {
+                cache
+                    .get_by_key::<Service>(key)
+                    .is_some_and(|s| is_managed(&s) && is_traffic_policy_local(&s))
+            };
             key.into_iter().filter(local).collect()
         }),
     ];
 
-    fn observe(cache: &Cache, key: &Key) -> Option<Seen> {
-        let service = cache.at::<Service>(key)?;
-        let (mut addresses, mut lacks) = (BTreeSet::new(), None);
+    fn observe(cache: &Cache, key: &Key) -> Option<ServiceLbState> {
+        let service = cache.get_by_key::<Service>(key)?;
+        let mut addresses = BTreeSet::new();
+        let mut allocation_error = None;
         let class = service.spec.as_ref().and_then(|s| s.load_balancer_class.as_ref());
         let pools = POOLS.get().filter(|pools| !pools.0.is_empty());
+
         match pools {
-            _ if !is_ours(&service) => {}
-            Some(pools) => match pooled(&service, &cache.list(), pools) {
+            _ if !is_managed(&service) => {}
+            Some(pools) => match allocate_from_pools(&service, &cache.list(), pools) {
                 Ok(found) => addresses = found,
-                Err(why) => lacks = Some(why),
+                Err(reason) => allocation_error = Some(reason),
             },
-            None if class.is_some() => lacks = Some("there are no pools".into()),
-            None if waits(&service, &cache.list()) => {}
+            None if class.is_some() => allocation_error = Some("there are no pools".into()),
+            None if has_port_conflict(&service, &cache.list()) => {}
             None => {
-                let with_pods = local(&service).then(|| {
+                let with_pods = is_traffic_policy_local(&service).then(|| {
                     let service = format!("{}/{}", key.namespace, key.name);
-                    let own = cache.find::<EndpointSlice>("service", &service);
+                    let own = cache.by_index::<EndpointSlice>("service", &service);
                     let ready = own
                         .iter()
                         .flat_map(|slice| slice.endpoints.iter().flatten())
                         .filter(|e| e.conditions.as_ref().and_then(|c| c.ready).unwrap_or(true));
                     ready.filter_map(|endpoint| endpoint.node_name.clone()).collect()
                 });
-                let families = families(&service);
-                addresses = self::addresses(&cache.list(), with_pods.as_ref(), &families);
+
+                let families = ip_families(&service);
+                addresses = self::node_ips(&cache.list(), with_pods.as_ref(), &families);
             }
         }
-        Some(Seen { service, addresses, lacks })
+
+        Some(ServiceLbState { service, addresses, allocation_error })
     }
 
-    fn reconcile(seen: &Seen, _: Timestamp) -> Plan {
+    fn reconcile(state: &ServiceLbState, _: Timestamp) -> Plan {
         let mut plan = Plan::new();
-        if let Some(why) = &seen.lacks {
-            let why = format!("No address for a load balancer: {why}");
-            plan = plan.push(Action::event(&*seen.service, "Warning", "AllocationFailed", why));
+        if let Some(reason) = &state.allocation_error {
+            let reason = format!("No address for a load balancer: {reason}");
+            plan = plan.push(Action::event(&*state.service, "Warning", "AllocationFailed", reason));
         }
-        // Somebody else's balancer, where a class says so.
-        let class = seen.service.spec.as_ref().and_then(|s| s.load_balancer_class.as_deref());
-        if present(&seen.service) == seen.addresses || class.is_some_and(|class| class != CLASS) {
+
+        // A Service with another class belongs to another controller.
+        let class = state.service.spec.as_ref().and_then(|s| s.load_balancer_class.as_deref());
+        if ingress_ips(&state.service) == state.addresses
+            || class.is_some_and(|class| class != LOAD_BALANCER_CLASS)
+        {
             return plan;
         }
+
         let ingress: Vec<_> =
-            seen.addresses.iter().map(|ip| json!({"ip": ip, "ipMode": "VIP"})).collect();
+            state.addresses.iter().map(|ip| json!({"ip": ip, "ipMode": "VIP"})).collect();
         let ingress = if ingress.is_empty() { json!(null) } else { json!(ingress) };
-        plan.status(&*seen.service, json!({"loadBalancer": {"ingress": ingress}}))
+        plan.status(&*state.service, json!({"loadBalancer": {"ingress": ingress}}))
     }
 }
 
@@ -326,6 +386,7 @@ mod tests {
             "metadata": {"namespace": "ns", "name": uid, "uid": uid, "creationTimestamp": "2026-01-01T00:00:00Z"},
             "spec": {"type": "LoadBalancer", "ports": [{"port": 80}]},
         });
+
         for (key, value) in more.as_object().into_iter().flatten() {
             service["spec"][key] = value.clone();
         }
@@ -343,61 +404,72 @@ mod tests {
     }
 
     #[test]
-    fn ready_nodes_serve() {
+    fn only_ready_nodes_are_published() {
         let nodes = [
             node("1", "True", json!({})),
             node("2", "False", json!({})),
-            node("3", "True", json!({EXCLUDED: ""})),
+            node("3", "True", json!({EXCLUDE_FROM_LB_LABEL: ""})),
             node("4", "True", json!({})),
         ];
-        let (four, both) = (["IPv4".to_owned()], ["IPv4", "IPv6"].map(str::to_owned));
-        let all = addresses(&nodes, None, &four);
+
+        let ipv4 = ["IPv4".to_owned()];
+        let both = ["IPv4", "IPv6"].map(str::to_owned);
+        let all = node_ips(&nodes, None, &ipv4);
         assert_eq!(all, ["10.0.0.1", "10.0.0.4"].map(str::to_owned).into());
+
         let with_pods = BTreeSet::from(["2".to_owned(), "4".to_owned()]);
-        let local = addresses(&nodes, Some(&with_pods), &both);
+        let local = node_ips(&nodes, Some(&with_pods), &both);
         assert_eq!(local, ["10.0.0.4", "2001:db8::4"].map(str::to_owned).into());
     }
 
     #[test]
     fn the_older_service_keeps_a_port() {
-        let (a, b) = (service("a", json!({})), service("b", json!({})));
+        let a = service("a", json!({}));
+        let b = service("b", json!({}));
         let other = service("c", json!({"ports": [{"port": 80, "protocol": "UDP"}, {"port": 81}]}));
         let all = [a.clone(), b.clone(), other.clone()];
-        assert_eq!([&a, &b, &other].map(|s| waits(s, &all)), [false, true, false]);
+        assert_eq!([&a, &b, &other].map(|s| has_port_conflict(s, &all)), [false, true, false]);
+
         let mut had = (*b).clone();
         let status = json!({"loadBalancer": {"ingress": [{"ip": "1.2.3.4"}]}});
         had.status = serde_json::from_value(status).unwrap();
+
         let all = [a.clone(), Arc::new(had)];
-        assert_eq!([&all[0], &all[1]].map(|s| waits(s, &all)), [true, false]);
+        assert_eq!([&all[0], &all[1]].map(|s| has_port_conflict(s, &all)), [true, false]);
     }
 
     #[test]
-    fn pools_deal_out_each_address_once() {
+    fn pools_allocate_each_address_once() {
         let text = |texts: &[&str]| texts.iter().map(ToString::to_string).collect::<Vec<_>>();
-        let pools = Pools::parse(&text(&["192.0.2.8/30", "192.0.2.20-192.0.2.21"])).unwrap();
+        let pools = AddressPools::parse(&text(&["192.0.2.8/30", "192.0.2.20-192.0.2.21"])).unwrap();
         let with = |uid: &str, more: Value, ip: Option<&str>| {
             let mut service = (*service(uid, more)).clone();
             let status = json!({"loadBalancer": {"ingress": ip.map(|ip| vec![json!({"ip": ip})])}});
             service.status = serde_json::from_value(status).unwrap();
             Arc::new(service)
         };
+
         let [a, b] =
             [("a", "192.0.2.9"), ("b", "192.0.2.20")].map(|(n, ip)| with(n, json!({}), Some(ip)));
         let new = with("c", json!({}), None);
         let all = [a.clone(), b.clone(), new.clone()];
         let text_of = |found: BTreeSet<String>| Vec::from_iter(found).join(" ");
-        let get = |service: &Service| pooled(service, &all, &pools).map(text_of);
+        let get = |service: &Service| allocate_from_pools(service, &all, &pools).map(text_of);
+
         assert_eq!(get(&a).as_deref(), Ok("192.0.2.9"));
         assert_eq!(get(&b).as_deref(), Ok("192.0.2.20"));
         assert_eq!(get(&new).as_deref(), Ok("192.0.2.10"));
-        // Of two that have the same, the younger one gets another.
+
+        // If two Services have the same address, the newer one gets another.
         assert_eq!(get(&with("b", json!({}), Some("192.0.2.9"))).as_deref(), Ok("192.0.2.10"));
         let asks = |ip: &str| get(&with("c", json!({"loadBalancerIP": ip}), Some("192.0.2.10")));
         assert_eq!(asks("192.0.2.21").as_deref(), Ok("192.0.2.21"));
         assert!(asks("192.0.2.9").unwrap_err().contains("another Service"));
         assert!(asks("192.0.2.8").unwrap_err().contains("no pool"));
-        let full = Pools::parse(&text(&["192.0.2.9/32"])).unwrap();
-        assert!(pooled(&new, &all, &full).unwrap_err().contains("free"));
+
+        let full = AddressPools::parse(&text(&["192.0.2.9/32"])).unwrap();
+        assert!(allocate_from_pools(&new, &all, &full).unwrap_err().contains("free"));
+
         for bad in [
             "",
             "192.0.2.9",
@@ -407,57 +479,72 @@ mod tests {
             "::1/7",
             "::1-192.0.2.8",
         ] {
-            assert!(Pools::parse(&text(&[bad])).is_err(), "{bad}");
+            assert!(AddressPools::parse(&text(&[bad])).is_err(), "{bad}");
         }
     }
 
     #[test]
     fn each_family_has_its_pools() {
         let pools = |texts: &[&str]| {
-            Pools::parse(&texts.iter().map(ToString::to_string).collect::<Vec<_>>()).unwrap()
+            AddressPools::parse(&texts.iter().map(ToString::to_string).collect::<Vec<_>>()).unwrap()
         };
         let of = |families: &[&str], ip: &str| {
             service("a", json!({"ipFamilies": families, "loadBalancerIP": ip}))
         };
-        let get = |pools: &Pools, service: &Service| {
-            pooled(service, &[], pools).map(|found| Vec::from_iter(found).join(" "))
+        let get = |pools: &AddressPools, service: &Service| {
+            allocate_from_pools(service, &[], pools).map(|found| Vec::from_iter(found).join(" "))
         };
-        let (six, both) = (pools(&["fd00:7::/64"]), pools(&["fd00:7::/64", "192.0.2.8/30"]));
+        let six = pools(&["fd00:7::/64"]);
+        let both = pools(&["fd00:7::/64", "192.0.2.8/30"]);
+
         assert_eq!(get(&six, &of(&["IPv6"], "")).as_deref(), Ok("fd00:7::1"));
         assert_eq!(get(&both, &of(&["IPv4", "IPv6"], "")).as_deref(), Ok("192.0.2.9 fd00:7::1"));
         assert_eq!(get(&six, &of(&["IPv4", "IPv6"], "")).as_deref(), Ok("fd00:7::1"));
         assert!(get(&six, &of(&["IPv4"], "")).unwrap_err().contains("no pool"));
-        let wants = of(&["IPv4", "IPv6"], "fd00:7::77");
-        assert_eq!(get(&both, &wants).as_deref(), Ok("192.0.2.9 fd00:7::77"));
+
+        let requested = of(&["IPv4", "IPv6"], "fd00:7::77");
+        assert_eq!(get(&both, &requested).as_deref(), Ok("192.0.2.9 fd00:7::77"));
         assert!(get(&both, &of(&["IPv4"], "fd00:7::77")).unwrap_err().contains("families"));
     }
 
     #[test]
-    fn a_status_follows_and_goes() {
-        let seen = |service: Arc<Service>, addresses: &[&str]| {
+    fn ingress_status_is_set_and_cleared() {
+        let state = |service: Arc<Service>, addresses: &[&str]| {
             let addresses = addresses.iter().map(ToString::to_string).collect();
-            let lacks = None;
+            let allocation_error = None;
             format!(
                 "{:?}",
-                Balancer::reconcile(&Seen { service, addresses, lacks }, Timestamp::UNIX_EPOCH)
+                ServiceLbController::reconcile(
+                    &ServiceLbState { service, addresses, allocation_error },
+                    Timestamp::UNIX_EPOCH
+                )
             )
         };
-        assert!(seen(service("a", json!({})), &["10.0.0.1"]).contains("10.0.0.1"));
+        assert!(state(service("a", json!({})), &["10.0.0.1"]).contains("10.0.0.1"));
+
         let nothing = format!("{:?}", Plan::new());
-        assert_eq!(seen(service("a", json!({"loadBalancerClass": "x/y"})), &[]), nothing);
-        assert_eq!(seen(service("a", json!({})), &[]), nothing);
+        assert_eq!(state(service("a", json!({"loadBalancerClass": "x/y"})), &[]), nothing);
+        assert_eq!(state(service("a", json!({})), &[]), nothing);
+
         let mut had = (*service("a", json!({"type": "ClusterIP"}))).clone();
         had.status =
             serde_json::from_value(json!({"loadBalancer": {"ingress": [{"ip": "1.2.3.4"}]}}))
                 .unwrap();
-        assert!(seen(Arc::new(had), &[]).contains("Null"));
+        assert!(state(Arc::new(had), &[]).contains("Null"));
     }
 
     #[test]
-    fn only_some_changes_of_a_node_count() {
+    fn irrelevant_node_changes_are_ignored() {
         let plain = node("a", "True", json!({}));
-        assert_eq!(offered(&plain), offered(&node("a", "True", json!({"disk": "ssd"}))));
-        assert_ne!(offered(&plain), offered(&node("a", "False", json!({}))));
-        assert_ne!(offered(&plain), offered(&node("a", "True", json!({EXCLUDED: ""}))));
+        assert_eq!(
+            eligible_addresses(&plain),
+            eligible_addresses(&node("a", "True", json!({"disk": "ssd"})))
+        );
+
+        assert_ne!(eligible_addresses(&plain), eligible_addresses(&node("a", "False", json!({}))));
+        assert_ne!(
+            eligible_addresses(&plain),
+            eligible_addresses(&node("a", "True", json!({EXCLUDE_FROM_LB_LABEL: ""})))
+        );
     }
 }

@@ -1,76 +1,80 @@
-//! Every namespace has a ServiceAccount `default`, and a ConfigMap with the cluster's authority.
+//! Ensures that every namespace has the `default` ServiceAccount and the `kube-root-ca.crt`
+//! ConfigMap.
+//!
+//! Upstream: `pkg/controller/serviceaccount` and `pkg/controller/certificates/rootcacertpublisher`.
 
 pub mod tokens;
 
 use std::sync::{Arc, OnceLock};
 
-use client::{Action, Cache, Controller, Key, Plan, Wake};
+use client::{Action, Cache, Controller, Key, Plan, Trigger};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, ServiceAccount};
 use serde_json::json;
 
-/// Name of the account.
-const DEFAULT: &str = "default";
-/// Name of the ConfigMap.
-const ROOT_CA: &str = "kube-root-ca.crt";
+/// Name of the default ServiceAccount.
+const DEFAULT_SERVICE_ACCOUNT: &str = "default";
 
-fn live(cache: &Cache, key: &Key) -> Option<Arc<Namespace>> {
-    cache.at::<Namespace>(key).filter(|ns| ns.metadata.deletion_timestamp.is_none())
+/// Name of the root CA ConfigMap.
+const ROOT_CA_CONFIG_MAP: &str = "kube-root-ca.crt";
+
+fn active_namespace(cache: &Cache, key: &Key) -> Option<Arc<Namespace>> {
+    cache.get_by_key::<Namespace>(key).filter(|ns| ns.metadata.deletion_timestamp.is_none())
 }
 
-/// Makes the account.
+/// Creates the `default` ServiceAccount in each namespace.
 #[derive(Debug)]
-pub struct ServiceAccounts;
+pub struct ServiceAccountController;
 
-impl Controller for ServiceAccounts {
+impl Controller for ServiceAccountController {
     const NAME: &'static str = "serviceaccount";
-    type Seen = Key;
-    const WAKES: &'static [Wake] = &[
-        Wake::own("Namespace"),
-        Wake::keys("ServiceAccount", |_, changed| {
+    type State = Key;
+    const TRIGGERS: &'static [Trigger] = &[
+        Trigger::own("Namespace"),
+        Trigger::keys("ServiceAccount", |_, changed| {
             vec![Key::new("", changed.key.namespace.clone())]
         }),
     ];
 
     fn observe(cache: &Cache, key: &Key) -> Option<Key> {
-        live(cache, key)?;
-        let there = cache.get::<ServiceAccount>(&key.name, DEFAULT).is_some();
-        (!there).then(|| key.clone())
+        active_namespace(cache, key)?;
+        let exists = cache.get::<ServiceAccount>(&key.name, DEFAULT_SERVICE_ACCOUNT).is_some();
+        (!exists).then(|| key.clone())
     }
 
-    fn reconcile(seen: &Key, _: Timestamp) -> Plan {
+    fn reconcile(namespace: &Key, _: Timestamp) -> Plan {
         let mut account = ServiceAccount::default();
-        account.metadata.name = Some(DEFAULT.into());
-        account.metadata.namespace = Some(seen.name.clone());
+        account.metadata.name = Some(DEFAULT_SERVICE_ACCOUNT.into());
+        account.metadata.namespace = Some(namespace.name.clone());
         Plan::new().push(Action::create(&account))
     }
 }
 
-/// The authority's certificate, given once when the controllers start: the trait's functions see only the cache.
-static CERTIFICATE: OnceLock<String> = OnceLock::new();
+/// The root CA certificate. It is global because `Controller` functions receive only the cache.
+static ROOT_CA_PEM: OnceLock<String> = OnceLock::new();
 
-/// Says which certificate [`RootCas`] publishes.
-pub fn publish(certificate: &str) {
-    // A second call in one process is the restart of a daemon inside `up`, with the same certificate.
-    let _ = CERTIFICATE.set(certificate.to_owned());
+/// Sets the certificate that `RootCaPublisher` publishes.
+pub fn set_root_ca(certificate: &str) {
+    // A second call is a daemon restart within `ironclad up`, with the same certificate.
+    let _ = ROOT_CA_PEM.set(certificate.to_owned());
 }
 
-/// The authority's certificate, empty where none was given.
-pub(super) fn authority() -> &'static str {
-    CERTIFICATE.get().map_or("", String::as_str)
+/// Returns the root CA certificate, or an empty string if it is not set.
+pub(super) fn root_ca() -> &'static str {
+    ROOT_CA_PEM.get().map_or("", String::as_str)
 }
 
-/// Makes and mends the ConfigMap.
+/// Creates and repairs the root CA ConfigMap in each namespace.
 #[derive(Debug)]
-pub struct RootCas;
+pub struct RootCaPublisher;
 
-impl Controller for RootCas {
+impl Controller for RootCaPublisher {
     const NAME: &'static str = "root-ca-certificate-publisher";
-    type Seen = (Key, Option<Arc<ConfigMap>>, &'static str);
-    const WAKES: &'static [Wake] = &[
-        Wake::own("Namespace"),
-        Wake::keys("ConfigMap", |_, changed| {
-            if changed.key.name == ROOT_CA {
+    type State = (Key, Option<Arc<ConfigMap>>, &'static str);
+    const TRIGGERS: &'static [Trigger] = &[
+        Trigger::own("Namespace"),
+        Trigger::keys("ConfigMap", |_, changed| {
+            if changed.key.name == ROOT_CA_CONFIG_MAP {
                 vec![Key::new("", changed.key.namespace.clone())]
             } else {
                 Vec::new()
@@ -78,27 +82,32 @@ impl Controller for RootCas {
         }),
     ];
 
-    fn observe(cache: &Cache, key: &Key) -> Option<Self::Seen> {
-        live(cache, key)?;
-        Some((key.clone(), cache.get::<ConfigMap>(&key.name, ROOT_CA), CERTIFICATE.get()?.as_str()))
+    fn observe(cache: &Cache, key: &Key) -> Option<Self::State> {
+        active_namespace(cache, key)?;
+        Some((
+            key.clone(),
+            cache.get::<ConfigMap>(&key.name, ROOT_CA_CONFIG_MAP),
+            ROOT_CA_PEM.get()?.as_str(),
+        ))
     }
 
-    fn reconcile((key, present, certificate): &Self::Seen, _: Timestamp) -> Plan {
+    fn reconcile((key, present, certificate): &Self::State, _: Timestamp) -> Plan {
         let mut data = json!({"ca.crt": certificate});
         match present {
             Some(map) if json!(map.data) == data => Plan::new(),
             Some(map) => {
-                // A merge leaves the keys that it does not name.
+                // A merge patch removes keys only if they are set to null.
                 for (other, _) in
                     map.data.iter().flatten().filter(|(name, _)| name.as_str() != "ca.crt")
                 {
                     data[other] = serde_json::Value::Null;
                 }
+
                 Plan::new().push(Action::merge(&**map, json!({ "data": data })))
             }
             None => {
                 let mut map = ConfigMap::default();
-                map.metadata.name = Some(ROOT_CA.into());
+                map.metadata.name = Some(ROOT_CA_CONFIG_MAP.into());
                 map.metadata.namespace = Some(key.name.clone());
                 map.data = Some([("ca.crt".to_owned(), (*certificate).to_owned())].into());
                 Plan::new().push(Action::create(&map))
@@ -111,22 +120,25 @@ impl Controller for RootCas {
 mod tests {
     use super::*;
 
-    fn told(plan: Plan) -> Vec<String> {
+    fn actions(plan: Plan) -> Vec<String> {
         plan.actions.iter().map(ToString::to_string).collect()
     }
 
     #[test]
     fn a_namespace_gets_its_account() {
-        let plan = ServiceAccounts::reconcile(&Key::new("", "ns"), Timestamp::UNIX_EPOCH);
-        assert_eq!(told(plan), ["create serviceaccounts ns/default"]);
+        let plan = ServiceAccountController::reconcile(&Key::new("", "ns"), Timestamp::UNIX_EPOCH);
+        assert_eq!(actions(plan), ["create serviceaccounts ns/default"]);
     }
 
     #[test]
-    fn the_authority_is_published_and_mended() {
-        let plan = |held: Option<&str>| {
-            let map = held.map(|ca| json!({"metadata": {"namespace": "ns", "name": ROOT_CA}, "data": {"ca.crt": ca}}));
+    fn root_ca_is_published_and_repaired() {
+        let plan = |existing: Option<&str>| {
+            let map = existing.map(|ca| json!({"metadata": {"namespace": "ns", "name": ROOT_CA_CONFIG_MAP}, "data": {"ca.crt": ca}}));
             let map = map.map(|map| Arc::new(serde_json::from_value::<ConfigMap>(map).unwrap()));
-            told(RootCas::reconcile(&(Key::new("", "ns"), map, "ours"), Timestamp::UNIX_EPOCH))
+            actions(RootCaPublisher::reconcile(
+                &(Key::new("", "ns"), map, "ours"),
+                Timestamp::UNIX_EPOCH,
+            ))
         };
         assert_eq!(plan(None), ["create configmaps ns/kube-root-ca.crt"]);
         assert_eq!(plan(Some("other")), ["patch configmaps ns/kube-root-ca.crt"]);

@@ -1,107 +1,125 @@
-//! ServiceCIDRs: says when the API server may give addresses from one, and keeps one that goes for as long as a Service has an
-//! address of it that no other covers.
+//! The ServiceCIDR controller (KEP-1880): sets the Ready condition, and blocks deletion while an
+//! allocated IP is covered by no other ServiceCIDR.
 //!
-//! Specified by KEP-1880.
+//! Upstream: `pkg/controller/servicecidrs`.
 
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Action, Cache, Controller, Key, Plan, Wake};
+use client::{Action, Cache, Controller, Key, Plan, Trigger};
 use jiff::Timestamp;
 use k8s_openapi::api::networking::v1::{IPAddress, ServiceCIDR};
 use serde_json::json;
 
 const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
 const READY: &str = "Ready";
-/// API servers give no more addresses from a range that goes; those that have not heard of it yet get this long.
-const GRACE: Duration = Duration::from_secs(10);
-/// The one that the API server makes of its own range.
-const DEFAULT: &str = "kubernetes";
 
-/// What a range's fate depends on.
+/// Time allowed for all API servers to observe a deletion and stop allocating from the CIDR.
+const DELETION_GRACE_PERIOD: Duration = Duration::from_secs(10);
+
+/// The ServiceCIDR that the API server creates from its own configuration.
+const DEFAULT_SERVICE_CIDR: &str = "kubernetes";
+
+/// A ServiceCIDR and whether it is still needed.
 #[derive(Debug)]
-pub struct Seen {
+pub struct ServiceCidrState {
     cidr: Arc<ServiceCIDR>,
-    /// Services have addresses of it alone.
-    held: bool,
+    /// The ServiceCIDR is terminating and has IPAddresses that no other covers.
+    in_use: bool,
 }
 
-/// Keeps the finalizer and the condition `Ready`.
+/// Maintains the finalizer and `Ready` condition of ServiceCIDRs.
 #[derive(Debug)]
-pub struct ServiceCidrs;
+pub struct ServiceCidrController;
 
-impl Controller for ServiceCidrs {
+impl Controller for ServiceCidrController {
     const NAME: &'static str = "service-cidr-controller";
-    type Seen = Seen;
-    const WAKES: &'static [Wake] = &[
-        Wake::own("ServiceCIDR"),
-        // One that goes may go on when another comes, or when an address is given back.
-        Wake::keys("ServiceCIDR", |cache, _| leaving(cache)),
-        Wake::keys("IPAddress", |cache, _| leaving(cache)),
+    type State = ServiceCidrState;
+    const TRIGGERS: &'static [Trigger] = &[
+        Trigger::own("ServiceCIDR"),
+        // A new ServiceCIDR or a released address may unblock a deletion.
+        Trigger::keys("ServiceCIDR", |cache, _| terminating_cidrs(cache)),
+        Trigger::keys("IPAddress", |cache, _| terminating_cidrs(cache)),
     ];
 
-    fn observe(cache: &Cache, key: &Key) -> Option<Seen> {
-        let cidr = cache.at::<ServiceCIDR>(key)?;
+    fn observe(cache: &Cache, key: &Key) -> Option<ServiceCidrState> {
+        let cidr = cache.get_by_key::<ServiceCIDR>(key)?;
         if cidr.metadata.deletion_timestamp.is_none() {
-            return Some(Seen { cidr, held: false });
+            return Some(ServiceCidrState { cidr, in_use: false });
         }
+
         let all = cache.list::<ServiceCIDR>();
-        let others: Vec<Range> = all
+        let others: Vec<Cidr> = all
             .iter()
             .filter(|other| other.metadata.deletion_timestamp.is_none())
-            .flat_map(|other| ranges(other))
+            .flat_map(|other| parsed_cidrs(other))
             .collect();
-        let own: Vec<Range> = ranges(&cidr).collect();
+
+        let own: Vec<Cidr> = parsed_cidrs(&cidr).collect();
         let addresses = cache.list::<IPAddress>();
-        let held = addresses
+        let in_use = addresses
             .iter()
             .filter_map(|address| address.metadata.name.as_deref()?.parse().ok())
-            .any(|ip| own.iter().any(|r| r.has(ip)) && !others.iter().any(|r| r.has(ip)));
-        Some(Seen { cidr, held })
+            .any(|ip| own.iter().any(|r| r.contains(ip)) && !others.iter().any(|r| r.contains(ip)));
+        Some(ServiceCidrState { cidr, in_use })
     }
 
-    fn reconcile(Seen { cidr, held }: &Seen, now: Timestamp) -> Plan {
+    fn reconcile(ServiceCidrState { cidr, in_use }: &ServiceCidrState, now: Timestamp) -> Plan {
         let finalizers = cidr.metadata.finalizers.clone().unwrap_or_default();
-        let kept = finalizers.iter().any(|f| f == FINALIZER);
-        let with = |finalizers: Vec<String>| {
+        let has_finalizer = finalizers.iter().any(|f| f == FINALIZER);
+        let set_finalizers = |finalizers: Vec<String>| {
             Action::merge_if_unchanged(&**cidr, json!({"metadata": {"finalizers": finalizers}}))
         };
         let Some(since) = &cidr.metadata.deletion_timestamp else {
             let mut wanted = finalizers;
             wanted.push(FINALIZER.to_owned());
-            return Plan::new().maybe((!kept).then(|| with(wanted))).maybe(ready(cidr, now));
+            return Plan::new()
+                .push_optional((!has_finalizer).then(|| set_finalizers(wanted)))
+                .push_optional(mark_ready(cidr, now));
         };
-        if !kept {
+
+        if !has_finalizer {
             return Plan::new();
         }
-        if *held {
-            let why = "There are still IPAddresses referencing the ServiceCIDR, please remove them or create a new \
+
+        if *in_use {
+            let message = "There are still IPAddresses referencing the ServiceCIDR, please remove them or create a new \
                 ServiceCIDR";
-            return Plan::new().maybe(condition(cidr, "False", "Terminating", why, now));
+            return Plan::new().push_optional(set_ready_condition(
+                cidr,
+                "False",
+                "Terminating",
+                message,
+                now,
+            ));
         }
-        let gone = Duration::try_from(now.duration_since(since.0)).unwrap_or_default();
-        if gone < GRACE {
-            return Plan::new().requeue_after(GRACE - gone);
+
+        let elapsed = Duration::try_from(now.duration_since(since.0)).unwrap_or_default();
+        if elapsed < DELETION_GRACE_PERIOD {
+            return Plan::new().requeue_after(DELETION_GRACE_PERIOD - elapsed);
         }
-        Plan::new().push(with(finalizers.into_iter().filter(|f| f != FINALIZER).collect()))
+
+        Plan::new()
+            .push(set_finalizers(finalizers.into_iter().filter(|f| f != FINALIZER).collect()))
     }
 }
 
-fn leaving(cache: &Cache) -> Vec<Key> {
+fn terminating_cidrs(cache: &Cache) -> Vec<Key> {
     let all = cache.list::<ServiceCIDR>();
-    let leaving = all.iter().filter(|cidr| cidr.metadata.deletion_timestamp.is_some());
-    leaving.map(|cidr| Key::of(&cidr.metadata)).collect()
+    let terminating = all.iter().filter(|cidr| cidr.metadata.deletion_timestamp.is_some());
+    terminating.map(|cidr| Key::from_meta(&cidr.metadata)).collect()
 }
 
-fn ready(cidr: &ServiceCIDR, now: Timestamp) -> Option<Action> {
-    let default = cidr.metadata.name.as_deref() == Some(DEFAULT);
-    let what = if default { "Kubernetes default Service CIDR" } else { "Kubernetes Service CIDR" };
-    condition(cidr, "True", "", &format!("{what} is ready"), now)
+fn mark_ready(cidr: &ServiceCIDR, now: Timestamp) -> Option<Action> {
+    let default = cidr.metadata.name.as_deref() == Some(DEFAULT_SERVICE_CIDR);
+    let subject =
+        if default { "Kubernetes default Service CIDR" } else { "Kubernetes Service CIDR" };
+    set_ready_condition(cidr, "True", "", &format!("{subject} is ready"), now)
 }
 
-/// Writes the condition, unless it stands so already.
-fn condition(
+/// Sets the `Ready` condition, unless it already has this status.
+fn set_ready_condition(
     cidr: &ServiceCIDR,
     status: &str,
     reason: &str,
@@ -113,29 +131,31 @@ fn condition(
     if present.is_some_and(|c| c.status == status) {
         return None;
     }
+
     let mut conditions: Vec<_> =
         all.iter().filter(|c| c.type_ != READY).map(|c| json!(c)).collect();
     conditions.push(json!({
         "type": READY, "status": status, "reason": reason, "message": message,
         "lastTransitionTime": apimachinery::time::format(now),
     }));
+
     Some(Action::status(cidr, json!({"conditions": conditions})))
 }
 
-/// Addresses with a prefix in common, of either family.
+/// An IPv4 or IPv6 CIDR.
 #[derive(Debug, PartialEq, Eq)]
-struct Range {
+struct Cidr {
     base: IpAddr,
     prefix: u32,
 }
 
-impl Range {
+impl Cidr {
     fn parse(text: &str) -> Option<Self> {
         let (base, prefix) = text.split_once('/')?;
         Some(Self { base: base.parse().ok()?, prefix: prefix.parse().ok()? })
     }
 
-    fn has(&self, ip: IpAddr) -> bool {
+    fn contains(&self, ip: IpAddr) -> bool {
         let (one, other, bits) = match (self.base, ip) {
             (IpAddr::V4(one), IpAddr::V4(other)) => {
                 (u128::from(u32::from(one)), u128::from(u32::from(other)), 32)
@@ -143,15 +163,17 @@ impl Range {
             (IpAddr::V6(one), IpAddr::V6(other)) => (u128::from(one), u128::from(other), 128),
             _ => return false,
         };
-        let rest = bits - self.prefix.min(bits);
-        // A shift by all bits is none in Rust.
-        rest == 128 || one >> rest == other >> rest
+
+        let host_bits = bits - self.prefix.min(bits);
+
+        // Shifting a `u128` by 128 bits overflows.
+        host_bits == 128 || one >> host_bits == other >> host_bits
     }
 }
 
-fn ranges(cidr: &ServiceCIDR) -> impl Iterator<Item = Range> {
+fn parsed_cidrs(cidr: &ServiceCIDR) -> impl Iterator<Item = Cidr> {
     let texts = cidr.spec.iter().flat_map(|spec| spec.cidrs.iter().flatten());
-    texts.filter_map(|text| Range::parse(text))
+    texts.filter_map(|text| Cidr::parse(text))
 }
 
 #[cfg(test)]
@@ -166,18 +188,22 @@ mod tests {
         Arc::new(serde_json::from_value(all).unwrap())
     }
 
-    fn plan(cidr: &Arc<ServiceCIDR>, held: bool) -> String {
+    fn plan(cidr: &Arc<ServiceCIDR>, in_use: bool) -> String {
         let now = "2026-11-24T12:00:00Z".parse().unwrap();
-        format!("{:?}", ServiceCidrs::reconcile(&Seen { cidr: cidr.clone(), held }, now))
+        format!(
+            "{:?}",
+            ServiceCidrController::reconcile(&ServiceCidrState { cidr: cidr.clone(), in_use }, now)
+        )
     }
 
     #[test]
-    fn a_new_one_is_kept_and_ready() {
+    fn new_service_cidr_gets_finalizer_and_ready() {
         let new = plan(&cidr(json!({})), false);
         assert!(
             new.contains(FINALIZER) && new.contains("Kubernetes Service CIDR is ready"),
             "{new}"
         );
+
         let there = cidr(json!({
             "metadata": {"name": "more", "finalizers": [FINALIZER]},
             "status": {"conditions": [{"type": "Ready", "status": "True", "reason": "", "message": "",
@@ -187,21 +213,23 @@ mod tests {
     }
 
     #[test]
-    fn one_that_goes_waits_for_its_addresses_and_for_those_who_give_them() {
-        let going = |since: &str| {
+    fn deletion_waits_for_addresses_and_grace_period() {
+        let deleted_at = |since: &str| {
             cidr(
                 json!({"metadata": {"name": "more", "finalizers": [FINALIZER], "deletionTimestamp": since}}),
             )
         };
-        assert!(plan(&going("2026-11-24T11:00:00Z"), true).contains("Terminating"));
-        let gone = plan(&going("2026-11-24T11:00:00Z"), false);
-        assert!(gone.contains("finalizers") && !gone.contains(FINALIZER), "{gone}");
-        let soon = plan(&going("2026-11-24T11:59:55Z"), false);
+        assert!(plan(&deleted_at("2026-11-24T11:00:00Z"), true).contains("Terminating"));
+
+        let elapsed = plan(&deleted_at("2026-11-24T11:00:00Z"), false);
+        assert!(elapsed.contains("finalizers") && !elapsed.contains(FINALIZER), "{elapsed}");
+
+        let soon = plan(&deleted_at("2026-11-24T11:59:55Z"), false);
         assert!(soon.contains("5s") && !soon.contains("finalizers"), "{soon}");
     }
 
     #[test]
-    fn ranges_of_both_families_have_their_addresses() {
+    fn cidr_contains_works_for_both_families() {
         for (range, ip, wanted) in [
             ("10.1.0.0/24", "10.1.0.255", true),
             ("10.1.0.0/24", "10.1.1.0", false),
@@ -211,8 +239,8 @@ mod tests {
             ("::/0", "fd00::1", true),
             ("10.1.0.0/24", "fd00::1", false),
         ] {
-            let range = Range::parse(range).unwrap();
-            assert_eq!(range.has(ip.parse().unwrap()), wanted, "{range:?} {ip}");
+            let range = Cidr::parse(range).unwrap();
+            assert_eq!(range.contains(ip.parse().unwrap()), wanted, "{range:?} {ip}");
         }
     }
 }

@@ -1,8 +1,9 @@
-//! The storage version migrator (KEP-4192): writes every object of a resource anew, so that none is left in an old version.
+//! The storage version migrator (KEP-4192): rewrites every object of a resource in its current
+//! storage version.
 //!
-//! A cluster has the kind only once `docs/examples/storage-version-migrations.yaml` is applied. Nothing is watched here: the
-//! garbage collector sees all kinds and tells of this one. Nothing is remembered either: an interrupted migration begins
-//! again, and what is in the storage version already costs no write.
+//! The resource exists only after `docs/examples/storage-version-migrations.yaml` is applied, so
+//! the garbage collector, which watches all resources, signals changes. An interrupted migration
+//! restarts from the beginning; objects that are already migrated cause no write.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,24 +18,26 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use wire::apiserver as pb;
 
-/// The group of StorageVersionMigrations.
+/// The API group of StorageVersionMigration.
 pub(super) const GROUP: &str = "storagemigration.k8s.io";
-/// How long API servers are given to hear of a definition's new storage version.
-const DEFINITION_SPREADS: Duration = Duration::from_secs(1);
-const RETRY_FIRST: Duration = Duration::from_millis(200);
-const RETRY_MOST: Duration = Duration::from_secs(30);
 
-/// How far a migration has come.
+/// Time allowed for all API servers to observe a CRD's new storage version.
+const CRD_PROPAGATION_DELAY: Duration = Duration::from_secs(1);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
+
+/// The progress of a migration.
 #[derive(Debug)]
 enum Progress {
-    Begun,
-    /// All objects are rewritten. With the resource's definition as it was before the first of them; null if it is built in.
+    Started,
+    /// All objects were rewritten. Holds the CRD as it was before the first write, or null for a
+    /// built-in resource.
     Rewritten(Value),
-    /// Why trying again is of no use.
+    /// The migration failed permanently, with this message.
     Failed(String),
 }
 
-/// Migrates whenever a migration has `changed`, until `leading` ends.
+/// Runs pending migrations whenever `changed` is notified, until `leading` is cancelled.
 pub async fn run(
     client: Client,
     executor: Executor,
@@ -45,55 +48,62 @@ pub async fn run(
     let work = async {
         loop {
             changed.notified().await;
-            let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MOST);
+            let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
             while let Err(error) = migrate_all(&client, &executor, &ctx).await {
-                tracing::info!(%error, "could not migrate, trying again");
+                tracing::info!(%error, "storage version migration failed, will retry");
                 tokio::time::sleep(backoff.delay()).await;
             }
         }
     };
+
     tokio::select! {
         () = leading.cancelled() => {}
         () = work => {}
     }
 }
 
-/// One that fails holds up no other.
+/// Runs all unfinished migrations. A failure does not block the others.
 async fn migrate_all(client: &Client, executor: &Executor, ctx: &Context) -> Result<(), Error> {
-    let all = match client.list_raw(&migrations(), &Scope::default()).await {
+    let all = match client.list_raw(&migration_resource(), &Scope::default()).await {
         Err(error) if error.is_not_found() => return Ok(()),
         listed => listed?.0,
     };
+
     let mut failure = None;
     for object in all {
-        let migration = read(&object)?;
-        if is_over(&migration) {
+        let migration = decode(&object)?;
+        if is_finished(&migration) {
             continue;
         }
-        let begun = executor.run(reconcile(&migration, &Progress::Begun, ctx.clock.now())).await;
-        let error = match rewrite(client, &migration["spec"]["resource"]).await {
+
+        let started =
+            executor.run(reconcile(&migration, &Progress::Started, ctx.clock.now())).await;
+        let error = match rewrite_objects(client, &migration["spec"]["resource"]).await {
             Ok(progress) => {
                 executor.run(reconcile(&migration, &progress, ctx.clock.now())).await.error
             }
             Err(error) => Some(error),
         };
-        failure = failure.or(begun.error).or(error);
+        failure = failure.or(started.error).or(error);
     }
+
     failure.map_or(Ok(()), Err)
 }
 
-/// Sends each object an empty patch, one at a time so that the cluster goes on with its work.
-async fn rewrite(client: &Client, of: &Value) -> Result<Progress, Error> {
-    let (group, resource) = (text(&of["group"]), text(&of["resource"]));
-    let definition = match client.get_raw(&definitions(), "", &format!("{resource}.{group}")).await
-    {
+/// Sends an empty patch to each object, serially to limit the load on the cluster.
+async fn rewrite_objects(client: &Client, target: &Value) -> Result<Progress, Error> {
+    let group = text(&target["group"]);
+    let resource = text(&target["resource"]);
+    let crd = match client.get_raw(&crd_resource(), "", &format!("{resource}.{group}")).await {
         Err(error) if error.is_not_found() => Value::Null,
-        found => read(&found?)?,
+        found => decode(&found?)?,
     };
-    tokio::time::sleep(DEFINITION_SPREADS).await;
-    let Some(kind) = served(client.resources().await?, group, resource) else {
+    tokio::time::sleep(CRD_PROPAGATION_DELAY).await;
+
+    let Some(kind) = find_served_resource(client.resources().await?, group, resource) else {
         return Ok(Progress::Failed("the resource is not served, or cannot be patched".into()));
     };
+
     let names = Scope { projection: vec!["metadata.name".into()], ..Scope::default() };
     for object in client.list_raw(&kind, &names).await?.0 {
         let key = Key::new(object.namespace, object.name);
@@ -105,50 +115,55 @@ async fn rewrite(client: &Client, of: &Value) -> Result<Progress, Error> {
             _ => {}
         }
     }
-    Ok(Progress::Rewritten(definition))
+
+    Ok(Progress::Rewritten(crd))
 }
 
-/// What to write down of a migration that has come so far.
+/// Plans the status updates for a migration's progress.
 fn reconcile(migration: &Value, progress: &Progress, now: Timestamp) -> Plan {
     let (kind, reason, message) = match progress {
-        Progress::Begun => ("Running", "StorageVersionMigrationInProgress", ""),
+        Progress::Started => ("Running", "StorageVersionMigrationInProgress", ""),
         Progress::Rewritten(_) => ("Succeeded", "StorageVersionMigrationSucceeded", ""),
         Progress::Failed(why) => ("Failed", "StorageVersionMigrationFailed", why.as_str()),
     };
-    if is_over(migration) || has(migration, kind) {
+
+    if is_finished(migration) || has_condition(migration, kind) {
         return Plan::new();
     }
+
     let at = apimachinery::time::format(now).to_string();
     let condition = |kind: &str, status: &str| json!({"type": kind, "status": status, "reason": reason, "message": message, "lastTransitionTime": at});
     let mut conditions = vec![condition(kind, "True")];
     conditions.extend((kind != "Running").then(|| condition("Running", "False")));
+
     let trimmed =
-        if let Progress::Rewritten(definition) = progress { trim(definition) } else { None };
-    Plan::new().maybe(trimmed).push(status(
-        migrations(),
+        if let Progress::Rewritten(crd) = progress { trim_stored_versions(crd) } else { None };
+    Plan::new().push_optional(trimmed).push(patch_status(
+        migration_resource(),
         migration,
         "uid",
         json!({"conditions": conditions}),
     ))
 }
 
-/// Leaves only the storage version in `storedVersions`. If the definition has changed meanwhile, objects may be in any
-/// version: then this is a conflict, and the migration begins again.
-fn trim(definition: &Value) -> Option<Action> {
-    let stored =
-        definition["spec"]["versions"].as_array()?.iter().find(|v| v["storage"] == true)?;
-    Some(status(
-        definitions(),
-        definition,
+/// Reduces the CRD's `storedVersions` to the storage version. If the CRD changed during the
+/// migration, the patch conflicts and the migration restarts.
+fn trim_stored_versions(crd: &Value) -> Option<Action> {
+    let stored = crd["spec"]["versions"].as_array()?.iter().find(|v| v["storage"] == true)?;
+    Some(patch_status(
+        crd_resource(),
+        crd,
         "resourceVersion",
         json!({"storedVersions": [stored["name"]]}),
     ))
 }
 
-/// Merges into the status of `object`, if the field `same` of its metadata still is the same.
-fn status(kind: Kind, object: &Value, same: &str, status: Value) -> Action {
+/// Patches the status of `object`, using the metadata field `precondition` as a precondition.
+fn patch_status(kind: Kind, object: &Value, precondition: &str, status: Value) -> Action {
     let meta = &object["metadata"];
-    let patch = Patch::Merge(json!({"metadata": {same: meta[same]}, "status": status}));
+    let patch =
+        Patch::Merge(json!({"metadata": {precondition: meta[precondition]}, "status": status}));
+
     Action::from(Op::Patch {
         kind,
         key: Key::new("", text(&meta["name"])),
@@ -157,19 +172,19 @@ fn status(kind: Kind, object: &Value, same: &str, status: Value) -> Action {
     })
 }
 
-/// Any version will do: the API server converts.
-fn served(rows: Vec<pb::ResourceKind>, group: &str, resource: &str) -> Option<Kind> {
+/// Finds any patchable version of the resource. The API server converts to the storage version.
+fn find_served_resource(rows: Vec<pb::ResourceKind>, group: &str, resource: &str) -> Option<Kind> {
     let rows = rows.into_iter().filter(|row| row.verbs.iter().any(|verb| verb == "patch"));
     let found =
         rows.filter_map(|row| row.resource).find(|r| r.group == group && r.resource == resource)?;
     Some(Kind { group: found.group, version: found.version, resource: found.resource })
 }
 
-fn is_over(migration: &Value) -> bool {
-    has(migration, "Succeeded") || has(migration, "Failed")
+fn is_finished(migration: &Value) -> bool {
+    has_condition(migration, "Succeeded") || has_condition(migration, "Failed")
 }
 
-fn has(migration: &Value, condition: &str) -> bool {
+fn has_condition(migration: &Value, condition: &str) -> bool {
     let mut all = migration["status"]["conditions"].as_array().into_iter().flatten();
     all.any(|c| c["type"] == condition && c["status"] == "True")
 }
@@ -178,14 +193,14 @@ fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-fn read(object: &pb::Object) -> Result<Value, Error> {
+fn decode(object: &pb::Object) -> Result<Value, Error> {
     let mut value: Value =
         serde_json::from_slice(&object.json).map_err(|e| Error::Codec(e.to_string()))?;
     value["metadata"]["resourceVersion"] = object.revision.to_string().into();
     Ok(value)
 }
 
-fn migrations() -> Kind {
+fn migration_resource() -> Kind {
     Kind {
         group: GROUP.into(),
         version: "v1beta1".into(),
@@ -193,7 +208,7 @@ fn migrations() -> Kind {
     }
 }
 
-fn definitions() -> Kind {
+fn crd_resource() -> Kind {
     Kind {
         group: "apiextensions.k8s.io".into(),
         version: "v1".into(),
@@ -210,6 +225,7 @@ mod tests {
             Op::Patch { patch: Patch::Merge(patch), .. } => patch,
             other => panic!("{other:?}"),
         };
+
         reconcile(migration, progress, Timestamp::UNIX_EPOCH)
             .actions
             .into_iter()
@@ -218,37 +234,38 @@ mod tests {
     }
 
     #[test]
-    fn an_unchanged_definition_is_trimmed_before_success_is_told() {
+    fn stored_versions_are_trimmed_before_success() {
         let versions = json!([{"name": "v1", "storage": false}, {"name": "v2", "storage": true}]);
-        let definition =
-            json!({"metadata": {"resourceVersion": "7"}, "spec": {"versions": versions}});
-        let all = patches(&json!({}), &Progress::Rewritten(definition));
+        let crd = json!({"metadata": {"resourceVersion": "7"}, "spec": {"versions": versions}});
+        let all = patches(&json!({}), &Progress::Rewritten(crd));
+
         assert_eq!(
             all[0],
             json!({"metadata": {"resourceVersion": "7"}, "status": {"storedVersions": ["v2"]}})
         );
-        assert!(has(&all[1], "Succeeded"));
+
+        assert!(has_condition(&all[1], "Succeeded"));
     }
 
     #[test]
-    fn a_failure_says_why_and_trims_nothing() {
+    fn failure_is_reported_without_trimming() {
         let all = patches(&json!({}), &Progress::Failed("why".into()));
         assert_eq!(all.len(), 1);
-        assert!(has(&all[0], "Failed"));
+        assert!(has_condition(&all[0], "Failed"));
         assert_eq!(all[0]["status"]["conditions"][0]["message"], "why");
     }
 
     proptest::proptest! {
         #[test]
-        fn a_migration_settles_and_keeps_its_first_end(steps in proptest::array::uniform6(0..3_usize)) {
-            let all = [Progress::Begun, Progress::Rewritten(Value::Null), Progress::Failed(String::new())];
+        fn migration_converges_and_keeps_first_outcome(steps in proptest::array::uniform6(0..3_usize)) {
+            let all = [Progress::Started, Progress::Rewritten(Value::Null), Progress::Failed(String::new())];
             let (mut migration, mut state) = (json!({}), 0);
             for step in steps {
                 migration = patches(&migration, &all[step]).pop().unwrap_or(migration);
                 assert!(patches(&migration, &all[step]).is_empty());
                 state = if state == 0 { step } else { state };
-                let told = ["Running", "Succeeded", "Failed"].map(|kind| has(&migration, kind));
-                assert_eq!(told, [state == 0, state == 1, state == 2]);
+                let conditions = ["Running", "Succeeded", "Failed"].map(|kind| has_condition(&migration, kind));
+                assert_eq!(conditions, [state == 0, state == 1, state == 2]);
             }
         }
     }

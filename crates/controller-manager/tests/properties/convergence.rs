@@ -1,55 +1,71 @@
-//! Plans converge: with nothing else changing, a key has the empty plan after three rounds, and nothing is undone on the way.
+//! Checks convergence: if nothing else changes, a controller reaches an empty plan within a few
+//! rounds and never reverts its own writes.
 
 use client::plan::Op;
 use controller_manager::CONTROLLERS;
 use serde_json::{Value, json};
 
-use crate::world::{Work, World};
+use crate::world::{SimulatedCluster, WorkItem};
 
-/// How many plans in a row may write something. Workloads have up to four pods here.
+/// Returns how many consecutive plans may contain writes. Workloads in these tests have at most
+/// four pods.
 fn rounds_max(controller: &str) -> usize {
     match controller {
-        // The new ReplicaSet grows and the old ones shrink in turns, within the surge: two rounds for each pod.
+        // The new and old ReplicaSets are scaled alternately, which takes two rounds per pod.
         "deployment" => 4 + 2 * 4,
-        // Pods go in order, one in a round, and those that never ran are gone at once.
+        // Pods are deleted in order, one per round, and those that never ran disappear immediately.
         "statefulset" => 4 + 4,
-        // A node's surplus pod goes before its outdated one, that before the new one comes, and then the status follows.
+        // Delete a node's surplus pod, delete its outdated pod, create the new one, then update the
+        // status.
         "daemonset" => 5,
-        // A pod's end is noted before it is counted (KEP-2307), and the Job's end is announced before it is final.
+        // A pod is recorded before it is counted (KEP-2307), and an interim condition precedes the
+        // terminal one.
         "job" => 5,
         _ => 3,
     }
 }
 
-/// Scaled during a rollout, a Deployment first scales all its ReplicaSets in proportion and then rolls on, as upstream.
+/// A Deployment that is scaled during a rollout first scales proportionally and then continues, as
+/// upstream does.
 fn may_undo(controller: &str, path: &str) -> bool {
     controller == "deployment" && path.ends_with(".spec.replicas")
 }
 
-/// Has one controller decide about one key until it writes no more; `always` holds after each round.
-pub(crate) fn converge(world: &mut World, work: &Work, always: fn(&World)) {
-    let (name, key) = (CONTROLLERS[work.0].name, &work.1);
-    let (mut states, mut rounds) = (Vec::<Value>::new(), Vec::new());
+/// Reconciles one key until it stops writing, checking `invariant` after each round.
+pub(crate) fn converge(
+    world: &mut SimulatedCluster,
+    work: &WorkItem,
+    invariant: fn(&SimulatedCluster),
+) {
+    let name = CONTROLLERS[work.0].name;
+    let key = &work.1;
+    let mut states = Vec::<Value>::new();
+    let mut rounds = Vec::new();
+
     loop {
         let plan = world.plan(work);
         if plan.actions.iter().all(|action| matches!(action.op, Op::Event { .. })) {
-            return world.carry_out(work, plan, usize::MAX);
+            return world.execute_plan(work, plan, usize::MAX);
         }
+
         rounds.push(Vec::from_iter(plan.actions.iter().map(ToString::to_string)));
-        assert!(rounds.len() <= rounds_max(name), "{name} goes on with {key}: {rounds:?}");
+        assert!(rounds.len() <= rounds_max(name), "{name} does not converge on {key}: {rounds:?}");
+
         let before = world.snapshot();
-        world.carry_out(work, plan, usize::MAX);
-        always(world);
+        world.execute_plan(work, plan, usize::MAX);
+        invariant(world);
+
         for earlier in &states {
             for path in reverted("", [earlier, &before, &world.snapshot()]) {
                 assert!(may_undo(name, &path), "{name} undoes {path}: {rounds:?}");
             }
         }
+
         states.push(before);
     }
 }
 
-/// The paths of what had changed, and is again as it was earlier.
+/// Returns the paths that changed back to an earlier value.
 fn reverted(path: &str, states: [&Value; 3]) -> Vec<String> {
     match states {
         [_, before, after] if before == after => Vec::new(),
@@ -64,7 +80,7 @@ fn reverted(path: &str, states: [&Value; 3]) -> Vec<String> {
 }
 
 #[test]
-fn what_is_set_back_or_made_and_deleted_is_noticed() {
+fn reverted_detects_undone_changes() {
     let earlier = json!({"a": {"back": 1, "on": 1}, "gone": {}});
     let before = json!({"a": {"back": 2, "on": 2}, "gone": {"x": 1}, "made": {}});
     let after = json!({"a": {"back": 1, "on": 3}});

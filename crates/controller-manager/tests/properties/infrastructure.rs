@@ -1,11 +1,11 @@
-//! The controllers of Services, nodes, volumes, devices, namespaces and roles.
+//! Properties of the Service, node, volume, device, namespace and RBAC controllers.
 
 use controller_manager::controllers::csr;
 use controller_manager::controllers::volume::persistent_volume;
 use serde_json::{Value, json};
 
 use crate::property::*;
-use crate::world::World;
+use crate::world::SimulatedCluster;
 
 fn deletions(objects: &[Write]) -> Vec<Write> {
     objects.iter().map(|(path, _)| (*path, Value::Null)).collect()
@@ -14,7 +14,7 @@ fn deletions(objects: &[Write]) -> Vec<Write> {
 fn service(more: Value) -> Value {
     let spec = json!({"clusterIP": "10.96.0.9", "clusterIPs": ["10.96.0.9"], "ipFamilies": ["IPv4"],
         "ipFamilyPolicy": "SingleStack", "ports": [{"port": 80}]});
-    with(json!({"spec": spec}), more)
+    with_spec(json!({"spec": spec}), more)
 }
 
 fn sorted<'a>(all: impl Iterator<Item = &'a Value>) -> Vec<&'a str> {
@@ -23,13 +23,13 @@ fn sorted<'a>(all: impl Iterator<Item = &'a Value>) -> Vec<&'a str> {
     all
 }
 
-fn in_slices(world: &World) -> Vec<&str> {
-    let all = world.all("endpointslices").into_iter().flat_map(|slice| items(&slice["endpoints"]));
+fn in_slices(world: &SimulatedCluster) -> Vec<&str> {
+    let all = world.list("endpointslices").into_iter().flat_map(|slice| items(&slice["endpoints"]));
     sorted(all.map(|endpoint| &endpoint["addresses"][0]))
 }
 
-fn in_endpoints(world: &World) -> Vec<&str> {
-    let all = items(&world.one("endpoints", "x")["subsets"])
+fn in_endpoints(world: &SimulatedCluster) -> Vec<&str> {
+    let all = items(&world.get("endpoints", "x")["subsets"])
         .flat_map(|subset| items(&subset["addresses"]));
     sorted(all.map(|address| &address["ip"]))
 }
@@ -39,8 +39,9 @@ fn endpoints_are_the_pods_that_are_selected() {
     let label = |app| ("pods/p", json!({"metadata": {"labels": {"app": app}}}));
     let port =
         |port| ("services/x", json!({"spec": {"ports": [{"port": 80, "targetPort": port}]}}));
-    Property {
-        of: &["endpoints", "endpointslice", "endpoints-cleaner"],
+
+    ControllerProperty {
+        controllers: &["endpoints", "endpointslice", "endpoints-cleaner"],
         objects: vec![
             ("services/x", service(json!({"selector": {"app": "x"}}))),
             ("pods/p", pod("one")),
@@ -54,25 +55,27 @@ fn endpoints_are_the_pods_that_are_selected() {
             ("endpoints/x", Value::Null),
             ("services/x", Value::Null),
         ],
-        always: |_| {},
-        at_rest: |world| {
-            if world.one("services", "x").is_null() {
-                return assert!(world.all("endpoints").is_empty());
+        invariant: |_| {},
+        when_idle: |world| {
+            if world.get("services", "x").is_null() {
+                return assert!(world.list("endpoints").is_empty());
             }
-            let pods = sorted(live(world).into_iter().map(|pod| &pod["status"]["podIP"]));
+            let pods = sorted(active_pods(world).into_iter().map(|pod| &pod["status"]["podIP"]));
             assert_eq!((in_slices(world), in_endpoints(world)), (pods.clone(), pods));
         },
     }
-    .holds();
+    .check();
 }
 
 #[test]
-fn endpoints_written_by_hand_are_mirrored() {
+fn user_managed_endpoints_are_mirrored() {
     let subset = |ip, port| json!({"addresses": [{"ip": ip}], "ports": [{"port": port}]});
     let written = |subsets: &[Value]| ("endpoints/x", json!({"subsets": subsets}));
-    let (one, two) = (subset("192.0.2.1", 80), subset("192.0.2.2", 81));
-    Property {
-        of: &["endpointslice-mirroring"],
+    let one = subset("192.0.2.1", 80);
+    let two = subset("192.0.2.2", 81);
+
+    ControllerProperty {
+        controllers: &["endpointslice-mirroring"],
         objects: vec![("services/x", service(json!({}))), written(&[])],
         changes: vec![
             written(&[]),
@@ -80,66 +83,71 @@ fn endpoints_written_by_hand_are_mirrored() {
             written(&[one]),
             written(&[two]),
         ],
-        always: |_| {},
-        at_rest: |world| assert_eq!(in_slices(world), in_endpoints(world)),
+        invariant: |_| {},
+        when_idle: |world| assert_eq!(in_slices(world), in_endpoints(world)),
     }
-    .holds();
+    .check();
 }
 
 #[test]
-fn no_address_of_a_pool_is_given_twice_or_lost() {
+fn pool_addresses_are_never_duplicated_or_leaked() {
     let objects = ["services/x", "services/y", "services/z"]
         .map(|path| (path, service(json!({"type": "LoadBalancer"}))));
-    fn given(world: &World) -> Vec<&str> {
+    fn assigned_ips(world: &SimulatedCluster) -> Vec<&str> {
         let all = world
-            .all("services")
+            .list("services")
             .into_iter()
             .flat_map(|s| items(&s["status"]["loadBalancer"]["ingress"]));
         sorted(all.map(|point| &point["ip"]))
     }
-    Property {
-        of: &["service-lb"],
+
+    ControllerProperty {
+        controllers: &["service-lb"],
         changes: deletions(&objects),
         objects: objects.into(),
-        always: |world| assert!(given(world).is_sorted_by(|a, b| a < b)),
-        at_rest: |world| assert_eq!(given(world).len(), world.all("services").len().min(2)),
+        invariant: |world| assert!(assigned_ips(world).is_sorted_by(|a, b| a < b)),
+        when_idle: |world| {
+            assert_eq!(assigned_ips(world).len(), world.list("services").len().min(2))
+        },
     }
-    .holds();
+    .check();
 }
 
 #[test]
-fn a_range_of_services_goes_after_its_addresses() {
+fn service_cidr_outlives_its_addresses() {
     let address = json!({"metadata": {"labels": {"ipaddress.kubernetes.io/managed-by": "ipallocator.k8s.io"}},
         "spec": {"parentRef": {"resource": "services", "namespace": "ns", "name": "x"}}});
     let objects = vec![
         ("servicecidrs/x", json!({"spec": {"cidrs": ["10.96.0.0/24"]}})),
         ("ipaddresses/10.96.0.9", address),
     ];
-    Property {
-        of: &["service-cidr-controller"],
+
+    ControllerProperty {
+        controllers: &["service-cidr-controller"],
         changes: deletions(&objects),
         objects,
-        always: |_| {},
-        at_rest: |world| {
-            for range in world.all("servicecidrs") {
-                assert_ne!(is_ready(range), is_leaving(range));
-                assert!(is_ready(range) || !world.all("ipaddresses").is_empty());
+        invariant: |_| {},
+        when_idle: |world| {
+            for range in world.list("servicecidrs") {
+                assert_ne!(is_ready(range), is_terminating(range));
+                assert!(is_ready(range) || !world.list("ipaddresses").is_empty());
             }
         },
     }
-    .holds();
+    .check();
 }
 
 #[test]
-fn nodes_have_ranges_of_their_own_and_no_pods_while_they_are_unwell() {
-    fn ranges(world: &World) -> Vec<&str> {
-        sorted(world.all("nodes").into_iter().flat_map(|node| items(&node["spec"]["podCIDRs"])))
+fn nodes_get_unique_cidrs_and_unready_nodes_are_evicted() {
+    fn pod_cidrs(world: &SimulatedCluster) -> Vec<&str> {
+        sorted(world.list("nodes").into_iter().flat_map(|node| items(&node["spec"]["podCIDRs"])))
     }
-    Property {
-        of: &["node-lifecycle", "node-ipam", "taint-eviction", "ttl"],
+
+    ControllerProperty {
+        controllers: &["node-lifecycle", "node-ipam", "taint-eviction", "ttl"],
         objects: vec![
             ("nodes/c", node("True")),
-            ("pods/p", with(pod("one"), json!({"nodeName": "b"}))),
+            ("pods/p", with_spec(pod("one"), json!({"nodeName": "b"}))),
         ],
         changes: vec![
             ("nodes/b", node("True")),
@@ -147,20 +155,21 @@ fn nodes_have_ranges_of_their_own_and_no_pods_while_they_are_unwell() {
             ("nodes/c", node("False")),
             ("nodes/c", Value::Null),
         ],
-        always: |world| assert!(ranges(world).is_sorted_by(|a, b| a < b)),
-        at_rest: |world| {
-            assert_eq!(ranges(world).len(), world.all("nodes").len());
-            for node in world.all("nodes") {
+        invariant: |world| assert!(pod_cidrs(world).is_sorted_by(|a, b| a < b)),
+        when_idle: |world| {
+            assert_eq!(pod_cidrs(world).len(), world.list("nodes").len());
+            for node in world.list("nodes") {
                 assert_eq!(
                     items(&node["spec"]["taints"]).len(),
                     if is_ready(node) { 0 } else { 2 },
                     "{node}"
                 );
             }
-            assert!(is_ready(world.one("nodes", "b")) || live(world).is_empty());
+
+            assert!(is_ready(world.get("nodes", "b")) || active_pods(world).is_empty());
         },
     }
-    .holds();
+    .check();
 }
 
 pub(crate) fn claim(size: &str) -> Value {
@@ -172,7 +181,7 @@ fn volume(size: &str) -> Value {
 }
 
 #[test]
-fn a_volume_is_of_one_claim_and_nothing_is_held_for_longer_than_it_is_used() {
+fn volumes_bind_once_and_protection_is_released() {
     let uses = json!({"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "small"}}]});
     let objects = vec![
         ("persistentvolumes/one", volume("1Gi")),
@@ -180,10 +189,11 @@ fn a_volume_is_of_one_claim_and_nothing_is_held_for_longer_than_it_is_used() {
         ("persistentvolumeclaims/small", claim("1Gi")),
         ("persistentvolumeclaims/large", claim("2Gi")),
         ("volumeattributesclasses/x", json!({"driverName": "d", "parameters": {"k": "v"}})),
-        ("pods/p", with(pod("one"), uses)),
+        ("pods/p", with_spec(pod("one"), uses)),
     ];
-    Property {
-        of: &[
+
+    ControllerProperty {
+        controllers: &[
             "persistentvolume-binder",
             "persistentvolume-reclaim",
             "persistentvolume-protection",
@@ -192,46 +202,52 @@ fn a_volume_is_of_one_claim_and_nothing_is_held_for_longer_than_it_is_used() {
         ],
         changes: deletions(&objects),
         objects,
-        always: |world| {
-            assert_ne!(world.one("persistentvolumeclaims", "large")["spec"]["volumeName"], "one")
+        invariant: |world| {
+            assert_ne!(world.get("persistentvolumeclaims", "large")["spec"]["volumeName"], "one")
         },
-        at_rest: |world| {
-            for claim in world.all("persistentvolumeclaims") {
-                let volume = world.one("persistentvolumes", text(&claim["spec"]["volumeName"]));
+        when_idle: |world| {
+            for claim in world.list("persistentvolumeclaims") {
+                let volume = world.get("persistentvolumes", text(&claim["spec"]["volumeName"]));
                 let is_own = volume["spec"]["claimRef"]["uid"] == claim["metadata"]["uid"];
                 assert_eq!(claim["status"]["phase"] == "Bound", is_own, "{claim} {volume}");
+
                 assert!(
-                    !is_leaving(claim) || (name(claim) == "small" && !world.all("pods").is_empty())
+                    !is_terminating(claim)
+                        || (name(claim) == "small" && !world.list("pods").is_empty())
                 );
+
                 assert!(
                     claim["status"]["phase"] != "Pending"
-                        || is_leaving(claim)
-                        || world.one("persistentvolumes", "two")["status"]["phase"] != "Available"
+                        || is_terminating(claim)
+                        || world.get("persistentvolumes", "two")["status"]["phase"] != "Available"
                 );
             }
+
             assert!(
                 world
-                    .all("persistentvolumes")
+                    .list("persistentvolumes")
                     .iter()
-                    .all(|v| !is_leaving(v) || v["status"]["phase"] == "Bound")
+                    .all(|v| !is_terminating(v) || v["status"]["phase"] == "Bound")
             );
-            assert!(!is_leaving(world.one("volumeattributesclasses", "x")));
+
+            assert!(!is_terminating(world.get("volumeattributesclasses", "x")));
         },
     }
-    .holds();
+    .check();
 }
 
 #[test]
-fn a_volume_for_one_node_is_attached_to_one_that_needs_it() {
+fn single_attach_volume_is_on_one_node_that_needs_it() {
     let user = |node| {
-        with(
+        with_spec(
             pod("one"),
             json!({"nodeName": node, "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "x"}}]}),
         )
     };
+
     let pods = vec![("pods/p", user("a")), ("pods/q", user("b"))];
-    Property {
-        of: &["persistentvolume-attach-detach"],
+    ControllerProperty {
+        controllers: &["persistentvolume-attach-detach"],
         changes: deletions(&pods),
         objects: [
             pods,
@@ -241,37 +257,39 @@ fn a_volume_for_one_node_is_attached_to_one_that_needs_it() {
             ],
         ]
         .concat(),
-        always: |world| assert!(world.all("volumeattachments").len() <= 1),
-        at_rest: |world| {
-            let (attached, pods) = (world.all("volumeattachments"), live(world));
+        invariant: |world| assert!(world.list("volumeattachments").len() <= 1),
+        when_idle: |world| {
+            let attached = world.list("volumeattachments");
+            let pods = active_pods(world);
             assert_eq!(attached.is_empty(), pods.is_empty());
             assert!(attached.iter().all(|at| {
                 pods.iter().any(|pod| pod["spec"]["nodeName"] == at["spec"]["nodeName"])
             }));
         },
     }
-    .holds();
+    .check();
 }
 
 #[test]
-fn a_claim_of_a_local_path_gets_the_size_that_it_asks_for() {
+fn local_path_claim_reaches_requested_size() {
     let class = json!({"provisioner": persistent_volume::PROVISIONER, "allowVolumeExpansion": true, "volumeBindingMode": "WaitForFirstConsumer"});
-    let mut first = with(claim("1Gi"), json!({"storageClassName": "x"}));
+    let mut first = with_spec(claim("1Gi"), json!({"storageClassName": "x"}));
     first["metadata"] = json!({"annotations": {"volume.kubernetes.io/selected-node": "a"}});
-    Property {
-        of: &["persistentvolume-expander"],
+
+    ControllerProperty {
+        controllers: &["persistentvolume-expander"],
         objects: vec![("storageclasses/x", class), ("persistentvolumeclaims/x", first)],
         changes: vec![
             ("persistentvolumeclaims/x", claim("2Gi")),
             ("persistentvolumeclaims/x", json!({})),
         ],
-        always: |world| assert!(world.all("persistentvolumes").len() <= 1),
-        at_rest: |world| {
-            let claim = world.one("persistentvolumeclaims", "x");
+        invariant: |world| assert!(world.list("persistentvolumes").len() <= 1),
+        when_idle: |world| {
+            let claim = world.get("persistentvolumeclaims", "x");
             assert_eq!(claim["status"]["capacity"], claim["spec"]["resources"]["requests"]);
         },
     }
-    .holds();
+    .check();
 }
 
 #[test]
@@ -280,39 +298,42 @@ fn a_pod_gets_one_claim_of_each_template() {
         json!({"devices": {"requests": [{"name": "r", "exactly": {"deviceClassName": "c"}}]}});
     let spec = json!({"resourceClaims": [{"name": "d", "resourceClaimTemplateName": "x"}],
         "volumes": [{"name": "v", "ephemeral": {"volumeClaimTemplate": claim("1Gi")}}]});
-    fn own(world: &World, resource: &str) -> usize {
-        let pod = &world.one("pods", "p")["metadata"]["uid"];
+
+    fn owned_count(world: &SimulatedCluster, resource: &str) -> usize {
+        let pod = &world.get("pods", "p")["metadata"]["uid"];
         world
-            .all(resource)
+            .list(resource)
             .iter()
             .filter(|claim| claim["metadata"]["ownerReferences"][0]["uid"] == *pod)
             .count()
     }
-    Property {
-        of: &["resourceclaim", "resourceclaim-release", "ephemeral-volume"],
+
+    ControllerProperty {
+        controllers: &["resourceclaim", "resourceclaim-release", "ephemeral-volume"],
         objects: vec![
-            ("pods/p", with(pod("one"), spec)),
+            ("pods/p", with_spec(pod("one"), spec)),
             ("resourceclaimtemplates/x", json!({"spec": {"spec": devices}})),
         ],
         changes: vec![("pods/p", Value::Null), ("persistentvolumeclaims/p-v", Value::Null)],
-        always: |world| assert!(own(world, "resourceclaims") <= 1),
-        at_rest: |world| {
-            assert_eq!(own(world, "resourceclaims"), live(world).len());
-            assert!(world.all("persistentvolumeclaims").len() >= live(world).len());
+        invariant: |world| assert!(owned_count(world, "resourceclaims") <= 1),
+        when_idle: |world| {
+            assert_eq!(owned_count(world, "resourceclaims"), active_pods(world).len());
+            assert!(world.list("persistentvolumeclaims").len() >= active_pods(world).len());
         },
     }
-    .holds();
+    .check();
 }
 
 #[test]
-fn namespaces_roles_and_policies_get_back_what_is_taken_from_them() {
+fn namespace_defaults_roles_and_policies_are_restored() {
     let rules = |verb| json!({"metadata": {"labels": {"part": "x"}}, "rules": [{"verbs": [verb], "nonResourceURLs": ["/"]}]});
-    let whole =
+    let aggregate =
         json!({"aggregationRule": {"clusterRoleSelectors": [{"matchLabels": {"part": "x"}}]}});
     let rule = json!({"apiGroups": [""], "apiVersions": ["v1"], "resources": ["pods"], "operations": ["CREATE"]});
     let policy = |text| json!({"spec": {"matchConstraints": {"resourceRules": [rule]}, "validations": [{"expression": text}]}});
-    Property {
-        of: &[
+
+    ControllerProperty {
+        controllers: &[
             "serviceaccount",
             "root-ca-certificate-publisher",
             "clusterrole-aggregation",
@@ -320,7 +341,7 @@ fn namespaces_roles_and_policies_get_back_what_is_taken_from_them() {
         ],
         objects: vec![
             ("namespaces/ns", json!({})),
-            ("clusterroles/whole", whole),
+            ("clusterroles/whole", aggregate),
             ("clusterroles/part", rules("get")),
             ("validatingadmissionpolicies/x", policy("true")),
         ],
@@ -334,23 +355,24 @@ fn namespaces_roles_and_policies_get_back_what_is_taken_from_them() {
             ("clusterroles/whole", json!({"rules": null})),
             ("validatingadmissionpolicies/x", policy("object.nothing")),
         ],
-        always: |_| {},
-        at_rest: |world| {
-            assert_eq!(world.all("serviceaccounts").len(), 1);
-            assert_eq!(world.one("configmaps", "kube-root-ca.crt")["data"]["ca.crt"], "authority");
+        invariant: |_| {},
+        when_idle: |world| {
+            assert_eq!(world.list("serviceaccounts").len(), 1);
+            assert_eq!(world.get("configmaps", "kube-root-ca.crt")["data"]["ca.crt"], "authority");
             assert_eq!(
-                world.one("clusterroles", "whole")["rules"],
-                world.one("clusterroles", "part")["rules"]
+                world.get("clusterroles", "whole")["rules"],
+                world.get("clusterroles", "part")["rules"]
             );
-            let policy = world.one("validatingadmissionpolicies", "x");
+
+            let policy = world.get("validatingadmissionpolicies", "x");
             assert_eq!(policy["status"]["observedGeneration"], policy["metadata"]["generation"]);
         },
     }
-    .holds();
+    .check();
 }
 
 #[test]
-fn no_pod_keeps_a_device_with_a_taint_that_evicts() {
+fn no_pod_keeps_a_no_execute_tainted_device() {
     let slice = |effect| {
         let devices = json!([{"name": "d", "taints": [{"key": "k", "effect": effect}]}]);
         let pool = json!({"name": "a", "generation": 1, "resourceSliceCount": 1});
@@ -359,56 +381,64 @@ fn no_pod_keeps_a_device_with_a_taint_that_evicts() {
             json!({"spec": {"driver": "d", "nodeName": "a", "pool": pool, "devices": devices}}),
         )
     };
+
     let results = json!([{"request": "r", "driver": "d", "pool": "a", "device": "d"}]);
-    // Somebody else holds it too, so that it keeps its device between pods.
+
+    // Another consumer reserves the claim, so that it stays allocated between pods.
     let claim = json!({"spec": {"devices": {"requests": [{"name": "r", "exactly": {"deviceClassName": "c"}}]}},
         "status": {"allocation": {"devices": {"results": results}},
             "reservedFor": [{"apiGroup": "a.io", "resource": "others", "name": "o", "uid": "o"}]}});
     let uses =
         json!({"nodeName": "a", "resourceClaims": [{"name": "d", "resourceClaimName": "x"}]});
-    Property {
-        of: &["device-taint-eviction"],
+
+    ControllerProperty {
+        controllers: &["device-taint-eviction"],
         objects: vec![
             slice("NoSchedule"),
             ("resourceclaims/x", claim),
-            ("pods/p", with(pod("one"), uses)),
+            ("pods/p", with_spec(pod("one"), uses)),
         ],
         changes: vec![slice("NoSchedule"), slice("NoExecute")],
-        always: |_| {},
-        at_rest: |world| {
-            let taint = &world.one("resourceslices", "x")["spec"]["devices"][0]["taints"][0];
-            assert!(taint["effect"] == "NoSchedule" || live(world).is_empty());
+        invariant: |_| {},
+        when_idle: |world| {
+            let taint = &world.get("resourceslices", "x")["spec"]["devices"][0]["taints"][0];
+            assert!(taint["effect"] == "NoSchedule" || active_pods(world).is_empty());
         },
     }
-    .holds();
+    .check();
 }
 
 #[test]
-fn a_certificate_is_for_an_approved_request_that_its_signer_grants() {
+fn only_approved_valid_csrs_are_signed() {
     const REQUESTS: &str = "certificatesigningrequests";
-    csr::publish(Some(auth::pki::Authority::generate("ca", 1_893_456_000).unwrap()));
+    csr::set_signing_ca(Some(
+        auth::pki::CertificateAuthority::generate("ca", 1_893_456_000).unwrap(),
+    ));
+
     let pem = k8s_openapi::ByteString(include_bytes!("../../src/controllers/csr/node.pem").into());
     let request = |usage| json!({"spec": {"request": pem, "signerName": "kubernetes.io/kube-apiserver-client", "usages": [usage]}});
     let objects = vec![
         ("certificatesigningrequests/good", request("client auth")),
         ("certificatesigningrequests/bad", request("server auth")),
     ];
+
     let at = "2030-01-01T00:00:00Z";
     let approved = json!({"status": {"conditions": [{"type": "Approved", "status": "True", "lastUpdateTime": at, "lastTransitionTime": at}]}});
-    Property {
-        of: &["certificatesigningrequest-signing"],
+    ControllerProperty {
+        controllers: &["certificatesigningrequest-signing"],
         changes: objects
             .iter()
             .map(|(path, _)| (*path, approved.clone()))
             .chain(deletions(&objects))
             .collect(),
         objects,
-        always: |world| assert!(world.one(REQUESTS, "bad")["status"]["certificate"].is_null()),
-        at_rest: |world| {
-            let (good, bad) = (world.one(REQUESTS, "good"), world.one(REQUESTS, "bad"));
-            assert_eq!(good["status"]["certificate"].is_string(), has(good, "Approved"));
-            assert_eq!(has(bad, "Failed"), has(bad, "Approved"));
+        invariant: |world| assert!(world.get(REQUESTS, "bad")["status"]["certificate"].is_null()),
+        when_idle: |world| {
+            let good = world.get(REQUESTS, "good");
+            let bad = world.get(REQUESTS, "bad");
+            assert_eq!(good["status"]["certificate"].is_string(), has_condition(good, "Approved"));
+            assert_eq!(has_condition(bad, "Failed"), has_condition(bad, "Approved"));
         },
     }
-    .holds();
+    .check();
 }

@@ -1,9 +1,10 @@
-//! Properties of the controllers under any order of what users, nodes, time and they themselves do, also when they are killed in
-//! the middle of a plan.
+//! Property tests of the controllers under arbitrary interleavings of user changes, pod events,
+//! time, and crashes in the middle of a plan.
 //!
-//! For all of them: they write nothing invalid, they come to rest, and none has work left that it was not woken for. What else holds
-//! is said by each [`property::Property`]. In half of the histories each decision is also checked for [`convergence`].
-#![allow(clippy::unwrap_used)] // a test as a whole
+//! Every controller must write only valid objects, become idle, and miss no wakeup. Each
+//! `ControllerProperty` adds its own invariants. Half of the runs also check the convergence of
+//! every reconcile.
+#![allow(clippy::unwrap_used)] // This crate contains only tests.
 
 mod convergence;
 mod infrastructure;

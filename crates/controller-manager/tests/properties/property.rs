@@ -1,4 +1,4 @@
-//! What a property is, and the random histories in which it must hold.
+//! The property test harness: generates random histories and checks invariants against them.
 
 use std::collections::BTreeSet;
 
@@ -9,42 +9,42 @@ use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use crate::convergence::converge;
-use crate::world::World;
+use crate::world::SimulatedCluster;
 
-/// Decisions within which all controllers and nodes together come to rest.
-const DECISIONS_MAX: usize = 2000;
+/// Maximum number of reconciles until the cluster must be idle.
+const MAX_RECONCILES: usize = 2000;
 const CASES: u32 = 24;
 
-/// What somebody writes: `resource/name`, and what is merged into it; `null` deletes it.
+/// A user write: `resource/name` and a merge patch. `null` deletes the object.
 pub(crate) type Write = (&'static str, Value);
 
-pub(crate) struct Property {
-    /// The controllers that it is about: each has to act in some case.
-    pub(crate) of: &'static [&'static str],
-    /// What there is at first, beside the nodes `a` and `b`. Once deleted it may be made again.
+pub(crate) struct ControllerProperty {
+    /// The controllers under test. Each must act in at least one case.
+    pub(crate) controllers: &'static [&'static str],
+    /// The initial objects besides nodes `a` and `b`. They may be recreated after deletion.
     pub(crate) objects: Vec<Write>,
-    /// What may be written to them at any time.
+    /// Writes that may happen at any time.
     pub(crate) changes: Vec<Write>,
-    /// Holds after each decision.
-    pub(crate) always: fn(&World),
-    /// Holds once everything is at rest.
-    pub(crate) at_rest: fn(&World),
+    /// Checked after each reconcile.
+    pub(crate) invariant: fn(&SimulatedCluster),
+    /// Checked once all controllers are idle.
+    pub(crate) when_idle: fn(&SimulatedCluster),
 }
 
 #[derive(Debug, Clone)]
 enum Step {
-    Decide(usize),
-    Killed(usize, usize),
-    Settle,
+    Reconcile(usize),
+    CrashAfter(usize, usize),
+    RunUntilIdle,
     Change(usize),
-    Remake,
-    Pod(usize, Fate),
+    Recreate,
+    Pod(usize, PodEvent),
     Wait(u64),
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Fate {
-    /// It is placed and ready, or gone if it was leaving.
+enum PodEvent {
+    /// The pod is scheduled and becomes ready, or finishes terminating.
     Proceeds,
     Unready,
     Failed,
@@ -53,107 +53,125 @@ enum Fate {
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
-    use Fate::{Deleted, Failed, Proceeds, Succeeded, Unready};
-    let fates =
+    use PodEvent::{Deleted, Failed, Proceeds, Succeeded, Unready};
+    let pod_events =
         prop::sample::select(&[Proceeds, Proceeds, Unready, Failed, Succeeded, Deleted][..]);
     let any = || 0..840_usize;
+
     let step = prop_oneof![
-        8 => any().prop_map(Step::Decide),
-        2 => (any(), 1..3_usize).prop_map(|(who, after)| Step::Killed(who, after)),
-        1 => Just(Step::Settle),
+        8 => any().prop_map(Step::Reconcile),
+        2 => (any(), 1..3_usize).prop_map(|(index, after)| Step::CrashAfter(index, after)),
+        1 => Just(Step::RunUntilIdle),
         3 => any().prop_map(Step::Change),
-        1 => Just(Step::Remake),
-        3 => (any(), fates).prop_map(|(pod, fate)| Step::Pod(pod, fate)),
+        1 => Just(Step::Recreate),
+        3 => (any(), pod_events).prop_map(|(pod, event)| Step::Pod(pod, event)),
         1 => (1..90_u64).prop_map(Step::Wait),
     ];
     prop::collection::vec(step, 0..80)
 }
 
-impl Property {
-    pub(crate) fn holds(self) {
-        // Controllers have their settings once in a process.
-        static TURN: Mutex<()> = Mutex::new(());
-        let _turn = TURN.lock();
-        node_ipam::publish(node_ipam::parse("10.244.0.0/16").unwrap());
-        service_lb::Pools::parse(&["192.0.2.8-192.0.2.9".into()]).unwrap().publish();
-        serviceaccount::publish("authority");
-        persistent_volume::publish("/volumes");
+impl ControllerProperty {
+    pub(crate) fn check(self) {
+        // Controller settings are process-wide, so run properties one at a time.
+        static SERIAL: Mutex<()> = Mutex::new(());
+        let _guard = SERIAL.lock();
+        node_ipam::set_cluster_cidrs(node_ipam::parse("10.244.0.0/16").unwrap());
+        service_lb::AddressPools::parse(&["192.0.2.8-192.0.2.9".into()]).unwrap().install();
+        serviceaccount::set_root_ca("authority");
+        persistent_volume::set_local_path_root("/volumes");
+
         let acted = Mutex::new(BTreeSet::new());
         let config = ProptestConfig {
             failure_persistence: None,
             max_shrink_iters: 400,
             ..ProptestConfig::with_cases(CASES)
         };
-        proptest!(config, |(steps in steps(), undisturbed in any::<bool>())| acted.lock().extend(self.run(&steps, undisturbed).acted));
-        self.of.iter().for_each(|name| assert!(acted.lock().contains(name), "{name} never acts"));
+        proptest!(config, |(steps in steps(), check_convergence in any::<bool>())| acted.lock().extend(self.run(&steps, check_convergence).acted));
+        self.controllers
+            .iter()
+            .for_each(|name| assert!(acted.lock().contains(name), "{name} never acts"));
     }
 
-    fn run(&self, steps: &[Step], undisturbed: bool) -> World {
-        let mut world = World::new(undisturbed);
+    fn run(&self, steps: &[Step], check_convergence: bool) -> SimulatedCluster {
+        let mut world = SimulatedCluster::new(check_convergence);
         for name in ["a", "b"] {
             world.write("nodes", name, &node("True"));
         }
-        for step in [Step::Remake].iter().chain(steps) {
-            self.take(step, &mut world);
+        for step in [Step::Recreate].iter().chain(steps) {
+            self.apply_step(step, &mut world);
         }
-        // Longer than anybody backs off.
+
+        // Advance past the longest backoff.
         for seconds in [0, 20, 20, 1000, 20] {
-            world.wait(seconds);
-            self.take(&Step::Settle, &mut world);
+            world.advance(seconds);
+            self.apply_step(&Step::RunUntilIdle, &mut world);
         }
-        assert_eq!(world.undone(), []);
-        (self.at_rest)(&world);
+
+        assert_eq!(world.pending_writes(), []);
+        (self.when_idle)(&world);
         world
     }
 
-    fn take(&self, step: &Step, world: &mut World) {
+    fn apply_step(&self, step: &Step, world: &mut SimulatedCluster) {
         let mut write = |(path, change): &Write, is_new: bool| {
             let (resource, name) = path.split_once('/').unwrap();
-            if world.one(resource, name).is_null() == is_new {
+            if world.get(resource, name).is_null() == is_new {
                 world.write(resource, name, change);
             }
         };
+
         match *step {
             Step::Change(which) => write(&self.changes[which % self.changes.len()], false),
-            Step::Remake => self.objects.iter().for_each(|object| write(object, true)),
-            Step::Decide(who) => drop(self.decide(world, who, usize::MAX)),
-            Step::Killed(who, after) => drop(self.decide(world, who, after)),
-            Step::Pod(which, fate) => befall(world, which, fate),
-            Step::Wait(seconds) => world.wait(seconds),
-            Step::Settle => {
-                let rests = |turn| {
-                    !self.decide(world, turn, usize::MAX) && {
-                        (0..world.all("pods").len())
+            Step::Recreate => self.objects.iter().for_each(|object| write(object, true)),
+            Step::Reconcile(index) => drop(self.reconcile_one(world, index, usize::MAX)),
+            Step::CrashAfter(index, after) => drop(self.reconcile_one(world, index, after)),
+            Step::Pod(which, event) => apply_pod_event(world, which, event),
+            Step::Wait(seconds) => world.advance(seconds),
+            Step::RunUntilIdle => {
+                let is_idle = |round| {
+                    !self.reconcile_one(world, round, usize::MAX) && {
+                        (0..world.list("pods").len())
                             .rev()
-                            .for_each(|pod| befall(world, pod, Fate::Proceeds));
-                        !self.decide(world, turn, usize::MAX)
+                            .for_each(|pod| apply_pod_event(world, pod, PodEvent::Proceeds));
+                        !self.reconcile_one(world, round, usize::MAX)
                     }
                 };
-                assert!((0..DECISIONS_MAX).any(rests), "no rest: {:?}", world.undone());
+
+                assert!(
+                    (0..MAX_RECONCILES).any(is_idle),
+                    "controllers never became idle: {:?}",
+                    world.pending_writes()
+                );
             }
         }
     }
 
-    fn decide(&self, world: &mut World, who: usize, actions_max: usize) -> bool {
-        let work = world.take(who);
+    fn reconcile_one(
+        &self,
+        world: &mut SimulatedCluster,
+        index: usize,
+        actions_max: usize,
+    ) -> bool {
+        let work = world.dequeue(index);
         match &work {
-            Some(work) if world.undisturbed && actions_max == usize::MAX => {
-                converge(world, work, self.always)
+            Some(work) if world.check_convergence && actions_max == usize::MAX => {
+                converge(world, work, self.invariant)
             }
             Some(work) => {
                 let plan = world.plan(work);
-                world.carry_out(work, plan, actions_max);
+                world.execute_plan(work, plan, actions_max);
             }
             None => {}
         }
-        (self.always)(world);
+
+        (self.invariant)(world);
         work.is_some()
     }
 }
 
-/// What scheduler, nodes and users do to a pod.
-fn befall(world: &mut World, which: usize, fate: Fate) {
-    let pods = world.all("pods");
+/// Simulates what the scheduler, the node agent or a user does to a pod.
+fn apply_pod_event(world: &mut SimulatedCluster, which: usize, event: PodEvent) {
+    let pods = world.list("pods");
     let Some(pod) = pods.get(which % pods.len().max(1)).copied().cloned() else { return };
     let required =
         &pod["spec"]["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"];
@@ -161,40 +179,43 @@ fn befall(world: &mut World, which: usize, fate: Fate) {
     let node = pod["spec"]["nodeName"].as_str().or(wanted.as_str()).unwrap_or("a");
     let number: u32 = text(&pod["metadata"]["uid"])[24..].parse().unwrap();
     let ip = std::net::Ipv4Addr::from(10 << 24 | number);
+
     let state = |phase, ready| {
         let conditions =
             [json!({"type": "Ready", "status": ready, "lastTransitionTime": world.now()})];
         json!({"spec": {"nodeName": node}, "status": {"phase": phase, "conditions": conditions, "podIP": ip, "podIPs": [{"ip": ip}]}})
     };
-    let change = match fate {
-        Fate::Deleted => Value::Null,
-        _ if !is_ready(world.one("nodes", node)) => return,
-        Fate::Proceeds if is_leaving(&pod) => {
-            let phase = if has_ended(&pod) { text(&pod["status"]["phase"]) } else { "Failed" };
+
+    let change = match event {
+        PodEvent::Deleted => Value::Null,
+        _ if !is_ready(world.get("nodes", node)) => return,
+        PodEvent::Proceeds if is_terminating(&pod) => {
+            let phase = if is_terminal(&pod) { text(&pod["status"]["phase"]) } else { "Failed" };
             json!({"metadata": {"deletionGracePeriodSeconds": 0}, "status": {"phase": phase}})
         }
-        _ if has_ended(&pod) => return,
-        Fate::Proceeds if is_ready(&pod) => return,
-        Fate::Proceeds => state("Running", "True"),
-        Fate::Unready => state("Running", "False"),
-        Fate::Failed => state("Failed", "False"),
-        Fate::Succeeded => state("Succeeded", "False"),
+        _ if is_terminal(&pod) => return,
+        PodEvent::Proceeds if is_ready(&pod) => return,
+        PodEvent::Proceeds => state("Running", "True"),
+        PodEvent::Unready => state("Running", "False"),
+        PodEvent::Failed => state("Failed", "False"),
+        PodEvent::Succeeded => state("Succeeded", "False"),
     };
+
     world.write("pods", name(&pod), &change);
 }
 
 pub(crate) fn node(ready: &str) -> Value {
-    let notes = json!({"volumes.kubernetes.io/controller-managed-attach-detach": "true"});
-    json!({"metadata": {"annotations": notes}, "status": {"conditions": [{"type": "Ready", "status": ready}]}})
+    let annotations = json!({"volumes.kubernetes.io/controller-managed-attach-detach": "true"});
+    json!({"metadata": {"annotations": annotations}, "status": {"conditions": [{"type": "Ready", "status": ready}]}})
 }
 
-/// A pod, or the template of some.
+/// Returns a pod, which also serves as a pod template.
 pub(crate) fn pod(image: &str) -> Value {
     json!({"metadata": {"labels": {"app": "x"}}, "spec": {"containers": [{"name": "c", "image": image}]}})
 }
 
-/// An object with more in its spec.
-pub(crate) fn with(mut object: Value, more: Value) -> Value {
+/// Returns `object` with the fields of `more` added to its spec.
+pub(crate) fn with_spec(mut object: Value, more: Value) -> Value {
     more.as_object()
         .into_iter()
         .flatten()
@@ -218,24 +239,24 @@ pub(crate) fn name(object: &Value) -> &str {
     text(&object["metadata"]["name"])
 }
 
-pub(crate) fn has(object: &Value, condition: &str) -> bool {
+pub(crate) fn has_condition(object: &Value, condition: &str) -> bool {
     items(&object["status"]["conditions"]).any(|c| c["type"] == condition && c["status"] == "True")
 }
 
 pub(crate) fn is_ready(object: &Value) -> bool {
-    has(object, "Ready")
+    has_condition(object, "Ready")
 }
 
-pub(crate) fn is_leaving(object: &Value) -> bool {
+pub(crate) fn is_terminating(object: &Value) -> bool {
     object["metadata"]["deletionTimestamp"].is_string()
 }
 
-pub(crate) fn has_ended(pod: &Value) -> bool {
+pub(crate) fn is_terminal(pod: &Value) -> bool {
     matches!(text(&pod["status"]["phase"]), "Failed" | "Succeeded")
 }
 
-/// The pods of the application that are neither over nor leaving.
-pub(crate) fn live(world: &World) -> Vec<&Value> {
-    let own = world.all("pods").into_iter().filter(|pod| pod["metadata"]["labels"]["app"] == "x");
-    own.filter(|pod| !has_ended(pod) && !is_leaving(pod)).collect()
+/// Returns the application's pods that are neither terminal nor terminating.
+pub(crate) fn active_pods(world: &SimulatedCluster) -> Vec<&Value> {
+    let own = world.list("pods").into_iter().filter(|pod| pod["metadata"]["labels"]["app"] == "x");
+    own.filter(|pod| !is_terminal(pod) && !is_terminating(pod)).collect()
 }

@@ -1,32 +1,35 @@
-//! The controllers that make pods.
+//! Properties of the workload controllers.
 
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
 use crate::property::*;
-use crate::world::World;
+use crate::world::SimulatedCluster;
 
 fn set(more: Value) -> Value {
-    with(json!({"spec": {"selector": {"matchLabels": {"app": "x"}}, "template": pod("one")}}), more)
+    with_spec(
+        json!({"spec": {"selector": {"matchLabels": {"app": "x"}}, "template": pod("one")}}),
+        more,
+    )
 }
 
 fn specs(path: &'static str, changes: Value) -> Vec<Write> {
     items(&changes).map(|spec| (path, json!({"spec": spec}))).collect()
 }
 
-/// Scaling up to four, and rolling.
-fn usual(path: &'static str) -> Vec<Write> {
+/// Returns writes that scale to at most four replicas and change the template.
+fn scale_and_rollout_writes(path: &'static str) -> Vec<Write> {
     specs(
         path,
         json!([{"replicas": 0}, {"replicas": 2}, {"replicas": 4}, {"template": pod("one")}, {"template": pod("two")}, {"template": pod("three")}]),
     )
 }
 
-fn is_whole(world: &World, resource: &str) {
-    let set = world.one(resource, "x");
+fn assert_fully_available(world: &SimulatedCluster, resource: &str) {
+    let set = world.get(resource, "x");
     let found = [
-        live(world).len(),
+        active_pods(world).len(),
         count(&set["status"]["readyReplicas"]),
         count(&set["status"]["availableReplicas"]),
     ];
@@ -34,69 +37,71 @@ fn is_whole(world: &World, resource: &str) {
     assert_eq!(set["status"]["observedGeneration"], set["metadata"]["generation"]);
 }
 
-fn is_rolled(world: &World, resource: &str) {
-    let image = &world.one(resource, "x")["spec"]["template"]["spec"]["containers"][0]["image"];
-    live(world).iter().for_each(|pod| assert_eq!(&pod["spec"]["containers"][0]["image"], image));
+fn assert_rolled_out(world: &SimulatedCluster, resource: &str) {
+    let image = &world.get(resource, "x")["spec"]["template"]["spec"]["containers"][0]["image"];
+    active_pods(world)
+        .iter()
+        .for_each(|pod| assert_eq!(&pod["spec"]["containers"][0]["image"], image));
 }
 
 #[test]
-fn a_replica_set_has_its_number_with_the_pods_that_it_adopts() {
+fn replica_set_reaches_replicas_including_adopted_pods() {
     let label = |app| ("pods/stray", json!({"metadata": {"labels": {"app": app}}}));
-    Property {
-        of: &["replicaset"],
+    ControllerProperty {
+        controllers: &["replicaset"],
         objects: vec![
             ("replicasets/x", set(json!({"minReadySeconds": 5}))),
             ("pods/stray", pod("one")),
         ],
-        changes: [usual("replicasets/x"), vec![label("x"), label("y")]].concat(),
-        always: |world| assert!(live(world).len() <= 4 + 1),
-        at_rest: |world| is_whole(world, "replicasets"),
+        changes: [scale_and_rollout_writes("replicasets/x"), vec![label("x"), label("y")]].concat(),
+        invariant: |world| assert!(active_pods(world).len() <= 4 + 1),
+        when_idle: |world| assert_fully_available(world, "replicasets"),
     }
-    .holds();
+    .check();
 }
 
 #[test]
-fn a_replication_controller_has_its_number() {
-    Property {
-        of: &["replicationcontroller"],
+fn replication_controller_reaches_replicas() {
+    ControllerProperty {
+        controllers: &["replicationcontroller"],
         objects: vec![("replicationcontrollers/x", set(json!({"selector": {"app": "x"}})))],
-        changes: usual("replicationcontrollers/x"),
-        always: |world| assert!(live(world).len() <= 4),
-        at_rest: |world| is_whole(world, "replicationcontrollers"),
+        changes: scale_and_rollout_writes("replicationcontrollers/x"),
+        invariant: |world| assert!(active_pods(world).len() <= 4),
+        when_idle: |world| assert_fully_available(world, "replicationcontrollers"),
     }
-    .holds();
+    .check();
 }
 
 #[test]
-fn a_deployment_rolls_within_its_surge_and_keeps_little_history() {
-    Property {
-        of: &["deployment"],
+fn deployment_respects_surge_and_history_limit() {
+    ControllerProperty {
+        controllers: &["deployment"],
         objects: vec![("deployments/x", set(json!({"replicas": 4, "revisionHistoryLimit": 1})))],
-        changes: usual("deployments/x"),
-        always: |world| {
-            let sets = world.all("replicasets");
+        changes: scale_and_rollout_writes("deployments/x"),
+        invariant: |world| {
+            let sets = world.list("replicasets");
             assert!(sets.iter().map(|set| count(&set["spec"]["replicas"])).sum::<usize>() <= 4 + 1);
         },
-        at_rest: |world| {
-            is_whole(world, "deployments");
-            is_rolled(world, "deployments");
-            assert!(world.all("replicasets").len() <= 2);
+        when_idle: |world| {
+            assert_fully_available(world, "deployments");
+            assert_rolled_out(world, "deployments");
+            assert!(world.list("replicasets").len() <= 2);
         },
     }
-    .holds();
+    .check();
 }
 
 #[test]
 fn a_deployment_that_recreates_never_runs_two_revisions() {
-    Property {
-        of: &["deployment"],
+    ControllerProperty {
+        controllers: &["deployment"],
         objects: vec![(
             "deployments/x",
             set(json!({"strategy": {"type": "Recreate", "rollingUpdate": null}})),
         )],
-        changes: usual("deployments/x"),
-        always: |world| {
-            let running = world.all("pods").into_iter().filter(|pod| !has_ended(pod));
+        changes: scale_and_rollout_writes("deployments/x"),
+        invariant: |world| {
+            let running = world.list("pods").into_iter().filter(|pod| !is_terminal(pod));
             assert!(
                 BTreeSet::from_iter(
                     running.map(|pod| text(&pod["spec"]["containers"][0]["image"]))
@@ -105,143 +110,152 @@ fn a_deployment_that_recreates_never_runs_two_revisions() {
                     <= 1
             );
         },
-        at_rest: |world| {
-            is_whole(world, "deployments");
-            is_rolled(world, "deployments");
+        when_idle: |world| {
+            assert_fully_available(world, "deployments");
+            assert_rolled_out(world, "deployments");
         },
     }
-    .holds();
+    .check();
 }
 
 #[test]
-fn a_stateful_set_has_its_numbers_each_with_its_claim() {
+fn stateful_set_has_all_ordinals_with_claims() {
     let claim =
         json!({"metadata": {"name": "data"}, "spec": crate::infrastructure::claim("1Gi")["spec"]});
     for policy in ["OrderedReady", "Parallel"] {
-        Property {
-            of: &["statefulset"],
+        ControllerProperty {
+            controllers: &["statefulset"],
             objects: vec![(
                 "statefulsets/x",
                 set(json!({"podManagementPolicy": policy, "volumeClaimTemplates": [claim]})),
             )],
-            changes: usual("statefulsets/x"),
-            always: |world| {
+            changes: scale_and_rollout_writes("statefulsets/x"),
+            invariant: |world| {
                 let claim =
-                    |pod| world.one("persistentvolumeclaims", &format!("data-{}", name(pod)));
-                assert!(live(world).into_iter().all(|pod| !claim(pod).is_null()));
+                    |pod| world.get("persistentvolumeclaims", &format!("data-{}", name(pod)));
+                assert!(active_pods(world).into_iter().all(|pod| !claim(pod).is_null()));
             },
-            at_rest: |world| {
-                is_whole(world, "statefulsets");
-                is_rolled(world, "statefulsets");
-                live(world)
+            when_idle: |world| {
+                assert_fully_available(world, "statefulsets");
+                assert_rolled_out(world, "statefulsets");
+                active_pods(world)
                     .iter()
                     .zip(0..)
                     .for_each(|(pod, nth)| assert_eq!(name(pod), format!("x-{nth}")));
             },
         }
-        .holds();
+        .check();
     }
 }
 
 #[test]
-fn a_daemon_set_has_one_pod_on_each_node_that_takes_it() {
+fn daemon_set_has_one_pod_per_eligible_node() {
     let surge = |surge: i32| json!({"updateStrategy": {"rollingUpdate": {"maxSurge": surge, "maxUnavailable": 1 - surge}}});
     let taints = json!([{"taints": [{"key": "k", "effect": "NoExecute"}]}, {"taints": null}]);
     let rolls = json!([{"template": pod("one")}, {"template": pod("two")}, surge(0), surge(1)]);
-    Property {
-        of: &["daemonset"],
+
+    ControllerProperty {
+        controllers: &["daemonset"],
         objects: vec![("daemonsets/x", set(json!({})))],
         changes: [specs("daemonsets/x", rolls), specs("nodes/b", taints)].concat(),
-        always: |world| assert!(live(world).len() <= 2 * 2),
-        at_rest: |world| {
-            is_rolled(world, "daemonsets");
+        invariant: |world| assert!(active_pods(world).len() <= 2 * 2),
+        when_idle: |world| {
+            assert_rolled_out(world, "daemonsets");
             let mut on: Vec<_> =
-                live(world).iter().map(|pod| text(&pod["spec"]["nodeName"])).collect();
+                active_pods(world).iter().map(|pod| text(&pod["spec"]["nodeName"])).collect();
             on.sort_unstable();
+
             let open =
-                world.all("nodes").into_iter().filter(|node| node["spec"]["taints"].is_null());
+                world.list("nodes").into_iter().filter(|node| node["spec"]["taints"].is_null());
             assert_eq!(on, Vec::from_iter(open.map(name)));
-            assert_eq!(count(&world.one("daemonsets", "x")["status"]["numberAvailable"]), on.len());
+            assert_eq!(count(&world.get("daemonsets", "x")["status"]["numberAvailable"]), on.len());
         },
     }
-    .holds();
+    .check();
 }
 
-fn once() -> Value {
-    with(pod("one"), json!({"restartPolicy": "Never"}))
+fn job_template() -> Value {
+    with_spec(pod("one"), json!({"restartPolicy": "Never"}))
 }
 
 #[test]
-fn a_job_runs_what_is_left_and_holds_no_pod_that_has_ended() {
-    let stray = json!({"metadata": {"finalizers": ["batch.kubernetes.io/job-tracking"]}, "spec": once()["spec"]});
+fn job_runs_remaining_completions_and_releases_finalizers() {
+    let stray = json!({"metadata": {"finalizers": ["batch.kubernetes.io/job-tracking"]}, "spec": job_template()["spec"]});
     for mode in ["NonIndexed", "Indexed"] {
-        let job = json!({"template": once(), "manualSelector": true, "completions": 3, "backoffLimit": 2, "completionMode": mode});
-        Property {
-            of: &["job", "job-stray-pods"],
+        let job = json!({"template": job_template(), "manualSelector": true, "completions": 3, "backoffLimit": 2, "completionMode": mode});
+        ControllerProperty {
+            controllers: &["job", "job-stray-pods"],
             objects: vec![("jobs/x", set(job)), ("pods/stray", stray.clone())],
             changes: specs("jobs/x", json!([{"parallelism": 1}, {"parallelism": 2}, {"suspend": true}, {"suspend": false}])),
-            always: |world| assert!(live(world).len() <= 2),
-            at_rest: |world| {
-                let job = world.one("jobs", "x");
+            invariant: |world| assert!(active_pods(world).len() <= 2),
+            when_idle: |world| {
+                let job = world.get("jobs", "x");
                 let left = 3_usize.saturating_sub(count(&job["status"]["succeeded"]));
-                let rests = has(job, "Failed") || job["spec"]["suspend"] == true;
-                assert_eq!(live(world).len(), if rests { 0 } else { left.min(count(&job["spec"]["parallelism"])) }, "{job}");
-                assert!(rests || has(job, "Complete") == (left == 0), "{job}");
-                assert!(world.all("pods").iter().all(|pod| !has_ended(pod) || pod["metadata"]["finalizers"].is_null()));
+                let is_stopped = has_condition(job, "Failed") || job["spec"]["suspend"] == true;
+                assert_eq!(active_pods(world).len(), if is_stopped { 0 } else { left.min(count(&job["spec"]["parallelism"])) }, "{job}");
+                assert!(is_stopped || has_condition(job, "Complete") == (left == 0), "{job}");
+                assert!(world.list("pods").iter().all(|pod| !is_terminal(pod) || pod["metadata"]["finalizers"].is_null()));
             },
         }
-        .holds();
+        .check();
     }
 }
 
 #[test]
-fn a_cron_job_that_forbids_it_never_has_two_jobs_at_work() {
+fn forbid_cron_job_never_has_two_active_jobs() {
     let spec = json!({"schedule": "* * * * *", "concurrencyPolicy": "Forbid", "successfulJobsHistoryLimit": 1,
-        "jobTemplate": {"spec": {"template": once(), "backoffLimit": 0}}});
-    fn at_work(world: &World) -> usize {
-        world.all("jobs").iter().filter(|job| !has(job, "Complete") && !has(job, "Failed")).count()
+        "jobTemplate": {"spec": {"template": job_template(), "backoffLimit": 0}}});
+    fn active_jobs(world: &SimulatedCluster) -> usize {
+        world
+            .list("jobs")
+            .iter()
+            .filter(|job| !has_condition(job, "Complete") && !has_condition(job, "Failed"))
+            .count()
     }
-    Property {
-        of: &["cronjob"],
+
+    ControllerProperty {
+        controllers: &["cronjob"],
         objects: vec![("cronjobs/x", json!({"spec": spec}))],
         changes: specs(
             "cronjobs/x",
             json!([{"suspend": true}, {"suspend": false}, {"schedule": "*/2 * * * *"}]),
         ),
-        always: |world| assert!(at_work(world) <= 1),
-        at_rest: |world| {
-            let cron = world.one("cronjobs", "x");
-            assert_eq!(items(&cron["status"]["active"]).len(), at_work(world));
-            assert!(cron["spec"]["suspend"] == true || at_work(world) == 1);
-            assert!(world.all("jobs").len() <= 3);
+        invariant: |world| assert!(active_jobs(world) <= 1),
+        when_idle: |world| {
+            let cron = world.get("cronjobs", "x");
+            assert_eq!(items(&cron["status"]["active"]).len(), active_jobs(world));
+            assert!(cron["spec"]["suspend"] == true || active_jobs(world) == 1);
+            assert!(world.list("jobs").len() <= 3);
         },
     }
-    .holds();
+    .check();
 }
 
 #[test]
-fn a_budget_allows_what_is_above_its_minimum() {
+fn pdb_allows_disruptions_above_min_available() {
     let budget = json!({"spec": {"minAvailable": 1, "selector": {"matchLabels": {"app": "x"}}}});
     let long_ago = "2020-01-01T00:00:00Z";
     let marked = json!([{"type": "DisruptionTarget", "status": "True", "lastTransitionTime": long_ago}, {"type": "Ready", "status": "True"}]);
     let budgets =
         specs("poddisruptionbudgets/x", json!([{"minAvailable": 1}, {"minAvailable": 3}]));
-    Property {
-        of: &["disruption", "stale-disruption"],
+
+    ControllerProperty {
+        controllers: &["disruption", "stale-disruption"],
         objects: vec![("statefulsets/x", set(json!({}))), ("poddisruptionbudgets/x", budget)],
         changes: [
-            usual("statefulsets/x"),
+            scale_and_rollout_writes("statefulsets/x"),
             budgets,
             vec![("pods/x-0", json!({"status": {"phase": "Running", "conditions": marked}}))],
         ]
         .concat(),
-        always: |_| {},
-        at_rest: |world| {
-            let budget = world.one("poddisruptionbudgets", "x");
-            let spare = live(world).len().saturating_sub(count(&budget["spec"]["minAvailable"]));
+        invariant: |_| {},
+        when_idle: |world| {
+            let budget = world.get("poddisruptionbudgets", "x");
+            let spare =
+                active_pods(world).len().saturating_sub(count(&budget["spec"]["minAvailable"]));
             assert_eq!(count(&budget["status"]["disruptionsAllowed"]), spare);
-            assert!(!has(world.one("pods", "x-0"), "DisruptionTarget"));
+            assert!(!has_condition(world.get("pods", "x-0"), "DisruptionTarget"));
         },
     }
-    .holds();
+    .check();
 }

@@ -1,5 +1,5 @@
-//! A cluster without tasks, sockets or a clock: objects are completed and checked as the API server does it, and all controllers
-//! decide in whatever order the test says.
+//! A deterministic simulated cluster. Objects are defaulted and validated as in the API server, and
+//! the test controls time and the order of reconciles.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
@@ -12,35 +12,35 @@ use apimachinery::value::Value as Tree;
 use client::plan::Op;
 use client::{Cache, Client, Key, Patch, Plan};
 use controller_manager::CONTROLLERS;
-use controller_manager::controllers::node_lifecycle::Pulses;
+use controller_manager::controllers::node_lifecycle::NodeHealthTracker;
 use daemon::Clock;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use wire::apiserver::watch_event::Type;
 use wire::apiserver::{Object, WatchEvent};
 
-use crate::property::{is_leaving, text};
+use crate::property::{is_terminating, text};
 
 static CATALOG: LazyLock<Catalog> = LazyLock::new(Catalog::builtin);
 
-/// A controller by its number, and a key of it.
-pub(crate) type Work = (usize, Key);
+/// An index into `CONTROLLERS` and the key to reconcile.
+pub(crate) type WorkItem = (usize, Key);
 
-pub(crate) struct World {
-    /// By resource and name: there is one namespace.
+pub(crate) struct SimulatedCluster {
+    /// Keyed by resource and name. There is only one namespace.
     objects: BTreeMap<(String, String), Value>,
     revision: i64,
     cache: Cache,
     clock: Clock,
-    woken: Arc<Mutex<BTreeSet<Work>>>,
-    later: BTreeSet<(Duration, Work)>,
-    /// Whether who decides goes on undisturbed until its plan is empty.
-    pub(crate) undisturbed: bool,
-    /// Controllers that have done something.
+    queue: Arc<Mutex<BTreeSet<WorkItem>>>,
+    delayed: BTreeSet<(Duration, WorkItem)>,
+    /// Whether each key is reconciled to convergence without interleaving.
+    pub(crate) check_convergence: bool,
+    /// The controllers that have executed an action.
     pub(crate) acted: BTreeSet<&'static str>,
 }
 
-fn row(resource: &str) -> &'static Resource {
+fn find_resource(resource: &str) -> &'static Resource {
     CATALOG.all().iter().find(|row| row.plural == resource).expect(resource)
 }
 
@@ -48,27 +48,30 @@ fn tree(value: &Value) -> Tree {
     apimachinery::codec::json::parse(value.to_string().as_bytes()).unwrap()
 }
 
-impl World {
-    pub(crate) fn new(undisturbed: bool) -> Self {
+impl SimulatedCluster {
+    pub(crate) fn new(check_convergence: bool) -> Self {
         let unused = Client::new(testkit::fake_api::FakeApi::new().channel(), "test");
-        let cache = controller_manager::kinds(&unused).fixed();
+        let cache = controller_manager::shared_informers(&unused).build_without_watches();
         let clock = Clock::manual("2030-01-01T00:00:00Z".parse().unwrap());
-        Pulses::listen(&cache, &clock);
-        let woken = Arc::<Mutex<BTreeSet<Work>>>::default();
+        NodeHealthTracker::start(&cache, &clock);
+
+        let queue = Arc::<Mutex<BTreeSet<WorkItem>>>::default();
         for (number, controller) in CONTROLLERS.iter().enumerate() {
-            let woken = woken.clone();
-            controller.listen(&cache, move |_, key| woken.lock().extend([(number, key)]));
+            let queue = queue.clone();
+            controller
+                .add_event_handlers(&cache, move |_, key| queue.lock().extend([(number, key)]));
         }
-        let (objects, later, acted) = Default::default();
-        Self { objects, revision: 0, cache, clock, woken, later, undisturbed, acted }
+
+        let (objects, delayed, acted) = Default::default();
+        Self { objects, revision: 0, cache, clock, queue, delayed, check_convergence, acted }
     }
 
-    pub(crate) fn all(&self, resource: &str) -> Vec<&Value> {
+    pub(crate) fn list(&self, resource: &str) -> Vec<&Value> {
         self.objects.iter().filter(|((of, _), _)| of == resource).map(|(_, one)| one).collect()
     }
 
-    /// Null where there is none.
-    pub(crate) fn one(&self, resource: &str, name: &str) -> &Value {
+    /// Returns an object, or null if it does not exist.
+    pub(crate) fn get(&self, resource: &str, name: &str) -> &Value {
         self.objects.get(&(resource.into(), name.into())).unwrap_or(&Value::Null)
     }
 
@@ -76,61 +79,71 @@ impl World {
         apimachinery::time::format(self.clock.now()).to_string()
     }
 
-    /// Somebody makes an object or merges into it, status and all; `null` deletes it.
+    /// Creates or merge-patches an object, including its status. `null` deletes it.
     pub(crate) fn write(&mut self, resource: &str, name: &str, change: &Value) {
-        let (row, old) = (row(resource), tree(self.one(resource, name)));
+        let row = find_resource(resource);
+        let old = tree(self.get(resource, name));
         if change.is_null() {
             return self.delete(row, name, None);
         }
+
         if row.kind == "PersistentVolumeClaim"
             && old["status"]["phase"].text() == "Pending"
             && change["spec"].is_object()
         {
-            return; // the API refuses that
+            return; // The API server rejects this update.
         }
+
         let mut new = if old.is_null() {
-            self.born(row, &json!({"metadata": {"name": name}}))
+            self.prepare_new_object(row, &json!({"metadata": {"name": name}}))
         } else {
             old.clone()
         };
         patch::merge::apply(&mut new, tree(change));
-        api::defaults::finish(&mut new, row);
+        api::defaults::finalize_for_storage(&mut new, row);
+
         if !old.is_null() && new["spec"] != old["spec"] {
-            apimachinery::meta::set(
+            apimachinery::meta::set_field(
                 &mut new,
                 "generation",
                 apimachinery::meta::generation(&old) + 1,
             );
         }
+
         self.store(row, new);
     }
 
-    fn born(&self, row: &Resource, body: &Value) -> Tree {
-        let (mut new, uid) = (tree(body), format!("00000000-0000-4000-8000-{:012}", self.revision));
+    fn prepare_new_object(&self, row: &Resource, body: &Value) -> Tree {
+        let mut new = tree(body);
+        let uid = format!("00000000-0000-4000-8000-{:012}", self.revision);
         new.set("apiVersion", row.api_version());
         new.set("kind", row.kind.as_ref());
-        // As admission does.
+
+        // Add the finalizers that admission would add.
         for (kind, short) in [
             ("PersistentVolume", "pv"),
             ("PersistentVolumeClaim", "pvc"),
             ("VolumeAttributesClass", "vac"),
         ] {
             if row.kind == kind && new["metadata"]["finalizers"].is_null() {
-                apimachinery::meta::set(
+                apimachinery::meta::set_field(
                     &mut new,
                     "finalizers",
                     tree(&json!([format!("kubernetes.io/{short}-protection")])),
                 );
             }
         }
+
         let random = [0, 4, 8, 12, 16].map(|bits| (self.revision >> bits & 15) as u8);
-        let birth = strategy::Birth { uid: &uid, namespace: "ns", now: self.clock.now(), random };
+        let birth =
+            strategy::CreateContext { uid: &uid, namespace: "ns", now: self.clock.now(), random };
         strategy::prepare_for_create(&mut new, row, birth);
+
         new
     }
 
     fn delete(&mut self, row: &Resource, name: &str, grace_s: Option<i64>) {
-        let old = self.one(&row.plural, name);
+        let old = self.get(&row.plural, name);
         if old["metadata"]["deletionTimestamp"].is_null() && !old.is_null() {
             let runs = old["status"]["phase"] == "Running";
             let grace_s = grace_s.unwrap_or(i64::from(runs));
@@ -141,85 +154,94 @@ impl World {
     }
 
     fn store(&mut self, row: &Resource, new: Tree) {
-        let (name, namespace) = (
-            apimachinery::meta::name(&new).to_owned(),
-            apimachinery::meta::namespace(&new).to_owned(),
-        );
+        let name = apimachinery::meta::name(&new).to_owned();
+        let namespace = apimachinery::meta::namespace(&new).to_owned();
         let mut new: Value = serde_json::from_slice(&new.to_bytes()).unwrap();
-        if new == *self.one(&row.plural, &name) {
+
+        if new == *self.get(&row.plural, &name) {
             return;
         }
+
         self.revision += 1;
         let meta = &mut new["metadata"];
         meta["resourceVersion"] = self.revision.to_string().into();
-        let gone = meta["deletionGracePeriodSeconds"] == 0 && meta["finalizers"].is_null();
+
+        let removed = meta["deletionGracePeriodSeconds"] == 0 && meta["finalizers"].is_null();
         let uid = meta["uid"].clone();
-        let (key, json) = ((row.plural.to_string(), name.clone()), new.to_string().into());
-        drop(if gone { self.objects.remove(&key) } else { self.objects.insert(key, new) });
+        let key = (row.plural.to_string(), name.clone());
+        let json = new.to_string().into();
+        drop(if removed { self.objects.remove(&key) } else { self.objects.insert(key, new) });
+
         let object =
             Some(Object { name, namespace, revision: self.revision, json, ..Object::default() });
-        let r#type = if gone { Type::Deleted } else { Type::Modified }.into();
-        self.cache.hear(&row.kind, WatchEvent { r#type, object, ..WatchEvent::default() });
-        // In place of the garbage collector.
-        let left = self
+        let r#type = if removed { Type::Deleted } else { Type::Modified }.into();
+        self.cache.apply_event(&row.kind, WatchEvent { r#type, object, ..WatchEvent::default() });
+
+        // Stand in for the garbage collector.
+        let dependents = self
             .objects
             .iter()
-            .filter(|(_, one)| gone && one["metadata"]["ownerReferences"][0]["uid"] == uid);
-        for (resource, name) in left.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
+            .filter(|(_, one)| removed && one["metadata"]["ownerReferences"][0]["uid"] == uid);
+
+        for (resource, name) in dependents.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
             self.write(&resource, &name, &Value::Null);
         }
     }
 
-    /// Takes one of those who were woken.
-    pub(crate) fn take(&self, which: usize) -> Option<Work> {
-        let mut woken = self.woken.lock();
-        let work = woken.iter().nth(which % woken.len().max(1)).cloned()?;
-        woken.take(&work)
+    /// Removes one item from the work queue.
+    pub(crate) fn dequeue(&self, which: usize) -> Option<WorkItem> {
+        let mut queue = self.queue.lock();
+        let work = queue.iter().nth(which % queue.len().max(1)).cloned()?;
+        queue.take(&work)
     }
 
-    pub(crate) fn plan(&self, (number, key): &Work) -> Plan {
-        (CONTROLLERS[*number].decide)(&self.cache, key, None, self.clock.now()).unwrap_or_default()
+    pub(crate) fn plan(&self, (number, key): &WorkItem) -> Plan {
+        (CONTROLLERS[*number].reconcile)(&self.cache, key, None, self.clock.now())
+            .unwrap_or_default()
     }
 
-    /// The objects that are not leaving, by uid. Without statuses: those only report.
+    /// Returns the objects that are not terminating, by UID and without their status.
     pub(crate) fn snapshot(&self) -> Value {
         let mut all = json!({});
-        for one in self.objects.values().filter(|one| !is_leaving(one)) {
+        for one in self.objects.values().filter(|one| !is_terminating(one)) {
             let uid = text(&one["metadata"]["uid"]);
             all[uid] = one.clone();
             all[uid]["status"] = Value::Null;
         }
+
         all
     }
 
-    /// A controller carries out its plan, and is killed after `actions_max`.
-    pub(crate) fn carry_out(&mut self, work: &Work, plan: Plan, actions_max: usize) {
+    /// Executes a plan, simulating a crash after `actions_max` actions.
+    pub(crate) fn execute_plan(&mut self, work: &WorkItem, plan: Plan, actions_max: usize) {
         let controller = &CONTROLLERS[work.0];
-        self.later
+        self.delayed
             .extend(plan.requeue_after.map(|wait| (self.clock.monotonic() + wait, work.clone())));
+
         for (nth, action) in plan.actions.into_iter().enumerate() {
             self.acted.insert(controller.name);
-            if nth >= actions_max || !self.act(action.op) {
-                self.woken.lock().insert(work.clone());
+            if nth >= actions_max || !self.execute(action.op) {
+                self.queue.lock().insert(work.clone());
                 break;
             }
         }
     }
 
-    /// False for a conflict. What the API server would find invalid is a fault.
-    fn act(&mut self, op: Op) -> bool {
-        let (kind, key, of_status, patch) = match op {
+    /// Executes one action. Returns `false` on a conflict, and panics if the write is invalid.
+    fn execute(&mut self, op: Op) -> bool {
+        let (kind, key, is_status, patch) = match op {
             Op::Event { .. } => return true,
-            Op::Delete { kind, key, how } => {
-                self.delete(row(&kind.resource), &key.name, how.grace_period_s);
+            Op::Delete { kind, key, options: how } => {
+                self.delete(find_resource(&kind.resource), &key.name, how.grace_period_seconds);
                 return true;
             }
             Op::Create { kind, body, .. } => {
-                let row = row(&kind.resource);
-                let new = self.born(row, &body);
+                let row = find_resource(&kind.resource);
+                let new = self.prepare_new_object(row, &body);
                 let errors = validation::validate_create(row, &new);
                 assert!(errors.is_empty(), "{body}: {errors:?}");
-                let is_free = self.one(&row.plural, apimachinery::meta::name(&new)).is_null();
+
+                let is_free = self.get(&row.plural, apimachinery::meta::name(&new)).is_null();
                 return is_free.then(|| self.store(row, new)).is_some();
             }
             Op::Status { kind, key, resource_version, mut patch, .. } => {
@@ -230,20 +252,25 @@ impl World {
                 (kind, key, subresource == "status", patch)
             }
         };
-        let (row, old) = (row(&kind.resource), tree(self.one(&kind.resource, &key.name)));
+
+        let row = find_resource(&kind.resource);
+        let old = tree(self.get(&kind.resource, &key.name));
         let mut new = old.clone();
+
         match &patch {
             _ if old.is_null() => return false,
             Patch::Merge(change) => patch::merge::apply(&mut new, tree(change)),
             Patch::Strategic(change) => {
                 new = patch::strategic::apply(new, &tree(change), &row.schema).unwrap()
             }
-            other => panic!("no controller has sent {other:?} so far"),
+            other => panic!("unsupported patch type: {other:?}"),
         }
+
         if new["metadata"]["resourceVersion"] != old["metadata"]["resourceVersion"] {
             return false;
         }
-        let errors = if of_status {
+
+        let errors = if is_status {
             strategy::prepare_for_status_update(&mut new, &old, row);
             validation::validate_status_update(row, &new, &old)
         } else {
@@ -252,24 +279,25 @@ impl World {
         };
         assert!(errors.is_empty(), "{kind} {patch:?}: {errors:?}");
         self.store(row, new);
+
         true
     }
 
-    /// Time passes, and all nodes are heard of.
-    pub(crate) fn wait(&mut self, seconds: u64) {
+    /// Advances the clock and renews all node leases.
+    pub(crate) fn advance(&mut self, seconds: u64) {
         self.clock.advance(Duration::from_secs(seconds));
         for node in self.cache.keys("Node") {
             self.write("leases", &node.name, &json!({"spec": {"holderIdentity": self.now()}}));
         }
-        while self.later.first().is_some_and(|(due, _)| *due <= self.clock.monotonic()) {
-            self.woken.lock().extend(self.later.pop_first().map(|(_, work)| work));
+        while self.delayed.first().is_some_and(|(due, _)| *due <= self.clock.monotonic()) {
+            self.queue.lock().extend(self.delayed.pop_first().map(|(_, work)| work));
         }
     }
 
-    /// What controllers would write though nobody has woken them.
-    pub(crate) fn undone(&self) -> Vec<(&str, Op)> {
+    /// Returns the writes that controllers would make if woken. Any entry is a missed wakeup.
+    pub(crate) fn pending_writes(&self) -> Vec<(&str, Op)> {
         let all = CONTROLLERS.iter().flat_map(|controller| {
-            let plan = |key| (controller.decide)(&self.cache, &key, None, self.clock.now());
+            let plan = |key| (controller.reconcile)(&self.cache, &key, None, self.clock.now());
             let plans = controller.keys(&self.cache).into_iter().filter_map(plan);
             plans.flat_map(|plan| plan.actions).map(|action| (controller.name, action.op))
         });

@@ -1,10 +1,12 @@
-//! Repairs malformed `:authority` headers, on the store's client port only.
+//! Repairs malformed HTTP/2 `:authority` headers. Used only on the store's client port.
 //!
-//! Some of etcd's Go clients name a whole endpoint there: `http://host:port` (3.4, for calls to one
-//! member) or `#initially=[…]` (3.5.0, for all). Go's servers do not look at it; ours resets such
-//! calls before any code of ours sees them. Nothing here decides by the authority, so its illegal
-//! characters are replaced on the way in. This file knows as much of HTTP/2 as it takes to find
-//! them, and of header compression that a field must keep its size: both ends count the bytes of their tables.
+//! Some etcd Go clients send a whole endpoint in this header: `http://host:port` (3.4, for requests
+//! to one member) or `#initially=[…]` (3.5.0, for all requests). Go servers ignore it, but hyper
+//! resets the stream before our code sees it. Nothing here depends on the authority, so illegal
+//! characters are replaced as the bytes are read.
+//!
+//! This module parses just enough HTTP/2 and HPACK (RFC 7541) to find the header. The value must
+//! keep its length, because both peers track the size of the HPACK dynamic table.
 
 use std::io;
 use std::pin::Pin;
@@ -14,199 +16,229 @@ use http::uri::Authority;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-const HEAD_BYTES: usize = 9;
-/// The largest frame that a client may send us, as we never allow more.
-const FRAME_BYTES_MAX: usize = 16 << 10;
+const FRAME_HEADER_BYTES: usize = 9;
+
+/// The maximum frame size. The server never advertises a larger one.
+const MAX_FRAME_BYTES: usize = 16 << 10;
 const HEADERS: u8 = 1;
 const PADDED: u8 = 0x8;
 const PRIORITY: u8 = 0x20;
-/// The name `:authority` in the static table of header compression.
-const AUTHORITY_INDEX: usize = 1;
-/// What is read at once as long as a connection is looked at.
-const READ_BYTES: usize = 16 << 10;
 
-/// What is known of a connection.
+/// The index of `:authority` in the HPACK static table.
+const AUTHORITY_INDEX: usize = 1;
+
+/// Size of the read buffer while a connection is being inspected.
+const READ_BUFFER_BYTES: usize = 16 << 10;
+
+/// The parser state of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
-    /// Not yet whether it speaks HTTP/2.
-    Start,
-    /// Bytes of the current frame that are passed on, after which a frame begins.
+    /// Waiting for the HTTP/2 client preface.
+    Preface,
+    /// Forwarding this many remaining bytes of the current frame.
     Frames(usize),
-    /// Nothing is looked at any more.
-    Open,
+    /// Inspection has ended, and all bytes are forwarded unchanged.
+    Passthrough,
 }
 
-/// Looks at what a client sends, in pieces of any size.
+/// Incrementally rewrites the byte stream from a client.
 #[derive(Debug)]
-struct Mender {
+struct FrameRewriter {
     state: State,
-    /// Received and not yet passed on.
-    held: Vec<u8>,
-    /// The first headers decide: a client names the same authority in all calls of a connection.
-    decided: bool,
+    /// Bytes that were received but not yet forwarded.
+    buffered: Vec<u8>,
+    /// Whether the first HEADERS frame needed repair. A client uses the same authority for every
+    /// request on a connection.
+    needs_repair: bool,
 }
 
-impl Mender {
+impl FrameRewriter {
     fn new() -> Self {
-        Self { state: State::Start, held: Vec::new(), decided: false }
+        Self { state: State::Preface, buffered: Vec::new(), needs_repair: false }
     }
 
-    /// Takes what was received and adds to `out` what is to be passed on.
+    /// Consumes `received` and appends the bytes to forward to `out`.
     fn feed(&mut self, received: &[u8], out: &mut Vec<u8>) {
-        self.held.extend_from_slice(received);
-        let mut at = 0;
-        while let Some(taken) = self.step(at, out) {
-            at += taken;
+        self.buffered.extend_from_slice(received);
+        let mut offset = 0;
+        while let Some(consumed) = self.step(offset, out) {
+            offset += consumed;
         }
-        self.held.drain(..at);
+
+        self.buffered.drain(..offset);
     }
 
-    /// Passes on the next part of what is held from `at` on; none if more must be received first.
-    fn step(&mut self, at: usize, out: &mut Vec<u8>) -> Option<usize> {
-        let held = self.held.get(at..).filter(|held| !held.is_empty())?;
+    /// Forwards the next part of the buffer from `offset`. Returns the number of bytes consumed, or
+    /// `None` if more input is needed.
+    fn step(&mut self, offset: usize, out: &mut Vec<u8>) -> Option<usize> {
+        let buffered = self.buffered.get(offset..).filter(|buffered| !buffered.is_empty())?;
         match self.state {
-            State::Open => {
-                out.extend_from_slice(held);
-                Some(held.len())
+            State::Passthrough => {
+                out.extend_from_slice(buffered);
+                Some(buffered.len())
             }
-            State::Start => {
-                let known = held.len().min(PREFACE.len());
-                if held[..known] != PREFACE[..known] {
-                    self.state = State::Open;
+            State::Preface => {
+                let prefix_len = buffered.len().min(PREFACE.len());
+                if buffered[..prefix_len] != PREFACE[..prefix_len] {
+                    self.state = State::Passthrough;
                     return Some(0);
                 }
-                if known < PREFACE.len() {
+
+                if prefix_len < PREFACE.len() {
                     return None;
                 }
+
                 self.state = State::Frames(PREFACE.len());
                 Some(0)
             }
-            State::Frames(0) => self.frame(at, out),
-            State::Frames(left) => {
-                let passed = left.min(held.len());
-                out.extend_from_slice(&held[..passed]);
-                self.state = State::Frames(left - passed);
-                Some(passed)
+            State::Frames(0) => self.process_frame(offset, out),
+            State::Frames(remaining) => {
+                let forwarded = remaining.min(buffered.len());
+                out.extend_from_slice(&buffered[..forwarded]);
+                self.state = State::Frames(remaining - forwarded);
+                Some(forwarded)
             }
         }
     }
 
-    fn frame(&mut self, at: usize, out: &mut Vec<u8>) -> Option<usize> {
-        let held = &self.held[at..];
-        let head: [u8; HEAD_BYTES] = held.get(..HEAD_BYTES)?.try_into().ok()?;
+    fn process_frame(&mut self, offset: usize, out: &mut Vec<u8>) -> Option<usize> {
+        let buffered = &self.buffered[offset..];
+        let head: [u8; FRAME_HEADER_BYTES] = buffered.get(..FRAME_HEADER_BYTES)?.try_into().ok()?;
         let length = u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize;
-        let (kind, flags) = (head[3], head[4]);
-        // No client that needs this sends the other forms.
-        if kind != HEADERS || flags & (PADDED | PRIORITY) != 0 || length > FRAME_BYTES_MAX {
-            self.state = State::Frames(HEAD_BYTES + length);
+        let kind = head[3];
+        let flags = head[4];
+
+        // The affected clients never send padded or prioritized HEADERS frames.
+        if kind != HEADERS || flags & (PADDED | PRIORITY) != 0 || length > MAX_FRAME_BYTES {
+            self.state = State::Frames(FRAME_HEADER_BYTES + length);
             return Some(0);
         }
-        let block = held.get(HEAD_BYTES..HEAD_BYTES + length)?;
-        let mended = mend(block).filter(|mended| mended.len() <= FRAME_BYTES_MAX);
-        if mended.is_none() && !self.decided {
-            self.state = State::Open;
+
+        let block = buffered.get(FRAME_HEADER_BYTES..FRAME_HEADER_BYTES + length)?;
+        let repaired =
+            repair_header_block(block).filter(|repaired| repaired.len() <= MAX_FRAME_BYTES);
+
+        if repaired.is_none() && !self.needs_repair {
+            self.state = State::Passthrough;
             return Some(0);
         }
-        self.decided = true;
-        let block = mended.as_deref().unwrap_or(block);
+
+        self.needs_repair = true;
+        let block = repaired.as_deref().unwrap_or(block);
         let [_, high, middle, low] = u32::try_from(block.len()).unwrap_or(0).to_be_bytes();
         out.extend_from_slice(&[high, middle, low]);
         out.extend_from_slice(&head[3..]);
         out.extend_from_slice(block);
-        Some(HEAD_BYTES + length)
+
+        Some(FRAME_HEADER_BYTES + length)
     }
 }
 
-/// The header block with a legal authority, if it has one and that is illegal.
-fn mend(block: &[u8]) -> Option<Vec<u8>> {
-    let mut at = 0;
+/// Returns a repaired copy of an HPACK header block, or `None` if it has no malformed authority.
+fn repair_header_block(block: &[u8]) -> Option<Vec<u8>> {
+    let mut offset = 0;
     loop {
-        // RFC 7541, section 6: what the first bits say of a field, and how many are left for a number.
-        let bits = match *block.get(at)? {
+        // RFC 7541, section 6: the leading bits select the representation and the integer prefix
+        // length.
+        let bits = match *block.get(offset)? {
             0x80.. => 7,
             0x40.. => 6,
             0x20.. => 5,
             _ => 4,
         };
+
         let is_literal = bits != 7 && bits != 5;
-        let (name, value_at) = number(block, at, bits)?;
-        at = value_at;
+        let (name, value_at) = decode_integer(block, offset, bits)?;
+        offset = value_at;
+
         if !is_literal {
             continue;
         }
+
         let mut is_authority = name == AUTHORITY_INDEX;
         if name == 0 {
-            let (text, next) = string(block, at)?;
+            let (text, next) = decode_string(block, offset)?;
             is_authority = text == b":authority";
-            at = next;
+            offset = next;
         }
-        let (value, next) = string(block, at)?;
+
+        let (value, next) = decode_string(block, offset)?;
         if is_authority {
-            return replace(block, at, next, value);
+            return replace_authority(block, offset, next, value);
         }
-        at = next;
+
+        offset = next;
     }
 }
 
-fn replace(block: &[u8], from: usize, to: usize, mut value: Vec<u8>) -> Option<Vec<u8>> {
+fn replace_authority(block: &[u8], from: usize, to: usize, mut value: Vec<u8>) -> Option<Vec<u8>> {
     if value.is_empty() || Authority::try_from(value.as_slice()).is_ok() {
         return None;
     }
+
     for byte in &mut value {
         if !byte.is_ascii_alphanumeric() && *byte != b'.' {
             *byte = b'-';
         }
     }
-    let mut mended = block[..from].to_vec();
-    push_length(&mut mended, value.len());
-    mended.extend_from_slice(&value);
-    mended.extend_from_slice(&block[to..]);
-    Some(mended)
+
+    let mut repaired = block[..from].to_vec();
+    push_length(&mut repaired, value.len());
+    repaired.extend_from_slice(&value);
+    repaired.extend_from_slice(&block[to..]);
+
+    Some(repaired)
 }
 
-/// A number in the low `bits` of a byte and, if they are all set, the bytes behind it.
-fn number(block: &[u8], at: usize, bits: u32) -> Option<(usize, usize)> {
+/// Decodes an HPACK integer with a prefix of `bits` bits. Returns the value and the next offset.
+fn decode_integer(block: &[u8], offset: usize, bits: u32) -> Option<(usize, usize)> {
     let mask = (1_usize << bits) - 1;
-    let first = usize::from(*block.get(at)?) & mask;
+    let first = usize::from(*block.get(offset)?) & mask;
     if first < mask {
-        return Some((first, at + 1));
+        return Some((first, offset + 1));
     }
-    let (mut value, mut shift) = (mask, 0);
-    for (behind, byte) in block.get(at + 1..)?.iter().take(4).enumerate() {
+
+    let mut value = mask;
+    let mut shift = 0;
+    for (index, byte) in block.get(offset + 1..)?.iter().take(4).enumerate() {
         value += usize::from(byte & 0x7f) << shift;
         if byte & 0x80 == 0 {
-            return Some((value, at + behind + 2));
+            return Some((value, offset + index + 2));
         }
         shift += 7;
     }
+
     None
 }
 
-/// The length of a string that is not compressed.
+/// Encodes the length of a string literal that is not Huffman-coded.
 fn push_length(out: &mut Vec<u8>, length: usize) {
     let Some(mut rest) = length.checked_sub(0x7f) else {
         out.push(u8::try_from(length).unwrap_or(0));
         return;
     };
+
     out.push(0x7f);
     while rest >= 0x80 {
         out.push(u8::try_from(rest & 0x7f).unwrap_or(0) | 0x80);
         rest >>= 7;
     }
+
     out.push(u8::try_from(rest).unwrap_or(0));
 }
 
-fn string(block: &[u8], at: usize) -> Option<(Vec<u8>, usize)> {
-    let is_compressed = block.get(at)? & 0x80 != 0;
-    let (length, at) = number(block, at, 7)?;
-    let bytes = block.get(at..at + length)?;
-    let text = if is_compressed { expand(bytes)? } else { bytes.to_vec() };
-    Some((text, at + length))
+/// Decodes an HPACK string literal. Returns the value and the next offset.
+fn decode_string(block: &[u8], offset: usize) -> Option<(Vec<u8>, usize)> {
+    let is_huffman = block.get(offset)? & 0x80 != 0;
+    let (length, offset) = decode_integer(block, offset, 7)?;
+    let bytes = block.get(offset..offset + length)?;
+    let text = if is_huffman { huffman_decode(bytes)? } else { bytes.to_vec() };
+    Some((text, offset + length))
 }
 
-/// The printable characters by the length of their codes, each list in the order of its codes
-/// (RFC 7541, appendix B, whose code is canonical: this is all of it up to 15 bits).
-const SYMBOLS: [(u32, &[u8]); 10] = [
+/// The HPACK Huffman code up to 15 bits (RFC 7541, appendix B). The code is canonical, so it
+/// suffices to list the symbols by code length, in code order.
+const HUFFMAN_SYMBOLS: [(u32, &[u8]); 10] = [
     (5, b"012aceiost"),
     (6, b" %-./3456789=A_bdfghlmnpru"),
     (7, b":BCDEFGHIJKLMNOPQRSTUVWYjkqvwxyz"),
@@ -219,67 +251,82 @@ const SYMBOLS: [(u32, &[u8]); 10] = [
     (15, b"<`{"),
 ];
 
-/// Undoes the compression of a string; none if it holds anything but printable characters.
-fn expand(bytes: &[u8]) -> Option<Vec<u8>> {
+/// Decodes a Huffman-coded string. Returns `None` if it uses a symbol outside `HUFFMAN_SYMBOLS`.
+fn huffman_decode(bytes: &[u8]) -> Option<Vec<u8>> {
     let mut bits = bytes.iter().flat_map(|byte| (0..8).rev().map(move |bit| byte >> bit & 1));
     let mut text = Vec::new();
     loop {
-        let (mut code, mut length) = (0_usize, 0);
+        let mut code = 0_usize;
+        let mut length = 0;
         let mut first = 0_usize;
         let mut last_length = 0;
         let mut found = None;
-        for (wanted, symbols) in SYMBOLS {
-            while length < wanted {
+
+        for (code_length, symbols) in HUFFMAN_SYMBOLS {
+            while length < code_length {
                 let Some(bit) = bits.next() else {
-                    // The end is filled up with ones.
-                    let is_filling = length < 8 && code == (1 << length) - 1;
-                    return is_filling.then_some(text);
+                    // The last byte is padded with ones.
+                    let is_padding = length < 8 && code == (1 << length) - 1;
+                    return is_padding.then_some(text);
                 };
+
                 code = code << 1 | usize::from(bit);
                 length += 1;
             }
-            first <<= wanted - last_length;
-            last_length = wanted;
-            found = code.checked_sub(first).and_then(|place| symbols.get(place));
+
+            first <<= code_length - last_length;
+            last_length = code_length;
+            found = code.checked_sub(first).and_then(|index| symbols.get(index));
+
             if found.is_some() {
                 break;
             }
+
             first += symbols.len();
         }
+
         text.push(*found?);
     }
 }
 
-/// A connection whose calls are mended as they are read.
-pub(crate) struct Mended<I> {
+/// Wraps a connection and repairs `:authority` headers as they are read.
+pub(crate) struct AuthorityFixup<I> {
     io: I,
-    mender: Mender,
-    /// Looked at and not yet taken, from `taken` on.
+    rewriter: FrameRewriter,
+    /// Rewritten bytes. Those from `consumed` onwards have not been read yet.
     ready: Vec<u8>,
-    taken: usize,
+    consumed: usize,
     received: Vec<u8>,
 }
 
-impl<I> Mended<I> {
+impl<I> AuthorityFixup<I> {
     pub(crate) fn new(io: I) -> Self {
-        Self { io, mender: Mender::new(), ready: Vec::new(), taken: 0, received: Vec::new() }
+        Self {
+            io,
+            rewriter: FrameRewriter::new(),
+            ready: Vec::new(),
+            consumed: 0,
+            received: Vec::new(),
+        }
     }
 
-    /// Gives what is ready to the reader; whether there was any.
-    fn give(&mut self, buf: &mut ReadBuf<'_>) -> bool {
-        let ready = &self.ready[self.taken..];
-        let given = ready.len().min(buf.remaining());
-        buf.put_slice(&ready[..given]);
-        self.taken += given;
-        if self.taken == self.ready.len() {
-            self.taken = 0;
+    /// Copies rewritten bytes into `buf`. Returns whether any were copied.
+    fn copy_ready(&mut self, buf: &mut ReadBuf<'_>) -> bool {
+        let ready = &self.ready[self.consumed..];
+        let copied = ready.len().min(buf.remaining());
+        buf.put_slice(&ready[..copied]);
+        self.consumed += copied;
+
+        if self.consumed == self.ready.len() {
+            self.consumed = 0;
             self.ready.clear();
         }
-        given > 0
+
+        copied > 0
     }
 }
 
-impl<I: AsyncRead + Unpin> AsyncRead for Mended<I> {
+impl<I: AsyncRead + Unpin> AsyncRead for AuthorityFixup<I> {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -287,26 +334,30 @@ impl<I: AsyncRead + Unpin> AsyncRead for Mended<I> {
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         loop {
-            if this.give(buf) {
+            if this.copy_ready(buf) {
                 return Poll::Ready(Ok(()));
             }
-            if this.mender.state == State::Open && this.mender.held.is_empty() {
+
+            if this.rewriter.state == State::Passthrough && this.rewriter.buffered.is_empty() {
                 this.received = Vec::new();
                 return Pin::new(&mut this.io).poll_read(cx, buf);
             }
-            this.received.resize(READ_BYTES, 0);
+
+            this.received.resize(READ_BUFFER_BYTES, 0);
             let mut received = ReadBuf::new(&mut this.received);
             std::task::ready!(Pin::new(&mut this.io).poll_read(cx, &mut received))?;
+
             if received.filled().is_empty() {
-                // Half a frame is nothing to anybody.
+                // At EOF, an incomplete frame is discarded.
                 return Poll::Ready(Ok(()));
             }
-            this.mender.feed(received.filled(), &mut this.ready);
+
+            this.rewriter.feed(received.filled(), &mut this.ready);
         }
     }
 }
 
-impl<I: AsyncWrite + Unpin> AsyncWrite for Mended<I> {
+impl<I: AsyncWrite + Unpin> AsyncWrite for AuthorityFixup<I> {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -345,7 +396,8 @@ mod tests {
         [&[high, middle, low, kind, 0x4, 0, 0, 0, 1][..], payload].concat()
     }
 
-    /// Method, scheme and path by index, then the authority, to be remembered, then `grpc-timeout`.
+    /// Builds a HEADERS frame: indexed method, scheme and path, then the authority with incremental
+    /// indexing, then `grpc-timeout`.
     fn headers(authority: &[u8]) -> Vec<u8> {
         let mut block = vec![0x83, 0x86, 0x84, 0x41];
         push_length(&mut block, authority.len());
@@ -353,62 +405,70 @@ mod tests {
         frame(HEADERS, &[&block, authority, &rest].concat())
     }
 
-    fn call(authority: &[u8]) -> Vec<u8> {
+    fn client_stream(authority: &[u8]) -> Vec<u8> {
         let settings = frame(4, &[]);
         let body = frame(0, b"http://");
         [PREFACE, &settings, &headers(authority), &body, &headers(authority)].concat()
     }
 
-    fn mended(sent: &[u8], piece: usize) -> Vec<u8> {
-        let (mut mender, mut out) = (Mender::new(), Vec::new());
-        for piece in sent.chunks(piece) {
-            mender.feed(piece, &mut out);
+    fn rewrite_in_chunks(sent: &[u8], chunk: usize) -> Vec<u8> {
+        let mut rewriter = FrameRewriter::new();
+        let mut out = Vec::new();
+        for chunk in sent.chunks(chunk) {
+            rewriter.feed(chunk, &mut out);
         }
-        assert!(mender.held.is_empty());
+
+        assert!(rewriter.buffered.is_empty());
         out
     }
 
     #[test]
-    fn an_endpoint_in_place_of_an_authority_becomes_one_of_the_same_length() {
+    fn url_authority_is_repaired_with_same_length() {
         let long = format!("http://{}:1", "h".repeat(200));
-        for (sent, wanted) in [
+        for (sent, expected) in [
             ("http://127.0.0.1:2379", "http---127.0.0.1-2379".to_owned()),
             ("#initially=[http://a:1]", "-initially--http---a-1-".to_owned()),
             (long.as_str(), format!("http---{}-1", "h".repeat(200))),
         ] {
-            for piece in [1, 7, 10_000] {
-                assert_eq!(mended(&call(sent.as_bytes()), piece), call(wanted.as_bytes()));
+            for chunk in [1, 7, 10_000] {
+                assert_eq!(
+                    rewrite_in_chunks(&client_stream(sent.as_bytes()), chunk),
+                    client_stream(expected.as_bytes())
+                );
             }
         }
     }
 
     #[test]
-    fn what_is_legal_or_not_http2_passes_as_it_is() {
+    fn valid_authority_and_http1_pass_unchanged() {
         let request = b"GET http://a/ HTTP/1.1\r\nHost: http://a\r\n\r\n";
-        for sent in [call(b"127.0.0.1:2379"), request.to_vec(), b"PRI * HTTP/1".to_vec()] {
-            let (mut mender, mut out) = (Mender::new(), Vec::new());
-            mender.feed(&sent, &mut out);
-            out.extend_from_slice(&mender.held);
+        for sent in [client_stream(b"127.0.0.1:2379"), request.to_vec(), b"PRI * HTTP/1".to_vec()] {
+            let mut rewriter = FrameRewriter::new();
+            let mut out = Vec::new();
+            rewriter.feed(&sent, &mut out);
+            out.extend_from_slice(&rewriter.buffered);
             assert_eq!(out, sent);
         }
     }
 
     #[test]
-    fn a_connection_is_looked_at_no_longer_than_its_first_call_asks_for() {
-        let mut mender = Mender::new();
-        mender.feed(&call(b"127.0.0.1:2379"), &mut Vec::new());
-        assert_eq!(mender.state, State::Open);
-        let mut mender = Mender::new();
-        mender.feed(&call(b"http://a"), &mut Vec::new());
-        assert_eq!(mender.state, State::Frames(0));
+    fn inspection_stops_after_valid_first_request() {
+        let mut rewriter = FrameRewriter::new();
+        rewriter.feed(&client_stream(b"127.0.0.1:2379"), &mut Vec::new());
+        assert_eq!(rewriter.state, State::Passthrough);
+
+        let mut rewriter = FrameRewriter::new();
+        rewriter.feed(&client_stream(b"http://a"), &mut Vec::new());
+        assert_eq!(rewriter.state, State::Frames(0));
     }
 
     #[test]
-    fn compressed_strings_are_read_as_the_standard_shows_them() {
+    fn huffman_decode_matches_rfc_7541_examples() {
         let hex = |text: &str| -> Vec<u8> {
             let digits = text.as_bytes().chunks(2).map(|two| std::str::from_utf8(two).unwrap());
             digits.map(|two| u8::from_str_radix(two, 16).unwrap()).collect()
         };
+
         for (compressed, text) in [
             ("f1e3c2e5f23a6ba0ab90f4ff", "www.example.com"),
             ("a8eb10649cbf", "no-cache"),
@@ -419,8 +479,17 @@ mod tests {
                 "foo=ASDJKHQKBZXOQWEOPIUAXQWEOIU; max-age=3600; version=1",
             ),
         ] {
-            assert_eq!(expand(&hex(compressed)).as_deref(), Some(text.as_bytes()), "{text}");
+            assert_eq!(
+                huffman_decode(&hex(compressed)).as_deref(),
+                Some(text.as_bytes()),
+                "{text}"
+            );
         }
-        assert_eq!(expand(&[0xff, 0xff, 0xff, 0xff]), None, "the end is not a character");
+
+        assert_eq!(
+            huffman_decode(&[0xff, 0xff, 0xff, 0xff]),
+            None,
+            "the EOS symbol must be rejected"
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! How one daemon reaches another: a gRPC transport that is a TLS socket, or a call in memory.
+//! gRPC client channels between components, over TLS or in memory.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -21,107 +21,129 @@ use tower::util::BoxCloneSyncService;
 use tower::{Service, ServiceExt};
 
 use crate::net::tls::ClientTls;
-use crate::net::write_coalescing::Gathered;
+use crate::net::write_coalescing::CoalescingWriter;
 
-/// The error of a transport.
+/// A type-erased transport error.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// A call that never reached the other side, or whose answer never came back.
+/// A request did not reach the server, or its response did not arrive.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
 pub struct TransportError(BoxError);
 
-/// A transport for generated gRPC clients, whatever is behind it.
+/// A type-erased transport for generated gRPC clients.
 pub type Channel = BoxCloneSyncService<Request<Body>, Response<Body>, TransportError>;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How often the other side has to show that it lives, and how long it may take.
+/// HTTP/2 keepalive settings.
 #[derive(Debug, Clone, Copy)]
-pub struct Pulse {
-    /// From one question to the next.
-    pub every: Duration,
-    /// From a question to its answer; the connection is given up then.
+pub struct KeepAlive {
+    /// The interval between pings.
+    pub interval: Duration,
+    /// How long to wait for a ping response before closing the connection.
     pub timeout: Duration,
 }
 
-const PULSE: Pulse = Pulse { every: Duration::from_secs(10), timeout: Duration::from_secs(20) };
-/// Where there are others to turn to.
-const QUICK: Pulse = Pulse { every: Duration::from_secs(3), timeout: Duration::from_secs(3) };
+const DEFAULT_KEEP_ALIVE: KeepAlive =
+    KeepAlive { interval: Duration::from_secs(10), timeout: Duration::from_secs(20) };
 
-/// A channel to `urls` (`https://host:port`, or `http://` on loopback), made when first used and
-/// again whenever it breaks. Of several with commas between any will do, as for [`connect_any`].
+/// Detects failures sooner, for channels that can fail over to another server.
+const FAILOVER_KEEP_ALIVE: KeepAlive =
+    KeepAlive { interval: Duration::from_secs(3), timeout: Duration::from_secs(3) };
+
+/// Creates a channel that connects lazily and reconnects after failures.
+///
+/// `urls` is `https://host:port`, or `http://` on loopback. A comma-separated list fails over as in
+/// `connect_any`.
 ///
 /// # Errors
-/// When the URL or the certificates cannot be used.
+/// If a URL or the TLS settings are invalid.
 pub fn connect(urls: &str, tls: Option<&ClientTls>) -> anyhow::Result<Channel> {
     let urls: Vec<String> = urls.split(',').map(|url| url.trim().to_owned()).collect();
     if let [url] = urls.as_slice() {
-        return connect_with(url, tls, PULSE);
+        return connect_with(url, tls, DEFAULT_KEEP_ALIVE);
     }
+
     for url in &urls {
-        // A mistake shows now, not on the day when the first server is lost.
-        connect_with(url, tls, QUICK)?;
+        // Validate every URL now rather than at the first failover.
+        connect_with(url, tls, FAILOVER_KEEP_ALIVE)?;
     }
-    connect_any(&Servers::new(urls), tls)
+
+    connect_any(&ServerList::new(urls), tls)
 }
 
-/// As [`connect`] to one server, for those who have to notice sooner that nobody is there.
+/// Like `connect` for a single server, with custom keepalive settings.
 ///
 /// # Errors
-/// When the URL or the certificates cannot be used.
-pub fn connect_with(url: &str, tls: Option<&ClientTls>, pulse: Pulse) -> anyhow::Result<Channel> {
+/// If the URL or the TLS settings are invalid.
+pub fn connect_with(
+    url: &str,
+    tls: Option<&ClientTls>,
+    keep_alive: KeepAlive,
+) -> anyhow::Result<Channel> {
     let uri: Uri = url.parse().with_context(|| format!("endpoint {url:?}"))?;
-    let host = uri.host().with_context(|| format!("endpoint {url:?} names no host"))?;
-    let secure = match (uri.scheme_str(), tls) {
-        (Some("https"), Some(tls)) => {
-            Some(secure(host, tls).with_context(|| format!("TLS towards {url}"))?)
+    let host = uri.host().with_context(|| format!("endpoint {url:?} has no host"))?;
+    let tls_target = match (uri.scheme_str(), tls) {
+        (Some("https"), Some(tls)) => Some(
+            tls_connector(host, tls).with_context(|| format!("invalid TLS settings for {url}"))?,
+        ),
+        (Some("https"), None) => {
+            bail!("endpoint {url:?} uses TLS, but no CA certificate is configured")
         }
-        (Some("https"), None) => bail!("endpoint {url:?}: no authority is configured for TLS"),
         (Some("http"), _) => None,
-        _ => bail!("endpoint {url:?} begins with neither https:// nor http://"),
+        _ => bail!("endpoint {url:?} must start with https:// or http://"),
     };
-    // TLS is not left to tonic, since what leaves together has to be gathered before it is encrypted.
-    let port = uri.port_u16().unwrap_or(if secure.is_some() { 443 } else { 80 });
-    let (executor, turns) = crate::net::inline_executor::together();
-    #[allow(clippy::disallowed_methods)] // ends with the channel, as tonic's own tasks do
-    tokio::spawn(turns);
+
+    // TLS is set up here instead of by tonic, because writes must be coalesced before encryption.
+    let port = uri.port_u16().unwrap_or(if tls_target.is_some() { 443 } else { 80 });
+    let (executor, driver) = crate::net::inline_executor::inline_executor();
+
+    #[allow(clippy::disallowed_methods)] // The task ends with the channel, like tonic's own tasks.
+    tokio::spawn(driver);
     let endpoint = Endpoint::from_shared(format!("http://{host}:{port}"))?
         .origin(uri)
         .executor(executor)
         .connect_timeout(CONNECT_TIMEOUT)
-        .http2_keep_alive_interval(pulse.every)
-        .keep_alive_timeout(pulse.timeout)
+        .http2_keep_alive_interval(keep_alive.interval)
+        .keep_alive_timeout(keep_alive.timeout)
         .keep_alive_while_idle(true);
+
     let mut tcp = HttpConnector::new();
     tcp.set_nodelay(true);
+
     let connector = tcp.map_err(BoxError::from).and_then(|io: TokioIo<TcpStream>| async move {
-        let io = match secure {
+        let io = match tls_target {
             Some((tls, name)) => Either::Left(tls.connect(name, io.into_inner()).await?),
             None => Either::Right(io.into_inner()),
         };
-        Ok::<_, BoxError>(TokioIo::new(Gathered::new(io)))
+        Ok::<_, BoxError>(TokioIo::new(CoalescingWriter::new(io)))
     });
+
     let channel = endpoint.connect_with_connector_lazy(connector);
     Ok(BoxCloneSyncService::new(channel.map_err(|error| TransportError(error.into()))))
 }
 
-/// How to encrypt towards `host`, and the name that its certificate must have.
-fn secure(host: &str, tls: &ClientTls) -> anyhow::Result<(TlsConnector, ServerName<'static>)> {
-    // Without one, those of the machine would be believed.
-    let mut authorities = CertificateDer::pem_slice_iter(tls.ca.as_bytes());
-    ensure!(authorities.next().is_some(), "authority: no CERTIFICATE block");
-    let mut config = crate::net::http_client::config(tls, false)?;
+/// Returns the TLS connector for `host` and the name to verify in its certificate.
+fn tls_connector(
+    host: &str,
+    tls: &ClientTls,
+) -> anyhow::Result<(TlsConnector, ServerName<'static>)> {
+    // An empty bundle would fall back to the system roots.
+    let mut ca_certs = CertificateDer::pem_slice_iter(tls.ca.as_bytes());
+    ensure!(ca_certs.next().is_some(), "CA certificate: no CERTIFICATE block");
+
+    let mut config = crate::net::http_client::client_tls_config(tls, false)?;
     config.alpn_protocols = vec![b"h2".to_vec()];
-    Ok((Arc::new(config).into(), tls.name(host)?))
+    Ok((Arc::new(config).into(), tls.expected_server_name(host)?))
 }
 
-/// Servers of which any will do, by their URLs. Clones share the list, which may change.
+/// The URLs of interchangeable servers. Clones share the list, which can be updated.
 #[derive(Debug, Clone, Default)]
-pub struct Servers(Arc<RwLock<Vec<String>>>);
+pub struct ServerList(Arc<RwLock<Vec<String>>>);
 
-impl Servers {
-    /// These servers.
+impl ServerList {
+    /// Creates a list from `urls`.
     #[must_use]
     pub fn new(urls: Vec<String>) -> Self {
         Self(Arc::new(RwLock::new(urls)))
@@ -132,50 +154,57 @@ impl Servers {
         *self.0.write() = urls;
     }
 
-    /// The server behind this one; the first behind the last.
-    fn after(&self, url: &str) -> Option<String> {
+    /// Returns the server after `url`, wrapping around.
+    fn next_after(&self, url: &str) -> Option<String> {
         let urls = self.0.read();
-        let at = urls.iter().position(|known| known == url).map_or(0, |at| at + 1);
-        urls.get(at).or_else(|| urls.first()).cloned()
+        let index = urls.iter().position(|known| known == url).map_or(0, |index| index + 1);
+        urls.get(index).or_else(|| urls.first()).cloned()
     }
 }
 
-/// A channel to one of `servers`, and to the next one when a call did not reach it. That call fails; its caller tries again
-/// anyway.
+/// Creates a channel to one of `servers` that fails over to the next after a transport error. The
+/// failed request is not retried; that is left to the caller.
 ///
 /// # Errors
-/// When there is none, or its URL or the certificates cannot be used.
-pub fn connect_any(servers: &Servers, tls: Option<&ClientTls>) -> anyhow::Result<Channel> {
-    let first = servers.after("").context("no server is known")?;
-    let channel = connect_with(&first, tls, QUICK)?;
+/// If the list is empty, or the first URL or the TLS settings are invalid.
+pub fn connect_any(servers: &ServerList, tls: Option<&ClientTls>) -> anyhow::Result<Channel> {
+    let first = servers.next_after("").context("no server URL is configured")?;
+    let channel = connect_with(&first, tls, FAILOVER_KEEP_ALIVE)?;
     let current = Arc::new(RwLock::new((first, channel)));
-    let (servers, tls) = (servers.clone(), tls.cloned().map(Arc::new));
+    let servers = servers.clone();
+    let tls = tls.cloned().map(Arc::new);
+
     Ok(BoxCloneSyncService::new(tower::service_fn(move |request: Request<Body>| {
         let (url, channel) = current.read().clone();
-        let (servers, tls, current) = (servers.clone(), tls.clone(), current.clone());
+        let servers = servers.clone();
+        let tls = tls.clone();
+        let current = current.clone();
+
         async move {
-            let answer = channel.oneshot(request).await;
-            if answer.is_err()
-                && let Some(next) = servers.after(&url)
-                && let Ok(channel) = connect_with(&next, tls.as_deref(), QUICK)
+            let response = channel.oneshot(request).await;
+            if response.is_err()
+                && let Some(next) = servers.next_after(&url)
+                && let Ok(channel) = connect_with(&next, tls.as_deref(), FAILOVER_KEEP_ALIVE)
             {
                 let mut current = current.write();
-                // Others may have noticed before.
+
+                // A concurrent request may have failed over already.
                 if current.0 == url {
-                    tracing::info!(lost = url, next, "another server is asked from now on");
+                    tracing::info!(lost = url, next, "failing over to another server");
                     *current = (next, channel);
                 }
             }
-            answer
+
+            response
         }
     })))
 }
 
-/// `channel` for a caller who proves itself by a bearer token.
+/// Wraps `channel` to send a bearer token with every request.
 ///
 /// # Errors
-/// When the token cannot stand in a header.
-pub fn bearing(channel: Channel, token: &str) -> anyhow::Result<Channel> {
+/// If the token is not a valid header value.
+pub fn with_bearer_token(channel: Channel, token: &str) -> anyhow::Result<Channel> {
     let mut value = HeaderValue::from_str(&format!("Bearer {token}")).context("token")?;
     value.set_sensitive(true);
     Ok(BoxCloneSyncService::new(channel.map_request(move |mut request: Request<Body>| {
@@ -184,11 +213,12 @@ pub fn bearing(channel: Channel, token: &str) -> anyhow::Result<Channel> {
     })))
 }
 
-/// The same with the token that a file has at the time of each call: a pod's is replaced before it expires.
-pub fn bearing_file(channel: Channel, path: std::path::PathBuf) -> Channel {
+/// Like `with_bearer_token`, but reads the token from `path` for each request, because projected
+/// service account tokens are rotated.
+pub fn with_bearer_token_file(channel: Channel, path: std::path::PathBuf) -> Channel {
     BoxCloneSyncService::new(tower::service_fn(move |request: Request<Body>| {
         let token = std::fs::read_to_string(&path).context("read the token");
-        let bearer = token.and_then(|token| bearing(channel.clone(), token.trim()));
+        let bearer = token.and_then(|token| with_bearer_token(channel.clone(), token.trim()));
         match bearer {
             Ok(bearer) => Either::Left(bearer.oneshot(request)),
             Err(error) => Either::Right(std::future::ready(Err(TransportError(error.into())))),
@@ -196,7 +226,8 @@ pub fn bearing_file(channel: Channel, path: std::path::PathBuf) -> Channel {
     }))
 }
 
-/// A channel that calls `routes` directly, with `caller` as an extension of every request.
+/// Creates an in-process channel that calls `routes` directly and adds `caller` as a request
+/// extension.
 pub fn in_memory<S, E>(routes: S, caller: E) -> Channel
 where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>

@@ -1,4 +1,5 @@
-//! HTTP requests to programs that are no part of the control plane: a scheduler's extender, webhooks, other API servers.
+//! An HTTP client for external services: admission webhooks, scheduler extenders and aggregated API
+//! servers.
 
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock, OnceLock};
@@ -29,21 +30,23 @@ use tower::util::BoxCloneSyncService;
 
 use crate::net::tls::{ClientTls, install_provider};
 
-/// The largest answer that is read.
-const ANSWER_BYTES_MAX: usize = 64 << 20;
+/// Maximum size of a response body.
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
-/// How long a connection is kept for the next request: less than servers are known to keep one that is idle.
-const IDLE_MAX: Duration = Duration::from_secs(4);
+/// How long an idle connection stays pooled. This is below the idle timeouts of common servers.
+const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// How many callees are remembered.
-const KEPT_MAX: usize = 256;
+/// Maximum number of cached clients.
+const MAX_CACHED_CLIENTS: usize = 256;
 
-/// Those who were asked before, with their connections.
-static KEPT: LazyLock<Mutex<HashMap<Way, Kept>>> = LazyLock::new(Mutex::default);
+/// One client, with its connection pool, per destination.
+static CLIENT_CACHE: LazyLock<Mutex<HashMap<ConnectionKey, PooledClient>>> =
+    LazyLock::new(Mutex::default);
 
-type Kept = Client<BoxCloneSyncService<Uri, TokioIo<Box<dyn Duplex>>, anyhow::Error>, Full<Bytes>>;
+type PooledClient =
+    Client<BoxCloneSyncService<Uri, TokioIo<Box<dyn Duplex>>, anyhow::Error>, Full<Bytes>>;
 
-/// A connection, encrypted or not.
+/// A bidirectional stream, with or without TLS.
 pub trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Duplex for S {}
@@ -54,61 +57,66 @@ impl Connection for Box<dyn Duplex> {
     }
 }
 
-/// Where a request goes.
+/// The destination of an HTTP request.
 #[derive(Debug, Clone, Copy)]
-pub struct Callee<'a> {
-    /// Its URL, by which it is known.
+pub struct HttpEndpoint<'a> {
+    /// The request URL.
     pub url: &'a str,
-    /// `host:port` to connect to, where that is not what the URL says.
+    /// The `host:port` to connect to instead of the URL's host.
     pub address: Option<&'a str>,
-    /// Whom to trust and what to show; `https` needs it.
+    /// The CA bundle and client certificate. Required for `https`.
     pub tls: Option<&'a ClientTls>,
-    /// Whether any certificate will do, as an `APIService` may say.
-    pub unproved: bool,
+    /// Accept any server certificate, like `insecureSkipTLSVerify` on an APIService.
+    pub insecure_skip_verify: bool,
 }
 
-impl Callee<'_> {
-    /// Connects, and proves who is there.
+impl HttpEndpoint<'_> {
+    /// Opens a connection and performs the TLS handshake.
     ///
     /// # Errors
-    /// When nobody is there, or somebody else.
+    /// If the URL is invalid, the connection fails or the server certificate is rejected.
     pub async fn connect(&self) -> anyhow::Result<Box<dyn Duplex>> {
-        self.way()?.connect().await
+        self.connection_key()?.connect().await
     }
 
-    fn way(&self) -> anyhow::Result<Way> {
+    fn connection_key(&self) -> anyhow::Result<ConnectionKey> {
         let uri: Uri = self.url.parse().with_context(|| format!("URL {:?}", self.url))?;
-        let host = uri.host().context("a host is missing")?.trim_matches(['[', ']']).to_owned();
+        let host = uri.host().context("the URL has no host")?.trim_matches(['[', ']']).to_owned();
         let secure = uri.scheme_str() == Some("https");
         let port = uri.port_u16().unwrap_or(if secure { 443 } else { 80 });
-        let tls =
-            if secure { Some(self.tls.context("https needs an authority")?.clone()) } else { None };
-        Ok(Way {
+
+        let tls = if secure {
+            Some(self.tls.context("an https URL requires a CA certificate")?.clone())
+        } else {
+            None
+        };
+
+        Ok(ConnectionKey {
             host,
             port,
             address: self.address.map(str::to_owned),
             tls,
-            unproved: self.unproved,
+            insecure_skip_verify: self.insecure_skip_verify,
         })
     }
 
-    /// Posts JSON and returns the status and the answer's body.
+    /// Posts JSON and returns the response status and body.
     ///
     /// # Errors
-    /// When there is no whole answer within `timeout`.
+    /// If the request fails or the response is not complete within `timeout`.
     pub async fn post(
         &self,
         body: Vec<u8>,
         timeout: Duration,
     ) -> anyhow::Result<(StatusCode, Bytes)> {
-        self.ask(Method::POST, &[], body, timeout).await
+        self.request(Method::POST, &[], body, timeout).await
     }
 
-    /// The same with any method, and more headers.
+    /// Like `post`, with any method and additional headers.
     ///
     /// # Errors
-    /// When there is no whole answer within `timeout`.
-    pub async fn ask(
+    /// If the request fails or the response is not complete within `timeout`.
+    pub async fn request(
         &self,
         method: Method,
         headers: &[(&str, &str)],
@@ -119,119 +127,143 @@ impl Callee<'_> {
             Method::POST => "Post",
             _ => "Get",
         };
-        let call = async { exchange(&self.way()?.kept(), self.url, method, headers, body).await };
+
+        let call = async {
+            send_request(&self.connection_key()?.pooled_client(), self.url, method, headers, body)
+                .await
+        };
+
         match tokio::time::timeout(timeout, call).await {
-            Ok(answer) => answer.with_context(|| format!("{verb} {:?}", self.url)),
+            Ok(response) => response.with_context(|| format!("{verb} {:?}", self.url)),
             Err(_) => bail!("{verb} {:?}: context deadline exceeded", self.url),
         }
     }
 }
 
-/// All that tells one connection from another.
+/// The settings that determine whether two requests can share a connection.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-struct Way {
+struct ConnectionKey {
     host: String,
     port: u16,
     address: Option<String>,
     tls: Option<ClientTls>,
-    unproved: bool,
+    insecure_skip_verify: bool,
 }
 
-impl Way {
+impl ConnectionKey {
     async fn connect(&self) -> anyhow::Result<Box<dyn Duplex>> {
         let stream = match &self.address {
             Some(address) => TcpStream::connect(address).await?,
             None => TcpStream::connect((self.host.as_str(), self.port)).await?,
         };
         stream.set_nodelay(true)?;
+
         let Some(tls) = &self.tls else { return Ok(Box::new(stream)) };
-        let connector = TlsConnector::from(Arc::new(config(tls, self.unproved)?));
-        Ok(Box::new(connector.connect(tls.name(&self.host)?, stream).await?))
+        let connector =
+            TlsConnector::from(Arc::new(client_tls_config(tls, self.insecure_skip_verify)?));
+        Ok(Box::new(connector.connect(tls.expected_server_name(&self.host)?, stream).await?))
     }
 
-    /// The client that keeps this way's connections.
-    fn kept(self) -> Kept {
-        let mut all = KEPT.lock();
-        if let Some(client) = all.get(&self) {
+    /// Returns the cached client for this destination, creating it if needed.
+    fn pooled_client(self) -> PooledClient {
+        let mut clients = CLIENT_CACHE.lock();
+        if let Some(client) = clients.get(&self) {
             return client.clone();
         }
-        // Certificates and addresses change: what is still in use comes back with its next request.
-        if all.len() >= KEPT_MAX {
-            all.clear();
+
+        // Certificates and addresses change over time. Clients still in use are recreated on
+        // demand.
+        if clients.len() >= MAX_CACHED_CLIENTS {
+            clients.clear();
         }
-        let way = self.clone();
+
+        let connection_key = self.clone();
         let connect = tower::service_fn(move |_: Uri| {
-            let way = way.clone();
-            async move { way.connect().await.map(TokioIo::new) }
+            let connection_key = connection_key.clone();
+            async move { connection_key.connect().await.map(TokioIo::new) }
         });
+
         let client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
-            .pool_idle_timeout(IDLE_MAX)
+            .pool_idle_timeout(POOL_IDLE_TIMEOUT)
             .build(BoxCloneSyncService::new(connect));
-        all.entry(self).or_insert(client).clone()
+        clients.entry(self).or_insert(client).clone()
     }
 }
 
-/// The authorities that this machine trusts.
-fn trusted() -> Arc<RootCertStore> {
-    static TRUSTED: OnceLock<Arc<RootCertStore>> = OnceLock::new();
+/// Returns the host's trusted root CAs.
+fn system_roots() -> Arc<RootCertStore> {
+    static SYSTEM_ROOTS: OnceLock<Arc<RootCertStore>> = OnceLock::new();
     let read = || {
         let mut roots = RootCertStore::empty();
-        let found = rustls_native_certs::load_native_certs();
-        for error in &found.errors {
-            tracing::info!(%error, "an authority of this machine cannot be read");
+        let loaded = rustls_native_certs::load_native_certs();
+        for error in &loaded.errors {
+            tracing::info!(%error, "failed to load a system CA certificate");
         }
-        let (_, ignored) = roots.add_parsable_certificates(found.certs);
-        tracing::debug!(known = roots.len(), ignored, "authorities of this machine");
+
+        let (_, ignored) = roots.add_parsable_certificates(loaded.certs);
+        tracing::debug!(known = roots.len(), ignored, "loaded system CA certificates");
         Arc::new(roots)
     };
-    TRUSTED.get_or_init(read).clone()
+    SYSTEM_ROOTS.get_or_init(read).clone()
 }
 
-/// How to encrypt. No authority stands for those that the machine trusts; `unproved` takes any certificate.
+/// Builds a rustls client configuration. An empty CA bundle means the system roots, and
+/// `insecure_skip_verify` accepts any certificate.
 ///
 /// # Errors
-/// When a certificate or key cannot be read.
-pub fn config(tls: &ClientTls, unproved: bool) -> anyhow::Result<ClientConfig> {
+/// If a certificate or key cannot be parsed.
+pub fn client_tls_config(
+    tls: &ClientTls,
+    insecure_skip_verify: bool,
+) -> anyhow::Result<ClientConfig> {
     install_provider();
-    let authorities = CertificateDer::pem_slice_iter(tls.ca.as_bytes());
-    let authorities = authorities.collect::<Result<Vec<_>, _>>().context("authority")?;
-    let usual = match (unproved, authorities.is_empty()) {
+    let ca_certs = CertificateDer::pem_slice_iter(tls.ca.as_bytes());
+    let ca_certs = ca_certs.collect::<Result<Vec<_>, _>>().context("invalid CA certificate")?;
+
+    let webpki = match (insecure_skip_verify, ca_certs.is_empty()) {
         (true, _) => None,
-        (false, true) => Some(WebPkiServerVerifier::builder(trusted()).build()?),
+        (false, true) => Some(WebPkiServerVerifier::builder(system_roots()).build()?),
         (false, false) => {
             let mut roots = RootCertStore::empty();
-            for cert in &authorities {
-                roots.add(cert.clone()).context("authority")?;
+            for cert in &ca_certs {
+                roots.add(cert.clone()).context("invalid CA certificate")?;
             }
             Some(WebPkiServerVerifier::builder(Arc::new(roots)).build()?)
         }
     };
-    let verifier = Arc::new(Verifier { usual, authorities });
+
+    let verifier = Arc::new(Verifier { webpki, ca_certs });
     let builder = ClientConfig::builder().dangerous().with_custom_certificate_verifier(verifier);
     let Some((cert, key)) = &tls.identity else { return Ok(builder.with_no_client_auth()) };
     let chain = CertificateDer::pem_slice_iter(cert.as_bytes()).collect::<Result<Vec<_>, _>>();
     let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).context("key")?;
+
     builder.with_client_auth_cert(chain.context("certificate")?, key).context("certificate")
 }
 
-/// Whom to believe, as Kubernetes' clients do.
+/// Verifies server certificates the way Kubernetes clients do.
 #[derive(Debug)]
 struct Verifier {
-    /// None takes every certificate: for probes, and servers whose registration says `insecureSkipTLSVerify`.
-    usual: Option<Arc<WebPkiServerVerifier>>,
-    /// Certificates that are trusted as they are, also where a server shows one of them as its own: many webhooks have
-    /// one that signed itself, which the usual verifier takes for an authority only.
-    authorities: Vec<CertificateDer<'static>>,
+    /// The standard verifier. `None` accepts every certificate, for probes and
+    /// `insecureSkipTLSVerify`.
+    webpki: Option<Arc<WebPkiServerVerifier>>,
+    /// The configured CA certificates, which are also accepted as server certificates. Many
+    /// webhooks use a self-signed certificate, which webpki accepts only as a CA.
+    ca_certs: Vec<CertificateDer<'static>>,
 }
 
-type Signed = Result<HandshakeSignatureValid, rustls::Error>;
+type SignatureResult = Result<HandshakeSignatureValid, rustls::Error>;
 
 impl Verifier {
-    /// The signature of a key that nobody vouches for proves nothing. Checking it would refuse certificates of version 1, as
-    /// `openssl x509 -req` makes them.
-    fn signed(&self, check: impl FnOnce(&WebPkiSupportedAlgorithms) -> Signed) -> Signed {
-        match self.usual {
+    /// Runs a handshake signature check, unless verification is disabled. A signature by an
+    /// unverified key proves nothing, and checking it would reject the X.509 v1 certificates that
+    /// `openssl x509 -req` creates.
+    fn verify_signature(
+        &self,
+        check: impl FnOnce(&WebPkiSupportedAlgorithms) -> SignatureResult,
+    ) -> SignatureResult {
+        match self.webpki {
             Some(_) => check(&default_provider().signature_verification_algorithms),
             None => Ok(HandshakeSignatureValid::assertion()),
         }
@@ -241,19 +273,20 @@ impl Verifier {
 impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
-        shown: &CertificateDer<'_>,
+        end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let Some(usual) = &self.usual else { return Ok(ServerCertVerified::assertion()) };
-        match usual.verify_server_cert(shown, intermediates, name, ocsp, now) {
-            // Dates are checked before what a certificate may be used for, and have an error of their own.
+        let Some(webpki) = &self.webpki else { return Ok(ServerCertVerified::assertion()) };
+        match webpki.verify_server_cert(end_entity, intermediates, name, ocsp, now) {
+            // webpki checks the validity period before the CA flag and reports it separately, so
+            // expired certificates do not get here.
             Err(rustls::Error::InvalidCertificate(CertificateError::Other(_)))
-                if self.authorities.contains(shown) =>
+                if self.ca_certs.contains(end_entity) =>
             {
-                verify_server_name(&ParsedCertificate::try_from(shown)?, name)?;
+                verify_server_name(&ParsedCertificate::try_from(end_entity)?, name)?;
                 Ok(ServerCertVerified::assertion())
             }
             verdict => verdict,
@@ -264,18 +297,22 @@ impl ServerCertVerifier for Verifier {
         &self,
         message: &[u8],
         cert: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Signed {
-        self.signed(|known| rustls::crypto::verify_tls12_signature(message, cert, signed, known))
+        signature: &DigitallySignedStruct,
+    ) -> SignatureResult {
+        self.verify_signature(|algorithms| {
+            rustls::crypto::verify_tls12_signature(message, cert, signature, algorithms)
+        })
     }
 
     fn verify_tls13_signature(
         &self,
         message: &[u8],
         cert: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Signed {
-        self.signed(|known| rustls::crypto::verify_tls13_signature(message, cert, signed, known))
+        signature: &DigitallySignedStruct,
+    ) -> SignatureResult {
+        self.verify_signature(|algorithms| {
+            rustls::crypto::verify_tls13_signature(message, cert, signature, algorithms)
+        })
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -283,8 +320,8 @@ impl ServerCertVerifier for Verifier {
     }
 }
 
-async fn exchange(
-    client: &Kept,
+async fn send_request(
+    client: &PooledClient,
     url: &str,
     method: Method,
     headers: &[(&str, &str)],
@@ -298,19 +335,21 @@ async fn exchange(
         .header(header::CONTENT_TYPE, "application/json")
         .header(header::ACCEPT, "application/json")
         .body(Full::new(Bytes::from(body)))?;
-    let (head, body) = client.request(request).await.map_err(plain)?.into_parts();
-    let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await;
+
+    let (head, body) = client.request(request).await.map_err(strip_outer_error)?.into_parts();
+    let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await;
     let body = body.map_err(|error| anyhow::anyhow!("{error}"))?;
     Ok((head.status, body.to_bytes()))
 }
 
-/// What went wrong, without the client's own word for it: "connection refused" says it all.
-fn plain(error: legacy::Error) -> anyhow::Error {
+/// Removes hyper's generic outer message, leaving the cause, such as "connection refused".
+fn strip_outer_error(error: legacy::Error) -> anyhow::Error {
     let mut error = anyhow::Error::new(error);
     let causes: Vec<String> = error.chain().skip(1).map(ToString::to_string).collect();
     if !causes.is_empty() {
         error = anyhow::anyhow!(causes.join(": "));
     }
+
     error
 }
 
@@ -323,10 +362,11 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn requests_share_a_connection_until_its_server_ends_it() {
+    async fn connection_is_reused_until_server_closes_it() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        // Answers two requests on each connection, with the connection's number.
+
+        // Serve two requests per connection, responding with the connection's number.
         let server = async {
             for number in 0..2 {
                 let (mut stream, _) = listener.accept().await.unwrap();
@@ -335,22 +375,28 @@ mod tests {
                     while !request.ends_with(b"{}") {
                         assert!(stream.read_buf(&mut request).await.unwrap() > 0);
                     }
-                    let answer = format!("HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n{number}");
-                    stream.write_all(answer.as_bytes()).await.unwrap();
+
+                    let response = format!("HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n{number}");
+                    stream.write_all(response.as_bytes()).await.unwrap();
                 }
             }
+
             drop(listener);
         };
+
         let url = "http://hook.example/check";
-        let callee = Callee { url, address: Some(&address), tls: None, unproved: false };
+        let endpoint =
+            HttpEndpoint { url, address: Some(&address), tls: None, insecure_skip_verify: false };
+
         let client = async {
             for expected in ["0", "0", "1", "1"] {
-                let answer = callee.post(b"{}".to_vec(), Duration::from_secs(5)).await.unwrap();
-                assert_eq!(answer, (StatusCode::OK, Bytes::from(expected)));
+                let response = endpoint.post(b"{}".to_vec(), Duration::from_secs(5)).await.unwrap();
+                assert_eq!(response, (StatusCode::OK, Bytes::from(expected)));
             }
         };
         tokio::join!(server, client);
-        let refused = callee.post(b"{}".to_vec(), Duration::from_secs(5)).await.unwrap_err();
+
+        let refused = endpoint.post(b"{}".to_vec(), Duration::from_secs(5)).await.unwrap_err();
         assert_eq!(
             format!("{refused:#}"),
             format!("Post {url:?}: Connection refused (os error 111)")
@@ -358,27 +404,30 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_that_signed_itself_is_believed_where_it_is_named() {
+    fn self_signed_server_cert_is_accepted_if_in_ca_bundle() {
         install_provider();
         let mut params = CertificateParams::new(vec!["hook.ns.svc".to_owned()]).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.not_after = rcgen::date_time_ymd(2030, 1, 1);
-        let own = params.self_signed(&KeyPair::generate().unwrap()).unwrap().der().clone();
-        let verifier = |authorities: Vec<CertificateDer<'static>>| {
+
+        let self_signed = params.self_signed(&KeyPair::generate().unwrap()).unwrap().der().clone();
+        let verifier = |ca_certs: Vec<CertificateDer<'static>>| {
             let mut roots = RootCertStore::empty();
-            roots.add(own.clone()).unwrap();
-            let usual = Some(WebPkiServerVerifier::builder(Arc::new(roots)).build().unwrap());
-            Verifier { usual, authorities }
+            roots.add(self_signed.clone()).unwrap();
+            let webpki = Some(WebPkiServerVerifier::builder(Arc::new(roots)).build().unwrap());
+            Verifier { webpki, ca_certs }
         };
+
         let check = |verifier: &Verifier, name: &'static str, year: u64| {
             let name = ServerName::try_from(name).unwrap();
             let now = UnixTime::since_unix_epoch(Duration::from_secs((year - 1970) * 31_557_600));
-            verifier.verify_server_cert(&own, &[], &name, &[], now).map(drop)
+            verifier.verify_server_cert(&self_signed, &[], &name, &[], now).map(drop)
         };
-        let named = verifier(vec![own.clone()]);
-        assert_eq!(check(&named, "hook.ns.svc", 2026), Ok(()));
-        assert!(check(&named, "other.ns.svc", 2026).is_err());
-        assert!(check(&named, "hook.ns.svc", 2031).is_err());
+
+        let trusting = verifier(vec![self_signed.clone()]);
+        assert_eq!(check(&trusting, "hook.ns.svc", 2026), Ok(()));
+        assert!(check(&trusting, "other.ns.svc", 2026).is_err());
+        assert!(check(&trusting, "hook.ns.svc", 2031).is_err());
         assert!(check(&verifier(Vec::new()), "hook.ns.svc", 2026).is_err());
     }
 }

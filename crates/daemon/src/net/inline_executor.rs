@@ -1,8 +1,10 @@
-//! Runs an HTTP/2 connection and its streams in one task, as long as that keeps up.
+//! Runs an HTTP/2 connection and its streams in a single task, as long as that task keeps up.
 //!
-//! hyper makes a task of every stream. Each then wakes another thread and takes the connection's state to another core, which
-//! costs more than a small request does. A connection that has much to do still gets all cores: its new streams become tasks.
-#![allow(clippy::disallowed_methods)] // stands in for hyper's executor
+//! By default hyper spawns a task per stream. Each wakes another thread and moves the connection's
+//! state to another core, which costs more than serving a small request. A busy connection still
+//! uses all cores, because its new streams are spawned as tasks.
+// This module replaces hyper's executor, so it spawns tasks directly.
+#![allow(clippy::disallowed_methods)]
 
 use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
@@ -21,84 +23,93 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 
 use crate::Tasks;
 
-/// After so long other tasks have their turn.
-const TURN: Duration = Duration::from_millis(1);
-/// When one round through the streams takes longer than that, new ones become tasks for so many times as long.
-const BUSY_ROUNDS: u32 = 2;
-/// Streams beyond these become tasks too.
-const SHARING_MAX: usize = 64;
+/// How long the driver runs before yielding to other tasks.
+const TIME_SLICE: Duration = Duration::from_millis(1);
+
+/// If one pass over the streams exceeds `TIME_SLICE`, new streams are spawned as tasks for this
+/// multiple of the pass's duration.
+const BUSY_PERIOD_FACTOR: u32 = 2;
+
+/// Maximum number of inline streams. Further streams are spawned as tasks.
+const MAX_INLINE_STREAMS: usize = 64;
 
 type Job = BoxFuture<'static, ()>;
 
-/// Runs the connection that `serve` makes with an executor for its streams. On a runtime of one thread nobody is woken: there
-/// they are tasks, and a connection of HTTP/1 is spared the turns.
-pub(crate) fn spawn<F>(tasks: &Tasks, serve: impl FnOnce(Together) -> F)
+/// Spawns the connection future that `serve` builds from an executor for its streams.
+///
+/// A single-threaded runtime has no cross-thread wakeups to avoid, so streams are ordinary tasks
+/// there, and HTTP/1 connections skip the driver's overhead.
+pub(crate) fn spawn<F>(tasks: &Tasks, serve: impl FnOnce(InlineExecutor) -> F)
 where
     F: Future<Output = ()> + Send + 'static,
 {
     if Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread {
-        tasks.job(serve(Together(None)));
+        tasks.spawn(serve(InlineExecutor(None)));
     } else {
-        let (executor, turns) = together();
+        let (executor, driver) = inline_executor();
         executor.clone().execute(serve(executor));
-        tasks.job(turns);
+        tasks.spawn(driver);
     }
 }
 
-/// An executor for one connection, and what runs the futures that it is given.
-pub(crate) fn together() -> (Together, Turns) {
-    // No more wait in it than a connection may have streams.
-    let (executor, given) = mpsc::unbounded();
-    let (jobs, bell) = Default::default();
-    (Together(Some(executor)), Turns { given, jobs, bell, busy_until: Instant::now() })
+/// Creates an executor for one connection, and the driver that polls its futures.
+pub(crate) fn inline_executor() -> (InlineExecutor, StreamDriver) {
+    // The connection's stream limit bounds this channel.
+    let (executor, incoming) = mpsc::unbounded();
+    let (jobs, waker) = Default::default();
+    (
+        InlineExecutor(Some(executor)),
+        StreamDriver { incoming, jobs, waker, busy_until: Instant::now() },
+    )
 }
 
-/// Hands futures to [`Turns`], if there are any.
+/// Passes futures to a `StreamDriver`, or spawns them if there is none.
 #[derive(Clone)]
-pub(crate) struct Together(Option<mpsc::UnboundedSender<Job>>);
+pub(crate) struct InlineExecutor(Option<mpsc::UnboundedSender<Job>>);
 
-impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Together {
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for InlineExecutor {
     fn execute(&self, job: F) {
         match &self.0 {
             // Fails only while the runtime shuts down.
-            Some(turns) => drop(turns.unbounded_send(Box::pin(job))),
+            Some(driver) => drop(driver.unbounded_send(Box::pin(job))),
             None => drop(tokio::spawn(job)),
         }
     }
 }
 
-/// Ends when no [`Together`] is left and the futures that it has kept have ended. One that panics ends alone.
-pub(crate) struct Turns {
-    given: mpsc::UnboundedReceiver<Job>,
+/// Polls the futures of an `InlineExecutor`. It completes once all executors are dropped and all
+/// inline futures have finished. A panic affects only the future that caused it.
+pub(crate) struct StreamDriver {
+    incoming: mpsc::UnboundedReceiver<Job>,
     jobs: FuturesUnordered<CatchUnwind<AssertUnwindSafe<Job>>>,
-    bell: Arc<Bell>,
+    waker: Arc<LocalWaker>,
     busy_until: Instant,
 }
 
-/// A waker that goes to the runtime only between turns.
+/// A waker that sets a flag during a poll, and wakes the Tokio task only between polls.
 #[derive(Default)]
-struct Bell {
-    rung: AtomicBool,
+struct LocalWaker {
+    woken: AtomicBool,
     task: AtomicWaker,
 }
 
-impl Wake for Bell {
+impl Wake for LocalWaker {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        self.rung.store(true, Ordering::SeqCst);
+        self.woken.store(true, Ordering::SeqCst);
         self.task.wake();
     }
 }
 
-impl Turns {
-    /// Takes new jobs, and polls those that were woken.
-    fn round(&mut self, cx: &mut Context<'_>, is_busy: bool) -> Poll<()> {
+impl StreamDriver {
+    /// Accepts new futures and polls those that were woken.
+    fn poll_streams(&mut self, cx: &mut Context<'_>, is_busy: bool) -> Poll<()> {
         let is_closed = loop {
-            match self.given.poll_next_unpin(cx) {
-                Poll::Ready(Some(job)) if is_busy || self.jobs.len() >= SHARING_MAX => {
+            match self.incoming.poll_next_unpin(cx) {
+                Poll::Ready(Some(job)) if is_busy || self.jobs.len() >= MAX_INLINE_STREAMS => {
                     tokio::spawn(job);
                 }
                 Poll::Ready(Some(job)) => self.jobs.push(AssertUnwindSafe(job).catch_unwind()),
@@ -110,30 +121,36 @@ impl Turns {
     }
 }
 
-impl Future for Turns {
+impl Future for StreamDriver {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        let (began, bell) = (Instant::now(), Waker::from(self.bell.clone()));
-        let is_busy = began < self.busy_until;
-        let mut round_began = began;
+        let poll_start = Instant::now();
+        let waker = Waker::from(self.waker.clone());
+        let is_busy = poll_start < self.busy_until;
+        let mut pass_start = poll_start;
+
         loop {
-            self.bell.task.take();
-            self.bell.rung.store(false, Ordering::SeqCst);
-            if self.round(&mut Context::from_waker(&bell), is_busy).is_ready() {
+            self.waker.task.take();
+            self.waker.woken.store(false, Ordering::SeqCst);
+
+            if self.poll_streams(&mut Context::from_waker(&waker), is_busy).is_ready() {
                 return Poll::Ready(());
             }
+
             let now = Instant::now();
-            let took = now - std::mem::replace(&mut round_began, now);
-            if took > TURN {
-                self.busy_until = now + took * BUSY_ROUNDS;
+            let pass_duration = now - std::mem::replace(&mut pass_start, now);
+            if pass_duration > TIME_SLICE {
+                self.busy_until = now + pass_duration * BUSY_PERIOD_FACTOR;
             }
-            if now - began > TURN {
+
+            if now - poll_start > TIME_SLICE {
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
-            self.bell.task.register(cx.waker());
-            if !self.bell.rung.load(Ordering::SeqCst) {
+
+            self.waker.task.register(cx.waker());
+            if !self.waker.woken.load(Ordering::SeqCst) {
                 return Poll::Pending;
             }
         }
@@ -147,33 +164,42 @@ mod tests {
 
     use super::*;
 
-    /// Gives it a job that tells in which task it runs.
-    fn task_of(executor: &Together) -> oneshot::Receiver<Id> {
-        let (tell, told) = oneshot::channel();
-        executor.execute(async { tell.send(tokio::task::id()).unwrap() });
-        told
+    /// Submits a future that reports the ID of the task it runs in.
+    fn report_task_id(executor: &InlineExecutor) -> oneshot::Receiver<Id> {
+        let (sender, receiver) = oneshot::channel();
+        executor.execute(async { sender.send(tokio::task::id()).unwrap() });
+        receiver
     }
 
     #[tokio::test]
-    async fn jobs_share_a_task_until_there_are_too_many() {
-        let (executor, turns) = together();
+    async fn streams_run_inline_up_to_limit() {
+        let (executor, driver) = inline_executor();
         executor.execute(async { panic!("alone") });
-        let jobs: Vec<_> = (0..SHARING_MAX).map(|_| task_of(&executor)).collect();
-        let shared = tokio::spawn(turns);
+
+        let jobs: Vec<_> = (0..MAX_INLINE_STREAMS).map(|_| report_task_id(&executor)).collect();
+        let shared = tokio::spawn(driver);
         let tasks = futures::future::try_join_all(jobs).await.unwrap();
-        assert_eq!(tasks.iter().filter(|task| **task == shared.id()).count(), SHARING_MAX - 1);
+
+        assert_eq!(
+            tasks.iter().filter(|task| **task == shared.id()).count(),
+            MAX_INLINE_STREAMS - 1
+        );
+
         drop(executor);
         shared.await.unwrap();
     }
 
     #[tokio::test]
-    async fn after_a_long_round_jobs_become_tasks() {
-        let (executor, turns) = together();
-        let (shared, (tell, told)) = (tokio::spawn(turns), oneshot::channel());
+    async fn slow_pass_spawns_new_streams_as_tasks() {
+        let (executor, driver) = inline_executor();
+        let shared = tokio::spawn(driver);
+        let (sender, receiver) = oneshot::channel();
+
         executor.clone().execute(async move {
-            std::thread::sleep(TURN * 300);
-            tell.send(task_of(&executor)).unwrap();
+            std::thread::sleep(TIME_SLICE * 300);
+            sender.send(report_task_id(&executor)).unwrap();
         });
-        assert_ne!(told.await.unwrap().await.unwrap(), shared.id());
+
+        assert_ne!(receiver.await.unwrap().await.unwrap(), shared.id());
     }
 }

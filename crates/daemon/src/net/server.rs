@@ -1,4 +1,5 @@
-//! The accept loop of every listener: TLS, HTTP/1.1 and HTTP/2 on one port, drained at shutdown.
+//! The accept loop shared by all listeners. It serves TLS, HTTP/1.1 and HTTP/2 on one port and
+//! drains connections on shutdown.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -21,50 +22,57 @@ use tokio_util::sync::CancellationToken;
 use tower::{Service, ServiceExt};
 
 use crate::context::Context;
-use crate::net::authority_fixup::Mended;
+use crate::net::authority_fixup::AuthorityFixup;
 use crate::net::channel::BoxError;
-use crate::net::inline_executor::{self, Together};
+use crate::net::inline_executor::{self, InlineExecutor};
 use crate::net::tls::Peer;
-use crate::net::write_coalescing::Gathered;
+use crate::net::write_coalescing::CoalescingWriter;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a connection may be without a request, and a request without the end of its head: as long as upstream
-/// keeps idle connections, on which clients rely who come back.
+
+/// How long a connection may be idle or take to send request headers. It matches upstream's idle
+/// timeout, which clients that reuse connections rely on.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(90);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Streams that one HTTP/2 connection may have open.
-const STREAMS_MAX: u32 = 10_000;
-/// Streams that a client may give up before they are taken; one that stops gives up all its watches at once.
-const GIVEN_UP_MAX: usize = 256;
 
-/// What a client may send ahead on one stream, and on all of a connection.
+/// Maximum number of concurrent streams per HTTP/2 connection.
+const MAX_CONCURRENT_STREAMS: u32 = 10_000;
+
+/// Maximum number of streams that a client may reset before they are accepted. A client that shuts
+/// down resets all its watches at once.
+const MAX_PENDING_RESET_STREAMS: usize = 256;
+
+/// The HTTP/2 flow-control windows, per stream and per connection.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
 
-/// What waits on one stream for a client that reads slowly.
-const STREAM_SEND_BYTES_MAX: usize = 128 << 10;
-/// What is kept of an HTTP/1.1 request whose headers are not all there.
-const HEADER_BYTES_MAX: usize = 64 << 10;
+/// Maximum data buffered per stream for a slow client.
+const MAX_STREAM_SEND_BUFFER_BYTES: usize = 128 << 10;
 
-/// Binds `address`; a plain-text listener is refused outside loopback.
+/// Maximum size of the read buffer, and thus of the headers, of an HTTP/1.1 request.
+const MAX_HEADER_BYTES: usize = 64 << 10;
+
+/// Binds a listener to `address`.
 ///
 /// # Errors
-/// When the address is taken, or not loopback and without TLS.
+/// If the address is in use, or if it is not a loopback address and `tls` is false.
 pub async fn bind(address: &str, tls: bool) -> anyhow::Result<TcpListener> {
     let listener =
         TcpListener::bind(address).await.with_context(|| format!("listen on {address}"))?;
     let local = listener.local_addr()?;
+
     if !tls && !local.ip().is_loopback() {
         anyhow::bail!("listen on {local}: plain text is for loopback only; configure TLS");
     }
+
     Ok(listener)
 }
 
-/// Serves `service` on `listener` until shutdown, then lets open requests end for a few seconds.
-/// Requests carry their [`Peer`] as an extension.
+/// Serves `service` on `listener` until shutdown, then drains open requests for a few seconds. Each
+/// request has its `Peer` as an extension.
 ///
 /// # Errors
-/// Never for a single connection; only when the listener itself breaks.
+/// Only if the listener itself fails, never because of a single connection.
 pub async fn serve<S, B>(
     listener: TcpListener,
     tls: Option<Arc<ServerConfig>>,
@@ -104,34 +112,36 @@ where
     S: Clone + Send + Sync + 'static,
     B: Body<Data: Send, Error: Into<BoxError>> + Send + 'static,
 {
-    accept(listener, &ctx, |stream, address| {
+    accept_loop(listener, &ctx, |stream, address| {
         let service = service.clone();
-        let make = move |peer: Peer| {
+        let make_service = move |peer: Peer| {
             TowerToHyperService::new(service.map_request(move |mut request: Request<Incoming>| {
                 request.extensions_mut().insert(peer.clone());
                 request
             }))
         };
-        serve_one(stream, address, tls.clone(), invalid_authority, make, &ctx);
+        serve_connection(stream, address, tls.clone(), invalid_authority, make_service, &ctx);
     })
     .await;
+
     Ok(())
 }
 
-/// Gives `take` each connection that comes until shutdown, and the address that it comes from.
-pub async fn accept(
+/// Accepts connections until shutdown and passes each, with its peer address, to `handle`.
+pub async fn accept_loop(
     listener: TcpListener,
     ctx: &Context,
-    mut take: impl FnMut(TcpStream, SocketAddr),
+    mut handle: impl FnMut(TcpStream, SocketAddr),
 ) {
     while let Some(accepted) = ctx.shutdown.run_until_cancelled(listener.accept()).await {
         match accepted {
-            // A socket of both families shows clients of IPv4 as addresses of IPv6.
+            // A dual-stack socket reports IPv4 clients as IPv4-mapped IPv6 addresses.
             Ok((stream, peer)) => {
-                take(stream, SocketAddr::new(peer.ip().to_canonical(), peer.port()))
+                handle(stream, SocketAddr::new(peer.ip().to_canonical(), peer.port()))
             }
             Err(error) => {
-                // Out of descriptors, most likely: give connections time to end.
+                // The likely cause is running out of file descriptors, so wait for connections to
+                // close.
                 tracing::warn!(%error, "accept failed");
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
@@ -139,13 +149,14 @@ pub async fn accept(
     }
 }
 
-/// Serves a connection from `peer` in a task of the current runtime, with the service that is made for who it proves to be.
-pub fn serve_one<S, B>(
+/// Serves one connection in a task on the current runtime. `make_service` receives the peer's
+/// identity after the TLS handshake.
+pub fn serve_connection<S, B>(
     stream: TcpStream,
     peer: SocketAddr,
     tls: Option<Arc<ServerConfig>>,
     invalid_authority: InvalidAuthority,
-    make: impl FnOnce(Peer) -> S + Send + 'static,
+    make_service: impl FnOnce(Peer) -> S + Send + 'static,
     ctx: &Context,
 ) where
     S: hyper::service::Service<
@@ -157,61 +168,67 @@ pub fn serve_one<S, B>(
     S: Send + 'static,
     B: Body<Data: Send, Error: Into<BoxError>> + Send + 'static,
 {
-    // A token of its own: it is locked at each turn of the connection.
+    // Use a child token, because it is locked on every poll of the connection.
     let shutdown = ctx.shutdown.child_token();
     inline_executor::spawn(&ctx.tasks, |executor| async move {
-        let served = async {
+        let connection = async {
             stream.set_nodelay(true)?;
-            let (link, proved): (Box<dyn Link>, _) = match tls {
+            let (io, identity): (Box<dyn ConnectionIo>, _) = match tls {
                 None => (Box::new(stream), Peer::new(None)),
-                Some(tls) => match shaken(stream, peer, &tls.into()).await? {
-                    Some((stream, proved)) => (Box::new(stream), proved),
+                Some(tls) => match tls_handshake(stream, peer, &tls.into()).await? {
+                    Some((stream, identity)) => (Box::new(stream), identity),
                     None => return Ok(()),
                 },
             };
-            let link = match invalid_authority {
-                InvalidAuthority::Reject => link,
-                InvalidAuthority::Repair => Box::new(Mended::new(link)),
+
+            let io = match invalid_authority {
+                InvalidAuthority::Reject => io,
+                InvalidAuthority::Repair => Box::new(AuthorityFixup::new(io)),
             };
-            http(link, make(proved), executor, shutdown).await
+            serve_http(io, make_service(identity), executor, shutdown).await
         };
-        if let Err(error) = served.await {
+
+        if let Err(error) = connection.await {
             tracing::debug!(%peer, error = format!("{error:#}"), "connection ended");
         }
     });
 }
 
-/// Encrypts a connection; none where the other end has gone, or cannot.
-async fn shaken(
+/// Performs the server side of the TLS handshake. Returns `None` if the client disconnects or the
+/// handshake fails.
+async fn tls_handshake(
     stream: TcpStream,
     peer: SocketAddr,
     acceptor: &TlsAcceptor,
 ) -> anyhow::Result<Option<(TlsStream<TcpStream>, Peer)>> {
-    let shaken = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream))
+    let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream))
         .await
-        .context("TLS handshake took too long")?;
-    let stream = match shaken {
+        .context("TLS handshake timed out")?;
+
+    let stream = match handshake {
         Ok(stream) => stream,
-        // Who only looks whether the port is open says nothing and goes.
+        // TCP health checks connect and close without sending anything.
         Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => return Ok(None),
         Err(error) => {
             tracing::info!(%peer, %error, "TLS handshake failed");
             return Ok(None);
         }
     };
+
     let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default();
-    let proved = Peer::new(certificates.first().map(|leaf| leaf.clone().into_owned()));
-    Ok(Some((stream, proved)))
+    let identity = Peer::new(certificates.first().map(|leaf| leaf.clone().into_owned()));
+    Ok(Some((stream, identity)))
 }
 
-/// A connection with TLS or without, so that the code of HTTP is there once.
-trait Link: AsyncRead + AsyncWrite + Unpin + Send {}
-impl<I: AsyncRead + AsyncWrite + Unpin + Send> Link for I {}
+/// A type-erased connection, so that the HTTP code is compiled only once for TLS and plain text.
+trait ConnectionIo: AsyncRead + AsyncWrite + Unpin + Send {}
 
-async fn http<S, B>(
-    io: Box<dyn Link>,
+impl<I: AsyncRead + AsyncWrite + Unpin + Send> ConnectionIo for I {}
+
+async fn serve_http<S, B>(
+    io: Box<dyn ConnectionIo>,
     service: S,
-    executor: Together,
+    executor: InlineExecutor,
     shutdown: CancellationToken,
 ) -> anyhow::Result<()>
 where
@@ -229,26 +246,30 @@ where
         .http1()
         .timer(TokioTimer::new())
         .header_read_timeout(HEADER_TIMEOUT)
-        .max_buf_size(HEADER_BYTES_MAX);
+        .max_buf_size(MAX_HEADER_BYTES);
+
     builder
         .http2()
         .timer(TokioTimer::new())
-        .max_concurrent_streams(STREAMS_MAX)
-        .max_pending_accept_reset_streams(GIVEN_UP_MAX)
+        .max_concurrent_streams(MAX_CONCURRENT_STREAMS)
+        .max_pending_accept_reset_streams(MAX_PENDING_RESET_STREAMS)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .max_send_buf_size(STREAM_SEND_BYTES_MAX)
+        .max_send_buf_size(MAX_STREAM_SEND_BUFFER_BYTES)
         .keep_alive_interval(Some(Duration::from_secs(30)));
-    let served = builder.serve_connection_with_upgrades(TokioIo::new(Gathered::new(io)), service);
-    let mut served = std::pin::pin!(served);
+
+    let connection =
+        builder.serve_connection_with_upgrades(TokioIo::new(CoalescingWriter::new(io)), service);
+    let mut connection = std::pin::pin!(connection);
+
     tokio::select! {
         biased;
-        end = served.as_mut() => end.map_err(|error| anyhow::anyhow!(error)),
+        result = connection.as_mut() => result.map_err(|error| anyhow::anyhow!(error)),
         () = shutdown.cancelled() => {
-            served.as_mut().graceful_shutdown();
-            match tokio::time::timeout(DRAIN_TIMEOUT, served).await {
-                Ok(end) => end.map_err(|error| anyhow::anyhow!(error)),
-                Err(_) => Ok(()), // streams without end, such as watches
+            connection.as_mut().graceful_shutdown();
+            match tokio::time::timeout(DRAIN_TIMEOUT, connection).await {
+                Ok(result) => result.map_err(|error| anyhow::anyhow!(error)),
+                Err(_) => Ok(()), // Long-running streams such as watches never finish.
             }
         }
     }
@@ -261,56 +282,64 @@ mod tests {
 
     use super::*;
 
-    /// A call of method POST for `/`, whose last header is `authority` as it is on the wire.
-    fn call(stream: u8, authority: &[u8]) -> Vec<u8> {
+    /// Builds a HEADERS frame for `POST /`, ending with the HPACK-encoded `authority`.
+    fn headers_frame(stream: u8, authority: &[u8]) -> Vec<u8> {
         let length = u8::try_from(3 + authority.len()).unwrap();
-        let ends = 0x4 | 0x1;
-        let head = [0, 0, length, 1, ends, 0, 0, 0, stream, 0x83, 0x86, 0x84];
+        let flags = 0x4 | 0x1;
+        let head = [0, 0, length, 1, flags, 0, 0, 0, stream, 0x83, 0x86, 0x84];
         [&head[..], authority].concat()
     }
 
     #[tokio::test]
-    async fn a_call_that_names_a_whole_url_as_its_authority_is_answered() {
+    async fn request_with_url_as_authority_is_served() {
         let ctx = Context::new(CancellationToken::new());
-        let answer = |request: Request<Incoming>| async move {
+        let handler = |request: Request<Incoming>| async move {
             let authority = request.uri().authority().map(ToString::to_string);
             Ok::<_, Infallible>(Response::new(authority.unwrap_or_default()))
         };
+
         let (mut client, server) = tokio::io::duplex(1 << 16);
-        let service = tower::service_fn(answer);
-        let (executor, turns) = inline_executor::together();
-        let served = http(
-            Box::new(Mended::new(server)),
+        let service = tower::service_fn(handler);
+        let (executor, driver) = inline_executor::inline_executor();
+
+        let connection = serve_http(
+            Box::new(AuthorityFixup::new(server)),
             TowerToHyperService::new(service),
             executor,
             ctx.shutdown.clone(),
         );
-        let asked = async {
+
+        let client_task = async {
             let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
             let literal = [&[0x41, 9][..], b"http://a1"].concat();
             let sent = [
                 &b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..],
                 &settings,
-                &call(1, &literal),
-                // The first entry of the table that both ends keep.
-                &call(3, &[0x80 | 62]),
+                &headers_frame(1, &literal),
+                // Refers to the first entry of the HPACK dynamic table.
+                &headers_frame(3, &[0x80 | 62]),
             ];
             client.write_all(&sent.concat()).await.unwrap();
+
             let mut bodies = Vec::new();
             while bodies.len() < 2 {
                 let mut head = [0; 9];
                 client.read_exact(&mut head).await.unwrap();
+
                 let mut body = vec![0; usize::from(u16::from_be_bytes([head[1], head[2]]))];
                 client.read_exact(&mut body).await.unwrap();
-                assert_ne!(head[3], 3, "the call was reset");
+                assert_ne!(head[3], 3, "the stream was reset");
+
                 if head[3] == 0 {
                     bodies.push(String::from_utf8(body).unwrap());
                 }
             }
+
             drop(client);
             bodies
         };
-        let (.., bodies) = tokio::join!(served, turns, asked);
+
+        let (.., bodies) = tokio::join!(connection, driver, client_task);
         assert_eq!(bodies, ["http---a1", "http---a1"]);
     }
 }

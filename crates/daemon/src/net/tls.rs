@@ -1,4 +1,4 @@
-//! TLS settings as daemons state them, and the rustls configurations made of them.
+//! TLS settings, and the rustls configurations built from them.
 
 use std::any::Any;
 use std::path::Path;
@@ -11,148 +11,161 @@ use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
 use serde::{Deserialize, Serialize};
 
-/// Files of one side of a TLS connection. Empty paths mean: not used.
+/// Paths of the PEM files for one side of a TLS connection. An empty path is unused.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct TlsFiles {
-    /// The authority that the other side's certificate must come from.
+    /// CA bundle used to verify the peer's certificate.
     pub ca: String,
-    /// Our certificate chain.
+    /// Certificate chain to present.
     pub cert: String,
-    /// Its key.
+    /// Private key for `cert`.
     pub key: String,
 }
 
-/// What a client presents and whom it trusts, as PEM text.
+/// A client's TLS credentials, as PEM text.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct ClientTls {
-    /// Authorities.
+    /// The CA bundle used to verify the server.
     pub ca: String,
-    /// Certificate chain and key.
+    /// The client certificate chain and private key.
     pub identity: Option<(String, String)>,
-    /// The name to expect in the server's certificate where it is not the URL's host.
+    /// The name to verify in the server's certificate, if it differs from the URL's host.
     pub server_name: Option<String>,
 }
 
 impl ClientTls {
-    /// The name to expect in the certificate of `host`, which is as a URL has it.
-    pub(crate) fn name(&self, host: &str) -> anyhow::Result<ServerName<'static>> {
+    /// Returns the name to verify for `host`, which may be a bracketed IPv6 address.
+    pub(crate) fn expected_server_name(&self, host: &str) -> anyhow::Result<ServerName<'static>> {
         let name = self.server_name.as_deref().unwrap_or(host);
         Ok(ServerName::try_from(name.trim_matches(['[', ']']).to_owned())?)
     }
 }
 
-/// What a server presents, and which clients it takes, as PEM text.
+/// A server's TLS credentials and client authentication policy, as PEM text.
 #[derive(Debug, Clone)]
 pub struct ServerTls {
-    /// Certificate chain.
+    /// The serving certificate chain.
     pub cert: String,
-    /// Its key.
+    /// The private key for `cert`.
     pub key: String,
-    /// Authorities of client certificates.
+    /// The CA bundle used to verify client certificates.
     pub client_ca: Option<String>,
-    /// Whether a client without a certificate is turned away at once.
+    /// Whether the handshake fails for clients without a certificate.
     pub client_required: bool,
 }
 
-/// The client of a connection, as an extension of its requests. Clones share it.
+/// The TLS identity of a connection's client, available as a request extension. Clones share it.
 #[derive(Debug, Clone)]
-pub struct Peer(Arc<Proved>);
+pub struct Peer(Arc<PeerState>);
 
 #[derive(Debug)]
-struct Proved {
+struct PeerState {
     certificate: Option<CertificateDer<'static>>,
-    /// What a service has read from it. What that is only the service knows.
-    named: OnceLock<Box<dyn Any + Send + Sync>>,
+    /// Per-connection data that the service derives from the certificate. Only the service knows
+    /// its type.
+    extension: OnceLock<Box<dyn Any + Send + Sync>>,
 }
 
 impl Peer {
     pub(crate) fn new(certificate: Option<CertificateDer<'static>>) -> Self {
-        Self(Arc::new(Proved { certificate, named: OnceLock::new() }))
+        Self(Arc::new(PeerState { certificate, extension: OnceLock::new() }))
     }
 
-    /// The certificate that it has proved to be its own.
+    /// Returns the client's verified leaf certificate, if it presented one.
     #[must_use]
     pub fn certificate(&self) -> Option<&CertificateDer<'static>> {
         self.0.certificate.as_ref()
     }
 
-    /// What is kept for all requests, made by `make` at the first request; none if it was of another type then.
-    pub fn get_or_make<T: Clone + Send + Sync + 'static>(
+    /// Returns the per-connection value, calling `init` on first use. Returns `None` if it was
+    /// initialized with another type.
+    pub fn get_or_init<T: Clone + Send + Sync + 'static>(
         &self,
-        make: impl FnOnce() -> T,
+        init: impl FnOnce() -> T,
     ) -> Option<T> {
-        self.0.named.get_or_init(|| Box::new(make())).downcast_ref().cloned()
+        self.0.extension.get_or_init(|| Box::new(init())).downcast_ref().cloned()
     }
 }
 
-fn read(path: &str) -> anyhow::Result<String> {
+fn read_pem(path: &str) -> anyhow::Result<String> {
     std::fs::read_to_string(Path::new(path)).with_context(|| format!("read {path}"))
 }
 
 impl TlsFiles {
-    /// Reads a client's side; `None` where nothing is configured.
+    /// Reads the client settings. Returns `None` if no CA is configured.
     ///
     /// # Errors
-    /// When a file cannot be read.
+    /// If a file cannot be read.
     pub fn client(&self) -> anyhow::Result<Option<ClientTls>> {
         if self.ca.is_empty() {
             return Ok(None);
         }
-        let identity =
-            if self.cert.is_empty() { None } else { Some((read(&self.cert)?, read(&self.key)?)) };
-        Ok(Some(ClientTls { ca: read(&self.ca)?, identity, server_name: None }))
+
+        let identity = if self.cert.is_empty() {
+            None
+        } else {
+            Some((read_pem(&self.cert)?, read_pem(&self.key)?))
+        };
+        Ok(Some(ClientTls { ca: read_pem(&self.ca)?, identity, server_name: None }))
     }
 
-    /// Reads a server's side; `None` where nothing is configured.
+    /// Reads the server settings. Returns `None` if no certificate is configured.
     ///
     /// # Errors
-    /// When a file cannot be read.
+    /// If a file cannot be read.
     pub fn server(&self) -> anyhow::Result<Option<ServerTls>> {
         if self.cert.is_empty() {
             return Ok(None);
         }
-        let client_ca = if self.ca.is_empty() { None } else { Some(read(&self.ca)?) };
+
+        let client_ca = if self.ca.is_empty() { None } else { Some(read_pem(&self.ca)?) };
         let client_required = client_ca.is_some();
-        let (cert, key) = (read(&self.cert)?, read(&self.key)?);
+        let cert = read_pem(&self.cert)?;
+        let key = read_pem(&self.key)?;
+
         Ok(Some(ServerTls { cert, key, client_ca, client_required }))
     }
 }
 
-/// Makes aws-lc the process's one crypto provider. Harmless when repeated.
+/// Installs aws-lc as the process-wide crypto provider. Safe to call repeatedly.
 pub fn install_provider() {
     let mut provider = rustls::crypto::aws_lc_rs::default_provider();
-    // What Go's TLS prefers too; a sixth cheaper than with 256 bits.
+
+    // Go's TLS also prefers AES-128, which costs about a sixth less than AES-256.
     let preferred = rustls::CipherSuite::TLS13_AES_128_GCM_SHA256;
     provider.cipher_suites.sort_by_key(|suite| suite.suite() != preferred);
-    // A second daemon in the same process finds it installed.
+
+    // Another daemon in this process may have installed it already.
     let _already = provider.install_default();
 }
 
-/// Makes the crypto provider draw its first random number, before which it measures the machine for some 50 ms. A server that
-/// does this beside its other preparations does not keep its first client waiting.
-pub fn prepare_random() {
+/// Seeds the crypto provider's random number generator, which takes about 50 ms. Calling this
+/// during startup keeps that delay out of the first handshake.
+pub fn seed_rng() {
     install_provider();
     let random = rustls::crypto::CryptoProvider::get_default().map(|p| p.secure_random);
     if let Some(Err(error)) = random.map(|random| random.fill(&mut [0; 1])) {
-        tracing::warn!(?error, "no random numbers yet");
+        tracing::warn!(?error, "failed to seed the random number generator");
     }
 }
 
 impl ServerTls {
-    /// The rustls form, offering HTTP/2 and HTTP/1.1.
+    /// Builds the rustls configuration, with ALPN for HTTP/2 and HTTP/1.1.
     ///
     /// # Errors
-    /// When the PEM text holds no usable certificate or key.
+    /// If a certificate or the key is missing or invalid.
     pub fn config(&self) -> anyhow::Result<Arc<ServerConfig>> {
         install_provider();
         let chain: Vec<CertificateDer<'static>> =
             CertificateDer::pem_slice_iter(self.cert.as_bytes())
                 .collect::<Result<_, _>>()
                 .context("server certificate")?;
+
         if chain.is_empty() {
             bail!("server certificate: no CERTIFICATE block");
         }
+
         let key = PrivateKeyDer::from_pem_slice(self.key.as_bytes()).context("server key")?;
         let builder = ServerConfig::builder();
         let builder = match &self.client_ca {
@@ -160,14 +173,16 @@ impl ServerTls {
             Some(ca) => {
                 let mut roots = RootCertStore::empty();
                 for cert in CertificateDer::pem_slice_iter(ca.as_bytes()) {
-                    roots.add(cert.context("client authority")?).context("client authority")?;
+                    roots.add(cert.context("invalid client CA")?).context("invalid client CA")?;
                 }
+
                 let verifier = WebPkiClientVerifier::builder(Arc::new(roots));
                 let verifier =
                     if self.client_required { verifier } else { verifier.allow_unauthenticated() };
-                builder.with_client_cert_verifier(verifier.build().context("client authority")?)
+                builder.with_client_cert_verifier(verifier.build().context("invalid client CA")?)
             }
         };
+
         let mut config = builder.with_single_cert(chain, key).context("server certificate")?;
         config.ignore_client_order = true;
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];

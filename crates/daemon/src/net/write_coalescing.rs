@@ -1,11 +1,11 @@
-//! Lets what many calls of a connection have to say leave together.
+//! Coalesces the writes of concurrent HTTP/2 streams.
 //!
-//! An HTTP/2 connection hands over each frame alone and flushes after it, which would be a TLS record and a way to the kernel
-//! for each answer and for each event of each watch. So frames are held, and the connection goes to the end of the queue
-//! of tasks once: those that are next in it have their turn, and what they have ready leaves with the first.
+//! hyper writes and flushes each frame separately, which would cost one TLS record and one system
+//! call per response and per watch event. This wrapper buffers frames and yields to the scheduler,
+//! so that other ready tasks can add their frames to the same write.
 //!
-//! A flush says that it is done before it is. It may, as the connection is woken then, and flushes at the end of each of
-//! its turns.
+//! A flush therefore reports success before the data is written. This is safe because the
+//! connection task is woken again and flushes at the end of every poll.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -14,63 +14,77 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf as _, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// What is held at most: what TLS takes at once. Larger writes are not copied.
-const HELD_BYTES_MAX: usize = 64 << 10;
-/// Who has more to say than this gets all the room at once.
-const LITTLE_BYTES: usize = 8 << 10;
-/// What is copied at once, by us and by TLS. For more glibc takes an instruction that crawls on AMD's Zen 3 and 4 when both buffers
-/// begin at nearly the same place in a page, as these do (glibc bug 30994): it was half the time of a list.
-const COPY_BYTES: usize = 2 << 10;
-/// Turns after which what is held leaves, whatever else comes.
-const TURNS_MAX: usize = 2;
+/// Maximum size of the buffer, which is the most that TLS accepts at once. Larger writes bypass it.
+const MAX_BUFFER_BYTES: usize = 64 << 10;
 
-/// A connection that lets other tasks have their turn before it writes.
-pub(crate) struct Gathered<I> {
+/// Initial buffer capacity. Beyond it, the buffer grows straight to `MAX_BUFFER_BYTES`.
+const INITIAL_BUFFER_BYTES: usize = 8 << 10;
+
+/// Maximum size of one copy, here and in TLS. For larger copies, glibc uses an instruction that is
+/// very slow on AMD Zen 3 and 4 if both buffers have similar page offsets, as these do (glibc bug
+/// 30994). That accounted for half the time of a list request.
+const MAX_COPY_BYTES: usize = 2 << 10;
+
+/// Number of polls after which the buffer is written even if more data keeps arriving.
+const MAX_DELAY_POLLS: usize = 2;
+
+/// A connection that buffers writes and yields to other tasks before sending them.
+pub(crate) struct CoalescingWriter<I> {
     io: I,
-    /// Whether it speaks HTTP/2, as the first byte tells.
-    is_shared: Option<bool>,
-    /// Turns that it waits at least. A client's body gets its room in the turn that writes the head, and is there two later.
-    turns_min: usize,
-    held: BytesMut,
-    /// Whether something was added since the last flush.
-    more: bool,
-    /// Turns that the connection has had since something is held: each begins with reading.
-    turns: usize,
+    /// Whether the connection uses HTTP/2. Detected from the first byte written.
+    is_http2: Option<bool>,
+    /// Minimum number of polls to wait. A client's request body is ready two polls after its
+    /// headers, because it gets flow-control capacity only when they are written.
+    min_delay_polls: usize,
+    buffer: BytesMut,
+    /// Whether data was added since the last flush.
+    has_new_data: bool,
+    /// Number of polls of the connection since the buffer became non-empty. Each poll starts with a
+    /// read.
+    polls_waited: usize,
 }
 
-impl<I: AsyncWrite + Unpin> Gathered<I> {
+impl<I: AsyncWrite + Unpin> CoalescingWriter<I> {
     pub(crate) fn new(io: I) -> Self {
-        Self { io, is_shared: None, turns_min: 1, held: BytesMut::new(), more: false, turns: 0 }
+        Self {
+            io,
+            is_http2: None,
+            min_delay_polls: 1,
+            buffer: BytesMut::new(),
+            has_new_data: false,
+            polls_waited: 0,
+        }
     }
 
-    /// Writes what is held.
-    fn send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let piece = if self.io.is_write_vectored() { COPY_BYTES } else { HELD_BYTES_MAX };
-        while !self.held.is_empty() {
-            let pieces: Vec<_> = self.held.chunks(piece).map(IoSlice::new).collect();
-            match ready!(Pin::new(&mut self.io).poll_write_vectored(cx, &pieces))? {
+    /// Writes the whole buffer to the underlying connection.
+    fn write_buffer(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let chunk_len = if self.io.is_write_vectored() { MAX_COPY_BYTES } else { MAX_BUFFER_BYTES };
+        while !self.buffer.is_empty() {
+            let chunks: Vec<_> = self.buffer.chunks(chunk_len).map(IoSlice::new).collect();
+            match ready!(Pin::new(&mut self.io).poll_write_vectored(cx, &chunks))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                written => self.held.advance(written),
+                written => self.buffer.advance(written),
             }
         }
-        self.turns = 0;
+
+        self.polls_waited = 0;
         Poll::Ready(Ok(()))
     }
 }
 
-impl<I: AsyncRead + Unpin> AsyncRead for Gathered<I> {
+impl<I: AsyncRead + Unpin> AsyncRead for CoalescingWriter<I> {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        this.turns += usize::from(!this.held.is_empty());
+        this.polls_waited += usize::from(!this.buffer.is_empty());
         Pin::new(&mut this.io).poll_read(cx, buf)
     }
 }
 
-impl<I: AsyncWrite + Unpin> AsyncWrite for Gathered<I> {
+impl<I: AsyncWrite + Unpin> AsyncWrite for CoalescingWriter<I> {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -81,22 +95,27 @@ impl<I: AsyncWrite + Unpin> AsyncWrite for Gathered<I> {
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        // The last flush of a turn has nothing new.
-        let more = std::mem::take(&mut this.more);
-        if !this.held.is_empty() && this.turns < TURNS_MAX && (more || this.turns < this.turns_min)
+
+        // The final flush of a poll has no new data.
+        let has_new_data = std::mem::take(&mut this.has_new_data);
+        if !this.buffer.is_empty()
+            && this.polls_waited < MAX_DELAY_POLLS
+            && (has_new_data || this.polls_waited < this.min_delay_polls)
         {
             cx.waker().wake_by_ref();
             return Poll::Ready(Ok(()));
         }
-        ready!(this.send(cx))?;
-        // Most connections are idle, and need no memory then.
-        this.held = BytesMut::new();
+
+        ready!(this.write_buffer(cx))?;
+
+        // Most connections are idle, so release the buffer.
+        this.buffer = BytesMut::new();
         Pin::new(&mut this.io).poll_flush(cx)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        ready!(this.send(cx))?;
+        ready!(this.write_buffer(cx))?;
         Pin::new(&mut this.io).poll_shutdown(cx)
     }
 
@@ -108,35 +127,50 @@ impl<I: AsyncWrite + Unpin> AsyncWrite for Gathered<I> {
         let this = self.get_mut();
         let bytes: usize = bufs.iter().map(|buf| buf.len()).sum();
         let first = bufs.iter().find_map(|buf| buf.first());
-        // A server begins with a frame, whose length begins with a zero; a client with a greeting. Answers of HTTP/1 do otherwise.
-        if this.is_shared.is_none() && first == Some(&b'P') {
-            this.turns_min = TURNS_MAX;
+
+        // In HTTP/2, a server starts with a frame whose first length byte is zero, and a client
+        // with the preface `PRI`. An HTTP/1 response starts with neither.
+        if this.is_http2.is_none() && first == Some(&b'P') {
+            this.min_delay_polls = MAX_DELAY_POLLS;
         }
-        let is_shared = *this.is_shared.get_or_insert(matches!(first, Some(0 | b'P')));
-        let is_direct = !is_shared || bytes >= HELD_BYTES_MAX;
-        if is_direct || this.held.len() == HELD_BYTES_MAX {
-            ready!(this.send(cx))?;
+
+        let is_http2 = *this.is_http2.get_or_insert(matches!(first, Some(0 | b'P')));
+        let is_direct = !is_http2 || bytes >= MAX_BUFFER_BYTES;
+        if is_direct || this.buffer.len() == MAX_BUFFER_BYTES {
+            ready!(this.write_buffer(cx))?;
         }
-        if is_direct && bufs.len() > 1 && bytes <= COPY_BYTES {
-            // A short answer in one piece: `send` is spared the way through the kernel's files that `writev` takes.
-            let (mut whole, mut end) = ([0; COPY_BYTES], 0);
+
+        if is_direct && bufs.len() > 1 && bytes <= MAX_COPY_BYTES {
+            // Join a short response into one buffer, because `send` avoids the kernel's VFS layer
+            // that `writev` goes through.
+            let mut joined = [0; MAX_COPY_BYTES];
+            let mut end = 0;
             for buf in bufs {
-                whole[end..end + buf.len()].copy_from_slice(buf);
+                joined[end..end + buf.len()].copy_from_slice(buf);
                 end += buf.len();
             }
-            return Pin::new(&mut this.io).poll_write(cx, &whole[..end]);
+
+            return Pin::new(&mut this.io).poll_write(cx, &joined[..end]);
         }
+
         if is_direct {
             return Pin::new(&mut this.io).poll_write_vectored(cx, bufs);
         }
-        let before = this.held.len();
-        let room = if before + bytes > LITTLE_BYTES { HELD_BYTES_MAX } else { LITTLE_BYTES };
-        this.held.reserve(room - before);
-        for buf in bufs.iter().flat_map(|buf| buf.chunks(COPY_BYTES)) {
-            this.held.extend_from_slice(&buf[..buf.len().min(room - this.held.len())]);
+
+        let before = this.buffer.len();
+        let capacity = if before + bytes > INITIAL_BUFFER_BYTES {
+            MAX_BUFFER_BYTES
+        } else {
+            INITIAL_BUFFER_BYTES
+        };
+        this.buffer.reserve(capacity - before);
+
+        for buf in bufs.iter().flat_map(|buf| buf.chunks(MAX_COPY_BYTES)) {
+            this.buffer.extend_from_slice(&buf[..buf.len().min(capacity - this.buffer.len())]);
         }
-        this.more = true;
-        Poll::Ready(Ok(this.held.len() - before))
+
+        this.has_new_data = true;
+        Poll::Ready(Ok(this.buffer.len() - before))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -151,11 +185,11 @@ mod tests {
 
     use super::*;
 
-    /// Keeps what reaches it, write by write.
+    /// A fake connection that records each write.
     #[derive(Default)]
-    struct Counted(Vec<Vec<u8>>);
+    struct RecordingIo(Vec<Vec<u8>>);
 
-    impl AsyncRead for Counted {
+    impl AsyncRead for RecordingIo {
         fn poll_read(
             self: Pin<&mut Self>,
             _: &mut Context<'_>,
@@ -165,7 +199,7 @@ mod tests {
         }
     }
 
-    impl AsyncWrite for Counted {
+    impl AsyncWrite for RecordingIo {
         fn poll_write(
             self: Pin<&mut Self>,
             _: &mut Context<'_>,
@@ -184,9 +218,10 @@ mod tests {
         }
     }
 
-    /// A turn of a connection of HTTP/2: it reads, flushes after each frame, and once more at its end.
-    fn turn(
-        io: &mut Gathered<Counted>,
+    /// Simulates one poll of an HTTP/2 connection: a read, a flush after each frame, and a final
+    /// flush.
+    fn poll_connection(
+        io: &mut CoalescingWriter<RecordingIo>,
         frames: &mut UnboundedReceiver<&'static [u8]>,
         cx: &mut Context<'_>,
     ) -> Poll<()> {
@@ -195,56 +230,60 @@ mod tests {
             assert!(Pin::new(&mut *io).poll_write(cx, frame).is_ready());
             assert!(Pin::new(&mut *io).poll_flush(cx).is_ready());
         }
+
         assert!(Pin::new(&mut *io).poll_flush(cx).is_ready());
         if io.io.0.is_empty() { Poll::Pending } else { Poll::Ready(()) }
     }
 
     #[tokio::test]
-    async fn what_others_have_ready_leaves_with_the_first() {
-        let (say, mut said) = unbounded_channel::<&[u8]>();
+    async fn frames_from_ready_tasks_are_coalesced() {
+        let (frame_tx, mut frame_rx) = unbounded_channel::<&[u8]>();
         let mut others = tokio::task::JoinSet::new();
         for frame in [b"\0a", b"\0b", b"\0c"] {
-            let say = say.clone();
-            others.spawn(async move { say.send(frame) });
+            let frame_tx = frame_tx.clone();
+            others.spawn(async move { frame_tx.send(frame) });
         }
-        let mut io = Gathered::new(Counted::default());
-        std::future::poll_fn(|cx| turn(&mut io, &mut said, cx)).await;
+
+        let mut io = CoalescingWriter::new(RecordingIo::default());
+        std::future::poll_fn(|cx| poll_connection(&mut io, &mut frame_rx, cx)).await;
         assert_eq!(io.io.0, [b"\0a\0b\0c"]);
     }
 
     #[test]
-    fn a_client_sends_head_and_body_at_once() {
-        let (say, mut said) = unbounded_channel::<&[u8]>();
-        let mut io = Gathered::new(Counted::default());
+    fn client_headers_and_body_are_coalesced() {
+        let (frame_tx, mut frame_rx) = unbounded_channel::<&[u8]>();
+        let mut io = CoalescingWriter::new(RecordingIo::default());
         let cx = &mut Context::from_waker(std::task::Waker::noop());
-        say.send(b"Phead").unwrap();
-        assert!(turn(&mut io, &mut said, cx).is_pending());
-        assert!(turn(&mut io, &mut said, cx).is_pending());
-        say.send(b"body").unwrap();
-        assert!(turn(&mut io, &mut said, cx).is_ready());
+        frame_tx.send(b"Phead").unwrap();
+        assert!(poll_connection(&mut io, &mut frame_rx, cx).is_pending());
+        assert!(poll_connection(&mut io, &mut frame_rx, cx).is_pending());
+        frame_tx.send(b"body").unwrap();
+        assert!(poll_connection(&mut io, &mut frame_rx, cx).is_ready());
         assert_eq!(io.io.0, [b"Pheadbody"]);
     }
 
     #[tokio::test]
-    async fn nothing_stays_behind_at_the_end_and_nothing_of_other_protocols_is_held() {
-        let mut io = Gathered::new(Counted::default());
+    async fn shutdown_flushes_and_http1_is_not_buffered() {
+        let mut io = CoalescingWriter::new(RecordingIo::default());
         io.write_all(b"\0last").await.unwrap();
         assert!(io.io.0.is_empty());
         io.shutdown().await.unwrap();
         assert_eq!(io.io.0, [b"\0last"]);
-        let mut io = Gathered::new(Counted::default());
+
+        let mut io = CoalescingWriter::new(RecordingIo::default());
         io.write_all(b"HTTP/1.1 200 OK").await.unwrap();
         assert_eq!(io.io.0, [b"HTTP/1.1 200 OK"]);
     }
 
     #[tokio::test]
-    async fn a_long_answer_leaves_in_full_pieces() {
-        let all: Vec<u8> = (0..=250).cycle().take(2 * HELD_BYTES_MAX + 7).collect();
-        let mut io = Gathered::new(Counted::default());
-        for frame in all.chunks(16_393) {
+    async fn large_response_is_written_in_full_buffers() {
+        let data: Vec<u8> = (0..=250).cycle().take(2 * MAX_BUFFER_BYTES + 7).collect();
+        let mut io = CoalescingWriter::new(RecordingIo::default());
+        for frame in data.chunks(16_393) {
             io.write_all(frame).await.unwrap();
         }
+
         io.shutdown().await.unwrap();
-        assert_eq!(io.io.0, all.chunks(HELD_BYTES_MAX).collect::<Vec<_>>());
+        assert_eq!(io.io.0, data.chunks(MAX_BUFFER_BYTES).collect::<Vec<_>>());
     }
 }

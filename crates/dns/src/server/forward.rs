@@ -1,4 +1,4 @@
-//! Names that are not the cluster's: asked of other servers, whose answers are kept for a while.
+//! Forwards names outside the cluster domain to upstream resolvers and caches the responses.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -13,162 +13,191 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::sync::Semaphore;
 
-use super::{Sections, UDP_BYTES_MAX, plain};
+use super::{ResponseSections, UDP_BYTES_MAX, normalize_name};
 
-/// Questions waiting for other servers at a time.
+/// Maximum number of concurrent upstream queries.
 const FORWARDED_MAX: usize = 1000;
-/// Other servers that are tried for one question.
+
+/// Maximum number of resolvers tried per query.
 const UPSTREAMS_MAX: usize = 3;
 const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
-/// For so long others go before one that has not answered.
-const SILENT_FOR: Duration = Duration::from_secs(60);
-/// How long an answer is kept at most, how many are, and of how many records.
-const KEPT_S_MAX: u32 = 30;
-const KEPT_MAX: usize = 4096;
-const KEPT_RECORDS_MAX: usize = 32;
 
-/// Who is asked about the names in each domain; the empty one has all that are in no other.
-pub type Servers = BTreeMap<String, Vec<SocketAddr>>;
+/// How long a resolver that timed out is tried last.
+const UNRESPONSIVE_PENALTY: Duration = Duration::from_secs(60);
 
-/// The other servers, and what they said lately.
-pub(super) struct Upstream {
-    pub(super) servers: Servers,
+/// Cache limits: TTL in seconds, number of entries, and records per entry.
+const CACHE_TTL_S_MAX: u32 = 30;
+const CACHE_ENTRIES_MAX: usize = 4096;
+const CACHE_RECORDS_MAX: usize = 32;
+
+/// Upstream resolvers by domain. The empty domain is the default.
+pub type ResolversByDomain = BTreeMap<String, Vec<SocketAddr>>;
+
+/// The forwarder and its response cache.
+pub(super) struct Forwarder {
+    pub(super) servers: ResolversByDomain,
     forwarded: Semaphore,
-    /// Each answer with the time when it is too old.
-    kept: Mutex<HashMap<(String, RecordType), (Sections, Duration)>>,
-    /// When each last gave no answer.
-    silent: Mutex<HashMap<SocketAddr, Duration>>,
+    /// Cached responses with their expiry times.
+    cache: Mutex<HashMap<(String, RecordType), (ResponseSections, Duration)>>,
+    /// When each resolver last timed out.
+    timed_out: Mutex<HashMap<SocketAddr, Duration>>,
     clock: Clock,
 }
 
-impl Sections {
+impl ResponseSections {
     fn records(&mut self) -> impl Iterator<Item = &mut Record> {
         self.answers.iter_mut().chain(&mut self.authority).chain(&mut self.additional)
     }
 
-    /// For how long it may be kept; a "no" says that in its SOA (RFC 2308).
-    fn life(&mut self) -> Option<Duration> {
+    /// Returns the cache TTL, or `None` if the response is not cacheable. Negative responses use
+    /// their SOA (RFC 2308).
+    fn cache_ttl(&mut self) -> Option<Duration> {
         let is_answer = matches!(self.code, ResponseCode::NoError | ResponseCode::NXDomain);
-        let fit = is_answer && self.records().count() <= KEPT_RECORDS_MAX;
-        let lives = self.records().map(|record| match &record.data {
+        let cacheable = is_answer && self.records().count() <= CACHE_RECORDS_MAX;
+        let ttls = self.records().map(|record| match &record.data {
             RData::SOA(start) => record.ttl.min(start.minimum),
             _ => record.ttl,
         });
-        lives.min().filter(|_| fit).map(|life_s| Duration::from_secs(life_s.min(KEPT_S_MAX).into()))
+
+        ttls.min()
+            .filter(|_| cacheable)
+            .map(|ttl_s| Duration::from_secs(ttl_s.min(CACHE_TTL_S_MAX).into()))
     }
 }
 
-impl Upstream {
-    pub(super) fn new(mut servers: Servers, clock: Clock) -> Self {
+impl Forwarder {
+    pub(super) fn new(mut servers: ResolversByDomain, clock: Clock) -> Self {
         servers.retain(|_, servers| !servers.is_empty());
-        let (kept, silent) = Default::default();
-        Self { servers, forwarded: Semaphore::new(FORWARDED_MAX), kept, silent, clock }
+        let (cache, timed_out) = Default::default();
+        Self { servers, forwarded: Semaphore::new(FORWARDED_MAX), cache, timed_out, clock }
     }
 
-    /// What the servers of the nearest domain say.
-    pub(super) async fn answer(&self, question: Question) -> Sections {
-        let (key, now) = ((plain(question.name()), question.query_type()), self.clock.monotonic());
-        let known = self.kept.lock().get(&key).filter(|(_, until)| now < *until).cloned();
-        if let Some((mut said, until)) = known {
-            let left_s = u32::try_from(until.saturating_sub(now).as_secs()).unwrap_or(0);
-            said.records().for_each(|record| record.ttl = left_s);
-            return said;
+    /// Resolves a query from the cache, or through the resolvers of the longest matching domain.
+    pub(super) async fn resolve(&self, question: Question) -> ResponseSections {
+        let key = (normalize_name(question.name()), question.query_type());
+        let now = self.clock.monotonic();
+        let cached = self.cache.lock().get(&key).filter(|(_, until)| now < *until).cloned();
+
+        if let Some((mut sections, until)) = cached {
+            let remaining_s = u32::try_from(until.saturating_sub(now).as_secs()).unwrap_or(0);
+            sections.records().for_each(|record| record.ttl = remaining_s);
+            return sections;
         }
-        let Some(servers) = self.nearest(&key.0) else {
-            return Sections::failed(ResponseCode::Refused);
+
+        let Some(servers) = self.resolvers_for(&key.0) else {
+            return ResponseSections::failed(ResponseCode::Refused);
         };
-        let mut said = self.ask(servers, question).await;
-        if let Some(life) = said.life() {
-            let mut kept = self.kept.lock();
-            if kept.len() >= KEPT_MAX {
-                kept.clear();
+
+        let mut sections = self.query_resolvers(servers, question).await;
+        if let Some(ttl) = sections.cache_ttl() {
+            let mut cache = self.cache.lock();
+            if cache.len() >= CACHE_ENTRIES_MAX {
+                cache.clear();
             }
-            kept.insert(key, (said.clone(), now + life));
+            cache.insert(key, (sections.clone(), now + ttl));
         }
-        said
+
+        sections
     }
 
-    fn nearest(&self, name: &str) -> Option<&Vec<SocketAddr>> {
+    fn resolvers_for(&self, name: &str) -> Option<&Vec<SocketAddr>> {
         let domains = std::iter::successors(Some(name), |name| Some(name.split_once('.')?.1));
         domains.chain([""]).find_map(|domain| self.servers.get(domain))
     }
 
-    /// Asks servers in turn, those last that were silent most recently.
-    async fn ask(&self, servers: &[SocketAddr], question: Question) -> Sections {
+    /// Tries resolvers in order, with those that recently timed out last.
+    async fn query_resolvers(
+        &self,
+        servers: &[SocketAddr],
+        question: Question,
+    ) -> ResponseSections {
         let Ok(_permit) = self.forwarded.try_acquire() else {
-            tracing::warn!(most = FORWARDED_MAX, "too many questions wait for other servers");
-            return Sections::failed(ResponseCode::ServFail);
+            tracing::warn!(most = FORWARDED_MAX, "too many concurrent upstream queries");
+            return ResponseSections::failed(ResponseCode::ServFail);
         };
+
         let now = self.clock.monotonic();
-        let lately = |since: &Duration| now < *since + SILENT_FOR;
+        let is_recent = |since: &Duration| now < *since + UNRESPONSIVE_PENALTY;
         let mut servers = servers.to_vec();
-        servers.sort_by_cached_key(|server| self.silent.lock().get(server).copied().filter(lately));
+        servers.sort_by_cached_key(|server| {
+            self.timed_out.lock().get(server).copied().filter(is_recent)
+        });
+
         for server in servers.iter().take(UPSTREAMS_MAX) {
             let exchange = exchange(*server, question.clone());
             match tokio::time::timeout(UPSTREAM_TIMEOUT, exchange).await {
                 Ok(Ok(message)) if message.metadata.response_code != ResponseCode::ServFail => {
-                    return Sections {
+                    return ResponseSections {
                         code: message.metadata.response_code,
-                        ours: false,
+                        authoritative: false,
                         answers: message.answers,
                         authority: message.authorities,
                         additional: message.additionals,
                     };
                 }
-                Ok(Ok(_)) => tracing::debug!(%server, "the other server failed"),
+                Ok(Ok(_)) => tracing::debug!(%server, "upstream resolver returned SERVFAIL"),
                 Ok(Err(error)) => {
-                    tracing::debug!(%server, error = format!("{error:#}"), "no use asking");
+                    tracing::debug!(%server, error = format!("{error:#}"), "upstream query failed");
                 }
                 Err(_) => {
-                    tracing::debug!(%server, "no answer in time");
-                    self.silent.lock().insert(*server, self.clock.monotonic());
+                    tracing::debug!(%server, "upstream query timed out");
+                    self.timed_out.lock().insert(*server, self.clock.monotonic());
                 }
             }
         }
-        Sections::failed(ResponseCode::ServFail)
+
+        ResponseSections::failed(ResponseCode::ServFail)
     }
 }
 
-/// One question to one server: by UDP, and by TCP if the answer is too long for that.
+/// Sends a query over UDP, and repeats it over TCP if the response is truncated.
 async fn exchange(server: SocketAddr, question: Question) -> anyhow::Result<Message> {
     let mut message = Message::query();
     message.metadata.recursion_desired = true;
     message.add_query(question);
+
     let mut edns = Edns::new();
     edns.set_max_payload(UDP_BYTES_MAX);
     message.set_edns(edns);
-    let bytes = message.to_vec().context("encode question")?;
+
+    let bytes = message.to_vec().context("encode query")?;
     let any: SocketAddr = match server {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
         SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
     };
-    // A socket of its own, thus a port of its own, makes answers hard to forge.
+
+    // A new socket per query randomizes the source port, which makes spoofing hard.
     let socket = UdpSocket::bind(any).await.context("open socket")?;
     socket.connect(server).await.context("connect")?;
-    socket.send(&bytes).await.context("ask")?;
+    socket.send(&bytes).await.context("send query")?;
+
     let mut buffer = [0; UDP_BYTES_MAX as usize];
-    let answer = loop {
-        let length = socket.recv(&mut buffer).await.context("wait for the answer")?;
-        let answer = Message::from_vec(&buffer[..length]);
-        match answer {
-            Ok(answer) if belongs(&answer, &message) => break answer,
-            _ => {} // not to our question
+    let response = loop {
+        let length = socket.recv(&mut buffer).await.context("receive response")?;
+        let response = Message::from_vec(&buffer[..length]);
+        match response {
+            Ok(response) if matches_query(&response, &message) => break response,
+            _ => {} // Ignore packets that do not match the query.
         }
     };
-    if !answer.metadata.truncation {
-        return Ok(answer);
+
+    if !response.metadata.truncation {
+        return Ok(response);
     }
+
     let mut stream = TcpStream::connect(server).await.context("connect by TCP")?;
-    stream.write_u16(u16::try_from(bytes.len())?).await.context("ask by TCP")?;
-    stream.write_all(&bytes).await.context("ask by TCP")?;
-    let length = stream.read_u16().await.context("answer by TCP")?;
+    stream.write_u16(u16::try_from(bytes.len())?).await.context("send query over TCP")?;
+    stream.write_all(&bytes).await.context("send query over TCP")?;
+
+    let length = stream.read_u16().await.context("read response over TCP")?;
     let mut buffer = vec![0; usize::from(length)];
-    stream.read_exact(&mut buffer).await.context("answer by TCP")?;
-    let answer = Message::from_vec(&buffer).context("answer by TCP")?;
-    anyhow::ensure!(belongs(&answer, &message), "the answer is to another question");
-    Ok(answer)
+    stream.read_exact(&mut buffer).await.context("read response over TCP")?;
+
+    let response = Message::from_vec(&buffer).context("parse TCP response")?;
+    anyhow::ensure!(matches_query(&response, &message), "the response does not match the query");
+    Ok(response)
 }
 
-fn belongs(answer: &Message, question: &Message) -> bool {
-    answer.metadata.id == question.metadata.id && answer.queries == question.queries
+fn matches_query(response: &Message, question: &Message) -> bool {
+    response.metadata.id == question.metadata.id && response.queries == question.queries
 }

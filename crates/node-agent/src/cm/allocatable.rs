@@ -1,6 +1,8 @@
-//! What of the machine is kept from pods: for its own programs, and so that it never runs out of anything.
+//! Node allocatable: system and kube reservations, and eviction thresholds.
 //!
-//! The settings are those of the kubelet's configuration; what is not set there has its defaults, but for the disk.
+//! The settings and defaults are the kubelet's, except for the default disk threshold.
+//!
+//! Upstream: `pkg/kubelet/cm/node_container_manager_linux.go` and `pkg/kubelet/eviction`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,265 +11,324 @@ use anyhow::{Context as _, bail, ensure};
 use apimachinery::quantity::Quantity;
 
 use crate::config::Config;
-use crate::host::cgroup::Limits;
-use crate::host::machine_info::Machine;
-use crate::pod::eviction::Short;
+use crate::host::cgroup::CgroupLimits;
+use crate::host::machine_info::MachineInfo;
+use crate::pod::eviction::EvictionSignal;
 use crate::pod::resources::cpu_shares;
 
-/// What runs out, by the names that thresholds have.
-const SIGNALS: [(&str, Short); 6] = [
-    ("memory.available", Short::Memory),
-    ("nodefs.available", Short::Disk),
-    ("nodefs.inodesFree", Short::Inodes),
-    ("imagefs.available", Short::ImageDisk),
-    ("imagefs.inodesFree", Short::ImageInodes),
-    ("pid.available", Short::Pids),
+/// The eviction signals by their configuration names.
+const SIGNALS: [(&str, EvictionSignal); 6] = [
+    ("memory.available", EvictionSignal::Memory),
+    ("nodefs.available", EvictionSignal::Disk),
+    ("nodefs.inodesFree", EvictionSignal::Inodes),
+    ("imagefs.available", EvictionSignal::ImageDisk),
+    ("imagefs.inodesFree", EvictionSignal::ImageInodes),
+    ("pid.available", EvictionSignal::Pids),
 ];
-/// What can be reserved, in the order of `kept`.
-const RESERVED: [&str; 4] = ["cpu", "memory", "ephemeral-storage", "pid"];
-const MEMORY_BYTES: i64 = 100 << 20;
-/// Upstream keeps a tenth of the disk free; of a large disk that is far more than a machine needs.
-const DISK_BYTES_MAX: i64 = 5 << 30;
-const DISK_PERCENT: f64 = 10.0;
-/// Upstream's part of files, and ours of processes.
-const OTHERS_PERCENT: f64 = 5.0;
 
-/// The least there may be of something.
+/// The resources that can be reserved, in the order of `NodeAllocatableConfig::reserved`.
+const RESERVABLE_RESOURCES: [&str; 4] = ["cpu", "memory", "ephemeral-storage", "pid"];
+const DEFAULT_MEMORY_THRESHOLD_BYTES: i64 = 100 << 20;
+
+/// Caps the default disk threshold. Upstream's 10% is excessive on a large disk.
+const MAX_DEFAULT_DISK_THRESHOLD_BYTES: i64 = 5 << 30;
+const DEFAULT_DISK_THRESHOLD_PERCENT: f64 = 10.0;
+
+/// The default threshold for inodes (as upstream) and PIDs (upstream has none).
+const DEFAULT_THRESHOLD_PERCENT: f64 = 5.0;
+
+/// An eviction threshold: the minimum that must stay available.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Least {
+enum Threshold {
     Amount(i64),
-    /// Of all there is.
+    /// A percentage of the capacity.
     Percent(f64),
 }
 
-impl Least {
+impl Threshold {
     fn parse(text: &str) -> Option<Self> {
         let Some(percent) = text.strip_suffix('%') else {
             return Quantity::parse(text)
                 .ok()
                 .map(|q| Self::Amount(q.value()))
-                .filter(|l| l.of(0) >= 0);
+                .filter(|l| l.resolve(0) >= 0);
         };
+
         let percent = percent.parse().ok().filter(|p| (0.0..=100.0).contains(p))?;
-        // As upstream has it, all is as good as nothing.
+
+        // As upstream, 100% disables the threshold.
         Some(Self::Percent(if percent < 100.0 { percent } else { 0.0 }))
     }
 
-    fn of(self, all: i64) -> i64 {
+    fn resolve(self, capacity: i64) -> i64 {
         match self {
             Self::Amount(amount) => amount,
-            Self::Percent(percent) => (all as f64 * percent / 100.0) as i64,
+            Self::Percent(percent) => (capacity as f64 * percent / 100.0) as i64,
         }
     }
 }
 
-/// What is kept from pods.
+/// The resource reservations and eviction thresholds of a node.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Reserve {
-    /// For the machine's own programs: thousandths of processors, bytes of memory and of disk, processes.
-    kept: [i64; 4],
-    /// From when on pods go at once.
-    hard: BTreeMap<Short, Least>,
-    /// From when on they go if it lasts so long.
-    soft: BTreeMap<Short, (Least, Duration)>,
-    /// How long pods get to end that go for a soft threshold; 0 for what they ask for.
-    grace_max_s: i64,
-    /// How long a node that ran short is said to.
-    transition: Duration,
+pub struct NodeAllocatableConfig {
+    /// The reserved millicores, memory bytes, disk bytes and PIDs.
+    reserved: [i64; 4],
+    /// The hard eviction thresholds.
+    hard: BTreeMap<EvictionSignal, Threshold>,
+    /// The soft eviction thresholds, with their grace periods.
+    soft: BTreeMap<EvictionSignal, (Threshold, Duration)>,
+    /// The maximum pod grace period for soft evictions. 0 uses the pod's own.
+    max_pod_grace_seconds: i64,
+    /// How long a pressure condition persists after the pressure has ended.
+    transition_period: Duration,
 }
 
-/// What a node has too little of.
+/// An eviction threshold that has been met.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Lack {
-    /// Of what.
-    pub short: Short,
-    /// How much there is.
+pub(crate) struct ThresholdMet {
+    /// The signal that crossed its threshold.
+    pub signal: EvictionSignal,
+    /// The available amount.
     pub available: i64,
-    /// How much there should be.
-    pub least: i64,
-    /// How long the pod gets that must go for it; none for as long as it asks for.
-    pub grace_s: Option<i64>,
+    /// The threshold amount.
+    pub threshold: i64,
+    /// The grace period for the evicted pod. `None` uses the pod's own.
+    pub grace_seconds: Option<i64>,
 }
 
-fn thresholds(
+fn parse_thresholds(
     key: &str,
     texts: &BTreeMap<String, String>,
-) -> anyhow::Result<BTreeMap<Short, Least>> {
-    let one = |(name, text): (&String, &String)| {
+) -> anyhow::Result<BTreeMap<EvictionSignal, Threshold>> {
+    let parse_entry = |(name, text): (&String, &String)| {
         let known = SIGNALS.iter().find(|(known, _)| known == name);
-        let (_, short) = known.with_context(|| {
-            format!("{key}: {name:?} is none of {}", SIGNALS.map(|(name, _)| name).join(", "))
+        let (_, signal) = known.with_context(|| {
+            format!("{key}: {name:?} is not one of {}", SIGNALS.map(|(name, _)| name).join(", "))
         })?;
-        let least = Least::parse(text);
+        let threshold = Threshold::parse(text);
+
         Ok((
-            *short,
-            least.with_context(|| {
-                format!("{key}: {name}: {text:?} is neither an amount nor a percentage")
+            *signal,
+            threshold.with_context(|| {
+                format!("{key}: {name}: {text:?} is neither a quantity nor a percentage")
             })?,
         ))
     };
-    texts.iter().map(one).collect()
+
+    texts.iter().map(parse_entry).collect()
 }
 
-impl Reserve {
-    /// Reads the settings.
+impl NodeAllocatableConfig {
+    /// Parses the reservation and eviction settings.
     ///
     /// # Errors
-    /// Which of them cannot be used, and why.
-    pub fn of(config: &Config) -> anyhow::Result<Self> {
-        let mut kept = [0_i64; 4];
+    /// If a setting is invalid. The message names it.
+    pub fn from_config(config: &Config) -> anyhow::Result<Self> {
+        let mut reserved = [0_i64; 4];
         for (key, list) in
             [("system_reserved", &config.system_reserved), ("kube_reserved", &config.kube_reserved)]
         {
             for (name, text) in list {
-                let Some(at) = RESERVED.iter().position(|known| known == name) else {
-                    bail!("{key}: {name:?} is none of {}", RESERVED.join(", "));
+                let Some(index) = RESERVABLE_RESOURCES.iter().position(|known| known == name)
+                else {
+                    bail!("{key}: {name:?} is not one of {}", RESERVABLE_RESOURCES.join(", "));
                 };
+
                 let amount = Quantity::parse(text).ok().filter(|amount| *amount >= Quantity::ZERO);
-                let amount =
-                    amount.with_context(|| format!("{key}: {name}: {text:?} is no amount"))?;
-                let amount = if at == 0 { amount.milli_value() } else { amount.value() };
-                kept[at] = kept[at].saturating_add(amount);
+                let amount = amount
+                    .with_context(|| format!("{key}: {name}: {text:?} is not a valid quantity"))?;
+                let amount = if index == 0 { amount.milli_value() } else { amount.value() };
+                reserved[index] = reserved[index].saturating_add(amount);
             }
         }
-        let cpus = i64::try_from(config.reserved()?.len()).unwrap_or(i64::MAX);
+
+        let cpus = i64::try_from(config.reserved_cpu_set()?.len()).unwrap_or(i64::MAX);
         if cpus > 0 {
-            // As upstream has it: the processors that are named count, and not how many were asked for.
-            kept[0] = cpus * 1000;
+            // As upstream, `reserved_cpus` overrides the reserved CPU quantity.
+            reserved[0] = cpus * 1000;
         }
+
         let graces = &config.eviction_soft_grace_period_s;
         let mut soft = BTreeMap::new();
-        for (short, least) in thresholds("eviction_soft", &config.eviction_soft)? {
-            let name = SIGNALS.iter().find(|(_, of)| *of == short).map_or("", |(name, _)| name);
-            let grace_s = graces.get(name);
-            let grace_s = grace_s
-                .with_context(|| format!("eviction_soft_grace_period_s: none for {name}"))?;
-            soft.insert(short, (least, Duration::from_secs((*grace_s).into())));
+        for (signal, threshold) in parse_thresholds("eviction_soft", &config.eviction_soft)? {
+            let name = SIGNALS
+                .iter()
+                .find(|(_, candidate)| *candidate == signal)
+                .map_or("", |(name, _)| name);
+
+            let grace_seconds = graces.get(name);
+            let grace_seconds = grace_seconds.with_context(|| {
+                format!("eviction_soft_grace_period_s: a grace period is required for {name}")
+            })?;
+            soft.insert(signal, (threshold, Duration::from_secs((*grace_seconds).into())));
         }
+
         if let Some(name) = graces.keys().find(|name| !config.eviction_soft.contains_key(*name)) {
-            bail!("eviction_soft_grace_period_s: eviction_soft has no {name:?}");
+            bail!("eviction_soft_grace_period_s: {name:?} has no threshold in eviction_soft");
         }
+
         Ok(Self {
-            kept,
-            hard: thresholds("eviction_hard", &config.eviction_hard)?,
+            reserved,
+            hard: parse_thresholds("eviction_hard", &config.eviction_hard)?,
             soft,
-            grace_max_s: config.eviction_max_pod_grace_period_s.into(),
-            transition: Duration::from_secs(config.eviction_pressure_transition_period_s.into()),
+            max_pod_grace_seconds: config.eviction_max_pod_grace_period_s.into(),
+            transition_period: Duration::from_secs(
+                config.eviction_pressure_transition_period_s.into(),
+            ),
         })
     }
 
-    /// The least there may be before pods go at once.
-    fn hard(&self, short: Short, all: i64) -> i64 {
-        if let Some(least) = self.hard.get(&short) {
-            return least.of(all);
+    /// Returns the configured or default hard threshold of a signal.
+    fn hard_threshold(&self, signal: EvictionSignal, capacity: i64) -> i64 {
+        if let Some(threshold) = self.hard.get(&signal) {
+            return threshold.resolve(capacity);
         }
-        match short {
-            Short::Memory => MEMORY_BYTES,
-            Short::Disk => Least::Percent(DISK_PERCENT).of(all).min(DISK_BYTES_MAX),
-            Short::ImageDisk => self.hard(Short::Disk, all),
-            Short::ImageInodes => self.hard(Short::Inodes, all),
-            Short::Inodes | Short::Pids => Least::Percent(OTHERS_PERCENT).of(all),
+
+        match signal {
+            EvictionSignal::Memory => DEFAULT_MEMORY_THRESHOLD_BYTES,
+            EvictionSignal::Disk => Threshold::Percent(DEFAULT_DISK_THRESHOLD_PERCENT)
+                .resolve(capacity)
+                .min(MAX_DEFAULT_DISK_THRESHOLD_BYTES),
+            EvictionSignal::ImageDisk => self.hard_threshold(EvictionSignal::Disk, capacity),
+            EvictionSignal::ImageInodes => self.hard_threshold(EvictionSignal::Inodes, capacity),
+            EvictionSignal::Inodes | EvictionSignal::Pids => {
+                Threshold::Percent(DEFAULT_THRESHOLD_PERCENT).resolve(capacity)
+            }
         }
     }
 
-    /// What pods may have of a machine together: thousandths of processors, bytes of memory and of disk.
+    /// Returns the allocatable millicores, memory bytes and disk bytes.
     #[must_use]
-    pub fn allocatable(&self, machine: &Machine) -> [i64; 3] {
-        let Machine { cpus, memory_bytes, disk_bytes, .. } = *machine;
-        let memory = self.memory(memory_bytes);
-        // What is set aside for huge pages is had as such only.
+    pub fn allocatable(&self, machine: &MachineInfo) -> [i64; 3] {
+        let MachineInfo { cpus, memory_bytes, disk_bytes, .. } = *machine;
+        let memory = self.reserved_memory(memory_bytes);
+
+        // Memory reserved for huge pages is not available as regular memory.
         let huge: i64 = machine.huge_pages.values().sum();
-        let disk = self.kept[2].saturating_add(self.hard(Short::Disk, disk_bytes));
-        [cpus * 1000 - self.kept[0], memory_bytes - huge - memory, disk_bytes - disk]
-            .map(|left| left.max(0))
+        let disk =
+            self.reserved[2].saturating_add(self.hard_threshold(EvictionSignal::Disk, disk_bytes));
+        [cpus * 1000 - self.reserved[0], memory_bytes - huge - memory, disk_bytes - disk]
+            .map(|remaining| remaining.max(0))
     }
 
-    /// How many bytes of a machine's memory are not for pods.
+    /// Returns the bytes of memory that are not allocatable.
     #[must_use]
-    pub fn memory(&self, all: i64) -> i64 {
-        self.kept[1].saturating_add(self.hard(Short::Memory, all))
+    pub fn reserved_memory(&self, capacity: i64) -> i64 {
+        self.reserved[1].saturating_add(self.hard_threshold(EvictionSignal::Memory, capacity))
     }
 
-    /// What the kernel lets pods have together: more than is dealt out, as those that take too much are to be told.
+    /// Returns the limits of the root pod cgroup. They exclude the eviction thresholds, so that
+    /// eviction starts before the kernel enforces the limit.
     ///
     /// # Errors
-    /// When less is there than is reserved.
-    pub fn limits(&self, machine: &Machine) -> anyhow::Result<Limits> {
-        let all = [machine.cpus * 1000, machine.memory_bytes, machine.disk_bytes, machine.pids];
-        for (at, name) in RESERVED.iter().enumerate() {
-            let (all, kept) = (all[at], self.kept[at]);
-            ensure!(kept <= all, "{kept} of {name} are reserved, and the machine has {all}");
+    /// If a reservation exceeds the capacity.
+    pub fn cgroup_limits(&self, machine: &MachineInfo) -> anyhow::Result<CgroupLimits> {
+        let capacity =
+            [machine.cpus * 1000, machine.memory_bytes, machine.disk_bytes, machine.pids];
+        for (index, name) in RESERVABLE_RESOURCES.iter().enumerate() {
+            let capacity = capacity[index];
+            let reserved = self.reserved[index];
+            ensure!(
+                reserved <= capacity,
+                "{reserved} of {name} are reserved, but the host has only {capacity}"
+            );
         }
-        // Said in any case: a group keeps what older settings have given it.
-        let left = |at: usize| Some(all[at] - self.kept[at]).filter(|left| *left > 0);
-        Ok(Limits {
-            cpu_shares: Some(cpu_shares(all[0] - self.kept[0])),
-            memory_bytes: left(1),
-            pids: left(3),
-            ..Limits::default()
+
+        // Always set the limits, because the cgroup keeps the values from an earlier configuration.
+        let remaining = |index: usize| {
+            Some(capacity[index] - self.reserved[index]).filter(|remaining| *remaining > 0)
+        };
+
+        Ok(CgroupLimits {
+            cpu_shares: Some(cpu_shares(capacity[0] - self.reserved[0])),
+            memory_bytes: remaining(1),
+            pids: remaining(3),
+            ..CgroupLimits::default()
         })
     }
 }
 
-/// Whether a node runs short, as it goes on. Times are those of a clock that never jumps.
+/// Tracks eviction signals over time. All times are monotonic.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Pressure {
-    /// Since when there is less than a soft threshold.
-    since: BTreeMap<Short, Duration>,
-    /// When there was last too little.
-    last: BTreeMap<Short, Duration>,
+pub(crate) struct PressureTracker {
+    /// When each soft threshold was first met.
+    soft_met_since: BTreeMap<EvictionSignal, Duration>,
+    /// When each signal was last under pressure.
+    last_observed: BTreeMap<EvictionSignal, Duration>,
 }
 
-impl Pressure {
-    /// Takes note of what the machine has at `now`, and returns what that is too little of. `images` is the machine with the disk
-    /// of its images.
+impl PressureTracker {
+    /// Records an observation and returns the thresholds that call for eviction. `images` describes
+    /// the image file system.
     pub(crate) fn observe(
         &mut self,
-        reserve: &Reserve,
-        machine: &Machine,
-        images: &Machine,
+        allocatable_config: &NodeAllocatableConfig,
+        machine: &MachineInfo,
+        images: &MachineInfo,
         now: Duration,
-    ) -> Vec<Lack> {
-        let mut lacks = Vec::new();
-        for (_, short) in SIGNALS {
-            let (available, all) = match short {
-                Short::Memory => (machine.available_bytes, machine.memory_bytes),
-                Short::Disk => (machine.disk_free_bytes, machine.disk_bytes),
-                Short::Inodes => (machine.inodes_free, machine.inodes),
-                Short::ImageDisk => (images.disk_free_bytes, images.disk_bytes),
-                Short::ImageInodes => (images.inodes_free, images.inodes),
-                Short::Pids => (machine.pids_free, machine.pids),
+    ) -> Vec<ThresholdMet> {
+        let mut thresholds_met = Vec::new();
+        for (_, signal) in SIGNALS {
+            let (available, capacity) = match signal {
+                EvictionSignal::Memory => (machine.available_bytes, machine.memory_bytes),
+                EvictionSignal::Disk => (machine.disk_free_bytes, machine.disk_bytes),
+                EvictionSignal::Inodes => (machine.inodes_free, machine.inodes),
+                EvictionSignal::ImageDisk => (images.disk_free_bytes, images.disk_bytes),
+                EvictionSignal::ImageInodes => (images.inodes_free, images.inodes),
+                EvictionSignal::Pids => (machine.pids_free, machine.pids),
             };
-            let least = reserve.hard(short, all);
-            let soft = reserve.soft.get(&short).map(|(least, grace)| (least.of(all), *grace));
-            let soft = soft.filter(|(least, _)| all > 0 && available < *least);
-            let since = soft.map(|_| *self.since.entry(short).or_insert(now));
+
+            let threshold = allocatable_config.hard_threshold(signal, capacity);
+            let soft = allocatable_config
+                .soft
+                .get(&signal)
+                .map(|(threshold, grace)| (threshold.resolve(capacity), *grace));
+
+            let soft = soft.filter(|(threshold, _)| capacity > 0 && available < *threshold);
+            let since = soft.map(|_| *self.soft_met_since.entry(signal).or_insert(now));
             if since.is_none() {
-                self.since.remove(&short);
+                self.soft_met_since.remove(&signal);
             }
-            // Where the two disks are one, volumes count against their pods whichever threshold is met.
-            let shared = (images.disk_bytes, images.inodes) == (machine.disk_bytes, machine.inodes);
-            let short = if short == Short::ImageDisk && shared { Short::Disk } else { short };
-            // The node's condition does not wait for the grace period: more pods would make it worse.
-            self.last.extend(soft.map(|_| (short, now)));
-            if all > 0 && available < least {
-                lacks.push(Lack { short, available, least, grace_s: Some(1) });
-            } else if let (Some((least, grace)), Some(since)) = (soft, since)
+
+            // If both file systems are the same, treat it as `nodefs`, so that volumes count
+            // against their pods.
+            let same_file_system =
+                (images.disk_bytes, images.inodes) == (machine.disk_bytes, machine.inodes);
+            let signal = if signal == EvictionSignal::ImageDisk && same_file_system {
+                EvictionSignal::Disk
+            } else {
+                signal
+            };
+
+            // Set the node condition without waiting for the grace period, so that no more pods are
+            // scheduled.
+            self.last_observed.extend(soft.map(|_| (signal, now)));
+            if capacity > 0 && available < threshold {
+                thresholds_met.push(ThresholdMet {
+                    signal,
+                    available,
+                    threshold,
+                    grace_seconds: Some(1),
+                });
+            } else if let (Some((threshold, grace)), Some(since)) = (soft, since)
                 && now.saturating_sub(since) >= grace
             {
-                let grace_s = Some(reserve.grace_max_s).filter(|most| *most > 0);
-                lacks.push(Lack { short, available, least, grace_s });
+                let grace_seconds =
+                    Some(allocatable_config.max_pod_grace_seconds).filter(|max| *max > 0);
+                thresholds_met.push(ThresholdMet { signal, available, threshold, grace_seconds });
             }
         }
-        self.last.extend(lacks.iter().map(|lack| (lack.short, now)));
-        self.last.retain(|_, last| now.saturating_sub(*last) <= reserve.transition);
-        lacks
+
+        self.last_observed.extend(thresholds_met.iter().map(|met| (met.signal, now)));
+        self.last_observed
+            .retain(|_, last| now.saturating_sub(*last) <= allocatable_config.transition_period);
+        thresholds_met
     }
 
-    /// What the node is said to run short of.
+    /// Returns the signals for which the node reports pressure.
     #[must_use]
-    pub(crate) fn lasting(&self) -> Vec<Short> {
-        self.last.keys().copied().collect()
+    pub(crate) fn active_signals(&self) -> Vec<EvictionSignal> {
+        self.last_observed.keys().copied().collect()
     }
 }
 
@@ -279,8 +340,8 @@ mod tests {
         pairs.iter().map(|(name, text)| ((*name).to_owned(), (*text).to_owned())).collect()
     }
 
-    fn machine() -> Machine {
-        Machine {
+    fn machine() -> MachineInfo {
+        MachineInfo {
             cpus: 4,
             memory_bytes: 8 << 30,
             available_bytes: 4 << 30,
@@ -288,85 +349,130 @@ mod tests {
             disk_free_bytes: 50 << 30,
             pids: 1000,
             pids_free: 900,
-            ..Machine::default()
+            ..MachineInfo::default()
         }
     }
 
     #[test]
-    fn what_is_reserved_is_not_for_pods() {
+    fn reservations_reduce_allocatable() {
         let mut config = Config {
             system_reserved: texts(&[("cpu", "500m"), ("memory", "1Gi"), ("pid", "100")]),
             kube_reserved: texts(&[("memory", "1Gi"), ("ephemeral-storage", "5Gi")]),
             eviction_hard: texts(&[("memory.available", "25%")]),
             ..Config::default()
         };
-        let reserve = Reserve::of(&config).unwrap();
-        assert_eq!(reserve.allocatable(&machine()), [3500, 4 << 30, 90 << 30]);
-        let limits = reserve.limits(&machine()).unwrap();
+
+        let allocatable_config = NodeAllocatableConfig::from_config(&config).unwrap();
+        assert_eq!(allocatable_config.allocatable(&machine()), [3500, 4 << 30, 90 << 30]);
+
+        let limits = allocatable_config.cgroup_limits(&machine()).unwrap();
         assert_eq!((limits.memory_bytes, limits.pids), (Some(6 << 30), Some(900)));
         config.reserved_cpus = "0".to_owned();
-        assert_eq!(Reserve::of(&config).unwrap().allocatable(&machine())[0], 3000);
-        assert_eq!(Reserve::default().limits(&machine()).unwrap().memory_bytes, Some(8 << 30));
+
+        assert_eq!(
+            NodeAllocatableConfig::from_config(&config).unwrap().allocatable(&machine())[0],
+            3000
+        );
+
+        assert_eq!(
+            NodeAllocatableConfig::default().cgroup_limits(&machine()).unwrap().memory_bytes,
+            Some(8 << 30)
+        );
+
         config.kube_reserved = texts(&[("memory", "8Gi")]);
-        let refused = Reserve::of(&config).unwrap().limits(&machine()).unwrap_err().to_string();
-        assert!(refused.contains("9663676416 of memory are reserved"), "{refused}");
+        let error_text = NodeAllocatableConfig::from_config(&config)
+            .unwrap()
+            .cgroup_limits(&machine())
+            .unwrap_err()
+            .to_string();
+        assert!(error_text.contains("9663676416 of memory are reserved"), "{error_text}");
     }
 
     #[test]
-    fn soft_thresholds_wait_and_pressure_lasts() {
+    fn soft_threshold_honors_grace_and_transition_periods() {
         let config = Config {
             eviction_soft: texts(&[("memory.available", "1Gi")]),
             eviction_soft_grace_period_s: [("memory.available".to_owned(), 60)].into(),
             eviction_pressure_transition_period_s: 300,
             ..Config::default()
         };
-        let (reserve, mut pressure) = (Reserve::of(&config).unwrap(), Pressure::default());
-        let mut at = |second: u64, available_bytes: i64| {
-            let machine = Machine { available_bytes, ..machine() };
-            let lacks = pressure.observe(&reserve, &machine, &machine, Duration::from_secs(second));
-            let graces: Vec<Option<i64>> = lacks.iter().map(|lack| lack.grace_s).collect();
-            (graces, pressure.lasting().len())
+
+        let allocatable_config = NodeAllocatableConfig::from_config(&config).unwrap();
+        let mut pressure = PressureTracker::default();
+        let mut observe_at = |second: u64, available_bytes: i64| {
+            let machine = MachineInfo { available_bytes, ..machine() };
+            let thresholds_met = pressure.observe(
+                &allocatable_config,
+                &machine,
+                &machine,
+                Duration::from_secs(second),
+            );
+
+            let graces: Vec<Option<i64>> =
+                thresholds_met.iter().map(|met| met.grace_seconds).collect();
+            (graces, pressure.active_signals().len())
         };
-        assert_eq!(at(0, 500 << 20), (vec![], 1));
-        assert_eq!(at(50, 2 << 30), (vec![], 1));
-        assert_eq!(at(70, 500 << 20), (vec![], 1), "it had recovered");
-        assert_eq!(at(130, 500 << 20), (vec![None], 1));
-        assert_eq!(at(131, 5 << 20), (vec![Some(1)], 1), "the hard threshold");
-        assert_eq!(at(431, 2 << 30), (vec![], 1));
-        assert_eq!(at(432, 2 << 30), (vec![], 0));
+
+        assert_eq!(observe_at(0, 500 << 20), (vec![], 1));
+        assert_eq!(observe_at(50, 2 << 30), (vec![], 1));
+        assert_eq!(
+            observe_at(70, 500 << 20),
+            (vec![], 1),
+            "recovery should restart the grace period"
+        );
+
+        assert_eq!(observe_at(130, 500 << 20), (vec![None], 1));
+        assert_eq!(observe_at(131, 5 << 20), (vec![Some(1)], 1), "the hard threshold");
+        assert_eq!(observe_at(431, 2 << 30), (vec![], 1));
+        assert_eq!(observe_at(432, 2 << 30), (vec![], 0));
     }
 
     #[test]
-    fn wrong_settings_are_named() {
-        let refused = |config: Config| Reserve::of(&config).unwrap_err().to_string();
+    fn invalid_settings_are_named_in_errors() {
+        let error_text =
+            |config: Config| NodeAllocatableConfig::from_config(&config).unwrap_err().to_string();
         let hard =
             |name, text| Config { eviction_hard: texts(&[(name, text)]), ..Config::default() };
+
         assert!(
-            refused(hard("memory.free", "1"))
-                .contains("\"memory.free\" is none of memory.available")
+            error_text(hard("memory.free", "1"))
+                .contains("\"memory.free\" is not one of memory.available")
         );
-        assert!(refused(hard("memory.available", "101%")).contains("neither an amount"));
-        assert!(refused(hard("memory.available", "-5Mi")).contains("neither an amount"));
+
+        assert!(error_text(hard("memory.available", "101%")).contains("neither a quantity"));
+        assert!(error_text(hard("memory.available", "-5Mi")).contains("neither a quantity"));
+
         let soft = texts(&[("pid.available", "9")]);
-        let soft = refused(Config { eviction_soft: soft, ..Config::default() });
-        assert_eq!(soft, "eviction_soft_grace_period_s: none for pid.available");
+        let soft = error_text(Config { eviction_soft: soft, ..Config::default() });
+        assert_eq!(
+            soft,
+            "eviction_soft_grace_period_s: a grace period is required for pid.available"
+        );
+
         let reserved = texts(&[("memory", "lots")]);
-        let reserved = refused(Config { system_reserved: reserved, ..Config::default() });
-        assert_eq!(reserved, "system_reserved: memory: \"lots\" is no amount");
+        let reserved = error_text(Config { system_reserved: reserved, ..Config::default() });
+        assert_eq!(reserved, "system_reserved: memory: \"lots\" is not a valid quantity");
     }
 
     #[test]
-    fn the_disk_of_images_has_thresholds_of_its_own() {
+    fn imagefs_has_separate_thresholds() {
         let config =
             Config { eviction_hard: texts(&[("imagefs.available", "60%")]), ..Config::default() };
-        let reserve = Reserve::of(&config).unwrap();
-        let short = |disk_bytes: i64| {
-            let (mut pressure, images) = (Pressure::default(), Machine { disk_bytes, ..machine() });
-            pressure.observe(&reserve, &machine(), &images, Duration::ZERO);
-            pressure.lasting()
+        let allocatable_config = NodeAllocatableConfig::from_config(&config).unwrap();
+
+        let pressure_for = |disk_bytes: i64| {
+            let mut pressure = PressureTracker::default();
+            let images = MachineInfo { disk_bytes, ..machine() };
+            pressure.observe(&allocatable_config, &machine(), &images, Duration::ZERO);
+            pressure.active_signals()
         };
-        assert!(short(60 << 30).is_empty());
-        assert_eq!(short(200 << 30), [Short::ImageDisk]);
-        assert_eq!(short(100 << 30), [Short::Disk], "it is the node's own");
+        assert!(pressure_for(60 << 30).is_empty());
+        assert_eq!(pressure_for(200 << 30), [EvictionSignal::ImageDisk]);
+
+        assert_eq!(
+            pressure_for(100 << 30),
+            [EvictionSignal::Disk],
+            "a shared file system should count as nodefs"
+        );
     }
 }

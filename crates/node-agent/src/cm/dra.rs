@@ -1,9 +1,10 @@
-//! Devices that pods claim (dynamic resource allocation): drivers that have registered with this node prepare the
-//! ResourceClaims of a pod before it starts, and undo that after the last pod that used them.
+//! Dynamic Resource Allocation (DRA). Registered drivers prepare a pod's ResourceClaims before it
+//! starts, and unprepare them after the last pod that uses them has terminated.
 //!
-//! What they said is written down before anything is built on it, so that it is found again after any crash. Which claims a
-//! pod has is decided in `pod::claims`; how drivers register is in `plugins`. See the documentation of Kubernetes' dynamic
-//! resource allocation.
+//! Results are checkpointed before they are used, so they survive a crash. The bookkeeping logic is
+//! in `claim_info`, and driver registration in `plugin_manager`.
+//!
+//! Upstream: `pkg/kubelet/cm/dra`.
 
 pub mod claim_info;
 
@@ -29,74 +30,97 @@ use wire::dra as pb;
 use wire::dra::dra_plugin_client::DraPluginClient;
 use wire::registration::PluginInfo;
 
-use crate::plugin_manager::Door;
+use crate::plugin_manager::PluginSocket;
 use crate::pod::{namespace, uid};
-use crate::runtime::{Error, channel, timed};
-use crate::volumes::csi::registry::Turns;
-use claim_info::{Book, Device, Work};
+use crate::runtime::{Error, unix_channel, with_timeout};
+use crate::volumes::csi::registry::KeyedMutex;
+use claim_info::{ClaimInfoCache, ClaimsByDriver, PreparedDevice};
 
-const FILE: &str = "resource_claims.json";
-/// As long as upstream waits for a driver.
+const CHECKPOINT_FILE: &str = "resource_claims.json";
+
+/// The timeout for driver calls, as upstream.
 const CALL_TIMEOUT: Duration = Duration::from_secs(45);
-/// How often is looked whether drivers are there.
-const LOOK: Duration = Duration::from_secs(5);
-const LOOK_TIMEOUT: Duration = Duration::from_secs(1);
-/// What a driver offers is withdrawn when it has been away for longer than a restart takes.
-const AWAY_MAX: Duration = Duration::from_secs(30);
-/// The interface's versions, newest first.
+
+/// How often the plugins' sockets are checked.
+const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long a driver may be absent before its ResourceSlices are deleted. This allows for a
+/// restart.
+const SLICE_WIPE_DELAY: Duration = Duration::from_secs(30);
+
+/// The supported gRPC services, newest first.
 const SERVICES: [&str; 2] = ["v1.DRAPlugin", "v1beta1.DRAPlugin"];
 
-type Rename = fn(http::Request<Body>) -> http::Request<Body>;
-type DriverClient = DraPluginClient<MapRequest<Channel, Rename>>;
+type RewriteRequest = fn(http::Request<Body>) -> http::Request<Body>;
+type DriverClient = DraPluginClient<MapRequest<Channel, RewriteRequest>>;
 
-/// A program that serves a driver's part of the node. There may be two of a driver while it is replaced.
+/// A registered DRA plugin. A driver may have two during a rolling update.
 #[derive(Clone, Debug)]
-struct Plugin {
+struct DraPlugin {
     driver: String,
-    door: Door,
+    registration: PluginSocket,
     socket: PathBuf,
     service: &'static str,
-    /// Whether somebody listened when we looked last.
-    is_there: bool,
+    /// Whether the socket accepted a connection at the last check.
+    is_reachable: bool,
 }
 
-/// The claims and their drivers on this node.
-pub(crate) struct Claims {
+/// Tracks the DRA plugins and prepared ResourceClaims on this node.
+pub(crate) struct DraManager {
     client: Client,
     node: String,
-    file: PathBuf,
-    /// In the order in which they came.
-    plugins: Mutex<Vec<Plugin>>,
-    book: Mutex<Book>,
-    /// Who is at work on a claim.
-    turns: Turns,
+    checkpoint_path: PathBuf,
+    /// The plugins in order of registration.
+    plugins: Mutex<Vec<DraPlugin>>,
+    claim_cache: Mutex<ClaimInfoCache>,
+    /// Serializes operations on each claim.
+    claim_locks: KeyedMutex,
 }
 
-impl Claims {
-    /// The claims that pods had when the agent ended, as it wrote them down in `dir`.
+impl DraManager {
+    /// Creates the manager and loads its checkpoint from `dir`.
     ///
     /// # Errors
-    /// When what was written cannot be read.
+    /// If the checkpoint cannot be read or parsed.
     pub(crate) fn open(dir: &Path, client: Client, node: &str) -> anyhow::Result<Self> {
-        let file = dir.join(FILE);
-        let book = match std::fs::read(&file) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Book::new(),
+        let checkpoint_path = dir.join(CHECKPOINT_FILE);
+        let claim_cache = match std::fs::read(&checkpoint_path) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => ClaimInfoCache::new(),
             read => {
-                let book = read.map_err(anyhow::Error::from);
-                let book = book.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
-                book.with_context(|| {
-                    format!("read {}: drain the node and remove it", file.display())
+                let claim_cache = read.map_err(anyhow::Error::from);
+                let claim_cache = claim_cache.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
+                claim_cache.with_context(|| {
+                    format!(
+                        "cannot read DRA checkpoint {}; drain the node and delete the file",
+                        checkpoint_path.display()
+                    )
                 })?
             }
         };
-        let (plugins, book) = (Mutex::default(), Mutex::new(book));
-        Ok(Self { client, node: node.to_owned(), file, plugins, book, turns: Turns::default() })
+
+        let plugins = Mutex::default();
+        let claim_cache = Mutex::new(claim_cache);
+        Ok(Self {
+            client,
+            node: node.to_owned(),
+            checkpoint_path,
+            plugins,
+            claim_cache,
+            claim_locks: KeyedMutex::default(),
+        })
     }
 
-    /// Takes a driver that registers.
-    pub(crate) fn join(&self, door: &Door, info: &PluginInfo) -> Result<(), String> {
-        let (driver, versions) = (&info.name, &info.supported_versions);
+    /// Registers a DRA plugin.
+    pub(crate) fn register_plugin(
+        &self,
+        registration: &PluginSocket,
+        info: &PluginInfo,
+    ) -> Result<(), String> {
+        let driver = &info.name;
+        let versions = &info.supported_versions;
         let service = SERVICES.iter().find(|service| versions.iter().any(|v| v == **service));
+
         let service = *service.ok_or_else(|| {
             format!(
                 "invalid supported gRPC versions of DRA driver plugin {driver} at endpoint {}: none of services \
@@ -104,211 +128,272 @@ impl Claims {
                 info.endpoint
             )
         })?;
+
         let socket = PathBuf::from(&info.endpoint);
         let mut plugins = self.plugins.lock();
-        plugins.retain(|known| known.door != *door);
-        if plugins.iter().any(|known| known.driver == *driver && known.socket == socket) {
-            let at = &info.endpoint;
-            return Err(format!("endpoint {at} already registered for DRA driver plugin {driver}"));
+        plugins.retain(|existing| existing.registration != *registration);
+
+        if plugins.iter().any(|existing| existing.driver == *driver && existing.socket == socket) {
+            let endpoint = &info.endpoint;
+            return Err(format!(
+                "endpoint {endpoint} already registered for DRA driver plugin {driver}"
+            ));
         }
-        let (driver, door) = (driver.clone(), door.clone());
-        plugins.push(Plugin { driver, door, socket, service, is_there: true });
+
+        let driver = driver.clone();
+        let registration = registration.clone();
+        plugins.push(DraPlugin { driver, registration, socket, service, is_reachable: true });
         Ok(())
     }
 
-    /// Forgets the driver that registered at a door.
-    pub(crate) fn leave(&self, door: &Door) {
-        self.plugins.lock().retain(|known| known.door != *door);
+    /// Removes the plugin that registered through this socket.
+    pub(crate) fn deregister_plugin(&self, registration: &PluginSocket) {
+        self.plugins.lock().retain(|existing| existing.registration != *registration);
     }
 
-    /// Calls to a driver: the program that came last of those that are there.
-    fn driver(&self, name: &str) -> Result<DriverClient, String> {
+    /// Returns a client for a driver, preferring its most recently registered reachable plugin.
+    fn driver_client(&self, name: &str) -> Result<DriverClient, String> {
         let plugins = self.plugins.lock();
-        let of = || plugins.iter().rev().filter(|plugin| plugin.driver == name);
-        let plugin = of().find(|plugin| plugin.is_there).or_else(|| of().next());
+        let candidates = || plugins.iter().rev().filter(|plugin| plugin.driver == name);
+        let plugin =
+            candidates().find(|plugin| plugin.is_reachable).or_else(|| candidates().next());
         let plugin = plugin.ok_or_else(|| format!("DRA driver {name} is not registered"))?;
-        let rename: Rename = if plugin.service == SERVICES[0] { |request| request } else { older };
-        Ok(DraPluginClient::new(channel(&plugin.socket).map_request(rename)))
+        let rewrite: RewriteRequest =
+            if plugin.service == SERVICES[0] { |request| request } else { rewrite_to_v1beta1 };
+
+        Ok(DraPluginClient::new(unix_channel(&plugin.socket).map_request(rewrite)))
     }
 
-    /// Has the claims of a pod prepared, so that its containers can be started.
+    /// Prepares the pod's claims so that its containers can start.
     ///
     /// # Errors
-    /// When the pod must wait: a claim or driver is not there, or a driver fails.
-    pub(crate) async fn prepare(&self, pod: &Pod) -> Result<(), String> {
-        let mut wanted = Book::new();
-        // Nothing is noted before all is there: such a pod can be deleted though no driver ever comes.
-        for (name, own) in claim_info::names(pod)? {
+    /// If a claim or driver is missing, or a driver fails. The caller retries.
+    pub(crate) async fn prepare_resources(&self, pod: &Pod) -> Result<(), String> {
+        let mut claim_infos = ClaimInfoCache::new();
+
+        // Validate everything before recording anything, so that the pod can be deleted even if its
+        // driver never registers.
+        for (name, must_be_owner) in claim_info::claim_names(pod)? {
             let claim = self.client.get::<ResourceClaim>(namespace(pod), &name).await;
             let claim = claim.map_err(|error| format!("fetch ResourceClaim {name}: {error}"))?;
-            let claim = claim_info::usable(pod, &claim, own)?;
-            claim.drivers.keys().try_for_each(|driver| self.driver(driver).map(drop))?;
-            wanted.insert(claim_info::key(pod, &name), claim);
+            let claim = claim_info::validate_claim(pod, &claim, must_be_owner)?;
+            claim.drivers.keys().try_for_each(|driver| self.driver_client(driver).map(drop))?;
+            claim_infos.insert(claim_info::cache_key(pod, &name), claim);
         }
-        if wanted.is_empty() {
+
+        if claim_infos.is_empty() {
             return Ok(());
         }
-        let keys: Vec<String> = wanted.keys().cloned().collect();
-        let _turns = self.turns(&keys).await;
-        let work = self.write(|book| claim_info::begin(book, uid(pod), wanted))?;
-        let mut prepared: Vec<(String, String, Vec<Device>)> = Vec::new();
-        for (driver, asked) in work {
+
+        let keys: Vec<String> = claim_infos.keys().cloned().collect();
+        let _guards = self.lock_claims(&keys).await;
+        let batches = self.update_checkpoint(|claim_cache| {
+            claim_info::add_pod(claim_cache, uid(pod), claim_infos)
+        })?;
+        let mut prepared: Vec<(String, String, Vec<PreparedDevice>)> = Vec::new();
+
+        for (driver, requested) in batches {
             const CALL: &str = "NodePrepareResources";
-            let request = pb::NodePrepareResourcesRequest { claims: named(&asked) };
-            let mut plugin = self.driver(&driver)?;
-            let reply = plugin.node_prepare_resources(timed(request, CALL_TIMEOUT));
+            let request = pb::NodePrepareResourcesRequest { claims: to_proto_claims(&requested) };
+            let mut plugin = self.driver_client(&driver)?;
+            let reply = plugin.node_prepare_resources(with_timeout(request, CALL_TIMEOUT));
             let reply = reply.await.map_err(|status| format!("{CALL}: {}", Error::from(status)))?;
             let mut reply = reply.into_inner().claims;
-            check(CALL, &asked, reply.iter().map(|(uid, of)| (uid, &of.error)))?;
-            for (key, uid) in asked {
+
+            check_results(
+                CALL,
+                &requested,
+                reply.iter().map(|(uid, result)| (uid, &result.error)),
+            )?;
+
+            for (key, uid) in requested {
                 let devices = reply.remove(&uid).unwrap_or_default().devices.into_iter();
-                let devices = devices.map(|device| Device {
+                let devices = devices.map(|device| PreparedDevice {
                     requests: device.request_names,
                     cdi: device.cdi_device_ids,
                 });
                 prepared.push((key, driver.clone(), devices.collect()));
             }
         }
-        self.write(|book| {
+
+        self.update_checkpoint(|claim_cache| {
             for (key, driver, devices) in prepared {
-                if let Some(claim) = book.get_mut(&key) {
+                if let Some(claim) = claim_cache.get_mut(&key) {
                     claim.drivers.insert(driver, devices);
                 }
             }
-            book.iter_mut()
+
+            claim_cache
+                .iter_mut()
                 .filter(|(key, _)| keys.contains(key))
                 .for_each(|(_, c)| c.prepared = true);
+
             Ok(())
         })
     }
 
-    /// What a container needs to use the devices that it names.
+    /// Returns the CDI device IDs for the claims that a container uses.
     ///
     /// # Errors
-    /// When a claim is not prepared.
-    pub(crate) fn devices(&self, pod: &Pod, container: &Container) -> Result<Vec<String>, String> {
-        claim_info::devices(&self.book.lock(), pod, container)
+    /// If a claim is not prepared.
+    pub(crate) fn cdi_devices(
+        &self,
+        pod: &Pod,
+        container: &Container,
+    ) -> Result<Vec<String>, String> {
+        claim_info::container_cdi_devices(&self.claim_cache.lock(), pod, container)
     }
 
-    /// The pods that have claims.
-    pub(crate) fn pods(&self) -> BTreeSet<String> {
-        self.book.lock().values().flat_map(|claim| claim.pods.iter().cloned()).collect()
+    /// Returns the UIDs of the pods that hold claims.
+    pub(crate) fn pod_uids(&self) -> BTreeSet<String> {
+        self.claim_cache.lock().values().flat_map(|claim| claim.pods.iter().cloned()).collect()
     }
 
-    /// Lets go of the claims of a pod of which nothing runs any more.
+    /// Releases the claims of a terminated pod, unpreparing those that no other pod uses.
     ///
     /// # Errors
-    /// When a driver is not there or fails: the claims are the pod's until it has done its part.
-    pub(crate) async fn release(&self, pod: &str) -> Result<(), String> {
+    /// If a driver is missing or fails. The pod then keeps its claims.
+    pub(crate) async fn unprepare_resources(&self, pod: &str) -> Result<(), String> {
         let keys: Vec<String> = {
-            let book = self.book.lock();
-            let of_pod = book.iter().filter(|(_, claim)| claim.pods.contains(pod));
-            of_pod.map(|(key, _)| key.clone()).collect()
+            let claim_cache = self.claim_cache.lock();
+            let pod_claims = claim_cache.iter().filter(|(_, claim)| claim.pods.contains(pod));
+            pod_claims.map(|(key, _)| key.clone()).collect()
         };
+
         if keys.is_empty() {
             return Ok(());
         }
-        let _turns = self.turns(&keys).await;
-        let work: Work = claim_info::last(&self.book.lock(), pod);
-        for (driver, asked) in work {
+
+        let _guards = self.lock_claims(&keys).await;
+        let batches: ClaimsByDriver =
+            claim_info::claims_to_unprepare(&self.claim_cache.lock(), pod);
+
+        for (driver, requested) in batches {
             const CALL: &str = "NodeUnprepareResources";
-            let request = pb::NodeUnprepareResourcesRequest { claims: named(&asked) };
-            let mut plugin = self.driver(&driver)?;
-            let reply = plugin.node_unprepare_resources(timed(request, CALL_TIMEOUT));
+            let request = pb::NodeUnprepareResourcesRequest { claims: to_proto_claims(&requested) };
+            let mut plugin = self.driver_client(&driver)?;
+            let reply = plugin.node_unprepare_resources(with_timeout(request, CALL_TIMEOUT));
             let reply = reply.await.map_err(|status| format!("{CALL}: {}", Error::from(status)))?;
             let reply = reply.into_inner().claims;
-            check(CALL, &asked, reply.iter().map(|(uid, of)| (uid, &of.error)))?;
+
+            check_results(
+                CALL,
+                &requested,
+                reply.iter().map(|(uid, result)| (uid, &result.error)),
+            )?;
         }
-        self.write(|book| {
-            claim_info::leave(book, pod);
+
+        self.update_checkpoint(|claim_cache| {
+            claim_info::remove_pod(claim_cache, pod);
             Ok(())
         })
     }
 
-    /// Waits until nobody else is at work on any of these claims, which are in order: so no two wait for each other.
-    async fn turns(&self, keys: &[String]) -> Vec<OwnedMutexGuard<()>> {
-        let mut turns = Vec::new();
+    /// Locks the given claims. `keys` must be sorted to avoid deadlocks.
+    async fn lock_claims(&self, keys: &[String]) -> Vec<OwnedMutexGuard<()>> {
+        let mut guards = Vec::new();
         for key in keys {
-            turns.push(self.turns.take(key).await);
+            guards.push(self.claim_locks.lock(key).await);
         }
-        turns
+        guards
     }
 
-    /// Changes what is remembered, on disk first.
-    fn write<T>(&self, change: impl FnOnce(&mut Book) -> Result<T, String>) -> Result<T, String> {
-        let mut book = self.book.lock();
-        let mut new = book.clone();
+    /// Applies `change` to the claim cache, writing the checkpoint first.
+    fn update_checkpoint<T>(
+        &self,
+        change: impl FnOnce(&mut ClaimInfoCache) -> Result<T, String>,
+    ) -> Result<T, String> {
+        let mut claim_cache = self.claim_cache.lock();
+        let mut new = claim_cache.clone();
         let result = change(&mut new)?;
-        if new != *book {
+
+        if new != *claim_cache {
             let text = serde_json::to_string(&new).map_err(|error| error.to_string())?;
-            auth::cert_dir::write_file(&self.file, &text).map_err(|error| error.to_string())?;
-            *book = new;
+            auth::cert_dir::write_file(&self.checkpoint_path, &text)
+                .map_err(|error| error.to_string())?;
+            *claim_cache = new;
         }
+
         Ok(result)
     }
 
-    /// Withdraws what drivers offer on this node that are gone for good, until shutdown.
+    /// Deletes the ResourceSlices of drivers that have left this node. Runs until shutdown.
     ///
     /// # Errors
-    /// Never; the form is that of a part.
+    /// Never. The `Result` is required by the task supervisor.
     pub(crate) async fn run(self: Arc<Self>, ctx: Context) -> anyhow::Result<()> {
-        let begun = ctx.clock.monotonic();
-        let mut last_there: BTreeMap<String, Duration> = BTreeMap::new();
-        let mut stay: Option<BTreeSet<String>> = None;
+        let started_at = ctx.clock.monotonic();
+        let mut last_seen: BTreeMap<String, Duration> = BTreeMap::new();
+        let mut previous_drivers: Option<BTreeSet<String>> = None;
+
         loop {
             tokio::select! {
                 () = ctx.shutdown.cancelled() => return Ok(()),
-                () = tokio::time::sleep(LOOK) => {}
+                () = tokio::time::sleep(CONNECTION_CHECK_INTERVAL) => {}
             }
-            self.look().await;
+
+            self.check_connections().await;
             let now = ctx.clock.monotonic();
             let plugins = self.plugins.lock().clone();
-            let there = plugins.into_iter().filter(|plugin| plugin.is_there);
-            last_there.extend(there.map(|plugin| (plugin.driver, now)));
-            last_there.retain(|_, at| now.saturating_sub(*at) < AWAY_MAX);
-            let here: BTreeSet<String> = last_there.keys().cloned().collect();
-            let someone_left = stay.as_ref().is_none_or(|stay| !stay.is_subset(&here));
-            // Those that were here before us may be yet to register.
-            if now.saturating_sub(begun) < AWAY_MAX {
+            let reachable = plugins.into_iter().filter(|plugin| plugin.is_reachable);
+            last_seen.extend(reachable.map(|plugin| (plugin.driver, now)));
+            last_seen.retain(|_, seen_at| now.saturating_sub(*seen_at) < SLICE_WIPE_DELAY);
+
+            let present: BTreeSet<String> = last_seen.keys().cloned().collect();
+            let driver_left = previous_drivers
+                .as_ref()
+                .is_none_or(|previous_drivers| !previous_drivers.is_subset(&present));
+
+            // Give drivers that predate this process time to register again.
+            if now.saturating_sub(started_at) < SLICE_WIPE_DELAY {
                 continue;
             }
-            if someone_left && let Err(error) = self.withdraw(&here).await {
-                tracing::info!(%error, "what absent drivers offer is not withdrawn yet");
+
+            if driver_left && let Err(error) = self.wipe_resource_slices(&present).await {
+                tracing::info!(%error, "failed to delete ResourceSlices of absent drivers");
                 continue;
             }
-            stay = Some(here);
+
+            previous_drivers = Some(present);
         }
     }
 
-    /// Looks who is there: one that was killed has left his sockets.
-    async fn look(&self) {
+    /// Checks which plugins are reachable. A killed plugin leaves its sockets behind.
+    async fn check_connections(&self) {
         let plugins = self.plugins.lock().clone();
-        let asked = plugins.into_iter().map(|plugin| async move {
-            let heard = tokio::time::timeout(LOOK_TIMEOUT, UnixStream::connect(&plugin.socket));
-            (plugin.door, matches!(heard.await, Ok(Ok(_))))
+        let probes = plugins.into_iter().map(|plugin| async move {
+            let connect =
+                tokio::time::timeout(CONNECT_TIMEOUT, UnixStream::connect(&plugin.socket));
+            (plugin.registration, matches!(connect.await, Ok(Ok(_))))
         });
-        let found: BTreeMap<Door, bool> =
-            futures::future::join_all(asked).await.into_iter().collect();
+
+        let reachable: BTreeMap<PluginSocket, bool> =
+            futures::future::join_all(probes).await.into_iter().collect();
         for plugin in self.plugins.lock().iter_mut() {
-            plugin.is_there = found.get(&plugin.door).copied().unwrap_or(plugin.is_there);
+            plugin.is_reachable =
+                reachable.get(&plugin.registration).copied().unwrap_or(plugin.is_reachable);
         }
     }
 
-    /// Deletes the ResourceSlices of this node that are of other drivers.
-    async fn withdraw(&self, here: &BTreeSet<String>) -> Result<(), client::Error> {
+    /// Deletes this node's ResourceSlices, except those of the `present` drivers.
+    async fn wipe_resource_slices(&self, present: &BTreeSet<String>) -> Result<(), client::Error> {
         let mut fields = format!("spec.nodeName={}", self.node);
-        here.iter().for_each(|driver| fields.push_str(&format!(",spec.driver!={driver}")));
+        present.iter().for_each(|driver| fields.push_str(&format!(",spec.driver!={driver}")));
+
         let scope = Scope { fields, ..Scope::default() };
-        let gone = self.client.delete_all_raw(&Kind::of::<ResourceSlice>(), &scope).await?;
-        if gone > 0 {
-            tracing::info!(slices = gone, "what absent drivers offered is withdrawn");
+        let deleted =
+            self.client.delete_collection_raw(&Kind::of::<ResourceSlice>(), &scope).await?;
+
+        if deleted > 0 {
+            tracing::info!(slices = deleted, "deleted ResourceSlices of absent drivers");
         }
+
         Ok(())
     }
 }
 
-/// A request in the interface's version v1beta1.
-fn older(mut request: http::Request<Body>) -> http::Request<Body> {
+/// Rewrites a request to use the v1beta1 service.
+fn rewrite_to_v1beta1(mut request: http::Request<Body>) -> http::Request<Body> {
     let path = request.uri().to_string().replace(".dra.v1.", ".dra.v1beta1.");
     if let Ok(uri) = path.parse() {
         *request.uri_mut() = uri;
@@ -316,30 +401,32 @@ fn older(mut request: http::Request<Body>) -> http::Request<Body> {
     request
 }
 
-fn named(asked: &[(String, String)]) -> Vec<pb::Claim> {
-    let each = asked.iter().map(|(key, uid)| {
+fn to_proto_claims(requested: &[(String, String)]) -> Vec<pb::Claim> {
+    let claims = requested.iter().map(|(key, uid)| {
         let (namespace, name) = key.split_once('/').unwrap_or_default();
         pb::Claim { namespace: namespace.to_owned(), uid: uid.clone(), name: name.to_owned() }
     });
-    each.collect()
+    claims.collect()
 }
 
-/// Whether a driver has done what it was asked for every claim.
-fn check<'a>(
+/// Checks that the driver returned a successful result for every requested claim.
+fn check_results<'a>(
     call: &str,
-    asked: &[(String, String)],
-    answers: impl ExactSizeIterator<Item = (&'a String, &'a String)>,
+    requested: &[(String, String)],
+    results: impl ExactSizeIterator<Item = (&'a String, &'a String)>,
 ) -> Result<(), String> {
-    let missing = asked.len().saturating_sub(answers.len());
-    for (uid, error) in answers {
-        let Some((key, _)) = asked.iter().find(|(_, asked)| asked == uid) else {
+    let missing = requested.len().saturating_sub(results.len());
+    for (uid, error) in results {
+        let Some((key, _)) = requested.iter().find(|(_, requested)| requested == uid) else {
             return Err(format!("{call} returned result for unknown claim UID {uid}"));
         };
+
         if !error.is_empty() {
             let name = key.rsplit('/').next().unwrap_or_default();
             return Err(format!("{call} failed for ResourceClaim {name}: {error}"));
         }
     }
+
     if missing > 0 { Err(format!("{call} skipped {missing} ResourceClaims")) } else { Ok(()) }
 }
 
@@ -348,25 +435,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_is_needed_for_every_claim() {
-        let asked = [("ns/a".to_owned(), "1".to_owned()), ("ns/b".to_owned(), "2".to_owned())];
-        let said = |answers: &[(&str, &str)]| {
-            let answers: Vec<(String, String)> =
-                answers.iter().map(|(uid, error)| ((*uid).into(), (*error).into())).collect();
-            check("Call", &asked, answers.iter().map(|(uid, error)| (uid, error)))
+    fn every_claim_needs_successful_result() {
+        let requested = [("ns/a".to_owned(), "1".to_owned()), ("ns/b".to_owned(), "2".to_owned())];
+        let check_with = |results: &[(&str, &str)]| {
+            let results: Vec<(String, String)> =
+                results.iter().map(|(uid, error)| ((*uid).into(), (*error).into())).collect();
+            check_results("Call", &requested, results.iter().map(|(uid, error)| (uid, error)))
         };
-        assert_eq!(said(&[("1", ""), ("2", "")]), Ok(()));
-        assert_eq!(said(&[("1", "")]).unwrap_err(), "Call skipped 1 ResourceClaims");
-        let failed = said(&[("1", ""), ("2", "no toys")]).unwrap_err();
+        assert_eq!(check_with(&[("1", ""), ("2", "")]), Ok(()));
+        assert_eq!(check_with(&[("1", "")]).unwrap_err(), "Call skipped 1 ResourceClaims");
+
+        let failed = check_with(&[("1", ""), ("2", "no toys")]).unwrap_err();
         assert_eq!(failed, "Call failed for ResourceClaim b: no toys");
-        assert!(said(&[("3", "")]).unwrap_err().ends_with("unknown claim UID 3"));
+        assert!(check_with(&[("3", "")]).unwrap_err().ends_with("unknown claim UID 3"));
     }
 
     #[test]
-    fn older_drivers_are_called_by_their_name() {
+    fn request_path_is_rewritten_for_v1beta1() {
         let request = http::Request::builder()
             .uri("http://x/k8s.io.kubelet.pkg.apis.dra.v1.DRAPlugin/NodePrepareResources");
-        let request = older(request.body(Body::empty()).unwrap());
+        let request = rewrite_to_v1beta1(request.body(Body::empty()).unwrap());
         let path = "/k8s.io.kubelet.pkg.apis.dra.v1beta1.DRAPlugin/NodePrepareResources";
         assert_eq!(request.uri().path(), path);
     }

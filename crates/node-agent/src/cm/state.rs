@@ -1,7 +1,10 @@
-//! What containers have to themselves: processors and memory where the node is told to give them (`cpu_manager_policy`,
-//! `memory_manager_policy`), and devices of plugins. It is written down, and all other containers are kept off it.
+//! Checkpointed assignments of exclusive resources: CPUs (CPU manager), NUMA memory (memory
+//! manager) and plugin devices (device manager). All other containers are kept off the assigned
+//! CPUs.
 //!
-//! Who gets what is decided in `pod::topology`.
+//! The assignments are computed in `cm::topology_manager`.
+//!
+//! Upstream: the `state` packages in `pkg/kubelet/cm`.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
@@ -13,256 +16,340 @@ use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::cm::cpu_manager::{self, Cpu, Set};
+use crate::cm::cpu_manager::{self, Cpu, CpuSet};
 use crate::cm::topology_manager::{
-    Amounts, Devices, Given, Machine, NODES_MAX, Own, Policy, numbers,
+    AmountsByResource, Assignment, Assignments, DevicesByResource, MAX_NUMA_NODES,
+    ResourceTopology, TopologyPolicy, mask_to_set,
 };
-use crate::host::machine_info::{huge_pages, kib};
-use crate::pod::admission::Refusal;
-use crate::pod::resources::{Limits, binary};
-use crate::pod::{State, uid};
+use crate::host::machine_info::{meminfo_bytes, read_huge_pages};
+use crate::pod::admission::AdmitError;
+use crate::pod::resources::{LinuxResources, format_binary_quantity};
+use crate::pod::{RuntimeState, uid};
 use crate::runtime::Runtime;
 
-const FILE: &str = "pins.json";
-const CPUS: &str = "/sys/devices/system/cpu";
-const NODES: &str = "/sys/devices/system/node";
-/// What the topmost cgroup may use, in both versions of the kernel's interface.
-const OURS: [&str; 2] =
-    ["/sys/fs/cgroup/cpuset/cpuset.cpus", "/sys/fs/cgroup/cpuset.cpus.effective"];
-/// As often as upstream looks whether every container is where it should be.
-const LOOK: Duration = Duration::from_secs(10);
+const CHECKPOINT_FILE: &str = "pins.json";
+const SYSFS_CPU_DIR: &str = "/sys/devices/system/cpu";
+const SYSFS_NODE_DIR: &str = "/sys/devices/system/node";
 
-/// What the containers of this node have to themselves.
-pub(crate) struct Pins {
-    machine: Machine,
-    file: PathBuf,
-    given: Mutex<Given>,
+/// The cpuset of the root cgroup, for cgroup v1 and v2.
+const ROOT_CPUSET_FILES: [&str; 2] =
+    ["/sys/fs/cgroup/cpuset/cpuset.cpus", "/sys/fs/cgroup/cpuset.cpus.effective"];
+
+/// How often container cpusets are reconciled. Kubelet: `cpuManagerReconcilePeriod`.
+const RECONCILE_PERIOD: Duration = Duration::from_secs(10);
+
+/// The exclusive resource assignments of this node's containers.
+pub(crate) struct AssignmentState {
+    machine: ResourceTopology,
+    checkpoint_path: PathBuf,
+    assignments: Mutex<Assignments>,
     changed: Notify,
 }
 
-impl Pins {
-    /// What `machine` says how to give, with what this one has, and who has it by what was written in `dir`. So many bytes
-    /// of its memory are `kept` from pods.
+impl AssignmentState {
+    /// Discovers the hardware topology and loads the checkpoint from `dir`. `reserved_memory` is
+    /// the number of bytes that are not available to pods.
     ///
     /// # Errors
-    /// When that cannot be read, or is of another machine.
-    pub(crate) fn open(dir: &Path, mut machine: Machine, kept: i64) -> anyhow::Result<Self> {
-        if machine.gives_cpus || machine.gives_memory || machine.policy != Policy::Any {
-            machine.cpus = processors().context("read the machine's processors")?;
-            machine.memory = memory(Path::new(NODES), kept).context("read the machine's memory")?;
-            let count = machine.nodes().count_ones();
-            ensure!(
-                count <= NODES_MAX,
-                "{count} NUMA nodes are more than the {NODES_MAX} that can be dealt out: set topology_manager_policy, \
-                 memory_manager_policy and cpu_manager_policy to \"none\""
-            );
-        }
-        let file = dir.join(FILE);
-        let given: Given = match std::fs::read(&file) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Given::new(),
-            read => serde_json::from_slice(&read?).with_context(|| file.display().to_string())?,
-        };
-        let there: Set = machine.cpus.iter().map(|cpu| cpu.id).collect();
-        let all = || given.values().flat_map(BTreeMap::values);
-        let own: Set = all().flat_map(|own| &own.cpus).copied().collect();
-        let nodes = all().fold(0, |nodes, own| nodes | own.nodes);
-        if !own.is_subset(&there)
-            || !own.is_disjoint(&machine.reserved)
-            || nodes & !machine.nodes() != 0
+    /// If the topology or checkpoint cannot be read, or the checkpoint does not match this host.
+    pub(crate) fn open(
+        dir: &Path,
+        mut machine: ResourceTopology,
+        reserved_memory: i64,
+    ) -> anyhow::Result<Self> {
+        if machine.static_cpu_policy
+            || machine.static_memory_policy
+            || machine.policy != TopologyPolicy::NoAlignment
         {
-            let (own, there) = (cpu_manager::text(&own), cpu_manager::text(&there));
-            bail!(
-                "processors {own} and memory of the nodes {} were given to containers, of {there} and {}; the processors {} are \
-                 reserved: drain the node and remove {}",
-                cpu_manager::text(&numbers(nodes)),
-                cpu_manager::text(&numbers(machine.nodes())),
-                cpu_manager::text(&machine.reserved),
-                file.display()
+            machine.cpus = discover_cpus().context("read the CPU topology")?;
+            machine.memory = discover_memory(Path::new(SYSFS_NODE_DIR), reserved_memory)
+                .context("read the NUMA memory topology")?;
+
+            let count = machine.all_numa_nodes().count_ones();
+            ensure!(
+                count <= MAX_NUMA_NODES,
+                "this host has {count} NUMA nodes, but at most {MAX_NUMA_NODES} are \
+                     supported: set topology_manager_policy, memory_manager_policy and \
+                     cpu_manager_policy to \"none\""
             );
         }
-        Ok(Self { machine, file, given: Mutex::new(given), changed: Notify::new() })
+
+        let checkpoint_path = dir.join(CHECKPOINT_FILE);
+        let assignments: Assignments = match std::fs::read(&checkpoint_path) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Assignments::new(),
+            read => serde_json::from_slice(&read?)
+                .with_context(|| checkpoint_path.display().to_string())?,
+        };
+
+        let host_cpus: CpuSet = machine.cpus.iter().map(|cpu| cpu.id).collect();
+        let assigned_containers = || assignments.values().flat_map(BTreeMap::values);
+        let assigned: CpuSet =
+            assigned_containers().flat_map(|assigned| &assigned.cpus).copied().collect();
+        let nodes = assigned_containers().fold(0, |nodes, assigned| nodes | assigned.nodes);
+
+        if !assigned.is_subset(&host_cpus)
+            || !assigned.is_disjoint(&machine.reserved)
+            || nodes & !machine.all_numa_nodes() != 0
+        {
+            let assigned = cpu_manager::format_cpuset(&assigned);
+            let host_cpus = cpu_manager::format_cpuset(&host_cpus);
+            bail!(
+                "the checkpoint assigns CPUs {assigned} and NUMA nodes {}, but this host \
+                     has CPUs {host_cpus} and NUMA nodes {}, with CPUs {} reserved: drain the \
+                     node and delete {}",
+                cpu_manager::format_cpuset(&mask_to_set(nodes)),
+                cpu_manager::format_cpuset(&mask_to_set(machine.all_numa_nodes())),
+                cpu_manager::format_cpuset(&machine.reserved),
+                checkpoint_path.display()
+            );
+        }
+
+        Ok(Self {
+            machine,
+            checkpoint_path,
+            assignments: Mutex::new(assignments),
+            changed: Notify::new(),
+        })
     }
 
-    /// Whether a pod's share cannot change while it runs, as it has some of the machine to itself; by whose word.
-    pub(crate) fn fixed(&self) -> Option<&'static str> {
-        let memory = self.machine.gives_memory.then_some("Memory Manager");
-        if self.machine.gives_cpus { Some("CPU Manager") } else { memory }
+    /// Returns the name of the manager whose static policy forbids in-place resize, if any.
+    pub(crate) fn static_policy_name(&self) -> Option<&'static str> {
+        let memory = self.machine.static_memory_policy.then_some("Memory Manager");
+        if self.machine.static_cpu_policy { Some("CPU Manager") } else { memory }
     }
 
-    /// Gives a new pod what it is to have to itself, `devices` among it.
+    /// Assigns exclusive CPUs, memory and devices to a new pod.
     ///
     /// # Errors
-    /// When there is too little.
-    pub(crate) fn take(&self, pod: &Pod, devices: &Devices) -> Result<(), Refusal> {
-        let written = self.write(|given| {
-            if given.contains_key(uid(pod)) {
+    /// If there are not enough, or the checkpoint cannot be written.
+    pub(crate) fn allocate(
+        &self,
+        pod: &Pod,
+        devices: &DevicesByResource,
+    ) -> Result<(), AdmitError> {
+        let written = self.update_checkpoint(|assignments| {
+            if assignments.contains_key(uid(pod)) {
                 return Ok(());
             }
-            let own = self.machine.give(pod, devices, given)?;
-            if !own.is_empty() {
-                given.insert(uid(pod).to_owned(), own);
+
+            let assigned = self.machine.allocate_pod(pod, devices, assignments)?;
+            if !assigned.is_empty() {
+                assignments.insert(uid(pod).to_owned(), assigned);
             }
+
             Ok(())
         });
         written.map_err(|error| ("UnexpectedAdmissionError".to_owned(), error))?
     }
 
-    /// Takes back what a pod had.
-    pub(crate) fn leave(&self, pod: &str) {
-        if let Err(error) = self.write(|given| drop(given.remove(pod))) {
-            tracing::warn!(pod, error, "what a pod had to itself is not free yet");
+    /// Releases the resources assigned to a pod.
+    pub(crate) fn release(&self, pod: &str) {
+        if let Err(error) = self.update_checkpoint(|assignments| drop(assignments.remove(pod))) {
+            tracing::warn!(pod, error, "failed to release exclusive resources");
         }
     }
 
-    /// The pods that have something.
-    pub(crate) fn pods(&self) -> BTreeSet<String> {
-        self.given.lock().keys().cloned().collect()
+    /// Returns the UIDs of the pods that have assignments.
+    pub(crate) fn pod_uids(&self) -> BTreeSet<String> {
+        self.assignments.lock().keys().cloned().collect()
     }
 
-    /// What the containers of a pod have.
-    pub(crate) fn of(&self, pod: &str) -> BTreeMap<String, Own> {
-        self.given.lock().get(pod).cloned().unwrap_or_default()
+    /// Returns the assignments of a pod, by container name.
+    pub(crate) fn for_pod(&self, pod: &str) -> BTreeMap<String, Assignment> {
+        self.assignments.lock().get(pod).cloned().unwrap_or_default()
     }
 
-    /// Other devices of a resource for a container that has as many, where nobody has got one of them meanwhile.
-    pub(crate) fn swap(&self, (pod, name): (&str, &str), resource: &str, ids: &BTreeSet<String>) {
-        let swapped = self.write(|given| {
-            let taken: BTreeSet<String> = held(given, resource).cloned().collect();
-            let own = given.get_mut(pod).and_then(|all| all.get_mut(name));
-            let own = own.and_then(|own| own.devices.get_mut(resource));
-            let is_free = |own: &[String], id| own.contains(id) || !taken.contains(id);
-            if let Some(own) = own.filter(|own| ids.iter().all(|id| is_free(own, id))) {
-                *own = ids.iter().cloned().collect();
+    /// Replaces a container's devices of one resource with `ids`, unless another container has
+    /// taken any of them.
+    pub(crate) fn replace_devices(
+        &self,
+        (pod, name): (&str, &str),
+        resource: &str,
+        ids: &BTreeSet<String>,
+    ) {
+        let swapped = self.update_checkpoint(|assignments| {
+            let taken: BTreeSet<String> = devices_in_use(assignments, resource).cloned().collect();
+            let assigned = assignments.get_mut(pod).and_then(|containers| containers.get_mut(name));
+            let assigned = assigned.and_then(|assigned| assigned.devices.get_mut(resource));
+            let is_free = |assigned: &[String], id| assigned.contains(id) || !taken.contains(id);
+
+            if let Some(assigned) =
+                assigned.filter(|assigned| ids.iter().all(|id| is_free(assigned, id)))
+            {
+                *assigned = ids.iter().cloned().collect();
             }
         });
+
         if let Err(error) = swapped {
-            tracing::warn!(pod, error, "the devices that its plugin likes better are not noted");
+            tracing::warn!(pod, error, "failed to record preferred device allocation");
         }
     }
 
-    /// The devices of a resource that containers have.
-    pub(crate) fn devices(&self, resource: &str) -> BTreeSet<String> {
-        held(&self.given.lock(), resource).cloned().collect()
+    /// Returns the assigned devices of a resource.
+    pub(crate) fn assigned_devices(&self, resource: &str) -> BTreeSet<String> {
+        devices_in_use(&self.assignments.lock(), resource).cloned().collect()
     }
 
-    /// Has a container run where it may.
-    pub(crate) fn place(&self, pod: &str, container: &str, limits: &mut Limits) {
-        limits.cpus = self.processors(pod, container);
-        let nodes = self.given.lock().get(pod).and_then(|pod| Some(pod.get(container)?.nodes));
-        limits.memory_nodes = cpu_manager::text(&numbers(nodes.unwrap_or(0)));
+    /// Sets the container's cpuset and memory nodes in `limits`.
+    pub(crate) fn apply_cpuset(&self, pod: &str, container: &str, limits: &mut LinuxResources) {
+        limits.cpus = self.container_cpuset(pod, container);
+        let nodes =
+            self.assignments.lock().get(pod).and_then(|pod| Some(pod.get(container)?.nodes));
+        limits.memory_nodes = cpu_manager::format_cpuset(&mask_to_set(nodes.unwrap_or(0)));
     }
 
-    /// The processors that a container may run on; empty for all.
-    fn processors(&self, pod: &str, container: &str) -> String {
-        if !self.machine.gives_cpus {
+    /// Returns the container's exclusive CPUs or the shared pool, or an empty string for no
+    /// restriction.
+    fn container_cpuset(&self, pod: &str, container: &str) -> String {
+        if !self.machine.static_cpu_policy {
             return String::new();
         }
-        let given = self.given.lock();
-        let own = given.get(pod).and_then(|pod| pod.get(container)).map(|own| &own.cpus);
-        let own = own.filter(|own| !own.is_empty());
-        own.map_or_else(|| cpu_manager::text(&self.machine.shared(&given)), cpu_manager::text)
+
+        let assignments = self.assignments.lock();
+        let assigned =
+            assignments.get(pod).and_then(|pod| pod.get(container)).map(|assigned| &assigned.cpus);
+        let assigned = assigned.filter(|assigned| !assigned.is_empty());
+
+        assigned.map_or_else(
+            || cpu_manager::format_cpuset(&self.machine.shared_pool(&assignments)),
+            cpu_manager::format_cpuset,
+        )
     }
 
-    /// Changes who has what, and writes it down before anything is built on it.
-    fn write<T>(&self, change: impl FnOnce(&mut Given) -> T) -> Result<T, String> {
-        let mut given = self.given.lock();
-        let mut new = given.clone();
+    /// Applies `change` to the assignments, writing the checkpoint first.
+    fn update_checkpoint<T>(
+        &self,
+        change: impl FnOnce(&mut Assignments) -> T,
+    ) -> Result<T, String> {
+        let mut assignments = self.assignments.lock();
+        let mut new = assignments.clone();
         let result = change(&mut new);
-        if *given != new {
+
+        if *assignments != new {
             let text = serde_json::to_string(&new).map_err(|error| error.to_string())?;
-            auth::cert_dir::write_file(&self.file, &text).map_err(|error| error.to_string())?;
-            *given = new;
+            auth::cert_dir::write_file(&self.checkpoint_path, &text)
+                .map_err(|error| error.to_string())?;
+            *assignments = new;
             self.changed.notify_one();
         }
+
         Ok(result)
     }
 
-    /// Keeps every container where it may run. Never ends by itself.
-    pub(crate) async fn run(self: Arc<Self>, runtime: Runtime) {
-        let mut told: HashMap<String, String> = HashMap::new();
+    /// Keeps the cpusets of running containers in line with the assignments. Never returns.
+    pub(crate) async fn run_reconcile_loop(self: Arc<Self>, runtime: Runtime) {
+        let mut applied: HashMap<String, String> = HashMap::new();
         loop {
-            if !self.machine.gives_cpus {
+            if !self.machine.static_cpu_policy {
                 return std::future::pending().await;
             }
+
             match runtime.pods().await {
                 Ok(pods) => {
-                    let mut there = HashMap::new();
+                    let mut current = HashMap::new();
                     for (uid, pod) in &pods {
-                        for run in pod.containers.iter().filter(|run| run.state == State::Running) {
-                            let place = self.processors(uid, &run.name);
-                            if told.get(&run.id) != Some(&place)
-                                && let Err(error) = runtime.pin(&run.id, &place).await
+                        for container in pod
+                            .containers
+                            .iter()
+                            .filter(|container| container.state == RuntimeState::Running)
+                        {
+                            let cpuset = self.container_cpuset(uid, &container.name);
+                            if applied.get(&container.id) != Some(&cpuset)
+                                && let Err(error) =
+                                    runtime.update_cpuset(&container.id, &cpuset).await
                             {
-                                tracing::info!(container = run.id, %error, "not pinned yet");
+                                tracing::info!(container = container.id, %error, "failed to update container cpuset");
                                 continue;
                             }
-                            there.insert(run.id.clone(), place);
+
+                            current.insert(container.id.clone(), cpuset);
                         }
                     }
-                    told = there;
+
+                    applied = current;
                 }
-                Err(error) => tracing::info!(%error, "the runtime does not say what runs"),
+                Err(error) => tracing::info!(%error, "failed to list pods in the runtime"),
             }
+
             tokio::select! {
                 () = self.changed.notified() => {}
-                () = tokio::time::sleep(LOOK) => {}
+                () = tokio::time::sleep(RECONCILE_PERIOD) => {}
             }
         }
     }
 }
 
-fn held<'a>(given: &'a Given, resource: &str) -> impl Iterator<Item = &'a String> {
-    let all = given.values().flat_map(BTreeMap::values);
-    all.filter_map(move |own| own.devices.get(resource)).flatten()
+fn devices_in_use<'a>(
+    assignments: &'a Assignments,
+    resource: &str,
+) -> impl Iterator<Item = &'a String> {
+    let assigned_containers = assignments.values().flat_map(BTreeMap::values);
+    assigned_containers.filter_map(move |assigned| assigned.devices.get(resource)).flatten()
 }
 
 fn read(path: &Path) -> anyhow::Result<String> {
     std::fs::read_to_string(path).with_context(|| path.display().to_string())
 }
 
-/// The numbers of the NUMA nodes in a directory, which have entries as `node0`.
-fn nodes(dir: &Path) -> impl Iterator<Item = u32> {
+/// Returns the NUMA node numbers in a directory with entries such as `node0`.
+fn numa_nodes(dir: &Path) -> impl Iterator<Item = u32> {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
     names.filter_map(|name| name.strip_prefix("node")?.parse().ok())
 }
 
-/// What each NUMA node has for pods: its part of the bytes that are kept from them is left out, and huge pages count apart.
-fn memory(dir: &Path, kept: i64) -> anyhow::Result<BTreeMap<u32, Amounts>> {
-    let numbers: Vec<u32> = nodes(dir).collect();
-    let kept = kept / i64::try_from(numbers.len().max(1)).unwrap_or(1);
-    let of = |node: u32| {
+/// Returns each NUMA node's allocatable memory and huge pages. The reserved memory is split evenly
+/// between the nodes.
+fn discover_memory(
+    dir: &Path,
+    reserved_memory: i64,
+) -> anyhow::Result<BTreeMap<u32, AmountsByResource>> {
+    let numbers: Vec<u32> = numa_nodes(dir).collect();
+    let reserved_memory = reserved_memory / i64::try_from(numbers.len().max(1)).unwrap_or(1);
+    let node_memory = |node: u32| {
         let dir = dir.join(format!("node{node}"));
+
         // `Node 0 MemTotal:  24683768 kB`
-        let all = kib(&read(&dir.join("meminfo"))?, &format!("Node {node} MemTotal:"));
-        let pages = huge_pages(&dir.join("hugepages"));
-        let rest = (all - pages.values().sum::<i64>() - kept).max(0);
-        let pages = pages.iter().map(|(size, all)| (format!("hugepages-{}", binary(*size)), *all));
-        Ok((node, pages.chain([("memory".to_owned(), rest)]).collect()))
+        let total = meminfo_bytes(&read(&dir.join("meminfo"))?, &format!("Node {node} MemTotal:"));
+        let pages = read_huge_pages(&dir.join("hugepages"));
+        let regular = (total - pages.values().sum::<i64>() - reserved_memory).max(0);
+        let pages = pages
+            .iter()
+            .map(|(size, total)| (format!("hugepages-{}", format_binary_quantity(*size)), *total));
+
+        Ok((node, pages.chain([("memory".to_owned(), regular)]).collect()))
     };
-    numbers.into_iter().map(of).collect()
+    numbers.into_iter().map(node_memory).collect()
 }
 
-/// The processors that are switched on, and ours: a machine may be a container of another, which has but some.
-fn processors() -> anyhow::Result<Vec<Cpu>> {
-    let root = Path::new(CPUS);
+/// Returns the online CPUs that are in the root cpuset, which may be restricted if the node is
+/// itself a container.
+fn discover_cpus() -> anyhow::Result<Vec<Cpu>> {
+    let root = Path::new(SYSFS_CPU_DIR);
     let mut online =
-        cpu_manager::parse(&read(&root.join("online"))?).map_err(anyhow::Error::msg)?;
-    let ours = OURS.iter().find_map(|path| std::fs::read_to_string(path).ok());
-    if let Some(ours) = ours.filter(|text| !text.trim().is_empty()) {
-        let ours = cpu_manager::parse(&ours).map_err(anyhow::Error::msg)?;
-        online.retain(|cpu| ours.contains(cpu));
+        cpu_manager::parse_cpuset(&read(&root.join("online"))?).map_err(anyhow::Error::msg)?;
+    let root_cpuset = ROOT_CPUSET_FILES.iter().find_map(|path| std::fs::read_to_string(path).ok());
+
+    if let Some(root_cpuset) = root_cpuset.filter(|text| !text.trim().is_empty()) {
+        let root_cpuset = cpu_manager::parse_cpuset(&root_cpuset).map_err(anyhow::Error::msg)?;
+        online.retain(|cpu| root_cpuset.contains(cpu));
     }
+
     let cpu = |id: u32| {
         let dir = root.join(format!("cpu{id}"));
         let number = |name: &str| -> anyhow::Result<u32> {
-            // Virtual machines say -1 where they know of no package.
+            // Virtual machines report -1 if the package is unknown.
             Ok(read(&dir.join("topology").join(name))?.trim().parse().unwrap_or(0))
         };
-        let (socket, core) = (number("physical_package_id")?, number("core_id")?);
-        // Its NUMA node is a link beside its other facts; none where the kernel knows of none.
-        Ok(Cpu { id, node: nodes(&dir).next().unwrap_or(0), socket, core })
+
+        let socket = number("physical_package_id")?;
+        let core = number("core_id")?;
+
+        // The NUMA node is a `nodeN` symlink, which is absent if the kernel has no NUMA
+        // information.
+        Ok(Cpu { id, node: numa_nodes(&dir).next().unwrap_or(0), socket, core })
     };
+
     online.into_iter().map(cpu).collect()
 }
 
@@ -271,7 +358,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_node_keeps_a_part_for_the_machine() {
+    fn reserved_memory_is_split_across_numa_nodes() {
         let dir = tempfile::tempdir().unwrap();
         for node in 0..2 {
             let pages = dir.path().join(format!("node{node}/hugepages/hugepages-2048kB"));
@@ -280,8 +367,9 @@ mod tests {
             let text = format!("Node {node} MemTotal:  1048576 kB\nNode {node} MemFree:  5 kB\n");
             std::fs::write(dir.path().join(format!("node{node}/meminfo")), text).unwrap();
         }
-        let memory = memory(dir.path(), 100 << 20).unwrap();
-        let own = [("hugepages-2Mi".to_owned(), 10 << 20), ("memory".to_owned(), 964 << 20)];
-        assert_eq!(memory, [(0, own.clone().into()), (1, own.into())].into());
+
+        let memory = discover_memory(dir.path(), 100 << 20).unwrap();
+        let expected = [("hugepages-2Mi".to_owned(), 10 << 20), ("memory".to_owned(), 964 << 20)];
+        assert_eq!(memory, [(0, expected.clone().into()), (1, expected.into())].into());
     }
 }

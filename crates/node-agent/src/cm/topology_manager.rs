@@ -1,360 +1,475 @@
-//! What containers have to themselves, and how near to each other it is: the kubelet's managers of processors, memory, devices and
-//! topology (KEP-693, KEP-1769).
+//! The topology manager (KEP-693), with the allocation logic of the CPU, memory (KEP-1769) and
+//! device managers.
 //!
-//! Each thing that a container wants names the sets of NUMA nodes that have it; the smallest set that suits all of them is taken.
+//! Each requested resource yields hints: the sets of NUMA nodes that can satisfy it. The narrowest
+//! set that suits all resources is chosen.
+//!
+//! Upstream: `pkg/kubelet/cm/topologymanager`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
 use serde::{Deserialize, Serialize};
 
-use super::cpu_manager::{self, Cpu, Set};
-use crate::pod::admission::Refusal;
-use crate::pod::resources::{Qos, busiest, qos, quantity};
-use crate::pod::{Role, containers};
+use super::cpu_manager::{self, Cpu, CpuSet};
+use crate::pod::admission::AdmitError;
+use crate::pod::resources::{QosClass, effective_amount, qos_class, quantity};
+use crate::pod::{ContainerType, containers};
 
-/// Machines with more have too many sets of nodes to look at; upstream refuses them as well.
-pub const NODES_MAX: u32 = 8;
+/// The maximum number of NUMA nodes. With more there are too many sets to enumerate; upstream has
+/// the same default limit.
+pub const MAX_NUMA_NODES: u32 = 8;
 
-/// NUMA nodes, a bit each.
-pub type Nodes = u64;
-/// Amounts by resource, as `memory` or `hugepages-2Mi`.
-pub type Amounts = BTreeMap<String, i64>;
-/// Devices by resource and id.
-pub type Devices = BTreeMap<String, BTreeMap<String, Device>>;
-/// Who has what, by pod uid and container name.
-pub type Given = BTreeMap<String, BTreeMap<String, Own>>;
-/// Nodes that have what is wanted, and whether no fewer could have it.
-type Hint = (Nodes, bool);
+/// A bit mask of NUMA nodes.
+pub type NumaMask = u64;
 
-/// What a container has to itself.
+/// Amounts by resource name, such as `memory` or `hugepages-2Mi`.
+pub type AmountsByResource = BTreeMap<String, i64>;
+
+/// Devices by resource name and device ID.
+pub type DevicesByResource = BTreeMap<String, BTreeMap<String, PluginDevice>>;
+
+/// Assignments by pod UID and container name.
+pub type Assignments = BTreeMap<String, BTreeMap<String, Assignment>>;
+
+/// A set of NUMA nodes that can satisfy a request, and whether it is preferred because no narrower
+/// set could.
+type TopologyHint = (NumaMask, bool);
+
+/// The resources assigned exclusively to one container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Own {
-    /// Processors.
-    pub cpus: Set,
-    /// Bytes of memory, on `nodes` alone.
-    pub memory: Amounts,
-    /// Where its memory is; 0 for anywhere.
-    pub nodes: Nodes,
-    /// Ids of devices, by resource.
+pub struct Assignment {
+    /// The exclusive CPUs.
+    pub cpus: CpuSet,
+    /// The bytes of each memory type reserved on `nodes`.
+    pub memory: AmountsByResource,
+    /// The NUMA nodes of the memory, or 0 for no restriction.
+    pub nodes: NumaMask,
+    /// The device IDs, by resource name.
     pub devices: BTreeMap<String, Vec<String>>,
 }
 
-/// A device of a plugin.
+/// A device advertised by a device plugin.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Device {
-    /// Whether it can be used.
-    pub well: bool,
-    /// The nodes it is near to; 0 for none in particular.
-    pub nodes: Nodes,
+pub struct PluginDevice {
+    /// Whether the device is healthy.
+    pub healthy: bool,
+    /// The device's NUMA affinity, or 0 if it has none.
+    pub nodes: NumaMask,
 }
 
-/// How near to each other the parts of a container's share have to be.
+/// The topology manager policy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Policy {
-    /// As it comes.
+pub enum TopologyPolicy {
+    /// No alignment (`none`).
     #[default]
-    Any,
-    /// On as few NUMA nodes as there is room on.
+    NoAlignment,
+    /// Use as few NUMA nodes as currently possible (`best-effort`).
     BestEffort,
-    /// On as few as would do on an empty machine, or the pod is refused.
+    /// Reject the pod unless it gets as few NUMA nodes as it would on an empty host (`restricted`).
     Restricted,
-    /// On one, or the pod is refused.
-    Single,
+    /// Reject the pod unless it fits on one NUMA node (`single-numa-node`).
+    SingleNumaNode,
 }
 
-impl Policy {
-    /// By upstream's name.
+impl TopologyPolicy {
+    /// Parses an upstream policy name.
     #[must_use]
-    pub fn named(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         let all = [
-            ("none", Self::Any),
+            ("none", Self::NoAlignment),
             ("best-effort", Self::BestEffort),
             ("restricted", Self::Restricted),
-            ("single-numa-node", Self::Single),
+            ("single-numa-node", Self::SingleNumaNode),
         ];
         all.into_iter().find(|(known, _)| *known == name).map(|(_, policy)| policy)
     }
 }
 
-/// What a machine has to give, and how it is given.
+/// The host's CPU and memory topology, and the policies for assigning them.
 #[derive(Clone, Debug, Default)]
-pub struct Machine {
-    /// The processors; none where containers get none to themselves and nearness does not count.
+pub struct ResourceTopology {
+    /// The CPUs. Empty if all resource manager policies are `none`.
     pub cpus: Vec<Cpu>,
-    /// Those that nobody gets to himself.
-    pub reserved: Set,
-    /// What each NUMA node has for pods.
-    pub memory: BTreeMap<u32, Amounts>,
-    /// Whether containers get processors to themselves.
-    pub gives_cpus: bool,
-    /// Whether they get memory of certain nodes.
-    pub gives_memory: bool,
-    /// How near it has to be.
-    pub policy: Policy,
-    /// Whether all containers of a pod have to be near each other.
-    pub whole_pods: bool,
+    /// The CPUs that are never assigned exclusively.
+    pub reserved: CpuSet,
+    /// The allocatable memory of each NUMA node.
+    pub memory: BTreeMap<u32, AmountsByResource>,
+    /// Whether the CPU manager policy is `static`.
+    pub static_cpu_policy: bool,
+    /// Whether the memory manager policy is `static`.
+    pub static_memory_policy: bool,
+    /// The topology manager policy.
+    pub policy: TopologyPolicy,
+    /// Whether all containers of a pod are aligned together (`pod` scope).
+    pub pod_scope: bool,
 }
 
-/// What a container, or a pod at its busiest, is to have to itself.
-struct Wish {
+/// The exclusive resources requested by a container, or by a pod at its peak.
+struct ResourceRequest {
     cpus: usize,
-    memory: Amounts,
-    devices: Amounts,
+    memory: AmountsByResource,
+    devices: AmountsByResource,
 }
 
-/// Nodes by their numbers, as the kernel writes them.
+/// Converts a mask to a set of NUMA node numbers.
 #[must_use]
-pub fn numbers(nodes: Nodes) -> Set {
-    (0..Nodes::BITS).filter(|node| nodes >> node & 1 == 1).collect()
+pub fn mask_to_set(nodes: NumaMask) -> CpuSet {
+    (0..NumaMask::BITS).filter(|node| nodes >> node & 1 == 1).collect()
 }
 
-/// The sets of `all` nodes that `can` serve, and for each whether it is as small as any that `could`, were all free.
-fn hints(all: Nodes, could: impl Fn(Nodes) -> bool, can: impl Fn(Nodes) -> bool) -> Vec<Hint> {
-    let next = |set: &Nodes| Some((set - 1) & all).filter(|set| *set != 0);
+/// Returns a hint for each subset of `all` that `fits_now`. A hint is preferred if it is as narrow
+/// as any set that `fits_when_empty`.
+fn generate_hints(
+    all: NumaMask,
+    fits_when_empty: impl Fn(NumaMask) -> bool,
+    fits_now: impl Fn(NumaMask) -> bool,
+) -> Vec<TopologyHint> {
+    let next = |set: &NumaMask| Some((set - 1) & all).filter(|set| *set != 0);
     let sets = || std::iter::successors(Some(all).filter(|all| *all != 0), next);
-    let least = sets().filter(|set| could(*set)).map(Nodes::count_ones).min();
-    let found = sets().filter(|set| can(*set));
-    found.map(|set| (set, Some(set.count_ones()) == least)).collect()
+    let min_width = sets().filter(|set| fits_when_empty(*set)).map(NumaMask::count_ones).min();
+    let candidates = sets().filter(|set| fits_now(*set));
+    candidates.map(|set| (set, Some(set.count_ones()) == min_width)).collect()
 }
 
-/// The nodes that suit everything that a container wants; `None` where the policy refuses.
-fn merge(policy: Policy, all: Nodes, wanted: &[Vec<Hint>]) -> Option<Nodes> {
-    if policy == Policy::Any || wanted.is_empty() {
+/// Merges the hints of all resources into one NUMA affinity. Returns `None` if the policy rejects
+/// the result.
+fn merge_hints(
+    policy: TopologyPolicy,
+    all: NumaMask,
+    provider_hints: &[Vec<TopologyHint>],
+) -> Option<NumaMask> {
+    if policy == TopologyPolicy::NoAlignment || provider_hints.is_empty() {
         return Some(all);
     }
-    let mut found = BTreeSet::from([(all, true)]);
-    for hints in wanted {
-        // What no nodes have is looked for anywhere, and said to be missing then.
+
+    let mut merged = BTreeSet::from([(all, true)]);
+    for hints in provider_hints {
+        // A resource without hints accepts any nodes. Its allocation then fails with a specific
+        // error.
         let hints = if hints.is_empty() { &[(all, false)][..] } else { hints };
-        let both = |(set, best): &Hint| {
-            let with = move |(other, too): &Hint| (set & other, *best && *too);
-            hints.iter().map(with).collect::<Vec<_>>()
+        let combine = |(set, preferred): &TopologyHint| {
+            let intersect = move |(other, other_preferred): &TopologyHint| {
+                (set & other, *preferred && *other_preferred)
+            };
+            hints.iter().map(intersect).collect::<Vec<_>>()
         };
-        found = found.iter().flat_map(both).filter(|(set, _)| *set != 0).collect();
+        merged = merged.iter().flat_map(combine).filter(|(set, _)| *set != 0).collect();
     }
-    // A set on which one of the things has no room is worth less than a wider one.
-    let sizes = wanted.iter().filter_map(|hints| hints.iter().map(|h| h.0.count_ones()).min());
+
+    // A set that is too narrow for one of the resources ranks below a wider one.
+    let sizes =
+        provider_hints.iter().filter_map(|hints| hints.iter().map(|h| h.0.count_ones()).min());
     let widest = sizes.max().unwrap_or(0);
-    let worth = |(set, best): &Hint| {
+
+    let rank = |(set, preferred): &TopologyHint| {
         let size = set.count_ones();
-        (!best, !best && size < widest, size, *set)
+        (!preferred, !preferred && size < widest, size, *set)
     };
-    let (set, best) = found.into_iter().min_by_key(worth).unwrap_or((all, false));
+
+    let (set, preferred) = merged.into_iter().min_by_key(rank).unwrap_or((all, false));
     match policy {
-        Policy::Any | Policy::BestEffort => Some(set),
-        Policy::Restricted => best.then_some(set),
-        Policy::Single => (best && set.count_ones() == 1).then_some(set),
+        TopologyPolicy::NoAlignment | TopologyPolicy::BestEffort => Some(set),
+        TopologyPolicy::Restricted => preferred.then_some(set),
+        TopologyPolicy::SingleNumaNode => (preferred && set.count_ones() == 1).then_some(set),
     }
 }
 
-fn unexpected(what: impl std::fmt::Display) -> Refusal {
+fn unexpected_admission_error(what: impl std::fmt::Display) -> AdmitError {
     let text = format!("Allocate failed due to {what}, which is unexpected");
     ("UnexpectedAdmissionError".to_owned(), text)
 }
 
-impl Machine {
-    /// All its NUMA nodes.
+impl ResourceTopology {
+    /// Returns the mask of all NUMA nodes.
     #[must_use]
-    pub fn nodes(&self) -> Nodes {
-        self.cpus.iter().map(|cpu| cpu.node).chain(self.memory.keys().copied()).fold(0, with)
+    pub fn all_numa_nodes(&self) -> NumaMask {
+        self.cpus.iter().map(|cpu| cpu.node).chain(self.memory.keys().copied()).fold(0, add_node)
     }
 
-    /// The processors that nobody has to himself.
+    /// Returns the shared pool: the CPUs that are not assigned exclusively.
     #[must_use]
-    pub fn shared(&self, given: &Given) -> Set {
-        let own: BTreeSet<u32> =
-            given.values().flat_map(BTreeMap::values).flat_map(|own| &own.cpus).copied().collect();
-        self.cpus.iter().map(|cpu| cpu.id).filter(|id| !own.contains(id)).collect()
+    pub fn shared_pool(&self, assignments: &Assignments) -> CpuSet {
+        let exclusive: BTreeSet<u32> = assignments
+            .values()
+            .flat_map(BTreeMap::values)
+            .flat_map(|exclusive| &exclusive.cpus)
+            .copied()
+            .collect();
+        self.cpus.iter().map(|cpu| cpu.id).filter(|id| !exclusive.contains(id)).collect()
     }
 
-    /// What `of` makes of the amounts that single containers want.
-    fn wish(
+    /// Builds a request. `aggregate` combines a per-container amount for one container or for the
+    /// whole pod.
+    fn build_request(
         &self,
         spec: &PodSpec,
-        devices: &Devices,
-        of: impl Fn(&dyn Fn(&Container) -> i64) -> i64,
-    ) -> Wish {
+        devices: &DevicesByResource,
+        aggregate: impl Fn(&dyn Fn(&Container) -> i64) -> i64,
+    ) -> ResourceRequest {
         let limit = |container: &Container, name: &str| {
             let limits = container.resources.as_ref().and_then(|r| r.limits.as_ref());
             quantity(limits, name).map_or(0, |amount| amount.value())
         };
-        let amount = |name: &String| (name.clone(), of(&|container| limit(container, name)));
-        let some = |(_, amount): &(String, i64)| *amount > 0;
-        let cpus = of(&|container| cpu_manager::wanted(spec, container));
+
+        let amount = |name: &String| (name.clone(), aggregate(&|container| limit(container, name)));
+        let is_requested = |(_, amount): &(String, i64)| *amount > 0;
+        let cpus = aggregate(&|container| cpu_manager::exclusive_cpu_count(spec, container));
         let memory = self.memory.values().flat_map(BTreeMap::keys).collect::<BTreeSet<_>>();
-        let pinned = self.gives_memory && qos(spec) == Qos::Guaranteed;
-        Wish {
-            cpus: if self.gives_cpus { usize::try_from(cpus).unwrap_or(0) } else { 0 },
-            memory: memory.into_iter().filter(|_| pinned).map(amount).filter(some).collect(),
-            devices: devices.keys().map(amount).filter(some).collect(),
+        let pinned = self.static_memory_policy && qos_class(spec) == QosClass::Guaranteed;
+
+        ResourceRequest {
+            cpus: if self.static_cpu_policy { usize::try_from(cpus).unwrap_or(0) } else { 0 },
+            memory: memory
+                .into_iter()
+                .filter(|_| pinned)
+                .map(amount)
+                .filter(is_requested)
+                .collect(),
+            devices: devices.keys().map(amount).filter(is_requested).collect(),
         }
     }
 
-    /// The nodes that have what is wanted beside what others `hold`.
-    fn near(&self, wish: &Wish, devices: &Devices, hold: &[&Own]) -> Result<Nodes, Refusal> {
-        let all = self.nodes();
-        let mut wanted = Vec::new();
-        if wish.cpus > 0 {
-            let free = self.free(hold);
-            let on = |set: Nodes| self.cpus.iter().filter(move |cpu| set >> cpu.node & 1 == 1);
-            let can = |set| on(set).filter(|cpu| free.contains(&cpu.id)).count() >= wish.cpus;
-            wanted.push(hints(all, |set| on(set).count() >= wish.cpus, can));
+    /// Chooses the NUMA affinity for a request, given the existing assignments.
+    fn numa_affinity(
+        &self,
+        request: &ResourceRequest,
+        devices: &DevicesByResource,
+        existing: &[&Assignment],
+    ) -> Result<NumaMask, AdmitError> {
+        let all = self.all_numa_nodes();
+        let mut provider_hints = Vec::new();
+        if request.cpus > 0 {
+            let free = self.free_cpus(existing);
+            let on = |set: NumaMask| self.cpus.iter().filter(move |cpu| set >> cpu.node & 1 == 1);
+            let fits_now =
+                |set| on(set).filter(|cpu| free.contains(&cpu.id)).count() >= request.cpus;
+
+            provider_hints.push(generate_hints(
+                all,
+                |set| on(set).count() >= request.cpus,
+                fits_now,
+            ));
         }
-        if !wish.memory.is_empty() {
-            wanted.push(self.blocks(&wish.memory, hold));
+
+        if !request.memory.is_empty() {
+            provider_hints.push(self.memory_hints(&request.memory, existing));
         }
-        for (resource, count) in &wish.devices {
+
+        for (resource, count) in &request.devices {
             let devices = &devices[resource];
             if devices.values().all(|device| device.nodes == 0) {
                 continue;
             }
-            let free = free(resource, devices, hold);
-            let enough = |near: usize| i64::try_from(near).is_ok_and(|near| near >= *count);
-            let could = |set| enough(devices.values().filter(|d| d.nodes & set != 0).count());
-            let can = |set| enough(free.iter().filter(|id| devices[**id].nodes & set != 0).count());
-            wanted.push(hints(all, could, can));
+
+            let free = free_devices(resource, devices, existing);
+            let enough = |available: usize| {
+                i64::try_from(available).is_ok_and(|available| available >= *count)
+            };
+            let fits_when_empty =
+                |set| enough(devices.values().filter(|d| d.nodes & set != 0).count());
+            let fits_now =
+                |set| enough(free.iter().filter(|id| devices[**id].nodes & set != 0).count());
+            provider_hints.push(generate_hints(all, fits_when_empty, fits_now));
         }
-        merge(self.policy, all, &wanted).ok_or_else(|| {
+
+        merge_hints(self.policy, all, &provider_hints).ok_or_else(|| {
             let text = "Resources cannot be allocated with Topology locality";
             ("TopologyAffinityError".to_owned(), text.to_owned())
         })
     }
 
-    /// The sets of nodes with so much memory. A set is shared only by containers whose memory is on just these nodes, so that what
-    /// one of them was promised is never used by another.
-    fn blocks(&self, wanted: &Amounts, hold: &[&Own]) -> Vec<Hint> {
-        let has = |set: Nodes, name: &String| -> i64 {
+    /// Returns the memory hints for a request. NUMA nodes are shared only by containers with
+    /// exactly the same node set, so that one container cannot use memory reserved for another.
+    fn memory_hints(
+        &self,
+        requested: &AmountsByResource,
+        existing: &[&Assignment],
+    ) -> Vec<TopologyHint> {
+        let capacity = |set: NumaMask, name: &String| -> i64 {
             let on = self.memory.iter().filter(|(node, _)| set >> *node & 1 == 1);
             on.filter_map(|(_, amounts)| amounts.get(name)).sum()
         };
-        let could = |set| wanted.iter().all(|(name, amount)| has(set, name) >= *amount);
-        let can = |set: Nodes| {
-            let there = || hold.iter().filter(|own| own.nodes & set != 0);
-            let used = |name| there().filter_map(|own| own.memory.get(name)).sum::<i64>();
-            let mut all = wanted.iter();
-            there().all(|own| own.nodes == set)
-                && all.all(|(name, amount)| has(set, name) - used(name) >= *amount)
+
+        let fits_when_empty =
+            |set| requested.iter().all(|(name, amount)| capacity(set, name) >= *amount);
+        let fits_now = |set: NumaMask| {
+            let overlapping = || existing.iter().filter(|assignment| assignment.nodes & set != 0);
+            let used = |name| {
+                overlapping().filter_map(|assignment| assignment.memory.get(name)).sum::<i64>()
+            };
+            let mut all = requested.iter();
+
+            overlapping().all(|assignment| assignment.nodes == set)
+                && all.all(|(name, amount)| capacity(set, name) - used(name) >= *amount)
         };
-        hints(self.nodes(), could, can)
+        generate_hints(self.all_numa_nodes(), fits_when_empty, fits_now)
     }
 
-    /// Processors that a container can still have.
-    fn free(&self, hold: &[&Own]) -> Set {
-        let held: BTreeSet<&u32> = hold.iter().flat_map(|own| &own.cpus).collect();
+    /// Returns the CPUs that can still be assigned exclusively.
+    fn free_cpus(&self, existing: &[&Assignment]) -> CpuSet {
+        let in_use: BTreeSet<&u32> =
+            existing.iter().flat_map(|assignment| &assignment.cpus).collect();
         let all = self.cpus.iter().map(|cpu| cpu.id);
-        all.filter(|id| !held.contains(id) && !self.reserved.contains(id)).collect()
+        all.filter(|id| !in_use.contains(id) && !self.reserved.contains(id)).collect()
     }
 
-    /// Takes what is wanted: on the nodes of `near`, as far as they have it.
-    fn take(
+    /// Allocates a request, preferring the NUMA nodes in `affinity`.
+    fn allocate_container(
         &self,
-        wish: &Wish,
-        near: Nodes,
-        devices: &Devices,
-        hold: &[&Own],
-    ) -> Result<Own, Refusal> {
-        let mut own = Own::default();
-        if wish.cpus > 0 {
-            let free = self.free(hold);
-            let close = self.cpus.iter().filter(|cpu| near >> cpu.node & 1 == 1);
-            let close: Set = close.map(|cpu| cpu.id).filter(|id| free.contains(id)).collect();
-            let first = wish.cpus.min(close.len());
-            let taken = cpu_manager::take(&close, &self.cpus, first).unwrap_or_default();
-            let rest = cpu_manager::take(&(&free - &taken), &self.cpus, wish.cpus - first);
+        request: &ResourceRequest,
+        affinity: NumaMask,
+        devices: &DevicesByResource,
+        existing: &[&Assignment],
+    ) -> Result<Assignment, AdmitError> {
+        let mut assignment = Assignment::default();
+        if request.cpus > 0 {
+            let free = self.free_cpus(existing);
+            let aligned = self.cpus.iter().filter(|cpu| affinity >> cpu.node & 1 == 1);
+            let aligned: CpuSet =
+                aligned.map(|cpu| cpu.id).filter(|id| free.contains(id)).collect();
+            let aligned_count = request.cpus.min(aligned.len());
+            let taken = cpu_manager::take_by_topology(&aligned, &self.cpus, aligned_count)
+                .unwrap_or_default();
+
+            let rest = cpu_manager::take_by_topology(
+                &(&free - &taken),
+                &self.cpus,
+                request.cpus - aligned_count,
+            );
+
             let rest = rest.ok_or_else(|| {
-                unexpected(format_args!(
+                unexpected_admission_error(format_args!(
                     "not enough cpus available to satisfy request: requested={}, available={}",
-                    wish.cpus,
+                    request.cpus,
                     free.len()
                 ))
             })?;
-            own.cpus = &taken | &rest;
+            assignment.cpus = &taken | &rest;
         }
-        if !wish.memory.is_empty() {
-            let sets = self.blocks(&wish.memory, hold).into_iter().map(|(set, _)| set);
-            let chosen = self.policy != Policy::Any;
+
+        if !request.memory.is_empty() {
+            let sets = self.memory_hints(&request.memory, existing).into_iter().map(|(set, _)| set);
+            let is_aligned = self.policy != TopologyPolicy::NoAlignment;
             let set = sets.min_by_key(|set| {
-                (chosen && *set != near, chosen && set & near != near, set.count_ones(), *set)
+                (
+                    is_aligned && *set != affinity,
+                    is_aligned && set & affinity != affinity,
+                    set.count_ones(),
+                    *set,
+                )
             });
-            own.nodes = set.ok_or_else(|| {
-                unexpected(
+
+            assignment.nodes = set.ok_or_else(|| {
+                unexpected_admission_error(
                     "[memorymanager] failed to get the default NUMA affinity, no NUMA nodes with enough memory is available",
                 )
             })?;
-            own.memory.clone_from(&wish.memory);
+
+            assignment.memory.clone_from(&request.memory);
         }
-        for (resource, count) in &wish.devices {
+
+        for (resource, count) in &request.devices {
             let devices = &devices[resource];
-            let mut free = free(resource, devices, hold);
+            let mut free = free_devices(resource, devices, existing);
             free.sort_by_key(|id| match devices[*id].nodes {
-                _ if self.policy == Policy::Any => 0,
+                _ if self.policy == TopologyPolicy::NoAlignment => 0,
                 0 => 1,
-                nodes if nodes & near != 0 => 0,
+                nodes if nodes & affinity != 0 => 0,
                 _ => 2,
             });
+
             let count = usize::try_from(*count).unwrap_or(usize::MAX);
             if free.len() < count {
-                return Err(unexpected(format_args!(
+                return Err(unexpected_admission_error(format_args!(
                     "requested number of devices unavailable for {resource}. Requested: {count}, Available: {}",
                     free.len()
                 )));
             }
-            own.devices.insert(resource.clone(), free.into_iter().take(count).cloned().collect());
+
+            assignment
+                .devices
+                .insert(resource.clone(), free.into_iter().take(count).cloned().collect());
         }
-        Ok(own)
+
+        Ok(assignment)
     }
 
-    /// Gives the containers of a pod what they are to have to themselves.
+    /// Allocates exclusive resources to the containers of a pod.
     ///
     /// # Errors
-    /// When there is too little, or none near enough to each other.
-    pub fn give(
+    /// If resources are insufficient or cannot be aligned as the policy requires.
+    pub fn allocate_pod(
         &self,
         pod: &Pod,
-        devices: &Devices,
-        given: &Given,
-    ) -> Result<BTreeMap<String, Own>, Refusal> {
+        devices: &DevicesByResource,
+        assignments: &Assignments,
+    ) -> Result<BTreeMap<String, Assignment>, AdmitError> {
         let Some(spec) = &pod.spec else { return Ok(BTreeMap::new()) };
-        let others: Vec<&Own> = given.values().flat_map(BTreeMap::values).collect();
-        let whole = if self.whole_pods {
-            let wish = self.wish(spec, devices, |amount| busiest(spec, amount));
-            Some(self.near(&wish, devices, &others)?)
+        let others: Vec<&Assignment> = assignments.values().flat_map(BTreeMap::values).collect();
+        let pod_affinity = if self.pod_scope {
+            let request =
+                self.build_request(spec, devices, |amount| effective_amount(spec, amount));
+            Some(self.numa_affinity(&request, devices, &others)?)
         } else {
             None
         };
-        let mut found: Vec<(Role, &str, Own)> = Vec::new();
+
+        let mut allocated: Vec<(ContainerType, &str, Assignment)> = Vec::new();
         for (role, container) in containers(spec) {
-            let wish = self.wish(spec, devices, |amount| amount(container));
-            // What init containers had is for those that come after them.
-            let stay = found.iter().filter(|(role, ..)| *role != Role::Init).map(|(.., own)| own);
-            let hold: Vec<&Own> = others.iter().copied().chain(stay).collect();
-            let near = whole.map_or_else(|| self.near(&wish, devices, &hold), Ok)?;
-            let own = self.take(&wish, near, devices, &hold)?;
-            let before = found.iter_mut().filter(|(role, ..)| *role == Role::Init);
-            for (.., init) in before.filter(|(.., init)| init.nodes == own.nodes) {
+            let request = self.build_request(spec, devices, |amount| amount(container));
+
+            // Later containers may reuse the resources of init containers.
+            let long_running = allocated
+                .iter()
+                .filter(|(role, ..)| *role != ContainerType::Init)
+                .map(|(.., assignment)| assignment);
+
+            let existing: Vec<&Assignment> = others.iter().copied().chain(long_running).collect();
+            let affinity = pod_affinity
+                .map_or_else(|| self.numa_affinity(&request, devices, &existing), Ok)?;
+            let assignment = self.allocate_container(&request, affinity, devices, &existing)?;
+            let before = allocated.iter_mut().filter(|(role, ..)| *role == ContainerType::Init);
+
+            for (.., init) in before.filter(|(.., init)| init.nodes == assignment.nodes) {
                 for (name, amount) in &mut init.memory {
-                    *amount = (*amount - own.memory.get(name).unwrap_or(&0)).max(0);
+                    *amount = (*amount - assignment.memory.get(name).unwrap_or(&0)).max(0);
                 }
             }
-            if own != Own::default() {
-                found.push((role, &container.name, own));
+
+            if assignment != Assignment::default() {
+                allocated.push((role, &container.name, assignment));
             }
         }
-        Ok(found.into_iter().map(|(_, name, own)| (name.to_owned(), own)).collect())
+
+        Ok(allocated
+            .into_iter()
+            .map(|(_, name, assignment)| (name.to_owned(), assignment))
+            .collect())
     }
 }
 
-fn with(nodes: Nodes, node: u32) -> Nodes {
+fn add_node(nodes: NumaMask, node: u32) -> NumaMask {
     nodes | 1_u64.checked_shl(node).unwrap_or(0)
 }
 
-/// Devices of a resource that are well and that nobody holds.
-fn free<'a>(resource: &str, all: &'a BTreeMap<String, Device>, hold: &[&Own]) -> Vec<&'a String> {
-    let held: BTreeSet<&String> =
-        hold.iter().filter_map(|own| own.devices.get(resource)).flatten().collect();
-    all.iter().filter(|(id, device)| device.well && !held.contains(id)).map(|(id, _)| id).collect()
+/// Returns the healthy, unassigned devices of a resource.
+fn free_devices<'a>(
+    resource: &str,
+    all: &'a BTreeMap<String, PluginDevice>,
+    existing: &[&Assignment],
+) -> Vec<&'a String> {
+    let in_use: BTreeSet<&String> = existing
+        .iter()
+        .filter_map(|assignment| assignment.devices.get(resource))
+        .flatten()
+        .collect();
+
+    all.iter()
+        .filter(|(id, device)| device.healthy && !in_use.contains(id))
+        .map(|(id, _)| id)
+        .collect()
 }
 
 #[cfg(test)]
@@ -362,66 +477,89 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::cm::cpu_manager::{parse, text};
+    use crate::cm::cpu_manager::{format_cpuset, parse_cpuset};
 
-    /// Two packages of two cores of two threads, numbered as most machines do: siblings are 4 apart. Each has 8 GiB.
-    fn machine(policy: &str) -> Machine {
+    /// Two sockets, each with 8 GiB and two cores of two threads. As on most hosts, the IDs of
+    /// siblings differ by 4.
+    fn machine(policy: &str) -> ResourceTopology {
         let cpu = |id: u32| Cpu { id, node: id % 4 / 2, socket: id % 4 / 2, core: id % 2 };
-        let memory = Amounts::from([("memory".to_owned(), 8 << 30)]);
-        Machine {
+        let memory = AmountsByResource::from([("memory".to_owned(), 8 << 30)]);
+        ResourceTopology {
             cpus: (0..8).map(cpu).collect(),
             memory: [(0, memory.clone()), (1, memory)].into(),
-            gives_cpus: true,
-            gives_memory: true,
-            policy: Policy::named(policy).unwrap(),
-            ..Machine::default()
+            static_cpu_policy: true,
+            static_memory_policy: true,
+            policy: TopologyPolicy::from_name(policy).unwrap(),
+            ..ResourceTopology::default()
         }
     }
 
-    /// A pod of containers that have these limits: processors, GiB of memory, toys.
+    /// Builds a pod from container limits given as CPUs, GiB of memory and device count.
     fn pod(init: &[(&str, i64, i64)], apps: &[(&str, i64, i64)]) -> Pod {
         let containers = |role: &str, list: &[(&str, i64, i64)]| -> Vec<Value> {
-            let each = list.iter().enumerate().map(|(i, (cpu, gib, toys))| {
-                let limits = json!({"cpu": cpu, "memory": format!("{gib}Gi"), "example.com/toy": toys.to_string()});
+            let each = list.iter().enumerate().map(|(i, (cpu, gib, test_devices))| {
+                let limits = json!({"cpu": cpu, "memory": format!("{gib}Gi"), "example.com/toy": test_devices.to_string()});
                 json!({"name": format!("{role}{i}"), "resources": {"limits": limits}})
             });
             each.collect()
         };
+
         let spec =
             json!({"initContainers": containers("i", init), "containers": containers("a", apps)});
         serde_json::from_value(json!({"metadata": {"uid": "u"}, "spec": spec})).unwrap()
     }
 
-    /// What is given, as `name=processors@nodes of memory:devices`.
-    fn give(machine: &Machine, pod: &Pod, devices: &Devices, given: &Given) -> String {
-        let of = |(name, own): (String, Own)| {
-            let toys = own.devices.values().flatten().cloned().collect::<Vec<_>>().join("+");
-            format!("{name}={}@{}:{toys}", text(&own.cpus), text(&numbers(own.nodes)))
+    /// Allocates a pod and formats the result as `name=cpus@memory nodes:devices`.
+    fn allocate_and_format(
+        machine: &ResourceTopology,
+        pod: &Pod,
+        devices: &DevicesByResource,
+        assignments: &Assignments,
+    ) -> String {
+        let describe = |(name, assignment): (String, Assignment)| {
+            let test_devices =
+                assignment.devices.values().flatten().cloned().collect::<Vec<_>>().join("+");
+            format!(
+                "{name}={}@{}:{test_devices}",
+                format_cpuset(&assignment.cpus),
+                format_cpuset(&mask_to_set(assignment.nodes))
+            )
         };
-        match machine.give(pod, devices, given) {
-            Ok(found) => found.into_iter().map(of).collect::<Vec<_>>().join(" "),
+
+        match machine.allocate_pod(pod, devices, assignments) {
+            Ok(found) => found.into_iter().map(describe).collect::<Vec<_>>().join(" "),
             Err((reason, text)) => format!("{reason}: {text}"),
         }
     }
 
-    fn held(own: Own) -> Given {
-        Given::from([("v".into(), [("c".into(), own)].into())])
+    fn assignments_with(assignment: Assignment) -> Assignments {
+        Assignments::from([("v".into(), [("c".into(), assignment)].into())])
     }
 
     #[test]
-    fn whole_processors_of_guaranteed_pods_are_their_own() {
+    fn guaranteed_pods_with_integer_cpus_get_exclusive_cpus() {
         let mut machine = machine("none");
-        (machine.reserved, machine.gives_memory) = (parse("0").unwrap(), false);
-        let give = |pod: &Pod, given: &Given| give(&machine, pod, &Devices::new(), given);
-        let none = Given::new();
+        (machine.reserved, machine.static_memory_policy) = (parse_cpuset("0").unwrap(), false);
+
+        let give = |pod: &Pod, assignments: &Assignments| {
+            allocate_and_format(&machine, pod, &DevicesByResource::new(), assignments)
+        };
+        let none = Assignments::new();
         assert_eq!(give(&pod(&[], &[("2", 1, 0), ("500m", 1, 0)]), &none), "a0=1,5@:");
-        let both = pod(&[("4", 1, 0)], &[("6", 1, 0)]);
-        assert_eq!(give(&both, &none), "a0=1-3,5-7@: i0=2-3,6-7@:");
+
+        let combine = pod(&[("4", 1, 0)], &[("6", 1, 0)]);
+        assert_eq!(give(&combine, &none), "a0=1-3,5-7@: i0=2-3,6-7@:");
+
         let error = give(&pod(&[], &[("8", 1, 0)]), &none);
         assert!(error.contains("requested=8, available=7"), "{error}");
-        let given = held(Own { cpus: parse("1,5").unwrap(), ..Own::default() });
-        assert_eq!(text(&machine.shared(&given)), "0,2-4,6-7");
-        assert_eq!(give(&pod(&[], &[("2", 1, 0)]), &given), "a0=2,6@:");
+
+        let assignments = assignments_with(Assignment {
+            cpus: parse_cpuset("1,5").unwrap(),
+            ..Assignment::default()
+        });
+        assert_eq!(format_cpuset(&machine.shared_pool(&assignments)), "0,2-4,6-7");
+        assert_eq!(give(&pod(&[], &[("2", 1, 0)]), &assignments), "a0=2,6@:");
+
         let mut burstable = pod(&[], &[("2", 1, 0)]);
         let container = &mut burstable.spec.as_mut().unwrap().containers[0];
         let resources = container.resources.as_mut().unwrap();
@@ -430,97 +568,143 @@ mod tests {
     }
 
     #[test]
-    fn processors_are_near_each_other_where_that_is_wanted() {
-        // In use, wanted, and what each policy gives: the nodes are 0-1,4-5 and 2-3,6-7.
+    fn cpus_are_numa_aligned_per_policy() {
+        // The CPUs in use, the requested count and the result under each policy. The NUMA nodes are
+        // 0-1,4-5 and 2-3,6-7.
         let cases = [
             ("", "2", ["0,4", "0,4", "0,4", "0,4"]),
             ("0-1", "3", ["2,4,6", "2-3,6", "2-3,6", "2-3,6"]),
             ("0-1,6", "4", ["2-4,7", "2-4,7", "-", "-"]),
             ("", "6", ["0-2,4-6", "0-2,4-6", "0-2,4-6", "-"]),
         ];
+
         for (used, count, wants) in cases {
-            let given = held(Own { cpus: parse(used).unwrap(), ..Own::default() });
+            let assignments = assignments_with(Assignment {
+                cpus: parse_cpuset(used).unwrap(),
+                ..Assignment::default()
+            });
+
             let names = ["none", "best-effort", "restricted", "single-numa-node"];
             let found = names.map(|name| {
-                let machine = Machine { gives_memory: false, ..machine(name) };
-                let found = machine.give(&pod(&[], &[(count, 1, 0)]), &Devices::new(), &given);
-                found.map_or("-".to_owned(), |found| text(&found["a0"].cpus))
+                let machine = ResourceTopology { static_memory_policy: false, ..machine(name) };
+                let found = machine.allocate_pod(
+                    &pod(&[], &[(count, 1, 0)]),
+                    &DevicesByResource::new(),
+                    &assignments,
+                );
+                found.map_or("-".to_owned(), |found| format_cpuset(&found["a0"].cpus))
             });
             assert_eq!(found, wants, "{count} beside {used}");
         }
-        assert_eq!(Policy::named("near"), None);
+
+        assert_eq!(TopologyPolicy::from_name("near"), None);
     }
 
     #[test]
-    fn memory_is_of_nodes_that_are_shared_by_their_like_alone() {
-        let given = |nodes: Nodes, gib: i64| {
-            let memory = Amounts::from([("memory".to_owned(), gib << 30)]);
-            held(Own { memory, nodes, ..Own::default() })
+    fn memory_nodes_are_shared_only_by_identical_sets() {
+        let assignments = |nodes: NumaMask, gib: i64| {
+            let memory = AmountsByResource::from([("memory".to_owned(), gib << 30)]);
+            assignments_with(Assignment { memory, nodes, ..Assignment::default() })
         };
-        let lacks = "UnexpectedAdmissionError: Allocate failed due to [memorymanager] failed to get the default NUMA affinity, \
+
+        let no_memory_error = "UnexpectedAdmissionError: Allocate failed due to [memorymanager] failed to get the default NUMA affinity, \
                      no NUMA nodes with enough memory is available, which is unexpected";
-        // Who is there, GiB wanted by containers for the time before and after they all run, and what they get.
+
+        // The existing assignment, the GiB requested by init and regular containers, and the
+        // expected result.
         let cases = [
-            (given(0, 0), vec![], vec![2, 7], "a0=@0: a1=@1:"),
-            (given(0, 0), vec![], vec![12], "a0=@0-1:"),
-            (given(0, 0), vec![], vec![12, 2], "a0=@0-1: a1=@0-1:"),
-            (given(0, 0), vec![], vec![2, 12], lacks),
-            (given(0b1, 6), vec![], vec![4], "a0=@1:"),
-            (given(0b11, 10), vec![], vec![4], "a0=@0-1:"),
-            (given(0b11, 10), vec![], vec![7], lacks),
-            (given(0b10, 1), vec![7], vec![8], "a0=@0: i0=@0:"),
+            (assignments(0, 0), vec![], vec![2, 7], "a0=@0: a1=@1:"),
+            (assignments(0, 0), vec![], vec![12], "a0=@0-1:"),
+            (assignments(0, 0), vec![], vec![12, 2], "a0=@0-1: a1=@0-1:"),
+            (assignments(0, 0), vec![], vec![2, 12], no_memory_error),
+            (assignments(0b1, 6), vec![], vec![4], "a0=@1:"),
+            (assignments(0b11, 10), vec![], vec![4], "a0=@0-1:"),
+            (assignments(0b11, 10), vec![], vec![7], no_memory_error),
+            (assignments(0b10, 1), vec![7], vec![8], "a0=@0: i0=@0:"),
         ];
-        for (given, init, apps, want) in cases {
+
+        for (assignments, init, apps, want) in cases {
             let each = |list: &[i64]| list.iter().map(|gib| ("500m", *gib, 0)).collect::<Vec<_>>();
             let pod = pod(&each(&init), &each(&apps));
-            let found = give(&machine("none"), &pod, &Devices::new(), &given);
-            assert_eq!(found, want, "{init:?} {apps:?} beside {given:?}");
+            let found = allocate_and_format(
+                &machine("none"),
+                &pod,
+                &DevicesByResource::new(),
+                &assignments,
+            );
+            assert_eq!(found, want, "{init:?} {apps:?} beside {assignments:?}");
         }
-        let two = machine("none").give(
+
+        let two = machine("none").allocate_pod(
             &pod(&[("1", 7, 0)], &[("1", 3, 0)]),
-            &Devices::new(),
-            &Given::new(),
+            &DevicesByResource::new(),
+            &Assignments::new(),
         );
+
         let left = two.unwrap()["i0"].memory["memory"];
-        assert_eq!(left, 4 << 30, "what the app has is not counted twice");
+        assert_eq!(
+            left,
+            4 << 30,
+            "memory reused by the regular container should not be counted twice"
+        );
     }
 
     #[test]
-    fn devices_are_near_the_processors_and_go_on_from_init_containers() {
-        let device = |id: &str, well, nodes| (id.to_owned(), Device { well, nodes });
-        let toys = [
+    fn devices_align_with_cpus_and_are_reused_after_init() {
+        let device = |id: &str, healthy, nodes| (id.to_owned(), PluginDevice { healthy, nodes });
+        let test_devices = [
             device("a", true, 0b10),
             device("b", true, 0b01),
             device("c", false, 0b01),
             device("d", true, 0),
         ];
-        let toys = Devices::from([("example.com/toy".to_owned(), toys.into())]);
+
+        let test_devices =
+            DevicesByResource::from([("example.com/toy".to_owned(), test_devices.into())]);
         let give = |policy: &str, init: &[(&str, i64, i64)], apps: &[(&str, i64, i64)]| {
-            let machine = Machine { gives_memory: false, ..machine(policy) };
-            let given = held(Own { cpus: parse("0-1").unwrap(), ..Own::default() });
-            give(&machine, &pod(init, apps), &toys, &given)
+            let machine = ResourceTopology { static_memory_policy: false, ..machine(policy) };
+            let assignments = assignments_with(Assignment {
+                cpus: parse_cpuset("0-1").unwrap(),
+                ..Assignment::default()
+            });
+            allocate_and_format(&machine, &pod(init, apps), &test_devices, &assignments)
         };
-        let far = "TopologyAffinityError: Resources cannot be allocated with Topology locality";
+
+        let affinity_error =
+            "TopologyAffinityError: Resources cannot be allocated with Topology locality";
         assert_eq!(give("none", &[], &[("2", 1, 1)]), "a0=2,6@:a");
         assert_eq!(give("single-numa-node", &[], &[("2", 1, 1)]), "a0=4-5@:b");
         assert_eq!(give("single-numa-node", &[], &[("3", 1, 1)]), "a0=2-3,6@:a");
+
         assert_eq!(
             give("single-numa-node", &[], &[("2", 1, 1), ("3", 1, 1)]),
             "a0=4-5@:b a1=2-3,6@:a"
         );
-        assert_eq!(give("single-numa-node", &[], &[("3", 1, 2)]), far);
+
+        assert_eq!(give("single-numa-node", &[], &[("3", 1, 2)]), affinity_error);
         assert_eq!(give("best-effort", &[], &[("3", 1, 2)]), "a0=2,4,6@:a+b");
         assert_eq!(give("none", &[("1", 1, 3)], &[("1", 1, 3)]), "a0=4@:a+b+d i0=4@:a+b+d");
+
         let error = give("none", &[], &[("1", 1, 2), ("1", 1, 2)]);
         assert!(
             error.contains("for example.com/toy. Requested: 2, Available: 1, which"),
             "{error}"
         );
-        // Both of a pod on one node.
-        let mut whole = Machine { gives_memory: false, ..machine("single-numa-node") };
+
+        // Pod scope requires both containers to be on one NUMA node.
+        let mut topology =
+            ResourceTopology { static_memory_policy: false, ..machine("single-numa-node") };
         let two = pod(&[], &[("3", 1, 0), ("3", 1, 0)]);
-        assert_eq!(super::tests::give(&whole, &two, &toys, &Given::new()), "a0=0-1,4@: a1=2-3,6@:");
-        whole.whole_pods = true;
-        assert_eq!(super::tests::give(&whole, &two, &toys, &Given::new()), far);
+
+        assert_eq!(
+            super::tests::allocate_and_format(&topology, &two, &test_devices, &Assignments::new()),
+            "a0=0-1,4@: a1=2-3,6@:"
+        );
+
+        topology.pod_scope = true;
+        assert_eq!(
+            super::tests::allocate_and_format(&topology, &two, &test_devices, &Assignments::new()),
+            affinity_error
+        );
     }
 }

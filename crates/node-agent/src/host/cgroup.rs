@@ -1,7 +1,10 @@
-//! The cgroups pods live in, in both versions of the kernel's interface.
+//! Pod-level cgroups, for cgroup v1 and v2.
 //!
-//! Pods are below one root, by quality of service: `<root>/pod<uid>` (Guaranteed),
-//! `<root>/burstable/pod<uid>`, `<root>/besteffort/pod<uid>`. runc makes the containers' own. Below a root that is a `slice`, all are.
+//! Pods are grouped below one root by QoS class: `<root>/pod<uid>` (Guaranteed),
+//! `<root>/burstable/pod<uid>` and `<root>/besteffort/pod<uid>`. runc creates the container
+//! cgroups. If the root is a systemd slice, so are all its descendants.
+//!
+//! Upstream: `pkg/kubelet/cm`.
 
 pub mod systemd;
 
@@ -12,279 +15,327 @@ use std::{fs, io};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-const MOUNT: &str = "/sys/fs/cgroup";
-/// How often what is killed is looked after, and how many times.
-const ROUND: Duration = Duration::from_millis(20);
-const ROUNDS_MAX: u32 = 100;
-const PERIOD_US: i64 = 100_000;
+const CGROUP_MOUNT: &str = "/sys/fs/cgroup";
 
-/// What a pod as a whole may use; none is no limit.
+/// How often, and how many times, to check whether killed processes have exited.
+const KILL_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const MAX_KILL_ATTEMPTS: u32 = 100;
+const CFS_PERIOD_US: i64 = 100_000;
+
+/// The resource limits of a cgroup. `None` leaves a setting unchanged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Limits {
+pub struct CgroupLimits {
     /// CPU shares, 1024 for one core.
     pub cpu_shares: Option<i64>,
-    /// CPU time in thousandths of a core.
+    /// The CPU limit in millicores.
     pub cpu_milli: Option<i64>,
-    /// Memory in bytes.
+    /// The memory limit in bytes.
     pub memory_bytes: Option<i64>,
-    /// Memory in bytes that the kernel never takes back; this and the next where cgroups are unified.
+    /// Memory in bytes that is never reclaimed (`memory.min`). Requires cgroup v2.
     pub memory_min: Option<i64>,
-    /// Memory in bytes that it takes back last.
+    /// Memory in bytes that is reclaimed last (`memory.low`). Requires cgroup v2.
     pub memory_low: Option<i64>,
-    /// Processes and threads.
+    /// The maximum number of processes and threads.
     pub pids: Option<i64>,
 }
 
-/// Whether this machine has the unified hierarchy only.
+/// Returns whether the host uses the unified hierarchy (cgroup v2).
 #[must_use]
 pub fn is_v2() -> bool {
-    Path::new(MOUNT).join("cgroup.controllers").exists()
+    Path::new(CGROUP_MOUNT).join("cgroup.controllers").exists()
 }
 
-fn below(parent: &str, name: &str) -> String {
+fn child_path(parent: &str, name: &str) -> String {
     match systemd::stem(parent) {
-        Some(stem) => format!("{parent}/{stem}-{}", systemd::named(name)),
+        Some(stem) => format!("{parent}/{stem}-{}", systemd::slice_name(name)),
         None => format!("{parent}/{name}"),
     }
 }
 
-/// The paths of the cgroups that Guaranteed, Burstable and BestEffort pods are in.
+/// Returns the parent cgroups of Guaranteed, Burstable and BestEffort pods, in that order.
 #[must_use]
-pub fn classes(root: &str) -> [String; 3] {
+pub fn qos_class_paths(root: &str) -> [String; 3] {
     let root = format!("/{root}");
-    [root.clone(), below(&root, "burstable"), below(&root, "besteffort")]
+    [root.clone(), child_path(&root, "burstable"), child_path(&root, "besteffort")]
 }
 
-/// The path of a pod's cgroup in each of these.
+/// Returns the path that a pod's cgroup would have in each QoS class.
 #[must_use]
-pub fn of_pod(root: &str, uid: &str) -> [String; 3] {
-    classes(root).map(|class| below(&class, &format!("pod{uid}")))
+pub fn pod_cgroup_paths(root: &str, uid: &str) -> [String; 3] {
+    qos_class_paths(root).map(|class| child_path(&class, &format!("pod{uid}")))
 }
 
-/// The unified hierarchy's weight, 1 to 10000, for shares of 2 to 262144.
-fn weight(shares: i64) -> i64 {
+/// Converts CPU shares (2 to 262144) to a cgroup v2 weight (1 to 10000).
+fn shares_to_weight(shares: i64) -> i64 {
     1 + (shares.clamp(2, 262_144) - 2) * 9999 / 262_142
 }
 
-/// Makes the cgroup at `path` (below the mount) in every hierarchy and sets its limits.
+/// Creates the cgroup at `path`, relative to the cgroup mount, in every hierarchy and sets its
+/// limits. Limits whose controller is missing are skipped.
 ///
 /// # Errors
-/// When the kernel refuses; a limit whose controller is missing is passed over.
-pub fn make(path: &str, limits: &Limits) -> io::Result<()> {
+/// If the kernel or systemd rejects a change.
+pub fn create_or_update(path: &str, limits: &CgroupLimits) -> io::Result<()> {
     if let Some(stem) = systemd::stem(path) {
         return systemd::start(stem, &systemd::properties(limits, is_v2()));
     }
     if is_v2() {
-        return make_v2(path, limits);
+        return create_or_update_v2(path, limits);
     }
+
     for controller in ["cpu", "cpuset", "memory", "pids"] {
-        let root = Path::new(MOUNT).join(controller);
+        let root = Path::new(CGROUP_MOUNT).join(controller);
         if !root.exists() {
             continue;
         }
+
         let dir = root.join(path.trim_start_matches('/'));
         fs::create_dir_all(&dir)?;
+
         if controller == "cpuset" {
             inherit_cpuset(&root, &dir)?;
         }
     }
+
     let file = |controller: &str, name: &str| {
-        Path::new(MOUNT).join(controller).join(path.trim_start_matches('/')).join(name)
+        Path::new(CGROUP_MOUNT).join(controller).join(path.trim_start_matches('/')).join(name)
     };
-    set(&file("cpu", "cpu.shares"), limits.cpu_shares.map(|v| v.to_string()))?;
-    let quota = limits.cpu_milli.map(|milli| (milli * PERIOD_US / 1000).max(1000).to_string());
-    set(&file("cpu", "cpu.cfs_quota_us"), quota)?;
-    set(&file("pids", "pids.max"), limits.pids.map(|v| v.to_string()))?;
-    set(&file("memory", "memory.limit_in_bytes"), limits.memory_bytes.map(|v| v.to_string()))
+    write_if_present(&file("cpu", "cpu.shares"), limits.cpu_shares.map(|v| v.to_string()))?;
+
+    let quota = limits.cpu_milli.map(|milli| (milli * CFS_PERIOD_US / 1000).max(1000).to_string());
+    write_if_present(&file("cpu", "cpu.cfs_quota_us"), quota)?;
+    write_if_present(&file("pids", "pids.max"), limits.pids.map(|v| v.to_string()))?;
+
+    write_if_present(
+        &file("memory", "memory.limit_in_bytes"),
+        limits.memory_bytes.map(|v| v.to_string()),
+    )
 }
 
-/// Lets the pods below `root` swap, or not. Only the unified hierarchy can say so for all of them.
+/// Allows or forbids swap for all pods below `root`. Does nothing on cgroup v1.
 ///
 /// # Errors
-/// When the kernel refuses.
-pub fn may_swap(root: &str, may: bool) -> io::Result<()> {
+/// If the kernel or systemd rejects the change.
+pub fn set_swap_allowed(root: &str, allowed: bool) -> io::Result<()> {
     if !is_v2() {
         return Ok(());
     }
+
     if let Some(stem) = systemd::stem(root) {
         return systemd::start(
             stem,
-            &[format!("MemorySwapMax={}", if may { "infinity" } else { "0" })],
+            &[format!("MemorySwapMax={}", if allowed { "infinity" } else { "0" })],
         );
     }
-    make_v2(root, &Limits::default())?;
-    let most = if may { "max" } else { "0" };
-    set(&Path::new(MOUNT).join(root).join("memory.swap.max"), Some(most.to_owned()))
+
+    create_or_update_v2(root, &CgroupLimits::default())?;
+    let limit = if allowed { "max" } else { "0" };
+    write_if_present(
+        &Path::new(CGROUP_MOUNT).join(root).join("memory.swap.max"),
+        Some(limit.to_owned()),
+    )
 }
 
-/// Removes the cgroup at `path` and all below it from every hierarchy.
+/// Removes the cgroup at `path` and its descendants from every hierarchy.
 ///
 /// # Errors
-/// When processes are left in it.
+/// If it still contains processes.
 pub fn remove(path: &str) -> io::Result<()> {
     systemd::stem(path).map_or(Ok(()), systemd::stop)?;
-    places(path)?.iter().try_for_each(|dir| remove_tree(dir))
+    hierarchy_dirs(path)?.iter().try_for_each(|dir| remove_tree(dir))
 }
 
-/// Kills what is left in the cgroup at `path` and removes it. Where the programs that watched over a container were killed,
-/// nobody else does.
+/// Kills the remaining processes in the cgroup at `path` and removes it. Nothing else cleans them
+/// up if the container's shim was killed.
 ///
 /// # Errors
-/// When processes are left in it all the same.
-pub async fn end(path: &str) -> io::Result<()> {
-    for _ in 0..ROUNDS_MAX {
+/// If processes remain after being killed.
+pub async fn kill_and_remove(path: &str) -> io::Result<()> {
+    for _ in 0..MAX_KILL_ATTEMPTS {
         let pids = processes(path)?;
         for pid in &pids {
-            // It may have ended in the meantime, which is as good.
+            // The process may have exited already.
             let _gone = kill(Pid::from_raw(*pid), Signal::SIGKILL);
         }
+
         if pids.is_empty() {
             break;
         }
-        tokio::time::sleep(ROUND).await;
+
+        tokio::time::sleep(KILL_POLL_INTERVAL).await;
     }
+
     remove(path)
 }
 
-/// Removes what is empty of the cgroup at `path`: other clusters of this machine may have the same root.
+/// Removes only the empty cgroups at and below `path`, because other clusters on this host may
+/// share the root.
 ///
 /// # Errors
-/// When the hierarchies cannot be read.
+/// If the hierarchies cannot be read.
 pub fn prune(path: &str) -> io::Result<()> {
     if let Some(stem) = systemd::stem(path)
         && processes(path)?.is_empty()
     {
         systemd::stop(stem)?;
     }
-    for dir in places(path)? {
+
+    for dir in hierarchy_dirs(path)? {
         match remove_tree(&dir) {
             Err(error) if error.kind() != io::ErrorKind::ResourceBusy => return Err(error),
             _ => {}
         }
     }
+
     Ok(())
 }
 
-/// The processes in the cgroup at `path` and all below it.
+/// Returns the PIDs in the cgroup at `path` and its descendants.
 ///
 /// # Errors
-/// When the hierarchies cannot be read.
+/// If the hierarchies cannot be read.
 pub fn processes(path: &str) -> io::Result<Vec<i32>> {
-    fn gather(dir: &Path, found: &mut Vec<i32>) {
-        // Groups go away while we look, and their processes with them.
+    fn collect_pids(dir: &Path, pids: &mut Vec<i32>) {
+        // A cgroup may be removed concurrently, in which case it has no processes.
         let text = fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
-        found.extend(text.lines().filter_map(|line| line.parse::<i32>().ok()));
+        pids.extend(text.lines().filter_map(|line| line.parse::<i32>().ok()));
+
         for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
             if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-                gather(&entry.path(), found);
+                collect_pids(&entry.path(), pids);
             }
         }
     }
-    let mut found = Vec::new();
-    places(path)?.iter().for_each(|dir| gather(dir, &mut found));
-    found.sort_unstable();
-    found.dedup();
-    Ok(found)
+
+    let mut pids = Vec::new();
+    hierarchy_dirs(path)?.iter().for_each(|dir| collect_pids(dir, &mut pids));
+    pids.sort_unstable();
+    pids.dedup();
+
+    Ok(pids)
 }
 
-/// Bytes that a group may still take, with what the kernel can take back of it; none without a limit.
+/// Returns the bytes available below the cgroup's memory limit, counting inactive file cache as
+/// available. Returns `None` if there is no limit.
 #[must_use]
-pub fn memory_left(path: &str) -> Option<i64> {
-    memory_below(path, None)
+pub fn memory_available(path: &str) -> Option<i64> {
+    memory_available_with_limit(path, None)
 }
 
-/// The same if its limit were so many bytes.
+/// Like `memory_available`, but uses `bytes` as the limit if given.
 #[must_use]
-pub fn memory_below(path: &str, bytes: Option<i64>) -> Option<i64> {
-    let (below, limit, used, idle) = match is_v2() {
+pub fn memory_available_with_limit(path: &str, bytes: Option<i64>) -> Option<i64> {
+    let (hierarchy, limit, used, inactive_file) = match is_v2() {
         true => ("", "max", "current", "inactive_file "),
         false => ("memory", "limit_in_bytes", "usage_in_bytes", "total_inactive_file "),
     };
-    let read = |name| std::fs::read_to_string(format!("{MOUNT}/{below}/{path}/memory.{name}")).ok();
+
+    let read = |name| {
+        std::fs::read_to_string(format!("{CGROUP_MOUNT}/{hierarchy}/{path}/memory.{name}")).ok()
+    };
     let number = |text: &str| text.trim().parse::<i64>().ok();
-    let idle = read("stat")?.lines().find_map(|line| number(line.strip_prefix(idle)?))?;
+    let inactive_file =
+        read("stat")?.lines().find_map(|line| number(line.strip_prefix(inactive_file)?))?;
     let bytes = bytes.or_else(|| number(&read(limit)?))?;
-    Some((bytes - number(&read(used)?)?).saturating_add(idle))
+
+    Some((bytes - number(&read(used)?)?).saturating_add(inactive_file))
 }
 
-/// The directories of the cgroup at `path`, one in each hierarchy that has it.
-fn places(path: &str) -> io::Result<Vec<PathBuf>> {
+/// Returns the directory of the cgroup at `path` in each hierarchy that has it.
+fn hierarchy_dirs(path: &str) -> io::Result<Vec<PathBuf>> {
     let path = path.trim_start_matches('/');
     if path.is_empty() {
         return Ok(Vec::new());
     }
-    let mut roots = vec![PathBuf::from(MOUNT)];
+
+    let mut roots = vec![PathBuf::from(CGROUP_MOUNT)];
     if !is_v2() {
-        roots = fs::read_dir(MOUNT)?.flatten().map(|entry| entry.path()).collect();
+        roots = fs::read_dir(CGROUP_MOUNT)?.flatten().map(|entry| entry.path()).collect();
     }
+
     Ok(roots.iter().map(|root| root.join(path)).filter(|dir| dir.is_dir()).collect())
 }
 
-/// Removes all it can, then says what it could not.
+/// Removes as much of the tree as possible and returns the first error.
 fn remove_tree(dir: &Path) -> io::Result<()> {
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         entries => entries?,
     };
-    let mut below = Ok(());
+
+    let mut result = Ok(());
     for entry in entries.flatten() {
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-            below = below.and(remove_tree(&entry.path()));
+            result = result.and(remove_tree(&entry.path()));
         }
     }
-    below?;
+
+    result?;
     match fs::remove_dir(dir) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }
 }
 
-fn make_v2(path: &str, limits: &Limits) -> io::Result<()> {
-    let mut dir = PathBuf::from(MOUNT);
+fn create_or_update_v2(path: &str, limits: &CgroupLimits) -> io::Result<()> {
+    let mut dir = PathBuf::from(CGROUP_MOUNT);
     for part in path.split('/').filter(|part| !part.is_empty()) {
         for controller in ["+cpu", "+memory", "+pids", "+cpuset"] {
-            // A parent without the controller cannot hand it down: then there is no such limit.
+            // If the parent lacks the controller, its limits are skipped.
             if let Err(error) = fs::write(dir.join("cgroup.subtree_control"), controller) {
-                tracing::debug!(dir = %dir.display(), controller, %error, "no such controller");
+                tracing::debug!(dir = %dir.display(), controller, %error, "failed to enable cgroup controller");
             }
         }
+
         dir.push(part);
         fs::create_dir_all(&dir)?;
     }
-    set(&dir.join("cpu.weight"), limits.cpu_shares.map(|shares| weight(shares).to_string()))?;
-    let quota =
-        limits.cpu_milli.map(|m| format!("{} {PERIOD_US}", (m * PERIOD_US / 1000).max(1000)));
-    set(&dir.join("cpu.max"), quota)?;
+
+    write_if_present(
+        &dir.join("cpu.weight"),
+        limits.cpu_shares.map(|shares| shares_to_weight(shares).to_string()),
+    )?;
+
+    let quota = limits
+        .cpu_milli
+        .map(|m| format!("{} {CFS_PERIOD_US}", (m * CFS_PERIOD_US / 1000).max(1000)));
+    write_if_present(&dir.join("cpu.max"), quota)?;
+
     for (name, value) in [
         ("memory.min", limits.memory_min),
         ("memory.low", limits.memory_low),
         ("memory.max", limits.memory_bytes),
         ("pids.max", limits.pids),
     ] {
-        set(&dir.join(name), value.map(|v| v.to_string()))?;
+        write_if_present(&dir.join(name), value.map(|v| v.to_string()))?;
     }
+
     Ok(())
 }
 
-fn set(file: &Path, value: Option<String>) -> io::Result<()> {
+fn write_if_present(file: &Path, value: Option<String>) -> io::Result<()> {
     match value {
         Some(value) if file.exists() => fs::write(file, value),
         _ => Ok(()),
     }
 }
 
-/// A new cpuset has no processors until it is given its parent's.
+/// Copies `cpuset.cpus` and `cpuset.mems` from the parents. A new v1 cpuset is empty until they are
+/// set.
 fn inherit_cpuset(root: &Path, dir: &Path) -> io::Result<()> {
-    let below: Vec<&Path> = dir.ancestors().take_while(|at| *at != root).collect();
-    for at in below.iter().rev() {
-        let Some(parent) = at.parent() else { continue };
+    let ancestors: Vec<&Path> = dir.ancestors().take_while(|ancestor| *ancestor != root).collect();
+    for ancestor in ancestors.iter().rev() {
+        let Some(parent) = ancestor.parent() else { continue };
         for name in ["cpuset.cpus", "cpuset.mems"] {
-            let (file, from) = (at.join(name), parent.join(name));
+            let file = ancestor.join(name);
+            let parent_file = parent.join(name);
             if !file.exists() || !fs::read_to_string(&file)?.trim().is_empty() {
                 continue;
             }
-            fs::write(file, fs::read_to_string(from)?.trim())?;
+
+            fs::write(file, fs::read_to_string(parent_file)?.trim())?;
         }
     }
+
     Ok(())
 }

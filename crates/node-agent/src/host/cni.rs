@@ -1,5 +1,5 @@
-//! The network of pods as CNI plugins are told it: a routed veth pair per pod, addresses from the
-//! node's range. Host ports are the service proxy's.
+//! The CNI configuration of the built-in pod network: a routed veth pair per pod, with addresses
+//! from the node's pod CIDRs. Host ports are implemented by the service proxy.
 
 use std::io;
 use std::net::IpAddr;
@@ -8,70 +8,82 @@ use std::path::Path;
 use nix::sys::socket::SockaddrStorage;
 use serde_json::json;
 
-const NAME: &str = "10-ironclad.conflist";
-const VERSION: &str = "1.0.0";
-const MTU_USUAL: u32 = 1500;
-/// What IPv6 needs.
-const MTU_MIN: u32 = 1280;
-/// What plugins call it.
-pub(crate) const NETWORK: &str = "ironclad";
+const CONFLIST_FILE: &str = "10-ironclad.conflist";
+const CNI_VERSION: &str = "1.0.0";
+const DEFAULT_MTU: u32 = 1500;
 
-/// Where other networks put their configuration.
-pub(crate) const USUAL_DIR: &str = "/etc/cni/net.d";
-/// And their plugins.
-pub(crate) const USUAL_PLUGINS: &str = "/opt/cni/bin";
-/// Where containerd keeps what plugins have answered, whichever directory is its own.
-pub(crate) const RESULTS: &str = "/var/lib/cni/results";
+/// The minimum MTU for IPv6.
+const MIN_MTU: u32 = 1280;
 
-/// Who says how pods are connected.
+/// The CNI network name.
+pub(crate) const NETWORK_NAME: &str = "ironclad";
+
+/// The standard CNI configuration directory, used by third-party networks.
+pub(crate) const DEFAULT_CONF_DIR: &str = "/etc/cni/net.d";
+
+/// The standard CNI plugin directory.
+pub(crate) const DEFAULT_BIN_DIR: &str = "/opt/cni/bin";
+
+/// Where containerd caches CNI results, regardless of its own root directory.
+pub(crate) const RESULTS_CACHE_DIR: &str = "/var/lib/cni/results";
+
+/// Selects who provides the pod network.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Cni {
-    /// We do.
+pub enum CniProvider {
+    /// Use the built-in pod network.
     #[default]
     Ironclad,
-    /// Somebody else, such as a DaemonSet of Flannel or Cilium. The node is not ready until then.
+    /// Use a third-party CNI, such as Flannel or Cilium. The node is not ready until it is
+    /// installed.
     External,
 }
 
-/// The largest packet of a pod that still fits the link of the node's address when it is in a tunnel, as RFC 7348 packs it.
-/// Without this, large packets depend on ICMP, which networks lose.
-pub(crate) fn mtu(node: IpAddr) -> Option<u32> {
+/// Returns the pod MTU: the MTU of the interface with the node's address, minus the VXLAN
+/// (RFC 7348) overhead. Otherwise large packets would rely on path MTU discovery, whose ICMP
+/// messages are often dropped.
+pub(crate) fn pod_mtu(node: IpAddr) -> Option<u32> {
     let is_node = |address: SockaddrStorage| match node {
-        IpAddr::V4(node) => address.as_sockaddr_in().is_some_and(|own| own.ip() == node),
-        IpAddr::V6(node) => address.as_sockaddr_in6().is_some_and(|own| own.ip() == node),
+        IpAddr::V4(node) => address.as_sockaddr_in().is_some_and(|addr| addr.ip() == node),
+        IpAddr::V6(node) => address.as_sockaddr_in6().is_some_and(|addr| addr.ip() == node),
     };
-    let mut all = nix::ifaddrs::getifaddrs().ok()?;
-    let link =
-        all.find(|link| link.address.is_some_and(is_node) && !node.is_loopback())?.interface_name;
-    // The second is of the network namespace that has mounted it, which need not be ours.
+
+    let mut interfaces = nix::ifaddrs::getifaddrs().ok()?;
+    let link = interfaces
+        .find(|link| link.address.is_some_and(is_node) && !node.is_loopback())?
+        .interface_name;
+
+    // Prefer `/proc`: sysfs reflects the network namespace that mounted it, which may not be ours.
     let read = |dir| std::fs::read_to_string(format!("{dir}/{link}/mtu")).ok()?.trim().parse().ok();
     let bytes: u32 = ["/proc/sys/net/ipv6/conf", "/sys/class/net"].into_iter().find_map(read)?;
-    Some(bytes.saturating_sub(if node.is_ipv4() { 50 } else { 70 }).max(MTU_MIN))
+    Some(bytes.saturating_sub(if node.is_ipv4() { 50 } else { 70 }).max(MIN_MTU))
 }
 
-/// The configuration for pods with addresses from `ranges`, one per address family, and packets of up to `mtu` bytes.
+/// Returns the CNI conflist for the given pod CIDRs, one per address family.
 #[must_use]
-pub fn config(ranges: &[String], mtu: Option<u32>, state: &Path) -> String {
-    let subnets: Vec<_> = ranges.iter().map(|range| json!([{"subnet": range}])).collect();
-    let routes: Vec<_> = ranges
+pub fn render_conflist(cidrs: &[String], mtu: Option<u32>, state: &Path) -> String {
+    let subnets: Vec<_> = cidrs.iter().map(|cidr| json!([{"subnet": cidr}])).collect();
+    let routes: Vec<_> = cidrs
         .iter()
-        .map(|range| json!({"dst": if range.contains(':') { "::/0" } else { "0.0.0.0/0" }}))
+        .map(|cidr| json!({"dst": if cidr.contains(':') { "::/0" } else { "0.0.0.0/0" }}))
         .collect();
+
     let mut plugins = Vec::new();
-    if ranges.iter().any(|range| range.contains(':')) {
-        // Nobody else has a pod's address; asking whether somebody does would take each pod almost two seconds. The plugin
-        // wants to hear of one before it, and this is the first.
+    if cidrs.iter().any(|cidr| cidr.contains(':')) {
+        // Disable duplicate address detection: pod addresses are unique, and it delays each pod by
+        // almost two seconds. The `tuning` plugin requires a `prevResult` even though it runs
+        // first.
         plugins.push(json!({
             "type": "tuning",
             "sysctl": {"net.ipv6.conf.default.accept_dad": "0"},
-            "prevResult": {"cniVersion": VERSION},
+            "prevResult": {"cniVersion": CNI_VERSION},
         }));
     }
+
     plugins.push(json!({
         "type": "ptp",
         "ipMasq": false,
-        "mtu": mtu.unwrap_or(MTU_USUAL),
+        "mtu": mtu.unwrap_or(DEFAULT_MTU),
         "ipam": {
             "type": "host-local",
             "ranges": subnets,
@@ -79,59 +91,65 @@ pub fn config(ranges: &[String], mtu: Option<u32>, state: &Path) -> String {
             "dataDir": state,
         },
     }));
-    json!({"cniVersion": VERSION, "name": NETWORK, "plugins": plugins}).to_string()
+
+    json!({"cniVersion": CNI_VERSION, "name": NETWORK_NAME, "plugins": plugins}).to_string()
 }
 
-/// Copies the plugins that `dir` lacks: containerd looks in one directory, and other networks call the standard plugins.
-pub(crate) fn complete(dir: &Path, standard: &Path) -> io::Result<()> {
+/// Copies the standard plugins that `dir` lacks. containerd searches only one directory, and
+/// third-party networks delegate to the standard plugins.
+pub(crate) fn install_missing_plugins(dir: &Path, standard: &Path) -> io::Result<()> {
     for plugin in std::fs::read_dir(standard).into_iter().flatten().flatten() {
-        let (to, unfinished) = (dir.join(plugin.file_name()), dir.join(".new"));
-        if !to.exists() {
+        let target = dir.join(plugin.file_name());
+        let temp_path = dir.join(".new");
+        if !target.exists() {
             std::fs::create_dir_all(dir)?;
-            std::fs::copy(plugin.path(), &unfinished)?;
-            std::fs::rename(unfinished, to)?;
+            std::fs::copy(plugin.path(), &temp_path)?;
+            std::fs::rename(temp_path, target)?;
         }
     }
+
     Ok(())
 }
 
-/// Removes the results in `dir` that a power cut has left unwritten. Without its result containerd ends a sandbox; with a
-/// torn one it never does, and the pod does not start again.
-pub(crate) fn forget_torn(dir: &Path) {
+/// Removes cached CNI results that a power failure left incomplete. containerd can tear down a
+/// sandbox without a result, but not with a corrupt one, so the pod would never restart.
+pub(crate) fn remove_corrupt_results(dir: &Path) {
     for path in std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()) {
-        let is_torn = |text: Vec<u8>| serde_json::from_slice::<serde_json::Value>(&text).is_err();
-        if std::fs::read(&path).is_ok_and(is_torn)
+        let is_corrupt =
+            |text: Vec<u8>| serde_json::from_slice::<serde_json::Value>(&text).is_err();
+        if std::fs::read(&path).is_ok_and(is_corrupt)
             && let Err(error) = std::fs::remove_file(&path)
         {
-            tracing::warn!(%error, path = %path.display(), "a torn result of CNI stays");
+            tracing::warn!(%error, path = %path.display(), "failed to remove corrupt CNI result");
         }
     }
 }
 
-/// Removes the configuration that [`write`] wrote.
+/// Removes the configuration written by `write`.
 ///
 /// # Errors
-/// When it is there and cannot be removed.
+/// If the file exists and cannot be removed.
 pub fn remove(dir: &Path) -> io::Result<()> {
-    match std::fs::remove_file(dir.join(NAME)) {
+    match std::fs::remove_file(dir.join(CONFLIST_FILE)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }
 }
 
-/// Writes the configuration to `dir` unless it is there already.
+/// Atomically writes the configuration to `dir`, unless it is unchanged.
 ///
 /// # Errors
-/// When the file cannot be written.
+/// If the file cannot be written.
 pub fn write(dir: &Path, text: &str) -> io::Result<()> {
-    let file = dir.join(NAME);
-    if std::fs::read_to_string(&file).is_ok_and(|present| present == text) {
+    let file = dir.join(CONFLIST_FILE);
+    if std::fs::read_to_string(&file).is_ok_and(|current| current == text) {
         return Ok(());
     }
+
     std::fs::create_dir_all(dir)?;
-    let fresh = dir.join(".new");
-    std::fs::write(&fresh, text)?;
-    std::fs::rename(fresh, file)
+    let temp_path = dir.join(".new");
+    std::fs::write(&temp_path, text)?;
+    std::fs::rename(temp_path, file)
 }
 
 #[cfg(test)]
@@ -139,13 +157,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_torn_results_are_forgotten() {
+    fn only_corrupt_results_are_removed() {
         let dir = tempfile::tempdir().unwrap();
         let results = [("whole", "{}"), ("empty", ""), ("zeros", "\0\0"), ("half", "{\"kind\":")];
         for (name, text) in results {
             std::fs::write(dir.path().join(name), text).unwrap();
         }
-        forget_torn(dir.path());
+
+        remove_corrupt_results(dir.path());
         assert_eq!(
             results.map(|(name, _)| dir.path().join(name).exists()),
             [true, false, false, false]
@@ -153,16 +172,17 @@ mod tests {
     }
 
     #[test]
-    fn one_range_per_family() {
-        let ranges = ["10.1.0.0/24".to_owned(), "fd00::/64".to_owned()];
-        let text = config(&ranges, None, Path::new("/state"));
+    fn conflist_has_one_cidr_per_family() {
+        let cidrs = ["10.1.0.0/24".to_owned(), "fd00::/64".to_owned()];
+        let text = render_conflist(&cidrs, None, Path::new("/state"));
         let parsed: serde_json::Value = serde_json::from_str(&text).unwrap();
         let ipam = &parsed["plugins"][1]["ipam"];
         assert_eq!(ipam["ranges"][0][0]["subnet"], "10.1.0.0/24");
         assert_eq!(ipam["routes"][1]["dst"], "::/0");
         assert!(parsed["plugins"][2].is_null());
-        let four = config(&ranges[..1], None, Path::new("/state"));
-        let four: serde_json::Value = serde_json::from_str(&four).unwrap();
-        assert_eq!(four["plugins"][0]["type"], "ptp");
+
+        let ipv4_only = render_conflist(&cidrs[..1], None, Path::new("/state"));
+        let ipv4_only: serde_json::Value = serde_json::from_str(&ipv4_only).unwrap();
+        assert_eq!(ipv4_only["plugins"][0]["type"], "ptp");
     }
 }

@@ -1,84 +1,88 @@
-//! What this machine has, as the kernel tells it.
+//! Host information read from `/proc` and `/sys`. It takes the place of cAdvisor's `MachineInfo`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use crate::pod::runtime_config::Dns;
+use crate::pod::runtime_config::DnsSettings;
 
-/// What the machine has.
+/// A snapshot of the host's capacity, usage and identity.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Machine {
-    /// Processors.
+pub struct MachineInfo {
+    /// The number of logical CPUs.
     pub cpus: i64,
-    /// Memory.
+    /// Total memory.
     pub memory_bytes: i64,
-    /// Swap.
+    /// Total swap.
     pub swap_bytes: i64,
-    /// Memory that is still to be had.
+    /// Available memory (`MemAvailable`).
     pub available_bytes: i64,
-    /// The disk's size.
+    /// The size of the file system.
     pub disk_bytes: i64,
-    /// What of it is free.
+    /// The space available on the file system.
     pub disk_free_bytes: i64,
-    /// How many files and directories the disk can hold; 0 where there is no limit.
+    /// The total number of inodes, or 0 if the file system has no limit.
     pub inodes: i64,
-    /// How many more.
+    /// The number of free inodes.
     pub inodes_free: i64,
-    /// How many processes and threads there can be.
+    /// The maximum number of processes and threads.
     pub pids: i64,
-    /// How many more.
+    /// The number of PIDs still available.
     pub pids_free: i64,
-    /// Bytes set aside for huge pages, by the size of these.
+    /// The bytes reserved for huge pages, by page size in bytes.
     pub huge_pages: BTreeMap<i64, i64>,
-    /// Whether the kernel enforces AppArmor's profiles.
+    /// Whether AppArmor is enabled.
     pub apparmor: bool,
-    /// `/etc/machine-id`
+    /// The contents of `/etc/machine-id`.
     pub machine_id: String,
-    /// This boot.
+    /// The kernel's boot ID.
     pub boot_id: String,
-    /// The mainboard's id.
+    /// The DMI product UUID, or the machine ID if there is none.
     pub system_uuid: String,
-    /// `6.1.0-18-amd64`
+    /// The kernel release, such as `6.1.0-18-amd64`.
     pub kernel: String,
-    /// `Debian GNU/Linux 12 (bookworm)`
+    /// The OS name, such as `Debian GNU/Linux 12 (bookworm)`.
     pub os: String,
-    /// Resolver settings of the machine.
-    pub resolver: Dns,
+    /// The host's DNS resolver settings.
+    pub resolver: DnsSettings,
 }
 
-impl Machine {
-    /// Looks at the machine; what cannot be read is left empty. Blocks for a moment.
+impl MachineInfo {
+    /// Reads the host's state and that of the file system containing `data_dir`. Unreadable values
+    /// are left empty. Blocks briefly.
     #[must_use]
     pub fn read(data_dir: &Path) -> Self {
         let text = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
         let line = |path: &str| text(path).trim().to_owned();
         let meminfo = text("/proc/meminfo");
-        // Before the directory is made, its nearest ancestor is on the same file system.
-        let there = data_dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("/"));
-        let disk = nix::sys::statvfs::statvfs(there).ok();
+
+        // If the directory does not exist yet, use its nearest existing ancestor.
+        let existing_dir = data_dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("/"));
+        let disk = nix::sys::statvfs::statvfs(existing_dir).ok();
         let bytes = |blocks: u64, size: u64| i64::try_from(blocks * size).unwrap_or(i64::MAX);
         let number = |text: String| text.parse::<i64>().unwrap_or(0);
         let inodes = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
-        let most = ["pid_max", "threads-max"]
+        let pid_limits = ["pid_max", "threads-max"]
             .map(|name| number(line(&format!("/proc/sys/kernel/{name}"))));
-        let pids = most[0].min(most[1]);
-        // `0.20 0.18 0.12 1/80 11206`: threads that run, of all there are.
+        let pids = pid_limits[0].min(pid_limits[1]);
+
+        // In `0.20 0.18 0.12 1/80 11206`, `1/80` is the number of runnable and total threads.
         let load = line("/proc/loadavg");
         let threads = load.split(['/', ' ']).nth(4).unwrap_or_default().to_owned();
         let uuid = line("/sys/class/dmi/id/product_uuid");
         let machine_id = line("/etc/machine-id");
+
         Self {
             cpus: std::thread::available_parallelism().map_or(1, |n| n.get() as i64),
-            memory_bytes: kib(&meminfo, "MemTotal:"),
-            swap_bytes: kib(&meminfo, "SwapTotal:"),
-            available_bytes: kib(&meminfo, "MemAvailable:"),
+            memory_bytes: meminfo_bytes(&meminfo, "MemTotal:"),
+            swap_bytes: meminfo_bytes(&meminfo, "SwapTotal:"),
+            available_bytes: meminfo_bytes(&meminfo, "MemAvailable:"),
             disk_bytes: disk.map_or(0, |d| bytes(d.blocks(), d.fragment_size())),
             disk_free_bytes: disk.map_or(0, |d| bytes(d.blocks_available(), d.fragment_size())),
             inodes: disk.map_or(0, |d| inodes(d.files())),
             inodes_free: disk.map_or(0, |d| inodes(d.files_available())),
             pids,
             pids_free: pids - number(threads),
-            huge_pages: huge_pages(Path::new("/sys/kernel/mm/hugepages")),
+            huge_pages: read_huge_pages(Path::new("/sys/kernel/mm/hugepages")),
             apparmor: line("/sys/module/apparmor/parameters/enabled") == "Y"
                 && Path::new("/sys/kernel/security/apparmor").exists(),
             system_uuid: if uuid.is_empty() { machine_id.clone() } else { uuid },
@@ -86,21 +90,22 @@ impl Machine {
             boot_id: line("/proc/sys/kernel/random/boot_id"),
             kernel: line("/proc/sys/kernel/osrelease"),
             os: os_name(&text("/etc/os-release")),
-            resolver: for_pods(
-                resolver(&text("/etc/resolv.conf")),
+            resolver: bypass_resolved_stub(
+                parse_resolv_conf(&text("/etc/resolv.conf")),
                 &text("/run/systemd/resolve/resolv.conf"),
             ),
         }
     }
 
-    /// Whether its kernel has `mount_setattr`, by which runtimes make mounts read-only with all below them: Linux 5.12.
+    /// Returns whether the kernel supports recursive read-only mounts, which need `mount_setattr`
+    /// (Linux 5.12).
     #[must_use]
-    pub fn mounts_recursively(&self) -> bool {
+    pub fn supports_recursive_read_only(&self) -> bool {
         let mut numbers = self.kernel.split(['.', '-']).map_while(|part| part.parse::<u32>().ok());
         (numbers.next(), numbers.next()) >= (Some(5), Some(12))
     }
 
-    /// An architecture as images name it.
+    /// Returns the CPU architecture by its Go name, as images use it.
     #[must_use]
     pub fn architecture() -> &'static str {
         match std::env::consts::ARCH {
@@ -111,8 +116,8 @@ impl Machine {
     }
 }
 
-/// Reads what the kernel has in directories such as `hugepages-2048kB`.
-pub(crate) fn huge_pages(dir: &Path) -> BTreeMap<i64, i64> {
+/// Returns the reserved bytes per page size, from directories such as `hugepages-2048kB`.
+pub(crate) fn read_huge_pages(dir: &Path) -> BTreeMap<i64, i64> {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let read = |entry: std::fs::DirEntry| {
         let name = entry.file_name().into_string().ok()?;
@@ -123,7 +128,8 @@ pub(crate) fn huge_pages(dir: &Path) -> BTreeMap<i64, i64> {
     entries.filter_map(read).collect()
 }
 
-pub(crate) fn kib(meminfo: &str, name: &str) -> i64 {
+/// Returns the value of a `meminfo` field in bytes, or 0 if it is missing.
+pub(crate) fn meminfo_bytes(meminfo: &str, name: &str) -> i64 {
     let line = meminfo.lines().find_map(|line| line.strip_prefix(name));
     let number = line.and_then(|rest| rest.split_whitespace().next()?.parse::<i64>().ok());
     number.unwrap_or(0) * 1024
@@ -134,19 +140,20 @@ fn os_name(release: &str) -> String {
     name.unwrap_or("Linux").trim_matches('"').to_owned()
 }
 
-/// A pod's loopback is not the machine's: in place of the stub of systemd-resolved it asks whom that asks.
-fn for_pods(own: Dns, of_resolved: &str) -> Dns {
-    if own.servers == ["127.0.0.53"] && !of_resolved.is_empty() {
-        resolver(of_resolved)
+/// Replaces the systemd-resolved stub with its upstream servers, because pods cannot reach the
+/// host's loopback address.
+fn bypass_resolved_stub(host_dns: DnsSettings, resolved_conf: &str) -> DnsSettings {
+    if host_dns.servers == ["127.0.0.53"] && !resolved_conf.is_empty() {
+        parse_resolv_conf(resolved_conf)
     } else {
-        own
+        host_dns
     }
 }
 
-/// Reads a `resolv.conf`.
+/// Parses a `resolv.conf` file.
 #[must_use]
-pub fn resolver(text: &str) -> Dns {
-    let mut dns = Dns::default();
+pub fn parse_resolv_conf(text: &str) -> DnsSettings {
+    let mut dns = DnsSettings::default();
     for line in text.lines() {
         let mut words = line.split_whitespace().map(str::to_owned);
         match words.next().as_deref() {
@@ -156,10 +163,11 @@ pub fn resolver(text: &str) -> Dns {
             _ => {}
         }
     }
+
     dns
 }
 
-/// Whether the kernel labels files and processes by SELinux.
+/// Returns whether SELinux is enabled.
 pub(crate) fn has_selinux() -> bool {
     Path::new("/sys/fs/selinux/enforce").exists()
 }
@@ -175,23 +183,25 @@ mod tests {
             std::fs::create_dir(dir.path().join(name)).unwrap();
             std::fs::write(dir.path().join(name).join("nr_hugepages"), count).unwrap();
         }
-        assert_eq!(huge_pages(dir.path()), [(2 << 20, 6 << 20), (1 << 30, 0)].into());
+
+        assert_eq!(read_huge_pages(dir.path()), [(2 << 20, 6 << 20), (1 << 30, 0)].into());
     }
 
     #[test]
-    fn kernels_are_told_apart() {
-        for (kernel, wanted) in
+    fn recursive_read_only_requires_linux_5_12() {
+        for (kernel, expected) in
             [("5.10.0-30-amd64", false), ("5.12", true), ("6.1.0", true), ("", false)]
         {
-            let machine = Machine { kernel: kernel.to_owned(), ..Machine::default() };
-            assert_eq!(machine.mounts_recursively(), wanted, "{kernel}");
+            let machine = MachineInfo { kernel: kernel.to_owned(), ..MachineInfo::default() };
+            assert_eq!(machine.supports_recursive_read_only(), expected, "{kernel}");
         }
     }
 
     #[test]
-    fn resolvers_are_read() {
-        let dns =
-            resolver("# x\nsearch a.example b.example\nnameserver 192.0.2.53\noptions edns0\n");
+    fn resolv_conf_is_parsed() {
+        let dns = parse_resolv_conf(
+            "# x\nsearch a.example b.example\nnameserver 192.0.2.53\noptions edns0\n",
+        );
         assert_eq!(dns.servers, ["192.0.2.53"]);
         assert_eq!(dns.searches, ["a.example", "b.example"]);
         assert_eq!(dns.options, ["edns0"]);

@@ -1,7 +1,9 @@
-//! The node's user ids that a pod has to itself, where it wants users of its own (`hostUsers: false`, KEP-127).
+//! Allocates host ID ranges for pods with user namespaces (`hostUsers: false`, KEP-127).
 //!
-//! Which they are is written in the pod's directory, under the name and in the form that the kubelet uses, and they are free
-//! again with it.
+//! The range is recorded in the pod's directory in the kubelet's format, and is freed when that
+//! directory is removed.
+//!
+//! Upstream: `pkg/kubelet/userns`.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -12,51 +14,60 @@ use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-/// How many ids a pod gets, users' and groups' alike. Within it they begin with 0.
-pub(crate) const COUNT: u32 = 1 << 16;
-const FILE: &str = "userns";
+/// The number of UIDs and GIDs per pod. Inside the pod they start at 0.
+pub(crate) const IDS_PER_POD: u32 = 1 << 16;
+const MAPPINGS_FILE: &str = "userns";
 
-/// Whether a pod wants users of its own.
-pub(crate) fn wants(pod: &Pod) -> bool {
+/// Returns whether a pod sets `hostUsers: false`.
+pub(crate) fn uses_user_namespace(pod: &Pod) -> bool {
     pod.spec.as_ref().and_then(|spec| spec.host_users) == Some(false)
 }
 
-/// The first id of the pod with this directory, which no other pod beside it has.
+/// Returns the first host ID of the pod with this directory, allocating a free range if needed.
 ///
 /// # Errors
-/// When the disk refuses, or none are left.
-pub(crate) fn first(pod: &Path) -> io::Result<u32> {
-    static TURN: Mutex<()> = Mutex::new(());
-    let _turn = TURN.lock();
-    if let Some(known) = read(pod)? {
-        return Ok(known);
+/// On an I/O error, or if no range is free.
+pub(crate) fn allocate_id_range(pod_dir: &Path) -> io::Result<u32> {
+    static ALLOCATION_LOCK: Mutex<()> = Mutex::new(());
+    let _guard = ALLOCATION_LOCK.lock();
+    if let Some(existing) = read_id_range(pod_dir)? {
+        return Ok(existing);
     }
-    fs::create_dir_all(pod)?;
+
+    fs::create_dir_all(pod_dir)?;
     let mut taken = BTreeSet::new();
-    for other in fs::read_dir(pod.parent().unwrap_or(pod))? {
-        taken.extend(read(&other?.path())?);
+    for other in fs::read_dir(pod_dir.parent().unwrap_or(pod_dir))? {
+        taken.extend(read_id_range(&other?.path())?);
     }
-    // The node's own users have the first ones.
-    let mut all = (1..u32::MAX / COUNT).map(|n| n * COUNT);
-    let first = all.find(|first| !taken.contains(first));
+
+    // The first range belongs to the host.
+    let mut candidates = (1..u32::MAX / IDS_PER_POD).map(|n| n * IDS_PER_POD);
+    let first = candidates.find(|first| !taken.contains(first));
     let first = first.ok_or_else(|| io::Error::other("no user ids are left for another pod"))?;
-    let ids = json!([{"hostId": first, "containerId": 0, "length": COUNT}]);
+    let ids = json!([{"hostId": first, "containerId": 0, "length": IDS_PER_POD}]);
     let text = json!({"uidMappings": ids, "gidMappings": ids}).to_string();
-    auth::cert_dir::write_file(&pod.join(FILE), &text).map_err(io::Error::other)?;
+
+    auth::cert_dir::write_file(&pod_dir.join(MAPPINGS_FILE), &text).map_err(io::Error::other)?;
     Ok(first)
 }
 
-fn read(pod: &Path) -> io::Result<Option<u32>> {
-    let text = match fs::read(pod.join(FILE)) {
+fn read_id_range(pod_dir: &Path) -> io::Result<Option<u32>> {
+    let text = match fs::read(pod_dir.join(MAPPINGS_FILE)) {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
             return Ok(None);
         }
         read => read?,
     };
+
     let ids: Value = serde_json::from_slice(&text)?;
     let first = ids["uidMappings"][0]["hostId"].as_u64().and_then(|first| first.try_into().ok());
-    let damaged = || io::Error::other(format!("{} names no ids", pod.join(FILE).display()));
-    first.ok_or_else(damaged).map(Some)
+    let invalid = || {
+        io::Error::other(format!(
+            "{} has no valid ID mapping",
+            pod_dir.join(MAPPINGS_FILE).display()
+        ))
+    };
+    first.ok_or_else(invalid).map(Some)
 }
 
 #[cfg(test)]
@@ -64,15 +75,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_pod_has_ids_of_its_own_until_it_is_gone() {
+    fn id_ranges_are_unique_and_reused_after_removal() {
         let dir = tempfile::tempdir().unwrap();
-        let first = |pod: &str| first(&dir.path().join(pod)).unwrap();
+        let first = |pod: &str| allocate_id_range(&dir.path().join(pod)).unwrap();
         fs::write(dir.path().join("a-file"), "").unwrap();
-        assert_eq!([first("a"), first("b"), first("a")], [COUNT, 2 * COUNT, COUNT]);
+
+        assert_eq!(
+            [first("a"), first("b"), first("a")],
+            [IDS_PER_POD, 2 * IDS_PER_POD, IDS_PER_POD]
+        );
+
         fs::remove_dir_all(dir.path().join("a")).unwrap();
-        assert_eq!([first("c"), first("d")], [COUNT, 3 * COUNT]);
-        fs::write(dir.path().join("d").join(FILE), "{}").unwrap();
-        let error = super::first(&dir.path().join("e")).unwrap_err();
-        assert!(error.to_string().ends_with("names no ids"), "{error}");
+        assert_eq!([first("c"), first("d")], [IDS_PER_POD, 3 * IDS_PER_POD]);
+        fs::write(dir.path().join("d").join(MAPPINGS_FILE), "{}").unwrap();
+
+        let error = super::allocate_id_range(&dir.path().join("e")).unwrap_err();
+        assert!(error.to_string().ends_with("has no valid ID mapping"), "{error}");
     }
 }

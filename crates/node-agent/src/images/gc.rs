@@ -1,7 +1,10 @@
-//! Removes images that no pod uses: when the disk fills, and those that have been of no use for long.
+//! Image garbage collection: removes unused images when the disk fills up or when they exceed the
+//! maximum age.
 //!
-//! See "Garbage collection" in the Kubernetes documentation. One thing is different: an image without a registry's digest
-//! stays, since it was loaded by hand and could not be pulled again.
+//! Unlike upstream, images without a registry digest are kept, because they were imported manually
+//! and cannot be pulled again.
+//!
+//! Upstream: `ImageGCManager` in `pkg/kubelet/images`.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -11,177 +14,199 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{ObjectReference, Pod};
 use parking_lot::Mutex;
 
-use crate::host::machine_info::Machine;
-use crate::images::import::full_name;
-use crate::pod_workers::Shared;
+use crate::host::machine_info::MachineInfo;
+use crate::images::import::normalize_reference;
+use crate::pod_workers::AgentState;
 use crate::runtime::{Image, Result, Runtime};
 
-const PERIOD: Duration = Duration::from_secs(300);
+const GC_PERIOD: Duration = Duration::from_secs(300);
 
-/// When images go.
+/// The thresholds for image garbage collection.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Limits {
-    /// Percent of the disk in use from which on images are removed.
+pub(crate) struct ImageGcPolicy {
+    /// The disk usage percentage at which collection starts.
     pub(crate) high_percent: i64,
-    /// Percent in use down to which they are.
+    /// The disk usage percentage at which collection stops.
     pub(crate) low_percent: i64,
-    /// An image younger than this may have been fetched for a pod that is about to start.
-    pub(crate) age_min: SignedDuration,
-    /// How long an image may be of no use; zero for as long as it likes.
-    pub(crate) unused_max: SignedDuration,
+    /// Younger images are kept, because they may have been pulled for a pod that is about to start.
+    pub(crate) min_age: SignedDuration,
+    /// How long an image may stay unused. Zero means no limit.
+    pub(crate) max_age: SignedDuration,
 }
 
-impl Limits {
-    /// Bytes that must be freed of this machine's disk.
-    fn excess(self, machine: &Machine) -> i64 {
+impl ImageGcPolicy {
+    /// Returns the bytes to free to reach the low threshold, or 0 if usage is below the high
+    /// threshold.
+    fn bytes_to_free(self, machine: &MachineInfo) -> i64 {
         let percent = |part: i64| machine.disk_bytes / 100 * part;
         let used = machine.disk_bytes - machine.disk_free_bytes;
         if machine.disk_bytes == 0 || used < percent(self.high_percent) {
             return 0;
         }
+
         used - percent(self.low_percent)
     }
 }
 
-/// What is known of an image beside the image itself.
+/// When an image was first seen and last used.
 #[derive(Clone, Copy, Debug)]
-struct Record {
+struct ImageRecord {
     first_seen: Timestamp,
     last_used: Timestamp,
 }
 
-/// The images of a node and when each was last of use.
-pub(crate) struct Images {
-    limits: Limits,
-    /// By id.
-    records: Mutex<BTreeMap<String, Record>>,
+/// Tracks image usage and removes unused images.
+pub(crate) struct ImageGcManager {
+    policy: ImageGcPolicy,
+    /// The records by image ID.
+    records: Mutex<BTreeMap<String, ImageRecord>>,
 }
 
-impl Images {
-    pub(crate) fn new(limits: Limits) -> Self {
-        Self { limits, records: Mutex::default() }
+impl ImageGcManager {
+    pub(crate) fn new(policy: ImageGcPolicy) -> Self {
+        Self { policy, records: Mutex::default() }
     }
 
-    /// Which images to remove so that `bytes` become free, those first that were of no use for longest.
-    fn choose(
+    /// Selects the images to remove to free `bytes`, least recently used first, plus those past the
+    /// maximum age.
+    fn select_images_to_remove(
         &self,
-        there: Vec<Image>,
+        present: Vec<Image>,
         used: &HashSet<String>,
         bytes: i64,
         now: Timestamp,
     ) -> Vec<Image> {
         let mut records = self.records.lock();
-        records.retain(|id, _| there.iter().any(|image| image.id == *id));
-        let mut idle = Vec::new();
-        for image in there {
-            let is_new = Record { first_seen: now, last_used: now };
-            let record = records.entry(image.id.clone()).or_insert(is_new);
-            if is_among(&image, used) {
+        records.retain(|id, _| present.iter().any(|image| image.id == *id));
+
+        let mut unused = Vec::new();
+        for image in present {
+            let new_record = ImageRecord { first_seen: now, last_used: now };
+            let record = records.entry(image.id.clone()).or_insert(new_record);
+            if is_in_use(&image, used) {
                 record.last_used = now;
-            } else if now.duration_since(record.first_seen) >= self.limits.age_min
+            } else if now.duration_since(record.first_seen) >= self.policy.min_age
                 && image.names.iter().any(|name| name.contains('@'))
             {
-                idle.push((record.last_used, image));
+                unused.push((record.last_used, image));
             }
         }
-        idle.sort_by(|(a, x), (b, y)| a.cmp(b).then_with(|| x.id.cmp(&y.id)));
-        let (mut freed, unused_max) = (0_i64, self.limits.unused_max);
-        idle.retain(|(last_used, image)| {
-            let is_old = !unused_max.is_zero() && now.duration_since(*last_used) > unused_max;
-            let goes = is_old || freed < bytes;
-            if goes {
-                freed = size(image).saturating_add(freed);
+
+        unused.sort_by(|(a, x), (b, y)| a.cmp(b).then_with(|| x.id.cmp(&y.id)));
+        let mut freed = 0_i64;
+        let max_age = self.policy.max_age;
+
+        unused.retain(|(last_used, image)| {
+            let is_old = !max_age.is_zero() && now.duration_since(*last_used) > max_age;
+            let should_remove = is_old || freed < bytes;
+            if should_remove {
+                freed = image_size(image).saturating_add(freed);
             }
-            goes
+
+            should_remove
         });
-        idle.into_iter().map(|(_, image)| image).collect()
+
+        unused.into_iter().map(|(_, image)| image).collect()
     }
 
-    /// Removes images of no use until `bytes` are free, and returns how many bytes that were.
+    /// Removes unused images until `bytes` have been freed. Returns the number of bytes freed.
     ///
     /// # Errors
-    /// When the runtime does not say what it has.
-    pub(crate) async fn free(&self, shared: &Shared, bytes: i64) -> Result<i64> {
-        let mut used = used(&shared.runtime).await?;
-        used.extend(shared.cache.list::<Pod>().iter().flat_map(|pod| wanted(pod)));
-        let there = shared.runtime.images().await?;
+    /// If the runtime cannot list its containers or images.
+    pub(crate) async fn free_space(&self, agent: &AgentState, bytes: i64) -> Result<i64> {
+        let mut used = images_in_use(&agent.runtime).await?;
+        used.extend(agent.cache.list::<Pod>().iter().flat_map(|pod| pod_images(pod)));
+
+        let present = agent.runtime.images().await?;
         let mut freed = 0;
-        for image in self.choose(there, &used, bytes, shared.ctx.clock.now()) {
-            match shared.runtime.remove_image(&image.id).await {
+        for image in self.select_images_to_remove(present, &used, bytes, agent.ctx.clock.now()) {
+            match agent.runtime.remove_image(&image.id).await {
                 Ok(()) => {
                     tracing::info!(
                         image = image.names.first(),
                         bytes = image.bytes,
                         "image removed"
                     );
-                    freed += size(&image);
+
+                    freed += image_size(&image);
                 }
-                Err(error) => tracing::warn!(%error, image = image.id, "image not removed"),
+                Err(error) => tracing::warn!(%error, image = image.id, "failed to remove image"),
             }
         }
+
         Ok(freed)
     }
 }
 
-/// Whether an image is one of those that are `used`, by id or name.
-pub(crate) fn is_among(image: &Image, used: &HashSet<String>) -> bool {
+/// Returns whether the image's ID or one of its names is in `used`.
+pub(crate) fn is_in_use(image: &Image, used: &HashSet<String>) -> bool {
     used.contains(&image.id) || image.names.iter().any(|name| used.contains(name))
 }
 
-fn size(image: &Image) -> i64 {
+fn image_size(image: &Image) -> i64 {
     i64::try_from(image.bytes).unwrap_or(i64::MAX)
 }
 
-/// What the containers of the node were made from, those that have ended included, and what sandboxes are made from.
-pub(crate) async fn used(runtime: &Runtime) -> Result<HashSet<String>> {
-    let (pods, (_, pause)) = (runtime.pods().await?, runtime.configured().await?);
-    let runs = pods.into_values().flat_map(|pod| pod.containers);
-    Ok(runs.map(|run| run.image_id).chain([full_name(&pause)]).collect())
+/// Returns the images of all containers on the node, including exited ones, and the sandbox image.
+pub(crate) async fn images_in_use(runtime: &Runtime) -> Result<HashSet<String>> {
+    let pods = runtime.pods().await?;
+    let (_, pause) = runtime.cni_dir_and_sandbox_image().await?;
+    let containers = pods.into_values().flat_map(|pod| pod.containers);
+
+    Ok(containers
+        .map(|container| container.image_id)
+        .chain([normalize_reference(&pause)])
+        .collect())
 }
 
-/// The images that a pod names and may still need.
-fn wanted(pod: &Pod) -> Vec<String> {
+/// Returns the images that a pod references, unless it has terminated.
+fn pod_images(pod: &Pod) -> Vec<String> {
     let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
     let Some(spec) = pod.spec.as_ref().filter(|_| !matches!(phase, Some("Succeeded" | "Failed")))
     else {
         return Vec::new();
     };
+
     let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
     let volumes = spec.volumes.iter().flatten().filter_map(|volume| volume.image.as_ref());
     let names = containers
         .filter_map(|container| container.image.as_deref())
         .chain(volumes.filter_map(|volume| volume.reference.as_deref()));
-    names.map(full_name).collect()
+
+    names.map(normalize_reference).collect()
 }
 
-/// Looks after the images.
-pub(crate) async fn keep(shared: Arc<Shared>) {
-    // Until the pods are known, every image seems to be of no use.
-    shared.cache.synced().await;
+/// Runs image garbage collection periodically.
+pub(crate) async fn run_image_gc(agent: Arc<AgentState>) {
+    // Until the pods are known, every image would look unused.
+    agent.cache.wait_for_sync().await;
     loop {
-        let dir = shared.node.image_dir.clone();
-        let machine = shared.ctx.tasks.blocking(move || Machine::read(&dir)).await;
-        let excess = shared.images.limits.excess(&machine.unwrap_or_default());
-        match shared.images.free(&shared, excess).await {
+        let dir = agent.node.image_dir.clone();
+        let machine = agent.ctx.tasks.spawn_blocking(move || MachineInfo::read(&dir)).await;
+        let excess = agent.image_gc.policy.bytes_to_free(&machine.unwrap_or_default());
+
+        match agent.image_gc.free_space(&agent, excess).await {
             Ok(freed) if freed < excess => {
-                let text = format!(
+                let message = format!(
                     "Failed to garbage collect required amount of images. Attempted to free {excess} bytes, \
                      but only found {freed} bytes eligible to free."
                 );
-                let node = of_node(&shared.node.name);
-                shared.events.record(node, "Warning", "FreeDiskSpaceFailed", text);
+
+                let node = node_event_ref(&agent.node.name);
+                agent.events.record(node, "Warning", "FreeDiskSpaceFailed", message);
             }
             Ok(_) => {}
-            Err(error) => tracing::warn!(%error, "images of no use are not looked for"),
+            Err(error) => tracing::warn!(%error, "image garbage collection failed"),
         }
-        let unused_max = shared.images.limits.unused_max.unsigned_abs();
-        let period = if unused_max.is_zero() { PERIOD } else { PERIOD.min(unused_max) };
+
+        let max_age = agent.image_gc.policy.max_age.unsigned_abs();
+        let period = if max_age.is_zero() { GC_PERIOD } else { GC_PERIOD.min(max_age) };
         tokio::time::sleep(daemon::jitter(period)).await;
     }
 }
 
-/// The node as its events name it: upstream has no uid for it, and takes its name.
-pub(crate) fn of_node(name: &str) -> ObjectReference {
+/// Returns the reference used in events about the node. As upstream, the name doubles as the UID.
+pub(crate) fn node_event_ref(name: &str) -> ObjectReference {
     ObjectReference {
         kind: Some("Node".to_owned()),
         uid: Some(name.to_owned()),
@@ -194,11 +219,11 @@ pub(crate) fn of_node(name: &str) -> ObjectReference {
 mod tests {
     use super::*;
 
-    const LIMITS: Limits = Limits {
+    const POLICY: ImageGcPolicy = ImageGcPolicy {
         high_percent: 85,
         low_percent: 80,
-        age_min: SignedDuration::from_mins(2),
-        unused_max: SignedDuration::ZERO,
+        min_age: SignedDuration::from_mins(2),
+        max_age: SignedDuration::ZERO,
     };
 
     fn image(id: &str, names: &[&str]) -> Image {
@@ -211,16 +236,16 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_is_freed_down_to_the_lower_mark() {
+    fn gc_frees_down_to_low_threshold() {
         let machine =
-            |free| Machine { disk_bytes: 1000, disk_free_bytes: free, ..Default::default() };
-        assert_eq!([151, 150, 100].map(|free| LIMITS.excess(&machine(free))), [0, 50, 100]);
-        assert_eq!(LIMITS.excess(&Machine::default()), 0);
+            |free| MachineInfo { disk_bytes: 1000, disk_free_bytes: free, ..Default::default() };
+        assert_eq!([151, 150, 100].map(|free| POLICY.bytes_to_free(&machine(free))), [0, 50, 100]);
+        assert_eq!(POLICY.bytes_to_free(&MachineInfo::default()), 0);
     }
 
     #[test]
-    fn the_longest_unused_go_first_and_only_those_that_can_be_had_again() {
-        let there = || {
+    fn gc_removes_least_recently_used_pullable_images() {
+        let present = || {
             vec![
                 image("used", &["r/used:1", "r/used@sha256:1"]),
                 image("late", &["r/late:1", "r/late@sha256:2"]),
@@ -228,24 +253,42 @@ mod tests {
                 image("loaded", &["r/loaded:1"]),
             ]
         };
+
         let used =
             |names: &[&str]| names.iter().map(|&name| name.to_owned()).collect::<HashSet<_>>();
-        let images = Images::new(LIMITS);
+        let images = ImageGcManager::new(POLICY);
         let ids = |chosen: Vec<Image>| chosen.into_iter().map(|i| i.id).collect::<Vec<_>>();
-        assert!(images.choose(there(), &used(&["late"]), 1000, at(0)).is_empty(), "all are new");
-        assert!(images.choose(there(), &used(&["late"]), 0, at(200)).is_empty(), "enough is free");
+
+        assert!(
+            images.select_images_to_remove(present(), &used(&["late"]), 1000, at(0)).is_empty(),
+            "all images are below the minimum age"
+        );
+
+        assert!(
+            images.select_images_to_remove(present(), &used(&["late"]), 0, at(200)).is_empty(),
+            "no space needs to be freed"
+        );
+
         let running = used(&["r/used:1"]);
-        assert_eq!(ids(images.choose(there(), &running, 100, at(300))), ["early"]);
-        assert_eq!(ids(images.choose(there(), &running, 101, at(300))), ["early", "late"]);
+        assert_eq!(
+            ids(images.select_images_to_remove(present(), &running, 100, at(300))),
+            ["early"]
+        );
+
+        assert_eq!(
+            ids(images.select_images_to_remove(present(), &running, 101, at(300))),
+            ["early", "late"]
+        );
     }
 
     #[test]
-    fn what_is_long_unused_goes_though_there_is_room() {
-        let images = Images::new(Limits { unused_max: SignedDuration::from_hours(1), ..LIMITS });
-        let there = || vec![image("a", &["r/a@sha256:1"])];
+    fn gc_removes_images_past_max_age() {
+        let images =
+            ImageGcManager::new(ImageGcPolicy { max_age: SignedDuration::from_hours(1), ..POLICY });
+        let present = || vec![image("a", &["r/a@sha256:1"])];
         let none = HashSet::new();
-        assert!(images.choose(there(), &none, 0, at(0)).is_empty());
-        assert!(images.choose(there(), &none, 0, at(3600)).is_empty());
-        assert_eq!(images.choose(there(), &none, 0, at(3601)).len(), 1);
+        assert!(images.select_images_to_remove(present(), &none, 0, at(0)).is_empty());
+        assert!(images.select_images_to_remove(present(), &none, 0, at(3600)).is_empty());
+        assert_eq!(images.select_images_to_remove(present(), &none, 0, at(3601)).len(), 1);
     }
 }

@@ -1,8 +1,8 @@
-//! Images without a registry: packs static binaries as OCI archives and imports archives into
-//! containerd.
+//! Image import without a registry: packs static binaries as OCI images and imports image archives
+//! into containerd.
 //!
-//! Importing writes the blobs under a lease, so that nothing collects them before
-//! the image that needs them exists; unpacking is left to the first container that uses the image.
+//! Blobs are written under a containerd lease, so that they are not garbage collected before their
+//! image exists. The first container that uses an image unpacks it.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
@@ -27,11 +27,13 @@ pub use crate::server::images::ImageService;
 /// containerd's namespace for Kubernetes.
 pub const NAMESPACE: &str = "k8s.io";
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// How the names of our leases begin.
-const LEASES: &str = "ironclad-";
-/// Small: the allocator keeps what was once needed.
+
+/// The prefix of the IDs of our containerd leases.
+const LEASE_PREFIX: &str = "ironclad-";
+
+/// Kept small, because the allocator retains its peak memory.
 const CHUNK_BYTES: usize = 64 << 10;
-const METADATA_BYTES_MAX: u64 = 4 << 20;
+const MAX_METADATA_BYTES: u64 = 4 << 20;
 const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
 const INDEX_TYPE: &str = "application/vnd.oci.image.index.v1+json";
 const CONFIG_TYPE: &str = "application/vnd.oci.image.config.v1+json";
@@ -39,114 +41,125 @@ const LAYER_TYPE: &str = "application/vnd.oci.image.layer.v1.tar";
 const NAME_ANNOTATION: &str = "io.containerd.image.name";
 const SHORT_NAME_ANNOTATION: &str = "org.opencontainers.image.ref.name";
 
-/// The pause image, as the private containerd's configuration names it.
+/// The pause image that the embedded containerd is configured with.
 pub const PAUSE_IMAGE: &str = concat!("docker.io/ironclad/pause:", env!("CARGO_PKG_VERSION"));
+
 /// The demo web server's image.
 pub const DEMO_IMAGE: &str = concat!("docker.io/ironclad/demo:", env!("CARGO_PKG_VERSION"));
 
-/// An image: named roots among blobs.
+/// An image archive: blobs, and the image names that refer to them.
 #[derive(Debug, Default)]
 pub struct Archive {
     /// Blobs by digest (`sha256:…`).
     pub blobs: BTreeMap<String, Blob>,
-    /// Names and the manifests or indexes they stand for.
-    pub roots: Vec<(String, Root)>,
+    /// The image names, each with its manifest or index.
+    pub roots: Vec<(String, ImageRoot)>,
 }
 
-/// What a name stands for.
+/// The manifest or index that an image name refers to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Root {
+pub struct ImageRoot {
     /// Media type of the blob.
     pub media_type: String,
-    /// Its digest.
+    /// Digest of the blob.
     pub digest: String,
 }
 
-/// The bytes of a blob: in memory, or where they are in an archive, which may be larger than memory.
+/// The contents of a blob, in memory or in a file. An archive may be larger than memory.
 #[derive(Debug, Clone)]
 pub enum Blob {
-    /// The bytes themselves.
+    /// Bytes in memory.
     Memory(Vec<u8>),
-    /// A part of a file.
-    Part(Arc<File>, Range<u64>),
+    /// A byte range of a file.
+    FileRange(Arc<File>, Range<u64>),
 }
 
 impl Blob {
-    fn whole(file: File) -> std::io::Result<Self> {
+    fn from_file(file: File) -> std::io::Result<Self> {
         let bytes = file.metadata()?.len();
-        Ok(Self::Part(Arc::new(file), 0..bytes))
+        Ok(Self::FileRange(Arc::new(file), 0..bytes))
     }
 
     fn len(&self) -> u64 {
         match self {
             Self::Memory(bytes) => bytes.len() as u64,
-            Self::Part(_, range) => range.end - range.start,
+            Self::FileRange(_, range) => range.end - range.start,
         }
     }
 
-    /// At most `max` bytes from `offset` on.
+    /// Reads at most `max` bytes starting at `offset`.
     ///
     /// # Errors
-    /// When its file cannot be read.
-    pub fn piece(&self, offset: u64, max: usize) -> std::io::Result<Vec<u8>> {
-        let left = usize::try_from(self.len().saturating_sub(offset)).unwrap_or(usize::MAX);
-        let mut piece = vec![0; left.min(max)];
+    /// If the file cannot be read.
+    pub fn read_at(&self, offset: u64, max: usize) -> std::io::Result<Vec<u8>> {
+        let remaining = usize::try_from(self.len().saturating_sub(offset)).unwrap_or(usize::MAX);
+        let mut chunk = vec![0; remaining.min(max)];
         match self {
             Self::Memory(bytes) => {
                 let start = usize::try_from(offset).unwrap_or(usize::MAX).min(bytes.len());
-                piece.copy_from_slice(&bytes[start..start + left.min(max)]);
+                chunk.copy_from_slice(&bytes[start..start + remaining.min(max)]);
             }
-            Self::Part(file, range) => file.read_exact_at(&mut piece, range.start + offset)?,
+            Self::FileRange(file, range) => file.read_exact_at(&mut chunk, range.start + offset)?,
         }
-        Ok(piece)
+
+        Ok(chunk)
     }
 
-    /// All of a blob that is metadata; empty for one that is no JSON, or too large.
-    fn metadata(&self) -> std::io::Result<Vec<u8>> {
-        let json = matches!(self.piece(0, 64)?.trim_ascii_start(), [b'{' | b'[', ..]);
-        if !json || self.len() > METADATA_BYTES_MAX {
+    /// Reads a JSON blob in full. Returns no bytes if the blob is not JSON or is too large.
+    fn read_json(&self) -> std::io::Result<Vec<u8>> {
+        let json = matches!(self.read_at(0, 64)?.trim_ascii_start(), [b'{' | b'[', ..]);
+        if !json || self.len() > MAX_METADATA_BYTES {
             Ok(Vec::new())
         } else {
-            self.piece(0, usize::MAX)
+            self.read_at(0, usize::MAX)
         }
     }
 
     fn digest(&self) -> std::io::Result<String> {
-        let (mut hash, mut offset) = (Sha256::new(), 0);
+        let mut hash = Sha256::new();
+        let mut offset = 0;
         while offset < self.len() {
-            let piece = self.piece(offset, CHUNK_BYTES)?;
-            offset += piece.len() as u64;
-            hash.update(piece);
+            let chunk = self.read_at(offset, CHUNK_BYTES)?;
+            offset += chunk.len() as u64;
+            hash.update(chunk);
         }
-        Ok(digest_text(&hash.finalize()))
+
+        Ok(format_digest(&hash.finalize()))
     }
 }
 
-fn digest_text(hash: &[u8]) -> String {
+fn format_digest(hash: &[u8]) -> String {
     use std::fmt::Write as _;
     let mut text = String::from("sha256:");
     for byte in hash {
         // Writing to a String cannot fail.
         let _infallible = write!(text, "{byte:02x}");
     }
+
     text
 }
 
-/// Makes an image named `name` of one static program.
+/// Builds an image called `name` that contains one static binary.
 ///
 /// # Errors
-/// When the program is not a static ELF binary of this machine's kind.
-pub fn pack(name: &str, program: &Path, entrypoint: &str) -> anyhow::Result<Archive> {
-    let program = File::open(program).with_context(|| format!("read {}", program.display()))?;
-    let head = Blob::whole(program.try_clone()?)?.piece(0, CHUNK_BYTES)?;
+/// If the file cannot be read or is not a statically linked ELF binary.
+pub fn pack(name: &str, binary: &Path, entrypoint: &str) -> anyhow::Result<Archive> {
+    let binary = File::open(binary).with_context(|| format!("read {}", binary.display()))?;
+    let head = Blob::from_file(binary.try_clone()?)?.read_at(0, CHUNK_BYTES)?;
     ensure!(head.starts_with(b"\x7fELF"), "{name}: not an ELF binary");
-    ensure!(!needs_loader(&head), "{name}: not static; build it with target-feature=+crt-static");
-    let layer = layer(entrypoint, &program).context("pack layer")?;
+
+    ensure!(
+        !is_dynamically_linked(&head),
+        "{name}: not static; build it with target-feature=+crt-static"
+    );
+
+    let layer = build_layer(entrypoint, &binary).context("pack layer")?;
     let architecture = match std::env::consts::ARCH {
         "x86_64" => "amd64",
         "aarch64" => "arm64",
         other => other,
     };
+
     let layer_digest = layer.digest()?;
     let config = json!({
         "architecture": architecture,
@@ -160,21 +173,25 @@ pub fn pack(name: &str, program: &Path, entrypoint: &str) -> anyhow::Result<Arch
         "rootfs": {"type": "layers", "diff_ids": [layer_digest]},
         "history": [{"created_by": "ironclad", "created": "1970-01-01T00:00:00Z"}],
     });
+
     let mut archive = Archive::default();
-    let config = archive.add(config.to_string().into_bytes());
+    let config = archive.add_blob(config.to_string().into_bytes());
     archive.blobs.insert(layer_digest.clone(), layer);
-    let manifest = manifest(&archive, &config, &[(layer_digest, LAYER_TYPE)]);
-    let digest = archive.add(manifest.to_string().into_bytes());
-    let root = Root { media_type: MANIFEST_TYPE.to_owned(), digest };
-    archive.roots.push((full_name(name), root));
+
+    let manifest = build_manifest(&archive, &config, &[(layer_digest, LAYER_TYPE)]);
+    let digest = archive.add_blob(manifest.to_string().into_bytes());
+    let root = ImageRoot { media_type: MANIFEST_TYPE.to_owned(), digest };
+    archive.roots.push((normalize_reference(name), root));
+
     Ok(archive)
 }
 
-fn manifest(archive: &Archive, config: &str, layers: &[(String, &str)]) -> Value {
+fn build_manifest(archive: &Archive, config: &str, layers: &[(String, &str)]) -> Value {
     let describe = |digest: &str, media_type: &str| {
         let size = archive.blobs.get(digest).map_or(0, Blob::len);
         json!({"mediaType": media_type, "digest": digest, "size": size})
     };
+
     json!({
         "schemaVersion": 2,
         "mediaType": MANIFEST_TYPE,
@@ -183,78 +200,96 @@ fn manifest(archive: &Archive, config: &str, layers: &[(String, &str)]) -> Value
     })
 }
 
-/// Whether an ELF binary names a program interpreter (a PT_INTERP header).
-fn needs_loader(program: &[u8]) -> bool {
-    let u16_at =
-        |at: usize| program.get(at..at + 2).map_or(0, |b| u16::from_le_bytes([b[0], b[1]]));
-    let u64_at = |at: usize| {
-        let bytes = program.get(at..at + 8).and_then(|b| <[u8; 8]>::try_from(b).ok());
+/// Returns whether an ELF binary is dynamically linked, that is, has a `PT_INTERP` header.
+fn is_dynamically_linked(binary: &[u8]) -> bool {
+    let u16_at = |offset: usize| {
+        binary.get(offset..offset + 2).map_or(0, |b| u16::from_le_bytes([b[0], b[1]]))
+    };
+
+    let u64_at = |offset: usize| {
+        let bytes = binary.get(offset..offset + 8).and_then(|b| <[u8; 8]>::try_from(b).ok());
         usize::try_from(bytes.map_or(0, u64::from_le_bytes)).unwrap_or(0)
     };
-    let (start, size, count) = (u64_at(0x20), usize::from(u16_at(0x36)), u16_at(0x38));
+
+    let start = u64_at(0x20);
+    let size = usize::from(u16_at(0x36));
+    let count = u16_at(0x38);
     (0..usize::from(count)).any(|i| u16_at(start.saturating_add(i * size)) == 3)
 }
 
-fn layer(entrypoint: &str, mut program: &File) -> std::io::Result<Blob> {
+fn build_layer(entrypoint: &str, mut binary: &File) -> std::io::Result<Blob> {
     let mut tar = tar::Builder::new(File::from(memfd_create("layer", MFdFlags::MFD_CLOEXEC)?));
-    let mut put = |path: &str, kind: tar::EntryType, mode: u32, bytes: u64, body: &mut dyn Read| {
-        let mut header = tar::Header::new_gnu();
-        header.set_entry_type(kind);
-        header.set_mode(mode);
-        header.set_size(bytes);
-        header.set_mtime(0);
-        tar.append_data(&mut header, path, body)
-    };
+    let mut append =
+        |path: &str, kind: tar::EntryType, mode: u32, bytes: u64, body: &mut dyn Read| {
+            let mut header = tar::Header::new_gnu();
+            header.set_entry_type(kind);
+            header.set_mode(mode);
+            header.set_size(bytes);
+            header.set_mtime(0);
+
+            tar.append_data(&mut header, path, body)
+        };
+
     for (folder, mode) in
         [("dev/", 0o755), ("etc/", 0o755), ("proc/", 0o755), ("sys/", 0o755), ("tmp/", 0o1777)]
     {
-        put(folder, tar::EntryType::Directory, mode, 0, &mut std::io::empty())?;
+        append(folder, tar::EntryType::Directory, mode, 0, &mut std::io::empty())?;
     }
+
     let passwd = "root:x:0:0:root:/:/sbin/nologin\nnobody:x:65534:65534:nobody:/:/sbin/nologin\n";
     for (path, text) in [("etc/passwd", passwd), ("etc/group", "root:x:0:\nnobody:x:65534:\n")] {
-        put(path, tar::EntryType::Regular, 0o644, text.len() as u64, &mut text.as_bytes())?;
+        append(path, tar::EntryType::Regular, 0o644, text.len() as u64, &mut text.as_bytes())?;
     }
-    put(entrypoint, tar::EntryType::Regular, 0o755, program.metadata()?.len(), &mut program)?;
-    Blob::whole(tar.into_inner()?)
+
+    append(entrypoint, tar::EntryType::Regular, 0o755, binary.metadata()?.len(), &mut binary)?;
+    Blob::from_file(tar.into_inner()?)
 }
 
-/// What is said of a name that is none since it has capital letters where they may not be.
+/// Returns the suffix for the invalid reference error if the repository has uppercase letters, and
+/// otherwise an empty string.
 #[must_use]
-pub fn capitals(text: &str) -> String {
-    let small = |part: &str| !part.contains(|c: char| c.is_ascii_uppercase());
-    let host = |head: &str| head.contains(['.', ':']) || head == "localhost" || !small(head);
+pub fn uppercase_error_suffix(text: &str) -> String {
+    let is_lowercase = |part: &str| !part.contains(|c: char| c.is_ascii_uppercase());
+    let host = |head: &str| head.contains(['.', ':']) || head == "localhost" || !is_lowercase(head);
     let rest = text.split_once('/').filter(|(head, _)| host(head)).map_or(text, |(_, rest)| rest);
     let path = rest.split(':').next().unwrap_or(rest);
-    if small(path) {
+
+    if is_lowercase(path) {
         return String::new();
     }
+
     format!(": repository name ({path}) must be lowercase")
 }
 
-/// Whether a text can be the name of an image: `[host[:port]/]path[:tag][@digest]`, the path in small letters.
+/// Returns whether `text` is a valid image reference: `[host[:port]/]path[:tag][@digest]` with a
+/// lowercase path.
 #[must_use]
-pub fn is_name(text: &str) -> bool {
+pub fn is_valid_reference(text: &str) -> bool {
     let (name, digest) = text.split_once('@').map_or((text, None), |(n, d)| (n, Some(d)));
     let hex = |h: &str| h.len() >= 32 && h.bytes().all(|b| b.is_ascii_hexdigit());
     let (path, tag) = match name.rsplit_once(':') {
         Some((path, tag)) if !tag.contains('/') => (path, Some(tag)),
         _ => (name, None),
     };
+
     let word = |b: u8| b.is_ascii_alphanumeric() || b == b'_';
     let is_tag = |tag: &str| {
         tag.len() <= 128
             && tag.bytes().next().is_some_and(word)
             && tag.bytes().all(|b| word(b) || b == b'.' || b == b'-')
     };
+
     let (head, rest) = path.split_once('/').unwrap_or(("", path));
     let is_host = head.contains(['.', ':']) || head == "localhost";
     let host = |b: u8| b.is_ascii_alphanumeric() || b".-:[]".contains(&b);
+
     let is_part = |part: &str| {
-        let small = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
+        let is_lowercase = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
         let ends = [part.bytes().next(), part.bytes().last()];
-        ends.iter().all(|end| end.is_some_and(small))
-            && part.bytes().all(|b| small(b) || b"._-".contains(&b))
+        ends.iter().all(|end| end.is_some_and(is_lowercase))
+            && part.bytes().all(|b| is_lowercase(b) || b"._-".contains(&b))
     };
+
     let path = if is_host { rest } else { path };
     tag.is_none_or(is_tag)
         && digest.is_none_or(|d| d.split_once(':').is_some_and(|(_, h)| hex(h)))
@@ -262,9 +297,10 @@ pub fn is_name(text: &str) -> bool {
         && path.split('/').all(is_part)
 }
 
-/// An image reference with its registry and tag spelt out, as the runtime stores it.
+/// Adds the default registry and tag to an image reference, giving the name that the runtime
+/// stores.
 #[must_use]
-pub fn full_name(name: &str) -> String {
+pub fn normalize_reference(name: &str) -> String {
     let (head, rest) = name.split_once('/').unwrap_or(("", name));
     let has_host = head.contains(['.', ':']) || head == "localhost";
     let full = match (has_host, head) {
@@ -272,56 +308,63 @@ pub fn full_name(name: &str) -> String {
         (false, "") => format!("docker.io/library/{rest}"),
         (false, _) => format!("docker.io/{name}"),
     };
+
     let last = full.rsplit('/').next().unwrap_or_default();
     if last.contains([':', '@']) { full } else { format!("{full}:latest") }
 }
 
 impl Archive {
-    fn add(&mut self, blob: Vec<u8>) -> String {
-        let digest = digest_text(&Sha256::digest(&blob));
+    fn add_blob(&mut self, blob: Vec<u8>) -> String {
+        let digest = format_digest(&Sha256::digest(&blob));
         self.blobs.insert(digest.clone(), Blob::Memory(blob));
         digest
     }
 
-    /// Reads an archive: an OCI layout, or what `docker save` writes. The blobs stay in the file.
+    /// Reads an OCI layout or `docker save` archive. The blobs stay in the file.
     ///
     /// # Errors
-    /// When it is neither, or a blob does not have the digest it is named by.
+    /// If the format is not recognized or a blob does not match its digest.
     pub fn open(file: File) -> anyhow::Result<Self> {
         let file = Arc::new(file);
-        let (mut archive, mut files) = (Self::default(), HashMap::new());
+        let mut archive = Self::default();
+        let mut files = HashMap::new();
         let mut reader = file.as_ref();
         reader.seek(SeekFrom::Start(0)).context("read archive")?;
+
         for entry in tar::Archive::new(reader).entries_with_seek().context("read archive")? {
-            // What the library says of it quotes the bytes.
+            // Drop the tar library's error, which quotes raw bytes.
             let entry = entry.map_err(|_| anyhow!("this is no tar archive, or a damaged one"))?;
             if !entry.header().entry_type().is_file() {
                 continue;
             }
+
             let path = entry.path().context("read archive")?.to_string_lossy().into_owned();
             let path = path.trim_start_matches("./").to_owned();
             let start = entry.raw_file_position();
-            let blob = Blob::Part(file.clone(), start..start + entry.size());
+            let blob = Blob::FileRange(file.clone(), start..start + entry.size());
             files.insert(path, blob);
         }
+
         for (path, blob) in &files {
             let Some(hex) = path.strip_prefix("blobs/sha256/") else { continue };
             let digest = blob.digest().with_context(|| format!("read {path} in the archive"))?;
             ensure!(digest == format!("sha256:{hex}"), "archive: {path} is damaged");
             archive.blobs.insert(digest, blob.clone());
         }
+
         if files.contains_key("index.json") {
-            archive.oci_roots(&files)?;
+            archive.read_oci_index(&files)?;
         } else if files.contains_key("manifest.json") {
-            archive.docker_roots(&files)?;
+            archive.read_docker_manifest(&files)?;
         } else {
             bail!("archive: neither index.json nor manifest.json in it");
         }
+
         Ok(archive)
     }
 
-    fn oci_roots(&mut self, files: &HashMap<String, Blob>) -> anyhow::Result<()> {
-        let index: Value = serde_json::from_slice(&files["index.json"].metadata()?)
+    fn read_oci_index(&mut self, files: &HashMap<String, Blob>) -> anyhow::Result<()> {
+        let index: Value = serde_json::from_slice(&files["index.json"].read_json()?)
             .context("archive: index.json")?;
         for item in index["manifests"].as_array().into_iter().flatten() {
             let names = &item["annotations"];
@@ -329,38 +372,44 @@ impl Archive {
             let Some(name) = name else { continue };
             let digest = item["digest"].as_str().unwrap_or_default().to_owned();
             ensure!(self.blobs.contains_key(&digest), "archive: {name} lacks its manifest");
+
             let media_type = item["mediaType"].as_str().unwrap_or(MANIFEST_TYPE).to_owned();
-            self.roots.push((full_name(name), Root { media_type, digest }));
+            self.roots.push((normalize_reference(name), ImageRoot { media_type, digest }));
         }
+
         ensure!(!self.roots.is_empty(), "archive: no image in it has a name");
         Ok(())
     }
 
-    fn docker_roots(&mut self, files: &HashMap<String, Blob>) -> anyhow::Result<()> {
-        let items: Value = serde_json::from_slice(&files["manifest.json"].metadata()?)
+    fn read_docker_manifest(&mut self, files: &HashMap<String, Blob>) -> anyhow::Result<()> {
+        let items: Value = serde_json::from_slice(&files["manifest.json"].read_json()?)
             .context("archive: manifest.json")?;
         for item in items.as_array().into_iter().flatten() {
-            let mut take = |path: &Value| -> anyhow::Result<String> {
+            let mut add_file = |path: &Value| -> anyhow::Result<String> {
                 let path = path.as_str().unwrap_or_default();
                 let missing = || format!("archive: {path} is missing");
                 let blob = files.get(path).with_context(missing)?;
                 let digest = blob.digest().with_context(|| format!("read {path}"))?;
                 self.blobs.insert(digest.clone(), blob.clone());
+
                 Ok(digest)
             };
-            let config = take(&item["Config"])?;
+
+            let config = add_file(&item["Config"])?;
             let layers = item["Layers"].as_array().into_iter().flatten();
             let layers = layers
-                .map(|layer| Ok((take(layer)?, LAYER_TYPE)))
+                .map(|layer| Ok((add_file(layer)?, LAYER_TYPE)))
                 .collect::<anyhow::Result<Vec<_>>>()?;
-            let manifest = manifest(self, &config, &layers);
-            let digest = self.add(manifest.to_string().into_bytes());
+            let manifest = build_manifest(self, &config, &layers);
+            let digest = self.add_blob(manifest.to_string().into_bytes());
+
             for name in item["RepoTags"].as_array().into_iter().flatten() {
                 let media_type = MANIFEST_TYPE.to_owned();
-                let root = Root { media_type, digest: digest.clone() };
-                self.roots.push((full_name(name.as_str().unwrap_or_default()), root));
+                let root = ImageRoot { media_type, digest: digest.clone() };
+                self.roots.push((normalize_reference(name.as_str().unwrap_or_default()), root));
             }
         }
+
         ensure!(!self.roots.is_empty(), "archive: no image in it has a name");
         Ok(())
     }
@@ -368,7 +417,7 @@ impl Archive {
     /// Writes the archive as an OCI layout.
     ///
     /// # Errors
-    /// When `out` cannot be written.
+    /// If a blob cannot be read or `out` cannot be written.
     pub fn write(&self, out: impl std::io::Write) -> std::io::Result<()> {
         let manifests: Vec<Value> = self
             .roots
@@ -382,16 +431,19 @@ impl Archive {
                 })
             })
             .collect();
+
         let index = json!({"schemaVersion": 2, "mediaType": INDEX_TYPE, "manifests": manifests});
         let layout = json!({"imageLayoutVersion": "1.0.0"});
         let mut files = vec![
             ("oci-layout".to_owned(), layout.to_string().into_bytes()),
             ("index.json".to_owned(), index.to_string().into_bytes()),
         ];
+
         for (digest, blob) in &self.blobs {
             let path = format!("blobs/{}", digest.replacen(':', "/", 1));
-            files.push((path, blob.piece(0, usize::MAX)?));
+            files.push((path, blob.read_at(0, usize::MAX)?));
         }
+
         let mut tar = tar::Builder::new(out);
         for (path, body) in files {
             let mut header = tar::Header::new_gnu();
@@ -400,128 +452,148 @@ impl Archive {
             header.set_mtime(0);
             tar.append_data(&mut header, path, body.as_slice())?;
         }
+
         tar.into_inner().map(drop)
     }
 
-    /// What a blob refers to, as containerd's collector wants it labelled.
-    fn labels(&self, digest: &str) -> HashMap<String, String> {
-        // What cannot be read or parsed refers to nothing; writing it will say why.
-        let blob = self.blobs.get(digest).and_then(|b| b.metadata().ok()).unwrap_or_default();
+    /// Returns the `containerd.io/gc.ref` labels for the blobs that this blob references.
+    fn gc_labels(&self, digest: &str) -> HashMap<String, String> {
+        // Treat an unreadable blob as having no references. Writing it will report the error.
+        let blob = self.blobs.get(digest).and_then(|b| b.read_json().ok()).unwrap_or_default();
         let parsed: Value = serde_json::from_slice(&blob).unwrap_or(Value::Null);
         let mut labels = HashMap::new();
-        let mut refer = |label: String, item: &Value| {
+
+        let mut add_ref = |label: String, item: &Value| {
             if let Some(digest) = item["digest"].as_str().filter(|d| self.blobs.contains_key(*d)) {
                 labels.insert(format!("containerd.io/gc.ref.content.{label}"), digest.to_owned());
             }
         };
-        refer("config".to_owned(), &parsed["config"]);
+        add_ref("config".to_owned(), &parsed["config"]);
+
         for (i, layer) in parsed["layers"].as_array().into_iter().flatten().enumerate() {
-            refer(format!("l.{i}"), layer);
+            add_ref(format!("l.{i}"), layer);
         }
         for (i, manifest) in parsed["manifests"].as_array().into_iter().flatten().enumerate() {
-            refer(format!("m.{i}"), manifest);
+            add_ref(format!("m.{i}"), manifest);
         }
+
         labels
     }
 }
 
-/// A request in containerd's namespace for Kubernetes, under `lease` where given.
-pub(crate) fn ours<T>(message: T, lease: Option<&str>) -> Request<T> {
+/// Builds a request in containerd's `k8s.io` namespace, under `lease` if given.
+pub(crate) fn with_namespace<T>(message: T, lease: Option<&str>) -> Request<T> {
     let mut request = Request::new(message);
     let metadata = request.metadata_mut();
     metadata.insert("containerd-namespace", tonic::metadata::MetadataValue::from_static(NAMESPACE));
+
     if let Some(lease) = lease.and_then(|lease| lease.parse().ok()) {
         metadata.insert("containerd-lease", lease);
     }
+
     request
 }
 
-/// The same, with a limit of time.
-pub(crate) fn namespaced<T>(message: T, lease: Option<&str>) -> Request<T> {
-    let mut request = ours(message, lease);
+/// Like `with_namespace`, with a timeout.
+pub(crate) fn with_namespace_and_timeout<T>(message: T, lease: Option<&str>) -> Request<T> {
+    let mut request = with_namespace(message, lease);
     request.set_timeout(CALL_TIMEOUT);
     request
 }
 
-/// Packs the static binary at `path` and imports it as `name`, unless that very image is there.
+/// Packs the static binary at `path` and imports it as `name`, unless an identical image exists.
 ///
 /// # Errors
-/// When the binary is missing or not static, or containerd refuses.
+/// If the binary is missing or not static, or containerd returns an error.
 pub async fn ensure_packed(channel: &Channel, name: &str, path: &Path) -> anyhow::Result<()> {
     let file = path.file_name().and_then(|name| name.to_str()).unwrap_or("program");
     let entrypoint = file.strip_prefix("ironclad-").unwrap_or(file);
     let archive = pack(name, path, entrypoint)?;
+
     for (name, root) in &archive.roots {
-        if present(channel, name).await?.as_deref() != Some(&root.digest) {
+        if image_digest(channel, name).await?.as_deref() != Some(&root.digest) {
             import(channel, &archive).await?;
         }
     }
+
     Ok(())
 }
 
-/// The digest of the image called `name`, where there is one.
-async fn present(channel: &Channel, name: &str) -> anyhow::Result<Option<String>> {
+/// Returns the digest of the image `name`, if it exists.
+async fn image_digest(channel: &Channel, name: &str) -> anyhow::Result<Option<String>> {
     let mut images = pb::images_client::ImagesClient::new(channel.clone());
     let request = pb::GetImageRequest { name: name.to_owned() };
-    match images.get(namespaced(request, None)).await {
+    match images.get(with_namespace_and_timeout(request, None)).await {
         Ok(reply) => Ok(reply.into_inner().image.and_then(|i| i.target).map(|t| t.digest)),
         Err(status) if status.code() == Code::NotFound => Ok(None),
         Err(status) => Err(status).context("look for image"),
     }
 }
 
-/// Imports an archive; returns the names of its images.
+/// Imports an archive and returns the names of its images.
 ///
 /// # Errors
-/// When containerd refuses.
+/// If containerd returns an error.
 pub async fn import(channel: &Channel, archive: &Archive) -> anyhow::Result<Vec<String>> {
-    leased(channel, async |lease| write_all(channel, archive, lease).await).await?;
+    with_lease(channel, async |lease| write_images(channel, archive, lease).await).await?;
     Ok(archive.roots.iter().map(|(name, _)| name.clone()).collect())
 }
 
-/// Ends the leases of an agent that was killed. Nobody may work under one of ours now.
+/// Deletes the leases left by a killed agent. Must not run concurrently with `with_lease`.
 ///
 /// # Errors
-/// When containerd refuses.
-pub(crate) async fn end_leases(channel: &Channel) -> anyhow::Result<()> {
+/// If containerd returns an error.
+pub(crate) async fn delete_stale_leases(channel: &Channel) -> anyhow::Result<()> {
     let mut leases = pb::leases_client::LeasesClient::new(channel.clone());
-    let all = leases.list(namespaced(pb::ListRequest::default(), None)).await?.into_inner().leases;
-    for lease in all.into_iter().filter(|lease| lease.id.starts_with(LEASES)) {
+    let existing = leases
+        .list(with_namespace_and_timeout(pb::ListRequest::default(), None))
+        .await?
+        .into_inner()
+        .leases;
+
+    for lease in existing.into_iter().filter(|lease| lease.id.starts_with(LEASE_PREFIX)) {
         let delete = pb::DeleteRequest { id: lease.id, sync: false };
-        leases.delete(namespaced(delete, None)).await.context("delete lease")?;
+        leases.delete(with_namespace_and_timeout(delete, None)).await.context("delete lease")?;
     }
+
     Ok(())
 }
 
-/// Does `work` under a lease, so that nothing it makes is collected before somebody has it.
-pub(crate) async fn leased<T>(
+/// Runs `work` under a containerd lease, so that what it creates is not garbage collected before it
+/// is referenced.
+pub(crate) async fn with_lease<T>(
     channel: &Channel,
     work: impl AsyncFnOnce(&str) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
     let mut leases = pb::leases_client::LeasesClient::new(channel.clone());
-    let id = format!("{LEASES}{:016x}", rand::random::<u64>());
+    let id = format!("{LEASE_PREFIX}{:016x}", rand::random::<u64>());
     let create = pb::CreateRequest { id: id.clone(), ..Default::default() };
-    leases.create(namespaced(create, None)).await.context("create lease")?;
-    let done = work(&id).await;
+    leases.create(with_namespace_and_timeout(create, None)).await.context("create lease")?;
+
+    let result = work(&id).await;
     let delete = pb::DeleteRequest { id, sync: false };
-    if let Err(status) = leases.delete(namespaced(delete, None)).await {
-        tracing::warn!(%status, "lease of an image stays behind");
+    if let Err(status) = leases.delete(with_namespace_and_timeout(delete, None)).await {
+        tracing::warn!(%status, "failed to delete containerd lease");
     }
-    done
+
+    result
 }
 
-async fn write_all(channel: &Channel, archive: &Archive, lease: &str) -> anyhow::Result<()> {
-    // Children before parents: a label must not refer to what is not there yet.
+async fn write_images(channel: &Channel, archive: &Archive, lease: &str) -> anyhow::Result<()> {
+    // Write children before parents, because GC labels must refer to existing blobs.
     let rank = |digest: &str| {
-        let labels = archive.labels(digest);
+        let labels = archive.gc_labels(digest);
         let index = labels.keys().any(|label| label.contains(".content.m."));
         (!labels.is_empty(), index)
     };
+
     let mut digests: Vec<&String> = archive.blobs.keys().collect();
     digests.sort_by_key(|digest| rank(digest));
+
     for digest in digests {
         write_blob(channel, archive, digest, lease).await?;
     }
+
     let mut images = pb::images_client::ImagesClient::new(channel.clone());
     for (name, root) in &archive.roots {
         let size = archive.blobs.get(&root.digest).map_or(0, Blob::len);
@@ -535,16 +607,21 @@ async fn write_all(channel: &Channel, archive: &Archive, lease: &str) -> anyhow:
             }),
             ..Default::default()
         };
+
         let create = pb::CreateImageRequest { image: Some(image.clone()), ..Default::default() };
-        match images.create(namespaced(create, Some(lease))).await {
+        match images.create(with_namespace_and_timeout(create, Some(lease))).await {
             Ok(_) => {}
             Err(status) if status.code() == Code::AlreadyExists => {
                 let update = pb::UpdateImageRequest { image: Some(image), ..Default::default() };
-                images.update(namespaced(update, Some(lease))).await.context("update image")?;
+                images
+                    .update(with_namespace_and_timeout(update, Some(lease)))
+                    .await
+                    .context("update image")?;
             }
             Err(status) => return Err(status).context("create image"),
         }
     }
+
     Ok(())
 }
 
@@ -556,9 +633,11 @@ async fn write_blob(
 ) -> anyhow::Result<()> {
     let Some(blob) = archive.blobs.get(digest).cloned() else { return Ok(()) };
     let total = i64::try_from(blob.len()).context("blob too large")?;
-    let (reference, expected) = (format!("ironclad-{digest}"), digest.to_owned());
-    let labels = archive.labels(digest);
-    let mut end = Some(pb::WriteContentRequest {
+    let reference = format!("ironclad-{digest}");
+    let expected = digest.to_owned();
+    let labels = archive.gc_labels(digest);
+
+    let mut commit = Some(pb::WriteContentRequest {
         action: pb::WriteAction::Commit.into(),
         r#ref: reference.clone(),
         total,
@@ -567,17 +646,23 @@ async fn write_blob(
         labels,
         ..Default::default()
     });
+
     let mut offset = 0;
-    let (unread, unreadable) = std::sync::mpsc::channel();
-    // Made as they are sent: a blob may be larger than memory. One that cannot be read ends early, without its commit.
+    let (error_tx, error_rx) = std::sync::mpsc::channel();
+
+    // Generate the messages lazily, because a blob may be larger than memory. A read error ends the
+    // stream without a commit.
     let messages = std::iter::from_fn(move || {
         if offset == total {
-            return end.take();
+            return commit.take();
         }
-        let read = blob.piece(u64::try_from(offset).ok()?, CHUNK_BYTES);
-        let data = read.map_err(|error| unread.send(error)).ok()?;
-        let (start, length) = (offset, i64::try_from(data.len()).ok()?);
+
+        let read = blob.read_at(u64::try_from(offset).ok()?, CHUNK_BYTES);
+        let data = read.map_err(|error| error_tx.send(error)).ok()?;
+        let start = offset;
+        let length = i64::try_from(data.len()).ok()?;
         offset += length;
+
         Some(pb::WriteContentRequest {
             action: pb::WriteAction::Write.into(),
             r#ref: reference.clone(),
@@ -588,15 +673,17 @@ async fn write_blob(
             ..Default::default()
         })
     });
+
     let mut content = pb::content_client::ContentClient::new(channel.clone());
     let write = async {
-        let request = namespaced(tokio_stream::iter(messages), Some(lease));
+        let request = with_namespace_and_timeout(tokio_stream::iter(messages), Some(lease));
         let mut replies = content.write(request).await?.into_inner();
         while replies.message().await?.is_some() {}
         Ok::<_, tonic::Status>(())
     };
+
     match write.await {
-        Ok(()) => unreadable.try_recv().map_or(Ok(()), |error| Err(error).context("read blob")),
+        Ok(()) => error_rx.try_recv().map_or(Ok(()), |error| Err(error).context("read blob")),
         Err(status) if status.code() == Code::AlreadyExists => Ok(()),
         Err(status) => Err(status).context("write blob"),
     }
@@ -606,39 +693,46 @@ async fn write_blob(
 mod tests {
     use super::*;
 
-    fn on_disk(program: &[u8]) -> tempfile::TempPath {
+    fn write_temp_file(binary: &[u8]) -> tempfile::TempPath {
         let path = tempfile::NamedTempFile::new().unwrap().into_temp_path();
-        std::fs::write(&path, program).unwrap();
+        std::fs::write(&path, binary).unwrap();
         path
     }
 
-    fn fake_program() -> Vec<u8> {
-        let mut program = vec![0; 64];
-        program[..4].copy_from_slice(b"\x7fELF");
-        program
+    fn fake_binary() -> Vec<u8> {
+        let mut binary = vec![0; 64];
+        binary[..4].copy_from_slice(b"\x7fELF");
+        binary
     }
 
     #[test]
-    fn an_archive_survives_writing_and_reading() {
-        let packed = pack("ironclad/demo:1", &on_disk(&fake_program()), "demo").unwrap();
+    fn oci_archive_round_trips() {
+        let packed = pack("ironclad/demo:1", &write_temp_file(&fake_binary()), "demo").unwrap();
         let file = tempfile::tempfile().unwrap();
         packed.write(&file).unwrap();
+
         let read = Archive::open(file).unwrap();
         assert_eq!(read.roots, packed.roots);
         assert!(read.blobs.keys().eq(packed.blobs.keys()));
+
         for (read, packed) in read.blobs.values().zip(packed.blobs.values()) {
-            assert_eq!(read.piece(0, usize::MAX).unwrap(), packed.piece(0, usize::MAX).unwrap());
+            assert_eq!(
+                read.read_at(0, usize::MAX).unwrap(),
+                packed.read_at(0, usize::MAX).unwrap()
+            );
         }
-        let labels = read.labels(&read.roots[0].1.digest);
+
+        let labels = read.gc_labels(&read.roots[0].1.digest);
         assert_eq!(labels.len(), 2, "config and one layer: {labels:?}");
     }
 
     #[test]
-    fn what_docker_saves_is_read() {
+    fn docker_save_archive_is_read() {
         let file = tempfile::tempfile().unwrap();
         let mut tar = tar::Builder::new(&file);
         let manifest =
             json!([{"Config": "c.json", "RepoTags": ["a:1"], "Layers": ["l/layer.tar"]}]);
+
         for (path, body) in
             [("c.json", "{}"), ("l/layer.tar", "x"), ("manifest.json", &manifest.to_string())]
         {
@@ -646,45 +740,47 @@ mod tests {
             header.set_size(body.len() as u64);
             tar.append_data(&mut header, path, body.as_bytes()).unwrap();
         }
+
         tar.into_inner().unwrap();
         let read = Archive::open(file).unwrap();
         assert_eq!(read.roots[0].0, "docker.io/library/a:1");
-        assert_eq!(read.labels(&read.roots[0].1.digest).len(), 2);
+        assert_eq!(read.gc_labels(&read.roots[0].1.digest).len(), 2);
         assert_eq!(read.blobs.len(), 3);
     }
 
     #[test]
-    fn names_are_checked() {
+    fn image_references_are_validated() {
         let digest = format!("a/b:1@sha256:{}", "0a".repeat(32));
         for good in ["busybox", "a/b_c:1.2-x", "localhost:5000/a", "Host.example/a/b:T", &digest] {
-            assert!(is_name(good), "{good}");
+            assert!(is_valid_reference(good), "{good}");
         }
         for bad in ["", "Upper", "a b", "a/", "a:", "a//b", "a:b c", "a@sha256:zz", "x/INVALID"] {
-            assert!(!is_name(bad), "{bad}");
+            assert!(!is_valid_reference(bad), "{bad}");
         }
     }
 
     #[test]
-    fn names_are_spelt_out() {
+    fn image_references_are_normalized() {
         for (short, full) in [
             ("busybox", "docker.io/library/busybox:latest"),
             ("ironclad/demo:1", "docker.io/ironclad/demo:1"),
             ("localhost:5000/a/b", "localhost:5000/a/b:latest"),
             ("registry.k8s.io/pause:3.10", "registry.k8s.io/pause:3.10"),
         ] {
-            assert_eq!(full_name(short), full);
+            assert_eq!(normalize_reference(short), full);
         }
     }
 
     #[test]
-    fn a_dynamic_binary_is_refused() {
-        let mut program = fake_program();
-        program.resize(200, 0);
-        program[0x20] = 64; // program headers start here
-        program[0x36] = 56;
-        program[0x38] = 1;
-        program[64] = 3;
-        let error = pack("x", &on_disk(&program), "x").unwrap_err();
+    fn dynamic_binary_is_rejected() {
+        let mut binary = fake_binary();
+        binary.resize(200, 0);
+        binary[0x20] = 64; // The offset of the program headers.
+        binary[0x36] = 56;
+        binary[0x38] = 1;
+        binary[64] = 3;
+
+        let error = pack("x", &write_temp_file(&binary), "x").unwrap_err();
         assert!(error.to_string().contains("not static"), "{error}");
     }
 }

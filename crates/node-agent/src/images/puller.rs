@@ -1,5 +1,9 @@
-//! Pulls images, few at a time, and remembers with whose credentials: a pod gets a private image that the node has only if it
-//! could have pulled it (KEP-2535). Images that came any other way are for all.
+//! The image puller. It limits concurrent pulls and records which credentials pulled each image.
+//!
+//! A pod may use a private image that is already on the node only if it has credentials that could
+//! have pulled it (KEP-2535). Images that arrived any other way are available to all pods.
+//!
+//! Upstream: `pkg/kubelet/images/pullmanager`.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -8,91 +12,106 @@ use base64::Engine as _;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::Semaphore;
 
-use crate::images::credentials::Login;
-use crate::images::import::full_name;
+use crate::images::credentials::RegistryCredentials;
+use crate::images::import::normalize_reference;
 use crate::runtime::{Image, Runtime};
 
-/// The pulls of one node.
-pub(crate) struct Pulls {
-    /// Has `<image's id>/<login>` for each pull that succeeded, and `<image's name>` while its first is under way; all hashed.
+/// Pulls images and keeps the pull records of one node.
+pub(crate) struct ImagePuller {
+    /// Holds `<image ID>/<credentials>` for each successful pull, and `<image name>` during an
+    /// image's first pull. All names are hashed.
     dir: PathBuf,
-    running: Semaphore,
-    /// Pulls of one name wait in the same line, so that a registry that hangs does not take all turns.
-    lines: [tokio::sync::Mutex<()>; 32],
+    pull_slots: Semaphore,
+    /// Serializes pulls of the same image name, so that a hanging registry cannot occupy every pull
+    /// slot.
+    image_locks: [tokio::sync::Mutex<()>; 32],
 }
 
-/// The note of a pull under way. It stays only if we are killed or cannot note the login: the image would be for all.
-struct Intent(PathBuf);
+/// The on-disk record of a pull in progress. It remains only after a crash or a failure to record
+/// the credentials, and then keeps the image from being treated as preloaded.
+struct PullIntent(PathBuf);
 
-impl Drop for Intent {
+impl Drop for PullIntent {
     fn drop(&mut self) {
-        let _may_be_gone = fs::remove_dir(&self.0);
+        let _ignored = fs::remove_dir(&self.0);
     }
 }
 
-fn hashed(text: &str) -> String {
+fn hash_name(text: &str) -> String {
     base64::engine::general_purpose::URL_SAFE_NO_PAD.encode(Sha256::digest(text))
 }
 
-fn note(path: &Path) -> io::Result<()> {
+/// Durably creates the directory that represents a record.
+fn write_record(path: &Path) -> io::Result<()> {
     use std::os::unix::fs::DirBuilderExt as _;
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path)?;
     path.ancestors().skip(1).take(2).try_for_each(|dir| fs::File::open(dir)?.sync_all())
 }
 
-impl Pulls {
-    pub(crate) fn new(data_dir: &Path, at_once: usize) -> Self {
+impl ImagePuller {
+    pub(crate) fn new(data_dir: &Path, max_parallel: usize) -> Self {
         Self {
             dir: data_dir.join("pulls"),
-            running: Semaphore::new(at_once),
-            lines: Default::default(),
+            pull_slots: Semaphore::new(max_parallel),
+            image_locks: Default::default(),
         }
     }
 
-    fn proof(&self, id: &str, login: Option<&Login>) -> PathBuf {
-        let who = login.map(|(user, password)| format!("{id} {user:?} {password}"));
-        self.dir.join(hashed(id)).join(hashed(&who.unwrap_or_default()))
+    fn record_path(&self, id: &str, credential: Option<&RegistryCredentials>) -> PathBuf {
+        let identity = credential.map(|(user, password)| format!("{id} {user:?} {password}"));
+        self.dir.join(hash_name(id)).join(hash_name(&identity.unwrap_or_default()))
     }
 
-    /// Whether who has one of `logins` may use an image without asking its registry.
-    pub(crate) fn allows(&self, image: &Image, logins: &[Login]) -> bool {
-        let pulled =
-            image.names.iter().chain([&image.id]).any(|name| self.dir.join(hashed(name)).exists());
+    /// Returns whether a pod with these credentials may use an image without contacting the
+    /// registry.
+    pub(crate) fn may_use_image(&self, image: &Image, credentials: &[RegistryCredentials]) -> bool {
+        let pulled = image
+            .names
+            .iter()
+            .chain([&image.id])
+            .any(|name| self.dir.join(hash_name(name)).exists());
+
         !pulled
-            || logins
+            || credentials
                 .iter()
                 .map(Some)
                 .chain([None])
-                .any(|login| self.proof(&image.id, login).exists())
+                .any(|credential| self.record_path(&image.id, credential).exists())
     }
 
-    /// Pulls an image with the first of `logins` that its registry takes, or with none if there is none.
+    /// Pulls an image, trying each of the credentials in turn, or anonymously if there are none.
     ///
     /// # Errors
-    /// What was said to the last try, or that the disk refuses.
+    /// The error of the last attempt, or an I/O error from writing the record.
     pub(crate) async fn pull(
         &self,
         runtime: &Runtime,
         name: &str,
-        logins: &[Login],
+        credentials: &[RegistryCredentials],
     ) -> anyhow::Result<()> {
-        let _line =
-            self.lines[usize::from(Sha256::digest(name)[0]) % self.lines.len()].lock().await;
-        let _turn = self.running.acquire().await?;
-        let is_first = !logins.is_empty() && runtime.image(name).await?.is_none();
-        let intent = is_first.then(|| Intent(self.dir.join(hashed(&full_name(name)))));
-        intent.iter().try_for_each(|intent| note(&intent.0))?;
-        let mut rest = logins.iter();
+        let _image_guard = self.image_locks
+            [usize::from(Sha256::digest(name)[0]) % self.image_locks.len()]
+        .lock()
+        .await;
+
+        let _permit = self.pull_slots.acquire().await?;
+        let is_first = !credentials.is_empty() && runtime.image(name).await?.is_none();
+        let intent =
+            is_first.then(|| PullIntent(self.dir.join(hash_name(&normalize_reference(name)))));
+        intent.iter().try_for_each(|intent| write_record(&intent.0))?;
+
+        let mut remaining = credentials.iter();
         loop {
-            let login = rest.next();
-            match runtime.pull(name, login.cloned()).await {
+            let credential = remaining.next();
+            match runtime.pull(name, credential.cloned()).await {
                 Ok(id) => {
-                    return Ok(
-                        note(&self.proof(&id, login)).inspect_err(|_| std::mem::forget(intent))?
-                    );
+                    return Ok(write_record(&self.record_path(&id, credential))
+                        .inspect_err(|_| std::mem::forget(intent))?);
                 }
-                Err(error) if rest.len() == 0 => anyhow::bail!("{}", error.plain()),
-                Err(error) => tracing::debug!(%error, name, "the next login is tried"),
+                Err(error) if remaining.len() == 0 => anyhow::bail!("{}", error.description()),
+                Err(error) => {
+                    tracing::debug!(%error, name, "image pull failed, trying next credentials")
+                }
             }
         }
     }

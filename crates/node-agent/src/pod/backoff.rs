@@ -1,52 +1,59 @@
-//! How long a crashing container waits before it is started again.
+//! The restart backoff for crashing containers (`CrashLoopBackOff`).
 
 use jiff::{SignedDuration, Timestamp};
 
-const FIRST_S: i64 = 10;
-const MOST_S: i64 = 300;
-/// A container that ran this long has earned a fresh start.
-const FORGOTTEN_AFTER_S: i64 = 600;
+const INITIAL_DELAY_SECONDS: i64 = 10;
+const MAX_DELAY_SECONDS: i64 = 300;
 
-/// Whether so much is left of a back-off. More than any is long comes of a clock that was set back.
+/// The backoff resets after a container has run for this long.
+const RESET_AFTER_SECONDS: i64 = 600;
+
+/// Returns whether `remaining` is a valid time to wait. A value above the maximum backoff means
+/// that the clock was set back.
 #[must_use]
-pub fn is_wait(left: &SignedDuration) -> bool {
-    left.is_positive() && left.as_secs() <= MOST_S
+pub fn is_valid_wait(remaining: &SignedDuration) -> bool {
+    remaining.is_positive() && remaining.as_secs() <= MAX_DELAY_SECONDS
 }
 
-/// The back-off of one container.
+/// The crash loop backoff of one container.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Backoff {
-    wait_s: i64,
+pub struct CrashLoopBackoff {
+    delay_seconds: i64,
     updated: Option<Timestamp>,
 }
 
-impl Backoff {
-    fn forgotten(&self, at: Timestamp) -> bool {
+impl CrashLoopBackoff {
+    fn has_expired(&self, at: Timestamp) -> bool {
         let since = self.updated.map(|updated| at.duration_since(updated).as_secs());
-        since.is_none_or(|s| s > FORGOTTEN_AFTER_S)
+        since.is_none_or(|s| s > RESET_AFTER_SECONDS)
     }
 
-    /// How long the container, which ended at `finished`, must still wait.
+    /// Returns how long a container that exited at `finished` must still wait, or `None` if it may
+    /// restart now.
     #[must_use]
-    pub fn left(&self, finished: Timestamp, now: Timestamp) -> Option<SignedDuration> {
-        if self.forgotten(finished) {
+    pub fn remaining(&self, finished: Timestamp, now: Timestamp) -> Option<SignedDuration> {
+        if self.has_expired(finished) {
             return None;
         }
-        let left = SignedDuration::from_secs(self.wait_s) - now.duration_since(finished);
-        Some(left).filter(is_wait)
+
+        let remaining =
+            SignedDuration::from_secs(self.delay_seconds) - now.duration_since(finished);
+        Some(remaining).filter(is_valid_wait)
     }
 
-    /// The container, which ended at `finished`, is started again now.
-    pub fn restarted(&mut self, finished: Timestamp, now: Timestamp) {
-        let next = (self.wait_s * 2).clamp(FIRST_S, MOST_S);
-        self.wait_s = if self.forgotten(finished) { FIRST_S } else { next };
+    /// Records that a container that exited at `finished` is being restarted, and doubles the
+    /// delay.
+    pub fn record_restart(&mut self, finished: Timestamp, now: Timestamp) {
+        let next = (self.delay_seconds * 2).clamp(INITIAL_DELAY_SECONDS, MAX_DELAY_SECONDS);
+        self.delay_seconds = if self.has_expired(finished) { INITIAL_DELAY_SECONDS } else { next };
         self.updated = Some(now);
     }
 
-    /// The present wait, as messages show it: `10s`, `1m20s`, `5m0s`.
+    /// Formats the current delay like a Go duration: `10s`, `1m20s` or `5m0s`.
     #[must_use]
-    pub fn text(&self) -> String {
-        let (minutes, seconds) = (self.wait_s / 60, self.wait_s % 60);
+    pub fn format_delay(&self) -> String {
+        let minutes = self.delay_seconds / 60;
+        let seconds = self.delay_seconds % 60;
         if minutes > 0 { format!("{minutes}m{seconds}s") } else { format!("{seconds}s") }
     }
 }
@@ -60,27 +67,29 @@ mod tests {
     }
 
     #[test]
-    fn the_first_crash_restarts_at_once_and_then_waits_double() {
-        let mut backoff = Backoff::default();
-        assert_eq!(backoff.left(at(0), at(0)), None);
-        backoff.restarted(at(0), at(0));
-        assert_eq!(backoff.left(at(1), at(1)).map(|d| d.as_secs()), Some(10));
+    fn first_restart_is_immediate_then_delay_doubles() {
+        let mut backoff = CrashLoopBackoff::default();
+        assert_eq!(backoff.remaining(at(0), at(0)), None);
+        backoff.record_restart(at(0), at(0));
+        assert_eq!(backoff.remaining(at(1), at(1)).map(|d| d.as_secs()), Some(10));
+
         let mut waits = Vec::new();
         for i in 0..7 {
-            backoff.restarted(at(i * 10), at(i * 10));
-            waits.push(backoff.text());
+            backoff.record_restart(at(i * 10), at(i * 10));
+            waits.push(backoff.format_delay());
         }
+
         assert_eq!(waits, ["20s", "40s", "1m20s", "2m40s", "5m0s", "5m0s", "5m0s"]);
     }
 
     #[test]
-    fn ten_good_minutes_are_a_fresh_start() {
-        let mut backoff = Backoff::default();
-        backoff.restarted(at(0), at(0));
-        backoff.restarted(at(10), at(20));
-        assert!(backoff.left(at(30), at(30)).is_some());
-        assert_eq!(backoff.left(at(700), at(700)), None);
-        backoff.restarted(at(700), at(700));
-        assert_eq!(backoff.text(), "10s");
+    fn backoff_resets_after_ten_minutes() {
+        let mut backoff = CrashLoopBackoff::default();
+        backoff.record_restart(at(0), at(0));
+        backoff.record_restart(at(10), at(20));
+        assert!(backoff.remaining(at(30), at(30)).is_some());
+        assert_eq!(backoff.remaining(at(700), at(700)), None);
+        backoff.record_restart(at(700), at(700));
+        assert_eq!(backoff.format_delay(), "10s");
     }
 }

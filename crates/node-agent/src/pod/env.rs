@@ -1,8 +1,9 @@
-//! The environment of a container: its variables, and the `$(VAR)` in commands and values.
+//! Builds a container's environment variables and resolves downward API fields.
 //!
-//! Pure: ConfigMaps, Secrets and Services come in as values. What a pod refers to is named by
-//! [`needs`], so that the shell can have it at hand. The downward API's fields are here too, since
-//! variables and volumes share them.
+//! This module is pure: ConfigMaps, Secrets and Services are passed in, and `env_references` tells
+//! the caller which ones to fetch. Volumes share the downward API functions.
+//!
+//! Upstream: `makeEnvironmentVariables` in `pkg/kubelet/kubelet_pods.go`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,12 +16,13 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
 
 use super::expansion::{self, Environment};
 use super::limits::{self, LimitError, PATH_BYTES_MAX, SetupError};
-use super::runtime_config::NodeFacts;
+use super::runtime_config::NodeInfo;
 use super::{containers, env_file, ephemeral_containers, host_network, name, namespace, uid};
 
-/// What a pod's variables come from, as far as it is there.
+/// The objects and files from which a pod's variables are resolved. Missing ones are absent from
+/// the maps.
 #[derive(Clone, Debug, Default)]
-pub struct Sources {
+pub struct EnvSources {
     /// ConfigMaps of the pod's namespace, by name.
     pub config_maps: BTreeMap<String, Arc<ConfigMap>>,
     /// Secrets of the pod's namespace, by name.
@@ -29,80 +31,85 @@ pub struct Sources {
     pub referenced_bytes: usize,
     /// Services of the pod's namespace, and `default/kubernetes`.
     pub services: Vec<Arc<Service>>,
-    /// What is in the files of volumes that variables are read from, by volume and path; files that are not there are missing.
+    /// The contents of `fileKeyRef` files, by volume name and path.
     pub files: BTreeMap<(String, String), String>,
-    /// The pod's addresses; on the node's network the node's count.
+    /// The pod IPs. Host-network pods use the node's IPs instead.
     pub pod_ips: Vec<String>,
 }
 
-/// The names of what a pod's variables refer to.
+/// The names of the objects that a pod's variables reference.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Needs {
-    /// ConfigMaps.
+pub struct EnvReferences {
+    /// The ConfigMap names.
     pub config_maps: BTreeSet<String>,
-    /// Secrets.
+    /// The Secret names.
     pub secrets: BTreeSet<String>,
 }
 
-/// What the variables of all containers of a pod refer to, optional or not.
+/// Returns the ConfigMaps and Secrets referenced by the variables of all containers, including
+/// optional ones.
 #[must_use]
-pub fn needs(pod: &Pod) -> Needs {
-    let mut needs = Needs::default();
-    let Some(spec) = &pod.spec else { return needs };
-    let added = ephemeral_containers(spec);
-    for container in containers(spec).map(|(_, c)| c).chain(&added) {
-        for from in container.env_from.iter().flatten() {
-            needs.config_maps.extend(from.config_map_ref.iter().map(|r| r.name.clone()));
-            needs.secrets.extend(from.secret_ref.iter().map(|r| r.name.clone()));
+pub fn env_references(pod: &Pod) -> EnvReferences {
+    let mut references = EnvReferences::default();
+    let Some(spec) = &pod.spec else { return references };
+    let ephemeral = ephemeral_containers(spec);
+
+    for container in containers(spec).map(|(_, c)| c).chain(&ephemeral) {
+        for env_from in container.env_from.iter().flatten() {
+            references.config_maps.extend(env_from.config_map_ref.iter().map(|r| r.name.clone()));
+            references.secrets.extend(env_from.secret_ref.iter().map(|r| r.name.clone()));
         }
+
         for source in container.env.iter().flatten().filter_map(|v| v.value_from.as_ref()) {
-            needs.config_maps.extend(source.config_map_key_ref.iter().map(|r| r.name.clone()));
-            needs.secrets.extend(source.secret_key_ref.iter().map(|r| r.name.clone()));
+            references.config_maps.extend(source.config_map_key_ref.iter().map(|r| r.name.clone()));
+            references.secrets.extend(source.secret_key_ref.iter().map(|r| r.name.clone()));
         }
     }
-    needs
+
+    references
 }
 
-/// The variables of a container, by name.
+/// Returns a container's environment variables, sorted by name.
 ///
 /// # Errors
-/// Fails, in the kubelet's words, if a referenced object or key is missing. Also fails if the
-/// environment exceeds [`limits::exec_bytes_max`].
-pub fn environment(
+/// Fails with the kubelet's message if a referenced object or key is missing. Also fails if the
+/// environment exceeds `limits::exec_bytes_max`.
+pub fn build_environment(
     pod: &Pod,
     container: &Container,
-    node: &NodeFacts,
-    sources: &Sources,
+    node: &NodeInfo,
+    sources: &EnvSources,
 ) -> Result<Vec<(String, String)>, SetupError> {
     let limit_bytes = limits::exec_bytes_max(pod, container);
 
-    let links = pod.spec.as_ref().and_then(|s| s.enable_service_links).unwrap_or(true);
-    let services = service_variables(namespace(pod), &sources.services, links, limit_bytes)
+    let service_links = pod.spec.as_ref().and_then(|s| s.enable_service_links).unwrap_or(true);
+    let services = service_variables(namespace(pod), &sources.services, service_links, limit_bytes)
         .map_err(|_| {
             LimitError::size("the variables for Services (see enableServiceLinks)", limit_bytes)
         })?;
 
-    let mut own = Environment::new(limit_bytes);
-    from_whole_objects(container, sources, &mut own)?;
+    let mut env = Environment::new(limit_bytes);
+    apply_env_from(container, sources, &mut env)?;
 
     for variable in container.env.iter().flatten() {
         let value = match &variable.value_from {
-            None => Some(own.expand(variable.value.as_deref().unwrap_or_default(), &services)?),
+            None => Some(env.expand(variable.value.as_deref().unwrap_or_default(), &services)?),
             Some(source) => {
-                own.charge_work(env_file_text(source, sources).map_or(0, String::len))?;
-                value_from(pod, container, source, node, sources)?
+                env.charge_work(env_file_text(source, sources).map_or(0, String::len))?;
+                resolve_value_from(pod, container, source, node, sources)?
             }
         };
+
         if let Some(value) = value {
-            own.set(variable.name.clone(), value)?;
+            env.set(variable.name.clone(), value)?;
         }
     }
 
-    Ok(own.finish(services)?)
+    Ok(env.finish(services)?)
 }
 
 /// Returns the content of the file that a `fileKeyRef` names, if the file exists.
-fn env_file_text<'a>(source: &EnvVarSource, sources: &'a Sources) -> Option<&'a String> {
+fn env_file_text<'a>(source: &EnvVarSource, sources: &'a EnvSources) -> Option<&'a String> {
     let reference = source.file_key_ref.as_ref()?;
     sources.files.get(&(reference.volume_name.clone(), reference.path.clone()))
 }
@@ -111,7 +118,7 @@ fn env_file_text<'a>(source: &EnvVarSource, sources: &'a Sources) -> Option<&'a 
 ///
 /// # Errors
 /// Fails if a referenced variable is unknown or empty, or if the result is too long for a path.
-pub fn expand_known(text: &str, variables: &[(String, String)]) -> Result<String, String> {
+pub fn expand_sub_path_expr(text: &str, variables: &[(String, String)]) -> Result<String, String> {
     let mut missing = None;
     let expanded = expansion::expand(text, PATH_BYTES_MAX, |name| {
         let found = expansion::lookup(variables, name).filter(|value| !value.is_empty());
@@ -133,27 +140,31 @@ pub fn expand_known(text: &str, variables: &[(String, String)]) -> Result<String
 fn distinct_env_from(container: &Container) -> Vec<&EnvFromSource> {
     let mut seen = BTreeSet::new();
     let mut entries: Vec<&EnvFromSource> = container.env_from.iter().flatten().rev().collect();
-    entries.retain(|&from| {
-        let config_map = from.config_map_ref.as_ref().map(|r| (&r.name, r.optional));
-        let secret = from.secret_ref.as_ref().map(|r| (&r.name, r.optional));
-        seen.insert((&from.prefix, config_map, secret))
+    entries.retain(|&env_from| {
+        let config_map = env_from.config_map_ref.as_ref().map(|r| (&r.name, r.optional));
+        let secret = env_from.secret_ref.as_ref().map(|r| (&r.name, r.optional));
+        seen.insert((&env_from.prefix, config_map, secret))
     });
+
     entries.reverse();
     entries
 }
 
-fn from_whole_objects(
+/// Adds the variables from `envFrom`, skipping keys that are not valid names.
+fn apply_env_from(
     container: &Container,
-    sources: &Sources,
+    sources: &EnvSources,
     out: &mut Environment,
 ) -> Result<(), SetupError> {
-    let usable = |key: &str| !key.is_empty() && !key.contains('=');
-    for from in distinct_env_from(container) {
-        let prefix = from.prefix.as_deref().unwrap_or_default();
-        if let Some(r) = &from.config_map_ref {
+    let is_valid_key = |key: &str| !key.is_empty() && !key.contains('=');
+    for env_from in distinct_env_from(container) {
+        let prefix = env_from.prefix.as_deref().unwrap_or_default();
+        if let Some(r) = &env_from.config_map_ref {
             match sources.config_maps.get(&r.name) {
                 Some(map) => {
-                    for (key, value) in map.data.iter().flatten().filter(|(key, _)| usable(key)) {
+                    for (key, value) in
+                        map.data.iter().flatten().filter(|(key, _)| is_valid_key(key))
+                    {
                         out.set(format!("{prefix}{key}"), value.clone())?;
                     }
                 }
@@ -161,10 +172,12 @@ fn from_whole_objects(
                 None => return Err(format!("configmap {:?} not found", r.name).into()),
             }
         }
-        if let Some(r) = &from.secret_ref {
+
+        if let Some(r) = &env_from.secret_ref {
             match sources.secrets.get(&r.name) {
                 Some(secret) => {
-                    for (key, value) in secret.data.iter().flatten().filter(|(key, _)| usable(key))
+                    for (key, value) in
+                        secret.data.iter().flatten().filter(|(key, _)| is_valid_key(key))
                     {
                         let value = String::from_utf8_lossy(&value.0).into_owned();
                         out.set(format!("{prefix}{key}"), value)?;
@@ -175,64 +188,80 @@ fn from_whole_objects(
             }
         }
     }
+
     Ok(())
 }
 
-fn value_from(
+/// Resolves a `valueFrom` source. Returns `None` if an optional reference is missing.
+fn resolve_value_from(
     pod: &Pod,
     container: &Container,
     source: &EnvVarSource,
-    node: &NodeFacts,
-    sources: &Sources,
+    node: &NodeInfo,
+    sources: &EnvSources,
 ) -> Result<Option<String>, String> {
     if let Some(r) = &source.field_ref {
         let unsupported = || format!("unsupported fieldPath: {}", r.field_path);
-        return field(pod, &r.field_path, node, &sources.pod_ips).map(Some).ok_or_else(unsupported);
+        return field_ref_value(pod, &r.field_path, node, &sources.pod_ips)
+            .map(Some)
+            .ok_or_else(unsupported);
     }
+
     if let Some(r) = &source.resource_field_ref {
         let unsupported = || format!("unsupported container resource : {}", r.resource);
-        return resource_field(pod, container, r, node).map(Some).ok_or_else(unsupported);
+        return resource_field_value(pod, container, r, node).map(Some).ok_or_else(unsupported);
     }
+
     let ns = namespace(pod);
     if let Some(r) = &source.config_map_key_ref {
         let Some(map) = sources.config_maps.get(&r.name) else {
             let missing = format!("configmap {:?} not found", r.name);
             return if r.optional == Some(true) { Ok(None) } else { Err(missing) };
         };
+
         return match map.data.as_ref().and_then(|data| data.get(&r.key)) {
             Some(value) => Ok(Some(value.clone())),
             None if r.optional == Some(true) => Ok(None),
             None => Err(format!("couldn't find key {} in ConfigMap {ns}/{}", r.key, r.name)),
         };
     }
+
     if let Some(r) = &source.secret_key_ref {
         let Some(secret) = sources.secrets.get(&r.name) else {
             let missing = format!("secret {:?} not found", r.name);
             return if r.optional == Some(true) { Ok(None) } else { Err(missing) };
         };
+
         return match secret.data.as_ref().and_then(|data| data.get(&r.key)) {
             Some(value) => Ok(Some(String::from_utf8_lossy(&value.0).into_owned())),
             None if r.optional == Some(true) => Ok(None),
             None => Err(format!("couldn't find key {} in Secret {ns}/{}", r.key, r.name)),
         };
     }
+
     if let Some(r) = &source.file_key_ref {
         let text = env_file_text(source, sources);
-        let value = text.map_or(Ok(None), |text| env_file::value(text, &r.key));
-        return match value.map_err(|why| format!("couldn't parse env file: {why}"))? {
+        let value = text.map_or(Ok(None), |text| env_file::lookup(text, &r.key));
+        return match value.map_err(|error| format!("couldn't parse env file: {error}"))? {
             None if r.optional != Some(true) => {
                 Err(format!("environment variable key {:?} not found in file {:?}", r.key, r.path))
             }
             value => Ok(value),
         };
     }
+
     Ok(Some(String::new()))
 }
 
-/// A field of the downward API: `metadata.name`, `metadata.labels['x']`, `spec.nodeName`,
-/// `status.podIP` and so on; none when there is no such field.
+/// Returns the value of a downward API `fieldRef`, such as `metadata.labels['x']` or
+/// `status.podIP`, or `None` if the path is not supported.
 #[must_use]
-pub fn field(pod: &Pod, path: &str, node: &NodeFacts, pod_ips: &[String]) -> Option<String> {
+pub fn field_ref_value(
+    pod: &Pod,
+    path: &str,
+    node: &NodeInfo,
+    pod_ips: &[String],
+) -> Option<String> {
     if let Some((map, key)) = path.strip_suffix("']").and_then(|p| p.split_once("['")) {
         let map = match map {
             "metadata.annotations" => &pod.metadata.annotations,
@@ -241,14 +270,15 @@ pub fn field(pod: &Pod, path: &str, node: &NodeFacts, pod_ips: &[String]) -> Opt
         };
         return Some(map.as_ref().and_then(|m| m.get(key)).cloned().unwrap_or_default());
     }
+
     let spec = pod.spec.as_ref();
     let ips = if host_network(pod) { &node.ips } else { pod_ips };
     Some(match path {
         "metadata.name" => name(pod).to_owned(),
         "metadata.namespace" => namespace(pod).to_owned(),
         "metadata.uid" => uid(pod).to_owned(),
-        "metadata.labels" => formatted_map(pod.metadata.labels.as_ref()),
-        "metadata.annotations" => formatted_map(pod.metadata.annotations.as_ref()),
+        "metadata.labels" => format_map(pod.metadata.labels.as_ref()),
+        "metadata.annotations" => format_map(pod.metadata.annotations.as_ref()),
         "spec.nodeName" => spec.and_then(|s| s.node_name.clone()).unwrap_or_default(),
         "spec.serviceAccountName" => {
             spec.and_then(|s| s.service_account_name.clone()).unwrap_or_default()
@@ -261,50 +291,63 @@ pub fn field(pod: &Pod, path: &str, node: &NodeFacts, pod_ips: &[String]) -> Opt
     })
 }
 
-/// Labels or annotations as the downward API writes them: `key="value"` lines in order.
-fn formatted_map(map: Option<&BTreeMap<String, String>>) -> String {
+/// Formats labels or annotations for the downward API, as sorted `key="value"` lines.
+fn format_map(map: Option<&BTreeMap<String, String>>) -> String {
     let lines: Vec<String> = map.into_iter().flatten().map(|(k, v)| format!("{k}={v:?}")).collect();
     lines.join("\n")
 }
 
-/// A request or limit of a container by the downward API, in units of the divisor, rounded up.
-/// Limits that are not set are the pod's, or what the node has. None when there is no such container or resource.
+/// Returns the value of a downward API `resourceFieldRef` in units of its divisor, rounded up.
+///
+/// An unset limit falls back to the pod-level limit and then to node allocatable. Returns `None` if
+/// the container or resource path is unknown.
 #[must_use]
-pub fn resource_field(
+pub fn resource_field_value(
     pod: &Pod,
-    own: &Container,
+    current_container: &Container,
     selector: &ResourceFieldSelector,
-    node: &NodeFacts,
+    node: &NodeInfo,
 ) -> Option<String> {
     let spec = pod.spec.as_ref()?;
-    let wanted = selector.container_name.as_deref().filter(|name| !name.is_empty());
-    let container = match wanted {
-        None => own,
-        Some(wanted) => containers(spec).map(|(_, c)| c).find(|c| c.name == wanted)?,
+    let container_name = selector.container_name.as_deref().filter(|name| !name.is_empty());
+    let container = match container_name {
+        None => current_container,
+        Some(container_name) => {
+            containers(spec).map(|(_, c)| c).find(|c| c.name == container_name)?
+        }
     };
+
     let (list, resource) = selector.resource.split_once('.')?;
     let resources = container.resources.as_ref();
-    let of = |list: Option<&BTreeMap<String, Text>>| {
+    let amount = |list: Option<&BTreeMap<String, Text>>| {
         let text = list.and_then(|list| list.get(resource));
         text.and_then(|text| Quantity::parse(&text.0).ok())
     };
+
     let [cpu, memory, disk] = node.allocatable;
-    let of_node = match resource {
-        "cpu" => Quantity::of_milli(cpu),
-        "memory" => Quantity::of(memory),
-        "ephemeral-storage" => Quantity::of(disk),
+    let node_allocatable = match resource {
+        "cpu" => Quantity::from_milli(cpu),
+        "memory" => Quantity::from_int(memory),
+        "ephemeral-storage" => Quantity::from_int(disk),
         _ => Quantity::ZERO,
     };
-    let limit = |list| of(list).filter(|q| !q.is_zero());
-    let of_pod = limit(spec.resources.as_ref().and_then(|whole| whole.limits.as_ref()));
+
+    let limit = |list| amount(list).filter(|q| !q.is_zero());
+    let pod_limit =
+        limit(spec.resources.as_ref().and_then(|pod_resources| pod_resources.limits.as_ref()));
+
     let value = match list {
-        "limits" => limit(resources.and_then(|r| r.limits.as_ref())).or(of_pod).unwrap_or(of_node),
-        "requests" => of(resources.and_then(|r| r.requests.as_ref())).unwrap_or(Quantity::ZERO),
+        "limits" => limit(resources.and_then(|r| r.limits.as_ref()))
+            .or(pod_limit)
+            .unwrap_or(node_allocatable),
+        "requests" => amount(resources.and_then(|r| r.requests.as_ref())).unwrap_or(Quantity::ZERO),
         _ => return None,
     };
+
     let divisor = selector.divisor.as_ref().and_then(|d| Quantity::parse(&d.0).ok());
-    let divisor = divisor.filter(|d| !d.is_zero()).unwrap_or(Quantity::of(1));
-    // In thousandths, which is as fine as either may be.
+    let divisor = divisor.filter(|d| !d.is_zero()).unwrap_or(Quantity::from_int(1));
+
+    // CPU is compared in millicores, the finest unit allowed for the value and the divisor.
     let (value, divisor) = if resource == "cpu" {
         (value.milli_value(), divisor.milli_value())
     } else {
@@ -313,48 +356,57 @@ pub fn resource_field(
     Some((value.saturating_add(divisor - 1) / divisor.max(1)).to_string())
 }
 
-/// The variables that tell of Services, as Docker links once did.
+/// Builds the Docker-link-style Service variables, such as `FOO_SERVICE_HOST`. Upstream:
+/// `pkg/kubelet/envvars`.
 fn service_variables(
     namespace: &str,
     services: &[Arc<Service>],
-    links: bool,
+    service_links: bool,
     limit_bytes: usize,
 ) -> Result<Environment, LimitError> {
     let mut out = Environment::new(limit_bytes);
     let mut chosen: BTreeMap<String, &Service> = BTreeMap::new();
     for service in services {
         let meta = &service.metadata;
-        let (ns, name) = (meta.namespace.as_deref().unwrap_or("default"), meta.name.as_deref());
+        let ns = meta.namespace.as_deref().unwrap_or("default");
+        let name = meta.name.as_deref();
         let Some(name) = name else { continue };
-        let master = ns == "default" && name == "kubernetes";
-        // A Service of the pod's own namespace goes before the API server's of the same name.
-        if links && ns == namespace {
+        let is_api_server = ns == "default" && name == "kubernetes";
+
+        // A Service in the pod's namespace takes precedence over `default/kubernetes`.
+        if service_links && ns == namespace {
             chosen.insert(name.to_owned(), service);
-        } else if master {
+        } else if is_api_server {
             chosen.entry(name.to_owned()).or_insert(service);
         }
     }
+
     for (name, service) in chosen {
         let Some(spec) = &service.spec else { continue };
         let ip = spec.cluster_ip.as_deref().unwrap_or_default();
         if ip.is_empty() || ip == "None" {
             continue;
         }
+
         let prefix = name.to_uppercase().replace(['-', '.'], "_");
         let host = if ip.contains(':') { format!("[{ip}]") } else { ip.to_owned() };
         out.set(format!("{prefix}_SERVICE_HOST"), ip.to_owned())?;
+
         for (i, port) in spec.ports.iter().flatten().enumerate() {
             let protocol = port.protocol.as_deref().unwrap_or("TCP");
             let number = port.port;
             let url = format!("{}://{host}:{number}", protocol.to_lowercase());
+
             if i == 0 {
                 out.set(format!("{prefix}_SERVICE_PORT"), number.to_string())?;
                 out.set(format!("{prefix}_PORT"), url.clone())?;
             }
+
             if let Some(name) = port.name.as_deref().filter(|name| !name.is_empty()) {
                 let name = name.to_uppercase().replace(['-', '.'], "_");
                 out.set(format!("{prefix}_SERVICE_PORT_{name}"), number.to_string())?;
             }
+
             let link = format!("{prefix}_PORT_{number}_{}", protocol.to_uppercase());
             out.set(link.clone(), url)?;
             out.set(format!("{link}_PROTO"), protocol.to_lowercase())?;
@@ -362,6 +414,7 @@ fn service_variables(
             out.set(format!("{link}_ADDR"), ip.to_owned())?;
         }
     }
+
     Ok(out)
 }
 
@@ -380,35 +433,40 @@ mod tests {
         .unwrap()
     }
 
-    fn node() -> NodeFacts {
+    fn node() -> NodeInfo {
         let ips = vec!["192.0.2.1".to_owned()];
-        NodeFacts { ips, allocatable: [4000, 8 << 30, 0], ..Default::default() }
+        NodeInfo { ips, allocatable: [4000, 8 << 30, 0], ..Default::default() }
     }
 
     #[test]
-    fn paths_are_made_only_of_names_that_have_a_value() {
+    fn sub_path_expr_requires_non_empty_variables() {
         let known =
             [("A", "a"), ("EMPTY", "")].map(|(name, value)| (name.to_owned(), value.to_owned()));
-        assert_eq!(expand_known("$(A)/b", &known).as_deref(), Ok("a/b"));
+        assert_eq!(expand_sub_path_expr("$(A)/b", &known).as_deref(), Ok("a/b"));
+
         for bad in ["$(EMPTY)", "$(NONE)/$(A)"] {
-            assert!(expand_known(bad, &known).unwrap_err().starts_with("missing value for"));
+            assert!(
+                expand_sub_path_expr(bad, &known).unwrap_err().starts_with("missing value for")
+            );
         }
     }
 
-    fn sources() -> Sources {
+    fn sources() -> EnvSources {
         let map: ConfigMap = serde_json::from_value(json!({
             "metadata": {"name": "cm"}, "data": {"greeting": "hi", "b=c": "bad name"}}))
         .unwrap();
         let secret: Secret =
             serde_json::from_value(json!({"metadata": {"name": "s"}, "data": {"k": "cHc="}}))
                 .unwrap();
+
         let service = |ns: &str, name: &str, ip: &str| -> Arc<Service> {
             let ports = json!([{"name": "web-port", "port": 80}, {"port": 53, "protocol": "UDP"}]);
             let spec = json!({"clusterIP": ip, "ports": ports});
             let meta = json!({"name": name, "namespace": ns});
             Arc::new(serde_json::from_value(json!({"metadata": meta, "spec": spec})).unwrap())
         };
-        Sources {
+
+        EnvSources {
             files: BTreeMap::new(),
             config_maps: [("cm".to_owned(), Arc::new(map))].into(),
             secrets: [("s".to_owned(), Arc::new(secret))].into(),
@@ -426,12 +484,12 @@ mod tests {
     fn variables_of(container: Value) -> Result<BTreeMap<String, String>, SetupError> {
         let pod = pod(container);
         let spec = pod.spec.clone().unwrap();
-        let list = environment(&pod, &spec.containers[0], &node(), &sources())?;
+        let list = build_environment(&pod, &spec.containers[0], &node(), &sources())?;
         Ok(list.into_iter().collect())
     }
 
     #[test]
-    fn names_in_parentheses_are_replaced_and_dollars_escape() {
+    fn references_are_expanded_and_double_dollar_escapes() {
         let known = |name: &str| (name == "A").then_some("1");
         for (text, want) in [
             ("$(A)", "1"),
@@ -448,7 +506,7 @@ mod tests {
     }
 
     #[test]
-    fn later_variables_see_earlier_ones_and_whole_objects() {
+    fn variables_can_reference_earlier_variables_and_env_from() {
         let env = variables_of(json!({"name": "c",
             "envFrom": [{"prefix": "P_", "configMapRef": {"name": "cm"}}, {"secretRef": {"name": "s"}}],
             "env": [
@@ -463,6 +521,7 @@ mod tests {
                 {"name": "O", "valueFrom": {"secretKeyRef": {"name": "no", "key": "k", "optional": true}}},
             ]}))
         .unwrap();
+
         for (name, want) in [
             ("B", "1-hi-$(LATER)"),
             ("DB", "10.96.0.9"),
@@ -474,11 +533,12 @@ mod tests {
         ] {
             assert_eq!(env[name], want, "{name}");
         }
+
         assert!(!env.contains_key("O") && !env.contains_key("P_b=c"));
     }
 
     #[test]
-    fn services_of_the_namespace_and_the_api_server_are_told_of() {
+    fn service_links_cover_namespace_and_api_server() {
         let env = variables_of(json!({"name": "c"})).unwrap();
         assert_eq!(env["KUBERNETES_SERVICE_HOST"], "10.96.0.1");
         assert_eq!(env["MY_DB_SERVICE_PORT_WEB_PORT"], "80");
@@ -488,36 +548,50 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_said_as_kubernetes_says_it() {
+    fn missing_references_use_kubelet_messages() {
         let source = |source: Value| {
             variables_of(json!({"name": "c", "env": [{"name": "A", "valueFrom": source}]}))
                 .unwrap_err()
         };
+
         let error = source(json!({"configMapKeyRef": {"name": "no", "key": "k"}}));
         assert_eq!(error.to_string(), "configmap \"no\" not found");
+
         let error = source(json!({"secretKeyRef": {"name": "s", "key": "no"}}));
         assert_eq!(error.to_string(), "couldn't find key no in Secret shop/s");
     }
 
     #[test]
-    fn resources_count_in_divisors_and_fall_back_to_the_node() {
+    fn resource_field_uses_divisor_and_node_fallback() {
         let container = json!({"name": "c",
             "resources": {"limits": {"memory": "100Mi"}, "requests": {"cpu": "250m"}}});
         let pod = pod(container);
-        let own = &pod.spec.as_ref().unwrap().containers[0];
-        let ask = |resource: &str, divisor: &str| {
+        let current_container = &pod.spec.as_ref().unwrap().containers[0];
+
+        let resolve = |resource: &str, divisor: &str| {
             let selector = json!({"resource": resource, "divisor": divisor});
-            resource_of(&pod, own, selector)
+            resource_of(&pod, current_container, selector)
         };
-        assert_eq!(ask("limits.memory", "1Mi"), "100");
-        assert_eq!(ask("limits.memory", "0"), "104857600");
-        assert_eq!(ask("requests.cpu", "1"), "1", "rounded up");
-        assert_eq!(ask("requests.cpu", "1m"), "250");
-        assert_eq!(ask("limits.cpu", "1"), "4", "the node's");
+        assert_eq!(resolve("limits.memory", "1Mi"), "100");
+        assert_eq!(resolve("limits.memory", "0"), "104857600");
+        assert_eq!(resolve("requests.cpu", "1"), "1", "rounded up");
+        assert_eq!(resolve("requests.cpu", "1m"), "250");
+
+        assert_eq!(
+            resolve("limits.cpu", "1"),
+            "4",
+            "an unset limit should fall back to node allocatable"
+        );
     }
 
-    fn resource_of(pod: &Pod, own: &Container, selector: Value) -> String {
-        resource_field(pod, own, &serde_json::from_value(selector).unwrap(), &node()).unwrap()
+    fn resource_of(pod: &Pod, current_container: &Container, selector: Value) -> String {
+        resource_field_value(
+            pod,
+            current_container,
+            &serde_json::from_value(selector).unwrap(),
+            &node(),
+        )
+        .unwrap()
     }
 
     /// Builds the environment of the first of `copies` containers. The ConfigMap `big` has 100 KB.
@@ -532,7 +606,7 @@ mod tests {
         sources.config_maps.insert("big".to_owned(), big);
         sources.files.insert(("v".to_owned(), "f".to_owned()), "#\n".repeat(500_000));
 
-        environment(&pod, &container, &node(), &sources).map(|variables| variables.len())
+        build_environment(&pod, &container, &node(), &sources).map(|variables| variables.len())
     }
 
     fn env_from(count: usize, prefix: fn(usize) -> String) -> Value {
@@ -575,7 +649,7 @@ mod tests {
     fn sub_path_expression_is_limited_to_the_length_of_a_path() {
         let variables = [("A".to_owned(), "x".repeat(100))];
 
-        let error = expand_known(&"$(A)".repeat(100), &variables).unwrap_err();
+        let error = expand_sub_path_expr(&"$(A)".repeat(100), &variables).unwrap_err();
 
         assert_eq!(error, "the subPathExpr would exceed the limit of 4096 bytes");
     }

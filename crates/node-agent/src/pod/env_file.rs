@@ -1,53 +1,63 @@
-//! Files that containers write for the variables of later ones (`fileKeyRef`, KEP-3721): what a shell would read as
-//! `NAME='value'`, and nothing else that it would.
+//! Parses the env files referenced by `fileKeyRef` (KEP-3721). The syntax is a strict subset of the
+//! shell's: `NAME='value'`.
 
-/// The value of a variable in a file; `None` where the file has no such variable.
+/// Returns the first value of `key` in an env file, or `None` if it is not defined.
 ///
 /// # Errors
-/// What is wrong with a line up to there, in Kubernetes' words.
-pub fn value(text: &str, key: &str) -> Result<Option<String>, String> {
-    let wrong = |line: usize, what: &str| {
-        Err(format!("invalid environment variable format at line {line}: {what}"))
+/// If a line before the match is malformed. The messages match upstream.
+pub fn lookup(text: &str, key: &str) -> Result<Option<String>, String> {
+    let syntax_error = |line: usize, problem: &str| {
+        Err(format!("invalid environment variable format at line {line}: {problem}"))
     };
     let mut lines = (1..).zip(text.lines());
-    while let Some((begun, line)) = lines.next() {
+
+    while let Some((start_line, line)) = lines.next() {
         let line = line.trim_start_matches(is_blank);
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
+
         let Some((name, rest)) = line.split_once('=') else {
-            return wrong(begun, "missing '='");
+            return syntax_error(start_line, "missing '='");
         };
         if name.trim_end_matches(is_blank).is_empty() {
-            return wrong(begun, "empty variable name");
+            return syntax_error(start_line, "empty variable name");
         }
         if name.ends_with(is_blank) {
-            return wrong(begun, "whitespace before '=' is not allowed");
+            return syntax_error(start_line, "whitespace before '=' is not allowed");
         }
+
         let mut value = String::new();
         if let Some(mut rest) = rest.strip_prefix('\'') {
-            let mut at = begun;
+            let mut current_line = start_line;
             let after = loop {
                 if let Some((end, after)) = rest.split_once('\'') {
                     value.push_str(end);
                     break after;
                 }
+
                 value.extend([rest, "\n"]);
-                let Some(next) = lines.next() else { return wrong(begun, "unclosed single quote") };
-                (at, rest) = next;
+                let Some(next) = lines.next() else {
+                    return syntax_error(start_line, "unclosed single quote");
+                };
+
+                (current_line, rest) = next;
             };
-            if !ends(after) {
-                return wrong(at, "unexpected content after closing quote");
+
+            if !is_end_of_line(after) {
+                return syntax_error(current_line, "unexpected content after closing quote");
             }
         } else if !rest.starts_with(is_blank) {
-            return wrong(begun, "value must be enclosed in single quotes");
-        } else if !ends(rest) {
-            return wrong(begun, "unexpected content after whitespace following '='");
+            return syntax_error(start_line, "value must be enclosed in single quotes");
+        } else if !is_end_of_line(rest) {
+            return syntax_error(start_line, "unexpected content after whitespace following '='");
         }
+
         if name == key {
             return Ok(Some(value));
         }
     }
+
     Ok(None)
 }
 
@@ -55,8 +65,8 @@ fn is_blank(c: char) -> bool {
     c == ' ' || c == '\t'
 }
 
-/// Whether nothing follows but a comment, which has to stand apart.
-fn ends(rest: &str) -> bool {
+/// Returns whether the rest of a line is blank or a comment preceded by whitespace.
+fn is_end_of_line(rest: &str) -> bool {
     let text = rest.trim_start_matches(is_blank);
     text.is_empty() || (text.len() < rest.len() && text.starts_with('#'))
 }
@@ -66,9 +76,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_are_what_a_shell_would_read() {
+    fn values_follow_shell_quoting() {
         let file = "# for the app\n\n  A='1 # $HOME'  # one\nB=\t# none\nC='x\ny'\r\nA='again'\n";
-        let read = |key| value(file, key).unwrap();
+        let read = |key| lookup(file, key).unwrap();
         assert_eq!(read("A").as_deref(), Some("1 # $HOME"));
         assert_eq!(read("B").as_deref(), Some(""));
         assert_eq!(read("C").as_deref(), Some("x\ny"));
@@ -76,8 +86,8 @@ mod tests {
     }
 
     #[test]
-    fn other_lines_are_refused_where_they_stand() {
-        for (line, what) in [
+    fn malformed_lines_are_rejected_with_line_number() {
+        for (line, problem) in [
             ("A", "missing '='"),
             ("='x'", "empty variable name"),
             ("A ='x'", "whitespace before '=' is not allowed"),
@@ -86,8 +96,8 @@ mod tests {
             ("A='x'#y", "unexpected content after closing quote"),
             ("A='x", "unclosed single quote"),
         ] {
-            let said = value(&format!("Z='1'\n{line}"), "A").unwrap_err();
-            assert_eq!(said, format!("invalid environment variable format at line 2: {what}"));
+            let error = lookup(&format!("Z='1'\n{line}"), "A").unwrap_err();
+            assert_eq!(error, format!("invalid environment variable format at line 2: {problem}"));
         }
     }
 }

@@ -1,5 +1,7 @@
-//! Which pods must go, and what is said about it: those that use more disk than they may, and those that cost a node the
-//! most that runs short of memory or disk.
+//! Eviction decisions: which pods exceed their ephemeral storage limits, and which pod to evict
+//! under node pressure.
+//!
+//! Upstream: `pkg/kubelet/eviction`.
 
 use std::collections::BTreeMap;
 
@@ -9,40 +11,40 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 use super::resources::quantity;
 use super::{containers, uid};
 
-/// What a pod uses; memory and disk in bytes.
+/// The resource usage of a pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Used {
-    /// Memory that cannot be taken back, by container.
+pub struct PodUsage {
+    /// The memory working set in bytes, by container.
     pub memory: BTreeMap<String, i64>,
-    /// Disk, by container: what it has written outside of volumes, and its logs.
+    /// The size of the writable layer and logs in bytes, by container.
     pub disk: BTreeMap<String, i64>,
-    /// Disk, by volume that is an emptyDir.
+    /// The disk usage in bytes, by emptyDir volume.
     pub volumes: BTreeMap<String, i64>,
-    /// Files and directories.
+    /// The number of inodes.
     pub inodes: i64,
-    /// Processes.
+    /// The number of processes.
     pub pids: i64,
 }
 
-/// What a node may run short of.
+/// An eviction signal: a node resource that can come under pressure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Short {
-    /// Memory.
+pub enum EvictionSignal {
+    /// The `memory.available` signal.
     Memory,
-    /// The disk that pods share.
+    /// The `nodefs.available` signal.
     Disk,
-    /// Files and directories that the disk can hold.
+    /// The `nodefs.inodesFree` signal.
     Inodes,
-    /// The disk of images and of what containers write outside of volumes.
+    /// The `imagefs.available` signal, for the file system of images and writable layers.
     ImageDisk,
-    /// Files and directories that this one can hold.
+    /// The `imagefs.inodesFree` signal.
     ImageInodes,
-    /// Numbers of processes.
+    /// The `pid.available` signal.
     Pids,
 }
 
-impl Short {
-    /// The resource as the API calls it.
+impl EvictionSignal {
+    /// Returns the name of the resource that the signal measures.
     #[must_use]
     pub fn resource(self) -> &'static str {
         match self {
@@ -53,7 +55,7 @@ impl Short {
         }
     }
 
-    /// The condition of a node that runs short of it.
+    /// Returns the node condition that the signal sets.
     #[must_use]
     pub fn condition(self) -> &'static str {
         match self {
@@ -63,27 +65,27 @@ impl Short {
         }
     }
 
-    /// What each container uses, where pods can ask for it.
-    fn of(self, used: &Used) -> Option<&BTreeMap<String, i64>> {
+    /// Returns the usage per container, for resources that containers can request.
+    fn usage_by_container(self, usage: &PodUsage) -> Option<&BTreeMap<String, i64>> {
         match self {
-            Self::Memory => Some(&used.memory),
-            Self::Disk | Self::ImageDisk => Some(&used.disk),
+            Self::Memory => Some(&usage.memory),
+            Self::Disk | Self::ImageDisk => Some(&usage.disk),
             Self::Inodes | Self::ImageInodes | Self::Pids => None,
         }
     }
 
-    fn total(self, used: &Used) -> i64 {
+    fn pod_usage(self, usage: &PodUsage) -> i64 {
         match self {
-            Self::Memory => used.memory.values().sum(),
-            Self::Disk => used.disk.values().chain(used.volumes.values()).sum(),
-            Self::ImageDisk => used.disk.values().sum(),
-            Self::Inodes | Self::ImageInodes => used.inodes,
-            Self::Pids => used.pids,
+            Self::Memory => usage.memory.values().sum(),
+            Self::Disk => usage.disk.values().chain(usage.volumes.values()).sum(),
+            Self::ImageDisk => usage.disk.values().sum(),
+            Self::Inodes | Self::ImageInodes => usage.inodes,
+            Self::Pids => usage.pids,
         }
     }
 
-    /// An amount as messages have it.
-    fn text(self, amount: i64) -> String {
+    /// Formats an amount for an eviction message.
+    fn format_amount(self, amount: i64) -> String {
         match self {
             Self::Memory | Self::Disk | Self::ImageDisk => format!("{}Ki", amount / 1024),
             Self::Inodes | Self::ImageInodes | Self::Pids => amount.to_string(),
@@ -91,113 +93,139 @@ impl Short {
     }
 }
 
-/// Whether a pod has a limit on what it keeps on disk.
+/// Returns whether a pod has an ephemeral storage limit or an emptyDir size limit.
 #[must_use]
-pub fn is_limited(pod: &Pod) -> bool {
+pub fn has_storage_limit(pod: &Pod) -> bool {
     let Some(spec) = &pod.spec else { return false };
     let dirs = spec.volumes.iter().flatten().filter_map(|v| v.empty_dir.as_ref());
     dirs.into_iter().any(|dir| dir.size_limit.is_some())
-        || containers(spec).any(|(_, c)| limit(c).is_some())
+        || containers(spec).any(|(_, c)| storage_limit(c).is_some())
 }
 
-fn limit(container: &Container) -> Option<Quantity> {
+fn storage_limit(container: &Container) -> Option<Quantity> {
     quantity(container.resources.as_ref()?.limits.as_ref(), "ephemeral-storage")
 }
 
-/// What a pod has too much of on disk, as its status says it.
+/// Returns the eviction message if a pod exceeds one of its local storage limits.
 #[must_use]
-pub fn excess(pod: &Pod, used: &Used) -> Option<String> {
+pub fn check_storage_limits(pod: &Pod, usage: &PodUsage) -> Option<String> {
     let spec = pod.spec.as_ref()?;
     for volume in spec.volumes.iter().flatten() {
-        let most = volume.empty_dir.as_ref().and_then(|dir| dir.size_limit.as_ref());
-        let Some(most) = most.and_then(|text| Quantity::parse(&text.0).ok()) else { continue };
-        let held = used.volumes.get(&volume.name).copied().unwrap_or(0);
-        if most.value() > 0 && held > most.value() {
+        let max = volume.empty_dir.as_ref().and_then(|dir| dir.size_limit.as_ref());
+        let Some(max) = max.and_then(|message| Quantity::parse(&message.0).ok()) else { continue };
+        let consumed = usage.volumes.get(&volume.name).copied().unwrap_or(0);
+
+        if max.value() > 0 && consumed > max.value() {
             let name = &volume.name;
             return Some(format!(
-                "Usage of EmptyDir volume {name:?} exceeds the limit \"{most}\". "
+                "Usage of EmptyDir volume {name:?} exceeds the limit \"{max}\". "
             ));
         }
     }
-    let limits: Vec<Option<Quantity>> = spec.containers.iter().map(limit).collect();
-    let total =
-        super::resources::busiest(spec, |container| limit(container).map_or(0, Quantity::value));
-    if total > 0 && limits.iter().all(Option::is_some) && Short::Disk.total(used) > total {
-        let total = Quantity::of(total);
+
+    let limits: Vec<Option<Quantity>> = spec.containers.iter().map(storage_limit).collect();
+    let total = super::resources::effective_amount(spec, |container| {
+        storage_limit(container).map_or(0, Quantity::value)
+    });
+
+    if total > 0
+        && limits.iter().all(Option::is_some)
+        && EvictionSignal::Disk.pod_usage(usage) > total
+    {
+        let total = Quantity::from_int(total);
         return Some(format!(
             "Pod ephemeral local storage usage exceeds the total limit of containers {total}. "
         ));
     }
-    spec.containers.iter().zip(limits).find_map(|(container, most)| {
-        let (name, most) = (&container.name, most?);
-        let over = used.disk.get(name).copied().unwrap_or(0) > most.value();
-        over.then(|| {
-            format!("Container {name} exceeded its local ephemeral storage limit \"{most}\". ")
+
+    spec.containers.iter().zip(limits).find_map(|(container, max)| {
+        let name = &container.name;
+        let max = max?;
+        let overage = usage.disk.get(name).copied().unwrap_or(0) > max.value();
+        overage.then(|| {
+            format!("Container {name} exceeded its local ephemeral storage limit \"{max}\". ")
         })
     })
 }
 
-/// The pod to end so that the others have room, and what is said about it: first those that use more than they asked for,
-/// then the least important, then the greediest.
+/// Selects the pod to evict for a signal and returns it with the eviction message.
+///
+/// Pods are ranked by whether usage exceeds requests, then by lowest priority, then by usage above
+/// requests. Critical pods are never selected.
 #[must_use]
-pub fn victim(
-    pods: &[(Pod, Used)],
-    short: Short,
+pub fn select_victim(
+    pods: &[(Pod, PodUsage)],
+    signal: EvictionSignal,
     available: i64,
     threshold: i64,
 ) -> Option<(&Pod, String)> {
     let priority = |pod: &Pod| pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
-    let over = |pod: &Pod, used: &Used| short.total(used) - asked(pod, short);
-    let may_go = |(pod, used): &&(Pod, Used)| !is_critical(pod) && short.total(used) > 0;
-    let (pod, used) = pods.iter().filter(may_go).max_by_key(|(pod, used)| {
-        let over = over(pod, used);
-        (over > 0, std::cmp::Reverse(priority(pod)), over, uid(pod))
+    let overage = |pod: &Pod, usage: &PodUsage| signal.pod_usage(usage) - pod_request(pod, signal);
+    let is_evictable =
+        |(pod, usage): &&(Pod, PodUsage)| !is_critical(pod) && signal.pod_usage(usage) > 0;
+
+    let (pod, usage) = pods.iter().filter(is_evictable).max_by_key(|(pod, usage)| {
+        let overage = overage(pod, usage);
+        (overage > 0, std::cmp::Reverse(priority(pod)), overage, uid(pod))
     })?;
-    let (resource, threshold) = (short.resource(), Quantity::of(threshold));
-    let mut text = format!(
+
+    let resource = signal.resource();
+    let threshold = Quantity::from_int(threshold);
+    let mut message = format!(
         "The node was low on resource: {resource}. Threshold quantity: {threshold}, available: {}. ",
-        short.text(available)
+        signal.format_amount(available)
     );
+
     for container in pod.spec.iter().flat_map(|spec| &spec.containers) {
-        let held = short.of(used).and_then(|of| of.get(&container.name)).copied().unwrap_or(0);
-        let asked = asked_by(container, short);
-        if held > asked.value() {
-            text.push_str(&format!(
-                "Container {} was using {}, request is {asked}, has larger consumption of \
+        let consumed = signal
+            .usage_by_container(usage)
+            .and_then(|by_container| by_container.get(&container.name))
+            .copied()
+            .unwrap_or(0);
+
+        let requested = container_request(container, signal);
+        if consumed > requested.value() {
+            message.push_str(&format!(
+                "Container {} was using {}, request is {requested}, has larger consumption of \
                  {resource}. ",
                 container.name,
-                short.text(held)
+                signal.format_amount(consumed)
             ));
         }
     }
-    Some((pod, text))
+
+    Some((pod, message))
 }
 
-/// Pods of this priority or a higher one are needed by the cluster itself.
-pub(super) const CRITICAL: i32 = 2_000_000_000;
+/// The lowest priority of system-critical pods. Upstream: `SystemCriticalPriority`.
+pub(super) const SYSTEM_CRITICAL_PRIORITY: i32 = 2_000_000_000;
 
-/// Whether the cluster cannot do without a pod: by its priority, or since it comes from the node itself.
+/// Returns whether a pod is critical: it has a system-critical priority or is a static pod.
 #[must_use]
 pub fn is_critical(pod: &Pod) -> bool {
-    pod.spec.as_ref().and_then(|spec| spec.priority).is_some_and(|own| own >= CRITICAL)
+    pod.spec
+        .as_ref()
+        .and_then(|spec| spec.priority)
+        .is_some_and(|priority| priority >= SYSTEM_CRITICAL_PRIORITY)
         || is_static(pod)
 }
 
-/// Whether a pod comes from the node itself.
+/// Returns whether a pod is a static pod or its mirror pod.
 #[must_use]
 pub fn is_static(pod: &Pod) -> bool {
-    let note = |key: &str| pod.metadata.annotations.as_ref().and_then(|notes| notes.get(key));
-    note("kubernetes.io/config.mirror").is_some()
-        || note("kubernetes.io/config.source").is_some_and(|source| source != "api")
+    let annotation =
+        |key: &str| pod.metadata.annotations.as_ref().and_then(|annotations| annotations.get(key));
+    annotation("kubernetes.io/config.mirror").is_some()
+        || annotation("kubernetes.io/config.source").is_some_and(|source| source != "api")
 }
 
-fn asked_by(container: &Container, short: Short) -> Quantity {
+fn container_request(container: &Container, signal: EvictionSignal) -> Quantity {
     let requests = container.resources.as_ref().and_then(|r| r.requests.as_ref());
-    quantity(requests, short.resource()).unwrap_or(Quantity::ZERO)
+    quantity(requests, signal.resource()).unwrap_or(Quantity::ZERO)
 }
 
-fn asked(pod: &Pod, short: Short) -> i64 {
-    super::admission::request(pod, short.resource())
+fn pod_request(pod: &Pod, signal: EvictionSignal) -> i64 {
+    super::admission::pod_request(pod, signal.resource())
 }
 
 #[cfg(test)]
@@ -211,50 +239,64 @@ mod tests {
         serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap()
     }
 
-    fn uses(memory: i64, disk: i64, volume: i64) -> Used {
+    fn usage_of(memory: i64, disk: i64, volume: i64) -> PodUsage {
         let one = |name: &str, bytes| [(name.to_owned(), bytes)].into();
-        let (memory, disk, volumes) = (one("c", memory), one("c", disk), one("v", volume));
-        Used { memory, disk, volumes, ..Used::default() }
+        let memory = one("c", memory);
+        let disk = one("c", disk);
+        let volumes = one("v", volume);
+        PodUsage { memory, disk, volumes, ..PodUsage::default() }
     }
 
     #[test]
-    fn who_keeps_too_much_must_go() {
+    fn exceeding_storage_limit_causes_eviction() {
         let volumes = json!([{"name": "v", "emptyDir": {"sizeLimit": "1Mi"}}]);
         let resources = json!({"limits": {"ephemeral-storage": "2Mi"}});
         let containers = json!([{"name": "c", "resources": resources}]);
         let pod = pod("p", json!({"containers": containers, "volumes": volumes}));
-        assert!(is_limited(&pod));
-        assert_eq!(excess(&pod, &uses(0, 1 << 20, 1 << 20)), None);
-        let text = excess(&pod, &uses(0, 0, 2 << 20)).unwrap();
-        assert_eq!(text, "Usage of EmptyDir volume \"v\" exceeds the limit \"1Mi\". ");
-        let text = excess(&pod, &uses(0, 3 << 20, 0)).unwrap();
-        assert!(text.ends_with("exceeds the total limit of containers 2097152. "), "{text}");
+        assert!(has_storage_limit(&pod));
+        assert_eq!(check_storage_limits(&pod, &usage_of(0, 1 << 20, 1 << 20)), None);
+
+        let message = check_storage_limits(&pod, &usage_of(0, 0, 2 << 20)).unwrap();
+        assert_eq!(message, "Usage of EmptyDir volume \"v\" exceeds the limit \"1Mi\". ");
+
+        let message = check_storage_limits(&pod, &usage_of(0, 3 << 20, 0)).unwrap();
+        assert!(message.ends_with("exceeds the total limit of containers 2097152. "), "{message}");
     }
 
     #[test]
-    fn the_greediest_of_the_least_important_goes_first() {
-        let asks = |name: &str, memory: &str, priority: i32| {
+    fn victim_is_ranked_by_overage_then_priority() {
+        let pod_requesting = |name: &str, memory: &str, priority: i32| {
             let resources = json!({"requests": {"memory": memory}});
             let containers = json!([{"name": "c", "resources": resources}]);
             pod(name, json!({"containers": containers, "priority": priority}))
         };
-        let mib = |n: i64| uses(n << 20, 0, 0);
+
+        let mib = |n: i64| usage_of(n << 20, 0, 0);
         let pods = [
-            (asks("modest", "100Mi", 0), mib(90)),
-            (asks("important", "1Mi", 9), mib(900)),
-            (asks("greedy", "10Mi", 0), mib(30)),
-            (asks("system", "1Mi", CRITICAL), mib(5000)),
+            (pod_requesting("modest", "100Mi", 0), mib(90)),
+            (pod_requesting("important", "1Mi", 9), mib(900)),
+            (pod_requesting("greedy", "10Mi", 0), mib(30)),
+            (pod_requesting("system", "1Mi", SYSTEM_CRITICAL_PRIORITY), mib(5000)),
         ];
-        let (pod, text) = victim(&pods, Short::Memory, 50 << 20, 100 << 20).unwrap();
+
+        let (pod, message) =
+            select_victim(&pods, EvictionSignal::Memory, 50 << 20, 100 << 20).unwrap();
         assert_eq!(uid(pod), "greedy");
+
         let want = "The node was low on resource: memory. Threshold quantity: 104857600, available: \
             51200Ki. Container c was using 30720Ki, request is 10Mi, has larger consumption of memory. ";
-        assert_eq!(text, want);
-        let forks = |pids| Used { pids, ..Used::default() };
-        let pods = [(asks("a", "1Mi", 0), forks(9)), (asks("b", "1Mi", 0), forks(900))];
-        let (pod, text) = victim(&pods, Short::Pids, 50, 100).unwrap();
+        assert_eq!(message, want);
+
+        let pid_usage = |pids| PodUsage { pids, ..PodUsage::default() };
+        let pods = [
+            (pod_requesting("a", "1Mi", 0), pid_usage(9)),
+            (pod_requesting("b", "1Mi", 0), pid_usage(900)),
+        ];
+
+        let (pod, message) = select_victim(&pods, EvictionSignal::Pids, 50, 100).unwrap();
         assert_eq!(uid(pod), "b");
+
         let want = "The node was low on resource: pids. Threshold quantity: 100, available: 50. ";
-        assert_eq!(text, want);
+        assert_eq!(message, want);
     }
 }

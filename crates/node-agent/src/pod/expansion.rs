@@ -8,9 +8,11 @@ use super::limits::{LimitError, VARIABLES_MAX, check_count, exec_string_bytes_ma
 
 /// What `execve(2)` needs for a string besides its text: a pointer and a terminating NUL.
 const EXEC_STRING_OVERHEAD_BYTES: usize = 9;
+
 /// Work allowed for building an environment, as a multiple of its size limit. This bounds the CPU
 /// time for a pod that overwrites the same variables again and again.
 const WORK_FACTOR: usize = 4;
+
 /// Work charged for setting a variable, besides its size.
 const WORK_PER_VARIABLE_BYTES: usize = 64;
 

@@ -19,25 +19,34 @@ pub const POD_TOO_LARGE: &str = "PodTooLarge";
 
 /// Most that `execve(2)` accepts for arguments and environment together, whatever the stack limit.
 const EXEC_BYTES_MAX: usize = 6 << 20;
+
 /// Arguments and environments of all containers of a pod. The runtime keeps them in memory.
 const POD_EXEC_BYTES_MAX: usize = 32 << 20;
+
 /// Pages in one argument or `NAME=value` string (the kernel's `MAX_ARG_STRLEN`).
 const EXEC_STRING_PAGES_MAX: usize = 32;
+
 /// Variables of one container. About as many fit into `execve(2)` with the default stack limit.
 pub const VARIABLES_MAX: usize = 131_072;
+
 /// What `$(VAR)` references may add to the command of an exec probe, which runs repeatedly.
 pub const PROBE_EXPANSION_BYTES_MAX: usize = 256 << 10;
+
 /// All distinct `fileKeyRef` files of one container.
 pub const ENV_FILES_BYTES_MAX: usize = 16 << 20;
+
 /// An expanded `subPathExpr` or a `terminationMessagePath` (the kernel's `PATH_MAX`).
 pub const PATH_BYTES_MAX: usize = 4096;
+
 /// Components of a `subPath`. The agent creates a directory for each.
 pub const SUB_PATH_DEPTH_MAX: usize = 128;
 
 /// Data in all distinct ConfigMaps and Secrets that a pod references.
 pub const REFERENCED_BYTES_MAX: usize = 64 << 20;
+
 /// Distinct ConfigMaps and Secrets that a pod references. Each costs a request and a watch.
 pub const REFERENCED_OBJECTS_MAX: usize = 1024;
+
 /// Data in the image pull secrets that are used for one pull.
 pub const PULL_SECRETS_BYTES_MAX: usize = 8 << 20;
 
@@ -46,12 +55,16 @@ const SANDBOX_METADATA_BYTES_MAX: usize = 32 << 10;
 
 const CONTAINERS_MAX: usize = 1024;
 const VOLUMES_MAX: usize = 1024;
+
 /// `volumeMounts` of one container.
 const VOLUME_MOUNTS_MAX: usize = 1024;
+
 /// `subPath` mounts of a pod. Each is an entry in the host's mount table.
 const SUB_PATH_MOUNTS_MAX: usize = 1024;
+
 /// Projected service account tokens and trust bundles of a pod. Each costs a request.
 const FETCHED_PROJECTIONS_MAX: usize = 256;
+
 /// Directories that the agent creates in a pod's volumes as mount points for other volumes.
 const NESTED_MOUNT_DIRECTORIES_MAX: usize = 8192;
 
@@ -149,7 +162,7 @@ pub fn check_spec(spec: &PodSpec) -> Result<(), LimitError> {
 
     let projected_volumes: BTreeSet<&str> = volumes
         .iter()
-        .filter(|volume| crate::volumes::is_given(volume))
+        .filter(|volume| crate::volumes::is_projected(volume))
         .map(|volume| volume.name.as_str())
         .collect();
     let mut sub_paths = 0;

@@ -1,91 +1,114 @@
-//! Who makes room on the node for a pod that the cluster cannot do without.
+//! Critical pod preemption: selects the pods to evict so that a critical pod can be admitted.
+//!
+//! Upstream: `pkg/kubelet/preemption`.
 
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 
-use super::admission::{Shortage, holds, request};
+use super::admission::{InsufficientResource, is_active, pod_request};
 use super::eviction::is_critical;
-use super::resources::{Qos, qos};
+use super::resources::{QosClass, qos_class};
 use super::uid;
 
-/// What is said of a pod that makes room.
+/// The status reason of a preempted pod.
 pub const REASON: &str = "Preempting";
-/// The same as a sentence.
+
+/// The status message of a preempted pod.
 pub const MESSAGE: &str = "Preempted in order to admit critical pod";
 
-/// What is still to be freed: which resource, and how much.
-type Lack = Vec<(String, i64)>;
+/// The amount of each resource that still has to be freed.
+type AdmissionRequirements = Vec<(String, i64)>;
 
-fn less(lack: &Lack, pods: &[&Arc<Pod>]) -> Lack {
-    let left = |(resource, amount): &(String, i64)| {
-        let freed: i64 = pods.iter().map(|pod| request(pod, resource)).sum();
+/// Returns what is still needed after evicting `pods`.
+fn subtract_requests(needed: &AdmissionRequirements, pods: &[&Arc<Pod>]) -> AdmissionRequirements {
+    let remaining = |(resource, amount): &(String, i64)| {
+        let freed: i64 = pods.iter().map(|pod| pod_request(pod, resource)).sum();
         (resource.clone(), amount - freed)
     };
-    lack.iter().map(left).filter(|(_, amount)| *amount > 0).collect()
+    needed.iter().map(remaining).filter(|(_, amount)| *amount > 0).collect()
 }
 
-/// How far a pod's going leaves us from what is lacking: each resource counts by its part that is still missing.
-fn distance(lack: &Lack, pod: &Pod) -> f64 {
-    let part = |(resource, amount): &(String, i64)| {
-        let left = (amount - request(pod, resource)).max(0);
-        (left as f64 / *amount as f64).powi(2)
+/// Returns the sum of the squared fractions of each requirement that would remain after evicting
+/// `pod`.
+fn distance(needed: &AdmissionRequirements, pod: &Pod) -> f64 {
+    let squared_fraction = |(resource, amount): &(String, i64)| {
+        let remaining = (amount - pod_request(pod, resource)).max(0);
+        (remaining as f64 / *amount as f64).powi(2)
     };
-    lack.iter().map(part).sum()
+    needed.iter().map(squared_fraction).sum()
 }
 
-/// The fewest pods that free what is lacking, and of those that free as much, the smallest.
-fn choose(mut pods: Vec<&Arc<Pod>>, mut lack: Lack) -> Vec<&Arc<Pod>> {
+/// Greedily picks the pods that come closest to the requirements, preferring smaller pods on a tie.
+fn select_by_distance(
+    mut pods: Vec<&Arc<Pod>>,
+    mut needed: AdmissionRequirements,
+) -> Vec<&Arc<Pod>> {
     let mut chosen = Vec::new();
-    while !lack.is_empty() {
-        let size = |pod: &Pod| (request(pod, "memory"), request(pod, "cpu"));
+    while !needed.is_empty() {
+        let size = |pod: &Pod| (pod_request(pod, "memory"), pod_request(pod, "cpu"));
         let best = pods.iter().enumerate().min_by(|(_, a), (_, b)| {
-            let by_distance = distance(&lack, a).total_cmp(&distance(&lack, b));
+            let by_distance = distance(&needed, a).total_cmp(&distance(&needed, b));
             by_distance.then_with(|| size(a).cmp(&size(b))).then_with(|| uid(a).cmp(uid(b)))
         });
-        let Some((at, _)) = best else { break };
-        chosen.push(pods.swap_remove(at));
-        lack = less(&lack, &chosen[chosen.len() - 1..]);
+
+        let Some((index, _)) = best else { break };
+        chosen.push(pods.swap_remove(index));
+        needed = subtract_requests(&needed, &chosen[chosen.len() - 1..]);
     }
+
     chosen
 }
 
-/// The pods that have to go so that a critical pod gets what it lacks: as few as can be, and those that were promised least.
+/// Returns the pods to preempt for a critical pod: as few as possible, from the lowest QoS classes
+/// possible.
 ///
 /// # Errors
-/// When even without all that may go there is not enough.
-pub fn victims(
+/// If evicting all eligible pods would not free enough.
+pub fn select_victims(
     pod: &Pod,
     others: &[Arc<Pod>],
-    short: &[Shortage],
+    insufficient: &[InsufficientResource],
 ) -> Result<Vec<Arc<Pod>>, String> {
-    let lack: Lack = short.iter().map(|s| (s.resource.clone(), s.missing())).collect();
+    let needed: AdmissionRequirements =
+        insufficient.iter().map(|s| (s.resource.clone(), s.missing())).collect();
     let priority = |pod: &Pod| pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
-    let may_go = |other: &&Arc<Pod>| {
-        holds(other) && (!is_critical(other) || priority(other) < priority(pod))
+    let is_preemptable = |other: &&Arc<Pod>| {
+        is_active(other) && (!is_critical(other) || priority(other) < priority(pod))
     };
-    let pods: Vec<&Arc<Pod>> = others.iter().filter(may_go).collect();
-    let missing = less(&lack, &pods);
+    let pods: Vec<&Arc<Pod>> = others.iter().filter(is_preemptable).collect();
+    let missing = subtract_requests(&needed, &pods);
+
     if !missing.is_empty() {
-        let names = |(of, amount): &(String, i64)| format!("(res: {of}, q: {amount}), ");
-        let missing: String = missing.iter().map(names).collect();
+        let describe = |(pods_in_class, amount): &(String, i64)| {
+            format!("(res: {pods_in_class}, q: {amount}), ")
+        };
+        let missing: String = missing.iter().map(describe).collect();
+
         return Err(format!(
             "preemption: error finding a set of pods to preempt: no set of running pods found to reclaim resources: \
              [{missing}]"
         ));
     }
-    let of = |class: Qos| -> Vec<&Arc<Pod>> {
-        let own = |pod: &&&Arc<Pod>| pod.spec.as_ref().is_some_and(|spec| qos(spec) == class);
-        pods.iter().filter(own).copied().collect()
+
+    let pods_in_class = |class: QosClass| -> Vec<&Arc<Pod>> {
+        let is_in_class =
+            |pod: &&&Arc<Pod>| pod.spec.as_ref().is_some_and(|spec| qos_class(spec) == class);
+        pods.iter().filter(is_in_class).copied().collect()
     };
-    let (best_effort, burstable) = (of(Qos::BestEffort), of(Qos::Burstable));
-    // Those promised most go only for what all others together cannot free.
+
+    let best_effort = pods_in_class(QosClass::BestEffort);
+    let burstable = pods_in_class(QosClass::Burstable);
+
+    // Evict Guaranteed pods only for what all lower classes together cannot free.
     let lower = [best_effort.clone(), burstable.clone()].concat();
-    let guaranteed = choose(of(Qos::Guaranteed), less(&lack, &lower));
-    let rest = less(&lack, &[best_effort.clone(), guaranteed.clone()].concat());
-    let burstable = choose(burstable, rest);
+    let guaranteed =
+        select_by_distance(pods_in_class(QosClass::Guaranteed), subtract_requests(&needed, &lower));
+    let rest = subtract_requests(&needed, &[best_effort.clone(), guaranteed.clone()].concat());
+    let burstable = select_by_distance(burstable, rest);
     let chosen = [burstable, guaranteed].concat();
-    let best_effort = choose(best_effort, less(&lack, &chosen));
+    let best_effort = select_by_distance(best_effort, subtract_requests(&needed, &chosen));
+
     Ok([best_effort, chosen].concat().into_iter().cloned().collect())
 }
 
@@ -94,10 +117,10 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::pod::admission::shortages;
-    use crate::pod::runtime_config::NodeFacts;
+    use crate::pod::admission::insufficient_resources;
+    use crate::pod::runtime_config::NodeInfo;
 
-    /// A pod of so much memory in Mi: limited to that where it is guaranteed.
+    /// Builds a pod that requests `memory` Mi. A Guaranteed pod also has that limit.
     fn pod(name: &str, class: &str, memory: i64, priority: i32) -> Arc<Pod> {
         let amounts = json!({"cpu": "100m", "memory": format!("{memory}Mi")});
         let resources = match class {
@@ -105,6 +128,7 @@ mod tests {
             "burstable" => json!({"requests": amounts}),
             _ => Value::Null,
         };
+
         let containers = json!([{"name": "c", "resources": resources}]);
         let metadata = json!({"name": name, "uid": name});
         let spec = json!({"containers": containers, "priority": priority});
@@ -112,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn those_that_were_promised_least_make_room() {
+    fn lowest_qos_pods_are_preempted_first() {
         let others = [
             pod("g1", "guaranteed", 400, 0),
             pod("b1", "burstable", 200, 0),
@@ -121,8 +145,9 @@ mod tests {
             pod("e1", "besteffort", 0, 0),
             pod("system", "burstable", 50, 2_000_000_000),
         ];
+
         let cases = [
-            // Wanted, and who goes, of 1000 Mi in all.
+            // The requested Mi and the expected victims, on a full node with 1000 Mi.
             (50, "b2"),
             (90, "b2"),
             (190, "b1"),
@@ -131,32 +156,31 @@ mod tests {
             (700, "b3 b2 g1"),
             (1001, "no set"),
         ];
-        let node = NodeFacts { allocatable: [4000, 1000 << 20, 1 << 40], ..NodeFacts::default() };
-        for (wanted, want) in cases {
-            let new = pod("new", "burstable", wanted, 2_000_000_000);
-            let short = shortages(&new, &others, None, &node);
-            let found = match victims(&new, &others, &short) {
+
+        let node = NodeInfo { allocatable: [4000, 1000 << 20, 1 << 40], ..NodeInfo::default() };
+        for (requested, want) in cases {
+            let new = pod("new", "burstable", requested, 2_000_000_000);
+            let insufficient = insufficient_resources(&new, &others, None, &node);
+            let found = match select_victims(&new, &others, &insufficient) {
                 Ok(found) => found.iter().map(|pod| uid(pod)).collect::<Vec<_>>().join(" "),
                 Err(error) => error,
             };
+
             assert!(
                 found == want || (want == "no set" && found.contains(want)),
-                "{wanted}: {found}"
+                "{requested}: {found}"
             );
         }
     }
 
     #[test]
-    fn a_place_is_free_when_any_pod_goes() {
+    fn any_pod_frees_a_pod_slot() {
         let others = [pod("b", "burstable", 1, 0), pod("e", "besteffort", 0, 0)];
-        let node = NodeFacts {
-            allocatable: [4000, 1 << 30, 1 << 40],
-            pods_max: 2,
-            ..NodeFacts::default()
-        };
+        let node =
+            NodeInfo { allocatable: [4000, 1 << 30, 1 << 40], max_pods: 2, ..NodeInfo::default() };
         let new = pod("new", "besteffort", 0, 2_000_001_000);
-        let short = shortages(&new, &others, None, &node);
-        let found = victims(&new, &others, &short).unwrap();
+        let insufficient = insufficient_resources(&new, &others, None, &node);
+        let found = select_victims(&new, &others, &insufficient).unwrap();
         assert_eq!(found.iter().map(|pod| uid(pod)).collect::<Vec<_>>(), ["e"]);
     }
 }

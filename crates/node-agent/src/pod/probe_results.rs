@@ -1,23 +1,23 @@
-//! Probe verdicts: from single results to what they mean for a container. Knows nothing of how a
-//! probe is made.
+//! Probe results: applies the success and failure thresholds to individual probe attempts. Running
+//! probes is the job of `prober`.
 
 use k8s_openapi::api::core::v1::Probe;
 
-/// What a probe is for.
+/// The type of a container probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Purpose {
-    /// Whether the container has started; the others wait for it.
+pub enum ProbeType {
+    /// A startup probe. The other probes wait until it succeeds.
     Startup,
-    /// Whether it must be restarted.
+    /// A liveness probe. Failure restarts the container.
     Liveness,
-    /// Whether it gets requests.
+    /// A readiness probe. Failure removes the pod from Service endpoints.
     Readiness,
 }
 
-impl Purpose {
-    /// The word in messages.
+impl ProbeType {
+    /// Returns the name used in events.
     #[must_use]
-    pub fn text(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Startup => "Startup",
             Self::Liveness => "Liveness",
@@ -26,38 +26,39 @@ impl Purpose {
     }
 }
 
-/// What probes have found of one container. Without a probe the verdict is good.
+/// The current probe results of one container. A probe that is not configured counts as successful.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Verdicts {
-    /// The startup probe has succeeded; none before its first verdict.
+pub struct ProbeResults {
+    /// The startup result, or `None` until a threshold is reached.
     pub started: Option<bool>,
-    /// The liveness probe; none before its first verdict.
+    /// The liveness result, or `None` until a threshold is reached.
     pub alive: Option<bool>,
-    /// The readiness probe; none before its first verdict.
+    /// The readiness result, or `None` until a threshold is reached.
     pub ready: Option<bool>,
-    /// What the failed liveness or startup probe said.
+    /// The output of the failed liveness or startup probe.
     pub output: String,
 }
 
-/// Counts results in a row until they reach a threshold.
+/// Counts consecutive identical probe outcomes.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Count {
+pub struct ThresholdCounter {
     last: Option<bool>,
-    run: i32,
+    consecutive: i32,
 }
 
-impl Count {
-    /// One result; a verdict when there were enough of the same in a row.
-    pub fn result(&mut self, good: bool, probe: &Probe) -> Option<bool> {
-        if self.last == Some(good) {
-            self.run = self.run.saturating_add(1);
+impl ThresholdCounter {
+    /// Records one outcome, and returns it once it has reached its threshold.
+    pub fn record(&mut self, succeeded: bool, probe: &Probe) -> Option<bool> {
+        if self.last == Some(succeeded) {
+            self.consecutive = self.consecutive.saturating_add(1);
         } else {
-            *self = Self { last: Some(good), run: 1 };
+            *self = Self { last: Some(succeeded), consecutive: 1 };
         }
+
         let success = probe.success_threshold.unwrap_or(1).max(1);
         let failure = probe.failure_threshold.unwrap_or(3).max(1);
-        let enough = if good { success } else { failure };
-        (self.run >= enough).then_some(good)
+        let threshold = if succeeded { success } else { failure };
+        (self.consecutive >= threshold).then_some(succeeded)
     }
 }
 
@@ -66,14 +67,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn thresholds_count_results_in_a_row() {
+    fn thresholds_count_consecutive_results() {
         let probe =
             Probe { success_threshold: Some(2), failure_threshold: Some(3), ..Default::default() };
-        let mut count = Count::default();
-        let verdicts: Vec<Option<bool>> = [true, true, false, false, true, false, false, false]
-            .map(|good| count.result(good, &probe))
+        let mut counter = ThresholdCounter::default();
+        let results: Vec<Option<bool>> = [true, true, false, false, true, false, false, false]
+            .map(|succeeded| counter.record(succeeded, &probe))
             .into();
         let expected = [None, Some(true), None, None, None, None, None, Some(false)];
-        assert_eq!(verdicts, expected);
+        assert_eq!(results, expected);
     }
 }

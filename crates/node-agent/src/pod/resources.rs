@@ -1,4 +1,6 @@
-//! A pod's share of the machine: its QoS class, its containers' limits and its cgroup.
+//! Resource calculations for pods: QoS class, container limits, OOM scores and the pod cgroup.
+//!
+//! Upstream: `pkg/kubelet/qos` and `pkg/kubelet/kuberuntime`.
 
 use std::collections::BTreeMap;
 
@@ -6,73 +8,73 @@ use apimachinery::quantity::Quantity;
 use k8s_openapi::api::core::v1::{Container, PodSpec, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
 
-use super::runtime_config::NodeFacts;
-use super::{Role, containers};
+use super::runtime_config::NodeInfo;
+use super::{ContainerType, containers};
 
 const CPU_PERIOD_US: i64 = 100_000;
-const CPU_QUOTA_LEAST_US: i64 = 1000;
+const MIN_CPU_QUOTA_US: i64 = 1000;
 const PAGE_BYTES: i64 = 4096;
-const CPU_SHARES_LEAST: i64 = 2;
-const CPU_SHARES_MOST: i64 = 262_144;
+const MIN_CPU_SHARES: i64 = 2;
+const MAX_CPU_SHARES: i64 = 262_144;
 
-/// Limits of one container or pod, as cgroups want them; 0 is none.
+/// The cgroup settings of a container or pod. Zero means unlimited.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Limits {
-    /// Accounting period in microseconds.
+pub struct LinuxResources {
+    /// The CFS period in microseconds.
     pub cpu_period_us: i64,
-    /// Processor time per period in microseconds.
+    /// The CFS quota per period in microseconds.
     pub cpu_quota_us: i64,
-    /// Relative weight.
+    /// The CPU shares, 1024 per core.
     pub cpu_shares: i64,
-    /// Bytes of memory.
+    /// The memory limit in bytes.
     pub memory_bytes: i64,
-    /// Bytes of memory that it was promised.
+    /// The memory request in bytes.
     pub memory_request_bytes: i64,
-    /// How readily the kernel kills it, -1000 to 1000.
+    /// The OOM score adjustment, from -1000 to 1000.
     pub oom_score_adj: i64,
-    /// The processors that it may run on, as `0-3,7`; empty for all.
+    /// The allowed CPUs, such as `0-3,7`. Empty allows all.
     pub cpus: String,
-    /// The NUMA nodes that its memory is on, in the same way.
+    /// The allowed NUMA nodes, in the same format.
     pub memory_nodes: String,
-    /// Bytes in huge pages, by their size as cgroups name it: `2MB`.
+    /// The huge page limits in bytes, by cgroup page size name such as `2MB`.
     pub huge_pages: Vec<(String, u64)>,
-    /// Bytes for files of unified cgroups, by their names.
+    /// Additional cgroup v2 settings in bytes, by file name.
     pub unified: Vec<(&'static str, i64)>,
 }
 
-/// How the kernel treats memory that pods ask for, where cgroups are unified (KEP-2570).
+/// Memory QoS settings (KEP-2570). They require cgroup v2.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct MemoryQos {
-    /// How far between its request and its limit a container grows before it is slowed down; 0 for no such thing.
-    pub throttling: f64,
-    /// Whether what is asked for is spared when memory is short.
-    pub reserved: bool,
+    /// The position of `memory.high` between request and limit. 0 disables throttling.
+    pub throttling_factor: f64,
+    /// Whether memory requests are protected from reclaim.
+    pub protect_requests: bool,
 }
 
-impl Limits {
-    /// What of them can change while a container runs: processor, a blank, memory.
+impl LinuxResources {
+    /// Serializes the resizable values: the CPU settings, a space, and the memory settings.
     #[must_use]
-    pub fn text(&self) -> String {
+    pub fn resize_key(&self) -> String {
         let Self { cpu_quota_us, cpu_shares, memory_bytes, memory_request_bytes, .. } = self;
         format!("{cpu_quota_us}/{cpu_shares} {memory_bytes}/{memory_request_bytes}")
     }
 }
 
-/// How well a pod is treated when the node runs short.
+/// The quality of service class of a pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Qos {
-    /// Every container has equal requests and limits of cpu and memory.
+pub enum QosClass {
+    /// Every container has equal requests and limits for CPU and memory.
     Guaranteed,
-    /// Something is requested or limited.
+    /// At least one CPU or memory request or limit is set.
     Burstable,
-    /// Nothing is.
+    /// No CPU or memory request or limit is set.
     BestEffort,
 }
 
-impl Qos {
-    /// The class as the API words it.
+impl QosClass {
+    /// Returns the API name of the class.
     #[must_use]
-    pub fn text(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Guaranteed => "Guaranteed",
             Self::Burstable => "Burstable",
@@ -81,284 +83,350 @@ impl Qos {
     }
 }
 
-/// Amounts by resource.
-pub type List = BTreeMap<String, Text>;
+/// Quantities by resource name.
+pub type ResourceList = BTreeMap<String, Text>;
 
-/// An amount of a list that is more than nothing.
+/// Returns the quantity of a resource, or `None` if it is absent, invalid or zero.
 #[must_use]
-pub fn quantity(list: Option<&List>, name: &str) -> Option<Quantity> {
+pub fn quantity(list: Option<&ResourceList>, name: &str) -> Option<Quantity> {
     Quantity::parse(&list?.get(name)?.0).ok().filter(|q| !q.is_zero())
 }
 
-fn parts(container: &Container) -> (Option<&List>, Option<&List>) {
+fn requests_and_limits(container: &Container) -> (Option<&ResourceList>, Option<&ResourceList>) {
     let resources: Option<&ResourceRequirements> = container.resources.as_ref();
     let requests = resources.and_then(|r| r.requests.as_ref());
     (requests, resources.and_then(|r| r.limits.as_ref()))
 }
 
-/// What a pod as a whole is given, where it says so itself.
-fn of_pod(spec: &PodSpec) -> Option<(Option<&List>, Option<&List>)> {
-    let own = spec.resources.as_ref()?;
-    let says = |list: Option<&List>| list.is_some_and(|list| !list.is_empty());
-    let lists = (own.requests.as_ref(), own.limits.as_ref());
-    (says(lists.0) || says(lists.1)).then_some(lists)
+/// Returns the pod-level requests and limits, if any are set.
+fn pod_level_resources(spec: &PodSpec) -> Option<(Option<&ResourceList>, Option<&ResourceList>)> {
+    let resources = spec.resources.as_ref()?;
+    let is_set = |list: Option<&ResourceList>| list.is_some_and(|list| !list.is_empty());
+    let lists = (resources.requests.as_ref(), resources.limits.as_ref());
+    (is_set(lists.0) || is_set(lists.1)).then_some(lists)
 }
 
-/// The QoS class of a pod.
+/// Returns the QoS class of a pod.
 #[must_use]
-pub fn qos(spec: &PodSpec) -> Qos {
-    let (mut any, mut all) = (false, true);
-    let each = spec.init_containers.iter().flatten().chain(&spec.containers).map(parts);
-    for (requests, limits) in of_pod(spec).map_or_else(|| each.collect(), |own| vec![own]) {
+pub fn qos_class(spec: &PodSpec) -> QosClass {
+    let mut any_set = false;
+    let mut all_equal = true;
+    let per_container =
+        spec.init_containers.iter().flatten().chain(&spec.containers).map(requests_and_limits);
+
+    for (requests, limits) in pod_level_resources(spec)
+        .map_or_else(|| per_container.collect(), |pod_level| vec![pod_level])
+    {
         for name in ["cpu", "memory"] {
             let limit = quantity(limits, name);
-            let is_said = requests.is_some_and(|list| list.contains_key(name));
-            let request = if is_said { quantity(requests, name) } else { limit };
-            any |= limit.is_some() || request.is_some();
+            let has_request = requests.is_some_and(|list| list.contains_key(name));
+            let request = if has_request { quantity(requests, name) } else { limit };
+            any_set |= limit.is_some() || request.is_some();
+
             let equal = match (request, limit) {
                 (Some(r), Some(l)) => r.milli_value() == l.milli_value(),
                 _ => false,
             };
-            all &= equal;
+            all_equal &= equal;
         }
     }
-    match (any, all) {
-        (false, _) => Qos::BestEffort,
-        (true, true) => Qos::Guaranteed,
-        (true, false) => Qos::Burstable,
+
+    match (any_set, all_equal) {
+        (false, _) => QosClass::BestEffort,
+        (true, true) => QosClass::Guaranteed,
+        (true, false) => QosClass::Burstable,
     }
 }
 
-/// The relative weight for so many thousandths of a processor.
+/// Converts millicores to CPU shares.
 #[must_use]
 pub fn cpu_shares(milli: i64) -> i64 {
-    (milli.saturating_mul(1024) / 1000).clamp(CPU_SHARES_LEAST, CPU_SHARES_MOST)
+    (milli.saturating_mul(1024) / 1000).clamp(MIN_CPU_SHARES, MAX_CPU_SHARES)
 }
 
 fn cpu_quota(milli: i64) -> i64 {
-    (milli.saturating_mul(CPU_PERIOD_US) / 1000).max(CPU_QUOTA_LEAST_US)
+    (milli.saturating_mul(CPU_PERIOD_US) / 1000).max(MIN_CPU_QUOTA_US)
 }
 
 fn oom_score_adj(spec: &PodSpec, memory_request: i64, node_memory: i64) -> i64 {
     if spec.priority_class_name.as_deref() == Some("system-node-critical") {
         return -997;
     }
-    match qos(spec) {
-        Qos::Guaranteed => -997,
-        Qos::BestEffort => 1000,
-        Qos::Burstable => {
+
+    match qos_class(spec) {
+        QosClass::Guaranteed => -997,
+        QosClass::BestEffort => 1000,
+        QosClass::Burstable => {
             let share = memory_request.saturating_mul(1000) / node_memory.max(1);
             (1000 - share).clamp(3, 999)
         }
     }
 }
 
-/// The limits of one container on a node with so many bytes of memory.
+/// Returns a container's CPU, memory and OOM settings. `node_memory` is the node's capacity in
+/// bytes.
 #[must_use]
-pub fn limits(spec: &PodSpec, container: &Container, node_memory: i64) -> Limits {
-    let (requests, limits) = parts(container);
-    // A container without a limit of its own may use what the pod may.
-    let whole = of_pod(spec).and_then(|(_, limits)| limits);
-    let limit = |name: &str| quantity(limits, name).or_else(|| quantity(whole, name));
+pub fn container_limits(spec: &PodSpec, container: &Container, node_memory: i64) -> LinuxResources {
+    let (requests, limits) = requests_and_limits(container);
+
+    // A container without its own limit inherits the pod-level limit.
+    let pod_level = pod_level_resources(spec).and_then(|(_, limits)| limits);
+    let limit = |name: &str| quantity(limits, name).or_else(|| quantity(pod_level, name));
     let cpu_limit = limit("cpu").map(Quantity::milli_value);
     let cpu = quantity(requests, "cpu").map(Quantity::milli_value).or(cpu_limit);
     let memory = quantity(requests, "memory").or_else(|| quantity(limits, "memory"));
     let memory = memory.map_or(0, Quantity::value);
-    // A sidecar is not the first of its pod to be killed.
-    let asked = |c: &Container| quantity(parts(c).0, "memory").map_or(0, Quantity::value);
-    let is_sidecar = super::init_role(container) == Role::Sidecar;
-    let least = spec.containers.iter().map(asked).min().filter(|_| is_sidecar).unwrap_or(0);
-    // What the pod asks for beyond its containers counts for each alike.
-    let of_all = quantity(of_pod(spec).and_then(|(requests, _)| requests), "memory");
-    let spare = of_all.map_or(0, |all| (all.value() - busiest(spec, asked)).max(0));
+
+    // A sidecar must not be OOM-killed before the regular containers.
+    let memory_request =
+        |c: &Container| quantity(requests_and_limits(c).0, "memory").map_or(0, Quantity::value);
+    let is_sidecar = super::init_container_type(container) == ContainerType::Sidecar;
+    let min_app_request =
+        spec.containers.iter().map(memory_request).min().filter(|_| is_sidecar).unwrap_or(0);
+
+    // Pod-level requests beyond those of the containers are split evenly among them.
+    let pod_request =
+        quantity(pod_level_resources(spec).and_then(|(requests, _)| requests), "memory");
+    let spare = pod_request
+        .map_or(0, |total| (total.value() - effective_amount(spec, memory_request)).max(0));
     let share = spare / i64::try_from(containers(spec).count().max(1)).unwrap_or(1);
-    Limits {
+
+    LinuxResources {
         cpu_period_us: if cpu_limit.is_some() { CPU_PERIOD_US } else { 0 },
         cpu_quota_us: cpu_limit.map_or(0, cpu_quota),
         cpu_shares: cpu_shares(cpu.unwrap_or(0)),
         memory_bytes: limit("memory").map_or(0, Quantity::value),
         memory_request_bytes: memory,
-        oom_score_adj: oom_score_adj(spec, memory.max(least).saturating_add(share), node_memory),
-        ..Limits::default()
+        oom_score_adj: oom_score_adj(
+            spec,
+            memory.max(min_app_request).saturating_add(share),
+            node_memory,
+        ),
+        ..LinuxResources::default()
     }
 }
 
-/// All that a container is given of a node, but for huge pages.
+/// Returns `container_limits` together with the swap and memory QoS settings. Huge pages are not
+/// included.
 #[must_use]
-pub fn granted(spec: &PodSpec, container: &Container, node: &NodeFacts) -> Limits {
-    let mut own = limits(spec, container, node.memory_bytes);
+pub fn linux_resources(spec: &PodSpec, container: &Container, node: &NodeInfo) -> LinuxResources {
+    let mut result = container_limits(spec, container, node.memory_bytes);
     if node.swap_bytes > 0 {
-        let swap = swap(spec, container, node.memory_bytes, node.swap_bytes);
-        own.unified.push(("memory.swap.max", swap));
+        let swap = swap_limit(spec, container, node.memory_bytes, node.swap_bytes);
+        result.unified.push(("memory.swap.max", swap));
     }
-    let (request, limit) = (own.memory_request_bytes, own.memory_bytes);
-    if node.memory_qos.reserved && request > 0 {
-        own.unified.push((spared(qos(spec)), request));
+
+    let request = result.memory_request_bytes;
+    let limit = result.memory_bytes;
+    if node.memory_qos.protect_requests && request > 0 {
+        result.unified.push((protection_file(qos_class(spec)), request));
     }
-    let most = if limit > 0 { limit } else { node.allocatable[1] };
-    let high = request + ((most - request) as f64 * node.memory_qos.throttling) as i64;
+
+    let ceiling = if limit > 0 { limit } else { node.allocatable[1] };
+    let high = request + ((ceiling - request) as f64 * node.memory_qos.throttling_factor) as i64;
     if high / PAGE_BYTES * PAGE_BYTES > request {
-        own.unified.push(("memory.high", high / PAGE_BYTES * PAGE_BYTES));
+        result.unified.push(("memory.high", high / PAGE_BYTES * PAGE_BYTES));
     }
-    own
+
+    result
 }
 
-/// The file that tells the kernel to spare memory of such pods.
-fn spared(qos: Qos) -> &'static str {
-    if qos == Qos::Guaranteed { "memory.min" } else { "memory.low" }
+/// Returns the cgroup file that protects the memory request for a QoS class.
+fn protection_file(qos: QosClass) -> &'static str {
+    if qos == QosClass::Guaranteed { "memory.min" } else { "memory.low" }
 }
 
-/// How much a container may swap on a node with so much memory and swap: by what it asks for of the memory, in pods that are
-/// neither Guaranteed nor critical (KEP-2400).
+/// Returns a container's swap limit under `LimitedSwap` (KEP-2400). It is proportional to the
+/// memory request, and zero unless the pod is Burstable and not critical.
 #[must_use]
-pub fn swap(spec: &PodSpec, container: &Container, node_memory: i64, node_swap: i64) -> i64 {
-    let (requests, limits) = parts(container);
-    let (request, limit) = (quantity(requests, "memory"), quantity(limits, "memory"));
-    let critical = spec.priority.is_some_and(|priority| priority >= super::eviction::CRITICAL);
-    let Some(request) =
-        request.filter(|r| qos(spec) == Qos::Burstable && !critical && limit != Some(*r))
+pub fn swap_limit(spec: &PodSpec, container: &Container, node_memory: i64, node_swap: i64) -> i64 {
+    let (requests, limits) = requests_and_limits(container);
+    let request = quantity(requests, "memory");
+    let limit = quantity(limits, "memory");
+    let critical =
+        spec.priority.is_some_and(|priority| priority >= super::eviction::SYSTEM_CRITICAL_PRIORITY);
+    let Some(request) = request
+        .filter(|r| qos_class(spec) == QosClass::Burstable && !critical && limit != Some(*r))
     else {
         return 0;
     };
+
     let share =
         i128::from(request.value()) * i128::from(node_swap) / i128::from(node_memory.max(1));
     i64::try_from(share).unwrap_or(0).min(node_swap)
 }
 
-/// A number of bytes in the largest unit that has a whole number of it: `2Mi`.
+/// Formats bytes with the largest binary unit that divides them, such as `2Mi`.
 #[must_use]
-pub fn binary(bytes: i64) -> String {
-    let (mut number, mut unit) = (bytes, "");
+pub fn format_binary_quantity(bytes: i64) -> String {
+    let mut number = bytes;
+    let mut unit = "";
     for next in ["Ki", "Mi", "Gi"] {
         if number == 0 || number % 1024 != 0 {
             break;
         }
         (number, unit) = (number / 1024, next);
     }
+
     format!("{number}{unit}")
 }
 
-/// How much a container may have in huge pages of each of these sizes: nothing that neither it nor its pod asks for.
+/// Returns a container's limit for each huge page size. It is zero unless the container or pod sets
+/// one.
 #[must_use]
-pub fn huge_pages(spec: &PodSpec, container: &Container, sizes: &[i64]) -> Vec<(String, u64)> {
-    let (own, whole) = (parts(container).1, of_pod(spec).and_then(|(_, limits)| limits));
-    let of = |size: &i64| {
-        let size = binary(*size);
+pub fn huge_page_limits(
+    spec: &PodSpec,
+    container: &Container,
+    sizes: &[i64],
+) -> Vec<(String, u64)> {
+    let container_level = requests_and_limits(container).1;
+    let pod_level = pod_level_resources(spec).and_then(|(_, limits)| limits);
+    let limit_for = |size: &i64| {
+        let size = format_binary_quantity(*size);
         let name = format!("hugepages-{size}");
-        let limit = quantity(own, &name).or(quantity(whole, &name)).map_or(0, Quantity::value);
+        let limit = quantity(container_level, &name)
+            .or(quantity(pod_level, &name))
+            .map_or(0, Quantity::value);
+
         (size.replace('i', "B"), u64::try_from(limit).unwrap_or(0))
     };
-    sizes.iter().map(of).collect()
+    sizes.iter().map(limit_for).collect()
 }
 
-/// What a pod needs at its busiest moment of what `own` says of a container: init containers run one by one, beside the
-/// sidecars before them.
-pub fn busiest(spec: &PodSpec, own: impl Fn(&Container) -> i64) -> i64 {
-    let (mut beside, mut apps, mut most) = (0_i64, 0_i64, 0);
+/// Returns the peak of a per-container amount over the pod's lifetime. Init containers run one at a
+/// time, alongside the sidecars that precede them.
+pub fn effective_amount(spec: &PodSpec, amount: impl Fn(&Container) -> i64) -> i64 {
+    let mut sidecars = 0_i64;
+    let mut apps = 0_i64;
+    let mut peak = 0;
+
     for (role, container) in containers(spec) {
-        let own = own(container);
+        let amount = amount(container);
         match role {
-            Role::App | Role::Ephemeral => apps = apps.saturating_add(own),
-            Role::Init => most = beside.saturating_add(own).max(most),
-            Role::Sidecar => {
-                beside = beside.saturating_add(own);
-                most = beside.max(most);
+            ContainerType::App | ContainerType::Ephemeral => apps = apps.saturating_add(amount),
+            ContainerType::Init => peak = sidecars.saturating_add(amount).max(peak),
+            ContainerType::Sidecar => {
+                sidecars = sidecars.saturating_add(amount);
+                peak = sidecars.max(peak);
             }
         }
     }
-    most.max(apps.saturating_add(beside))
+
+    peak.max(apps.saturating_add(sidecars))
 }
 
-/// What a pod's status says that it has: its overhead, and what it asks for as a whole or else what its containers come to.
+/// Returns the resources for the pod status: the pod-level resources or the sum over the
+/// containers, plus overhead.
 #[must_use]
-pub fn total(spec: &PodSpec, is_running: bool) -> ResourceRequirements {
-    if let Some(own) = &spec.resources {
-        return with_overhead(spec, own.clone(), 1);
+pub fn status_resources(spec: &PodSpec, is_running: bool) -> ResourceRequirements {
+    if let Some(resources) = &spec.resources {
+        return with_overhead(spec, resources.clone(), 1);
     }
-    let (requests, mut limits) = (sum(spec, |c| parts(c).0), sum(spec, |c| parts(c).1));
-    // A running pod shows its cgroup, which has no limit where one container may take any amount.
+
+    let requests = sum_resources(spec, |c| requests_and_limits(c).0);
+    let mut limits = sum_resources(spec, |c| requests_and_limits(c).1);
+
+    // A running pod reports its cgroup, which is unlimited if any container is.
     limits.retain(|name, _| {
-        let mut limited = containers(spec).map(|(_, c)| quantity(parts(c).1, name).is_some());
+        let mut limited =
+            containers(spec).map(|(_, c)| quantity(requests_and_limits(c).1, name).is_some());
         if is_running { limited.all(|is| is) } else { limited.any(|is| is) }
     });
+
     let [requests, limits] = [requests, limits].map(|list| (!list.is_empty()).then_some(list));
     ResourceRequirements { requests, limits, claims: None }
 }
 
-/// Adds a pod's overhead to its own resources, or with a `sign` of -1 takes it away again.
+/// Adds the pod overhead to `resources`, or subtracts it if `sign` is -1.
 #[must_use]
 pub fn with_overhead(
     spec: &PodSpec,
-    mut own: ResourceRequirements,
+    mut resources: ResourceRequirements,
     sign: i64,
 ) -> ResourceRequirements {
-    for (name, written) in own.requests.iter_mut().chain(&mut own.limits).flatten() {
-        if let (Ok(amount), Some(more)) =
-            (Quantity::parse(&written.0), quantity(spec.overhead.as_ref(), name))
+    for (name, text) in resources.requests.iter_mut().chain(&mut resources.limits).flatten() {
+        if let (Ok(amount), Some(overhead)) =
+            (Quantity::parse(&text.0), quantity(spec.overhead.as_ref(), name))
         {
-            let milli = amount.milli_value().saturating_add(more.milli_value() * sign);
-            *written = written_like(written, milli.max(0));
+            let milli = amount.milli_value().saturating_add(overhead.milli_value() * sign);
+            *text = format_like(text, milli.max(0));
         }
     }
-    own
+
+    resources
 }
 
-/// So many thousandths, in binary units if `other` is.
-fn written_like(other: &Text, milli: i64) -> Text {
-    let amount = Quantity::of_milli(milli);
-    Text(if other.0.ends_with('i') { binary(amount.value()) } else { amount.to_string() })
+/// Formats an amount given in thousandths, using binary units if `other` does.
+fn format_like(other: &Text, milli: i64) -> Text {
+    let amount = Quantity::from_milli(milli);
+    Text(if other.0.ends_with('i') {
+        format_binary_quantity(amount.value())
+    } else {
+        amount.to_string()
+    })
 }
 
-fn sum(spec: &PodSpec, own: fn(&Container) -> Option<&List>) -> List {
-    let named = containers(spec).filter_map(|(_, c)| own(c)).chain(&spec.overhead).flatten();
-    let sums = named.map(|(name, written)| {
-        let milli = |list: Option<&List>| quantity(list, name).map_or(0, Quantity::milli_value);
-        let sum = busiest(spec, |c| milli(own(c))).saturating_add(milli(spec.overhead.as_ref()));
-        (name.clone(), written_like(written, sum))
+fn sum_resources(spec: &PodSpec, list_of: fn(&Container) -> Option<&ResourceList>) -> ResourceList {
+    let entries = containers(spec).filter_map(|(_, c)| list_of(c)).chain(&spec.overhead).flatten();
+    let sums = entries.map(|(name, text)| {
+        let milli =
+            |list: Option<&ResourceList>| quantity(list, name).map_or(0, Quantity::milli_value);
+        let sum = effective_amount(spec, |c| milli(list_of(c)))
+            .saturating_add(milli(spec.overhead.as_ref()));
+        (name.clone(), format_like(text, sum))
     });
     sums.collect()
 }
 
-/// The limits of a pod as a whole: its own, or those of its containers together, where all of them have one.
+/// Returns the limits of the pod cgroup: the pod-level limits, or the sum over the containers if
+/// all of them have one.
 #[must_use]
-pub fn pod_limits(spec: &PodSpec) -> Limits {
-    let whole = of_pod(spec).unwrap_or_default();
+pub fn pod_limits(spec: &PodSpec) -> LinuxResources {
+    let pod_level = pod_level_resources(spec).unwrap_or_default();
     let value = |name: &str, quantity: Quantity| {
         if name == "cpu" { quantity.milli_value() } else { quantity.value() }
     };
     let overhead =
         |name: &str| quantity(spec.overhead.as_ref(), name).map_or(0, |q| value(name, q));
+
     let limit = |name: &str| {
-        let of = |c: &Container| quantity(parts(c).1, name).map(|q| value(name, q));
-        let all = containers(spec).all(|(_, c)| of(c).is_some());
-        let sum = || all.then(|| busiest(spec, |c| of(c).unwrap_or(0)));
-        let own = quantity(whole.1, name).map(|q| value(name, q));
-        own.or_else(sum).map_or(0, |limit| limit.saturating_add(overhead(name)))
+        let limit_for =
+            |c: &Container| quantity(requests_and_limits(c).1, name).map(|q| value(name, q));
+        let all = containers(spec).all(|(_, c)| limit_for(c).is_some());
+        let sum = || all.then(|| effective_amount(spec, |c| limit_for(c).unwrap_or(0)));
+        let pod_limit = quantity(pod_level.1, name).map(|q| value(name, q));
+
+        pod_limit.or_else(sum).map_or(0, |limit| limit.saturating_add(overhead(name)))
     };
+
     let request = |c: &Container| {
-        let (requests, limits) = parts(c);
+        let (requests, limits) = requests_and_limits(c);
         quantity(requests, "cpu").or(quantity(limits, "cpu")).map_or(0, Quantity::milli_value)
     };
-    let cpu = quantity(whole.0, "cpu").or(quantity(whole.1, "cpu")).map(Quantity::milli_value);
-    let cpu = cpu.unwrap_or_else(|| busiest(spec, request)).saturating_add(overhead("cpu"));
+
+    let cpu =
+        quantity(pod_level.0, "cpu").or(quantity(pod_level.1, "cpu")).map(Quantity::milli_value);
+    let cpu =
+        cpu.unwrap_or_else(|| effective_amount(spec, request)).saturating_add(overhead("cpu"));
     let quota = limit("cpu");
-    Limits {
+
+    LinuxResources {
         cpu_period_us: if quota > 0 { CPU_PERIOD_US } else { 0 },
         cpu_quota_us: if quota > 0 { cpu_quota(quota) } else { 0 },
         cpu_shares: cpu_shares(cpu),
         memory_bytes: limit("memory"),
-        ..Limits::default()
+        ..LinuxResources::default()
     }
 }
 
-/// The cgroup of a pod below `root`.
+/// Returns the path of a pod's cgroup below `root`.
 #[must_use]
-pub fn cgroup(root: &str, spec: &PodSpec, uid: &str) -> String {
-    let [guaranteed, burstable, best_effort] = crate::host::cgroup::of_pod(root, uid);
-    match qos(spec) {
-        Qos::Guaranteed => guaranteed,
-        Qos::Burstable => burstable,
-        Qos::BestEffort => best_effort,
+pub fn pod_cgroup_path(root: &str, spec: &PodSpec, uid: &str) -> String {
+    let [guaranteed, burstable, best_effort] = crate::host::cgroup::pod_cgroup_paths(root, uid);
+    match qos_class(spec) {
+        QosClass::Guaranteed => guaranteed,
+        QosClass::Burstable => burstable,
+        QosClass::BestEffort => best_effort,
     }
 }
 
@@ -370,124 +438,144 @@ mod tests {
         let list = |pairs: &[(&str, &str)]| {
             Some(pairs.iter().map(|(k, v)| ((*k).to_owned(), Text((*v).to_owned()))).collect())
         };
+
         let resources = ResourceRequirements {
             requests: list(requests),
             limits: list(limits),
             ..Default::default()
         };
+
         let container = Container { resources: Some(resources), ..Default::default() };
         PodSpec { containers: vec![container], ..Default::default() }
     }
 
     #[test]
-    fn classes() {
+    fn qos_class_follows_requests_and_limits() {
         let both = [("cpu", "1"), ("memory", "1Gi")];
-        assert_eq!(qos(&spec(&[], &[])), Qos::BestEffort);
-        assert_eq!(qos(&spec(&both, &both)), Qos::Guaranteed);
-        assert_eq!(qos(&spec(&[], &both)), Qos::Guaranteed);
-        assert_eq!(qos(&spec(&both, &[])), Qos::Burstable);
-        assert_eq!(qos(&spec(&[("cpu", "0")], &both)), Qos::Burstable);
-        assert_eq!(qos(&spec(&[("cpu", "100m")], &[])), Qos::Burstable);
+        assert_eq!(qos_class(&spec(&[], &[])), QosClass::BestEffort);
+        assert_eq!(qos_class(&spec(&both, &both)), QosClass::Guaranteed);
+        assert_eq!(qos_class(&spec(&[], &both)), QosClass::Guaranteed);
+        assert_eq!(qos_class(&spec(&both, &[])), QosClass::Burstable);
+        assert_eq!(qos_class(&spec(&[("cpu", "0")], &both)), QosClass::Burstable);
+        assert_eq!(qos_class(&spec(&[("cpu", "100m")], &[])), QosClass::Burstable);
     }
 
     #[test]
-    fn burstable_containers_swap_by_their_share_of_the_memory() {
+    fn swap_limit_is_proportional_to_memory_request() {
         let swap = |requests: &[(&str, &str)], limits: &[(&str, &str)], priority: i32| {
             let spec = PodSpec { priority: Some(priority), ..spec(requests, limits) };
-            swap(&spec, &spec.containers[0], 8 << 30, 4 << 30)
+            swap_limit(&spec, &spec.containers[0], 8 << 30, 4 << 30)
         };
+
         let one = [("memory", "1Gi")];
         assert_eq!(swap(&one, &[], 0), 512 << 20);
         assert_eq!(swap(&one, &[("memory", "2Gi")], 0), 512 << 20);
         assert_eq!(swap(&one, &one, 0), 0);
-        assert_eq!(swap(&one, &[], crate::pod::eviction::CRITICAL), 0);
+        assert_eq!(swap(&one, &[], crate::pod::eviction::SYSTEM_CRITICAL_PRIORITY), 0);
         assert_eq!(swap(&[], &[], 0), 0);
         assert_eq!(swap(&[("memory", "100Gi")], &[], 0), 4 << 30);
     }
 
     #[test]
-    fn the_kernel_spares_what_is_asked_for() {
-        let given = |requests: &[(&str, &str)], limits: &[(&str, &str)]| {
-            let memory_qos = MemoryQos { throttling: 0.9, reserved: true };
-            let node = NodeFacts { memory_qos, allocatable: [0, 8 << 30, 0], ..Default::default() };
+    fn memory_qos_sets_protection_and_throttling() {
+        let unified_for = |requests: &[(&str, &str)], limits: &[(&str, &str)]| {
+            let memory_qos = MemoryQos { throttling_factor: 0.9, protect_requests: true };
+            let node = NodeInfo { memory_qos, allocatable: [0, 8 << 30, 0], ..Default::default() };
             let spec = spec(requests, limits);
-            granted(&spec, &spec.containers[0], &node).unified
+            linux_resources(&spec, &spec.containers[0], &node).unified
         };
-        let (quarter, whole) = ([("memory", "256Mi")], [("memory", "1Gi")]);
-        // KEP-2570 has this example.
+
+        let quarter = [("memory", "256Mi")];
+        let pod_level = [("memory", "1Gi")];
+
+        // This example is from KEP-2570.
         let want = [("memory.low", 256 << 20), ("memory.high", 993_210_368)];
-        assert_eq!(given(&quarter, &whole), want);
+        assert_eq!(unified_for(&quarter, &pod_level), want);
+
         let both = [("cpu", "1"), ("memory", "1Gi")];
-        assert_eq!(given(&both, &both), [("memory.min", 1 << 30)]);
-        assert_eq!(given(&[], &[]), [("memory.high", 7_730_941_132 / 4096 * 4096)]);
-        let spec = spec(&quarter, &whole);
-        assert!(granted(&spec, &spec.containers[0], &NodeFacts::default()).unified.is_empty());
+        assert_eq!(unified_for(&both, &both), [("memory.min", 1 << 30)]);
+        assert_eq!(unified_for(&[], &[]), [("memory.high", 7_730_941_132 / 4096 * 4096)]);
+
+        let spec = spec(&quarter, &pod_level);
+        assert!(
+            linux_resources(&spec, &spec.containers[0], &NodeInfo::default()).unified.is_empty()
+        );
     }
 
     #[test]
-    fn huge_pages_are_had_only_where_they_are_asked_for() {
+    fn huge_page_limit_is_zero_unless_requested() {
         let spec = spec(&[], &[("hugepages-2Mi", "100Mi"), ("memory", "1Gi")]);
-        let found = huge_pages(&spec, &spec.containers[0], &[2 << 20, 1 << 30]);
+        let found = huge_page_limits(&spec, &spec.containers[0], &[2 << 20, 1 << 30]);
         assert_eq!(found, [("2MB".to_owned(), 100 << 20), ("1GB".to_owned(), 0)]);
-        assert_eq!([0, 1000, 64 << 10, 3 << 30].map(binary), ["0", "1000", "64Ki", "3Gi"]);
+
+        assert_eq!(
+            [0, 1000, 64 << 10, 3 << 30].map(format_binary_quantity),
+            ["0", "1000", "64Ki", "3Gi"]
+        );
     }
 
     #[test]
-    fn a_pods_own_resources_go_before_those_of_its_containers() {
+    fn pod_level_resources_take_precedence() {
         let both = [("cpu", "1"), ("memory", "1Gi")];
         let mut pod = spec(&[], &[("memory", "1Mi")]);
         pod.resources = spec(&both, &both).containers[0].resources.clone();
-        assert_eq!(qos(&pod), Qos::Guaranteed);
-        let whole = pod_limits(&pod);
+        assert_eq!(qos_class(&pod), QosClass::Guaranteed);
+
+        let pod_level = pod_limits(&pod);
         assert_eq!(
-            (whole.cpu_quota_us, whole.cpu_shares, whole.memory_bytes),
+            (pod_level.cpu_quota_us, pod_level.cpu_shares, pod_level.memory_bytes),
             (100_000, 1024, 1 << 30)
         );
-        let own = limits(&pod, &pod.containers[0], 8 << 30);
-        assert_eq!((own.cpu_quota_us, own.cpu_shares, own.memory_bytes), (100_000, 1024, 1 << 20));
+
+        let container = container_limits(&pod, &pod.containers[0], 8 << 30);
+        assert_eq!(
+            (container.cpu_quota_us, container.cpu_shares, container.memory_bytes),
+            (100_000, 1024, 1 << 20)
+        );
     }
 
     #[test]
-    fn limits_of_a_container() {
+    fn container_limits_map_to_cgroup_settings() {
         let spec =
             spec(&[("cpu", "250m"), ("memory", "1Gi")], &[("cpu", "500m"), ("memory", "2Gi")]);
-        let limits = limits(&spec, &spec.containers[0], 8 << 30);
+        let limits = container_limits(&spec, &spec.containers[0], 8 << 30);
         assert_eq!((limits.cpu_quota_us, limits.cpu_period_us), (50_000, 100_000));
         assert_eq!((limits.cpu_shares, limits.memory_bytes), (256, 2 << 30));
         assert_eq!(limits.oom_score_adj, 875);
-        assert_eq!(cgroup("kubepods", &spec, "u"), "/kubepods/burstable/podu");
+        assert_eq!(pod_cgroup_path("kubepods", &spec, "u"), "/kubepods/burstable/podu");
     }
 
     #[test]
-    fn sidecars_and_what_the_node_needs_are_not_killed_first() {
+    fn sidecars_and_node_critical_pods_get_lower_oom_score() {
         let mut spec = spec(&[("memory", "1Gi")], &[]);
         let side = Container { restart_policy: Some("Always".into()), ..Default::default() };
-        assert_eq!(limits(&spec, &side, 8 << 30).oom_score_adj, 875);
+        assert_eq!(container_limits(&spec, &side, 8 << 30).oom_score_adj, 875);
         spec.priority_class_name = Some("system-node-critical".into());
-        assert_eq!(limits(&spec, &side, 8 << 30).oom_score_adj, -997);
+        assert_eq!(container_limits(&spec, &side, 8 << 30).oom_score_adj, -997);
     }
 
     #[test]
-    fn a_pod_has_what_its_containers_have_together() {
+    fn status_resources_sum_containers() {
         let mut pod =
             spec(&[("cpu", "600m"), ("memory", "1Gi")], &[("cpu", "1"), ("memory", "1Gi")]);
         pod.containers
             .extend(spec(&[("cpu", "400m"), ("memory", "1Mi")], &[("cpu", "1")]).containers);
+
         let want = spec(&[("cpu", "1"), ("memory", "1025Mi")], &[("cpu", "2")]);
-        assert_eq!(Some(total(&pod, true)), want.containers[0].resources);
-        assert_eq!(total(&pod, false).limits.unwrap()["memory"].0, "1Gi");
-        pod.resources = Some(total(&pod, true));
+        assert_eq!(Some(status_resources(&pod, true)), want.containers[0].resources);
+        assert_eq!(status_resources(&pod, false).limits.unwrap()["memory"].0, "1Gi");
+        pod.resources = Some(status_resources(&pod, true));
         pod.overhead = Some([("memory".to_owned(), Text("2Mi".into()))].into());
-        assert_eq!(total(&pod, true).requests.unwrap()["memory"].0, "1027Mi");
-        assert_eq!(Some(with_overhead(&pod, total(&pod, true), -1)), pod.resources);
+        assert_eq!(status_resources(&pod, true).requests.unwrap()["memory"].0, "1027Mi");
+        assert_eq!(Some(with_overhead(&pod, status_resources(&pod, true), -1)), pod.resources);
     }
 
     #[test]
-    fn containers_share_what_only_their_pod_asks_for() {
+    fn containers_inherit_pod_level_resources() {
         let mut pod = spec(&[], &[]);
         pod.resources =
             spec(&[("memory", "1Gi")], &[("hugepages-2Mi", "4Mi")]).containers.remove(0).resources;
-        assert_eq!(limits(&pod, &pod.containers[0], 8 << 30).oom_score_adj, 875);
-        assert_eq!(huge_pages(&pod, &pod.containers[0], &[2 << 20])[0].1, 4 << 20);
+        assert_eq!(container_limits(&pod, &pod.containers[0], 8 << 30).oom_score_adj, 875);
+        assert_eq!(huge_page_limits(&pod, &pod.containers[0], &[2 << 20])[0].1, 4 << 20);
     }
 }

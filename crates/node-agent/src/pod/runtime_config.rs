@@ -1,4 +1,7 @@
-//! What the runtime is asked for, made from a pod: sandbox, containers, security, DNS.
+//! Translates a pod spec into sandbox and container configuration for the runtime, including
+//! security context and DNS.
+//!
+//! Upstream: `generatePodSandboxConfig` and `generateContainerConfig` in `pkg/kubelet/kuberuntime`.
 
 use std::collections::BTreeMap;
 
@@ -9,130 +12,131 @@ use nix::sys::signal::Signal;
 use sha2::{Digest, Sha256};
 
 use super::limits::sandbox_metadata;
-use super::resources::{self, Limits, MemoryQos};
-use super::{Waiting, host_network, name, namespace, uid};
+use super::resources::{self, LinuxResources, MemoryQos};
+use super::{WaitingReason, host_network, name, namespace, uid};
 
-/// Longest hostname that the kernel takes.
-const HOSTNAME_BYTES_MAX: usize = 63;
+/// The maximum length of a pod's hostname.
+const MAX_HOSTNAME_BYTES: usize = 63;
 
-/// What of the node matters to its pods.
+/// The node properties that are needed to admit and configure pods.
 #[derive(Clone, Debug, Default)]
-pub struct NodeFacts {
+pub struct NodeInfo {
     /// The node's name.
     pub name: String,
-    /// Its addresses; the first counts.
+    /// The node's IP addresses, primary first.
     pub ips: Vec<String>,
-    /// Bytes of memory.
+    /// The memory capacity in bytes.
     pub memory_bytes: i64,
-    /// Sizes of its huge pages, in bytes.
-    pub page_sizes: Vec<i64>,
-    /// Bytes of swap that pods may have of it together.
+    /// The supported huge page sizes in bytes.
+    pub huge_page_sizes: Vec<i64>,
+    /// The swap available to pods, in bytes.
     pub swap_bytes: i64,
-    /// Whether it enforces AppArmor's profiles.
+    /// Whether AppArmor is enabled.
     pub apparmor: bool,
-    /// Whether its kernel can make what is mounted below a volume read-only with it.
+    /// Whether the kernel supports recursive read-only mounts.
     pub recursive_read_only: bool,
-    /// What pods may have of it together.
-    pub allocatable: super::admission::Amounts,
-    /// How its kernel treats memory that they ask for.
+    /// The allocatable resources.
+    pub allocatable: super::admission::ResourceAmounts,
+    /// The memory QoS settings.
     pub memory_qos: MemoryQos,
-    /// How many processes each may have, if there is a limit.
-    pub pod_pids_max: Option<i64>,
-    /// How many pods it takes; 0 for any number.
-    pub pods_max: i64,
-    /// Kernel settings that pods may change though they touch others; a last `*` stands for anything.
+    /// The PID limit per pod, if any.
+    pub pod_pids_limit: Option<i64>,
+    /// The maximum number of pods. 0 means unlimited.
+    pub max_pods: i64,
+    /// The unsafe sysctls that pods may set. A trailing `*` matches any suffix.
     pub unsafe_sysctls: Vec<String>,
-    /// Address of the cluster's DNS, or empty.
+    /// The cluster DNS address, or empty.
     pub cluster_dns: String,
-    /// `cluster.local`
+    /// The cluster domain, such as `cluster.local`.
     pub cluster_domain: String,
-    /// The node's own resolver settings, for pods that use them.
-    pub resolver: Dns,
-    /// The runtime's name, with which ids of containers begin.
+    /// The node's resolver settings, used by the `Default` DNS policy.
+    pub resolver: DnsSettings,
+    /// The runtime name, used as the scheme of container IDs.
     pub runtime: String,
-    /// Cgroup of all pods.
+    /// The parent cgroup of all pods.
     pub cgroup_root: String,
-    /// Where the runtime keeps images, which may be on a disk of its own.
+    /// The runtime's image directory, which may be on a separate file system.
     pub image_dir: std::path::PathBuf,
-    /// Where logs of pods go.
+    /// The directory of pod logs.
     pub log_dir: String,
 }
 
-/// The sandbox wanted.
+/// The configuration of a pod sandbox. Corresponds to CRI's `PodSandboxConfig`.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct SandboxWish {
+pub struct SandboxSpec {
     /// Pod name.
     pub name: String,
     /// Pod namespace.
     pub namespace: String,
     /// Pod uid.
     pub uid: String,
-    /// How many sandboxes there were before.
+    /// The number of earlier sandboxes of this pod.
     pub attempt: u32,
-    /// Host name inside.
+    /// The hostname inside the pod.
     pub hostname: String,
     /// Log directory.
     pub log_dir: String,
-    /// Resolver settings; the node's file where none.
-    pub dns: Option<Dns>,
-    /// Ports of the node that lead to the pod.
+    /// The DNS settings. `None` uses the node's `resolv.conf`.
+    pub dns: Option<DnsSettings>,
+    /// The host port mappings.
     pub host_ports: Vec<HostPort>,
     /// Labels of the pod.
     pub labels: BTreeMap<String, String>,
     /// Annotations of the pod.
     pub annotations: BTreeMap<String, String>,
-    /// Where its cgroups go.
+    /// The pod's cgroup.
     pub cgroup_parent: String,
-    /// Kernel settings.
+    /// The sysctls to set.
     pub sysctls: BTreeMap<String, String>,
-    /// Use the node's network.
+    /// Use the host's network namespace.
     pub host_network: bool,
-    /// See the node's processes.
+    /// Use the host's PID namespace.
     pub host_pid: bool,
-    /// Share the node's IPC.
+    /// Use the host's IPC namespace.
     pub host_ipc: bool,
-    /// All containers see each other's processes.
+    /// Share one PID namespace between the containers.
     pub share_pid: bool,
     /// The runtime handler, empty for the default.
-    pub handler: String,
-    /// The first of the node's user ids that the pod has to itself; it has the node's users without.
-    pub users: Option<u32>,
-    /// Security of the pause process.
-    pub security: Security,
+    pub runtime_handler: String,
+    /// The first host ID of the pod's user namespace mapping. `None` uses the host's user
+    /// namespace.
+    pub userns_base: Option<u32>,
+    /// The security settings of the pause process.
+    pub security: SecuritySettings,
 }
 
-/// A port of the node that leads to a pod.
+/// A mapping from a host port to a container port.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HostPort {
     /// `TCP`, `UDP` or `SCTP`.
     pub protocol: String,
-    /// In the pod.
+    /// The port in the pod.
     pub container_port: i32,
-    /// On the node.
+    /// The port on the node.
     pub host_port: i32,
-    /// Address of the node, or empty for all.
+    /// The node address to bind, or empty for all.
     pub host_ip: String,
 }
 
 /// Resolver settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Dns {
+pub struct DnsSettings {
     /// Name servers.
     pub servers: Vec<String>,
     /// Search domains.
     pub searches: Vec<String>,
-    /// Options.
+    /// Resolver options, such as `ndots:5`.
     pub options: Vec<String>,
 }
 
-/// The container wanted.
+/// The configuration of a container. Corresponds to CRI's `ContainerConfig`.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct ContainerWish {
-    /// Its name.
+pub struct ContainerRunSpec {
+    /// The container name.
     pub name: String,
-    /// The container whose processes it sees; its own if none is named.
+    /// The ID of the container whose PID namespace to join, for ephemeral containers.
     pub target_id: Option<String>,
-    /// How many runs there were before.
+    /// The number of earlier instances of this container.
     pub attempt: u32,
     /// The image's id on this node.
     pub image_id: String,
@@ -140,25 +144,25 @@ pub struct ContainerWish {
     pub command: Vec<String>,
     /// Replaces the image's arguments.
     pub args: Vec<String>,
-    /// Where it starts.
+    /// The working directory.
     pub working_dir: String,
-    /// Its environment.
+    /// The environment variables.
     pub env: Vec<(String, String)>,
-    /// What is mounted in it.
+    /// The mounts.
     pub mounts: Vec<Mount>,
-    /// Devices it may use.
+    /// The host devices to expose.
     pub devices: Vec<Device>,
-    /// Devices whose drivers say what they need, as `vendor.com/class=name`.
-    pub cdi: Vec<String>,
-    /// Fingerprint of the spec, to see when it must be replaced.
-    pub fingerprint: String,
-    /// Grace in seconds at its end.
-    pub grace_s: i64,
-    /// The signal that asks it to end, as `SIGUSR1`; empty for that of its image.
+    /// The CDI device IDs, as `vendor.com/class=name`.
+    pub cdi_devices: Vec<String>,
+    /// The hash of the container spec, used to detect when the container must be replaced.
+    pub spec_hash: String,
+    /// The termination grace period in seconds.
+    pub grace_period_seconds: i64,
+    /// The stop signal, such as `SIGUSR1`. Empty for the image's default.
     pub stop_signal: String,
     /// Termination message file in the container.
     pub message_path: String,
-    /// What is done when that file is empty.
+    /// The `terminationMessagePolicy`.
     pub message_policy: String,
     /// Log file below the sandbox's log directory.
     pub log_path: String,
@@ -166,98 +170,98 @@ pub struct ContainerWish {
     pub stdin: bool,
     /// Close stdin after the first attach.
     pub stdin_once: bool,
-    /// Give it a terminal.
+    /// Allocate a TTY.
     pub tty: bool,
-    /// Its share of the machine.
-    pub limits: Limits,
-    /// Its security.
-    pub security: Security,
+    /// The cgroup settings.
+    pub limits: LinuxResources,
+    /// The security settings.
+    pub security: SecuritySettings,
 }
 
-/// How mounts made on one side show on the other.
+/// The mount propagation mode.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Propagation {
-    /// Not at all.
+    /// No propagation (`None`).
     #[default]
     Private,
-    /// The node's show in the container.
-    FromHost,
-    /// Both ways.
-    BothWays,
+    /// Host mounts appear in the container (`HostToContainer`).
+    HostToContainer,
+    /// Mounts propagate in both directions (`Bidirectional`).
+    Bidirectional,
 }
 
 /// A mount of a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Mount {
-    /// On the node.
+    /// The source path on the host.
     pub host_path: String,
-    /// In the container.
+    /// The path in the container.
     pub container_path: String,
-    /// Cannot be written.
+    /// Whether the mount is read-only.
     pub read_only: bool,
-    /// Nor can what is mounted below it.
+    /// Whether submounts are read-only as well.
     pub recursive: bool,
-    /// Its files get the pod's label, where there is SELinux.
+    /// Whether to apply the pod's SELinux label to the files.
     pub relabel: bool,
-    /// See the type.
+    /// The mount propagation mode.
     pub propagation: Propagation,
 }
 
-/// A device of the node in a container.
+/// A host device exposed to a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Device {
-    /// On the node.
+    /// The device path on the host.
     pub host_path: String,
-    /// In the container.
+    /// The device path in the container.
     pub container_path: String,
     /// Any of `r`, `w` and `m`.
     pub permissions: String,
 }
 
-/// What bounds a process beside its rights, by seccomp or AppArmor.
+/// A seccomp or AppArmor profile.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Profile {
-    /// No filter.
+pub enum ConfinementProfile {
+    /// No profile.
     #[default]
     Unconfined,
-    /// The runtime's.
+    /// The runtime's default profile.
     RuntimeDefault,
-    /// One of the node: for seccomp a file, for AppArmor a name.
+    /// A profile on the node: a file path for seccomp, or a profile name for AppArmor.
     Localhost(String),
 }
 
-/// What a process may do.
+/// The effective security context of a container or sandbox.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Security {
+pub struct SecuritySettings {
     /// User id.
     pub user: Option<i64>,
-    /// User name, where the image gives only that.
+    /// The user name, if the image specifies a name instead of a UID.
     pub user_name: String,
     /// Group id.
     pub group: Option<i64>,
-    /// More groups.
+    /// Supplemental group IDs.
     pub groups: Vec<i64>,
-    /// None but these.
+    /// Ignore the image's group memberships (`supplementalGroupsPolicy: Strict`).
     pub strict_groups: bool,
-    /// Everything is allowed.
+    /// Run in privileged mode.
     pub privileged: bool,
-    /// The root file system cannot be written.
+    /// Mount the root file system read-only.
     pub read_only_root: bool,
-    /// No way to gain privileges.
+    /// Forbid privilege escalation (`no_new_privs`).
     pub no_new_privileges: bool,
-    /// Capabilities added.
+    /// Capabilities to add.
     pub add_capabilities: Vec<String>,
-    /// Capabilities taken away.
+    /// Capabilities to drop.
     pub drop_capabilities: Vec<String>,
-    /// System call filter.
-    pub seccomp: Profile,
-    /// AppArmor's profile; the runtime's choice where none is named.
-    pub apparmor: Option<Profile>,
-    /// SELinux's user, role, type and level; the runtime's choice where one is empty.
+    /// The seccomp profile.
+    pub seccomp: ConfinementProfile,
+    /// The AppArmor profile. `None` lets the runtime choose.
+    pub apparmor: Option<ConfinementProfile>,
+    /// The SELinux user, role, type and level. The runtime chooses those that are empty.
     pub selinux: Option<[String; 4]>,
-    /// Paths of /proc that are hidden.
+    /// Paths to mask.
     pub masked_paths: Vec<String>,
-    /// Paths of /proc that cannot be written.
+    /// Paths to make read-only.
     pub read_only_paths: Vec<String>,
 }
 
@@ -278,77 +282,87 @@ const MASKED_PATHS: &[&str] = &[
 const READ_ONLY_PATHS: &[&str] =
     &["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
-/// The directory of a pod's logs below `root`.
+/// Returns the directory of a pod's logs below `root`.
 #[must_use]
-pub fn log_dir(root: &str, pod: &Pod) -> String {
+pub fn pod_log_dir(root: &str, pod: &Pod) -> String {
     format!("{root}/{}_{}_{}", namespace(pod), name(pod), uid(pod))
 }
 
-/// What identifies a container's present spec: a new image makes a new container.
+/// Hashes the container's name and image. The container is replaced when the hash changes.
 #[must_use]
-pub fn fingerprint(container: &Container) -> String {
+pub fn container_spec_hash(container: &Container) -> String {
     let image = container.image.as_deref().unwrap_or_default();
     let hash = Sha256::digest(format!("{}\n{image}", container.name));
     hash.iter().take(8).map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Grace in seconds that the pod asks for.
+/// Returns the pod's termination grace period in seconds.
 #[must_use]
-pub fn grace_s(spec: &PodSpec) -> i64 {
+pub fn termination_grace_seconds(spec: &PodSpec) -> i64 {
     spec.termination_grace_period_seconds.unwrap_or(30)
 }
 
-/// The signal that a container wants to be asked to end by; empty for that of its image.
+/// Returns the container's `lifecycle.stopSignal`, or an empty string for the image's default.
 #[must_use]
 pub fn stop_signal(container: &Container) -> &str {
     let lifecycle = container.lifecycle.as_ref();
     lifecycle.and_then(|lifecycle| lifecycle.stop_signal.as_deref()).unwrap_or_default()
 }
 
-/// The number of a signal as containers name it; real-time ones count from both ends.
+/// Returns the number of a named signal, including `SIGRTMIN+n` and `SIGRTMAX-n`.
 #[must_use]
-pub fn signal(name: &str) -> Option<u32> {
-    const FIRST: u32 = 34;
-    const LAST: u32 = 64;
+pub fn signal_number(name: &str) -> Option<u32> {
+    const SIGRTMIN: u32 = 34;
+    const SIGRTMAX: u32 = 64;
+
     let alias = match name {
         "SIGCLD" => "SIGCHLD",
         "SIGIOT" => "SIGABRT",
         "SIGPOLL" => "SIGIO",
         name => name,
     };
+
     if let Some(rest) = alias.strip_prefix("SIGRTMIN") {
-        return Some(FIRST + rest.trim_start_matches('+').parse().unwrap_or(0));
+        return Some(SIGRTMIN + rest.trim_start_matches('+').parse().unwrap_or(0));
     }
+
     if let Some(rest) = alias.strip_prefix("SIGRTMAX") {
-        return Some(LAST - rest.trim_start_matches('-').parse::<u32>().unwrap_or(0).min(LAST));
+        return Some(
+            SIGRTMAX - rest.trim_start_matches('-').parse::<u32>().unwrap_or(0).min(SIGRTMAX),
+        );
     }
+
     alias.parse::<Signal>().ok().and_then(|signal| u32::try_from(signal as i32).ok())
 }
 
-/// The host name inside a pod.
+/// Returns the pod's hostname.
 #[must_use]
 pub fn hostname(pod: &Pod) -> String {
     let spec = pod.spec.as_ref();
-    let own = spec.and_then(|spec| spec.hostname_override.as_deref().or(spec.hostname.as_deref()));
-    let text = own.filter(|h| !h.is_empty()).unwrap_or(name(pod));
-    let cut = &text[..text.len().min(HOSTNAME_BYTES_MAX)];
-    cut.trim_end_matches(['-', '.']).to_owned()
+    let configured =
+        spec.and_then(|spec| spec.hostname_override.as_deref().or(spec.hostname.as_deref()));
+    let text = configured.filter(|h| !h.is_empty()).unwrap_or(name(pod));
+    let truncated = &text[..text.len().min(MAX_HOSTNAME_BYTES)];
+
+    truncated.trim_end_matches(['-', '.']).to_owned()
 }
 
-/// The fully qualified name of a pod with a subdomain; one whose name inside is another has none (KEP-4762).
+/// Returns the FQDN of a pod that has a subdomain. A pod with `hostnameOverride` has none
+/// (KEP-4762).
 #[must_use]
-pub fn fqdn(pod: &Pod, node: &NodeFacts) -> Option<String> {
+pub fn fqdn(pod: &Pod, node: &NodeInfo) -> Option<String> {
     let spec = pod.spec.as_ref().filter(|spec| spec.hostname_override.is_none())?;
     let subdomain = spec.subdomain.as_deref().filter(|s| !s.is_empty())?;
     Some(format!("{}.{subdomain}.{}.svc.{}", hostname(pod), namespace(pod), node.cluster_domain))
 }
 
-/// The sandbox of a pod.
+/// Builds the sandbox configuration of a pod.
 #[must_use]
-pub fn sandbox(pod: &Pod, node: &NodeFacts, attempt: u32) -> SandboxWish {
+pub fn sandbox_config(pod: &Pod, node: &NodeInfo, attempt: u32) -> SandboxSpec {
     let spec = pod.spec.clone().unwrap_or_default();
     let context = spec.security_context.clone().unwrap_or_default();
     let ports = spec.containers.iter().flat_map(|c| c.ports.iter().flatten());
+
     let host_ports =
         ports.filter(|p| p.host_port.is_some_and(|port| port != 0)).map(|p| HostPort {
             protocol: p.protocol.clone().unwrap_or_else(|| "TCP".to_owned()),
@@ -356,20 +370,21 @@ pub fn sandbox(pod: &Pod, node: &NodeFacts, attempt: u32) -> SandboxWish {
             host_port: p.host_port.unwrap_or_default(),
             host_ip: p.host_ip.clone().unwrap_or_default(),
         });
+
     let privileged = |c: &Container| c.security_context.as_ref()?.privileged;
-    let full = spec.set_hostname_as_fqdn.unwrap_or(false);
-    SandboxWish {
+    let use_fqdn = spec.set_hostname_as_fqdn.unwrap_or(false);
+    SandboxSpec {
         name: name(pod).to_owned(),
         namespace: namespace(pod).to_owned(),
         uid: uid(pod).to_owned(),
         attempt,
-        hostname: fqdn(pod, node).filter(|_| full).unwrap_or_else(|| hostname(pod)),
-        log_dir: log_dir(&node.log_dir, pod),
-        dns: Some(dns(pod, &spec, node)),
+        hostname: fqdn(pod, node).filter(|_| use_fqdn).unwrap_or_else(|| hostname(pod)),
+        log_dir: pod_log_dir(&node.log_dir, pod),
+        dns: Some(dns_settings(pod, &spec, node)),
         host_ports: if host_network(pod) { Vec::new() } else { host_ports.collect() },
         labels: sandbox_metadata(pod.metadata.labels.as_ref()),
         annotations: sandbox_metadata(pod.metadata.annotations.as_ref()),
-        cgroup_parent: resources::cgroup(&node.cgroup_root, &spec, uid(pod)),
+        cgroup_parent: resources::pod_cgroup_path(&node.cgroup_root, &spec, uid(pod)),
         sysctls: context
             .sysctls
             .iter()
@@ -380,43 +395,44 @@ pub fn sandbox(pod: &Pod, node: &NodeFacts, attempt: u32) -> SandboxWish {
         host_pid: spec.host_pid.unwrap_or(false),
         host_ipc: spec.host_ipc.unwrap_or(false),
         share_pid: spec.share_process_namespace.unwrap_or(false),
-        handler: String::new(),
-        users: None,
-        security: Security {
+        runtime_handler: String::new(),
+        userns_base: None,
+        security: SecuritySettings {
             user: context.run_as_user,
             group: context.run_as_group,
-            groups: pod_groups(&context),
-            strict_groups: wants_strict_groups(Some(&context)),
+            groups: supplemental_groups(&context),
+            strict_groups: has_strict_groups_policy(Some(&context)),
             privileged: super::containers(&spec).any(|(_, c)| privileged(c) == Some(true)),
-            selinux: context.se_linux_options.as_ref().map(selinux),
+            selinux: context.se_linux_options.as_ref().map(selinux_label),
             seccomp: sandbox_seccomp(&spec, &context),
-            ..Security::default()
+            ..SecuritySettings::default()
         },
     }
 }
 
-/// Whether the groups that the image has for a user are left out.
+/// Returns whether `supplementalGroupsPolicy` is `Strict`.
 #[must_use]
-pub fn wants_strict_groups(context: Option<&PodSecurityContext>) -> bool {
+pub fn has_strict_groups_policy(context: Option<&PodSecurityContext>) -> bool {
     context.and_then(|c| c.supplemental_groups_policy.as_deref()) == Some("Strict")
 }
 
-fn pod_groups(context: &PodSecurityContext) -> Vec<i64> {
+fn supplemental_groups(context: &PodSecurityContext) -> Vec<i64> {
     let mut groups = context.supplemental_groups.clone().unwrap_or_default();
     groups.extend(context.fs_group);
     groups
 }
 
-/// Resolver settings of a pod by its DNS policy.
-fn dns(pod: &Pod, spec: &PodSpec, node: &NodeFacts) -> Dns {
+/// Builds a pod's resolver settings from its `dnsPolicy` and `dnsConfig`.
+fn dns_settings(pod: &Pod, spec: &PodSpec, node: &NodeInfo) -> DnsSettings {
     let policy = spec.dns_policy.as_deref().unwrap_or("ClusterFirst");
     let cluster = match policy {
         "ClusterFirst" => !host_network(pod),
         "ClusterFirstWithHostNet" => true,
         _ => false,
     };
+
     let mut dns = if policy == "None" {
-        Dns::default()
+        DnsSettings::default()
     } else if cluster && !node.cluster_dns.is_empty() {
         let domain = &node.cluster_domain;
         let mut searches = vec![
@@ -425,12 +441,14 @@ fn dns(pod: &Pod, spec: &PodSpec, node: &NodeFacts) -> Dns {
             domain.clone(),
         ];
         searches.extend(node.resolver.searches.iter().cloned());
+
         let servers = vec![node.cluster_dns.clone()];
-        Dns { servers, searches, options: vec!["ndots:5".to_owned()] }
+        DnsSettings { servers, searches, options: vec!["ndots:5".to_owned()] }
     } else {
         node.resolver.clone()
     };
-    if let Some(own) = &spec.dns_config {
+
+    if let Some(dns_config) = &spec.dns_config {
         let add = |list: &mut Vec<String>, more: Option<&Vec<String>>| {
             for item in more.into_iter().flatten() {
                 if !list.contains(item) {
@@ -438,9 +456,10 @@ fn dns(pod: &Pod, spec: &PodSpec, node: &NodeFacts) -> Dns {
                 }
             }
         };
-        add(&mut dns.servers, own.nameservers.as_ref());
-        add(&mut dns.searches, own.searches.as_ref());
-        for option in own.options.iter().flatten() {
+        add(&mut dns.servers, dns_config.nameservers.as_ref());
+        add(&mut dns.searches, dns_config.searches.as_ref());
+
+        for option in dns_config.options.iter().flatten() {
             let Some(name) = &option.name else { continue };
             dns.options.retain(|o| o.split(':').next() != Some(name));
             dns.options.push(match option.value.as_ref().filter(|value| !value.is_empty()) {
@@ -449,30 +468,31 @@ fn dns(pod: &Pod, spec: &PodSpec, node: &NodeFacts) -> Dns {
             });
         }
     }
-    // What resolvers read at most.
+
+    // Resolvers ignore entries beyond these limits.
     dns.servers.truncate(3);
     dns.searches.truncate(32);
     dns
 }
 
-/// A container of a pod; environment, mounts and image come from elsewhere.
+/// Builds a container's configuration. The caller adds the environment, mounts and image.
 ///
 /// # Errors
-/// When its security context forbids the user it would run as.
-pub fn container(
+/// If `runAsNonRoot` is set and the container would run as root.
+pub fn container_config(
     pod: &Pod,
     container: &Container,
-    node: &NodeFacts,
+    node: &NodeInfo,
     attempt: u32,
     image_user: &Result<i64, String>,
-) -> Result<ContainerWish, Waiting> {
+) -> Result<ContainerRunSpec, WaitingReason> {
     let spec = pod.spec.clone().unwrap_or_default();
-    Ok(ContainerWish {
+    Ok(ContainerRunSpec {
         name: container.name.clone(),
         attempt,
         working_dir: container.working_dir.clone().unwrap_or_default(),
-        fingerprint: fingerprint(container),
-        grace_s: grace_s(&spec),
+        spec_hash: container_spec_hash(container),
+        grace_period_seconds: termination_grace_seconds(&spec),
         stop_signal: stop_signal(container).to_owned(),
         message_path: container
             .termination_message_path
@@ -486,23 +506,23 @@ pub fn container(
         stdin: container.stdin.unwrap_or(false),
         stdin_once: container.stdin_once.unwrap_or(false),
         tty: container.tty.unwrap_or(false),
-        limits: Limits {
-            huge_pages: resources::huge_pages(&spec, container, &node.page_sizes),
-            ..resources::granted(&spec, container, node)
+        limits: LinuxResources {
+            huge_pages: resources::huge_page_limits(&spec, container, &node.huge_page_sizes),
+            ..resources::linux_resources(&spec, container, node)
         },
-        security: security(pod, &spec, container, image_user)?,
-        ..ContainerWish::default()
+        security: effective_security(pod, &spec, container, image_user)?,
+        ..ContainerRunSpec::default()
     })
 }
 
-/// Whether what is mounted below a volume is read-only with it (`recursiveReadOnly`).
+/// Resolves a mount's `recursiveReadOnly` mode.
 ///
 /// # Errors
-/// When that cannot be had, in the kubelet's words.
-pub fn recursive(mount: &VolumeMount, node: &NodeFacts) -> Result<bool, String> {
-    let wanted = mount.recursive_read_only.as_deref().unwrap_or("Disabled");
+/// If the requested mode cannot be provided. The message matches the kubelet's.
+pub fn resolve_recursive_read_only(mount: &VolumeMount, node: &NodeInfo) -> Result<bool, String> {
+    let mode = mount.recursive_read_only.as_deref().unwrap_or("Disabled");
     let propagation = mount.mount_propagation.as_deref().unwrap_or("None");
-    let problem = match wanted {
+    let problem = match mode {
         "Disabled" => return Ok(false),
         _ if mount.read_only != Some(true) => "it is not read-only".to_owned(),
         _ if propagation != "None" => {
@@ -511,126 +531,155 @@ pub fn recursive(mount: &VolumeMount, node: &NodeFacts) -> Result<bool, String> 
         "Enabled" if !node.recursive_read_only => "it is not supported by the runtime".to_owned(),
         _ => return Ok(node.recursive_read_only),
     };
+
     Err(format!(
         "failed to resolve recursive read-only mode: volume {:?} requested recursive read-only mode, but {problem}",
         mount.name
     ))
 }
 
-fn security(
+fn effective_security(
     pod: &Pod,
     spec: &PodSpec,
     container: &Container,
     image_user: &Result<i64, String>,
-) -> Result<Security, Waiting> {
-    let of_pod = spec.security_context.clone().unwrap_or_default();
-    let own = container.security_context.clone().unwrap_or_default();
-    let user = own.run_as_user.or(of_pod.run_as_user);
-    let non_root = own.run_as_non_root.or(of_pod.run_as_non_root).unwrap_or(false);
+) -> Result<SecuritySettings, WaitingReason> {
+    let pod_context = spec.security_context.clone().unwrap_or_default();
+    let container_context = container.security_context.clone().unwrap_or_default();
+    let user = container_context.run_as_user.or(pod_context.run_as_user);
+    let non_root =
+        container_context.run_as_non_root.or(pod_context.run_as_non_root).unwrap_or(false);
+
     if non_root {
-        refuse_root(pod, container, user, image_user)?;
+        verify_run_as_non_root(pod, container, user, image_user)?;
     }
-    let privileged = own.privileged.unwrap_or(false);
-    let capabilities = own.capabilities.clone().unwrap_or_default();
-    let unmasked = privileged || own.proc_mount.as_deref() == Some("Unmasked");
+
+    let privileged = container_context.privileged.unwrap_or(false);
+    let capabilities = container_context.capabilities.clone().unwrap_or_default();
+    let unmasked = privileged || container_context.proc_mount.as_deref() == Some("Unmasked");
     let paths = |list: &[&str]| {
         if unmasked { Vec::new() } else { list.iter().map(ToString::to_string).collect() }
     };
     let image_name = image_user.as_ref().err().cloned().unwrap_or_default();
-    Ok(Security {
+
+    Ok(SecuritySettings {
         user: user.or(image_user.as_ref().ok().copied()),
         user_name: if user.is_none() { image_name } else { String::new() },
-        group: own.run_as_group.or(of_pod.run_as_group),
-        groups: pod_groups(&of_pod),
-        strict_groups: wants_strict_groups(Some(&of_pod)),
+        group: container_context.run_as_group.or(pod_context.run_as_group),
+        groups: supplemental_groups(&pod_context),
+        strict_groups: has_strict_groups_policy(Some(&pod_context)),
         privileged,
-        read_only_root: own.read_only_root_filesystem.unwrap_or(false),
-        no_new_privileges: own.allow_privilege_escalation == Some(false),
+        read_only_root: container_context.read_only_root_filesystem.unwrap_or(false),
+        no_new_privileges: container_context.allow_privilege_escalation == Some(false),
         add_capabilities: capabilities.add.unwrap_or_default(),
         drop_capabilities: capabilities.drop.unwrap_or_default(),
-        seccomp: seccomp(&own, &of_pod),
-        apparmor: apparmor(own.app_armor_profile.as_ref())
-            .or_else(|| noted_apparmor(pod, container))
-            .or_else(|| apparmor(of_pod.app_armor_profile.as_ref())),
-        selinux: own.se_linux_options.as_ref().or(of_pod.se_linux_options.as_ref()).map(selinux),
+        seccomp: seccomp_profile(&container_context, &pod_context),
+        apparmor: apparmor_profile(container_context.app_armor_profile.as_ref())
+            .or_else(|| apparmor_from_annotation(pod, container))
+            .or_else(|| apparmor_profile(pod_context.app_armor_profile.as_ref())),
+        selinux: container_context
+            .se_linux_options
+            .as_ref()
+            .or(pod_context.se_linux_options.as_ref())
+            .map(selinux_label),
         masked_paths: paths(MASKED_PATHS),
         read_only_paths: paths(READ_ONLY_PATHS),
     })
 }
 
-fn refuse_root(
+fn verify_run_as_non_root(
     pod: &Pod,
     container: &Container,
     user: Option<i64>,
     image_user: &Result<i64, String>,
-) -> Result<(), Waiting> {
-    let place = format!(
+) -> Result<(), WaitingReason> {
+    let location = format!(
         "(pod: \"{}_{}({})\", container: {})",
         name(pod),
         namespace(pod),
         uid(pod),
         container.name
     );
+
     let message = match (user, image_user) {
         (Some(0), _) => {
-            format!("container's runAsUser breaks non-root policy {place}")
+            format!("container's runAsUser breaks non-root policy {location}")
         }
         (None, Ok(0)) => {
-            format!("container has runAsNonRoot and image will run as root {place}")
+            format!("container has runAsNonRoot and image will run as root {location}")
         }
         (None, Err(name)) if !name.is_empty() => format!(
-            "container has runAsNonRoot and image has non-numeric user ({name}), cannot verify user is non-root {place}"
+            "container has runAsNonRoot and image has non-numeric user ({name}), cannot verify user is non-root {location}"
         ),
         _ => return Ok(()),
     };
-    Err(Waiting { reason: "CreateContainerConfigError".to_owned(), message })
+
+    Err(WaitingReason { reason: "CreateContainerConfigError".to_owned(), message })
 }
 
-/// Compiling a filter doubles what runc's init spends on a sandbox. The kubelet always asks for one; we do not where it guards
-/// nothing: no container has a filter itself, and none can reach the pause process, which takes no input.
-fn sandbox_seccomp(spec: &PodSpec, of_pod: &PodSecurityContext) -> Profile {
-    let is_reached = spec.share_process_namespace == Some(true) || spec.host_pid == Some(true);
+/// Returns the seccomp profile of the pause container.
+///
+/// The kubelet always uses `RuntimeDefault`, but compiling the filter doubles runc's init time for
+/// a sandbox. It is skipped if no container has a profile and none can reach the pause process,
+/// which takes no input.
+fn sandbox_seccomp(spec: &PodSpec, pod_context: &PodSecurityContext) -> ConfinementProfile {
+    let is_pause_reachable =
+        spec.share_process_namespace == Some(true) || spec.host_pid == Some(true);
     let is_filtered = super::containers(spec).any(|(_, container)| {
-        let own = container.security_context.clone().unwrap_or_default();
-        seccomp(&own, of_pod) != Profile::Unconfined
+        let container_context = container.security_context.clone().unwrap_or_default();
+        seccomp_profile(&container_context, pod_context) != ConfinementProfile::Unconfined
     });
-    if is_reached || is_filtered { Profile::RuntimeDefault } else { Profile::Unconfined }
-}
 
-fn seccomp(own: &SecurityContext, of_pod: &PodSecurityContext) -> Profile {
-    let profile: Option<&SeccompProfile> =
-        own.seccomp_profile.as_ref().or(of_pod.seccomp_profile.as_ref());
-    match profile.map(|p| p.type_.as_str()) {
-        Some("RuntimeDefault") => Profile::RuntimeDefault,
-        Some("Localhost") => {
-            let file = profile.and_then(|p| p.localhost_profile.clone()).unwrap_or_default();
-            Profile::Localhost(format!("/var/lib/kubelet/seccomp/{file}"))
-        }
-        _ => Profile::Unconfined,
+    if is_pause_reachable || is_filtered {
+        ConfinementProfile::RuntimeDefault
+    } else {
+        ConfinementProfile::Unconfined
     }
 }
 
-fn selinux(label: &k8s_openapi::api::core::v1::SELinuxOptions) -> [String; 4] {
+fn seccomp_profile(
+    container_context: &SecurityContext,
+    pod_context: &PodSecurityContext,
+) -> ConfinementProfile {
+    let profile: Option<&SeccompProfile> =
+        container_context.seccomp_profile.as_ref().or(pod_context.seccomp_profile.as_ref());
+    match profile.map(|p| p.type_.as_str()) {
+        Some("RuntimeDefault") => ConfinementProfile::RuntimeDefault,
+        Some("Localhost") => {
+            let file = profile.and_then(|p| p.localhost_profile.clone()).unwrap_or_default();
+            ConfinementProfile::Localhost(format!("/var/lib/kubelet/seccomp/{file}"))
+        }
+        _ => ConfinementProfile::Unconfined,
+    }
+}
+
+fn selinux_label(label: &k8s_openapi::api::core::v1::SELinuxOptions) -> [String; 4] {
     [&label.user, &label.role, &label.type_, &label.level]
         .map(|part| part.clone().unwrap_or_default())
 }
 
-/// The older way to name a profile, which charts still take.
-fn noted_apparmor(pod: &Pod, container: &Container) -> Option<Profile> {
+/// Returns the profile from the deprecated AppArmor annotation, which many charts still use.
+fn apparmor_from_annotation(pod: &Pod, container: &Container) -> Option<ConfinementProfile> {
     let key = format!("container.apparmor.security.beta.kubernetes.io/{}", container.name);
     match pod.metadata.annotations.as_ref()?.get(&key)?.as_str() {
-        "unconfined" => Some(Profile::Unconfined),
-        "runtime/default" => Some(Profile::RuntimeDefault),
-        other => other.strip_prefix("localhost/").map(|name| Profile::Localhost(name.to_owned())),
+        "unconfined" => Some(ConfinementProfile::Unconfined),
+        "runtime/default" => Some(ConfinementProfile::RuntimeDefault),
+        other => other
+            .strip_prefix("localhost/")
+            .map(|name| ConfinementProfile::Localhost(name.to_owned())),
     }
 }
 
-fn apparmor(profile: Option<&k8s_openapi::api::core::v1::AppArmorProfile>) -> Option<Profile> {
+fn apparmor_profile(
+    profile: Option<&k8s_openapi::api::core::v1::AppArmorProfile>,
+) -> Option<ConfinementProfile> {
     let profile = profile?;
     Some(match profile.type_.as_str() {
-        "RuntimeDefault" => Profile::RuntimeDefault,
-        "Localhost" => Profile::Localhost(profile.localhost_profile.clone().unwrap_or_default()),
-        _ => Profile::Unconfined,
+        "RuntimeDefault" => ConfinementProfile::RuntimeDefault,
+        "Localhost" => {
+            ConfinementProfile::Localhost(profile.localhost_profile.clone().unwrap_or_default())
+        }
+        _ => ConfinementProfile::Unconfined,
     })
 }
 
@@ -650,17 +699,17 @@ mod tests {
         Pod { metadata, spec: Some(spec), ..Default::default() }
     }
 
-    fn node() -> NodeFacts {
-        NodeFacts {
+    fn node() -> NodeInfo {
+        NodeInfo {
             cluster_dns: "10.96.0.10".into(),
             cluster_domain: "cluster.local".into(),
-            resolver: Dns { servers: vec!["1.1.1.1".into()], ..Dns::default() },
-            ..NodeFacts::default()
+            resolver: DnsSettings { servers: vec!["1.1.1.1".into()], ..DnsSettings::default() },
+            ..NodeInfo::default()
         }
     }
 
     #[test]
-    fn a_sandbox_has_a_filter_where_one_guards_something() {
+    fn sandbox_gets_seccomp_profile_only_when_needed() {
         use serde_json::json;
         let filter = json!({"seccompProfile": {"type": "RuntimeDefault"}});
         for (spec, want) in [
@@ -671,40 +720,45 @@ mod tests {
             (json!({"containers": [], "hostPID": true}), true),
         ] {
             let pod = pod(serde_json::from_value(spec.clone()).unwrap());
-            let profile = sandbox(&pod, &NodeFacts::default(), 0).security.seccomp;
-            assert_eq!(profile == Profile::RuntimeDefault, want, "{spec}");
+            let profile = sandbox_config(&pod, &NodeInfo::default(), 0).security.seccomp;
+            assert_eq!(profile == ConfinementProfile::RuntimeDefault, want, "{spec}");
         }
     }
 
     #[test]
-    fn apparmor_proc_mount_and_strict_groups_are_asked_of_the_runtime() {
+    fn apparmor_proc_mount_and_strict_groups_are_configured() {
         let spec = serde_json::json!({
             "securityContext": {"appArmorProfile": {"type": "RuntimeDefault"}, "supplementalGroupsPolicy": "Strict"},
             "containers": [{"name": "plain"}, {"name": "own", "securityContext": {
                 "procMount": "Unmasked", "appArmorProfile": {"type": "Localhost", "localhostProfile": "p"},
             }}],
         });
+
         let spec: PodSpec = serde_json::from_value(spec).unwrap();
-        let of = |at: usize| security(&pod(spec.clone()), &spec, &spec.containers[at], &Ok(0));
-        let (plain, own) = (of(0).unwrap(), of(1).unwrap());
-        assert_eq!(plain.apparmor, Some(Profile::RuntimeDefault));
-        assert_eq!(own.apparmor, Some(Profile::Localhost("p".into())));
+        let security_at =
+            |at: usize| effective_security(&pod(spec.clone()), &spec, &spec.containers[at], &Ok(0));
+        let plain = security_at(0).unwrap();
+        let custom = security_at(1).unwrap();
+
+        assert_eq!(plain.apparmor, Some(ConfinementProfile::RuntimeDefault));
+        assert_eq!(custom.apparmor, Some(ConfinementProfile::Localhost("p".into())));
         assert!(plain.strict_groups && !plain.masked_paths.is_empty());
-        assert!(own.masked_paths.is_empty() && own.read_only_paths.is_empty());
+        assert!(custom.masked_paths.is_empty() && custom.read_only_paths.is_empty());
     }
 
     #[test]
-    fn the_cluster_comes_first_in_dns() {
-        let dns = sandbox(&pod(PodSpec::default()), &node(), 0).dns.unwrap();
+    fn cluster_first_dns_policy_uses_cluster_dns() {
+        let dns = sandbox_config(&pod(PodSpec::default()), &node(), 0).dns.unwrap();
         assert_eq!(dns.servers, ["10.96.0.10"]);
         assert_eq!(dns.searches, ["ns.svc.cluster.local", "svc.cluster.local", "cluster.local"]);
         assert_eq!(dns.options, ["ndots:5"]);
+
         let host = PodSpec { host_network: Some(true), ..Default::default() };
-        assert_eq!(sandbox(&pod(host), &node(), 0).dns.unwrap().servers, ["1.1.1.1"]);
+        assert_eq!(sandbox_config(&pod(host), &node(), 0).dns.unwrap().servers, ["1.1.1.1"]);
     }
 
     #[test]
-    fn signals_have_numbers() {
+    fn signal_names_map_to_numbers() {
         for (name, number) in [
             ("SIGTERM", Some(15)),
             ("SIGUSR1", Some(10)),
@@ -714,22 +768,24 @@ mod tests {
             ("SIGRTMAX-1", Some(63)),
             ("", None),
         ] {
-            assert_eq!(signal(name), number, "{name}");
+            assert_eq!(signal_number(name), number, "{name}");
         }
     }
 
     #[test]
-    fn root_is_refused_where_the_pod_says_so() {
+    fn run_as_non_root_rejects_root_image() {
         let context = SecurityContext { run_as_non_root: Some(true), ..Default::default() };
         let c =
             Container { name: "c".into(), security_context: Some(context), ..Default::default() };
         let pod = pod(PodSpec { containers: vec![c.clone()], ..Default::default() });
-        let error = container(&pod, &c, &node(), 0, &Ok(0)).unwrap_err();
+        let error = container_config(&pod, &c, &node(), 0, &Ok(0)).unwrap_err();
+
         assert_eq!(error.reason, "CreateContainerConfigError");
         assert_eq!(
             error.message,
             "container has runAsNonRoot and image will run as root (pod: \"web_ns(u)\", container: c)"
         );
-        assert!(container(&pod, &c, &node(), 0, &Ok(1000)).is_ok());
+
+        assert!(container_config(&pod, &c, &node(), 0, &Ok(1000)).is_ok());
     }
 }

@@ -1,6 +1,7 @@
-//! What a pod's status says, in Kubernetes' words: phase, conditions, one status per container.
+//! Computes a pod's API status (phase, conditions and container statuses) from its spec, the
+//! runtime's state and the worker's state.
 //!
-//! Pure: spec, runtime and the agent's memory in, the status out.
+//! Upstream: `generateAPIPodStatus` in `pkg/kubelet/kubelet_pods.go`.
 
 mod conditions;
 mod containers;
@@ -12,88 +13,119 @@ use k8s_openapi::api::core::v1::{
     PodStatus,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-pub use patch::{change, resize_text, resized, strategic};
+pub use patch::{resize_event, resize_event_message, status_merge_patch, to_strategic_patch};
 
-use super::resources::{qos, total};
-use super::restart::{Anew, restarts};
-use super::runtime_config::NodeFacts;
+use super::resources::{qos_class, status_resources};
+use super::restart::{PodRestart, should_restart};
+use super::runtime_config::NodeInfo;
 use super::{
-    Container, Local, Role, RuntimePod, State, containers, ephemeral_containers, host_network,
+    ContainerType, PodState, RuntimeContainer, RuntimePod, RuntimeState, containers,
+    ephemeral_containers, host_network,
 };
 
-const LOST: &str = "The container could not be located when the pod was terminated";
+const CONTAINER_NOT_FOUND_MESSAGE: &str =
+    "The container could not be located when the pod was terminated";
 
-/// The status of a pod.
+/// Computes the current status of a pod.
 #[must_use]
-pub fn status(
+pub fn generate_pod_status(
     pod: &Pod,
-    seen: &RuntimePod,
-    local: &Local,
-    node: &NodeFacts,
+    runtime_pod: &RuntimePod,
+    pod_state: &PodState,
+    node: &NodeInfo,
     now: Timestamp,
 ) -> PodStatus {
     let old = pod.status.clone().unwrap_or_default();
-    // Nothing of it runs, nor will again.
-    let ended = pod.metadata.deletion_timestamp.is_some() && !seen.running();
-    let is_cleared = super::sync::is_evicted(pod) && seen.containers.is_empty();
+
+    // A deleted pod with no running containers will never run again.
+    let is_terminated =
+        pod.metadata.deletion_timestamp.is_some() && !runtime_pod.has_running_containers();
+    let is_cleared = super::sync::is_evicted(pod) && runtime_pod.containers.is_empty();
     let Some(spec) = pod.spec.as_ref().filter(|_| !is_cleared) else { return old };
-    let look = Look { pod, spec, seen, anew: Anew::of(spec, seen), local, node, now };
-    let statuses: Vec<(Role, ContainerStatus)> =
-        containers(spec).map(|(role, c)| (role, look.container(role, c))).collect();
-    let mut phase = look.phase(&statuses, ended);
-    let final_phase = old.phase.as_deref().filter(|p| is_final(p));
-    if let Some(held) = final_phase {
-        held.clone_into(&mut phase); // a pod never comes back from its end
-    } else if is_final(&phase) && seen.containers.iter().any(|c| c.state == State::Running) {
-        // Who reads of the end may count on it that nothing runs any more, a sidecar among them.
+
+    let builder = StatusBuilder {
+        pod,
+        spec,
+        runtime_pod,
+        pod_restart: PodRestart::from_runtime(spec, runtime_pod),
+        pod_state,
+        node,
+        now,
+    };
+
+    let statuses: Vec<(ContainerType, ContainerStatus)> = containers(spec)
+        .map(|(container_type, c)| (container_type, builder.container_status(container_type, c)))
+        .collect();
+    let mut phase = builder.phase(&statuses, is_terminated);
+    let terminal_phase = old.phase.as_deref().filter(|p| is_terminal_phase(p));
+
+    if let Some(existing) = terminal_phase {
+        existing.clone_into(&mut phase); // A terminal phase never changes.
+    } else if is_terminal_phase(&phase)
+        && runtime_pod.containers.iter().any(|c| c.state == RuntimeState::Running)
+    {
+        // Clients rely on a terminal phase meaning that nothing runs any more, including sidecars.
         phase = old.phase.clone().unwrap_or_else(|| "Pending".to_owned());
     }
+
     let (mut init, mut app): (Vec<_>, Vec<_>) =
-        statuses.into_iter().partition(|(r, _)| *r != Role::App);
-    if is_final(&phase) {
-        end_all(&old, &mut init, &mut app);
+        statuses.into_iter().partition(|(r, _)| *r != ContainerType::App);
+    if is_terminal_phase(&phase) {
+        mark_containers_terminated(&old, &mut init, &mut app);
     }
-    let added = ephemeral_containers(spec);
-    let mut added: Vec<(Role, ContainerStatus)> =
-        added.iter().map(|c| (Role::Ephemeral, look.container(Role::Ephemeral, c))).collect();
-    let conditions = look.conditions(&old, &phase, &init, &app);
-    for part in [&mut app, &mut added] {
+
+    let ephemeral = ephemeral_containers(spec);
+    let mut ephemeral: Vec<(ContainerType, ContainerStatus)> = ephemeral
+        .iter()
+        .map(|c| (ContainerType::Ephemeral, builder.container_status(ContainerType::Ephemeral, c)))
+        .collect();
+
+    let conditions = builder.conditions(&old, &phase, &init, &app);
+    for part in [&mut app, &mut ephemeral] {
         part.sort_by(|(_, a), (_, b)| a.name.cmp(&b.name));
     }
-    // Nothing was ever said of the containers of a pod that was not taken, nor is it after a restart of ours.
-    let told = old.container_statuses.is_some() || old.init_container_statuses.is_some();
-    let refused = local.refused || final_phase.is_some() && !told;
-    // One that was refused has no conditions but those that others wrote, which the node does not take away.
-    let untaken = local.refused || refused && old.host_ip.is_none();
+
+    // A rejected pod never has container statuses, even after an agent restart.
+    let has_container_statuses =
+        old.container_statuses.is_some() || old.init_container_statuses.is_some();
+    let rejected = pod_state.rejected || terminal_phase.is_some() && !has_container_statuses;
+
+    // A rejected pod keeps only the conditions that other components wrote.
+    let never_admitted = pod_state.rejected || rejected && old.host_ip.is_none();
     let conditions: Vec<_> = conditions
         .into_iter()
-        .filter(|c| !untaken || !conditions::USUAL.contains(&c.type_.as_str()))
+        .filter(|c| !never_admitted || !conditions::KUBELET_CONDITIONS.contains(&c.type_.as_str()))
         .collect();
-    let list = |part: Vec<(Role, ContainerStatus)>| {
+
+    let list = |part: Vec<(ContainerType, ContainerStatus)>| {
         let list: Vec<ContainerStatus> = part.into_iter().map(|(_, status)| status).collect();
-        (!list.is_empty() && !refused).then_some(list)
+        (!list.is_empty() && !rejected).then_some(list)
     };
-    let (ips, resources) = (look.ips(&old), (!untaken).then(|| total(spec, phase == "Running")));
-    let (reason, message) = match &local.evicted {
+
+    let ips = builder.pod_ips(&old);
+    let resources = (!never_admitted).then(|| status_resources(spec, phase == "Running"));
+    let (reason, message) = match &pod_state.evicted {
         Some((reason, message)) => (Some(reason.clone()), Some(message.clone())),
-        None if final_phase.is_some() => (old.reason.clone(), old.message.clone()),
+        None if terminal_phase.is_some() => (old.reason.clone(), old.message.clone()),
         None => {
-            let limit = local.exceeded_limit.as_ref();
+            let limit = pod_state.exceeded_limit.as_ref();
             limit.map(|limit| (super::limits::POD_TOO_LARGE.to_owned(), limit.to_string())).unzip()
         }
     };
+
     PodStatus {
         phase: Some(phase),
         conditions: (!conditions.is_empty()).then_some(conditions),
         init_container_statuses: list(init),
         container_statuses: list(app),
-        ephemeral_container_statuses: list(added),
-        host_ip: node.ips.first().filter(|_| !untaken).cloned(),
-        host_ips: (!untaken).then(|| node.ips.iter().map(|ip| HostIP { ip: ip.clone() }).collect()),
+        ephemeral_container_statuses: list(ephemeral),
+        host_ip: node.ips.first().filter(|_| !never_admitted).cloned(),
+        host_ips: (!never_admitted)
+            .then(|| node.ips.iter().map(|ip| HostIP { ip: ip.clone() }).collect()),
         pod_ip: ips.first().cloned(),
         pod_ips: (!ips.is_empty()).then(|| ips.into_iter().map(|ip| PodIP { ip }).collect()),
-        start_time: old.start_time.clone().or_else(|| local.start_time.map(Time)),
-        qos_class: old.qos_class.clone().or_else(|| Some(qos(spec).text().to_owned())),
+        start_time: old.start_time.clone().or_else(|| pod_state.start_time.map(Time)),
+        qos_class: old.qos_class.clone().or_else(|| Some(qos_class(spec).as_str().to_owned())),
         observed_generation: pod.metadata.generation,
         allocated_resources: resources.as_ref().and_then(|all| all.requests.clone()),
         resources,
@@ -103,125 +135,152 @@ pub fn status(
     }
 }
 
-/// Of a pod that has ended, all containers have that were begun or would have been next: what the runtime does not know
-/// of counts as killed. Ends told of before stay.
-fn end_all(
+/// Marks the containers of a terminal pod as terminated, if they had started or were next to start.
+///
+/// A previously reported termination is kept. Containers that the runtime does not know are
+/// reported as `ContainerStatusUnknown`.
+fn mark_containers_terminated(
     old: &PodStatus,
-    init: &mut [(Role, ContainerStatus)],
-    app: &mut [(Role, ContainerStatus)],
+    init: &mut [(ContainerType, ContainerStatus)],
+    app: &mut [(ContainerType, ContainerStatus)],
 ) {
-    let has_run = |(_, s): &(Role, ContainerStatus)| is_running(s) || ran(s);
-    let begun = init.iter().rposition(has_run).map_or(0, |at| at + 1);
+    let has_run =
+        |(_, s): &(ContainerType, ContainerStatus)| is_running(s) || has_terminated_before(s);
+    let started_count = init.iter().rposition(has_run).map_or(0, |at| at + 1);
     let is_initialized = app.iter().any(has_run)
-        || init.last().is_none_or(|(_, s)| exit(s) == Some(0) || s.started == Some(true));
+        || init.last().is_none_or(|(_, s)| exit_code_of(s) == Some(0) || s.started == Some(true));
     let app = if is_initialized { app } else { &mut [] };
-    let told = [&old.init_container_statuses, &old.container_statuses];
-    for (_, status) in init[..begun].iter_mut().chain(app) {
-        if exit(status).is_some() {
+    let previous = [&old.init_container_statuses, &old.container_statuses];
+
+    for (_, status) in init[..started_count].iter_mut().chain(app) {
+        if exit_code_of(status).is_some() {
             continue;
         }
-        let mut told = told.into_iter().flatten().flatten();
-        if let Some(end) = told.find(|s| s.name == status.name && exit(s).is_some()) {
+
+        let mut previous = previous.into_iter().flatten().flatten();
+        if let Some(end) = previous.find(|s| s.name == status.name && exit_code_of(s).is_some()) {
             status.clone_from(end);
             continue;
         }
+
         let terminated = ContainerStateTerminated {
             exit_code: 137,
             reason: Some("ContainerStatusUnknown".to_owned()),
-            message: Some(LOST.to_owned()),
+            message: Some(CONTAINER_NOT_FOUND_MESSAGE.to_owned()),
             ..Default::default()
         };
         status.state = Some(ContainerState { terminated: Some(terminated), ..Default::default() });
     }
 }
 
-fn is_final(phase: &str) -> bool {
+fn is_terminal_phase(phase: &str) -> bool {
     matches!(phase, "Succeeded" | "Failed")
 }
 
-struct Look<'a> {
+/// The inputs from which a pod's status is computed.
+struct StatusBuilder<'a> {
     pod: &'a Pod,
     spec: &'a PodSpec,
-    seen: &'a RuntimePod,
-    anew: Anew<'a>,
-    local: &'a Local,
-    node: &'a NodeFacts,
+    runtime_pod: &'a RuntimePod,
+    pod_restart: PodRestart<'a>,
+    pod_state: &'a PodState,
+    node: &'a NodeInfo,
     now: Timestamp,
 }
 
-impl Look<'_> {
-    /// Whether a container has ended for good.
-    fn is_over(&self, name: &str) -> bool {
+impl StatusBuilder<'_> {
+    /// Returns whether a container has exited and will not be restarted.
+    fn has_finished(&self, name: &str) -> bool {
         let run = self
-            .seen
+            .runtime_pod
             .latest(name)
-            .filter(|run| run.state == State::Exited && self.anew.counts(run));
+            .filter(|run| run.state == RuntimeState::Exited && self.pod_restart.is_current(run));
+
         let spec = containers(self.spec).find(|(_, c)| c.name == name);
-        let over = |(run, (role, c)): (&Container, _)| !restarts(self.spec, role, c, run);
-        run.zip(spec).is_some_and(over)
+        let is_finished = |(run, (container_type, c)): (&RuntimeContainer, _)| {
+            !should_restart(self.spec, container_type, c, run)
+        };
+
+        run.zip(spec).is_some_and(is_finished)
     }
 
-    fn phase_is_final(&self) -> bool {
-        self.pod.status.as_ref().and_then(|s| s.phase.as_deref()).is_some_and(is_final)
+    fn is_terminal(&self) -> bool {
+        self.pod.status.as_ref().and_then(|s| s.phase.as_deref()).is_some_and(is_terminal_phase)
     }
 
-    /// Init containers not done, by name: those that have not succeeded, and sidecars not started.
-    fn uninitialized(&self) -> Vec<&str> {
-        let undone = containers(self.spec).filter(|(role, c)| {
-            let latest = self.seen.latest(&c.name);
-            match role {
-                Role::App | Role::Ephemeral => false,
-                Role::Init => {
-                    // A later container exists only because this one had succeeded.
-                    let done = latest.is_some_and(|r| r.state == State::Exited && r.exit_code == 0);
+    /// Returns the names of the init containers that have not succeeded and the sidecars that have
+    /// not started.
+    fn incomplete_init_containers(&self) -> Vec<&str> {
+        let incomplete = containers(self.spec).filter(|(container_type, c)| {
+            let latest = self.runtime_pod.latest(&c.name);
+            match container_type {
+                ContainerType::App | ContainerType::Ephemeral => false,
+                ContainerType::Init => {
+                    // If a regular container exists, all init containers must have succeeded.
+                    let done =
+                        latest.is_some_and(|r| r.state == RuntimeState::Exited && r.exit_code == 0);
                     !done && !self.any_app_ran()
                 }
-                Role::Sidecar => {
-                    let up =
-                        latest.is_some_and(|r| r.state == State::Running && self.started(c, r));
+                ContainerType::Sidecar => {
+                    let up = latest.is_some_and(|r| {
+                        r.state == RuntimeState::Running && self.has_started(c, r)
+                    });
                     !up && !self.any_app_ran()
                 }
             }
         });
-        undone.map(|(_, c)| c.name.as_str()).collect()
+
+        incomplete.map(|(_, c)| c.name.as_str()).collect()
     }
 
-    fn initialized(&self) -> bool {
-        self.uninitialized().is_empty()
+    fn init_complete(&self) -> bool {
+        self.incomplete_init_containers().is_empty()
     }
 
     fn any_app_ran(&self) -> bool {
-        self.spec.containers.iter().any(|c| self.seen.latest(&c.name).is_some())
+        self.spec.containers.iter().any(|c| self.runtime_pod.latest(&c.name).is_some())
     }
 
-    fn phase(&self, statuses: &[(Role, ContainerStatus)], ended: bool) -> String {
-        if self.local.evicted.is_some() {
+    fn phase(&self, statuses: &[(ContainerType, ContainerStatus)], is_terminated: bool) -> String {
+        if self.pod_state.evicted.is_some() {
             return "Failed".to_owned();
         }
-        let init_failed = statuses.iter().any(|(role, status)| {
-            let failed = *role == Role::Init && exit(status).is_some_and(|code| code != 0);
-            failed && (ended || self.is_over(&status.name))
+
+        let init_failed = statuses.iter().any(|(container_type, status)| {
+            let failed = *container_type == ContainerType::Init
+                && exit_code_of(status).is_some_and(|code| code != 0);
+            failed && (is_terminated || self.has_finished(&status.name))
         });
+
         if init_failed {
             return "Failed".to_owned();
         }
-        if !self.initialized() && !ended {
+        if !self.init_complete() && !is_terminated {
             return "Pending".to_owned();
         }
-        let apps = || statuses.iter().filter(|(role, _)| *role == Role::App).map(|(_, s)| s);
+
+        let apps = || {
+            statuses
+                .iter()
+                .filter(|(container_type, _)| *container_type == ContainerType::App)
+                .map(|(_, s)| s)
+        };
+
         let running = apps().filter(|s| is_running(s)).count();
-        let stopped = apps().filter(|s| !is_running(s) && ran(s)).count();
-        let succeeded = apps().filter(|s| exit(s) == Some(0)).count();
+        let stopped = apps().filter(|s| !is_running(s) && has_terminated_before(s)).count();
+        let succeeded = apps().filter(|s| exit_code_of(s) == Some(0)).count();
         let waiting = apps().count() - running - stopped;
-        if ended && running == 0 {
-            // What never ran has not succeeded.
+
+        if is_terminated && running == 0 {
+            // A container that never ran has not succeeded.
             let all = stopped > 0 && waiting == 0 && succeeded == stopped;
             return if all { "Succeeded" } else { "Failed" }.to_owned();
         }
+
         let phase = match (waiting, running, stopped) {
             (1.., _, _) => "Pending",
             (0, 1.., _) => "Running",
-            (0, 0, 1..) if !apps().all(|s| self.is_over(&s.name)) => "Running",
+            (0, 0, 1..) if !apps().all(|s| self.has_finished(&s.name)) => "Running",
             (0, 0, 1..) if succeeded == stopped => "Succeeded",
             (0, 0, 1..) => "Failed",
             _ => "Pending",
@@ -229,14 +288,15 @@ impl Look<'_> {
         phase.to_owned()
     }
 
-    fn ips(&self, old: &PodStatus) -> Vec<String> {
+    fn pod_ips(&self, old: &PodStatus) -> Vec<String> {
         if host_network(self.pod) {
             return self.node.ips.clone();
         }
-        match self.seen.sandboxes.first() {
+
+        match self.runtime_pod.sandboxes.first() {
             Some(sandbox) if !sandbox.ips.is_empty() => sandbox.ips.clone(),
-            // A pod that has ended keeps the address it had.
-            _ if self.phase_is_final() || self.pod.metadata.deletion_timestamp.is_some() => {
+            // A terminated pod keeps its last IPs.
+            _ if self.is_terminal() || self.pod.metadata.deletion_timestamp.is_some() => {
                 old.pod_ips.iter().flatten().map(|ip| ip.ip.clone()).collect()
             }
             _ => Vec::new(),
@@ -248,13 +308,14 @@ fn is_running(status: &ContainerStatus) -> bool {
     status.state.as_ref().is_some_and(|s| s.running.is_some())
 }
 
-fn exit(status: &ContainerStatus) -> Option<i32> {
+fn exit_code_of(status: &ContainerStatus) -> Option<i32> {
     status.state.as_ref()?.terminated.as_ref().map(|end| end.exit_code)
 }
 
-/// Whether it has ended once.
-fn ran(status: &ContainerStatus) -> bool {
-    exit(status).is_some() || status.last_state.as_ref().is_some_and(|s| s.terminated.is_some())
+/// Returns whether a container has terminated at least once.
+fn has_terminated_before(status: &ContainerStatus) -> bool {
+    exit_code_of(status).is_some()
+        || status.last_state.as_ref().is_some_and(|s| s.terminated.is_some())
 }
 
 #[cfg(test)]
@@ -262,10 +323,10 @@ mod tests {
     use k8s_openapi::api::core::v1::PodCondition;
     use serde_json::{Value, json};
 
-    use super::super::{Sandbox, Waiting};
-    use super::conditions::RESIZE;
+    use super::super::{Sandbox, WaitingReason};
+    use super::conditions::RESIZE_CONDITIONS;
     use super::*;
-    use crate::pod::probe_results::Verdicts;
+    use crate::pod::probe_results::ProbeResults;
 
     fn at(second: i64) -> Timestamp {
         Timestamp::from_second(1_700_000_000 + second).unwrap()
@@ -279,8 +340,8 @@ mod tests {
         .unwrap()
     }
 
-    fn run(name: &str, attempt: u32, state: State, exit_code: i32) -> Container {
-        Container {
+    fn instance(name: &str, attempt: u32, state: RuntimeState, exit_code: i32) -> RuntimeContainer {
+        RuntimeContainer {
             id: format!("{name}-{attempt}"),
             name: name.to_owned(),
             sandbox_id: "s".to_owned(),
@@ -288,16 +349,16 @@ mod tests {
             state,
             created_at: at(0),
             started_at: Some(at(1)),
-            finished_at: (state == State::Exited).then(|| at(5)),
+            finished_at: (state == RuntimeState::Exited).then(|| at(5)),
             exit_code,
             reason: String::new(),
             message: String::new(),
             image: "i".to_owned(),
             image_id: "sha256:1".to_owned(),
-            stopped_for: None,
-            fingerprint: String::new(),
+            stop_reason: None,
+            spec_hash: String::new(),
             limits: String::new(),
-            grace_s: None,
+            grace_period_seconds: None,
             stop_signal: String::new(),
             log_path: String::new(),
             termination_file: String::new(),
@@ -306,7 +367,7 @@ mod tests {
         }
     }
 
-    fn seen(containers: Vec<Container>) -> RuntimePod {
+    fn runtime_pod_with(containers: Vec<RuntimeContainer>) -> RuntimePod {
         let sandbox = Sandbox {
             id: "s".to_owned(),
             attempt: 0,
@@ -317,22 +378,24 @@ mod tests {
         RuntimePod { sandboxes: vec![sandbox], containers, ..RuntimePod::default() }
     }
 
-    fn node() -> NodeFacts {
-        NodeFacts { ips: vec!["192.0.2.1".to_owned()], ..Default::default() }
+    fn node() -> NodeInfo {
+        NodeInfo { ips: vec!["192.0.2.1".to_owned()], ..Default::default() }
     }
 
-    fn of(pod: &Pod, seen: &RuntimePod, local: &Local) -> PodStatus {
-        status(pod, seen, local, &node(), at(10))
+    fn status_of(pod: &Pod, runtime_pod: &RuntimePod, pod_state: &PodState) -> PodStatus {
+        generate_pod_status(pod, runtime_pod, pod_state, &node(), at(10))
     }
 
-    fn one(policy: &str) -> Pod {
+    fn single_container_pod(policy: &str) -> Pod {
         pod(json!({"restartPolicy": policy, "containers": [{"name": "c", "image": "i"}]}))
     }
 
     fn condition(status: &PodStatus, kind: &str) -> String {
-        let held = status.conditions.iter().flatten().find(|c| c.type_ == kind).unwrap();
+        let existing = status.conditions.iter().flatten().find(|c| c.type_ == kind).unwrap();
         let part = |text: &Option<String>| text.clone().unwrap_or_default();
-        format!("{} {} {}", held.status, part(&held.reason), part(&held.message)).trim().to_owned()
+        format!("{} {} {}", existing.status, part(&existing.reason), part(&existing.message))
+            .trim()
+            .to_owned()
     }
 
     fn reason(state: Option<&ContainerState>) -> String {
@@ -342,40 +405,53 @@ mod tests {
     }
 
     #[test]
-    fn a_container_that_could_not_start_began_with_time() {
-        let mut failed = run("c", 0, State::Exited, 128);
+    fn start_error_reports_epoch_start_time() {
+        let mut failed = instance("c", 0, RuntimeState::Exited, 128);
         (failed.started_at, failed.reason) = (None, "StartError".to_owned());
-        let status = of(&one("Never"), &seen(vec![failed]), &Local::default());
+
+        let status = status_of(
+            &single_container_pod("Never"),
+            &runtime_pod_with(vec![failed]),
+            &PodState::default(),
+        );
+
         let end = status.container_statuses.unwrap().remove(0).state.unwrap().terminated.unwrap();
         assert_eq!(end.started_at, Some(Time(Timestamp::UNIX_EPOCH)));
         assert_eq!((end.finished_at, end.reason), (Some(Time(at(5))), Some("StartError".into())));
     }
 
     #[test]
-    fn a_resize_is_told_of_when_it_begins_and_ends() {
-        let with = |held: bool| PodStatus {
+    fn resize_emits_started_and_completed_events() {
+        let with = |existing: bool| PodStatus {
             conditions: Some(vec![PodCondition {
-                type_: RESIZE[usize::from(held)].to_owned(),
+                type_: RESIZE_CONDITIONS[usize::from(existing)].to_owned(),
                 status: "True".to_owned(),
                 ..Default::default()
             }]),
             ..Default::default()
         };
-        let told = |before: bool, after: bool| {
-            let told = resized(&one("Always"), Some(&with(before)), &with(after));
-            told.map_or("", |(reason, _)| reason)
+
+        let event_for = |before: bool, after: bool| {
+            let event_for =
+                resize_event(&single_container_pod("Always"), Some(&with(before)), &with(after));
+            event_for.map_or("", |(reason, _)| reason)
         };
-        assert_eq!((told(false, true), told(true, false)), ("ResizeStarted", "ResizeCompleted"));
-        assert_eq!((told(true, true), told(false, false)), ("", ""));
-        let (_, text) = resized(&one("Always"), None, &with(true)).unwrap();
+
+        assert_eq!(
+            (event_for(false, true), event_for(true, false)),
+            ("ResizeStarted", "ResizeCompleted")
+        );
+
+        assert_eq!((event_for(true, true), event_for(false, false)), ("", ""));
+        let (_, text) = resize_event(&single_container_pod("Always"), None, &with(true)).unwrap();
         let want =
             r#"Pod resize started: {"containers":[{"name":"c","resources":{}}],"generation":3}"#;
         assert_eq!(text, want);
     }
 
     #[test]
-    fn phases_follow_the_containers_and_the_policy() {
-        use State::{Exited, Running};
+    fn phase_follows_container_state_and_restart_policy() {
+        use RuntimeState::{Exited, Running};
         for (policy, state, code, want) in [
             ("Always", Running, 0, "Running"),
             ("Always", Exited, 0, "Running"),
@@ -385,27 +461,40 @@ mod tests {
             ("Never", Exited, 0, "Succeeded"),
             ("Never", Exited, 1, "Failed"),
         ] {
-            let status = of(&one(policy), &seen(vec![run("c", 0, state, code)]), &Local::default());
+            let status = status_of(
+                &single_container_pod(policy),
+                &runtime_pod_with(vec![instance("c", 0, state, code)]),
+                &PodState::default(),
+            );
             assert_eq!(status.phase.as_deref(), Some(want), "{policy} {state:?} {code}");
         }
-        let status = of(&one("Always"), &RuntimePod::default(), &Local::default());
+
+        let status = status_of(
+            &single_container_pod("Always"),
+            &RuntimePod::default(),
+            &PodState::default(),
+        );
         assert_eq!(status.phase.as_deref(), Some("Pending"));
     }
 
     #[test]
-    fn a_running_pod_is_ready_once_its_probe_says_so() {
+    fn pod_is_ready_after_readiness_probe_succeeds() {
         let spec =
             json!({"containers": [{"name": "c", "readinessProbe": {"tcpSocket": {"port": 1}}}]});
-        let (pod, seen) = (pod(spec), seen(vec![run("c", 0, State::Running, 0)]));
-        let mut local = Local::default();
-        let status = of(&pod, &seen, &local);
+        let pod = pod(spec);
+        let runtime_pod = runtime_pod_with(vec![instance("c", 0, RuntimeState::Running, 0)]);
+        let mut pod_state = PodState::default();
+        let status = status_of(&pod, &runtime_pod, &pod_state);
+
         assert_eq!(
             condition(&status, "Ready"),
             "False ContainersNotReady containers with unready status: [c]"
         );
-        let verdicts = Verdicts { ready: Some(true), ..Default::default() };
-        local.probes.insert("c-0".to_owned(), verdicts);
-        let status = of(&pod, &seen, &local);
+
+        let results = ProbeResults { ready: Some(true), ..Default::default() };
+        pod_state.probes.insert("c-0".to_owned(), results);
+
+        let status = status_of(&pod, &runtime_pod, &pod_state);
         assert_eq!(condition(&status, "Ready"), "True");
         assert_eq!(condition(&status, "PodReadyToStartContainers"), "True");
         assert_eq!(status.pod_ip.as_deref(), Some("10.0.0.5"));
@@ -413,183 +502,249 @@ mod tests {
     }
 
     #[test]
-    fn a_new_agent_goes_on_from_what_was_told() {
+    fn readiness_survives_agent_restart() {
         let spec = json!({"containers": [{
             "name": "c", "readinessProbe": {"tcpSocket": {"port": 1}}, "startupProbe": {"tcpSocket": {"port": 1}},
         }]});
-        let (mut pod, runs) = (pod(spec), seen(vec![run("c", 0, State::Running, 0)]));
-        let verdicts = Verdicts { ready: Some(true), started: Some(true), ..Default::default() };
-        let mut local = Local::default();
-        local.probes.insert("c-0".to_owned(), verdicts);
-        pod.status = Some(of(&pod, &runs, &local));
-        let new = of(&pod, &runs, &Local::default());
+        let mut pod = pod(spec);
+        let instances = runtime_pod_with(vec![instance("c", 0, RuntimeState::Running, 0)]);
+        let results = ProbeResults { ready: Some(true), started: Some(true), ..Default::default() };
+        let mut pod_state = PodState::default();
+
+        pod_state.probes.insert("c-0".to_owned(), results);
+        pod.status = Some(status_of(&pod, &instances, &pod_state));
+
+        let new = status_of(&pod, &instances, &PodState::default());
         assert_eq!(condition(&new, "Ready"), "True");
         assert_eq!(new.container_statuses.unwrap()[0].started, Some(true));
-        // Of another container nothing was told.
-        let runs = seen(vec![run("c", 1, State::Running, 0)]);
-        assert!(condition(&of(&pod, &runs, &Local::default()), "Ready").starts_with("False"));
+
+        // The stored status does not apply to a new container instance.
+        let instances = runtime_pod_with(vec![instance("c", 1, RuntimeState::Running, 0)]);
+        assert!(
+            condition(&status_of(&pod, &instances, &PodState::default()), "Ready")
+                .starts_with("False")
+        );
     }
 
     #[test]
-    fn a_crash_loop_shows_the_wait_and_the_last_end() {
-        let mut local = Local::default();
-        let mut backoff = super::super::backoff::Backoff::default();
-        backoff.restarted(at(0), at(0));
-        local.backoff.insert("c".to_owned(), backoff);
-        let mut runs = seen(vec![run("c", 1, State::Exited, 2)]);
-        runs.containers[0].reason = "Error".to_owned();
-        let status = of(&one("Always"), &runs, &local);
-        let shown = &status.container_statuses.as_ref().unwrap()[0];
-        let waiting = shown.state.as_ref().unwrap().waiting.clone().unwrap();
+    fn crash_loop_reports_backoff_and_last_state() {
+        let mut pod_state = PodState::default();
+        let mut backoff = super::super::backoff::CrashLoopBackoff::default();
+        backoff.record_restart(at(0), at(0));
+        pod_state.backoff.insert("c".to_owned(), backoff);
+
+        let mut instances = runtime_pod_with(vec![instance("c", 1, RuntimeState::Exited, 2)]);
+        instances.containers[0].reason = "Error".to_owned();
+
+        let status = status_of(&single_container_pod("Always"), &instances, &pod_state);
+        let actual = &status.container_statuses.as_ref().unwrap()[0];
+        let waiting = actual.state.as_ref().unwrap().waiting.clone().unwrap();
         assert_eq!(waiting.reason.as_deref(), Some("CrashLoopBackOff"));
+
         assert_eq!(
             waiting.message.as_deref(),
             Some("back-off 10s restarting failed container=c pod=web_d(u)")
         );
-        assert_eq!((reason(shown.last_state.as_ref()).as_str(), shown.restart_count), ("Error", 1));
+
+        assert_eq!(
+            (reason(actual.last_state.as_ref()).as_str(), actual.restart_count),
+            ("Error", 1)
+        );
+
         assert_eq!(status.phase.as_deref(), Some("Running"));
     }
 
     #[test]
-    fn init_containers_hold_the_others_back() {
+    fn pod_is_pending_until_init_containers_complete() {
         let pod = pod(json!({"initContainers": [{"name": "i"}, {"name": "j"}],
             "containers": [{"name": "c"}]}));
-        let runs = seen(vec![run("j", 0, State::Running, 0), run("i", 0, State::Exited, 0)]);
-        let status = of(&pod, &runs, &Local::default());
+        let instances = runtime_pod_with(vec![
+            instance("j", 0, RuntimeState::Running, 0),
+            instance("i", 0, RuntimeState::Exited, 0),
+        ]);
+
+        let status = status_of(&pod, &instances, &PodState::default());
         assert_eq!(status.phase.as_deref(), Some("Pending"));
         assert_eq!(
             condition(&status, "Initialized"),
             "False ContainersNotInitialized containers with incomplete status: [j]"
         );
+
         let app = &status.container_statuses.as_ref().unwrap()[0];
         assert_eq!(reason(app.state.as_ref()), "PodInitializing");
+
         let init = &status.init_container_statuses.as_ref().unwrap()[0];
         assert!(init.ready && reason(init.state.as_ref()) == "Completed");
     }
 
     #[test]
-    fn what_keeps_a_container_from_starting_is_shown() {
-        let mut local = Local::default();
-        let held = Waiting { reason: "ErrImagePull".to_owned(), message: "no".to_owned() };
-        local.waiting.insert("c".to_owned(), held);
-        let status = of(&one("Always"), &seen(vec![]), &local);
-        let shown = &status.container_statuses.as_ref().unwrap()[0];
-        assert_eq!(reason(shown.state.as_ref()), "ErrImagePull");
+    fn start_failure_is_reported_as_waiting_reason() {
+        let mut pod_state = PodState::default();
+        let existing =
+            WaitingReason { reason: "ErrImagePull".to_owned(), message: "no".to_owned() };
+        pod_state.waiting.insert("c".to_owned(), existing);
+
+        let status =
+            status_of(&single_container_pod("Always"), &runtime_pod_with(vec![]), &pod_state);
+        let actual = &status.container_statuses.as_ref().unwrap()[0];
+        assert_eq!(reason(actual.state.as_ref()), "ErrImagePull");
         assert_eq!(status.phase.as_deref(), Some("Pending"));
     }
 
     #[test]
-    fn a_deleted_pod_ends_by_how_its_containers_ended() {
+    fn deleted_pod_phase_follows_exit_codes() {
         for (code, want) in [(0, "Succeeded"), (137, "Failed")] {
-            let mut pod = one("Always");
+            let mut pod = single_container_pod("Always");
             pod.metadata.deletion_timestamp = Some(Time(at(0)));
-            let runs = seen(vec![run("c", 0, State::Exited, code)]);
-            let status = status(&pod, &runs, &Local::default(), &node(), at(10));
+
+            let instances = runtime_pod_with(vec![instance("c", 0, RuntimeState::Exited, code)]);
+            let status =
+                generate_pod_status(&pod, &instances, &PodState::default(), &node(), at(10));
             assert_eq!(status.phase.as_deref(), Some(want));
         }
     }
 
     #[test]
-    fn an_end_is_final_and_evictions_say_why() {
-        let mut pod = one("Never");
+    fn terminal_phase_is_final_and_eviction_sets_reason() {
+        let mut pod = single_container_pod("Never");
         pod.status = Some(PodStatus { phase: Some("Failed".to_owned()), ..Default::default() });
-        let status = of(&pod, &seen(vec![run("c", 0, State::Running, 0)]), &Local::default());
+
+        let status = status_of(
+            &pod,
+            &runtime_pod_with(vec![instance("c", 0, RuntimeState::Running, 0)]),
+            &PodState::default(),
+        );
         assert_eq!(status.phase.as_deref(), Some("Failed"));
+
         let evicted = Some(("Evicted".to_owned(), "low on memory".to_owned()));
-        let local = Local { evicted, ..Local::default() };
-        let status = of(&one("Always"), &seen(vec![]), &local);
-        let told = (status.phase.as_deref(), status.reason.as_deref(), status.message.as_deref());
-        assert_eq!(told, (Some("Failed"), Some("Evicted"), Some("low on memory")));
+        let pod_state = PodState { evicted, ..PodState::default() };
+        let status =
+            status_of(&single_container_pod("Always"), &runtime_pod_with(vec![]), &pod_state);
+        let reported =
+            (status.phase.as_deref(), status.reason.as_deref(), status.message.as_deref());
+        assert_eq!(reported, (Some("Failed"), Some("Evicted"), Some("low on memory")));
     }
 
     #[test]
-    fn all_containers_of_a_pod_that_ended_have() {
+    fn terminal_pod_reports_containers_as_terminated() {
         let evicted = Some(("DeadlineExceeded".to_owned(), "too long".to_owned()));
-        let mut local = Local { evicted, ..Local::default() };
-        let shown = |status: &PodStatus| {
+        let mut pod_state = PodState { evicted, ..PodState::default() };
+        let actual = |status: &PodStatus| {
             let lists = [&status.init_container_statuses, &status.container_statuses];
             let states = lists.into_iter().flatten().flatten().map(|s| reason(s.state.as_ref()));
             states.collect::<Vec<_>>().join(" ")
         };
-        let mut alone = one("Always");
-        let status = of(&alone, &seen(vec![]), &local);
-        assert_eq!(shown(&status), "ContainerStatusUnknown");
-        assert_eq!(exit(&status.container_statuses.unwrap()[0]), Some(137));
-        // What was told of a container stays when the runtime has forgotten it.
-        alone.status = Some(of(&alone, &seen(vec![run("c", 0, State::Exited, 0)]), &local));
-        assert_eq!(shown(&of(&alone, &seen(vec![]), &local)), "Completed");
+        let mut single = single_container_pod("Always");
+        let status = status_of(&single, &runtime_pod_with(vec![]), &pod_state);
+        assert_eq!(actual(&status), "ContainerStatusUnknown");
+        assert_eq!(exit_code_of(&status.container_statuses.unwrap()[0]), Some(137));
+
+        // A reported termination is kept after the runtime has removed the container.
+        single.status = Some(status_of(
+            &single,
+            &runtime_pod_with(vec![instance("c", 0, RuntimeState::Exited, 0)]),
+            &pod_state,
+        ));
+        assert_eq!(actual(&status_of(&single, &runtime_pod_with(vec![]), &pod_state)), "Completed");
 
         let pod = pod(json!({"initContainers": [{"name": "i"}, {"name": "j"}],
             "containers": [{"name": "c"}]}));
-        let ended = |runs| shown(&of(&pod, &seen(runs), &local));
+        let is_terminated =
+            |instances| actual(&status_of(&pod, &runtime_pod_with(instances), &pod_state));
         let waits = "PodInitializing";
-        assert_eq!(ended(vec![]), format!("{waits} {waits} {waits}"));
-        let first = run("i", 0, State::Exited, 0);
-        assert_eq!(ended(vec![first.clone()]), format!("Completed {waits} {waits}"));
-        let runs = vec![run("j", 0, State::Exited, 0), first];
-        assert_eq!(ended(runs), "Completed Completed ContainerStatusUnknown");
+        assert_eq!(is_terminated(vec![]), format!("{waits} {waits} {waits}"));
+        let first = instance("i", 0, RuntimeState::Exited, 0);
+        assert_eq!(is_terminated(vec![first.clone()]), format!("Completed {waits} {waits}"));
+        let instances = vec![instance("j", 0, RuntimeState::Exited, 0), first];
+        assert_eq!(is_terminated(instances), "Completed Completed ContainerStatusUnknown");
 
-        // A pod that the node did not take has none, also when we have forgotten why.
-        local.refused = true;
+        // A rejected pod has no container statuses, even after the worker's state is lost.
+        pod_state.rejected = true;
         let mut pod = pod;
-        pod.status = Some(of(&pod, &seen(vec![]), &local));
-        for local in [local, Local::default()] {
-            assert_eq!(of(&pod, &seen(vec![]), &local).container_statuses, None);
+        pod.status = Some(status_of(&pod, &runtime_pod_with(vec![]), &pod_state));
+        for pod_state in [pod_state, PodState::default()] {
+            assert_eq!(
+                status_of(&pod, &runtime_pod_with(vec![]), &pod_state).container_statuses,
+                None
+            );
         }
     }
 
     #[test]
-    fn an_end_is_told_once_sidecars_have_ended_too() {
+    fn terminal_phase_waits_for_sidecars() {
         let mut pod = pod(json!({
             "restartPolicy": "Never",
             "initContainers": [{"name": "side", "restartPolicy": "Always"}],
             "containers": [{"name": "c"}],
         }));
         pod.status = Some(PodStatus { phase: Some("Running".to_owned()), ..Default::default() });
-        for (side, want) in [(State::Running, "Running"), (State::Exited, "Succeeded")] {
-            let runs = vec![run("side", 0, side, 0), run("c", 0, State::Exited, 0)];
-            assert_eq!(of(&pod, &seen(runs), &Local::default()).phase.as_deref(), Some(want));
+
+        for (side, want) in
+            [(RuntimeState::Running, "Running"), (RuntimeState::Exited, "Succeeded")]
+        {
+            let instances =
+                vec![instance("side", 0, side, 0), instance("c", 0, RuntimeState::Exited, 0)];
+            assert_eq!(
+                status_of(&pod, &runtime_pod_with(instances), &PodState::default())
+                    .phase
+                    .as_deref(),
+                Some(want)
+            );
         }
     }
 
     #[test]
-    fn conditions_of_others_and_times_of_transition_stay() {
-        let mut pod = one("Always");
-        let runs = seen(vec![run("c", 0, State::Running, 0)]);
-        let mut first = of(&pod, &runs, &Local::default());
+    fn foreign_conditions_and_transition_times_are_preserved() {
+        let mut pod = single_container_pod("Always");
+        let instances = runtime_pod_with(vec![instance("c", 0, RuntimeState::Running, 0)]);
+        let mut first = status_of(&pod, &instances, &PodState::default());
         let gate = PodCondition { type_: "x".into(), status: "True".into(), ..Default::default() };
         first.conditions.as_mut().unwrap().push(gate);
         pod.status = Some(first.clone());
-        let later = status(&pod, &runs, &Local::default(), &node(), at(99));
+
+        let later = generate_pod_status(&pod, &instances, &PodState::default(), &node(), at(99));
         assert_eq!(later, first);
-        assert_eq!(change(pod.status.as_ref(), &later), None);
+        assert_eq!(status_merge_patch(pod.status.as_ref(), &later), None);
     }
 
     #[test]
-    fn a_change_names_only_what_differs() {
+    fn patch_contains_only_changed_fields() {
         let old = PodStatus {
             reason: Some("x".into()),
             phase: Some("Pending".into()),
             ..Default::default()
         };
+
         let new = PodStatus { phase: Some("Running".into()), ..Default::default() };
-        let patch = change(Some(&old), &new).unwrap();
+        let patch = status_merge_patch(Some(&old), &new).unwrap();
         assert_eq!(patch, json!({"status": {"phase": "Running", "reason": null}}));
     }
 
     #[test]
-    fn the_user_of_a_container_is_passed_on() {
-        let (mut run, user) = (run("c", 0, State::Running, 0), json!({"uid": 7, "gid": 8}));
+    fn container_user_is_reported() {
+        let mut run = instance("c", 0, RuntimeState::Running, 0);
+        let user = json!({"uid": 7, "gid": 8});
         run.user = serde_json::from_value(user.clone()).unwrap();
-        let status = json!(of(&one("Always"), &seen(vec![run]), &Local::default()));
+
+        let status = json!(status_of(
+            &single_container_pod("Always"),
+            &runtime_pod_with(vec![run]),
+            &PodState::default()
+        ));
         assert_eq!(status["containerStatuses"][0]["user"]["linux"], user);
     }
 
     #[test]
-    fn ids_of_containers_name_their_runtime() {
-        let node = NodeFacts { runtime: "cri-o".into(), ..node() };
-        let seen = seen(vec![run("c", 0, State::Running, 0)]);
-        let status = json!(status(&one("Always"), &seen, &Local::default(), &node, at(10)));
+    fn container_id_has_runtime_scheme() {
+        let node = NodeInfo { runtime: "cri-o".into(), ..node() };
+        let runtime_pod = runtime_pod_with(vec![instance("c", 0, RuntimeState::Running, 0)]);
+        let status = json!(generate_pod_status(
+            &single_container_pod("Always"),
+            &runtime_pod,
+            &PodState::default(),
+            &node,
+            at(10)
+        ));
         assert_eq!(status["containerStatuses"][0]["containerID"], "cri-o://c-0");
     }
 }

@@ -1,87 +1,93 @@
-//! What to do next for a pod. Pure: it is asked again after every step, with what the runtime has
-//! then, so that it need only ever name the next steps.
+//! Computes the next actions for a pod from its spec and the runtime's state.
+//!
+//! The functions are pure. The worker calls them again after each step, so they only need to return
+//! the immediate next steps.
+//!
+//! Upstream: `computePodActions` in `pkg/kubelet/kuberuntime`.
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod, PodSpec};
 
-use super::backoff::is_wait;
-use super::resources::limits;
-use super::restart::{Anew, finished, restarts};
-use super::runtime_config::{fingerprint, grace_s};
+use super::backoff::is_valid_wait;
+use super::resources::container_limits;
+use super::restart::{PodRestart, is_pod_finished, should_restart};
+use super::runtime_config::{container_spec_hash, termination_grace_seconds};
 use super::{
-    Container, Local, Role, RuntimePod, Sandbox, State, containers, ephemeral_containers,
-    host_network,
+    ContainerType, PodState, RuntimeContainer, RuntimePod, RuntimeState, Sandbox, containers,
+    ephemeral_containers, host_network,
 };
 
-/// Grace that what must end always gets, unless none at all is wanted.
-const GRACE_LEAST_S: i64 = 1;
-/// An end is brought forward only by more than this.
-const SOONER_S: i64 = 2;
-/// Runs of a container that are kept: the latest, and one to look at its log.
-const RUNS_KEPT: usize = 2;
+/// The minimum grace period, unless the pod was force-deleted.
+const MIN_GRACE_SECONDS: i64 = 1;
 
-/// One thing to do.
+/// A stop in progress is reissued only if that brings its deadline forward by more than this.
+const DEADLINE_SLACK_SECONDS: i64 = 2;
+
+/// Instances kept per container: the latest, and the previous one for `kubectl logs --previous`.
+const INSTANCES_TO_KEEP: usize = 2;
+
+/// One action for the pod worker to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
-    /// Make a sandbox.
+pub enum PodAction {
+    /// Create a sandbox.
     CreateSandbox {
-        /// How many there were before.
+        /// The number of earlier sandboxes.
         attempt: u32,
     },
-    /// End a sandbox.
+    /// Stop a sandbox.
     StopSandbox {
-        /// Its id.
+        /// The sandbox ID.
         id: String,
     },
-    /// Remove a sandbox that has ended.
+    /// Remove a stopped sandbox.
     RemoveSandbox {
-        /// Its id.
+        /// The sandbox ID.
         id: String,
     },
-    /// Start a container.
+    /// Create and start a container.
     Start {
-        /// Its name.
+        /// The container name.
         name: String,
-        /// How many runs there were before.
+        /// The number of earlier instances.
         attempt: u32,
-        /// When the run before ended, for the back-off.
-        crashed: Option<Timestamp>,
-        /// The sandbox it goes to.
+        /// When the previous instance exited, for the crash loop backoff.
+        last_exit: Option<Timestamp>,
+        /// The ID of the sandbox to start it in.
         sandbox: String,
     },
-    /// End a container. This takes time; the pod is looked at again when it has ended.
+    /// Stop a container. This is asynchronous; the pod is synced again when the container exits.
     Stop {
-        /// Its id.
+        /// The container ID.
         id: String,
-        /// Its name.
+        /// The container name.
         name: String,
-        /// Grace in seconds.
-        grace_s: i64,
-        /// Why.
-        why: Why,
+        /// The grace period in seconds.
+        grace_seconds: i64,
+        /// Why the container is stopped.
+        reason: KillReason,
     },
-    /// Give a running container the resources that it is to have now.
+    /// Resize a running container in place.
     Resize {
-        /// Its id.
+        /// The container ID.
         id: String,
-        /// Its name.
+        /// The container name.
         name: String,
     },
-    /// Forget a run that is of no more use.
+    /// Remove a container instance that is no longer needed.
     RemoveContainer {
-        /// Its id.
+        /// The container ID.
         id: String,
     },
-    /// Nothing of a deleted pod runs any more: tell the API server.
-    Finish,
-    /// Nothing of a pod that nobody knows is left: forget it.
-    Forget,
+    /// The deleted pod has terminated, so complete its deletion in the API server.
+    FinishDeletion,
+    /// The orphaned pod has been removed from the runtime, so clean up its local state.
+    ForgetOrphan,
 }
 
 /// Why a container is stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Why {
-    /// The pod ends.
+pub enum KillReason {
+    /// The pod is terminating.
     Ending,
     /// Its liveness probe failed.
     Liveness,
@@ -89,380 +95,515 @@ pub enum Why {
     Startup,
     /// Its spec changed.
     Changed,
-    /// It gets other resources, for which it wants to be started anew.
+    /// A resize requires a restart (`resizePolicy`).
     Resized,
-    /// Its sandbox is gone.
+    /// Its sandbox is being replaced.
     Sandbox,
-    /// The pod begins anew.
-    Anew,
+    /// A `RestartAllContainers` rule was triggered.
+    RestartAll,
 }
 
-/// What to do, and when to look again though nothing has happened.
+/// The actions for one pod sync. Upstream: `podActions`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Outcome {
+pub struct PodActions {
     /// The steps, in order.
-    pub steps: Vec<Step>,
-    /// How long until a wait ends.
-    pub look_again: Option<SignedDuration>,
-    /// Nothing of the pod runs, nor will again.
-    pub is_over: bool,
+    pub steps: Vec<PodAction>,
+    /// The time until a backoff expires and the pod must be synced again.
+    pub resync_after: Option<SignedDuration>,
+    /// Whether the pod has terminated: nothing runs and nothing will be restarted.
+    pub is_terminated: bool,
 }
 
-impl Outcome {
-    fn soonest(&mut self, wait: SignedDuration) {
-        self.look_again = Some(self.look_again.map_or(wait, |known| known.min(wait)));
+impl PodActions {
+    fn resync_within(&mut self, wait: SignedDuration) {
+        self.resync_after = Some(self.resync_after.map_or(wait, |current| current.min(wait)));
     }
 }
 
-/// Whether a pod has come to its end by itself, or is known to have ended.
+/// Returns whether a pod has a terminal phase or its containers have all finished.
 #[must_use]
-pub fn is_done(pod: &Pod, seen: &RuntimePod) -> bool {
-    ended(pod) || pod.spec.as_ref().is_some_and(|spec| finished(spec, seen))
+pub fn is_done(pod: &Pod, runtime_pod: &RuntimePod) -> bool {
+    has_terminal_phase(pod)
+        || pod.spec.as_ref().is_some_and(|spec| is_pod_finished(spec, runtime_pod))
 }
 
-/// Whether the API server has been told that the pod has ended by an eviction.
+/// Returns whether the pod's stored status shows that it was evicted.
 #[must_use]
 pub fn is_evicted(pod: &Pod) -> bool {
-    ended(pod) && pod.status.as_ref().is_some_and(|s| s.reason.as_deref() == Some("Evicted"))
+    has_terminal_phase(pod)
+        && pod.status.as_ref().is_some_and(|s| s.reason.as_deref() == Some("Evicted"))
 }
 
-/// What to do next for a pod that the API server knows.
+/// Computes the next actions for a pod that should be on this node.
 #[must_use]
-pub fn sync(pod: &Pod, seen: &RuntimePod, local: &Local, now: Timestamp) -> Outcome {
-    let Some(spec) = &pod.spec else { return Outcome::default() };
-    let mut outcome = Outcome { is_over: !seen.running(), ..Outcome::default() };
+pub fn compute_pod_actions(
+    pod: &Pod,
+    runtime_pod: &RuntimePod,
+    pod_state: &PodState,
+    now: Timestamp,
+) -> PodActions {
+    let Some(spec) = &pod.spec else { return PodActions::default() };
+    let mut actions = PodActions {
+        is_terminated: !runtime_pod.has_running_containers(),
+        ..PodActions::default()
+    };
+
     let deleted =
-        pod.metadata.deletion_timestamp.as_ref().map(|time| local.deadline.unwrap_or(time.0));
+        pod.metadata.deletion_timestamp.as_ref().map(|time| pod_state.deadline.unwrap_or(time.0));
     if let Some(deadline) = deleted {
-        let none = pod.metadata.deletion_grace_period_seconds == Some(0);
-        let least = if none { 0 } else { GRACE_LEAST_S };
-        let grace = deadline.duration_since(now).as_secs().max(least);
-        if wind_down(spec, seen, local, now, grace, &mut outcome) {
-            outcome.steps.push(Step::Finish);
+        let is_forced = pod.metadata.deletion_grace_period_seconds == Some(0);
+        let min_grace = if is_forced { 0 } else { MIN_GRACE_SECONDS };
+        let grace = deadline.duration_since(now).as_secs().max(min_grace);
+
+        if plan_termination(spec, runtime_pod, pod_state, now, grace, &mut actions) {
+            actions.steps.push(PodAction::FinishDeletion);
         }
-        return outcome;
+
+        return actions;
     }
-    if local.evicted.is_some() || is_done(pod, seen) {
-        let grace = local.grace_s.unwrap_or_else(|| grace_s(spec));
-        if wind_down(spec, seen, local, now, grace, &mut outcome) && is_evicted(pod) {
-            // Their files and logs may be what fills the disk.
-            let ids = seen.containers.iter().map(|run| run.id.clone());
-            outcome.steps.extend(ids.map(|id| Step::RemoveContainer { id }));
+
+    if pod_state.evicted.is_some() || is_done(pod, runtime_pod) {
+        let grace =
+            pod_state.grace_period_seconds.unwrap_or_else(|| termination_grace_seconds(spec));
+        if plan_termination(spec, runtime_pod, pod_state, now, grace, &mut actions)
+            && is_evicted(pod)
+        {
+            // The containers' files and logs may be the cause of the disk pressure.
+            let ids = runtime_pod.containers.iter().map(|instance| instance.id.clone());
+            actions.steps.extend(ids.map(|id| PodAction::RemoveContainer { id }));
         }
-        return outcome;
+
+        return actions;
     }
-    outcome.is_over = false;
-    let anew = &Anew::of(spec, seen);
-    match seen.sandboxes.first().filter(|s| usable(pod, s)) {
-        Some(_) if anew.in_the_way(seen).next().is_some() => {
-            anew.in_the_way(seen).for_each(|run| stop(run, 0, Why::Anew, local, now, &mut outcome));
+
+    actions.is_terminated = false;
+    let pod_restart = &PodRestart::from_runtime(spec, runtime_pod);
+    match runtime_pod.sandboxes.first().filter(|s| is_sandbox_usable(pod, s)) {
+        Some(_) if pod_restart.stale_running(runtime_pod).next().is_some() => {
+            pod_restart.stale_running(runtime_pod).for_each(|instance| {
+                plan_stop(instance, 0, KillReason::RestartAll, pod_state, now, &mut actions)
+            });
         }
         Some(sandbox) => {
-            let mut progress = Progress {
+            let mut planner = ContainerPlanner {
                 spec,
-                seen,
-                local,
+                runtime_pod,
+                pod_state,
                 now,
                 sandbox,
-                anew,
+                pod_restart,
                 resizes: Vec::new(),
-                outcome: &mut outcome,
+                actions: &mut actions,
             };
-            progress.containers();
-            // Last, since the kernel may refuse them for some time.
-            let resizes = progress.resizes;
-            tidy(seen, anew, &mut outcome);
-            outcome.steps.extend(resizes);
+            planner.plan_containers();
+
+            // Resize last, because the kernel may reject a resize for some time.
+            let resizes = planner.resizes;
+            plan_garbage_collection(runtime_pod, pod_restart, &mut actions);
+            actions.steps.extend(resizes);
         }
-        None => new_sandbox(spec, seen, local, now, &mut outcome),
+        None => plan_new_sandbox(spec, runtime_pod, pod_state, now, &mut actions),
     }
-    outcome
+
+    actions
 }
 
-/// What to do next for a pod that only the runtime knows.
+/// Computes the next actions for an orphaned pod, which exists only in the runtime.
 #[must_use]
-pub fn sync_orphan(seen: &RuntimePod, local: &Local, now: Timestamp) -> Outcome {
-    let mut outcome = Outcome::default();
-    for container in seen.containers.iter().filter(|c| c.state != State::Exited) {
-        if container.state == State::Created {
-            outcome.steps.push(Step::RemoveContainer { id: container.id.clone() });
+pub fn compute_orphan_actions(
+    runtime_pod: &RuntimePod,
+    pod_state: &PodState,
+    now: Timestamp,
+) -> PodActions {
+    let mut actions = PodActions::default();
+    for container in runtime_pod.containers.iter().filter(|c| c.state != RuntimeState::Exited) {
+        if container.state == RuntimeState::Created {
+            actions.steps.push(PodAction::RemoveContainer { id: container.id.clone() });
         } else {
-            stop(container, container.grace_s.unwrap_or(30), Why::Ending, local, now, &mut outcome);
+            plan_stop(
+                container,
+                container.grace_period_seconds.unwrap_or(30),
+                KillReason::Ending,
+                pod_state,
+                now,
+                &mut actions,
+            );
         }
     }
-    if seen.running() {
-        return outcome;
+
+    if runtime_pod.has_running_containers() {
+        return actions;
     }
-    for sandbox in &seen.sandboxes {
-        outcome.steps.push(Step::StopSandbox { id: sandbox.id.clone() });
-        outcome.steps.push(Step::RemoveSandbox { id: sandbox.id.clone() });
+
+    for sandbox in &runtime_pod.sandboxes {
+        actions.steps.push(PodAction::StopSandbox { id: sandbox.id.clone() });
+        actions.steps.push(PodAction::RemoveSandbox { id: sandbox.id.clone() });
     }
-    outcome.steps.push(Step::Forget);
-    outcome
+
+    actions.steps.push(PodAction::ForgetOrphan);
+    actions
 }
 
-/// How long a pod may still be active; negative when it is overdue.
+/// Returns the time left until `activeDeadlineSeconds` expires. It is negative once the deadline
+/// has passed.
 #[must_use]
-pub fn time_left(pod: &Pod, local: &Local, now: Timestamp) -> Option<SignedDuration> {
+pub fn active_deadline_remaining(
+    pod: &Pod,
+    pod_state: &PodState,
+    now: Timestamp,
+) -> Option<SignedDuration> {
     let seconds = pod.spec.as_ref()?.active_deadline_seconds?;
     let stored = pod.status.as_ref().and_then(|s| s.start_time.as_ref()).map(|time| time.0);
-    let since = stored.or(local.start_time)?;
+    let since = stored.or(pod_state.start_time)?;
     Some(SignedDuration::from_secs(seconds) - now.duration_since(since))
 }
 
-/// Whether the pod has reached its end, by what was reported.
-pub(crate) fn ended(pod: &Pod) -> bool {
+/// Returns whether the pod's stored phase is `Succeeded` or `Failed`.
+pub(crate) fn has_terminal_phase(pod: &Pod) -> bool {
     let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
     matches!(phase, Some("Succeeded" | "Failed"))
 }
 
-fn usable(pod: &Pod, sandbox: &Sandbox) -> bool {
+fn is_sandbox_usable(pod: &Pod, sandbox: &Sandbox) -> bool {
     sandbox.ready && (host_network(pod) || !sandbox.ips.is_empty())
 }
 
-/// Ends a container, or ends it sooner than it was going to.
-fn stop(
-    run: &Container,
-    grace_s: i64,
-    why: Why,
-    local: &Local,
+/// Adds a stop step, unless the container is already being stopped with a similar or earlier
+/// deadline.
+fn plan_stop(
+    instance: &RuntimeContainer,
+    grace_seconds: i64,
+    reason: KillReason,
+    pod_state: &PodState,
     now: Timestamp,
-    outcome: &mut Outcome,
+    actions: &mut PodActions,
 ) {
-    let left = local.stopping.get(&run.id).map(|end| end.duration_since(now).as_secs());
-    if left.is_none_or(|left| left > grace_s.max(0) + SOONER_S) {
-        let (id, name) = (run.id.clone(), run.name.clone());
-        outcome.steps.push(Step::Stop { id, name, grace_s, why });
+    let remaining =
+        pod_state.stopping.get(&instance.id).map(|deadline| deadline.duration_since(now).as_secs());
+    if remaining.is_none_or(|remaining| remaining > grace_seconds.max(0) + DEADLINE_SLACK_SECONDS) {
+        let id = instance.id.clone();
+        let name = instance.name.clone();
+        actions.steps.push(PodAction::Stop { id, name, grace_seconds, reason });
     }
 }
 
-/// Ends what runs: app and init containers first, then sidecars from the last to the first, then
-/// the sandbox. True when nothing is left to end.
-fn wind_down(
+/// Terminates a pod in order: regular and init containers, then sidecars in reverse order, then the
+/// sandbox. Returns `true` when nothing is left to stop.
+fn plan_termination(
     spec: &PodSpec,
-    seen: &RuntimePod,
-    local: &Local,
+    runtime_pod: &RuntimePod,
+    pod_state: &PodState,
     now: Timestamp,
-    grace_s: i64,
-    outcome: &mut Outcome,
+    grace_seconds: i64,
+    actions: &mut PodActions,
 ) -> bool {
-    let alive = |run: &&Container| matches!(run.state, State::Running | State::Unknown);
+    let alive = |instance: &&RuntimeContainer| {
+        matches!(instance.state, RuntimeState::Running | RuntimeState::Unknown)
+    };
+
     let sidecars: Vec<&str> = containers(spec)
-        .filter(|(role, _)| *role == Role::Sidecar)
+        .filter(|(container_type, _)| *container_type == ContainerType::Sidecar)
         .map(|(_, container)| container.name.as_str())
         .collect();
+
     let rank = |name: &str| sidecars.iter().position(|sidecar| *sidecar == name);
-    let running: Vec<&Container> = seen.containers.iter().filter(alive).collect();
-    let (side, main): (Vec<&Container>, Vec<&Container>) =
-        running.into_iter().partition(|run| rank(&run.name).is_some());
+    let running: Vec<&RuntimeContainer> = runtime_pod.containers.iter().filter(alive).collect();
+    let (running_sidecars, main): (Vec<&RuntimeContainer>, Vec<&RuntimeContainer>) =
+        running.into_iter().partition(|instance| rank(&instance.name).is_some());
+
     if !main.is_empty() {
-        main.iter().for_each(|run| stop(run, grace_s, Why::Ending, local, now, outcome));
+        main.iter().for_each(|instance| {
+            plan_stop(instance, grace_seconds, KillReason::Ending, pod_state, now, actions)
+        });
         return false;
     }
-    if let Some(last) = side.iter().max_by_key(|run| rank(&run.name)) {
-        stop(last, grace_s, Why::Ending, local, now, outcome);
+
+    if let Some(last) = running_sidecars.iter().max_by_key(|instance| rank(&instance.name)) {
+        plan_stop(last, grace_seconds, KillReason::Ending, pod_state, now, actions);
         return false;
     }
-    for sandbox in seen.sandboxes.iter().filter(|s| s.ready) {
-        outcome.steps.push(Step::StopSandbox { id: sandbox.id.clone() });
+
+    for sandbox in runtime_pod.sandboxes.iter().filter(|s| s.ready) {
+        actions.steps.push(PodAction::StopSandbox { id: sandbox.id.clone() });
     }
-    outcome.steps.is_empty()
+
+    actions.steps.is_empty()
 }
 
-fn new_sandbox(
+/// Stops all containers and old sandboxes, then creates a new sandbox.
+fn plan_new_sandbox(
     spec: &PodSpec,
-    seen: &RuntimePod,
-    local: &Local,
+    runtime_pod: &RuntimePod,
+    pod_state: &PodState,
     now: Timestamp,
-    outcome: &mut Outcome,
+    actions: &mut PodActions,
 ) {
-    let may_run = |run: &&Container| matches!(run.state, State::Running | State::Unknown);
-    for run in seen.containers.iter().filter(may_run) {
-        stop(run, grace_s(spec), Why::Sandbox, local, now, outcome);
+    let may_run = |instance: &&RuntimeContainer| {
+        matches!(instance.state, RuntimeState::Running | RuntimeState::Unknown)
+    };
+
+    for instance in runtime_pod.containers.iter().filter(may_run) {
+        plan_stop(
+            instance,
+            termination_grace_seconds(spec),
+            KillReason::Sandbox,
+            pod_state,
+            now,
+            actions,
+        );
     }
-    if seen.running() {
+
+    if runtime_pod.has_running_containers() {
         return;
     }
-    for (nth, sandbox) in seen.sandboxes.iter().enumerate() {
-        // One that has died keeps its address until it is stopped.
-        if sandbox.ready || nth == 0 {
-            outcome.steps.push(Step::StopSandbox { id: sandbox.id.clone() });
+
+    for (index, sandbox) in runtime_pod.sandboxes.iter().enumerate() {
+        // A dead sandbox keeps its IP address until it is stopped.
+        if sandbox.ready || index == 0 {
+            actions.steps.push(PodAction::StopSandbox { id: sandbox.id.clone() });
         }
     }
-    let attempt = seen.sandboxes.first().map_or(0, |last| last.attempt.saturating_add(1));
-    outcome.steps.push(Step::CreateSandbox { attempt });
+
+    let attempt = runtime_pod.sandboxes.first().map_or(0, |last| last.attempt.saturating_add(1));
+    actions.steps.push(PodAction::CreateSandbox { attempt });
 }
 
-/// Forgets runs and sandboxes that are of no more use.
-fn tidy(seen: &RuntimePod, anew: &Anew<'_>, outcome: &mut Outcome) {
-    for (i, run) in seen.containers.iter().enumerate() {
-        let newer = seen.containers[..i].iter().filter(|other| other.name == run.name).count();
-        if newer >= RUNS_KEPT && run.state != State::Running && !anew.needs(run) {
-            outcome.steps.push(Step::RemoveContainer { id: run.id.clone() });
+/// Removes old container instances and unused sandboxes.
+fn plan_garbage_collection(
+    runtime_pod: &RuntimePod,
+    pod_restart: &PodRestart<'_>,
+    actions: &mut PodActions,
+) {
+    for (i, instance) in runtime_pod.containers.iter().enumerate() {
+        let newer =
+            runtime_pod.containers[..i].iter().filter(|other| other.name == instance.name).count();
+        if newer >= INSTANCES_TO_KEEP
+            && instance.state != RuntimeState::Running
+            && !pod_restart.depends_on(instance)
+        {
+            actions.steps.push(PodAction::RemoveContainer { id: instance.id.clone() });
         }
     }
-    for sandbox in seen.sandboxes.iter().skip(1).filter(|s| !s.ready) {
-        if !seen.containers.iter().any(|run| run.sandbox_id == sandbox.id) {
-            outcome.steps.push(Step::RemoveSandbox { id: sandbox.id.clone() });
+
+    for sandbox in runtime_pod.sandboxes.iter().skip(1).filter(|s| !s.ready) {
+        if !runtime_pod.containers.iter().any(|instance| instance.sandbox_id == sandbox.id) {
+            actions.steps.push(PodAction::RemoveSandbox { id: sandbox.id.clone() });
         }
     }
 }
 
-struct Progress<'a> {
+/// Plans the container steps for a pod with a ready sandbox.
+struct ContainerPlanner<'a> {
     spec: &'a PodSpec,
-    seen: &'a RuntimePod,
-    local: &'a Local,
+    runtime_pod: &'a RuntimePod,
+    pod_state: &'a PodState,
     now: Timestamp,
     sandbox: &'a Sandbox,
-    anew: &'a Anew<'a>,
-    resizes: Vec<Step>,
-    outcome: &'a mut Outcome,
+    pod_restart: &'a PodRestart<'a>,
+    resizes: Vec<PodAction>,
+    actions: &'a mut PodActions,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Resize {
+enum ResizeMethod {
     InPlace,
     Restart,
 }
 
-/// How a running container gets the resources it is to have now; none when it has them.
-fn resize(spec: &PodSpec, container: &ContainerSpec, run: &Container) -> Option<Resize> {
-    let wanted = limits(spec, container, 0).text();
-    if run.limits.is_empty() || run.limits == wanted {
+/// Returns how to resize a running container, or `None` if its resources are up to date.
+fn resize_method(
+    spec: &PodSpec,
+    container: &ContainerSpec,
+    instance: &RuntimeContainer,
+) -> Option<ResizeMethod> {
+    let desired = container_limits(spec, container, 0).resize_key();
+    if instance.limits.is_empty() || instance.limits == desired {
         return None;
     }
-    let (old, new) = (run.limits.split_once(' ')?, wanted.split_once(' ')?);
+
+    let old = instance.limits.split_once(' ')?;
+    let new = desired.split_once(' ')?;
     let restarts = |resource: &str| {
         let mut policies = container.resize_policy.iter().flatten();
         policies.any(|p| p.resource_name == resource && p.restart_policy == "RestartContainer")
     };
+
     let restart = (old.0 != new.0 && restarts("cpu")) || (old.1 != new.1 && restarts("memory"));
-    Some(if restart { Resize::Restart } else { Resize::InPlace })
+    Some(if restart { ResizeMethod::Restart } else { ResizeMethod::InPlace })
 }
 
-impl Progress<'_> {
-    fn containers(&mut self) {
+impl ContainerPlanner<'_> {
+    fn plan_containers(&mut self) {
         for container in ephemeral_containers(self.spec) {
-            // What it left behind when it ended is there to be looked at.
-            if self.seen.latest(&container.name).is_none_or(|run| run.state == State::Created) {
-                self.start(Role::Ephemeral, &container, None);
+            // An ephemeral container is not restarted, and is kept after it exits.
+            if self
+                .runtime_pod
+                .latest(&container.name)
+                .is_none_or(|instance| instance.state == RuntimeState::Created)
+            {
+                self.plan_start(ContainerType::Ephemeral, &container, None);
             }
         }
-        let apps_begun = self.spec.containers.iter().any(|c| self.here(&c.name).is_some());
-        for (role, container) in containers(self.spec) {
-            let go_on = match role {
-                Role::Init => apps_begun || self.init(container),
-                Role::Sidecar => self.keep(role, container) || apps_begun,
-                Role::App | Role::Ephemeral => {
-                    self.keep(role, container);
+
+        let apps_started =
+            self.spec.containers.iter().any(|c| self.current_instance(&c.name).is_some());
+        for (container_type, container) in containers(self.spec) {
+            let proceed = match container_type {
+                ContainerType::Init => apps_started || self.plan_init_container(container),
+                ContainerType::Sidecar => {
+                    self.plan_running_container(container_type, container) || apps_started
+                }
+                ContainerType::App | ContainerType::Ephemeral => {
+                    self.plan_running_container(container_type, container);
                     true
                 }
             };
-            if !go_on {
+
+            if !proceed {
                 return;
             }
         }
     }
 
-    /// The latest run in the present sandbox.
-    fn here(&self, name: &str) -> Option<&Container> {
-        self.seen
-            .latest(name)
-            .filter(|run| run.sandbox_id == self.sandbox.id && self.anew.counts(run))
+    /// Returns the latest instance of a container in the current sandbox.
+    fn current_instance(&self, name: &str) -> Option<&RuntimeContainer> {
+        self.runtime_pod.latest(name).filter(|instance| {
+            instance.sandbox_id == self.sandbox.id && self.pod_restart.is_current(instance)
+        })
     }
 
-    /// Brings an init container on; true when it has done its work.
-    fn init(&mut self, container: &ContainerSpec) -> bool {
-        let run = self.here(&container.name).cloned();
-        match run {
-            Some(run) if run.state == State::Running => {
-                if resize(self.spec, container, &run) == Some(Resize::InPlace) {
-                    self.resizes.push(Step::Resize { id: run.id, name: run.name });
+    /// Advances an init container. Returns `true` if it has succeeded.
+    fn plan_init_container(&mut self, container: &ContainerSpec) -> bool {
+        let instance = self.current_instance(&container.name).cloned();
+        match instance {
+            Some(instance) if instance.state == RuntimeState::Running => {
+                if resize_method(self.spec, container, &instance) == Some(ResizeMethod::InPlace) {
+                    self.resizes.push(PodAction::Resize { id: instance.id, name: instance.name });
                 }
                 false
             }
-            Some(run) if run.state == State::Exited && run.exit_code == 0 => true,
-            run => {
-                self.start(Role::Init, container, run.as_ref());
+            Some(instance) if instance.state == RuntimeState::Exited && instance.exit_code == 0 => {
+                true
+            }
+            instance => {
+                self.plan_start(ContainerType::Init, container, instance.as_ref());
                 false
             }
         }
     }
 
-    /// Keeps a container running; true when it runs and has started.
-    fn keep(&mut self, role: Role, container: &ContainerSpec) -> bool {
-        let run = self.here(&container.name).cloned();
-        let Some(run) = run.filter(|run| run.state == State::Running) else {
-            let run = self.here(&container.name).cloned();
-            self.start(role, container, run.as_ref());
+    /// Keeps a container running. Returns `true` if it is running and has passed its startup probe.
+    fn plan_running_container(
+        &mut self,
+        container_type: ContainerType,
+        container: &ContainerSpec,
+    ) -> bool {
+        let instance = self.current_instance(&container.name).cloned();
+        let Some(instance) = instance.filter(|instance| instance.state == RuntimeState::Running)
+        else {
+            let instance = self.current_instance(&container.name).cloned();
+            self.plan_start(container_type, container, instance.as_ref());
             return false;
         };
-        let verdicts = self.local.probes.get(&run.id).cloned().unwrap_or_default();
-        let resize = resize(self.spec, container, &run);
-        if resize == Some(Resize::InPlace) {
-            let (id, name) = (run.id.clone(), run.name.clone());
-            self.resizes.push(Step::Resize { id, name });
+
+        let probe_results = self.pod_state.probes.get(&instance.id).cloned().unwrap_or_default();
+        let resize = resize_method(self.spec, container, &instance);
+        if resize == Some(ResizeMethod::InPlace) {
+            let id = instance.id.clone();
+            let name = instance.name.clone();
+            self.resizes.push(PodAction::Resize { id, name });
         }
-        let why = if run.fingerprint != fingerprint(container) {
-            Some(Why::Changed)
-        } else if resize == Some(Resize::Restart) {
-            Some(Why::Resized)
-        } else if verdicts.started == Some(false) {
-            Some(Why::Startup)
-        } else if verdicts.alive == Some(false) {
-            Some(Why::Liveness)
+
+        let reason = if instance.spec_hash != container_spec_hash(container) {
+            Some(KillReason::Changed)
+        } else if resize == Some(ResizeMethod::Restart) {
+            Some(KillReason::Resized)
+        } else if probe_results.started == Some(false) {
+            Some(KillReason::Startup)
+        } else if probe_results.alive == Some(false) {
+            Some(KillReason::Liveness)
         } else {
             None
         };
-        if let Some(why) = why {
-            let probe = match why {
-                Why::Startup => container.startup_probe.as_ref(),
+
+        if let Some(reason) = reason {
+            let probe = match reason {
+                KillReason::Startup => container.startup_probe.as_ref(),
                 _ => container.liveness_probe.as_ref(),
             };
-            let own = probe.and_then(|p| p.termination_grace_period_seconds);
-            let grace = own.filter(|_| matches!(why, Why::Startup | Why::Liveness));
-            let grace = grace.unwrap_or_else(|| grace_s(self.spec));
-            stop(&run, grace, why, self.local, self.now, self.outcome);
+
+            let probe_grace = probe.and_then(|p| p.termination_grace_period_seconds);
+            let grace = probe_grace
+                .filter(|_| matches!(reason, KillReason::Startup | KillReason::Liveness));
+            let grace = grace.unwrap_or_else(|| termination_grace_seconds(self.spec));
+            plan_stop(&instance, grace, reason, self.pod_state, self.now, self.actions);
             return false;
         }
-        container.startup_probe.is_none() || verdicts.started == Some(true)
+
+        container.startup_probe.is_none() || probe_results.started == Some(true)
     }
 
-    /// Starts a container, unless it must not be or must wait.
-    fn start(&mut self, role: Role, container: &ContainerSpec, run: Option<&Container>) {
-        let latest = self.seen.latest(&container.name);
-        // Or two might share its volumes.
-        if let Some(run) = latest.filter(|run| run.state == State::Unknown) {
-            return stop(run, grace_s(self.spec), Why::Sandbox, self.local, self.now, self.outcome);
+    /// Starts a container, unless its restart policy or a backoff prevents it.
+    fn plan_start(
+        &mut self,
+        container_type: ContainerType,
+        container: &ContainerSpec,
+        instance: Option<&RuntimeContainer>,
+    ) {
+        let latest = self.runtime_pod.latest(&container.name);
+
+        // Stop an instance in an unknown state first, or two instances might share its volumes.
+        if let Some(instance) = latest.filter(|instance| instance.state == RuntimeState::Unknown) {
+            return plan_stop(
+                instance,
+                termination_grace_seconds(self.spec),
+                KillReason::Sandbox,
+                self.pod_state,
+                self.now,
+                self.actions,
+            );
         }
-        // An app's work stays done in a new sandbox, unless it was cut short for that.
-        let earlier = latest.filter(|run| {
-            role == Role::App && self.anew.counts(run) && run.stopped_for != Some(Why::Sandbox)
+
+        // A completed container is not rerun in a new sandbox, unless it was stopped to replace the
+        // sandbox.
+        let earlier = latest.filter(|instance| {
+            container_type == ContainerType::App
+                && self.pod_restart.is_current(instance)
+                && instance.stop_reason != Some(KillReason::Sandbox)
         });
-        if let Some(run) = run.or(earlier).filter(|run| run.state == State::Exited)
-            && !restarts(self.spec, role, container, run)
+
+        if let Some(instance) =
+            instance.or(earlier).filter(|instance| instance.state == RuntimeState::Exited)
+            && !should_restart(self.spec, container_type, container, instance)
         {
             return;
         }
-        let held = self.local.not_before.get(&container.name);
-        if let Some(wait) = held.map(|at| at.duration_since(self.now)).filter(is_wait) {
-            return self.outcome.soonest(wait);
+
+        let retry_at = self.pod_state.retry_at.get(&container.name);
+        if let Some(wait) = retry_at.map(|at| at.duration_since(self.now)).filter(is_valid_wait) {
+            return self.actions.resync_within(wait);
         }
-        let cause = self.anew.cause.filter(|cause| cause.name == container.name);
-        let crashed = run.or(cause).and_then(|run| run.finished_at);
-        let backoff = self.local.backoff.get(&container.name);
-        if let Some(wait) = backoff.zip(crashed).and_then(|(b, at)| b.left(at, self.now)) {
-            return self.outcome.soonest(wait);
+
+        let cause = self.pod_restart.trigger.filter(|cause| cause.name == container.name);
+        let last_exit = instance.or(cause).and_then(|instance| instance.finished_at);
+        let backoff = self.pod_state.backoff.get(&container.name);
+
+        if let Some(wait) = backoff.zip(last_exit).and_then(|(b, at)| b.remaining(at, self.now)) {
+            return self.actions.resync_within(wait);
         }
-        // What was made but never started is no run. It is made again, as it may lack what is added before a start.
-        let unstarted = latest.filter(|run| run.state == State::Created);
-        self.outcome
-            .steps
-            .extend(unstarted.map(|run| Step::RemoveContainer { id: run.id.clone() }));
-        self.outcome.steps.push(Step::Start {
+
+        // An instance that was created but never started is not a restart. Recreate it, because it
+        // may lack the edits made just before starting.
+        let unstarted = latest.filter(|instance| instance.state == RuntimeState::Created);
+        self.actions.steps.extend(
+            unstarted.map(|instance| PodAction::RemoveContainer { id: instance.id.clone() }),
+        );
+
+        self.actions.steps.push(PodAction::Start {
             name: container.name.clone(),
-            attempt: latest.map_or(0, |run| run.attempt.saturating_add(unstarted.is_none().into())),
-            crashed,
+            attempt: latest
+                .map_or(0, |instance| instance.attempt.saturating_add(unstarted.is_none().into())),
+            last_exit,
             sandbox: self.sandbox.id.clone(),
         });
     }
@@ -474,7 +615,7 @@ mod tests {
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 
     use super::*;
-    use crate::pod::probe_results::Verdicts;
+    use crate::pod::probe_results::ProbeResults;
 
     fn at(second: i64) -> Timestamp {
         Timestamp::from_second(1_000_000 + second).unwrap()
@@ -489,6 +630,7 @@ mod tests {
             let policy = name.starts_with("side").then(|| "Always".to_owned());
             ContainerSpec { restart_policy: policy, ..spec(name) }
         });
+
         Pod {
             metadata: ObjectMeta { name: Some("p".into()), ..Default::default() },
             spec: Some(PodSpec {
@@ -501,8 +643,13 @@ mod tests {
         }
     }
 
-    fn run(name: &str, state: State, exit_code: i32, attempt: u32) -> Container {
-        Container {
+    fn new_instance(
+        name: &str,
+        state: RuntimeState,
+        exit_code: i32,
+        attempt: u32,
+    ) -> RuntimeContainer {
+        RuntimeContainer {
             id: format!("{name}-{attempt}"),
             name: name.into(),
             sandbox_id: "s".into(),
@@ -510,16 +657,16 @@ mod tests {
             state,
             created_at: at(0),
             started_at: Some(at(0)),
-            finished_at: (state == State::Exited).then(|| at(10)),
+            finished_at: (state == RuntimeState::Exited).then(|| at(10)),
             exit_code,
             reason: String::new(),
             message: String::new(),
             image: String::new(),
             image_id: String::new(),
-            stopped_for: None,
-            fingerprint: fingerprint(&spec(name)),
+            stop_reason: None,
+            spec_hash: container_spec_hash(&spec(name)),
             limits: String::new(),
-            grace_s: Some(30),
+            grace_period_seconds: Some(30),
             stop_signal: String::new(),
             log_path: String::new(),
             termination_file: String::new(),
@@ -528,7 +675,7 @@ mod tests {
         }
     }
 
-    fn seen(runs: Vec<Container>) -> RuntimePod {
+    fn runtime_pod_with(instances: Vec<RuntimeContainer>) -> RuntimePod {
         let sandbox = Sandbox {
             id: "s".into(),
             attempt: 0,
@@ -536,28 +683,31 @@ mod tests {
             created_at: at(0),
             ips: vec!["10.0.0.2".into()],
         };
-        RuntimePod { sandboxes: vec![sandbox], containers: runs, ..Default::default() }
+        RuntimePod { sandboxes: vec![sandbox], containers: instances, ..Default::default() }
     }
 
-    /// The steps in a line of text.
-    fn steps(pod: &Pod, seen: &RuntimePod, local: &Local) -> String {
-        let steps = sync(pod, seen, local, at(20)).steps;
+    /// Formats the computed steps as one line.
+    fn steps(pod: &Pod, runtime_pod: &RuntimePod, pod_state: &PodState) -> String {
+        let steps = compute_pod_actions(pod, runtime_pod, pod_state, at(20)).steps;
         let text = steps.iter().map(|step| match step {
-            Step::CreateSandbox { attempt } => format!("sandbox {attempt}"),
-            Step::StopSandbox { id } => format!("stop-sandbox {id}"),
-            Step::RemoveSandbox { id } => format!("remove-sandbox {id}"),
-            Step::Start { name, attempt, .. } => format!("start {name} {attempt}"),
-            Step::Stop { id, grace_s, why, .. } => format!("stop {id} {grace_s}s {why:?}"),
-            Step::Resize { id, .. } => format!("resize {id}"),
-            Step::RemoveContainer { id } => format!("remove {id}"),
-            Step::Finish => "finish".to_owned(),
-            Step::Forget => "forget".to_owned(),
+            PodAction::CreateSandbox { attempt } => format!("sandbox {attempt}"),
+            PodAction::StopSandbox { id } => format!("stop-sandbox {id}"),
+            PodAction::RemoveSandbox { id } => format!("remove-sandbox {id}"),
+            PodAction::Start { name, attempt, .. } => format!("start {name} {attempt}"),
+            PodAction::Stop { id, grace_seconds, reason, .. } => {
+                format!("stop {id} {grace_seconds}s {reason:?}")
+            }
+            PodAction::Resize { id, .. } => format!("resize {id}"),
+            PodAction::RemoveContainer { id } => format!("remove {id}"),
+            PodAction::FinishDeletion => "finish".to_owned(),
+            PodAction::ForgetOrphan => "forget".to_owned(),
         });
+
         text.collect::<Vec<_>>().join(", ")
     }
 
     #[test]
-    fn a_container_that_was_added_runs_once() {
+    fn ephemeral_container_runs_once() {
         use k8s_openapi::api::core::v1::EphemeralContainer;
         let mut pod = pod(&["a"], &["x"], "Always");
         let added = EphemeralContainer {
@@ -566,177 +716,234 @@ mod tests {
             ..Default::default()
         };
         pod.spec.as_mut().unwrap().ephemeral_containers = Some(vec![added]);
-        let local = Local::default();
-        // It waits for nobody, and nobody for it.
-        assert_eq!(steps(&pod, &seen(Vec::new()), &local), "start look 0, start a 0");
-        for (state, code) in [(State::Running, 0), (State::Exited, 0), (State::Exited, 1)] {
-            let runs = vec![run("look", state, code, 0), run("x", State::Running, 0, 0)];
-            assert_eq!(steps(&pod, &seen(runs), &local), "");
+
+        let pod_state = PodState::default();
+
+        // An ephemeral container and the other containers do not wait for each other.
+        assert_eq!(
+            steps(&pod, &runtime_pod_with(Vec::new()), &pod_state),
+            "start look 0, start a 0"
+        );
+
+        for (state, code) in
+            [(RuntimeState::Running, 0), (RuntimeState::Exited, 0), (RuntimeState::Exited, 1)]
+        {
+            let instances = vec![
+                new_instance("look", state, code, 0),
+                new_instance("x", RuntimeState::Running, 0, 0),
+            ];
+            assert_eq!(steps(&pod, &runtime_pod_with(instances), &pod_state), "");
         }
     }
 
     #[test]
-    fn a_pod_comes_up_in_order() {
-        use State::{Exited, Running};
+    fn containers_start_in_order() {
+        use RuntimeState::{Exited, Running};
         let pod = pod(&["a", "side", "b"], &["x", "y"], "Always");
-        let local = Local::default();
-        assert_eq!(steps(&pod, &RuntimePod::default(), &local), "sandbox 0");
-        let mut runs = Vec::new();
-        assert_eq!(steps(&pod, &seen(runs.clone()), &local), "start a 0");
-        runs.push(run("a", Running, 0, 0));
-        assert_eq!(steps(&pod, &seen(runs.clone()), &local), "");
-        runs[0] = run("a", Exited, 0, 0);
-        assert_eq!(steps(&pod, &seen(runs.clone()), &local), "start side 0");
-        runs.push(run("side", Running, 0, 0));
-        assert_eq!(steps(&pod, &seen(runs.clone()), &local), "start b 0");
-        runs.push(run("b", Exited, 0, 0));
-        assert_eq!(steps(&pod, &seen(runs.clone()), &local), "start x 0, start y 0");
-        runs.extend([run("x", Running, 0, 0), run("y", Running, 0, 0)]);
-        assert_eq!(steps(&pod, &seen(runs.clone()), &local), "");
-        runs[1] = run("side", Exited, 1, 0);
-        assert_eq!(steps(&pod, &seen(runs), &local), "start side 1");
+        let pod_state = PodState::default();
+        assert_eq!(steps(&pod, &RuntimePod::default(), &pod_state), "sandbox 0");
+
+        let mut instances = Vec::new();
+        assert_eq!(steps(&pod, &runtime_pod_with(instances.clone()), &pod_state), "start a 0");
+        instances.push(new_instance("a", Running, 0, 0));
+        assert_eq!(steps(&pod, &runtime_pod_with(instances.clone()), &pod_state), "");
+        instances[0] = new_instance("a", Exited, 0, 0);
+        assert_eq!(steps(&pod, &runtime_pod_with(instances.clone()), &pod_state), "start side 0");
+        instances.push(new_instance("side", Running, 0, 0));
+        assert_eq!(steps(&pod, &runtime_pod_with(instances.clone()), &pod_state), "start b 0");
+        instances.push(new_instance("b", Exited, 0, 0));
+
+        assert_eq!(
+            steps(&pod, &runtime_pod_with(instances.clone()), &pod_state),
+            "start x 0, start y 0"
+        );
+
+        instances.extend([new_instance("x", Running, 0, 0), new_instance("y", Running, 0, 0)]);
+        assert_eq!(steps(&pod, &runtime_pod_with(instances.clone()), &pod_state), "");
+        instances[1] = new_instance("side", Exited, 1, 0);
+        assert_eq!(steps(&pod, &runtime_pod_with(instances), &pod_state), "start side 1");
     }
 
     #[test]
-    fn what_ends_is_restarted_by_policy() {
-        let exited = |code| seen(vec![run("x", State::Exited, code, 3)]);
-        let local = Local::default();
-        assert_eq!(steps(&pod(&[], &["x"], "Always"), &exited(0), &local), "start x 4");
-        assert_eq!(steps(&pod(&[], &["x"], "OnFailure"), &exited(1), &local), "start x 4");
+    fn exited_container_follows_restart_policy() {
+        let exited =
+            |code| runtime_pod_with(vec![new_instance("x", RuntimeState::Exited, code, 3)]);
+        let pod_state = PodState::default();
+        assert_eq!(steps(&pod(&[], &["x"], "Always"), &exited(0), &pod_state), "start x 4");
+        assert_eq!(steps(&pod(&[], &["x"], "OnFailure"), &exited(1), &pod_state), "start x 4");
+
         let over = "stop-sandbox s";
-        assert_eq!(steps(&pod(&[], &["x"], "OnFailure"), &exited(0), &local), over);
-        assert_eq!(steps(&pod(&[], &["x"], "Never"), &exited(1), &local), over);
+        assert_eq!(steps(&pod(&[], &["x"], "OnFailure"), &exited(0), &pod_state), over);
+        assert_eq!(steps(&pod(&[], &["x"], "Never"), &exited(1), &pod_state), over);
     }
 
     #[test]
-    fn a_crashing_container_waits() {
+    fn crashing_container_waits_for_backoff() {
         let pod = pod(&[], &["x"], "Always");
-        let mut local = Local::default();
-        local.backoff.entry("x".into()).or_default().restarted(at(5), at(5));
-        let runs = seen(vec![run("x", State::Exited, 1, 1)]);
-        let outcome = sync(&pod, &runs, &local, at(12));
-        assert!(outcome.steps.is_empty());
-        assert_eq!(outcome.look_again, Some(SignedDuration::from_secs(8)));
-        assert_eq!(steps(&pod, &runs, &local), "start x 2");
+        let mut pod_state = PodState::default();
+        pod_state.backoff.entry("x".into()).or_default().record_restart(at(5), at(5));
+
+        let instances = runtime_pod_with(vec![new_instance("x", RuntimeState::Exited, 1, 1)]);
+        let actions = compute_pod_actions(&pod, &instances, &pod_state, at(12));
+        assert!(actions.steps.is_empty());
+        assert_eq!(actions.resync_after, Some(SignedDuration::from_secs(8)));
+        assert_eq!(steps(&pod, &instances, &pod_state), "start x 2");
     }
 
     #[test]
-    fn a_deleted_pod_winds_down_sidecars_last() {
+    fn deleted_pod_stops_sidecars_last() {
         let mut pod = pod(&["side1", "side2"], &["x"], "Always");
         pod.metadata.deletion_timestamp = Some(Time(at(50)));
-        let mut local = Local::default();
-        let running = |name| run(name, State::Running, 0, 0);
-        let mut runs = vec![running("x"), running("side1"), running("side2")];
-        assert_eq!(steps(&pod, &seen(runs.clone()), &local), "stop x-0 30s Ending");
-        local.stopping.insert("x-0".into(), at(20));
-        assert_eq!(steps(&pod, &seen(runs.clone()), &local), "");
-        runs[0] = run("x", State::Exited, 0, 0);
-        assert_eq!(steps(&pod, &seen(runs.clone()), &local), "stop side2-0 30s Ending");
-        runs[2] = run("side2", State::Exited, 0, 0);
-        assert_eq!(steps(&pod, &seen(runs.clone()), &local), "stop side1-0 30s Ending");
-        runs[1] = run("side1", State::Exited, 0, 0);
-        let mut all = seen(runs);
-        assert_eq!(steps(&pod, &all, &local), "stop-sandbox s");
+
+        let mut pod_state = PodState::default();
+        let running = |name| new_instance(name, RuntimeState::Running, 0, 0);
+        let mut instances = vec![running("x"), running("side1"), running("side2")];
+
+        assert_eq!(
+            steps(&pod, &runtime_pod_with(instances.clone()), &pod_state),
+            "stop x-0 30s Ending"
+        );
+
+        pod_state.stopping.insert("x-0".into(), at(20));
+        assert_eq!(steps(&pod, &runtime_pod_with(instances.clone()), &pod_state), "");
+        instances[0] = new_instance("x", RuntimeState::Exited, 0, 0);
+
+        assert_eq!(
+            steps(&pod, &runtime_pod_with(instances.clone()), &pod_state),
+            "stop side2-0 30s Ending"
+        );
+
+        instances[2] = new_instance("side2", RuntimeState::Exited, 0, 0);
+        assert_eq!(
+            steps(&pod, &runtime_pod_with(instances.clone()), &pod_state),
+            "stop side1-0 30s Ending"
+        );
+
+        instances[1] = new_instance("side1", RuntimeState::Exited, 0, 0);
+        let mut all = runtime_pod_with(instances);
+        assert_eq!(steps(&pod, &all, &pod_state), "stop-sandbox s");
         all.sandboxes[0].ready = false;
-        assert_eq!(steps(&pod, &all, &local), "finish");
+        assert_eq!(steps(&pod, &all, &pod_state), "finish");
     }
 
     #[test]
-    fn a_shorter_grace_brings_the_end_forward() {
+    fn shorter_grace_period_reissues_stop() {
         let mut pod = pod(&[], &["x"], "Always");
-        let runs = seen(vec![run("x", State::Running, 0, 0)]);
-        let mut local = Local::default();
-        local.stopping.insert("x-0".into(), at(50));
+        let instances = runtime_pod_with(vec![new_instance("x", RuntimeState::Running, 0, 0)]);
+        let mut pod_state = PodState::default();
+        pod_state.stopping.insert("x-0".into(), at(50));
         pod.metadata.deletion_timestamp = Some(Time(at(50)));
-        assert_eq!(steps(&pod, &runs, &local), "");
+        assert_eq!(steps(&pod, &instances, &pod_state), "");
         pod.metadata.deletion_timestamp = Some(Time(at(22)));
-        assert_eq!(steps(&pod, &runs, &local), "stop x-0 2s Ending");
+        assert_eq!(steps(&pod, &instances, &pod_state), "stop x-0 2s Ending");
     }
 
     #[test]
-    fn a_container_has_rules_of_its_own_for_its_end() {
+    fn container_restart_rules_override_pod_policy() {
         let mut pod = pod(&[], &["x", "y"], "Never");
         let codes = serde_json::json!([{"action": "Restart", "exitCodes": {"operator": "In", "values": [42]}}]);
         let x = &mut pod.spec.as_mut().unwrap().containers[0];
         x.restart_policy_rules = serde_json::from_value(codes).unwrap();
-        let local = Local::default();
-        let ended =
-            |code| seen(vec![run("x", State::Exited, code, 0), run("y", State::Exited, 0, 0)]);
-        assert_eq!(steps(&pod, &ended(42), &local), "start x 1");
-        assert_eq!(steps(&pod, &ended(1), &local), "stop-sandbox s");
+
+        let pod_state = PodState::default();
+        let ended = |code| {
+            runtime_pod_with(vec![
+                new_instance("x", RuntimeState::Exited, code, 0),
+                new_instance("y", RuntimeState::Exited, 0, 0),
+            ])
+        };
+        assert_eq!(steps(&pod, &ended(42), &pod_state), "start x 1");
+        assert_eq!(steps(&pod, &ended(1), &pod_state), "stop-sandbox s");
         pod.spec.as_mut().unwrap().containers[0].restart_policy = Some("OnFailure".into());
-        assert_eq!(steps(&pod, &ended(1), &local), "start x 1");
+        assert_eq!(steps(&pod, &ended(1), &pod_state), "start x 1");
     }
 
     #[test]
-    fn other_resources_come_in_place_or_by_a_restart() {
+    fn resize_follows_resize_policy() {
         let mut pod = pod(&[], &["x"], "Always");
         let resources = serde_json::json!({"limits": {"cpu": "1"}});
         let x = &mut pod.spec.as_mut().unwrap().containers[0];
         x.resources = serde_json::from_value(resources).unwrap();
-        let mut x = run("x", State::Running, 0, 0);
-        x.limits = limits(pod.spec.as_ref().unwrap(), &spec("x"), 0).text();
-        let runs = seen(vec![x]);
-        let local = Local::default();
-        assert_eq!(steps(&pod, &runs, &local), "resize x-0");
+
+        let mut x = new_instance("x", RuntimeState::Running, 0, 0);
+        x.limits = container_limits(pod.spec.as_ref().unwrap(), &spec("x"), 0).resize_key();
+
+        let instances = runtime_pod_with(vec![x]);
+        let pod_state = PodState::default();
+        assert_eq!(steps(&pod, &instances, &pod_state), "resize x-0");
+
         let policy =
             serde_json::json!([{"resourceName": "cpu", "restartPolicy": "RestartContainer"}]);
         let x = &mut pod.spec.as_mut().unwrap().containers[0];
         x.resize_policy = serde_json::from_value(policy).unwrap();
-        assert_eq!(steps(&pod, &runs, &local), "stop x-0 30s Resized");
+        assert_eq!(steps(&pod, &instances, &pod_state), "stop x-0 30s Resized");
     }
 
     #[test]
-    fn a_failed_liveness_probe_stops_with_the_probes_grace() {
+    fn liveness_failure_uses_probe_grace_period() {
         let mut pod = pod(&[], &["x"], "Always");
         let probe = Probe { termination_grace_period_seconds: Some(5), ..Default::default() };
         pod.spec.as_mut().unwrap().containers[0].liveness_probe = Some(probe);
-        let mut local = Local::default();
-        local.probes.insert("x-0".into(), Verdicts { alive: Some(false), ..Default::default() });
-        let runs = seen(vec![run("x", State::Running, 0, 0)]);
-        assert_eq!(steps(&pod, &runs, &local), "stop x-0 5s Liveness");
+
+        let mut pod_state = PodState::default();
+        pod_state
+            .probes
+            .insert("x-0".into(), ProbeResults { alive: Some(false), ..Default::default() });
+
+        let instances = runtime_pod_with(vec![new_instance("x", RuntimeState::Running, 0, 0)]);
+        assert_eq!(steps(&pod, &instances, &pod_state), "stop x-0 5s Liveness");
     }
 
     #[test]
-    fn a_lost_sandbox_is_replaced_and_old_runs_go() {
+    fn dead_sandbox_is_replaced_and_old_instances_removed() {
         let pod = pod(&[], &["x"], "Always");
-        let mut lost = seen(vec![run("x", State::Exited, 137, 0)]);
+        let mut lost = runtime_pod_with(vec![new_instance("x", RuntimeState::Exited, 137, 0)]);
         lost.sandboxes[0].ready = false;
-        assert_eq!(steps(&pod, &lost, &Local::default()), "stop-sandbox s, sandbox 1");
-        let exited = |attempt| run("x", State::Exited, 1, attempt);
-        let many = seen(vec![run("x", State::Running, 0, 3), exited(2), exited(1), exited(0)]);
-        assert_eq!(steps(&pod, &many, &Local::default()), "remove x-1, remove x-0");
+        assert_eq!(steps(&pod, &lost, &PodState::default()), "stop-sandbox s, sandbox 1");
+
+        let exited = |attempt| new_instance("x", RuntimeState::Exited, 1, attempt);
+        let many = runtime_pod_with(vec![
+            new_instance("x", RuntimeState::Running, 0, 3),
+            exited(2),
+            exited(1),
+            exited(0),
+        ]);
+        assert_eq!(steps(&pod, &many, &PodState::default()), "remove x-1, remove x-0");
     }
 
     #[test]
-    fn a_run_of_which_nothing_is_known_is_stopped_before_the_next() {
-        let (pod, runs) = (pod(&[], &["x"], "Always"), seen(vec![run("x", State::Unknown, 0, 0)]));
-        assert!(steps(&pod, &runs, &Local::default()).starts_with("stop x-0"));
+    fn unknown_container_is_stopped_before_restart() {
+        let pod = pod(&[], &["x"], "Always");
+        let instances = runtime_pod_with(vec![new_instance("x", RuntimeState::Unknown, 0, 0)]);
+        assert!(steps(&pod, &instances, &PodState::default()).starts_with("stop x-0"));
     }
 
     #[test]
-    fn an_evicted_pod_leaves_nothing_on_the_disk() {
+    fn evicted_pod_containers_are_removed() {
         let mut pod = pod(&[], &["x"], "Always");
         pod.status = serde_json::from_str(r#"{"phase": "Failed", "reason": "Evicted"}"#).unwrap();
-        let mut runs = seen(vec![run("x", State::Exited, 137, 0)]);
-        runs.sandboxes[0].ready = false;
-        assert_eq!(steps(&pod, &runs, &Local::default()), "remove x-0");
+        let mut instances = runtime_pod_with(vec![new_instance("x", RuntimeState::Exited, 137, 0)]);
+        instances.sandboxes[0].ready = false;
+        assert_eq!(steps(&pod, &instances, &PodState::default()), "remove x-0");
     }
 
     #[test]
-    fn a_rule_begins_the_whole_pod_anew() {
+    fn restart_all_containers_rule_restarts_pod() {
         let mut pod = pod(&["a", "side"], &["x"], "Never");
         let rules = serde_json::json!([{"action": "RestartAllContainers", "exitCodes": {"operator": "NotIn", "values": [0]}}]);
         let init = pod.spec.as_mut().unwrap().init_containers.as_mut().unwrap();
         init[1].restart_policy_rules = serde_json::from_value(rules).unwrap();
-        let mut runs = seen(Vec::new());
-        // Each second a container is started or ends with a code, and something follows.
-        let story = [
+
+        let mut instances = runtime_pod_with(Vec::new());
+
+        // Each second, one container starts or exits with a code. The last column has the expected
+        // steps.
+        let timeline = [
             ("a", None, ""),
             ("a", Some(0), "start side 0"),
             ("side", None, "start x 0"),
             ("x", None, ""),
-            ("side", Some(1), "stop x-0 0s Anew"),
+            ("side", Some(1), "stop x-0 0s RestartAll"),
             ("x", Some(137), "start a 1"),
             ("a", None, ""),
             ("a", Some(0), "start side 1"),
@@ -745,45 +952,64 @@ mod tests {
             ("x", Some(0), "stop side-1 30s Ending"),
             ("side", Some(143), "stop-sandbox s"),
         ];
-        for ((name, end, next), second) in story.into_iter().zip(0..) {
-            match (end, runs.containers.iter_mut().find(|run| run.name == name)) {
-                (Some(code), Some(run)) => {
-                    (run.state, run.exit_code, run.finished_at) =
-                        (State::Exited, code, Some(at(second)))
+
+        for ((name, exit_code, next), second) in timeline.into_iter().zip(0..) {
+            match (
+                exit_code,
+                instances.containers.iter_mut().find(|instance| instance.name == name),
+            ) {
+                (Some(code), Some(instance)) => {
+                    (instance.state, instance.exit_code, instance.finished_at) =
+                        (RuntimeState::Exited, code, Some(at(second)))
                 }
                 (_, last) => {
-                    let new = run(name, State::Running, 0, last.map_or(0, |run| run.attempt + 1));
-                    runs.containers.insert(0, Container { created_at: at(second), ..new });
+                    let new = new_instance(
+                        name,
+                        RuntimeState::Running,
+                        0,
+                        last.map_or(0, |instance| instance.attempt + 1),
+                    );
+
+                    instances
+                        .containers
+                        .insert(0, RuntimeContainer { created_at: at(second), ..new });
                 }
             }
-            assert_eq!(steps(&pod, &runs, &Local::default()), next, "second {second}");
+
+            assert_eq!(steps(&pod, &instances, &PodState::default()), next, "second {second}");
         }
     }
 
     #[test]
-    fn what_has_succeeded_is_not_repeated_in_a_new_sandbox() {
-        let mut runs = seen(vec![run("x", State::Exited, 0, 0), run("y", State::Exited, 137, 0)]);
-        runs.sandboxes[0].id = "new".into();
+    fn succeeded_container_is_not_rerun_in_new_sandbox() {
+        let mut instances = runtime_pod_with(vec![
+            new_instance("x", RuntimeState::Exited, 0, 0),
+            new_instance("y", RuntimeState::Exited, 137, 0),
+        ]);
+        instances.sandboxes[0].id = "new".into();
+
         let pod = pod(&[], &["x", "y"], "OnFailure");
-        assert_eq!(steps(&pod, &runs, &Local::default()), "start y 1");
+        assert_eq!(steps(&pod, &instances, &PodState::default()), "start y 1");
     }
 
     #[test]
-    fn a_start_that_was_cut_short_is_no_restart() {
-        let made = seen(vec![run("x", State::Created, 0, 0)]);
+    fn interrupted_start_does_not_count_as_restart() {
+        let created = runtime_pod_with(vec![new_instance("x", RuntimeState::Created, 0, 0)]);
         assert_eq!(
-            steps(&pod(&[], &["x"], "Never"), &made, &Local::default()),
+            steps(&pod(&[], &["x"], "Never"), &created, &PodState::default()),
             "remove x-0, start x 0"
         );
     }
 
     #[test]
-    fn a_clock_that_is_set_back_prolongs_no_back_off() {
-        let mut local = Local::default();
-        local.backoff.entry("x".into()).or_default().restarted(at(5), at(5));
-        local.not_before.insert("x".into(), at(15));
-        let runs = seen(vec![run("x", State::Exited, 1, 1)]);
-        let outcome = sync(&pod(&[], &["x"], "Always"), &runs, &local, at(-86_400));
-        assert!(matches!(outcome.steps[..], [Step::Start { .. }]), "{outcome:?}");
+    fn clock_going_backwards_does_not_extend_backoff() {
+        let mut pod_state = PodState::default();
+        pod_state.backoff.entry("x".into()).or_default().record_restart(at(5), at(5));
+        pod_state.retry_at.insert("x".into(), at(15));
+
+        let instances = runtime_pod_with(vec![new_instance("x", RuntimeState::Exited, 1, 1)]);
+        let actions =
+            compute_pod_actions(&pod(&[], &["x"], "Always"), &instances, &pod_state, at(-86_400));
+        assert!(matches!(actions.steps[..], [PodAction::Start { .. }]), "{actions:?}");
     }
 }

@@ -1,4 +1,7 @@
-//! What a pod gets of the node: whether it is taken at all, its cgroup, and other resources while it runs.
+//! A pod worker's resource handling: admission, preemption, the pod and QoS cgroups, and in-place
+//! resize.
+//!
+//! Upstream: `pkg/kubelet/allocation` and `pkg/kubelet/cm/qos_container_manager_linux.go`.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -6,284 +9,344 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, Pod};
 
-use super::{Shared, Worker, find};
+use super::{AgentState, PodWorker, find_container};
 use crate::eviction::Eviction;
-use crate::host::cgroup::{self, Limits};
+use crate::host::cgroup::{self, CgroupLimits};
 use crate::pod::admission::{
-    admit, admit_resize, as_given, endures, holds, requests, shortages, suits,
+    admit, admit_resize, admit_under_pressure, check_predicates, insufficient_resources, is_active,
+    standard_requests, with_allocated_resources,
 };
 use crate::pod::eviction::is_critical;
-use crate::pod::preemption::{self, victims};
-use crate::pod::resources::{Qos, qos};
-use crate::pod::status::resize_text;
+use crate::pod::preemption::{self, select_victims};
+use crate::pod::resources::{QosClass, qos_class};
+use crate::pod::status::resize_event_message;
 use crate::pod::{RuntimePod, resources, uid};
 use crate::runtime::Error;
 
-/// For so long the runtime may still make a sandbox for whom nobody waits any more.
-const LATE: Duration = Duration::from_secs(200);
+/// How long the runtime may still complete an abandoned request to create a sandbox.
+const LATE_SANDBOX_WINDOW: Duration = Duration::from_secs(200);
 
-impl Shared {
-    /// Tells a pod that it must go.
+impl AgentState {
+    /// Sends an eviction to the pod's worker.
     pub(crate) fn evict(&self, eviction: Eviction) {
         let inbox = self.inboxes.lock().get(&eviction.uid).cloned();
         if let Some(inbox) = inbox {
-            *inbox.evicted.lock() = Some(eviction);
-            inbox.evicting.notify_one();
+            *inbox.eviction.lock() = Some(eviction);
+            inbox.eviction_signal.notify_one();
             inbox.wake.notify_one();
         }
     }
 
-    /// Has pods say that their devices are well again, or not any more, and try again when a plugin has joined that they may
-    /// have waited for; until shutdown.
+    /// Wakes the affected workers when device health changes, and all workers when a plugin
+    /// registers. Runs until shutdown.
     ///
     /// # Errors
-    /// Never; the form is that of a part.
-    pub(crate) async fn tell_of_plugins(self: Arc<Self>) -> anyhow::Result<()> {
+    /// Never. The `Result` is required by the task supervisor.
+    pub(crate) async fn notify_workers_of_plugin_changes(self: Arc<Self>) -> anyhow::Result<()> {
         loop {
-            let joined = tokio::select! {
+            let plugin_registered = tokio::select! {
                 () = self.ctx.shutdown.cancelled() => return Ok(()),
-                () = self.devices.heard.notified() => false,
-                () = self.volumes.joined() => true,
+                () = self.devices.health_changed.notified() => false,
+                () = self.volumes.wait_for_plugin() => true,
             };
-            let concerned = self.pins.pods();
+
+            let pods_with_devices = self.assignments.pod_uids();
             let inboxes = self.inboxes.lock();
-            let told = inboxes.iter().filter(|(uid, _)| joined || concerned.contains(*uid));
-            told.for_each(|(_, inbox)| inbox.wake.notify_one());
+            let affected = inboxes
+                .iter()
+                .filter(|(uid, _)| plugin_registered || pods_with_devices.contains(*uid));
+            affected.for_each(|(_, inbox)| inbox.wake.notify_one());
         }
     }
 
-    /// Gives each class of pods its weight: when processors are short, Burstable pods have together what they ask for, and
-    /// BestEffort ones what the others leave. Where it is so set, memory that pods ask for is spared all the way up.
+    /// Updates the QoS cgroups. Burstable pods get CPU shares for the sum of their requests, and
+    /// BestEffort pods the minimum. With memory QoS, memory protection is set on the parent cgroups
+    /// too.
     ///
     /// # Errors
-    /// When the kernel refuses.
-    pub(crate) fn weigh(&self) -> std::io::Result<()> {
+    /// If the kernel rejects a setting.
+    pub(crate) fn update_qos_cgroups(&self) -> std::io::Result<()> {
         if !self.cache.is_synced() {
             return Ok(());
         }
-        let (mut cpu_milli, mut memory) = (0_i64, [0_i64; 2]);
-        for pod in self.cache.list::<Pod>().iter().filter(|pod| holds(pod)) {
-            let class = pod.spec.as_ref().map_or(Qos::BestEffort, qos);
-            let [cpu, bytes, _] = requests(pod);
-            memory[usize::from(class == Qos::Guaranteed)] += bytes;
-            cpu_milli += if class == Qos::Burstable { cpu } else { 0 };
+
+        let mut cpu_milli = 0_i64;
+        let mut memory = [0_i64; 2];
+        for pod in self.cache.list::<Pod>().iter().filter(|pod| is_active(pod)) {
+            let class = pod.spec.as_ref().map_or(QosClass::BestEffort, qos_class);
+            let [cpu, bytes, _] = standard_requests(pod);
+            memory[usize::from(class == QosClass::Guaranteed)] += bytes;
+            cpu_milli += if class == QosClass::Burstable { cpu } else { 0 };
         }
+
         let root = &self.node.cgroup_root;
-        // Nothing is said as well: a group keeps what older settings have given it.
-        let spares = i64::from(self.node.memory_qos.reserved);
-        let [low, min] = memory.map(|bytes| Some(bytes * spares));
-        let class = |shares: i64| Limits { cpu_shares: Some(shares), ..Limits::default() };
-        let all = Limits { memory_min: min, memory_low: low, ..Limits::default() };
-        let burstable = Limits { memory_low: low, ..class(resources::cpu_shares(cpu_milli)) };
-        let weights = [all, burstable, class(resources::cpu_shares(0))];
-        let mut last = self.weights.lock();
-        if *last != Some(weights) {
-            for (path, limits) in cgroup::classes(root).iter().zip(&weights) {
-                cgroup::make(path, limits)?;
+
+        // Write zero if protection is off, because the cgroup keeps the values from an earlier
+        // configuration.
+        let protection_factor = i64::from(self.node.memory_qos.protect_requests);
+        let [low, min] = memory.map(|bytes| Some(bytes * protection_factor));
+        let class =
+            |shares: i64| CgroupLimits { cpu_shares: Some(shares), ..CgroupLimits::default() };
+        let root_limits =
+            CgroupLimits { memory_min: min, memory_low: low, ..CgroupLimits::default() };
+        let burstable = CgroupLimits { memory_low: low, ..class(resources::cpu_shares(cpu_milli)) };
+        let qos_limits = [root_limits, burstable, class(resources::cpu_shares(0))];
+        let mut last = self.qos_cgroup_limits.lock();
+
+        if *last != Some(qos_limits) {
+            for (path, limits) in cgroup::qos_class_paths(root).iter().zip(&qos_limits) {
+                cgroup::create_or_update(path, limits)?;
             }
-            *last = Some(weights);
+            *last = Some(qos_limits);
+        }
+
+        Ok(())
+    }
+
+    /// Kills the processes in a pod's cgroups and removes them.
+    pub(crate) async fn remove_pod_cgroups(&self, uid: &str) -> std::io::Result<()> {
+        for path in cgroup::pod_cgroup_paths(&self.node.cgroup_root, uid) {
+            cgroup::kill_and_remove(&path).await?;
         }
         Ok(())
     }
 
-    /// Ends and removes the cgroups of a pod.
-    pub(crate) async fn end_cgroups(&self, uid: &str) -> std::io::Result<()> {
-        for path in cgroup::of_pod(&self.node.cgroup_root, uid) {
-            cgroup::end(&path).await?;
-        }
-        Ok(())
-    }
-
-    /// Removes once more the cgroups of pods that were forgotten lately.
-    pub(crate) async fn end_late_cgroups(&self) {
+    /// Removes the cgroups of recently removed pods again, in case a late sandbox recreated them.
+    pub(crate) async fn remove_late_cgroups(&self) {
         let now = self.ctx.clock.monotonic();
         let uids: Vec<String> = {
-            let mut forgotten = self.forgotten.lock();
-            forgotten.retain(|_, at| now.saturating_sub(*at) < LATE);
-            forgotten
-                .keys()
-                .filter(|uid| !self.inboxes.lock().contains_key(*uid))
-                .cloned()
-                .collect()
+            let mut removed = self.recently_removed.lock();
+            removed.retain(|_, time| now.saturating_sub(*time) < LATE_SANDBOX_WINDOW);
+            removed.keys().filter(|uid| !self.inboxes.lock().contains_key(*uid)).cloned().collect()
         };
+
         for uid in uids {
-            if let Err(error) = self.end_cgroups(&uid).await {
-                tracing::warn!(pod = uid, %error, "a cgroup of a pod is left");
+            if let Err(error) = self.remove_pod_cgroups(&uid).await {
+                tracing::warn!(pod = uid, %error, "failed to remove pod cgroup");
             }
         }
     }
 
-    /// What the kernel is to spare of a pod's memory.
-    fn spared(&self, pod: &Pod) -> Limits {
-        let bytes = Some(requests(pod)[1]).filter(|_| self.node.memory_qos.reserved);
-        match pod.spec.as_ref().map(qos) {
-            Some(Qos::Guaranteed) => Limits { memory_min: bytes, ..Limits::default() },
-            _ => Limits { memory_low: bytes, ..Limits::default() },
+    /// Returns the memory protection settings for a pod's cgroup.
+    fn memory_protection(&self, pod: &Pod) -> CgroupLimits {
+        let bytes =
+            Some(standard_requests(pod)[1]).filter(|_| self.node.memory_qos.protect_requests);
+        match pod.spec.as_ref().map(qos_class) {
+            Some(QosClass::Guaranteed) => {
+                CgroupLimits { memory_min: bytes, ..CgroupLimits::default() }
+            }
+            _ => CgroupLimits { memory_low: bytes, ..CgroupLimits::default() },
         }
     }
 }
 
-fn has_begun(pod: &Pod) -> bool {
+fn has_started(pod: &Pod) -> bool {
     pod.status.as_ref().is_some_and(|status| status.start_time.is_some())
 }
 
-impl Worker {
-    /// Decides once whether the node takes the pod, and hears of evictions. False while others still make room for it.
-    pub(super) fn judge(&mut self, pod: &Pod, seen: &RuntimePod) -> bool {
-        let eviction = self.inbox.evicted.lock().take();
-        // One that is on its way may be told to hurry.
-        self.local.grace_s =
-            eviction.iter().filter_map(|e| e.grace_s).chain(self.local.grace_s).min();
-        if let Some(Eviction { reason, text, disrupted, .. }) = eviction
-            && self.local.evicted.is_none()
+impl PodWorker {
+    /// Handles pending evictions and runs admission once. Returns `false` while the decision is
+    /// pending, such as during preemption.
+    pub(super) fn admit_pod(&mut self, pod: &Pod, runtime_pod: &RuntimePod) -> bool {
+        let eviction = self.inbox.eviction.lock().take();
+
+        // A later eviction may shorten the grace period of a pod that is already terminating.
+        self.state.grace_period_seconds = eviction
+            .iter()
+            .filter_map(|e| e.grace_seconds)
+            .chain(self.state.grace_period_seconds)
+            .min();
+
+        if let Some(Eviction { reason, message: text, disrupted, .. }) = eviction
+            && self.state.evicted.is_none()
         {
-            self.tell(pod, None, "Warning", reason, text.clone());
-            self.local.evicted = Some((reason.to_owned(), text));
-            self.local.disrupted = disrupted;
+            self.record_event(pod, None, "Warning", reason, text.clone());
+            self.state.evicted = Some((reason.to_owned(), text));
+            self.state.disrupted = disrupted;
         }
-        let shared = self.shared.clone();
-        // Held while deciding, so that two new pods never both take the last place.
-        let mut admitted = shared.admitted.lock();
-        let begun = !seen.sandboxes.is_empty() || has_begun(pod);
+
+        let agent = self.agent.clone();
+
+        // Hold the lock while deciding, so that two pods cannot both take the last free resources.
+        let mut admitted = agent.admitted.lock();
+        let already_started = !runtime_pod.sandboxes.is_empty() || has_started(pod);
         if admitted.contains(&self.uid) || pod.metadata.deletion_timestamp.is_some() {
             return true;
         }
-        let others = self.others(&admitted);
-        if others.iter().any(|other| self.in_the_way.contains(uid(other)) && holds(other)) {
+
+        let others = self.other_admitted_pods(&admitted);
+        if others
+            .iter()
+            .any(|other| self.preemption_victims.contains(uid(other)) && is_active(other))
+        {
             return false;
         }
-        let node = shared.cache.get::<Node>("", &shared.node.name);
+
+        let node = agent.cache.get::<Node>("", &agent.node.name);
         let node = node.as_deref();
-        let mut verdict = if begun {
+        let mut admission = if already_started {
             Ok(())
         } else {
-            endures(pod, &shared.short.borrow())
-                .and_then(|()| admit(pod, &others, node, &shared.node))
+            admit_under_pressure(pod, &agent.pressure.borrow())
+                .and_then(|()| admit(pod, &others, node, &agent.node))
         };
-        // The scheduler may have heard of a new label before us.
-        let age = self.local.start_time.map(|at| shared.ctx.clock.now().duration_since(at));
-        if matches!(&verdict, Err((why, _)) if why == "NodeAffinity")
+
+        // The scheduler may have seen a new node label before we did, so retry for a second.
+        let age = self.state.start_time.map(|time| agent.ctx.clock.now().duration_since(time));
+        if matches!(&admission, Err((why, _)) if why == "NodeAffinity")
             && age.is_some_and(|age| age.as_secs() == 0)
         {
             return false;
         }
-        if *shared.leaving.borrow() && !begun {
+
+        if *agent.shutting_down.borrow() && !already_started {
             let text = "Pod was rejected as the node is shutting down.";
-            verdict = Err(("NodeShutdown".to_owned(), text.to_owned()));
+            admission = Err(("NodeShutdown".to_owned(), text.to_owned()));
         }
-        let is_lacking =
-            verdict.is_err() && !*shared.leaving.borrow() && suits(pod, node, &shared.node).is_ok();
-        if is_lacking && is_critical(pod) && self.local.evicted.is_none() {
-            match victims(pod, &others, &shortages(pod, &others, node, &shared.node)) {
+
+        let lacks_resources = admission.is_err()
+            && !*agent.shutting_down.borrow()
+            && check_predicates(pod, node, &agent.node).is_ok();
+
+        if lacks_resources && is_critical(pod) && self.state.evicted.is_none() {
+            match select_victims(
+                pod,
+                &others,
+                &insufficient_resources(pod, &others, node, &agent.node),
+            ) {
                 Ok(victims) => {
-                    self.in_the_way = victims.iter().map(|pod| uid(pod).to_owned()).collect();
-                    victims.iter().for_each(|pod| shared.evict(preempted(pod)));
+                    self.preemption_victims =
+                        victims.iter().map(|pod| uid(pod).to_owned()).collect();
+                    victims.iter().for_each(|pod| agent.evict(preemption_eviction(pod)));
                     return false;
                 }
                 Err(error) => {
                     let text =
                         "Unexpected error while attempting to recover from admission failure";
-                    verdict = Err(("UnexpectedAdmissionError".into(), format!("{text}: {error}")));
+                    admission =
+                        Err(("UnexpectedAdmissionError".into(), format!("{text}: {error}")));
                 }
             }
         }
-        if verdict.is_ok() && !begun {
-            verdict = shared.pins.take(pod, &shared.devices.all());
+
+        if admission.is_ok() && !already_started {
+            admission = agent.assignments.allocate(pod, &agent.devices.all_devices());
         }
-        match verdict {
+
+        match admission {
             Ok(()) => drop(admitted.insert(self.uid.clone())),
-            Err((reason, message)) if self.local.evicted.is_none() => {
-                self.tell(pod, None, "Warning", &reason, message.clone());
-                self.local.evicted = Some((reason, format!("Pod was rejected: {message}")));
-                self.local.refused = true;
+            Err((reason, message)) if self.state.evicted.is_none() => {
+                self.record_event(pod, None, "Warning", &reason, message.clone());
+                self.state.evicted = Some((reason, format!("Pod was rejected: {message}")));
+                self.state.rejected = true;
             }
             Err(_) => {}
         }
+
         true
     }
 
-    /// The other pods that the node has taken, also before the agent started.
-    fn others(&self, admitted: &HashSet<String>) -> Vec<Arc<Pod>> {
-        let pods = self.shared.cache.list::<Pod>().into_iter();
-        // A mirror counts for a static pod that is still there.
-        let is_other = |pod: &Pod| match crate::static_pods::mirrored(pod) {
-            Some(shown) => shown != self.uid && self.shared.statics.has(shown),
+    /// Returns the other admitted pods, including those admitted before the agent restarted.
+    fn other_admitted_pods(&self, admitted: &HashSet<String>) -> Vec<Arc<Pod>> {
+        let pods = self.agent.cache.list::<Pod>().into_iter();
+
+        // A mirror pod stands in for its static pod, as long as that exists.
+        let is_other = |pod: &Pod| match crate::static_pods::static_pod_uid(pod) {
+            Some(static_uid) => {
+                static_uid != self.uid && self.agent.static_pods.contains(static_uid)
+            }
             None => uid(pod) != self.uid,
         };
-        pods.filter(|pod| is_other(pod) && (has_begun(pod) || admitted.contains(uid(pod))))
+
+        pods.filter(|pod| is_other(pod) && (has_started(pod) || admitted.contains(uid(pod))))
             .collect()
     }
 
-    /// The pod with the resources that it may have: what it was given, where it asks for more than there is.
-    pub(super) fn allocate(&mut self, pod: Arc<Pod>) -> Arc<Pod> {
-        self.local.health = self.shared.devices.health(self.shared.pins.of(&self.uid));
-        let refused = self.local.resize_refused.take();
-        let Some(given) = as_given(&pod) else { return pod };
-        let others = self.others(&self.shared.admitted.lock());
-        let is_guaranteed = pod.spec.as_ref().is_some_and(|spec| qos(spec) == Qos::Guaranteed);
-        let verdict = match self.shared.pins.fixed().filter(|_| is_guaranteed) {
-            Some(who) => {
+    /// Admits a requested resize. Returns the pod with its desired resources, or with its allocated
+    /// ones if the resize is rejected.
+    pub(super) fn with_admitted_resources(&mut self, pod: Arc<Pod>) -> Arc<Pod> {
+        self.state.device_health = self
+            .agent
+            .devices
+            .allocated_resources_status(self.agent.assignments.for_pod(&self.uid));
+
+        let previous_rejection = self.state.resize_rejection.take();
+        let Some(allocated) = with_allocated_resources(&pod) else { return pod };
+        let others = self.other_admitted_pods(&self.agent.admitted.lock());
+        let is_guaranteed =
+            pod.spec.as_ref().is_some_and(|spec| qos_class(spec) == QosClass::Guaranteed);
+
+        let admission = match self.agent.assignments.static_policy_name().filter(|_| is_guaranteed)
+        {
+            Some(manager) => {
                 let text = format!(
-                    "Resize is infeasible for Guaranteed Pods alongside {who} static policy"
+                    "Resize is infeasible for Guaranteed Pods alongside {manager} static policy"
                 );
                 Err(("Infeasible".to_owned(), text))
             }
-            None => admit_resize(&pod, &others, &self.shared.node),
+            None => admit_resize(&pod, &others, &self.agent.node),
         };
-        match verdict {
+
+        match admission {
             Ok(()) => pod,
-            Err(refusal) => {
-                if refused.as_ref() != Some(&refusal) {
-                    let (reason, message) = &refusal;
-                    let text = resize_text(&pod, reason, Some(message));
-                    self.tell(&pod, None, "Warning", &format!("Resize{reason}"), text);
+            Err(rejection) => {
+                if previous_rejection.as_ref() != Some(&rejection) {
+                    let (reason, message) = &rejection;
+                    let text = resize_event_message(&pod, reason, Some(message));
+                    self.record_event(&pod, None, "Warning", &format!("Resize{reason}"), text);
                 }
-                self.local.resize_refused = Some(refusal);
-                Arc::new(given)
+
+                self.state.resize_rejection = Some(rejection);
+                Arc::new(allocated)
             }
         }
     }
 
-    /// Gives a running container the resources that its pod has now.
-    pub(super) async fn resize(
+    /// Resizes a running container in place.
+    pub(super) async fn resize_container(
         &mut self,
         pod: &Arc<Pod>,
         id: &str,
         name: &str,
     ) -> Result<(), Error> {
         let spec = pod.spec.clone().unwrap_or_default();
-        let Some((_, container)) = find(pod, name) else { return Ok(()) };
-        let wanted = resources::granted(&spec, &container, &self.shared.node);
+        let Some((_, container)) = find_container(pod, name) else { return Ok(()) };
+        let desired = resources::linux_resources(&spec, &container, &self.agent.node);
+
         let resized = async {
-            self.fits(id, name, wanted.memory_bytes).await?;
-            // The pod must be at least as large as its containers: while any has yet to shrink, this may be refused.
-            let _still_larger = self.bound(pod);
-            self.shared.runtime.resize(id, &wanted).await
+            self.check_memory_limit(id, name, desired.memory_bytes).await?;
+            // The pod cgroup must be at least as large as its containers, so this may fail until
+            // all have shrunk.
+            let _best_effort = self.ensure_pod_cgroup(pod);
+            self.agent.runtime.resize(id, &desired).await
         };
+
         let resized = resized.await;
         match resized {
             Ok(()) => {
-                self.local.resized.insert(id.to_owned(), wanted.text());
-                self.local.resize_error = None;
+                self.state.resized.insert(id.to_owned(), desired.resize_key());
+                self.state.resize_error = None;
                 Ok(())
             }
             Err(error) => {
-                self.local.resize_error = Some(error.message.clone());
-                let text = resize_text(pod, "error", Some(&error.message));
-                self.tell(pod, None, "Warning", "ResizeError", text);
+                self.state.resize_error = Some(error.message.clone());
+                let text = resize_event_message(pod, "error", Some(&error.message));
+                self.record_event(pod, None, "Warning", "ResizeError", text);
                 Err(error)
             }
         }
     }
 
-    /// Refuses a memory limit (bytes; 0 for none) that the container already exceeds: the kernel would kill it.
-    async fn fits(&self, id: &str, name: &str, limit: i64) -> Result<(), Error> {
+    /// Rejects a memory limit (in bytes, 0 for none) below the container's current usage, which
+    /// would get it OOM-killed.
+    async fn check_memory_limit(&self, id: &str, name: &str, limit: i64) -> Result<(), Error> {
         let Some(limit) = u64::try_from(limit).ok().filter(|limit| *limit > 0) else {
             return Ok(());
         };
-        let usage = self.shared.runtime.usage().await?;
+
+        let usage = self.agent.runtime.container_stats().await?;
         match usage.into_iter().find(|usage| usage.id == id).map(|usage| usage.memory_bytes) {
-            Some(used) if used >= limit => Err(refused(format!(
+            Some(used) if used >= limit => Err(resize_error(format!(
                 "cannot decrease memory limits: attempting to set container \"{name}\" memory limit \
                  ({limit}) below current usage ({used})"
             ))),
@@ -291,54 +354,61 @@ impl Worker {
         }
     }
 
-    /// Gives a pod whose spec has changed its own limits, once its containers have theirs.
-    pub(super) fn rebound(&mut self, pod: &Pod) {
+    /// Applies new limits to the pod cgroup after its containers have been resized.
+    pub(super) fn resize_pod_cgroup(&mut self, pod: &Pod) {
         let changed = pod.spec.as_ref().filter(|_| pod.metadata.generation > Some(1));
-        let wanted = changed.map(|spec| resources::pod_limits(spec).text());
-        if wanted != self.bounds {
-            match self.bound(pod) {
-                Ok(()) => self.bounds = wanted,
+        let desired = changed.map(|spec| resources::pod_limits(spec).resize_key());
+        if desired != self.applied_pod_limits {
+            match self.ensure_pod_cgroup(pod) {
+                Ok(()) => self.applied_pod_limits = desired,
                 Err(error) => {
-                    self.unsure = true;
-                    self.tell(pod, None, "Warning", "ResizeError", error.to_string());
+                    self.resync_soon = true;
+                    self.record_event(pod, None, "Warning", "ResizeError", error.to_string());
                 }
             }
         }
     }
 
-    /// Makes the pod's cgroup, or gives it other limits.
-    pub(super) fn bound(&self, pod: &Pod) -> std::io::Result<()> {
+    /// Creates the pod cgroup or updates its limits.
+    pub(super) fn ensure_pod_cgroup(&self, pod: &Pod) -> std::io::Result<()> {
         let spec = pod.spec.clone().unwrap_or_default();
-        let path = resources::cgroup(&self.shared.node.cgroup_root, &spec, uid(pod));
+        let path = resources::pod_cgroup_path(&self.agent.node.cgroup_root, &spec, uid(pod));
         let limits = resources::pod_limits(&spec);
         let positive = |value: i64| (value > 0).then_some(value);
-        let limits = Limits {
+
+        let limits = CgroupLimits {
             cpu_shares: positive(limits.cpu_shares),
             cpu_milli: positive(limits.cpu_quota_us * 1000 / limits.cpu_period_us.max(1)),
             memory_bytes: positive(limits.memory_bytes),
-            pids: self.shared.node.pod_pids_max,
-            ..self.shared.spared(pod)
+            pids: self.agent.node.pod_pids_limit,
+            ..self.agent.memory_protection(pod)
         };
-        self.shared.weigh()?;
-        // Unified cgroups do not refuse that: they kill.
-        let left = limits.memory_bytes.and_then(|bytes| cgroup::memory_below(&path, Some(bytes)));
-        if left.is_some_and(i64::is_negative) {
+        self.agent.update_qos_cgroups()?;
+
+        // cgroup v2 accepts a limit below the current usage and then kills processes, so check
+        // first.
+        let available = limits
+            .memory_bytes
+            .and_then(|bytes| cgroup::memory_available_with_limit(&path, Some(bytes)));
+
+        if available.is_some_and(i64::is_negative) {
             return Err(std::io::Error::other("the pod uses more memory than its new limit"));
         }
-        cgroup::make(&path, &limits)
+
+        cgroup::create_or_update(&path, &limits)
     }
 }
 
-fn refused(message: String) -> Error {
+fn resize_error(message: String) -> Error {
     Error { not_found: false, message }
 }
 
-fn preempted(pod: &Pod) -> Eviction {
+fn preemption_eviction(pod: &Pod) -> Eviction {
     Eviction {
         uid: uid(pod).to_owned(),
         reason: preemption::REASON,
-        text: preemption::MESSAGE.to_owned(),
-        grace_s: None,
+        message: preemption::MESSAGE.to_owned(),
+        grace_seconds: None,
         disrupted: true,
     }
 }

@@ -1,94 +1,151 @@
-//! What there is of a pod: what the runtime says, and what events have told before it does.
+//! Reads a pod's state from the runtime and merges in the exit events that the runtime has not
+//! caught up with yet.
 
 use std::time::Duration;
 
-use super::Worker;
-use crate::pod::sync::sync;
-use crate::pod::{Container, RuntimePod, State};
+use super::PodWorker;
+use crate::pod::sync::compute_pod_actions;
+use crate::pod::{RuntimeContainer, RuntimePod, RuntimeState};
 use crate::runtime::Error;
 
-const EXIT_POLL: Duration = Duration::from_millis(4);
-const EXIT_WAIT: Duration = Duration::from_secs(2);
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(4);
+const EXIT_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl Worker {
-    /// What the runtime has, once it knows of the ends that events told of.
-    pub(super) async fn observe(&mut self) -> Result<RuntimePod, Error> {
+impl PodWorker {
+    /// Returns the pod's runtime state, waiting briefly for it to reflect the exits that events
+    /// have reported.
+    pub(super) async fn runtime_status(&mut self) -> Result<RuntimePod, Error> {
         for id in self.inbox.stopped.lock().drain(..) {
-            self.local.stopping.remove(&id);
+            self.state.stopping.remove(&id);
         }
+
         let mut waited = Duration::ZERO;
-        let mut seen = loop {
-            let mut seen = self.shared.runtime.pod(&self.uid).await?;
+        let mut runtime_pod = loop {
+            let mut runtime_pod = self.agent.runtime.pod(&self.uid).await?;
             let mut exits = self.inbox.exits.lock().clone();
-            let runs = |run: &Container| run.state == State::Running && exits.contains_key(&run.id);
-            let behind = seen.containers.iter().any(runs)
-                || seen.sandboxes.iter().any(|s| s.ready && exits.contains_key(&s.id));
-            if !behind || waited >= EXIT_WAIT {
-                self.unsure |= behind;
-                // Their end may have been reported: however far the runtime is behind, they do not run again.
-                for run in seen.containers.iter_mut().filter(|run| run.state == State::Running) {
-                    exits.remove(&run.id).into_iter().for_each(|end| run.end(end));
+            let is_stale = |container: &RuntimeContainer| {
+                container.state == RuntimeState::Running && exits.contains_key(&container.id)
+            };
+            let is_lagging = runtime_pod.containers.iter().any(is_stale)
+                || runtime_pod.sandboxes.iter().any(|s| s.ready && exits.contains_key(&s.id));
+
+            if !is_lagging || waited >= EXIT_WAIT_TIMEOUT {
+                self.resync_soon |= is_lagging;
+
+                // The exits may already be in the pod's status, so never show these containers as
+                // running again.
+                for container in runtime_pod
+                    .containers
+                    .iter_mut()
+                    .filter(|container| container.state == RuntimeState::Running)
+                {
+                    exits
+                        .remove(&container.id)
+                        .into_iter()
+                        .for_each(|exit| container.mark_exited(exit));
                 }
-                // One that came just now is for the next look.
+
+                // Keep exits that arrived during this call for the next sync.
                 self.inbox.exits.lock().retain(|id, _| !exits.contains_key(id));
-                break seen.order_ips(&self.shared.node.ips);
+                break runtime_pod.order_ips(&self.agent.node.ips);
             }
-            tokio::time::sleep(EXIT_POLL).await;
-            waited += EXIT_POLL;
+
+            tokio::time::sleep(EXIT_POLL_INTERVAL).await;
+            waited += EXIT_POLL_INTERVAL;
         };
-        let ids = seen.containers.iter().map(|c| &c.id).chain(seen.sandboxes.iter().map(|s| &s.id));
-        let mut owners = self.shared.owners.lock();
+
+        let ids = runtime_pod
+            .containers
+            .iter()
+            .map(|c| &c.id)
+            .chain(runtime_pod.sandboxes.iter().map(|s| &s.id));
+
+        let mut owners = self.agent.pod_by_container.lock();
         for id in ids {
             if !owners.contains_key(id) {
                 owners.insert(id.clone(), self.uid.clone());
             }
         }
+
         drop(owners);
-        self.local.resized.retain(|id, _| seen.containers.iter().any(|run| run.id == *id));
-        self.local.stopped_for.retain(|id, _| seen.containers.iter().any(|run| run.id == *id));
-        for run in &mut seen.containers {
-            run.stopped_for = self.local.stopped_for.get(&run.id).copied();
-            if let Some(limits) = self.local.resized.get(&run.id) {
-                run.limits.clone_from(limits);
+        self.state
+            .resized
+            .retain(|id, _| runtime_pod.containers.iter().any(|container| container.id == *id));
+        self.state
+            .stop_reasons
+            .retain(|id, _| runtime_pod.containers.iter().any(|container| container.id == *id));
+
+        for container in &mut runtime_pod.containers {
+            container.stop_reason = self.state.stop_reasons.get(&container.id).copied();
+            if let Some(limits) = self.state.resized.get(&container.id) {
+                container.limits.clone_from(limits);
             }
         }
-        for run in seen.containers.iter_mut().filter(|run| run.state == State::Exited) {
-            self.blame_memory(run);
-            let message = self.messages.entry(run.id.clone());
-            let message = message.or_insert_with(|| crate::logs::termination_message::message(run));
+
+        for container in runtime_pod
+            .containers
+            .iter_mut()
+            .filter(|container| container.state == RuntimeState::Exited)
+        {
+            self.mark_oom_killed(container);
+            let message = self.termination_messages.entry(container.id.clone());
+            let message = message.or_insert_with(|| {
+                crate::logs::termination_message::read_termination_message(container)
+            });
+
             if !message.is_empty() {
-                run.message.clone_from(message);
+                container.message.clone_from(message);
             }
         }
-        self.hooks.retain(|id, _| seen.containers.iter().any(|run| run.id == *id));
-        self.messages.retain(|id, _| seen.containers.iter().any(|run| run.id == *id));
-        Ok(seen)
+
+        self.pre_stop_hooks
+            .retain(|id, _| runtime_pod.containers.iter().any(|container| container.id == *id));
+        self.termination_messages
+            .retain(|id, _| runtime_pod.containers.iter().any(|container| container.id == *id));
+
+        Ok(runtime_pod)
     }
 
-    /// Reports ends of containers as soon as events tell of them, so that Services stop sending clients there: the runtime says so
-    /// only when it has cleaned up. The end of a whole pod waits for that, since nothing can be added to it afterwards.
-    pub(super) fn foretell(&mut self) {
-        let Some((pod, mut seen)) = self.at_rest.take() else { return };
-        let (exits, mut ended) = (self.inbox.exits.lock().clone(), false);
-        for run in seen.containers.iter_mut().filter(|run| run.state == State::Running) {
-            let Some(end) = exits.get(&run.id) else { continue };
-            run.end(*end);
-            self.blame_memory(run);
-            run.message = crate::logs::termination_message::message(run);
-            ended = true;
+    /// Reports container exits as soon as their events arrive, so that Services stop routing to the
+    /// pod. The runtime reports them only after cleanup.
+    ///
+    /// The termination of the whole pod is not reported early, because a terminal status cannot be
+    /// amended.
+    pub(super) fn report_early_exits(&mut self) {
+        let Some((pod, mut runtime_pod)) = self.last_idle.take() else { return };
+        let exits = self.inbox.exits.lock().clone();
+        let mut any_exited = false;
+
+        for container in runtime_pod
+            .containers
+            .iter_mut()
+            .filter(|container| container.state == RuntimeState::Running)
+        {
+            let Some(exit) = exits.get(&container.id) else { continue };
+            container.mark_exited(*exit);
+            self.mark_oom_killed(container);
+            container.message =
+                crate::logs::termination_message::read_termination_message(container);
+            any_exited = true;
         }
-        // What others have written to its status since is not to be undone.
+
+        // Skip this if the pod has changed, so that other writers' status updates are not
+        // overwritten.
         let newest = self.inbox.pod.lock().clone();
-        let same = newest.is_some_and(|newest| newest.metadata == pod.metadata);
-        let now = self.shared.ctx.clock.now();
-        if ended && same && !sync(&pod, &seen, &self.local, now).is_over {
-            self.report(&pod, &seen, now);
+        let is_unchanged = newest.is_some_and(|newest| newest.metadata == pod.metadata);
+        let now = self.agent.ctx.clock.now();
+
+        if any_exited
+            && is_unchanged
+            && !compute_pod_actions(&pod, &runtime_pod, &self.state, now).is_terminated
+        {
+            self.report_status(&pod, &runtime_pod, now);
         }
     }
 
-    fn blame_memory(&self, run: &mut Container) {
-        if run.exit_code == 137 && self.inbox.oom.lock().contains(&run.id) {
-            run.reason = "OOMKilled".to_owned();
+    fn mark_oom_killed(&self, container: &mut RuntimeContainer) {
+        if container.exit_code == 137 && self.inbox.oom.lock().contains(&container.id) {
+            container.reason = "OOMKilled".to_owned();
         }
     }
 }

@@ -1,4 +1,7 @@
-//! Starts sandboxes and containers: images, volumes, environment, then the runtime, then hooks.
+//! Starts sandboxes and containers: pulls images, prepares volumes and the environment, calls the
+//! runtime and runs `postStart` hooks.
+//!
+//! Upstream: `startContainer` in `pkg/kubelet/kuberuntime`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -10,40 +13,43 @@ use k8s_openapi::api::core::v1::{ConfigMap, Container as ContainerSpec, Pod, Sec
 use k8s_openapi::api::node::v1::RuntimeClass;
 use parking_lot::Mutex;
 
-use crate::images::credentials::logins;
-use crate::pod::env::{Sources, environment};
+use crate::images::credentials::credentials_for_image;
+use crate::pod::env::{EnvSources, build_environment};
 use crate::pod::expansion::ArgumentExpander;
 use crate::pod::limits::{
     self, LimitError, PULL_SECRETS_BYTES_MAX, REFERENCED_BYTES_MAX, REFERENCED_OBJECTS_MAX,
     SetupError,
 };
-use crate::pod::runtime_config::{self, Mount, SandboxWish};
-use crate::pod::{Role, Waiting, host_network, namespace, uid};
-use crate::pod_workers::{Inbox, Shared, about};
+use crate::pod::runtime_config::{self, Mount, SandboxSpec};
+use crate::pod::{ContainerType, WaitingReason, host_network, namespace, uid};
+use crate::pod_workers::{AgentState, WorkerInbox, object_ref};
 use crate::runtime::{Image, cdi};
-use crate::volumes::env_files;
 use crate::volumes::object_cache::{Interner, Referenced};
+use crate::volumes::read_env_files;
 
 const CONFIG_RETRY: SignedDuration = SignedDuration::from_secs(5);
+
 /// Retry interval for a container that exceeds a limit. Each attempt costs work up to that limit.
 const TOO_LARGE_RETRY: SignedDuration = SignedDuration::from_secs(60);
-/// How long to wait for news of an object that has been read before.
-const REREAD_TIMEOUT: Duration = Duration::from_secs(1);
-/// What the kernel takes for a host name.
-const FQDN_BYTES_MAX: usize = 64;
-const PULL_RETRY_FIRST_S: i64 = 10;
-const PULL_RETRY_MOST_S: i64 = 300;
 
-/// Why a container did not start, and when to try again.
-pub(crate) struct Failure {
-    pub(crate) waiting: Waiting,
-    pub(crate) wait: SignedDuration,
+/// How long to wait when refreshing an object that is already cached.
+const REREAD_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The kernel's limit on the length of a hostname.
+const MAX_FQDN_BYTES: usize = 64;
+const INITIAL_PULL_BACKOFF_SECONDS: i64 = 10;
+const MAX_PULL_BACKOFF_SECONDS: i64 = 300;
+
+/// Why a container failed to start, and how long to wait before retrying.
+pub(crate) struct StartFailure {
+    pub(crate) waiting: WaitingReason,
+    pub(crate) retry_after: SignedDuration,
 }
 
-impl Failure {
-    /// What an event says of it, if none has said all.
-    pub(crate) fn event(&self) -> Option<String> {
-        let Waiting { reason, message } = &self.waiting;
+impl StartFailure {
+    /// Returns the message for a `Failed` event, or `None` if an event has already been recorded.
+    pub(crate) fn event_message(&self) -> Option<String> {
+        let WaitingReason { reason, message } = &self.waiting;
         match reason.as_str() {
             "PostStartHookError" => None,
             "ErrImagePull" | "ErrImageNeverPull" | "InvalidImageName" => {
@@ -54,54 +60,57 @@ impl Failure {
     }
 
     fn new(reason: &str, message: impl Into<String>) -> Self {
-        let waiting = Waiting { reason: reason.to_owned(), message: message.into() };
-        Self { waiting, wait: CONFIG_RETRY }
+        let waiting = WaitingReason { reason: reason.to_owned(), message: message.into() };
+        Self { waiting, retry_after: CONFIG_RETRY }
     }
 }
 
-impl From<Waiting> for Failure {
-    fn from(waiting: Waiting) -> Self {
-        Self { waiting, wait: CONFIG_RETRY }
+impl From<WaitingReason> for StartFailure {
+    fn from(waiting: WaitingReason) -> Self {
+        Self { waiting, retry_after: CONFIG_RETRY }
     }
 }
 
-impl From<SetupError> for Failure {
+impl From<SetupError> for StartFailure {
     fn from(error: SetupError) -> Self {
-        let wait = match error {
+        let retry_after = match error {
             SetupError::TooLarge(_) => TOO_LARGE_RETRY,
             SetupError::Failed(_) => CONFIG_RETRY,
         };
-        Self { wait, ..Self::new("CreateContainerConfigError", error.to_string()) }
+        Self { retry_after, ..Self::new("CreateContainerConfigError", error.to_string()) }
     }
 }
 
-/// Where a container is to run.
-pub(crate) struct Place<'a> {
+/// The sandbox and namespaces in which a container starts.
+pub(crate) struct ContainerPlacement<'a> {
     pub(crate) sandbox: &'a str,
-    /// The container whose processes it sees.
+    /// The container whose PID namespace to join.
     pub(crate) target_id: Option<String>,
-    /// The pod's addresses.
+    /// The pod IPs.
     pub(crate) ips: Vec<String>,
 }
 
-/// Starts what belongs to one pod.
-pub(crate) struct Starter {
-    /// Ids of the images that the pod was given.
-    had: BTreeSet<String>,
-    shared: Arc<Shared>,
-    inbox: Arc<Inbox>,
-    /// Failed pulls in a row, by image.
-    pulls: BTreeMap<String, u32>,
-    config_maps: Known<ConfigMap>,
-    secrets: Known<Secret>,
+/// Starts the sandbox and containers of one pod.
+pub(crate) struct ContainerStarter {
+    /// The IDs of the images that the pod has already been allowed to use.
+    authorized_images: BTreeSet<String>,
+    agent: Arc<AgentState>,
+    inbox: Arc<WorkerInbox>,
+    /// Consecutive pull failures, by image.
+    pull_failures: BTreeMap<String, u32>,
+    config_maps: ReferenceCache<ConfigMap>,
+    secrets: ReferenceCache<Secret>,
 }
 
-/// Closes what is mounted below read-only volumes, too, which containerd's interface for pods knows only since version 2.
-fn close(spec: &mut serde_json::Value, mounts: &[runtime_config::Mount]) {
+/// Adds the `rro` option to recursive read-only mounts in an OCI spec. containerd's CRI supports
+/// them only from version 2.
+fn apply_recursive_read_only(spec: &mut serde_json::Value, mounts: &[runtime_config::Mount]) {
     for mount in spec["mounts"].as_array_mut().into_iter().flatten() {
-        let recursive =
-            |of: &&runtime_config::Mount| of.recursive && mount["destination"] == of.container_path;
-        if mounts.iter().any(|of| recursive(&of))
+        let recursive = |mount_spec: &&runtime_config::Mount| {
+            mount_spec.recursive && mount["destination"] == mount_spec.container_path
+        };
+
+        if mounts.iter().any(|mount_spec| recursive(&mount_spec))
             && let Some(options) = mount["options"].as_array_mut()
         {
             options.push("rro".into());
@@ -109,26 +118,35 @@ fn close(spec: &mut serde_json::Value, mounts: &[runtime_config::Mount]) {
     }
 }
 
-/// Why a pod cannot have users of its own.
-fn no_user_namespaces(handler: &str) -> String {
-    let who = match handler {
+/// Returns the error message for a runtime handler without user namespace support.
+fn userns_unsupported_message(handler: &str) -> String {
+    let subject = match handler {
         "" => "runtime".to_owned(),
         handler => format!("RuntimeClass handler {handler:?}"),
     };
-    format!("can't set `spec.hostUsers: false`, {who} does not support user namespaces")
+    format!("can't set `spec.hostUsers: false`, {subject} does not support user namespaces")
 }
 
-/// What a pod refers to as it was read last, by name.
-type Known<T> = Mutex<BTreeMap<String, Arc<T>>>;
+/// The last version read of each referenced object, by name.
+type ReferenceCache<T> = Mutex<BTreeMap<String, Arc<T>>>;
 
-impl Starter {
-    pub(crate) fn new(shared: Arc<Shared>, inbox: Arc<Inbox>) -> Self {
-        let (config_maps, secrets) = (Known::default(), Known::default());
-        Self { shared, inbox, pulls: BTreeMap::new(), had: BTreeSet::new(), config_maps, secrets }
+impl ContainerStarter {
+    pub(crate) fn new(agent: Arc<AgentState>, inbox: Arc<WorkerInbox>) -> Self {
+        let config_maps = ReferenceCache::default();
+        let secrets = ReferenceCache::default();
+        Self {
+            agent,
+            inbox,
+            pull_failures: BTreeMap::new(),
+            authorized_images: BTreeSet::new(),
+            config_maps,
+            secrets,
+        }
     }
 
-    /// Makes a pod's sandbox; reason and text of an event where that fails.
-    pub(crate) async fn sandbox(
+    /// Creates the pod's sandbox and returns its ID. On failure, returns the event reason and the
+    /// error.
+    pub(crate) async fn create_sandbox(
         &self,
         pod: &Arc<Pod>,
         attempt: u32,
@@ -137,77 +155,88 @@ impl Starter {
             limits::check_spec(spec).map_err(|error| ("FailedCreatePodSandBox", error.into()))?;
         }
 
-        let no_sandbox = |error: String| {
+        let sandbox_error = |error: String| {
             ("FailedCreatePodSandBox", format!("Failed to create pod sandbox: {error}").into())
         };
-        let mut wish = runtime_config::sandbox(pod, &self.shared.node, attempt);
-        let (name, length) = (&wish.hostname, wish.hostname.len());
-        if length > FQDN_BYTES_MAX && !wish.host_network {
-            return Err(no_sandbox(format!(
+        let mut config = runtime_config::sandbox_config(pod, &self.agent.node, attempt);
+        let name = &config.hostname;
+        let length = config.hostname.len();
+        if length > MAX_FQDN_BYTES && !config.host_network {
+            return Err(sandbox_error(format!(
                 "failed to construct FQDN from pod hostname and cluster domain, FQDN {name} is too long \
-                 ({FQDN_BYTES_MAX} characters is the max, {length} characters requested)"
+                 ({MAX_FQDN_BYTES} characters is the max, {length} characters requested)"
             )));
         }
-        let handler = self.handler(pod).await;
-        wish.handler = handler
-            .map_err(|error| no_sandbox(format!("failed to get sandbox runtime: {error}")))?;
-        if crate::host::userns::wants(pod) {
-            let health = self.shared.runtime.health().await;
-            let handlers = health.map_err(|error| no_sandbox(error.to_string()))?.handlers;
-            if handlers.get(&wish.handler) != Some(&true) {
-                return Err(no_sandbox(no_user_namespaces(&wish.handler)));
+        let handler = self.runtime_handler(pod).await;
+        config.runtime_handler = handler
+            .map_err(|error| sandbox_error(format!("failed to get sandbox runtime: {error}")))?;
+        if crate::host::userns::uses_user_namespace(pod) {
+            let health = self.agent.runtime.health().await;
+            let handlers = health.map_err(|error| sandbox_error(error.to_string()))?.handlers;
+            if handlers.get(&config.runtime_handler) != Some(&true) {
+                return Err(sandbox_error(userns_unsupported_message(&config.runtime_handler)));
             }
         }
-        wish.users = self.users(pod).map_err(no_sandbox)?;
-        std::fs::create_dir_all(&wish.log_dir).map_err(|error| {
-            ("FailedCreatePodSandBox", format!("{}: {error}", wish.log_dir).into())
+        config.userns_base = self.userns_base(pod).map_err(sandbox_error)?;
+        std::fs::create_dir_all(&config.log_dir).map_err(|error| {
+            ("FailedCreatePodSandBox", format!("{}: {error}", config.log_dir).into())
         })?;
-        self.volumes(pod, Vec::new()).await.map_err(|error| ("FailedMount", error))?;
-        self.shared.claims.prepare(pod).await.map_err(|error| {
-            let text =
+        self.prepare_volumes(pod, Vec::new()).await.map_err(|error| ("FailedMount", error))?;
+        self.agent.dra.prepare_resources(pod).await.map_err(|error| {
+            let message =
                 format!("Failed to prepare dynamic resources: prepare dynamic resources: {error}");
-            ("FailedPrepareDynamicResources", text.into())
+            ("FailedPrepareDynamicResources", message.into())
         })?;
-        self.shared.runtime.run_sandbox(&wish).await.map_err(|error| no_sandbox(error.to_string()))
+        self.agent
+            .runtime
+            .run_sandbox(&config)
+            .await
+            .map_err(|error| sandbox_error(error.to_string()))
     }
 
-    /// The first of the node's user ids that the pod has to itself, if it has some.
-    fn users(&self, pod: &Pod) -> Result<Option<u32>, String> {
-        let dir = self.shared.volumes.dir(uid(pod));
-        let first = crate::host::userns::wants(pod).then(|| crate::host::userns::first(&dir));
+    /// Returns the first host ID of the pod's user namespace, if it has one.
+    fn userns_base(&self, pod: &Pod) -> Result<Option<u32>, String> {
+        let dir = self.agent.volumes.pod_dir(uid(pod));
+        let first = crate::host::userns::uses_user_namespace(pod)
+            .then(|| crate::host::userns::allocate_id_range(&dir));
         first.transpose().map_err(|error| format!("create user namespace: {error}"))
     }
 
-    /// What the runtime calls the pod's runtime class; empty for its own choice.
-    async fn handler(&self, pod: &Pod) -> Result<String, String> {
+    /// Returns the runtime handler of the pod's RuntimeClass, or an empty string for the default.
+    async fn runtime_handler(&self, pod: &Pod) -> Result<String, String> {
         let class = pod.spec.as_ref().and_then(|spec| spec.runtime_class_name.as_deref());
         let Some(class) = class.filter(|class| !class.is_empty()) else { return Ok(String::new()) };
-        let class = self.shared.client.get::<RuntimeClass>("", class).await;
+        let class = self.agent.client.get::<RuntimeClass>("", class).await;
         class.map(|class| class.handler).map_err(|error| error.to_string())
     }
 
-    /// Makes a pod's volumes, or brings them up to date.
-    pub(crate) async fn volumes(
+    /// Sets up or refreshes the pod's volumes.
+    pub(crate) async fn prepare_volumes(
         &self,
         pod: &Arc<Pod>,
         ips: Vec<String>,
     ) -> Result<BTreeMap<String, PathBuf>, SetupError> {
-        let sources = self.sources(pod, ips).await?;
-        self.shared.volumes.prepare(pod, &self.shared.node, &sources).await
+        let sources = self.fetch_sources(pod, ips).await?;
+        self.agent.volumes.prepare(pod, &self.agent.node, &sources).await
     }
 
-    /// Reads what a pod refers to.
-    async fn sources(&self, pod: &Pod, pod_ips: Vec<String>) -> Result<Sources, SetupError> {
-        let (config_maps, secrets) = crate::volumes::needs(pod);
+    /// Fetches the ConfigMaps, Secrets and Services that the pod references.
+    async fn fetch_sources(
+        &self,
+        pod: &Pod,
+        pod_ips: Vec<String>,
+    ) -> Result<EnvSources, SetupError> {
+        let (config_maps, secrets) = crate::volumes::referenced_objects(pod);
         let namespace = namespace(pod);
-        let shared = &self.shared;
-        let mut sources = Sources { pod_ips, ..Sources::default() };
+        let agent = &self.agent;
+        let mut sources = EnvSources { pod_ips, ..EnvSources::default() };
 
         let count = config_maps.len() + secrets.len();
         limits::check_count(count, REFERENCED_OBJECTS_MAX, "ConfigMaps and Secrets")?;
         for name in config_maps {
-            if let Some(map) =
-                self.read(&self.config_maps, &shared.config_maps, namespace, &name).await?
+            if let Some(map) = self
+                .fetch_referenced(&self.config_maps, &agent.config_maps, namespace, &name)
+                .await?
             {
                 self.count_referenced(&mut sources, &*map)?;
                 sources.config_maps.insert(name, map);
@@ -215,21 +244,22 @@ impl Starter {
         }
         for name in secrets {
             if let Some(secret) =
-                self.read(&self.secrets, &shared.secrets, namespace, &name).await?
+                self.fetch_referenced(&self.secrets, &agent.secrets, namespace, &name).await?
             {
                 self.count_referenced(&mut sources, &*secret)?;
                 sources.secrets.insert(name, secret);
             }
         }
 
-        sources.services = shared
+        sources.services = agent
             .cache
             .list::<Service>()
             .into_iter()
             .filter(|s| {
-                let of = s.metadata.namespace.as_deref();
-                of == Some(namespace)
-                    || (of == Some("default") && s.metadata.name.as_deref() == Some("kubernetes"))
+                let service_namespace = s.metadata.namespace.as_deref();
+                service_namespace == Some(namespace)
+                    || (service_namespace == Some("default")
+                        && s.metadata.name.as_deref() == Some("kubernetes"))
             })
             .collect();
         Ok(sources)
@@ -238,7 +268,7 @@ impl Starter {
     /// Adds the size of `object` to `sources`. Releases the cached objects if the sum is too large.
     fn count_referenced(
         &self,
-        sources: &mut Sources,
+        sources: &mut EnvSources,
         object: &impl Referenced,
     ) -> Result<(), LimitError> {
         sources.referenced_bytes += object.data_bytes();
@@ -248,177 +278,217 @@ impl Starter {
 
         self.config_maps.lock().clear();
         self.secrets.lock().clear();
-        let what = "the ConfigMaps and Secrets that the pod references";
-        Err(LimitError::size(what, REFERENCED_BYTES_MAX))
+        let hook_description = "the ConfigMaps and Secrets that the pod references";
+        Err(LimitError::size(hook_description, REFERENCED_BYTES_MAX))
     }
 
-    /// An object as it is now, or as it was where the API server does not answer: what ended is started again without it.
-    async fn read<T: Referenced>(
+    /// Fetches an object, falling back to the cached copy if the API server is unreachable, so that
+    /// containers can still restart. Returns `None` if it does not exist.
+    async fn fetch_referenced<T: Referenced>(
         &self,
-        known: &Known<T>,
+        cached: &ReferenceCache<T>,
         interner: &Interner<T>,
         namespace: &str,
         name: &str,
     ) -> Result<Option<Arc<T>>, String> {
-        let old = known.lock().get(name).cloned();
-        let reading = self.shared.client.get::<T>(namespace, name);
+        let old = cached.lock().get(name).cloned();
+        let request = self.agent.client.get::<T>(namespace, name);
         let limit = if old.is_some() { REREAD_TIMEOUT } else { Duration::MAX };
-        match tokio::time::timeout(limit, reading).await {
+
+        match tokio::time::timeout(limit, request).await {
             Ok(Ok(new)) => {
                 let new = interner.intern(new);
-                known.lock().insert(name.to_owned(), new.clone());
+                cached.lock().insert(name.to_owned(), new.clone());
                 Ok(Some(new))
             }
             Ok(Err(error)) if error.is_not_found() => {
-                known.lock().remove(name);
+                cached.lock().remove(name);
                 Ok(None)
             }
             Ok(Err(error)) if error.is_forbidden() || old.is_none() => Err(error.to_string()),
             Ok(Err(_)) | Err(_) => {
-                self.inbox.stale.store(true, std::sync::atomic::Ordering::SeqCst);
+                self.inbox.volumes_stale.store(true, std::sync::atomic::Ordering::SeqCst);
                 Ok(old)
             }
         }
     }
 
-    /// Starts a container in a sandbox.
-    pub(crate) async fn container(
+    /// Creates and starts a container in a sandbox.
+    pub(crate) async fn start_container(
         &mut self,
         pod: &Arc<Pod>,
-        role: Role,
+        container_type: ContainerType,
         container: &ContainerSpec,
         attempt: u32,
-        place: Place<'_>,
-    ) -> Result<(), Failure> {
-        let Place { sandbox, target_id, ips } = place;
+        placement: ContainerPlacement<'_>,
+    ) -> Result<(), StartFailure> {
+        let ContainerPlacement { sandbox, target_id, ips } = placement;
         let name = container.image.clone().unwrap_or_default();
-        let image =
-            self.image(pod, container, &name, container.image_pull_policy.as_deref()).await?;
-        let config_error = |text: String| Failure::new("CreateContainerConfigError", text);
-        let mut sources = self.sources(pod, ips.clone()).await?;
-        let shared = self.shared.clone();
-        let mut volumes = shared.volumes.prepare(pod, &shared.node, &sources).await?;
-        sources.files = env_files(container, &volumes)?;
-        self.images(pod, container, &mut volumes).await?;
-        let env = environment(pod, container, &shared.node, &sources)?;
-        let mut wish =
-            runtime_config::container(pod, container, &shared.node, attempt, &image.user)?;
-        shared.pins.place(uid(pod), &container.name, &mut wish.limits);
-        // For want of memory a container ends as a whole, rather than go on without one of its processes.
-        wish.limits.unified.extend(crate::host::cgroup::is_v2().then_some(("memory.oom.group", 1)));
-        wish.image_id = image.id;
-        wish.target_id = target_id;
+        let image = self
+            .ensure_image(pod, container, &name, container.image_pull_policy.as_deref())
+            .await?;
+        let config_error =
+            |message: String| StartFailure::new("CreateContainerConfigError", message);
+        let mut sources = self.fetch_sources(pod, ips.clone()).await?;
+        let agent = self.agent.clone();
+        let mut volumes = agent.volumes.prepare(pod, &agent.node, &sources).await?;
+
+        sources.files = read_env_files(container, &volumes)?;
+        self.mount_image_volumes(pod, container, &mut volumes).await?;
+
+        let env = build_environment(pod, container, &agent.node, &sources)?;
+        let mut config =
+            runtime_config::container_config(pod, container, &agent.node, attempt, &image.user)?;
+        agent.assignments.apply_cpuset(uid(pod), &container.name, &mut config.limits);
+
+        // On OOM, kill all of the container's processes rather than leave it running without one.
+        config
+            .limits
+            .unified
+            .extend(crate::host::cgroup::is_v2().then_some(("memory.oom.group", 1)));
+
+        config.image_id = image.id;
+        config.target_id = target_id;
+
         let mut expander =
             ArgumentExpander::for_process(&env, limits::exec_bytes_max(pod, container));
         let mut expand = |words: Option<&[String]>| {
             expander.expand(words.unwrap_or_default()).map_err(SetupError::from)
         };
-        wish.command = expand(container.command.as_deref())?;
-        wish.args = expand(container.args.as_deref())?;
-        wish.mounts = shared.volumes.mounts(pod, container, &volumes, &env, &shared.node)?;
-        wish.devices = crate::volumes::devices(pod, container, &volumes)?;
-        let mut of = runtime_config::sandbox(pod, &shared.node, 0);
-        of.users = self.users(pod).map_err(config_error)?;
-        self.own_files(pod, container, &ips, &mut wish).map_err(|error| {
-            Failure::new("CreateContainerError", format!("files of the container: {error}"))
+
+        config.command = expand(container.command.as_deref())?;
+        config.args = expand(container.args.as_deref())?;
+        config.mounts =
+            agent.volumes.container_mounts(pod, container, &volumes, &env, &agent.node)?;
+        config.devices = crate::volumes::container_devices(pod, container, &volumes)?;
+
+        let mut sandbox_spec = runtime_config::sandbox_config(pod, &agent.node, 0);
+        sandbox_spec.userns_base = self.userns_base(pod).map_err(config_error)?;
+        self.add_managed_files(pod, container, &ips, &mut config).map_err(|error| {
+            StartFailure::new(
+                "CreateContainerError",
+                format!("set up the container's termination log and hosts file: {error}"),
+            )
         })?;
-        wish.env = env;
-        let of_pod = (uid(pod), container.name.as_str(), attempt == 0);
-        shared.devices.give(&shared.pins, of_pod, &mut wish).await.map_err(config_error)?;
-        wish.cdi.extend(shared.claims.devices(pod, container).map_err(config_error)?);
-        let id = self.create(sandbox, &wish, &of).await?;
+
+        config.env = env;
+        let container_key = (uid(pod), container.name.as_str(), attempt == 0);
+        agent
+            .devices
+            .allocate_for_container(&agent.assignments, container_key, &mut config)
+            .await
+            .map_err(config_error)?;
+
+        config.cdi_devices.extend(agent.dra.cdi_devices(pod, container).map_err(config_error)?);
+        let id = self.create_container(sandbox, &config, &sandbox_spec).await?;
         if let Err(error) =
-            crate::logs::symlinks::make(&shared.node.log_dir, pod, &container.name, attempt, &id)
+            crate::logs::symlinks::create(&agent.node.log_dir, pod, &container.name, attempt, &id)
         {
-            tracing::warn!(%error, container = id, "collectors will not find its log");
+            tracing::warn!(%error, container = id, "failed to create container log symlink");
         }
-        let where_ = about(pod, Some(&container.name));
-        shared.events.record(where_.clone(), "Normal", "Created", "Container created");
-        shared
+
+        let event_ref = object_ref(pod, Some(&container.name));
+        agent.events.record(event_ref.clone(), "Normal", "Created", "Container created");
+        agent
             .runtime
             .start_container(&id)
             .await
-            .map_err(|error| Failure::new("RunContainerError", error.plain()))?;
-        shared.events.record(where_, "Normal", "Started", "Container started");
-        if role != Role::Init {
-            self.post_start(pod, container, &id, &ips).await?;
+            .map_err(|error| StartFailure::new("RunContainerError", error.description()))?;
+
+        agent.events.record(event_ref, "Normal", "Started", "Container started");
+        if container_type != ContainerType::Init {
+            self.run_post_start_hook(pod, container, &id, &ips).await?;
         }
+
         Ok(())
     }
 
-    /// Makes a container, with what the drivers of its devices want.
-    async fn create(
+    /// Creates a container, applying CDI edits and recursive read-only mounts to its OCI spec.
+    async fn create_container(
         &self,
         sandbox: &str,
-        wish: &runtime_config::ContainerWish,
-        of: &SandboxWish,
-    ) -> Result<String, Failure> {
-        let failed = |text: String| Failure::new("CreateContainerError", text);
-        let edits = cdi::edits(&wish.cdi).map_err(failed)?;
-        let runtime = &self.shared.runtime;
-        let id = runtime.create_container(sandbox, wish, of).await;
-        let id = id.map_err(|error| failed(error.plain().to_owned()))?;
-        let recursive = wish.mounts.iter().any(|mount| mount.recursive);
+        config: &runtime_config::ContainerRunSpec,
+        sandbox_spec: &SandboxSpec,
+    ) -> Result<String, StartFailure> {
+        let failed = |message: String| StartFailure::new("CreateContainerError", message);
+        let edits = cdi::resolve_edits(&config.cdi_devices).map_err(failed)?;
+        let runtime = &self.agent.runtime;
+        let id = runtime.create_container(sandbox, config, sandbox_spec).await;
+        let id = id.map_err(|error| failed(error.description().to_owned()))?;
+        let recursive = config.mounts.iter().any(|mount| mount.recursive);
+
         if recursive || !edits.is_empty() {
             let change = |spec: &mut serde_json::Value| {
-                close(spec, &wish.mounts);
+                apply_recursive_read_only(spec, &config.mounts);
                 let mut edits = edits.iter();
-                let edited = edits.try_for_each(|edits| cdi::apply(spec, edits, cdi::device));
+                let edited =
+                    edits.try_for_each(|edits| cdi::apply(spec, edits, cdi::stat_host_device));
                 edited.map_err(|error| format!("CDI device injection failed: {error}"))
             };
+
             let edited =
-                crate::runtime::containerd::exec::edit(runtime.channel(), &id, change).await;
+                crate::runtime::containerd::exec::edit_oci_spec(runtime.channel(), &id, change)
+                    .await;
             edited.map_err(|error| failed(format!("{error:#}")))?;
         }
+
         Ok(id)
     }
 
-    /// Pulls and mounts the images that a container mounts as volumes.
-    async fn images(
+    /// Pulls and mounts the image volumes that a container uses.
+    async fn mount_image_volumes(
         &mut self,
         pod: &Pod,
         container: &ContainerSpec,
-        made: &mut BTreeMap<String, PathBuf>,
-    ) -> Result<(), Failure> {
+        volume_paths: &mut BTreeMap<String, PathBuf>,
+    ) -> Result<(), StartFailure> {
         let mounted = |name: &str| container.volume_mounts.iter().flatten().any(|m| m.name == name);
         for volume in pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {
             let Some(source) = volume.image.as_ref().filter(|_| mounted(&volume.name)) else {
                 continue;
             };
+
             let reference = source.reference.clone().unwrap_or_default();
-            self.image(pod, container, &reference, source.pull_policy.as_deref()).await?;
-            let path = self.shared.volumes.image(pod, &volume.name, &reference).await;
-            let path = path.map_err(|error| Failure::new("CreateContainerConfigError", error))?;
-            made.insert(volume.name.clone(), path);
+            self.ensure_image(pod, container, &reference, source.pull_policy.as_deref()).await?;
+
+            let path = self.agent.volumes.mount_image(pod, &volume.name, &reference).await;
+            let path =
+                path.map_err(|error| StartFailure::new("CreateContainerConfigError", error))?;
+            volume_paths.insert(volume.name.clone(), path);
         }
+
         Ok(())
     }
 
-    /// Runs a container's hook; the container is ended again where that fails.
-    async fn post_start(
+    /// Runs the `postStart` hook, and kills the container if it fails.
+    async fn run_post_start_hook(
         &self,
         pod: &Pod,
         container: &ContainerSpec,
         id: &str,
         ips: &[String],
-    ) -> Result<(), Failure> {
+    ) -> Result<(), StartFailure> {
         let hook = container.lifecycle.as_ref().and_then(|l| l.post_start.as_ref());
         let Some(hook) = hook else { return Ok(()) };
-        let ip = ips.first().or(self.shared.node.ips.first()).map_or("127.0.0.1", String::as_str);
-        let ran =
-            crate::prober::handlers::hook(&self.shared.runtime, id, hook, container, ip).await;
-        let Err(error) = ran else { return Ok(()) };
-        // What a hook prints may be secret: it is not for events.
+        let ip = ips.first().or(self.agent.node.ips.first()).map_or("127.0.0.1", String::as_str);
+        let result =
+            crate::prober::handlers::run_hook(&self.agent.runtime, id, hook, container, ip).await;
+        let Err(error) = result else { return Ok(()) };
+
+        // Keep the hook's output out of events, because it may contain secrets.
         tracing::info!(container = id, error, "postStart hook failed");
-        let (place, events) = (about(pod, Some(&container.name)), &self.shared.events);
-        events.record(place.clone(), "Warning", "FailedPostStartHook", "PostStartHook failed");
-        events.record(place, "Normal", "Killing", "FailedPostStartHook");
-        let grace = pod.spec.as_ref().map_or(0, runtime_config::grace_s);
+        let event_ref = object_ref(pod, Some(&container.name));
+        let events = &self.agent.events;
+        events.record(event_ref.clone(), "Warning", "FailedPostStartHook", "PostStartHook failed");
+        events.record(event_ref, "Normal", "Killing", "FailedPostStartHook");
+
+        let grace = pod.spec.as_ref().map_or(0, runtime_config::termination_grace_seconds);
         let grace = Duration::from_secs(u64::try_from(grace).unwrap_or(0));
-        if let Err(error) = self.shared.runtime.stop_container(id, grace).await {
-            tracing::warn!(container = id, %error, "container with a failed hook not stopped");
+        if let Err(error) = self.agent.runtime.stop_container(id, grace).await {
+            tracing::warn!(container = id, %error, "failed to stop container after postStart hook failure");
         }
-        let what = match (&hook.exec, &hook.http_get) {
+
+        let hook_description = match (&hook.exec, &hook.http_get) {
             (Some(exec), _) => {
                 format!(
                     "Exec lifecycle hook ([{}])",
@@ -430,68 +500,80 @@ impl Starter {
             }
             _ => "Lifecycle hook".to_owned(),
         };
-        let (namespace, of) = (namespace(pod), crate::pod::name(pod));
-        let of = format!("{of}_{namespace}({})", uid(pod));
-        let text = format!(
-            "{what} for Container {:?} in Pod {of:?} failed - error: {error}",
+
+        let namespace = namespace(pod);
+        let pod_ref = crate::pod::name(pod);
+        let pod_ref = format!("{pod_ref}_{namespace}({})", uid(pod));
+
+        let message = format!(
+            "{hook_description} for Container {:?} in Pod {pod_ref:?} failed - error: {error}",
             container.name
         );
-        Err(Failure::new("PostStartHookError", text))
+        Err(StartFailure::new("PostStartHookError", message))
     }
 
-    /// The termination message file and /etc/hosts of a container.
-    fn own_files(
+    /// Creates and mounts the container's termination message file and `/etc/hosts`.
+    fn add_managed_files(
         &self,
         pod: &Pod,
         container: &ContainerSpec,
         ips: &[String],
-        wish: &mut runtime_config::ContainerWish,
+        config: &mut runtime_config::ContainerRunSpec,
     ) -> std::io::Result<()> {
-        let dir = self.shared.volumes.dir(uid(pod));
+        let dir = self.agent.volumes.pod_dir(uid(pod));
         let messages = dir.join("containers").join(&container.name);
         std::fs::create_dir_all(&messages)?;
-        let message = messages.join(wish.attempt.to_string());
+
+        let message = messages.join(config.attempt.to_string());
         std::fs::write(&message, "")?;
-        let open = std::os::unix::fs::PermissionsExt::from_mode(0o666);
-        std::fs::set_permissions(&message, open)?;
-        wish.mounts.push(Mount {
+
+        let permissions = std::os::unix::fs::PermissionsExt::from_mode(0o666);
+        std::fs::set_permissions(&message, permissions)?;
+        config.mounts.push(Mount {
             relabel: true,
             host_path: message.display().to_string(),
-            container_path: wish.message_path.clone(),
+            container_path: config.message_path.clone(),
             ..Mount::default()
         });
-        if !wish.mounts.iter().any(|mount| mount.container_path == "/etc/hosts") {
+
+        if !config.mounts.iter().any(|mount| mount.container_path == "/etc/hosts") {
             let hosts = dir.join("etc-hosts");
-            std::fs::write(&hosts, self.hosts(pod, ips))?;
-            // Whatever our umask is, every user of the container resolves names by it.
+            std::fs::write(&hosts, self.render_hosts_file(pod, ips))?;
+
+            // The file must be readable by every container user, whatever our umask.
             std::fs::set_permissions(&hosts, std::os::unix::fs::PermissionsExt::from_mode(0o644))?;
-            wish.mounts.push(Mount {
+            config.mounts.push(Mount {
                 relabel: true,
                 host_path: hosts.display().to_string(),
                 container_path: "/etc/hosts".to_owned(),
                 ..Mount::default()
             });
         }
+
         Ok(())
     }
 
-    fn hosts(&self, pod: &Pod, ips: &[String]) -> String {
-        let mut text = if host_network(pod) {
-            let own = std::fs::read_to_string("/etc/hosts").unwrap_or_default();
-            format!("# Kubernetes-managed hosts file (host network).\n{own}")
+    fn render_hosts_file(&self, pod: &Pod, ips: &[String]) -> String {
+        let mut contents = if host_network(pod) {
+            let host_file = std::fs::read_to_string("/etc/hosts").unwrap_or_default();
+            format!("# Kubernetes-managed hosts file (host network).\n{host_file}")
         } else {
-            let mut text = "# Kubernetes-managed hosts file.\n127.0.0.1\tlocalhost\n\
+            let mut contents = "# Kubernetes-managed hosts file.\n127.0.0.1\tlocalhost\n\
                 ::1\tlocalhost ip6-localhost ip6-loopback\nfe00::0\tip6-localnet\n\
                 fe00::0\tip6-mcastprefix\nfe00::1\tip6-allnodes\nfe00::2\tip6-allrouters\n"
                 .to_owned();
-            let full = runtime_config::fqdn(pod, &self.shared.node);
+
+            let fqdn = runtime_config::fqdn(pod, &self.agent.node);
             let names =
-                Vec::from_iter(full.into_iter().chain([runtime_config::hostname(pod)])).join("\t");
+                Vec::from_iter(fqdn.into_iter().chain([runtime_config::hostname(pod)])).join("\t");
+
             for ip in ips {
-                text.push_str(&format!("{ip}\t{names}\n"));
+                contents.push_str(&format!("{ip}\t{names}\n"));
             }
-            text
+
+            contents
         };
+
         let aliases = pod.spec.iter().flat_map(|spec| spec.host_aliases.iter().flatten());
         let lines: Vec<String> = aliases
             .map(|alias| {
@@ -502,122 +584,157 @@ impl Starter {
                 )
             })
             .collect();
+
         if !lines.is_empty() {
-            text.push_str("\n# Entries added by HostAliases.\n");
-            text.push_str(&lines.join("\n"));
-            text.push('\n');
+            contents.push_str("\n# Entries added by HostAliases.\n");
+            contents.push_str(&lines.join("\n"));
+            contents.push('\n');
         }
-        text
+
+        contents
     }
 
-    /// The pull secrets of a pod that exist; without them a pull may still succeed.
+    /// Returns the pod's image pull secrets. Missing ones are skipped, because the pull may succeed
+    /// without them.
     async fn pull_secrets(&self, pod: &Pod) -> Vec<Secret> {
-        let named = pod.spec.iter().flat_map(|spec| spec.image_pull_secrets.iter().flatten());
+        let references = pod.spec.iter().flat_map(|spec| spec.image_pull_secrets.iter().flatten());
         let mut secrets = Vec::new();
         let mut names = BTreeSet::new();
         let mut bytes = 0;
-        let distinct = named.filter(|&reference| names.insert(reference.name.as_str()));
+        let distinct = references.filter(|&reference| names.insert(reference.name.as_str()));
+
         for reference in distinct.take(REFERENCED_OBJECTS_MAX).collect::<Vec<_>>() {
             if bytes > PULL_SECRETS_BYTES_MAX {
                 break;
             }
-            match self.shared.client.get::<Secret>(namespace(pod), &reference.name).await {
+
+            match self.agent.client.get::<Secret>(namespace(pod), &reference.name).await {
                 Ok(secret) => {
                     bytes += secret.data_bytes();
                     secrets.push(Secret { data: secret.data, ..Secret::default() });
                 }
                 Err(error) => {
-                    let text = format!(
+                    let message = format!(
                         "Unable to retrieve some image pull secrets ({}); attempting to pull the \
                          image may not succeed.",
                         reference.name
                     );
-                    tracing::debug!(%error, secret = reference.name, "no pull secret");
-                    let place = about(pod, None);
+                    tracing::debug!(%error, secret = reference.name, "failed to get image pull secret");
+
+                    let event_ref = object_ref(pod, None);
                     let reason = "FailedToRetrieveImagePullSecret";
-                    self.shared.events.record(place, "Warning", reason, text);
+                    self.agent.events.record(event_ref, "Warning", reason, message);
                 }
             }
         }
+
         secrets
     }
 
-    /// Has an image on the node that a container needs.
-    async fn image(
+    /// Makes an image available according to the pull policy. Upstream: `EnsureImageExists`.
+    async fn ensure_image(
         &mut self,
         pod: &Pod,
         container: &ContainerSpec,
         name: &str,
         policy: Option<&str>,
-    ) -> Result<Image, Failure> {
+    ) -> Result<Image, StartFailure> {
         let policy = policy.unwrap_or("IfNotPresent");
-        let place = about(pod, Some(&container.name));
-        let (runtime, events) = (&self.shared.runtime, &self.shared.events);
+        let event_ref = object_ref(pod, Some(&container.name));
+        let runtime = &self.agent.runtime;
+        let events = &self.agent.events;
+
         let inspect = |error: crate::runtime::Error| {
-            Failure::new("ImageInspectError", format!("Failed to inspect image {name:?}: {error}"))
+            StartFailure::new(
+                "ImageInspectError",
+                format!("Failed to inspect image {name:?}: {error}"),
+            )
         };
-        if !crate::images::import::is_name(name) {
-            let text = format!(
+
+        if !crate::images::import::is_valid_reference(name) {
+            let message = format!(
                 "Failed to apply default image tag {name:?}: couldn't parse image name {name:?}: \
                  invalid reference format{}",
-                crate::images::import::capitals(name)
+                crate::images::import::uppercase_error_suffix(name)
             );
-            events.record(place, "Warning", "InspectFailed", text.clone());
-            return Err(Failure::new("InvalidImageName", text));
+            events.record(event_ref, "Warning", "InspectFailed", message.clone());
+            return Err(StartFailure::new("InvalidImageName", message));
         }
+
         let present = runtime.image(name).await.map_err(inspect)?;
-        let pulls = &self.shared.pulls;
-        let is_open = present.as_ref().is_some_and(|image| pulls.allows(image, &[]));
-        let logins = match is_open && policy != "Always" {
+        let puller = &self.agent.puller;
+        let is_unrestricted =
+            present.as_ref().is_some_and(|image| puller.may_use_image(image, &[]));
+
+        let credentials = match is_unrestricted && policy != "Always" {
             true => Vec::new(),
-            false => logins(name, &self.pull_secrets(pod).await),
+            false => credentials_for_image(name, &self.pull_secrets(pod).await),
         };
-        // A pod that has had it keeps it, whatever becomes of its secrets.
-        let allowed =
-            |image: &Image| is_open || self.had.contains(&image.id) || pulls.allows(image, &logins);
+
+        // A pod keeps access to an image that it has used, even if its pull secrets change.
+        let allowed = |image: &Image| {
+            is_unrestricted
+                || self.authorized_images.contains(&image.id)
+                || puller.may_use_image(image, &credentials)
+        };
+
         match (present.filter(allowed), policy) {
             (Some(image), "IfNotPresent" | "Never") => {
-                let text = format!(
+                let message = format!(
                     "Container image {name:?} already present on machine and can be accessed by the pod"
                 );
-                events.record(place, "Normal", "Pulled", text);
-                self.had.insert(image.id.clone());
+                events.record(event_ref, "Normal", "Pulled", message);
+                self.authorized_images.insert(image.id.clone());
                 return Ok(image);
             }
             (None, "Never") => {
-                let text =
+                let message =
                     format!("Container image {name:?} is not present with pull policy of Never");
-                events.record(place, "Warning", "ErrImageNeverPull", text.clone());
-                return Err(Failure::new("ErrImageNeverPull", text));
+                events.record(event_ref, "Warning", "ErrImageNeverPull", message.clone());
+                return Err(StartFailure::new("ErrImageNeverPull", message));
             }
             _ => {}
         }
-        events.record(place.clone(), "Normal", "Pulling", format!("Pulling image {name:?}"));
-        let begun = self.shared.ctx.clock.monotonic();
-        if let Err(error) = pulls.pull(runtime, name, &logins).await {
+
+        events.record(event_ref.clone(), "Normal", "Pulling", format!("Pulling image {name:?}"));
+        let started = self.agent.ctx.clock.monotonic();
+        if let Err(error) = puller.pull(runtime, name, &credentials).await {
             let error = error.to_string();
-            let text = format!("Failed to pull image {name:?}: {error}");
-            events.record(place, "Warning", "Failed", text);
-            let failures = self.pulls.entry(name.to_owned()).or_default();
-            let wait = PULL_RETRY_FIRST_S.saturating_mul(1 << (*failures).min(8));
+            let message = format!("Failed to pull image {name:?}: {error}");
+            events.record(event_ref, "Warning", "Failed", message);
+
+            let failures = self.pull_failures.entry(name.to_owned()).or_default();
+            let retry_after = INITIAL_PULL_BACKOFF_SECONDS.saturating_mul(1 << (*failures).min(8));
             *failures += 1;
-            let mut failure = Failure::new("ErrImagePull", error);
-            failure.wait = SignedDuration::from_secs(wait.min(PULL_RETRY_MOST_S));
+
+            let mut failure = StartFailure::new("ErrImagePull", error);
+            failure.retry_after =
+                SignedDuration::from_secs(retry_after.min(MAX_PULL_BACKOFF_SECONDS));
             return Err(failure);
         }
-        self.pulls.remove(name);
-        let took = self.shared.ctx.clock.monotonic().saturating_sub(begun);
+
+        self.pull_failures.remove(name);
+        let took = self.agent.ctx.clock.monotonic().saturating_sub(started);
         let image = runtime.image(name).await.map_err(inspect)?;
-        let missing = || Failure::new("ErrImagePull", format!("image {name:?} is gone again"));
+
+        let missing = || {
+            StartFailure::new(
+                "ErrImagePull",
+                format!("image {name:?} was removed right after it was pulled"),
+            )
+        };
+
         let image = image.ok_or_else(missing)?;
-        self.had.insert(image.id.clone());
+        self.authorized_images.insert(image.id.clone());
+
         let took = format!("{:.3}s", took.as_secs_f64());
-        let text = format!(
+        let message = format!(
             "Successfully pulled image {name:?} in {took} ({took} including waiting). \
              Image size: {} bytes.",
             image.bytes
         );
-        events.record(place, "Normal", "Pulled", text);
+        events.record(event_ref, "Normal", "Pulled", message);
+
         Ok(image)
     }
 }

@@ -1,4 +1,6 @@
-//! Ending containers: first their preStop hooks, then their processes, within their grace.
+//! Stops containers: runs the `preStop` hook and then signals the process, within the grace period.
+//!
+//! Upstream: `killContainer` in `pkg/kubelet/kuberuntime`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,112 +9,161 @@ use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::Pod;
 use tokio_util::sync::CancellationToken;
 
-use super::{Worker, about, find, pre_stop};
-use crate::pod::runtime_config::signal;
-use crate::pod::sync::Why;
-use crate::pod::{Container, RuntimePod, State, restart_policy};
+use super::{PodWorker, find_container, object_ref, run_pre_stop_hook};
+use crate::pod::runtime_config::signal_number;
+use crate::pod::sync::KillReason;
+use crate::pod::{RuntimeContainer, RuntimePod, RuntimeState, restart_policy};
 
-/// Clients, the conformance suite among them, count on a pod being ready right after they have changed its image.
-const CHANGE_PAUSE: Duration = Duration::from_secs(1);
-/// Before the runtime is asked again to stop what it could not.
-const RETRY_PAUSE: Duration = Duration::from_secs(2);
+/// Delays the restart after an image change. Clients, including the conformance tests, expect the
+/// pod to still be ready right after the update.
+const IMAGE_CHANGE_DELAY: Duration = Duration::from_secs(1);
 
-impl Worker {
-    pub(super) fn stop_one(
+/// The delay before retrying a failed stop.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+
+impl PodWorker {
+    /// Records a `Killing` event, starts the `preStop` hooks and stops the container.
+    pub(super) fn kill_container(
         &mut self,
         pod: &Arc<Pod>,
-        seen: &RuntimePod,
+        runtime_pod: &RuntimePod,
         id: String,
         name: &str,
-        grace_s: i64,
-        why: Why,
+        grace_seconds: i64,
+        reason: KillReason,
     ) {
-        let own = find(pod, name).and_then(|(_, container)| container.restart_policy);
-        let once = own.as_deref().or(pod.spec.as_ref().map(restart_policy)) == Some("Never");
-        let text = match why {
-            Why::Liveness | Why::Startup if once => format!("Stopping container {name}"),
-            Why::Ending | Why::Sandbox | Why::Anew => format!("Stopping container {name}"),
-            Why::Liveness => format!("Container {name} failed liveness probe, will be restarted"),
-            Why::Startup => format!("Container {name} failed startup probe, will be restarted"),
-            Why::Changed => format!("Container {name} definition changed, will be restarted"),
-            Why::Resized => format!("Container {name} resize requires restart"),
+        let container_policy =
+            find_container(pod, name).and_then(|(_, container)| container.restart_policy);
+        let never_restarts =
+            container_policy.as_deref().or(pod.spec.as_ref().map(restart_policy)) == Some("Never");
+
+        let message = match reason {
+            KillReason::Liveness | KillReason::Startup if never_restarts => {
+                format!("Stopping container {name}")
+            }
+            KillReason::Ending | KillReason::Sandbox | KillReason::RestartAll => {
+                format!("Stopping container {name}")
+            }
+            KillReason::Liveness => {
+                format!("Container {name} failed liveness probe, will be restarted")
+            }
+            KillReason::Startup => {
+                format!("Container {name} failed startup probe, will be restarted")
+            }
+            KillReason::Changed => {
+                format!("Container {name} definition changed, will be restarted")
+            }
+            KillReason::Resized => format!("Container {name} resize requires restart"),
         };
-        self.local.stopped_for.insert(id.clone(), why);
-        let sooner = self.local.stopping.contains_key(&id);
-        if !sooner {
-            self.tell(pod, Some(name), "Normal", "Killing", text);
+
+        self.state.stop_reasons.insert(id.clone(), reason);
+        let already_stopping = self.state.stopping.contains_key(&id);
+        if !already_stopping {
+            self.record_event(pod, Some(name), "Normal", "Killing", message);
         }
-        let grace = Duration::from_secs(u64::try_from(grace_s).unwrap_or(0));
-        // Sidecars end last, but hear of it with the first.
-        for run in seen.containers.iter().filter(|run| run.id == id || why == Why::Ending) {
-            if run.state == State::Running && grace_s > 0 && !self.hooks.contains_key(&run.id) {
-                self.begin_hook(pod, seen, run, grace);
+
+        let grace = Duration::from_secs(u64::try_from(grace_seconds).unwrap_or(0));
+
+        // Sidecars stop last, but their hooks start together with the first container's.
+        for instance in runtime_pod
+            .containers
+            .iter()
+            .filter(|instance| instance.id == id || reason == KillReason::Ending)
+        {
+            if instance.state == RuntimeState::Running
+                && grace_seconds > 0
+                && !self.pre_stop_hooks.contains_key(&instance.id)
+            {
+                self.start_pre_stop_hook(pod, runtime_pod, instance, grace);
             }
         }
-        let hook = self.hooks.get(&id).filter(|_| !sooner).cloned();
-        self.stop(seen, id, grace, hook);
+
+        let hook = self.pre_stop_hooks.get(&id).filter(|_| !already_stopping).cloned();
+        self.spawn_stop(runtime_pod, id, grace, hook);
     }
 
-    /// Runs a container's preStop hook beside us, if it has one.
-    fn begin_hook(&mut self, pod: &Pod, seen: &RuntimePod, run: &Container, grace: Duration) {
-        let found = find(pod, &run.name).filter(|(_, c)| c.lifecycle.is_some());
+    /// Starts a container's `preStop` hook in the background, if it has one.
+    fn start_pre_stop_hook(
+        &mut self,
+        pod: &Pod,
+        runtime_pod: &RuntimePod,
+        instance: &RuntimeContainer,
+        grace: Duration,
+    ) {
+        let found = find_container(pod, &instance.name).filter(|(_, c)| c.lifecycle.is_some());
         let Some((_, container)) = found else { return };
-        let (shared, id) = (self.shared.clone(), run.id.clone());
-        let ip = seen.sandboxes.first().and_then(|s| s.ips.first());
-        let ip = ip.or(shared.node.ips.first()).cloned().unwrap_or_default();
-        let (about, over) = (about(pod, Some(&run.name)), CancellationToken::new());
-        self.hooks.insert(id.clone(), over.clone());
-        self.shared.ctx.tasks.job(async move {
-            let hook = pre_stop(&shared, &container, &id, &ip, grace, about);
-            if shared.ctx.shutdown.run_until_cancelled(hook).await.is_some() {
-                over.cancel();
+        let agent = self.agent.clone();
+        let id = instance.id.clone();
+        let ip = runtime_pod.sandboxes.first().and_then(|s| s.ips.first());
+        let ip = ip.or(agent.node.ips.first()).cloned().unwrap_or_default();
+        let event_ref = object_ref(pod, Some(&instance.name));
+        let hook_done = CancellationToken::new();
+
+        self.pre_stop_hooks.insert(id.clone(), hook_done.clone());
+        self.agent.ctx.tasks.spawn(async move {
+            let hook = run_pre_stop_hook(&agent, &container, &id, &ip, grace, event_ref);
+            if agent.ctx.shutdown.run_until_cancelled(hook).await.is_some() {
+                hook_done.cancel();
             }
         });
     }
 
-    /// Ends a container beside us: waits for its hook, then ends its process, all within `grace`.
-    pub(super) fn stop(
+    /// Stops a container in the background: waits for its hook, then stops its process, all within
+    /// `grace`.
+    pub(super) fn spawn_stop(
         &mut self,
-        seen: &RuntimePod,
+        runtime_pod: &RuntimePod,
         id: String,
         grace: Duration,
         hook: Option<CancellationToken>,
     ) {
-        let run = seen.containers.iter().find(|run| run.id == id);
-        let signal = run.and_then(|run| signal(&run.stop_signal));
-        let shared = self.shared.clone();
-        let now = shared.ctx.clock.now();
-        let end =
+        let instance = runtime_pod.containers.iter().find(|instance| instance.id == id);
+        let signal = instance.and_then(|instance| signal_number(&instance.stop_signal));
+        let agent = self.agent.clone();
+        let now = agent.ctx.clock.now();
+        let deadline =
             SignedDuration::try_from(grace).ok().and_then(|grace| now.checked_add(grace).ok());
-        self.local.stopping.insert(id.clone(), end.unwrap_or(now));
+
+        self.state.stopping.insert(id.clone(), deadline.unwrap_or(now));
         let inbox = self.inbox.clone();
-        let tasks = shared.ctx.tasks.clone();
-        let is_changed = self.local.stopped_for.get(&id) == Some(&Why::Changed);
-        // The next agent begins it anew.
-        let shutdown = shared.ctx.shutdown.clone();
+        let tasks = agent.ctx.tasks.clone();
+        let is_changed = self.state.stop_reasons.get(&id) == Some(&KillReason::Changed);
+
+        // On shutdown the stop is abandoned. The next agent starts it again.
+        let shutdown = agent.ctx.shutdown.clone();
         let stop = async move {
             if is_changed {
-                tokio::time::sleep(CHANGE_PAUSE).await;
+                tokio::time::sleep(IMAGE_CHANGE_DELAY).await;
             }
-            let begun = shared.ctx.clock.monotonic();
-            if let Some(over) = hook {
-                tokio::time::timeout(grace, over.cancelled()).await.unwrap_or(());
+
+            let started = agent.ctx.clock.monotonic();
+            if let Some(hook_done) = hook {
+                tokio::time::timeout(grace, hook_done.cancelled()).await.unwrap_or(());
             }
-            let left = grace.saturating_sub(shared.ctx.clock.monotonic().saturating_sub(begun));
-            // Whatever time the hook took, the process gets a moment of its own.
-            let left = if grace.is_zero() { left } else { left.max(Duration::from_secs(2)) };
+
+            let remaining =
+                grace.saturating_sub(agent.ctx.clock.monotonic().saturating_sub(started));
+
+            // The process gets a minimum grace period, however long the hook took.
+            let remaining =
+                if grace.is_zero() { remaining } else { remaining.max(Duration::from_secs(2)) };
             let stopped = match signal {
-                Some(signal) => shared.runtime.stop_by(&id, signal, left).await,
-                None => shared.runtime.stop_container(&id, left).await,
+                Some(signal) => {
+                    agent.runtime.stop_container_with_signal(&id, signal, remaining).await
+                }
+                None => agent.runtime.stop_container(&id, remaining).await,
             };
+
             if let Err(error) = stopped {
-                tracing::warn!(container = id, %error, "container not stopped");
-                tokio::time::sleep(daemon::jitter(RETRY_PAUSE)).await;
+                tracing::warn!(container = id, %error, "failed to stop container");
+                tokio::time::sleep(daemon::jitter(RETRY_DELAY)).await;
             }
+
             inbox.stopped.lock().push(id);
             inbox.wake.notify_one();
         };
-        tasks.job(async move {
+
+        tasks.spawn(async move {
             shutdown.run_until_cancelled(stop).await.unwrap_or(());
         });
     }

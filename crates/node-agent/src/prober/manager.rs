@@ -1,5 +1,7 @@
-//! Runs the probes of a pod's containers, each on its own schedule, and tells its worker the
-//! verdicts.
+//! The probe manager: runs the startup, liveness and readiness probes of a pod's containers and
+//! reports the results to its worker.
+//!
+//! Upstream: `pkg/kubelet/prober`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -9,119 +11,144 @@ use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod, Probe};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use crate::pod::probe_results::{Count, Purpose};
-use crate::pod::{self, Role, RuntimePod, State, containers};
-use crate::pod_workers::{Inbox, Shared, about};
-use crate::prober::handlers::Unwell;
+use crate::pod::probe_results::{ProbeType, ThresholdCounter};
+use crate::pod::{self, ContainerType, RuntimePod, RuntimeState, containers};
+use crate::pod_workers::{AgentState, WorkerInbox, object_ref};
+use crate::prober::handlers::ProbeError;
 
-const STARTED_POLL: Duration = Duration::from_millis(100);
+const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How often each probe has ended how, by its pod's uid and its labels as `/metrics/probes` has them.
+/// The counters for `/metrics/probes`, by pod UID and label set.
 #[derive(Debug, Default)]
-pub(crate) struct Probed(Mutex<BTreeMap<(String, String), u64>>);
+pub(crate) struct ProbeMetrics(Mutex<BTreeMap<(String, String), u64>>);
 
-impl Probed {
-    fn count(&self, pod: &Pod, container: &str, purpose: Purpose, good: bool) {
-        let (uid, name, namespace) = (pod::uid(pod), pod::name(pod), pod::namespace(pod));
-        let (purpose, result) = (purpose.text(), if good { "successful" } else { "failed" });
+impl ProbeMetrics {
+    fn record(&self, pod: &Pod, container: &str, probe_type: ProbeType, succeeded: bool) {
+        let uid = pod::uid(pod);
+        let name = pod::name(pod);
+        let namespace = pod::namespace(pod);
+        let probe_type = probe_type.as_str();
+        let result = if succeeded { "successful" } else { "failed" };
         let labels = format!(
-            "{{container={container:?},namespace={namespace:?},pod={name:?},pod_uid={uid:?},probe_type={purpose:?},result={result:?}}}"
+            "{{container={container:?},namespace={namespace:?},pod={name:?},pod_uid={uid:?},probe_type={probe_type:?},result={result:?}}}"
         );
         *self.0.lock().entry((uid.to_owned(), labels)).or_default() += 1;
     }
 
-    /// Forgets a pod.
-    pub(crate) fn forget(&self, uid: &str) {
-        self.0.lock().retain(|(of, _), _| of != uid);
+    /// Removes the counters of a pod.
+    pub(crate) fn remove_pod(&self, uid: &str) {
+        self.0.lock().retain(|(pod_uid, _), _| pod_uid != uid);
     }
 
-    /// The page `/metrics/probes`.
-    pub(crate) fn page(&self) -> String {
-        let mut page = "# HELP prober_probe_total Probes of containers so far, by what they were for and how they ended.\n\
-            # TYPE prober_probe_total counter\n"
-            .to_owned();
+    /// Renders `/metrics/probes`.
+    pub(crate) fn render(&self) -> String {
+        let mut output =
+            "# HELP prober_probe_total Cumulative number of a liveness, readiness or startup \
+             probe for a container by result.\n# TYPE prober_probe_total counter\n"
+                .to_owned();
+
         for ((_, labels), count) in self.0.lock().iter() {
-            page.push_str(&format!("prober_probe_total{labels} {count}\n"));
+            output.push_str(&format!("prober_probe_total{labels} {count}\n"));
         }
-        page
+        output
     }
 }
 
-/// The running probes of one pod.
-pub(crate) struct Probes {
-    shared: Arc<Shared>,
-    inbox: Arc<Inbox>,
-    running: HashMap<(String, Purpose), CancellationToken>,
+/// The probe workers of one pod.
+pub(crate) struct ProbeManager {
+    agent: Arc<AgentState>,
+    inbox: Arc<WorkerInbox>,
+    running: HashMap<(String, ProbeType), CancellationToken>,
 }
 
-impl Drop for Probes {
+impl Drop for ProbeManager {
     fn drop(&mut self) {
-        self.end();
+        self.stop_all();
     }
 }
 
-impl Probes {
-    pub(crate) fn new(shared: Arc<Shared>, inbox: Arc<Inbox>) -> Self {
-        Self { shared, inbox, running: HashMap::new() }
+impl ProbeManager {
+    pub(crate) fn new(agent: Arc<AgentState>, inbox: Arc<WorkerInbox>) -> Self {
+        Self { agent, inbox, running: HashMap::new() }
     }
 
-    /// Ends all probes.
-    pub(crate) fn end(&mut self) {
+    /// Stops all probes and clears their results.
+    pub(crate) fn stop_all(&mut self) {
         self.running.drain().for_each(|(_, token)| token.cancel());
-        self.inbox.verdicts.lock().clear();
+        self.inbox.probe_results.lock().clear();
     }
 
-    /// Probes what runs, and nothing else. A pod that ends is probed for readiness only.
-    pub(crate) fn follow(&mut self, pod: &Arc<Pod>, seen: &RuntimePod, alive: bool) {
+    /// Starts and stops probe workers to match the running containers. Unless `is_active`, only
+    /// readiness probes run.
+    pub(crate) fn sync_probes(
+        &mut self,
+        pod: &Arc<Pod>,
+        runtime_pod: &RuntimePod,
+        is_active: bool,
+    ) {
         let Some(spec) = &pod.spec else { return };
-        let ids: Vec<&str> = seen
+        let ids: Vec<&str> = runtime_pod
             .containers
             .iter()
-            .filter(|run| run.state == State::Running)
-            .map(|run| run.id.as_str())
+            .filter(|instance| instance.state == RuntimeState::Running)
+            .map(|instance| instance.id.as_str())
             .collect();
-        self.running.retain(|(id, purpose), token| {
-            let keep = ids.contains(&id.as_str()) && (alive || *purpose == Purpose::Readiness);
+
+        self.running.retain(|(id, probe_type), token| {
+            let keep =
+                ids.contains(&id.as_str()) && (is_active || *probe_type == ProbeType::Readiness);
             if !keep {
                 token.cancel();
             }
+
             keep
         });
-        self.inbox.verdicts.lock().retain(|id, _| ids.contains(&id.as_str()));
-        let ip = seen.sandboxes.first().and_then(|s| s.ips.first().cloned());
-        let ip = ip.or_else(|| self.shared.node.ips.first().cloned()).unwrap_or_default();
-        for (role, container) in containers(spec).filter(|(role, _)| *role != Role::Init) {
-            let run = seen.latest(&container.name).filter(|run| run.state == State::Running);
-            let Some(run) = run else { continue };
-            debug_assert!(role != Role::Init);
-            let all = [
-                (Purpose::Startup, &container.startup_probe),
-                (Purpose::Liveness, &container.liveness_probe),
-                (Purpose::Readiness, &container.readiness_probe),
+
+        self.inbox.probe_results.lock().retain(|id, _| ids.contains(&id.as_str()));
+        let ip = runtime_pod.sandboxes.first().and_then(|s| s.ips.first().cloned());
+        let ip = ip.or_else(|| self.agent.node.ips.first().cloned()).unwrap_or_default();
+
+        for (role, container) in containers(spec).filter(|(role, _)| *role != ContainerType::Init) {
+            let instance = runtime_pod
+                .latest(&container.name)
+                .filter(|instance| instance.state == RuntimeState::Running);
+            let Some(instance) = instance else { continue };
+            debug_assert!(role != ContainerType::Init);
+
+            let probes = [
+                (ProbeType::Startup, &container.startup_probe),
+                (ProbeType::Liveness, &container.liveness_probe),
+                (ProbeType::Readiness, &container.readiness_probe),
             ];
-            for (purpose, probe) in all {
-                let key = (run.id.clone(), purpose);
+
+            for (probe_type, probe) in probes {
+                let key = (instance.id.clone(), probe_type);
                 let Some(probe) = probe else { continue };
-                if self.running.contains_key(&key) || (!alive && purpose != Purpose::Readiness) {
+                if self.running.contains_key(&key)
+                    || (!is_active && probe_type != ProbeType::Readiness)
+                {
                     continue;
                 }
-                let token = self.shared.ctx.shutdown.child_token();
+
+                let token = self.agent.ctx.shutdown.child_token();
                 self.running.insert(key, token.clone());
-                let task = Task {
-                    shared: self.shared.clone(),
+
+                let worker = ProbeWorker {
+                    agent: self.agent.clone(),
                     inbox: self.inbox.clone(),
                     pod: pod.clone(),
                     container: container.clone(),
                     probe: probe.clone(),
-                    purpose,
-                    id: run.id.clone(),
-                    began: run.started_at,
+                    probe_type,
+                    id: instance.id.clone(),
+                    started_at: instance.started_at,
                     ip: ip.clone(),
                 };
-                self.shared.ctx.tasks.job(async move {
+
+                self.agent.ctx.tasks.spawn(async move {
                     tokio::select! {
                         () = token.cancelled() => {}
-                        () = task.run() => {}
+                        () = worker.run_loop() => {}
                     }
                 });
             }
@@ -129,109 +156,141 @@ impl Probes {
     }
 }
 
-struct Task {
-    shared: Arc<Shared>,
-    inbox: Arc<Inbox>,
+/// Runs one probe of one container instance periodically.
+struct ProbeWorker {
+    agent: Arc<AgentState>,
+    inbox: Arc<WorkerInbox>,
     pod: Arc<Pod>,
     container: ContainerSpec,
     probe: Probe,
-    purpose: Purpose,
+    probe_type: ProbeType,
     id: String,
-    began: Option<jiff::Timestamp>,
+    started_at: Option<jiff::Timestamp>,
     ip: String,
 }
 
-impl Task {
-    async fn run(self) {
+impl ProbeWorker {
+    async fn run_loop(self) {
         let seconds = |value: Option<i32>, default: u64| {
             Duration::from_secs(value.and_then(|v| u64::try_from(v).ok()).unwrap_or(default))
         };
         let period = seconds(self.probe.period_seconds, 10).max(Duration::from_secs(1));
-        if self.purpose != Purpose::Startup && self.container.startup_probe.is_some() {
-            while self.verdict().started != Some(true) {
-                tokio::time::sleep(STARTED_POLL).await;
+
+        if self.probe_type != ProbeType::Startup && self.container.startup_probe.is_some() {
+            while self.current_results().started != Some(true) {
+                tokio::time::sleep(STARTUP_POLL_INTERVAL).await;
             }
         }
-        if self.purpose == Purpose::Startup && self.had_started() {
-            return self.tell(true, String::new());
+
+        if self.probe_type == ProbeType::Startup && self.was_reported_started() {
+            return self.report_result(true, String::new());
         }
+
         let age = self
-            .began
-            .and_then(|at| self.shared.ctx.clock.now().duration_since(at).try_into().ok());
+            .started_at
+            .and_then(|at| self.agent.ctx.clock.now().duration_since(at).try_into().ok());
         let delay = seconds(self.probe.initial_delay_seconds, 0);
         tokio::time::sleep(delay.saturating_sub(age.unwrap_or_default())).await;
-        let mut count = Count::default();
+
+        let mut counter = ThresholdCounter::default();
         loop {
-            let (probe, runtime) = (&self.probe, &self.shared.runtime);
-            let result =
-                crate::prober::handlers::check(runtime, &self.id, probe, &self.container, &self.ip)
-                    .await;
-            let (name, purpose) = (&self.container.name, self.purpose.text());
+            let probe = &self.probe;
+            let runtime = &self.agent.runtime;
+            let result = crate::prober::handlers::run_probe(
+                runtime,
+                &self.id,
+                probe,
+                &self.container,
+                &self.ip,
+            )
+            .await;
+
+            let name = &self.container.name;
+            let probe_type = self.probe_type.as_str();
             let result = match result {
                 Ok(warning) => Ok(warning),
-                Err(Unwell::Failed(output)) => Err(output),
-                // It counts neither way: a runtime that starts anew must not cost a container its life.
-                Err(Unwell::Unknown(error)) => {
-                    let text =
-                        format!("{purpose} probe errored and resulted in unknown state: {error}");
-                    let of = about(&self.pod, Some(name));
-                    self.shared.events.record(of, "Warning", "Unhealthy", text);
+                Err(ProbeError::Failed(output)) => Err(output),
+                // Do not count it as success or failure: a runtime restart must not get a container
+                // killed.
+                Err(ProbeError::Unknown(error)) => {
+                    let message = format!(
+                        "{probe_type} probe errored and resulted in unknown state: {error}"
+                    );
+                    let of = object_ref(&self.pod, Some(name));
+                    self.agent.events.record(of, "Warning", "Unhealthy", message);
                     tokio::time::sleep(period).await;
                     continue;
                 }
             };
-            self.shared.probed.count(&self.pod, name, self.purpose, result.is_ok());
+
+            self.agent.probe_metrics.record(&self.pod, name, self.probe_type, result.is_ok());
             let event = match &result {
-                Err(output) => Some(("Unhealthy", format!("{purpose} probe failed: {output}"))),
-                Ok(Some(text)) => {
-                    Some(("ProbeWarning", format!("{purpose} probe warning: {text}")))
+                Err(output) => Some(("Unhealthy", format!("{probe_type} probe failed: {output}"))),
+                Ok(Some(message)) => {
+                    Some(("ProbeWarning", format!("{probe_type} probe warning: {message}")))
                 }
                 Ok(None) => None,
             };
-            if let Some((reason, text)) = event {
-                self.shared.events.record(about(&self.pod, Some(name)), "Warning", reason, text);
+
+            if let Some((reason, message)) = event {
+                self.agent.events.record(
+                    object_ref(&self.pod, Some(name)),
+                    "Warning",
+                    reason,
+                    message,
+                );
             }
-            if let Some(good) = count.result(result.is_ok(), &self.probe) {
-                self.tell(good, result.err().unwrap_or_default());
-                // A startup probe has done its work; one that failed ends the container, as does one of liveness.
-                if self.purpose == Purpose::Startup || (self.purpose == Purpose::Liveness && !good)
+
+            if let Some(succeeded) = counter.record(result.is_ok(), &self.probe) {
+                self.report_result(succeeded, result.err().unwrap_or_default());
+
+                // A startup probe runs until it has a result. A failed startup or liveness probe
+                // gets the container killed.
+                if self.probe_type == ProbeType::Startup
+                    || (self.probe_type == ProbeType::Liveness && !succeeded)
                 {
                     return;
                 }
             }
+
             tokio::time::sleep(period).await;
         }
     }
 
-    /// Whether an agent before us has found this very container started.
-    fn had_started(&self) -> bool {
+    /// Returns whether the stored status shows this instance as started, for example from before an
+    /// agent restart.
+    fn was_reported_started(&self) -> bool {
         let Some(status) = &self.pod.status else { return false };
-        let mut all =
+        let mut statuses =
             status.container_statuses.iter().chain(&status.init_container_statuses).flatten();
-        all.any(|s| {
+
+        statuses.any(|s| {
             s.started == Some(true)
                 && s.container_id.as_ref().is_some_and(|id| id.ends_with(&self.id))
         })
     }
 
-    fn verdict(&self) -> crate::pod::probe_results::Verdicts {
-        self.inbox.verdicts.lock().get(&self.id).cloned().unwrap_or_default()
+    fn current_results(&self) -> crate::pod::probe_results::ProbeResults {
+        self.inbox.probe_results.lock().get(&self.id).cloned().unwrap_or_default()
     }
 
-    fn tell(&self, good: bool, output: String) {
-        let mut all = self.inbox.verdicts.lock();
-        let verdicts = all.entry(self.id.clone()).or_default();
-        let slot = match self.purpose {
-            Purpose::Startup => &mut verdicts.started,
-            Purpose::Liveness => &mut verdicts.alive,
-            Purpose::Readiness => &mut verdicts.ready,
+    /// Stores a result and wakes the pod worker if it changed.
+    fn report_result(&self, succeeded: bool, output: String) {
+        let mut results_by_container = self.inbox.probe_results.lock();
+        let results = results_by_container.entry(self.id.clone()).or_default();
+        let slot = match self.probe_type {
+            ProbeType::Startup => &mut results.started,
+            ProbeType::Liveness => &mut results.alive,
+            ProbeType::Readiness => &mut results.ready,
         };
-        if *slot == Some(good) {
+
+        if *slot == Some(succeeded) {
             return;
         }
-        *slot = Some(good);
-        verdicts.output = output;
-        drop(all);
+
+        *slot = Some(succeeded);
+        results.output = output;
+        drop(results_by_container);
         self.inbox.wake.notify_one();
     }
 }
@@ -243,16 +302,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn probes_are_counted_until_their_pod_goes() {
+    fn probe_metrics_are_removed_with_pod() {
         let metadata = json!({"name": "p", "namespace": "ns", "uid": "u"});
         let pod: Pod = serde_json::from_value(json!({"metadata": metadata})).unwrap();
-        let probed = Probed::default();
-        for good in [true, false, true] {
-            probed.count(&pod, "c", Purpose::Readiness, good);
+        let metrics = ProbeMetrics::default();
+
+        for succeeded in [true, false, true] {
+            metrics.record(&pod, "c", ProbeType::Readiness, succeeded);
         }
+
         let row = r#"prober_probe_total{container="c",namespace="ns",pod="p",pod_uid="u",probe_type="Readiness",result="successful"} 2"#;
-        assert!(probed.page().lines().any(|line| line == row), "{}", probed.page());
-        probed.forget("u");
-        assert_eq!(probed.page().lines().count(), 2);
+        assert!(metrics.render().lines().any(|line| line == row), "{}", metrics.render());
+        metrics.remove_pod("u");
+        assert_eq!(metrics.render().lines().count(), 2);
     }
 }

@@ -1,7 +1,9 @@
-//! What drivers want done to a container that gets one of their devices: the Container Device Interface (CDI).
+//! The Container Device Interface (CDI): applies the container edits that drivers specify for their
+//! devices.
 //!
-//! Drivers describe their devices in files, and name them to us as `vendor.com/class=device`. Runtimes before containerd 1.7
-//! know nothing of that, so we edit the container's OCI specification ourselves, whatever the runtime.
+//! Drivers describe devices in spec files and refer to them as `vendor.com/class=device`.
+//! containerd before 1.7 does not support CDI, so the agent edits the container's OCI spec itself,
+//! for every runtime version.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -12,24 +14,24 @@ use nix::sys::stat::{major, minor};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-/// Where the descriptions are; what a later directory says of a device counts.
-const DIRS: [&str; 2] = ["/etc/cdi", "/var/run/cdi"];
-const HOOKS: [&str; 6] =
+/// The CDI spec directories. Later directories take precedence.
+const SPEC_DIRS: [&str; 2] = ["/etc/cdi", "/var/run/cdi"];
+const HOOK_NAMES: [&str; 6] =
     ["prestart", "createRuntime", "createContainer", "startContainer", "poststart", "poststop"];
 
-/// One file. A member that we do not know could be an edit that a device needs: such a file is not used.
+/// A CDI spec file. A file with unknown fields is rejected, because a device might depend on them.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct Description {
+struct CdiSpec {
     #[serde(rename = "cdiVersion")]
     _version: String,
     kind: String,
     #[serde(default, rename = "annotations")]
     _annotations: Value,
     devices: Vec<Device>,
-    /// For all that get any of the devices.
+    /// Edits for every container that uses any of the devices.
     #[serde(default)]
-    container_edits: Edits,
+    container_edits: ContainerEdits,
 }
 
 #[derive(Debug, Deserialize)]
@@ -39,13 +41,13 @@ struct Device {
     #[serde(default, rename = "annotations")]
     _annotations: Value,
     #[serde(default)]
-    container_edits: Edits,
+    container_edits: ContainerEdits,
 }
 
-/// Changes of a container.
+/// Changes to a container's OCI spec (`containerEdits`).
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
-pub(crate) struct Edits {
+pub(crate) struct ContainerEdits {
     env: Vec<String>,
     device_nodes: Vec<DeviceNode>,
     mounts: Vec<Mount>,
@@ -86,188 +88,235 @@ struct Hook {
     timeout: Option<i64>,
 }
 
-/// What is to be done to a container that gets these devices.
+/// Returns the container edits for these fully qualified device names.
 ///
 /// # Errors
-/// When a device is not described, or not in a way that we can follow.
-pub(crate) fn edits(devices: &[String]) -> Result<Vec<Edits>, String> {
-    if devices.is_empty() { Ok(Vec::new()) } else { find(&DIRS.map(PathBuf::from), devices) }
+/// If a device has no valid, unambiguous spec.
+pub(crate) fn resolve_edits(devices: &[String]) -> Result<Vec<ContainerEdits>, String> {
+    if devices.is_empty() {
+        Ok(Vec::new())
+    } else {
+        resolve_edits_in(&SPEC_DIRS.map(PathBuf::from), devices)
+    }
 }
 
-fn find(dirs: &[PathBuf], wanted: &[String]) -> Result<Vec<Edits>, String> {
-    let (mut files, mut problems) = (Vec::new(), Vec::new());
-    // The file that describes each device, and the directory it is in; two in one directory are none.
-    let mut known: BTreeMap<String, (usize, Option<usize>)> = BTreeMap::new();
+fn resolve_edits_in(
+    dirs: &[PathBuf],
+    device_ids: &[String],
+) -> Result<Vec<ContainerEdits>, String> {
+    let mut files = Vec::new();
+    let mut problems = Vec::new();
+
+    // Maps each device to its directory's rank and its file's index. Two definitions in one
+    // directory conflict, leaving `None`.
+    let mut devices_by_id: BTreeMap<String, (usize, Option<usize>)> = BTreeMap::new();
     for (rank, dir) in dirs.iter().enumerate() {
-        for path in descriptions(dir) {
-            let file = match read(&path) {
+        for path in spec_files(dir) {
+            let file = match read_spec(&path) {
                 Ok(file) => file,
                 Err(problem) => {
                     problems.push(format!("{}: {problem}", path.display()));
                     continue;
                 }
             };
+
             for device in &file.devices {
                 let id = format!("{}={}", file.kind, device.name);
-                let taken = known.get(&id).is_some_and(|(before, _)| *before == rank);
-                known.insert(id, (rank, (!taken).then_some(files.len())));
+                let conflicts =
+                    devices_by_id.get(&id).is_some_and(|(previous_rank, _)| *previous_rank == rank);
+                devices_by_id.insert(id, (rank, (!conflicts).then_some(files.len())));
             }
+
             files.push(file);
         }
     }
-    let (mut found, mut missing, mut used) = (Vec::new(), Vec::new(), BTreeSet::new());
-    for id in wanted {
-        let Some((_, Some(at))) = known.get(id) else {
+
+    let mut resolved = Vec::new();
+    let mut missing = Vec::new();
+    let mut used = BTreeSet::new();
+
+    for id in device_ids {
+        let Some((_, Some(file_index))) = devices_by_id.get(id) else {
             missing.push(id.as_str());
             continue;
         };
-        if used.insert(*at) {
-            found.push(files[*at].container_edits.clone());
+
+        if used.insert(*file_index) {
+            resolved.push(files[*file_index].container_edits.clone());
         }
+
         let name = id.rsplit('=').next().unwrap_or_default();
-        let device = files[*at].devices.iter().find(|device| device.name == name);
-        found.extend(device.map(|device| device.container_edits.clone()));
+        let device = files[*file_index].devices.iter().find(|device| device.name == name);
+        resolved.extend(device.map(|device| device.container_edits.clone()));
     }
+
     if missing.is_empty() {
-        return Ok(found);
+        return Ok(resolved);
     }
-    let mut text = format!("unresolvable CDI devices {}", missing.join(", "));
-    problems.iter().for_each(|problem| text.push_str(&format!("; {problem}")));
-    Err(text)
+
+    let mut message = format!("unresolvable CDI devices {}", missing.join(", "));
+    problems.iter().for_each(|problem| message.push_str(&format!("; {problem}")));
+    Err(message)
 }
 
-fn descriptions(dir: &Path) -> Vec<PathBuf> {
+fn spec_files(dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-    let named = |path: &PathBuf| path.extension().is_some_and(|e| e == "json" || e == "yaml");
-    let mut paths: Vec<PathBuf> = entries.filter(named).collect();
+    let is_spec_file =
+        |path: &PathBuf| path.extension().is_some_and(|e| e == "json" || e == "yaml");
+    let mut paths: Vec<PathBuf> = entries.filter(is_spec_file).collect();
     paths.sort();
+
     paths
 }
 
-fn read(path: &Path) -> Result<Description, String> {
+fn read_spec(path: &Path) -> Result<CdiSpec, String> {
     let bytes = fs::read(path).map_err(|error| error.to_string())?;
-    // JSON is YAML as well.
-    let read = apimachinery::codec::yaml::parse(&bytes).map_err(|error| error.to_string())?;
-    serde_json::from_value(Value::from(&read.value)).map_err(|error| error.to_string())
+    // The YAML parser also accepts JSON.
+    let parsed = apimachinery::codec::yaml::parse(&bytes).map_err(|error| error.to_string())?;
+    serde_json::from_value(Value::from(&parsed.value)).map_err(|error| error.to_string())
 }
 
-/// Changes an OCI specification. `look` tells type and numbers of a device of the node.
+/// Applies `edits` to an OCI spec. `stat_device` returns the type, major and minor number of a host
+/// device.
 ///
 /// # Errors
-/// When a device is not there, or a hook not known.
+/// If a device does not exist or a hook name is unknown.
 pub(crate) fn apply(
     spec: &mut Value,
-    edits: &Edits,
-    look: impl Fn(&str) -> Result<(String, i64, i64), String>,
+    edits: &ContainerEdits,
+    stat_device: impl Fn(&str) -> Result<(String, i64, i64), String>,
 ) -> Result<(), String> {
     for variable in &edits.env {
         let name = variable.split('=').next().unwrap_or_default();
         let same = |old: &Value| old.as_str().and_then(|old| old.split('=').next()) == Some(name);
-        put(&mut spec["process"]["env"], json!(variable), same);
+        upsert(&mut spec["process"]["env"], json!(variable), same);
     }
+
     for node in &edits.device_nodes {
-        add_node(spec, node, &look)?;
+        add_device_node(spec, node, &stat_device)?;
     }
+
     for mount in &edits.mounts {
         let path = &mount.container_path;
         let mut entry =
             json!({"destination": path, "source": mount.host_path, "options": mount.options});
+
         if !mount.r#type.is_empty() {
             entry["type"] = json!(mount.r#type);
         }
-        put(&mut spec["mounts"], entry, |old| old["destination"] == json!(path));
+
+        upsert(&mut spec["mounts"], entry, |old| old["destination"] == json!(path));
     }
+
     if let (false, Some(mounts)) = (edits.mounts.is_empty(), spec["mounts"].as_array_mut()) {
-        // What is mounted on something else comes after it.
+        // Parent mounts must come before the mounts nested in them.
         let depth = |path: &str| path.trim_end_matches('/').matches('/').count();
         mounts.sort_by_key(|mount| mount["destination"].as_str().map(depth));
     }
+
     for hook in &edits.hooks {
-        if !HOOKS.contains(&hook.hook_name.as_str()) {
+        if !HOOK_NAMES.contains(&hook.hook_name.as_str()) {
             return Err(format!("unknown hook name {:?}", hook.hook_name));
         }
+
         let mut entry = json!({"path": hook.path, "args": hook.args, "env": hook.env});
         if let Some(timeout) = hook.timeout {
             entry["timeout"] = json!(timeout);
         }
-        put(&mut spec["hooks"][&hook.hook_name], entry, |_| false);
+
+        upsert(&mut spec["hooks"][&hook.hook_name], entry, |_| false);
     }
+
     for gid in edits.additional_gids.iter().filter(|gid| **gid != 0) {
         let gid = json!(gid);
-        put(&mut spec["process"]["user"]["additionalGids"], gid.clone(), |old| *old == gid);
+        upsert(&mut spec["process"]["user"]["additionalGids"], gid.clone(), |old| *old == gid);
     }
+
     Ok(())
 }
 
-/// Adds to a list, in place of what is the same.
-fn put(list: &mut Value, entry: Value, same: impl Fn(&Value) -> bool) {
+/// Appends `entry` to a JSON array, removing the entries that `same` matches.
+fn upsert(list: &mut Value, entry: Value, same: impl Fn(&Value) -> bool) {
     if !list.is_array() {
         *list = json!([]);
     }
+
     if let Some(list) = list.as_array_mut() {
         list.retain(|old| !same(old));
         list.push(entry);
     }
 }
 
-fn add_node(
+fn add_device_node(
     spec: &mut Value,
     node: &DeviceNode,
-    look: impl Fn(&str) -> Result<(String, i64, i64), String>,
+    stat_device: impl Fn(&str) -> Result<(String, i64, i64), String>,
 ) -> Result<(), String> {
-    let (mut kind, mut major, mut minor) = (node.r#type.clone(), node.major, node.minor);
+    let mut kind = node.r#type.clone();
+    let mut major = node.major;
+    let mut minor = node.minor;
+
     if kind.is_empty() || (major == 0 && kind != "p") {
         let host = if node.host_path.is_empty() { &node.path } else { &node.host_path };
-        (kind, major, minor) = look(host)?;
+        (kind, major, minor) = stat_device(host)?;
     }
+
     let mut entry = json!({"path": node.path, "type": kind, "major": major, "minor": minor});
     let user = &spec["process"]["user"];
-    let own = |id: Option<u32>, of_process: &Value| match id {
+    let id_or_default = |id: Option<u32>, process_id: &Value| match id {
         Some(id) => json!(id),
-        // Who runs in the container may use what it was given.
-        None => of_process.clone(),
+        // Default to the container's user, so that it can access the device.
+        None => process_id.clone(),
     };
-    for (key, value) in [("uid", own(node.uid, &user["uid"])), ("gid", own(node.gid, &user["gid"]))]
-    {
+
+    for (key, value) in [
+        ("uid", id_or_default(node.uid, &user["uid"])),
+        ("gid", id_or_default(node.gid, &user["gid"])),
+    ] {
         if !value.is_null() {
             entry[key] = value;
         }
     }
+
     if let Some(mode) = node.file_mode {
         entry["fileMode"] = json!(mode);
     }
-    put(&mut spec["linux"]["devices"], entry, |old| old["path"] == json!(node.path));
+
+    upsert(&mut spec["linux"]["devices"], entry, |old| old["path"] == json!(node.path));
     let access = match node.permissions.as_str() {
         "" => "rwm",
         "none" => return Ok(()),
         access => access,
     };
+
     if matches!(kind.as_str(), "b" | "c") {
         let rule =
             json!({"allow": true, "type": kind, "major": major, "minor": minor, "access": access});
-        put(&mut spec["linux"]["resources"]["devices"], rule, |_| false);
+        upsert(&mut spec["linux"]["resources"]["devices"], rule, |_| false);
     }
+
     Ok(())
 }
 
-/// Type and numbers of a device of this node, as OCI has them.
-pub(crate) fn device(path: &str) -> Result<(String, i64, i64), String> {
-    let found = fs::metadata(path).map_err(|error| format!("device {path}: {error}"))?;
-    let kind = match found.file_type() {
+/// Returns the OCI type, major and minor number of a host device.
+pub(crate) fn stat_host_device(path: &str) -> Result<(String, i64, i64), String> {
+    let metadata = fs::metadata(path).map_err(|error| format!("device {path}: {error}"))?;
+    let kind = match metadata.file_type() {
         kind if kind.is_block_device() => "b",
         kind if kind.is_char_device() => "c",
         kind if kind.is_fifo() => "p",
         _ => return Err(format!("{path} is not a device")),
     };
-    let number = |of: u64| i64::try_from(of).unwrap_or(i64::MAX);
-    Ok((kind.to_owned(), number(major(found.rdev())), number(minor(found.rdev()))))
+
+    let number = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
+    Ok((kind.to_owned(), number(major(metadata.rdev())), number(minor(metadata.rdev()))))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const TOYS: &str = r#"{"cdiVersion": "0.6.0", "kind": "example.com/toy", "containerEdits": {"env": ["TOYS=yes"]},
+    const TEST_SPEC: &str = r#"{"cdiVersion": "0.6.0", "kind": "example.com/toy", "containerEdits": {"env": ["TOYS=yes"]},
         "devices": [{"name": "a", "containerEdits": {"env": ["A=1"]}}, {"name": "b", "containerEdits": {"env": ["B=1"]}}]}"#;
 
     fn ids(names: &[&str]) -> Vec<String> {
@@ -275,27 +324,31 @@ mod tests {
     }
 
     #[test]
-    fn devices_are_found_where_the_last_directory_describes_them() {
-        let (etc, run) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    fn later_spec_directory_takes_precedence() {
+        let etc = tempfile::tempdir().unwrap();
+        let run = tempfile::tempdir().unwrap();
         let dirs = [etc.path().to_owned(), run.path().to_owned()];
-        fs::write(etc.path().join("toys.json"), TOYS).unwrap();
+        fs::write(etc.path().join("toys.json"), TEST_SPEC).unwrap();
+
         let env = |ids: &[String]| {
-            let found = find(&dirs, ids)?;
+            let found = resolve_edits_in(&dirs, ids)?;
             Ok::<_, String>(found.into_iter().flat_map(|edits| edits.env).collect::<Vec<_>>())
         };
         assert_eq!(env(&ids(&["a", "b"])).unwrap(), ["TOYS=yes", "A=1", "B=1"]);
+
         let newer = "cdiVersion: 0.6.0\nkind: example.com/toy\ndevices:\n- name: a\n  containerEdits: {env: [A=2]}\n";
         fs::write(run.path().join("toys.yaml"), newer).unwrap();
         assert_eq!(env(&ids(&["a"])).unwrap(), ["A=2"]);
         fs::write(run.path().join("more.yaml"), newer).unwrap();
-        fs::write(run.path().join("odd.json"), TOYS.replace("env", "netDevices")).unwrap();
+        fs::write(run.path().join("odd.json"), TEST_SPEC.replace("env", "netDevices")).unwrap();
+
         let error = env(&ids(&["a", "b"])).unwrap_err();
         assert!(error.starts_with("unresolvable CDI devices example.com/toy=a; "), "{error}");
         assert!(error.contains("odd.json: unknown field `netDevices`"), "{error}");
     }
 
     #[test]
-    fn a_specification_gets_what_a_device_needs() {
+    fn edits_are_applied_to_oci_spec() {
         let edits = json!({
             "env": ["PATH=/toys", "NEW=1"],
             "deviceNodes": [{"path": "/dev/toy", "hostPath": "/dev/toy7", "permissions": "rw"}],
@@ -303,17 +356,20 @@ mod tests {
             "hooks": [{"hookName": "createContainer", "path": "/bin/hook", "args": ["hook"]}],
             "additionalGids": [44],
         });
-        let edits: Edits = serde_json::from_value(edits).unwrap();
+
+        let edits: ContainerEdits = serde_json::from_value(edits).unwrap();
         let mut spec = json!({
             "process": {"env": ["PATH=/bin", "OLD=1"], "user": {"uid": 7, "gid": 0}},
             "mounts": [{"destination": "/a/b"}, {"destination": "/a", "source": "/old"}],
         });
-        let look = |path: &str| {
+
+        let stat_device = |path: &str| {
             assert_eq!(path, "/dev/toy7");
             Ok(("c".to_owned(), 240, 7))
         };
-        apply(&mut spec, &edits, look).unwrap();
-        let wanted = json!({
+        apply(&mut spec, &edits, stat_device).unwrap();
+
+        let expected = json!({
             "process": {
                 "env": ["OLD=1", "PATH=/toys", "NEW=1"],
                 "user": {"uid": 7, "gid": 0, "additionalGids": [44]},
@@ -328,8 +384,12 @@ mod tests {
             },
             "hooks": {"createContainer": [{"path": "/bin/hook", "args": ["hook"], "env": []}]},
         });
-        assert_eq!(spec, wanted);
-        let odd = Edits { hooks: vec![Hook { hook_name: "x".into(), ..Hook::default() }], ..edits };
-        assert!(apply(&mut json!({}), &odd, |_| Ok((String::new(), 0, 0))).is_err());
+
+        assert_eq!(spec, expected);
+        let invalid = ContainerEdits {
+            hooks: vec![Hook { hook_name: "x".into(), ..Hook::default() }],
+            ..edits
+        };
+        assert!(apply(&mut json!({}), &invalid, |_| Ok((String::new(), 0, 0))).is_err());
     }
 }

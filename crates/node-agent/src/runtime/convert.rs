@@ -1,6 +1,7 @@
-//! CRI's messages: what the agent wants as the runtime is told it, and what the runtime answers in the agent's own types.
+//! Pure conversions between CRI messages and the agent's own types.
 //!
-//! Pure. What the agent must find again after a restart is kept in labels and annotations, under the names the kubelet uses.
+//! State that must survive an agent restart is stored in labels and annotations, using the
+//! kubelet's keys where they exist.
 
 use std::collections::HashMap;
 
@@ -8,59 +9,61 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::LinuxContainerUser;
 use wire::cri;
 
-use super::{Image, Usage};
-use crate::host::userns::COUNT;
-use crate::pod::resources::Limits;
+use super::{ContainerStats, Image};
+use crate::host::userns::IDS_PER_POD;
+use crate::pod::resources::LinuxResources;
 use crate::pod::runtime_config::{
-    ContainerWish, Mount, Profile, Propagation, SandboxWish, Security,
+    ConfinementProfile, ContainerRunSpec, Mount, Propagation, SandboxSpec, SecuritySettings,
 };
-use crate::pod::{Container, State};
+use crate::pod::{RuntimeContainer, RuntimeState};
 
 pub(super) const POD_NAME: &str = "io.kubernetes.pod.name";
 pub(super) const POD_NAMESPACE: &str = "io.kubernetes.pod.namespace";
 pub(super) const POD_UID: &str = "io.kubernetes.pod.uid";
 const CONTAINER_NAME: &str = "io.kubernetes.container.name";
-const FINGERPRINT: &str = "io.kubernetes.container.hash";
-const LIMITS: &str = "io.ironclad.container.limits";
-const RESTARTS: &str = "io.kubernetes.container.restartCount";
-const GRACE: &str = "io.kubernetes.pod.terminationGracePeriod";
-const STOP_SIGNAL: &str = "io.ironclad.container.stopSignal";
-const MESSAGE_PATH: &str = "io.kubernetes.container.terminationMessagePath";
-const MESSAGE_POLICY: &str = "io.kubernetes.container.terminationMessagePolicy";
+const HASH_ANNOTATION: &str = "io.kubernetes.container.hash";
+const LIMITS_ANNOTATION: &str = "io.ironclad.container.limits";
+const RESTART_COUNT_ANNOTATION: &str = "io.kubernetes.container.restartCount";
+const GRACE_PERIOD_ANNOTATION: &str = "io.kubernetes.pod.terminationGracePeriod";
+const STOP_SIGNAL_ANNOTATION: &str = "io.ironclad.container.stopSignal";
+const MESSAGE_PATH_ANNOTATION: &str = "io.kubernetes.container.terminationMessagePath";
+const MESSAGE_POLICY_ANNOTATION: &str = "io.kubernetes.container.terminationMessagePolicy";
 
-pub(super) fn time(nanoseconds: i64) -> Option<Timestamp> {
+pub(super) fn timestamp_from_nanos(nanoseconds: i64) -> Option<Timestamp> {
     let time = Timestamp::from_nanosecond(i128::from(nanoseconds)).ok();
     time.filter(|_| nanoseconds > 0)
 }
 
-pub(super) fn container(status: cri::ContainerStatus) -> Container {
+pub(super) fn container_from_cri(status: cri::ContainerStatus) -> RuntimeContainer {
     let state = match status.state() {
-        cri::ContainerState::ContainerCreated => State::Created,
-        cri::ContainerState::ContainerRunning => State::Running,
-        cri::ContainerState::ContainerExited => State::Exited,
-        cri::ContainerState::ContainerUnknown => State::Unknown,
+        cri::ContainerState::ContainerCreated => RuntimeState::Created,
+        cri::ContainerState::ContainerRunning => RuntimeState::Running,
+        cri::ContainerState::ContainerExited => RuntimeState::Exited,
+        cri::ContainerState::ContainerUnknown => RuntimeState::Unknown,
     };
-    let note = |key: &str| status.annotations.get(key).cloned().unwrap_or_default();
-    let message_path = note(MESSAGE_PATH);
-    // Ours comes after those that the pod has chosen.
+
+    let annotation = |key: &str| status.annotations.get(key).cloned().unwrap_or_default();
+    let message_path = annotation(MESSAGE_PATH_ANNOTATION);
+
+    // The agent's mount comes after any user mount at the same path.
     let termination_file = status.mounts.iter().rfind(|m| m.container_path == message_path);
     let metadata = status.metadata.clone().unwrap_or_default();
-    Container {
+    RuntimeContainer {
         name: status.labels.get(CONTAINER_NAME).cloned().unwrap_or(metadata.name),
         sandbox_id: String::new(),
-        attempt: note(RESTARTS).parse().unwrap_or(metadata.attempt),
+        attempt: annotation(RESTART_COUNT_ANNOTATION).parse().unwrap_or(metadata.attempt),
         state,
-        created_at: time(status.created_at).unwrap_or(Timestamp::UNIX_EPOCH),
-        started_at: time(status.started_at),
-        finished_at: time(status.finished_at),
+        created_at: timestamp_from_nanos(status.created_at).unwrap_or(Timestamp::UNIX_EPOCH),
+        started_at: timestamp_from_nanos(status.started_at),
+        finished_at: timestamp_from_nanos(status.finished_at),
         exit_code: status.exit_code,
-        stopped_for: None,
-        fingerprint: note(FINGERPRINT),
-        limits: note(LIMITS),
-        grace_s: note(GRACE).parse().ok(),
-        stop_signal: note(STOP_SIGNAL),
+        stop_reason: None,
+        spec_hash: annotation(HASH_ANNOTATION),
+        limits: annotation(LIMITS_ANNOTATION),
+        grace_period_seconds: annotation(GRACE_PERIOD_ANNOTATION).parse().ok(),
+        stop_signal: annotation(STOP_SIGNAL_ANNOTATION),
         termination_file: termination_file.map(|m| m.host_path.clone()).unwrap_or_default(),
-        termination_policy: note(MESSAGE_POLICY),
+        termination_policy: annotation(MESSAGE_POLICY_ANNOTATION),
         image: status.image.map(|image| image.image).unwrap_or_default(),
         image_id: status.image_ref,
         id: status.id,
@@ -75,7 +78,7 @@ pub(super) fn container(status: cri::ContainerStatus) -> Container {
     }
 }
 
-pub(super) fn image(image: cri::Image) -> Image {
+pub(super) fn image_from_cri(image: cri::Image) -> Image {
     Image {
         id: image.id,
         names: [image.repo_tags, image.repo_digests].concat(),
@@ -88,18 +91,20 @@ pub(super) fn image(image: cri::Image) -> Image {
     }
 }
 
-pub(super) fn usage(stats: cri::ContainerStats) -> Usage {
+pub(super) fn stats_from_cri(stats: cri::ContainerStats) -> ContainerStats {
     let (id, labels) = stats.attributes.map(|a| (a.id, a.labels)).unwrap_or_default();
     let label = |key: &str| labels.get(key).cloned().unwrap_or_default();
-    let (cpu, memory) = (stats.cpu.unwrap_or_default(), stats.memory.unwrap_or_default());
+    let cpu = stats.cpu.unwrap_or_default();
+    let memory = stats.memory.unwrap_or_default();
     let disk = stats.writable_layer.unwrap_or_default();
-    Usage {
+
+    ContainerStats {
         id,
         pod: label(POD_NAME),
         namespace: label(POD_NAMESPACE),
         uid: label(POD_UID),
         container: label(CONTAINER_NAME),
-        at_ns: cpu.timestamp,
+        timestamp_ns: cpu.timestamp,
         cpu_ns: cpu.usage_core_nano_seconds.map_or(0, |v| v.value),
         working_set_bytes: memory.working_set_bytes.map_or(0, |v| v.value),
         memory_bytes: memory.usage_bytes.map_or(0, |v| v.value),
@@ -109,89 +114,92 @@ pub(super) fn usage(stats: cri::ContainerStats) -> Usage {
     }
 }
 
-fn int(value: i64) -> cri::Int64Value {
+fn int64_value(value: i64) -> cri::Int64Value {
     cri::Int64Value { value }
 }
 
-fn pod_labels(wish: &SandboxWish) -> HashMap<String, String> {
-    [(POD_NAME, &wish.name), (POD_NAMESPACE, &wish.namespace), (POD_UID, &wish.uid)]
+fn pod_labels(spec: &SandboxSpec) -> HashMap<String, String> {
+    [(POD_NAME, &spec.name), (POD_NAMESPACE, &spec.namespace), (POD_UID, &spec.uid)]
         .map(|(key, value)| (key.to_owned(), value.clone()))
         .into()
 }
 
-fn namespaces(wish: &SandboxWish) -> cri::NamespaceOption {
+fn namespace_options(spec: &SandboxSpec) -> cri::NamespaceOption {
     let node_or = |host: bool, other| if host { cri::NamespaceMode::Node } else { other };
-    let pid = if wish.share_pid { cri::NamespaceMode::Pod } else { cri::NamespaceMode::Container };
+    let pid = if spec.share_pid { cri::NamespaceMode::Pod } else { cri::NamespaceMode::Container };
     cri::NamespaceOption {
-        network: node_or(wish.host_network, cri::NamespaceMode::Pod).into(),
-        pid: node_or(wish.host_pid, pid).into(),
-        ipc: node_or(wish.host_ipc, cri::NamespaceMode::Pod).into(),
+        network: node_or(spec.host_network, cri::NamespaceMode::Pod).into(),
+        pid: node_or(spec.host_pid, pid).into(),
+        ipc: node_or(spec.host_ipc, cri::NamespaceMode::Pod).into(),
         target_id: String::new(),
-        userns_options: wish.users.map(|_| cri::UserNamespace {
+        userns_options: spec.userns_base.map(|_| cri::UserNamespace {
             mode: cri::NamespaceMode::Pod.into(),
-            uids: users(wish),
-            gids: users(wish),
+            uids: id_mappings(spec),
+            gids: id_mappings(spec),
         }),
     }
 }
 
-/// Which of the node's users those of a pod are, where it has its own.
-fn users(wish: &SandboxWish) -> Vec<cri::IdMapping> {
-    let own = |host_id| cri::IdMapping { host_id, container_id: 0, length: COUNT };
-    wish.users.map(own).into_iter().collect()
+/// Returns the ID mapping of the pod's user namespace, or nothing if it uses the host's.
+fn id_mappings(spec: &SandboxSpec) -> Vec<cri::IdMapping> {
+    let mapping = |host_id| cri::IdMapping { host_id, container_id: 0, length: IDS_PER_POD };
+    spec.userns_base.map(mapping).into_iter().collect()
 }
 
-fn policy(security: &Security) -> i32 {
+fn groups_policy(security: &SecuritySettings) -> i32 {
     use cri::SupplementalGroupsPolicy::{Merge, Strict};
     if security.strict_groups { Strict } else { Merge }.into()
 }
 
-pub(super) fn sandbox_config(wish: &SandboxWish) -> cri::PodSandboxConfig {
-    let mut labels: HashMap<String, String> = wish.labels.clone().into_iter().collect();
-    labels.extend(pod_labels(wish));
+pub(super) fn to_cri_sandbox_config(spec: &SandboxSpec) -> cri::PodSandboxConfig {
+    let mut labels: HashMap<String, String> = spec.labels.clone().into_iter().collect();
+    labels.extend(pod_labels(spec));
+
     let security = cri::LinuxSandboxSecurityContext {
-        namespace_options: Some(namespaces(wish)),
-        run_as_user: wish.security.user.map(int),
-        run_as_group: wish.security.user.and(wish.security.group).map(int),
-        supplemental_groups: wish.security.groups.clone(),
-        privileged: wish.security.privileged,
-        selinux_options: selinux(&wish.security),
-        seccomp: profile(&wish.security.seccomp),
-        supplemental_groups_policy: policy(&wish.security),
+        namespace_options: Some(namespace_options(spec)),
+        run_as_user: spec.security.user.map(int64_value),
+        run_as_group: spec.security.user.and(spec.security.group).map(int64_value),
+        supplemental_groups: spec.security.groups.clone(),
+        privileged: spec.security.privileged,
+        selinux_options: to_cri_selinux(&spec.security),
+        seccomp: to_cri_profile(&spec.security.seccomp),
+        supplemental_groups_policy: groups_policy(&spec.security),
         ..Default::default()
     };
+
     cri::PodSandboxConfig {
         metadata: Some(cri::PodSandboxMetadata {
-            name: wish.name.clone(),
-            uid: wish.uid.clone(),
-            namespace: wish.namespace.clone(),
-            attempt: wish.attempt,
+            name: spec.name.clone(),
+            uid: spec.uid.clone(),
+            namespace: spec.namespace.clone(),
+            attempt: spec.attempt,
         }),
-        hostname: if wish.host_network { String::new() } else { wish.hostname.clone() },
-        log_directory: wish.log_dir.clone(),
-        dns_config: wish.dns.as_ref().map(|dns| cri::DnsConfig {
+        hostname: if spec.host_network { String::new() } else { spec.hostname.clone() },
+        log_directory: spec.log_dir.clone(),
+        dns_config: spec.dns.as_ref().map(|dns| cri::DnsConfig {
             servers: dns.servers.clone(),
             searches: dns.searches.clone(),
             options: dns.options.clone(),
         }),
-        port_mappings: wish.host_ports.iter().map(port).collect(),
+        port_mappings: spec.host_ports.iter().map(to_cri_port_mapping).collect(),
         labels,
-        annotations: wish.annotations.clone().into_iter().collect(),
+        annotations: spec.annotations.clone().into_iter().collect(),
         linux: Some(cri::LinuxPodSandboxConfig {
-            cgroup_parent: wish.cgroup_parent.clone(),
+            cgroup_parent: spec.cgroup_parent.clone(),
             security_context: Some(security),
-            sysctls: wish.sysctls.clone().into_iter().collect(),
+            sysctls: spec.sysctls.clone().into_iter().collect(),
             ..Default::default()
         }),
     }
 }
 
-fn port(port: &crate::pod::runtime_config::HostPort) -> cri::PortMapping {
+fn to_cri_port_mapping(port: &crate::pod::runtime_config::HostPort) -> cri::PortMapping {
     let protocol = match port.protocol.as_str() {
         "UDP" => cri::Protocol::Udp,
         "SCTP" => cri::Protocol::Sctp,
         _ => cri::Protocol::Tcp,
     };
+
     cri::PortMapping {
         protocol: protocol.into(),
         container_port: port.container_port,
@@ -200,17 +208,17 @@ fn port(port: &crate::pod::runtime_config::HostPort) -> cri::PortMapping {
     }
 }
 
-fn profile(profile: &Profile) -> Option<cri::SecurityProfile> {
+fn to_cri_profile(profile: &ConfinementProfile) -> Option<cri::SecurityProfile> {
     use cri::security_profile::ProfileType;
-    let (form, file) = match profile {
-        Profile::Unconfined => (ProfileType::Unconfined, String::new()),
-        Profile::RuntimeDefault => (ProfileType::RuntimeDefault, String::new()),
-        Profile::Localhost(file) => (ProfileType::Localhost, file.clone()),
+    let (profile_type, file) = match profile {
+        ConfinementProfile::Unconfined => (ProfileType::Unconfined, String::new()),
+        ConfinementProfile::RuntimeDefault => (ProfileType::RuntimeDefault, String::new()),
+        ConfinementProfile::Localhost(file) => (ProfileType::Localhost, file.clone()),
     };
-    Some(cri::SecurityProfile { profile_type: form.into(), localhost_ref: file })
+    Some(cri::SecurityProfile { profile_type: profile_type.into(), localhost_ref: file })
 }
 
-pub(super) fn limits(limits: &Limits) -> cri::LinuxContainerResources {
+pub(super) fn to_cri_resources(limits: &LinuxResources) -> cri::LinuxContainerResources {
     cri::LinuxContainerResources {
         cpu_period: limits.cpu_period_us,
         cpu_quota: limits.cpu_quota_us,
@@ -236,88 +244,98 @@ pub(super) fn limits(limits: &Limits) -> cri::LinuxContainerResources {
     }
 }
 
-/// A mount in which files belong to the same users as on the node, whoever these are for the pod.
-fn mount(mount: &Mount, of: &SandboxWish) -> cri::Mount {
+/// Converts a mount. With a user namespace it is ID-mapped, so that file ownership looks the same
+/// as on the host.
+fn to_cri_mount(mount: &Mount, sandbox: &SandboxSpec) -> cri::Mount {
     let propagation = match mount.propagation {
         Propagation::Private => cri::MountPropagation::PropagationPrivate,
-        Propagation::FromHost => cri::MountPropagation::PropagationHostToContainer,
-        Propagation::BothWays => cri::MountPropagation::PropagationBidirectional,
+        Propagation::HostToContainer => cri::MountPropagation::PropagationHostToContainer,
+        Propagation::Bidirectional => cri::MountPropagation::PropagationBidirectional,
     };
+
     cri::Mount {
         container_path: mount.container_path.clone(),
         host_path: mount.host_path.clone(),
         readonly: mount.read_only,
         propagation: propagation.into(),
-        uid_mappings: users(of),
-        gid_mappings: users(of),
+        uid_mappings: id_mappings(sandbox),
+        gid_mappings: id_mappings(sandbox),
         selinux_relabel: mount.relabel,
     }
 }
 
-fn selinux(security: &Security) -> Option<cri::SeLinuxOption> {
+fn to_cri_selinux(security: &SecuritySettings) -> Option<cri::SeLinuxOption> {
     let [user, role, r#type, level] = security.selinux.clone()?;
     Some(cri::SeLinuxOption { user, role, r#type, level })
 }
 
-fn security(wish: &ContainerWish, of: &SandboxWish) -> cri::LinuxContainerSecurityContext {
-    let security = &wish.security;
+fn to_cri_security_context(
+    spec: &ContainerRunSpec,
+    sandbox: &SandboxSpec,
+) -> cri::LinuxContainerSecurityContext {
+    let security = &spec.security;
     cri::LinuxContainerSecurityContext {
         capabilities: Some(cri::Capability {
             add_capabilities: security.add_capabilities.clone(),
             drop_capabilities: security.drop_capabilities.clone(),
         }),
         privileged: security.privileged,
-        namespace_options: Some(match &wish.target_id {
+        namespace_options: Some(match &spec.target_id {
             Some(id) => cri::NamespaceOption {
                 pid: cri::NamespaceMode::Target.into(),
                 target_id: id.clone(),
-                ..namespaces(of)
+                ..namespace_options(sandbox)
             },
-            None => namespaces(of),
+            None => namespace_options(sandbox),
         }),
-        run_as_user: security.user.map(int),
+        run_as_user: security.user.map(int64_value),
         run_as_group: security
             .group
             .filter(|_| security.user.is_some() || !security.user_name.is_empty())
-            .map(int),
-        selinux_options: selinux(security),
+            .map(int64_value),
+        selinux_options: to_cri_selinux(security),
         run_as_username: security.user_name.clone(),
         readonly_rootfs: security.read_only_root,
         supplemental_groups: security.groups.clone(),
         no_new_privs: security.no_new_privileges,
         masked_paths: security.masked_paths.clone(),
         readonly_paths: security.read_only_paths.clone(),
-        seccomp: profile(&security.seccomp),
-        apparmor: security.apparmor.as_ref().and_then(profile),
-        supplemental_groups_policy: policy(security),
+        seccomp: to_cri_profile(&security.seccomp),
+        apparmor: security.apparmor.as_ref().and_then(to_cri_profile),
+        supplemental_groups_policy: groups_policy(security),
     }
 }
 
-pub(super) fn container_config(wish: &ContainerWish, of: &SandboxWish) -> cri::ContainerConfig {
-    let mut labels = pod_labels(of);
-    labels.insert(CONTAINER_NAME.to_owned(), wish.name.clone());
+pub(super) fn to_cri_container_config(
+    spec: &ContainerRunSpec,
+    sandbox: &SandboxSpec,
+) -> cri::ContainerConfig {
+    let mut labels = pod_labels(sandbox);
+    labels.insert(CONTAINER_NAME.to_owned(), spec.name.clone());
+
     let annotations = [
-        (FINGERPRINT, wish.fingerprint.clone()),
-        (LIMITS, wish.limits.text()),
-        (RESTARTS, wish.attempt.to_string()),
-        (GRACE, wish.grace_s.to_string()),
-        (STOP_SIGNAL, wish.stop_signal.clone()),
-        (MESSAGE_PATH, wish.message_path.clone()),
-        (MESSAGE_POLICY, wish.message_policy.clone()),
+        (HASH_ANNOTATION, spec.spec_hash.clone()),
+        (LIMITS_ANNOTATION, spec.limits.resize_key()),
+        (RESTART_COUNT_ANNOTATION, spec.attempt.to_string()),
+        (GRACE_PERIOD_ANNOTATION, spec.grace_period_seconds.to_string()),
+        (STOP_SIGNAL_ANNOTATION, spec.stop_signal.clone()),
+        (MESSAGE_PATH_ANNOTATION, spec.message_path.clone()),
+        (MESSAGE_POLICY_ANNOTATION, spec.message_policy.clone()),
     ];
+
     cri::ContainerConfig {
-        metadata: Some(cri::ContainerMetadata { name: wish.name.clone(), attempt: wish.attempt }),
-        image: Some(cri::ImageSpec { image: wish.image_id.clone(), ..Default::default() }),
-        command: wish.command.clone(),
-        args: wish.args.clone(),
-        working_dir: wish.working_dir.clone(),
-        envs: wish
+        metadata: Some(cri::ContainerMetadata { name: spec.name.clone(), attempt: spec.attempt }),
+        image: Some(cri::ImageSpec { image: spec.image_id.clone(), ..Default::default() }),
+        command: spec.command.clone(),
+        args: spec.args.clone(),
+        working_dir: spec.working_dir.clone(),
+        envs: spec
             .env
             .iter()
             .map(|(key, value)| cri::KeyValue { key: key.clone(), value: value.clone() })
             .collect(),
-        mounts: wish.mounts.iter().map(|wish| mount(wish, of)).collect(),
-        devices: wish
+        mounts: spec.mounts.iter().map(|spec| to_cri_mount(spec, sandbox)).collect(),
+        devices: spec
             .devices
             .iter()
             .map(|device| cri::Device {
@@ -328,13 +346,13 @@ pub(super) fn container_config(wish: &ContainerWish, of: &SandboxWish) -> cri::C
             .collect(),
         labels,
         annotations: annotations.map(|(key, value)| (key.to_owned(), value)).into(),
-        log_path: wish.log_path.clone(),
-        stdin: wish.stdin,
-        stdin_once: wish.stdin_once,
-        tty: wish.tty,
+        log_path: spec.log_path.clone(),
+        stdin: spec.stdin,
+        stdin_once: spec.stdin_once,
+        tty: spec.tty,
         linux: Some(cri::LinuxContainerConfig {
-            resources: Some(limits(&wish.limits)),
-            security_context: Some(security(wish, of)),
+            resources: Some(to_cri_resources(&spec.limits)),
+            security_context: Some(to_cri_security_context(spec, sandbox)),
         }),
     }
 }
@@ -344,20 +362,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pod_with_users_of_its_own_sees_its_files_as_theirs() {
-        let of = SandboxWish { users: Some(2 * COUNT), ..SandboxWish::default() };
-        let wish = ContainerWish { mounts: vec![Mount::default()], ..ContainerWish::default() };
-        let ids = [cri::IdMapping { host_id: 2 * COUNT, container_id: 0, length: COUNT }];
-        let config = container_config(&wish, &of);
+    fn user_namespace_pod_gets_id_mapped_mounts() {
+        let sandbox = SandboxSpec { userns_base: Some(2 * IDS_PER_POD), ..SandboxSpec::default() };
+        let spec =
+            ContainerRunSpec { mounts: vec![Mount::default()], ..ContainerRunSpec::default() };
+        let ids =
+            [cri::IdMapping { host_id: 2 * IDS_PER_POD, container_id: 0, length: IDS_PER_POD }];
+        let config = to_cri_container_config(&spec, &sandbox);
+
         assert_eq!(
             (&*config.mounts[0].uid_mappings, &*config.mounts[0].gid_mappings),
             (&ids[..], &ids[..])
         );
+
         let context = config.linux.unwrap().security_context.unwrap();
         let users = context.namespace_options.unwrap().userns_options.unwrap();
         assert_eq!((users.mode(), &*users.uids), (cri::NamespaceMode::Pod, &ids[..]));
-        let config = container_config(&wish, &SandboxWish::default());
+
+        let config = to_cri_container_config(&spec, &SandboxSpec::default());
         assert!(config.mounts[0].uid_mappings.is_empty());
+
         let context = config.linux.unwrap().security_context.unwrap();
         assert_eq!(context.namespace_options.unwrap().userns_options, None);
     }

@@ -1,4 +1,5 @@
-//! What any runtime can do by CRI alone: commands by its streaming server, and ends found by asking, as the kubelet finds them.
+//! Fallbacks for runtimes other than containerd, using only CRI: exec through the streaming server,
+//! and exit detection by polling, like the kubelet's generic PLEG.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -6,17 +7,17 @@ use std::time::Duration;
 use futures::stream::{self, BoxStream, TryStreamExt as _};
 use wire::apiserver::exec_input::Start;
 
-use super::{Error, Event, Result, Runtime, cri, soon};
-use crate::pod::End;
+use super::{Error, Result, Runtime, RuntimeEvent, cri, with_default_timeout};
+use crate::pod::ContainerExit;
 
-const LIST_PERIOD: Duration = Duration::from_secs(1);
+const RELIST_PERIOD: Duration = Duration::from_secs(1);
 
 impl Runtime {
-    /// Where the runtime serves the streams of a new command in a container.
+    /// Returns the streaming URL for running a command in a container.
     ///
     /// # Errors
-    /// When the container does not run.
-    pub async fn exec(&self, id: &str, start: &Start) -> Result<String> {
+    /// If the container is not running.
+    pub async fn exec_url(&self, id: &str, start: &Start) -> Result<String> {
         let request = cri::ExecRequest {
             container_id: id.to_owned(),
             cmd: start.command.clone(),
@@ -25,47 +26,82 @@ impl Runtime {
             stdout: start.stdout,
             stderr: start.stderr && !start.tty,
         };
-        Ok(self.runtime.clone().exec(soon(request)).await?.into_inner().url)
+        Ok(self.runtime.clone().exec(with_default_timeout(request)).await?.into_inner().url)
     }
 
-    /// The process id of a sandbox on the node, as containerd and CRI-O tell it.
+    /// Returns the host PID of a sandbox, from the verbose status that containerd and CRI-O
+    /// provide.
     ///
     /// # Errors
-    /// When it does not run.
-    pub async fn pid(&self, sandbox: &str) -> Result<u32> {
+    /// If the sandbox is not running.
+    pub async fn sandbox_pid(&self, sandbox: &str) -> Result<u32> {
         let request =
             cri::PodSandboxStatusRequest { pod_sandbox_id: sandbox.to_owned(), verbose: true };
-        let reply = self.runtime.clone().pod_sandbox_status(soon(request)).await?.into_inner();
-        let read =
+        let reply = self
+            .runtime
+            .clone()
+            .pod_sandbox_status(with_default_timeout(request))
+            .await?
+            .into_inner();
+
+        let parse_pid =
             |text: &String| serde_json::from_str::<serde_json::Value>(text).ok()?["pid"].as_u64();
-        let pid = reply.info.get("info").and_then(read).and_then(|pid| u32::try_from(pid).ok());
-        let none =
+        let pid =
+            reply.info.get("info").and_then(parse_pid).and_then(|pid| u32::try_from(pid).ok());
+        let not_running =
             || Error { not_found: true, message: format!("sandbox {sandbox} has no process") };
-        pid.filter(|pid| *pid != 0).ok_or_else(none)
+
+        pid.filter(|pid| *pid != 0).ok_or_else(not_running)
     }
 
-    /// Each container and sandbox once, when it is first seen to have ended.
-    pub(super) fn listed_ends(self) -> BoxStream<'static, Result<Event>> {
-        let rounds = stream::try_unfold((self, BTreeSet::new()), |(runtime, known)| async move {
-            tokio::time::sleep(LIST_PERIOD).await;
-            let ended = runtime.ended().await?;
+    /// Polls the runtime and emits one exit event for each container or sandbox that has stopped.
+    pub(super) fn poll_exit_events(self) -> BoxStream<'static, Result<RuntimeEvent>> {
+        let relists = stream::try_unfold((self, BTreeSet::new()), |(runtime, known)| async move {
+            tokio::time::sleep(RELIST_PERIOD).await;
+            let exited = runtime.exited_ids().await?;
             let mut events = Vec::new();
-            for id in ended.difference(&known) {
-                let run = runtime.container_status(id, "").await?.map(|(_, run)| run);
-                let (exit_code, at) = run.map_or((0, None), |run| (run.exit_code, run.finished_at));
-                events.push(Ok(Event::Exit { container: id.clone(), end: End { exit_code, at } }));
+
+            for id in exited.difference(&known) {
+                let container =
+                    runtime.container_status(id, "").await?.map(|(_, container)| container);
+                let (exit_code, finished_at) = container
+                    .map_or((0, None), |container| (container.exit_code, container.finished_at));
+
+                events.push(Ok(RuntimeEvent::Exit {
+                    container: id.clone(),
+                    exit_info: ContainerExit { exit_code, finished_at },
+                }));
             }
-            Result::Ok(Some((stream::iter(events), (runtime, ended))))
+
+            Result::Ok(Some((stream::iter(events), (runtime, exited))))
         });
-        Box::pin(rounds.try_flatten())
+
+        Box::pin(relists.try_flatten())
     }
 
-    async fn ended(&self) -> Result<BTreeSet<String>> {
+    /// Returns the IDs of all exited containers and stopped sandboxes.
+    async fn exited_ids(&self) -> Result<BTreeSet<String>> {
         let mut client = self.runtime.clone();
-        let runs = client.list_containers(soon(Default::default())).await?.into_inner().containers;
-        let pods = client.list_pod_sandbox(soon(Default::default())).await?.into_inner().items;
-        let runs = runs.into_iter().filter(|c| c.state() == cri::ContainerState::ContainerExited);
-        let pods = pods.into_iter().filter(|s| s.state() != cri::PodSandboxState::SandboxReady);
-        Ok(runs.map(|run| run.id).chain(pods.map(|pod| pod.id)).collect())
+        let containers = client
+            .list_containers(with_default_timeout(Default::default()))
+            .await?
+            .into_inner()
+            .containers;
+
+        let sandboxes = client
+            .list_pod_sandbox(with_default_timeout(Default::default()))
+            .await?
+            .into_inner()
+            .items;
+
+        let containers =
+            containers.into_iter().filter(|c| c.state() == cri::ContainerState::ContainerExited);
+        let sandboxes =
+            sandboxes.into_iter().filter(|s| s.state() != cri::PodSandboxState::SandboxReady);
+
+        Ok(containers
+            .map(|container| container.id)
+            .chain(sandboxes.map(|sandbox| sandbox.id))
+            .collect())
     }
 }

@@ -1,8 +1,10 @@
-//! A container's own streams, which belong to the runtime: its streaming server hands them out over WebSocket.
+//! Attach and exec through the runtime's CRI streaming server, using the WebSocket channel
+//! protocol.
 //!
-//! Input and output are two sessions, since a WebSocket of the protocol that containerd 1.6 speaks cannot end the
-//! input alone: ending the session of the input does. The session of the output has an input as well, which stays
-//! empty: without one, containerd takes the input to be at its end.
+//! Attach uses separate sessions for input and output. containerd 1.6 speaks a protocol version
+//! that cannot close stdin alone, so stdin is closed by closing its session. The output session
+//! also requests stdin and leaves it empty, because containerd would otherwise treat stdin as
+//! closed.
 
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
@@ -22,11 +24,12 @@ use wire::apiserver::exec_input::Input;
 use wire::apiserver::exec_output::Output;
 
 use crate::runtime::Runtime;
-use crate::server::idle_timeout::Messages;
+use crate::server::idle_timeout::MessageStream;
 
-const V4: &str = "v4.channel.k8s.io";
-/// With this one a stream can be ended alone.
-const V5: &str = "v5.channel.k8s.io";
+const PROTOCOL_V4: &str = "v4.channel.k8s.io";
+
+/// This protocol version can close a single stream.
+const PROTOCOL_V5: &str = "v5.channel.k8s.io";
 const CLOSE: u8 = 255;
 const STDIN: u8 = 0;
 const STDOUT: u8 = 1;
@@ -37,83 +40,94 @@ const RESIZE: u8 = 4;
 type Socket = WebSocketStream<TcpStream>;
 type Sink = SplitSink<Socket, Message>;
 
-/// The streams of a running container.
+/// An open attach or exec session with a running container.
 #[derive(Debug)]
-pub(crate) struct Attached {
-    from: Outputs,
-    to: Inputs,
+pub(crate) struct StreamSession {
+    outputs: Outputs,
+    inputs: Inputs,
 }
 
 #[derive(Debug)]
 struct Outputs {
     output: SplitStream<Socket>,
-    is_command: bool,
+    is_exec: bool,
 }
 
 #[derive(Debug)]
 struct Inputs {
-    /// The other half of the output's session.
+    /// The write half of the output session.
     output: Sink,
     input: Option<Sink>,
-    /// Whether the end of the input is the container's as well. Otherwise it is the session's.
-    ends_input: bool,
-    /// For a command, whose one session has all streams: whether it speaks [`V5`].
-    command: Option<bool>,
+    /// Whether closing stdin closes the container's stdin (`stdinOnce`). Otherwise it ends the
+    /// session.
+    stdin_once: bool,
+    /// For exec, which has all streams in one session: whether that session speaks `PROTOCOL_V5`.
+    /// `None` for attach.
+    exec_is_v5: Option<bool>,
 }
 
-impl Attached {
-    /// Attaches to a container; to its input where that is wanted and there is one.
-    pub(crate) async fn start(
+impl StreamSession {
+    /// Attaches to a container. Stdin is attached only if it is requested and the container has
+    /// one.
+    pub(crate) async fn attach(
         runtime: &Runtime,
         id: &str,
         spec: &Container,
         stdin: bool,
     ) -> anyhow::Result<Self> {
-        let [has_input, tty, once] =
-            [spec.stdin, spec.tty, spec.stdin_once].map(|it| it == Some(true));
+        let [has_stdin, tty, once] =
+            [spec.stdin, spec.tty, spec.stdin_once].map(|flag| flag == Some(true));
         let (output, _) = connect(&runtime.attach(id, tty, true).await?).await?;
-        let input = match stdin && has_input {
+
+        let input = match stdin && has_stdin {
             true => Some(connect(&runtime.attach(id, tty, false).await?).await?.0),
             false => None,
         };
         Ok(Self::new(output, input, once && !tty, None))
     }
 
-    /// Runs a command, with a runtime that is not containerd.
+    /// Runs a command through CRI `Exec`. Used for runtimes other than containerd.
     pub(crate) async fn exec(
         runtime: &Runtime,
         id: &str,
         start: &pb::exec_input::Start,
     ) -> anyhow::Result<Self> {
-        let (output, is_v5) = connect(&runtime.exec(id, start).await?).await?;
+        let (output, is_v5) = connect(&runtime.exec_url(id, start).await?).await?;
         Ok(Self::new(output, None, true, Some(is_v5)))
     }
 
-    fn new(output: Socket, input: Option<Socket>, ends_input: bool, command: Option<bool>) -> Self {
-        let ((sink, output), input) = (output.split(), input.map(|input| input.split().0));
-        let from = Outputs { output, is_command: command.is_some() };
-        Self { from, to: Inputs { output: sink, input, ends_input, command } }
+    fn new(
+        output: Socket,
+        input: Option<Socket>,
+        stdin_once: bool,
+        exec_is_v5: Option<bool>,
+    ) -> Self {
+        let (sink, output) = output.split();
+        let input = input.map(|input| input.split().0);
+        let outputs = Outputs { output, is_exec: exec_is_v5.is_some() };
+        Self { outputs, inputs: Inputs { output: sink, input, stdin_once, exec_is_v5 } }
     }
 }
 
 impl Outputs {
-    /// The next piece of output; none at the end.
+    /// Returns the next output message, or `None` when the session has ended.
     async fn next(&mut self) -> anyhow::Result<Option<Output>> {
         loop {
             let data = match self.output.next().await {
                 None | Some(Ok(Message::Close(_))) => return Ok(None),
                 Some(Ok(Message::Binary(data))) => data,
                 Some(Ok(_)) => continue,
-                Some(Err(error)) => return Err(error).context("output of a container"),
+                Some(Err(error)) => return Err(error).context("read container output"),
             };
+
             match data.first() {
-                // An empty message says that the session has begun.
+                // An empty message announces the start of the session.
                 Some(_) if data.len() == 1 => {}
                 Some(&STDOUT) => return Ok(Some(Output::Stdout(data.slice(1..)))),
                 Some(&STDERR) => return Ok(Some(Output::Stderr(data.slice(1..)))),
                 Some(&ERROR) => {
-                    return end(&data[1..])
-                        .map(|code| self.is_command.then_some(Output::ExitCode(code)));
+                    return parse_exit_code(&data[1..])
+                        .map(|code| self.is_exec.then_some(Output::ExitCode(code)));
                 }
                 _ => {}
             }
@@ -122,11 +136,13 @@ impl Outputs {
 }
 
 impl Inputs {
-    /// Passes input on; false when the session is over with it.
-    async fn pass(&mut self, input: Input) -> anyhow::Result<bool> {
+    /// Forwards one input message. Returns `false` if that ends the session.
+    async fn forward(&mut self, input: Input) -> anyhow::Result<bool> {
         let (socket, channel, data) = match input {
-            Input::Stdin(data) if self.command.is_some() => (Some(&mut self.output), STDIN, data),
-            Input::StdinClosed(_) if self.command == Some(true) => {
+            Input::Stdin(data) if self.exec_is_v5.is_some() => {
+                (Some(&mut self.output), STDIN, data)
+            }
+            Input::StdinClosed(_) if self.exec_is_v5 == Some(true) => {
                 (Some(&mut self.output), CLOSE, Bytes::from_static(&[STDIN]))
             }
             Input::Stdin(data) => (self.input.as_mut(), STDIN, data),
@@ -136,11 +152,12 @@ impl Inputs {
             }
             Input::StdinClosed(_) => {
                 let Some(mut input) = self.input.take() else { return Ok(true) };
-                input.close().await.context("end the input")?;
-                return Ok(self.ends_input);
+                input.close().await.context("close stdin")?;
+                return Ok(self.stdin_once);
             }
             Input::Start(_) => return Ok(true),
         };
+
         if let Some(socket) = socket {
             let message = [&[channel], data.as_ref()].concat();
             socket.send(Message::Binary(Bytes::from(message))).await.context("input")?;
@@ -149,48 +166,56 @@ impl Inputs {
     }
 }
 
-/// Moves input to a container and its output back, until either says that it is over.
+/// Copies input to the container and its output back, until either side ends the session.
 pub(crate) async fn relay(
-    attached: Attached,
-    mut input: Messages<pb::ExecInput>,
-    send: &mpsc::Sender<Result<pb::ExecOutput, Status>>,
+    session: StreamSession,
+    mut input: MessageStream<pb::ExecInput>,
+    output_tx: &mpsc::Sender<Result<pb::ExecOutput, Status>>,
 ) {
-    let Attached { mut from, mut to } = attached;
-    // Side by side: a command may take no more input until its output was taken.
-    let passing = async {
-        // An error says that the caller went away.
+    let StreamSession { mut outputs, mut inputs } = session;
+
+    // Run both directions concurrently: a process may stop reading until its output is consumed.
+    let forward_input = async {
+        // An error means that the client disconnected.
         while let Ok(message) = input.try_next().await {
             let Some(message) = message else { return std::future::pending().await };
             let Some(next) = message.input else { continue };
 
-            match to.pass(next).await {
+            match inputs.forward(next).await {
                 Ok(true) => {}
                 Ok(false) => break,
                 // The process has stopped reading, but its output may still be on the way.
                 Err(error) => tracing::debug!(%error, "failed to forward input to a container"),
             }
         }
+
         anyhow::Ok(())
     };
-    let returning = async {
-        while let Some(output) = from.next().await? {
+
+    let forward_output = async {
+        while let Some(output) = outputs.next().await? {
             let last = matches!(output, Output::ExitCode(_));
-            if send.send(Ok(pb::ExecOutput { output: Some(output) })).await.is_err() || last {
+            if output_tx.send(Ok(pb::ExecOutput { output: Some(output) })).await.is_err() || last {
                 break;
             }
         }
+
         anyhow::Ok(())
     };
-    let end = tokio::select! { end = passing => end, end = returning => end };
-    if let Err(error) = end {
-        drop(send.send(Err(Status::internal(format!("{error:#}")))).await);
+
+    let result =
+        tokio::select! { result = forward_input => result, result = forward_output => result };
+    if let Err(error) = result {
+        drop(output_tx.send(Err(Status::internal(format!("{error:#}")))).await);
     }
 }
 
-/// The exit code in the Status that ends a session.
-fn end(status: &[u8]) -> anyhow::Result<i32> {
-    let status: serde_json::Value = serde_json::from_slice(status).context("end of a session")?;
+/// Extracts the exit code from the Status that ends a session.
+fn parse_exit_code(status: &[u8]) -> anyhow::Result<i32> {
+    let status: serde_json::Value =
+        serde_json::from_slice(status).context("parse the session's final status")?;
     let message = status["message"].as_str().unwrap_or_default();
+
     if status["reason"] == "NonZeroExitCode" {
         return status["details"]["causes"][0]["message"]
             .as_str()
@@ -198,22 +223,32 @@ fn end(status: &[u8]) -> anyhow::Result<i32> {
             .parse()
             .context("exit code");
     }
+
     ensure!(status["status"] != "Failure", "{message}");
     Ok(0)
 }
 
-/// A session, and whether it speaks [`V5`].
+/// Opens a streaming session. Also returns whether the server chose `PROTOCOL_V5`.
 async fn connect(url: &str) -> anyhow::Result<(Socket, bool)> {
     let address = url.strip_prefix("http://").and_then(|rest| rest.split('/').next());
-    let address = address.with_context(|| format!("the runtime's streams are at {url:?}"))?;
-    let stream = TcpStream::connect(address).await.context("connect to the runtime's streams")?;
+    let address =
+        address.with_context(|| format!("unsupported streaming URL from the runtime: {url:?}"))?;
+    let stream =
+        TcpStream::connect(address).await.context("connect to the runtime's streaming server")?;
+
     stream.set_nodelay(true)?;
     let mut request = url.replacen("http://", "ws://", 1).into_client_request()?;
-    request
-        .headers_mut()
-        .insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::try_from(format!("{V5},{V4}"))?);
-    let (socket, answer) = tokio_tungstenite::client_async(request, stream)
+    request.headers_mut().insert(
+        SEC_WEBSOCKET_PROTOCOL,
+        HeaderValue::try_from(format!("{PROTOCOL_V5},{PROTOCOL_V4}"))?,
+    );
+
+    let (socket, response) = tokio_tungstenite::client_async(request, stream)
         .await
         .context("open the runtime's stream")?;
-    Ok((socket, answer.headers().get(SEC_WEBSOCKET_PROTOCOL).is_some_and(|chosen| chosen == V5)))
+
+    Ok((
+        socket,
+        response.headers().get(SEC_WEBSOCKET_PROTOCOL).is_some_and(|chosen| chosen == PROTOCOL_V5),
+    ))
 }

@@ -1,8 +1,11 @@
-//! The kubelet's pages over HTTP, on the port on which the API server calls this node: for Prometheus, metrics-server and others
-//! that measure nodes. The API server shows the same below `/api/v1/nodes/<name>/proxy/`.
+//! The kubelet's HTTP endpoints, such as `/metrics`, `/stats/summary` and `/pods`, for Prometheus
+//! and metrics-server. They share a port with the gRPC API and are also reachable through
+//! `/api/v1/nodes/<name>/proxy/`.
 //!
-//! Who asks here proves who it is by certificate or token, and the API server says what it may see ("Kubelet authentication and
-//! authorization" in the Kubernetes documentation).
+//! Clients authenticate with a certificate or a bearer token and are authorized with a
+//! SubjectAccessReview. See "Kubelet authentication/authorization" in the Kubernetes documentation.
+//!
+//! Upstream: `pkg/kubelet/server`.
 
 use std::collections::HashMap;
 
@@ -19,9 +22,9 @@ use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
-use crate::server::{NodeService, failed};
-use crate::stats::{self, Traffic};
-use crate::volumes::stats::file_system;
+use crate::server::{NodeService, runtime_error_to_status};
+use crate::stats::{self, PodNetworkStats};
+use crate::volumes::stats::fs_stats;
 
 const JSON: &str = "application/json";
 const TEXT: &str = "text/plain; charset=utf-8";
@@ -29,41 +32,46 @@ const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 impl NodeService {
-    /// The page at `path`, which has no slash before it, and its content type. A `brief` summary has only processors and memory.
+    /// Returns the body and content type of the endpoint at `path`, given without a leading slash.
     ///
     /// # Errors
-    /// When there is no such page, or the runtime fails.
-    pub(crate) async fn page(
+    /// If there is no such endpoint or the runtime fails.
+    pub(crate) async fn render_endpoint(
         &self,
         path: &str,
-        brief: bool,
+        only_cpu_and_memory: bool,
     ) -> Result<(String, &'static str), Status> {
         match path {
             "healthz" => Ok(("ok".to_owned(), TEXT)),
             "pods" | "runningpods" => {
                 let pods = self.cache.list::<Pod>();
-                let runs = |pod: &Pod| {
+                let is_selected = |pod: &Pod| {
                     let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
                     path == "pods" || phase == Some("Running")
                 };
-                let pods: Vec<&Pod> = pods.iter().map(AsRef::as_ref).filter(|p| runs(p)).collect();
+
+                let pods: Vec<&Pod> =
+                    pods.iter().map(AsRef::as_ref).filter(|p| is_selected(p)).collect();
                 let list =
                     json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": pods});
+
                 Ok((list.to_string(), JSON))
             }
-            "configz" => Ok((self.settings().to_string(), JSON)),
+            "configz" => Ok((self.configz().to_string(), JSON)),
             "metrics" => {
-                let own = stats::kubelet_metrics(
+                let kubelet_metrics = stats::kubelet_metrics(
                     &self.cache.list::<Pod>(),
                     &self.volume_stats(true).await,
                 );
-                Ok((own + &self.ctx.metrics.render(), OPEN_METRICS))
+                Ok((kubelet_metrics + &self.ctx.metrics.render(), OPEN_METRICS))
             }
-            "stats/summary" => Ok((self.summary(brief).await?.to_string(), JSON)),
-            "metrics/probes" => Ok((self.probed.page(), METRICS)),
+            "stats/summary" => {
+                Ok((self.stats_summary(only_cpu_and_memory).await?.to_string(), JSON))
+            }
+            "metrics/probes" => Ok((self.probe_metrics.render(), METRICS)),
             "metrics/resource" => Ok((stats::resource_metrics(&self.sample().await?), METRICS)),
             "metrics/cadvisor" => {
-                let (images, traffic) = self.traffic().await?;
+                let (images, traffic) = self.network_stats().await?;
                 let sample = self.sample().await?;
                 Ok((stats::cadvisor_metrics(&sample, &images, &traffic), METRICS))
             }
@@ -71,38 +79,42 @@ impl NodeService {
         }
     }
 
-    async fn summary(&self, brief: bool) -> Result<Value, Status> {
+    async fn stats_summary(&self, only_cpu_and_memory: bool) -> Result<Value, Status> {
         let sample = self.sample().await?;
-        let before = self.last.lock().replace(sample.clone());
-        if brief {
-            return Ok(stats::summary(&self.node.name, &sample, before.as_ref(), &[]));
+        let previous = self.last_sample.lock().replace(sample.clone());
+        if only_cpu_and_memory {
+            return Ok(stats::summary(&self.node.name, &sample, previous.as_ref(), &[]));
         }
-        let (_, traffic) = self.traffic().await.unwrap_or_default();
-        let mut page = stats::summary(&self.node.name, &sample, before.as_ref(), &traffic);
-        let (volumes, time) =
-            (self.volume_stats(false).await, apimachinery::time::format(sample.at));
-        let disk = |dir: &std::path::Path| dir.ancestors().find_map(|dir| file_system(dir, &time));
+
+        let (_, traffic) = self.network_stats().await.unwrap_or_default();
+        let mut page = stats::summary(&self.node.name, &sample, previous.as_ref(), &traffic);
+        let volumes = self.volume_stats(false).await;
+        let time = apimachinery::time::format(sample.timestamp);
+        let disk = |dir: &std::path::Path| dir.ancestors().find_map(|dir| fs_stats(dir, &time));
+
         page["node"]["fs"] = json!(disk(self.node.log_dir.as_ref()));
         page["node"]["runtime"] = json!({"imageFs": disk(&self.node.image_dir)});
+
         for pod in page["pods"].as_array_mut().into_iter().flatten() {
-            let own = volumes.iter().filter(|(uid, _)| pod["podRef"]["uid"] == *uid);
-            pod["volume"] = own.map(|(_, stats)| stats.clone()).collect();
+            let pod_volumes = volumes.iter().filter(|(uid, _)| pod["podRef"]["uid"] == *uid);
+            pod["volume"] = pod_volumes.map(|(_, stats)| stats.clone()).collect();
         }
+
         Ok(page)
     }
 
     async fn volume_stats(&self, only_claims: bool) -> Vec<(String, Value)> {
         let Some(volumes) = &self.volumes else { return Vec::new() };
-        volumes.usage(self.cache.list(), only_claims).await
+        volumes.collect_volume_stats(self.cache.list(), only_claims).await
     }
 
-    /// What of a `KubeletConfiguration` is ours.
-    fn settings(&self) -> Value {
+    /// Returns the supported subset of `KubeletConfiguration`, for `/configz`.
+    fn configz(&self) -> Value {
         let node = &self.node;
         json!({"kubeletconfig": {
             "kind": "KubeletConfiguration",
             "apiVersion": "kubelet.config.k8s.io/v1beta1",
-            "maxPods": node.pods_max,
+            "maxPods": node.max_pods,
             "clusterDNS": [node.cluster_dns],
             "clusterDomain": node.cluster_domain,
             "cgroupRoot": node.cgroup_root,
@@ -112,73 +124,93 @@ impl NodeService {
         }})
     }
 
-    /// The image of each container by id, and what pods have received and sent.
-    async fn traffic(&self) -> Result<(HashMap<String, String>, Vec<Traffic>), Status> {
-        let (mut images, mut found) = (HashMap::new(), Vec::new());
-        for pod in self.runtime.pods().await.map_err(failed)?.into_values() {
-            images.extend(pod.containers.into_iter().map(|run| (run.id, run.image)));
-            // The host's traffic is no pod's.
-            let own = pod.sandboxes.iter().find(|sandbox| sandbox.ready && !sandbox.ips.is_empty());
-            let Some(sandbox) = own else { continue };
-            // It may end meanwhile.
-            let Ok(pid) = self.runtime.pid(&sandbox.id).await else { continue };
+    /// Returns the image of each container by ID, and the network statistics of each pod.
+    async fn network_stats(
+        &self,
+    ) -> Result<(HashMap<String, String>, Vec<PodNetworkStats>), Status> {
+        let mut images = HashMap::new();
+        let mut pod_traffic = Vec::new();
+        for pod in self.runtime.pods().await.map_err(runtime_error_to_status)?.into_values() {
+            images.extend(
+                pod.containers.into_iter().map(|container| (container.id, container.image)),
+            );
+
+            // Skip host-network pods, whose counters are the host's.
+            let networked_sandbox =
+                pod.sandboxes.iter().find(|sandbox| sandbox.ready && !sandbox.ips.is_empty());
+            let Some(sandbox) = networked_sandbox else { continue };
+
+            // The sandbox may have exited in the meantime.
+            let Ok(pid) = self.runtime.sandbox_pid(&sandbox.id).await else { continue };
             let text = std::fs::read_to_string(format!("/proc/{pid}/net/dev")).unwrap_or_default();
-            found.push(Traffic {
+            pod_traffic.push(PodNetworkStats {
                 pod: pod.name,
                 namespace: pod.namespace,
                 sandbox: sandbox.id.clone(),
-                interfaces: stats::interfaces(&text),
+                interfaces: stats::parse_net_dev(&text),
             });
         }
-        Ok((images, found))
+
+        Ok((images, pod_traffic))
     }
 }
 
-/// The answer to a request for a page: whoever may see it gets it.
-pub(crate) async fn answer<B>(
+/// Authenticates, authorizes and serves one HTTP request.
+pub(crate) async fn handle_request<B>(
     service: NodeService,
     request: Request<B>,
 ) -> Response<tonic::body::Body> {
     let (head, _) = request.into_parts();
     let path = head.uri.path().trim_matches('/');
-    let brief = head.uri.query().is_some_and(|query| query.contains("only_cpu_and_memory=true"));
-    let (code, text, kind) = match admit(&service.client, &service.node.name, &head, path).await {
-        Err((code, text)) => (code, text, TEXT),
-        Ok(()) if head.method != Method::GET => {
-            (StatusCode::METHOD_NOT_ALLOWED, "405: Method Not Allowed".to_owned(), TEXT)
-        }
-        Ok(()) => match service.page(path, brief).await {
-            Ok((text, kind)) => (StatusCode::OK, text, kind),
-            Err(status) if status.code() == Code::NotFound => {
-                (StatusCode::NOT_FOUND, format!("{}\n", status.message()), TEXT)
+    let only_cpu_and_memory =
+        head.uri.query().is_some_and(|query| query.contains("only_cpu_and_memory=true"));
+
+    let (code, text, content_type) =
+        match authorize(&service.client, &service.node.name, &head, path).await {
+            Err((code, text)) => (code, text, TEXT),
+            Ok(()) if head.method != Method::GET => {
+                (StatusCode::METHOD_NOT_ALLOWED, "405: Method Not Allowed".to_owned(), TEXT)
             }
-            Err(status) => (StatusCode::INTERNAL_SERVER_ERROR, status.message().to_owned(), TEXT),
-        },
-    };
+            Ok(()) => match service.render_endpoint(path, only_cpu_and_memory).await {
+                Ok((text, content_type)) => (StatusCode::OK, text, content_type),
+                Err(status) if status.code() == Code::NotFound => {
+                    (StatusCode::NOT_FOUND, format!("{}\n", status.message()), TEXT)
+                }
+                Err(status) => {
+                    (StatusCode::INTERNAL_SERVER_ERROR, status.message().to_owned(), TEXT)
+                }
+            },
+        };
+
     let mut response = Response::new(tonic::body::Body::new(Full::from(text)));
     *response.status_mut() = code;
-    response.headers_mut().insert(header::CONTENT_TYPE, header::HeaderValue::from_static(kind));
+    response
+        .headers_mut()
+        .insert(header::CONTENT_TYPE, header::HeaderValue::from_static(content_type));
+
     response
 }
 
-type Refusal = (StatusCode, String);
+type HttpError = (StatusCode, String);
 
-/// Lets a caller in who is known and may do this.
-async fn admit(
+/// Authenticates the client and checks its access to this node with a SubjectAccessReview.
+async fn authorize(
     client: &Client,
     node: &str,
     head: &http::request::Parts,
     path: &str,
-) -> Result<(), Refusal> {
-    let unasked = |error: client::Error| {
-        tracing::warn!(%error, "the API server does not say who may see pages");
+) -> Result<(), HttpError> {
+    let internal_error = |error: client::Error| {
+        tracing::warn!(%error, "delegated authentication or authorization failed");
         (StatusCode::INTERNAL_SERVER_ERROR, "Internal Server Error".to_owned())
     };
+
     let certificate = head.extensions.get::<Peer>().and_then(Peer::certificate);
     let user = match certificate.and_then(|leaf| User::from_certificate(leaf)) {
         Some(user) => Some(user),
-        None => by_token(client, head).await.map_err(unasked)?,
+        None => authenticate_token(client, head).await.map_err(internal_error)?,
     };
+
     let user = user.ok_or((StatusCode::UNAUTHORIZED, "Unauthorized".to_owned()))?;
     let verb = match head.method {
         Method::GET | Method::HEAD => "get",
@@ -187,6 +219,7 @@ async fn admit(
         Method::PATCH => "patch",
         _ => "delete",
     };
+
     let subresources = subresources(path);
     for subresource in subresources {
         let review = SubjectAccessReview {
@@ -207,18 +240,23 @@ async fn admit(
             },
             ..Default::default()
         };
-        let review = client.create(&review).await.map_err(unasked)?;
+
+        let review = client.create(&review).await.map_err(internal_error)?;
         if review.status.is_some_and(|status| status.allowed) {
             return Ok(());
         }
     }
-    let (name, which) = (&user.name, subresources.join(" "));
-    let text =
-        format!("Forbidden (user={name}, verb={verb}, resource=nodes, subresource(s)=[{which}])");
+
+    let name = &user.name;
+    let subresource_list = subresources.join(" ");
+    let text = format!(
+        "Forbidden (user={name}, verb={verb}, resource=nodes, subresource(s)=[{subresource_list}])"
+    );
+
     Err((StatusCode::FORBIDDEN, text))
 }
 
-/// What of a node one must be allowed to see for a page; one of them is enough.
+/// Returns the `nodes` subresources that grant access to a path. Any one of them suffices.
 fn subresources(path: &str) -> &'static [&'static str] {
     match path.split('/').next().unwrap_or_default() {
         "stats" => &["stats"],
@@ -230,8 +268,9 @@ fn subresources(path: &str) -> &'static [&'static str] {
     }
 }
 
-/// Whose token a request carries.
-async fn by_token(
+/// Authenticates the request's bearer token with a TokenReview. Returns `None` if it is missing or
+/// invalid.
+async fn authenticate_token(
     client: &Client,
     head: &http::request::Parts,
 ) -> Result<Option<User>, client::Error> {
@@ -242,9 +281,11 @@ async fn by_token(
     if token.is_empty() {
         return Ok(None);
     }
+
     let spec = TokenReviewSpec { token: token.to_owned(), audiences: None };
     let review = client.create(&TokenReview { spec, ..Default::default() }).await?;
     let status = review.status.filter(|status| status.authenticated == Some(true));
+
     Ok(status.and_then(|status| status.user).map(|user| User {
         name: user.username.unwrap_or_default(),
         uid: user.uid.unwrap_or_default(),
@@ -258,7 +299,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pages_need_what_upstream_asks_for() {
+    fn endpoints_map_to_upstream_subresources() {
         assert_eq!(subresources("metrics/cadvisor"), ["metrics"]);
         assert_eq!(subresources("healthz"), ["healthz", "proxy"]);
         assert_eq!(subresources("exec/d/p/c"), ["proxy"]);

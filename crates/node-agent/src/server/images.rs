@@ -1,4 +1,4 @@
-//! The images of this node as people see and change them: listed, brought in by an archive or from a registry, removed.
+//! The gRPC `Images` service, which lets users list, load, pull and remove the images on this node.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -18,15 +18,15 @@ use wire::apiserver as pb;
 use wire::apiserver::images_server::{Images, ImagesServer};
 
 use crate::images::gc;
-use crate::images::import::{Archive, import, is_name, namespaced};
+use crate::images::import::{Archive, import, is_valid_reference, with_namespace_and_timeout};
 use crate::runtime::Runtime;
-use crate::server::failed;
+use crate::server::runtime_error_to_status;
 
-/// How often a pull says how far it is.
+/// How often a pull reports its progress.
 const PROGRESS_PERIOD: Duration = Duration::from_millis(200);
-const MESSAGES_QUEUED: usize = 4;
+const PROGRESS_QUEUE_SIZE: usize = 4;
 
-/// The images of one runtime. Clones share it.
+/// Implements the `Images` service for one runtime.
 #[derive(Clone, Debug)]
 pub struct ImageService {
     runtime: Runtime,
@@ -35,79 +35,91 @@ pub struct ImageService {
 }
 
 impl ImageService {
-    /// The images of `runtime`; `scratch` is a directory for archives on their way.
+    /// Creates the service. Uploaded archives are stored temporarily in `scratch`.
     #[must_use]
     pub fn new(runtime: Runtime, ctx: Context, scratch: PathBuf) -> Self {
         Self { runtime, ctx, scratch }
     }
 
-    /// As a gRPC service.
+    /// Wraps the service in a gRPC server.
     #[must_use]
     pub fn server(self) -> ImagesServer<Self> {
         ImagesServer::new(self)
     }
 
     /// Receives an archive into a file, since it may be larger than memory, and imports it.
-    async fn receive(
+    async fn receive_archive(
         &self,
         mut input: Streaming<pb::LoadImageInput>,
     ) -> Result<Vec<String>, Status> {
-        let broken = |e: std::io::Error| Status::internal(format!("keep the archive: {e}"));
-        std::fs::create_dir_all(&self.scratch).map_err(broken)?;
+        let io_error = |e: std::io::Error| {
+            Status::internal(format!("failed to store the uploaded archive: {e}"))
+        };
+        std::fs::create_dir_all(&self.scratch).map_err(io_error)?;
+
         let path = self.scratch.join(format!("image-{:016x}.tar", rand::random::<u64>()));
         let mut options = tokio::fs::OpenOptions::new();
         let open = options.read(true).write(true).create_new(true).open(&path).await;
-        let mut file = open.map_err(broken)?;
-        // Nobody else needs its name, and so it is gone whatever happens.
-        std::fs::remove_file(&path).map_err(broken)?;
+        let mut file = open.map_err(io_error)?;
+
+        // Unlink the file right away, so that it is cleaned up whatever happens.
+        std::fs::remove_file(&path).map_err(io_error)?;
         while let Some(message) = input.message().await? {
             if let Some(pb::load_image_input::Input::Data(data)) = message.input {
-                file.write_all(&data).await.map_err(broken)?;
+                file.write_all(&data).await.map_err(io_error)?;
             }
         }
-        file.flush().await.map_err(broken)?;
+
+        file.flush().await.map_err(io_error)?;
         let file = file.into_std().await;
-        let read = self.ctx.tasks.blocking(move || Archive::open(file));
+        let read = self.ctx.tasks.spawn_blocking(move || Archive::open(file));
         let archive = read.await.map_err(|e| Status::internal(e.to_string()))?;
         let archive = archive.map_err(|e| Status::invalid_argument(format!("{e:#}")))?;
         let imported = import(self.runtime.channel(), &archive).await;
+
         imported.map_err(|e| Status::internal(format!("{e:#}")))
     }
 
-    /// Pulls an image while `send` hears of it. Whoever leaves ends the pull.
-    async fn fetch(
+    /// Pulls an image and streams its progress. The pull is cancelled if the client disconnects.
+    async fn pull_with_progress(
         self,
-        ask: pb::PullImageRequest,
-        send: mpsc::Sender<Result<pb::PullImageReply, Status>>,
+        params: pb::PullImageRequest,
+        progress_tx: mpsc::Sender<Result<pb::PullImageReply, Status>>,
     ) {
-        let login = (!ask.username.is_empty()).then_some((ask.username, ask.password));
-        let mut pull = std::pin::pin!(self.runtime.pull(&ask.image, login));
-        let mut layers = Layers::default();
+        let credentials =
+            (!params.username.is_empty()).then_some((params.username, params.password));
+        let mut pull = std::pin::pin!(self.runtime.pull(&params.image, credentials));
+        let mut progress = PullProgress::default();
+
         let pulled = loop {
             tokio::select! {
                 pulled = &mut pull => break pulled,
-                () = send.closed() => return,
+                () = progress_tx.closed() => return,
                 () = tokio::time::sleep(PROGRESS_PERIOD) => {}
             }
-            // Runtimes other than containerd do not tell; the image comes all the same.
-            let Ok(coming) = coming(self.runtime.channel()).await else { continue };
-            layers.see(coming);
-            let (bytes_done, bytes_total) = layers.sum();
+
+            // Only containerd reports progress. With other runtimes the pull continues without it.
+            let Ok(downloads) = active_downloads(self.runtime.channel()).await else { continue };
+            progress.update(downloads);
+
+            let (bytes_done, bytes_total) = progress.totals();
             let reply = pb::PullImageReply { bytes_done, bytes_total, id: String::new() };
-            if send.send(Ok(reply)).await.is_err() {
+            if progress_tx.send(Ok(reply)).await.is_err() {
                 return;
             }
         };
+
         let last = match pulled {
             Ok(id) => {
-                tracing::info!(image = ask.image, "image pulled");
+                tracing::info!(image = params.image, "image pulled");
                 Ok(pb::PullImageReply { id, ..Default::default() })
             }
-            // The registry's word on what was asked for, and no fault of ours.
+            // The error comes from the registry, so it is not an internal error.
             Err(error) => Err(Status::failed_precondition(error.message)),
         };
-        // Whoever has gone needs no answer.
-        drop(send.send(last).await);
+
+        // The client may have disconnected.
+        drop(progress_tx.send(last).await);
     }
 }
 
@@ -119,7 +131,7 @@ impl Images for ImageService {
         &self,
         _: Request<pb::ListImagesRequest>,
     ) -> Result<Response<pb::ListImagesReply>, Status> {
-        let images = self.runtime.images().await.map_err(failed)?;
+        let images = self.runtime.images().await.map_err(runtime_error_to_status)?;
         let images = images.into_iter().map(|image| pb::list_images_reply::Image {
             id: image.id,
             names: image.names,
@@ -132,7 +144,7 @@ impl Images for ImageService {
         &self,
         request: Request<Streaming<pb::LoadImageInput>>,
     ) -> Result<Response<pb::LoadImageReply>, Status> {
-        let images = self.receive(request.into_inner()).await?;
+        let images = self.receive_archive(request.into_inner()).await?;
         tracing::info!(images = images.join(" "), "images loaded");
         Ok(Response::new(pb::LoadImageReply { images }))
     }
@@ -141,60 +153,65 @@ impl Images for ImageService {
         &self,
         request: Request<pb::PullImageRequest>,
     ) -> Result<Response<Self::PullStream>, Status> {
-        let ask = request.into_inner();
-        if !is_name(&ask.image) {
-            let text = format!("{:?} is no name of an image", ask.image);
-            return Err(Status::invalid_argument(text));
+        let params = request.into_inner();
+        if !is_valid_reference(&params.image) {
+            let message = format!("{:?} is not a valid image reference", params.image);
+            return Err(Status::invalid_argument(message));
         }
-        let (send, receive) = mpsc::channel(MESSAGES_QUEUED);
-        self.ctx.tasks.job(self.clone().fetch(ask, send));
-        Ok(Response::new(Box::pin(ReceiverStream::new(receive))))
+
+        let (progress_tx, progress_rx) = mpsc::channel(PROGRESS_QUEUE_SIZE);
+        self.ctx.tasks.spawn(self.clone().pull_with_progress(params, progress_tx));
+        Ok(Response::new(Box::pin(ReceiverStream::new(progress_rx))))
     }
 
     async fn remove(
         &self,
         request: Request<pb::RemoveImageRequest>,
     ) -> Result<Response<pb::RemoveImageReply>, Status> {
-        let ask = request.into_inner();
-        let Some(image) = self.runtime.image(&ask.image).await.map_err(failed)? else {
+        let params = request.into_inner();
+        let Some(image) =
+            self.runtime.image(&params.image).await.map_err(runtime_error_to_status)?
+        else {
             return Ok(Response::new(pb::RemoveImageReply::default()));
         };
-        let used = gc::used(&self.runtime).await.map_err(failed)?;
-        if !ask.force && gc::is_among(&image, &used) {
-            let text = format!("containers use image {:?}", ask.image);
-            return Err(Status::failed_precondition(text));
+
+        let used = gc::images_in_use(&self.runtime).await.map_err(runtime_error_to_status)?;
+        if !params.force && gc::is_in_use(&image, &used) {
+            let message = format!("image {:?} is in use by containers", params.image);
+            return Err(Status::failed_precondition(message));
         }
-        self.runtime.remove_image(&image.id).await.map_err(failed)?;
-        tracing::info!(image = ask.image, "image removed");
+
+        self.runtime.remove_image(&image.id).await.map_err(runtime_error_to_status)?;
+        tracing::info!(image = params.image, "image removed");
         Ok(Response::new(pb::RemoveImageReply { id: image.id, names: image.names }))
     }
 }
 
-/// What containerd receives at the moment: name, bytes that are there, bytes in all.
-async fn coming(channel: &Channel) -> Result<Vec<(String, u64, u64)>, Status> {
-    let ask = namespaced(containerd::ListStatusesRequest::default(), None);
-    let reply = ContentClient::new(channel.clone()).list_statuses(ask).await?.into_inner();
+/// Returns containerd's active layer downloads as name, bytes received and total bytes.
+async fn active_downloads(channel: &Channel) -> Result<Vec<(String, u64, u64)>, Status> {
+    let params = with_namespace_and_timeout(containerd::ListStatusesRequest::default(), None);
+    let reply = ContentClient::new(channel.clone()).list_statuses(params).await?.into_inner();
     let bytes = |number: i64| u64::try_from(number).unwrap_or(0);
-    let all = reply.statuses.into_iter().map(|s| (s.r#ref, bytes(s.offset), bytes(s.total)));
-    Ok(all.filter(|(name, _, _)| name.starts_with("layer-")).collect())
+    let statuses = reply.statuses.into_iter().map(|s| (s.r#ref, bytes(s.offset), bytes(s.total)));
+    Ok(statuses.filter(|(name, _, _)| name.starts_with("layer-")).collect())
 }
 
-/// The layers that came since a pull began. Those of another pull at the same time are counted as well: containerd does
-/// not say whose they are.
+/// The progress of each layer seen since a pull began. Layers of concurrent pulls are included,
+/// because containerd does not say which pull they belong to.
 #[derive(Debug, Default)]
-struct Layers(BTreeMap<String, (u64, u64)>);
+struct PullProgress(BTreeMap<String, (u64, u64)>);
 
-impl Layers {
-    fn see(&mut self, coming: Vec<(String, u64, u64)>) {
-        // What comes no more is there.
+impl PullProgress {
+    fn update(&mut self, downloads: Vec<(String, u64, u64)>) {
+        // A layer that is no longer listed has finished downloading.
         for (done, total) in self.0.values_mut() {
             *done = *total;
         }
-        self.0.extend(coming.into_iter().map(|(name, done, total)| (name, (done, total))));
+        self.0.extend(downloads.into_iter().map(|(name, done, total)| (name, (done, total))));
     }
 
-    /// Bytes that are there, and bytes in all.
-    fn sum(&self) -> (u64, u64) {
+    /// Returns the bytes received and the total bytes.
+    fn totals(&self) -> (u64, u64) {
         self.0.values().fold((0, 0), |(done, total), layer| (done + layer.0, total + layer.1))
     }
 }
@@ -204,13 +221,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_layer_that_comes_no_more_is_there() {
-        let mut layers = Layers::default();
-        layers.see(vec![("a".into(), 1, 10), ("b".into(), 2, 20)]);
-        assert_eq!(layers.sum(), (3, 30));
-        layers.see(vec![("b".into(), 5, 20), ("c".into(), 0, 5)]);
-        assert_eq!(layers.sum(), (15, 35));
-        layers.see(Vec::new());
-        assert_eq!(layers.sum(), (35, 35));
+    fn unlisted_layer_counts_as_complete() {
+        let mut progress = PullProgress::default();
+        progress.update(vec![("a".into(), 1, 10), ("b".into(), 2, 20)]);
+        assert_eq!(progress.totals(), (3, 30));
+        progress.update(vec![("b".into(), 5, 20), ("c".into(), 0, 5)]);
+        assert_eq!(progress.totals(), (15, 35));
+        progress.update(Vec::new());
+        assert_eq!(progress.totals(), (35, 35));
     }
 }

@@ -1,8 +1,9 @@
-//! A directory of files that changes all at once: readers see the old set or the new one, never a
-//! mixture.
+//! Updates a directory of files atomically: readers see either the old or the new set.
 //!
-//! The files are in `..<time>`, to which `..data` links; each top-level name is a link through
-//! `..data`. A change is a new directory and one renamed link.
+//! The files live in `..<timestamp>`, which the symlink `..data` points to, and each top-level name
+//! is a symlink through `..data`. An update writes a new directory and renames one symlink.
+//!
+//! Upstream: `AtomicWriter` in `pkg/volume/util`.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,38 +11,40 @@ use std::os::unix::fs::{PermissionsExt, chown, symlink};
 use std::path::{Component, Path};
 use std::{fs, io};
 
-/// The link that is in a directory once files were written to it.
-pub const DATA: &str = "..data";
-const FRESH: &str = "..data_tmp";
+/// The symlink to the current set of files.
+pub const DATA_LINK: &str = "..data";
+const NEW_DATA_LINK: &str = "..data_tmp";
 
-/// A file to be.
+/// A file to write. Upstream: `FileProjection`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct File<'a> {
-    /// Its content, borrowed from the ConfigMap or Secret where possible.
+pub struct FileProjection<'a> {
+    /// The contents, borrowed from the ConfigMap or Secret where possible.
     pub data: Cow<'a, [u8]>,
-    /// Its permissions.
+    /// The file mode.
     pub mode: u32,
-    /// Who owns it, where that is not root.
+    /// The owner's UID. `None` means root.
     pub owner: Option<u32>,
 }
 
-/// Files by their path below the directory.
-pub type Files<'a> = BTreeMap<String, File<'a>>;
+/// Files by path, relative to the volume directory.
+pub type Payload<'a> = BTreeMap<String, FileProjection<'a>>;
 
-/// Whether a whole set of files was ever written to `dir`.
+/// Returns whether a complete set of files has been written to `dir`.
 #[must_use]
-pub fn is_filled(dir: &Path) -> bool {
-    dir.join(DATA).exists()
+pub fn has_data(dir: &Path) -> bool {
+    dir.join(DATA_LINK).exists()
 }
 
-/// Makes `dir` hold exactly `files`; `group` may read them. `stamp` names the new set, and is not
-/// used when the files are there already. Whether anything changed.
+/// Makes `dir` contain exactly `files`, readable by `group`, and returns whether anything changed.
+/// `stamp` names the new data directory.
 ///
 /// # Errors
-/// When a path leads out of the directory, or the disk refuses.
-pub fn write(dir: &Path, files: &Files, group: Option<u32>, stamp: &str) -> io::Result<bool> {
-    let plain = |path: &str| path.trim_start_matches("./").to_owned();
-    let files: &Files = &files.iter().map(|(path, file)| (plain(path), file.clone())).collect();
+/// If a path escapes the directory, or on an I/O error.
+pub fn write(dir: &Path, files: &Payload, group: Option<u32>, stamp: &str) -> io::Result<bool> {
+    let normalize = |path: &str| path.trim_start_matches("./").to_owned();
+    let files: &Payload =
+        &files.iter().map(|(path, file)| (normalize(path), file.clone())).collect();
+
     for path in files.keys() {
         let inside = Path::new(path).components().all(|part| matches!(part, Component::Normal(_)));
         if !inside || path.is_empty() || path.starts_with("..") {
@@ -49,80 +52,103 @@ pub fn write(dir: &Path, files: &Files, group: Option<u32>, stamp: &str) -> io::
             return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
         }
     }
+
     fs::create_dir_all(dir)?;
-    let old = fs::read_link(dir.join(DATA)).ok();
-    if old.is_some() && holds(&dir.join(DATA), files)? {
+    let old = fs::read_link(dir.join(DATA_LINK)).ok();
+    if old.is_some() && is_up_to_date(&dir.join(DATA_LINK), files)? {
         return Ok(false);
     }
+
     let name = format!("..{stamp}");
-    let fresh = dir.join(&name);
-    if fresh.exists() {
-        fs::remove_dir_all(&fresh)?;
+    let new_dir = dir.join(&name);
+    if new_dir.exists() {
+        fs::remove_dir_all(&new_dir)?;
     }
-    fs::create_dir(&fresh)?;
+
+    fs::create_dir(&new_dir)?;
     for (path, file) in files {
-        put(&fresh, path, file, group)?;
+        write_file(&new_dir, path, file, group)?;
     }
-    own(&fresh, None, group, 0o755)?;
-    // Containers see it read-only; one in memory keeps its sticky bit.
-    own(dir, None, group, fs::metadata(dir)?.permissions().mode() | 0o777)?;
-    let link = dir.join(FRESH);
+
+    set_owner_and_mode(&new_dir, None, group, 0o755)?;
+
+    // Containers mount the volume read-only. A tmpfs keeps its sticky bit.
+    set_owner_and_mode(dir, None, group, fs::metadata(dir)?.permissions().mode() | 0o777)?;
+    let link = dir.join(NEW_DATA_LINK);
     if link.symlink_metadata().is_ok() {
         fs::remove_file(&link)?;
     }
+
     symlink(&name, &link)?;
-    fs::rename(&link, dir.join(DATA))?;
-    relink(dir, files)?;
+    fs::rename(&link, dir.join(DATA_LINK))?;
+    update_visible_links(dir, files)?;
+
     if let Some(old) = old.filter(|old| *old != Path::new(&name)) {
         fs::remove_dir_all(dir.join(old))?;
     }
+
     Ok(true)
 }
 
-fn put(root: &Path, path: &str, file: &File, group: Option<u32>) -> io::Result<()> {
-    let at = root.join(path);
+fn write_file(
+    root: &Path,
+    path: &str,
+    file: &FileProjection,
+    group: Option<u32>,
+) -> io::Result<()> {
+    let file_path = root.join(path);
     let mut parent = root.to_owned();
     for part in Path::new(path).parent().into_iter().flat_map(Path::components) {
         parent.push(part);
         if !parent.exists() {
             fs::create_dir(&parent)?;
-            own(&parent, None, group, 0o755)?;
+            set_owner_and_mode(&parent, None, group, 0o755)?;
         }
     }
-    fs::write(&at, &file.data)?;
-    // A group that is to read must not be kept out by the file's own mode.
+
+    fs::write(&file_path, &file.data)?;
+
+    // The `fsGroup` must be able to read the file whatever its mode.
     let mode = if group.is_some() { file.mode | 0o440 } else { file.mode };
-    own(&at, file.owner, group, mode)
+    set_owner_and_mode(&file_path, file.owner, group, mode)
 }
 
-fn own(path: &Path, owner: Option<u32>, group: Option<u32>, mode: u32) -> io::Result<()> {
+fn set_owner_and_mode(
+    path: &Path,
+    owner: Option<u32>,
+    group: Option<u32>,
+    mode: u32,
+) -> io::Result<()> {
     if owner.is_some() || group.is_some() {
         chown(path, owner, group)?;
     }
     fs::set_permissions(path, fs::Permissions::from_mode(mode))
 }
 
-/// Whether the present set is `files`, by content and permissions.
-fn holds(data: &Path, files: &Files) -> io::Result<bool> {
+/// Returns whether the current files have the same paths and contents as `files`.
+fn is_up_to_date(data: &Path, files: &Payload) -> io::Result<bool> {
     let mut present = BTreeSet::new();
     let data = fs::canonicalize(data)?;
-    list(&data, &data, &mut present)?;
+    list_files(&data, &data, &mut present)?;
+
     if !present.iter().eq(files.keys()) {
         return Ok(false);
     }
+
     for (path, file) in files {
         if fs::read(data.join(path))? != *file.data {
             return Ok(false);
         }
     }
+
     Ok(true)
 }
 
 /// Returns the size in bytes of each file that `dir` holds, by its relative path.
 pub(super) fn file_sizes(dir: &Path) -> io::Result<BTreeMap<String, usize>> {
-    let data = fs::canonicalize(dir.join(DATA))?;
+    let data = fs::canonicalize(dir.join(DATA_LINK))?;
     let mut paths = BTreeSet::new();
-    list(&data, &data, &mut paths)?;
+    list_files(&data, &data, &mut paths)?;
 
     let with_size = |path: String| {
         let size = fs::metadata(data.join(&path))?.len();
@@ -131,20 +157,22 @@ pub(super) fn file_sizes(dir: &Path) -> io::Result<BTreeMap<String, usize>> {
     paths.into_iter().map(with_size).collect()
 }
 
-fn list(root: &Path, dir: &Path, out: &mut BTreeSet<String>) -> io::Result<()> {
+fn list_files(root: &Path, dir: &Path, out: &mut BTreeSet<String>) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
         if path.is_dir() {
-            list(root, &path, out)?;
+            list_files(root, &path, out)?;
         } else if let Ok(inside) = path.strip_prefix(root) {
             out.insert(inside.to_string_lossy().into_owned());
         }
     }
+
     Ok(())
 }
 
-/// Makes the places where a pod mounts other volumes inside this one: it is read-only by the time that the runtime could.
-pub(super) fn make_room(
+/// Creates the mount points of volumes nested in this one. The runtime cannot, because the volume
+/// is read-only by then.
+pub(super) fn create_nested_mount_points(
     dir: &Path,
     volume: &str,
     pod: &k8s_openapi::api::core::v1::Pod,
@@ -154,35 +182,40 @@ pub(super) fn make_room(
         for outer in mounts().filter(|m| m.name == volume && m.sub_path.is_none()) {
             let inside =
                 mounts().flat_map(|m| Path::new(&m.mount_path).strip_prefix(&outer.mount_path));
-            let plain =
+            let is_safe =
                 |path: &&Path| path.iter().all(|part| !part.as_encoded_bytes().starts_with(b".."));
-            let places = inside.filter(plain).map(|path| dir.join(path));
-            places.filter(|place| !place.exists()).try_for_each(fs::create_dir_all)?;
+            let mount_points = inside.filter(is_safe).map(|path| dir.join(path));
+            mount_points
+                .filter(|mount_point| !mount_point.exists())
+                .try_for_each(fs::create_dir_all)?;
         }
     }
+
     Ok(())
 }
 
-/// The top-level names: links through `..data` for what there is, none for what has gone.
-fn relink(dir: &Path, files: &Files) -> io::Result<()> {
-    let wanted: BTreeSet<&str> =
+/// Creates and removes the top-level symlinks through `..data` to match `files`.
+fn update_visible_links(dir: &Path, files: &Payload) -> io::Result<()> {
+    let visible: BTreeSet<&str> =
         files.keys().map(|path| path.split('/').next().unwrap_or(path)).collect();
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
         if !name.starts_with("..")
-            && !wanted.contains(name.as_str())
+            && !visible.contains(name.as_str())
             && entry.file_type()?.is_symlink()
         {
             fs::remove_file(entry.path())?;
         }
     }
-    for name in wanted {
+
+    for name in visible {
         let link = dir.join(name);
         if link.symlink_metadata().is_err() {
-            symlink(Path::new(DATA).join(name), link)?;
+            symlink(Path::new(DATA_LINK).join(name), link)?;
         }
     }
+
     Ok(())
 }
 
@@ -190,8 +223,9 @@ fn relink(dir: &Path, files: &Files) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    fn files(list: &[(&str, &str)]) -> Files<'static> {
-        let file = |data: &str| File { data: Vec::from(data).into(), mode: 0o644, owner: None };
+    fn files(list: &[(&str, &str)]) -> Payload<'static> {
+        let file =
+            |data: &str| FileProjection { data: Vec::from(data).into(), mode: 0o644, owner: None };
         list.iter().map(|(path, data)| ((*path).to_owned(), file(data))).collect()
     }
 
@@ -201,11 +235,12 @@ mod tests {
             .map(|entry| entry.unwrap().file_name().into_string().unwrap())
             .collect();
         names.sort();
+
         names
     }
 
     #[test]
-    fn a_set_is_replaced_at_once_and_the_old_one_goes() {
+    fn update_replaces_files_and_removes_old_directory() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         assert!(write(dir, &files(&[("a", "1"), ("d/e/f", "2")]), None, "1").unwrap());
@@ -215,12 +250,12 @@ mod tests {
         assert!(write(dir, &files(&[("a", "3"), ("b", "4")]), None, "3").unwrap());
         assert_eq!(names(dir), ["..3", "..data", "a", "b"]);
         assert_eq!(fs::read_to_string(dir.join("a")).unwrap(), "3");
-        assert!(write(dir, &Files::new(), None, "4").unwrap());
+        assert!(write(dir, &Payload::new(), None, "4").unwrap());
         assert_eq!(names(dir), ["..4", "..data"]);
     }
 
     #[test]
-    fn paths_stay_inside() {
+    fn escaping_paths_are_rejected() {
         let dir = tempfile::tempdir().unwrap();
         for path in ["../x", "/x", "a/../../x", "", "..data"] {
             assert!(write(dir.path(), &files(&[(path, "")]), None, "1").is_err(), "{path}");

@@ -1,7 +1,9 @@
-//! Volumes that storage drivers mount (CSI): staged once for the node, published for each pod, and undone in reverse.
+//! CSI volumes: staged once per node, published once per pod, and torn down in reverse order.
 //!
-//! What was begun is written down beside the mount before a driver is asked, so that it is undone after any crash. Names of files
-//! and keys are the kubelet's: drivers rely on some of them.
+//! A record is written next to the mount before the driver is called, so that teardown works after
+//! a crash. File names and keys match the kubelet's, because some drivers rely on them.
+//!
+//! Upstream: `pkg/volume/csi`.
 
 pub mod registry;
 
@@ -28,54 +30,55 @@ use wire::csi::node_service_capability::rpc::Type as Ability;
 use wire::csi::volume_capability::access_mode::Mode;
 
 use super::projected::fs_group;
-use super::{Volumes, is_mounted, pvc};
+use super::{VolumeManager, is_mounted, pvc};
 use crate::pod::{name, namespace, uid};
-use registry::{Driver, timed};
+use registry::{CsiDriver, with_csi_timeout};
 
-const PLUGIN: &str = "volumes/kubernetes.io~csi";
-const RECORD: &str = "vol_data.json";
-/// How long one look waits for a volume to be attached; the pod's worker looks again.
-const ATTACH_MAX: Duration = Duration::from_secs(15);
-const ATTACH_FIRST: Duration = Duration::from_millis(50);
-const ATTACH_MOST: Duration = Duration::from_secs(1);
+const PLUGIN_DIR: &str = "volumes/kubernetes.io~csi";
+const VOLUME_DATA_FILE: &str = "vol_data.json";
 
-/// A volume of a driver, whether behind a claim or written into the pod.
+/// How long one sync waits for a volume to be attached. The pod worker then retries.
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(15);
+const INITIAL_ATTACH_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_ATTACH_BACKOFF: Duration = Duration::from_secs(1);
+
+/// A CSI volume, either persistent or inline.
 #[derive(Debug, Default)]
-pub(super) struct Source {
-    /// Its directory: the persistent volume's name, or the volume's in the pod.
+pub(super) struct CsiVolume {
+    /// The directory name: the PersistentVolume's name, or the pod volume's name if inline.
     name: String,
     driver: String,
     handle: String,
-    /// It lives and dies with the pod.
+    /// Whether this is an inline ephemeral volume, which has the pod's lifetime.
     inline: bool,
     fs_type: String,
     read_only: bool,
     context: HashMap<String, String>,
-    mode: String,
+    access_mode: String,
     options: Vec<String>,
     stage_secret: Option<SecretReference>,
     publish_secret: Option<SecretReference>,
     expand_secret: Option<SecretReference>,
-    /// It is a device, without a file system.
+    /// Whether this is a raw block volume.
     pub(super) is_block: bool,
 }
 
-/// What is needed to undo a mount.
+/// The contents of `vol_data.json`: what is needed to tear down a volume.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Record {
+struct VolumeData {
     driver_name: String,
     volume_handle: String,
     /// `Persistent` or `Ephemeral`.
     volume_lifecycle_mode: String,
-    /// `Block` for a device.
+    /// `Block` for a raw block volume.
     #[serde(default)]
     volume_mode: String,
 }
 
-impl Record {
-    /// What a node's status and everybody else calls the volume.
-    fn unique(&self) -> String {
+impl VolumeData {
+    /// Returns the unique volume name used in `status.volumesInUse`.
+    fn unique_name(&self) -> String {
         format!("kubernetes.io/csi/{}^{}", self.driver_name, self.volume_handle)
     }
 
@@ -88,18 +91,19 @@ impl Record {
     }
 }
 
-fn digest(text: &str) -> String {
+fn sha256_hex(text: &str) -> String {
     let mut digits = String::new();
     for byte in Sha256::digest(text) {
         // Writing to a String cannot fail.
         let _infallible = write!(digits, "{byte:02x}");
     }
+
     digits
 }
 
-impl Source {
-    /// The driver's volume behind a claim, if it is one.
-    pub(super) fn behind(volume: &PersistentVolume, read_only: bool) -> Option<Self> {
+impl CsiVolume {
+    /// Returns the CSI source of a PersistentVolume, if it has one.
+    pub(super) fn from_pv(volume: &PersistentVolume, read_only: bool) -> Option<Self> {
         let spec = volume.spec.as_ref()?;
         let csi = spec.csi.clone()?;
         Some(Self {
@@ -110,7 +114,7 @@ impl Source {
             fs_type: csi.fs_type.unwrap_or_default(),
             read_only: read_only || csi.read_only == Some(true),
             context: csi.volume_attributes.into_iter().flatten().collect(),
-            mode: spec.access_modes.iter().flatten().next().cloned().unwrap_or_default(),
+            access_mode: spec.access_modes.iter().flatten().next().cloned().unwrap_or_default(),
             options: spec.mount_options.clone().unwrap_or_default(),
             stage_secret: csi.node_stage_secret_ref,
             publish_secret: csi.node_publish_secret_ref,
@@ -119,30 +123,31 @@ impl Source {
         })
     }
 
-    /// The driver's volume that a pod itself describes, if it is one.
-    pub(super) fn inline(pod: &Pod, volume: &Volume) -> Option<Self> {
+    /// Returns the source of an inline CSI volume, if `volume` is one.
+    pub(super) fn from_inline(pod: &Pod, volume: &Volume) -> Option<Self> {
         let csi = volume.csi.clone()?;
         let secret = csi.node_publish_secret_ref.map(|secret| SecretReference {
             name: Some(secret.name),
             namespace: Some(namespace(pod).to_owned()),
         });
+
         Some(Self {
             name: volume.name.clone(),
             driver: csi.driver,
-            handle: format!("csi-{}", digest(&format!("{}{}", uid(pod), volume.name))),
+            handle: format!("csi-{}", sha256_hex(&format!("{}{}", uid(pod), volume.name))),
             inline: true,
             fs_type: csi.fs_type.unwrap_or_default(),
             read_only: csi.read_only == Some(true),
             context: csi.volume_attributes.into_iter().flatten().collect(),
-            mode: "ReadWriteOnce".to_owned(),
+            access_mode: "ReadWriteOnce".to_owned(),
             publish_secret: secret,
             ..Self::default()
         })
     }
 
-    fn record(&self) -> Record {
+    fn volume_data(&self) -> VolumeData {
         let mode = if self.inline { "Ephemeral" } else { "Persistent" };
-        Record {
+        VolumeData {
             driver_name: self.driver.clone(),
             volume_handle: self.handle.clone(),
             volume_lifecycle_mode: mode.to_owned(),
@@ -150,22 +155,24 @@ impl Source {
         }
     }
 
-    /// How the volume is to be mounted.
-    fn capability(&self, driver: &Driver, group: Option<u32>) -> pb::VolumeCapability {
-        let tells_writers = driver.can(Ability::SingleNodeMultiWriter);
-        let mode = match self.mode.as_str() {
+    /// Builds the CSI `VolumeCapability`: access mode, access type and mount options.
+    fn capability(&self, driver: &CsiDriver, group: Option<u32>) -> pb::VolumeCapability {
+        let supports_multi_writer = driver.has_capability(Ability::SingleNodeMultiWriter);
+        let mode = match self.access_mode.as_str() {
             "ReadOnlyMany" => Mode::MultiNodeReaderOnly,
             "ReadWriteMany" => Mode::MultiNodeMultiWriter,
-            "ReadWriteOncePod" if tells_writers => Mode::SingleNodeSingleWriter,
-            _ if tells_writers => Mode::SingleNodeMultiWriter,
+            "ReadWriteOncePod" if supports_multi_writer => Mode::SingleNodeSingleWriter,
+            _ if supports_multi_writer => Mode::SingleNodeMultiWriter,
             _ => Mode::SingleNodeWriter,
         };
-        let group = group.filter(|_| driver.can(Ability::VolumeMountGroup));
+
+        let group = group.filter(|_| driver.has_capability(Ability::VolumeMountGroup));
         let mount = pb::volume_capability::MountVolume {
             fs_type: self.fs_type.clone(),
             mount_flags: self.options.clone(),
             volume_mount_group: group.map(|group| group.to_string()).unwrap_or_default(),
         };
+
         let block = pb::volume_capability::BlockVolume {};
         pb::VolumeCapability {
             access_type: Some(if self.is_block {
@@ -177,169 +184,203 @@ impl Source {
         }
     }
 
-    /// The group that is given the volume's files by us, as the driver's policy has it.
-    fn group_for_us(&self, driver: &Driver, about: &CSIDriverSpec, pod: &Pod) -> Option<u32> {
+    /// Returns the `fsGroup` that the agent must apply itself, according to the driver's
+    /// `fsGroupPolicy`.
+    fn fs_group_to_apply(
+        &self,
+        driver: &CsiDriver,
+        driver_spec: &CSIDriverSpec,
+        pod: &Pod,
+    ) -> Option<u32> {
         let group = fs_group(pod).filter(|_| !self.read_only && !self.is_block)?;
-        let ours = !driver.can(Ability::VolumeMountGroup)
-            && match about.fs_group_policy.as_deref() {
+        let applies = !driver.has_capability(Ability::VolumeMountGroup)
+            && match driver_spec.fs_group_policy.as_deref() {
                 Some("None") => false,
                 Some("File") => true,
-                _ => !self.fs_type.is_empty() && self.mode.starts_with("ReadWriteOnce"),
+                _ => !self.fs_type.is_empty() && self.access_mode.starts_with("ReadWriteOnce"),
             };
-        ours.then_some(group)
+        applies.then_some(group)
     }
 }
 
-impl Volumes {
-    /// Has a driver mount a volume for a pod; returns where. Repeating it is harmless.
+impl VolumeManager {
+    /// Stages and publishes a volume for a pod, and returns its path. Idempotent.
     ///
     /// # Errors
-    /// What is missing, or what the driver says.
-    pub(super) async fn publish(&self, pod: &Pod, source: &Source) -> Result<PathBuf, String> {
-        let about = match self.client.get::<CSIDriver>("", &source.driver).await {
-            Ok(found) => found.spec,
+    /// If the driver or attachment is missing, or the driver returns an error.
+    pub(super) async fn publish(&self, pod: &Pod, source: &CsiVolume) -> Result<PathBuf, String> {
+        let driver_spec = match self.client.get::<CSIDriver>("", &source.driver).await {
+            Ok(fetched) => fetched.spec,
             Err(error) if error.is_not_found() => CSIDriverSpec::default(),
             Err(error) => return Err(error.to_string()),
         };
-        let modes = about.volume_lifecycle_modes.clone().unwrap_or_default();
+
+        let modes = driver_spec.volume_lifecycle_modes.clone().unwrap_or_default();
         if source.inline && !modes.iter().any(|mode| mode == "Ephemeral") {
             let driver = &source.driver;
             return Err(format!(
                 "volume mode \"Ephemeral\" not supported by driver {driver} (only supports {modes:?})"
             ));
         }
-        let record = source.record();
-        let place = self.dir(uid(pod)).join(PLUGIN).join(&source.name);
-        let (staging, target) = self.paths(uid(pod), &place, &record);
-        let _turn = self.drivers.turn(&record.unique()).await;
+
+        let record = source.volume_data();
+        let volume_dir = self.pod_dir(uid(pod)).join(PLUGIN_DIR).join(&source.name);
+        let (staging, target) = self.paths(uid(pod), &volume_dir, &record);
+        let _guard = self.drivers.lock_volume(&record.unique_name()).await;
         let mounted = if source.is_block { Ok(is_device(&target)) } else { is_mounted(&target) };
-        // This agent may have been killed after the driver was done.
-        let mark = format!("csi~{}", source.name);
-        let settled = fs_group(pod).is_none() || self.is_given(pod, &mark);
-        let again = about.requires_republish == Some(true) || !settled;
-        if mounted.map_err(|error| error.to_string())? && !again {
+
+        // The agent may have been killed after the mount but before applying `fsGroup`.
+        let marker = format!("csi~{}", source.name);
+        let fs_group_applied = fs_group(pod).is_none() || self.has_fs_group_marker(pod, &marker);
+        let must_republish = driver_spec.requires_republish == Some(true) || !fs_group_applied;
+
+        if mounted.map_err(|error| error.to_string())? && !must_republish {
             return Ok(target);
         }
+
         let driver = self.drivers.get(&source.driver)?;
-        write(&place.join(RECORD), &record).map_err(|error| error.to_string())?;
-        self.drivers.changed.notify_one();
-        let attached = if source.inline || about.attach_required == Some(false) {
+        write_volume_data(&volume_dir.join(VOLUME_DATA_FILE), &record)
+            .map_err(|error| error.to_string())?;
+        self.drivers.volumes_changed.notify_one();
+
+        let publish_context = if source.inline || driver_spec.attach_required == Some(false) {
             HashMap::new()
         } else {
-            attached(&self.client, source, &self.node).await?
+            wait_for_attachment(&self.client, source, &self.node).await?
         };
+
         let capability = source.capability(&driver, fs_group(pod));
-        let staging = self.stage(source, &driver, &staging, &capability, &attached).await?;
+        let staging = self.stage(source, &driver, &staging, &capability, &publish_context).await?;
         if source.is_block {
-            // The driver makes the file itself.
-            let made = target.parent().map_or(Ok(()), fs::create_dir_all);
-            made.map_err(|error| error.to_string())?;
+            // Create only the parent directory. The driver creates the device file.
+            let created = target.parent().map_or(Ok(()), fs::create_dir_all);
+            created.map_err(|error| error.to_string())?;
         }
+
         let mut context = source.context.clone();
-        context.extend(self.about(pod, source, &about).await?);
-        let wanted = pb::NodePublishVolumeRequest {
+        context.extend(self.pod_volume_context(pod, source, &driver_spec).await?);
+
+        let request = pb::NodePublishVolumeRequest {
             volume_id: source.handle.clone(),
-            publish_context: attached,
+            publish_context: publish_context,
             staging_target_path: staging,
-            target_path: self.drivers.told(&target),
+            target_path: self.drivers.driver_path(&target),
             volume_capability: Some(capability),
             readonly: source.read_only,
-            secrets: self.secrets(source.publish_secret.as_ref()).await?,
+            secrets: self.fetch_secret(source.publish_secret.as_ref()).await?,
             volume_context: context,
         };
-        let published = driver.node().node_publish_volume(timed(wanted)).await;
+
+        let published = driver.node_client().node_publish_volume(with_csi_timeout(request)).await;
         published.map_err(|status| status.message().to_owned())?;
-        let group = source.group_for_us(&driver, &about, pod);
-        self.give(pod, &mark, &target, group).await?;
+
+        let group = source.fs_group_to_apply(&driver, &driver_spec, pod);
+        self.apply_fs_group(pod, &marker, &target, group).await?;
         Ok(target)
     }
 
-    /// Where a driver keeps a volume for all pods of the node, and where it puts it for one.
-    fn paths(&self, uid: &str, place: &Path, record: &Record) -> (PathBuf, PathBuf) {
+    /// Returns the staging path, which all pods share, and this pod's target path.
+    fn paths(&self, uid: &str, volume_dir: &Path, record: &VolumeData) -> (PathBuf, PathBuf) {
         if !record.is_block() {
-            let digest = digest(&record.volume_handle);
-            return (self.drivers.staging(&record.driver_name, &digest), place.join("mount"));
+            let digest = sha256_hex(&record.volume_handle);
+            return (
+                self.drivers.staging_path(&record.driver_name, &digest),
+                volume_dir.join("mount"),
+            );
         }
-        let (name, devices) = (place.file_name().unwrap_or_default(), self.drivers.devices());
+
+        let name = volume_dir.file_name().unwrap_or_default();
+        let devices = self.drivers.block_devices_dir();
         (devices.join("staging").join(name), devices.join("publish").join(name).join(uid))
     }
 
-    /// Has a driver make a volume ready for all pods of the node; returns where, as the driver sees it. Nothing for one that
-    /// needs no such step.
+    /// Calls `NodeStageVolume` and returns the staging path as the driver sees it, or an empty
+    /// string if the volume needs no staging.
     async fn stage(
         &self,
-        source: &Source,
-        driver: &Driver,
+        source: &CsiVolume,
+        driver: &CsiDriver,
         dir: &Path,
         capability: &pb::VolumeCapability,
-        attached: &HashMap<String, String>,
+        publish_context: &HashMap<String, String>,
     ) -> Result<String, String> {
-        if !driver.can(Ability::StageUnstageVolume) || source.inline {
+        if !driver.has_capability(Ability::StageUnstageVolume) || source.inline {
             return Ok(String::new());
         }
+
         fs::create_dir_all(dir).map_err(|error| error.to_string())?;
-        let staging = self.drivers.told(dir);
-        let wanted = pb::NodeStageVolumeRequest {
+        let staging = self.drivers.driver_path(dir);
+        let request = pb::NodeStageVolumeRequest {
             volume_id: source.handle.clone(),
-            publish_context: attached.clone(),
+            publish_context: publish_context.clone(),
             staging_target_path: staging.clone(),
             volume_capability: Some(capability.clone()),
-            secrets: self.secrets(source.stage_secret.as_ref()).await?,
+            secrets: self.fetch_secret(source.stage_secret.as_ref()).await?,
             volume_context: source.context.clone(),
         };
-        let staged = driver.node().node_stage_volume(timed(wanted)).await;
+
+        let staged = driver.node_client().node_stage_volume(with_csi_timeout(request)).await;
         staged.map_err(|status| format!("MountDevice failed: {}", status.message()))?;
         Ok(staging)
     }
 
-    /// Has a driver use all of a volume that has become larger, for a pod that has it.
+    /// Calls `NodeExpandVolume` for a volume that the pod has mounted.
     ///
     /// # Errors
-    /// What the driver says.
-    pub(super) async fn enlarge(
+    /// If the driver is missing, does not support expansion, or returns an error.
+    pub(super) async fn node_expand(
         &self,
         pod: &Pod,
-        source: &Source,
+        source: &CsiVolume,
         bytes: i64,
     ) -> Result<(), Status> {
         let driver = self.drivers.get(&source.driver).map_err(Status::unavailable)?;
-        if !driver.can(Ability::ExpandVolume) {
+        if !driver.has_capability(Ability::ExpandVolume) {
             return Err(Status::unimplemented(format!(
                 "CSI plugin kubernetes.io/csi/{} does not support node expansion",
                 source.driver
             )));
         }
-        let record = source.record();
-        let place = self.dir(uid(pod)).join(PLUGIN).join(&source.name);
-        let (staging, target) = self.paths(uid(pod), &place, &record);
-        let _turn = self.drivers.turn(&record.unique()).await;
-        let staged = driver.can(Ability::StageUnstageVolume);
-        let wanted = pb::NodeExpandVolumeRequest {
+
+        let record = source.volume_data();
+        let volume_dir = self.pod_dir(uid(pod)).join(PLUGIN_DIR).join(&source.name);
+        let (staging, target) = self.paths(uid(pod), &volume_dir, &record);
+        let _guard = self.drivers.lock_volume(&record.unique_name()).await;
+        let staged = driver.has_capability(Ability::StageUnstageVolume);
+
+        let request = pb::NodeExpandVolumeRequest {
             volume_id: source.handle.clone(),
-            volume_path: self.drivers.told(&target),
+            volume_path: self.drivers.driver_path(&target),
             capacity_range: Some(pb::CapacityRange { required_bytes: bytes, limit_bytes: 0 }),
-            staging_target_path: if staged { self.drivers.told(&staging) } else { String::new() },
+            staging_target_path: if staged {
+                self.drivers.driver_path(&staging)
+            } else {
+                String::new()
+            },
             volume_capability: Some(source.capability(&driver, fs_group(pod))),
             secrets: self
-                .secrets(source.expand_secret.as_ref())
+                .fetch_secret(source.expand_secret.as_ref())
                 .await
                 .map_err(Status::unavailable)?,
         };
-        driver.node().node_expand_volume(timed(wanted)).await.map(drop)
+
+        driver.node_client().node_expand_volume(with_csi_timeout(request)).await.map(drop)
     }
 
-    /// What a driver wants to know of the pod.
-    async fn about(
+    /// Returns the pod information and service account tokens that the CSIDriver requests in the
+    /// volume context.
+    async fn pod_volume_context(
         &self,
         pod: &Pod,
-        source: &Source,
-        about: &CSIDriverSpec,
+        source: &CsiVolume,
+        driver_spec: &CSIDriverSpec,
     ) -> Result<HashMap<String, String>, String> {
         let mut context = HashMap::new();
         let mut put = |key: &str, value: &str| {
             context.insert(format!("csi.storage.k8s.io/{key}"), value.to_owned());
         };
-        if about.pod_info_on_mount == Some(true) {
+
+        if driver_spec.pod_info_on_mount == Some(true) {
             let account = pod.spec.as_ref().and_then(|spec| spec.service_account_name.as_deref());
             put("pod.name", name(pod));
             put("pod.namespace", namespace(pod));
@@ -347,144 +388,175 @@ impl Volumes {
             put("serviceAccount.name", account.unwrap_or_default());
             put("ephemeral", if source.inline { "true" } else { "false" });
         }
+
         let mut tokens = Map::new();
-        for wanted in about.token_requests.iter().flatten() {
-            let asked = ServiceAccountTokenProjection {
-                audience: Some(wanted.audience.clone()).filter(|audience| !audience.is_empty()),
-                expiration_seconds: wanted.expiration_seconds,
+        for token_request in driver_spec.token_requests.iter().flatten() {
+            let projection = ServiceAccountTokenProjection {
+                audience: Some(token_request.audience.clone())
+                    .filter(|audience| !audience.is_empty()),
+                expiration_seconds: token_request.expiration_seconds,
                 path: String::new(),
             };
-            let token = self.fetch(pod, &asked, self.clock.now()).await?;
+
+            let token = self.request_token(pod, &projection, self.clock.now()).await?;
             let text = String::from_utf8_lossy(&token.text).into_owned();
-            let until = token.expires.strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
-            let token = json!({"token": text, "expirationTimestamp": until});
-            tokens.insert(wanted.audience.clone(), token);
+            let expires_at = token.expires.strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
+            let token = json!({"token": text, "expirationTimestamp": expires_at});
+            tokens.insert(token_request.audience.clone(), token);
         }
+
         if !tokens.is_empty() {
             put("serviceAccount.tokens", &Value::Object(tokens).to_string());
         }
+
         Ok(context)
     }
 
-    async fn secrets(
+    async fn fetch_secret(
         &self,
         secret: Option<&SecretReference>,
     ) -> Result<HashMap<String, String>, String> {
         let Some(SecretReference { name: Some(name), namespace }) = secret else {
             return Ok(HashMap::new());
         };
-        let found = self.client.get::<Secret>(namespace.as_deref().unwrap_or_default(), name).await;
-        let data = found.map_err(|error| error.to_string())?.data.unwrap_or_default();
+
+        let fetched =
+            self.client.get::<Secret>(namespace.as_deref().unwrap_or_default(), name).await;
+        let data = fetched.map_err(|error| error.to_string())?.data.unwrap_or_default();
         let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
+
         Ok(data.into_iter().map(|(key, value)| (key, text(value.0))).collect())
     }
 
-    /// Has the drivers let go of what they mounted for a pod, and of volumes that no other pod of the node has.
+    /// Unpublishes a pod's CSI volumes, and unstages those that no other pod uses.
     ///
     /// # Errors
-    /// When a driver is gone or refuses: what is left is tried again.
+    /// If a driver is missing or returns an error. The caller retries.
     pub(super) async fn unpublish(&self, uid: &str) -> Result<(), String> {
-        for place in places(&self.dir(uid)) {
-            let Ok(record) = read(&place) else { continue };
-            let _turn = self.drivers.turn(&record.unique()).await;
+        for volume_dir in csi_volume_dirs(&self.pod_dir(uid)) {
+            let Ok(record) = read_volume_data(&volume_dir) else { continue };
+            let _guard = self.drivers.lock_volume(&record.unique_name()).await;
             let driver = self.drivers.get(&record.driver_name)?;
-            let (staging, target) = self.paths(uid, &place, &record);
-            let wanted = pb::NodeUnpublishVolumeRequest {
+            let (staging, target) = self.paths(uid, &volume_dir, &record);
+
+            let request = pb::NodeUnpublishVolumeRequest {
                 volume_id: record.volume_handle.clone(),
-                target_path: self.drivers.told(&target),
+                target_path: self.drivers.driver_path(&target),
             };
-            let undone = driver.node().node_unpublish_volume(timed(wanted)).await;
-            undone.map_err(|status| status.message().to_owned())?;
+
+            let result =
+                driver.node_client().node_unpublish_volume(with_csi_timeout(request)).await;
+            result.map_err(|status| status.message().to_owned())?;
+
             if record.is_block() {
-                // Other pods may have their own file beside it.
+                // This fails while other pods have their device files in the directory.
                 let _in_use = target.parent().map(fs::remove_dir);
             }
-            if staging.exists() && !self.has_others(&place, &record) {
-                let wanted = pb::NodeUnstageVolumeRequest {
+
+            if staging.exists() && !self.is_used_by_other_pod(&volume_dir, &record) {
+                let request = pb::NodeUnstageVolumeRequest {
                     volume_id: record.volume_handle.clone(),
-                    staging_target_path: self.drivers.told(&staging),
+                    staging_target_path: self.drivers.driver_path(&staging),
                 };
-                let undone = driver.node().node_unstage_volume(timed(wanted)).await;
-                undone.map_err(|status| status.message().to_owned())?;
-                // Never what is still mounted: that would be the volume's data.
-                let own = staging.parent().filter(|_| !record.is_block());
+
+                let result =
+                    driver.node_client().node_unstage_volume(with_csi_timeout(request)).await;
+                result.map_err(|status| status.message().to_owned())?;
+
+                // Remove only empty directories. If the volume is still mounted, the contents are
+                // its data.
+                let volume_root = staging.parent().filter(|_| !record.is_block());
                 let emptied = [&*staging]
                     .into_iter()
-                    .chain(own)
+                    .chain(volume_root)
                     .filter(|dir| dir.exists())
                     .try_for_each(fs::remove_dir);
                 emptied.map_err(|error| format!("{}: {error}", staging.display()))?;
             }
-            fs::remove_file(place.join(RECORD)).map_err(|error| error.to_string())?;
-            self.drivers.changed.notify_one();
+
+            fs::remove_file(volume_dir.join(VOLUME_DATA_FILE))
+                .map_err(|error| error.to_string())?;
+            self.drivers.volumes_changed.notify_one();
         }
+
         Ok(())
     }
 
-    /// Whether the volume at `place` is also mounted for others.
-    fn has_others(&self, place: &Path, record: &Record) -> bool {
-        let all = self.all().into_iter().flat_map(|uid| places(&self.dir(&uid)));
-        let mut others = all.filter(|other| other != place);
-        others.any(|other| read(&other).is_ok_and(|of| of.unique() == record.unique()))
+    /// Returns whether the volume in `volume_dir` is also mounted by another pod.
+    fn is_used_by_other_pod(&self, volume_dir: &Path, record: &VolumeData) -> bool {
+        let volume_dirs =
+            self.pod_uids().into_iter().flat_map(|uid| csi_volume_dirs(&self.pod_dir(&uid)));
+        let mut others = volume_dirs.filter(|other| other != volume_dir);
+
+        others.any(|other| {
+            read_volume_data(&other)
+                .is_ok_and(|other_record| other_record.unique_name() == record.unique_name())
+        })
     }
 
-    /// The volumes that must stay attached to this node, as its status lists them.
+    /// Returns the volumes that must stay attached, for `status.volumesInUse`.
     #[must_use]
     pub fn in_use(&self) -> Vec<String> {
-        let places = self.all().into_iter().flat_map(|uid| places(&self.dir(&uid)));
-        let records = places.filter_map(|place| read(&place).ok()).filter(|r| !r.is_inline());
-        records.map(|record| record.unique()).collect::<BTreeSet<_>>().into_iter().collect()
+        let volume_dirs =
+            self.pod_uids().into_iter().flat_map(|uid| csi_volume_dirs(&self.pod_dir(&uid)));
+        let records = volume_dirs
+            .filter_map(|volume_dir| read_volume_data(&volume_dir).ok())
+            .filter(|r| !r.is_inline());
+
+        records.map(|record| record.unique_name()).collect::<BTreeSet<_>>().into_iter().collect()
     }
 }
 
 fn is_device(path: &Path) -> bool {
-    fs::metadata(path).is_ok_and(|found| found.file_type().is_block_device())
+    fs::metadata(path).is_ok_and(|fetched| fetched.file_type().is_block_device())
 }
 
-/// The directories of drivers' volumes of a pod.
-fn places(pod: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(pod.join(PLUGIN)).into_iter().flatten().flatten();
+/// Returns the directories of a pod's CSI volumes.
+fn csi_volume_dirs(pod: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(pod.join(PLUGIN_DIR)).into_iter().flatten().flatten();
     entries.map(|entry| entry.path()).collect()
 }
 
-fn read(place: &Path) -> io::Result<Record> {
-    Ok(serde_json::from_slice(&fs::read(place.join(RECORD))?)?)
+fn read_volume_data(volume_dir: &Path) -> io::Result<VolumeData> {
+    Ok(serde_json::from_slice(&fs::read(volume_dir.join(VOLUME_DATA_FILE))?)?)
 }
 
-/// Writes a record whole, or not at all.
-fn write(path: &Path, record: &Record) -> io::Result<()> {
+/// Writes a record atomically.
+fn write_volume_data(path: &Path, record: &VolumeData) -> io::Result<()> {
     path.parent().map_or(Ok(()), fs::create_dir_all)?;
     let new = path.with_extension("new");
     fs::write(&new, serde_json::to_vec(record)?)?;
     fs::rename(new, path)
 }
 
-/// Waits until a volume is attached to the node; returns what the driver needs to know of that. A node may only read an
-/// attachment by its name, and not watch it.
-async fn attached(
+/// Waits until a volume is attached and returns its publish context. It polls, because a node may
+/// get a VolumeAttachment by name but not watch it.
+async fn wait_for_attachment(
     client: &Client,
-    source: &Source,
+    source: &CsiVolume,
     node: &str,
 ) -> Result<HashMap<String, String>, String> {
-    let name = format!("csi-{}", digest(&format!("{}{}{node}", source.handle, source.driver)));
-    let (deadline, mut backoff) =
-        (Instant::now() + ATTACH_MAX, Backoff::new(ATTACH_FIRST, ATTACH_MOST));
+    let name = format!("csi-{}", sha256_hex(&format!("{}{}{node}", source.handle, source.driver)));
+    let deadline = Instant::now() + ATTACH_TIMEOUT;
+    let mut backoff = Backoff::new(INITIAL_ATTACH_BACKOFF, MAX_ATTACH_BACKOFF);
+
     loop {
-        let why = match client.get::<VolumeAttachment>("", &name).await {
+        let reason = match client.get::<VolumeAttachment>("", &name).await {
             Ok(VolumeAttachment { status: Some(status), metadata, .. }) if status.attached => {
                 if metadata.deletion_timestamp.is_none() {
                     return Ok(status.attachment_metadata.into_iter().flatten().collect());
                 }
                 "it is being detached".to_owned()
             }
-            Ok(found) => {
-                let error = found.status.and_then(|status| status.attach_error?.message);
+            Ok(fetched) => {
+                let error = fetched.status.and_then(|status| status.attach_error?.message);
                 error.unwrap_or_else(|| "its driver has not attached it yet".to_owned())
             }
             Err(error) => error.to_string(),
         };
+
         if Instant::now() >= deadline {
-            return Err(format!("volume {:?} is not attached: {why}", source.name));
+            return Err(format!("volume {:?} is not attached: {reason}", source.name));
         }
         tokio::time::sleep(backoff.delay()).await;
     }
@@ -503,52 +575,60 @@ mod tests {
     }
 
     #[test]
-    fn files_get_the_pods_group_as_the_driver_has_it() {
+    fn fs_group_follows_driver_policy() {
         let pod = json!({"spec": {"containers": [], "securityContext": {"fsGroup": 7}}});
         let pod: Pod = serde_json::from_value(pod).unwrap();
         let source = |fs: &str| {
             let csi = json!({"driver": "d", "volumeHandle": "h", "fsType": fs});
-            Source::behind(&volume(csi), false).unwrap()
+            CsiVolume::from_pv(&volume(csi), false).unwrap()
         };
-        let about = |policy: &str| CSIDriverSpec {
+
+        let driver_spec = |policy: &str| CSIDriverSpec {
             fs_group_policy: Some(policy.to_owned()),
             ..CSIDriverSpec::default()
         };
-        let usual = about("ReadWriteOnceWithFSType");
-        let driver = Driver::default();
-        assert_eq!(source("ext4").group_for_us(&driver, &usual, &pod), Some(7));
-        assert_eq!(source("").group_for_us(&driver, &usual, &pod), None);
-        assert_eq!(source("").group_for_us(&driver, &about("File"), &pod), Some(7));
-        assert_eq!(source("ext4").group_for_us(&driver, &about("None"), &pod), None);
+
+        let default_policy = driver_spec("ReadWriteOnceWithFSType");
+        let driver = CsiDriver::default();
+        assert_eq!(source("ext4").fs_group_to_apply(&driver, &default_policy, &pod), Some(7));
+        assert_eq!(source("").fs_group_to_apply(&driver, &default_policy, &pod), None);
+        assert_eq!(source("").fs_group_to_apply(&driver, &driver_spec("File"), &pod), Some(7));
+        assert_eq!(source("ext4").fs_group_to_apply(&driver, &driver_spec("None"), &pod), None);
     }
 
     #[test]
-    fn a_device_has_no_file_system() {
+    fn block_volume_uses_block_access_type() {
         let mut volume = volume(json!({"driver": "d", "volumeHandle": "h", "fsType": "ext4"}));
         volume.spec.as_mut().unwrap().volume_mode = Some("Block".to_owned());
-        let source = Source::behind(&volume, false).unwrap();
-        let kind = source.capability(&Driver::default(), None).access_type;
+
+        let source = CsiVolume::from_pv(&volume, false).unwrap();
+        let kind = source.capability(&CsiDriver::default(), None).access_type;
         assert!(matches!(kind, Some(pb::volume_capability::AccessType::Block(_))), "{kind:?}");
-        assert!(source.record().is_block());
+        assert!(source.volume_data().is_block());
+
         let old = r#"{"driverName":"d","volumeHandle":"h","volumeLifecycleMode":"Persistent"}"#;
-        assert!(!serde_json::from_str::<Record>(old).unwrap().is_block());
+        assert!(!serde_json::from_str::<VolumeData>(old).unwrap().is_block());
     }
 
     #[test]
-    fn a_volume_says_how_it_is_mounted() {
-        let source = Source::behind(&volume(json!({"driver": "d", "volumeHandle": "h"})), true);
+    fn capability_reflects_pv_settings() {
+        let source = CsiVolume::from_pv(&volume(json!({"driver": "d", "volumeHandle": "h"})), true);
         let source = source.unwrap();
         assert!(source.read_only);
-        let capability = source.capability(&Driver::default(), Some(7));
+
+        let capability = source.capability(&CsiDriver::default(), Some(7));
         let mode = i32::from(Mode::SingleNodeWriter);
         assert_eq!(capability.access_mode.unwrap().mode, mode);
+
         let Some(pb::volume_capability::AccessType::Mount(mount)) = capability.access_type else {
-            panic!("not mounted");
+            panic!("expected a mount access type");
         };
+
         assert_eq!(
             (mount.mount_flags, mount.volume_mount_group),
             (vec!["noatime".into()], String::new())
         );
-        assert_eq!(source.record().unique(), "kubernetes.io/csi/d^h");
+
+        assert_eq!(source.volume_data().unique_name(), "kubernetes.io/csi/d^h");
     }
 }

@@ -1,7 +1,8 @@
-//! Images as volumes: what is in an image, mounted to be read.
+//! Image volumes (KEP-4639): mounts the contents of an image read-only.
 //!
-//! The CRI of older containerds has no word for this, so the image's snapshot is mounted here, through containerd's own
-//! services. A view of the snapshot keeps its layers from being collected for as long as the pod is there.
+//! The CRI of older containerd versions does not support them, so the agent mounts the snapshot
+//! through containerd's native API. A snapshot view keeps the layers from being garbage collected
+//! while the pod exists.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -17,127 +18,152 @@ use snap::snapshots_client::SnapshotsClient;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use crate::host::machine_info::{Machine, has_selinux};
-use crate::images::import::{full_name, leased, namespaced};
+use crate::host::machine_info::{MachineInfo, has_selinux};
+use crate::images::import::{normalize_reference, with_lease, with_namespace_and_timeout};
 
 const SNAPSHOTTER: &str = "overlayfs";
-/// What keeps a snapshot though no container has it.
-const ROOT: &str = "containerd.io/gc.root";
-const METADATA_BYTES_MAX: usize = 8 << 20;
-/// The longest options that mount(2) takes.
-const OPTIONS_BYTES_MAX: usize = 4095;
-/// SELinux's label for what any container may read. Layers are shared, so the mount has it and not their files.
-const FOR_CONTAINERS: &str = "context=system_u:object_r:container_file_t:s0";
 
-/// Mounts what is in image `name` at `dir`, which is a directory. `key` is the view's name, unique on this node.
+/// The label that protects a snapshot from garbage collection.
+const GC_ROOT_LABEL: &str = "containerd.io/gc.root";
+const MAX_METADATA_BYTES: usize = 8 << 20;
+
+/// The maximum length of the options to `mount(2)`.
+const MAX_MOUNT_OPTIONS_BYTES: usize = 4095;
+
+/// The SELinux label that all containers may read. It is set on the mount because the layers' files
+/// are shared.
+const CONTAINER_FILE_CONTEXT: &str = "context=system_u:object_r:container_file_t:s0";
+
+/// Mounts the image `name` at the directory `dir`. `key` names the snapshot view and must be unique
+/// on this node.
 ///
 /// # Errors
-/// When the image is not there, or cannot be unpacked or mounted.
-pub(super) async fn show(
+/// If the image does not exist or cannot be unpacked or mounted.
+pub(super) async fn mount_image_view(
     channel: &Channel,
     name: &str,
     key: &str,
     dir: &Path,
 ) -> anyhow::Result<()> {
-    let mounts = leased(channel, async |lease| {
-        let parent = unpacked(channel, name, lease).await?;
+    let mounts = with_lease(channel, async |lease| {
+        let parent = ensure_unpacked(channel, name, lease).await?;
         let mut snapshots = SnapshotsClient::new(channel.clone());
         let request = snap::ViewSnapshotRequest {
             snapshotter: SNAPSHOTTER.to_owned(),
             key: key.to_owned(),
             parent,
-            labels: HashMap::from([(ROOT.to_owned(), "ironclad".to_owned())]),
+            labels: HashMap::from([(GC_ROOT_LABEL.to_owned(), "ironclad".to_owned())]),
         };
-        match snapshots.view(namespaced(request, None)).await {
+
+        match snapshots.view(with_namespace_and_timeout(request, None)).await {
             Ok(reply) => Ok(reply.into_inner().mounts),
-            // It was made before the agent was killed.
+            // The view was created before an agent restart.
             Err(status) if status.code() == Code::AlreadyExists => {
-                let (snapshotter, key) = (SNAPSHOTTER.to_owned(), key.to_owned());
+                let snapshotter = SNAPSHOTTER.to_owned();
+                let key = key.to_owned();
                 let request = snap::MountsRequest { snapshotter, key };
-                let reply = snapshots.mounts(namespaced(request, None)).await?;
+                let reply = snapshots.mounts(with_namespace_and_timeout(request, None)).await?;
                 Ok(reply.into_inner().mounts)
             }
             Err(status) => Err(status).context("view the image's snapshot"),
         }
     });
-    mounts.await?.iter().try_for_each(|one| attach(one, dir))
+
+    mounts.await?.iter().try_for_each(|entry| mount_snapshot(entry, dir))
 }
 
-/// Lets the view called `key` go, if there is one. Nothing must be mounted from it any more.
+/// Removes the snapshot view `key`, if it exists. It must already be unmounted.
 ///
 /// # Errors
-/// When containerd refuses.
-pub(super) async fn forget(channel: &Channel, key: &str) -> anyhow::Result<()> {
-    let (snapshotter, key) = (SNAPSHOTTER.to_owned(), key.to_owned());
+/// If containerd returns an error.
+pub(super) async fn remove_image_view(channel: &Channel, key: &str) -> anyhow::Result<()> {
+    let snapshotter = SNAPSHOTTER.to_owned();
+    let key = key.to_owned();
     let request = snap::RemoveSnapshotRequest { snapshotter, key };
-    match SnapshotsClient::new(channel.clone()).remove(namespaced(request, None)).await {
+
+    match SnapshotsClient::new(channel.clone())
+        .remove(with_namespace_and_timeout(request, None))
+        .await
+    {
         Err(status) if status.code() != Code::NotFound => Err(status).context("remove snapshot"),
         _ => Ok(()),
     }
 }
 
-fn attach(one: &Mount, dir: &Path) -> anyhow::Result<()> {
+fn mount_snapshot(entry: &Mount, dir: &Path) -> anyhow::Result<()> {
     let none = None::<&str>;
-    let (is_one_layer, label) =
-        (matches!(one.r#type.as_str(), "bind" | ""), has_selinux().then_some(FOR_CONTAINERS));
+    let is_one_layer = matches!(entry.r#type.as_str(), "bind" | "");
+    let label = has_selinux().then_some(CONTAINER_FILE_CONTEXT);
+
     if is_one_layer && label.is_none() {
         let bind = MsFlags::MS_BIND | MsFlags::MS_REC;
-        mount(Some(one.source.as_str()), dir, none, bind, none)?;
-        let again = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY;
-        return mount(none, dir, none, again, none).context("make the volume read-only");
+        mount(Some(entry.source.as_str()), dir, none, bind, none)?;
+        let read_only_flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY;
+        return mount(none, dir, none, read_only_flags, none).context("make the volume read-only");
     }
-    // A bind mount takes no label, and an overlay needs two layers: the empty directory is the second.
-    let both = [format!("lowerdir={}:{}", one.source, dir.display())];
-    let options = if is_one_layer { &both[..] } else { &one.options };
+
+    // A bind mount cannot take an SELinux label, and an overlay needs two layers, so use the empty
+    // target as the second.
+    let lower_dirs = [format!("lowerdir={}:{}", entry.source, dir.display())];
+    let options = if is_one_layer { &lower_dirs[..] } else { &entry.options };
     let options = options.iter().map(String::as_str).filter(|option| *option != "ro");
     let options = options.chain(label).collect::<Vec<_>>().join(",");
-    if options.len() > OPTIONS_BYTES_MAX {
+
+    if options.len() > MAX_MOUNT_OPTIONS_BYTES {
         bail!("the image has too many layers to be a volume");
     }
+
     let overlay = Some("overlay");
     mount(overlay, dir, overlay, MsFlags::MS_RDONLY, Some(options.as_str()))
         .context("mount the image")
 }
 
-/// The snapshot of an image's last layer, unpacked where it was not yet.
-async fn unpacked(channel: &Channel, name: &str, lease: &str) -> anyhow::Result<String> {
+/// Unpacks any missing layers of an image and returns the snapshot of the top layer.
+async fn ensure_unpacked(channel: &Channel, name: &str, lease: &str) -> anyhow::Result<String> {
     let mut images = pb::images_client::ImagesClient::new(channel.clone());
-    let request = pb::GetImageRequest { name: full_name(name) };
-    let image = images.get(namespaced(request, None)).await?.into_inner().image;
-    let mut target = image.and_then(|image| image.target).context("an image without content")?;
-    let mut manifest = read(channel, &target.digest).await?;
-    if let Some(all) = manifest["manifests"].as_array() {
-        let ours = all.iter().find(|one| {
-            let platform = &one["platform"];
-            platform["architecture"] == Machine::architecture() && platform["os"] == "linux"
+    let request = pb::GetImageRequest { name: normalize_reference(name) };
+    let image = images.get(with_namespace_and_timeout(request, None)).await?.into_inner().image;
+    let mut target = image.and_then(|image| image.target).context("the image has no content")?;
+    let mut manifest = read_json_blob(channel, &target.digest).await?;
+
+    if let Some(manifests) = manifest["manifests"].as_array() {
+        let native = manifests.iter().find(|entry| {
+            let platform = &entry["platform"];
+            platform["architecture"] == MachineInfo::architecture() && platform["os"] == "linux"
         });
-        let one = ours.or_else(|| all.first()).context("an image without manifests")?;
-        target.digest = text(&one["digest"]);
-        manifest = read(channel, &target.digest).await?;
+
+        let entry =
+            native.or_else(|| manifests.first()).context("the image index has no manifests")?;
+        target.digest = json_string(&entry["digest"]);
+        manifest = read_json_blob(channel, &target.digest).await?;
     }
-    let config = read(channel, &text(&manifest["config"]["digest"])).await?;
+
+    let config = read_json_blob(channel, &json_string(&manifest["config"]["digest"])).await?;
     let diffs = config["rootfs"]["diff_ids"].as_array().cloned().unwrap_or_default();
     let layers = manifest["layers"].as_array().cloned().unwrap_or_default();
     let mut parent = String::new();
+
     for (diff, layer) in diffs.iter().zip(&layers) {
-        let chain = chain(&parent, &text(diff));
-        unpack(channel, &chain, &parent, layer, lease).await.context("unpack a layer")?;
+        let chain = chain_id(&parent, &json_string(diff));
+        unpack_layer(channel, &chain, &parent, layer, lease).await.context("unpack a layer")?;
         parent = chain;
     }
+
     Ok(parent)
 }
 
-/// The name of a layer's snapshot, which says what is below it as well.
-fn chain(parent: &str, diff: &str) -> String {
+/// Returns the OCI chain ID of a layer, which also identifies all layers below it.
+fn chain_id(parent: &str, diff: &str) -> String {
     if parent.is_empty() {
         return diff.to_owned();
     }
+
     let hash = Sha256::digest(format!("{parent} {diff}"));
     let hex: String = hash.iter().map(|byte| format!("{byte:02x}")).collect();
     format!("sha256:{hex}")
 }
 
-async fn unpack(
+async fn unpack_layer(
     channel: &Channel,
     chain: &str,
     parent: &str,
@@ -147,11 +173,13 @@ async fn unpack(
     let mut snapshots = SnapshotsClient::new(channel.clone());
     let snapshotter = || SNAPSHOTTER.to_owned();
     let request = snap::StatSnapshotRequest { snapshotter: snapshotter(), key: chain.to_owned() };
-    match snapshots.stat(namespaced(request, None)).await {
+
+    match snapshots.stat(with_namespace_and_timeout(request, None)).await {
         Ok(_) => return Ok(()),
         Err(status) if status.code() != Code::NotFound => return Err(status.into()),
         Err(_) => {}
     }
+
     let key = format!("{lease}-{chain}");
     let request = snap::PrepareSnapshotRequest {
         snapshotter: snapshotter(),
@@ -159,41 +187,53 @@ async fn unpack(
         parent: parent.to_owned(),
         ..Default::default()
     };
-    let mounts = snapshots.prepare(namespaced(request, Some(lease))).await?.into_inner().mounts;
+
+    let mounts = snapshots
+        .prepare(with_namespace_and_timeout(request, Some(lease)))
+        .await?
+        .into_inner()
+        .mounts;
+
     let diff = Descriptor {
-        media_type: text(&layer["mediaType"]),
-        digest: text(&layer["digest"]),
+        media_type: json_string(&layer["mediaType"]),
+        digest: json_string(&layer["digest"]),
         size: layer["size"].as_i64().unwrap_or_default(),
         ..Default::default()
     };
+
     let request = pb::ApplyRequest { diff: Some(diff), mounts, ..Default::default() };
     let mut differ = pb::diff_client::DiffClient::new(channel.clone());
-    differ.apply(namespaced(request, Some(lease))).await?;
-    let (name, labels) = (chain.to_owned(), HashMap::new());
+    differ.apply(with_namespace_and_timeout(request, Some(lease))).await?;
+
+    let name = chain.to_owned();
+    let labels = HashMap::new();
     let request = snap::CommitSnapshotRequest { snapshotter: snapshotter(), name, key, labels };
-    match snapshots.commit(namespaced(request, Some(lease))).await {
-        // Somebody else was faster.
+
+    match snapshots.commit(with_namespace_and_timeout(request, Some(lease))).await {
+        // AlreadyExists means that a concurrent unpack committed the layer first.
         Err(status) if status.code() != Code::AlreadyExists => Err(status.into()),
         _ => Ok(()),
     }
 }
 
-fn text(value: &Value) -> String {
+fn json_string(value: &Value) -> String {
     value.as_str().unwrap_or_default().to_owned()
 }
 
-/// A blob that is JSON.
-async fn read(channel: &Channel, digest: &str) -> anyhow::Result<Value> {
+/// Reads a JSON blob from the content store.
+async fn read_json_blob(channel: &Channel, digest: &str) -> anyhow::Result<Value> {
     let request = pb::ReadContentRequest { digest: digest.to_owned(), offset: 0, size: 0 };
     let mut content = pb::content_client::ContentClient::new(channel.clone());
-    let mut replies = content.read(namespaced(request, None)).await?.into_inner();
+    let mut replies = content.read(with_namespace_and_timeout(request, None)).await?.into_inner();
     let mut bytes = Vec::new();
+
     while let Some(reply) = replies.message().await? {
         bytes.extend(reply.data);
-        if bytes.len() > METADATA_BYTES_MAX {
+        if bytes.len() > MAX_METADATA_BYTES {
             bail!("{digest} is too large for an image's metadata");
         }
     }
+
     serde_json::from_slice(&bytes).with_context(|| format!("read {digest}"))
 }
 
@@ -202,9 +242,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_layer_is_named_by_all_below_it() {
-        assert_eq!(chain("", "sha256:a"), "sha256:a");
+    fn chain_id_covers_parent_layers() {
+        assert_eq!(chain_id("", "sha256:a"), "sha256:a");
         let want = "sha256:970a948bffa8de94d6e22d747ba8c95030e6e546909f98f54e99a13005e173a8";
-        assert_eq!(chain("sha256:a", "sha256:b"), want);
+        assert_eq!(chain_id("sha256:a", "sha256:b"), want);
     }
 }

@@ -1,5 +1,5 @@
-//! Directories of NFS servers. The node's own `mount` mounts them, with a helper that knows which versions a server speaks
-//! (`mount.nfs`, of Debian's nfs-common).
+//! NFS volumes. They are mounted with the host's `mount` command, whose `mount.nfs` helper (Debian:
+//! `nfs-common`) negotiates the protocol version.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,59 +8,67 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{NFSVolumeSource, Pod};
 use tokio::process::Command;
 
-use super::{Volumes, is_mounted};
+use super::{VolumeManager, is_mounted};
 use crate::pod::uid;
 
-/// Where they are mounted, below a pod's directory.
-const PLUGIN: &str = "volumes/kubernetes.io~nfs";
-/// How long a server is waited for before somebody hears that it does not answer.
-const MOUNT_LIMIT: Duration = Duration::from_secs(120);
+/// The directory of NFS mounts, relative to the pod directory.
+const PLUGIN_DIR: &str = "volumes/kubernetes.io~nfs";
 
-impl Volumes {
-    /// Mounts a directory of a server for a pod, as its volume of this name; returns where. Repeating it is harmless.
+/// How long to wait for the server before reporting a failure.
+const MOUNT_TIMEOUT: Duration = Duration::from_secs(120);
+
+impl VolumeManager {
+    /// Mounts an NFS export as a pod's volume and returns the path. Idempotent.
     ///
     /// # Errors
-    /// What `mount` says.
-    pub(super) async fn share(
+    /// If `mount` fails or times out.
+    pub(super) async fn mount_nfs(
         &self,
         pod: &Pod,
         volume: &str,
         source: &NFSVolumeSource,
         options: &[String],
     ) -> Result<PathBuf, String> {
-        let dir = self.dir(uid(pod)).join(PLUGIN).join(volume);
-        // Nothing else may look at it before: that waits for ever where the server is gone.
+        let dir = self.pod_dir(uid(pod)).join(PLUGIN_DIR).join(volume);
+
+        // Check the mount table before touching the path, which blocks forever if the server is
+        // down.
         if is_mounted(&dir).map_err(|error| error.to_string())? {
             return Ok(dir);
         }
+
         fs::create_dir_all(&dir).map_err(|error| error.to_string())?;
-        let words = words(source, options, &dir);
-        let mount = Command::new("mount").args(&words).kill_on_drop(true).output();
-        let said = match tokio::time::timeout(MOUNT_LIMIT, mount).await {
+        let args = mount_args(source, options, &dir);
+        let mount = Command::new("mount").args(&args).kill_on_drop(true).output();
+
+        let failure = match tokio::time::timeout(MOUNT_TIMEOUT, mount).await {
             Ok(Ok(output)) if output.status.success() => return Ok(dir),
             Ok(Ok(output)) => {
                 format!("{}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim())
             }
             Ok(Err(error)) => error.to_string(),
-            Err(_) => format!("{} does not answer", source.server),
+            Err(_) => format!("timed out waiting for {}", source.server),
         };
-        Err(format!("mount {}: {said}", words.join(" ")))
+        Err(format!("mount {}: {failure}", args.join(" ")))
     }
 }
 
-fn words(source: &NFSVolumeSource, options: &[String], dir: &Path) -> Vec<String> {
+fn mount_args(source: &NFSVolumeSource, options: &[String], dir: &Path) -> Vec<String> {
     let server = match source.server.contains(':') {
         true => format!("[{}]", source.server),
         false => source.server.clone(),
     };
-    let only_read = (source.read_only == Some(true)).then(|| "ro".to_owned());
-    let options: Vec<String> = options.iter().cloned().chain(only_read).collect();
-    let mut words = vec!["-t".to_owned(), "nfs".to_owned()];
+
+    let read_only_option = (source.read_only == Some(true)).then(|| "ro".to_owned());
+    let options: Vec<String> = options.iter().cloned().chain(read_only_option).collect();
+    let mut args = vec!["-t".to_owned(), "nfs".to_owned()];
+
     if !options.is_empty() {
-        words.extend(["-o".to_owned(), options.join(",")]);
+        args.extend(["-o".to_owned(), options.join(",")]);
     }
-    words.extend([format!("{server}:{}", source.path), dir.display().to_string()]);
-    words
+
+    args.extend([format!("{server}:{}", source.path), dir.display().to_string()]);
+    args
 }
 
 #[cfg(test)]
@@ -68,18 +76,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mount_is_told_what_the_volume_says() {
+    fn mount_args_reflect_volume_source() {
         let source = |server: &str, read_only| NFSVolumeSource {
             path: "/exports/a".to_owned(),
             read_only: Some(read_only),
             server: server.to_owned(),
         };
-        let told = |source: &NFSVolumeSource, options: &[&str]| {
+
+        let command_line = |source: &NFSVolumeSource, options: &[&str]| {
             let options: Vec<String> = options.iter().map(ToString::to_string).collect();
-            words(source, &options, Path::new("/there")).join(" ")
+            mount_args(source, &options, Path::new("/there")).join(" ")
         };
-        assert_eq!(told(&source("fd00::1", false), &[]), "-t nfs [fd00::1]:/exports/a /there");
-        let more = told(&source("files.example", true), &["vers=4.1", "hard"]);
-        assert_eq!(more, "-t nfs -o vers=4.1,hard,ro files.example:/exports/a /there");
+
+        assert_eq!(
+            command_line(&source("fd00::1", false), &[]),
+            "-t nfs [fd00::1]:/exports/a /there"
+        );
+
+        let with_options = command_line(&source("files.example", true), &["vers=4.1", "hard"]);
+        assert_eq!(with_options, "-t nfs -o vers=4.1,hard,ro files.example:/exports/a /there");
     }
 }

@@ -1,5 +1,7 @@
-//! What is in a volume: the files of configMap, secret, downwardAPI and projected volumes. Pure;
-//! tokens are fetched by the caller.
+//! Computes the contents of configMap, secret, downwardAPI and projected volumes. This module is
+//! pure; the caller fetches tokens.
+//!
+//! Upstream: `pkg/volume/projected`.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,145 +12,166 @@ use k8s_openapi::api::core::v1::{
     ServiceAccountTokenProjection, Volume, VolumeProjection,
 };
 
-use super::atomic_writer::{File, Files};
+use super::atomic_writer::{FileProjection, Payload};
 use super::quota::{ProjectionQuota, file_bytes};
-use crate::pod::env::{Sources, field, resource_field};
+use crate::pod::env::{EnvSources, field_ref_value, resource_field_value};
 use crate::pod::limits::SetupError;
 use crate::pod::resources::pod_limits;
-use crate::pod::runtime_config::NodeFacts;
+use crate::pod::runtime_config::NodeInfo;
 use crate::pod::{containers, namespace};
 
-const MODE: i32 = 0o644;
+const DEFAULT_MODE: i32 = 0o644;
 const TOKEN_MODE: u32 = 0o600;
 
-/// What a volume is.
+/// What has to be set up on the host for a volume.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Kind<'a> {
-    /// An empty directory; in memory, at most of so many bytes.
-    Empty {
-        /// Where its files are.
+pub enum VolumeContent<'a> {
+    /// An emptyDir volume.
+    EmptyDir {
+        /// The storage medium.
         medium: Medium,
-        /// Its size in bytes.
+        /// The size limit in bytes, if any.
         bytes: Option<i64>,
     },
-    /// Files that the cluster gives.
-    Files(Files<'a>),
-    /// A path of the node, which must be of a type.
-    Host {
-        /// The path.
+    /// Files projected from API objects.
+    Files(Payload<'a>),
+    /// A hostPath volume.
+    HostPath {
+        /// The path on the host.
         path: String,
-        /// The type, or empty.
-        of: String,
+        /// The hostPath `type`, or empty for no check.
+        path_type: String,
     },
-    /// A directory of the node behind a claim.
+    /// A local PersistentVolume.
     Local {
-        /// The path.
+        /// The directory on the host.
         path: String,
-        /// Whether it is for us to make it.
-        ours: bool,
+        /// Whether the built-in provisioner owns it, in which case the agent creates it.
+        is_provisioned: bool,
     },
 }
 
-/// Where an empty directory's files are.
+/// The storage medium of an emptyDir.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Medium {
-    /// On the node's disk.
+    /// The node's disk.
     Disk,
-    /// In memory.
+    /// A tmpfs.
     Memory,
-    /// In memory, in pages of this size, as `2Mi`.
+    /// Huge pages of this size, such as `2Mi`.
     HugePages(String),
 }
 
-/// What is fetched for a volume, tokens and certificates, by its path there.
-pub type Tokens = BTreeMap<String, Vec<u8>>;
+/// The tokens and trust bundles fetched for a volume, by path.
+pub type FetchedProjections = BTreeMap<String, Vec<u8>>;
 
-/// The tokens a volume needs, by their path in it.
+/// Returns the service account token projections of a volume.
 #[must_use]
-pub fn tokens(volume: &Volume) -> Vec<&ServiceAccountTokenProjection> {
+pub fn token_projections(volume: &Volume) -> Vec<&ServiceAccountTokenProjection> {
     let sources = volume.projected.iter().flat_map(|p| p.sources.iter().flatten());
     sources.filter_map(|source| source.service_account_token.as_ref()).collect()
 }
 
-/// The certificates of authorities that a volume needs.
-pub fn bundles(volume: &Volume) -> impl Iterator<Item = &ClusterTrustBundleProjection> {
+/// Returns the ClusterTrustBundle projections of a volume.
+pub fn trust_bundle_projections(
+    volume: &Volume,
+) -> impl Iterator<Item = &ClusterTrustBundleProjection> {
     let sources = volume.projected.iter().flat_map(|p| p.sources.iter().flatten());
     sources.filter_map(|source| source.cluster_trust_bundle.as_ref())
 }
 
-/// What a volume is to hold.
+/// Resolves a volume to its contents or host path.
 ///
 /// # Errors
-/// When something it needs is not there, in Kubernetes' words; or it is of a kind we do not have.
-/// Also fails if its files do not fit into `quota`.
-pub fn kind<'a>(
+/// If a referenced object or key is missing (with the kubelet's message), the volume type is not
+/// supported, or the files exceed `quota`.
+pub fn resolve_volume<'a>(
     pod: &Pod,
     volume: &Volume,
-    node: &NodeFacts,
-    sources: &'a Sources,
-    tokens: &Tokens,
+    node: &NodeInfo,
+    sources: &'a EnvSources,
+    tokens: &FetchedProjections,
     quota: &mut ProjectionQuota,
-) -> Result<Kind<'a>, SetupError> {
-    let fill = Fill { pod, node, sources, tokens };
-    let mut files = Payload::new(&volume.name, quota);
+) -> Result<VolumeContent<'a>, SetupError> {
+    let projector = Projector { pod, node, sources, tokens };
+    let mut files = PayloadBuilder::new(&volume.name, quota);
     if let Some(v) = &volume.empty_dir {
         let limit = v.size_limit.as_ref();
         let bytes = limit
             .and_then(|q| apimachinery::quantity::Quantity::parse(&q.0).ok())
             .map(|q| q.value());
+
         let medium = match v.medium.as_deref().unwrap_or_default() {
             "Memory" => Medium::Memory,
             pages if pages.starts_with("HugePages") => Medium::HugePages(page_size(pod, pages)?),
             _ => Medium::Disk,
         };
-        // What is in memory counts for the pod: more than it may have is of no use to it.
-        let most = pod.spec.as_ref().map_or(0, |spec| pod_limits(spec).memory_bytes);
-        let most = [Some(most), Some(node.allocatable[1])].into_iter();
-        let most = most.filter(|_| medium == Medium::Memory);
-        let least = most.chain([bytes]).flatten().filter(|bytes| *bytes > 0).min();
-        return Ok(Kind::Empty { medium, bytes: least });
+
+        // A tmpfs counts towards the pod's memory, so cap it at the pod's limit and node
+        // allocatable.
+        let caps = pod.spec.as_ref().map_or(0, |spec| pod_limits(spec).memory_bytes);
+        let caps = [Some(caps), Some(node.allocatable[1])].into_iter();
+        let caps = caps.filter(|_| medium == Medium::Memory);
+        let size_limit = caps.chain([bytes]).flatten().filter(|bytes| *bytes > 0).min();
+        return Ok(VolumeContent::EmptyDir { medium, bytes: size_limit });
     }
+
     if let Some(v) = &volume.host_path {
-        return Ok(Kind::Host { path: v.path.clone(), of: v.type_.clone().unwrap_or_default() });
+        return Ok(VolumeContent::HostPath {
+            path: v.path.clone(),
+            path_type: v.type_.clone().unwrap_or_default(),
+        });
     }
+
     if let Some(v) = &volume.config_map {
-        let mode = v.default_mode.unwrap_or(MODE);
-        fill.keys(false, &v.name, v.items.as_deref(), (mode, v.optional), &mut files)?;
+        let mode = v.default_mode.unwrap_or(DEFAULT_MODE);
+        projector.project_keys(
+            false,
+            &v.name,
+            v.items.as_deref(),
+            (mode, v.optional),
+            &mut files,
+        )?;
     } else if let Some(v) = &volume.secret {
         let name = v.secret_name.as_deref().unwrap_or_default();
-        let mode = v.default_mode.unwrap_or(MODE);
-        fill.keys(true, name, v.items.as_deref(), (mode, v.optional), &mut files)?;
+        let mode = v.default_mode.unwrap_or(DEFAULT_MODE);
+        projector.project_keys(true, name, v.items.as_deref(), (mode, v.optional), &mut files)?;
     } else if let Some(v) = &volume.downward_api {
         let items = v.items.as_deref().unwrap_or_default();
-        fill.downward(items, v.default_mode.unwrap_or(MODE), &mut files)?;
+        projector.project_downward_api(
+            items,
+            v.default_mode.unwrap_or(DEFAULT_MODE),
+            &mut files,
+        )?;
     } else if let Some(v) = &volume.projected {
-        let mode = v.default_mode.unwrap_or(MODE);
+        let mode = v.default_mode.unwrap_or(DEFAULT_MODE);
         for source in v.sources.iter().flatten() {
-            fill.projection(source, mode, &mut files)?;
+            projector.project_source(source, mode, &mut files)?;
         }
     } else {
-        return Err("this kind of volume is not offered by this node".to_owned().into());
+        return Err("this volume type is not supported by this node".to_owned().into());
     }
-    Ok(Kind::Files(files.finish()))
+
+    Ok(VolumeContent::Files(files.finish()))
 }
 
 /// Collects the files of one volume, and stops as soon as they exceed the pod's quota.
-struct Payload<'a, 'q> {
+struct PayloadBuilder<'a, 'q> {
     volume: &'q str,
     quota: &'q mut ProjectionQuota,
-    files: Files<'a>,
+    files: Payload<'a>,
     available_bytes: usize,
     /// Includes files that were replaced since, which bounds the work as well as the size.
     used_bytes: usize,
 }
 
-impl<'a, 'q> Payload<'a, 'q> {
+impl<'a, 'q> PayloadBuilder<'a, 'q> {
     fn new(volume: &'q str, quota: &'q mut ProjectionQuota) -> Self {
         let available_bytes = quota.available_bytes(volume);
-        Self { volume, quota, files: Files::new(), available_bytes, used_bytes: 0 }
+        Self { volume, quota, files: Payload::new(), available_bytes, used_bytes: 0 }
     }
 
-    fn insert(&mut self, path: &str, file: File<'a>) -> Result<(), SetupError> {
+    fn insert(&mut self, path: &str, file: FileProjection<'a>) -> Result<(), SetupError> {
         self.used_bytes += file_bytes(path, file.data.len());
         if self.used_bytes > self.available_bytes {
             return Err(self.quota.reject(self.volume).into());
@@ -158,21 +181,28 @@ impl<'a, 'q> Payload<'a, 'q> {
         Ok(())
     }
 
-    fn finish(self) -> Files<'a> {
+    fn finish(self) -> Payload<'a> {
         self.quota.record(self.volume, self.used_bytes);
         self.files
     }
 }
 
-/// The size of pages of a medium such as `HugePages-2Mi`: one that the pod asks for.
+/// Returns the page size for a medium such as `HugePages-2Mi`. The pod must request pages of that
+/// size.
 fn page_size(pod: &Pod, medium: &str) -> Result<String, String> {
     let spec = pod.spec.clone().unwrap_or_default();
-    let all = containers(&spec).map(|(_, c)| c.resources.as_ref());
-    let lists = all.chain([spec.resources.as_ref()]).flatten().flat_map(|r| r.requests.iter());
-    let asked: BTreeSet<&str> =
+    let container_resources = containers(&spec).map(|(_, c)| c.resources.as_ref());
+    let lists = container_resources
+        .chain([spec.resources.as_ref()])
+        .flatten()
+        .flat_map(|r| r.requests.iter());
+
+    let requested_sizes: BTreeSet<&str> =
         lists.flat_map(|list| list.keys()).filter_map(|n| n.strip_prefix("hugepages-")).collect();
     let named = medium.strip_prefix("HugePages-");
-    let mut fitting = asked.into_iter().filter(|size| named.is_none_or(|named| named == *size));
+    let mut fitting =
+        requested_sizes.into_iter().filter(|size| named.is_none_or(|named| named == *size));
+
     match (fitting.next(), fitting.next()) {
         (Some(size), None) => Ok(size.to_owned()),
         (None, _) => Err(format!(
@@ -184,30 +214,31 @@ fn page_size(pod: &Pod, medium: &str) -> Result<String, String> {
     }
 }
 
-struct Fill<'a, 'p> {
+struct Projector<'a, 'p> {
     pod: &'p Pod,
-    node: &'p NodeFacts,
-    sources: &'a Sources,
-    tokens: &'p Tokens,
+    node: &'p NodeInfo,
+    sources: &'a EnvSources,
+    tokens: &'p FetchedProjections,
 }
 
-impl<'a> Fill<'a, '_> {
-    /// The keys of a ConfigMap or, if `secret`, of a Secret.
-    fn keys(
+impl<'a> Projector<'a, '_> {
+    /// Projects the keys of a ConfigMap or, if `secret`, of a Secret.
+    fn project_keys(
         &self,
         secret: bool,
         name: &str,
         items: Option<&[KeyToPath]>,
         (mode, optional): (i32, Option<bool>),
-        files: &mut Payload<'a, '_>,
+        files: &mut PayloadBuilder<'a, '_>,
     ) -> Result<(), SetupError> {
-        let (data, kind, lacks) = if secret {
-            let data = self.sources.secrets.get(name).map(|secret| Data::Secret(secret));
+        let (data, kind, missing_key_message) = if secret {
+            let data = self.sources.secrets.get(name).map(|secret| KeyValueSource::Secret(secret));
             (data, "secret", "references non-existent secret key")
         } else {
-            let data = self.sources.config_maps.get(name).map(|map| Data::ConfigMap(map));
+            let data = self.sources.config_maps.get(name).map(|map| KeyValueSource::ConfigMap(map));
             (data, "configmap", "configmap references non-existent config key")
         };
+
         let optional = optional == Some(true);
         let Some(data) = data else {
             return if optional {
@@ -216,80 +247,99 @@ impl<'a> Fill<'a, '_> {
                 Err(format!("{kind} {name:?} not found").into())
             };
         };
-        choose(data, items, mode, optional, |key| format!("{lacks}: {key}"), files)
+
+        project_items(
+            data,
+            items,
+            mode,
+            optional,
+            |key| format!("{missing_key_message}: {key}"),
+            files,
+        )
     }
 
-    fn downward(
+    fn project_downward_api(
         &self,
         items: &[DownwardAPIVolumeFile],
         mode: i32,
-        files: &mut Payload<'a, '_>,
+        files: &mut PayloadBuilder<'a, '_>,
     ) -> Result<(), SetupError> {
         for item in items {
             let text = if let Some(r) = &item.field_ref {
-                field(self.pod, &r.field_path, self.node, &self.sources.pod_ips)
+                field_ref_value(self.pod, &r.field_path, self.node, &self.sources.pod_ips)
                     .ok_or_else(|| format!("unsupported fieldPath: {}", r.field_path))?
             } else if let Some(r) = &item.resource_field_ref {
-                let own = self.pod.spec.iter().flat_map(containers).map(|(_, c)| c).next();
-                own.and_then(|own| resource_field(self.pod, own, r, self.node))
+                let container = self.pod.spec.iter().flat_map(containers).map(|(_, c)| c).next();
+                container
+                    .and_then(|container| resource_field_value(self.pod, container, r, self.node))
                     .ok_or_else(|| format!("unsupported container resource : {}", r.resource))?
             } else {
                 String::new()
             };
-            files.insert(&item.path, file(text.into_bytes(), item.mode.unwrap_or(mode)))?;
+
+            files
+                .insert(&item.path, projected_file(text.into_bytes(), item.mode.unwrap_or(mode)))?;
         }
+
         Ok(())
     }
 
-    fn projection(
+    fn project_source(
         &self,
         source: &VolumeProjection,
         mode: i32,
-        files: &mut Payload<'a, '_>,
+        files: &mut PayloadBuilder<'a, '_>,
     ) -> Result<(), SetupError> {
         if let Some(v) = &source.config_map {
-            self.keys(false, &v.name, v.items.as_deref(), (mode, v.optional), files)?;
+            self.project_keys(false, &v.name, v.items.as_deref(), (mode, v.optional), files)?;
         }
         if let Some(v) = &source.secret {
-            self.keys(true, &v.name, v.items.as_deref(), (mode, v.optional), files)?;
+            self.project_keys(true, &v.name, v.items.as_deref(), (mode, v.optional), files)?;
         }
         if let Some(v) = &source.downward_api {
-            self.downward(v.items.as_deref().unwrap_or_default(), mode, files)?;
+            self.project_downward_api(v.items.as_deref().unwrap_or_default(), mode, files)?;
         }
+
         if let Some(v) = &source.service_account_token {
             let token = self.tokens.get(&v.path);
             let token = token.ok_or_else(|| format!("no token for {}", namespace(self.pod)))?;
-            let mut token = file(token.clone(), mode);
-            // A token is for whom it is made: the pod's group, or its one user, and nobody else.
-            let user = one_user(self.pod);
+            let mut token = projected_file(token.clone(), mode);
+
+            // Make the token readable only by the pod's `fsGroup` or its single user.
+            let user = common_run_as_user(self.pod);
             if user.is_some() || fs_group(self.pod).is_some() {
                 (token.mode, token.owner) = (TOKEN_MODE, user);
             }
+
             files.insert(&v.path, token)?;
         }
+
         if let Some(v) = &source.cluster_trust_bundle
             && let Some(certificates) = self.tokens.get(&v.path)
         {
-            files.insert(&v.path, file(certificates.clone(), mode))?;
+            files.insert(&v.path, projected_file(certificates.clone(), mode))?;
         }
+
         Ok(())
     }
 }
 
-/// The group that owns a pod's volumes.
+/// Returns the pod's `fsGroup`.
 #[must_use]
 pub fn fs_group(pod: &Pod) -> Option<u32> {
     let context = pod.spec.as_ref()?.security_context.as_ref()?;
     context.fs_group.and_then(|group| u32::try_from(group).ok())
 }
 
-/// The user that all containers of a pod run as, if there is one.
-fn one_user(pod: &Pod) -> Option<u32> {
+/// Returns the UID that all containers run as, if they share one.
+fn common_run_as_user(pod: &Pod) -> Option<u32> {
     let spec = pod.spec.as_ref()?;
-    let of_pod = spec.security_context.as_ref().and_then(|c| c.run_as_user);
-    let users = containers(spec)
-        .map(|(_, c)| c.security_context.as_ref().and_then(|own| own.run_as_user).or(of_pod));
+    let pod_user = spec.security_context.as_ref().and_then(|c| c.run_as_user);
+    let users = containers(spec).map(|(_, c)| {
+        c.security_context.as_ref().and_then(|container| container.run_as_user).or(pod_user)
+    });
     let mut users: Vec<Option<i64>> = users.collect();
+
     users.dedup();
     match users.as_slice() {
         [Some(user)] => u32::try_from(*user).ok(),
@@ -299,12 +349,12 @@ fn one_user(pod: &Pod) -> Option<u32> {
 
 /// The keys and values of a ConfigMap or a Secret.
 #[derive(Clone, Copy)]
-enum Data<'a> {
+enum KeyValueSource<'a> {
     ConfigMap(&'a ConfigMap),
     Secret(&'a Secret),
 }
 
-impl<'a> Data<'a> {
+impl<'a> KeyValueSource<'a> {
     fn text(self) -> Option<&'a BTreeMap<String, String>> {
         match self {
             Self::ConfigMap(map) => map.data.as_ref(),
@@ -331,29 +381,39 @@ impl<'a> Data<'a> {
     }
 }
 
-fn choose<'a>(
-    data: Data<'a>,
+fn project_items<'a>(
+    data: KeyValueSource<'a>,
     items: Option<&[KeyToPath]>,
     mode: i32,
     optional: bool,
     missing: impl Fn(&str) -> String,
-    files: &mut Payload<'a, '_>,
+    files: &mut PayloadBuilder<'a, '_>,
 ) -> Result<(), SetupError> {
     let Some(items) = items.filter(|items| !items.is_empty()) else {
-        return data.entries().try_for_each(|(key, value)| files.insert(key, file(value, mode)));
+        return data
+            .entries()
+            .try_for_each(|(key, value)| files.insert(key, projected_file(value, mode)));
     };
+
     for item in items {
         match data.get(&item.key) {
-            Some(value) => files.insert(&item.path, file(value, item.mode.unwrap_or(mode)))?,
+            Some(value) => {
+                files.insert(&item.path, projected_file(value, item.mode.unwrap_or(mode)))?
+            }
             None if optional => {}
             None => return Err(missing(&item.key).into()),
         }
     }
+
     Ok(())
 }
 
-fn file<'a>(data: impl Into<Cow<'a, [u8]>>, mode: i32) -> File<'a> {
-    File { data: data.into(), mode: u32::try_from(mode).unwrap_or(0o644) & 0o777, owner: None }
+fn projected_file<'a>(data: impl Into<Cow<'a, [u8]>>, mode: i32) -> FileProjection<'a> {
+    FileProjection {
+        data: data.into(),
+        mode: u32::try_from(mode).unwrap_or(0o644) & 0o777,
+        owner: None,
+    }
 }
 
 #[cfg(test)]
@@ -362,76 +422,96 @@ mod tests {
 
     use super::*;
 
-    fn filled(volume: Value) -> Result<Kind<'static>, String> {
+    fn resolve(volume: Value) -> Result<VolumeContent<'static>, String> {
         let pod: Pod = serde_json::from_value(json!({
             "metadata": {"name": "web", "namespace": "d", "labels": {"a": "b"}},
             "spec": {"containers": [{"name": "c"}], "securityContext": {"runAsUser": 7}},
         }))
         .unwrap();
+
         let map = json!({"data": {"k": "v", "l": "w"}, "binaryData": {"b": "AAE="}});
-        let sources = Sources {
+        let sources = EnvSources {
             config_maps: [("cm".to_owned(), serde_json::from_value(map).unwrap())].into(),
-            ..Sources::default()
+            ..EnvSources::default()
         };
+
         let volume: Volume = serde_json::from_value(volume).unwrap();
         let tokens = [("token".to_owned(), b"t".to_vec())].into();
         let sources = Box::leak(Box::new(sources));
-        kind(&pod, &volume, &NodeFacts::default(), sources, &tokens, &mut ProjectionQuota::new(0))
-            .map_err(|error| error.to_string())
+
+        resolve_volume(
+            &pod,
+            &volume,
+            &NodeInfo::default(),
+            sources,
+            &tokens,
+            &mut ProjectionQuota::new(0),
+        )
+        .map_err(|error| error.to_string())
     }
 
-    fn shown(volume: Value) -> Vec<String> {
-        let Ok(Kind::Files(files)) = filled(volume) else { panic!("files") };
-        let show = |(path, f): (&String, &File)| {
+    fn describe_files(volume: Value) -> Vec<String> {
+        let Ok(VolumeContent::Files(files)) = resolve(volume) else {
+            panic!("expected projected files")
+        };
+
+        let show = |(path, f): (&String, &FileProjection)| {
             format!("{path} {:o} {:?} {}", f.mode, f.owner, String::from_utf8_lossy(&f.data))
         };
         files.iter().map(show).collect()
     }
 
     #[test]
-    fn config_maps_give_all_keys_or_those_chosen() {
-        let all = shown(json!({"name": "v", "configMap": {"name": "cm"}}));
-        assert_eq!(all, ["b 644 None \u{0}\u{1}", "k 644 None v", "l 644 None w"]);
+    fn config_map_projects_all_keys_or_listed_items() {
+        let all_keys = describe_files(json!({"name": "v", "configMap": {"name": "cm"}}));
+        assert_eq!(all_keys, ["b 644 None \u{0}\u{1}", "k 644 None v", "l 644 None w"]);
+
         let items = json!([{"key": "k", "path": "x/y", "mode": 0o400}]);
-        let some = shown(json!({"name": "v", "configMap": {"name": "cm", "items": items}}));
+        let some =
+            describe_files(json!({"name": "v", "configMap": {"name": "cm", "items": items}}));
         assert_eq!(some, ["x/y 400 None v"]);
     }
 
     #[test]
-    fn what_is_missing_is_said_unless_optional() {
+    fn missing_reference_fails_unless_optional() {
         let missing = json!({"name": "v", "configMap": {"name": "no"}});
-        assert_eq!(filled(missing), Err("configmap \"no\" not found".to_owned()));
+        assert_eq!(resolve(missing), Err("configmap \"no\" not found".to_owned()));
         assert!(
-            shown(json!({"name": "v", "configMap": {"name": "no", "optional": true}})).is_empty()
+            describe_files(json!({"name": "v", "configMap": {"name": "no", "optional": true}}))
+                .is_empty()
         );
+
         let items = json!([{"key": "no", "path": "x"}]);
-        let key = filled(json!({"name": "v", "configMap": {"name": "cm", "items": items}}));
+        let key = resolve(json!({"name": "v", "configMap": {"name": "cm", "items": items}}));
         assert_eq!(key, Err("configmap references non-existent config key: no".to_owned()));
     }
 
     #[test]
-    fn a_projected_volume_joins_its_sources() {
+    fn projected_volume_merges_sources() {
         let sources = json!([
             {"serviceAccountToken": {"path": "token"}},
             {"configMap": {"name": "cm", "items": [{"key": "k", "path": "ca.crt"}]}},
             {"downwardAPI": {"items": [
                 {"path": "namespace", "fieldRef": {"fieldPath": "metadata.namespace"}}]}},
         ]);
-        let files = shown(json!({"name": "v", "projected": {"sources": sources}}));
+
+        let files = describe_files(json!({"name": "v", "projected": {"sources": sources}}));
         assert_eq!(files, ["ca.crt 644 None v", "namespace 644 None d", "token 600 Some(7) t"]);
     }
 
     #[test]
-    fn huge_pages_have_the_size_that_the_pod_asks_for() {
+    fn huge_page_size_comes_from_pod_requests() {
         let size = |requests: Value, medium: &str| {
             let container = json!({"name": "c", "resources": {"requests": requests}});
             let pod = json!({"spec": {"containers": [container]}});
             page_size(&serde_json::from_value(pod).unwrap(), medium)
         };
+
         let both = json!({"hugepages-2Mi": "4Mi", "hugepages-1Gi": "1Gi", "memory": "1Gi"});
         assert_eq!(size(json!({"hugepages-2Mi": "4Mi"}), "HugePages").unwrap(), "2Mi");
         assert_eq!(size(both.clone(), "HugePages-1Gi").unwrap(), "1Gi");
         assert!(size(both, "HugePages").unwrap_err().contains("multiple huge page sizes"));
+
         let none = size(json!({"memory": "1Gi"}), "HugePages-2Mi").unwrap_err();
         assert_eq!(
             none,
@@ -440,15 +520,18 @@ mod tests {
     }
 
     #[test]
-    fn other_kinds_are_told_apart() {
+    fn empty_dir_host_path_and_unsupported_types_are_resolved() {
         let memory = json!({"name": "v", "emptyDir": {"medium": "Memory", "sizeLimit": "1Mi"}});
         let medium = Medium::Memory;
-        assert_eq!(filled(memory), Ok(Kind::Empty { medium, bytes: Some(1 << 20) }));
-        let (path, of) = ("/x".to_owned(), "Directory".to_owned());
+        assert_eq!(resolve(memory), Ok(VolumeContent::EmptyDir { medium, bytes: Some(1 << 20) }));
+
+        let path = "/x".to_owned();
+        let path_type = "Directory".to_owned();
         let host = json!({"name": "v", "hostPath": {"path": "/x", "type": "Directory"}});
-        assert_eq!(filled(host), Ok(Kind::Host { path, of }));
+        assert_eq!(resolve(host), Ok(VolumeContent::HostPath { path, path_type }));
+
         assert!(
-            filled(json!({"name": "v", "iscsi": {"targetPortal": "p", "iqn": "i", "lun": 0}}))
+            resolve(json!({"name": "v", "iscsi": {"targetPortal": "p", "iqn": "i", "lun": 0}}))
                 .is_err()
         );
     }

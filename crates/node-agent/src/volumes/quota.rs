@@ -11,6 +11,7 @@ use crate::pod::limits::LimitError;
 
 /// What a pod's volumes may take beyond the size of the ConfigMaps and Secrets that it references.
 const EXTRA_BYTES_MAX: usize = 32 << 20;
+
 /// Files and directories take whole blocks of this size.
 const BLOCK_BYTES: usize = 4096;
 

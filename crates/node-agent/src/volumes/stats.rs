@@ -1,4 +1,4 @@
-//! How full volumes and disks are, as the kubelet's summary says it.
+//! Volume and file system usage for the Summary API (`VolumeStats` and `FsStats`).
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -8,71 +8,85 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Pod, Volume};
 use serde_json::{Value, json};
 
-use super::{Volumes, pvc};
+use super::{VolumeManager, pvc};
 use crate::pod::{namespace, uid};
 
-/// A page comes without volumes rather than later than this.
-const TIMEOUT: Duration = Duration::from_secs(5);
+/// After this long, stats are served without volumes.
+const STATS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The file system that `path` is on, as `FsStats` of this time.
-pub(crate) fn file_system(path: &Path, time: &str) -> Option<Value> {
+/// Returns the `FsStats` of the file system that contains `path`.
+pub(crate) fn fs_stats(path: &Path, time: &str) -> Option<Value> {
     let disk = nix::sys::statvfs::statvfs(path).ok()?;
-    let [all, free, available] = [disk.blocks(), disk.blocks_free(), disk.blocks_available()]
+    let [capacity, free, available] = [disk.blocks(), disk.blocks_free(), disk.blocks_available()]
         .map(|blocks| blocks.saturating_mul(disk.fragment_size()));
+
     Some(json!({
-        "time": time, "capacityBytes": all, "availableBytes": available, "usedBytes": all.saturating_sub(free),
+        "time": time, "capacityBytes": capacity, "availableBytes": available, "usedBytes": capacity.saturating_sub(free),
         "inodes": disk.files(), "inodesFree": disk.files_free(), "inodesUsed": disk.files().saturating_sub(disk.files_free()),
     }))
 }
 
-impl Volumes {
-    /// The `VolumeStats` of these pods' volumes, or only of their claims, each with the uid of its pod.
-    pub(crate) async fn usage(
+impl VolumeManager {
+    /// Returns the `VolumeStats` of the pods' volumes, or only of their PVCs, each with its pod's
+    /// UID.
+    pub(crate) async fn collect_volume_stats(
         &self,
         pods: Vec<Arc<Pod>>,
         only_claims: bool,
     ) -> Vec<(String, Value)> {
-        let (volumes, time) = (self.clone(), apimachinery::time::format(self.clock.now()));
+        let volumes = self.clone();
+        let time = apimachinery::time::format(self.clock.now());
         let measured = async {
-            let turn = self.measuring.clone().lock_owned().await;
+            let guard = self.stats_lock.clone().lock_owned().await;
             let measure = move || {
-                let (_turn, mut found) = (turn, Vec::new());
+                let _guard = guard;
+                let mut results = Vec::new();
                 for pod in &pods {
-                    let all = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-                    let wanted =
-                        all.filter(|volume| !only_claims || pvc::named(pod, volume).is_some());
-                    let stats = wanted.filter_map(|volume| volumes.measure(pod, volume, &time));
-                    found.extend(stats.map(|stats| (uid(pod).to_owned(), stats)));
+                    let pod_volumes =
+                        pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+                    let selected = pod_volumes
+                        .filter(|volume| !only_claims || pvc::claim_name(pod, volume).is_some());
+                    let stats =
+                        selected.filter_map(|volume| volumes.measure_volume(pod, volume, &time));
+                    results.extend(stats.map(|stats| (uid(pod).to_owned(), stats)));
                 }
-                found
+
+                results
             };
-            self.tasks.blocking(measure).await.unwrap_or_default()
+
+            self.tasks.spawn_blocking(measure).await.unwrap_or_default()
         };
-        tokio::time::timeout(TIMEOUT, measured).await.unwrap_or_default()
+
+        tokio::time::timeout(STATS_TIMEOUT, measured).await.unwrap_or_default()
     }
 
-    fn measure(&self, pod: &Pod, volume: &Volume, time: &str) -> Option<Value> {
-        let path = self.path(pod, volume).filter(|path| path.is_dir())?;
-        let (mut stats, disk) = (file_system(&path, time)?, path.metadata().ok()?.dev());
+    fn measure_volume(&self, pod: &Pod, volume: &Volume, time: &str) -> Option<Value> {
+        let path = self.volume_path(pod, volume).filter(|path| path.is_dir())?;
+        let mut stats = fs_stats(&path, time)?;
+        let disk = path.metadata().ok()?.dev();
         stats["name"] = json!(volume.name);
-        if let Some(name) = pvc::named(pod, volume) {
+
+        if let Some(name) = pvc::claim_name(pod, volume) {
             stats["pvcRef"] = json!({"name": name, "namespace": namespace(pod)});
         } else if disk == self.root.metadata().ok()?.dev() {
-            // It has no file system to itself.
-            let size = crate::eviction::size(&path, disk);
+            // The volume shares the node's file system, so measure the directory.
+            let size = crate::eviction::disk_usage(&path, disk);
             stats["usedBytes"] = json!(size.bytes);
             stats["inodesUsed"] = json!(size.inodes);
         }
+
         Some(stats)
     }
 
-    /// Where a volume is that was made for a pod.
-    fn path(&self, pod: &Pod, volume: &Volume) -> Option<PathBuf> {
-        if pvc::named(pod, volume).is_some() {
-            return Some(self.claimed.lock().get(uid(pod))?.get(&volume.name)?.path.clone());
+    /// Returns the host path of a volume that has been set up.
+    fn volume_path(&self, pod: &Pod, volume: &Volume) -> Option<PathBuf> {
+        if pvc::claim_name(pod, volume).is_some() {
+            return Some(self.mounted.lock().get(uid(pod))?.get(&volume.name)?.path.clone());
         }
-        let kinds = self.dir(uid(pod)).join("volumes").read_dir().ok()?.flatten();
-        let dir = kinds.map(|kind| kind.path().join(&volume.name)).find(|dir| dir.exists())?;
+
+        let plugin_dirs = self.pod_dir(uid(pod)).join("volumes").read_dir().ok()?.flatten();
+        let dir =
+            plugin_dirs.map(|kind| kind.path().join(&volume.name)).find(|dir| dir.exists())?;
         Some(if volume.csi.is_some() { dir.join("mount") } else { dir })
     }
 }

@@ -1,9 +1,8 @@
-//! Tells the network where the balancers' addresses are: one node of those that could serve an address answers for it, by ARP or
-//! by what IPv6 has in its place.
+//! Layer 2 announcement of LoadBalancer IPs by ARP or NDP, similar to MetalLB's L2 mode.
 //!
-//! Nobody is asked who: the one that answers says so several times a second, and where that stops another one begins. So it
-//! works without the API server, which may have been on the machine that is lost. [`Claims`] decides, purely. When the process
-//! dies the node falls silent, and so loses its addresses.
+//! One eligible node owns each IP. It announces the IP several times a second, and another node
+//! takes over when the announcements stop. The election needs no API server, which may have run on
+//! the failed host. `Claims` holds the election logic.
 
 mod arp;
 mod ndp;
@@ -24,165 +23,183 @@ use tokio::sync::watch;
 
 use crate::model::{Address, Cidr};
 
-/// How often a node says that it has an address.
-const AGAIN: Duration = Duration::from_millis(400);
-/// After so long without a word another node takes it.
-const SILENCE: Duration = Duration::from_millis(1200);
-/// What a newcomer listens before it speaks.
-const LISTEN: Duration = Duration::from_millis(600);
-/// Nodes begin at different moments, so that the first is heard by the others; which one is first differs by address.
-const STEPS: u64 = 8;
-const STEP: Duration = Duration::from_millis(40);
+/// Interval between the owner's announcements.
+const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(400);
 
-/// How often interfaces are looked at, which come and go.
-const REFRESH: Duration = Duration::from_secs(10);
+/// Time without an announcement after which another node takes over.
+const TAKEOVER_TIMEOUT: Duration = Duration::from_millis(1200);
+
+/// How long a new candidate listens before it claims an IP.
+const INITIAL_LISTEN: Duration = Duration::from_millis(600);
+
+/// Number of backoff slots. Candidates wait for different times, so that the others hear the first
+/// one. The order differs per IP.
+const BACKOFF_SLOTS: u64 = 8;
+const BACKOFF_SLOT: Duration = Duration::from_millis(40);
+
+/// Interval between rescans of the network interfaces.
+const INTERFACE_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The hardware address of an interface.
 type Mac = [u8; 6];
 
-/// What is said of an address.
+/// An ARP or NDP message about an IP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Word<Asker> {
-    /// It is here.
-    Here,
-    /// It is here no more; or somebody new would like to have it.
-    Free,
-    /// Somebody asks where it is; as our own word, the answer to him.
-    Asked(Asker),
+pub(crate) enum NeighborMessage<Asker> {
+    /// The sender owns the IP.
+    Announce,
+    /// The sender releases the IP, or a new host probes whether it is free.
+    Release,
+    /// When received, a request for the IP's MAC address. When sent, the reply to that requester.
+    Request(Asker),
 }
 
-/// What was heard of an address, and from where.
+/// A received message and its origin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Heard<A: Speech> {
+pub(crate) struct ReceivedMessage<A: NeighborProtocol> {
     address: A,
     from: Mac,
-    word: Word<A::Asker>,
-    /// The interface; 0 where that is not known.
+    message: NeighborMessage<A::Requester>,
+    /// The interface index, or 0 if unknown.
     interface: usize,
 }
 
-/// How the hosts of a network learn where an address of this family is.
-pub(crate) trait Speech: Address + Hash {
-    /// Who wants to know.
-    type Asker: Debug + Copy + PartialEq + Eq + Send + Sync;
+/// The address resolution protocol of an IP family.
+pub(crate) trait NeighborProtocol: Address + Hash {
+    /// The address of a requester.
+    type Requester: Debug + Copy + PartialEq + Eq + Send + Sync;
 
-    /// A socket for it that does not block.
+    /// Opens a non-blocking raw socket.
     fn open() -> anyhow::Result<std::net::UdpSocket>;
 
-    /// The network on which an interface with this address and mask is.
+    /// Returns the subnet of an interface with this address and netmask.
     fn network(address: &SockaddrStorage, mask: &SockaddrStorage) -> Option<Cidr<Self>>;
 
-    /// Begins to hear questions for the address, or ends to, where not all are heard anyway.
-    fn listen(self, _socket: &UdpSocket, _link: &LinkAddr, _begin: bool) {}
+    /// Joins or leaves the multicast group for this IP's requests, if the protocol has one.
+    fn set_membership(self, _socket: &UdpSocket, _link: &LinkAddr, _begin: bool) {}
 
-    /// Says something of the address, which is ours at `own`.
-    fn say(
+    /// Sends a message about this IP from `local_mac`.
+    fn send(
         self,
         socket: &UdpSocket,
         link: &LinkAddr,
         own: Mac,
-        word: Word<Self::Asker>,
+        word: NeighborMessage<Self::Requester>,
     ) -> nix::Result<usize>;
 
-    /// Takes the next message; none if it is about something else.
-    fn hear(socket: &UdpSocket) -> nix::Result<Option<Heard<Self>>>;
+    /// Reads the next packet. Returns `None` if it is irrelevant.
+    fn recv(socket: &UdpSocket) -> nix::Result<Option<ReceivedMessage<Self>>>;
 }
 
-/// What a node thinks about one address.
+/// This node's election state for one IP.
 #[derive(Debug)]
 struct Claim {
-    own: Mac,
-    /// Whether we answer for it.
-    ours: bool,
-    /// When to speak next, if nobody else does.
-    at: Duration,
-    /// Who spoke last.
-    heard: Option<Mac>,
+    local_mac: Mac,
+    /// Whether this node owns the IP.
+    is_owner: bool,
+    /// When to announce next, unless another node does first.
+    next_announcement: Duration,
+    /// The MAC address of the last other announcer.
+    last_owner: Option<Mac>,
 }
 
-/// The addresses that this node could serve.
+/// The election state of all IPs that this node is a candidate for.
 #[derive(Debug)]
 struct Claims<A>(BTreeMap<A, Claim>);
 
-/// How long a node waits after the others.
-fn delay(address: impl Hash, own: Mac) -> Duration {
+/// Returns this node's backoff for an IP.
+fn claim_backoff(address: impl Hash, local_mac: Mac) -> Duration {
     let mut hasher = DefaultHasher::new();
-    (address, own).hash(&mut hasher);
-    STEP * u32::try_from(hasher.finish() % STEPS).unwrap_or(0)
+    (address, local_mac).hash(&mut hasher);
+    BACKOFF_SLOT * u32::try_from(hasher.finish() % BACKOFF_SLOTS).unwrap_or(0)
 }
 
-impl<A: Speech> Claims<A> {
-    /// Takes part for exactly these addresses, on interfaces with these hardware addresses. Returns those that are given up.
-    fn set(&mut self, wanted: &BTreeMap<A, Mac>, now: Duration) -> Vec<(A, Mac)> {
-        let mut left = Vec::new();
+impl<A: NeighborProtocol> Claims<A> {
+    /// Sets the candidate IPs and their local MAC addresses. Returns the owned IPs that are
+    /// released.
+    fn set_candidates(&mut self, wanted: &BTreeMap<A, Mac>, now: Duration) -> Vec<(A, Mac)> {
+        let mut released = Vec::new();
         self.0.retain(|address, claim| {
-            let stays = wanted.get(address) == Some(&claim.own);
-            if !stays && claim.ours {
-                left.push((*address, claim.own));
+            let stays = wanted.get(address) == Some(&claim.local_mac);
+            if !stays && claim.is_owner {
+                released.push((*address, claim.local_mac));
             }
             stays
         });
-        for (address, own) in wanted {
-            let at = now + LISTEN + delay(*address, *own);
-            let new = || Claim { own: *own, ours: false, at, heard: None };
+
+        for (address, local_mac) in wanted {
+            let at = now + INITIAL_LISTEN + claim_backoff(*address, *local_mac);
+            let new = || Claim {
+                local_mac: *local_mac,
+                is_owner: false,
+                next_announcement: at,
+                last_owner: None,
+            };
             self.0.entry(*address).or_insert_with(new);
         }
-        left
+
+        released
     }
 
-    /// The addresses to speak up for now. Who does so has them.
+    /// Claims and returns the IPs that are due for an announcement.
     fn due(&mut self, now: Duration) -> Vec<A> {
-        let due = self.0.iter_mut().filter(|(_, claim)| claim.at <= now);
+        let due = self.0.iter_mut().filter(|(_, claim)| claim.next_announcement <= now);
         due.map(|(address, claim)| {
-            if !claim.ours {
-                tracing::info!(%address, "this node answers for a balancer's address");
+            if !claim.is_owner {
+                tracing::info!(%address, "announcing load balancer IP from this node");
             }
-            (claim.ours, claim.at) = (true, now + AGAIN);
+            (claim.is_owner, claim.next_announcement) = (true, now + ANNOUNCE_INTERVAL);
             *address
         })
         .collect()
     }
 
-    /// When there is something to say next.
-    fn next(&self) -> Option<Duration> {
-        self.0.values().map(|claim| claim.at).min()
+    /// Returns the time of the next announcement.
+    fn next_deadline(&self) -> Option<Duration> {
+        self.0.values().map(|claim| claim.next_announcement).min()
     }
 
-    /// Somebody else says that he has an address. Of two the lower one keeps it, and the other hears of that.
-    fn heard(&mut self, address: A, from: Mac, now: Duration) {
-        let Some(claim) = self.0.get_mut(&address).filter(|claim| claim.own != from) else {
+    /// Handles another node's announcement. In a conflict, the lower MAC address wins and announces
+    /// again.
+    fn on_announce(&mut self, address: A, from: Mac, now: Duration) {
+        let Some(claim) = self.0.get_mut(&address).filter(|claim| claim.local_mac != from) else {
             return;
         };
-        if claim.ours && claim.own < from {
-            claim.at = now;
+
+        if claim.is_owner && claim.local_mac < from {
+            claim.next_announcement = now;
             return;
         }
-        if claim.ours {
-            tracing::info!(%address, "another node answers for a balancer's address");
+
+        if claim.is_owner {
+            tracing::info!(%address, "another node took over load balancer IP");
         }
-        let at = now + SILENCE + delay(address, claim.own);
-        (claim.ours, claim.at, claim.heard) = (false, at, Some(from));
+
+        let at = now + TAKEOVER_TIMEOUT + claim_backoff(address, claim.local_mac);
+        (claim.is_owner, claim.next_announcement, claim.last_owner) = (false, at, Some(from));
     }
 
-    /// Who had an address gives it up: nobody has to wait until he is missed.
-    fn left(&mut self, address: A, from: Mac, now: Duration) {
-        if let Some(claim) = self.0.get_mut(&address).filter(|claim| claim.heard == Some(from)) {
-            claim.at = now + delay(address, claim.own);
+    /// Handles the owner's release of an IP, so that takeover need not wait for the timeout.
+    fn on_release(&mut self, address: A, from: Mac, now: Duration) {
+        if let Some(claim) = self.0.get_mut(&address).filter(|claim| claim.last_owner == Some(from))
+        {
+            claim.next_announcement = now + claim_backoff(address, claim.local_mac);
         }
     }
 
-    /// Our hardware address, if we answer for this one.
-    fn answer(&self, address: A) -> Option<Mac> {
-        self.0.get(&address).filter(|claim| claim.ours).map(|claim| claim.own)
+    /// Returns the local MAC address if this node owns the IP.
+    fn owned_mac(&self, address: A) -> Option<Mac> {
+        self.0.get(&address).filter(|claim| claim.is_owner).map(|claim| claim.local_mac)
     }
 }
 
-/// Interfaces by the addresses that are on their networks.
+/// The local interface on whose subnet each IP lies.
 type Links<A> = BTreeMap<A, (LinkAddr, Mac)>;
 
-/// The interfaces on whose networks `addresses` are, and their hardware addresses.
-fn links<A: Speech>(addresses: &BTreeSet<A>) -> anyhow::Result<Links<A>> {
-    let (mut hardware, mut networks) = (BTreeMap::new(), Vec::new());
+/// Finds the interface and MAC address for each IP that is on a local subnet.
+fn find_links<A: NeighborProtocol>(addresses: &BTreeSet<A>) -> anyhow::Result<Links<A>> {
+    let mut hardware = BTreeMap::new();
+    let mut networks = Vec::new();
     for interface in getifaddrs().context("list interfaces")? {
         let Some(address) = interface.address else { continue };
         if let Some(link) = address.as_link_addr() {
@@ -191,6 +208,7 @@ fn links<A: Speech>(addresses: &BTreeSet<A>) -> anyhow::Result<Links<A>> {
             networks.push((interface.interface_name, network));
         }
     }
+
     let link = |address: &A| {
         let single = 8 * address.bytes().len();
         let on = |(_, network): &&(String, Cidr<A>)| {
@@ -198,19 +216,21 @@ fn links<A: Speech>(addresses: &BTreeSet<A>) -> anyhow::Result<Links<A>> {
         };
         let (name, _) = networks.iter().find(on)?;
         let link = *hardware.get(name)?;
+
         Some((*address, (link, link.addr()?)))
     };
     Ok(addresses.iter().filter_map(link).collect())
 }
 
-/// Takes part in answering for the addresses that are sent, as a part of `ctx`. Without any this costs nothing.
-pub(crate) fn start<A: Speech>(ctx: &Context) -> watch::Sender<BTreeSet<A>> {
-    let (tell, wanted) = watch::channel(BTreeSet::new());
-    ctx.tasks.part("balancers' addresses", run::<A>(wanted, ctx.clone()));
-    tell
+/// Starts the announcer and returns the sender for its candidate IPs. It opens no socket until
+/// there are any.
+pub(crate) fn start<A: NeighborProtocol>(ctx: &Context) -> watch::Sender<BTreeSet<A>> {
+    let (sender, wanted) = watch::channel(BTreeSet::new());
+    ctx.tasks.spawn_critical("load balancer announcer", run::<A>(wanted, ctx.clone()));
+    sender
 }
 
-async fn run<A: Speech>(
+async fn run<A: NeighborProtocol>(
     mut wanted: watch::Receiver<BTreeSet<A>>,
     ctx: Context,
 ) -> anyhow::Result<()> {
@@ -218,22 +238,26 @@ async fn run<A: Speech>(
         tokio::select! {
             () = ctx.shutdown.cancelled() => return Ok(()),
             changed = wanted.changed() => if changed.is_err() {
-                return Ok(()); // who names them is gone, and we with it
+                return Ok(()); // The sync loop has exited.
             },
         }
     }
-    // Tokio only waits for it, and has no type of its own for such a socket.
+
+    // Tokio has no raw socket type. `UdpSocket` is used only for readiness.
     let socket = UdpSocket::from_std(A::open()?)?;
-    let (mut claims, mut links) = (Claims(BTreeMap::new()), Links::new());
-    let mut refresh = tokio::time::interval(REFRESH);
+    let mut claims = Claims(BTreeMap::new());
+    let mut links = Links::new();
+    let mut refresh = tokio::time::interval(INTERFACE_REFRESH_INTERVAL);
+
     loop {
         let now = ctx.clock.monotonic();
         for address in claims.due(now) {
-            say(&socket, &links, address, Word::Here);
+            send_message(&socket, &links, address, NeighborMessage::Announce);
         }
-        let wait = claims.next().map_or(Duration::MAX, |at| at.saturating_sub(now));
-        let names = tokio::select! {
-            biased; // so that who leaves says so
+
+        let wait = claims.next_deadline().map_or(Duration::MAX, |at| at.saturating_sub(now));
+        let candidates = tokio::select! {
+            biased; // Check shutdown first, so that owned IPs are released.
             () = ctx.shutdown.cancelled() => BTreeSet::new(),
             changed = wanted.changed() => {
                 if changed.is_err() {
@@ -241,24 +265,26 @@ async fn run<A: Speech>(
                 }
                 wanted.borrow_and_update().clone()
             }
-            heard = receive(&socket) => {
-                let heard = heard.context("listen to the network")?;
-                hear(&mut claims, &links, &socket, heard, ctx.clock.monotonic());
+            received = receive(&socket) => {
+                let received = received.context("receive ARP or NDP message")?;
+                handle_message(&mut claims, &links, &socket, received, ctx.clock.monotonic());
                 continue;
             }
             _ = refresh.tick() => wanted.borrow().clone(),
             () = tokio::time::sleep(wait) => continue,
         };
-        let before = std::mem::replace(&mut links, self::links(&names)?);
+
+        let before = std::mem::replace(&mut links, self::find_links(&candidates)?);
         for (old, new, begin) in [(&before, &links, false), (&links, &before, true)] {
             for (address, (link, _)) in old.iter().filter(|(address, _)| !new.contains_key(address))
             {
-                address.listen(&socket, link, begin);
+                address.set_membership(&socket, link, begin);
             }
         }
+
         let macs = links.iter().map(|(address, (_, mac))| (*address, *mac)).collect();
-        for (address, _) in claims.set(&macs, ctx.clock.monotonic()) {
-            say(&socket, &before, address, Word::Free);
+        for (address, _) in claims.set_candidates(&macs, ctx.clock.monotonic()) {
+            send_message(&socket, &before, address, NeighborMessage::Release);
         }
         if ctx.shutdown.is_cancelled() {
             return Ok(());
@@ -266,43 +292,51 @@ async fn run<A: Speech>(
     }
 }
 
-/// Answers a question, or notes what others say.
-fn hear<A: Speech>(
+/// Replies to a request, or updates the election state.
+fn handle_message<A: NeighborProtocol>(
     claims: &mut Claims<A>,
     links: &Links<A>,
     socket: &UdpSocket,
-    heard: Heard<A>,
+    received: ReceivedMessage<A>,
     now: Duration,
 ) {
-    let Heard { address, from, word, interface } = heard;
+    let ReceivedMessage { address, from, message, interface } = received;
     let Some((link, _)) = links.get(&address) else { return };
     if ![0, link.ifindex()].contains(&interface) {
         return;
     }
-    match (word, claims.answer(address).is_some()) {
-        (Word::Here, _) => claims.heard(address, from, now),
-        (Word::Free, false) => claims.left(address, from, now),
-        (Word::Free, true) => say(socket, links, address, Word::Here),
-        (Word::Asked(_), true) => say(socket, links, address, word),
-        (Word::Asked(_), false) => {}
+
+    match (message, claims.owned_mac(address).is_some()) {
+        (NeighborMessage::Announce, _) => claims.on_announce(address, from, now),
+        (NeighborMessage::Release, false) => claims.on_release(address, from, now),
+        (NeighborMessage::Release, true) => {
+            send_message(socket, links, address, NeighborMessage::Announce)
+        }
+        (NeighborMessage::Request(_), true) => send_message(socket, links, address, message),
+        (NeighborMessage::Request(_), false) => {}
     }
 }
 
-fn say<A: Speech>(socket: &UdpSocket, links: &Links<A>, address: A, word: Word<A::Asker>) {
-    let Some((link, own)) = links.get(&address) else { return };
-    if let Err(error) = address.say(socket, link, *own, word) {
-        // The next one is a moment away.
-        tracing::debug!(%error, %address, ?word, "not said");
+fn send_message<A: NeighborProtocol>(
+    socket: &UdpSocket,
+    links: &Links<A>,
+    address: A,
+    message: NeighborMessage<A::Requester>,
+) {
+    let Some((link, local_mac)) = links.get(&address) else { return };
+    if let Err(error) = address.send(socket, link, *local_mac, message) {
+        // The next announcement follows shortly.
+        tracing::debug!(%error, %address, ?message, "failed to send announcement");
     }
 }
 
 /// The next message about an address.
-async fn receive<A: Speech>(socket: &UdpSocket) -> std::io::Result<Heard<A>> {
+async fn receive<A: NeighborProtocol>(socket: &UdpSocket) -> std::io::Result<ReceivedMessage<A>> {
     loop {
-        match socket.async_io(Interest::READABLE, || Ok(A::hear(socket)?)).await {
-            Ok(Some(heard)) => return Ok(heard),
+        match socket.async_io(Interest::READABLE, || Ok(A::recv(socket)?)).await {
+            Ok(Some(received)) => return Ok(received),
             Ok(None) => {}
-            // An interface that went down says so once.
+            // The socket reports once that an interface went down.
             Err(error) if error.raw_os_error() == Some(Errno::ENETDOWN as i32) => {}
             Err(error) => return Err(error),
         }
@@ -321,76 +355,86 @@ mod tests {
         [2, 0, 0, 0, 0, last]
     }
 
-    /// Nodes on one network, of which some may be lost.
-    fn play(nodes: &mut [(u8, Claims<Ipv4Addr>)], from_ms: u64, to_ms: u64) -> Vec<(u64, u8)> {
-        let mut said = Vec::new();
+    /// Simulates nodes on one network. Returns each announcement as (time in ms, node).
+    fn simulate(nodes: &mut [(u8, Claims<Ipv4Addr>)], from_ms: u64, to_ms: u64) -> Vec<(u64, u8)> {
+        let mut announcements = Vec::new();
         for ms in from_ms..to_ms {
             let now = Duration::from_millis(ms);
             for at in 0..nodes.len() {
                 let speaker = nodes[at].0;
                 for address in nodes[at].1.due(now) {
-                    said.push((ms, speaker));
+                    announcements.push((ms, speaker));
                     for (_, other) in nodes.iter_mut().filter(|(name, _)| *name != speaker) {
-                        other.heard(address, mac(speaker), now);
+                        other.on_announce(address, mac(speaker), now);
                     }
                 }
             }
         }
-        said
+
+        announcements
     }
 
     fn node(name: u8, now_ms: u64) -> (u8, Claims<Ipv4Addr>) {
         let mut claims = Claims(BTreeMap::new());
-        claims.set(&[(ADDRESS, mac(name))].into(), Duration::from_millis(now_ms));
+        claims.set_candidates(&[(ADDRESS, mac(name))].into(), Duration::from_millis(now_ms));
         (name, claims)
     }
 
-    fn holders(nodes: &[(u8, Claims<Ipv4Addr>)]) -> Vec<u8> {
-        let ours = nodes.iter().filter(|(_, claims)| claims.answer(ADDRESS).is_some());
-        ours.map(|(name, _)| *name).collect()
+    fn owners(nodes: &[(u8, Claims<Ipv4Addr>)]) -> Vec<u8> {
+        let is_owner = nodes.iter().filter(|(_, claims)| claims.owned_mac(ADDRESS).is_some());
+        is_owner.map(|(name, _)| *name).collect()
     }
 
     #[test]
-    fn one_node_has_an_address_and_another_takes_it_within_two_seconds() {
+    fn ip_has_one_owner_and_fails_over_within_two_seconds() {
         let mut nodes: Vec<_> = (1..=5).map(|name| node(name, 0)).collect();
-        play(&mut nodes, 0, 5000);
-        let [first] = holders(&nodes)[..] else { panic!("{:?}", holders(&nodes)) };
+        simulate(&mut nodes, 0, 5000);
+
+        let [first] = owners(&nodes)[..] else { panic!("{:?}", owners(&nodes)) };
         nodes.retain(|(name, _)| *name != first);
-        let said = play(&mut nodes, 5000, 8000);
-        assert!(said[0].0 < 7000, "{said:?}");
-        let [second] = holders(&nodes)[..] else { panic!("{:?}", holders(&nodes)) };
-        // Who comes back does not take it again.
+
+        let announcements = simulate(&mut nodes, 5000, 8000);
+        assert!(announcements[0].0 < 7000, "{announcements:?}");
+
+        let [second] = owners(&nodes)[..] else { panic!("{:?}", owners(&nodes)) };
+
+        // A returning node does not preempt the new owner.
         nodes.push(node(first, 8000));
-        play(&mut nodes, 8000, 12_000);
-        assert_eq!(holders(&nodes), [second]);
+        simulate(&mut nodes, 8000, 12_000);
+        assert_eq!(owners(&nodes), [second]);
     }
 
     #[test]
-    fn after_a_divided_network_one_keeps_it() {
-        let (mut one, mut two) = ([node(1, 0)], [node(2, 0)]);
-        play(&mut one, 0, 2000);
-        play(&mut two, 0, 2000);
-        let ([one], [two]) = (one, two);
+    fn healed_partition_leaves_one_owner() {
+        let mut one = [node(1, 0)];
+        let mut two = [node(2, 0)];
+        simulate(&mut one, 0, 2000);
+        simulate(&mut two, 0, 2000);
+
+        let [one] = one;
+        let [two] = two;
         let mut both = [two, one];
-        assert_eq!(holders(&both), [2, 1]);
-        play(&mut both, 2000, 3000);
-        assert_eq!(holders(&both), [1]);
+        assert_eq!(owners(&both), [2, 1]);
+        simulate(&mut both, 2000, 3000);
+        assert_eq!(owners(&both), [1]);
     }
 
     #[test]
-    fn who_leaves_is_followed_at_once() {
+    fn released_ip_is_taken_over_immediately() {
         let mut nodes = [node(1, 0), node(2, 0)];
-        play(&mut nodes, 0, 2000);
-        let [first] = holders(&nodes)[..] else { panic!("{:?}", holders(&nodes)) };
+        simulate(&mut nodes, 0, 2000);
+
+        let [first] = owners(&nodes)[..] else { panic!("{:?}", owners(&nodes)) };
         let now = Duration::from_millis(2000);
         for (name, claims) in &mut nodes {
             if *name == first {
-                assert_eq!(claims.set(&BTreeMap::new(), now), [(ADDRESS, mac(first))]);
+                assert_eq!(claims.set_candidates(&BTreeMap::new(), now), [(ADDRESS, mac(first))]);
             } else {
-                claims.left(ADDRESS, mac(first), now);
+                claims.on_release(ADDRESS, mac(first), now);
             }
         }
-        let said = play(&mut nodes, 2000, 3000);
-        assert!(said[0].0 <= 2000 + 320, "{said:?}");
+
+        let announcements = simulate(&mut nodes, 2000, 3000);
+        assert!(announcements[0].0 <= 2000 + 320, "{announcements:?}");
     }
 }

@@ -1,4 +1,7 @@
-//! The fronts of all Services, kept so that a change costs what it changes, however many there are. Pure.
+//! Tracks the frontends of all Services, so that the cost of an update depends only on what
+//! changed.
+//!
+//! Upstream: `ServiceChangeTracker` and `ServicePortMap` in `pkg/proxy`.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -6,107 +9,131 @@ use std::net::Ipv4Addr;
 
 use client::Key;
 
-use crate::model::{Address, Backend, Check, Front, Model};
+use crate::model::{Address, Backend, Frontend, HealthCheck, ServiceModel};
 
-/// What every Service asks for. Where two want the same front, the one has it whose cluster IP it is, or the first by name.
+/// The frontends that Services claim. In a conflict, the Service whose cluster IP it is wins, and
+/// otherwise the first by name.
 #[derive(Debug)]
-pub struct Fronts<A = Ipv4Addr> {
-    claims: BTreeMap<Front<A>, BTreeMap<Key, Backend<A>>>,
-    /// The fronts that a Service claims.
-    of: BTreeMap<Key, Vec<Front<A>>>,
-    checks: BTreeMap<Key, BTreeMap<u16, Check>>,
-    balancers: BTreeMap<Key, BTreeSet<A>>,
+pub struct FrontendMap<A = Ipv4Addr> {
+    claims: BTreeMap<Frontend<A>, BTreeMap<Key, Backend<A>>>,
+    /// The frontends that each Service claims.
+    by_service: BTreeMap<Key, Vec<Frontend<A>>>,
+    health_checks: BTreeMap<Key, BTreeMap<u16, HealthCheck>>,
+    load_balancer_ips: BTreeMap<Key, BTreeSet<A>>,
 }
 
-impl<A> Default for Fronts<A> {
+impl<A> Default for FrontendMap<A> {
     fn default() -> Self {
-        let (claims, of) = (BTreeMap::new(), BTreeMap::new());
-        Self { claims, of, checks: BTreeMap::new(), balancers: BTreeMap::new() }
+        let claims = BTreeMap::new();
+        let by_service = BTreeMap::new();
+        Self {
+            claims,
+            by_service,
+            health_checks: BTreeMap::new(),
+            load_balancer_ips: BTreeMap::new(),
+        }
     }
 }
 
-impl<A: Address> Fronts<A> {
-    fn has(&self, front: &Front<A>) -> Option<&Backend<A>> {
-        self.claims.get(front)?.values().min_by_key(|backend| !backend.is_cluster_ip())
+impl<A: Address> FrontendMap<A> {
+    fn winning_backend(&self, frontend: &Frontend<A>) -> Option<&Backend<A>> {
+        self.claims.get(frontend)?.values().min_by_key(|backend| !backend.is_cluster_ip())
     }
 
-    /// Replaces what these Services ask for. Returns the fronts that are different now, as they were and as they are.
+    /// Replaces the models of these Services. Returns the old and new state of the frontends that
+    /// changed.
     pub fn update(
         &mut self,
-        services: impl IntoIterator<Item = (Key, Model<A>)>,
-    ) -> (Model<A>, Model<A>) {
-        let mut before: BTreeMap<Front<A>, Option<Backend<A>>> = BTreeMap::new();
-        for (key, asked) in services {
-            let claimed: Vec<Front<A>> = asked.fronts.keys().copied().collect();
-            let left = self.of.insert(key.clone(), claimed.clone()).unwrap_or_default();
-            let touched: BTreeSet<Front<A>> = left.into_iter().chain(claimed).collect();
-            for front in touched {
-                before.entry(front).or_insert_with(|| self.has(&front).cloned());
-                if let Entry::Occupied(mut claims) = self.claims.entry(front) {
+        services: impl IntoIterator<Item = (Key, ServiceModel<A>)>,
+    ) -> (ServiceModel<A>, ServiceModel<A>) {
+        let mut before: BTreeMap<Frontend<A>, Option<Backend<A>>> = BTreeMap::new();
+        for (key, requested) in services {
+            let claimed: Vec<Frontend<A>> = requested.frontends.keys().copied().collect();
+            let previous = self.by_service.insert(key.clone(), claimed.clone()).unwrap_or_default();
+            let touched: BTreeSet<Frontend<A>> = previous.into_iter().chain(claimed).collect();
+
+            for frontend in touched {
+                before.entry(frontend).or_insert_with(|| self.winning_backend(&frontend).cloned());
+                if let Entry::Occupied(mut claims) = self.claims.entry(frontend) {
                     claims.get_mut().remove(&key);
                     if claims.get().is_empty() {
                         claims.remove();
                     }
                 }
             }
-            for (front, backend) in asked.fronts {
-                self.claims.entry(front).or_default().insert(key.clone(), backend);
+
+            for (frontend, backend) in requested.frontends {
+                self.claims.entry(frontend).or_default().insert(key.clone(), backend);
             }
-            if self.of.get(&key).is_some_and(Vec::is_empty) {
-                self.of.remove(&key);
+            if self.by_service.get(&key).is_some_and(Vec::is_empty) {
+                self.by_service.remove(&key);
             }
-            self.checks.remove(&key);
-            self.balancers.remove(&key);
-            if !asked.balancers.is_empty() {
-                self.balancers.insert(key.clone(), asked.balancers);
+
+            self.health_checks.remove(&key);
+            self.load_balancer_ips.remove(&key);
+
+            if !requested.load_balancer_ips.is_empty() {
+                self.load_balancer_ips.insert(key.clone(), requested.load_balancer_ips);
             }
-            if !asked.checks.is_empty() {
-                self.checks.insert(key, asked.checks);
-            }
-        }
-        let (mut old, mut new) = (Model::default(), Model::default());
-        for (front, was) in before {
-            let is = self.has(&front);
-            if was.as_ref() != is {
-                new.fronts.extend(is.map(|backend| (front, backend.clone())));
-                old.fronts.extend(was.map(|backend| (front, backend)));
+            if !requested.health_checks.is_empty() {
+                self.health_checks.insert(key, requested.health_checks);
             }
         }
+
+        let mut old = ServiceModel::default();
+        let mut new = ServiceModel::default();
+        for (frontend, old_backend) in before {
+            let new_backend = self.winning_backend(&frontend);
+            if old_backend.as_ref() != new_backend {
+                new.frontends.extend(new_backend.map(|backend| (frontend, backend.clone())));
+                old.frontends.extend(old_backend.map(|backend| (frontend, backend)));
+            }
+        }
+
         (old, new)
     }
 
-    /// All of them, with what outer balancers are told.
+    /// Returns the complete model of this node.
     #[must_use]
-    pub fn all(&self) -> Model<A> {
-        let fronts =
-            self.claims.keys().filter_map(|front| Some((*front, self.has(front)?.clone())));
-        let (checks, balancers) = (self.checks(), self.balancers());
-        Model { fronts: fronts.collect(), checks, balancers, is_truncated: false }
+    pub fn to_model(&self) -> ServiceModel<A> {
+        let frontends = self
+            .claims
+            .keys()
+            .filter_map(|frontend| Some((*frontend, self.winning_backend(frontend)?.clone())));
+
+        let health_checks = self.health_checks();
+        let load_balancer_ips = self.load_balancer_ips();
+        ServiceModel {
+            frontends: frontends.collect(),
+            health_checks,
+            load_balancer_ips,
+            is_truncated: false,
+        }
     }
 
-    /// The balancers' addresses that this node can answer for.
+    /// Returns the LoadBalancer IPs that this node can announce.
     #[must_use]
-    pub fn balancers(&self) -> BTreeSet<A> {
-        self.balancers.values().flatten().copied().collect()
+    pub fn load_balancer_ips(&self) -> BTreeSet<A> {
+        self.load_balancer_ips.values().flatten().copied().collect()
     }
 
-    /// What outer balancers are told.
+    /// Returns the health checks by node port.
     #[must_use]
-    pub fn checks(&self) -> BTreeMap<u16, Check> {
-        self.checks.values().flatten().map(|(port, check)| (*port, check.clone())).collect()
+    pub fn health_checks(&self) -> BTreeMap<u16, HealthCheck> {
+        self.health_checks.values().flatten().map(|(port, check)| (*port, check.clone())).collect()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::{Protocol, Target};
+    use crate::model::{Protocol, ServiceEndpoint};
 
-    fn asked(ports: &[u16], pod: u8) -> Model {
-        let target = Target { address: Ipv4Addr::new(10, 0, 0, pod), port: 1 };
-        let backend = Backend { targets: vec![target], ..Backend::default() };
-        let front = |port: &u16| (Front::NodePort(Protocol::Tcp, *port), backend.clone());
-        Model { fronts: ports.iter().map(front).collect(), ..Model::default() }
+    fn node_ports(ports: &[u16], pod: u8) -> ServiceModel {
+        let target = ServiceEndpoint { address: Ipv4Addr::new(10, 0, 0, pod), port: 1 };
+        let backend = Backend { endpoints: vec![target], ..Backend::default() };
+        let frontend = |port: &u16| (Frontend::NodePort(Protocol::Tcp, *port), backend.clone());
+        ServiceModel { frontends: ports.iter().map(frontend).collect(), ..ServiceModel::default() }
     }
 
     fn key(name: &str) -> Key {
@@ -114,26 +141,32 @@ mod tests {
     }
 
     #[test]
-    fn only_what_differs_is_returned() {
-        let mut fronts = Fronts::default();
-        let (old, new) = fronts.update([(key("a"), asked(&[1, 2], 5)), (key("b"), asked(&[3], 6))]);
-        assert_eq!((old, &new), (Model::default(), &fronts.all()));
-        let (old, new) = fronts.update([(key("a"), asked(&[1, 4], 5))]);
-        assert_eq!((old, new), (asked(&[2], 5), asked(&[4], 5)));
-        let (old, new) = fronts.update([(key("b"), asked(&[3], 6))]);
-        assert_eq!((old, new), (Model::default(), Model::default()));
-        fronts.update([(key("a"), Model::default()), (key("b"), Model::default())]);
-        assert_eq!(fronts.all(), Model::default());
-        assert!(fronts.of.is_empty() && fronts.claims.is_empty());
+    fn update_returns_only_changed_frontends() {
+        let mut frontends = FrontendMap::default();
+        let (old, new) =
+            frontends.update([(key("a"), node_ports(&[1, 2], 5)), (key("b"), node_ports(&[3], 6))]);
+        assert_eq!((old, &new), (ServiceModel::default(), &frontends.to_model()));
+
+        let (old, new) = frontends.update([(key("a"), node_ports(&[1, 4], 5))]);
+        assert_eq!((old, new), (node_ports(&[2], 5), node_ports(&[4], 5)));
+
+        let (old, new) = frontends.update([(key("b"), node_ports(&[3], 6))]);
+        assert_eq!((old, new), (ServiceModel::default(), ServiceModel::default()));
+        frontends
+            .update([(key("a"), ServiceModel::default()), (key("b"), ServiceModel::default())]);
+        assert_eq!(frontends.to_model(), ServiceModel::default());
+        assert!(frontends.by_service.is_empty() && frontends.claims.is_empty());
     }
 
     #[test]
-    fn a_front_goes_to_the_next_when_its_service_leaves() {
-        let mut fronts = Fronts::default();
-        fronts.update([(key("b"), asked(&[1], 6))]);
-        let (old, new) = fronts.update([(key("a"), asked(&[1], 5))]);
-        assert_eq!((old, new), (asked(&[1], 6), asked(&[1], 5)));
-        let (old, new) = fronts.update([(key("a"), Model::default())]);
-        assert_eq!((old, new), (asked(&[1], 5), asked(&[1], 6)));
+    fn conflicting_frontend_passes_to_next_service() {
+        let mut frontends = FrontendMap::default();
+        frontends.update([(key("b"), node_ports(&[1], 6))]);
+
+        let (old, new) = frontends.update([(key("a"), node_ports(&[1], 5))]);
+        assert_eq!((old, new), (node_ports(&[1], 6), node_ports(&[1], 5)));
+
+        let (old, new) = frontends.update([(key("a"), ServiceModel::default())]);
+        assert_eq!((old, new), (node_ports(&[1], 5), node_ports(&[1], 6)));
     }
 }

@@ -1,256 +1,291 @@
-//! From what Services ask for to packet rules, and from one set of rules to the next. Pure.
+//! Translates the Service model into an abstract nftables ruleset and computes the difference
+//! between two rulesets.
 //!
-//! Knows nothing of the kernel: `nft` commits the difference. Both sides of a change are models of those fronts that differ, or
-//! of all.
-//!
-//! Most fronts have no rule of their own: they are elements of sets and maps that fixed rules look into. The kernel goes through
-//! all rules anew when one changes, but not when an element does.
+//! A diff can cover only the changed frontends or all of them. Most frontends need no rule, only
+//! elements in the sets and maps that static rules consult. The kernel revalidates all rules when a
+//! rule changes, but not when an element does.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-use crate::model::{Address, Backend, Cidr, Front, Masquerade, Model, Target};
+use crate::model::{Address, Backend, Cidr, Frontend, Masquerade, ServiceEndpoint, ServiceModel};
 
-/// For fronts with up to so many targets there are fixed rules, one for each number.
-pub const DRAWN_TARGETS_MAX: u32 = 32;
+/// Frontends with up to this many endpoints use static rules, one per endpoint count.
+pub const STATIC_RULE_ENDPOINTS_MAX: u32 = 32;
 
-/// A step of the chain of one front. A packet takes the steps in order until one has sent it somewhere.
+/// A rule in a frontend's own chain. Rules run in order until one applies DNAT or drops.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Rule<A = Ipv4Addr> {
-    /// Clients of other ranges are not heard.
-    Only(Vec<Cidr<A>>),
-    /// A client that was sent to this target lately is sent there again.
-    Again {
-        /// The set of such clients.
+    /// Drops clients outside these CIDRs.
+    SourceRanges(Vec<Cidr<A>>),
+    /// Sends a client with an affinity entry to its previous endpoint.
+    AffinityHit {
+        /// The name of the endpoint's affinity set.
         set: String,
-        /// How long they are remembered.
+        /// The affinity timeout in seconds.
         timeout_s: u32,
-        /// Where to.
-        target: Target<A>,
+        /// The endpoint.
+        target: ServiceEndpoint<A>,
     },
-    /// One client in so many is sent to this target and remembered.
-    Begin {
-        /// The set of clients it is remembered in.
+    /// Sends a random share of new clients to an endpoint and records their affinity.
+    AffinityAssign {
+        /// The name of the endpoint's affinity set.
         set: String,
-        /// How long.
+        /// The affinity timeout in seconds.
         timeout_s: u32,
-        /// One in how many; 1 is every client that comes this far.
+        /// The rule matches with probability `1 / one_in`.
         one_in: u32,
-        /// Where to.
-        target: Target<A>,
+        /// The endpoint.
+        target: ServiceEndpoint<A>,
     },
-    /// Sent by lot to one of so many, which are the front's in [`Ruleset::targets`].
-    Any(Front<A>, u32),
+    /// Picks a random one of this many endpoints from the frontend's endpoint map.
+    PickEndpoint(Frontend<A>, u32),
 }
 
-/// What happens at a front.
+/// A frontend's entry in the verdict map.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict {
-    /// The chain of this name decides.
+    /// Jumps to the named chain.
     Chain(String),
-    /// Nobody serves; the client is told.
-    Refuse,
+    /// Rejects the connection, because there are no endpoints.
+    Reject,
 }
 
-/// A set of fronts for which fixed rules do the same.
+/// A set of frontends that the static rules treat alike.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum List {
-    /// The packet's source will become the node's.
-    Marked,
-    /// The same, unless a pod sent it.
-    MarkedOutsiders,
-    /// Sent by lot to one of the front's [`Ruleset::targets`], unless its chain has sent it somewhere.
-    Drawn,
-    /// Nobody is heard but pods and this machine.
-    InsidersOnly,
-    /// Passed over unless the address is one of this machine: a pod may write any as its `hostIP`.
-    IfOwn,
+pub enum FrontendSet {
+    /// All traffic is masqueraded.
+    MasqueradeAll,
+    /// Traffic from outside the pod CIDR is masqueraded.
+    MasqueradeExternal,
+    /// A static rule picks a random endpoint, unless the frontend's chain already did.
+    RandomEndpoint,
+    /// Only pods and this host may connect.
+    InternalOnly,
+    /// Applies only if the address belongs to this host, because a pod can name any `hostIP`.
+    HostPort,
 }
 
 /// All rules that depend on Services.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ruleset<A = Ipv4Addr> {
-    /// Clients remembered, by the set's name, and for how many seconds.
+    /// Session affinity sets by name, with their timeout in seconds.
     pub sets: BTreeMap<String, u32>,
-    /// Steps by the chain's name.
+    /// Rules by chain name.
     pub chains: BTreeMap<String, Vec<Rule<A>>>,
-    /// What happens where.
-    pub verdicts: BTreeMap<Front<A>, Verdict>,
-    /// Which fronts are on which list.
-    pub listed: BTreeSet<(List, Front<A>)>,
-    /// Where clients are sent by lot: a target for each number from 0 on.
-    pub targets: BTreeMap<Lot<A>, Target<A>>,
+    /// The verdict of each frontend.
+    pub verdicts: BTreeMap<Frontend<A>, Verdict>,
+    /// The members of each frontend set.
+    pub set_members: BTreeSet<(FrontendSet, Frontend<A>)>,
+    /// The endpoint maps. A frontend's slots are numbered from 0.
+    pub endpoints: BTreeMap<EndpointSlot<A>, ServiceEndpoint<A>>,
 }
 
-/// What was drawn at a front.
+/// The key of an endpoint in an endpoint map.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Lot<A = Ipv4Addr> {
-    /// Where.
-    pub front: Front<A>,
-    /// Among how many, if a fixed rule draws.
-    pub among: Option<u32>,
-    /// The number.
-    pub drawn: u32,
+pub struct EndpointSlot<A = Ipv4Addr> {
+    /// The frontend.
+    pub frontend: Frontend<A>,
+    /// The number of endpoints, if a static rule makes the choice.
+    pub endpoint_count: Option<u32>,
+    /// The slot number.
+    pub index: u32,
 }
 
 impl<A> Default for Ruleset<A> {
     fn default() -> Self {
-        let (sets, chains) = (BTreeMap::new(), BTreeMap::new());
-        let (verdicts, targets) = (BTreeMap::new(), BTreeMap::new());
-        Self { sets, chains, verdicts, targets, listed: BTreeSet::new() }
+        let sets = BTreeMap::new();
+        let chains = BTreeMap::new();
+        let verdicts = BTreeMap::new();
+        let targets = BTreeMap::new();
+        Self { sets, chains, verdicts, endpoints: targets, set_members: BTreeSet::new() }
     }
 }
 
-/// A change of the kernel's rules; a list of them is applied in order, all or none.
+/// A change to the nftables table. A list of them is applied atomically and in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Op<A = Ipv4Addr> {
-    /// Make a set of remembered clients.
+pub enum RulesetOp<A = Ipv4Addr> {
+    /// Creates an affinity set with a timeout in seconds.
     AddSet(String, u32),
-    /// Make an empty chain.
+    /// Creates an empty chain.
     AddChain(String),
-    /// Take all steps out of a chain.
-    Empty(String),
-    /// Put steps into an empty chain.
-    Fill(String, Vec<Rule<A>>),
-    /// Make something happen at a front.
-    AddVerdict(Front<A>, Verdict),
-    /// Stop that.
-    RemoveVerdict(Front<A>, Verdict),
-    /// Put fronts on lists.
-    List(Vec<(List, Front<A>)>),
-    /// Take them off.
-    Unlist(Vec<(List, Front<A>)>),
-    /// Send clients who draw this there.
-    AddTargets(Vec<(Lot<A>, Target<A>)>),
-    /// Send them there no more.
-    RemoveTargets(Vec<(Lot<A>, Target<A>)>),
-    /// Remove an empty chain that nothing leads to.
+    /// Deletes all rules of a chain.
+    FlushChain(String),
+    /// Adds rules to an empty chain.
+    FillChain(String, Vec<Rule<A>>),
+    /// Adds a frontend to a verdict map.
+    AddVerdict(Frontend<A>, Verdict),
+    /// Removes a frontend from a verdict map.
+    RemoveVerdict(Frontend<A>, Verdict),
+    /// Adds frontends to sets.
+    AddToSets(Vec<(FrontendSet, Frontend<A>)>),
+    /// Removes frontends from sets.
+    RemoveFromSets(Vec<(FrontendSet, Frontend<A>)>),
+    /// Adds endpoint map entries.
+    AddEndpoints(Vec<(EndpointSlot<A>, ServiceEndpoint<A>)>),
+    /// Removes endpoint map entries.
+    RemoveEndpoints(Vec<(EndpointSlot<A>, ServiceEndpoint<A>)>),
+    /// Deletes an empty, unreferenced chain.
     RemoveChain(String),
-    /// Remove a set that no rule names.
+    /// Deletes an unreferenced set.
     RemoveSet(String),
 }
 
-/// The rules that `model` asks for. Where something else chooses pods, they do not `balance`: they say who may ask, whose source is
-/// replaced, and who is refused.
+/// Builds the ruleset for `model`. Without `balance`, another mechanism picks endpoints, and the
+/// rules only filter, masquerade and reject.
 #[must_use]
-pub fn ruleset<A: Address>(model: &Model<A>, balance: bool) -> Ruleset<A> {
+pub fn build_ruleset<A: Address>(model: &ServiceModel<A>, balance: bool) -> Ruleset<A> {
     let mut rules = Ruleset::default();
-    for (front, backend) in &model.fronts {
-        if backend.targets.is_empty() {
-            rules.verdicts.insert(*front, Verdict::Refuse);
+    for (frontend, backend) in &model.frontends {
+        if backend.endpoints.is_empty() {
+            rules.verdicts.insert(*frontend, Verdict::Reject);
             continue;
         }
-        rules.listed.extend(match backend.masquerade {
+
+        rules.set_members.extend(match backend.masquerade {
             Masquerade::Never => None,
-            Masquerade::Outsiders => Some((List::MarkedOutsiders, *front)),
-            Masquerade::Always => Some((List::Marked, *front)),
+            Masquerade::External => Some((FrontendSet::MasqueradeExternal, *frontend)),
+            Masquerade::Always => Some((FrontendSet::MasqueradeAll, *frontend)),
         });
-        rules.listed.extend(backend.insiders_only.then_some((List::InsidersOnly, *front)));
-        rules.listed.extend(backend.host_port.then_some((List::IfOwn, *front)));
-        let mut steps = Vec::new();
-        if !backend.sources.is_empty() {
-            steps.push(Rule::Only(backend.sources.clone()));
+
+        rules
+            .set_members
+            .extend(backend.internal_only.then_some((FrontendSet::InternalOnly, *frontend)));
+        rules.set_members.extend(backend.host_port.then_some((FrontendSet::HostPort, *frontend)));
+
+        let mut chain_rules = Vec::new();
+        if !backend.source_ranges.is_empty() {
+            chain_rules.push(Rule::SourceRanges(backend.source_ranges.clone()));
         }
+
         if balance || backend.host_port {
-            steps.extend(affinity(front, backend, &mut rules));
-            // A full set remembers nobody more, but everybody is sent somewhere.
-            steps.extend(lots(*front, backend, &mut rules));
+            chain_rules.extend(affinity_rules(frontend, backend, &mut rules));
+            // Random selection also catches the clients that do not fit into a full affinity set.
+            chain_rules.extend(add_endpoint_slots(*frontend, backend, &mut rules));
         }
-        if !steps.is_empty() {
-            rules.chains.insert(chain_name(front), steps);
-            rules.verdicts.insert(*front, Verdict::Chain(chain_name(front)));
+
+        if !chain_rules.is_empty() {
+            rules.chains.insert(chain_name(frontend), chain_rules);
+            rules.verdicts.insert(*frontend, Verdict::Chain(chain_name(frontend)));
         }
     }
+
     rules
 }
 
-fn chain_name<A: Address>(front: &Front<A>) -> String {
-    match front {
-        Front::Address(address, protocol, port) => {
+fn chain_name<A: Address>(frontend: &Frontend<A>) -> String {
+    match frontend {
+        Frontend::Address(address, protocol, port) => {
             format!("svc-{address}-{}-{port}", protocol.number())
         }
-        Front::NodePort(protocol, port) => format!("port-{}-{port}", protocol.number()),
+        Frontend::NodePort(protocol, port) => format!("port-{}-{port}", protocol.number()),
     }
 }
 
-/// Lets clients get a pod by lot; the rule for that if no fixed one does.
-fn lots<A: Address>(
-    front: Front<A>,
+/// Adds a frontend's endpoint map entries. Returns a rule if there are too many endpoints for the
+/// static rules.
+fn add_endpoint_slots<A: Address>(
+    frontend: Frontend<A>,
     backend: &Backend<A>,
     rules: &mut Ruleset<A>,
 ) -> Option<Rule<A>> {
-    let count = u32::try_from(backend.targets.len()).unwrap_or(u32::MAX);
-    let among = (count <= DRAWN_TARGETS_MAX).then_some(count);
-    let lots = (0..).map(|drawn| Lot { front, among, drawn });
-    rules.targets.extend(lots.zip(backend.targets.iter().cloned()));
-    rules.listed.extend(among.map(|_| (List::Drawn, front)));
-    among.is_none().then_some(Rule::Any(front, count))
+    let count = u32::try_from(backend.endpoints.len()).unwrap_or(u32::MAX);
+    let endpoint_count = (count <= STATIC_RULE_ENDPOINTS_MAX).then_some(count);
+    let slots = (0..).map(|index| EndpointSlot { frontend, endpoint_count, index });
+    rules.endpoints.extend(slots.zip(backend.endpoints.iter().cloned()));
+    rules.set_members.extend(endpoint_count.map(|_| (FrontendSet::RandomEndpoint, frontend)));
+
+    endpoint_count.is_none().then_some(Rule::PickEndpoint(frontend, count))
 }
 
-/// How clients keep their pods, if they do.
-fn affinity<A: Address>(
-    front: &Front<A>,
+/// Builds the session affinity rules and sets, if affinity is enabled.
+fn affinity_rules<A: Address>(
+    frontend: &Frontend<A>,
     backend: &Backend<A>,
     rules: &mut Ruleset<A>,
 ) -> Vec<Rule<A>> {
     let Some(timeout_s) = backend.affinity_s else { return Vec::new() };
-    let (chain, mut steps) = (chain_name(front), Vec::new());
+    let chain = chain_name(frontend);
+    let mut chain_rules = Vec::new();
+
     // The timeout is part of the name, because a set cannot change its own.
-    let set =
-        |target: &Target<A>| format!("{chain}-{}-{}-{timeout_s}s", target.address, target.port);
-    for target in &backend.targets {
+    let set = |target: &ServiceEndpoint<A>| {
+        format!("{chain}-{}-{}-{timeout_s}s", target.address, target.port)
+    };
+
+    for target in &backend.endpoints {
         rules.sets.insert(set(target), timeout_s);
-        steps.push(Rule::Again { set: set(target), timeout_s, target: target.clone() });
+        chain_rules.push(Rule::AffinityHit { set: set(target), timeout_s, target: target.clone() });
     }
-    // One in as many as are left, so that each gets the same share.
-    let left = (1..=u32::try_from(backend.targets.len()).unwrap_or(u32::MAX)).rev();
-    for (one_in, target) in left.zip(&backend.targets) {
-        steps.push(Rule::Begin { set: set(target), timeout_s, one_in, target: target.clone() });
+
+    // Divide by the number of remaining endpoints, so that each gets an equal share.
+    let left = (1..=u32::try_from(backend.endpoints.len()).unwrap_or(u32::MAX)).rev();
+    for (one_in, target) in left.zip(&backend.endpoints) {
+        chain_rules.push(Rule::AffinityAssign {
+            set: set(target),
+            timeout_s,
+            one_in,
+            target: target.clone(),
+        });
     }
-    steps
+
+    chain_rules
 }
 
-/// What turns the rules `old` into `new`, in an order that the kernel takes: nothing is named before it is made, nor
-/// removed while it is named.
+/// Returns the operations that turn `old` into `new`. Objects are created before their first
+/// reference and deleted after their last.
 #[must_use]
-pub fn diff<A: Address>(old: &Ruleset<A>, new: &Ruleset<A>) -> Vec<Op<A>> {
+pub fn diff<A: Address>(old: &Ruleset<A>, new: &Ruleset<A>) -> Vec<RulesetOp<A>> {
     let mut ops = Vec::new();
     let added_sets = new.sets.iter().filter(|(name, _)| !old.sets.contains_key(*name));
-    ops.extend(added_sets.map(|(name, timeout_s)| Op::AddSet(name.clone(), *timeout_s)));
-    for (name, steps) in &new.chains {
+    ops.extend(added_sets.map(|(name, timeout_s)| RulesetOp::AddSet(name.clone(), *timeout_s)));
+
+    for (name, chain_rules) in &new.chains {
         match old.chains.get(name) {
-            Some(before) if before == steps => continue,
-            Some(_) => ops.push(Op::Empty(name.clone())),
-            None => ops.push(Op::AddChain(name.clone())),
+            Some(before) if before == chain_rules => continue,
+            Some(_) => ops.push(RulesetOp::FlushChain(name.clone())),
+            None => ops.push(RulesetOp::AddChain(name.clone())),
         }
-        ops.push(Op::Fill(name.clone(), steps.clone()));
+
+        ops.push(RulesetOp::FillChain(name.clone(), chain_rules.clone()));
     }
-    for (front, verdict) in &old.verdicts {
-        if new.verdicts.get(front) != Some(verdict) {
-            ops.push(Op::RemoveVerdict(*front, verdict.clone()));
-        }
-    }
-    for (front, verdict) in &new.verdicts {
-        if old.verdicts.get(front) != Some(verdict) {
-            ops.push(Op::AddVerdict(*front, verdict.clone()));
+
+    for (frontend, verdict) in &old.verdicts {
+        if new.verdicts.get(frontend) != Some(verdict) {
+            ops.push(RulesetOp::RemoveVerdict(*frontend, verdict.clone()));
         }
     }
-    let [off, on] = [(old, new), (new, old)]
-        .map(|(one, other)| one.listed.difference(&other.listed).copied().collect::<Vec<_>>());
-    ops.extend((!off.is_empty()).then_some(Op::Unlist(off)));
-    ops.extend((!on.is_empty()).then_some(Op::List(on)));
-    let only_in = |one: &Ruleset<A>, other: &Ruleset<A>| -> Vec<(Lot<A>, Target<A>)> {
-        let differs = |(lot, target): &(&_, &_)| other.targets.get(lot) != Some(*target);
-        one.targets.iter().filter(differs).map(|(lot, target)| (*lot, target.clone())).collect()
+
+    for (frontend, verdict) in &new.verdicts {
+        if old.verdicts.get(frontend) != Some(verdict) {
+            ops.push(RulesetOp::AddVerdict(*frontend, verdict.clone()));
+        }
+    }
+
+    let [off, on] = [(old, new), (new, old)].map(|(one, other)| {
+        one.set_members.difference(&other.set_members).copied().collect::<Vec<_>>()
+    });
+    ops.extend((!off.is_empty()).then_some(RulesetOp::RemoveFromSets(off)));
+    ops.extend((!on.is_empty()).then_some(RulesetOp::AddToSets(on)));
+
+    let only_in = |one: &Ruleset<A>,
+                   other: &Ruleset<A>|
+     -> Vec<(EndpointSlot<A>, ServiceEndpoint<A>)> {
+        let differs = |(slot, target): &(&_, &_)| other.endpoints.get(slot) != Some(*target);
+        one.endpoints.iter().filter(differs).map(|(slot, target)| (*slot, target.clone())).collect()
     };
-    let (gone, come) = (only_in(old, new), only_in(new, old));
-    ops.extend((!gone.is_empty()).then_some(Op::RemoveTargets(gone)));
-    ops.extend((!come.is_empty()).then_some(Op::AddTargets(come)));
+
+    let removed = only_in(old, new);
+    let added = only_in(new, old);
+    ops.extend((!removed.is_empty()).then_some(RulesetOp::RemoveEndpoints(removed)));
+    ops.extend((!added.is_empty()).then_some(RulesetOp::AddEndpoints(added)));
+
     for name in old.chains.keys().filter(|name| !new.chains.contains_key(*name)) {
-        ops.extend([Op::Empty(name.clone()), Op::RemoveChain(name.clone())]);
+        ops.extend([RulesetOp::FlushChain(name.clone()), RulesetOp::RemoveChain(name.clone())]);
     }
-    let gone = old.sets.keys().filter(|name| !new.sets.contains_key(*name));
-    ops.extend(gone.map(|name| Op::RemoveSet(name.clone())));
+
+    let removed = old.sets.keys().filter(|name| !new.sets.contains_key(*name));
+    ops.extend(removed.map(|name| RulesetOp::RemoveSet(name.clone())));
     ops
 }
 
@@ -259,71 +294,82 @@ mod tests {
     use super::*;
     use crate::model::Protocol;
 
-    const CLUSTER: Front = Front::Address(Ipv4Addr::new(10, 96, 0, 9), Protocol::Tcp, 80);
+    const CLUSTER: Frontend = Frontend::Address(Ipv4Addr::new(10, 96, 0, 9), Protocol::Tcp, 80);
 
-    fn model(pods: &[u8], affinity_s: Option<u32>) -> Model {
+    fn model(pods: &[u8], affinity_s: Option<u32>) -> ServiceModel {
         let targets = pods.iter().map(|last| target(*last)).collect();
-        let masquerade = Masquerade::Outsiders;
-        let backend = Backend { targets, affinity_s, masquerade, ..Backend::default() };
-        Model { fronts: [(CLUSTER, backend)].into(), ..Model::default() }
+        let masquerade = Masquerade::External;
+        let backend = Backend { endpoints: targets, affinity_s, masquerade, ..Backend::default() };
+        ServiceModel { frontends: [(CLUSTER, backend)].into(), ..ServiceModel::default() }
     }
 
-    fn target(last: u8) -> Target {
-        Target { address: Ipv4Addr::new(10, 244, 0, last), port: 8080 }
+    fn target(last: u8) -> ServiceEndpoint {
+        ServiceEndpoint { address: Ipv4Addr::new(10, 244, 0, last), port: 8080 }
     }
 
-    /// One line for each change, as a newcomer would say it.
-    fn text(ops: &[Op]) -> String {
-        let to = |t: &Target| format!("{}:{}", t.address, t.port);
+    /// Formats the operations, one per line.
+    fn text(ops: &[RulesetOp]) -> String {
+        let to = |t: &ServiceEndpoint| format!("{}:{}", t.address, t.port);
         let step = |rule: &Rule| match rule {
-            Rule::Only(ranges) => format!("only {ranges:?}"),
-            Rule::Again { target, .. } => format!("again {}", to(target)),
-            Rule::Begin { one_in, target, .. } => format!("1/{one_in} {}", to(target)),
-            Rule::Any(_, count) => format!("any of {count}"),
+            Rule::SourceRanges(ranges) => format!("only {ranges:?}"),
+            Rule::AffinityHit { target, .. } => format!("again {}", to(target)),
+            Rule::AffinityAssign { one_in, target, .. } => format!("1/{one_in} {}", to(target)),
+            Rule::PickEndpoint(_, count) => format!("any of {count}"),
         };
-        let lots = |targets: &[(Lot, Target)]| -> String {
-            let lot = |(lot, target): &(Lot, Target)| format!(" {}={}", lot.drawn, to(target));
-            targets.iter().map(lot).collect()
+
+        let slots = |targets: &[(EndpointSlot, ServiceEndpoint)]| -> String {
+            let slot = |(slot, target): &(EndpointSlot, ServiceEndpoint)| {
+                format!(" {}={}", slot.index, to(target))
+            };
+            targets.iter().map(slot).collect()
         };
-        let lists = |all: &[(List, Front)]| all.iter().map(|(list, _)| *list).collect::<Vec<_>>();
-        let line = |op: &Op| match op {
-            Op::AddSet(name, timeout_s) => format!("set {name} {timeout_s}s"),
-            Op::AddChain(name) => format!("chain {name}"),
-            Op::Empty(name) => format!("empty {name}"),
-            Op::Fill(name, steps) => {
-                format!("fill {name}: {}", steps.iter().map(step).collect::<Vec<_>>().join(", "))
+
+        let lists =
+            |all: &[(FrontendSet, Frontend)]| all.iter().map(|(list, _)| *list).collect::<Vec<_>>();
+        let line = |op: &RulesetOp| match op {
+            RulesetOp::AddSet(name, timeout_s) => format!("set {name} {timeout_s}s"),
+            RulesetOp::AddChain(name) => format!("chain {name}"),
+            RulesetOp::FlushChain(name) => format!("empty {name}"),
+            RulesetOp::FillChain(name, chain_rules) => {
+                format!(
+                    "fill {name}: {}",
+                    chain_rules.iter().map(step).collect::<Vec<_>>().join(", ")
+                )
             }
-            Op::AddVerdict(_, Verdict::Chain(name)) => format!("lead to {name}"),
-            Op::AddVerdict(_, Verdict::Refuse) => "refuse".into(),
-            Op::RemoveVerdict(_, Verdict::Chain(name)) => format!("no more to {name}"),
-            Op::RemoveVerdict(_, Verdict::Refuse) => "refuse no more".into(),
-            Op::List(all) => format!("on {:?}", lists(all)),
-            Op::Unlist(all) => format!("off {:?}", lists(all)),
-            Op::AddTargets(targets) => format!("send{}", lots(targets)),
-            Op::RemoveTargets(targets) => format!("no more{}", lots(targets)),
-            Op::RemoveChain(name) => format!("remove chain {name}"),
-            Op::RemoveSet(name) => format!("remove set {name}"),
+            RulesetOp::AddVerdict(_, Verdict::Chain(name)) => format!("lead to {name}"),
+            RulesetOp::AddVerdict(_, Verdict::Reject) => "refuse".into(),
+            RulesetOp::RemoveVerdict(_, Verdict::Chain(name)) => format!("no more to {name}"),
+            RulesetOp::RemoveVerdict(_, Verdict::Reject) => "refuse no more".into(),
+            RulesetOp::AddToSets(all) => format!("on {:?}", lists(all)),
+            RulesetOp::RemoveFromSets(all) => format!("off {:?}", lists(all)),
+            RulesetOp::AddEndpoints(targets) => format!("send{}", slots(targets)),
+            RulesetOp::RemoveEndpoints(targets) => format!("no more{}", slots(targets)),
+            RulesetOp::RemoveChain(name) => format!("remove chain {name}"),
+            RulesetOp::RemoveSet(name) => format!("remove set {name}"),
         };
+
         ops.iter().map(line).collect::<Vec<_>>().join("\n")
     }
 
-    fn check(old: &Model, new: &Model, expected: &str) {
+    fn check(old: &ServiceModel, new: &ServiceModel, expected: &str) {
         let expected: Vec<&str> = expected.trim().lines().map(str::trim).collect();
-        assert_eq!(text(&diff(&ruleset(old, true), &ruleset(new, true))), expected.join("\n"));
-    }
-
-    #[test]
-    fn a_new_service_needs_no_rule() {
-        check(
-            &Model::default(),
-            &model(&[5, 6], None),
-            "on [MarkedOutsiders, Drawn]
-             send 0=10.244.0.5:8080 1=10.244.0.6:8080",
+        assert_eq!(
+            text(&diff(&build_ruleset(old, true), &build_ruleset(new, true))),
+            expected.join("\n")
         );
     }
 
     #[test]
-    fn a_pod_in_the_place_of_another_changes_no_rule() {
+    fn new_service_adds_only_elements() {
+        check(
+            &ServiceModel::default(),
+            &model(&[5, 6], None),
+            "on [MasqueradeExternal, RandomEndpoint]\nsend 0=10.244.0.5:8080 1=10.244.0.6:8080",
+        );
+    }
+
+    #[test]
+    fn replaced_endpoint_changes_only_elements() {
         check(
             &model(&[5, 6], None),
             &model(&[5, 7], None),
@@ -333,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_pod_changes_no_rule() {
+    fn removed_endpoint_changes_only_elements() {
         check(
             &model(&[5, 6], None),
             &model(&[5], None),
@@ -343,18 +389,16 @@ mod tests {
     }
 
     #[test]
-    fn without_pods_clients_are_refused() {
+    fn service_without_endpoints_is_rejected() {
         check(
             &model(&[5], None),
             &model(&[], None),
-            "refuse
-             off [MarkedOutsiders, Drawn]
-             no more 0=10.244.0.5:8080",
+            "refuse\noff [MasqueradeExternal, RandomEndpoint]\nno more 0=10.244.0.5:8080",
         );
     }
 
     #[test]
-    fn the_remembered_clients_of_other_pods_stay() {
+    fn affinity_sets_of_other_endpoints_are_kept() {
         check(
             &model(&[5, 6], Some(60)),
             &model(&[5, 7], Some(60)),
@@ -368,18 +412,18 @@ mod tests {
     }
 
     #[test]
-    fn where_something_else_chooses_rules_only_mark() {
-        let ops = diff(&Ruleset::default(), &ruleset(&model(&[5, 6], Some(60)), false));
-        assert_eq!(text(&ops), "on [MarkedOutsiders]");
+    fn without_balancing_rules_only_masquerade() {
+        let ops = diff(&Ruleset::default(), &build_ruleset(&model(&[5, 6], Some(60)), false));
+        assert_eq!(text(&ops), "on [MasqueradeExternal]");
     }
 
     #[test]
-    fn nothing_changed_nothing_sent() {
+    fn unchanged_model_yields_no_ops() {
         check(&model(&[5, 6], Some(9)), &model(&[5, 6], Some(9)), "");
     }
 
     #[test]
-    fn a_service_with_many_pods_has_a_rule_of_its_own() {
+    fn large_service_gets_its_own_rule() {
         let pods: Vec<u8> = (1..=34).collect();
         check(
             &model(&pods, None),
@@ -388,6 +432,7 @@ mod tests {
              fill svc-10.96.0.9-6-80: any of 33
              no more 33=10.244.0.34:8080",
         );
-        assert!(ruleset(&model(&pods[..32], None), true).chains.is_empty());
+
+        assert!(build_ruleset(&model(&pods[..32], None), true).chains.is_empty());
     }
 }

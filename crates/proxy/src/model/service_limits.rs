@@ -7,11 +7,14 @@ use crate::model::Backend;
 
 /// Frontends of one Service in one IP family.
 const FRONTENDS_MAX: usize = 16_384;
+
 /// Endpoints, summed over those frontends. The same limit applies to source ranges.
 const ENTRIES_MAX: usize = 131_072;
+
 /// The same two limits with session affinity, where each endpoint needs a set in the kernel.
 const AFFINITY_FRONTENDS_MAX: usize = 2048;
 const AFFINITY_ENTRIES_MAX: usize = 8192;
+
 /// Endpoints that are examined for one Service, summed over its ports.
 const EXAMINED_ENDPOINTS_MAX: usize = 1 << 20;
 
@@ -63,7 +66,7 @@ impl ServiceLimits {
     ///
     /// Successive frontends get different endpoints, so that all pods receive traffic.
     pub(crate) fn fit<A: Clone>(&mut self, backend: &Backend<A>) -> Backend<A> {
-        let mut targets = backend.targets.as_slice();
+        let mut targets = backend.endpoints.as_slice();
         if targets.len() > self.entries_per_frontend {
             let start =
                 (self.offset % targets.len()).min(targets.len() - self.entries_per_frontend);
@@ -72,7 +75,11 @@ impl ServiceLimits {
             self.is_exceeded = true;
         }
 
-        Backend { targets: targets.to_vec(), sources: backend.sources.clone(), ..*backend }
+        Backend {
+            endpoints: targets.to_vec(),
+            source_ranges: backend.source_ranges.clone(),
+            ..*backend
+        }
     }
 
     /// Shortens a list of allowed source ranges to one frontend's share. This allows fewer clients,
@@ -91,9 +98,9 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::model::{Model, Place};
+    use crate::model::{LocalNode, ServiceModel};
 
-    fn model(ports: u32, addresses: u32, endpoints: u32, affinity: &str) -> Model {
+    fn model(ports: u32, addresses: u32, endpoints: u32, affinity: &str) -> ServiceModel {
         let port = |n| json!({"name": format!("p{n}"), "port": n});
         let ports: Value = (1..=ports).map(port).collect();
         let address = |n: u32| json!(Ipv4Addr::from_bits(0xc612_0000 + n));
@@ -114,15 +121,15 @@ mod tests {
             "endpoints": (0..endpoints).map(endpoint).collect::<Value>(),
         });
 
-        Model::new(
+        ServiceModel::new(
             &[Arc::new(serde_json::from_value(service).unwrap())],
             &[Arc::new(serde_json::from_value(slice).unwrap())],
-            Place::default(),
+            LocalNode::default(),
         )
     }
 
-    fn entries(model: &Model) -> usize {
-        model.fronts.values().map(|backend| backend.targets.len()).sum()
+    fn entries(model: &ServiceModel) -> usize {
+        model.frontends.values().map(|backend| backend.endpoints.len()).sum()
     }
 
     #[test]
@@ -134,10 +141,10 @@ mod tests {
             let model = model(300, 300, 100, affinity);
 
             assert!(model.is_truncated);
-            assert!(model.fronts.len() <= frontends_max && entries(&model) <= entries_max);
-            assert!(model.fronts.values().all(|backend| !backend.targets.is_empty()));
+            assert!(model.frontends.len() <= frontends_max && entries(&model) <= entries_max);
+            assert!(model.frontends.values().all(|backend| !backend.endpoints.is_empty()));
             assert_eq!(
-                model.fronts.values().filter(|backend| backend.is_cluster_ip()).count(),
+                model.frontends.values().filter(|backend| backend.is_cluster_ip()).count(),
                 300
             );
         }

@@ -1,34 +1,37 @@
-//! Keeps the kernel's rules as NetworkPolicies ask for them.
+//! The NetworkPolicy controller, which keeps this node's nftables rules in sync with the policies.
 //!
-//! Pods and namespaces are followed from the first policy on: a cluster without any pays nothing.
+//! Pods and namespaces are watched only once the first policy exists, so clusters without policies
+//! pay nothing.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Cache, Client, Recorder, Select};
+use client::{Cache, Client, InformerSpec, Recorder};
 use daemon::{Backoff, Context};
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 
-use crate::config::Ranges;
+use crate::config::DualStackCidrs;
 use crate::model::Cidr;
-use crate::network_policy::{Policies, diff, labels_on, required_label};
-use crate::pod_network::ranges;
-use crate::predicates::{follow, same_node, same_pod};
-use crate::proxier::Mode;
-use crate::proxier::nftables::{self, Family};
+use crate::network_policy::{CompiledPolicies, diff, index_keys_for_node, required_label};
+use crate::pod_network::pod_cidrs;
+use crate::predicates::{notify_on_change, same_node, same_pod};
+use crate::proxier::ProxyMode;
+use crate::proxier::nftables::{self, IpFamily};
 
 /// The index of policies by [`required_label`].
-const LABEL: &str = "label";
-const RETRY_FIRST: Duration = Duration::from_millis(100);
-const RETRY_MOST: Duration = Duration::from_secs(30);
-/// Changes that come within this time are written together.
-const GATHER: Duration = Duration::from_millis(5);
+const LABEL_INDEX: &str = "label";
+const RETRY_INITIAL: Duration = Duration::from_millis(100);
+const RETRY_MAX: Duration = Duration::from_secs(30);
+
+/// Changes within this window are batched into one sync.
+const BATCH_WINDOW: Duration = Duration::from_millis(5);
 const TRUNCATED_MESSAGE: &str = "Some traffic that this policy allows is denied, because the \
     policies of its namespace need too many rules. Use fewer peers and ports.";
-/// What policies look at in a pod.
-const POD: [&str; 7] = [
+
+/// The Pod fields that policies depend on.
+const POD_FIELDS: [&str; 7] = [
     "metadata",
     "spec.nodeName",
     "spec.hostNetwork",
@@ -38,152 +41,185 @@ const POD: [&str; 7] = [
     "status.podIPs",
 ];
 
-/// The node whose pods are guarded.
-pub(crate) struct Place {
-    /// Its name.
+/// The node on which policies are enforced.
+pub(crate) struct PolicyNode {
+    /// The node name.
     pub(crate) node: String,
-    /// Those of the cluster.
-    pub(crate) pods: Ranges,
-    /// How Services are served there.
-    pub(crate) mode: Mode,
+    /// The cluster's pod CIDRs.
+    pub(crate) pod_cidrs: DualStackCidrs,
+    /// The proxy mode.
+    pub(crate) mode: ProxyMode,
     /// Records events from this node.
     pub(crate) events: Recorder,
 }
 
-/// What the kernel has been told of a family.
-struct Written<A> {
-    policies: Policies<A>,
-    own: Option<Cidr<A>>,
+/// The rules last programmed for one IP family.
+struct AppliedPolicies<A> {
+    policies: CompiledPolicies<A>,
+    node_cidr: Option<Cidr<A>>,
 }
 
-/// Runs until shutdown.
+/// Runs the controller until shutdown.
 ///
 /// # Errors
-/// When nothing is heard of the cluster any more.
-pub(crate) async fn run(client: Client, place: Place, ctx: Context) -> anyhow::Result<()> {
-    let (name, mode) = (&place.node, place.mode);
-    let asked = Cache::builder(client.clone()).kind::<NetworkPolicy>(Select::all()).start(&ctx);
-    let mut changes = asked.changes();
+/// Fails if an informer stops.
+pub(crate) async fn run(client: Client, local: PolicyNode, ctx: Context) -> anyhow::Result<()> {
+    let name = &local.node;
+    let mode = local.mode;
+    let policy_cache =
+        Cache::builder(client.clone()).kind::<NetworkPolicy>(InformerSpec::all()).start(&ctx);
+    let mut changes = policy_cache.changes();
+
     tokio::select! {
         () = ctx.shutdown.cancelled() => return Ok(()),
-        () = asked.synced() => {}
+        () = policy_cache.wait_for_sync() => {}
     }
-    if asked.count::<NetworkPolicy>() == 0 {
-        // An earlier life may have left some, of policies that are gone.
-        ctx.tasks.blocking(move || remove(place.pods)).await??;
+
+    if policy_cache.count::<NetworkPolicy>() == 0 {
+        // Remove rules that a previous run left for policies deleted since.
+        ctx.tasks.spawn_blocking(move || remove_rules(local.pod_cidrs)).await??;
     }
-    while asked.count::<NetworkPolicy>() == 0 {
+
+    while policy_cache.count::<NetworkPolicy>() == 0 {
         tokio::select! {
             () = ctx.shutdown.cancelled() => return Ok(()),
             changed = changes.changed() => changed?,
         }
     }
-    if mode == Mode::Userspace {
-        tracing::warn!("copied connections come from the node, whom NetworkPolicies let in");
+
+    if mode == ProxyMode::Userspace {
+        tracing::warn!(
+            "in userspace mode, Service traffic comes from the node and bypasses \
+             NetworkPolicies"
+        );
     }
-    let own = Select::<Node>::all().fields(&format!("metadata.name={name}")).project(&["spec"]);
+
+    let own_node =
+        InformerSpec::<Node>::all().fields(&format!("metadata.name={name}")).project(&["spec"]);
     let cache = Cache::builder(client)
-        .kind::<NetworkPolicy>(Select::all().index(LABEL, required_label))
-        .kind::<Pod>(Select::all().project(&POD))
-        .kind::<Namespace>(Select::all().project(&["metadata"]))
-        .kind::<Node>(own)
+        .kind::<NetworkPolicy>(InformerSpec::all().index(LABEL_INDEX, required_label))
+        .kind::<Pod>(InformerSpec::all().project(&POD_FIELDS))
+        .kind::<Namespace>(InformerSpec::all().project(&["metadata"]))
+        .kind::<Node>(own_node)
         .start(&ctx);
+
     let (wake, mut changes) = tokio::sync::watch::channel(());
-    follow::<NetworkPolicy>(&cache, &wake, |old, new| old.spec == new.spec);
-    follow::<Pod>(&cache, &wake, same_pod);
-    follow::<Namespace>(&cache, &wake, |old, new| old.metadata.labels == new.metadata.labels);
-    follow::<Node>(&cache, &wake, same_node);
+    notify_on_change::<NetworkPolicy>(&cache, &wake, |old, new| old.spec == new.spec);
+    notify_on_change::<Pod>(&cache, &wake, same_pod);
+    notify_on_change::<Namespace>(&cache, &wake, |old, new| {
+        old.metadata.labels == new.metadata.labels
+    });
+    notify_on_change::<Node>(&cache, &wake, same_node);
+
     tokio::select! {
         () = ctx.shutdown.cancelled() => return Ok(()),
-        () = cache.synced() => {}
+        () = cache.wait_for_sync() => {}
     }
-    let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MOST);
-    let (mut four, mut six) = (None::<Written<Ipv4Addr>>, None::<Written<Ipv6Addr>>);
+
+    let mut backoff = Backoff::new(RETRY_INITIAL, RETRY_MAX);
+    let mut ipv4 = None::<AppliedPolicies<Ipv4Addr>>;
+    let mut ipv6 = None::<AppliedPolicies<Ipv6Addr>>;
+
     while !ctx.shutdown.is_cancelled() {
         changes.mark_unchanged();
         let both = async {
-            if place.pods.four.is_some() {
-                hold(&cache, name, mode, &place.events, &mut four, &ctx).await?;
+            if local.pod_cidrs.ipv4.is_some() {
+                sync_family(&cache, name, mode, &local.events, &mut ipv4, &ctx).await?;
             }
-            if place.pods.six.is_some() {
-                hold(&cache, name, mode, &place.events, &mut six, &ctx).await?;
+            if local.pod_cidrs.ipv6.is_some() {
+                sync_family(&cache, name, mode, &local.events, &mut ipv6, &ctx).await?;
             }
+
             anyhow::Ok(())
         };
+
         let mut wait = None;
         match both.await {
             Ok(()) => backoff.reset(),
             Err(error) => {
                 let error = format!("{error:#}");
-                tracing::error!(error, "network policies not in force, trying again");
+                tracing::error!(error, "failed to sync NetworkPolicy rules, will retry");
                 wait = Some(backoff.delay());
             }
         }
+
         tokio::select! {
             () = ctx.shutdown.cancelled() => {}
             () = tokio::time::sleep(wait.unwrap_or(Duration::MAX)) => {}
             changed = changes.changed() => {
                 changed?;
-                tokio::time::sleep(GATHER).await;
+                tokio::time::sleep(BATCH_WINDOW).await;
             }
         }
     }
+
     Ok(())
 }
 
-/// Brings the rules of a family to what is asked for now.
-async fn hold<A: Family>(
+/// Syncs the rules of one IP family.
+async fn sync_family<A: IpFamily>(
     cache: &Cache,
     node: &str,
-    mode: Mode,
+    mode: ProxyMode,
     events: &Recorder,
-    written: &mut Option<Written<A>>,
+    applied: &mut Option<AppliedPolicies<A>>,
     ctx: &Context,
 ) -> anyhow::Result<()> {
     let pods = cache.list::<Pod>();
-    let policies = Policies::new(&candidates(cache, node, &pods), &pods, &cache.list(), node);
+    let policies =
+        CompiledPolicies::new(&candidate_policies(cache, node, &pods), &pods, &cache.list(), node);
+
     for (key, policy) in &policies.truncated {
-        if written.as_ref().is_none_or(|old| !old.policies.truncated.contains_key(key)) {
+        if applied.as_ref().is_none_or(|old| !old.policies.truncated.contains_key(key)) {
             events.record(policy.clone(), "Warning", "NetworkPolicyTooLarge", TRUNCATED_MESSAGE);
         }
     }
-    let own = cache.get::<Node>("", node).and_then(|node| {
-        let mut own = ranges(&node).into_iter();
-        own.find_map(|(base, prefix)| A::of(base).map(|base| Cidr { base, prefix }))
+
+    let node_cidr = cache.get::<Node>("", node).and_then(|node| {
+        let mut node_cidr = pod_cidrs(&node).into_iter();
+        node_cidr.find_map(|(base, prefix)| A::from_ip(base).map(|base| Cidr { base, prefix }))
     });
-    let (old, new) = (written.take(), Written { policies, own });
-    *written = Some(ctx.tasks.blocking(move || write(old, new, mode)).await??);
+
+    let old = applied.take();
+    let new = AppliedPolicies { policies, node_cidr };
+    *applied = Some(ctx.tasks.spawn_blocking(move || program_rules(old, new, mode)).await??);
     Ok(())
 }
 
-/// The policies that may select a pod of this node, without a look at the others.
-fn candidates(cache: &Cache, node: &str, pods: &[Arc<Pod>]) -> Vec<Arc<NetworkPolicy>> {
+/// Uses the label index to find the policies that may select a pod on this node.
+fn candidate_policies(cache: &Cache, node: &str, pods: &[Arc<Pod>]) -> Vec<Arc<NetworkPolicy>> {
     let revision = cache.revision::<NetworkPolicy>();
-    let labels = labels_on(node, pods);
-    let found = labels.iter().flat_map(|label| cache.find::<NetworkPolicy>(LABEL, label)).collect();
-    // One that changed between two looks may have been missed by both, which would leave its pods open.
+    let labels = index_keys_for_node(node, pods);
+    let found = labels
+        .iter()
+        .flat_map(|label| cache.by_index::<NetworkPolicy>(LABEL_INDEX, label))
+        .collect();
+
+    // A policy that changed between lookups could be missed, leaving its pods unprotected. Fall
+    // back to the full list.
     if cache.revision::<NetworkPolicy>() == revision { found } else { cache.list() }
 }
 
-/// Brings the kernel from `old` to `new`. Where the past is not known, the whole table is replaced at once.
-fn write<A: Family>(
-    old: Option<Written<A>>,
-    new: Written<A>,
-    mode: Mode,
-) -> anyhow::Result<Written<A>> {
-    match old.filter(|old| old.own == new.own) {
+/// Applies the difference between `old` and `new`, or rebuilds the table if `old` is unknown.
+fn program_rules<A: IpFamily>(
+    old: Option<AppliedPolicies<A>>,
+    new: AppliedPolicies<A>,
+    mode: ProxyMode,
+) -> anyhow::Result<AppliedPolicies<A>> {
+    match old.filter(|old| old.node_cidr == new.node_cidr) {
         Some(old) => nftables::network_policy::apply(&diff(&old.policies, &new.policies))?,
-        None => nftables::network_policy::rebuild(&new.policies, new.own, mode)?,
+        None => nftables::network_policy::rebuild(&new.policies, new.node_cidr, mode)?,
     }
     Ok(new)
 }
 
-fn remove(pods: Ranges) -> anyhow::Result<()> {
-    if pods.four.is_some() {
+fn remove_rules(pods: DualStackCidrs) -> anyhow::Result<()> {
+    if pods.ipv4.is_some() {
         nftables::network_policy::remove::<Ipv4Addr>()?;
     }
-    if pods.six.is_some() {
+    if pods.ipv6.is_some() {
         nftables::network_policy::remove::<Ipv6Addr>()?;
     }
+
     Ok(())
 }

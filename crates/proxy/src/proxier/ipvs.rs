@@ -1,8 +1,8 @@
-//! Services by the kernel's IPVS: what its table should hold, and what turns one table into another. Pure, but for [`Ipvs`],
-//! which does it by the messages of [`kernel`].
+//! The IPVS proxy mode: computes the desired virtual servers and applies the difference to the
+//! kernel.
 //!
-//! IPVS chooses pods; whose source is replaced and who is refused stays with the packet rules. A pod that leaves gets weight 0:
-//! it takes no new connections, and goes when the last one has ended.
+//! IPVS selects endpoints, while masquerading and rejection stay in nftables. A removed endpoint
+//! gets weight 0 and is deleted once its last connection closes. Upstream: `pkg/proxy/ipvs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -13,224 +13,280 @@ use futures::TryStreamExt as _;
 use rtnetlink::packet_route::address::AddressAttribute;
 use rtnetlink::{Handle, LinkDummy};
 
-use crate::linux::routes::{self, link, netlink};
-use crate::model::{Front, Model, Protocol, Target};
-use crate::proxier::nftables::Family;
+use crate::linux::routes::{self, connect_rtnetlink, link_index};
+use crate::model::{Frontend, Protocol, ServiceEndpoint, ServiceModel};
+use crate::proxier::nftables::IpFamily;
 
 mod netlink;
 
-/// The interface that has the Services' addresses. Tools know to pass over it by kube-proxy's name.
-pub(crate) const HOLDER: &str = "kube-ipvs0";
-/// All schedulers of the kernel.
+/// The dummy interface that holds Service IPs. It has kube-proxy's name, which other tools know to
+/// ignore.
+pub(crate) const DUMMY_INTERFACE: &str = "kube-ipvs0";
+
+/// The IPVS schedulers that Linux provides.
 pub(crate) const SCHEDULERS: [&str; 14] =
     ["rr", "wrr", "lc", "wlc", "fo", "ovf", "lblc", "lblcr", "dh", "sh", "mh", "sed", "nq", "twos"];
 const WEIGHT: u32 = 1;
-/// The kernel's switches, and how they have to stand.
-const SWITCHES: [(&str, &str); 5] = [
-    // So that the source of what IPVS sends can be replaced.
+
+/// The sysctls that IPVS mode requires.
+const SYSCTLS: [(&str, &str); 5] = [
+    // Needed to masquerade IPVS traffic.
     ("net/ipv4/vs/conntrack", "1"),
     ("net/ipv4/vs/expire_nodest_conn", "1"),
-    // A client leaves a pod that drains.
+    // Ends session affinity to a draining endpoint.
     ("net/ipv4/vs/expire_quiescent_template", "1"),
-    // Every node has these addresses, and none is to say so on the network.
+    // Every node has the Service IPs, so none may answer ARP for them.
     ("net/ipv4/conf/all/arp_ignore", "1"),
     ("net/ipv4/conf/all/arp_announce", "2"),
 ];
 
-/// Where clients come.
+/// The address of an IPVS virtual server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Server<A> {
+struct VirtualServer<A> {
     address: A,
     protocol: u8,
     port: u16,
 }
 
-/// What they find there.
+/// The configuration of a virtual server.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Service<A> {
+struct VirtualServerConfig<A> {
     scheduler: String,
-    /// How long a client keeps its pod; 0 where it does not.
+    /// The session affinity timeout in seconds, or 0 for none.
     persistence_s: u32,
-    /// By weight.
-    pods: BTreeMap<Target<A>, u32>,
+    /// The real servers and their weights.
+    real_servers: BTreeMap<ServiceEndpoint<A>, u32>,
 }
 
-type Table<A> = BTreeMap<Server<A>, Service<A>>;
+type IpvsTable<A> = BTreeMap<VirtualServer<A>, VirtualServerConfig<A>>;
 
-/// One message to the kernel.
+/// One IPVS netlink operation.
 #[derive(Debug, PartialEq, Eq)]
-enum Op<A> {
-    AddServer(Server<A>, Service<A>),
-    EditServer(Server<A>, Service<A>),
-    RemoveServer(Server<A>),
-    AddPod(Server<A>, Target<A>, u32),
-    EditPod(Server<A>, Target<A>, u32),
-    RemovePod(Server<A>, Target<A>),
+enum IpvsOp<A> {
+    AddServer(VirtualServer<A>, VirtualServerConfig<A>),
+    UpdateServer(VirtualServer<A>, VirtualServerConfig<A>),
+    RemoveServer(VirtualServer<A>),
+    AddRealServer(VirtualServer<A>, ServiceEndpoint<A>, u32),
+    UpdateRealServer(VirtualServer<A>, ServiceEndpoint<A>, u32),
+    RemoveRealServer(VirtualServer<A>, ServiceEndpoint<A>),
 }
 
-/// What `model` asks for on a machine with these addresses.
-fn table<A: Family>(model: &Model<A>, own: &BTreeSet<A>, scheduler: &str) -> Table<A> {
-    let mut table = Table::new();
-    for (front, backend) in &model.fronts {
-        let (addresses, protocol, port) = match front {
-            Front::Address(address, protocol, port) => (vec![*address], protocol, *port),
-            Front::NodePort(protocol, port) => (own.iter().copied().collect(), protocol, *port),
+/// Computes the virtual servers for `model` on a host with `local_ips`.
+fn desired_table<A: IpFamily>(
+    model: &ServiceModel<A>,
+    local_ips: &BTreeSet<A>,
+    scheduler: &str,
+) -> IpvsTable<A> {
+    let mut table = IpvsTable::new();
+    for (frontend, backend) in &model.frontends {
+        let (addresses, protocol, port) = match frontend {
+            Frontend::Address(address, protocol, port) => (vec![*address], protocol, *port),
+            Frontend::NodePort(protocol, port) => {
+                (local_ips.iter().copied().collect(), protocol, *port)
+            }
         };
-        let pods = backend.targets.iter().map(|target| (target.clone(), WEIGHT)).collect();
-        let (scheduler, persistence_s) = (scheduler.to_owned(), backend.affinity_s.unwrap_or(0));
-        let service = Service { scheduler, persistence_s, pods };
+
+        let pods = backend.endpoints.iter().map(|target| (target.clone(), WEIGHT)).collect();
+        let scheduler = scheduler.to_owned();
+        let persistence_s = backend.affinity_s.unwrap_or(0);
+        let service = VirtualServerConfig { scheduler, persistence_s, real_servers: pods };
+
         for address in addresses {
-            // The cluster's DNS leads to itself, on every node.
-            let itself = service.pods.contains_key(&Target { address, port });
-            if !itself && !address.into().is_loopback() {
-                let server = Server { address, protocol: protocol.number(), port };
+            // The cluster DNS address is its own endpoint on every node.
+            let is_own_endpoint =
+                service.real_servers.contains_key(&ServiceEndpoint { address, port });
+            if !is_own_endpoint && !address.into().is_loopback() {
+                let server = VirtualServer { address, protocol: protocol.number(), port };
                 table.insert(server, service.clone());
             }
         }
     }
+
     table
 }
 
-/// Leaves pods in the table that are gone from the model, without weight, for as long as they are `busy`. Not those of UDP:
-/// its clients may never pause.
-fn drain<A: Family>(old: &Table<A>, new: &mut Table<A>, busy: &BTreeSet<(Server<A>, Target<A>)>) {
+/// Keeps removed endpoints at weight 0 while they have connections. UDP endpoints are removed at
+/// once, because their clients may never pause.
+fn drain<A: IpFamily>(
+    old: &IpvsTable<A>,
+    new: &mut IpvsTable<A>,
+    busy: &BTreeSet<(VirtualServer<A>, ServiceEndpoint<A>)>,
+) {
     for (server, service) in new.iter_mut().filter(|(s, _)| s.protocol != Protocol::Udp.number()) {
-        for (pod, weight) in old.get(server).iter().flat_map(|old| &old.pods) {
+        for (pod, weight) in old.get(server).iter().flat_map(|old| &old.real_servers) {
             if *weight > 0 || busy.contains(&(*server, pod.clone())) {
-                service.pods.entry(pod.clone()).or_insert(0);
+                service.real_servers.entry(pod.clone()).or_insert(0);
             }
         }
     }
-    new.retain(|_, service| !service.pods.is_empty());
+
+    new.retain(|_, service| !service.real_servers.is_empty());
 }
 
-fn drains<A: Family>(service: &Service<A>) -> bool {
-    service.pods.values().any(|weight| *weight == 0)
+fn has_draining_endpoints<A: IpFamily>(service: &VirtualServerConfig<A>) -> bool {
+    service.real_servers.values().any(|weight| *weight == 0)
 }
 
-/// What turns `old` into `new`: one message for each entry that differs.
-fn diff<A: Family>(old: &Table<A>, new: &Table<A>) -> Vec<Op<A>> {
-    let gone = old.keys().filter(|server| !new.contains_key(*server));
-    let mut ops: Vec<Op<A>> = gone.map(|server| Op::RemoveServer(*server)).collect();
+/// Returns the operations that turn `old` into `new`.
+fn diff<A: IpFamily>(old: &IpvsTable<A>, new: &IpvsTable<A>) -> Vec<IpvsOp<A>> {
+    let removed = old.keys().filter(|server| !new.contains_key(*server));
+    let mut ops: Vec<IpvsOp<A>> = removed.map(|server| IpvsOp::RemoveServer(*server)).collect();
     for (server, service) in new {
         let before = old.get(server);
-        let same = |b: &Service<A>| {
+        let same = |b: &VirtualServerConfig<A>| {
             (&b.scheduler, b.persistence_s) == (&service.scheduler, service.persistence_s)
         };
+
         match before {
-            None => ops.push(Op::AddServer(*server, service.clone())),
-            Some(before) if !same(before) => ops.push(Op::EditServer(*server, service.clone())),
+            None => ops.push(IpvsOp::AddServer(*server, service.clone())),
+            Some(before) if !same(before) => {
+                ops.push(IpvsOp::UpdateServer(*server, service.clone()))
+            }
             Some(_) => {}
         }
-        let weight_before = |pod| before.and_then(|before| before.pods.get(pod));
-        for (pod, weight) in &service.pods {
+
+        let weight_before = |pod| before.and_then(|before| before.real_servers.get(pod));
+        for (pod, weight) in &service.real_servers {
             match weight_before(pod) {
-                None => ops.push(Op::AddPod(*server, pod.clone(), *weight)),
-                Some(w) if w != weight => ops.push(Op::EditPod(*server, pod.clone(), *weight)),
+                None => ops.push(IpvsOp::AddRealServer(*server, pod.clone(), *weight)),
+                Some(w) if w != weight => {
+                    ops.push(IpvsOp::UpdateRealServer(*server, pod.clone(), *weight))
+                }
                 Some(_) => {}
             }
         }
-        let gone = before.iter().flat_map(|before| before.pods.keys());
-        let gone = gone.filter(|pod| !service.pods.contains_key(*pod));
-        ops.extend(gone.map(|pod| Op::RemovePod(*server, pod.clone())));
+
+        let removed = before.iter().flat_map(|before| before.real_servers.keys());
+        let removed = removed.filter(|pod| !service.real_servers.contains_key(*pod));
+        ops.extend(removed.map(|pod| IpvsOp::RemoveRealServer(*server, pod.clone())));
     }
+
     ops
 }
 
-/// The kernel's table, as far as we know it.
-pub(crate) struct Ipvs<A> {
+/// Programs IPVS for one IP family.
+pub(crate) struct IpvsProxier<A> {
     scheduler: String,
-    /// None where it has to be read first.
-    known: Option<Table<A>>,
-    node: Handle,
-    holder: u32,
+    /// The kernel's table, or `None` if it must be read again.
+    current: Option<IpvsTable<A>>,
+    handle: Handle,
+    dummy_index: u32,
 }
 
-impl<A: Family> Ipvs<A> {
-    /// Takes over what the kernel has.
+impl<A: IpFamily> IpvsProxier<A> {
+    /// Sets the sysctls and creates the dummy interface, keeping existing virtual servers.
     pub(crate) async fn new(scheduler: &str, ctx: &Context) -> anyhow::Result<Self> {
-        netlink::family()?;
-        for (path, value) in SWITCHES {
-            routes::switch(path, value)?;
+        netlink::family_id()?;
+        for (path, value) in SYSCTLS {
+            routes::write_sysctl(path, value)?;
         }
-        let node = netlink(ctx)?;
-        if link(&node, HOLDER).await.is_none() {
-            let new = LinkDummy::new(HOLDER).build();
-            node.link().add(new).execute().await.with_context(|| format!("make {HOLDER}"))?;
+
+        let handle = connect_rtnetlink(ctx)?;
+        if link_index(&handle, DUMMY_INTERFACE).await.is_none() {
+            let new = LinkDummy::new(DUMMY_INTERFACE).build();
+            handle
+                .link()
+                .add(new)
+                .execute()
+                .await
+                .with_context(|| format!("create {DUMMY_INTERFACE}"))?;
         }
-        let holder = link(&node, HOLDER).await.with_context(|| format!("{HOLDER} is gone"))?;
-        Ok(Self { scheduler: scheduler.to_owned(), known: None, node, holder })
+
+        let dummy_index = link_index(&handle, DUMMY_INTERFACE)
+            .await
+            .with_context(|| format!("{DUMMY_INTERFACE} disappeared"))?;
+        Ok(Self { scheduler: scheduler.to_owned(), current: None, handle, dummy_index })
     }
 
-    /// Serves what `model` asks for and nothing else. `nodes` are addresses of nodes, which are theirs alone.
+    /// Syncs IPVS to `model`. The addresses in `nodes` are never bound to the dummy interface.
     ///
-    /// `rules` writes the packet rules, when old servers are gone and new ones not yet there: a server without its rules would
-    /// hear strangers, and its connections would break as soon as their source is replaced.
-    pub(crate) async fn set(
+    /// `rules` programs nftables after old virtual servers are removed and before new ones are
+    /// added. Otherwise a new server would accept disallowed clients, and its connections would
+    /// break once masquerading starts.
+    pub(crate) async fn sync(
         &mut self,
-        model: &Model<A>,
+        model: &ServiceModel<A>,
         nodes: &BTreeSet<A>,
         rules: impl Future<Output = anyhow::Result<()>>,
     ) -> anyhow::Result<()> {
-        let own = routes::own_addresses()?;
-        let old = match self.known.take() {
-            Some(known) => known,
-            None => netlink::read()?,
+        let local_ips = routes::local_addresses()?;
+        let old = match self.current.take() {
+            Some(current) => current,
+            None => netlink::list_table()?,
         };
-        let busy = netlink::busy(old.iter().filter(|(_, s)| drains(s)).map(|(server, _)| server))?;
-        let mut new = table(model, &own, &self.scheduler);
+
+        let busy = netlink::active_real_servers(
+            old.iter().filter(|(_, s)| has_draining_endpoints(s)).map(|(server, _)| server),
+        )?;
+        let mut new = desired_table(model, &local_ips, &self.scheduler);
         drain(&old, &mut new, &busy);
+
         let mut kept = new.clone();
         kept.retain(|server, _| old.contains_key(server));
         netlink::apply(&diff(&old, &kept))?;
         rules.await?;
         netlink::apply(&diff(&kept, &new))?;
-        self.known = Some(new);
-        let addresses = model.fronts.keys().filter_map(|front| match front {
-            Front::Address(address, ..) => Some(*address),
-            Front::NodePort(..) => None,
+        self.current = Some(new);
+
+        let addresses = model.frontends.keys().filter_map(|frontend| match frontend {
+            Frontend::Address(address, ..) => Some(*address),
+            Frontend::NodePort(..) => None,
         });
-        self.hold(addresses.filter(|a| !own.contains(a) && !nodes.contains(a)).collect()).await
+
+        self.sync_service_ips(
+            addresses.filter(|a| !local_ips.contains(a) && !nodes.contains(a)).collect(),
+        )
+        .await
     }
 
-    /// Whether there are pods that are to go when their last connection has ended.
-    pub(crate) fn drains(&self) -> bool {
-        self.known.iter().flat_map(BTreeMap::values).any(drains)
+    /// Returns whether any endpoint is still draining.
+    pub(crate) fn is_draining(&self) -> bool {
+        self.current.iter().flat_map(BTreeMap::values).any(has_draining_endpoints)
     }
 
-    /// Gives the interface exactly these addresses of their family.
-    async fn hold(&self, mut addresses: BTreeSet<A>) -> anyhow::Result<()> {
-        let mut held = self.node.address().get().set_link_index_filter(self.holder).execute();
-        while let Some(message) = held.try_next().await.context("list Services' addresses")? {
+    /// Makes `addresses` the dummy interface's only addresses of this family.
+    async fn sync_service_ips(&self, mut addresses: BTreeSet<A>) -> anyhow::Result<()> {
+        let mut existing =
+            self.handle.address().get().set_link_index_filter(self.dummy_index).execute();
+        while let Some(message) = existing.try_next().await.context("list Services' addresses")? {
             let address = message.attributes.iter().find_map(|attribute| match attribute {
-                AddressAttribute::Address(address) => A::of(*address),
+                AddressAttribute::Address(address) => A::from_ip(*address),
                 _ => None,
             });
+
             if address.is_some_and(|address| !addresses.remove(&address)) {
-                let gone = self.node.address().del(message).execute().await;
-                gone.context("let a Service's address go")?;
+                let removed = self.handle.address().del(message).execute().await;
+                removed.context("remove a Service IP")?;
             }
         }
+
         for address in addresses {
             let address = address.into();
             let new = self
-                .node
+                .handle
                 .address()
-                .add(self.holder, address, routes::whole(address))
+                .add(self.dummy_index, address, routes::host_prefix_len(address))
                 .execute()
                 .await;
-            new.with_context(|| format!("give {address} to {HOLDER}"))?;
+            new.with_context(|| format!("add {address} to {DUMMY_INTERFACE}"))?;
         }
+
         Ok(())
     }
 }
 
-/// Removes all of it, if there is any.
-pub(crate) async fn remove(node: &Handle) -> anyhow::Result<()> {
-    let Some(holder) = link(node, HOLDER).await else { return Ok(()) };
-    netlink::apply(&diff(&netlink::read::<Ipv4Addr>()?, &Table::new()))?;
-    netlink::apply(&diff(&netlink::read::<Ipv6Addr>()?, &Table::new()))?;
-    node.link().del(holder).execute().await.with_context(|| format!("remove {HOLDER}"))
+/// Removes the virtual servers and the dummy interface, if it exists.
+pub(crate) async fn remove(handle: &Handle) -> anyhow::Result<()> {
+    let Some(dummy_index) = link_index(handle, DUMMY_INTERFACE).await else { return Ok(()) };
+    netlink::apply(&diff(&netlink::list_table::<Ipv4Addr>()?, &IpvsTable::new()))?;
+    netlink::apply(&diff(&netlink::list_table::<Ipv6Addr>()?, &IpvsTable::new()))?;
+
+    handle
+        .link()
+        .del(dummy_index)
+        .execute()
+        .await
+        .with_context(|| format!("remove {DUMMY_INTERFACE}"))
 }
 
 #[cfg(test)]
@@ -241,47 +297,60 @@ mod tests {
     const CLUSTER: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 9);
     const NODE: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
 
-    fn pod(last: u8) -> Target {
-        Target { address: Ipv4Addr::new(10, 244, 0, last), port: 8080 }
+    fn pod(last: u8) -> ServiceEndpoint {
+        ServiceEndpoint { address: Ipv4Addr::new(10, 244, 0, last), port: 8080 }
     }
 
-    fn wanted(pods: &[u8], protocol: Protocol) -> Table<Ipv4Addr> {
+    fn wanted(pods: &[u8], protocol: Protocol) -> IpvsTable<Ipv4Addr> {
         let targets = pods.iter().copied().map(pod).collect();
-        let backend = Backend { targets, ..Backend::default() };
+        let backend = Backend { endpoints: targets, ..Backend::default() };
         let fronts = [
-            (Front::Address(CLUSTER, protocol, 80), backend.clone()),
-            (Front::NodePort(protocol, 30080), backend),
+            (Frontend::Address(CLUSTER, protocol, 80), backend.clone()),
+            (Frontend::NodePort(protocol, 30080), backend),
         ];
-        table(&Model { fronts: fronts.into(), ..Model::default() }, &[NODE].into(), "rr")
+
+        desired_table(
+            &ServiceModel { frontends: fronts.into(), ..ServiceModel::default() },
+            &[NODE].into(),
+            "rr",
+        )
     }
 
-    fn server(address: Ipv4Addr, port: u16) -> Server<Ipv4Addr> {
-        Server { address, protocol: 6, port }
+    fn server(address: Ipv4Addr, port: u16) -> VirtualServer<Ipv4Addr> {
+        VirtualServer { address, protocol: 6, port }
     }
 
     #[test]
-    fn one_entry_changed_is_one_message() {
-        let (old, new) = (wanted(&[5], Protocol::Tcp), wanted(&[5, 6], Protocol::Tcp));
+    fn diff_has_one_op_per_changed_entry() {
+        let old = wanted(&[5], Protocol::Tcp);
+        let new = wanted(&[5, 6], Protocol::Tcp);
         let [cluster, node] = [server(CLUSTER, 80), server(NODE, 30080)];
-        let added = [Op::AddPod(node, pod(6), 1), Op::AddPod(cluster, pod(6), 1)];
+        let added =
+            [IpvsOp::AddRealServer(node, pod(6), 1), IpvsOp::AddRealServer(cluster, pod(6), 1)];
+
         assert_eq!(diff(&old, &new), added);
         assert_eq!(diff(&new, &new), []);
-        assert_eq!(diff(&old, &Table::new()).len(), 2);
-        assert_eq!(diff(&Table::new(), &new).len(), 2 + 4);
+        assert_eq!(diff(&old, &IpvsTable::new()).len(), 2);
+        assert_eq!(diff(&IpvsTable::new(), &new).len(), 2 + 4);
     }
 
     #[test]
-    fn a_pod_that_leaves_keeps_its_connections_until_they_end() {
-        let (old, next) = (wanted(&[5, 6], Protocol::Tcp), wanted(&[6], Protocol::Tcp));
+    fn removed_endpoint_drains_until_connections_close() {
+        let old = wanted(&[5, 6], Protocol::Tcp);
+        let next = wanted(&[6], Protocol::Tcp);
         let cluster = server(CLUSTER, 80);
         let mut draining = next.clone();
         drain(&old, &mut draining, &BTreeSet::new());
-        assert!(diff(&old, &draining).contains(&Op::EditPod(cluster, pod(5), 0)));
+        assert!(diff(&old, &draining).contains(&IpvsOp::UpdateRealServer(cluster, pod(5), 0)));
         let mut later = next.clone();
         drain(&draining, &mut later, &[(cluster, pod(5))].into());
-        assert_eq!(diff(&draining, &later), [Op::RemovePod(server(NODE, 30080), pod(5))]);
-        // Back again, it gets its weight back.
-        assert!(diff(&draining, &old).contains(&Op::EditPod(cluster, pod(5), 1)));
+        assert_eq!(
+            diff(&draining, &later),
+            [IpvsOp::RemoveRealServer(server(NODE, 30080), pod(5))]
+        );
+
+        // A returning endpoint regains its weight.
+        assert!(diff(&draining, &old).contains(&IpvsOp::UpdateRealServer(cluster, pod(5), 1)));
 
         let mut datagrams = wanted(&[6], Protocol::Udp);
         drain(&wanted(&[5, 6], Protocol::Udp), &mut datagrams, &BTreeSet::new());

@@ -1,8 +1,11 @@
-//! The kernel's packet rules, through nftnl: one table, filled anew at the start and then changed, each time in one
-//! transaction.
+//! Programs Services into nftables through libnftnl. The table is rebuilt at startup and then
+//! updated incrementally, one transaction at a time.
 //!
-//! Those of NetworkPolicies have a table of their own, in [`policies`]. The only file that names nftnl, and the only one with `unsafe`: nftnl wraps neither maps nor `numgen`, `jhash` and
-//! `fib`, so those are built with its C functions. Every such call gets pointers that live until it returns.
+//! NetworkPolicies use a separate table. This is the only module with `unsafe` code: the `nftnl`
+//! crate wraps neither maps nor `numgen`, `jhash` and `fib`, so these use its C functions. Every
+//! pointer passed to them outlives the call.
+//!
+//! Upstream: `pkg/proxy/nftables`.
 #![allow(unsafe_code)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,8 +19,10 @@ use nftnl::{Batch, Chain, ChainType, Hook, MsgType, NlMsg, Policy, ProtoFamily, 
 use nftnl_sys as sys;
 
 use crate::linux::netlink;
-use crate::model::ruleset::{self, DRAWN_TARGETS_MAX, List, Lot, Op, Ruleset, Verdict};
-use crate::model::{Address, Cidr, Front, Protocol, Target};
+use crate::model::ruleset::{
+    self, EndpointSlot, FrontendSet, Ruleset, RulesetOp, STATIC_RULE_ENDPOINTS_MAX, Verdict,
+};
+use crate::model::{Address, Cidr, Frontend, Protocol, ServiceEndpoint};
 
 pub(crate) mod base_chains;
 pub(crate) mod expr;
@@ -25,103 +30,112 @@ pub mod network_policy;
 mod static_rules;
 mod syn_retry;
 
-use expr::{compare, immediate, look_up, mask, new_destination, random, remember, source};
+use expr::{compare, dnat, immediate, lookup, mask, random, source, update_dynset};
 
 const TABLE: &CStr = c"ironclad";
-const REFUSE: &CStr = c"refuse";
-/// The interface behind which Services are served by copying. What goes there keeps its source.
-pub(crate) const ROOM: &str = "ironclad.svc";
+const REJECT_CHAIN: &CStr = c"refuse";
 
-// Registers of four bytes; see nftables' `enum nft_registers`.
+/// The veth interface that leads to the userspace proxy. Traffic through it is not masqueraded.
+pub(crate) const USERSPACE_VETH: &str = "ironclad.svc";
+
+// 32-bit registers, from nftables' `enum nft_registers`.
 pub(crate) const R0: u32 = 8;
 pub(crate) const R1: u32 = 9;
 pub(crate) const VERDICT: u32 = 0;
 const JUMP: i32 = -3;
 
-/// A type of keys or values: the number that tools print it by, and its length in the kernel.
+/// An nftables data type: the ID that `nft` displays it by, and its length in bytes.
 #[derive(Debug, Clone, Copy)]
-pub struct Type(u32, u32);
+pub struct DataType(u32, u32);
 
-/// Any number. Tools know how long a packet's mark is; "integer" has no length of its own, and `nft list` ends at it.
-const NUMBER: Type = Type(19, 4);
-const ADDRESS: Type = Type(7, 4);
-/// What differs between rules for IPv4 and IPv6.
-pub trait Family: Address {
-    /// Whose table it is.
+/// A 32-bit number. Uses the `mark` type, because `integer` has no fixed length and breaks `nft
+/// list`.
+const NUMBER: DataType = DataType(19, 4);
+const ADDRESS: DataType = DataType(7, 4);
+
+/// The nftables and conntrack constants of an IP family.
+pub trait IpFamily: Address {
+    /// The nftables table family.
     #[doc(hidden)]
     const PROTOCOL: ProtoFamily;
-    /// The type of addresses.
+
+    /// The data type of an address.
     #[doc(hidden)]
-    const TYPE: Type;
-    /// Where a packet has its source; its destination follows.
+    const TYPE: DataType;
+
+    /// Offset of the source address in the IP header. The destination follows it.
     #[doc(hidden)]
     const SOURCE: u32;
-    /// How ICMP says that nobody listens at a port.
+
+    /// The ICMP code for "port unreachable".
     #[doc(hidden)]
     const PORT_UNREACHABLE: u32;
-    /// The attribute of a flow's source; that of its destination follows.
+
+    /// The conntrack tuple attribute of the source address. The destination's is the next number.
     #[doc(hidden)]
     const TUPLE: u16;
-    /// Addresses that a machine has for itself alone.
+
+    /// The loopback CIDR.
     #[doc(hidden)]
     const LOOPBACK: Cidr<Self>;
 
-    /// Reads an address as it is in a packet.
+    /// Parses an address in network byte order.
     #[doc(hidden)]
-    fn read(bytes: &[u8]) -> Option<Self>;
+    fn from_bytes(bytes: &[u8]) -> Option<Self>;
 }
 
-impl Family for Ipv4Addr {
+impl IpFamily for Ipv4Addr {
     const PROTOCOL: ProtoFamily = ProtoFamily::Ipv4;
-    const TYPE: Type = ADDRESS;
+    const TYPE: DataType = ADDRESS;
     const SOURCE: u32 = 12;
     const PORT_UNREACHABLE: u32 = 3;
     const TUPLE: u16 = 1;
     const LOOPBACK: Cidr = Cidr { base: Ipv4Addr::LOCALHOST, prefix: 8 };
 
-    fn read(bytes: &[u8]) -> Option<Self> {
+    fn from_bytes(bytes: &[u8]) -> Option<Self> {
         <[u8; 4]>::try_from(bytes).ok().map(Self::from)
     }
 }
 
-impl Family for Ipv6Addr {
+impl IpFamily for Ipv6Addr {
     const PROTOCOL: ProtoFamily = ProtoFamily::Ipv6;
-    const TYPE: Type = Type(8, 16);
+    const TYPE: DataType = DataType(8, 16);
     const SOURCE: u32 = 8;
     const PORT_UNREACHABLE: u32 = 4;
     const TUPLE: u16 = 3;
     const LOOPBACK: Cidr<Self> = Cidr { base: Ipv6Addr::LOCALHOST, prefix: 128 };
 
-    fn read(bytes: &[u8]) -> Option<Self> {
+    fn from_bytes(bytes: &[u8]) -> Option<Self> {
         <[u8; 16]>::try_from(bytes).ok().map(Self::from)
     }
 }
 
-/// Types in one key are numbered by six bits each, and fill whole registers.
-fn joined(types: &[Type]) -> Type {
-    types.iter().fold(Type(0, 0), |all, next| Type(all.0 << 6 | next.0, all.1 + next.1))
+/// Builds a concatenated type. Each part takes six bits of the ID and whole registers.
+fn concat_types(types: &[DataType]) -> DataType {
+    types.iter().fold(DataType(0, 0), |all, next| DataType(all.0 << 6 | next.0, all.1 + next.1))
 }
 
-/// The register behind an address in the first ones.
-fn after<A: Family>() -> u32 {
+/// Returns the first register after an address loaded at `R0`.
+fn register_after_address<A: IpFamily>() -> u32 {
     R0 + A::TYPE.1 / 4
 }
 
-const PORT: Type = Type(13, 4);
-const PROTOCOL: Type = Type(12, 4);
-/// Any byte; see [`NUMBER`].
-const BYTE: Type = PROTOCOL;
-pub(crate) const VERDICTS: Type = Type(0xffff_ff00, 16);
+const PORT: DataType = DataType(13, 4);
+const PROTOCOL: DataType = DataType(12, 4);
+
+/// A single byte. Borrows a fixed-length type, as `NUMBER` does.
+const BYTE: DataType = PROTOCOL;
+pub(crate) const VERDICTS: DataType = DataType(0xffff_ff00, 16);
 
 /// Flags of a set.
 const MAP: u32 = 8;
 const TIMEOUT: u32 = 16;
 const DYNAMIC: u32 = 32;
 
-/// Clients remembered in one set; more are sent to pods as well, but not remembered.
+/// Capacity of a session affinity set. Further clients are served without affinity.
 const CLIENTS_MAX: u32 = 65_536;
 
-/// An expression by the name the kernel has for it and its attributes.
+/// An nftables expression, as its kernel name and attributes.
 pub(crate) struct Expr {
     name: &'static CStr,
     numbers: Vec<(u32, u32)>,
@@ -139,28 +153,31 @@ impl Expression for Expr {
             for (attribute, number) in &self.numbers {
                 sys::nftnl_expr_set_u32(expr.as_ptr(), attr(*attribute), *number);
             }
+
             for (attribute, bytes) in &self.bytes {
                 let length = u32::try_from(bytes.len()).unwrap_or(0);
                 let data = bytes.as_ptr().cast::<c_void>();
                 sys::nftnl_expr_set(expr.as_ptr(), attr(*attribute), data, length);
             }
+
             if let Some((attribute, text)) = &self.text {
                 sys::nftnl_expr_set_str(expr.as_ptr(), attr(*attribute), text.as_ptr());
             }
             if let Some((attribute, number)) = self.wide {
                 sys::nftnl_expr_set_u64(expr.as_ptr(), attr(attribute), number);
             }
+
             expr
         }
     }
 }
 
 fn attr(number: u32) -> u16 {
-    // nftnl numbers attributes from 0 to a dozen.
+    // libnftnl has only about a dozen attributes per expression.
     u16::try_from(number).unwrap_or(u16::MAX)
 }
 
-/// What is found under a key.
+/// The value of a set element.
 #[derive(Clone)]
 pub(crate) enum Value {
     None,
@@ -174,132 +191,157 @@ pub(crate) struct Set {
     family: ProtoFamily,
     table: &'static CStr,
     name: CString,
-    /// Stands for the name where the kernel has yet to give one.
+    /// Identifies the set within the transaction that creates it.
     id: u32,
     flags: u32,
-    key: Type,
-    value: Option<Type>,
+    key: DataType,
+    value: Option<DataType>,
     timeout_s: u32,
 }
 
-/// Which map has the targets of a front.
+/// Identifies the map that holds a frontend's endpoints.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Targets {
-    /// That of all fronts with so many.
-    Among(u32),
-    /// One of the [`SHARES`] for fronts with more.
-    Share(u32),
+enum EndpointMap {
+    /// The map shared by all frontends with this many endpoints.
+    ByCount(u32),
+    /// One of the `ENDPOINT_MAP_SHARDS` maps for frontends with more endpoints.
+    Shard(u32),
 }
 
-/// What a set holds: a key, and in a map what is found under it.
+/// A set element: its key and, in a map, its value.
 type Element = (Vec<u8>, Value);
 
-/// What a message does with a set.
-pub(crate) enum Part<'a> {
-    New,
-    Remove,
-    Put(&'a [Element]),
-    Take(&'a [Element]),
+/// An operation on a set.
+pub(crate) enum SetOp<'a> {
+    Create,
+    Delete,
+    AddElements(&'a [Element]),
+    DeleteElements(&'a [Element]),
 }
 
-pub(crate) struct SetMessage<'a>(&'a Set, Part<'a>);
+pub(crate) struct SetMessage<'a>(&'a Set, SetOp<'a>);
 
 impl Set {
-    pub(crate) fn fixed<A: Family>(name: &CStr, id: u32, key: Type, value: Option<Type>) -> Self {
+    pub(crate) fn named<A: IpFamily>(
+        name: &CStr,
+        id: u32,
+        key: DataType,
+        value: Option<DataType>,
+    ) -> Self {
         let flags = if value.is_some() { MAP } else { 0 };
-        let (family, name) = (A::PROTOCOL, name.to_owned());
+        let family = A::PROTOCOL;
+        let name = name.to_owned();
         Self { family, table: TABLE, name, id, flags, key, value, timeout_s: 0 }
     }
 
-    /// Where fronts are looked up: addresses or the node's ports, those that are served or those that are not.
-    fn fronts<A: Family>(addresses: bool, served: bool) -> Self {
+    /// Returns the verdict map for Service IPs or node ports, with or without endpoints.
+    fn verdict_map<A: IpFamily>(addresses: bool, served: bool) -> Self {
         let (name, id) = match (addresses, served) {
             (true, true) => (c"services", 1),
             (false, true) => (c"node-ports", 2),
             (true, false) => (c"unserved", 3),
             (false, false) => (c"unserved-ports", 4),
         };
+
         let key = [A::TYPE, PROTOCOL, PORT];
-        let key = joined(if addresses { &key } else { &key[1..] });
-        Self::fixed::<A>(name, id, key, Some(VERDICTS))
+        let key = concat_types(if addresses { &key } else { &key[1..] });
+        Self::named::<A>(name, id, key, Some(VERDICTS))
     }
 
-    fn of<A: Family>(front: &Front<A>, verdict: &Verdict) -> Self {
+    fn for_verdict<A: IpFamily>(frontend: &Frontend<A>, verdict: &Verdict) -> Self {
         let served = matches!(verdict, Verdict::Chain(_));
-        Self::fronts::<A>(matches!(front, Front::Address(..)), served)
+        Self::verdict_map::<A>(matches!(frontend, Frontend::Address(..)), served)
     }
 
-    /// Each byte beside itself. The kernel cannot compare two parts of a packet, but it can look them up together.
-    fn twins<A: Family>() -> Self {
-        Self::fixed::<A>(c"twins", 5, joined(&[BYTE, BYTE]), None)
+    /// The set of all pairs of equal bytes, for hairpin detection. nftables cannot compare two
+    /// packet fields, but it can look up their concatenation.
+    fn hairpin_bytes<A: IpFamily>() -> Self {
+        Self::named::<A>(c"twins", 5, concat_types(&[BYTE, BYTE]), None)
     }
 
-    fn neighbours<A: Family>() -> Self {
-        Self::fixed::<A>(c"neighbours", 15, A::TYPE, None)
+    fn neighbor_nodes<A: IpFamily>() -> Self {
+        Self::named::<A>(c"neighbours", 15, A::TYPE, None)
     }
 
-    fn clients<A: Family>(name: &str, timeout_s: u32, id: u32) -> anyhow::Result<Self> {
+    fn affinity_clients<A: IpFamily>(name: &str, timeout_s: u32, id: u32) -> anyhow::Result<Self> {
         let name = CString::new(name).context("name of a set")?;
         let flags = TIMEOUT | DYNAMIC;
-        Ok(Self { flags, timeout_s, ..Self::fixed::<A>(&name, id, A::TYPE, None) })
+        Ok(Self { flags, timeout_s, ..Self::named::<A>(&name, id, A::TYPE, None) })
     }
 
-    fn list<A: Family>(list: List) -> Self {
-        let name = match list {
-            List::Marked => c"marked",
-            List::MarkedOutsiders => c"marked-outsiders",
-            List::Drawn => c"drawn",
-            List::InsidersOnly => c"insiders-only",
-            List::IfOwn => c"if-own",
+    fn frontend_set<A: IpFamily>(frontend_set: FrontendSet) -> Self {
+        let name = match frontend_set {
+            FrontendSet::MasqueradeAll => c"marked",
+            FrontendSet::MasqueradeExternal => c"marked-outsiders",
+            FrontendSet::RandomEndpoint => c"drawn",
+            FrontendSet::InternalOnly => c"insiders-only",
+            FrontendSet::HostPort => c"if-own",
         };
-        Self::fixed::<A>(name, 6 + list as u32, joined(&[A::TYPE, PROTOCOL, PORT]), None)
+
+        Self::named::<A>(
+            name,
+            6 + frontend_set as u32,
+            concat_types(&[A::TYPE, PROTOCOL, PORT]),
+            None,
+        )
     }
 
-    /// From what was drawn at a front to a target.
-    fn targets<A: Family>(of: Targets) -> Self {
-        let key = joined(&[A::TYPE, PROTOCOL, PORT, NUMBER]);
-        let (name, id) = match of {
-            Targets::Among(count) => (format!("one-of-{count}"), 16 + SHARES + count),
-            Targets::Share(share) => (format!("one-of-many-{share}"), 16 + share),
+    /// Returns a map from (frontend, random slot) to endpoint.
+    fn endpoint_map<A: IpFamily>(map: EndpointMap) -> Self {
+        let key = concat_types(&[A::TYPE, PROTOCOL, PORT, NUMBER]);
+        let (name, id) = match map {
+            EndpointMap::ByCount(count) => {
+                (format!("one-of-{count}"), 16 + ENDPOINT_MAP_SHARDS + count)
+            }
+            EndpointMap::Shard(shard) => (format!("one-of-many-{shard}"), 16 + shard),
         };
+
         let name = CString::new(name).unwrap_or_default();
-        Self::fixed::<A>(&name, id, key, Some(joined(&[A::TYPE, PORT])))
+        Self::named::<A>(&name, id, key, Some(concat_types(&[A::TYPE, PORT])))
     }
 
-    fn raw(&self, part: &Part<'_>) -> *mut sys::nftnl_set {
+    fn raw(&self, part: &SetOp<'_>) -> *mut sys::nftnl_set {
         // SAFETY: all names end in NUL and are copied.
         unsafe {
             let set = sys::nftnl_set_alloc();
             assert!(!set.is_null(), "out of memory");
+
             let number = |attribute: u32, value: u32| {
                 sys::nftnl_set_set_u32(set, attr(attribute), value);
             };
             sys::nftnl_set_set_str(set, attr(sys::NFTNL_SET_TABLE), self.table.as_ptr());
             sys::nftnl_set_set_str(set, attr(sys::NFTNL_SET_NAME), self.name.as_ptr());
             number(sys::NFTNL_SET_FAMILY, self.family as u32);
-            if matches!(part, Part::Remove) {
+
+            if matches!(part, SetOp::Delete) {
                 return set;
             }
+
             number(sys::NFTNL_SET_ID, self.id);
             number(sys::NFTNL_SET_FLAGS, self.flags);
             number(sys::NFTNL_SET_KEY_TYPE, self.key.0);
             number(sys::NFTNL_SET_KEY_LEN, self.key.1);
+
             if let Some(value) = self.value {
                 number(sys::NFTNL_SET_DATA_TYPE, value.0);
                 number(sys::NFTNL_SET_DATA_LEN, value.1);
             }
+
             if self.timeout_s > 0 {
                 number(sys::NFTNL_SET_DESC_SIZE, CLIENTS_MAX);
                 let timeout_ms = u64::from(self.timeout_s) * 1000;
                 sys::nftnl_set_set_u64(set, attr(sys::NFTNL_SET_TIMEOUT), timeout_ms);
             }
-            if let Part::Put(elements) | Part::Take(elements) = part {
+
+            if let SetOp::AddElements(elements) | SetOp::DeleteElements(elements) = part {
                 for (key, value) in *elements {
-                    // What is taken out is known by its key alone.
-                    let value = if matches!(part, Part::Put(_)) { value } else { &Value::None };
+                    // Deletion needs only the key.
+                    let value =
+                        if matches!(part, SetOp::AddElements(_)) { value } else { &Value::None };
                     sys::nftnl_set_elem_add(set, raw_element(key, value));
                 }
             }
+
             set
         }
     }
@@ -310,12 +352,14 @@ fn raw_element(key: &[u8], value: &Value) -> *mut sys::nftnl_set_elem {
     unsafe {
         let element = sys::nftnl_set_elem_alloc();
         assert!(!element.is_null(), "out of memory");
+
         let bytes = |attribute: u32, bytes: &[u8]| {
             let length = u32::try_from(bytes.len()).unwrap_or(0);
             let data = bytes.as_ptr().cast::<c_void>();
             sys::nftnl_set_elem_set(element, attr(attribute), data, length);
         };
         bytes(sys::NFTNL_SET_ELEM_KEY, key);
+
         match value {
             Value::None => {}
             Value::Bytes(value) => bytes(sys::NFTNL_SET_ELEM_DATA, value),
@@ -326,6 +370,7 @@ fn raw_element(key: &[u8], value: &Value) -> *mut sys::nftnl_set_elem {
                 sys::nftnl_set_elem_set_str(element, name, chain.as_ptr());
             }
         }
+
         element
     }
 }
@@ -336,39 +381,45 @@ unsafe impl NlMsg for SetMessage<'_> {
     unsafe fn write(&self, buffer: *mut c_void, sequence: u32, _: MsgType) {
         let Self(set, part) = self;
         let (kind, flags) = match part {
-            Part::New => (9, libc::NLM_F_CREATE),
-            Part::Remove => (11, 0),
-            Part::Put(_) => (12, libc::NLM_F_CREATE),
-            Part::Take(_) => (14, 0),
+            SetOp::Create => (9, libc::NLM_F_CREATE),
+            SetOp::Delete => (11, 0),
+            SetOp::AddElements(_) => (12, libc::NLM_F_CREATE),
+            SetOp::DeleteElements(_) => (14, 0),
         };
+
         let flags = u16::try_from(flags | libc::NLM_F_ACK).unwrap_or(0);
         let raw = set.raw(part);
+
         // SAFETY: the buffer is the batch's, of the maximum size of a message; the set lives until it is freed here.
         unsafe {
             let family = set.family as u16;
             let header = sys::nftnl_nlmsg_build_hdr(buffer.cast(), kind, family, flags, sequence);
-            if matches!(part, Part::New | Part::Remove) {
+            if matches!(part, SetOp::Create | SetOp::Delete) {
                 sys::nftnl_set_nlmsg_build_payload(header, raw);
             } else {
                 sys::nftnl_set_elems_nlmsg_build_payload(header, raw);
             }
+
             sys::nftnl_set_free(raw);
         }
     }
 }
 
-/// Maps that share the targets of fronts with rules of their own. For each new element the kernel goes through all rules that use its
-/// map, and it looks for each map among all others: neither one for all will do, nor one for each.
-const SHARES: u32 = 16;
-/// What one expression loads at most.
+/// Number of endpoint maps for frontends with their own rules. Adding an element revalidates every
+/// rule that uses the map, and finding a map is linear, so neither one map nor one per frontend
+/// scales.
+const ENDPOINT_MAP_SHARDS: u32 = 16;
+
+/// Maximum bytes that one expression can load.
 const REGISTERS_BYTES: usize = 16;
-/// Elements of one message: what a page of the batch holds with room to spare.
+
+/// Set elements per netlink message, well within one batch page.
 const ELEMENTS_PER_MESSAGE: usize = 200;
 
-/// Puts elements into a set, or takes them out.
-pub(crate) fn change(batch: &mut Batch, set: &Set, put: bool, elements: &[Element]) {
-    for some in elements.chunks(ELEMENTS_PER_MESSAGE) {
-        let part = if put { Part::Put(some) } else { Part::Take(some) };
+/// Adds elements to a set if `put` is set, and otherwise deletes them.
+pub(crate) fn update_elements(batch: &mut Batch, set: &Set, put: bool, elements: &[Element]) {
+    for chunk in elements.chunks(ELEMENTS_PER_MESSAGE) {
+        let part = if put { SetOp::AddElements(chunk) } else { SetOp::DeleteElements(chunk) };
         batch.add(&SetMessage(set, part), MsgType::Add);
     }
 }
@@ -385,103 +436,124 @@ pub(crate) fn add_rule(
     batch.add(&rule, MsgType::Add);
 }
 
-/// A key as the map has it: each part fills whole registers.
-fn key<A: Family>(front: &Front<A>) -> Vec<u8> {
+/// Encodes a frontend as a map key, with each field padded to whole registers.
+fn frontend_key<A: IpFamily>(frontend: &Frontend<A>) -> Vec<u8> {
     let part = |protocol: Protocol, port: u16| {
         let [high, low] = port.to_be_bytes();
         [protocol.number(), 0, 0, 0, high, low, 0, 0]
     };
-    match front {
-        Front::Address(address, protocol, port) => {
+
+    match frontend {
+        Frontend::Address(address, protocol, port) => {
             [&address.bytes()[..], &part(*protocol, *port)].concat()
         }
-        Front::NodePort(protocol, port) => part(*protocol, *port).to_vec(),
+        Frontend::NodePort(protocol, port) => part(*protocol, *port).to_vec(),
     }
 }
 
-/// The same with an address for all: ports of nodes have none.
-fn whole_key<A: Family>(front: &Front<A>) -> Vec<u8> {
-    let address = if let Front::NodePort(..) = front { A::TYPE.1 as usize } else { 0 };
-    [vec![0; address], key(front)].concat()
+/// Encodes a frontend as a key with an address, which is zero for node ports.
+fn full_frontend_key<A: IpFamily>(frontend: &Frontend<A>) -> Vec<u8> {
+    let address = if let Frontend::NodePort(..) = frontend { A::TYPE.1 as usize } else { 0 };
+    [vec![0; address], frontend_key(frontend)].concat()
 }
 
-/// In which of the maps of targets a front has its own.
-fn share<A: Family>(front: &Front<A>) -> Targets {
-    Targets::Share(whole_key(front).into_iter().map(u32::from).sum::<u32>() % SHARES)
+/// Returns the endpoint map shard of a frontend.
+fn endpoint_shard<A: IpFamily>(frontend: &Frontend<A>) -> EndpointMap {
+    EndpointMap::Shard(
+        full_frontend_key(frontend).into_iter().map(u32::from).sum::<u32>() % ENDPOINT_MAP_SHARDS,
+    )
 }
 
-/// One transaction in the making.
-struct Writer<'a> {
+/// Builds one nftables transaction.
+struct Transaction<'a> {
     batch: &'a mut Batch,
     table: &'a Table,
-    /// Ids of sets made in this transaction.
+    /// The last set ID allocated in this transaction.
     next_id: u32,
 }
 
-/// The cluster's addresses in one family.
+/// The cluster's CIDRs in one IP family.
 #[derive(Debug, Clone, Copy)]
-pub struct Networks<A = Ipv4Addr> {
-    /// Of pods.
+pub struct ClusterCidrs<A = Ipv4Addr> {
+    /// The pod CIDR.
     pub pods: Cidr<A>,
-    /// Of Services.
+    /// The Service CIDR.
     pub services: Cidr<A>,
 }
 
-/// Replaces all our rules by `rules`, in one transaction.
+/// Replaces the table's contents with `rules` in one transaction.
 ///
 /// # Errors
-/// When the kernel refuses, with the errno it gave.
-pub fn rebuild<A: Family>(rules: &Ruleset<A>, networks: Networks<A>) -> anyhow::Result<()> {
-    base_chains::replace::<A>(TABLE, |batch, table| {
-        fill(Writer::new(batch, table), rules, networks)
+/// Fails with the errno if the kernel rejects the transaction.
+pub fn rebuild<A: IpFamily>(rules: &Ruleset<A>, networks: ClusterCidrs<A>) -> anyhow::Result<()> {
+    base_chains::replace_table::<A>(TABLE, |batch, table| {
+        fill(Transaction::new(batch, table), rules, networks)
     })
 }
 
-fn fill<A: Family>(
-    mut writer: Writer,
+fn fill<A: IpFamily>(
+    mut writer: Transaction,
     rules: &Ruleset<A>,
-    networks: Networks<A>,
+    networks: ClusterCidrs<A>,
 ) -> anyhow::Result<()> {
     let both = [true, false];
-    let fronts = both.iter().flat_map(|addresses| both.map(|s| Set::fronts::<A>(*addresses, s)));
-    let lists = [List::Marked, List::MarkedOutsiders, List::Drawn, List::InsidersOnly, List::IfOwn]
-        .map(Set::list::<A>);
-    let targets =
-        (1..=DRAWN_TARGETS_MAX).map(Targets::Among).chain((0..SHARES).map(Targets::Share));
-    let others = [Set::twins::<A>(), Set::neighbours::<A>()];
-    for set in fronts.chain(lists).chain(others).chain(targets.map(Set::targets::<A>)) {
-        writer.set(&set, Part::New);
+    let verdict_maps =
+        both.iter().flat_map(|addresses| both.map(|s| Set::verdict_map::<A>(*addresses, s)));
+
+    let lists = [
+        FrontendSet::MasqueradeAll,
+        FrontendSet::MasqueradeExternal,
+        FrontendSet::RandomEndpoint,
+        FrontendSet::InternalOnly,
+        FrontendSet::HostPort,
+    ]
+    .map(Set::frontend_set::<A>);
+
+    let targets = (1..=STATIC_RULE_ENDPOINTS_MAX)
+        .map(EndpointMap::ByCount)
+        .chain((0..ENDPOINT_MAP_SHARDS).map(EndpointMap::Shard));
+    let others = [Set::hairpin_bytes::<A>(), Set::neighbor_nodes::<A>()];
+
+    for set in verdict_maps.chain(lists).chain(others).chain(targets.map(Set::endpoint_map::<A>)) {
+        writer.set(&set, SetOp::Create);
     }
-    static_rules::add(writer.batch, writer.table, networks);
+
+    static_rules::add_static_rules(writer.batch, writer.table, networks);
     ruleset::diff(&Ruleset::default(), rules).iter().try_for_each(|op| writer.write(op))
 }
 
-/// Changes our rules, in one transaction.
+/// Applies changes in one transaction.
 ///
 /// # Errors
-/// When the kernel refuses, with the errno it gave; nothing is changed then.
-pub fn apply<A: Family>(ops: &[Op<A>]) -> anyhow::Result<()> {
+/// Fails with the errno if the kernel rejects the transaction, in which case nothing changes.
+pub fn apply<A: IpFamily>(ops: &[RulesetOp<A>]) -> anyhow::Result<()> {
     if ops.is_empty() {
         return Ok(());
     }
+
     let table = Table::new(TABLE, A::PROTOCOL);
     let mut batch = Batch::new();
-    let mut writer = Writer::new(&mut batch, &table);
+    let mut writer = Transaction::new(&mut batch, &table);
     ops.iter().try_for_each(|op| writer.write(op))?;
-    send(&batch.finalize())
+
+    commit_batch(&batch.finalize())
 }
 
-/// Changes the addresses of nodes towards which pods keep their own. After [`rebuild`] there are none.
-pub(crate) fn neighbours<A: Family>(old: &BTreeSet<A>, new: &BTreeSet<A>) -> anyhow::Result<()> {
+/// Updates the set of node addresses to which pod traffic is not masqueraded. `rebuild` empties it.
+pub(crate) fn update_neighbors<A: IpFamily>(
+    old: &BTreeSet<A>,
+    new: &BTreeSet<A>,
+) -> anyhow::Result<()> {
     let mut batch = Batch::new();
     for (put, nodes) in [(false, old.difference(new)), (true, new.difference(old))] {
         let elements: Vec<Element> = nodes.map(|node| (node.bytes(), Value::None)).collect();
-        change(&mut batch, &Set::neighbours::<A>(), put, &elements);
+        update_elements(&mut batch, &Set::neighbor_nodes::<A>(), put, &elements);
     }
-    send(&batch.finalize())
+
+    commit_batch(&batch.finalize())
 }
 
-impl<'a> Writer<'a> {
+impl<'a> Transaction<'a> {
     fn new(batch: &'a mut Batch, table: &'a Table) -> Self {
         Self { batch, table, next_id: 100 }
     }
@@ -491,175 +563,198 @@ impl<'a> Writer<'a> {
         self.next_id
     }
 
-    fn set(&mut self, set: &Set, part: Part<'_>) {
+    fn set(&mut self, set: &Set, part: SetOp<'_>) {
         self.batch.add(&SetMessage(set, part), MsgType::Add);
     }
 
-    fn write<A: Family>(&mut self, op: &Op<A>) -> anyhow::Result<()> {
+    fn write<A: IpFamily>(&mut self, op: &RulesetOp<A>) -> anyhow::Result<()> {
         let named = |name: &str| CString::new(name).context("name of a chain");
         match op {
-            Op::AddSet(name, timeout_s) => {
-                let set = Set::clients::<A>(name, *timeout_s, self.id())?;
-                self.set(&set, Part::New);
+            RulesetOp::AddSet(name, timeout_s) => {
+                let set = Set::affinity_clients::<A>(name, *timeout_s, self.id())?;
+                self.set(&set, SetOp::Create);
             }
-            Op::RemoveSet(name) => self.set(&Set::clients::<A>(name, 0, 0)?, Part::Remove),
-            Op::AddChain(name) => {
+            RulesetOp::RemoveSet(name) => {
+                self.set(&Set::affinity_clients::<A>(name, 0, 0)?, SetOp::Delete)
+            }
+            RulesetOp::AddChain(name) => {
                 self.batch.add(&Chain::new(named(name)?.as_c_str(), self.table), MsgType::Add);
             }
-            Op::RemoveChain(name) => {
+            RulesetOp::RemoveChain(name) => {
                 self.batch.add(&Chain::new(named(name)?.as_c_str(), self.table), MsgType::Del);
             }
-            Op::Empty(name) => {
-                // Deleting a rule without saying which means all of the chain.
+            RulesetOp::FlushChain(name) => {
+                // Deleting a rule without a handle flushes the chain.
                 let chain = Chain::new(named(name)?.as_c_str(), self.table);
                 self.batch.add(&Rule::new(&chain), MsgType::Del);
             }
-            Op::Fill(name, steps) => {
+            RulesetOp::FillChain(name, steps) => {
                 let chain = Chain::new(named(name)?.as_c_str(), self.table);
                 for step in steps {
-                    self.step(&chain, step)?;
+                    self.add_service_rule(&chain, step)?;
                 }
             }
-            Op::AddVerdict(front, verdict) => {
+            RulesetOp::AddVerdict(frontend, verdict) => {
                 let chain = match verdict {
                     Verdict::Chain(name) => named(name)?,
-                    Verdict::Refuse => REFUSE.to_owned(),
+                    Verdict::Reject => REJECT_CHAIN.to_owned(),
                 };
-                let element = [(key(front), Value::Jump(chain))];
-                self.set(&Set::of(front, verdict), Part::Put(&element));
+
+                let element = [(frontend_key(frontend), Value::Jump(chain))];
+                self.set(&Set::for_verdict(frontend, verdict), SetOp::AddElements(&element));
             }
-            Op::RemoveVerdict(front, verdict) => {
-                let element = [(key(front), Value::None)];
-                self.set(&Set::of(front, verdict), Part::Take(&element));
+            RulesetOp::RemoveVerdict(frontend, verdict) => {
+                let element = [(frontend_key(frontend), Value::None)];
+                self.set(&Set::for_verdict(frontend, verdict), SetOp::DeleteElements(&element));
             }
-            Op::List(all) | Op::Unlist(all) => {
-                for some in all.chunk_by(|a, b| a.0 == b.0) {
-                    let elements: Vec<_> =
-                        some.iter().map(|(_, front)| (whole_key(front), Value::None)).collect();
-                    change(
+            RulesetOp::AddToSets(all) | RulesetOp::RemoveFromSets(all) => {
+                for chunk in all.chunk_by(|a, b| a.0 == b.0) {
+                    let elements: Vec<_> = chunk
+                        .iter()
+                        .map(|(_, frontend)| (full_frontend_key(frontend), Value::None))
+                        .collect();
+
+                    update_elements(
                         self.batch,
-                        &Set::list::<A>(some[0].0),
-                        matches!(op, Op::List(_)),
+                        &Set::frontend_set::<A>(chunk[0].0),
+                        matches!(op, RulesetOp::AddToSets(_)),
                         &elements,
                     );
                 }
             }
-            Op::AddTargets(targets) => self.targets(targets, true),
-            Op::RemoveTargets(targets) => self.targets(targets, false),
+            RulesetOp::AddEndpoints(targets) => self.update_endpoints(targets, true),
+            RulesetOp::RemoveEndpoints(targets) => self.update_endpoints(targets, false),
         }
+
         Ok(())
     }
 
-    /// Puts targets into their maps, or takes them out.
-    fn targets<A: Family>(&mut self, all: &[(Lot<A>, Target<A>)], put: bool) {
-        let mut shares: BTreeMap<Targets, Vec<Element>> = BTreeMap::new();
-        for (Lot { front, among, drawn }, target) in all {
-            let key = [whole_key(front), drawn.to_ne_bytes().to_vec()].concat();
+    /// Adds endpoints to their maps if `put` is set, and otherwise deletes them.
+    fn update_endpoints<A: IpFamily>(
+        &mut self,
+        all: &[(EndpointSlot<A>, ServiceEndpoint<A>)],
+        put: bool,
+    ) {
+        let mut shards: BTreeMap<EndpointMap, Vec<Element>> = BTreeMap::new();
+        for (EndpointSlot { frontend, endpoint_count: among, index: drawn }, target) in all {
+            let key = [full_frontend_key(frontend), drawn.to_ne_bytes().to_vec()].concat();
             let [high, low] = target.port.to_be_bytes();
             let value = [target.address.bytes(), vec![high, low, 0, 0]].concat();
-            let map = among.map_or_else(|| share(front), Targets::Among);
-            shares.entry(map).or_default().push((key, Value::Bytes(value)));
+            let map = among.map_or_else(|| endpoint_shard(frontend), EndpointMap::ByCount);
+            shards.entry(map).or_default().push((key, Value::Bytes(value)));
         }
-        for (share, elements) in shares {
-            change(self.batch, &Set::targets::<A>(share), put, &elements);
+
+        for (shard, elements) in shards {
+            update_elements(self.batch, &Set::endpoint_map::<A>(shard), put, &elements);
         }
     }
 
-    fn step<A: Family>(
+    fn add_service_rule<A: IpFamily>(
         &mut self,
         chain: &Chain<'_>,
         step: &ruleset::Rule<A>,
     ) -> anyhow::Result<()> {
         let mut rule: Vec<Expr> = Vec::new();
         match step {
-            ruleset::Rule::Only(ranges) => {
-                for range in ranges {
-                    rule.extend(within(source::<A>, *range, true));
+            ruleset::Rule::SourceRanges(ranges) => {
+                for cidr in ranges {
+                    rule.extend(match_cidr(source::<A>, *cidr, true));
                 }
                 rule.push(network_policy::verdict(network_policy::DROP));
             }
-            ruleset::Rule::Again { set, timeout_s, target } => {
-                let set = Set::clients::<A>(set, *timeout_s, 0)?;
-                rule.extend([source::<A>(R0), look_up(&set, R0, None), remember(&set, R0)]);
-                rule.extend(send_to(target));
+            ruleset::Rule::AffinityHit { set, timeout_s, target } => {
+                let set = Set::affinity_clients::<A>(set, *timeout_s, 0)?;
+                rule.extend([source::<A>(R0), lookup(&set, R0, None), update_dynset(&set, R0)]);
+                rule.extend(dnat_to(target));
             }
-            ruleset::Rule::Begin { set, timeout_s, one_in, target } => {
+            ruleset::Rule::AffinityAssign { set, timeout_s, one_in, target } => {
                 if *one_in > 1 {
                     let zero = 0_u32.to_ne_bytes();
                     rule.extend([random(*one_in, R0), compare(R0, &zero, false)]);
                 }
-                let set = Set::clients::<A>(set, *timeout_s, 0)?;
-                rule.extend([source::<A>(R0), remember(&set, R0)]);
-                rule.extend(send_to(target));
+
+                let set = Set::affinity_clients::<A>(set, *timeout_s, 0)?;
+                rule.extend([source::<A>(R0), update_dynset(&set, R0)]);
+                rule.extend(dnat_to(target));
             }
-            ruleset::Rule::Any(front, count) => {
-                // The front first, as much of it at a time as one expression loads, then what is drawn.
+            ruleset::Rule::PickEndpoint(frontend, count) => {
+                // Load the frontend's key in register-sized pieces, then append the random slot.
                 let mut register = R0;
-                for part in whole_key(front).chunks(REGISTERS_BYTES) {
+                for part in full_frontend_key(frontend).chunks(REGISTERS_BYTES) {
                     rule.push(immediate(part, register));
                     register += u32::try_from(part.len() / 4).unwrap_or(0);
                 }
-                rule.extend(draw::<A>(*count, share(front)));
+
+                rule.extend(dnat_random::<A>(*count, endpoint_shard(frontend)));
             }
         }
+
         add_rule(self.batch, chain, rule);
         Ok(())
     }
 }
 
-/// Passes when an end of the packet is in a range, or with `not` outside.
-pub(crate) fn within<A: Family>(end: fn(u32) -> Expr, range: Cidr<A>, not: bool) -> [Expr; 3] {
-    [end(R0), mask(R0, &range.bits()), compare(R0, &range.start(), not)]
+/// Matches packets whose `end` address is inside a CIDR, or outside it if `not` is set.
+pub(crate) fn match_cidr<A: IpFamily>(end: fn(u32) -> Expr, cidr: Cidr<A>, not: bool) -> [Expr; 3] {
+    [end(R0), mask(R0, &cidr.netmask()), compare(R0, &cidr.network_bytes(), not)]
 }
 
-/// Sends a packet to one of so many targets of the front that is in the first registers, if a map has them.
-fn draw<A: Family>(count: u32, of: Targets) -> impl Iterator<Item = Expr> {
-    let lot = after::<A>() + 2;
-    let target = [random(count, lot), look_up(&Set::targets::<A>(of), R0, Some(R0))];
-    let choice = (count > 1).then(|| syn_retry::allow(lot));
-    target.into_iter().chain(choice.into_iter().flatten()).chain([new_destination::<A>()])
+/// DNATs to a random one of `count` endpoints of the frontend whose key is in the first registers.
+fn dnat_random<A: IpFamily>(count: u32, map: EndpointMap) -> impl Iterator<Item = Expr> {
+    let slot_register = register_after_address::<A>() + 2;
+    let target = [random(count, slot_register), lookup(&Set::endpoint_map::<A>(map), R0, Some(R0))];
+    let choice = (count > 1).then(|| syn_retry::mark_retryable(slot_register));
+    target.into_iter().chain(choice.into_iter().flatten()).chain([dnat::<A>()])
 }
 
-fn send_to<A: Family>(target: &Target<A>) -> [Expr; 3] {
+fn dnat_to<A: IpFamily>(target: &ServiceEndpoint<A>) -> [Expr; 3] {
     let address = immediate(&target.address.bytes(), R0);
-    [address, immediate(&target.port.to_be_bytes(), after::<A>()), new_destination::<A>()]
+    [address, immediate(&target.port.to_be_bytes(), register_after_address::<A>()), dnat::<A>()]
 }
 
-/// Removes all our rules.
+/// Deletes the Service and NetworkPolicy tables.
 ///
 /// # Errors
-/// When the kernel refuses.
+/// Fails if the kernel rejects the transaction.
 pub fn cleanup() -> anyhow::Result<()> {
     let mut batch = Batch::new();
-    let (four, six) = (ProtoFamily::Ipv4, ProtoFamily::Ipv6);
+    let ipv4 = ProtoFamily::Ipv4;
+    let ipv6 = ProtoFamily::Ipv6;
     let policies = network_policy::TABLE;
-    for (name, family) in [(TABLE, four), (TABLE, six), (policies, four), (policies, six)] {
+
+    for (name, family) in [(TABLE, ipv4), (TABLE, ipv6), (policies, ipv4), (policies, ipv6)] {
         let table = Table::new(name, family);
         batch.add(&table, MsgType::Add);
         batch.add(&table, MsgType::Del);
     }
-    send(&batch.finalize())
+
+    commit_batch(&batch.finalize())
 }
 
 /// Sends a batch and waits until every message of it is acknowledged.
-pub(crate) fn send(batch: &nftnl::FinalizedBatch) -> anyhow::Result<()> {
+pub(crate) fn commit_batch(batch: &nftnl::FinalizedBatch) -> anyhow::Result<()> {
     thread_local! {
-        /// Closing one waits until the kernel has freed what was removed, some ten milliseconds.
-        static KEPT: std::cell::Cell<Option<netlink_sys::Socket>> = const { std::cell::Cell::new(None) };
+        /// Reuse the socket, because closing it waits about 10 ms for the kernel to free deleted
+        /// objects.
+        static CACHED_SOCKET: std::cell::Cell<Option<netlink_sys::Socket>> = const { std::cell::Cell::new(None) };
     }
-    let mut whole = Vec::new();
+
+    let mut bytes = Vec::new();
     for page in batch {
-        whole.extend_from_slice(page);
+        bytes.extend_from_slice(page);
     }
+
     let count = batch.sequence_numbers().len();
-    let socket = match KEPT.take() {
-        Some(kept) => netlink::ask_again(kept, &whole, count)?,
-        None => netlink::ask(netlink::NETLINK_NETFILTER, &whole, count)?,
+    let socket = match CACHED_SOCKET.take() {
+        Some(cached) => netlink::send_on(cached, &bytes, count)?,
+        None => netlink::send_request(netlink::NETLINK_NETFILTER, &bytes, count)?,
     };
-    netlink::acknowledged(&socket, count)?;
-    // What is still to be read would be taken for answers to the next batch.
+    netlink::wait_for_acks(&socket, count)?;
+
+    // Unread responses would be mistaken for those of the next batch.
     if socket.recv(&mut &mut [0; 1][..], libc::MSG_DONTWAIT).is_err() {
-        KEPT.set(Some(socket));
+        CACHED_SOCKET.set(Some(socket));
     }
+
     Ok(())
 }

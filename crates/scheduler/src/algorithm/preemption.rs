@@ -1,190 +1,237 @@
-//! Who would have to go for a pod that fits nowhere. Pure.
+//! The DefaultPreemption plugin: selects victims for a pod that fits on no node.
 //!
-//! As upstream's DefaultPreemption: on each node where it could help, all pods of lower priority are thought away, and
-//! as many of them as possible taken back, those that a disruption budget protects and the most important first.
+//! On each node where preemption could help, a dry run removes all lower-priority pods and then
+//! reprieves as many as possible: first those protected by a PodDisruptionBudget (PDB), and within
+//! each group the highest priority first.
+//!
+//! Upstream: `pkg/scheduler/framework/plugins/defaultpreemption`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::algorithm::{Sifted, unavailable};
-use crate::framework::pod_info::{Ask, selects};
-use crate::framework::snapshot::{NodeState, Placed, Snapshot};
-use crate::plugins::{Cycle, Refusal};
+use crate::algorithm::{FilterResult, format_no_nodes_available};
+use crate::framework::pod_info::{PodInfo, matches_labels};
+use crate::framework::snapshot::{AssignedPod, NodeInfo, Snapshot};
+use crate::plugins::{CycleState, Rejection};
 
-/// A node, and the pods that have to leave it.
+/// A node and the victims whose removal makes it feasible. Upstream: `preemption.Candidate`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Preemption {
+pub struct PreemptionCandidate {
     /// The node's name.
     pub node: String,
-    /// Who has to go.
+    /// The pods to preempt.
     pub victims: Vec<Victim>,
-    /// How many of them a disruption budget protects.
-    pub violations: usize,
+    /// The number of victims whose removal violates a PDB.
+    pub pdb_violations: usize,
 }
 
-/// A pod that has to go.
+/// A pod selected for preemption.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Victim {
-    /// Its namespace and name.
+    /// The pod's namespace and name.
     pub key: client::Key,
-    /// Its uid.
+    /// The pod's UID.
     pub uid: String,
     priority: i32,
-    since_s: i64,
+    start_time_seconds: i64,
 }
 
 #[cfg(test)]
 impl Victim {
     pub(crate) fn new(key: client::Key, uid: &str, priority: i32) -> Self {
-        Self { key, uid: uid.to_owned(), priority, since_s: 0 }
+        Self { key, uid: uid.to_owned(), priority, start_time_seconds: 0 }
     }
 }
 
-impl Preemption {
-    /// Fewest violated budgets, then the least important victims, the least importance in all, the fewest of them, and
-    /// the one that began last.
+impl PreemptionCandidate {
+    /// Returns a sort key that puts the best candidate first: fewest PDB violations, lowest maximum
+    /// victim priority, lowest sum of priorities, fewest victims, then latest start time. Upstream:
+    /// `pickOneNodeForPreemption`.
     #[must_use]
     pub fn cost(&self) -> impl Ord + use<> {
         let highest = self.victims.iter().map(|v| v.priority).max().unwrap_or(i32::MIN);
         let sum: i64 =
             self.victims.iter().map(|v| i64::from(v.priority) - i64::from(i32::MIN)).sum();
-        let important = self.victims.iter().filter(|v| v.priority == highest);
-        let earliest = important.map(|v| v.since_s).min().unwrap_or(0);
-        (self.violations, highest, sum, self.victims.len(), std::cmp::Reverse(earliest))
+        let highest_priority = self.victims.iter().filter(|v| v.priority == highest);
+        let earliest = highest_priority.map(|v| v.start_time_seconds).min().unwrap_or(0);
+
+        (self.pdb_violations, highest, sum, self.victims.len(), std::cmp::Reverse(earliest))
     }
 }
 
-/// Finds nodes where room can be made, the one where it costs least first. If there is none, why, in upstream's words.
-pub(crate) fn preempt(cycle: &Cycle<'_>, sifted: &Sifted) -> (Vec<Preemption>, Option<String>) {
-    let (ask, snapshot) = (cycle.ask, cycle.snapshot);
-    let Some(shortlist) = ask.profile.preemption else { return (Vec::new(), None) };
-    if !ask.may_preempt {
+/// The DefaultPreemption PostFilter step: returns the candidates, best first. If there are none,
+/// also returns upstream's message for the reason.
+pub(crate) fn find_preemption_candidates(
+    cycle: &CycleState<'_>,
+    filtered: &FilterResult,
+) -> (Vec<PreemptionCandidate>, Option<String>) {
+    let pod_info = cycle.pod_info;
+    let snapshot = cycle.snapshot;
+    let Some(args) = pod_info.profile.preemption else { return (Vec::new(), None) };
+
+    if !pod_info.may_preempt {
         return (Vec::new(), Some("not eligible due to preemptionPolicy=Never".into()));
     }
-    let nominated = snapshot.number(&ask.nominated);
-    let closed = sifted.refused.iter().any(|(id, r)| Some(*id) == nominated && !r.resolvable);
-    if !closed && waits_for_victims(ask, snapshot) {
-        let why = "not eligible due to a terminating pod on the nominated node";
-        return (Vec::new(), Some(why.into()));
+
+    let nominated = snapshot.node_index(&pod_info.nominated_node);
+    let nominated_unresolvable =
+        filtered.rejected.iter().any(|(id, r)| Some(*id) == nominated && !r.resolvable);
+
+    if !nominated_unresolvable && has_terminating_victims(pod_info, snapshot) {
+        let reason = "not eligible due to a terminating pod on the nominated node";
+        return (Vec::new(), Some(reason.into()));
     }
-    let helpful = |refusal: &Refusal| refusal.resolvable;
-    let hopeful: Vec<usize> =
-        sifted.refused.iter().filter(|(_, r)| helpful(r)).map(|(id, _)| *id).collect();
+
+    let is_resolvable = |rejection: &Rejection| rejection.resolvable;
+    let potential_nodes: Vec<usize> =
+        filtered.rejected.iter().filter(|(_, r)| is_resolvable(r)).map(|(id, _)| *id).collect();
     let total = snapshot.node_count();
-    let most = (total * shortlist.percent / 100).max(shortlist.least);
-    // Worked out by thinking pods away in a copy of what was counted for the pod.
+    let max_candidates =
+        (total * args.min_candidates_percentage / 100).max(args.min_candidates_absolute);
+
+    // The dry run mutates the plugins' counts, so it needs its own cycle state.
     let mut candidates = Vec::new();
-    let mut thought = Cycle::new(ask, snapshot);
-    for id in &hopeful {
-        if candidates.len() >= most {
+    let mut dry_run = CycleState::new(pod_info, snapshot);
+    for id in &potential_nodes {
+        if candidates.len() >= max_candidates {
             break;
         }
-        candidates.extend(candidate(&mut thought, *id));
+        candidates.extend(select_victims_on_node(&mut dry_run, *id));
     }
+
     if !candidates.is_empty() {
-        candidates.sort_by_cached_key(Preemption::cost);
+        candidates.sort_by_cached_key(PreemptionCandidate::cost);
         return (candidates, None);
     }
+
     let mut reasons = BTreeMap::new();
-    let hopeless = total - hopeful.len();
-    if hopeless > 0 {
-        reasons.insert("Preemption is not helpful for scheduling", hopeless);
+    let unresolvable = total - potential_nodes.len();
+    if unresolvable > 0 {
+        reasons.insert("Preemption is not helpful for scheduling", unresolvable);
     }
-    if !hopeful.is_empty() {
-        reasons.insert("No preemption victims found for incoming pod", hopeful.len());
+    if !potential_nodes.is_empty() {
+        reasons.insert("No preemption victims found for incoming pod", potential_nodes.len());
     }
-    (Vec::new(), Some(unavailable(total, &reasons)))
+
+    (Vec::new(), Some(format_no_nodes_available(total, &reasons)))
 }
 
-/// Whether the pod waits already for others to leave a node, and one of them is still leaving.
-pub(crate) fn waits_for_victims(ask: &Ask, snapshot: &Snapshot) -> bool {
-    let node = snapshot.number(&ask.nominated).and_then(|id| snapshot.node(id));
+/// Returns whether a lower-priority pod is still terminating on the pod's nominated node.
+pub(crate) fn has_terminating_victims(pod_info: &PodInfo, snapshot: &Snapshot) -> bool {
+    let node = snapshot.node_index(&pod_info.nominated_node).and_then(|id| snapshot.node(id));
     node.is_some_and(|node| {
         node.pods.iter().any(|pod| {
-            pod.priority < ask.priority && snapshot.shape(pod).is_some_and(|s| s.leaving)
+            pod.priority < pod_info.priority
+                && snapshot.signature(pod).is_some_and(|s| s.terminating)
         })
     })
 }
 
-/// Who would have to leave this node; `None` if that would not help.
-fn candidate(cycle: &mut Cycle<'_>, id: usize) -> Option<Preemption> {
-    let (ask, snapshot) = (cycle.ask, cycle.snapshot);
+/// Selects a minimal set of victims on one node, or returns `None` if preemption cannot help there.
+/// Upstream: `SelectVictimsOnNode`.
+fn select_victims_on_node(cycle: &mut CycleState<'_>, id: usize) -> Option<PreemptionCandidate> {
+    let pod_info = cycle.pod_info;
+    let snapshot = cycle.snapshot;
     let mut node = snapshot.node(id)?.clone();
-    let mut lower: Vec<Arc<Placed>> =
-        node.pods.iter().filter(|p| p.priority < ask.priority).cloned().collect();
-    if lower.is_empty() {
+    let mut lower_priority: Vec<Arc<AssignedPod>> =
+        node.pods.iter().filter(|p| p.priority < pod_info.priority).cloned().collect();
+
+    if lower_priority.is_empty() {
         return None;
     }
-    for pod in &lower {
-        shift(cycle, &mut node, id, pod, false);
+    for pod in &lower_priority {
+        simulate_pod(cycle, &mut node, id, pod, false);
     }
-    // The most important first, of equals the one that has been there longest.
-    lower.sort_by_key(|p| (std::cmp::Reverse(p.priority), p.since_s));
+
+    // Reprieve the highest priority first, and among equals the pod that started earliest.
+    lower_priority.sort_by_key(|p| (std::cmp::Reverse(p.priority), p.start_time_seconds));
     let mut victims = Vec::new();
-    let mut violations = 0;
-    let helps = cycle.refusal(id, &node).is_none();
-    if helps {
-        let (protected, free) = by_budget(snapshot, &lower);
-        for (pods, violating) in [(protected, true), (free, false)] {
+    let mut pdb_violations = 0;
+    let feasible = cycle.run_filters(id, &node).is_none();
+
+    if feasible {
+        let (protected, unprotected) = partition_by_pdb_violation(snapshot, &lower_priority);
+        for (pods, violating) in [(protected, true), (unprotected, false)] {
             for pod in pods {
-                shift(cycle, &mut node, id, &pod, true);
-                if cycle.refusal(id, &node).is_some() {
-                    shift(cycle, &mut node, id, &pod, false);
-                    violations += usize::from(violating);
+                simulate_pod(cycle, &mut node, id, &pod, true);
+                if cycle.run_filters(id, &node).is_some() {
+                    simulate_pod(cycle, &mut node, id, &pod, false);
+                    pdb_violations += usize::from(violating);
                     victims.push(pod);
                 }
             }
         }
     }
-    // What was thought away comes back, for the next node.
-    let gone = if helps { &victims } else { &lower };
-    for pod in gone.clone() {
-        shift(cycle, &mut node, id, &pod, true);
+
+    // Restore the cycle state for the next node.
+    let removed = if feasible { &victims } else { &lower_priority };
+    for pod in removed.clone() {
+        simulate_pod(cycle, &mut node, id, &pod, true);
     }
+
     let victims = victims.iter().map(|pod| Victim {
         key: pod.key.clone(),
         uid: pod.uid.clone(),
         priority: pod.priority,
-        since_s: pod.since_s,
+        start_time_seconds: pod.start_time_seconds,
     });
-    let room = Preemption { node: node.name().to_owned(), victims: victims.collect(), violations };
-    (helps && !room.victims.is_empty()).then_some(room)
+
+    let result = PreemptionCandidate {
+        node: node.name().to_owned(),
+        victims: victims.collect(),
+        pdb_violations,
+    };
+    (feasible && !result.victims.is_empty()).then_some(result)
 }
 
-/// Thinks a pod away from a node, or back.
-fn shift(cycle: &mut Cycle<'_>, node: &mut NodeState, id: usize, pod: &Arc<Placed>, back: bool) {
-    let sign = if back { 1 } else { -1 };
-    if back {
+/// Removes a pod from the node and the cycle state, or adds it back if `add` is set.
+fn simulate_pod(
+    cycle: &mut CycleState<'_>,
+    node: &mut NodeInfo,
+    id: usize,
+    pod: &Arc<AssignedPod>,
+    add: bool,
+) {
+    let sign = if add { 1 } else { -1 };
+    if add {
         node.add(pod.clone());
     } else {
         node.remove(&pod.key);
     }
-    let own = &cycle.ask.shape;
-    if let Some(shape) = cycle.snapshot.shape(pod) {
-        cycle.near.shift(cycle.snapshot, own, shape, id, sign);
-        cycle.spread.shift(cycle.snapshot, own, shape, id, sign);
+
+    let own = &cycle.pod_info.signature;
+    if let Some(signature) = cycle.snapshot.signature(pod) {
+        cycle.affinity.update_pod(cycle.snapshot, own, signature, id, sign);
+        cycle.spread.update_pod(cycle.snapshot, own, signature, id, sign);
     }
 }
 
-/// Which of the pods a budget protects, should all of them go in this order, and which not.
-fn by_budget(snapshot: &Snapshot, pods: &[Arc<Placed>]) -> (Vec<Arc<Placed>>, Vec<Arc<Placed>>) {
+/// Splits the pods into those whose removal, in this order, would violate a PDB and the rest.
+/// Upstream: `filterPodsWithPDBViolation`.
+fn partition_by_pdb_violation(
+    snapshot: &Snapshot,
+    pods: &[Arc<AssignedPod>],
+) -> (Vec<Arc<AssignedPod>>, Vec<Arc<AssignedPod>>) {
     let mut allowed: BTreeMap<&client::Key, i32> =
-        snapshot.budgets.iter().map(|(key, budget)| (key, budget.allowed)).collect();
+        snapshot.pdbs.iter().map(|(key, pdb)| (key, pdb.disruptions_allowed)).collect();
     pods.iter().cloned().partition(|pod| {
-        let Some(shape) = snapshot.shape(pod).filter(|s| !s.labels.is_empty()) else {
+        let Some(signature) = snapshot.signature(pod).filter(|s| !s.labels.is_empty()) else {
             return false;
         };
+
         let mut protected = false;
-        for (key, budget) in &snapshot.budgets {
-            let meant = budget.namespace == shape.namespace
-                && !budget.selector.is_empty()
-                && selects(&budget.selector, &shape.labels)
-                && !budget.disrupted.contains(&pod.key.name);
-            if let Some(left) = allowed.get_mut(key).filter(|_| meant) {
-                *left -= 1;
-                protected |= *left < 0;
+        for (key, pdb) in &snapshot.pdbs {
+            let matches = pdb.namespace == signature.namespace
+                && !pdb.selector.is_empty()
+                && matches_labels(&pdb.selector, &signature.labels)
+                && !pdb.disrupted_pods.contains(&pod.key.name);
+
+            if let Some(remaining) = allowed.get_mut(key).filter(|_| matches) {
+                *remaining -= 1;
+                protected |= *remaining < 0;
             }
         }
+
         protected
     })
 }

@@ -1,4 +1,5 @@
-//! Placements of single pods by table, and of random pods in random clusters against a slow form of the rules.
+//! Tests for the scheduling algorithm: single cases, and property tests that compare random
+//! clusters with a naive implementation of the filters.
 
 use std::sync::Arc;
 
@@ -10,16 +11,17 @@ use serde_json::{Value, json};
 use super::*;
 use crate::algorithm::preemption::Victim;
 use crate::framework::slim_pod::Pod;
-use crate::framework::snapshot::Budget;
-use crate::plugins::scores::SCORERS;
+use crate::framework::snapshot::PdbInfo;
+use crate::plugins::scores::SCORE_PLUGINS;
 
-fn node(name: &str, more: &Value) -> Arc<Node> {
+fn node(name: &str, overrides: &Value) -> Arc<Node> {
     let mut node = json!({
         "metadata": {"name": name, "labels": {"kubernetes.io/hostname": name}},
         "spec": {},
         "status": {"allocatable": {"cpu": "2", "memory": "4Gi", "pods": "110"}}
     });
-    merge(&mut node, more);
+    merge(&mut node, overrides);
+
     Arc::new(serde_json::from_value(node).unwrap())
 }
 
@@ -32,77 +34,78 @@ fn merge(to: &mut Value, from: &Value) {
 
 fn snapshot(nodes: &[(&str, Value)]) -> Snapshot {
     let mut snapshot = Snapshot::default();
-    nodes.iter().for_each(|(name, more)| snapshot.put_node(node(name, more)));
+    nodes.iter().for_each(|(name, overrides)| snapshot.upsert_node(node(name, overrides)));
     snapshot
 }
 
-/// A pod of one container that asks for `cpu`.
-fn pod(name: &str, cpu: &str, more: &Value) -> Pod {
+/// Builds a pod with one container that requests `cpu`.
+fn pod(name: &str, cpu: &str, overrides: &Value) -> Pod {
     let mut pod = json!({
         "metadata": {"name": name, "namespace": "ns", "uid": name},
         "spec": {"containers": [{"name": "c", "resources": {"requests": {"cpu": cpu}}}]}
     });
-    merge(&mut pod, more);
+    merge(&mut pod, overrides);
+
     serde_json::from_value(pod).unwrap()
 }
 
-/// Places a pod and, if it has a node, counts it. The node's name, or the message.
-fn run(snapshot: &mut Snapshot, pod: &Pod) -> Result<String, String> {
-    let ask = snapshot.ask(pod);
-    match place(&ask, snapshot, 0).0 {
-        Placement::Node(node) => {
-            snapshot.place(&ask, &node);
+/// Schedules and assumes a pod. Returns the node's name, or the failure message.
+fn schedule(snapshot: &mut Snapshot, pod: &Pod) -> Result<String, String> {
+    let pod_info = snapshot.pod_info(pod);
+    match schedule_pod(&pod_info, snapshot, 0).0 {
+        ScheduleResult::Node(node) => {
+            snapshot.add_pod(&pod_info, &node);
             Ok(node)
         }
-        Placement::Nowhere(nowhere) => Err(nowhere.message),
+        ScheduleResult::Unschedulable(fit_error) => Err(fit_error.message),
     }
 }
 
-/// Puts a pod on a node, whatever filters say of it.
-fn there(snapshot: &mut Snapshot, pod: &Pod, node: &str) {
-    let ask = snapshot.ask(pod);
-    snapshot.place(&ask, node);
+/// Adds a pod to a node without running the filters.
+fn add_pod(snapshot: &mut Snapshot, pod: &Pod, node: &str) {
+    let pod_info = snapshot.pod_info(pod);
+    snapshot.add_pod(&pod_info, node);
 }
 
 fn zone(zone: &str) -> Value {
     json!({"metadata": {"labels": {"z": zone}}})
 }
 
-fn anti(app: &str, key: &str) -> Value {
+fn anti_affinity(app: &str, key: &str) -> Value {
     let term = json!([{"labelSelector": {"matchLabels": {"app": app}}, "topologyKey": key}]);
     json!({"spec": {"affinity": {"podAntiAffinity": {
         "requiredDuringSchedulingIgnoredDuringExecution": term}}}})
 }
 
-fn affine(app: &str, key: &str) -> Value {
+fn pod_affinity(app: &str, key: &str) -> Value {
     let term = json!([{"labelSelector": {"matchLabels": {"app": app}}, "topologyKey": key}]);
     json!({"spec": {"affinity": {"podAffinity": {
         "requiredDuringSchedulingIgnoredDuringExecution": term}}}})
 }
 
-fn labelled(mut more: Value, app: &str) -> Value {
-    more["metadata"]["labels"]["app"] = json!(app);
-    more
+fn labelled(mut overrides: Value, app: &str) -> Value {
+    overrides["metadata"]["labels"]["app"] = json!(app);
+    overrides
 }
 
 #[test]
-fn pods_of_one_owner_are_spread() {
+fn replicas_of_one_controller_are_spread() {
     let mut snapshot = snapshot(&[("a", json!({})), ("b", json!({}))]);
     let owner = json!({"metadata": {"ownerReferences": [
         {"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "r", "uid": "r", "controller": true}
     ]}});
     let seen: Vec<_> = (0..4)
-        .map(|i| run(&mut snapshot, &pod(&format!("p{i}"), "100m", &owner)).unwrap())
+        .map(|i| schedule(&mut snapshot, &pod(&format!("p{i}"), "100m", &owner)).unwrap())
         .collect();
     assert_eq!(seen, ["a", "b", "a", "b"]);
 }
 
 #[test]
-fn the_reason_counts_the_nodes() {
+fn failure_message_counts_nodes_per_reason() {
     let taint = json!({"spec": {"taints": [{"key": "k", "value": "v", "effect": "NoSchedule"}]}});
     let nodes = [("a", json!({})), ("b", json!({"spec": {"unschedulable": true}})), ("c", taint)];
     assert_eq!(
-        run(&mut snapshot(&nodes), &pod("p", "3", &json!({}))).unwrap_err(),
+        schedule(&mut snapshot(&nodes), &pod("p", "3", &json!({}))).unwrap_err(),
         "0/3 nodes are available: 1 Insufficient cpu, 1 node(s) had untolerated taint(s), \
          1 node(s) were unschedulable. no new claims to deallocate, preemption: 0/3 nodes are \
          available: 3 Preemption is not helpful for scheduling."
@@ -110,27 +113,28 @@ fn the_reason_counts_the_nodes() {
 }
 
 #[test]
-fn without_nodes_it_says_so() {
-    let nowhere = run(&mut Snapshot::default(), &pod("p", "1", &json!({})));
-    assert_eq!(nowhere.unwrap_err(), "no nodes available to schedule pods");
+fn empty_cluster_reports_no_nodes_available() {
+    let fit_error = schedule(&mut Snapshot::default(), &pod("p", "1", &json!({})));
+    assert_eq!(fit_error.unwrap_err(), "no nodes available to schedule pods");
 }
 
 #[test]
-fn a_selector_decides() {
+fn node_selector_restricts_feasible_nodes() {
     let mut snapshot = snapshot(&[("a", json!({})), ("b", json!({}))]);
     let wanted = json!({"spec": {"nodeSelector": {"kubernetes.io/hostname": "b"}}});
-    assert_eq!(run(&mut snapshot, &pod("p", "1", &wanted)).unwrap(), "b");
+    assert_eq!(schedule(&mut snapshot, &pod("p", "1", &wanted)).unwrap(), "b");
 }
 
 #[test]
-fn a_pod_that_names_its_node_by_affinity_asks_no_other() {
+fn node_affinity_by_name_skips_other_nodes() {
     let mut snapshot = snapshot(&[("a", json!({})), ("b", json!({}))]);
     let term =
         json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": ["b"]}]});
     let wanted = json!({"spec": {"affinity": {"nodeAffinity": {
         "requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [term]}}}}});
-    assert_eq!(run(&mut snapshot, &pod("p", "1", &wanted)).unwrap(), "b");
-    let full = run(&mut snapshot, &pod("q", "2", &wanted)).unwrap_err();
+
+    assert_eq!(schedule(&mut snapshot, &pod("p", "1", &wanted)).unwrap(), "b");
+    let full = schedule(&mut snapshot, &pod("q", "2", &wanted)).unwrap_err();
     assert!(
         full.starts_with(
             "0/2 nodes are available: 1 Insufficient cpu, 1 node(s) didn't satisfy plugin(s) [NodeAffinity]."
@@ -140,57 +144,66 @@ fn a_pod_that_names_its_node_by_affinity_asks_no_other() {
 }
 
 #[test]
-fn anti_affinity_holds_both_ways() {
+fn pod_anti_affinity_is_symmetric() {
     let mut snapshot = snapshot(&[("a", zone("1")), ("b", zone("1")), ("c", zone("2"))]);
-    there(&mut snapshot, &pod("x", "0", &labelled(json!({}), "x")), "a");
-    // The new one says so.
-    assert_eq!(run(&mut snapshot, &pod("p", "0", &anti("x", "z"))).unwrap(), "c");
-    // The one that is there said so.
-    let nowhere = run(
+    add_pod(&mut snapshot, &pod("x", "0", &labelled(json!({}), "x")), "a");
+
+    // The incoming pod's anti-affinity applies.
+    assert_eq!(schedule(&mut snapshot, &pod("p", "0", &anti_affinity("x", "z"))).unwrap(), "c");
+
+    // An existing pod's anti-affinity applies too.
+    let fit_error = schedule(
         &mut snapshot,
         &pod("y", "0", &labelled(json!({"spec": {"nodeSelector": {"z": "2"}}}), "x")),
     );
-    let why = nowhere.unwrap_err();
-    assert!(why.contains("1 node(s) didn't satisfy existing pods anti-affinity rules"), "{why}");
+
+    let message = fit_error.unwrap_err();
+    assert!(
+        message.contains("1 node(s) didn't satisfy existing pods anti-affinity rules"),
+        "{message}"
+    );
 }
 
 #[test]
-fn the_first_of_its_kind_may_go_anywhere_and_others_follow() {
+fn first_self_affine_pod_schedules_anywhere_and_others_follow() {
     let mut snapshot = snapshot(&[("a", zone("1")), ("b", zone("2"))]);
-    let alone = run(&mut snapshot, &pod("p", "0", &affine("x", "z"))).unwrap_err();
+    let alone = schedule(&mut snapshot, &pod("p", "0", &pod_affinity("x", "z"))).unwrap_err();
     assert!(alone.contains("2 node(s) didn't match pod affinity rules"), "{alone}");
-    let kin = labelled(affine("x", "z"), "x");
-    let first = run(&mut snapshot, &pod("q", "0", &kin)).unwrap();
-    assert_eq!(run(&mut snapshot, &pod("r", "0", &kin)).unwrap(), first);
+
+    let self_affine = labelled(pod_affinity("x", "z"), "x");
+    let first = schedule(&mut snapshot, &pod("q", "0", &self_affine)).unwrap();
+    assert_eq!(schedule(&mut snapshot, &pod("r", "0", &self_affine)).unwrap(), first);
 }
 
 #[test]
-fn namespaces_are_chosen_by_their_labels() {
+fn affinity_namespace_selector_matches_labels() {
     let mut snapshot = snapshot(&[("a", zone("1")), ("b", zone("2"))]);
     snapshot.namespaces.insert("ns".into(), [("team".to_owned(), "red".to_owned())].into());
-    there(&mut snapshot, &pod("x", "0", &labelled(json!({}), "x")), "a");
-    let mut shy = anti("x", "z");
-    let term = &mut shy["spec"]["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
+    add_pod(&mut snapshot, &pod("x", "0", &labelled(json!({}), "x")), "a");
+
+    let mut anti_affine = anti_affinity("x", "z");
+    let term = &mut anti_affine["spec"]["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
         [0];
     term["namespaceSelector"] = json!({"matchLabels": {"team": "red"}});
-    shy["metadata"]["namespace"] = json!("other");
-    assert_eq!(run(&mut snapshot, &pod("p", "0", &shy)).unwrap(), "b");
+    anti_affine["metadata"]["namespace"] = json!("other");
+    assert_eq!(schedule(&mut snapshot, &pod("p", "0", &anti_affine)).unwrap(), "b");
 }
 
 #[test]
-fn hard_spread_keeps_the_skew() {
+fn do_not_schedule_constraint_enforces_max_skew() {
     let nodes = [("a", zone("1")), ("b", zone("1")), ("c", zone("2")), ("d", json!({}))];
     let mut snapshot = snapshot(&nodes);
-    let even = labelled(
+    let constrained = labelled(
         json!({"spec": {"topologySpreadConstraints": [{
             "maxSkew": 1, "topologyKey": "z", "whenUnsatisfiable": "DoNotSchedule",
             "labelSelector": {"matchLabels": {"app": "x"}}
         }]}}),
         "x",
     );
+
     let zones: Vec<_> = (0..4)
         .map(|i| {
-            if run(&mut snapshot, &pod(&format!("p{i}"), "0", &even)).unwrap() == "c" {
+            if schedule(&mut snapshot, &pod(&format!("p{i}"), "0", &constrained)).unwrap() == "c" {
                 2
             } else {
                 1
@@ -198,144 +211,180 @@ fn hard_spread_keeps_the_skew() {
         })
         .collect();
     assert_eq!(zones.iter().filter(|z| **z == 1).count(), 2);
-    // Zone 2 is closed: one more in zone 1 is allowed, and no second.
-    snapshot.put_node(node(
+
+    // With zone 2 cordoned, zone 1 can take one more pod but not two.
+    snapshot.upsert_node(node(
         "c",
         &json!({"metadata": {"labels": {"z": "2"}}, "spec": {"unschedulable": true}}),
     ));
-    assert!(run(&mut snapshot, &pod("q", "0", &even)).is_ok());
-    let why = run(&mut snapshot, &pod("r", "0", &even)).unwrap_err();
+
+    assert!(schedule(&mut snapshot, &pod("q", "0", &constrained)).is_ok());
+    let message = schedule(&mut snapshot, &pod("r", "0", &constrained)).unwrap_err();
     let counts = "1 node(s) didn't match pod topology spread constraints (missing required label), \
                   1 node(s) were unschedulable, 2 node(s) didn't match pod topology spread constraints";
-    assert!(why.contains(counts), "{why}");
+    assert!(message.contains(counts), "{message}");
 }
 
 #[test]
-fn fewer_domains_than_asked_for_count_as_an_empty_one() {
+fn fewer_than_min_domains_makes_global_minimum_zero() {
     let mut snapshot = snapshot(&[("a", zone("1")), ("b", zone("2"))]);
-    let even = labelled(
+    let constrained = labelled(
         json!({"spec": {"topologySpreadConstraints": [{
             "maxSkew": 1, "topologyKey": "z", "whenUnsatisfiable": "DoNotSchedule", "minDomains": 3,
             "labelSelector": {"matchLabels": {"app": "x"}}
         }]}}),
         "x",
     );
-    assert!(run(&mut snapshot, &pod("p", "0", &even)).is_ok());
-    assert!(run(&mut snapshot, &pod("q", "0", &even)).is_ok());
-    assert!(run(&mut snapshot, &pod("r", "0", &even)).is_err());
+    assert!(schedule(&mut snapshot, &pod("p", "0", &constrained)).is_ok());
+    assert!(schedule(&mut snapshot, &pod("q", "0", &constrained)).is_ok());
+    assert!(schedule(&mut snapshot, &pod("r", "0", &constrained)).is_err());
 }
 
 #[test]
-fn the_least_important_go_and_no_more_than_needed() {
+fn preemption_selects_fewest_lowest_priority_victims() {
     let mut snapshot = snapshot(&[("a", json!({})), ("b", json!({}))]);
-    let of = |priority: i32| json!({"spec": {"priority": priority}});
-    there(&mut snapshot, &pod("a1", "1", &of(5)), "a");
-    there(&mut snapshot, &pod("a2", "1", &of(1)), "a");
-    there(&mut snapshot, &pod("b1", "2", &of(3)), "b");
-    let ask = snapshot.ask(&pod("p", "1", &of(10)));
-    let (Placement::Nowhere(nowhere), _) = place(&ask, &snapshot, 0) else { panic!("a place") };
-    let preemption = nowhere.preemptions.into_iter().next().expect("room can be made");
+    let with_priority = |priority: i32| json!({"spec": {"priority": priority}});
+    add_pod(&mut snapshot, &pod("a1", "1", &with_priority(5)), "a");
+    add_pod(&mut snapshot, &pod("a2", "1", &with_priority(1)), "a");
+    add_pod(&mut snapshot, &pod("b1", "2", &with_priority(3)), "b");
+
+    let pod_info = snapshot.pod_info(&pod("p", "1", &with_priority(10)));
+    let (ScheduleResult::Unschedulable(fit_error), _) = schedule_pod(&pod_info, &snapshot, 0)
+    else {
+        panic!("expected the pod to be unschedulable")
+    };
+
+    let preemption =
+        fit_error.preemptions.into_iter().next().expect("expected a preemption candidate");
     assert_eq!(preemption.node, "a");
+
     assert_eq!(
         preemption.victims.iter().map(|victim| victim.key.name.as_str()).collect::<Vec<_>>(),
         ["a2"]
     );
-    // What is made free is kept for it.
-    snapshot.nominate(&ask, "a");
-    snapshot.forget(&client::Key::new("ns", "a2"));
-    assert!(run(&mut snapshot, &pod("q", "1", &of(7))).is_err());
-    assert_eq!(run(&mut snapshot, &pod("p", "1", &of(10))).unwrap(), "a");
+
+    // The freed resources are reserved for the nominated pod.
+    snapshot.nominate(&pod_info, "a");
+    snapshot.remove_pod(&client::Key::new("ns", "a2"));
+    assert!(schedule(&mut snapshot, &pod("q", "1", &with_priority(7))).is_err());
+    assert_eq!(schedule(&mut snapshot, &pod("p", "1", &with_priority(10))).unwrap(), "a");
 }
 
 #[test]
-fn a_budget_is_spared_where_that_is_possible() {
+fn preemption_avoids_pdb_violations_when_possible() {
     let mut snapshot = snapshot(&[("a", json!({})), ("b", json!({}))]);
-    there(&mut snapshot, &pod("a1", "2", &labelled(json!({}), "x")), "a");
-    there(&mut snapshot, &pod("b1", "2", &json!({"spec": {"priority": 4}})), "b");
+    add_pod(&mut snapshot, &pod("a1", "2", &labelled(json!({}), "x")), "a");
+    add_pod(&mut snapshot, &pod("b1", "2", &json!({"spec": {"priority": 4}})), "b");
+
     let selector = serde_json::from_value(json!({"matchLabels": {"app": "x"}})).unwrap();
-    let budget = Budget {
+    let pdb = PdbInfo {
         namespace: "ns".into(),
-        selector: crate::framework::pod_info::selector(Some(&selector)),
-        allowed: 0,
-        disrupted: std::collections::BTreeSet::new(),
+        selector: crate::framework::pod_info::convert_selector(Some(&selector)),
+        disruptions_allowed: 0,
+        disrupted_pods: std::collections::BTreeSet::new(),
     };
-    snapshot.budgets.insert(client::Key::new("ns", "x"), budget);
-    let ask = snapshot.ask(&pod("p", "1", &json!({"spec": {"priority": 10}})));
-    let (Placement::Nowhere(nowhere), _) = place(&ask, &snapshot, 0) else { panic!("a place") };
-    assert_eq!(nowhere.preemptions[0].node, "b");
+    snapshot.pdbs.insert(client::Key::new("ns", "x"), pdb);
+
+    let pod_info = snapshot.pod_info(&pod("p", "1", &json!({"spec": {"priority": 10}})));
+    let (ScheduleResult::Unschedulable(fit_error), _) = schedule_pod(&pod_info, &snapshot, 0)
+    else {
+        panic!("expected the pod to be unschedulable")
+    };
+
+    assert_eq!(fit_error.preemptions[0].node, "b");
 }
 
-/// A claim that is one pod's alone keeps others away everywhere, until that pod goes, or has to for a more important one.
+/// A `ReadWriteOncePod` claim blocks other pods on every node until its pod is deleted or
+/// preempted.
 #[test]
-fn a_claim_of_one_pod_is_not_shared() {
+fn read_write_once_pod_claim_is_exclusive() {
     let mut snapshot = snapshot(&[("a", json!({})), ("b", json!({}))]);
     let claim = json!({"metadata": {"name": "c", "namespace": "ns", "annotations": {"pv.kubernetes.io/bind-completed": "yes"}},
         "spec": {"volumeName": "v", "accessModes": ["ReadWriteOncePod"]}});
     let volume = json!({"metadata": {"name": "v"}, "spec": {"accessModes": ["ReadWriteOncePod"]}});
     let key = Key::new("ns", "c");
-    snapshot.storage.claim_changed(&key, serde_json::from_value(claim).ok().as_ref());
-    snapshot.storage.volume_changed("v", serde_json::from_value(volume).ok().as_ref());
+    snapshot.storage.update_claim(&key, serde_json::from_value(claim).ok().as_ref());
+    snapshot.storage.update_volume("v", serde_json::from_value(volume).ok().as_ref());
     let uses =
         json!({"spec": {"volumes": [{"name": "d", "persistentVolumeClaim": {"claimName": "c"}}]}});
-    there(&mut snapshot, &pod("first", "1", &uses), "a");
-    there(&mut snapshot, &pod("other", "1", &json!({})), "b");
-    let why = run(&mut snapshot, &pod("second", "1", &uses)).unwrap_err();
+    add_pod(&mut snapshot, &pod("first", "1", &uses), "a");
+    add_pod(&mut snapshot, &pod("other", "1", &json!({})), "b");
+    let message = schedule(&mut snapshot, &pod("second", "1", &uses)).unwrap_err();
     let wanted = "0/2 nodes are available: 2 node has pod using PersistentVolumeClaim with the same name and \
         ReadWriteOncePod access mode.";
-    assert!(why.starts_with(wanted), "{why}");
+    assert!(message.starts_with(wanted), "{message}");
 
     let mut important = uses.clone();
     important["spec"]["priority"] = json!(10);
-    let ask = snapshot.ask(&pod("important", "1", &important));
-    let Placement::Nowhere(nowhere) = place(&ask, &snapshot, 0).0 else { panic!("it was placed") };
-    let preemption = nowhere.preemptions.into_iter().next().expect("the first can go");
+    let pod_info = snapshot.pod_info(&pod("important", "1", &important));
+    let ScheduleResult::Unschedulable(fit_error) = schedule_pod(&pod_info, &snapshot, 0).0 else {
+        panic!("expected the pod to be unschedulable")
+    };
+    let preemption =
+        fit_error.preemptions.into_iter().next().expect("expected the first pod to be preemptible");
     assert_eq!((preemption.node.as_str(), preemption.victims[0].key.name.as_str()), ("a", "first"));
 
-    snapshot.forget(&Key::new("ns", "first"));
-    assert!(snapshot.users(&key).is_empty());
-    run(&mut snapshot, &pod("second", "1", &uses)).unwrap();
-    assert_eq!(snapshot.users(&key).len(), 1);
+    snapshot.remove_pod(&Key::new("ns", "first"));
+    assert!(snapshot.nodes_using_claim(&key).is_empty());
+    schedule(&mut snapshot, &pod("second", "1", &uses)).unwrap();
+    assert_eq!(snapshot.nodes_using_claim(&key).len(), 1);
 }
 
 #[test]
-fn who_never_preempts_and_who_has_nobody_to_preempt_are_told() {
+fn failure_message_explains_why_preemption_failed() {
     let mut snapshot = snapshot(&[("a", json!({}))]);
-    there(&mut snapshot, &pod("a1", "2", &json!({})), "a");
+    add_pod(&mut snapshot, &pod("a1", "2", &json!({})), "a");
+
     let never = json!({"spec": {"priority": 10, "preemptionPolicy": "Never"}});
-    let why = run(&mut snapshot, &pod("p", "1", &never)).unwrap_err();
-    assert!(why.ends_with("preemption: not eligible due to preemptionPolicy=Never."), "{why}");
-    let why = run(&mut snapshot, &pod("p", "1", &json!({}))).unwrap_err();
-    assert!(why.ends_with("1 No preemption victims found for incoming pod."), "{why}");
+    let message = schedule(&mut snapshot, &pod("p", "1", &never)).unwrap_err();
+    assert!(
+        message.ends_with("preemption: not eligible due to preemptionPolicy=Never."),
+        "{message}"
+    );
+
+    let message = schedule(&mut snapshot, &pod("p", "1", &json!({}))).unwrap_err();
+    assert!(message.ends_with("1 No preemption victims found for incoming pod."), "{message}");
 }
 
 #[test]
-fn an_image_that_is_there_and_preferences_count() {
+fn image_locality_and_preferred_anti_affinity_affect_selection() {
     let image = json!({"status": {"images": [{"names": ["big:1"], "sizeBytes": 900_000_000}]}});
     let mut snapshot = snapshot(&[("a", json!({})), ("b", image)]);
     let mut wanted = pod("p", "0", &json!({}));
     wanted.spec.as_mut().unwrap().containers[0].image = Some("big:1".into());
-    assert_eq!(run(&mut snapshot, &wanted).unwrap(), "b");
+    assert_eq!(schedule(&mut snapshot, &wanted).unwrap(), "b");
+
     let soft = json!({"spec": {"affinity": {"podAntiAffinity": {
         "preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "podAffinityTerm":
             {"labelSelector": {}, "topologyKey": "kubernetes.io/hostname"}}]}}}});
-    assert_eq!(run(&mut snapshot, &pod("q", "0", &soft)).unwrap(), "a");
+    assert_eq!(schedule(&mut snapshot, &pod("q", "0", &soft)).unwrap(), "a");
 }
 
 #[test]
-fn requested_to_capacity_ratio_scores_along_its_line() {
+fn requested_to_capacity_ratio_interpolates_shape() {
     let mut snapshot = snapshot(&[("a", json!({}))]);
     let mut profile = crate::framework::profile::Profile::default();
     profile.fit.resources = vec![("cpu".into(), 3)];
-    profile.fit.strategy = crate::framework::profile::Strategy::RequestedToCapacityRatio(vec![
-        (20, 10),
-        (60, 90),
-        (80, 0),
-    ]);
-    let fit = SCORERS.iter().position(|scorer| scorer.name == "NodeResourcesFit").unwrap();
+
+    profile.fit.strategy =
+        crate::framework::profile::ScoringStrategy::RequestedToCapacityRatio(vec![
+            (20, 10),
+            (60, 90),
+            (80, 0),
+        ]);
+
+    let fit = SCORE_PLUGINS.iter().position(|scorer| scorer.name == "NodeResourcesFit").unwrap();
     for (cpu, wanted) in [("100m", 10), ("800m", 50), ("1200m", 90), ("1400m", 45), ("2", 0)] {
-        let ask =
-            Ask { profile: Arc::new(profile.clone()), ..snapshot.ask(&pod("p", cpu, &json!({}))) };
-        assert_eq!(score(&ask, &snapshot, &[0])[0].by[fit], wanted, "{cpu}");
+        let pod_info = PodInfo {
+            profile: Arc::new(profile.clone()),
+            ..snapshot.pod_info(&pod("p", cpu, &json!({})))
+        };
+
+        assert_eq!(
+            run_score_plugins(&pod_info, &snapshot, &[0])[0].plugin_scores[fit],
+            wanted,
+            "{cpu}"
+        );
     }
 }
 
@@ -343,13 +392,21 @@ fn requested_to_capacity_ratio_scores_along_its_line() {
 fn balanced_allocation_prefers_the_node_that_the_pod_evens_out() {
     let mut snapshot = snapshot(&[("a", json!({})), ("b", json!({}))]);
     let memory = json!({"spec": {"overhead": {"memory": "4Gi"}}});
-    there(&mut snapshot, &pod("m", "0", &memory), "b");
-    let ask = snapshot.ask(&pod("p", "1", &json!({})));
-    let at = SCORERS.iter().position(|scorer| scorer.name.ends_with("BalancedAllocation")).unwrap();
-    assert_eq!([0, 1].map(|node| score(&ask, &snapshot, &[node])[0].by[at]), [62, 87]);
+    add_pod(&mut snapshot, &pod("m", "0", &memory), "b");
+
+    let pod_info = snapshot.pod_info(&pod("p", "1", &json!({})));
+    let at = SCORE_PLUGINS
+        .iter()
+        .position(|scorer| scorer.name.ends_with("BalancedAllocation"))
+        .unwrap();
+
+    assert_eq!(
+        [0, 1].map(|node| run_score_plugins(&pod_info, &snapshot, &[node])[0].plugin_scores[at]),
+        [62, 87]
+    );
 }
 
-/// A random cluster: nodes by zone, taint and size; pods by app, size, priority and rules.
+/// Generates random pods that vary in app, requests, ports, tolerations and constraints.
 fn pods() -> impl Strategy<Value = Vec<Value>> {
     let app = || prop::sample::select(vec!["x", "y"]);
     let key = || prop::sample::select(vec!["z", "kubernetes.io/hostname"]);
@@ -358,26 +415,30 @@ fn pods() -> impl Strategy<Value = Vec<Value>> {
         1 => (1..4_i32).prop_map(|z| json!({"spec": {"nodeSelector": {"z": z.to_string()}}})),
         1 => (0..6_i32).prop_map(|at| json!({"spec": {"nodeName": format!("n{at}")}})),
         1 => any::<bool>().prop_map(|reads| json!({"spec": {"volumes": [{"iscsi": {"iqn": "q", "readOnly": reads}}]}})),
-        1 => (app(), key()).prop_map(|(app, key)| anti(app, key)),
-        1 => (app(), key()).prop_map(|(app, key)| affine(app, key)),
+        1 => (app(), key()).prop_map(|(app, key)| anti_affinity(app, key)),
+        1 => (app(), key()).prop_map(|(app, key)| pod_affinity(app, key)),
         1 => (app(), key(), 1..3).prop_map(|(app, key, skew)| json!({"spec": {
             "topologySpreadConstraints": [{"maxSkew": skew, "topologyKey": key,
                 "whenUnsatisfiable": "DoNotSchedule", "labelSelector": {"matchLabels": {"app": app}}}]
         }})),
     ];
+
     let one = (rule, app(), 0..900_i32, any::<bool>(), 0..3_i32).prop_map(
         |(rule, app, cpu, tolerant, port)| {
-            let mut more = labelled(rule, app);
+            let mut overrides = labelled(rule, app);
             if tolerant {
-                more["spec"]["tolerations"] = json!([{"operator": "Exists"}]);
+                overrides["spec"]["tolerations"] = json!([{"operator": "Exists"}]);
             }
+
             let ports =
                 if port == 0 { json!([]) } else { json!([{"containerPort": 1, "hostPort": port}]) };
-            more["spec"]["containers"] = json!([{"name": "c", "ports": ports,
+            overrides["spec"]["containers"] = json!([{"name": "c", "ports": ports,
                 "resources": {"requests": {"cpu": format!("{cpu}m")}}}]);
-            more
+
+            overrides
         },
     );
+
     prop::collection::vec(one, 1..25)
 }
 
@@ -385,13 +446,15 @@ fn nodes() -> impl Strategy<Value = Vec<Value>> {
     let zone = prop::sample::select(vec!["1", "2", "3"]);
     let one = (zone, any::<bool>(), 1..4_i32, prop::bool::weighted(0.2)).prop_map(
         |(z, tainted, cpu, cordoned)| {
-            let mut more = zone_node(z);
-            more["spec"]["unschedulable"] = json!(cordoned);
+            let mut overrides = zone_node(z);
+            overrides["spec"]["unschedulable"] = json!(cordoned);
+
             if tainted {
-                more["spec"]["taints"] = json!([{"key": "k", "effect": "NoSchedule"}]);
+                overrides["spec"]["taints"] = json!([{"key": "k", "effect": "NoSchedule"}]);
             }
-            more["status"]["allocatable"]["cpu"] = json!(cpu.to_string());
-            more
+
+            overrides["status"]["allocatable"]["cpu"] = json!(cpu.to_string());
+            overrides
         },
     );
     prop::collection::vec(one, 1..7)
@@ -401,236 +464,250 @@ fn zone_node(name: &str) -> Value {
     json!({"metadata": {"labels": {"z": name}}, "spec": {}, "status": {"allocatable": {}}})
 }
 
-/// The slow and obvious form of the hard rules, on JSON: whether `pod` may run on node `at`, with `placed` there.
-fn allowed(nodes: &[Value], placed: &[(Value, usize)], pod: &Value, at: usize) -> bool {
+/// A naive implementation of the filters on JSON: returns whether `pod` may run on node `at`, given
+/// the pods in `placed`.
+fn is_feasible(nodes: &[Value], placed: &[(Value, usize)], pod: &Value, at: usize) -> bool {
     let label = |node: usize, key: &Value| -> Value {
         if key == "z" { nodes[node]["metadata"]["labels"]["z"].clone() } else { json!(node) }
     };
+
     let cpu = |pod: &Value| -> i64 {
         let text = pod["spec"]["containers"][0]["resources"]["requests"]["cpu"].as_str().unwrap();
         text.trim_end_matches('m').parse().unwrap()
     };
+
     let app = |pod: &Value| pod["metadata"]["labels"]["app"].clone();
-    let means =
+    let term_matches =
         |term: &Value, other: &Value| term["labelSelector"]["matchLabels"]["app"] == app(other);
     let required = "requiredDuringSchedulingIgnoredDuringExecution";
     let terms = |pod: &Value, kind: &str| -> Vec<Value> {
         pod["spec"]["affinity"][kind][required].as_array().cloned().unwrap_or_default()
     };
-    let here = || placed.iter().filter(|(_, node)| *node == at).map(|(other, _)| other);
-    let whole: i64 =
+    let on_node = || placed.iter().filter(|(_, node)| *node == at).map(|(other, _)| other);
+    let capacity: i64 =
         nodes[at]["status"]["allocatable"]["cpu"].as_str().unwrap().parse::<i64>().unwrap() * 1000;
     let port = |pod: &Value| pod["spec"]["containers"][0]["ports"][0]["hostPort"].as_i64();
     let tolerates = pod["spec"]["tolerations"].is_array();
-    let fits = here().map(cpu).sum::<i64>() + cpu(pod) <= whole || cpu(pod) == 0;
-    let port_free = port(pod).is_none() || here().all(|other| port(other) != port(pod));
+    let fits = on_node().map(cpu).sum::<i64>() + cpu(pod) <= capacity || cpu(pod) == 0;
+    let port_free = port(pod).is_none() || on_node().all(|other| port(other) != port(pod));
     let untainted = tolerates || !nodes[at]["spec"]["taints"].is_array();
-    let near = |term: &Value, node: usize| {
+    let same_domain = |term: &Value, node: usize| {
         label(node, &term["topologyKey"]) == label(at, &term["topologyKey"])
     };
-    let anti_own = terms(pod, "podAntiAffinity")
-        .iter()
-        .all(|t| !placed.iter().any(|(other, node)| means(t, other) && near(t, *node)));
-    let anti_others = placed.iter().all(|(other, node)| {
-        !terms(other, "podAntiAffinity").iter().any(|t| means(t, pod) && near(t, *node))
+    let anti_own = terms(pod, "podAntiAffinity").iter().all(|t| {
+        !placed.iter().any(|(other, node)| term_matches(t, other) && same_domain(t, *node))
     });
+
+    let anti_others = placed.iter().all(|(other, node)| {
+        !terms(other, "podAntiAffinity")
+            .iter()
+            .any(|t| term_matches(t, pod) && same_domain(t, *node))
+    });
+
     let wanted = terms(pod, "podAffinity");
     let affinity = wanted.iter().all(|t| {
-        placed.iter().any(|(other, node)| means(t, other) && near(t, *node))
-            || (means(t, pod) && !placed.iter().any(|(other, _)| means(t, other)))
+        placed.iter().any(|(other, node)| term_matches(t, other) && same_domain(t, *node))
+            || (term_matches(t, pod) && !placed.iter().any(|(other, _)| term_matches(t, other)))
     });
+
     let constraints =
         pod["spec"]["topologySpreadConstraints"].as_array().cloned().unwrap_or_default();
     let spread = constraints.iter().all(|c| {
         let count = |domain: &Value| {
-            let there = |(other, node): &&(Value, usize)| {
-                means(c, other) && label(*node, &c["topologyKey"]) == *domain
+            let in_domain = |(other, node): &&(Value, usize)| {
+                term_matches(c, other) && label(*node, &c["topologyKey"]) == *domain
             };
-            i64::try_from(placed.iter().filter(there).count()).unwrap()
+            i64::try_from(placed.iter().filter(in_domain).count()).unwrap()
         };
+
         let own = label(at, &c["topologyKey"]);
-        let least = (0..nodes.len()).map(|n| count(&label(n, &c["topologyKey"]))).min().unwrap();
-        count(&own) + i64::from(means(c, pod)) - least <= c["maxSkew"].as_i64().unwrap()
+        let min_count =
+            (0..nodes.len()).map(|n| count(&label(n, &c["topologyKey"]))).min().unwrap();
+        count(&own) + i64::from(term_matches(c, pod)) - min_count <= c["maxSkew"].as_i64().unwrap()
     });
+
     let open = tolerates || nodes[at]["spec"]["unschedulable"] == false;
     let chosen = pod["spec"]["nodeSelector"].get("z").is_none_or(|z| *z == label(at, &json!("z")))
         && pod["spec"].get("nodeName").is_none_or(|name| *name == format!("n{at}"));
     let reads = |pod: &Value| pod["spec"]["volumes"][0]["iscsi"]["readOnly"].as_bool();
-    let disk_free = here().all(|other| reads(pod).zip(reads(other)).is_none_or(|(a, b)| a && b));
+    let disk_free = on_node().all(|other| reads(pod).zip(reads(other)).is_none_or(|(a, b)| a && b));
     let node_fits = open && chosen && disk_free && fits && port_free;
+
     node_fits && untainted && anti_own && anti_others && affinity && spread
 }
 
-/// What a plugin gives the first two nodes.
-fn scored(snapshot: &Snapshot, ask: &Ask, plugin: &str) -> [i64; 2] {
-    let at = SCORERS.iter().position(|scorer| scorer.name == plugin).unwrap();
-    let scores = score(ask, snapshot, &[0, 1]);
-    [scores[0].by[at], scores[1].by[at]]
+/// Returns one plugin's scores for the first two nodes.
+fn plugin_scores(snapshot: &Snapshot, pod_info: &PodInfo, plugin: &str) -> [i64; 2] {
+    let at = SCORE_PLUGINS.iter().position(|scorer| scorer.name == plugin).unwrap();
+    let scores = run_score_plugins(pod_info, snapshot, &[0, 1]);
+    [scores[0].plugin_scores[at], scores[1].plugin_scores[at]]
 }
 
 proptest! {
-    /// A pod gets a node that the slow checker allows, and none only where it allows none.
+    /// A pod is scheduled only to a node that the naive filters allow, and is unschedulable only if
+    /// they allow none.
     #[test]
-    fn placements_keep_every_hard_rule(nodes in nodes(), pods in pods()) {
+    fn scheduler_agrees_with_naive_filters(nodes in nodes(), pods in pods()) {
         let mut snapshot = Snapshot::default();
-        for (i, more) in nodes.iter().enumerate() {
-            let mut more = more.clone();
-            more["metadata"]["labels"]["kubernetes.io/hostname"] = json!(format!("n{i}"));
-            snapshot.put_node(node(&format!("n{i}"), &more));
+        for (i, overrides) in nodes.iter().enumerate() {
+            let mut overrides = overrides.clone();
+            overrides["metadata"]["labels"]["kubernetes.io/hostname"] = json!(format!("n{i}"));
+            snapshot.upsert_node(node(&format!("n{i}"), &overrides));
         }
         let mut placed: Vec<(Value, usize)> = Vec::new();
-        for (i, more) in pods.iter().enumerate() {
-            let pod = pod(&format!("p{i}"), "0", more);
-            let may: Vec<usize> =
-                (0..nodes.len()).filter(|at| allowed(&nodes, &placed, more, *at)).collect();
-            match run(&mut snapshot, &pod) {
+        for (i, overrides) in pods.iter().enumerate() {
+            let pod = pod(&format!("p{i}"), "0", overrides);
+            let feasible: Vec<usize> =
+                (0..nodes.len()).filter(|at| is_feasible(&nodes, &placed, overrides, *at)).collect();
+            match schedule(&mut snapshot, &pod) {
                 Ok(name) => {
                     let at: usize = name[1..].parse().unwrap();
-                    prop_assert!(may.contains(&at), "p{} on {}, allowed {:?}", i, name, may);
-                    placed.push((more.clone(), at));
+                    prop_assert!(feasible.contains(&at), "p{} on {}, allowed {:?}", i, name, feasible);
+                    placed.push((overrides.clone(), at));
                 }
-                Err(why) => prop_assert!(may.is_empty(), "p{} nowhere ({}), allowed {:?}", i, why, may),
+                Err(message) => prop_assert!(feasible.is_empty(), "p{} is unschedulable ({}), allowed {:?}", i, message, feasible),
             }
         }
     }
 
-    /// Each plugin gives 0 to 100, in whatever order it is shown the nodes.
+    /// Every plugin scores from 0 to 100, regardless of the order of the nodes.
     #[test]
-    fn scores_are_bounded_and_know_no_order(nodes in nodes(), pods in pods()) {
+    fn scores_are_bounded_and_order_independent(nodes in nodes(), pods in pods()) {
         let mut snapshot = Snapshot::default();
-        nodes.iter().enumerate().for_each(|(i, more)| snapshot.put_node(node(&format!("n{i}"), more)));
-        for (i, more) in pods.iter().enumerate() {
-            let soft = more.to_string().replace("DoNotSchedule", "ScheduleAnyway");
-            let ask = snapshot.ask(&pod(&format!("p{i}"), "0", &soft.parse().unwrap()));
-            let forth = score(&ask, &snapshot, &Vec::from_iter(0..nodes.len()));
-            let back = score(&ask, &snapshot, &Vec::from_iter((0..nodes.len()).rev()));
-            prop_assert!(forth.iter().eq(back.iter().rev()));
-            prop_assert!(forth.iter().flat_map(|score| score.by).all(|by| (0..=100).contains(&by)));
-            snapshot.place(&ask, &format!("n{}", i % nodes.len()));
+        nodes.iter().enumerate().for_each(|(i, overrides)| snapshot.upsert_node(node(&format!("n{i}"), overrides)));
+        for (i, overrides) in pods.iter().enumerate() {
+            let soft = overrides.to_string().replace("DoNotSchedule", "ScheduleAnyway");
+            let pod_info = snapshot.pod_info(&pod(&format!("p{i}"), "0", &soft.parse().unwrap()));
+            let forward = run_score_plugins(&pod_info, &snapshot, &Vec::from_iter(0..nodes.len()));
+            let backward = run_score_plugins(&pod_info, &snapshot, &Vec::from_iter((0..nodes.len()).rev()));
+            prop_assert!(forward.iter().eq(backward.iter().rev()));
+            prop_assert!(forward.iter().flat_map(|score| score.plugin_scores).all(|by| (0..=100).contains(&by)));
+            snapshot.add_pod(&pod_info, &format!("n{}", i % nodes.len()));
         }
     }
 
-    /// A bound volume keeps its pod to the zone of its label and to that of its affinity.
+    /// A bound volume restricts its pod by both its zone label and its node affinity.
     #[test]
-    fn a_pod_goes_where_its_volume_is(of_node in "[12]", label in "[12]", affinity in "[12]") {
-        use crate::framework::pod_info::ZONE;
-        let mut snapshot = snapshot(&[("a", json!({"metadata": {"labels": {ZONE: of_node}}}))]);
+    fn bound_volume_restricts_pod_to_its_zone(of_node in "[12]", label in "[12]", affinity in "[12]") {
+        use crate::framework::pod_info::LABEL_ZONE;
+        let mut snapshot = snapshot(&[("a", json!({"metadata": {"labels": {LABEL_ZONE: of_node}}}))]);
         let claim = json!({"metadata": {"annotations": {"pv.kubernetes.io/bind-completed": "yes"}}, "spec": {"volumeName": "v"}});
-        let terms = json!([{"matchExpressions": [{"key": ZONE, "operator": "In", "values": [affinity]}]}]);
-        let volume = json!({"metadata": {"labels": {ZONE: label}}, "spec": {"nodeAffinity": {"required": {"nodeSelectorTerms": terms}}}});
-        snapshot.storage.claim_changed(&Key::new("ns", "c"), serde_json::from_value(claim).ok().as_ref());
-        snapshot.storage.volume_changed("v", serde_json::from_value(volume).ok().as_ref());
+        let terms = json!([{"matchExpressions": [{"key": LABEL_ZONE, "operator": "In", "values": [affinity]}]}]);
+        let volume = json!({"metadata": {"labels": {LABEL_ZONE: label}}, "spec": {"nodeAffinity": {"required": {"nodeSelectorTerms": terms}}}});
+        snapshot.storage.update_claim(&Key::new("ns", "c"), serde_json::from_value(claim).ok().as_ref());
+        snapshot.storage.update_volume("v", serde_json::from_value(volume).ok().as_ref());
         let uses = json!({"spec": {"volumes": [{"persistentVolumeClaim": {"claimName": "c"}}]}});
-        prop_assert_eq!(run(&mut snapshot, &pod("p", "0", &uses)).is_ok(), of_node == label && of_node == affinity);
+        prop_assert_eq!(schedule(&mut snapshot, &pod("p", "0", &uses)).is_ok(), of_node == label && of_node == affinity);
     }
 
-    /// Once the victims are gone the pod has a place on their node, and all of them are less important.
+    /// All victims have lower priority, and removing them makes their node feasible.
     #[test]
-    fn preemption_makes_room_and_spares_the_important(
+    fn preemption_makes_node_feasible_with_lower_priority_victims(
         nodes in nodes(),
         pods in pods(),
         priorities in prop::collection::vec(0..4_i32, 25),
     ) {
         let mut snapshot = Snapshot::default();
-        for (i, more) in nodes.iter().enumerate() {
-            snapshot.put_node(node(&format!("n{i}"), more));
+        for (i, overrides) in nodes.iter().enumerate() {
+            snapshot.upsert_node(node(&format!("n{i}"), overrides));
         }
-        for (i, (more, priority)) in pods.iter().zip(&priorities).enumerate() {
-            let mut more = more.clone();
-            more["spec"]["priority"] = json!(priority);
-            let ask = snapshot.ask(&pod(&format!("p{i}"), "0", &more));
-            match place(&ask, &snapshot, i).0 {
-                Placement::Node(node) => snapshot.place(&ask, &node),
-                Placement::Nowhere(nowhere) => {
-                    let Some(preemption) = nowhere.preemptions.first() else { continue };
+        for (i, (overrides, priority)) in pods.iter().zip(&priorities).enumerate() {
+            let mut overrides = overrides.clone();
+            overrides["spec"]["priority"] = json!(priority);
+            let pod_info = snapshot.pod_info(&pod(&format!("p{i}"), "0", &overrides));
+            match schedule_pod(&pod_info, &snapshot, i).0 {
+                ScheduleResult::Node(node) => snapshot.add_pod(&pod_info, &node),
+                ScheduleResult::Unschedulable(fit_error) => {
+                    let Some(preemption) = fit_error.preemptions.first() else { continue };
                     for Victim { key, .. } in &preemption.victims {
-                        let victim = snapshot.placed(key).unwrap();
+                        let victim = snapshot.assigned_pod(key).unwrap();
                         prop_assert_eq!(&victim.node, &preemption.node);
                         prop_assert!(victim.priority < *priority);
-                        snapshot.forget(key);
+                        snapshot.remove_pod(key);
                     }
-                    let id = snapshot.number(&preemption.node).unwrap();
-                    let cycle = Cycle::new(&ask, &snapshot);
-                    let refusal = cycle.refusal(id, snapshot.node(id).unwrap());
-                    prop_assert_eq!(refusal, None);
-                    snapshot.place(&ask, &preemption.node);
+                    let id = snapshot.node_index(&preemption.node).unwrap();
+                    let cycle = CycleState::new(&pod_info, &snapshot);
+                    let rejection = cycle.run_filters(id, snapshot.node(id).unwrap());
+                    prop_assert_eq!(rejection, None);
+                    snapshot.add_pod(&pod_info, &preemption.node);
                 }
             }
         }
     }
 
     #[test]
-    fn a_pod_goes_where_its_features_are_declared(declared: bool, needed: bool, init: bool) {
-        let feature = if declared { apimachinery::node_features::RESTARTS_ALL } else { "Other" };
+    fn pod_requires_node_declared_features(declared: bool, needed: bool, init: bool) {
+        let feature = if declared { apimachinery::node_features::RESTART_ALL_CONTAINERS } else { "Other" };
         let mut snapshot = snapshot(&[("a", json!({"status": {"declaredFeatures": [feature]}}))]);
         let action = if needed { "RestartAllContainers" } else { "Restart" };
         let list = if init { "initContainers" } else { "containers" };
         let rules = json!({"spec": {list: [{"restartPolicyRules": [{"action": action}]}]}});
-        prop_assert_eq!(run(&mut snapshot, &pod("p", "0", &rules)).is_ok(), declared || !needed);
+        prop_assert_eq!(schedule(&mut snapshot, &pod("p", "0", &rules)).is_ok(), declared || !needed);
     }
 
-    /// Two nodes have so many soft taints, points of preference, pods of an app and 100 MB of an image.
+    /// The two nodes have `a` and `b` each of soft taints, preference weight, matching pods and 100
+    /// MB of image.
     #[test]
-    fn each_score_ranks_nodes_by_what_it_counts(a in 1..6_usize, b in 1..6_usize) {
-        let (mut snapshot, mut liked) = (Snapshot::default(), Vec::new());
+    fn score_plugins_are_monotonic(a in 1..6_usize, b in 1..6_usize) {
+        let (mut snapshot, mut preferred) = (Snapshot::default(), Vec::new());
         for (name, count) in [("a", a), ("b", b)] {
             let taints = vec![json!({"key": "k", "effect": "PreferNoSchedule"}); count];
             let image = json!({"names": [format!("{name}:1")], "sizeBytes": count * 100_000_000});
-            let mut more = zone(name);
-            merge(&mut more, &json!({"spec": {"taints": taints}, "status": {"images": [image]}}));
-            snapshot.put_node(node(name, &more));
-            liked.push(json!({"weight": count, "preference": {"matchExpressions": [{"key": "z", "operator": "In", "values": [name]}]}}));
+            let mut overrides = zone(name);
+            merge(&mut overrides, &json!({"spec": {"taints": taints}, "status": {"images": [image]}}));
+            snapshot.upsert_node(node(name, &overrides));
+            preferred.push(json!({"weight": count, "preference": {"matchExpressions": [{"key": "z", "operator": "In", "values": [name]}]}}));
             for i in 0..count {
-                there(&mut snapshot, &pod(&format!("{name}{i}"), "200m", &labelled(json!({}), "x")), name);
+                add_pod(&mut snapshot, &pod(&format!("{name}{i}"), "200m", &labelled(json!({}), "x")), name);
             }
         }
         let (soft, app) = ("preferredDuringSchedulingIgnoredDuringExecution", json!({"matchLabels": {"app": "x"}}));
         let near = json!([{"weight": 1, "podAffinityTerm": {"labelSelector": app, "topologyKey": "z"}}]);
         let spread = json!([{"maxSkew": 1, "topologyKey": "z", "whenUnsatisfiable": "ScheduleAnyway", "labelSelector": app}]);
-        let ask = snapshot.ask(&pod("p", "0", &json!({"spec": {"containers": [{"image": "a:1"}, {"image": "b:1"}],
-            "affinity": {"nodeAffinity": {soft: liked}, "podAffinity": {soft: near}}, "topologySpreadConstraints": spread}})));
-        let likes = ["NodeAffinity", "InterPodAffinity", "ImageLocality"].map(|plugin| (plugin, a.cmp(&b)));
-        let shuns = ["TaintToleration", "PodTopologySpread", "NodeResourcesFit"].map(|plugin| (plugin, b.cmp(&a)));
-        for (plugin, order) in likes.into_iter().chain(shuns) {
-            let [first, second] = scored(&snapshot, &ask, plugin);
+        let pod_info = snapshot.pod_info(&pod("p", "0", &json!({"spec": {"containers": [{"image": "a:1"}, {"image": "b:1"}],
+            "affinity": {"nodeAffinity": {soft: preferred}, "podAffinity": {soft: near}}, "topologySpreadConstraints": spread}})));
+        let increasing = ["NodeAffinity", "InterPodAffinity", "ImageLocality"].map(|plugin| (plugin, a.cmp(&b)));
+        let decreasing = ["TaintToleration", "PodTopologySpread", "NodeResourcesFit"].map(|plugin| (plugin, b.cmp(&a)));
+        for (plugin, order) in increasing.into_iter().chain(decreasing) {
+            let [first, second] = plugin_scores(&snapshot, &pod_info, plugin);
             prop_assert_eq!(first.cmp(&second), order, "{}", plugin);
         }
     }
 
     #[test]
-    fn each_strategy_scores_the_share_that_is_taken(percent in 1..100_i64) {
-        use crate::framework::profile::Strategy::{LeastAllocated, MostAllocated, RequestedToCapacityRatio};
+    fn scoring_strategies_follow_utilization(percent in 1..100_i64) {
+        use crate::framework::profile::ScoringStrategy::{LeastAllocated, MostAllocated, RequestedToCapacityRatio};
         let mut snapshot = snapshot(&[("a", json!({})), ("b", json!({}))]);
-        let mut ask = snapshot.ask(&pod("p", &format!("{}m", percent * 20), &json!({})));
+        let mut pod_info = snapshot.pod_info(&pod("p", &format!("{}m", percent * 20), &json!({})));
         let line = RequestedToCapacityRatio(vec![(0, 0), (50, 100)]);
         for (strategy, wanted) in [(LeastAllocated, 100 - percent), (MostAllocated, percent), (line, percent.min(50) * 2)] {
-            let fit = &mut Arc::make_mut(&mut ask.profile).fit;
+            let fit = &mut Arc::make_mut(&mut pod_info.profile).fit;
             fit.strategy = strategy;
             fit.resources = vec![("cpu".into(), 1)];
-            prop_assert_eq!(scored(&snapshot, &ask, "NodeResourcesFit"), [wanted; 2]);
+            prop_assert_eq!(plugin_scores(&snapshot, &pod_info, "NodeResourcesFit"), [wanted; 2]);
         }
     }
 
     #[test]
-    fn a_pod_that_takes_cpu_balances_the_node_whose_memory_is_taken(cpu in 200..2000_i32, memory in 500..4000_i32) {
+    fn cpu_heavy_pod_prefers_memory_heavy_node(cpu in 200..2000_i32, memory in 500..4000_i32) {
         let mut snapshot = snapshot(&[("a", json!({})), ("b", json!({}))]);
-        there(&mut snapshot, &pod("m", "0", &json!({"spec": {"overhead": {"memory": format!("{memory}Mi")}}})), "b");
-        let ask = snapshot.ask(&pod("p", &format!("{cpu}m"), &json!({})));
-        let [empty, uneven] = scored(&snapshot, &ask, "NodeResourcesBalancedAllocation");
+        add_pod(&mut snapshot, &pod("m", "0", &json!({"spec": {"overhead": {"memory": format!("{memory}Mi")}}})), "b");
+        let pod_info = snapshot.pod_info(&pod("p", &format!("{cpu}m"), &json!({})));
+        let [empty, uneven] = plugin_scores(&snapshot, &pod_info, "NodeResourcesBalancedAllocation");
         prop_assert!(empty < uneven);
     }
 
     #[test]
-    fn no_victim_could_have_stayed(sizes in prop::array::uniform5(300..400_i32), wanted in 501..2000_i32) {
+    fn preemption_victim_set_is_minimal(sizes in prop::array::uniform5(300..400_i32), wanted in 501..2000_i32) {
         let mut snapshot = snapshot(&[("a", json!({}))]);
         for (i, size) in sizes.iter().enumerate() {
-            there(&mut snapshot, &pod(&i.to_string(), &format!("{size}m"), &json!({})), "a");
+            add_pod(&mut snapshot, &pod(&i.to_string(), &format!("{size}m"), &json!({})), "a");
         }
-        let ask = snapshot.ask(&pod("p", &format!("{wanted}m"), &json!({"spec": {"priority": 1}})));
-        let Placement::Nowhere(nowhere) = place(&ask, &snapshot, 0).0 else { panic!("it was placed") };
-        let victims = nowhere.preemptions[0].victims.iter();
+        let pod_info = snapshot.pod_info(&pod("p", &format!("{wanted}m"), &json!({"spec": {"priority": 1}})));
+        let ScheduleResult::Unschedulable(fit_error) = schedule_pod(&pod_info, &snapshot, 0).0 else { panic!("expected the pod to be unschedulable") };
+        let victims = fit_error.preemptions[0].victims.iter();
         let freed: Vec<i32> = victims.map(|victim| sizes[victim.key.name.parse::<usize>().unwrap()]).collect();
-        let spare = 2000 - sizes.iter().sum::<i32>() + freed.iter().sum::<i32>() - wanted;
-        prop_assert!(freed.iter().all(|size| (0..*size).contains(&spare)));
+        let slack = 2000 - sizes.iter().sum::<i32>() + freed.iter().sum::<i32>() - wanted;
+        prop_assert!(freed.iter().all(|size| (0..*size).contains(&slack)));
     }
 }

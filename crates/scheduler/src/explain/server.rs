@@ -1,6 +1,8 @@
-//! Answers why pods are where they are: questions come through a stream that is kept open to the API server.
+//! Serves requests to explain a pod's scheduling result. The requests arrive on a gRPC stream that
+//! the scheduler keeps open to the API server.
 //!
-//! Who leads looks at the world that it places pods in; another process reads the cluster for each question.
+//! The leader answers from its own scheduler cache. A standby instance lists the cluster state for
+//! each request.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -14,121 +16,134 @@ use tokio_stream::wrappers::ReceiverStream;
 use wire::apiserver as pb;
 use wire::apiserver::placement_client::PlacementClient;
 
-use crate::cache::World;
-use crate::config::kube_scheduler::Configuration;
+use crate::cache::SchedulerCache;
+use crate::config::kube_scheduler::SchedulerConfiguration;
 use crate::event_handlers;
-use crate::explain::{Why, why};
+use crate::explain::{Explanation, explain_pod};
 use crate::framework::slim_pod::Pod;
-use crate::plugins::scores::SCORERS;
-use crate::schedule_one::Shared;
+use crate::plugins::scores::SCORE_PLUGINS;
+use crate::schedule_one::SchedulerHandle;
 
-/// How long to wait before the stream is opened again.
-const RETRY: Duration = Duration::from_secs(5);
-/// Nodes named in one list.
-const NAMES_MAX: usize = 100;
+/// Delay before reopening the stream after it closes.
+const RECONNECT_DELAY: Duration = Duration::from_secs(5);
 
-/// What the process places pods in, while it leads.
-pub(crate) type Live = Arc<Mutex<Weak<Shared>>>;
+/// Maximum number of nodes named in each list of a reply.
+const MAX_NODES_PER_LIST: usize = 100;
 
-/// Answers until shutdown.
+/// A handle to the scheduling loop's state. It can be upgraded only while this instance is the
+/// leader.
+pub(crate) type LiveState = Arc<Mutex<Weak<SchedulerHandle>>>;
+
+/// Serves explain requests until shutdown, reconnecting whenever the stream closes.
 pub(crate) async fn run(
     channel: Channel,
     client: Client,
-    configuration: Configuration,
-    live: Live,
+    configuration: SchedulerConfiguration,
+    live_state: LiveState,
     ctx: Context,
 ) -> anyhow::Result<()> {
     loop {
-        let serve = serve(channel.clone(), &client, &configuration, &live);
-        let ended = tokio::select! {
+        let serve = serve(channel.clone(), &client, &configuration, &live_state);
+        let result = tokio::select! {
             () = ctx.shutdown.cancelled() => return Ok(()),
-            ended = serve => ended,
+            result = serve => result,
         };
-        tracing::debug!(?ended, "questions will be asked for again");
+        tracing::debug!(?result, "explain stream closed, reconnecting");
+
         tokio::select! {
             () = ctx.shutdown.cancelled() => return Ok(()),
-            () = tokio::time::sleep(RETRY) => {}
+            () = tokio::time::sleep(RECONNECT_DELAY) => {}
         }
     }
 }
 
+/// Opens the stream and answers requests until it closes.
 async fn serve(
     channel: Channel,
     client: &Client,
-    configuration: &Configuration,
-    live: &Live,
+    configuration: &SchedulerConfiguration,
+    live_state: &LiveState,
 ) -> anyhow::Result<()> {
-    let (send, answers) = mpsc::channel(1);
+    let (sender, responses) = mpsc::channel(1);
     let mut api = PlacementClient::new(channel);
-    let mut questions = api.answer(ReceiverStream::new(answers)).await?.into_inner();
-    while let Some(question) = questions.message().await? {
-        let key = Key::new(question.namespace, question.name);
-        let answer = match explain(client, configuration, live, &key).await {
-            Ok(why) => pb::why_answer::Answer::Reply(reply(&why)),
+    let mut requests = api.answer(ReceiverStream::new(responses)).await?.into_inner();
+
+    while let Some(request) = requests.message().await? {
+        let key = Key::new(request.namespace, request.name);
+        let response = match handle_explain_request(client, configuration, live_state, &key).await {
+            Ok(explanation) => pb::why_answer::Answer::Reply(to_reply(&explanation)),
             Err(error) => pb::why_answer::Answer::Error(format!("{error:#}")),
         };
-        send.send(pb::WhyAnswer { id: question.id, answer: Some(answer) }).await?;
+        sender.send(pb::WhyAnswer { id: request.id, answer: Some(response) }).await?;
     }
+
     Ok(())
 }
 
-async fn explain(
+/// Explains the scheduling result for the pod with this key.
+async fn handle_explain_request(
     client: &Client,
-    configuration: &Configuration,
-    live: &Live,
+    configuration: &SchedulerConfiguration,
+    live_state: &LiveState,
     key: &Key,
-) -> anyhow::Result<Why> {
-    let pod: Pod = client.get(&key.namespace, &key.name).await.context("get the pod")?;
-    let shared = live.lock().upgrade();
+) -> anyhow::Result<Explanation> {
+    let pod: Pod = client.get(&key.namespace, &key.name).await.context("failed to get the pod")?;
+    let shared = live_state.lock().upgrade();
     if let Some(shared) = shared {
-        return Ok(why(&pod, &mut shared.world.lock().snapshot));
+        return Ok(explain_pod(&pod, &mut shared.state.lock().snapshot));
     }
-    let mut world = World::new(configuration.profiles.clone(), configuration.backoff);
-    event_handlers::survey(client, &mut world).await.context("read the cluster")?;
-    Ok(why(&pod, &mut world.snapshot))
+
+    let mut world = SchedulerCache::new(configuration.profiles.clone(), configuration.backoff);
+    event_handlers::list_cluster(client, &mut world)
+        .await
+        .context("failed to list the cluster state")?;
+
+    Ok(explain_pod(&pod, &mut world.snapshot))
 }
 
-fn count(n: usize) -> u32 {
+fn saturating_u32(n: usize) -> u32 {
     u32::try_from(n).unwrap_or(u32::MAX)
 }
 
-/// The explanation as the API server passes it on.
-fn reply(why: &Why) -> pb::WhyReply {
+/// Converts an explanation to the reply that the API server forwards to the client.
+fn to_reply(explanation: &Explanation) -> pb::WhyReply {
     use pb::why_reply::{Candidate, Eviction, Hint, Refusal};
-    let by = |by: &[i64; SCORERS.len()]| {
-        let asked = SCORERS.iter().zip(by).zip(&why.profile.weights);
-        let asked = asked.filter(|(_, weight)| **weight != 0);
-        asked.map(|((scorer, of), _)| (scorer.name.to_owned(), *of)).collect()
+    let by = |by: &[i64; SCORE_PLUGINS.len()]| {
+        let enabled = SCORE_PLUGINS.iter().zip(by).zip(&explanation.profile.weights);
+        let enabled = enabled.filter(|(_, weight)| **weight != 0);
+        enabled.map(|((scorer, of), _)| (scorer.name.to_owned(), *of)).collect()
     };
-    let candidates = why.fitting.iter().take(NAMES_MAX);
-    let refusals = why.refused.iter().map(|((plugin, reason), nodes)| Refusal {
+
+    let candidates = explanation.feasible.iter().take(MAX_NODES_PER_LIST);
+    let refusals = explanation.rejected.iter().map(|((plugin, reason), nodes)| Refusal {
         plugin: plugin.name().to_owned(),
         reason: reason.clone(),
-        count: count(nodes.len()),
-        nodes: nodes.iter().take(NAMES_MAX).cloned().collect(),
+        count: saturating_u32(nodes.len()),
+        nodes: nodes.iter().take(MAX_NODES_PER_LIST).cloned().collect(),
     });
+
     pb::WhyReply {
-        node: why.on.clone().unwrap_or_default(),
-        nodes: count(why.nodes),
-        fitting: count(why.fitting.len()),
+        node: explanation.bound_node.clone().unwrap_or_default(),
+        nodes: saturating_u32(explanation.nodes),
+        fitting: saturating_u32(explanation.feasible.len()),
         candidates: candidates
             .map(|(node, score)| Candidate {
                 node: node.clone(),
                 score: score.total,
-                plugins: by(&score.by),
+                plugins: by(&score.plugin_scores),
             })
             .collect(),
         refusals: refusals.collect(),
-        hints: why
+        hints: explanation
             .hints
             .iter()
             .map(|(change, node)| Hint { change: change.clone(), node: node.clone() })
             .collect(),
-        preemption: why.preemption.as_ref().map(|p| Eviction {
+        preemption: explanation.preemption.as_ref().map(|p| Eviction {
             node: p.node.clone(),
             pods: p.victims.iter().map(|victim| victim.key.to_string()).collect(),
         }),
-        message: why.message.clone(),
-        text: why.to_string(),
+        message: explanation.message.clone(),
+        text: explanation.to_string(),
     }
 }

@@ -1,4 +1,6 @@
-//! A pod as the decision sees it: read once from the object, compared many times. Pure.
+//! `PodInfo`: a pod's scheduling requirements, parsed once and then evaluated against many nodes.
+//!
+//! Upstream: `PodInfo` and `Resource` in `pkg/scheduler/framework`.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, LazyLock};
@@ -14,142 +16,168 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1 as meta;
 
 use crate::framework::profile::Profile;
 use crate::framework::slim_pod::{Container, Pod, PodSpec, Volume};
-use crate::plugins::dynamic_resources::{Extended, Wish, wishes};
+use crate::plugins::dynamic_resources::{ExtendedResources, PodClaim, pod_claims};
 
-/// The topology that is one node.
-pub const HOSTNAME: &str = "kubernetes.io/hostname";
-/// The topology that is one zone.
-pub const ZONE: &str = "topology.kubernetes.io/zone";
-/// Names the group of pods that is placed as a whole or not at all.
-pub const GROUP: &str = "pod-group.scheduling.sigs.k8s.io/name";
-/// How many of a group's pods have to find a place before one is bound.
-pub const GROUP_MIN: &str = "pod-group.scheduling.sigs.k8s.io/min-available";
+/// The topology key whose domains are single nodes.
+pub const LABEL_HOSTNAME: &str = "kubernetes.io/hostname";
 
-/// What a container without a request counts as where nodes are compared, not where they are filtered: 0.1 CPU.
-const UNASKED_CPU_MILLI: i64 = 100;
-/// The same of memory: 200 MB.
-const UNASKED_MEMORY_BYTES: i64 = 200 * 1024 * 1024;
+/// The topology key whose domains are zones.
+pub const LABEL_ZONE: &str = "topology.kubernetes.io/zone";
 
-/// Amounts by resource: CPU in thousandths, everything else in units.
+/// The label that names a pod's group for gang scheduling. A group is scheduled all or nothing.
+pub const POD_GROUP_LABEL: &str = "pod-group.scheduling.sigs.k8s.io/name";
+
+/// The label that gives how many pods of a group must be schedulable before any of them is bound.
+pub const POD_GROUP_MIN_AVAILABLE_LABEL: &str = "pod-group.scheduling.sigs.k8s.io/min-available";
+
+/// The CPU request, in millicores, assumed for a container that has none. Used for scoring only,
+/// not for filtering. Upstream: `DefaultMilliCPURequest`.
+const DEFAULT_MILLI_CPU_REQUEST: i64 = 100;
+
+/// The memory request (200 MiB) assumed for a container that has none. Used for scoring only.
+/// Upstream: `DefaultMemoryRequest`.
+const DEFAULT_MEMORY_REQUEST_BYTES: i64 = 200 * 1024 * 1024;
+
+/// Resource quantities by name: CPU in millicores, everything else in whole units. Upstream:
+/// `framework.Resource`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Amounts {
-    /// Thousandths of a CPU.
+pub struct Resources {
+    /// CPU in millicores.
     pub cpu: i64,
-    /// Bytes.
+    /// Memory in bytes.
     pub memory: i64,
-    /// Whatever else is asked for, by name.
-    pub more: BTreeMap<String, i64>,
+    /// All other resources, such as ephemeral storage, huge pages and extended resources.
+    pub scalar: BTreeMap<String, i64>,
 }
 
-impl Amounts {
-    /// Reads a map of quantities; what cannot be read counts as nothing, since the API server checks them.
+impl Resources {
+    /// Parses a resource list. Invalid quantities are skipped, because the API server has already
+    /// validated them.
     #[must_use]
-    pub fn read(
+    pub fn from_resource_list(
         map: Option<&BTreeMap<String, k8s_openapi::apimachinery::pkg::api::resource::Quantity>>,
     ) -> Self {
-        let mut amounts = Self::default();
+        let mut resources = Self::default();
         for (name, text) in map.into_iter().flatten() {
             let Ok(quantity) = Quantity::parse(&text.0) else { continue };
             match name.as_str() {
-                "cpu" => amounts.cpu = quantity.milli_value(),
-                "memory" => amounts.memory = quantity.value(),
-                _ => drop(amounts.more.insert(name.clone(), quantity.value())),
+                "cpu" => resources.cpu = quantity.milli_value(),
+                "memory" => resources.memory = quantity.value(),
+                _ => drop(resources.scalar.insert(name.clone(), quantity.value())),
             }
         }
-        amounts
+
+        resources
     }
 
-    /// The amount of one resource.
+    /// Returns the quantity of one resource, or zero if it is absent.
     #[must_use]
-    pub fn of(&self, name: &str) -> i64 {
+    pub fn get(&self, name: &str) -> i64 {
         match name {
             "cpu" => self.cpu,
             "memory" => self.memory,
-            _ => self.more.get(name).copied().unwrap_or(0),
+            _ => self.scalar.get(name).copied().unwrap_or(0),
         }
     }
 
-    /// All of them that are not nothing.
+    /// Iterates over the non-zero resources.
     pub fn iter(&self) -> impl Iterator<Item = (&str, i64)> {
-        let more = self.more.iter().map(|(name, amount)| (name.as_str(), *amount));
-        let all = [("cpu", self.cpu), ("memory", self.memory)].into_iter().chain(more);
+        let scalar = self.scalar.iter().map(|(name, amount)| (name.as_str(), *amount));
+        let all = [("cpu", self.cpu), ("memory", self.memory)].into_iter().chain(scalar);
         all.filter(|(_, amount)| *amount != 0)
     }
 
-    /// Adds `other`, `sign` times.
+    /// Adds `other` if `sign` is 1, or subtracts it if `sign` is -1.
     pub fn add(&mut self, other: &Self, sign: i64) {
         self.cpu = self.cpu.saturating_add(other.cpu * sign);
         self.memory = self.memory.saturating_add(other.memory * sign);
-        for (name, amount) in &other.more {
-            match self.more.get_mut(name) {
+
+        for (name, amount) in &other.scalar {
+            match self.scalar.get_mut(name) {
                 Some(own) => *own = own.saturating_add(amount * sign),
-                None => drop(self.more.insert(name.clone(), amount * sign)),
+                None => drop(self.scalar.insert(name.clone(), amount * sign)),
             }
         }
     }
 
-    fn max(&mut self, other: &Self) {
+    /// Raises each resource to at least its value in `other`.
+    fn set_max(&mut self, other: &Self) {
         self.cpu = self.cpu.max(other.cpu);
         self.memory = self.memory.max(other.memory);
-        for (name, amount) in &other.more {
-            let own = self.more.entry(name.clone()).or_default();
+
+        for (name, amount) in &other.scalar {
+            let own = self.scalar.entry(name.clone()).or_default();
             *own = (*own).max(*amount);
         }
     }
 }
 
-/// What a pod asks for, each container by `of`: the sum of its containers and sidecars, or the most that an init
-/// container needs beside the sidecars started before it, and its overhead (KEP-753).
-fn sum(pod: &Pod, of: impl Fn(&Container) -> Amounts) -> Amounts {
-    let Some(spec) = &pod.spec else { return Amounts::default() };
-    let mut running = Amounts::default();
+/// Computes a pod's effective requests, using `requests_of` for each container.
+///
+/// The result is the larger of (a) the sum of the containers and sidecars and (b) the peak of any
+/// init container plus the sidecars started before it, plus the pod overhead (KEP-753).
+fn effective_requests(pod: &Pod, requests_of: impl Fn(&Container) -> Resources) -> Resources {
+    let Some(spec) = &pod.spec else { return Resources::default() };
+    let mut running = Resources::default();
     for container in &spec.containers {
-        running.add(&of(container), 1);
+        running.add(&requests_of(container), 1);
     }
-    let (mut sidecars, mut starting) = (Amounts::default(), Amounts::default());
+
+    let mut sidecars = Resources::default();
+    let mut init_peak = Resources::default();
     for container in spec.init_containers.iter().flatten() {
-        let own = of(container);
+        let own = requests_of(container);
         if container.restart_policy.as_deref() == Some("Always") {
             sidecars.add(&own, 1);
-            starting.max(&sidecars);
+            init_peak.set_max(&sidecars);
         } else {
             let mut needed = own;
             needed.add(&sidecars, 1);
-            starting.max(&needed);
+            init_peak.set_max(&needed);
         }
     }
+
     running.add(&sidecars, 1);
-    running.max(&starting);
-    // Requests of the whole pod go before those of its containers (KEP-2837).
-    let whole = spec.resources.as_ref().and_then(|r| r.requests.as_ref());
-    for (name, amount) in Amounts::read(whole).iter() {
+    running.set_max(&init_peak);
+
+    // Pod-level requests take precedence over container requests (KEP-2837).
+    let pod_level = spec.resources.as_ref().and_then(|r| r.requests.as_ref());
+    for (name, amount) in Resources::from_resource_list(pod_level).iter() {
         match name {
             "cpu" => running.cpu = amount,
             "memory" => running.memory = amount,
-            _ => drop(running.more.insert(name.to_owned(), amount)),
+            _ => drop(running.scalar.insert(name.to_owned(), amount)),
         }
     }
-    running.add(&Amounts::read(spec.overhead.as_ref()), 1);
+
+    running.add(&Resources::from_resource_list(spec.overhead.as_ref()), 1);
     running
 }
 
-fn asked(container: &Container) -> Amounts {
-    let mut asked = Amounts::read(container.resources.as_ref().and_then(|r| r.requests.as_ref()));
-    asked.max(&Amounts::read(container.holds.as_ref()));
-    asked
+/// Returns the larger of a container's desired and allocated requests, which differ during an
+/// in-place resize.
+fn container_requests(container: &Container) -> Resources {
+    let mut resources = Resources::from_resource_list(
+        container.resources.as_ref().and_then(|r| r.requests.as_ref()),
+    );
+    resources.set_max(&Resources::from_resource_list(container.holds.as_ref()));
+    resources
 }
 
-/// What a pod asks for.
+/// Returns the pod's effective resource requests.
 #[must_use]
-pub fn requests(pod: &Pod) -> Amounts {
-    sum(pod, asked)
+pub fn pod_requests(pod: &Pod) -> Resources {
+    effective_requests(pod, container_requests)
 }
 
+/// Returns the host ports of the pod's containers and sidecars. An empty address means all
+/// addresses.
 fn host_ports(pod: &Pod) -> Vec<HostPort> {
     let spec = pod.spec.iter();
     let sidecars = spec.clone().flat_map(|s| s.init_containers.iter().flatten());
     let sidecars = sidecars.filter(|c| c.restart_policy.as_deref() == Some("Always"));
     let containers = spec.flat_map(|s| &s.containers).chain(sidecars);
+
     let ports = containers.flat_map(|c| c.ports.iter().flatten()).filter_map(|port| {
         let number = port.host_port.filter(|n| *n > 0)?;
         let address = port.host_ip.clone().filter(|ip| !ip.is_empty() && ip != "0.0.0.0");
@@ -159,130 +187,141 @@ fn host_ports(pod: &Pod) -> Vec<HostPort> {
     ports.collect()
 }
 
-/// What a pod takes of the node that it is on.
+/// Everything that a pod occupies on its node.
 #[derive(Debug, Clone, Default)]
-pub struct Takes {
-    /// What it asks for.
-    pub amounts: Amounts,
-    /// CPU and memory as nodes are compared by: with something for containers that ask for nothing.
-    pub weighed: (i64, i64),
-    /// Its host ports.
+pub struct PodRequests {
+    /// The effective resource requests.
+    pub resources: Resources,
+    /// CPU (millicores) and memory (bytes) for scoring, with defaults for containers that request
+    /// nothing.
+    pub non_zero: (i64, i64),
+    /// The host ports.
     pub ports: Vec<HostPort>,
-    /// Its claims, by name.
+    /// The names of the pod's PersistentVolumeClaims.
     pub claims: Box<[String]>,
-    /// The disks that it names itself, and whether it only reads each.
+    /// The identifiers of the pod's inline disks, each with its read-only flag.
     pub disks: Box<[(String, bool)]>,
 }
 
-/// One pod affinity term; topologies are numbers of the snapshot's.
+/// A parsed pod affinity or anti-affinity term. Upstream: `framework.AffinityTerm`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct Term {
-    /// Which topology.
+pub struct AffinityTerm {
+    /// The index of the topology key in the snapshot.
     pub topology: usize,
-    /// Which pods.
+    /// Selects the pods that the term applies to.
     pub selector: LabelSelector,
-    /// In which namespaces, by name …
+    /// The namespaces that the term lists by name.
     pub namespaces: BTreeSet<String>,
-    /// … and by their labels.
+    /// Selects additional namespaces by label.
     pub namespace_selector: Option<LabelSelector>,
-    /// How much a preferred one counts; negative: shunned.
+    /// The weight of a preferred term. Negative for anti-affinity.
     pub weight: i32,
 }
 
-/// The labels of the namespaces.
+/// Namespace labels, keyed by namespace name.
 pub type Namespaces = HashMap<String, BTreeMap<String, String>>;
 
-/// Whether these labels fulfil a selector.
+/// Returns whether `labels` match `selector`.
 #[must_use]
-pub fn selects(selector: &LabelSelector, labels: &BTreeMap<String, String>) -> bool {
+pub fn matches_labels(selector: &LabelSelector, labels: &BTreeMap<String, String>) -> bool {
     selector.matches_with(|key| labels.get(key).map(String::as_str))
 }
 
-impl Term {
-    /// Whether the term means pods of this shape.
+impl AffinityTerm {
+    /// Returns whether the term matches pods with this signature.
     #[must_use]
-    pub fn means(&self, shape: &Shape, namespaces: &Namespaces) -> bool {
-        let there = self.namespaces.contains(&shape.namespace)
+    pub fn matches(&self, signature: &PodSignature, namespaces: &Namespaces) -> bool {
+        let in_namespace = self.namespaces.contains(&signature.namespace)
             || self.namespace_selector.as_ref().is_some_and(|selector| {
                 selector.is_empty()
-                    || namespaces.get(&shape.namespace).is_some_and(|l| selects(selector, l))
+                    || namespaces
+                        .get(&signature.namespace)
+                        .is_some_and(|l| matches_labels(selector, l))
             });
-        there && selects(&self.selector, &shape.labels)
+        in_namespace && matches_labels(&self.selector, &signature.labels)
     }
 }
 
-/// What other pods can see of a pod; pods of one template share one.
+/// The attributes of a pod that affect the scheduling of other pods. Pods from one template share a
+/// signature.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
-pub struct Shape {
-    /// Its namespace.
+pub struct PodSignature {
+    /// The pod's namespace.
     pub namespace: String,
-    /// Its labels.
+    /// The pod's labels.
     pub labels: BTreeMap<String, String>,
-    /// The uid of its controller, empty if it has none.
-    pub owner: String,
-    /// Whether it is on its way out, so that it is not spread against.
-    pub leaving: bool,
-    /// Which pods have to be near.
-    pub affinity: Vec<Term>,
-    /// Which pods must not be near.
-    pub anti: Vec<Term>,
-    /// Which pods should be near, or not.
-    pub preferred: Vec<Term>,
+    /// The UID of the pod's controller, or empty if it has none.
+    pub controller_uid: String,
+    /// Whether the pod is terminating. PodTopologySpread does not count terminating pods.
+    pub terminating: bool,
+    /// Required pod affinity terms.
+    pub affinity: Vec<AffinityTerm>,
+    /// Required pod anti-affinity terms.
+    pub anti_affinity: Vec<AffinityTerm>,
+    /// Preferred pod affinity and anti-affinity terms.
+    pub preferred: Vec<AffinityTerm>,
 }
 
-impl Shape {
-    /// Whether it says anything of other pods.
+impl PodSignature {
+    /// Returns whether the pod has any pod affinity or anti-affinity term.
     #[must_use]
     pub fn has_terms(&self) -> bool {
-        !(self.affinity.is_empty() && self.anti.is_empty() && self.preferred.is_empty())
+        !(self.affinity.is_empty() && self.anti_affinity.is_empty() && self.preferred.is_empty())
     }
 }
 
-/// A topology spread constraint.
+/// A parsed topology spread constraint for the PodTopologySpread plugin.
 #[derive(Debug, Clone)]
-pub struct Constraint {
-    /// Which topology.
+pub struct SpreadConstraint {
+    /// The index of the topology key in the snapshot.
     pub topology: usize,
-    /// How much more a domain may have than the least.
+    /// The maximum difference in matching pods between a domain and the least populated one
+    /// (`maxSkew`).
     pub max_skew: i64,
-    /// Whether it filters; if not, it scores.
+    /// `true` for `DoNotSchedule`, which filters. `false` for `ScheduleAnyway`, which only scores.
     pub hard: bool,
-    /// With fewer domains than this the least counts as none.
+    /// With fewer eligible domains than this, the global minimum is taken as zero (`minDomains`).
     pub min_domains: usize,
-    /// Which pods are counted.
-    pub counts: Counted,
-    /// Whether only nodes count that the pod's selector and affinity allow.
+    /// Selects the pods to count.
+    pub selector: SpreadSelector,
+    /// Whether only nodes that match the pod's node selector and node affinity are counted
+    /// (`nodeAffinityPolicy: Honor`).
     pub honor_affinity: bool,
-    /// Whether only nodes count whose taints the pod tolerates.
+    /// Whether only nodes whose taints the pod tolerates are counted (`nodeTaintsPolicy: Honor`).
     pub honor_taints: bool,
 }
 
-/// Which pods a spread constraint counts.
+/// Selects the pods that a topology spread constraint counts.
 #[derive(Debug, Clone)]
-pub enum Counted {
-    /// Those with such labels.
-    Selected(LabelSelector),
-    /// Those behind the same Services, and of the same controller if that keeps replicas.
-    Peers {
-        /// What the pod's Services select.
+pub enum SpreadSelector {
+    /// Pods that match the constraint's label selector.
+    Labels(LabelSelector),
+    /// The selector of default constraints: pods behind the same Services and, for a ReplicaSet,
+    /// StatefulSet or ReplicationController, with the same controller.
+    Default {
+        /// The merged selectors of the Services that select the pod.
         labels: BTreeMap<String, String>,
-        /// Whether the controller has to be the same.
-        siblings: bool,
+        /// Whether a pod must also have the same controller.
+        same_controller: bool,
     },
 }
 
-/// The selectors of Services, by namespace and name.
+/// Service selectors, keyed by namespace and then by Service name.
 pub type Services = HashMap<String, BTreeMap<String, BTreeMap<String, String>>>;
 
-fn has_all(labels: &BTreeMap<String, String>, wanted: &BTreeMap<String, String>) -> bool {
+fn contains_all_labels(
+    labels: &BTreeMap<String, String>,
+    wanted: &BTreeMap<String, String>,
+) -> bool {
     wanted.iter().all(|(key, value)| labels.get(key) == Some(value))
 }
 
-impl Counted {
-    /// Against whom a pod is spread that has no constraints of its own, if anybody.
-    pub(crate) fn by_default(pod: &Pod, services: &Services) -> Option<Self> {
+impl SpreadSelector {
+    /// Returns the selector for the pod's default constraints, or `None` if it has neither a
+    /// Service nor a replicating controller. Upstream: `helper.DefaultSelector`.
+    pub(crate) fn default_for(pod: &Pod, services: &Services) -> Option<Self> {
         let meta = &pod.metadata;
-        let siblings = meta.owner_references.iter().flatten().any(|owner| {
+        let same_controller = meta.owner_references.iter().flatten().any(|owner| {
             let kind = (owner.api_version.as_str(), owner.kind.as_str());
             owner.controller == Some(true)
                 && matches!(
@@ -290,94 +329,101 @@ impl Counted {
                     ("apps/v1", "ReplicaSet" | "StatefulSet") | ("v1", "ReplicationController")
                 )
         });
-        let near = meta.namespace.as_ref().and_then(|namespace| services.get(namespace));
-        let selectors = near.into_iter().flat_map(BTreeMap::values);
-        let own =
-            selectors.filter(|s| meta.labels.as_ref().is_some_and(|labels| has_all(labels, s)));
+
+        let in_namespace = meta.namespace.as_ref().and_then(|namespace| services.get(namespace));
+        let selectors = in_namespace.into_iter().flat_map(BTreeMap::values);
+        let own = selectors
+            .filter(|s| meta.labels.as_ref().is_some_and(|labels| contains_all_labels(labels, s)));
         let labels: BTreeMap<String, String> = own.flat_map(BTreeMap::clone).collect();
-        (siblings || !labels.is_empty()).then_some(Self::Peers { labels, siblings })
+
+        (same_controller || !labels.is_empty()).then_some(Self::Default { labels, same_controller })
     }
 }
 
-impl Constraint {
-    /// Whether a pod of shape `other` counts for one of shape `own`.
+impl SpreadConstraint {
+    /// Returns whether this constraint of a pod with signature `own` counts a pod with signature
+    /// `other`.
     #[must_use]
-    pub fn counts(&self, own: &Shape, other: &Shape) -> bool {
+    pub fn counts_pod(&self, own: &PodSignature, other: &PodSignature) -> bool {
         own.namespace == other.namespace
-            && !other.leaving
-            && match &self.counts {
-                Counted::Selected(selector) => selects(selector, &other.labels),
-                Counted::Peers { labels, siblings } => {
-                    (!*siblings || own.owner == other.owner) && has_all(&other.labels, labels)
+            && !other.terminating
+            && match &self.selector {
+                SpreadSelector::Labels(selector) => matches_labels(selector, &other.labels),
+                SpreadSelector::Default { labels, same_controller } => {
+                    (!*same_controller || own.controller_uid == other.controller_uid)
+                        && contains_all_labels(&other.labels, labels)
                 }
             }
     }
 }
 
-/// A pod that looks for a node.
+/// A pod's parsed scheduling requirements. Upstream: `framework.PodInfo`.
 #[derive(Debug, Clone, Default)]
-pub struct Ask {
-    /// Which pod.
+pub struct PodInfo {
+    /// The pod's namespace and name.
     pub key: Key,
-    /// Its uid.
+    /// The pod's UID.
     pub uid: String,
-    /// By which rules it is placed.
+    /// The scheduling profile that the pod's `schedulerName` selects.
     pub profile: Arc<Profile>,
-    /// Its priority.
+    /// The pod's priority.
     pub priority: i32,
-    /// Whether others may have to go for it.
+    /// Whether the pod's `preemptionPolicy` allows it to preempt other pods.
     pub may_preempt: bool,
-    /// When it started or was created, in seconds since 1970.
-    pub since_s: i64,
-    /// What it takes.
-    pub takes: Takes,
-    /// Those of its claims that must have been made for it.
-    pub ephemeral: Vec<String>,
-    /// What others see of it.
-    pub shape: Arc<Shape>,
-    /// Its tolerations.
+    /// The start time, or the creation time if the pod has not started, in Unix seconds.
+    pub start_time_seconds: i64,
+    /// What the pod occupies on a node.
+    pub requests: PodRequests,
+    /// The PVC names of the pod's generic ephemeral volumes. The pod must own these claims.
+    pub ephemeral_claims: Vec<String>,
+    /// The attributes that other pods' affinity terms and spread constraints match against.
+    pub signature: Arc<PodSignature>,
+    /// The pod's tolerations.
     pub tolerations: Vec<Toleration>,
-    /// The node that it names.
+    /// `spec.nodeName`, or empty if unset.
     pub node_name: String,
-    /// Labels that its node must have.
+    /// `spec.nodeSelector`.
     pub node_selector: BTreeMap<String, String>,
-    /// What its node must fulfil.
-    pub node_required: Option<NodeSelector>,
-    /// What its node should fulfil.
-    pub node_preferred: Vec<PreferredSchedulingTerm>,
-    /// Whether it has a rule that restarts all its containers, which not every node can do.
-    pub restarts_all: bool,
-    /// How it is spread.
-    pub spread: Vec<Constraint>,
-    /// The images of its containers.
+    /// Required node affinity.
+    pub required_node_affinity: Option<NodeSelector>,
+    /// Preferred node affinity.
+    pub preferred_node_affinity: Vec<PreferredSchedulingTerm>,
+    /// Whether a container has a `RestartAllContainers` restart rule, which the node must declare
+    /// support for.
+    pub restarts_all_containers: bool,
+    /// The pod's topology spread constraints, or the profile's defaults.
+    pub spread_constraints: Vec<SpreadConstraint>,
+    /// The normalized image names of all containers.
     pub images: Vec<String>,
-    /// Its group and how many of it have to be placed at once.
+    /// The pod group's name and its minimum number of schedulable members.
     pub group: Option<(String, usize)>,
-    /// Where it waits for others to go.
-    pub nominated: String,
-    /// Whether it had a place already, and waited there for volumes or devices.
-    pub held: bool,
-    /// Claims of devices.
-    pub devices: Vec<Wish>,
-    /// Extended resources, which devices may stand for.
-    pub extended: Extended,
+    /// `status.nominatedNodeName`, or empty if unset.
+    pub nominated_node: String,
+    /// Whether the pod was already assumed on a node, where it waited for volumes or devices.
+    pub was_assumed: bool,
+    /// The pod's ResourceClaims.
+    pub resource_claims: Vec<PodClaim>,
+    /// Extended resource requests, which DRA devices may satisfy.
+    pub extended_resources: ExtendedResources,
 }
 
-/// The uid of the pod's controller.
-fn owner(pod: &Pod) -> String {
+/// Returns the UID of the pod's controller, or an empty string.
+fn controller_uid(pod: &Pod) -> String {
     let mut owners = pod.metadata.owner_references.iter().flatten();
     owners.find(|o| o.controller == Some(true)).map(|o| o.uid.clone()).unwrap_or_default()
 }
 
-/// A selector of the API as ours; an absent one selects nothing.
+/// Converts an API label selector to the internal type. `None` selects nothing.
 #[must_use]
-pub fn selector(object: Option<&meta::LabelSelector>) -> LabelSelector {
+pub fn convert_selector(object: Option<&meta::LabelSelector>) -> LabelSelector {
     let Some(object) = object else {
-        return LabelSelector { requirements: Vec::new(), nothing: true };
+        return LabelSelector { requirements: Vec::new(), matches_nothing: true };
     };
+
     let plain = object.match_labels.iter().flatten();
     let mut requirements: Vec<Requirement> =
         plain.map(|(k, v)| Requirement { key: k.clone(), op: Op::In(vec![v.clone()]) }).collect();
+
     for expression in object.match_expressions.iter().flatten() {
         let values = expression.values.clone().unwrap_or_default();
         let op = match expression.operator.as_str() {
@@ -388,86 +434,109 @@ pub fn selector(object: Option<&meta::LabelSelector>) -> LabelSelector {
         };
         requirements.push(Requirement { key: expression.key.clone(), op });
     }
-    LabelSelector { requirements, nothing: false }
+
+    LabelSelector { requirements, matches_nothing: false }
 }
 
-impl Ask {
-    /// Reads a pod; default constraints count its `peers`, and `topology` gives the number of a topology key.
-    pub fn read(
+impl PodInfo {
+    /// Parses a pod. `default_selector` selects the pods that default spread constraints count, and
+    /// `topology` maps a topology key to its index.
+    pub fn from_pod(
         pod: &Pod,
         profile: &Arc<Profile>,
-        peers: Option<&Counted>,
+        default_selector: Option<&SpreadSelector>,
         topology: &mut impl FnMut(&str) -> usize,
     ) -> Self {
-        let none = PodSpec::default();
-        let spec = pod.spec.as_ref().unwrap_or(&none);
-        let shape = shape(pod, topology);
-        let spread = spread(&spec.topology_spread_constraints, peers, profile, topology);
+        let empty_spec = PodSpec::default();
+        let spec = pod.spec.as_ref().unwrap_or(&empty_spec);
+        let signature = pod_signature(pod, topology);
+
+        let spread_constraints = parse_spread_constraints(
+            &spec.topology_spread_constraints,
+            default_selector,
+            profile,
+            topology,
+        );
+
         let node_affinity = spec.affinity.as_ref().and_then(|a| a.node_affinity.as_ref());
         let status = pod.status.as_ref();
-        let since = status.and_then(|s| s.start_time.as_ref());
-        let since = since.or(pod.metadata.creation_timestamp.as_ref());
-        let group = pod.metadata.labels.as_ref().and_then(|l| l.get(GROUP).zip(l.get(GROUP_MIN)));
+        let start_time = status.and_then(|s| s.start_time.as_ref());
+        let start_time = start_time.or(pod.metadata.creation_timestamp.as_ref());
+
+        let group = pod
+            .metadata
+            .labels
+            .as_ref()
+            .and_then(|l| l.get(POD_GROUP_LABEL).zip(l.get(POD_GROUP_MIN_AVAILABLE_LABEL)));
+
         let containers = spec.init_containers.iter().flatten().chain(&spec.containers);
         let mut rules = containers.clone().flat_map(|c| c.restart_policy_rules.iter().flatten());
         let volumes = || spec.volumes.iter().flatten();
-        let own = |v: &Volume| {
+
+        let ephemeral_claim_name = |v: &Volume| {
             v.ephemeral
                 .as_ref()
                 .and(pod.metadata.name.as_ref())
                 .map(|pod| format!("{pod}-{}", v.name))
         };
+
         let claims = volumes().filter_map(|v| {
-            own(v).or_else(|| Some(v.persistent_volume_claim.as_ref()?.claim_name.clone()))
+            ephemeral_claim_name(v)
+                .or_else(|| Some(v.persistent_volume_claim.as_ref()?.claim_name.clone()))
         });
-        let weighed = sum(pod, |container| {
-            let own = asked(container);
-            let or = |amount: i64, unasked| if amount == 0 { unasked } else { amount };
-            Amounts {
-                cpu: or(own.cpu, UNASKED_CPU_MILLI),
-                memory: or(own.memory, UNASKED_MEMORY_BYTES),
-                more: BTreeMap::new(),
+
+        let non_zero = effective_requests(pod, |container| {
+            let ephemeral_claim_name = container_requests(container);
+            let or = |amount: i64, default| if amount == 0 { default } else { amount };
+            Resources {
+                cpu: or(ephemeral_claim_name.cpu, DEFAULT_MILLI_CPU_REQUEST),
+                memory: or(ephemeral_claim_name.memory, DEFAULT_MEMORY_REQUEST_BYTES),
+                scalar: BTreeMap::new(),
             }
         });
+
         Self {
-            key: Key::of(&pod.metadata),
+            key: Key::from_meta(&pod.metadata),
             uid: pod.metadata.uid.clone().unwrap_or_default(),
             profile: profile.clone(),
             priority: spec.priority.unwrap_or(0),
             may_preempt: spec.preemption_policy.as_deref() != Some("Never"),
-            since_s: since.map_or(0, |t| t.0.as_second()),
-            takes: Takes {
-                amounts: requests(pod),
-                weighed: (weighed.cpu, weighed.memory),
+            start_time_seconds: start_time.map_or(0, |t| t.0.as_second()),
+            requests: PodRequests {
+                resources: pod_requests(pod),
+                non_zero: (non_zero.cpu, non_zero.memory),
                 ports: host_ports(pod),
                 claims: claims.collect(),
                 disks: volumes().flat_map(Volume::disks).collect(),
             },
-            ephemeral: volumes().filter_map(own).collect(),
-            images: containers.filter_map(|c| c.image.as_deref().map(tagged)).collect(),
-            shape: Arc::new(shape),
-            spread,
-            restarts_all: rules.any(|rule| rule.action == "RestartAllContainers"),
-            node_required: node_affinity
+            ephemeral_claims: volumes().filter_map(ephemeral_claim_name).collect(),
+            images: containers
+                .filter_map(|c| c.image.as_deref().map(normalize_image_name))
+                .collect(),
+            signature: Arc::new(signature),
+            spread_constraints,
+            restarts_all_containers: rules.any(|rule| rule.action == "RestartAllContainers"),
+            required_node_affinity: node_affinity
                 .and_then(|a| a.required_during_scheduling_ignored_during_execution.clone()),
-            node_preferred: node_affinity
+            preferred_node_affinity: node_affinity
                 .and_then(|a| a.preferred_during_scheduling_ignored_during_execution.clone())
                 .unwrap_or_default(),
             tolerations: spec.tolerations.clone().unwrap_or_default(),
             node_name: spec.node_name.clone().unwrap_or_default(),
             node_selector: spec.node_selector.clone().unwrap_or_default(),
-            group: group
-                .and_then(|(name, least)| least.parse().ok().map(|least| (name.clone(), least))),
-            held: false,
-            nominated: status.and_then(|s| s.nominated_node_name.clone()).unwrap_or_default(),
-            devices: wishes(pod),
-            extended: Extended::of(pod),
+            group: group.and_then(|(name, min_available)| {
+                min_available.parse().ok().map(|min_available| (name.clone(), min_available))
+            }),
+            was_assumed: false,
+            nominated_node: status.and_then(|s| s.nominated_node_name.clone()).unwrap_or_default(),
+            resource_claims: pod_claims(pod),
+            extended_resources: ExtendedResources::from_pod(pod),
         }
     }
 }
 
-/// An image's name as nodes list it.
-fn tagged(image: &str) -> String {
+/// Adds the implicit `:latest` tag, so that the name matches those in `node.status.images`.
+fn normalize_image_name(image: &str) -> String {
     let last = image.rsplit('/').next().unwrap_or_default();
     if last.contains(':') || last.contains('@') {
         image.to_owned()
@@ -476,76 +545,93 @@ fn tagged(image: &str) -> String {
     }
 }
 
-fn shape(pod: &Pod, topology: &mut impl FnMut(&str) -> usize) -> Shape {
+/// Builds the pod's signature, parsing its pod affinity and anti-affinity terms.
+fn pod_signature(pod: &Pod, topology: &mut impl FnMut(&str) -> usize) -> PodSignature {
     let namespace = pod.metadata.namespace.clone().unwrap_or_default();
     let labels = pod.metadata.labels.clone().unwrap_or_default();
     let mut term = |term: &PodAffinityTerm, weight: i32| {
-        let selector = selector(term.label_selector.as_ref());
+        let selector = convert_selector(term.label_selector.as_ref());
         let mut namespaces: BTreeSet<String> = term.namespaces.iter().flatten().cloned().collect();
+
+        // A term that specifies no namespaces applies to the pod's own namespace.
         if namespaces.is_empty() && term.namespace_selector.is_none() {
             namespaces.insert(namespace.clone());
         }
-        let by_labels = term.namespace_selector.as_ref().map(|s| self::selector(Some(s)));
+
+        let by_labels = term.namespace_selector.as_ref().map(|s| self::convert_selector(Some(s)));
         let topology = topology(&term.topology_key);
-        Term { topology, selector, namespaces, namespace_selector: by_labels, weight }
+        AffinityTerm { topology, selector, namespaces, namespace_selector: by_labels, weight }
     };
+
     let affinity = pod.spec.as_ref().and_then(|s| s.affinity.as_ref());
-    let near = affinity.and_then(|a| a.pod_affinity.as_ref());
-    let far = affinity.and_then(|a| a.pod_anti_affinity.as_ref());
-    let must = near.and_then(|a| a.required_during_scheduling_ignored_during_execution.as_ref());
-    let not = far.and_then(|a| a.required_during_scheduling_ignored_during_execution.as_ref());
-    let like = near.and_then(|a| a.preferred_during_scheduling_ignored_during_execution.as_ref());
-    let shun = far.and_then(|a| a.preferred_during_scheduling_ignored_during_execution.as_ref());
-    let required = must.into_iter().flatten().map(|t| term(t, 1)).collect();
-    let anti = not.into_iter().flatten().map(|t| term(t, 1)).collect();
-    let liked = like.into_iter().flatten().map(|w| (w, 1));
-    let shunned = shun.into_iter().flatten().map(|w| (w, -1));
-    let preferred =
-        liked.chain(shunned).map(|(w, sign)| term(&w.pod_affinity_term, w.weight * sign)).collect();
-    Shape {
-        owner: owner(pod),
-        leaving: pod.metadata.deletion_timestamp.is_some(),
+    let pod_affinity = affinity.and_then(|a| a.pod_affinity.as_ref());
+    let pod_anti_affinity = affinity.and_then(|a| a.pod_anti_affinity.as_ref());
+    let required_affinity =
+        pod_affinity.and_then(|a| a.required_during_scheduling_ignored_during_execution.as_ref());
+    let required_anti_affinity = pod_anti_affinity
+        .and_then(|a| a.required_during_scheduling_ignored_during_execution.as_ref());
+    let preferred_affinity =
+        pod_affinity.and_then(|a| a.preferred_during_scheduling_ignored_during_execution.as_ref());
+    let preferred_anti_affinity = pod_anti_affinity
+        .and_then(|a| a.preferred_during_scheduling_ignored_during_execution.as_ref());
+    let required = required_affinity.into_iter().flatten().map(|t| term(t, 1)).collect();
+    let anti_affinity = required_anti_affinity.into_iter().flatten().map(|t| term(t, 1)).collect();
+    let positive = preferred_affinity.into_iter().flatten().map(|w| (w, 1));
+    let negative = preferred_anti_affinity.into_iter().flatten().map(|w| (w, -1));
+
+    let preferred = positive
+        .chain(negative)
+        .map(|(w, sign)| term(&w.pod_affinity_term, w.weight * sign))
+        .collect();
+
+    PodSignature {
+        controller_uid: controller_uid(pod),
+        terminating: pod.metadata.deletion_timestamp.is_some(),
         affinity: required,
-        anti,
+        anti_affinity,
         preferred,
         namespace,
         labels,
     }
 }
 
-fn spread(
+/// Parses the pod's spread constraints. A pod with none gets the profile's defaults, provided it
+/// has a default selector.
+fn parse_spread_constraints(
     constraints: &Option<Vec<TopologySpreadConstraint>>,
-    peers: Option<&Counted>,
+    default_selector: Option<&SpreadSelector>,
     profile: &Profile,
     topology: &mut impl FnMut(&str) -> usize,
-) -> Vec<Constraint> {
+) -> Vec<SpreadConstraint> {
     let own = constraints.as_deref().filter(|list| !list.is_empty());
-    let read = |c: &TopologySpreadConstraint| {
-        let counts = match (own, peers) {
-            (None, Some(peers)) => peers.clone(),
-            _ => Counted::Selected(selector(c.label_selector.as_ref())),
+    let parse = |c: &TopologySpreadConstraint| {
+        let pod_selector = match (own, default_selector) {
+            (None, Some(default_selector)) => default_selector.clone(),
+            _ => SpreadSelector::Labels(convert_selector(c.label_selector.as_ref())),
         };
-        Constraint {
+
+        SpreadConstraint {
             topology: topology(&c.topology_key),
             max_skew: i64::from(c.max_skew),
             hard: c.when_unsatisfiable != "ScheduleAnyway",
             min_domains: c.min_domains.and_then(|n| usize::try_from(n).ok()).unwrap_or(1),
-            counts,
+            selector: pod_selector,
             honor_affinity: c.node_affinity_policy.as_deref() != Some("Ignore"),
             honor_taints: c.node_taints_policy.as_deref() == Some("Honor"),
         }
     };
-    match (own, &profile.spread) {
-        (Some(own), _) => own.iter().map(read).collect(),
-        (None, _) if peers.is_none() => Vec::new(),
-        (None, Some(list)) => list.iter().map(read).collect(),
-        (None, None) => SPREAD.iter().map(read).collect(),
+
+    match (own, &profile.default_spread_constraints) {
+        (Some(own), _) => own.iter().map(parse).collect(),
+        (None, _) if default_selector.is_none() => Vec::new(),
+        (None, Some(list)) => list.iter().map(parse).collect(),
+        (None, None) => SYSTEM_DEFAULT_CONSTRAINTS.iter().map(parse).collect(),
     }
 }
 
-/// What upstream does with pods that say nothing (its system default constraints).
-static SPREAD: LazyLock<[TopologySpreadConstraint; 2]> = LazyLock::new(|| {
-    [(HOSTNAME, 3), (ZONE, 5)].map(|(key, max_skew)| TopologySpreadConstraint {
+/// Upstream's system default constraints, for pods that specify none.
+static SYSTEM_DEFAULT_CONSTRAINTS: LazyLock<[TopologySpreadConstraint; 2]> = LazyLock::new(|| {
+    [(LABEL_HOSTNAME, 3), (LABEL_ZONE, 5)].map(|(key, max_skew)| TopologySpreadConstraint {
         max_skew,
         topology_key: key.to_owned(),
         when_unsatisfiable: "ScheduleAnyway".to_owned(),
@@ -558,83 +644,91 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn ask(pod: serde_json::Value) -> Ask {
+    fn pod_info(pod: serde_json::Value) -> PodInfo {
         let pod: Pod = serde_json::from_value(pod).unwrap();
-        Ask::read(&pod, &Arc::default(), None, &mut |_| 0)
+        PodInfo::from_pod(&pod, &Arc::default(), None, &mut |_| 0)
     }
 
     #[test]
-    fn an_init_container_counts_only_where_it_needs_more() {
-        let ask = ask(json!({"spec": {
+    fn init_container_counts_only_if_its_request_is_larger() {
+        let ask = pod_info(json!({"spec": {
             "containers": [{"name": "a", "resources": {"requests": {"cpu": "100m", "memory": "1Mi"}}}],
             "initContainers": [
                 {"name": "s", "restartPolicy": "Always", "resources": {"requests": {"cpu": "50m"}}},
                 {"name": "i", "resources": {"requests": {"cpu": "200m"}}}
             ]
         }}));
-        assert_eq!((ask.takes.amounts.cpu, ask.takes.amounts.memory), (250, 1 << 20));
-        assert_eq!(ask.takes.weighed.0, 250);
+        assert_eq!((ask.requests.resources.cpu, ask.requests.resources.memory), (250, 1 << 20));
+        assert_eq!(ask.requests.non_zero.0, 250);
     }
 
     #[test]
-    fn the_pod_s_own_request_goes_before_its_containers() {
-        let ask = ask(json!({"spec": {
+    fn pod_level_requests_override_container_requests() {
+        let ask = pod_info(json!({"spec": {
             "resources": {"requests": {"cpu": "2"}},
             "containers": [{"name": "a", "resources": {"requests": {"cpu": "100m", "memory": "1Mi"}}}],
         }}));
-        assert_eq!((ask.takes.amounts.cpu, ask.takes.amounts.memory), (2000, 1 << 20));
+        assert_eq!((ask.requests.resources.cpu, ask.requests.resources.memory), (2000, 1 << 20));
     }
 
     #[test]
-    fn an_image_without_a_tag_is_the_latest() {
-        assert_eq!(tagged("reg:5000/a"), "reg:5000/a:latest");
-        assert_eq!(tagged("a@sha256:1"), "a@sha256:1");
-        assert_eq!(tagged("a:1"), "a:1");
+    fn untagged_image_is_normalized_to_latest() {
+        assert_eq!(normalize_image_name("reg:5000/a"), "reg:5000/a:latest");
+        assert_eq!(normalize_image_name("a@sha256:1"), "a@sha256:1");
+        assert_eq!(normalize_image_name("a:1"), "a:1");
     }
 
     #[test]
-    fn a_resize_counts_with_the_larger_size_unless_it_is_infeasible() {
+    fn resize_uses_larger_request_unless_infeasible() {
         let one = |name, cpu| json!([{"name": name, "restartPolicy": "Always", "resources": {"requests": {"cpu": cpu}}}]);
         for (reason, cpu) in [("Deferred", 11_000), ("Infeasible", 3000)] {
-            let ask = ask(json!({
+            let ask = pod_info(json!({
                 "spec": {"nodeName": "n", "containers": one("c", "9"), "initContainers": one("s", "1")},
                 "status": {"containerStatuses": one("c", "1"), "initContainerStatuses": one("s", "2"),
                     "conditions": [{"type": "PodResizePending", "status": "True", "reason": reason}]},
             }));
-            assert_eq!(ask.takes.amounts.cpu, cpu, "{reason}");
+            assert_eq!(ask.requests.resources.cpu, cpu, "{reason}");
         }
     }
 
     #[test]
-    fn pods_behind_one_service_are_spread() {
+    fn default_constraints_count_pods_of_the_same_service() {
         let web = BTreeMap::from([("app".to_owned(), "web".to_owned())]);
         let mut snapshot = crate::framework::snapshot::Snapshot::default();
         snapshot.services.entry("ns".into()).or_default().insert("s".into(), web);
+
         let [own, other, far] = [("ns", "web"), ("ns", "db"), ("far", "web")].map(|(ns, app)| {
             let pod = json!({"metadata": {"namespace": ns, "labels": {"app": app}}});
-            snapshot.ask(&serde_json::from_value::<Pod>(pod).unwrap())
+            snapshot.pod_info(&serde_json::from_value::<Pod>(pod).unwrap())
         });
-        assert!(other.spread.is_empty() && far.spread.is_empty());
-        let counts = |of: &Ask| own.spread[0].counts(&own.shape, &of.shape);
+        assert!(other.spread_constraints.is_empty() && far.spread_constraints.is_empty());
+
+        let counts =
+            |of: &PodInfo| own.spread_constraints[0].counts_pod(&own.signature, &of.signature);
         assert_eq!([&own, &other, &far].map(counts), [true, false, false]);
     }
 
     #[test]
-    fn services_and_controllers_of_replicas_both_narrow_whom_a_pod_is_spread_against() {
+    fn default_selector_combines_services_and_controller() {
         let web = BTreeMap::from([("app".to_owned(), "web".to_owned())]);
         let mut snapshot = crate::framework::snapshot::Snapshot::default();
         snapshot.services.entry("ns".into()).or_default().insert("s".into(), web);
+
         let pods = [("ReplicaSet", "web"), ("ReplicaSet", "db"), ("Other", "web"), ("Other", "db")];
-        let asks = pods.map(|(kind, app)| {
+        let pod_infos = pods.map(|(kind, app)| {
             let owner = json!({"apiVersion": "apps/v1", "kind": kind, "name": "o", "uid": kind, "controller": true});
             let pod = json!({"metadata": {"namespace": "ns", "labels": {"app": app}, "ownerReferences": [owner]}});
-            snapshot.ask(&serde_json::from_value::<Pod>(pod).unwrap())
+            snapshot.pod_info(&serde_json::from_value::<Pod>(pod).unwrap())
         });
-        let counted =
-            |own: &Ask| asks.each_ref().map(|of| own.spread[0].counts(&own.shape, &of.shape));
-        assert_eq!(counted(&asks[0]), [true, false, false, false]);
-        assert_eq!(counted(&asks[1]), [true, true, false, false]);
-        assert_eq!(counted(&asks[2]), [true, false, true, false]);
-        assert!(asks[3].spread.is_empty());
+
+        let counted = |own: &PodInfo| {
+            pod_infos
+                .each_ref()
+                .map(|of| own.spread_constraints[0].counts_pod(&own.signature, &of.signature))
+        };
+        assert_eq!(counted(&pod_infos[0]), [true, false, false, false]);
+        assert_eq!(counted(&pod_infos[1]), [true, true, false, false]);
+        assert_eq!(counted(&pod_infos[2]), [true, false, true, false]);
+        assert!(pod_infos[3].spread_constraints.is_empty());
     }
 }

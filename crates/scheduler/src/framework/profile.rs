@@ -1,115 +1,123 @@
-//! How pods are placed: which filters are asked, what scores weigh, and what plugins were told. Pure.
+//! Scheduling profiles: the enabled filter plugins, score weights and plugin arguments.
 //!
-//! Pods choose a profile by `spec.schedulerName`. A profile without a word of configuration is upstream's.
+//! A pod selects its profile with `spec.schedulerName`. The default profile matches upstream's.
 
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{NodeSelector, PreferredSchedulingTerm, TopologySpreadConstraint};
 
 use crate::plugins::Plugin;
-use crate::plugins::scores::SCORERS;
+use crate::plugins::scores::SCORE_PLUGINS;
 
-/// What a pod is placed by that names no scheduler.
+/// The scheduler name of pods that do not set one.
 pub const DEFAULT_SCHEDULER: &str = "default-scheduler";
 
-/// How the pods of one scheduler's name are placed.
+/// The plugin configuration for one scheduler name. Upstream: `KubeSchedulerProfile`.
 #[derive(Debug, Clone)]
 pub struct Profile {
-    /// The scheduler's name.
+    /// The scheduler name.
     pub name: String,
-    /// Of a hundred nodes so many that can run a pod are enough to choose from; 0: by the number of nodes.
-    pub enough_percent: usize,
-    /// The filters, in the order in which they are asked.
+    /// The percentage of nodes that must be found feasible before the search stops. 0 adapts it to
+    /// the cluster size.
+    pub percentage_of_nodes_to_score: usize,
+    /// The filter plugins, in execution order.
     pub filters: Vec<Plugin>,
-    /// The weight of each of [`SCORERS`]; 0: it is not asked.
-    pub weights: [i64; SCORERS.len()],
-    /// Whether less important pods may have to go, and on how many nodes that is worked out.
-    pub preemption: Option<Shortlist>,
-    /// What NodeResourcesFit was told.
-    pub fit: Fit,
+    /// The weight of each entry in `SCORE_PLUGINS`. 0 disables the plugin.
+    pub weights: [i64; SCORE_PLUGINS.len()],
+    /// The arguments of DefaultPreemption, or `None` if the plugin is disabled.
+    pub preemption: Option<DefaultPreemptionArgs>,
+    /// The arguments of NodeResourcesFit.
+    pub fit: NodeResourcesFitArgs,
     /// The resources that NodeResourcesBalancedAllocation compares.
-    pub balanced: Vec<String>,
-    /// What InterPodAffinity was told.
-    pub near: NearArgs,
-    /// How pods are spread that say nothing; `None`: as upstream spreads them.
-    pub spread: Option<Vec<TopologySpreadConstraint>>,
-    /// What every node must fulfil (`addedAffinity`), …
-    pub node_required: Option<NodeSelector>,
-    /// … and should.
-    pub node_preferred: Vec<PreferredSchedulingTerm>,
+    pub balanced_resources: Vec<String>,
+    /// The arguments of InterPodAffinity.
+    pub inter_pod_affinity: InterPodAffinityArgs,
+    /// PodTopologySpread's constraints for pods that specify none. `None` selects the system
+    /// defaults.
+    pub default_spread_constraints: Option<Vec<TopologySpreadConstraint>>,
+    /// The required part of NodeAffinity's `addedAffinity`, which applies to every pod.
+    pub added_required_affinity: Option<NodeSelector>,
+    /// The preferred part of NodeAffinity's `addedAffinity`.
+    pub added_preferred_affinity: Vec<PreferredSchedulingTerm>,
 }
 
-/// On how many nodes preemption is worked out before the best is chosen: a share of them, and no fewer than so many.
+/// The arguments of DefaultPreemption. The search stops at the larger of the two candidate counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Shortlist {
-    /// In hundredths.
-    pub percent: usize,
-    /// Nodes.
-    pub least: usize,
+pub struct DefaultPreemptionArgs {
+    /// The number of candidates as a percentage of all nodes (`minCandidateNodesPercentage`).
+    pub min_candidates_percentage: usize,
+    /// The number of candidates as an absolute count (`minCandidateNodesAbsolute`).
+    pub min_candidates_absolute: usize,
 }
 
 /// Arguments of NodeResourcesFit.
 #[derive(Debug, Clone)]
-pub struct Fit {
-    /// Extended resources that no node is refused for, …
+pub struct NodeResourcesFitArgs {
+    /// Extended resources that the filter ignores.
     pub ignored: Vec<String>,
-    /// … and such by what stands before their slash.
+    /// Resource groups (the part of the name before the slash) that the filter ignores.
     pub ignored_groups: Vec<String>,
-    /// How nodes are compared.
-    pub strategy: Strategy,
-    /// By which resources, and how much each counts.
+    /// The scoring strategy.
+    pub strategy: ScoringStrategy,
+    /// The resources to score, with their weights.
     pub resources: Vec<(String, i64)>,
 }
 
-/// How a node's score follows from what is taken of it.
+/// How NodeResourcesFit maps resource utilization to a score.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Strategy {
-    /// The more is free the better.
+pub enum ScoringStrategy {
+    /// Prefers nodes with more free resources.
     LeastAllocated,
-    /// The more is taken the better.
+    /// Prefers nodes with fewer free resources (bin packing).
     MostAllocated,
-    /// A line through these points: hundredths taken, and the score (0 to 100).
+    /// Interpolates linearly between points of (utilization percentage, score from 0 to 100).
     RequestedToCapacityRatio(Vec<(i64, i64)>),
 }
 
 /// Arguments of InterPodAffinity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct NearArgs {
-    /// How much it counts that a pod that is there needs one like this near it.
-    pub hard_weight: i64,
-    /// Whether what others prefer counts only for pods that prefer something themselves.
-    pub ignore_others: bool,
+pub struct InterPodAffinityArgs {
+    /// The score weight of an existing pod's required affinity term that matches the incoming pod.
+    pub hard_pod_affinity_weight: i64,
+    /// Whether to skip scoring unless the incoming pod has preferred terms of its own.
+    pub ignore_existing_preferred_terms: bool,
 }
 
 impl Default for Profile {
     fn default() -> Self {
-        let both = ["cpu".to_owned(), "memory".to_owned()];
+        let cpu_and_memory = ["cpu".to_owned(), "memory".to_owned()];
         Self {
             name: DEFAULT_SCHEDULER.to_owned(),
-            enough_percent: 0,
+            percentage_of_nodes_to_score: 0,
             filters: Plugin::FILTERS.to_vec(),
-            weights: SCORERS.map(|scorer| scorer.weight),
-            preemption: Some(Shortlist { percent: 10, least: 100 }),
-            fit: Fit {
+            weights: SCORE_PLUGINS.map(|scorer| scorer.weight),
+            preemption: Some(DefaultPreemptionArgs {
+                min_candidates_percentage: 10,
+                min_candidates_absolute: 100,
+            }),
+            fit: NodeResourcesFitArgs {
                 ignored: Vec::new(),
                 ignored_groups: Vec::new(),
-                strategy: Strategy::LeastAllocated,
-                resources: both.clone().map(|name| (name, 1)).to_vec(),
+                strategy: ScoringStrategy::LeastAllocated,
+                resources: cpu_and_memory.clone().map(|name| (name, 1)).to_vec(),
             },
-            balanced: both.to_vec(),
-            near: NearArgs { hard_weight: 1, ignore_others: false },
-            spread: None,
-            node_required: None,
-            node_preferred: Vec::new(),
+            balanced_resources: cpu_and_memory.to_vec(),
+            inter_pod_affinity: InterPodAffinityArgs {
+                hard_pod_affinity_weight: 1,
+                ignore_existing_preferred_terms: false,
+            },
+            default_spread_constraints: None,
+            added_required_affinity: None,
+            added_preferred_affinity: Vec::new(),
         }
     }
 }
 
-impl Fit {
-    /// Whether nodes are not refused for this resource.
+impl NodeResourcesFitArgs {
+    /// Returns whether the filter ignores this resource.
     #[must_use]
     pub fn ignores(&self, resource: &str) -> bool {
-        extended(resource)
+        is_extended_resource(resource)
             && (self.ignored.iter().any(|ignored| ignored == resource)
                 || resource
                     .split_once('/')
@@ -117,15 +125,16 @@ impl Fit {
     }
 }
 
-/// Whether somebody else than Kubernetes made up this resource.
+/// Returns whether `resource` is an extended resource name, that is, one outside the
+/// `kubernetes.io` domain.
 #[must_use]
-pub fn extended(resource: &str) -> bool {
+pub fn is_extended_resource(resource: &str) -> bool {
     resource.contains('/')
         && !resource.contains("kubernetes.io/")
         && !resource.starts_with("requests.")
 }
 
-/// All profiles; never none.
+/// The configured profiles. Never empty.
 #[derive(Debug, Clone)]
 pub struct Profiles(Arc<[Arc<Profile>]>);
 
@@ -136,7 +145,7 @@ impl Default for Profiles {
 }
 
 impl Profiles {
-    /// These profiles, or upstream's if there are none.
+    /// Wraps `list`, or uses the default profile if it is empty.
     #[must_use]
     pub fn new(mut list: Vec<Profile>) -> Self {
         if list.is_empty() {
@@ -145,26 +154,27 @@ impl Profiles {
         Self(list.into_iter().map(Arc::new).collect())
     }
 
-    /// Upstream's profile under another name.
+    /// Returns only the default profile, under the given scheduler name.
     #[must_use]
     pub fn named(name: &str) -> Self {
         Self::new(vec![Profile { name: name.to_owned(), ..Profile::default() }])
     }
 
-    /// The profile for pods that name this scheduler; `None`: they are not ours.
+    /// Returns the profile for a `spec.schedulerName`, or `None` if another scheduler is
+    /// responsible.
     #[must_use]
-    pub fn of(&self, scheduler: Option<&str>) -> Option<&Arc<Profile>> {
+    pub fn get(&self, scheduler: Option<&str>) -> Option<&Arc<Profile>> {
         let name = scheduler.unwrap_or(DEFAULT_SCHEDULER);
         self.0.iter().find(|profile| profile.name == name)
     }
 
-    /// The first, by which pods are looked at that are not ours.
+    /// Returns the first profile, which is used to parse pods of other schedulers.
     #[must_use]
     pub fn first(&self) -> &Arc<Profile> {
         &self.0[0]
     }
 
-    /// All of them.
+    /// Iterates over all profiles.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Profile>> {
         self.0.iter()
     }

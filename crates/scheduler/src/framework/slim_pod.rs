@@ -1,6 +1,7 @@
-//! Pods as far as the scheduler reads them: of ten thousand that run a few fields each are kept, not the whole objects.
+//! A slim Pod type with only the fields that the scheduler reads, which keeps memory low with tens
+//! of thousands of pods.
 //!
-//! Fields have the names that they have in k8s-openapi.
+//! Field names match those in `k8s-openapi`.
 
 use std::collections::BTreeMap;
 
@@ -13,8 +14,8 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use serde::{Deserialize, Serialize};
 
-/// The parts of a node that are read.
-pub const NODE: [&str; 6] = [
+/// The Node fields that the scheduler's informer requests.
+pub const NODE_FIELDS: [&str; 6] = [
     "metadata.labels",
     "spec.taints",
     "spec.unschedulable",
@@ -23,8 +24,8 @@ pub const NODE: [&str; 6] = [
     "status.images",
 ];
 
-/// The parts of a pod that a [`Pod`] is read from.
-pub const POD: [&str; 44] = [
+/// The Pod fields that the scheduler's informer requests.
+pub const POD_FIELDS: [&str; 44] = [
     "metadata.creationTimestamp",
     "metadata.deletionTimestamp",
     "metadata.generation",
@@ -71,19 +72,19 @@ pub const POD: [&str; 44] = [
     "status.startTime",
 ];
 
-/// A pod.
+/// The subset of a Pod that the scheduler reads.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(from = "Read")]
 pub struct Pod {
-    /// Its metadata, without annotations.
+    /// The metadata, without annotations.
     pub metadata: ObjectMeta,
-    /// What it wants.
+    /// The scheduling-relevant part of the spec.
     pub spec: Option<PodSpec>,
-    /// How it is.
+    /// The scheduling-relevant part of the status.
     pub status: Option<PodStatus>,
 }
 
-/// A pod as it comes.
+/// A pod as deserialized, before it is trimmed.
 #[derive(Deserialize)]
 struct Read {
     #[serde(default)]
@@ -96,36 +97,43 @@ impl From<Read> for Pod {
     fn from(read: Read) -> Self {
         let Read { mut metadata, mut spec, mut status } = read;
         metadata.annotations = None;
+
         if let Some(spec) = spec.as_mut().filter(|spec| spec.node_name.is_some()) {
-            // What others see of it stays, and what it takes of the node.
-            spec.volumes.iter_mut().for_each(|all| all.retain(|v| v.claims()));
-            status.iter_mut().for_each(|status| resize(spec, status));
+            // For an assigned pod, keep only the volumes that can affect other pods.
+            spec.volumes.iter_mut().for_each(|items| items.retain(|v| v.affects_scheduling()));
+            status.iter_mut().for_each(|status| apply_resize_status(spec, status));
         }
+
         Self { metadata, spec, status }
     }
 }
 
-/// Moves what the node says of the sizes of containers from the status to them (KEP-1287).
-fn resize(spec: &mut PodSpec, status: &mut PodStatus) {
+/// Folds the containers' actual resources from the status into the spec, for in-place resize
+/// (KEP-1287).
+fn apply_resize_status(spec: &mut PodSpec, status: &mut PodStatus) {
     let infeasible = status
         .conditions
         .take()
         .iter()
         .flatten()
         .any(|c| c.type_ == "PodResizePending" && c.reason.as_deref() == Some("Infeasible"));
-    let told = [status.container_statuses.take(), status.init_container_statuses.take()];
-    for told in told.into_iter().flatten().flatten() {
-        let mut all = spec.containers.iter_mut().chain(spec.init_containers.iter_mut().flatten());
-        let Some((container, given)) = all.find(|c| c.name == told.name).zip(told.resources) else {
+
+    let statuses = [status.container_statuses.take(), status.init_container_statuses.take()];
+    for statuses in statuses.into_iter().flatten().flatten() {
+        let mut items = spec.containers.iter_mut().chain(spec.init_containers.iter_mut().flatten());
+        let Some((container, actual)) =
+            items.find(|c| c.name == statuses.name).zip(statuses.resources)
+        else {
             continue;
         };
+
         if infeasible {
-            // It will never get what it asks for.
-            container.resources = Some(given);
-        } else if given.requests.as_ref()
+            // An infeasible resize will never be applied, so only the actual resources count.
+            container.resources = Some(actual);
+        } else if actual.requests.as_ref()
             != container.resources.as_ref().and_then(|r| r.requests.as_ref())
         {
-            container.holds = given.requests;
+            container.holds = actual.requests;
         }
     }
 }
@@ -153,10 +161,10 @@ impl k8s_openapi::Metadata for Pod {
 
 impl client::client::Object for Pod {}
 
-/// What a pod wants.
+/// The subset of a PodSpec that the scheduler reads.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[allow(missing_docs)] // as in the API
+#[allow(missing_docs)] // fields mirror the Kubernetes API
 pub struct PodSpec {
     pub node_name: Option<String>,
     pub scheduler_name: Option<String>,
@@ -175,13 +183,14 @@ pub struct PodSpec {
     pub resource_claims: Option<Vec<PodResourceClaim>>,
 }
 
-/// A container.
+/// The subset of a container, or container status, that the scheduler reads.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[allow(missing_docs)] // as in the API
+#[allow(missing_docs)] // fields mirror the Kubernetes API
 pub struct Container {
     pub name: String,
-    /// What the node has given it, while that is not what it asks for (KEP-1287).
+    /// The requests that the node has applied, while they differ from the spec during a resize
+    /// (KEP-1287).
     pub holds: Option<BTreeMap<String, Quantity>>,
     pub image: Option<String>,
     pub resources: Option<ResourceRequirements>,
@@ -190,10 +199,10 @@ pub struct Container {
     pub restart_policy_rules: Option<Vec<ContainerRestartRule>>,
 }
 
-/// A port of a container, as far as the node's are concerned.
+/// The host port fields of a container port.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[allow(missing_docs)] // as in the API
+#[allow(missing_docs)] // fields mirror the Kubernetes API
 pub struct ContainerPort {
     #[serde(rename = "hostIP")]
     pub host_ip: Option<String>,
@@ -201,10 +210,10 @@ pub struct ContainerPort {
     pub protocol: Option<String>,
 }
 
-/// A volume, as far as other pods may want it too.
+/// A volume, with only the sources that affect scheduling.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[allow(missing_docs)] // as in the API
+#[allow(missing_docs)] // fields mirror the Kubernetes API
 pub struct Volume {
     pub name: String,
     pub persistent_volume_claim: Option<VolumeClaim>,
@@ -213,32 +222,34 @@ pub struct Volume {
     pub rbd: Option<Box<RBDVolumeSource>>,
 }
 
-/// A claim by name.
+/// A reference to a PersistentVolumeClaim.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[allow(missing_docs)] // as in the API
+#[allow(missing_docs)] // fields mirror the Kubernetes API
 pub struct VolumeClaim {
     pub claim_name: String,
 }
 
-/// A claim that is made for the pod.
+/// Marks a generic ephemeral volume, whose claim is created for the pod.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Ephemeral {}
 
 impl Volume {
-    fn claims(&self) -> bool {
+    fn affects_scheduling(&self) -> bool {
         self.persistent_volume_claim.is_some()
             || self.ephemeral.is_some()
             || self.disks().next().is_some()
     }
 
-    /// The names of its disk, and whether that is only read.
+    /// Returns identifiers of the volume's iSCSI or RBD disk, each with its read-only flag, for the
+    /// VolumeRestrictions plugin.
     pub(crate) fn disks(&self) -> impl Iterator<Item = (String, bool)> {
         let images = self.rbd.iter().flat_map(|rbd| {
-            rbd.monitors.iter().map(|at| {
-                (format!("{at} {:?} {}", rbd.pool, rbd.image), rbd.read_only == Some(true))
+            rbd.monitors.iter().map(|monitor| {
+                (format!("{monitor} {:?} {}", rbd.pool, rbd.image), rbd.read_only == Some(true))
             })
         });
+
         self.iscsi
             .iter()
             .map(|iscsi| (iscsi.iqn.clone(), iscsi.read_only == Some(true)))
@@ -246,10 +257,10 @@ impl Volume {
     }
 }
 
-/// How a pod is.
+/// The subset of a PodStatus that the scheduler reads.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-#[allow(missing_docs)] // as in the API
+#[allow(missing_docs)] // fields mirror the Kubernetes API
 pub struct PodStatus {
     pub container_statuses: Option<Vec<Container>>,
     pub init_container_statuses: Option<Vec<Container>>,

@@ -1,102 +1,115 @@
-//! What the scheduler knows: the nodes, what the pods on them take, and which pods are where. Pure.
+//! The scheduler's view of the cluster: nodes, the pods assigned to them, and the objects that
+//! plugins read.
 //!
-//! Changed object by object as events come in; never rebuilt. Pods that others cannot tell apart are one [`Class`], so
-//! that a rule about other pods is asked once a class and not once a pod; nodes have numbers, and so have the values
-//! of a topology, so that counting by topology is adding to a vector.
+//! Unlike upstream's snapshot, it is updated in place by each event and never rebuilt. Pods with
+//! the same signature form one `PodClass`, so affinity terms are evaluated once per class. Nodes
+//! and topology domains have dense indices, so per-domain counts are plain vectors.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
-use apimachinery::node_features::RESTARTS_ALL;
+use apimachinery::node_features::RESTART_ALL_CONTAINERS;
 use apimachinery::selector::LabelSelector;
 use client::Key;
 use client::scheduling_helpers::HostPort;
 use k8s_openapi::api::core::v1::{Node, Taint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use crate::framework::pod_info::{Amounts, Ask, Counted, Namespaces, Services, Shape, Takes};
+use crate::framework::pod_info::{
+    Namespaces, PodInfo, PodRequests, PodSignature, Resources, Services, SpreadSelector,
+};
 use crate::framework::profile::Profiles;
 use crate::framework::slim_pod::Pod;
-use crate::plugins::dynamic_resources::Devices;
-use crate::plugins::node_volume_limits::Attachments;
-use crate::plugins::volume_binding::Storage;
+use crate::plugins::dynamic_resources::DynamicResources;
+use crate::plugins::node_volume_limits::NodeVolumeLimits;
+use crate::plugins::volume_binding::VolumeBinder;
 
-/// A node and what is taken of it.
+/// A node with the aggregated requests of its pods. Upstream: `framework.NodeInfo`.
 #[derive(Debug, Clone)]
-pub struct NodeState {
-    /// Name, labels and spec of the object.
+pub struct NodeInfo {
+    /// The Node object, trimmed to its name, labels and spec.
     pub node: Arc<Node>,
-    /// Whether it is cordoned or has taints. Few are, and this is known without a look at the object.
-    pub guarded: bool,
-    /// Whether it declares [`RESTARTS_ALL`].
-    pub restarts_all: bool,
-    /// What pods may take.
-    pub allocatable: Amounts,
-    /// How many pods it may have.
-    pub pods_max: usize,
-    /// What pods have taken.
-    pub requested: Amounts,
-    /// CPU and memory taken, as nodes are compared by.
-    pub weighed: (i64, i64),
-    /// Host ports in use, and by how many pods.
+    /// Whether the node is cordoned or tainted. Cached so that filters can skip the common case
+    /// cheaply.
+    pub cordoned_or_tainted: bool,
+    /// Whether the node declares the `RESTARTS_ALL` feature.
+    pub supports_restart_all: bool,
+    /// The resources available to pods.
+    pub allocatable: Resources,
+    /// The maximum number of pods.
+    pub max_pods: usize,
+    /// The sum of the pods' requests.
+    pub requested: Resources,
+    /// The sum of the pods' CPU and memory requests with non-zero defaults, for scoring.
+    pub non_zero_requested: (i64, i64),
+    /// The host ports in use, each with the number of pods that use it.
     pub ports: BTreeMap<HostPort, usize>,
-    /// The pods on it.
-    pub pods: Vec<Arc<Placed>>,
+    /// The bound and assumed pods.
+    pub pods: Vec<Arc<AssignedPod>>,
 }
 
-impl NodeState {
+impl NodeInfo {
     /// The node's name.
     #[must_use]
     pub fn name(&self) -> &str {
         self.node.metadata.name.as_deref().unwrap_or_default()
     }
 
-    /// One of its labels.
+    /// Returns the value of a node label.
     #[must_use]
     pub fn label(&self, key: &str) -> Option<&str> {
         self.node.metadata.labels.as_ref()?.get(key).map(String::as_str)
     }
 
-    /// Its taints.
+    /// Returns the node's taints.
     #[must_use]
     pub fn taints(&self) -> &[Taint] {
-        if !self.guarded {
+        if !self.cordoned_or_tainted {
             return &[];
         }
         self.node.spec.as_ref().and_then(|s| s.taints.as_deref()).unwrap_or_default()
     }
 
-    fn read(&mut self, node: &Node) {
+    /// Refreshes the fields derived from the Node object.
+    fn set_node(&mut self, node: &Node) {
         let allocatable = node.status.as_ref().and_then(|s| s.allocatable.as_ref());
-        self.allocatable = Amounts::read(allocatable);
-        self.pods_max = usize::try_from(self.allocatable.of("pods")).unwrap_or(0);
-        // A map takes 400 bytes as soon as there is anything in it.
-        let more = std::mem::take(&mut self.allocatable.more).into_iter();
-        self.allocatable.more = more.filter(|(name, most)| *most != 0 && name != "pods").collect();
+        self.allocatable = Resources::from_resource_list(allocatable);
+        self.max_pods = usize::try_from(self.allocatable.get("pods")).unwrap_or(0);
+
+        // Drop unneeded entries, because even a one-entry `BTreeMap` allocates about 400 bytes.
+        let scalar = std::mem::take(&mut self.allocatable.scalar).into_iter();
+        self.allocatable.scalar =
+            scalar.filter(|(name, quantity)| *quantity != 0 && name != "pods").collect();
+
         let mut declared = node.status.iter().flat_map(|s| s.declared_features.iter().flatten());
-        self.restarts_all = declared.any(|feature| feature == RESTARTS_ALL);
+        self.supports_restart_all = declared.any(|feature| feature == RESTART_ALL_CONTAINERS);
+
         let spec = node.spec.as_ref();
-        self.guarded = spec.is_some_and(|s| s.taints.is_some() || s.unschedulable == Some(true));
-        let (name, labels) = (node.metadata.name.clone(), node.metadata.labels.clone());
+        self.cordoned_or_tainted =
+            spec.is_some_and(|s| s.taints.is_some() || s.unschedulable == Some(true));
+
+        let name = node.metadata.name.clone();
+        let labels = node.metadata.labels.clone();
         let metadata = ObjectMeta { name, labels, ..ObjectMeta::default() };
         self.node = Arc::new(Node { metadata, spec: node.spec.clone(), status: None });
     }
 
-    /// A pod is on it from now on.
-    pub fn add(&mut self, pod: Arc<Placed>) {
-        self.count(&pod.takes, 1);
-        for port in &pod.takes.ports {
+    /// Adds a pod and its requests to the node.
+    pub fn add(&mut self, pod: Arc<AssignedPod>) {
+        self.update_requested(&pod.requests, 1);
+        for port in &pod.requests.ports {
             *self.ports.entry(port.clone()).or_default() += 1;
         }
         self.pods.push(pod);
     }
 
-    /// A pod is no longer on it.
+    /// Removes a pod and its requests from the node.
     pub fn remove(&mut self, key: &Key) {
         let Some(at) = self.pods.iter().position(|p| p.key == *key) else { return };
         let pod = self.pods.swap_remove(at);
-        self.count(&pod.takes, -1);
-        for port in &pod.takes.ports {
+        self.update_requested(&pod.requests, -1);
+
+        for port in &pod.requests.ports {
             if let Some(users) = self.ports.get_mut(port) {
                 *users -= 1;
                 if *users == 0 {
@@ -106,320 +119,352 @@ impl NodeState {
         }
     }
 
-    fn count(&mut self, takes: &Takes, sign: i64) {
-        self.requested.add(&takes.amounts, sign);
-        self.weighed.0 += takes.weighed.0 * sign;
-        self.weighed.1 += takes.weighed.1 * sign;
+    fn update_requested(&mut self, requests: &PodRequests, sign: i64) {
+        self.requested.add(&requests.resources, sign);
+        self.non_zero_requested.0 += requests.non_zero.0 * sign;
+        self.non_zero_requested.1 += requests.non_zero.1 * sign;
     }
 }
 
-/// A pod on a node, bound or about to be.
+/// A pod that is bound to, or assumed on, a node.
 #[derive(Debug, Clone)]
-pub struct Placed {
-    /// Which pod.
+pub struct AssignedPod {
+    /// The pod's namespace and name.
     pub key: Key,
-    /// Its uid.
+    /// The pod's UID.
     pub uid: String,
     /// The node's name.
     pub node: String,
-    /// What it takes.
-    pub takes: Takes,
-    /// Its class.
+    /// What the pod occupies on the node.
+    pub requests: PodRequests,
+    /// The index of the pod's `PodClass`.
     pub class: usize,
-    /// Its priority.
+    /// The pod's priority.
     pub priority: i32,
-    /// Since when, in seconds since 1970.
-    pub since_s: i64,
+    /// The start time, or the creation time if the pod has not started, in Unix seconds.
+    pub start_time_seconds: i64,
 }
 
-/// Pods of one shape.
+/// The assigned pods that share one signature.
 #[derive(Debug)]
-pub struct Class {
-    /// What others see of them.
-    pub shape: Arc<Shape>,
-    /// How many of them are on which node.
-    pub on: HashMap<usize, u32>,
-    /// How many of them are placed, also on nodes that are not known yet.
+pub struct PodClass {
+    /// The shared signature.
+    pub signature: Arc<PodSignature>,
+    /// The number of pods by node index.
+    pub pods_per_node: HashMap<usize, u32>,
+    /// The total number of pods, including those on nodes that are not known yet.
     total: usize,
 }
 
-/// From this number of topologies on, only keys that some node has get one of their own.
-const TOPOLOGIES_MAX: usize = 256;
+/// Once this many topology keys are tracked, a new key gets its own entry only if some node has
+/// that label.
+const MAX_TOPOLOGY_KEYS: usize = 256;
 
-/// The values of one label among the nodes.
+/// The domains (label values) of one topology key.
 #[derive(Debug, Default)]
 pub struct Topology {
-    /// The label's key.
+    /// The topology key.
     pub key: String,
-    /// By node: the number of its value.
-    pub of: Vec<Option<u32>>,
-    numbers: HashMap<String, u32>,
+    /// The domain index of each node, or `None` if the node lacks the label.
+    pub domain_by_node: Vec<Option<u32>>,
+    domain_indices: HashMap<String, u32>,
 }
 
 impl Topology {
-    /// How many values there have been.
+    /// Returns the number of domain indices assigned so far, including those no longer in use.
     #[must_use]
-    pub fn domains(&self) -> usize {
-        self.numbers.len()
+    pub fn domain_count(&self) -> usize {
+        self.domain_indices.len()
     }
 
-    fn read(&mut self, id: usize, value: Option<&str>) {
-        if self.of.len() <= id {
-            self.of.resize(id + 1, None);
+    /// Records a node's label value, assigning an index to a new value.
+    fn set_domain(&mut self, id: usize, value: Option<&str>) {
+        if self.domain_by_node.len() <= id {
+            self.domain_by_node.resize(id + 1, None);
         }
-        self.of[id] = value.map(|value| match self.numbers.get(value) {
-            Some(number) => *number,
+
+        self.domain_by_node[id] = value.map(|value| match self.domain_indices.get(value) {
+            Some(index) => *index,
             None => {
-                let number = u32::try_from(self.numbers.len()).unwrap_or(u32::MAX);
-                self.numbers.insert(value.to_owned(), number);
-                number
+                let index = u32::try_from(self.domain_indices.len()).unwrap_or(u32::MAX);
+                self.domain_indices.insert(value.to_owned(), index);
+                index
             }
         });
     }
 }
 
-/// An image that nodes have.
+/// A container image that is present on some nodes. Used by the ImageLocality plugin.
 #[derive(Debug, Default)]
-pub struct Image {
-    /// Its size.
+pub struct ImageState {
+    /// The image size in bytes.
     pub bytes: i64,
-    /// The nodes that have it.
+    /// The indices of the nodes that have the image.
     pub nodes: HashSet<usize>,
 }
 
-/// A PodDisruptionBudget, as far as it says who may go.
+/// The parts of a PodDisruptionBudget (PDB) that preemption reads.
 #[derive(Debug, Clone)]
-pub struct Budget {
-    /// Its namespace.
+pub struct PdbInfo {
+    /// The PDB's namespace.
     pub namespace: String,
-    /// Its pods.
+    /// Selects the pods that the PDB covers.
     pub selector: LabelSelector,
-    /// How many may go now.
-    pub allowed: i32,
-    /// Those that are going already, by name.
-    pub disrupted: BTreeSet<String>,
+    /// `status.disruptionsAllowed`.
+    pub disruptions_allowed: i32,
+    /// The names of the pods whose eviction the PDB has already counted (`status.disruptedPods`).
+    pub disrupted_pods: BTreeSet<String>,
 }
 
-/// All nodes and the pods on them, bound or about to be.
+/// The cluster state that scheduling decisions are based on, including assumed pods.
 #[derive(Debug, Default)]
 pub struct Snapshot {
-    nodes: Vec<Option<NodeState>>,
-    names: BTreeMap<String, usize>,
-    free: Vec<usize>,
-    /// Nodes that are not there, and how many pods are placed on each.
-    awaited: HashMap<String, usize>,
-    placed: HashMap<Key, Arc<Placed>>,
-    /// The nodes whose pods use a claim, one for each pod.
-    users: HashMap<Key, Vec<String>>,
-    classes: Vec<Option<Class>>,
-    class_of: HashMap<Arc<Shape>, usize>,
+    nodes: Vec<Option<NodeInfo>>,
+    node_indices: BTreeMap<String, usize>,
+    free_indices: Vec<usize>,
+    /// The number of pods assigned to each node that is not in the snapshot.
+    pods_on_missing_nodes: HashMap<String, usize>,
+    assigned_pods: HashMap<Key, Arc<AssignedPod>>,
+    /// For each PersistentVolumeClaim, the node of every pod that uses it.
+    claim_users: HashMap<Key, Vec<String>>,
+    classes: Vec<Option<PodClass>>,
+    class_by_signature: HashMap<Arc<PodSignature>, usize>,
     topologies: Vec<Topology>,
-    images: HashMap<String, Image>,
-    /// Pods that wait for others to leave a node, by the node's name.
-    pub nominated: BTreeMap<String, BTreeMap<Key, (Placed, Arc<Shape>)>>,
-    /// Labels of the namespaces.
+    images: HashMap<String, ImageState>,
+    /// Nominated pods, by node name.
+    pub nominated: BTreeMap<String, BTreeMap<Key, (AssignedPod, Arc<PodSignature>)>>,
+    /// Namespace labels, for affinity terms.
     pub namespaces: Namespaces,
-    /// Selectors of Services.
+    /// Service selectors, for default spread constraints.
     pub services: Services,
-    /// Disruption budgets.
-    pub budgets: BTreeMap<Key, Budget>,
-    /// Claims and volumes.
-    pub storage: Storage,
-    /// What is attached where.
-    pub attachments: Attachments,
-    /// Devices and claims of them.
-    pub devices: Devices,
-    /// By which rules pods are placed.
+    /// PodDisruptionBudgets, for preemption.
+    pub pdbs: BTreeMap<Key, PdbInfo>,
+    /// The state of the VolumeBinding plugin.
+    pub storage: VolumeBinder,
+    /// The state of the NodeVolumeLimits plugin.
+    pub attachments: NodeVolumeLimits,
+    /// The state of the DynamicResources plugin.
+    pub devices: DynamicResources,
+    /// The scheduling profiles.
     pub profiles: Profiles,
 }
 
 impl Snapshot {
-    /// An empty cluster whose pods are placed by these rules.
+    /// Creates an empty snapshot with the given profiles.
     #[must_use]
     pub fn new(profiles: Profiles) -> Self {
         Self { profiles, ..Self::default() }
     }
 
-    /// Reads a pod that looks for a node, or has one.
-    pub fn ask(&mut self, pod: &Pod) -> Ask {
-        let named = pod.spec.as_ref().and_then(|s| s.scheduler_name.as_deref());
-        let profile = self.profiles.of(named).unwrap_or_else(|| self.profiles.first()).clone();
-        let peers = Counted::by_default(pod, &self.services);
-        Ask::read(pod, &profile, peers.as_ref(), &mut |key| self.topology_number(key))
+    /// Parses a pending or assigned pod, registering the topology keys that it uses.
+    pub fn pod_info(&mut self, pod: &Pod) -> PodInfo {
+        let scheduler_name = pod.spec.as_ref().and_then(|s| s.scheduler_name.as_deref());
+        let profile =
+            self.profiles.get(scheduler_name).unwrap_or_else(|| self.profiles.first()).clone();
+        let default_selector = SpreadSelector::default_for(pod, &self.services);
+
+        PodInfo::from_pod(pod, &profile, default_selector.as_ref(), &mut |key| {
+            self.topology_index(key)
+        })
     }
 
-    fn topology_number(&mut self, key: &str) -> usize {
-        if let Some(number) = self.topologies.iter().position(|t| t.key == key) {
-            return number;
+    /// Returns the index of a topology key, registering the key if it is new.
+    fn topology_index(&mut self, key: &str) -> usize {
+        if let Some(index) = self.topologies.iter().position(|t| t.key == key) {
+            return index;
         }
 
         // Topologies are never freed, and one pod can name thousands of keys. All keys that no node
         // has behave alike, so the surplus ones share the topology of the empty key.
-        let is_surplus = self.topologies.len() >= TOPOLOGIES_MAX
+        let is_surplus = self.topologies.len() >= MAX_TOPOLOGY_KEYS
             && !key.is_empty()
             && self.nodes().all(|(_, node)| node.label(key).is_none());
         if is_surplus {
-            return self.topology_number("");
+            return self.topology_index("");
         }
 
         let mut topology = Topology { key: key.to_owned(), ..Topology::default() };
         for (id, state) in self.nodes() {
-            topology.read(id, state.label(key));
+            topology.set_domain(id, state.label(key));
         }
         self.topologies.push(topology);
         self.topologies.len() - 1
     }
 
-    /// A node is there, or has changed.
-    pub fn put_node(&mut self, node: Arc<Node>) {
+    /// Adds or updates a node.
+    pub fn upsert_node(&mut self, node: Arc<Node>) {
         let name = node.metadata.name.clone().unwrap_or_default();
-        let known = self.names.get(&name).copied();
+        let known = self.node_indices.get(&name).copied();
         let id = known.unwrap_or_else(|| {
-            let id = self.free.pop().unwrap_or(self.nodes.len());
+            let id = self.free_indices.pop().unwrap_or(self.nodes.len());
             if id == self.nodes.len() {
                 self.nodes.push(None);
             }
-            self.names.insert(name.clone(), id);
+
+            self.node_indices.insert(name.clone(), id);
             id
         });
-        self.renumber();
+        self.compact_domains();
+
         for topology in &mut self.topologies {
             let labels = node.metadata.labels.as_ref();
-            topology.read(id, labels.and_then(|l| l.get(&topology.key)).map(String::as_str));
+            topology.set_domain(id, labels.and_then(|l| l.get(&topology.key)).map(String::as_str));
         }
-        self.read_images(id, Some(&node));
-        let state = self.nodes[id].get_or_insert_with(|| NodeState {
+
+        self.update_images(id, Some(&node));
+        let state = self.nodes[id].get_or_insert_with(|| NodeInfo {
             node: node.clone(),
-            guarded: false,
-            restarts_all: false,
-            allocatable: Amounts::default(),
-            pods_max: 0,
-            requested: Amounts::default(),
-            weighed: (0, 0),
+            cordoned_or_tainted: false,
+            supports_restart_all: false,
+            allocatable: Resources::default(),
+            max_pods: 0,
+            requested: Resources::default(),
+            non_zero_requested: (0, 0),
             ports: BTreeMap::new(),
             pods: Vec::new(),
         });
-        state.read(&node);
-        if self.awaited.remove(&name).is_some() {
-            // Pods may have been heard of before their node.
-            let waiting: Vec<_> =
-                self.placed.values().filter(|p| p.node == name).cloned().collect();
-            for placed in waiting {
-                self.count(&placed, true);
+        state.set_node(&node);
+
+        if self.pods_on_missing_nodes.remove(&name).is_some() {
+            // Pod events may arrive before the event for their node.
+            let pods: Vec<_> =
+                self.assigned_pods.values().filter(|p| p.node == name).cloned().collect();
+            for assigned in pods {
+                self.update_counts(&assigned, true);
             }
         }
     }
 
-    /// A node is gone.
+    /// Removes a node. Its pods are kept in case the node reappears.
     pub fn remove_node(&mut self, name: &str) {
-        let Some(id) = self.names.remove(name) else { return };
-        self.read_images(id, None);
+        let Some(id) = self.node_indices.remove(name) else { return };
+        self.update_images(id, None);
+
         for topology in &mut self.topologies {
-            topology.read(id, None);
+            topology.set_domain(id, None);
         }
         for class in self.classes.iter_mut().flatten() {
-            class.on.remove(&id);
+            class.pods_per_node.remove(&id);
         }
         if let Some(state) = self.nodes[id].take().filter(|state| !state.pods.is_empty()) {
-            self.awaited.insert(name.to_owned(), state.pods.len());
+            self.pods_on_missing_nodes.insert(name.to_owned(), state.pods.len());
         }
-        self.free.push(id);
+
+        self.free_indices.push(id);
     }
 
-    /// Forgets the values that nodes no longer have, once they are the most.
-    fn renumber(&mut self) {
-        let most = 2 * self.nodes.len() + 64;
+    /// Reassigns the domain indices of any topology in which most are stale.
+    fn compact_domains(&mut self) {
+        let limit = 2 * self.nodes.len() + 64;
         let mut topologies = std::mem::take(&mut self.topologies);
-        for topology in topologies.iter_mut().filter(|t| t.domains() > most) {
-            topology.numbers.clear();
+        for topology in topologies.iter_mut().filter(|t| t.domain_count() > limit) {
+            topology.domain_indices.clear();
             for (id, state) in self.nodes() {
-                topology.read(id, state.label(&topology.key.clone()));
+                topology.set_domain(id, state.label(&topology.key.clone()));
             }
         }
+
         self.topologies = topologies;
     }
 
-    fn read_images(&mut self, id: usize, node: Option<&Node>) {
+    /// Updates the image index for a node, or removes the node from it if `node` is `None`.
+    fn update_images(&mut self, id: usize, node: Option<&Node>) {
         let status = node.and_then(|n| n.status.as_ref());
-        let mut has: HashMap<&str, i64> = HashMap::new();
+        let mut sizes: HashMap<&str, i64> = HashMap::new();
         for image in status.and_then(|s| s.images.as_ref()).into_iter().flatten() {
             for name in image.names.iter().flatten() {
-                has.insert(name, image.size_bytes.unwrap_or(0));
+                sizes.insert(name, image.size_bytes.unwrap_or(0));
             }
         }
+
         self.images.retain(|name, image| {
-            if !has.contains_key(name.as_str()) {
+            if !sizes.contains_key(name.as_str()) {
                 image.nodes.remove(&id);
             }
             !image.nodes.is_empty()
         });
-        for (name, bytes) in has {
+
+        for (name, bytes) in sizes {
             let image = self.images.entry(name.to_owned()).or_default();
             image.bytes = bytes;
             image.nodes.insert(id);
         }
     }
 
-    /// A pod is on `node`, or will be: what it takes counts from now on.
-    pub fn place(&mut self, ask: &Ask, node: &str) {
-        self.forget(&ask.key);
-        let class = self.class(&ask.shape);
-        let placed = Arc::new(ask.placed(node, class));
-        self.count(&placed, true);
+    /// Adds a bound or assumed pod to a node, replacing any earlier assignment.
+    pub fn add_pod(&mut self, pod_info: &PodInfo, node: &str) {
+        self.remove_pod(&pod_info.key);
+        let class = self.intern_class(&pod_info.signature);
+        let assigned = Arc::new(pod_info.to_assigned(node, class));
+        self.update_counts(&assigned, true);
+
         if let Some(class) = &mut self.classes[class] {
             class.total += 1;
         }
-        for claim in &ask.takes.claims {
-            let claim = Key::new(ask.key.namespace.clone(), claim.clone());
-            self.users.entry(claim).or_default().push(node.to_owned());
+
+        for claim in &pod_info.requests.claims {
+            let claim = Key::new(pod_info.key.namespace.clone(), claim.clone());
+            self.claim_users.entry(claim).or_default().push(node.to_owned());
         }
-        self.placed.insert(ask.key.clone(), placed);
+
+        self.assigned_pods.insert(pod_info.key.clone(), assigned);
     }
 
-    /// The nodes whose pods use a claim, one for each pod.
+    /// Returns the node of every pod that uses the PersistentVolumeClaim.
     #[must_use]
-    pub fn users(&self, claim: &Key) -> &[String] {
-        self.users.get(claim).map(Vec::as_slice).unwrap_or_default()
+    pub fn nodes_using_claim(&self, claim: &Key) -> &[String] {
+        self.claim_users.get(claim).map(Vec::as_slice).unwrap_or_default()
     }
 
-    /// Looks at the cluster as if a pod did not have its place, which is the second argument.
-    pub fn without<T>(&mut self, ask: &Ask, look: impl FnOnce(&Self, Option<&str>) -> T) -> T {
-        let placed = self.forget(&ask.key);
-        let node = placed.as_ref().map(|placed| placed.node.as_str());
-        let seen = look(self, node);
-        node.inspect(|node| self.place(ask, node));
-        seen
+    /// Calls `inspect` with the pod temporarily removed. Its second argument is the node that the
+    /// pod was assigned to.
+    pub fn with_pod_removed<T>(
+        &mut self,
+        pod_info: &PodInfo,
+        inspect: impl FnOnce(&Self, Option<&str>) -> T,
+    ) -> T {
+        let assigned = self.remove_pod(&pod_info.key);
+        let node = assigned.as_ref().map(|assigned| assigned.node.as_str());
+        let result = inspect(self, node);
+        node.inspect(|node| self.add_pod(pod_info, node));
+        result
     }
 
-    /// A pod takes nothing any more; returns what it took.
-    pub fn forget(&mut self, key: &Key) -> Option<Arc<Placed>> {
-        let placed = self.placed.remove(key)?;
-        self.count(&placed, false);
-        for claim in &placed.takes.claims {
+    /// Removes a pod and returns its assignment, if it had one.
+    pub fn remove_pod(&mut self, key: &Key) -> Option<Arc<AssignedPod>> {
+        let assigned = self.assigned_pods.remove(key)?;
+        self.update_counts(&assigned, false);
+
+        for claim in &assigned.requests.claims {
             let claim = Key::new(key.namespace.clone(), claim.clone());
-            let Some(users) = self.users.get_mut(&claim) else { continue };
-            if let Some(at) = users.iter().position(|node| *node == placed.node) {
+            let Some(users) = self.claim_users.get_mut(&claim) else { continue };
+            if let Some(at) = users.iter().position(|node| *node == assigned.node) {
                 users.swap_remove(at);
             }
             if users.is_empty() {
-                self.users.remove(&claim);
+                self.claim_users.remove(&claim);
             }
         }
-        if let Some(class) = &mut self.classes[placed.class] {
+
+        if let Some(class) = &mut self.classes[assigned.class] {
             class.total -= 1;
             if class.total == 0 {
-                self.class_of.remove(&class.shape);
-                self.classes[placed.class] = None;
+                self.class_by_signature.remove(&class.signature);
+                self.classes[assigned.class] = None;
             }
         }
-        Some(placed)
+
+        Some(assigned)
     }
 
-    fn class(&mut self, shape: &Arc<Shape>) -> usize {
-        if let Some(id) = self.class_of.get(shape) {
+    /// Returns the index of the class with this signature, creating the class if needed.
+    fn intern_class(&mut self, signature: &Arc<PodSignature>) -> usize {
+        if let Some(id) = self.class_by_signature.get(signature) {
             return *id;
         }
-        let class = Class { shape: shape.clone(), on: HashMap::new(), total: 0 };
+
+        let class =
+            PodClass { signature: signature.clone(), pods_per_node: HashMap::new(), total: 0 };
         let id = match self.classes.iter().position(Option::is_none) {
             Some(id) => {
                 self.classes[id] = Some(class);
@@ -430,124 +475,133 @@ impl Snapshot {
                 self.classes.len() - 1
             }
         };
-        self.class_of.insert(shape.clone(), id);
+        self.class_by_signature.insert(signature.clone(), id);
+
         id
     }
 
-    fn count(&mut self, placed: &Arc<Placed>, add: bool) {
-        let Some(id) = self.names.get(&placed.node).copied() else {
-            let pods = self.awaited.entry(placed.node.clone()).or_default();
+    /// Adds the pod to, or removes it from, the totals of its node and class.
+    fn update_counts(&mut self, assigned: &Arc<AssignedPod>, add: bool) {
+        let Some(id) = self.node_indices.get(&assigned.node).copied() else {
+            let pods = self.pods_on_missing_nodes.entry(assigned.node.clone()).or_default();
             *pods = if add { *pods + 1 } else { pods.saturating_sub(1) };
+
             if *pods == 0 {
-                self.awaited.remove(&placed.node);
+                self.pods_on_missing_nodes.remove(&assigned.node);
             }
+
             return;
         };
-        let (Some(state), Some(class)) = (&mut self.nodes[id], &mut self.classes[placed.class])
+
+        let (Some(state), Some(class)) = (&mut self.nodes[id], &mut self.classes[assigned.class])
         else {
             return;
         };
+
         if add {
-            state.add(placed.clone());
-            *class.on.entry(id).or_default() += 1;
+            state.add(assigned.clone());
+            *class.pods_per_node.entry(id).or_default() += 1;
         } else {
-            state.remove(&placed.key);
-            if let Some(count) = class.on.get_mut(&id) {
+            state.remove(&assigned.key);
+            if let Some(count) = class.pods_per_node.get_mut(&id) {
                 *count -= 1;
                 if *count == 0 {
-                    class.on.remove(&id);
+                    class.pods_per_node.remove(&id);
                 }
             }
         }
     }
 
-    /// A pod waits for others no longer.
-    pub fn settle(&mut self, key: &Key) {
-        self.nominated.retain(|_, waiting| {
-            waiting.remove(key);
-            !waiting.is_empty()
+    /// Clears the pod's nomination.
+    pub fn clear_nomination(&mut self, key: &Key) {
+        self.nominated.retain(|_, pods| {
+            pods.remove(key);
+            !pods.is_empty()
         });
     }
 
-    /// A pod waits for others to leave `node`; empty: it does no longer.
-    pub fn nominate(&mut self, ask: &Ask, node: &str) {
-        self.settle(&ask.key);
+    /// Nominates the pod to `node`. An empty name clears the nomination.
+    pub fn nominate(&mut self, pod_info: &PodInfo, node: &str) {
+        self.clear_nomination(&pod_info.key);
         if !node.is_empty() {
-            // The class is of no use for a pod that is not there.
-            let placed = (ask.placed(node, usize::MAX), ask.shape.clone());
-            self.nominated.entry(node.to_owned()).or_default().insert(ask.key.clone(), placed);
+            // A nominated pod belongs to no class.
+            let assigned = (pod_info.to_assigned(node, usize::MAX), pod_info.signature.clone());
+            self.nominated
+                .entry(node.to_owned())
+                .or_default()
+                .insert(pod_info.key.clone(), assigned);
         }
     }
 
-    /// The nodes, with their numbers.
-    pub fn nodes(&self) -> impl Iterator<Item = (usize, &NodeState)> {
+    /// Iterates over the nodes with their indices.
+    pub fn nodes(&self) -> impl Iterator<Item = (usize, &NodeInfo)> {
         self.nodes.iter().enumerate().filter_map(|(id, node)| Some((id, node.as_ref()?)))
     }
 
-    /// How many nodes there are.
+    /// Returns the number of nodes.
     #[must_use]
     pub fn node_count(&self) -> usize {
-        self.names.len()
+        self.node_indices.len()
     }
 
-    /// One more than the highest number of a node.
+    /// Returns the exclusive upper bound of the node indices.
     #[must_use]
-    pub fn node_numbers(&self) -> usize {
+    pub fn node_index_bound(&self) -> usize {
         self.nodes.len()
     }
 
-    /// The node with this number.
+    /// Returns the node with this index.
     #[must_use]
-    pub fn node(&self, id: usize) -> Option<&NodeState> {
+    pub fn node(&self, id: usize) -> Option<&NodeInfo> {
         self.nodes.get(id)?.as_ref()
     }
 
-    /// The number of the node with this name.
+    /// Returns the index of the node with this name.
     #[must_use]
-    pub fn number(&self, name: &str) -> Option<usize> {
-        self.names.get(name).copied()
+    pub fn node_index(&self, name: &str) -> Option<usize> {
+        self.node_indices.get(name).copied()
     }
 
-    /// The classes of pods that are placed.
-    pub fn classes(&self) -> impl Iterator<Item = &Class> {
+    /// Iterates over the classes of assigned pods.
+    pub fn classes(&self) -> impl Iterator<Item = &PodClass> {
         self.classes.iter().flatten()
     }
 
-    /// What is seen of a placed pod.
+    /// Returns the signature of an assigned pod.
     #[must_use]
-    pub fn shape(&self, placed: &Placed) -> Option<&Arc<Shape>> {
-        self.classes.get(placed.class)?.as_ref().map(|class| &class.shape)
+    pub fn signature(&self, assigned: &AssignedPod) -> Option<&Arc<PodSignature>> {
+        self.classes.get(assigned.class)?.as_ref().map(|class| &class.signature)
     }
 
-    /// The topology with this number, as [`Snapshot::ask`] gave it.
+    /// Returns the topology with an index assigned by `Snapshot::pod_info`.
     #[must_use]
-    pub fn topology(&self, number: usize) -> &Topology {
-        &self.topologies[number]
+    pub fn topology(&self, index: usize) -> &Topology {
+        &self.topologies[index]
     }
 
-    /// An image, if any node has it.
+    /// Returns an image's state, or `None` if no node has it.
     #[must_use]
-    pub fn image(&self, name: &str) -> Option<&Image> {
+    pub fn image(&self, name: &str) -> Option<&ImageState> {
         self.images.get(name)
     }
 
-    /// Where a pod is placed.
+    /// Returns the assignment of a bound or assumed pod.
     #[must_use]
-    pub fn placed(&self, key: &Key) -> Option<&Arc<Placed>> {
-        self.placed.get(key)
+    pub fn assigned_pod(&self, key: &Key) -> Option<&Arc<AssignedPod>> {
+        self.assigned_pods.get(key)
     }
 }
 
-impl Ask {
-    fn placed(&self, node: &str, class: usize) -> Placed {
-        Placed {
+impl PodInfo {
+    fn to_assigned(&self, node: &str, class: usize) -> AssignedPod {
+        AssignedPod {
             key: self.key.clone(),
             uid: self.uid.clone(),
             node: node.to_owned(),
-            takes: self.takes.clone(),
+            requests: self.requests.clone(),
             class,
             priority: self.priority,
-            since_s: self.since_s,
+            start_time_seconds: self.start_time_seconds,
         }
     }
 }
@@ -565,7 +619,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_placed_and_forgotten_leaves_nothing() {
+    fn removing_pod_and_node_releases_all_state() {
         let mut snapshot = Snapshot::default();
         let pod: Pod = serde_json::from_value(json!({
             "metadata": {"name": "p", "namespace": "ns"},
@@ -573,12 +627,15 @@ mod tests {
                 "resources": {"requests": {"cpu": "1"}}}]}
         }))
         .unwrap();
-        let ask = snapshot.ask(&pod);
-        snapshot.place(&ask, "n");
-        snapshot.put_node(node(json!({})));
+
+        let pod_info = snapshot.pod_info(&pod);
+        snapshot.add_pod(&pod_info, "n");
+        snapshot.upsert_node(node(json!({})));
+
         let used = |s: &Snapshot| s.nodes().map(|(_, n)| n.requested.cpu).sum::<i64>();
         assert_eq!((used(&snapshot), snapshot.classes().count()), (1000, 1));
-        snapshot.forget(&Key::new("ns", "p"));
+        snapshot.remove_pod(&Key::new("ns", "p"));
+
         let state = snapshot.node(0).unwrap();
         assert!(state.ports.is_empty() && state.pods.is_empty());
         assert_eq!((used(&snapshot), snapshot.classes().count()), (0, 0));
@@ -587,26 +644,27 @@ mod tests {
     }
 
     #[test]
-    fn a_topology_follows_the_labels() {
+    fn topology_tracks_node_label_changes() {
         let mut snapshot = Snapshot::default();
-        snapshot.put_node(node(json!({"z": "1"})));
-        let z = snapshot.topology_number("z");
-        assert_eq!(snapshot.topology(z).of, [Some(0)]);
-        snapshot.put_node(node(json!({"z": "2"})));
-        assert_eq!(snapshot.topology(z).of, [Some(1)]);
+        snapshot.upsert_node(node(json!({"z": "1"})));
+
+        let z = snapshot.topology_index("z");
+        assert_eq!(snapshot.topology(z).domain_by_node, [Some(0)]);
+        snapshot.upsert_node(node(json!({"z": "2"})));
+        assert_eq!(snapshot.topology(z).domain_by_node, [Some(1)]);
         snapshot.remove_node("n");
-        assert_eq!(snapshot.topology(z).of, [None]);
+        assert_eq!(snapshot.topology(z).domain_by_node, [None]);
     }
 
     #[test]
-    fn keys_that_no_node_has_do_not_accumulate() {
+    fn unused_topology_keys_are_bounded() {
         let mut snapshot = Snapshot::default();
 
         for n in 0..1000 {
-            let number = snapshot.topology_number(&format!("key-{n}"));
-            assert_eq!(snapshot.topology(number).domains(), 0);
+            let index = snapshot.topology_index(&format!("key-{n}"));
+            assert_eq!(snapshot.topology(index).domain_count(), 0);
         }
 
-        assert_eq!(snapshot.topologies.len(), TOPOLOGIES_MAX + 1);
+        assert_eq!(snapshot.topologies.len(), MAX_TOPOLOGY_KEYS + 1);
     }
 }

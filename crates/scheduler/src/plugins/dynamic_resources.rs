@@ -1,7 +1,11 @@
-//! Devices that pods ask for by claims (dynamic resource allocation): what there is, what is taken, and by whom. Pure.
+//! The DynamicResources plugin: Dynamic Resource Allocation (DRA) with structured parameters
+//! (KEP-4381).
 //!
-//! A claim's devices are chosen with the node of its first pod and written to the claim before the pod is bound. Until that is read
-//! back, [`Devices`] holds the claim as it will be, so that nobody else gets its devices.
+//! A ResourceClaim is allocated when its first pod is assumed on a node, and the allocation is
+//! written before the pod is bound. Until the informer delivers that write, `DynamicResources`
+//! keeps the assumed claim, so that its devices are not allocated twice.
+//!
+//! Upstream: `pkg/scheduler/framework/plugins/dynamicresources`.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -15,9 +19,9 @@ use k8s_openapi::api::resource::v1::{
     ResourceClaimConsumerReference, ResourceClaimStatus, ResourceSlice,
 };
 
-use crate::framework::pod_info::Ask;
+use crate::framework::pod_info::PodInfo;
 use crate::framework::slim_pod::Pod;
-use crate::framework::snapshot::NodeState;
+use crate::framework::snapshot::NodeInfo;
 
 mod allocator;
 mod binding;
@@ -25,99 +29,108 @@ mod capacity;
 mod extended;
 
 use allocator::allocate;
-pub use binding::{Readiness, has_conditions};
-use capacity::AllTaken;
-pub use extended::Extended;
+pub use binding::{BindingStatus, has_binding_conditions};
+use capacity::AllocatedDevices;
+pub use extended::ExtendedResources;
 
-/// So many pods may share a claim.
-const CONSUMERS_MAX: usize = 256;
-/// So many alternatives a request may list.
-const ALTERNATIVES_MAX: i64 = 8;
-/// Expressions that are kept although nobody may need them any more.
-const PROGRAMS_MAX: usize = 1000;
-/// Keeps a claim from disappearing while its devices are allocated.
+/// Maximum number of pods that can reserve one claim. Upstream: `ResourceClaimReservedForMaxSize`.
+const RESERVED_FOR_MAX_SIZE: usize = 256;
+
+/// Maximum number of subrequests in a `firstAvailable` list.
+const FIRST_AVAILABLE_MAX_SIZE: i64 = 8;
+
+/// Number of cached CEL programs above which unused ones are dropped.
+const MAX_CACHED_PROGRAMS: usize = 1000;
+
+/// The finalizer that prevents deletion of a claim while it is allocated.
 pub const FINALIZER: &str = "resource.kubernetes.io/delete-protection";
 
-/// A device: its driver, pool and name.
+/// Identifies a device by driver, pool and name.
 pub(crate) type DeviceId = (String, String, String);
 
-/// A claim of a pod.
+/// A pod's reference to a ResourceClaim.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Wish {
-    /// A claim by name; `own` if it was made for the pod.
-    Claim {
+pub enum PodClaim {
+    /// A claim whose name is known.
+    Named {
         /// The claim's name.
         name: String,
-        /// Whether the pod has to be its owner.
-        own: bool,
+        /// Whether the claim was generated for the pod, which must then be its controller.
+        owned: bool,
     },
-    /// Somebody has to make the claim first.
-    Awaited,
+    /// The claim has not been generated from its template yet.
+    NotCreated,
 }
 
-/// The device claims of a pod; those that turned out not to be needed are left out.
+/// Returns the pod's ResourceClaims, omitting those that its status marks as not needed.
 #[must_use]
-pub fn wishes(pod: &Pod) -> Vec<Wish> {
+pub fn pod_claims(pod: &Pod) -> Vec<PodClaim> {
     let claims = pod.spec.iter().flat_map(|s| s.resource_claims.iter().flatten());
-    let made = |name: &str| {
+    let claim_status = |name: &str| {
         let statuses = pod.status.iter().flat_map(|s| s.resource_claim_statuses.iter().flatten());
         statuses.into_iter().find(|status| status.name == name)
     };
-    let wish = |claim: &k8s_openapi::api::core::v1::PodResourceClaim| {
+
+    let pod_claim = |claim: &k8s_openapi::api::core::v1::PodResourceClaim| {
         if let Some(name) = &claim.resource_claim_name {
-            return Some(Wish::Claim { name: name.clone(), own: false });
+            return Some(PodClaim::Named { name: name.clone(), owned: false });
         }
-        match made(&claim.name) {
-            None => Some(Wish::Awaited),
+
+        match claim_status(&claim.name) {
+            None => Some(PodClaim::NotCreated),
             Some(status) => {
                 let name = status.resource_claim_name.clone()?;
-                Some(Wish::Claim { name, own: true })
+                Some(PodClaim::Named { name, owned: true })
             }
         }
     };
+
     let extended = pod.status.iter().flat_map(|s| &s.extended_resource_claim_status);
-    let extended = extended.map(|s| Wish::Claim { name: s.resource_claim_name.clone(), own: true });
-    claims.filter_map(wish).chain(extended).collect()
+    let extended =
+        extended.map(|s| PodClaim::Named { name: s.resource_claim_name.clone(), owned: true });
+    claims.filter_map(pod_claim).chain(extended).collect()
 }
 
-/// Claims, classes and slices as last heard of, and what was decided since.
+/// The DynamicResources plugin's cache of ResourceClaims, DeviceClasses and ResourceSlices,
+/// including assumed allocations.
 #[derive(Debug, Default)]
-pub struct Devices {
-    /// Those on their way with what was decided for them.
+pub struct DynamicResources {
+    /// All claims. Assumed claims include the changes that are not yet written.
     claims: HashMap<Key, Arc<ResourceClaim>>,
-    /// What the API server has of claims on their way.
-    before: HashMap<Key, Arc<ResourceClaim>>,
+    /// The API server's current version of each assumed claim.
+    informer_claims: HashMap<Key, Arc<ResourceClaim>>,
     classes: BTreeMap<String, Arc<DeviceClass>>,
     slices: BTreeMap<String, Arc<ResourceSlice>>,
-    /// Slices of one node, by its name; under the empty name those of several.
-    of_node: HashMap<String, BTreeSet<String>>,
-    taken: AllTaken,
+    /// Slice names by node name. Slices that are not local to one node are under the empty name.
+    slices_by_node: HashMap<String, BTreeSet<String>>,
+    allocated_devices: AllocatedDevices,
+    /// Compiled CEL device selectors, keyed by expression.
     programs: HashMap<String, Result<Program, cel::Error>>,
 }
 
-/// What a pod's claims demand of its node.
+/// The result of the DynamicResources PreFilter step: the state of a pod's claims.
 #[derive(Debug, Default)]
-pub struct Wanted<'a> {
-    /// Why it can run nowhere.
-    pub blocked: Option<String>,
-    /// Claims that have their devices.
+pub struct ClaimState<'a> {
+    /// The reason why the pod is unschedulable on every node, if any.
+    pub unschedulable_reason: Option<String>,
+    /// Claims that are already allocated.
     allocated: Vec<&'a Arc<ResourceClaim>>,
-    /// Claims that need devices.
-    open: Vec<&'a Arc<ResourceClaim>>,
+    /// Claims that still need an allocation.
+    unallocated: Vec<&'a Arc<ResourceClaim>>,
 }
 
-/// What is to be written to a claim before its pod is bound.
+/// The update to write to a ResourceClaim before its pod is bound.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Reservation {
-    /// Which claim.
+pub struct ClaimReservation {
+    /// The claim's namespace and name.
     pub claim: Key,
-    /// Its uid.
+    /// The claim's UID.
     pub uid: String,
-    /// Its version, as precondition of an allocation.
-    pub version: String,
-    /// Whether it is protected from disappearing already.
-    pub protected: bool,
-    /// Its devices, if they are chosen with this pod.
+    /// The claim's `resourceVersion`, used as a precondition when writing an allocation.
+    pub resource_version: String,
+    /// Whether the claim already has the delete-protection finalizer.
+    pub has_finalizer: bool,
+    /// The allocation, if this pod is the one that triggers it.
     pub allocation: Option<AllocationResult>,
 }
 
@@ -133,78 +146,85 @@ fn consumers(claim: &ResourceClaim) -> &[ResourceClaimConsumerReference] {
     status(claim).and_then(|s| s.reserved_for.as_deref()).unwrap_or_default()
 }
 
-/// The devices that others can't have, or not as much of, because of a claim.
-fn held(claim: &ResourceClaim) -> impl Iterator<Item = &DeviceRequestAllocationResult> {
+/// Returns the devices that a claim consumes, fully or in part.
+fn consumed_devices(claim: &ResourceClaim) -> impl Iterator<Item = &DeviceRequestAllocationResult> {
     let devices = allocation(claim).and_then(|a| a.devices.as_ref());
     let results = devices.into_iter().flat_map(|d| d.results.iter().flatten());
-    // Administrators look on.
+    // Admin access does not consume a device.
     results.filter(|device| device.admin_access != Some(true))
 }
 
-impl Devices {
-    /// A claim is there, has changed, or is gone.
-    pub fn claim_changed(&mut self, key: &Key, new: Option<&Arc<ResourceClaim>>) {
+impl DynamicResources {
+    /// Records a ResourceClaim update, or its deletion if `new` is `None`.
+    pub fn update_claim(&mut self, key: &Key, new: Option<&Arc<ResourceClaim>>) {
         if let Some(new) = new {
             let requests = allocator::requests(new).flat_map(allocator::alternatives);
             for alternative in requests {
-                self.learn(alternative.selectors);
+                self.cache_selectors(alternative.selectors);
             }
-            // What was decided is not written yet: the claim stays as it will be.
-            if allocation(new).is_none() && self.before.contains_key(key) {
-                self.before.insert(key.clone(), new.clone());
+
+            // The assumed allocation is not written yet, so keep the assumed claim.
+            if allocation(new).is_none() && self.informer_claims.contains_key(key) {
+                self.informer_claims.insert(key.clone(), new.clone());
                 return;
             }
         }
-        self.before.remove(key);
-        self.set(key, new.cloned());
+
+        self.informer_claims.remove(key);
+        self.set_claim(key, new.cloned());
     }
 
-    fn set(&mut self, key: &Key, new: Option<Arc<ResourceClaim>>) {
+    /// Replaces or removes a claim, and updates the allocated devices to match.
+    fn set_claim(&mut self, key: &Key, new: Option<Arc<ResourceClaim>>) {
         let old = match &new {
             Some(claim) => self.claims.insert(key.clone(), claim.clone()),
             None => self.claims.remove(key),
         };
-        for (claim, back) in [(old, true), (new, false)] {
-            for device in claim.iter().flat_map(|claim| held(claim)) {
-                self.taken.shift(device, back);
+
+        for (claim, release) in [(old, true), (new, false)] {
+            for device in claim.iter().flat_map(|claim| consumed_devices(claim)) {
+                self.allocated_devices.update(device, release);
             }
         }
     }
 
-    /// A class is there, has changed, or is gone.
-    pub fn class_changed(&mut self, name: &str, new: Option<&Arc<DeviceClass>>) {
+    /// Records a DeviceClass update, or its deletion if `new` is `None`.
+    pub fn update_class(&mut self, name: &str, new: Option<&Arc<DeviceClass>>) {
         let Some(class) = new else {
             self.classes.remove(name);
             return;
         };
-        self.learn(class.spec.selectors.as_deref().unwrap_or_default());
+
+        self.cache_selectors(class.spec.selectors.as_deref().unwrap_or_default());
         self.classes.insert(name.to_owned(), class.clone());
     }
 
-    /// A slice is there, has changed, or is gone.
-    pub fn slice_changed(&mut self, name: &str, new: Option<&Arc<ResourceSlice>>) {
+    /// Records a ResourceSlice update, or its deletion if `new` is `None`.
+    pub fn update_slice(&mut self, name: &str, new: Option<&Arc<ResourceSlice>>) {
         let node = |slice: &ResourceSlice| slice.spec.node_name.clone().unwrap_or_default();
         if let Some(old) = self.slices.remove(name)
-            && let Some(names) = self.of_node.get_mut(&node(&old))
+            && let Some(names) = self.slices_by_node.get_mut(&node(&old))
         {
             names.remove(name);
             if names.is_empty() {
-                self.of_node.remove(&node(&old));
+                self.slices_by_node.remove(&node(&old));
             }
         }
+
         if let Some(slice) = new {
-            self.of_node.entry(node(slice)).or_default().insert(name.to_owned());
+            self.slices_by_node.entry(node(slice)).or_default().insert(name.to_owned());
             self.slices.insert(name.to_owned(), slice.clone());
         }
     }
 
-    /// Reads the expressions of selectors, once each.
-    fn learn(&mut self, selectors: &[DeviceSelector]) {
-        if self.programs.len() > PROGRAMS_MAX {
-            // Forgotten are those that are asked for no more, or read again when they are.
+    /// Compiles and caches the selectors' CEL expressions.
+    fn cache_selectors(&mut self, selectors: &[DeviceSelector]) {
+        if self.programs.len() > MAX_CACHED_PROGRAMS {
+            // Drop all programs and recompile those that are still referenced.
             self.programs.clear();
             let claims: Vec<_> = self.claims.values().cloned().collect();
             let classes: Vec<_> = self.classes.values().cloned().collect();
+
             for request in claims.iter().flat_map(|claim| allocator::requests(claim)) {
                 allocator::alternatives(request).for_each(|a| self.compile(a.selectors));
             }
@@ -212,6 +232,7 @@ impl Devices {
                 self.compile(class.spec.selectors.as_deref().unwrap_or_default());
             }
         }
+
         self.compile(selectors);
     }
 
@@ -224,45 +245,60 @@ impl Devices {
         }
     }
 
-    /// What this pod's claims demand.
+    /// The DynamicResources PreFilter step: looks up and checks the pod's claims.
     #[must_use]
-    pub fn wanted(&self, ask: &Ask) -> Wanted<'_> {
-        let mut wanted = Wanted::default();
-        for wish in &ask.devices {
-            if let Err(why) = self.want(ask, wish, &mut wanted) {
-                wanted.blocked = Some(why);
+    pub fn pre_filter(&self, pod_info: &PodInfo) -> ClaimState<'_> {
+        let mut claim_state = ClaimState::default();
+        for pod_claim in &pod_info.resource_claims {
+            if let Err(reason) = self.check_claim(pod_info, pod_claim, &mut claim_state) {
+                claim_state.unschedulable_reason = Some(reason);
                 break;
             }
         }
-        wanted
+
+        claim_state
     }
 
-    fn want<'a>(&'a self, ask: &Ask, wish: &Wish, wanted: &mut Wanted<'a>) -> Result<(), String> {
-        let pod = &ask.key;
-        let Wish::Claim { name, own } = wish else {
+    /// Adds one claim to `claim_state`, or returns the reason why it makes the pod unschedulable.
+    fn check_claim<'a>(
+        &'a self,
+        pod_info: &PodInfo,
+        pod_claim: &PodClaim,
+        claim_state: &mut ClaimState<'a>,
+    ) -> Result<(), String> {
+        let pod = &pod_info.key;
+        let PodClaim::Named { name, owned } = pod_claim else {
             return Err(format!("pod \"{pod}\": ResourceClaim not created yet"));
         };
+
         let key = Key::new(pod.namespace.as_str(), name.as_str());
         let claim = self.claims.get(&key);
         let claim = claim.ok_or_else(|| format!("could not find ResourceClaim \"{key}\""))?;
+
         if claim.metadata.deletion_timestamp.is_some() {
             return Err(format!("resourceclaim {name:?} is being deleted"));
         }
+
         let owners = claim.metadata.owner_references.iter().flatten();
-        if *own && !owners.into_iter().any(|o| o.controller == Some(true) && o.uid == ask.uid) {
+        if *owned
+            && !owners.into_iter().any(|o| o.controller == Some(true) && o.uid == pod_info.uid)
+        {
             return Err(format!(
                 "ResourceClaim {key} was not created for pod {pod} (pod is not owner)"
             ));
         }
+
         if allocation(claim).is_some() {
             let consumers = consumers(claim);
-            let reserved = consumers.iter().any(|c| c.uid == ask.uid);
-            if !reserved && consumers.len() >= CONSUMERS_MAX {
+            let reserved = consumers.iter().any(|c| c.uid == pod_info.uid);
+            if !reserved && consumers.len() >= RESERVED_FOR_MAX_SIZE {
                 return Err("resourceclaim in use".to_owned());
             }
-            wanted.allocated.push(claim);
+
+            claim_state.allocated.push(claim);
             return Ok(());
         }
+
         for request in allocator::requests(claim) {
             for alternative in allocator::alternatives(request) {
                 if !self.classes.contains_key(alternative.class) {
@@ -273,142 +309,185 @@ impl Devices {
                 }
             }
         }
-        wanted.open.push(claim);
+
+        claim_state.unallocated.push(claim);
         Ok(())
     }
 
-    /// Why a pod with these demands cannot have its devices on a node.
+    /// The DynamicResources Filter step: returns why the pod's claims cannot be satisfied on the
+    /// node, or `None` if they can.
     #[must_use]
-    pub fn refusal(&self, ask: &Ask, wanted: &Wanted<'_>, state: &NodeState) -> Option<String> {
+    pub fn filter(
+        &self,
+        pod_info: &PodInfo,
+        claim_state: &ClaimState<'_>,
+        state: &NodeInfo,
+    ) -> Option<String> {
         let node = &state.node;
-        if wanted.allocated.iter().any(|claim| !available(claim, node)) {
+        if claim_state.allocated.iter().any(|claim| !is_available_on_node(claim, node)) {
             return Some("resourceclaim not available on the node".to_owned());
         }
-        let imagined = self.imagine(ask, state).map(|(claim, _)| Arc::new(claim));
-        let open: Vec<_> = wanted.open.iter().copied().chain(&imagined).collect();
-        if open.is_empty() {
+
+        let extended_claim =
+            self.build_extended_claim(pod_info, state).map(|(claim, _)| Arc::new(claim));
+        let unallocated: Vec<_> =
+            claim_state.unallocated.iter().copied().chain(&extended_claim).collect();
+
+        if unallocated.is_empty() {
             return None;
         }
-        match allocate(self, &open, node) {
+
+        match allocate(self, &unallocated, node) {
             Ok(Some(_)) => None,
             Ok(None) => Some("cannot allocate all claims".to_owned()),
-            Err(why) => Some(why),
+            Err(reason) => Some(reason),
         }
     }
 
-    /// The higher, the earlier in their `firstAvailable` lists the devices are that claims would get on a node.
+    /// The DynamicResources Score step: scores higher the earlier in their `firstAvailable` lists
+    /// the node satisfies the requests.
     #[must_use]
-    pub fn preference(&self, wanted: &Wanted<'_>, node: &Node) -> i64 {
-        let listed = |claim| allocator::requests(claim).filter(|r| r.first_available.is_some());
-        if wanted.open.iter().all(|claim| listed(claim).next().is_none()) {
+    pub fn score(&self, claim_state: &ClaimState<'_>, node: &Node) -> i64 {
+        let prioritized =
+            |claim| allocator::requests(claim).filter(|r| r.first_available.is_some());
+        if claim_state.unallocated.iter().all(|claim| prioritized(claim).next().is_none()) {
             return 0;
         }
-        let Ok(Some(allocations)) = allocate(self, &wanted.open, node) else { return 0 };
+
+        let Ok(Some(allocations)) = allocate(self, &claim_state.unallocated, node) else {
+            return 0;
+        };
+
         let mut sum = 0;
-        for (claim, allocation) in wanted.open.iter().zip(allocations) {
-            let given = allocation.devices.and_then(|d| d.results).unwrap_or_default();
-            let ways = listed(claim).flat_map(|r| allocator::alternatives(r).zip(0..));
-            let taken =
-                ways.filter(|(way, _)| given.iter().any(|device| device.request == way.name));
-            sum += taken.map(|(_, nth)| ALTERNATIVES_MAX - nth).sum::<i64>();
+        for (claim, allocation) in claim_state.unallocated.iter().zip(allocations) {
+            let results = allocation.devices.and_then(|d| d.results).unwrap_or_default();
+            let subrequests = prioritized(claim).flat_map(|r| allocator::alternatives(r).zip(0..));
+            let selected = subrequests.filter(|(subrequest, _)| {
+                results.iter().any(|device| device.request == subrequest.name)
+            });
+            sum += selected.map(|(_, index)| FIRST_AVAILABLE_MAX_SIZE - index).sum::<i64>();
         }
+
         sum
     }
 
-    /// Chooses devices on a node for a pod that was placed there; they are taken from now on.
-    pub fn take(&mut self, ask: &Ask, node: &Node) {
-        let wanted = self.wanted(ask);
-        let open: Vec<Arc<ResourceClaim>> = wanted.open.iter().map(|c| (*c).clone()).collect();
-        let allocated: Vec<_> = wanted.allocated.iter().map(|c| ((*c).clone(), None)).collect();
-        let chosen = allocate(self, &wanted.open, node).ok().flatten().unwrap_or_default();
-        let chosen = open.into_iter().zip(chosen.into_iter().map(Some));
+    /// The DynamicResources Reserve step: allocates the pod's claims on the node and assumes the
+    /// result.
+    pub fn reserve(&mut self, pod_info: &PodInfo, node: &Node) {
+        let claim_state = self.pre_filter(pod_info);
+        let unallocated: Vec<Arc<ResourceClaim>> =
+            claim_state.unallocated.iter().map(|c| (*c).clone()).collect();
+        let allocated: Vec<_> =
+            claim_state.allocated.iter().map(|c| ((*c).clone(), None)).collect();
+        let chosen =
+            allocate(self, &claim_state.unallocated, node).ok().flatten().unwrap_or_default();
+        let chosen = unallocated.into_iter().zip(chosen.into_iter().map(Some));
+
         for (claim, allocation) in chosen.chain(allocated) {
-            let key = Key::of(&claim.metadata);
+            let key = Key::from_meta(&claim.metadata);
             let mut new = ResourceClaim::clone(&claim);
             let status = new.status.get_or_insert_default();
             let consumers = status.reserved_for.get_or_insert_default();
-            if consumers.iter().any(|c| c.uid == ask.uid) {
+
+            if consumers.iter().any(|c| c.uid == pod_info.uid) {
                 continue;
             }
+
             consumers.push(ResourceClaimConsumerReference {
                 api_group: None,
                 resource: "pods".to_owned(),
-                name: ask.key.name.clone(),
-                uid: ask.uid.clone(),
+                name: pod_info.key.name.clone(),
+                uid: pod_info.uid.clone(),
             });
+
             if let Some(allocation) = allocation {
                 status.allocation = Some(allocation);
             }
-            self.before.entry(key.clone()).or_insert(claim);
-            self.set(&key, Some(Arc::new(new)));
+
+            self.informer_claims.entry(key.clone()).or_insert(claim);
+            self.set_claim(&key, Some(Arc::new(new)));
         }
     }
 
-    /// What is to be written before this pod can be bound.
+    /// Returns the claim updates that must be written before the pod is bound.
     #[must_use]
-    pub fn reservations(&self, ask: &Ask) -> Vec<Reservation> {
-        let wanted = ask.devices.iter().filter_map(|wish| match wish {
-            Wish::Claim { name, .. } => Some(Key::new(ask.key.namespace.as_str(), name.as_str())),
-            Wish::Awaited => None,
+    pub fn reservations(&self, pod_info: &PodInfo) -> Vec<ClaimReservation> {
+        let keys = pod_info.resource_claims.iter().filter_map(|pod_claim| match pod_claim {
+            PodClaim::Named { name, .. } => {
+                Some(Key::new(pod_info.key.namespace.as_str(), name.as_str()))
+            }
+            PodClaim::NotCreated => None,
         });
-        let written = |key: &Key| {
-            let before = self.before.get(key)?;
-            let reserved = consumers(before).iter().any(|c| c.uid == ask.uid);
+
+        let pending_base = |key: &Key| {
+            let before = self.informer_claims.get(key)?;
+            let reserved = consumers(before).iter().any(|c| c.uid == pod_info.uid);
             (!reserved).then_some(before)
         };
+
         let reservation = |key: Key| {
-            let (before, after) = (written(&key)?, self.claims.get(&key)?);
-            // The devices are written with the first of the pods that were given the claim.
+            let before = pending_base(&key)?;
+            let after = self.claims.get(&key)?;
+
+            // When several pods share a claim, the first one writes the allocation.
             let first = allocation(before).is_none()
-                && consumers(after).get(consumers(before).len()).is_some_and(|c| c.uid == ask.uid);
+                && consumers(after)
+                    .get(consumers(before).len())
+                    .is_some_and(|c| c.uid == pod_info.uid);
+
             let finalizers = before.metadata.finalizers.iter().flatten();
-            Some(Reservation {
+            Some(ClaimReservation {
                 uid: before.metadata.uid.clone().unwrap_or_default(),
-                version: before.metadata.resource_version.clone().unwrap_or_default(),
-                protected: finalizers.into_iter().any(|f| f == FINALIZER),
+                resource_version: before.metadata.resource_version.clone().unwrap_or_default(),
+                has_finalizer: finalizers.into_iter().any(|f| f == FINALIZER),
                 allocation: allocation(after).filter(|_| first).cloned(),
                 claim: key,
             })
         };
-        wanted.filter_map(reservation).collect()
+
+        keys.filter_map(reservation).collect()
     }
 
-    /// A pod does not get what was decided for it.
-    pub fn give_back(&mut self, ask: &Ask) {
-        for reservation in self.reservations(ask) {
-            if let Some(before) = self.before.remove(&reservation.claim) {
-                self.set(&reservation.claim, Some(before));
+    /// The DynamicResources Unreserve step: reverts the pod's assumed claims.
+    pub fn unreserve(&mut self, pod_info: &PodInfo) {
+        for reservation in self.reservations(pod_info) {
+            if let Some(before) = self.informer_claims.remove(&reservation.claim) {
+                self.set_claim(&reservation.claim, Some(before));
             }
         }
     }
 
-    /// A claim whose devices keep a pod that fits nowhere from another node, and that nobody else uses.
+    /// The DynamicResources PostFilter step: finds a claim to deallocate for an unschedulable pod.
+    ///
+    /// The claim must be unavailable on one of `nodes` and reserved for no other pod.
     #[must_use]
-    pub fn idle<'n>(
+    pub fn claim_to_deallocate<'n>(
         &self,
-        wanted: &Wanted<'_>,
-        ask: &Ask,
+        claim_state: &ClaimState<'_>,
+        pod_info: &PodInfo,
         mut nodes: impl Iterator<Item = &'n Node>,
     ) -> Option<Key> {
-        let idle = |claim: &&&Arc<ResourceClaim>| {
-            consumers(claim).iter().all(|consumer| consumer.uid == ask.uid)
+        let unshared = |claim: &&&Arc<ResourceClaim>| {
+            consumers(claim).iter().all(|consumer| consumer.uid == pod_info.uid)
         };
-        let idle: Vec<_> = wanted.allocated.iter().filter(idle).collect();
-        let kept = |node: &Node| idle.iter().find(|claim| !available(claim, node)).copied();
-        nodes.find_map(kept).map(|claim| Key::of(&claim.metadata))
+        let unshared: Vec<_> = claim_state.allocated.iter().filter(unshared).collect();
+        let blocking =
+            |node: &Node| unshared.iter().find(|claim| !is_available_on_node(claim, node)).copied();
+
+        nodes.find_map(blocking).map(|claim| Key::from_meta(&claim.metadata))
     }
 }
 
-impl Wanted<'_> {
-    /// Whether the pod wants no devices.
+impl ClaimState<'_> {
+    /// Returns whether the pod has no claims.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.allocated.is_empty() && self.open.is_empty()
+        self.allocated.is_empty() && self.unallocated.is_empty()
     }
 }
 
-/// Whether an allocated claim can be used on a node.
-fn available(claim: &ResourceClaim, node: &Node) -> bool {
+/// Returns whether an allocated claim is usable on the node.
+fn is_available_on_node(claim: &ResourceClaim, node: &Node) -> bool {
     let selector = allocation(claim).and_then(|a| a.node_selector.as_ref());
     selector.is_none_or(|selector| selector_matches(selector, node))
 }

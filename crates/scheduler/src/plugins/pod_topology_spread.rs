@@ -1,190 +1,242 @@
-//! Topology spread: how many pods of a kind each domain has, and how much more than the least it may have. Pure.
+//! The PodTopologySpread plugin: counts matching pods per topology domain and limits the skew
+//! between domains.
 //!
-//! Specified by "Pod Topology Spread Constraints" of the documentation (KEP-895, KEP-3022, KEP-3094, KEP-3243).
+//! Upstream: `pkg/scheduler/framework/plugins/podtopologyspread` (KEP-895, KEP-3022, KEP-3094,
+//! KEP-3243).
 
-use crate::framework::pod_info::{Ask, Constraint, Counted, HOSTNAME, Shape};
+use crate::framework::pod_info::{
+    LABEL_HOSTNAME, PodInfo, PodSignature, SpreadConstraint, SpreadSelector,
+};
 use crate::framework::snapshot::Snapshot;
-use crate::plugins::inter_pod_affinity::ByDomain;
-use crate::plugins::{selected, untolerated};
+use crate::plugins::inter_pod_affinity::DomainCounts;
+use crate::plugins::{find_untolerated_taint, matches_node_affinity};
 
-/// One constraint, counted.
+/// The match counts for one constraint.
 #[derive(Debug)]
-pub struct Counts {
-    constraint: Constraint,
-    /// How many pods by domain.
-    pods: ByDomain,
-    /// How many more are nominated there.
-    expected: ByDomain,
-    /// By node: whether its pods count. Like `least` only for a hard constraint.
-    counts: Vec<bool>,
-    /// The fewest pods of a domain that counts.
-    least: i64,
-    /// Whether the pod itself would count.
-    own: i64,
+pub struct ConstraintCounts {
+    constraint: SpreadConstraint,
+    /// The matching pods in each domain.
+    pods: DomainCounts,
+    /// The matching nominated pods in each domain.
+    nominated: DomainCounts,
+    /// Whether each node is eligible for counting. Like `global_min`, set only for `DoNotSchedule`
+    /// constraints.
+    eligible_nodes: Vec<bool>,
+    /// The lowest count among the eligible domains.
+    global_min: i64,
+    /// 1 if the incoming pod matches its own constraint, otherwise 0.
+    self_match: i64,
 }
 
-/// The hard constraints of a pod, or its soft ones.
+/// The PodTopologySpread plugin's state for either the `DoNotSchedule` or the `ScheduleAnyway`
+/// constraints of a pod.
 #[derive(Debug)]
-pub struct Spread {
-    constraints: Vec<Counts>,
-    /// Whether nobody asked for them: then nodes without a zone are spread by name nevertheless.
-    by_default: bool,
+pub struct TopologySpreadState {
+    constraints: Vec<ConstraintCounts>,
+    /// Whether these are the system default constraints. If so, nodes without a zone label are
+    /// still spread by hostname.
+    system_defaulted: bool,
 }
 
-impl Spread {
-    /// Counts for a pod's `hard` constraints, or for its soft ones.
+impl TopologySpreadState {
+    /// The PodTopologySpread PreFilter step if `hard` is set, otherwise its PreScore step: counts
+    /// the matching pods in each domain.
     #[must_use]
-    pub fn count(ask: &Ask, snapshot: &Snapshot, hard: bool) -> Self {
-        let own: Vec<&Constraint> = ask.spread.iter().filter(|c| c.hard == hard).collect();
-        if own.is_empty() {
-            return Self { constraints: Vec::new(), by_default: false };
+    pub fn compute(pod_info: &PodInfo, snapshot: &Snapshot, hard: bool) -> Self {
+        let selected_constraints: Vec<&SpreadConstraint> =
+            pod_info.spread_constraints.iter().filter(|c| c.hard == hard).collect();
+        if selected_constraints.is_empty() {
+            return Self { constraints: Vec::new(), system_defaulted: false };
         }
-        let unasked = own.iter().all(|c| !matches!(c.counts, Counted::Selected(_)));
-        let by_default = unasked && ask.profile.spread.is_none();
-        let has = |c: &Constraint, id: usize| {
-            snapshot.topology(c.topology).of.get(id).is_some_and(Option::is_some)
+
+        let defaulted =
+            selected_constraints.iter().all(|c| !matches!(c.selector, SpreadSelector::Labels(_)));
+        let system_defaulted = defaulted && pod_info.profile.default_spread_constraints.is_none();
+        let has_label = |c: &SpreadConstraint, id: usize| {
+            snapshot.topology(c.topology).domain_by_node.get(id).is_some_and(Option::is_some)
         };
-        let constraints = own.iter().map(|&constraint| {
-            let counted = |id: usize| {
-                has(constraint, id)
-                    && (by_default || own.iter().all(|c| has(c, id)))
+
+        let constraints = selected_constraints.iter().map(|&constraint| {
+            let is_eligible = |id: usize| {
+                has_label(constraint, id)
+                    && (system_defaulted || selected_constraints.iter().all(|c| has_label(c, id)))
                     && snapshot.node(id).is_some_and(|node| {
-                        (!constraint.honor_affinity || selected(ask, node))
-                            && (!constraint.honor_taints || untolerated(ask, node).is_none())
+                        (!constraint.honor_affinity || matches_node_affinity(pod_info, node))
+                            && (!constraint.honor_taints
+                                || find_untolerated_taint(pod_info, node).is_none())
                     })
             };
-            let mut pods = ByDomain::new(constraint.topology, snapshot);
-            let expected = pods.clone();
+
+            let mut pods = DomainCounts::new(constraint.topology, snapshot);
+            let nominated = pods.clone();
             for class in snapshot.classes() {
-                if constraint.counts(&ask.shape, &class.shape) {
-                    for (node, count) in class.on.iter().filter(|(node, _)| counted(**node)) {
+                if constraint.counts_pod(&pod_info.signature, &class.signature) {
+                    for (node, count) in
+                        class.pods_per_node.iter().filter(|(node, _)| is_eligible(**node))
+                    {
                         pods.add(snapshot, *node, i64::from(*count));
                     }
                 }
             }
-            let own = i64::from(constraint.counts(&ask.shape, &ask.shape));
-            let mut counts = Counts {
+
+            let selected_constraints =
+                i64::from(constraint.counts_pod(&pod_info.signature, &pod_info.signature));
+            let mut counts = ConstraintCounts {
                 constraint: constraint.clone(),
                 pods,
-                expected,
-                counts: Vec::new(),
-                least: 0,
-                own,
+                nominated,
+                eligible_nodes: Vec::new(),
+                global_min: 0,
+                self_match: selected_constraints,
             };
+
             if hard {
-                counts.counts = (0..snapshot.node_numbers()).map(counted).collect();
-                counts.find_least(snapshot);
+                counts.eligible_nodes = (0..snapshot.node_index_bound()).map(is_eligible).collect();
+                counts.update_global_min(snapshot);
             }
+
             counts
         });
-        Self { constraints: constraints.collect(), by_default }
+
+        Self { constraints: constraints.collect(), system_defaulted }
     }
 
-    /// A pod of shape `other` comes to (1) or leaves (-1) a node.
-    pub fn shift(
+    /// Updates the counts when pod `other` is added to (`sign` 1) or removed from (`sign` -1) a
+    /// node.
+    pub fn update_pod(
         &mut self,
         snapshot: &Snapshot,
-        own: &Shape,
-        other: &Shape,
+        own: &PodSignature,
+        other: &PodSignature,
         node: usize,
         sign: i64,
     ) {
         for counts in &mut self.constraints {
-            if counts.counts[node] && counts.constraint.counts(own, other) {
+            if counts.eligible_nodes[node] && counts.constraint.counts_pod(own, other) {
                 counts.pods.add(snapshot, node, sign);
-                counts.find_least(snapshot);
+                counts.update_global_min(snapshot);
             }
         }
     }
 
-    /// One may come, and may not: it fills its domain, but makes room in no other.
-    pub fn expect(&mut self, snapshot: &Snapshot, own: &Shape, other: &Shape, node: usize) {
+    /// Counts a nominated pod. It may never arrive, so it adds to its domain but does not raise the
+    /// global minimum.
+    pub fn add_nominated_pod(
+        &mut self,
+        snapshot: &Snapshot,
+        own: &PodSignature,
+        other: &PodSignature,
+        node: usize,
+    ) {
         for counts in &mut self.constraints {
-            if counts.counts[node] && counts.constraint.counts(own, other) {
-                counts.expected.add(snapshot, node, 1);
+            if counts.eligible_nodes[node] && counts.constraint.counts_pod(own, other) {
+                counts.nominated.add(snapshot, node, 1);
             }
         }
     }
 
-    /// Why the node is refused, and whether it would help if pods went.
+    /// The PodTopologySpread filter: returns the reason for rejecting the node and whether
+    /// preemption could help, or `None` if the node passes.
     #[must_use]
-    pub fn refusal(&self, snapshot: &Snapshot, node: usize) -> Option<(&'static str, bool)> {
+    pub fn filter(&self, snapshot: &Snapshot, node: usize) -> Option<(&'static str, bool)> {
         self.constraints.iter().find_map(|counts| {
-            let Some(pods) = counts.pods.at(snapshot, node) else {
-                let why =
+            let Some(pods) = counts.pods.count_for_node(snapshot, node) else {
+                let reason =
                     "node(s) didn't match pod topology spread constraints (missing required label)";
-                return Some((why, false));
+                return Some((reason, false));
             };
-            let expected = counts.expected.at(snapshot, node).unwrap_or(0);
-            let skew = pods + expected + counts.own - counts.least;
+
+            let nominated = counts.nominated.count_for_node(snapshot, node).unwrap_or(0);
+            let skew = pods + nominated + counts.self_match - counts.global_min;
             (skew > counts.constraint.max_skew)
                 .then_some(("node(s) didn't match pod topology spread constraints", true))
         })
     }
 
-    /// How many pods the domains of each of `nodes` have, weighed; `None` for a node that lacks a label, and
-    /// altogether when the pod has no such constraint.
+    /// The PodTopologySpread Score step: returns each node's weighted count of matching pods, lower
+    /// being better.
+    ///
+    /// An entry is `None` if the node lacks a topology label. The result is `None` if there are no
+    /// constraints.
     #[must_use]
-    pub fn weigh(&self, snapshot: &Snapshot, nodes: &[usize]) -> Option<Vec<Option<i64>>> {
+    pub fn score_nodes(&self, snapshot: &Snapshot, nodes: &[usize]) -> Option<Vec<Option<i64>>> {
         let constraints = &self.constraints;
         if constraints.is_empty() {
             return None;
         }
-        let complete = |id: usize| {
-            self.by_default || constraints.iter().all(|c| c.pods.at(snapshot, id).is_some())
+
+        let has_all_labels = |id: usize| {
+            self.system_defaulted
+                || constraints.iter().all(|c| c.pods.count_for_node(snapshot, id).is_some())
         };
-        let scored = nodes.iter().filter(|id| complete(**id)).count();
+
+        let scored = nodes.iter().filter(|id| has_all_labels(**id)).count();
+
+        // Weigh each constraint by its number of domains, as upstream's `topologyNormalizingWeight`
+        // does.
         let weights: Vec<f64> = constraints
             .iter()
             .map(|counts| {
                 let topology = snapshot.topology(counts.constraint.topology);
-                let size = if topology.key == HOSTNAME {
+                let size = if topology.key == LABEL_HOSTNAME {
                     scored
                 } else {
-                    let values = nodes.iter().filter(|id| complete(**id));
+                    let values = nodes.iter().filter(|id| has_all_labels(**id));
                     let mut values: Vec<_> =
-                        values.filter_map(|id| topology.of.get(*id).copied()).collect();
+                        values.filter_map(|id| topology.domain_by_node.get(*id).copied()).collect();
                     values.sort_unstable();
                     values.dedup();
+
                     values.len()
                 };
+
                 #[allow(clippy::cast_precision_loss)] // a number of nodes
                 ((size + 2) as f64).ln()
             })
             .collect();
+
         let score = |id: &usize| {
-            complete(*id).then(|| {
-                let each = constraints.iter().zip(&weights).filter_map(|(counts, weight)| {
-                    let pods = counts.pods.at(snapshot, *id)?;
+            has_all_labels(*id).then(|| {
+                let terms = constraints.iter().zip(&weights).filter_map(|(counts, weight)| {
+                    let pods = counts.pods.count_for_node(snapshot, *id)?;
                     #[allow(clippy::cast_precision_loss)] // numbers of pods
-                    let weighed = pods as f64 * weight + (counts.constraint.max_skew - 1) as f64;
-                    Some(weighed)
+                    let weighted = pods as f64 * weight + (counts.constraint.max_skew - 1) as f64;
+                    Some(weighted)
                 });
-                #[allow(clippy::cast_possible_truncation)] // far below
-                let sum = each.sum::<f64>().round() as i64;
+
+                #[allow(clippy::cast_possible_truncation)] // the sum is far below `i64::MAX`
+                let sum = terms.sum::<f64>().round() as i64;
                 sum
             })
         };
+
         Some(nodes.iter().map(score).collect())
     }
 }
 
-impl Counts {
-    fn find_least(&mut self, snapshot: &Snapshot) {
+impl ConstraintCounts {
+    /// Recomputes the global minimum, which is zero if there are fewer than `minDomains` eligible
+    /// domains.
+    fn update_global_min(&mut self, snapshot: &Snapshot) {
         let topology = snapshot.topology(self.constraint.topology);
-        let mut seen = vec![false; topology.domains()];
-        let (mut least, mut domains) = (i64::MAX, 0);
-        for (id, domain) in topology.of.iter().enumerate() {
-            let Some(domain) = domain.filter(|_| self.counts.get(id) == Some(&true)) else {
+        let mut seen = vec![false; topology.domain_count()];
+        let mut global_min = i64::MAX;
+        let mut domains = 0;
+
+        for (id, domain) in topology.domain_by_node.iter().enumerate() {
+            let Some(domain) = domain.filter(|_| self.eligible_nodes.get(id) == Some(&true)) else {
                 continue;
             };
+
             let domain = domain as usize;
             if !seen[domain] {
                 seen[domain] = true;
                 domains += 1;
-                least = least.min(self.pods.at(snapshot, id).unwrap_or(0));
+                global_min = global_min.min(self.pods.count_for_node(snapshot, id).unwrap_or(0));
             }
         }
-        self.least = if domains < self.constraint.min_domains || domains == 0 { 0 } else { least };
+
+        self.global_min =
+            if domains < self.constraint.min_domains || domains == 0 { 0 } else { global_min };
     }
 }

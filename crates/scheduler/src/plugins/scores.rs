@@ -1,204 +1,260 @@
-//! Where a pod should run: each plugin gives a node 0 to 100, the higher the better, weighed and summed. Pure.
+//! The score plugins. Each gives a feasible node 0 to 100, higher being better, and the node's
+//! total is the weighted sum.
 //!
-//! Plugins and formulas are upstream's; weights and arguments are those of the pod's profile.
+//! The formulas are upstream's (`pkg/scheduler/framework/plugins`). Weights and arguments come from
+//! the pod's profile.
 
 use client::scheduling_helpers::{term_matches, tolerates};
 
-use crate::framework::pod_info::Ask;
-use crate::framework::profile::Strategy;
-use crate::framework::snapshot::{NodeState, Snapshot};
-use crate::plugins::inter_pod_affinity::preferences;
-use crate::plugins::pod_topology_spread::Spread;
+use crate::framework::pod_info::PodInfo;
+use crate::framework::profile::ScoringStrategy;
+use crate::framework::snapshot::{NodeInfo, Snapshot};
+use crate::plugins::inter_pod_affinity::pre_score;
+use crate::plugins::pod_topology_spread::TopologySpreadState;
 
-const MOST: i64 = 100;
-/// Below so much of images on a node nothing is won, for each container …
-const IMAGE_BYTES_MIN: i64 = 23 << 20;
-/// … and above this nothing more.
-const IMAGE_BYTES_MAX: i64 = 1000 << 20;
+const MAX_NODE_SCORE: i64 = 100;
 
-/// A plugin that scores.
+/// ImageLocality: a node with at most this many bytes of the pod's images scores zero.
+const MIN_IMAGE_BYTES: i64 = 23 << 20;
+
+/// ImageLocality: a node with this many bytes per container gets the maximum score.
+const MAX_IMAGE_BYTES_PER_CONTAINER: i64 = 1000 << 20;
+
+/// A score plugin.
 #[derive(Debug, Clone, Copy)]
-pub struct Scorer {
-    /// Its name.
+pub struct ScorePlugin {
+    /// The plugin's upstream name.
     pub name: &'static str,
-    /// Its weight where no configuration says otherwise.
+    /// The weight in the default profile.
     pub weight: i64,
-    /// What it gives each of the nodes; nothing where that would be 0 for all.
-    of: fn(&Ask, &Snapshot, &[usize]) -> Vec<i64>,
+    /// Returns a normalized score for each node, or an empty list if all scores would be zero.
+    score_nodes: fn(&PodInfo, &Snapshot, &[usize]) -> Vec<i64>,
 }
 
-/// All of them.
-pub const SCORERS: [Scorer; 8] = [
-    Scorer { name: "TaintToleration", weight: 3, of: soft_taints },
-    Scorer { name: "NodeAffinity", weight: 2, of: preferred },
-    Scorer { name: "PodTopologySpread", weight: 2, of: spread },
-    Scorer { name: "InterPodAffinity", weight: 2, of: near },
-    Scorer { name: "NodeResourcesFit", weight: 1, of: allocated },
-    Scorer { name: "NodeResourcesBalancedAllocation", weight: 1, of: balanced },
-    Scorer { name: "ImageLocality", weight: 1, of: images },
-    Scorer { name: "DynamicResources", weight: 2, of: devices },
+/// All score plugins.
+pub const SCORE_PLUGINS: [ScorePlugin; 8] = [
+    ScorePlugin { name: "TaintToleration", weight: 3, score_nodes: score_taint_toleration },
+    ScorePlugin { name: "NodeAffinity", weight: 2, score_nodes: score_node_affinity },
+    ScorePlugin { name: "PodTopologySpread", weight: 2, score_nodes: score_pod_topology_spread },
+    ScorePlugin { name: "InterPodAffinity", weight: 2, score_nodes: score_inter_pod_affinity },
+    ScorePlugin { name: "NodeResourcesFit", weight: 1, score_nodes: score_node_resources_fit },
+    ScorePlugin {
+        name: "NodeResourcesBalancedAllocation",
+        weight: 1,
+        score_nodes: score_balanced_allocation,
+    },
+    ScorePlugin { name: "ImageLocality", weight: 1, score_nodes: score_image_locality },
+    ScorePlugin { name: "DynamicResources", weight: 2, score_nodes: score_dynamic_resources },
 ];
 
-/// What a node is worth.
+/// The scores of one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Score {
-    /// The node's number.
+pub struct NodeScore {
+    /// The node's index in the snapshot.
     pub node: usize,
-    /// Weighed and summed.
+    /// The weighted sum of the plugin scores.
     pub total: i64,
-    /// By each of [`SCORERS`], before it is weighed.
-    pub by: [i64; SCORERS.len()],
+    /// The unweighted score from each entry in `SCORE_PLUGINS`.
+    pub plugin_scores: [i64; SCORE_PLUGINS.len()],
 }
 
-/// Scores the nodes that can run the pod.
+/// Runs the profile's score plugins on the feasible nodes.
 #[must_use]
-pub fn score(ask: &Ask, snapshot: &Snapshot, nodes: &[usize]) -> Vec<Score> {
-    let weights = &ask.profile.weights;
-    let new = |node: &usize| Score { node: *node, total: 0, by: [0; SCORERS.len()] };
-    let mut scores: Vec<Score> = nodes.iter().map(new).collect();
-    for (i, (scorer, weight)) in SCORERS.iter().zip(weights).enumerate() {
+pub fn run_score_plugins(
+    pod_info: &PodInfo,
+    snapshot: &Snapshot,
+    nodes: &[usize],
+) -> Vec<NodeScore> {
+    let weights = &pod_info.profile.weights;
+    let new =
+        |node: &usize| NodeScore { node: *node, total: 0, plugin_scores: [0; SCORE_PLUGINS.len()] };
+    let mut scores: Vec<NodeScore> = nodes.iter().map(new).collect();
+
+    for (i, (plugin, weight)) in SCORE_PLUGINS.iter().zip(weights).enumerate() {
         if *weight == 0 {
             continue;
         }
-        for (score, of) in scores.iter_mut().zip((scorer.of)(ask, snapshot, nodes)) {
-            score.by[i] = of;
-            score.total += of * weight;
+
+        for (score, value) in scores.iter_mut().zip((plugin.score_nodes)(pod_info, snapshot, nodes))
+        {
+            score.plugin_scores[i] = value;
+            score.total += value * weight;
         }
     }
+
     scores
 }
 
-/// What `of` gives each of the nodes.
-fn each(snapshot: &Snapshot, nodes: &[usize], of: impl Fn(&NodeState) -> i64) -> Vec<i64> {
-    nodes.iter().map(|id| snapshot.node(*id).map_or(0, &of)).collect()
+/// Applies `score_node` to each node.
+fn map_nodes(
+    snapshot: &Snapshot,
+    nodes: &[usize],
+    score_node: impl Fn(&NodeInfo) -> i64,
+) -> Vec<i64> {
+    nodes.iter().map(|id| snapshot.node(*id).map_or(0, &score_node)).collect()
 }
 
-/// The same where only amounts of `resources` count. In CPU and memory many nodes are like the one before.
-fn each_by_amounts<'a>(
+/// Like `map_nodes`, for scores that depend only on the quantities of `resources`. If those are
+/// just CPU and memory, consecutive nodes with equal quantities reuse one result.
+fn map_nodes_memoized<'a>(
     mut resources: impl Iterator<Item = &'a String>,
     snapshot: &Snapshot,
     nodes: &[usize],
-    of: impl Fn(&NodeState) -> i64,
+    score_node: impl Fn(&NodeInfo) -> i64,
 ) -> Vec<i64> {
     if resources.any(|name| name != "cpu" && name != "memory") {
-        return each(snapshot, nodes, of);
+        return map_nodes(snapshot, nodes, score_node);
     }
+
     let mut last = None;
     let score = |id: &usize| {
         let Some(node) = snapshot.node(*id) else { return 0 };
-        let amounts =
-            (node.weighed, [&node.requested, &node.allocatable].map(|a| (a.cpu, a.memory)));
+        let amounts = (
+            node.non_zero_requested,
+            [&node.requested, &node.allocatable].map(|a| (a.cpu, a.memory)),
+        );
+
         match last {
             Some((known, score)) if known == amounts => score,
-            _ => last.insert((amounts, of(node))).1,
+            _ => last.insert((amounts, score_node(node))).1,
         }
     };
     nodes.iter().map(score).collect()
 }
 
-/// As parts of the greatest.
-fn share_of_most(mut scores: Vec<i64>) -> Vec<i64> {
-    let most = scores.iter().copied().max().unwrap_or(0);
-    if most > 0 {
-        scores.iter_mut().for_each(|s| *s = *s * MOST / most);
+/// Scales the scores so that the highest is 100. Upstream: `DefaultNormalizeScore`.
+fn normalize(mut scores: Vec<i64>) -> Vec<i64> {
+    let max = scores.iter().copied().max().unwrap_or(0);
+    if max > 0 {
+        scores.iter_mut().for_each(|s| *s = *s * MAX_NODE_SCORE / max);
     }
     scores
 }
 
-/// The fewer the better.
-fn reversed(scores: Vec<i64>) -> Vec<i64> {
-    share_of_most(scores).into_iter().map(|s| MOST - s).collect()
+/// Normalizes the scores so that lower values are better.
+fn normalize_reversed(scores: Vec<i64>) -> Vec<i64> {
+    normalize(scores).into_iter().map(|s| MAX_NODE_SCORE - s).collect()
 }
 
-fn soft_taints(ask: &Ask, snapshot: &Snapshot, nodes: &[usize]) -> Vec<i64> {
-    reversed(each(snapshot, nodes, |node| {
+/// The TaintToleration score: prefers nodes with fewer untolerated `PreferNoSchedule` taints.
+fn score_taint_toleration(pod_info: &PodInfo, snapshot: &Snapshot, nodes: &[usize]) -> Vec<i64> {
+    normalize_reversed(map_nodes(snapshot, nodes, |node| {
         let soft = node.taints().iter().filter(|t| t.effect == "PreferNoSchedule");
-        i64::try_from(soft.filter(|t| !tolerates(&ask.tolerations, t)).count()).unwrap_or(MOST)
+        i64::try_from(soft.filter(|t| !tolerates(&pod_info.tolerations, t)).count())
+            .unwrap_or(MAX_NODE_SCORE)
     }))
 }
 
-fn preferred(ask: &Ask, snapshot: &Snapshot, nodes: &[usize]) -> Vec<i64> {
-    let terms = || ask.node_preferred.iter().chain(&ask.profile.node_preferred);
+/// The NodeAffinity score: sums the weights of the matching preferred terms.
+fn score_node_affinity(pod_info: &PodInfo, snapshot: &Snapshot, nodes: &[usize]) -> Vec<i64> {
+    let terms = || {
+        pod_info.preferred_node_affinity.iter().chain(&pod_info.profile.added_preferred_affinity)
+    };
+
     if terms().next().is_none() {
         return Vec::new();
     }
-    share_of_most(each(snapshot, nodes, |node| {
-        let fulfilled = terms().filter(|t| term_matches(&t.preference, &node.node));
-        fulfilled.map(|t| i64::from(t.weight)).sum()
+
+    normalize(map_nodes(snapshot, nodes, |node| {
+        let matching = terms().filter(|t| term_matches(&t.preference, &node.node));
+        matching.map(|t| i64::from(t.weight)).sum()
     }))
 }
 
-fn spread(ask: &Ask, snapshot: &Snapshot, nodes: &[usize]) -> Vec<i64> {
-    let Some(weighed) = Spread::count(ask, snapshot, false).weigh(snapshot, nodes) else {
+/// The PodTopologySpread score: prefers nodes whose domains have fewer matching pods.
+fn score_pod_topology_spread(pod_info: &PodInfo, snapshot: &Snapshot, nodes: &[usize]) -> Vec<i64> {
+    let Some(raw_scores) =
+        TopologySpreadState::compute(pod_info, snapshot, false).score_nodes(snapshot, nodes)
+    else {
         return Vec::new();
     };
-    let known = || weighed.iter().flatten().copied();
-    let (least, most) = (known().min().unwrap_or(0), known().max().unwrap_or(0));
-    let normal = |pods: Option<i64>| match pods {
+
+    let known = || raw_scores.iter().flatten().copied();
+    let min = known().min().unwrap_or(0);
+    let max = known().max().unwrap_or(0);
+
+    let normalized = |pods: Option<i64>| match pods {
         None => 0,
-        Some(_) if most == 0 => MOST,
-        Some(pods) => MOST * (most + least - pods) / most,
+        Some(_) if max == 0 => MAX_NODE_SCORE,
+        Some(pods) => MAX_NODE_SCORE * (max + min - pods) / max,
     };
-    weighed.iter().map(|pods| normal(*pods)).collect()
+    raw_scores.iter().map(|pods| normalized(*pods)).collect()
 }
 
-fn near(ask: &Ask, snapshot: &Snapshot, nodes: &[usize]) -> Vec<i64> {
-    let Some(sums) = preferences(ask, snapshot) else { return Vec::new() };
-    let sum = |id: &usize| sums.iter().filter_map(|s| s.at(snapshot, *id)).sum::<i64>();
+/// The InterPodAffinity score.
+fn score_inter_pod_affinity(pod_info: &PodInfo, snapshot: &Snapshot, nodes: &[usize]) -> Vec<i64> {
+    let Some(sums) = pre_score(pod_info, snapshot) else { return Vec::new() };
+    let sum = |id: &usize| sums.iter().filter_map(|s| s.count_for_node(snapshot, *id)).sum::<i64>();
     let sums: Vec<i64> = nodes.iter().map(sum).collect();
-    let least = sums.iter().copied().min().unwrap_or(0);
-    let most = sums.iter().copied().max().unwrap_or(0);
-    // In floating point as upstream, which rounds otherwise now and then.
-    let normal =
-        |sum: i64| (MOST as f64 * ((sum - least) as f64 / (most - least).max(1) as f64)) as i64;
-    sums.into_iter().map(normal).collect()
+    let min = sums.iter().copied().min().unwrap_or(0);
+    let max = sums.iter().copied().max().unwrap_or(0);
+
+    // Use floating point to reproduce upstream's rounding.
+    let normalized = |sum: i64| {
+        (MAX_NODE_SCORE as f64 * ((sum - min) as f64 / (max - min).max(1) as f64)) as i64
+    };
+    sums.into_iter().map(normalized).collect()
 }
 
-fn devices(ask: &Ask, snapshot: &Snapshot, nodes: &[usize]) -> Vec<i64> {
-    if ask.devices.is_empty() {
+/// The DynamicResources score: prefers nodes that satisfy earlier `firstAvailable` subrequests.
+fn score_dynamic_resources(pod_info: &PodInfo, snapshot: &Snapshot, nodes: &[usize]) -> Vec<i64> {
+    if pod_info.resource_claims.is_empty() {
         return Vec::new();
     }
-    let wanted = snapshot.devices.wanted(ask);
-    share_of_most(each(snapshot, nodes, |node| snapshot.devices.preference(&wanted, &node.node)))
+    let claim_state = snapshot.devices.pre_filter(pod_info);
+    normalize(map_nodes(snapshot, nodes, |node| snapshot.devices.score(&claim_state, &node.node)))
 }
 
-/// What a node has of a resource, and what would be taken of it with the pod there. Nothing counts of what others than
-/// Kubernetes made up if the pod does not ask for it.
-fn share(ask: &Ask, node: &NodeState, resource: &str) -> (i64, i64) {
+/// Returns the node's allocatable and requested quantity of a resource, including the pod and using
+/// non-zero defaults for CPU and memory. An extended resource that the pod does not request yields
+/// zeros.
+fn allocatable_and_requested(pod_info: &PodInfo, node: &NodeInfo, resource: &str) -> (i64, i64) {
     match resource {
-        "cpu" => (node.allocatable.cpu, node.weighed.0 + ask.takes.weighed.0),
-        "memory" => (node.allocatable.memory, node.weighed.1 + ask.takes.weighed.1),
-        _ => exact_share(ask, node, resource),
+        "cpu" => (node.allocatable.cpu, node.non_zero_requested.0 + pod_info.requests.non_zero.0),
+        "memory" => {
+            (node.allocatable.memory, node.non_zero_requested.1 + pod_info.requests.non_zero.1)
+        }
+        _ => allocatable_and_actual_requested(pod_info, node, resource),
     }
 }
 
-/// The same, where containers that ask for nothing take nothing.
-fn exact_share(ask: &Ask, node: &NodeState, resource: &str) -> (i64, i64) {
-    let (most, taken, asked) = (&node.allocatable, &node.requested, &ask.takes.amounts);
+/// Like `allocatable_and_requested`, but without defaults for containers that request nothing.
+fn allocatable_and_actual_requested(
+    pod_info: &PodInfo,
+    node: &NodeInfo,
+    resource: &str,
+) -> (i64, i64) {
+    let allocatable = &node.allocatable;
+    let requested = &node.requested;
+    let pod_requests = &pod_info.requests.resources;
+
     match resource {
-        "cpu" => (most.cpu, taken.cpu + asked.cpu),
-        "memory" => (most.memory, taken.memory + asked.memory),
-        _ if asked.of(resource) == 0 && resource != "ephemeral-storage" => (0, 0),
-        _ => (most.of(resource), taken.of(resource) + asked.of(resource)),
+        "cpu" => (allocatable.cpu, requested.cpu + pod_requests.cpu),
+        "memory" => (allocatable.memory, requested.memory + pod_requests.memory),
+        _ if pod_requests.get(resource) == 0 && resource != "ephemeral-storage" => (0, 0),
+        _ => (allocatable.get(resource), requested.get(resource) + pod_requests.get(resource)),
     }
 }
 
-/// How much of a node is free, or taken, once the pod is there: as the profile's strategy likes it.
-fn allocated(ask: &Ask, snapshot: &Snapshot, nodes: &[usize]) -> Vec<i64> {
-    let fit = &ask.profile.fit;
-    each_by_amounts(fit.resources.iter().map(|(name, _)| name), snapshot, nodes, |node| {
-        let (mut sum, mut weights) = (0, 0);
+/// The NodeResourcesFit score: applies the profile's scoring strategy to the node's utilization
+/// including the pod.
+fn score_node_resources_fit(pod_info: &PodInfo, snapshot: &Snapshot, nodes: &[usize]) -> Vec<i64> {
+    let fit = &pod_info.profile.fit;
+    map_nodes_memoized(fit.resources.iter().map(|(name, _)| name), snapshot, nodes, |node| {
+        let mut sum = 0;
+        let mut weights = 0;
         for (resource, weight) in &fit.resources {
-            let (most, taken) = share(ask, node, resource);
-            if most <= 0 {
+            let (allocatable, requested) = allocatable_and_requested(pod_info, node, resource);
+            if allocatable <= 0 {
                 continue;
             }
-            let part = |amount: i64| amount.saturating_mul(MOST) / most;
+
+            let percent = |amount: i64| amount.saturating_mul(MAX_NODE_SCORE) / allocatable;
             let score = match &fit.strategy {
-                Strategy::LeastAllocated => part((most - taken).max(0)),
-                Strategy::MostAllocated => part(taken.min(most)),
-                Strategy::RequestedToCapacityRatio(line) => {
-                    match on_line(line, part(taken.min(most))) {
+                ScoringStrategy::LeastAllocated => percent((allocatable - requested).max(0)),
+                ScoringStrategy::MostAllocated => percent(requested.min(allocatable)),
+                ScoringStrategy::RequestedToCapacityRatio(shape) => {
+                    match interpolate(shape, percent(requested.min(allocatable))) {
                         score if score > 0 => score,
                         _ => continue,
                     }
@@ -207,79 +263,99 @@ fn allocated(ask: &Ask, snapshot: &Snapshot, nodes: &[usize]) -> Vec<i64> {
             sum += score * weight;
             weights += weight;
         }
+
         match fit.strategy {
             _ if weights == 0 => 0,
-            // To the nearest.
-            Strategy::RequestedToCapacityRatio(_) => (sum + weights / 2) / weights,
+            // Round to the nearest integer.
+            ScoringStrategy::RequestedToCapacityRatio(_) => (sum + weights / 2) / weights,
             _ => sum / weights,
         }
     })
 }
 
-/// The height of a line through points, flat before the first and after the last.
-fn on_line(points: &[(i64, i64)], at: i64) -> i64 {
+/// Evaluates a piecewise linear function, which is constant before the first point and after the
+/// last.
+fn interpolate(points: &[(i64, i64)], at: i64) -> i64 {
     let next = points.iter().position(|(x, _)| at <= *x);
     match next {
         Some(0) => points[0].1,
         Some(next) => {
-            let ((x0, y0), (x1, y1)) = (points[next - 1], points[next]);
+            let (x0, y0) = points[next - 1];
+            let (x1, y1) = points[next];
             y0 + (y1 - y0) * (at - x0) / (x1 - x0)
         }
         None => points.last().map_or(0, |(_, y)| *y),
     }
 }
 
-/// How the pod changes a node's [`balance`]: 75 where it does not. A pod that asks for none of the resources is no reason to
-/// prefer a node.
-fn balanced(ask: &Ask, snapshot: &Snapshot, nodes: &[usize]) -> Vec<i64> {
-    if ask.profile.balanced.iter().all(|name| ask.takes.amounts.of(name) == 0) {
+/// The NodeResourcesBalancedAllocation score: measures how the pod changes the node's `balance`,
+/// with 75 for no change. Skipped for a pod that requests none of the resources.
+fn score_balanced_allocation(pod_info: &PodInfo, snapshot: &Snapshot, nodes: &[usize]) -> Vec<i64> {
+    if pod_info
+        .profile
+        .balanced_resources
+        .iter()
+        .all(|name| pod_info.requests.resources.get(name) == 0)
+    {
         return Vec::new();
     }
-    each_by_amounts(ask.profile.balanced.iter(), snapshot, nodes, |node| {
-        MOST / 2 + (MOST / 2 + balance(ask, node, true) - balance(ask, node, false)) / 2
+
+    map_nodes_memoized(pod_info.profile.balanced_resources.iter(), snapshot, nodes, |node| {
+        MAX_NODE_SCORE / 2
+            + (MAX_NODE_SCORE / 2 + balance(pod_info, node, true) - balance(pod_info, node, false))
+                / 2
     })
 }
 
-/// How alike the taken parts of a node's resources are, with the pod there or without it: 50 to 100.
+/// NodeResourcesBalancedAllocation plugin: returns how evenly the node's resources are utilized,
+/// with or without the pod, from 50 to 100.
 #[must_use]
-pub fn balance(ask: &Ask, node: &NodeState, with_pod: bool) -> i64 {
-    let parts = ask.profile.balanced.iter().filter_map(|resource| {
-        let (most, taken) = exact_share(ask, node, resource);
-        let taken = if with_pod { taken } else { node.requested.of(resource) };
-        (most > 0).then(|| (taken as f64 / most as f64).min(1.0))
+pub fn balance(pod_info: &PodInfo, node: &NodeInfo, with_pod: bool) -> i64 {
+    let fractions = pod_info.profile.balanced_resources.iter().filter_map(|resource| {
+        let (allocatable, requested) = allocatable_and_actual_requested(pod_info, node, resource);
+        let requested = if with_pod { requested } else { node.requested.get(resource) };
+        (allocatable > 0).then(|| (requested as f64 / allocatable as f64).min(1.0))
     });
-    ((1.0 - deviation(parts)) * 100.0) as i64
+    ((1.0 - standard_deviation(fractions)) * 100.0) as i64
 }
 
 /// The standard deviation.
-fn deviation(parts: impl Iterator<Item = f64> + Clone) -> f64 {
-    let mut first = parts.clone();
+fn standard_deviation(fractions: impl Iterator<Item = f64> + Clone) -> f64 {
+    let mut first = fractions.clone();
     match (first.next(), first.next(), first.next()) {
         (_, None, _) => 0.0,
         (Some(a), Some(b), None) => (a - b).abs() / 2.0,
         _ => {
-            let count = parts.clone().count() as f64;
-            let mean = parts.clone().sum::<f64>() / count;
-            (parts.map(|part| (part - mean).powi(2)).sum::<f64>() / count).sqrt()
+            let count = fractions.clone().count() as f64;
+            let mean = fractions.clone().sum::<f64>() / count;
+            (fractions.map(|part| (part - mean).powi(2)).sum::<f64>() / count).sqrt()
         }
     }
 }
 
-/// How much of the pod's images the node has; an image that few nodes have counts less, so that not all pods of it
-/// gather there.
-fn images(ask: &Ask, snapshot: &Snapshot, nodes: &[usize]) -> Vec<i64> {
-    let known: Vec<_> = ask.images.iter().filter_map(|name| snapshot.image(name)).collect();
+/// The ImageLocality score: prefers nodes that already have the pod's images. Each image is scaled
+/// by the fraction of nodes that have it, so that pods do not pile up on a few nodes.
+fn score_image_locality(pod_info: &PodInfo, snapshot: &Snapshot, nodes: &[usize]) -> Vec<i64> {
+    let known: Vec<_> = pod_info.images.iter().filter_map(|name| snapshot.image(name)).collect();
     if known.is_empty() {
         return Vec::new();
     }
-    let all = i64::try_from(snapshot.node_count()).unwrap_or(i64::MAX).max(1);
-    let most = IMAGE_BYTES_MAX * i64::try_from(ask.images.len()).unwrap_or(1).max(1);
+
+    let node_count = i64::try_from(snapshot.node_count()).unwrap_or(i64::MAX).max(1);
+    let max_bytes =
+        MAX_IMAGE_BYTES_PER_CONTAINER * i64::try_from(pod_info.images.len()).unwrap_or(1).max(1);
+
     let score = |id: &usize| {
-        let there = known.iter().filter(|image| image.nodes.contains(id));
-        let bytes: i64 = there
-            .map(|i| i.bytes / all * i64::try_from(i.nodes.len()).unwrap_or(all).min(all))
+        let present = known.iter().filter(|image| image.nodes.contains(id));
+        let bytes: i64 = present
+            .map(|i| {
+                i.bytes / node_count
+                    * i64::try_from(i.nodes.len()).unwrap_or(node_count).min(node_count)
+            })
             .sum();
-        MOST * (bytes.clamp(IMAGE_BYTES_MIN, most) - IMAGE_BYTES_MIN) / (most - IMAGE_BYTES_MIN)
+
+        MAX_NODE_SCORE * (bytes.clamp(MIN_IMAGE_BYTES, max_bytes) - MIN_IMAGE_BYTES)
+            / (max_bytes - MIN_IMAGE_BYTES)
     };
     nodes.iter().map(score).collect()
 }

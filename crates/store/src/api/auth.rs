@@ -1,4 +1,4 @@
-//! The Auth service, and who a caller is.
+//! The etcd Auth service, and authentication of callers by token or client certificate.
 
 use std::sync::atomic::Ordering;
 
@@ -6,23 +6,25 @@ use tonic::{Request, Response, Status};
 use wire::authpb::Permission;
 use wire::authpb::permission::Type;
 use wire::etcdserverpb::auth_server::Auth;
-#[allow(clippy::wildcard_imports)] // 17 requests and their responses
+#[allow(clippy::wildcard_imports)]
+// The service has 17 request types and as many response types.
 use wire::etcdserverpb::*;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use super::Services;
-use super::errors::wrong_reply;
-use crate::auth::{AuthError, By, Caller, Change, ROOT, Session, What, password};
+use super::errors::unexpected_reply;
+use crate::auth::{AuthChange, AuthError, AuthInfo, AuthOp, Proposer, ROOT, Session, password};
 use crate::mvcc::{Op, Reply};
-use crate::raft::replica::Refusal;
+use crate::raft::replica::RequestError;
 
-/// Letters of a token's secret part: twenty have over 110 bits.
+/// Length of a token's secret. Twenty letters carry more than 110 bits.
 const SECRET_LETTERS: usize = 20;
 const LETTERS: &[u8; 52] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
-/// How often a password is checked again because users changed meanwhile.
-const TRIES_MAX: usize = 8;
 
-/// What a call says of its caller.
+/// Maximum authentication attempts when the auth revision changes concurrently.
+const AUTHENTICATE_ATTEMPTS_MAX: usize = 8;
+
+/// The credentials presented with a request.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Credentials {
     token: Option<String>,
@@ -30,10 +32,11 @@ pub(super) struct Credentials {
 }
 
 impl Credentials {
-    pub(super) fn of<T>(request: &Request<T>) -> Self {
+    pub(super) fn from_request<T>(request: &Request<T>) -> Self {
         let metadata = request.metadata();
         let token = metadata.get("token").or_else(|| metadata.get("authorization"));
         let certificate = request.extensions().get().and_then(daemon::net::tls::Peer::certificate);
+
         let certificate_user = certificate.and_then(|leaf| {
             let (_, certificate) = X509Certificate::from_der(leaf).ok()?;
             let name = certificate.subject().iter_common_name().next()?.as_str().ok()?;
@@ -44,122 +47,144 @@ impl Credentials {
 }
 
 impl Services {
-    /// Who calls.
-    pub(super) fn by<'s, T>(
+    /// Authenticates the caller of a request.
+    pub(super) fn authenticate_request<'s, T>(
         &'s self,
         request: &Request<T>,
-    ) -> impl Future<Output = Result<By, Status>> + Send + use<'s, T> {
-        let enabled = self.engine.auth_enabled.load(Ordering::Acquire);
-        // What a member passes on comes from a client that it has identified.
-        let passed_on = self.pass_on.is_none();
-        let credentials = (enabled && !passed_on).then(|| Credentials::of(request));
+    ) -> impl Future<Output = Result<Proposer, Status>> + Send + use<'s, T> {
+        let enabled = self.server.auth_enabled.load(Ordering::Acquire);
+
+        // The forwarding member has already authenticated the client.
+        let forwarded = self.forward_to.is_none();
+        let credentials = (enabled && !forwarded).then(|| Credentials::from_request(request));
         async move {
             match credentials {
-                None if passed_on => Ok(By::Store),
-                None => Ok(By::nobody()),
+                None if forwarded => Ok(Proposer::Store),
+                None => Ok(Proposer::anonymous()),
                 Some(credentials) => Ok(self.identify(&credentials).await?),
             }
         }
     }
 
-    /// Who has these credentials: a token counts more than a certificate.
-    pub(super) async fn identify(&self, credentials: &Credentials) -> Result<By, Refusal> {
-        let engine = &self.engine;
+    /// Resolves credentials to a user. A token takes precedence over a client certificate.
+    pub(super) async fn identify(
+        &self,
+        credentials: &Credentials,
+    ) -> Result<Proposer, RequestError> {
+        let server = &self.server;
         let user = match &credentials.token {
-            Some(token) => Some(self.user_of(token).await?),
+            Some(token) => Some(self.user_for_token(token).await?),
             None => credentials.certificate_user.clone(),
         };
-        let revision = engine.applied.read().auth.revision();
-        Ok(user.map_or_else(By::nobody, |user| By::Client(Caller { user, revision })))
+
+        let revision = server.applied.read().auth.revision();
+        Ok(user
+            .map_or_else(Proposer::anonymous, |user| Proposer::Client(AuthInfo { user, revision })))
     }
 
-    async fn user_of(&self, token: &str) -> Result<String, Refusal> {
-        let engine = &self.engine;
-        let find = || engine.tokens.lock().user(token, engine.clock.monotonic());
+    async fn user_for_token(&self, token: &str) -> Result<String, RequestError> {
+        let server = &self.server;
+        let find = || server.tokens.lock().authenticate(token, server.clock.monotonic());
         let index = token.rsplit_once('.').and_then(|(_, index)| index.parse::<u64>().ok());
         let index = index.ok_or(AuthError::InvalidToken)?;
-        if index > engine.applied.read().mark.index {
-            // Another member gave it out; this one has yet to see it.
-            engine.turn().await?;
+
+        if index > server.applied.read().entry_id.index {
+            // Another member issued the token, and this one has not applied that entry yet.
+            server.linearizable_read().await?;
         }
+
         Ok(find().ok_or(AuthError::InvalidToken)?)
     }
 
-    /// Refuses callers that are not users.
-    pub(super) async fn known<T>(&self, request: Request<T>) -> Result<T, Status> {
-        let by = self.by(&request).await?;
-        self.engine.applied.read().auth.known(&by).map_err(Refusal::Auth)?;
+    /// Returns the request body if the caller is a known user.
+    pub(super) async fn require_user<T>(&self, request: Request<T>) -> Result<T, Status> {
+        let proposer = self.authenticate_request(&request).await?;
+        self.server.applied.read().auth.require_user(&proposer).map_err(RequestError::Auth)?;
         Ok(request.into_inner())
     }
 
-    /// Refuses callers that may not do everything.
-    pub(super) async fn admin<T>(&self, request: Request<T>) -> Result<T, Status> {
-        let by = self.by(&request).await?;
-        self.engine.applied.read().auth.admin(&by).map_err(Refusal::Auth)?;
+    /// Returns the request body if the caller has the `root` role.
+    pub(super) async fn require_admin<T>(&self, request: Request<T>) -> Result<T, Status> {
+        let proposer = self.authenticate_request(&request).await?;
+        self.server.applied.read().auth.require_admin(&proposer).map_err(RequestError::Auth)?;
         Ok(request.into_inner())
     }
 
     async fn change_auth<T>(
         &self,
         request: Request<T>,
-        what: impl FnOnce(T) -> What,
+        op: impl FnOnce(T) -> AuthOp,
     ) -> Result<Option<ResponseHeader>, Status> {
-        let by = self.by(&request).await?;
-        self.change_by(&by, what(request.into_inner())).await
+        let proposer = self.authenticate_request(&request).await?;
+        self.propose_auth_change(&proposer, op(request.into_inner())).await
     }
 
-    async fn change_by(&self, by: &By, what: What) -> Result<Option<ResponseHeader>, Status> {
-        match self.engine.propose(by, &Op::Auth(Change { what: Some(what) })).await? {
-            Reply::Auth => Ok(Some(self.engine.header_now())),
-            _ => Err(wrong_reply()),
+    async fn propose_auth_change(
+        &self,
+        proposer: &Proposer,
+        op: AuthOp,
+    ) -> Result<Option<ResponseHeader>, Status> {
+        match self.server.propose(proposer, &Op::Auth(AuthChange { op: Some(op) })).await? {
+            Reply::Auth => Ok(Some(self.server.current_header())),
+            _ => Err(unexpected_reply()),
         }
     }
 
-    /// Reads the newest users and roles once the caller was found to be allowed to.
-    async fn look<T, R>(
+    /// Runs `read` on the auth store after a linearizable read barrier. `read` must authorize the
+    /// caller.
+    async fn read_auth<T, R>(
         &self,
         request: Request<T>,
-        read: impl FnOnce(&crate::auth::Auth, &By, T) -> Result<R, AuthError>,
+        read: impl FnOnce(&crate::auth::AuthStore, &Proposer, T) -> Result<R, AuthError>,
     ) -> Result<(Option<ResponseHeader>, R), Status> {
-        let by = self.by(&request).await?;
-        self.engine.turn().await?;
-        let applied = self.engine.applied.read();
-        let found = read(&applied.auth, &by, request.into_inner()).map_err(Refusal::Auth)?;
-        Ok((Some(self.engine.header(applied.mvcc.revision())), found))
+        let proposer = self.authenticate_request(&request).await?;
+        self.server.linearizable_read().await?;
+
+        let applied = self.server.applied.read();
+        let found =
+            read(&applied.auth, &proposer, request.into_inner()).map_err(RequestError::Auth)?;
+        Ok((Some(self.server.header(applied.mvcc.revision())), found))
     }
 
-    async fn hashed(&self, password: String) -> Result<String, Status> {
+    async fn hash_password(&self, password: String) -> Result<String, Status> {
         let salt = rand::random();
-        let hashed = self.ctx.tasks.blocking(move || password::hash(&password, salt)).await;
+        let hashed = self.ctx.tasks.spawn_blocking(move || password::hash(&password, salt)).await;
         hashed.map_err(|error| Status::internal(error.to_string()))
     }
 
-    async fn authenticate_once(&self, user: &str, password: &str) -> Result<String, Refusal> {
-        let (kept, revision) = {
-            let auth = &self.engine.applied.read().auth;
+    async fn authenticate_once(&self, user: &str, password: &str) -> Result<String, RequestError> {
+        let (stored_hash, revision) = {
+            let auth = &self.server.applied.read().auth;
             if !auth.enabled {
                 return Err(AuthError::NotEnabled.into());
             }
-            let known = auth.users.get(user).ok_or(AuthError::Failed)?;
-            if known.no_password {
+
+            let account = auth.users.get(user).ok_or(AuthError::Failed)?;
+            if account.no_password {
                 return Err(AuthError::NoPasswordUser.into());
             }
-            (known.password.clone(), auth.revision())
+
+            (account.password.clone(), auth.revision())
         };
+
         let password = password.to_owned();
-        let matches = self.ctx.tasks.blocking(move || password::matches(&password, &kept)).await;
+        let matches =
+            self.ctx.tasks.spawn_blocking(move || password::matches(&password, &stored_hash)).await;
+
         if !matches.unwrap_or(false) {
             return Err(AuthError::Failed.into());
         }
+
         let secret = (0..SECRET_LETTERS).map(|_| {
             let letter = usize::from(rand::random_range(0..52u8));
             char::from(LETTERS[letter])
         });
+
         let session = Session { user: user.to_owned(), secret: secret.collect(), revision };
-        let change = Change { what: Some(What::Begin(session)) };
-        match self.engine.propose(&By::nobody(), &Op::Auth(change)).await? {
+        let change = AuthChange { op: Some(AuthOp::Authenticate(session)) };
+        match self.server.propose(&Proposer::anonymous(), &Op::Auth(change)).await? {
             Reply::Token(token) => Ok(token),
-            _ => Err(Refusal::Auth(AuthError::Failed)),
+            _ => Err(RequestError::Auth(AuthError::Failed)),
         }
     }
 }
@@ -170,7 +195,7 @@ impl Auth for Services {
         &self,
         request: Request<AuthEnableRequest>,
     ) -> Result<Response<AuthEnableResponse>, Status> {
-        let header = self.change_auth(request, What::Enable).await?;
+        let header = self.change_auth(request, AuthOp::Enable).await?;
         Ok(Response::new(AuthEnableResponse { header }))
     }
 
@@ -178,7 +203,7 @@ impl Auth for Services {
         &self,
         request: Request<AuthDisableRequest>,
     ) -> Result<Response<AuthDisableResponse>, Status> {
-        let header = self.change_auth(request, What::Disable).await?;
+        let header = self.change_auth(request, AuthOp::Disable).await?;
         Ok(Response::new(AuthDisableResponse { header }))
     }
 
@@ -186,7 +211,7 @@ impl Auth for Services {
         &self,
         request: Request<AuthUserDeleteRequest>,
     ) -> Result<Response<AuthUserDeleteResponse>, Status> {
-        let header = self.change_auth(request, What::UserDelete).await?;
+        let header = self.change_auth(request, AuthOp::UserDelete).await?;
         Ok(Response::new(AuthUserDeleteResponse { header }))
     }
 
@@ -194,7 +219,7 @@ impl Auth for Services {
         &self,
         request: Request<AuthUserGrantRoleRequest>,
     ) -> Result<Response<AuthUserGrantRoleResponse>, Status> {
-        let header = self.change_auth(request, What::UserGrant).await?;
+        let header = self.change_auth(request, AuthOp::UserGrant).await?;
         Ok(Response::new(AuthUserGrantRoleResponse { header }))
     }
 
@@ -202,7 +227,7 @@ impl Auth for Services {
         &self,
         request: Request<AuthUserRevokeRoleRequest>,
     ) -> Result<Response<AuthUserRevokeRoleResponse>, Status> {
-        let header = self.change_auth(request, What::UserRevoke).await?;
+        let header = self.change_auth(request, AuthOp::UserRevoke).await?;
         Ok(Response::new(AuthUserRevokeRoleResponse { header }))
     }
 
@@ -210,7 +235,7 @@ impl Auth for Services {
         &self,
         request: Request<AuthRoleAddRequest>,
     ) -> Result<Response<AuthRoleAddResponse>, Status> {
-        let header = self.change_auth(request, What::RoleAdd).await?;
+        let header = self.change_auth(request, AuthOp::RoleAdd).await?;
         Ok(Response::new(AuthRoleAddResponse { header }))
     }
 
@@ -218,7 +243,7 @@ impl Auth for Services {
         &self,
         request: Request<AuthRoleDeleteRequest>,
     ) -> Result<Response<AuthRoleDeleteResponse>, Status> {
-        let header = self.change_auth(request, What::RoleDelete).await?;
+        let header = self.change_auth(request, AuthOp::RoleDelete).await?;
         Ok(Response::new(AuthRoleDeleteResponse { header }))
     }
 
@@ -226,7 +251,7 @@ impl Auth for Services {
         &self,
         request: Request<AuthRoleGrantPermissionRequest>,
     ) -> Result<Response<AuthRoleGrantPermissionResponse>, Status> {
-        let header = self.change_auth(request, What::RoleGrant).await?;
+        let header = self.change_auth(request, AuthOp::RoleGrant).await?;
         Ok(Response::new(AuthRoleGrantPermissionResponse { header }))
     }
 
@@ -234,7 +259,7 @@ impl Auth for Services {
         &self,
         request: Request<AuthRoleRevokePermissionRequest>,
     ) -> Result<Response<AuthRoleRevokePermissionResponse>, Status> {
-        let header = self.change_auth(request, What::RoleRevoke).await?;
+        let header = self.change_auth(request, AuthOp::RoleRevoke).await?;
         Ok(Response::new(AuthRoleRevokePermissionResponse { header }))
     }
 
@@ -243,8 +268,8 @@ impl Auth for Services {
         request: Request<AuthStatusRequest>,
     ) -> Result<Response<AuthStatusResponse>, Status> {
         let (header, (enabled, auth_revision)) = self
-            .look(request, |auth, by, _| {
-                auth.admin(by)?;
+            .read_auth(request, |auth, proposer, _| {
+                auth.require_admin(proposer)?;
                 Ok((auth.enabled, auth.revision()))
             })
             .await?;
@@ -256,31 +281,36 @@ impl Auth for Services {
         request: Request<AuthenticateRequest>,
     ) -> Result<Response<AuthenticateResponse>, Status> {
         let AuthenticateRequest { name, password } = request.into_inner();
-        self.engine.turn().await?;
-        for _ in 0..TRIES_MAX {
+        self.server.linearizable_read().await?;
+
+        for _ in 0..AUTHENTICATE_ATTEMPTS_MAX {
             match self.authenticate_once(&name, &password).await {
-                Err(Refusal::Auth(AuthError::OldRevision)) => {}
+                Err(RequestError::Auth(AuthError::OldRevision)) => {}
                 token => {
-                    let (header, token) = (Some(self.engine.header_now()), token?);
+                    let header = Some(self.server.current_header());
+                    let token = token?;
                     return Ok(Response::new(AuthenticateResponse { header, token }));
                 }
             }
         }
-        Err(Refusal::Auth(AuthError::OldRevision).into())
+
+        Err(RequestError::Auth(AuthError::OldRevision).into())
     }
 
     async fn user_add(
         &self,
         request: Request<AuthUserAddRequest>,
     ) -> Result<Response<AuthUserAddResponse>, Status> {
-        let by = self.by(&request).await?;
+        let proposer = self.authenticate_request(&request).await?;
         let mut user = request.into_inner();
         let password = std::mem::take(&mut user.password);
+
         user.hashed_password = match user.options {
             Some(options) if options.no_password => String::new(),
-            _ => self.hashed(password).await?,
+            _ => self.hash_password(password).await?,
         };
-        let header = self.change_by(&by, What::UserAdd(user)).await?;
+
+        let header = self.propose_auth_change(&proposer, AuthOp::UserAdd(user)).await?;
         Ok(Response::new(AuthUserAddResponse { header }))
     }
 
@@ -288,10 +318,10 @@ impl Auth for Services {
         &self,
         request: Request<AuthUserChangePasswordRequest>,
     ) -> Result<Response<AuthUserChangePasswordResponse>, Status> {
-        let by = self.by(&request).await?;
+        let proposer = self.authenticate_request(&request).await?;
         let mut user = request.into_inner();
-        user.hashed_password = self.hashed(std::mem::take(&mut user.password)).await?;
-        let header = self.change_by(&by, What::Password(user)).await?;
+        user.hashed_password = self.hash_password(std::mem::take(&mut user.password)).await?;
+        let header = self.propose_auth_change(&proposer, AuthOp::UserChangePassword(user)).await?;
         Ok(Response::new(AuthUserChangePasswordResponse { header }))
     }
 
@@ -300,10 +330,11 @@ impl Auth for Services {
         request: Request<AuthUserGetRequest>,
     ) -> Result<Response<AuthUserGetResponse>, Status> {
         let (header, roles) = self
-            .look(request, |auth, by, asked| {
-                let itself = matches!(by, By::Client(c) if c.user == asked.name);
-                auth.admin(by).or_else(|refused| if itself { Ok(()) } else { Err(refused) })?;
-                let user = auth.users.get(&asked.name).ok_or(AuthError::UserNotFound)?;
+            .read_auth(request, |auth, proposer, query| {
+                let is_self = matches!(proposer, Proposer::Client(c) if c.user == query.name);
+                auth.require_admin(proposer)
+                    .or_else(|denied| if is_self { Ok(()) } else { Err(denied) })?;
+                let user = auth.users.get(&query.name).ok_or(AuthError::UserNotFound)?;
                 Ok(user.roles.clone())
             })
             .await?;
@@ -315,8 +346,8 @@ impl Auth for Services {
         request: Request<AuthUserListRequest>,
     ) -> Result<Response<AuthUserListResponse>, Status> {
         let (header, users) = self
-            .look(request, |auth, by, _| {
-                auth.admin(by)?;
+            .read_auth(request, |auth, proposer, _| {
+                auth.require_admin(proposer)?;
                 Ok(auth.users.keys().cloned().collect())
             })
             .await?;
@@ -328,11 +359,14 @@ impl Auth for Services {
         request: Request<AuthRoleGetRequest>,
     ) -> Result<Response<AuthRoleGetResponse>, Status> {
         let (header, perm) = self
-            .look(request, |auth, by, asked| {
-                let has = matches!(by, By::Client(c) if auth.has_role(&c.user, &asked.role));
-                auth.admin(by).or_else(|refused| if has { Ok(()) } else { Err(refused) })?;
-                let role = auth.roles.get(&asked.role).ok_or(AuthError::RoleNotFound)?;
-                Ok(if asked.role == ROOT { everything() } else { role.permissions.clone() })
+            .read_auth(request, |auth, proposer, query| {
+                let has_role =
+                    matches!(proposer, Proposer::Client(c) if auth.has_role(&c.user, &query.role));
+                auth.require_admin(proposer)
+                    .or_else(|denied| if has_role { Ok(()) } else { Err(denied) })?;
+
+                let role = auth.roles.get(&query.role).ok_or(AuthError::RoleNotFound)?;
+                Ok(if query.role == ROOT { root_permissions() } else { role.permissions.clone() })
             })
             .await?;
         Ok(Response::new(AuthRoleGetResponse { header, perm }))
@@ -343,8 +377,8 @@ impl Auth for Services {
         request: Request<AuthRoleListRequest>,
     ) -> Result<Response<AuthRoleListResponse>, Status> {
         let (header, roles) = self
-            .look(request, |auth, by, _| {
-                auth.admin(by)?;
+            .read_auth(request, |auth, proposer, _| {
+                auth.require_admin(proposer)?;
                 Ok(auth.roles.keys().cloned().collect())
             })
             .await?;
@@ -352,8 +386,8 @@ impl Auth for Services {
     }
 }
 
-/// What the root role may do, whatever it was granted.
-fn everything() -> Vec<Permission> {
+/// Returns the implicit permissions of the `root` role: read and write on all keys.
+fn root_permissions() -> Vec<Permission> {
     let range_end = bytes::Bytes::from_static(&[0]);
     vec![Permission { perm_type: Type::Readwrite.into(), key: bytes::Bytes::new(), range_end }]
 }

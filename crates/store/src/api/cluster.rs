@@ -1,4 +1,4 @@
-//! The Cluster service: who belongs to the cluster, and changes of that.
+//! The etcd Cluster service: list, add, remove, update and promote members.
 
 use tonic::{Request, Response, Status};
 use wire::etcdserverpb::cluster_client::ClusterClient;
@@ -11,22 +11,23 @@ use wire::etcdserverpb::{
 
 use super::Services;
 use crate::membership::bootstrap::{check_url, member_id};
-use crate::membership::{Change, What};
+use crate::membership::{MemberOp, MembershipChange};
 
 impl Services {
-    async fn change(&self, what: What) -> Result<Vec<Member>, Status> {
-        self.engine.change(Change::of([what])).await?;
-        Ok(self.engine.applied.read().members.all.clone())
+    async fn change_membership(&self, op: MemberOp) -> Result<Vec<Member>, Status> {
+        self.server.propose_conf_change(MembershipChange::from_ops([op])).await?;
+        Ok(self.server.applied.read().members.members.clone())
     }
 }
 
-/// Peer URLs as members keep them, in order.
-pub(super) fn peer_urls(urls: Vec<String>) -> Result<Vec<String>, Status> {
+/// Validates, normalizes and sorts peer URLs.
+pub(super) fn validate_peer_urls(urls: Vec<String>) -> Result<Vec<String>, Status> {
     let checked: Result<Vec<String>, _> = urls.iter().map(|url| check_url(url)).collect();
     let mut urls = checked.unwrap_or_default();
     if urls.is_empty() {
         return Err(Status::invalid_argument("etcdserver: given member URLs are invalid"));
     }
+
     urls.sort();
     Ok(urls)
 }
@@ -37,20 +38,22 @@ impl Cluster for Services {
         &self,
         request: Request<MemberAddRequest>,
     ) -> Result<Response<MemberAddResponse>, Status> {
-        let request = self.admin(request).await?;
-        let urls = peer_urls(request.peer_ur_ls.clone())?;
-        if let Some(leader) = self.leader().await? {
+        let request = self.require_admin(request).await?;
+        let urls = validate_peer_urls(request.peer_ur_ls.clone())?;
+        if let Some(leader) = self.leader_channel().await? {
             return ClusterClient::new(leader).member_add(request).await;
         }
-        let second = u64::try_from(self.engine.clock.now().as_second()).unwrap_or(0);
+
+        let now_s = u64::try_from(self.server.clock.now().as_second()).unwrap_or(0);
         let member = Member {
-            id: member_id(&urls, "", Some(second)),
+            id: member_id(&urls, "", Some(now_s)),
             peer_ur_ls: urls,
             is_learner: request.is_learner,
             ..Member::default()
         };
-        let members = self.change(What::Add(member.clone())).await?;
-        let header = Some(self.engine.header(0));
+
+        let members = self.change_membership(MemberOp::Add(member.clone())).await?;
+        let header = Some(self.server.header(0));
         Ok(Response::new(MemberAddResponse { header, member: Some(member), members }))
     }
 
@@ -58,16 +61,19 @@ impl Cluster for Services {
         &self,
         request: Request<MemberRemoveRequest>,
     ) -> Result<Response<MemberRemoveResponse>, Status> {
-        let request = self.admin(request).await?;
-        if let Some(leader) = self.leader().await? {
+        let request = self.require_admin(request).await?;
+        if let Some(leader) = self.leader_channel().await? {
             return ClusterClient::new(leader).member_remove(request).await;
         }
-        // Its disk is in nobody's way any more; if it stays, it says so again.
-        if self.engine.applied.read().mvcc.alarms().any(|(member, _)| member == request.id) {
-            self.engine.note_space(request.id, false).await?;
+
+        // Clear the member's alarm so that it stops blocking writes. If the removal fails, the
+        // member raises it again.
+        if self.server.applied.read().mvcc.alarms().any(|(member, _)| member == request.id) {
+            self.server.set_space_alarm(request.id, false).await?;
         }
-        let members = self.change(What::Remove(request.id)).await?;
-        let header = Some(self.engine.header(0));
+
+        let members = self.change_membership(MemberOp::Remove(request.id)).await?;
+        let header = Some(self.server.header(0));
         Ok(Response::new(MemberRemoveResponse { header, members }))
     }
 
@@ -75,14 +81,15 @@ impl Cluster for Services {
         &self,
         request: Request<MemberUpdateRequest>,
     ) -> Result<Response<MemberUpdateResponse>, Status> {
-        let request = self.admin(request).await?;
-        let urls = peer_urls(request.peer_ur_ls.clone())?;
-        if let Some(leader) = self.leader().await? {
+        let request = self.require_admin(request).await?;
+        let urls = validate_peer_urls(request.peer_ur_ls.clone())?;
+        if let Some(leader) = self.leader_channel().await? {
             return ClusterClient::new(leader).member_update(request).await;
         }
-        let moved = Member { id: request.id, peer_ur_ls: urls, ..Member::default() };
-        let members = self.change(What::Move(moved)).await?;
-        let header = Some(self.engine.header(0));
+
+        let updated = Member { id: request.id, peer_ur_ls: urls, ..Member::default() };
+        let members = self.change_membership(MemberOp::Update(updated)).await?;
+        let header = Some(self.server.header(0));
         Ok(Response::new(MemberUpdateResponse { header, members }))
     }
 
@@ -90,13 +97,14 @@ impl Cluster for Services {
         &self,
         request: Request<MemberListRequest>,
     ) -> Result<Response<MemberListResponse>, Status> {
-        let request = self.known(request).await?;
+        let request = self.require_user(request).await?;
         if request.linearizable {
-            self.engine.turn().await?;
+            self.server.linearizable_read().await?;
         }
-        // Members have no revisions.
-        let header = Some(self.engine.header(0));
-        let members = self.engine.applied.read().members.all.clone();
+
+        // Membership has no revision.
+        let header = Some(self.server.header(0));
+        let members = self.server.applied.read().members.members.clone();
         Ok(Response::new(MemberListResponse { header, members }))
     }
 
@@ -104,12 +112,13 @@ impl Cluster for Services {
         &self,
         request: Request<MemberPromoteRequest>,
     ) -> Result<Response<MemberPromoteResponse>, Status> {
-        let request = self.admin(request).await?;
-        if let Some(leader) = self.leader().await? {
+        let request = self.require_admin(request).await?;
+        if let Some(leader) = self.leader_channel().await? {
             return ClusterClient::new(leader).member_promote(request).await;
         }
-        let members = self.change(What::Promote(request.id)).await?;
-        let header = Some(self.engine.header(0));
+
+        let members = self.change_membership(MemberOp::Promote(request.id)).await?;
+        let header = Some(self.server.header(0));
         Ok(Response::new(MemberPromoteResponse { header, members }))
     }
 }

@@ -1,15 +1,15 @@
-//! The one table from refusals to gRPC codes. Clients compare both code and words.
+//! Maps store errors to gRPC statuses. etcd clients compare both the code and the message.
 
 use tonic::{Code, Status};
 
 use crate::auth::AuthError;
 use crate::membership::MemberError;
 use crate::mvcc::Error;
-use crate::raft::replica::Refusal;
+use crate::raft::replica::RequestError;
 
-/// The status of an error of the state.
+/// Converts an MVCC error to a gRPC status.
 #[must_use]
-pub fn status(error: Error) -> Status {
+pub fn mvcc_status(error: Error) -> Status {
     let code = match error {
         Error::Compacted | Error::FutureRevision | Error::LeaseTtlTooLarge => Code::OutOfRange,
         Error::LeaseNotFound => Code::NotFound,
@@ -25,25 +25,26 @@ pub fn status(error: Error) -> Status {
         Error::NoSpace => Code::ResourceExhausted,
         Error::Corrupt => Code::DataLoss,
     };
+
     Status::new(code, error.to_string())
 }
 
-impl From<Refusal> for Status {
-    fn from(refusal: Refusal) -> Self {
+impl From<RequestError> for Status {
+    fn from(refusal: RequestError) -> Self {
         match refusal {
-            Refusal::State(error) => status(error),
-            Refusal::Members(error) => member_status(error),
-            Refusal::Auth(error) => auth_status(error),
-            Refusal::NotLeader => Self::failed_precondition(refusal.to_string()),
-            Refusal::TooMany => Self::resource_exhausted(refusal.to_string()),
-            Refusal::Timeout | Refusal::LeaderLost | Refusal::Stopped => {
+            RequestError::Mvcc(error) => mvcc_status(error),
+            RequestError::Members(error) => member_status(error),
+            RequestError::Auth(error) => auth_status(error),
+            RequestError::NotLeader => Self::failed_precondition(refusal.to_string()),
+            RequestError::TooMany => Self::resource_exhausted(refusal.to_string()),
+            RequestError::Timeout | RequestError::LeaderLost | RequestError::Stopped => {
                 Self::unavailable(refusal.to_string())
             }
         }
     }
 }
 
-/// The status of an error of users and permissions.
+/// Converts an auth error to a gRPC status.
 #[must_use]
 pub fn auth_status(error: AuthError) -> Status {
     let code = match error {
@@ -58,17 +59,18 @@ pub fn auth_status(error: AuthError) -> Status {
         AuthError::NoPasswordUser => Code::Unknown,
         _ => Code::FailedPrecondition,
     };
+
     Status::new(code, error.to_string())
 }
 
-/// An error as clients compare it where it is a text: the way Go prints a status.
+/// Formats a status as grpc-go does, for fields where clients compare it as text.
 #[must_use]
-pub fn as_text(status: &Status) -> String {
-    // Go calls it by the code's name.
+pub fn format_like_go(status: &Status) -> String {
+    // grpc-go prints the name of the code.
     format!("rpc error: code = {:?} desc = {}", status.code(), status.message())
 }
 
-/// The status of an error of the members.
+/// Converts a membership error to a gRPC status.
 #[must_use]
 pub fn member_status(error: MemberError) -> Status {
     let code = match error {
@@ -85,26 +87,26 @@ pub fn member_status(error: MemberError) -> Status {
     Status::new(code, error.to_string())
 }
 
-/// Nobody leads.
+/// The cluster has no leader.
 #[must_use]
 pub fn no_leader() -> Status {
     Status::unavailable("etcdserver: no leader")
 }
 
-/// Somebody else leads.
+/// This member is not the leader.
 #[must_use]
 pub fn not_leader() -> Status {
-    Refusal::NotLeader.into()
+    RequestError::NotLeader.into()
 }
 
-/// A member that only listens was asked for what others do.
+/// A learner received a request that only voters serve.
 #[must_use]
-pub fn learner() -> Status {
+pub fn not_supported_for_learner() -> Status {
     Status::unavailable("etcdserver: rpc not supported for learner")
 }
 
-/// A reply of another kind than its operation: a mistake of ours.
+/// The reply type does not match the operation, which is a bug in the store.
 #[must_use]
-pub fn wrong_reply() -> Status {
-    Status::internal("etcdserver: reply of another kind")
+pub fn unexpected_reply() -> Status {
+    Status::internal("etcdserver: unexpected reply type")
 }

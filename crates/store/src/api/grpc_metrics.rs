@@ -1,4 +1,5 @@
-//! Calls counted as go-grpc-prometheus does it, by service, method and code: what etcd's dashboards draw.
+//! gRPC server metrics by service, method and status code, compatible with go-grpc-prometheus and
+//! etcd's dashboards.
 
 use std::sync::Arc;
 
@@ -15,10 +16,10 @@ use tonic::codegen::http::{Request, Response};
 use tonic::{Code, Status};
 
 const UNARY: &str = "unary";
-const STREAM: &str = "bidi_stream";
-const DOWN: &str = "server_stream";
+const BIDI_STREAM: &str = "bidi_stream";
+const SERVER_STREAM: &str = "server_stream";
 
-/// Every method, those that are called most first.
+/// The instrumented methods as (service, method, type), most frequently called first.
 const METHODS: &[(&str, &str, &str)] = &[
     ("ironclad.store.v1.Batches", "Txns", UNARY),
     ("etcdserverpb.KV", "Put", UNARY),
@@ -26,14 +27,14 @@ const METHODS: &[(&str, &str, &str)] = &[
     ("etcdserverpb.KV", "Range", UNARY),
     ("etcdserverpb.KV", "DeleteRange", UNARY),
     ("etcdserverpb.KV", "Compact", UNARY),
-    ("etcdserverpb.Watch", "Watch", STREAM),
-    ("etcdserverpb.Lease", "LeaseKeepAlive", STREAM),
+    ("etcdserverpb.Watch", "Watch", BIDI_STREAM),
+    ("etcdserverpb.Lease", "LeaseKeepAlive", BIDI_STREAM),
     ("etcdserverpb.Lease", "LeaseGrant", UNARY),
     ("etcdserverpb.Lease", "LeaseRevoke", UNARY),
     ("etcdserverpb.Lease", "LeaseTimeToLive", UNARY),
     ("etcdserverpb.Lease", "LeaseLeases", UNARY),
     ("etcdserverpb.Maintenance", "Status", UNARY),
-    ("etcdserverpb.Maintenance", "Snapshot", DOWN),
+    ("etcdserverpb.Maintenance", "Snapshot", SERVER_STREAM),
     ("etcdserverpb.Maintenance", "Alarm", UNARY),
     ("etcdserverpb.Maintenance", "Hash", UNARY),
     ("etcdserverpb.Maintenance", "HashKV", UNARY),
@@ -49,100 +50,126 @@ const METHODS: &[(&str, &str, &str)] = &[
 ];
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct Called {
+struct StartedLabels {
     grpc_method: &'static str,
     grpc_service: &'static str,
     grpc_type: &'static str,
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct Ended {
+struct HandledLabels {
     grpc_code: &'static str,
     grpc_method: &'static str,
     grpc_service: &'static str,
     grpc_type: &'static str,
 }
 
-/// The counters of every method. Those of calls that go well are at hand; only failures are looked up.
+/// Per-method counters. Success counters are cached, so only failures need a label lookup.
 #[derive(Debug)]
-pub(super) struct Calls {
+pub(super) struct GrpcMetrics {
     started: Vec<Counter>,
-    fine: Vec<Counter>,
-    ended: Family<Ended, Counter>,
+    succeeded: Vec<Counter>,
+    handled: Family<HandledLabels, Counter>,
     received: Counter,
     sent: Counter,
 }
 
-impl Calls {
+impl GrpcMetrics {
     pub(super) fn new(registry: &Metrics) -> Arc<Self> {
-        let begun = Family::<Called, Counter>::default();
-        let ended = Family::<Ended, Counter>::default();
-        registry.register("grpc_server_started", "Calls that began", begun.clone());
-        registry.register("grpc_server_handled", "Calls that ended, by their end", ended.clone());
-        let (received, sent) = (Counter::default(), Counter::default());
-        let help = "Bytes of the messages that clients sent";
+        let started_family = Family::<StartedLabels, Counter>::default();
+        let handled = Family::<HandledLabels, Counter>::default();
+        registry.register(
+            "grpc_server_started",
+            "Number of RPCs started on the server",
+            started_family.clone(),
+        );
+
+        registry.register(
+            "grpc_server_handled",
+            "Number of RPCs completed, by status code",
+            handled.clone(),
+        );
+
+        let received = Counter::default();
+        let sent = Counter::default();
+        let help = "Bytes received from gRPC clients";
         registry.register("etcd_network_client_grpc_received_bytes", help, received.clone());
-        let help = "Bytes of the messages that clients were sent";
+
+        let help = "Bytes sent to gRPC clients";
         registry.register("etcd_network_client_grpc_sent_bytes", help, sent.clone());
+
         let started = METHODS.iter().map(|&(grpc_service, grpc_method, grpc_type)| {
-            let counter = begun.get_or_create(&Called { grpc_method, grpc_service, grpc_type });
+            let counter = started_family.get_or_create(&StartedLabels {
+                grpc_method,
+                grpc_service,
+                grpc_type,
+            });
             counter.clone()
         });
+
         let started = started.collect();
-        let fine = (0..METHODS.len()).map(|i| ended.get_or_create(&end(i, Code::Ok)).clone());
-        let fine = fine.collect();
-        Arc::new(Self { started, fine, ended, received, sent })
+        let succeeded =
+            (0..METHODS.len()).map(|i| handled.get_or_create(&handled_labels(i, Code::Ok)).clone());
+        let succeeded = succeeded.collect();
+
+        Arc::new(Self { started, succeeded, handled, received, sent })
     }
 
-    /// Counts the begin of a call by its path; which method it is, if it is one that is counted.
-    pub(super) fn begin(&self, path: &str) -> Option<usize> {
+    /// Counts the start of a call. Returns its index in `METHODS`, or `None` if it is not
+    /// instrumented.
+    pub(super) fn record_start(&self, path: &str) -> Option<usize> {
         let (service, method) = path.strip_prefix('/')?.split_once('/')?;
         let method = METHODS.iter().position(|m| m.1 == method && m.0 == service)?;
         self.started[method].inc();
         Some(method)
     }
 
-    /// A request whose bytes are counted as they come in.
-    pub(super) fn hears<B: HttpBody<Data = Bytes>>(
+    /// Wraps a request body to count received bytes.
+    pub(super) fn count_received<B: HttpBody<Data = Bytes>>(
         &self,
         request: Request<B>,
     ) -> Request<MapFrame<B, impl FnMut(Frame<Bytes>) -> Frame<Bytes> + Send + 'static + use<B>>>
     {
         let received = self.received.clone();
-        request.map(|body| body.map_frame(move |frame| counted(frame, &received)))
+        request.map(|body| body.map_frame(move |frame| count_frame(frame, &received)))
     }
 
-    /// Counts the end of a call; that of a stream, and the bytes of all, when they have come.
-    pub(super) fn end(self: &Arc<Self>, method: usize, response: Response<Body>) -> Response<Body> {
-        let ends = match Status::from_header_map(response.headers()) {
-            None if METHODS[method].2 != UNARY => Some(StreamEnd(self.fine[method].clone())),
+    /// Counts a completed call and the bytes sent. A stream is counted when its body is dropped.
+    pub(super) fn record_end(
+        self: &Arc<Self>,
+        method: usize,
+        response: Response<Body>,
+    ) -> Response<Body> {
+        let stream_guard = match Status::from_header_map(response.headers()) {
+            None if METHODS[method].2 != UNARY => Some(StreamEnd(self.succeeded[method].clone())),
             None => {
-                self.fine[method].inc();
+                self.succeeded[method].inc();
                 None
             }
             Some(status) => {
-                self.ended.get_or_create(&end(method, status.code())).inc();
+                self.handled.get_or_create(&handled_labels(method, status.code())).inc();
                 return response;
             }
         };
+
         let sent = self.sent.clone();
         response.map(|body| {
             Body::new(body.map_frame(move |frame| {
-                let _until_the_body_is_dropped = &ends;
-                counted(frame, &sent)
+                let _until_the_body_is_dropped = &stream_guard;
+                count_frame(frame, &sent)
             }))
         })
     }
 }
 
-fn counted(frame: Frame<Bytes>, bytes: &Counter) -> Frame<Bytes> {
+fn count_frame(frame: Frame<Bytes>, bytes: &Counter) -> Frame<Bytes> {
     if let Some(data) = frame.data_ref() {
         bytes.inc_by(data.len() as u64);
     }
     frame
 }
 
-/// Counts a stream that went well when it is dropped.
+/// Counts a successful stream when dropped.
 struct StreamEnd(Counter);
 
 impl Drop for StreamEnd {
@@ -151,13 +178,13 @@ impl Drop for StreamEnd {
     }
 }
 
-fn end(method: usize, code: Code) -> Ended {
+fn handled_labels(method: usize, code: Code) -> HandledLabels {
     let (grpc_service, grpc_method, grpc_type) = METHODS[method];
-    Ended { grpc_code: name(code), grpc_method, grpc_service, grpc_type }
+    HandledLabels { grpc_code: code_name(code), grpc_method, grpc_service, grpc_type }
 }
 
-/// A code as Go writes it.
-fn name(code: Code) -> &'static str {
+/// Returns grpc-go's name for a status code.
+fn code_name(code: Code) -> &'static str {
     match code {
         Code::Ok => "OK",
         Code::Cancelled => "Canceled",
@@ -186,10 +213,10 @@ mod tests {
 
     use super::*;
 
-    /// A stream that says nothing and does not end.
-    struct Open;
+    /// A response body that never yields a frame.
+    struct PendingBody;
 
-    impl HttpBody for Open {
+    impl HttpBody for PendingBody {
         type Data = Bytes;
         type Error = Status;
 
@@ -202,29 +229,33 @@ mod tests {
     }
 
     #[test]
-    fn calls_are_counted_by_how_they_end() {
+    fn calls_are_counted_by_status_code() {
         let registry = Metrics::default();
-        let calls = Calls::new(&registry);
-        let answer = || Response::new(Body::empty());
-        let put = calls.begin("/etcdserverpb.KV/Put").unwrap();
-        drop(calls.end(put, answer()));
-        drop(calls.end(put, Status::not_found("no").into_http::<Body>()));
-        let watch = calls.begin("/etcdserverpb.Watch/Watch").unwrap();
-        let stream = calls.end(watch, Response::new(Body::new(Open)));
-        assert_eq!(calls.begin("/etcdserverpb.KV/Nothing"), None);
-        let says = |line: &str| registry.render().contains(line);
+        let metrics = GrpcMetrics::new(&registry);
+        let response = || Response::new(Body::empty());
+        let put = metrics.record_start("/etcdserverpb.KV/Put").unwrap();
+        drop(metrics.record_end(put, response()));
+        drop(metrics.record_end(put, Status::not_found("no").into_http::<Body>()));
+
+        let watch = metrics.record_start("/etcdserverpb.Watch/Watch").unwrap();
+        let stream = metrics.record_end(watch, Response::new(Body::new(PendingBody)));
+        assert_eq!(metrics.record_start("/etcdserverpb.KV/Nothing"), None);
+
+        let has_line = |line: &str| registry.render().contains(line);
         let labels = "grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"} 1";
-        assert!(says(&format!("grpc_server_started_total{{{labels}")));
+        assert!(has_line(&format!("grpc_server_started_total{{{labels}")));
+
         for code in ["OK", "NotFound"] {
-            assert!(says(&format!("grpc_server_handled_total{{grpc_code=\"{code}\",{labels}")));
+            assert!(has_line(&format!("grpc_server_handled_total{{grpc_code=\"{code}\",{labels}")));
         }
-        let ended = |n: u32| {
-            says(&format!(
+
+        let handled = |n: u32| {
+            has_line(&format!(
                 "grpc_code=\"OK\",grpc_method=\"Watch\",grpc_service=\"etcdserverpb.Watch\",grpc_type=\"bidi_stream\"}} {n}"
             ))
         };
-        assert!(ended(0));
+        assert!(handled(0));
         drop(stream);
-        assert!(ended(1));
+        assert!(handled(1));
     }
 }

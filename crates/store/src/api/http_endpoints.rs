@@ -1,5 +1,5 @@
-//! What a member answers to plain HTTP beside gRPC on its clients' port, as etcd does for probes and scrapers: `/health`,
-//! `/livez`, `/readyz` and each of their checks, `/version` and `/metrics`.
+//! The plain HTTP endpoints on the client port, as in etcd: `/health`, `/livez`, `/readyz` with
+//! their individual checks, `/version` and `/metrics`.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -16,28 +16,28 @@ use tonic::codegen::http::{HeaderValue, Method, Request, Response, StatusCode, h
 use wire::etcdserverpb::AlarmType;
 
 use super::{Routes, VERSION};
-use crate::server::Engine;
+use crate::server::Server;
 
-/// How the content of gRPC calls begins to call itself.
-const GRPC: &[u8] = b"application/grpc";
+/// Prefix of the gRPC content type.
+const GRPC_CONTENT_TYPE: &[u8] = b"application/grpc";
 
-/// The gRPC services and what is beside them.
+/// Routes client requests to the gRPC services or the HTTP endpoints.
 #[derive(Clone)]
-pub struct Front {
+pub struct ClientService {
     routes: Routes,
-    engine: Arc<Engine>,
+    server: Arc<Server>,
     metrics: Metrics,
 }
 
-impl Front {
-    /// These services of this member.
+impl ClientService {
+    /// Wraps the gRPC routes with the HTTP endpoints.
     #[must_use]
-    pub fn new(routes: Routes, engine: Arc<Engine>, metrics: Metrics) -> Self {
-        Self { routes, engine, metrics }
+    pub fn new(routes: Routes, server: Arc<Server>, metrics: Metrics) -> Self {
+        Self { routes, server, metrics }
     }
 }
 
-impl<B> Service<Request<B>> for Front
+impl<B> Service<Request<B>> for ClientService
 where
     B: tonic::codegen::Body<Data = Bytes> + Send + 'static,
     B::Error: Into<BoxError> + Send,
@@ -54,99 +54,115 @@ where
     }
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
-        let Some(page) = Page::at(request.uri().path()) else {
+        let Some(page) = HttpEndpoint::from_path(request.uri().path()) else {
             let grpc = request.headers().get(header::CONTENT_TYPE);
-            if grpc.is_some_and(|kind| kind.as_bytes().starts_with(GRPC)) {
+            if grpc.is_some_and(|kind| kind.as_bytes().starts_with(GRPC_CONTENT_TYPE)) {
                 return Either::Right(self.routes.call(request));
             }
-            let missing = answer(StatusCode::NOT_FOUND, "404 page not found\n");
+
+            let missing = text_response(StatusCode::NOT_FOUND, "404 page not found\n");
             return Either::Left(Box::pin(std::future::ready(Ok(missing))));
         };
-        let (method, asked) = (request.method().clone(), Asked::of(request.uri().query()));
-        let (engine, metrics) = (self.engine.clone(), self.metrics.clone());
+
+        let method = request.method().clone();
+        let query = HealthQuery::parse(request.uri().query());
+        let server = self.server.clone();
+        let metrics = self.metrics.clone();
+
         Either::Left(Box::pin(async move {
             if method != Method::GET {
-                let mut refused = answer(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
-                refused.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET"));
-                return Ok(refused);
+                let mut rejection =
+                    text_response(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
+                rejection.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET"));
+                return Ok(rejection);
             }
+
             Ok(match page {
-                Page::Health => health(&asked, &alarms(&engine), read(&engine, &asked).await),
-                Page::Live(only) => checks(&asked, &[("serializable_read", Ok(()))], only),
-                Page::Ready(only) => checks(&asked, &readiness(&engine, &asked, only).await, only),
-                Page::Version => {
+                HttpEndpoint::Health => {
+                    health_response(&query, &alarms(&server), check_read(&server, &query).await)
+                }
+                HttpEndpoint::Live(only) => {
+                    checks_response(&query, &[("serializable_read", Ok(()))], only)
+                }
+                HttpEndpoint::Ready(only) => {
+                    checks_response(&query, &readiness(&server, &query, only).await, only)
+                }
+                HttpEndpoint::Version => {
                     let text = format!(
                         "{{\"etcdserver\":\"{VERSION}\",\"etcdcluster\":\"{VERSION}\",\
                          \"storage\":\"{VERSION}\"}}"
                     );
-                    answer(StatusCode::OK, &text)
+                    text_response(StatusCode::OK, &text)
                 }
-                Page::Metrics => answer(StatusCode::OK, &metrics.render()),
+                HttpEndpoint::Metrics => text_response(StatusCode::OK, &metrics.render()),
             })
         }))
     }
 }
 
-/// What the pages check, as etcd calls it.
-const LIVE: [&str; 1] = ["serializable_read"];
-const READY: [&str; 3] = ["data_corruption", "serializable_read", "linearizable_read"];
+/// The names of etcd's liveness and readiness checks.
+const LIVEZ_CHECKS: [&str; 1] = ["serializable_read"];
+const READYZ_CHECKS: [&str; 3] = ["data_corruption", "serializable_read", "linearizable_read"];
 
 #[derive(Debug, Clone, Copy)]
-enum Page {
+enum HttpEndpoint {
     Health,
-    /// All checks, or one.
+    /// Holds the name of a single check, or `None` for all.
     Live(Option<&'static str>),
     Ready(Option<&'static str>),
     Version,
     Metrics,
 }
 
-impl Page {
-    fn at(path: &str) -> Option<Self> {
+impl HttpEndpoint {
+    fn from_path(path: &str) -> Option<Self> {
         match path {
             "/health" => Some(Self::Health),
             "/version" => Some(Self::Version),
             "/metrics" => Some(Self::Metrics),
-            _ => Self::check_at(path),
+            _ => Self::from_check_path(path),
         }
     }
 
-    fn check_at(path: &str) -> Option<Self> {
+    fn from_check_path(path: &str) -> Option<Self> {
         let path = path.strip_prefix('/')?;
         let (page, check) = path.split_once('/').unwrap_or((path, ""));
         let (page, names): (fn(_) -> Self, _) = match page {
-            "livez" => (Self::Live, &LIVE[..]),
-            "readyz" => (Self::Ready, &READY[..]),
+            "livez" => (Self::Live, &LIVEZ_CHECKS[..]),
+            "readyz" => (Self::Ready, &READYZ_CHECKS[..]),
             _ => return None,
         };
+
         if check.is_empty() {
             return Some(page(None));
         }
+
         names.iter().find(|name| **name == check).map(|name| page(Some(name)))
     }
 }
 
-/// What is asked behind the question mark.
+/// The query parameters of a health request.
 #[derive(Debug, Default)]
-struct Asked {
+struct HealthQuery {
     excluded: Vec<String>,
     serializable: bool,
     verbose: bool,
 }
 
-impl Asked {
-    fn of(query: Option<&str>) -> Self {
-        let mut asked = Self::default();
+impl HealthQuery {
+    fn parse(query: Option<&str>) -> Self {
+        let mut parsed = Self::default();
         for part in query.unwrap_or_default().split('&') {
             let (name, value) = part.split_once('=').unwrap_or((part, ""));
             match name {
-                "exclude" => asked.excluded.push(value.to_owned()),
-                "serializable" => asked.serializable = value == "true",
-                "verbose" => asked.verbose = true,
+                "exclude" => parsed.excluded.push(value.to_owned()),
+                "serializable" => parsed.serializable = value == "true",
+                "verbose" => parsed.verbose = true,
                 _ => {}
             }
         }
-        asked
+
+        parsed
     }
 
     fn excludes(&self, name: &str) -> bool {
@@ -154,61 +170,71 @@ impl Asked {
     }
 }
 
-fn alarms(engine: &Engine) -> Vec<AlarmType> {
-    engine.applied.read().mvcc.alarms().map(|(_, alarm)| alarm).collect()
+fn alarms(server: &Server) -> Vec<AlarmType> {
+    server.applied.read().mvcc.alarms().map(|(_, alarm)| alarm).collect()
 }
 
-/// Whether a read would be answered; one that is serializable is.
-async fn read(engine: &Engine, asked: &Asked) -> Result<(), String> {
-    if asked.serializable {
+/// Checks that a read can be served. Serializable reads always can.
+async fn check_read(server: &Server, query: &HealthQuery) -> Result<(), String> {
+    if query.serializable {
         return Ok(());
     }
-    if engine.leader.load(Ordering::Relaxed) == 0 {
+    if server.leader.load(Ordering::Relaxed) == 0 {
         return Err("RAFT NO LEADER".to_owned());
     }
-    engine.turn().await.map_err(|refusal| format!("RANGE ERROR:{refusal}"))
+
+    server.linearizable_read().await.map_err(|error| format!("RANGE ERROR:{error}"))
 }
 
 async fn readiness(
-    engine: &Engine,
-    asked: &Asked,
+    server: &Server,
+    query: &HealthQuery,
     only: Option<&str>,
 ) -> [(&'static str, Result<(), String>); 3] {
-    let corrupt = alarms(engine).contains(&AlarmType::Corrupt);
+    let corrupt = alarms(server).contains(&AlarmType::Corrupt);
     let corruption = if corrupt { Err("alarm activated: CORRUPT".to_owned()) } else { Ok(()) };
-    // What is not asked for must not keep the others waiting.
-    let [.., last] = READY;
-    let wanted = only.map_or_else(|| !asked.excludes(last), |only| only == last);
-    let linearizable = if wanted { read(engine, &Asked::default()).await } else { Ok(()) };
-    let [first, second, last] = READY;
+
+    // Skip the slow linearizable check unless it is requested.
+    let [.., last] = READYZ_CHECKS;
+    let wanted = only.map_or_else(|| !query.excludes(last), |only| only == last);
+    let linearizable =
+        if wanted { check_read(server, &HealthQuery::default()).await } else { Ok(()) };
+    let [first, second, last] = READYZ_CHECKS;
+
     [(first, corruption), (second, Ok(())), (last, linearizable)]
 }
 
-/// etcd's old answer: the first thing that is wrong.
-fn health(asked: &Asked, alarms: &[AlarmType], read: Result<(), String>) -> Response<Body> {
-    let alarm = alarms.iter().find(|alarm| !asked.excludes(alarm.as_str_name()));
+/// Renders the legacy `/health` response, which reports the first failure.
+fn health_response(
+    query: &HealthQuery,
+    alarms: &[AlarmType],
+    read: Result<(), String>,
+) -> Response<Body> {
+    let alarm = alarms.iter().find(|alarm| !query.excludes(alarm.as_str_name()));
     let alarm = alarm.map_or(Ok(()), |alarm| Err(format!("ALARM {}", alarm.as_str_name())));
-    // Reasons are words of ours, whose quoted form is also JSON's.
+
+    // Reasons are our own messages, for which Rust's debug quoting is valid JSON.
     match alarm.and(read) {
-        Ok(()) => answer(StatusCode::OK, "{\"health\":\"true\",\"reason\":\"\"}"),
+        Ok(()) => text_response(StatusCode::OK, "{\"health\":\"true\",\"reason\":\"\"}"),
         Err(reason) => {
             let text = format!("{{\"health\":\"false\",\"reason\":{reason:?}}}\n");
-            answer(StatusCode::SERVICE_UNAVAILABLE, &text)
+            text_response(StatusCode::SERVICE_UNAVAILABLE, &text)
         }
     }
 }
 
-/// The answer of newer versions: every check on a line, if one failed or they are asked for. Only one of them, if its own
-/// page is asked for.
-fn checks(
-    asked: &Asked,
+/// Renders a `/livez` or `/readyz` response. Lists each check on failure or with `verbose`. `only`
+/// selects a single check.
+fn checks_response(
+    query: &HealthQuery,
     checks: &[(&str, Result<(), String>)],
     only: Option<&str>,
 ) -> Response<Body> {
     let mut text = String::new();
     let mut code = StatusCode::OK;
-    let counts = |name: &str| only.map_or_else(|| !asked.excludes(name), |only| only == name);
-    for (name, result) in checks.iter().filter(|(name, _)| counts(name)) {
+    let is_selected = |name: &str| only.map_or_else(|| !query.excludes(name), |only| only == name);
+
+    for (name, result) in checks.iter().filter(|(name, _)| is_selected(name)) {
         match result {
             Ok(()) => text.push_str(&format!("[+]{name} ok\n")),
             Err(reason) => {
@@ -217,14 +243,15 @@ fn checks(
             }
         }
     }
+
     match code {
-        StatusCode::OK if asked.verbose => answer(code, &format!("{text}ok\n")),
-        StatusCode::OK => answer(code, "ok\n"),
-        _ => answer(code, &text),
+        StatusCode::OK if query.verbose => text_response(code, &format!("{text}ok\n")),
+        StatusCode::OK => text_response(code, "ok\n"),
+        _ => text_response(code, &text),
     }
 }
 
-fn answer(code: StatusCode, text: &str) -> Response<Body> {
+fn text_response(code: StatusCode, text: &str) -> Response<Body> {
     let mut response = Response::new(Body::new(text.to_owned()));
     *response.status_mut() = code;
     let plain = HeaderValue::from_static("text/plain; charset=utf-8");
@@ -237,17 +264,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_excluded_does_not_count() {
-        let (full, fine) = ([AlarmType::Nospace], Ok(()));
+    fn excluded_checks_are_ignored() {
+        let full = [AlarmType::Nospace];
+        let fine = Ok(());
         let code = |query: &str, read: &Result<(), String>| {
-            health(&Asked::of(Some(query)), &full, read.clone()).status().as_u16()
+            health_response(&HealthQuery::parse(Some(query)), &full, read.clone()).status().as_u16()
         };
+
         assert_eq!(code("", &fine), 503);
         assert_eq!(code("exclude=NOSPACE", &fine), 200);
         assert_eq!(code("exclude=CORRUPT&verbose", &fine), 503);
         assert_eq!(code("exclude=NOSPACE", &Err("RAFT NO LEADER".into())), 503);
+
         let failed = [("a", Ok(())), ("b", Err("why".to_owned()))];
-        let code = |query, only| checks(&Asked::of(query), &failed, only).status().as_u16();
+        let code = |query, only| {
+            checks_response(&HealthQuery::parse(query), &failed, only).status().as_u16()
+        };
         assert_eq!(code(None, None), 503);
         assert_eq!(code(Some("exclude=b"), None), 200);
         assert_eq!(code(None, Some("a")), 200);
@@ -255,8 +287,8 @@ mod tests {
     }
 
     #[test]
-    fn every_check_has_a_page() {
-        let found = |path| Page::at(path).is_some();
+    fn every_check_has_an_endpoint() {
+        let found = |path| HttpEndpoint::from_path(path).is_some();
         assert!(found("/readyz") && found("/readyz/data_corruption") && found("/livez/"));
         assert!(found("/livez/serializable_read") && !found("/livez/linearizable_read"));
         assert!(!found("/") && !found("") && !found("/etcdserverpb.KV/Put"));

@@ -1,4 +1,5 @@
-//! The KV service, and ours for many of its transactions at once.
+//! The etcd KV service, and Ironclad's `Batches` service, which submits many transactions in one
+//! call.
 
 use tonic::{Request, Response, Status};
 use wire::etcdserverpb::kv_server::Kv;
@@ -11,11 +12,11 @@ use wire::store::batches_server::Batches;
 use wire::store::{TxnOutcome, TxnsRequest, TxnsResponse};
 
 use super::Services;
-use super::errors::{status, wrong_reply};
+use super::errors::{mvcc_status, unexpected_reply};
 use crate::mvcc::{Error, Op, Reply, validate};
-use crate::raft::replica::Refusal;
+use crate::raft::replica::RequestError;
 
-/// Transactions of one batch.
+/// Maximum number of transactions in a batch.
 const BATCH_TXNS_MAX: usize = 128;
 
 #[tonic::async_trait]
@@ -24,32 +25,35 @@ impl Kv for Services {
         &self,
         request: Request<RangeRequest>,
     ) -> Result<Response<RangeResponse>, Status> {
-        let by = self.by(&request).await?;
+        let proposer = self.authenticate_request(&request).await?;
         let bytes_max = request.metadata().get(crate::RANGE_BYTES_HEADER);
         let bytes_max = bytes_max.and_then(|value| value.to_str().ok()?.parse().ok());
         let request = request.into_inner();
-        validate::range(&request).map_err(status)?;
+        validate::validate_range(&request).map_err(mvcc_status)?;
+
         if !request.serializable {
-            self.votes()?;
-            self.engine.turn().await?;
+            self.ensure_voter()?;
+            self.server.linearizable_read().await?;
         }
+
         let mut response =
-            self.engine.range_page(&by, &request, bytes_max.unwrap_or(usize::MAX))?;
-        self.engine.sign(&mut response.header);
+            self.server.range_page(&proposer, &request, bytes_max.unwrap_or(usize::MAX))?;
+        self.server.fill_header(&mut response.header);
         Ok(Response::new(response))
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
-        self.votes()?;
-        let by = self.by(&request).await?;
+        self.ensure_voter()?;
+        let proposer = self.authenticate_request(&request).await?;
         let request = request.into_inner();
-        validate::put(&request).map_err(status)?;
-        match self.engine.propose_growth(&by, &Op::Put(request)).await? {
+        validate::validate_put(&request).map_err(mvcc_status)?;
+
+        match self.server.propose_with_quota(&proposer, &Op::Put(request)).await? {
             Reply::Put(mut response) => {
-                self.engine.sign(&mut response.header);
+                self.server.fill_header(&mut response.header);
                 Ok(Response::new(response))
             }
-            _ => Err(wrong_reply()),
+            _ => Err(unexpected_reply()),
         }
     }
 
@@ -57,34 +61,37 @@ impl Kv for Services {
         &self,
         request: Request<DeleteRangeRequest>,
     ) -> Result<Response<DeleteRangeResponse>, Status> {
-        self.votes()?;
-        let by = self.by(&request).await?;
+        self.ensure_voter()?;
+        let proposer = self.authenticate_request(&request).await?;
         let request = request.into_inner();
-        validate::delete(&request).map_err(status)?;
-        match self.engine.propose(&by, &Op::Delete(request)).await? {
+        validate::validate_delete(&request).map_err(mvcc_status)?;
+
+        match self.server.propose(&proposer, &Op::Delete(request)).await? {
             Reply::Delete(mut response) => {
-                self.engine.sign(&mut response.header);
+                self.server.fill_header(&mut response.header);
                 Ok(Response::new(response))
             }
-            _ => Err(wrong_reply()),
+            _ => Err(unexpected_reply()),
         }
     }
 
     async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
-        self.votes()?;
-        let by = self.by(&request).await?;
+        self.ensure_voter()?;
+        let proposer = self.authenticate_request(&request).await?;
         let request = request.into_inner();
-        validate::txn(&request).map_err(status)?;
-        let mut response = if validate::read_only(&request) {
-            self.engine.turn().await?;
-            self.engine.read(&by, &request)?
+        validate::validate_txn(&request).map_err(mvcc_status)?;
+
+        let mut response = if validate::is_read_only(&request) {
+            self.server.linearizable_read().await?;
+            self.server.read_txn(&proposer, &request)?
         } else {
-            if grows(&request) {
-                self.engine.room().await?;
+            if may_grow_store(&request) {
+                self.server.check_quota().await?;
             }
-            transacted(self.engine.propose(&by, &Op::Txn(request)).await)?
+            into_txn_response(self.server.propose(&proposer, &Op::Txn(request)).await)?
         };
-        self.engine.sign(&mut response.header);
+        self.server.fill_header(&mut response.header);
+
         Ok(Response::new(response))
     }
 
@@ -92,14 +99,14 @@ impl Kv for Services {
         &self,
         request: Request<CompactionRequest>,
     ) -> Result<Response<CompactionResponse>, Status> {
-        self.votes()?;
-        let by = self.by(&request).await?;
-        match self.engine.propose(&by, &Op::Compact(request.into_inner())).await? {
+        self.ensure_voter()?;
+        let proposer = self.authenticate_request(&request).await?;
+        match self.server.propose(&proposer, &Op::Compact(request.into_inner())).await? {
             Reply::Compact(mut response) => {
-                self.engine.sign(&mut response.header);
+                self.server.fill_header(&mut response.header);
                 Ok(Response::new(response))
             }
-            _ => Err(wrong_reply()),
+            _ => Err(unexpected_reply()),
         }
     }
 }
@@ -107,30 +114,36 @@ impl Kv for Services {
 #[tonic::async_trait]
 impl Batches for Services {
     async fn txns(&self, request: Request<TxnsRequest>) -> Result<Response<TxnsResponse>, Status> {
-        self.votes()?;
-        let by = self.by(&request).await?;
+        self.ensure_voter()?;
+        let proposer = self.authenticate_request(&request).await?;
         let txns = request.into_inner().txns;
+
         if txns.len() > BATCH_TXNS_MAX {
-            return Err(status(Error::TooManyOps));
+            return Err(mvcc_status(Error::TooManyOps));
         }
-        let room = if txns.iter().any(grows) { self.engine.room().await } else { Ok(()) };
-        let checked = |txn| {
-            validate::txn(&txn)?;
-            if grows(&txn) {
-                room?;
+
+        let quota =
+            if txns.iter().any(may_grow_store) { self.server.check_quota().await } else { Ok(()) };
+        let validate = |txn| {
+            validate::validate_txn(&txn)?;
+            if may_grow_store(&txn) {
+                quota?;
             }
             Ok(Op::Txn(txn))
         };
-        let ops: Vec<Result<Op, Refusal>> = txns.into_iter().map(checked).collect();
-        let ops = ops.iter().map(|op| op.as_ref().map_err(|refusal| *refusal)).collect();
-        let replies = self.engine.propose_all(&by, ops).await;
-        let outcomes = replies.into_iter().map(|reply| match transacted(reply) {
+
+        let ops: Vec<Result<Op, RequestError>> = txns.into_iter().map(validate).collect();
+        let ops = ops.iter().map(|op| op.as_ref().map_err(|error| *error)).collect();
+        let replies = self.server.propose_all(&proposer, ops).await;
+
+        let outcomes = replies.into_iter().map(|reply| match into_txn_response(reply) {
             Ok(mut response) => {
-                self.engine.sign(&mut response.header);
+                self.server.fill_header(&mut response.header);
                 TxnOutcome { response: Some(response), ..TxnOutcome::default() }
             }
             Err(status) => {
-                let (code, message) = (status.code().into(), status.message().to_owned());
+                let code = status.code().into();
+                let message = status.message().to_owned();
                 TxnOutcome { response: None, code, message }
             }
         });
@@ -138,18 +151,18 @@ impl Batches for Services {
     }
 }
 
-fn transacted(reply: Result<Reply, Refusal>) -> Result<TxnResponse, Status> {
+fn into_txn_response(reply: Result<Reply, RequestError>) -> Result<TxnResponse, Status> {
     match reply? {
         Reply::Txn(response) => Ok(response),
-        _ => Err(wrong_reply()),
+        _ => Err(unexpected_reply()),
     }
 }
 
 /// Whether a transaction may add data.
-fn grows(request: &TxnRequest) -> bool {
+fn may_grow_store(request: &TxnRequest) -> bool {
     request.success.iter().chain(&request.failure).any(|op| match &op.request {
         Some(Nested::RequestPut(_)) => true,
-        Some(Nested::RequestTxn(nested)) => grows(nested),
+        Some(Nested::RequestTxn(nested)) => may_grow_store(nested),
         _ => false,
     })
 }

@@ -1,4 +1,4 @@
-//! The Lease service.
+//! The etcd Lease service: grant, revoke, keep-alive and time-to-live.
 
 use std::pin::Pin;
 
@@ -14,31 +14,34 @@ use wire::etcdserverpb::{
 };
 
 use super::Services;
-use super::errors::{no_leader, wrong_reply};
+use super::errors::{no_leader, unexpected_reply};
 use crate::mvcc::{Op, Reply};
-use crate::raft::replica::Refusal;
+use crate::raft::replica::RequestError;
 
 impl Services {
-    /// Gives a lease its full life again: the leader counts it.
+    /// Resets a lease to its full TTL, forwarding to the leader, which tracks deadlines.
     async fn renew(&self, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
-        let ttl = match self.leader().await? {
+        let ttl = match self.leader_channel().await? {
             None => {
-                // A leader of the past must not promise what the next one does not know of.
-                self.engine.turn().await?;
-                if !self.engine.keeps_leases() {
+                // Confirm leadership first: a deposed leader must not acknowledge a renewal that
+                // its successor does not know about.
+                self.server.linearizable_read().await?;
+                if !self.server.is_primary_lessor() {
                     return Err(no_leader());
                 }
-                let now = self.engine.clock.monotonic();
-                self.engine.lessor.lock().renew(id, now).unwrap_or(0)
+
+                let now = self.server.clock.monotonic();
+                self.server.lessor.lock().renew(id, now).unwrap_or(0)
             }
             Some(leader) => {
                 let request = futures::stream::iter([LeaseKeepAliveRequest { id }]);
-                let answers = LeaseClient::new(leader).lease_keep_alive(request).await?;
-                let answer = answers.into_inner().message().await?;
-                answer.ok_or_else(no_leader)?.ttl
+                let responses = LeaseClient::new(leader).lease_keep_alive(request).await?;
+                let response = responses.into_inner().message().await?;
+                response.ok_or_else(no_leader)?.ttl
             }
         };
-        let header = Some(self.engine.header_now());
+
+        let header = Some(self.server.current_header());
         Ok(LeaseKeepAliveResponse { header, id, ttl })
     }
 }
@@ -51,17 +54,18 @@ impl Lease for Services {
         &self,
         request: Request<LeaseGrantRequest>,
     ) -> Result<Response<LeaseGrantResponse>, Status> {
-        let by = self.by(&request).await?;
+        let proposer = self.authenticate_request(&request).await?;
         let mut request = request.into_inner();
         while request.id == 0 {
             request.id = rand::random::<i64>() & i64::MAX;
         }
-        match self.engine.propose_growth(&by, &Op::Grant(request)).await? {
+
+        match self.server.propose_with_quota(&proposer, &Op::Grant(request)).await? {
             Reply::Grant(mut response) => {
-                self.engine.sign(&mut response.header);
+                self.server.fill_header(&mut response.header);
                 Ok(Response::new(response))
             }
-            _ => Err(wrong_reply()),
+            _ => Err(unexpected_reply()),
         }
     }
 
@@ -69,13 +73,13 @@ impl Lease for Services {
         &self,
         request: Request<LeaseRevokeRequest>,
     ) -> Result<Response<LeaseRevokeResponse>, Status> {
-        let by = self.by(&request).await?;
-        match self.engine.propose(&by, &Op::Revoke(request.into_inner())).await? {
+        let proposer = self.authenticate_request(&request).await?;
+        match self.server.propose(&proposer, &Op::Revoke(request.into_inner())).await? {
             Reply::Revoke(mut response) => {
-                self.engine.sign(&mut response.header);
+                self.server.fill_header(&mut response.header);
                 Ok(Response::new(response))
             }
-            _ => Err(wrong_reply()),
+            _ => Err(unexpected_reply()),
         }
     }
 
@@ -85,50 +89,63 @@ impl Lease for Services {
         &self,
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Result<Response<KeepAlives>, Status> {
-        let by = self.by(&request).await?;
-        self.engine.applied.read().auth.known(&by).map_err(Refusal::Auth)?;
+        let proposer = self.authenticate_request(&request).await?;
+        self.server.applied.read().auth.require_user(&proposer).map_err(RequestError::Auth)?;
+
         let services = self.clone();
-        let ended = services.ctx.shutdown.clone().cancelled_owned();
-        let answers = request.into_inner().then(move |request| {
+        let shutdown = services.ctx.shutdown.clone().cancelled_owned();
+        let responses = request.into_inner().then(move |request| {
             let services = services.clone();
             async move { services.renew(request?.id).await }
         });
-        Ok(Response::new(Box::pin(answers.take_until(ended))))
+        Ok(Response::new(Box::pin(responses.take_until(shutdown))))
     }
 
     async fn lease_time_to_live(
         &self,
         request: Request<LeaseTimeToLiveRequest>,
     ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
-        let by = self.by(&request).await?;
+        let proposer = self.authenticate_request(&request).await?;
         let request = request.into_inner();
-        let engine = &self.engine;
-        if let Some(leader) = self.leader().await? {
+        let server = &self.server;
+
+        if let Some(leader) = self.leader_channel().await? {
             // The response can list every key of the lease, and the API has no paging for it.
             let mut leader = LeaseClient::new(leader).max_decoding_message_size(usize::MAX);
             let mut answer = leader.lease_time_to_live(request).await?;
-            engine.sign(&mut answer.get_mut().header);
+            server.fill_header(&mut answer.get_mut().header);
             return Ok(answer);
         }
-        engine.turn().await?;
-        let left = engine.lessor.lock().left_s(request.id, engine.clock.monotonic());
-        let applied = engine.applied.read();
+
+        server.linearizable_read().await?;
+        let remaining_s = server.lessor.lock().remaining_s(request.id, server.clock.monotonic());
+        let applied = server.applied.read();
+
         let mut response = LeaseTimeToLiveResponse {
-            header: Some(engine.header(applied.mvcc.revision())),
+            header: Some(server.header(applied.mvcc.revision())),
             id: request.id,
             ttl: -1,
             ..Default::default()
         };
-        if let (Some(lease), Some(left)) = (applied.mvcc.leases().find(request.id), left) {
-            response.ttl = left;
+
+        if let (Some(lease), Some(remaining_s)) =
+            (applied.mvcc.leases().find(request.id), remaining_s)
+        {
+            response.ttl = remaining_s;
             response.granted_ttl = lease.ttl_s;
+
             if request.keys {
                 for key in &lease.keys {
-                    applied.auth.read(&by, key, &Bytes::new()).map_err(Refusal::Auth)?;
+                    applied
+                        .auth
+                        .authorize_read(&proposer, key, &Bytes::new())
+                        .map_err(RequestError::Auth)?;
                 }
+
                 response.keys = lease.keys.iter().cloned().collect();
             }
         }
+
         Ok(Response::new(response))
     }
 
@@ -136,10 +153,10 @@ impl Lease for Services {
         &self,
         request: Request<LeaseLeasesRequest>,
     ) -> Result<Response<LeaseLeasesResponse>, Status> {
-        self.known(request).await?;
-        let applied = self.engine.applied.read();
+        self.require_user(request).await?;
+        let applied = self.server.applied.read();
         let leases = applied.mvcc.leases().iter().map(|(id, _)| LeaseStatus { id }).collect();
-        let header = Some(self.engine.header(applied.mvcc.revision()));
+        let header = Some(self.server.header(applied.mvcc.revision()));
         Ok(Response::new(LeaseLeasesResponse { header, leases }))
     }
 }

@@ -1,4 +1,5 @@
-//! The Maintenance service.
+//! The etcd Maintenance service: alarms, status, hashes, snapshots, leadership transfer and
+//! downgrade.
 
 use std::io;
 use std::pin::Pin;
@@ -19,23 +20,26 @@ use wire::etcdserverpb::{
     StatusResponse,
 };
 
-use super::errors::{no_leader, not_leader, status, wrong_reply};
-use super::{LEADER_CHECK, LEADER_TIMEOUT, Services, VERSION};
+use super::errors::{mvcc_status, no_leader, not_leader, unexpected_reply};
+use super::{LEADER_POLL_INTERVAL, LEADER_TIMEOUT, Services, VERSION};
 use crate::mvcc::{self, Error, Op, Reply};
-use crate::raft::replica::{Input, Refusal};
-use crate::server::Ask;
+use crate::raft::replica::{ReplicaInput, RequestError};
+use crate::server::RaftRequest;
 use crate::storage::backup;
 
-/// The only version that etcd would go back to from [`VERSION`].
-const ONE_BEFORE: (u64, u64) = (3, 5);
-/// Parts of a snapshot that may wait for a slow client.
-const PARTS_MAX: usize = 16;
-/// How long one may wait: nothing that the state has forgotten leaves the disk meanwhile.
-const PART_TIMEOUT: Duration = Duration::from_secs(30);
-/// A client that takes less on the whole is as bad as one that takes nothing.
+/// The only valid downgrade target for `VERSION`.
+const DOWNGRADE_TARGET: (u64, u64) = (3, 5);
+
+/// Number of snapshot chunks buffered for a slow client.
+const CHUNK_QUEUE_CAPACITY: usize = 16;
+
+/// How long a chunk may wait for the client. A running backup keeps compacted data on disk.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Minimum average transfer rate in bytes per second. Slower backups are aborted.
 const RATE_BYTES_MIN: u64 = 256 << 10;
 
-type Blobs = Pin<Box<dyn Stream<Item = Result<SnapshotResponse, Status>> + Send>>;
+type SnapshotChunks = Pin<Box<dyn Stream<Item = Result<SnapshotResponse, Status>> + Send>>;
 
 #[tonic::async_trait]
 impl Maintenance for Services {
@@ -43,26 +47,29 @@ impl Maintenance for Services {
         &self,
         request: Request<AlarmRequest>,
     ) -> Result<Response<AlarmResponse>, Status> {
-        self.votes()?;
-        let by = self.by(&request).await?;
+        self.ensure_voter()?;
+        let proposer = self.authenticate_request(&request).await?;
         let request = request.into_inner();
+
         if request.action() == AlarmAction::Get {
-            self.engine.turn().await?;
-            let applied = self.engine.applied.read();
-            applied.auth.known(&by).map_err(Refusal::Auth)?;
+            self.server.linearizable_read().await?;
+            let applied = self.server.applied.read();
+            applied.auth.require_user(&proposer).map_err(RequestError::Auth)?;
+
             let alarms = applied.mvcc.alarms();
             let alarms = alarms
                 .map(|(member_id, alarm)| AlarmMember { member_id, alarm: alarm.into() })
                 .collect();
-            let header = Some(self.engine.header(applied.mvcc.revision()));
+            let header = Some(self.server.header(applied.mvcc.revision()));
             return Ok(Response::new(AlarmResponse { header, alarms }));
         }
-        match self.engine.propose(&by, &Op::Alarm(request)).await? {
+
+        match self.server.propose(&proposer, &Op::Alarm(request)).await? {
             Reply::Alarm(mut response) => {
-                self.engine.sign(&mut response.header);
+                self.server.fill_header(&mut response.header);
                 Ok(Response::new(response))
             }
-            _ => Err(wrong_reply()),
+            _ => Err(unexpected_reply()),
         }
     }
 
@@ -70,52 +77,55 @@ impl Maintenance for Services {
         &self,
         request: Request<StatusRequest>,
     ) -> Result<Response<StatusResponse>, Status> {
-        self.known(request).await?;
-        let engine = &self.engine;
-        let applied = engine.applied.read();
+        self.require_user(request).await?;
+        let server = &self.server;
+        let applied = server.applied.read();
         let size = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
         let in_use = applied.mvcc.bytes() as u64;
+
         let errors = applied
             .mvcc
             .alarms()
             .map(|(member, alarm)| format!("memberID:{member} alarm:{} ", alarm.as_str_name()));
-        let leader = engine.leader.load(Ordering::Relaxed);
-        let unled = (leader == 0).then(|| no_leader().message().to_owned());
-        let mut answer = Response::new(StatusResponse {
-            header: Some(engine.header(applied.mvcc.revision())),
+
+        let leader = server.leader.load(Ordering::Relaxed);
+        let no_leader_error = (leader == 0).then(|| no_leader().message().to_owned());
+        let mut response = Response::new(StatusResponse {
+            header: Some(server.header(applied.mvcc.revision())),
             version: VERSION.to_owned(),
-            db_size: size(engine.state.bytes().max(in_use)),
+            db_size: size(server.backend.size_on_disk().max(in_use)),
             leader,
-            raft_index: engine.committed.load(Ordering::Relaxed),
-            raft_term: engine.term.load(Ordering::Relaxed),
-            raft_applied_index: applied.mark.index,
-            errors: unled.into_iter().chain(errors).collect(),
+            raft_index: server.committed.load(Ordering::Relaxed),
+            raft_term: server.term.load(Ordering::Relaxed),
+            raft_applied_index: applied.entry_id.index,
+            errors: no_leader_error.into_iter().chain(errors).collect(),
             db_size_in_use: size(in_use),
-            is_learner: applied.members.get(engine.identity.member).is_some_and(|m| m.is_learner),
+            is_learner: applied.members.get(server.identity.member).is_some_and(|m| m.is_learner),
             storage_version: VERSION.to_owned(),
-            db_size_quota: size(engine.quota_bytes),
+            db_size_quota: size(server.quota_bytes),
             downgrade_info: Some(DowngradeInfo::default()),
         });
+
         let release = tonic::metadata::MetadataValue::from_static(env!("CARGO_PKG_VERSION"));
-        answer.metadata_mut().insert(crate::RELEASE_HEADER, release);
-        Ok(answer)
+        response.metadata_mut().insert(crate::RELEASE_HEADER, release);
+        Ok(response)
     }
 
     async fn defragment(
         &self,
         request: Request<DefragmentRequest>,
     ) -> Result<Response<DefragmentResponse>, Status> {
-        self.votes()?;
-        self.admin(request).await?;
-        // The state's files are cleaned as they are written: there is nothing to do by hand.
-        Ok(Response::new(DefragmentResponse { header: Some(self.engine.header_now()) }))
+        self.ensure_voter()?;
+        self.require_admin(request).await?;
+        // The LSM backend compacts itself, so there is nothing to defragment.
+        Ok(Response::new(DefragmentResponse { header: Some(self.server.current_header()) }))
     }
 
     async fn hash(&self, request: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
-        self.votes()?;
-        self.admin(request).await?;
-        let (hash, revision, _) = hash(self, 0).await?;
-        let header = Some(self.engine.header(revision));
+        self.ensure_voter()?;
+        self.require_admin(request).await?;
+        let (hash, revision, _) = compute_hash(self, 0).await?;
+        let header = Some(self.server.header(revision));
         Ok(Response::new(HashResponse { header, hash }))
     }
 
@@ -123,162 +133,193 @@ impl Maintenance for Services {
         &self,
         request: Request<HashKvRequest>,
     ) -> Result<Response<HashKvResponse>, Status> {
-        self.votes()?;
-        let asked = self.admin(request).await?.revision;
-        let (hash, revision, compact_revision) = hash(self, asked).await?;
+        self.ensure_voter()?;
+        let requested = self.require_admin(request).await?.revision;
+        let (hash, revision, compact_revision) = compute_hash(self, requested).await?;
+
         Ok(Response::new(HashKvResponse {
-            header: Some(self.engine.header(revision)),
+            header: Some(self.server.header(revision)),
             hash,
             compact_revision,
-            hash_revision: if asked == 0 { revision } else { asked },
+            hash_revision: if requested == 0 { revision } else { requested },
         }))
     }
 
-    type SnapshotStream = Blobs;
+    type SnapshotStream = SnapshotChunks;
 
-    async fn snapshot(&self, request: Request<SnapshotRequest>) -> Result<Response<Blobs>, Status> {
-        self.admin(request).await?;
-        self.engine.turn().await?;
-        let engine = self.engine.clone();
-        let (sender, receiver) = tokio::sync::mpsc::channel(PARTS_MAX);
+    async fn snapshot(
+        &self,
+        request: Request<SnapshotRequest>,
+    ) -> Result<Response<SnapshotChunks>, Status> {
+        self.require_admin(request).await?;
+        self.server.linearizable_read().await?;
+
+        let server = self.server.clone();
+        let (sender, receiver) = tokio::sync::mpsc::channel(CHUNK_QUEUE_CAPACITY);
         let runtime = tokio::runtime::Handle::current();
-        self.ctx.tasks.blocking(move || {
-            let mut replaced = engine.replacing.subscribe();
-            let (_whole, _held) = (engine.refill.read(), engine.state.hold());
-            // The clone shares all keys and values, so that nobody waits for this client.
-            let applied = engine.applied.read().clone();
-            let (began, mut sent_bytes) = (engine.clock.monotonic(), 0);
-            let sent = backup::write(&applied, &*engine.state, |part| {
+
+        self.ctx.tasks.spawn_blocking(move || {
+            let mut replaced = server.rebuild_pending.subscribe();
+            let _rebuild_guard = server.rebuild_lock.read();
+            let _held = server.backend.read_guard();
+
+            // The clone shares keys and values, so it is cheap and a slow client blocks no writer.
+            let applied = server.applied.read().clone();
+            let started = server.clock.monotonic();
+            let mut sent_bytes = 0;
+
+            let sent = backup::write(&applied, &*server.backend, |part| {
                 sent_bytes += part.blob.len() as u64;
-                if trickles(engine.clock.monotonic().saturating_sub(began), sent_bytes) {
+                if is_too_slow(server.clock.monotonic().saturating_sub(started), sent_bytes) {
                     return Err(io::Error::other("the client is too slow"));
                 }
-                runtime.block_on(hand_over(part, &sender, &mut replaced))
+                runtime.block_on(send_chunk(part, &sender, &mut replaced))
             });
+
             if let Err(error) = sent {
-                tracing::info!(%error, "a backup was not sent to its end");
+                tracing::info!(%error, "snapshot stream aborted");
             }
         });
-        Ok(Response::new(Box::pin(to_the_end(receiver))))
+
+        Ok(Response::new(Box::pin(chunk_stream(receiver))))
     }
 
     async fn move_leader(
         &self,
         request: Request<MoveLeaderRequest>,
     ) -> Result<Response<MoveLeaderResponse>, Status> {
-        self.votes()?;
-        let target = self.admin(request).await?.target_id;
-        let engine = &self.engine;
-        let leader = || engine.leader.load(Ordering::Relaxed);
-        if leader() != engine.identity.member {
+        self.ensure_voter()?;
+        let target = self.require_admin(request).await?.target_id;
+        let server = &self.server;
+        let leader = || server.leader.load(Ordering::Relaxed);
+
+        if leader() != server.identity.member {
             return Err(not_leader());
         }
-        if !engine.applied.read().members.voters().contains(&target) {
+        if !server.applied.read().members.voters().contains(&target) {
             return Err(Status::failed_precondition("etcdserver: bad leader transferee"));
         }
-        engine.ask(Ask::Tell(Input::Transfer(target)))?;
-        let moving = async {
+
+        server.send_request(RaftRequest::Step(ReplicaInput::Transfer(target)))?;
+        let transfer = async {
             while leader() != target {
-                tokio::time::sleep(LEADER_CHECK).await;
+                tokio::time::sleep(LEADER_POLL_INTERVAL).await;
             }
         };
-        if tokio::time::timeout(LEADER_TIMEOUT, moving).await.is_err() {
-            let words = "etcdserver: request timed out, leader transfer took too long";
-            return Err(Status::unavailable(words));
+
+        if tokio::time::timeout(LEADER_TIMEOUT, transfer).await.is_err() {
+            let message = "etcdserver: request timed out, leader transfer took too long";
+            return Err(Status::unavailable(message));
         }
-        Ok(Response::new(MoveLeaderResponse { header: Some(engine.header_now()) }))
+
+        Ok(Response::new(MoveLeaderResponse { header: Some(server.current_header()) }))
     }
 
     async fn downgrade(
         &self,
         request: Request<DowngradeRequest>,
     ) -> Result<Response<DowngradeResponse>, Status> {
-        self.votes()?;
-        let request = self.admin(request).await?;
-        self.engine.turn().await?;
-        downgrade(&request)?;
-        let header = Some(self.engine.header_now());
+        self.ensure_voter()?;
+        let request = self.require_admin(request).await?;
+        self.server.linearizable_read().await?;
+        validate_downgrade(&request)?;
+
+        let header = Some(self.server.current_header());
         Ok(Response::new(DowngradeResponse { header, version: VERSION.to_owned() }))
     }
 }
 
-/// Checks a downgrade as etcd does. None is ever begun: no older version of this store speaks another protocol.
-fn downgrade(request: &DowngradeRequest) -> Result<(), Status> {
+/// Validates a downgrade request as etcd does. Enabling one always fails, because no older release
+/// uses a different protocol version.
+fn validate_downgrade(request: &DowngradeRequest) -> Result<(), Status> {
     if request.action() == DowngradeAction::Cancel {
         return Err(Status::failed_precondition("etcdserver: no inflight downgrade job"));
     }
+
     let mut numbers = request.version.split('.').map(str::parse::<u64>);
     let (Some(Ok(major)), Some(Ok(minor))) = (numbers.next(), numbers.next()) else {
-        let words = "etcdserver: wrong downgrade target version format";
-        return Err(Status::invalid_argument(words));
+        let message = "etcdserver: wrong downgrade target version format";
+        return Err(Status::invalid_argument(message));
     };
-    if (major, minor) != ONE_BEFORE {
+
+    if (major, minor) != DOWNGRADE_TARGET {
         return Err(Status::invalid_argument("etcdserver: invalid downgrade target version"));
     }
+
     if request.action() == DowngradeAction::Enable {
-        let words = "etcdserver: this store has no older version to go back to";
-        return Err(Status::failed_precondition(words));
+        let message = "etcdserver: this store has no older version to downgrade to";
+        return Err(Status::failed_precondition(message));
     }
+
     Ok(())
 }
 
-/// Whether a client that took so many bytes in this time holds up what it reads from for too long.
-fn trickles(took: Duration, bytes: u64) -> bool {
-    took > PART_TIMEOUT + Duration::from_secs(bytes / RATE_BYTES_MIN)
+/// Returns whether a client that received `bytes` in `elapsed` is below the minimum rate.
+fn is_too_slow(elapsed: Duration, bytes: u64) -> bool {
+    elapsed > CHUNK_TIMEOUT + Duration::from_secs(bytes / RATE_BYTES_MIN)
 }
 
-/// Gives a part to the client, which may be slow, but not while a leader waits to replace what is read.
-async fn hand_over(
-    part: backup::Part,
-    sender: &Sender<backup::Part>,
+/// Sends a chunk to the client. Aborts on timeout, or if a snapshot from the leader is waiting to
+/// replace the backend.
+async fn send_chunk(
+    part: backup::BackupChunk,
+    sender: &Sender<backup::BackupChunk>,
     replaced: &mut watch::Receiver<bool>,
 ) -> io::Result<()> {
     tokio::select! {
-        sent = tokio::time::timeout(PART_TIMEOUT, sender.send(part)) => match sent {
+        sent = tokio::time::timeout(CHUNK_TIMEOUT, sender.send(part)) => match sent {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(_)) => Err(io::Error::other("the client is gone")),
+            Ok(Err(_)) => Err(io::Error::other("the client disconnected")),
             Err(_) => Err(io::Error::other("the client is too slow")),
         },
         _ = replaced.wait_for(|replaced| *replaced) => {
-            Err(io::Error::other("the leader sent another state"))
+            Err(io::Error::other("a snapshot from the leader replaced the state"))
         }
     }
 }
 
-/// The parts, and an error instead of the end if some are missing.
-fn to_the_end(
-    parts: Receiver<backup::Part>,
+/// Streams the chunks, ending with an error if the backup is incomplete.
+fn chunk_stream(
+    parts: Receiver<backup::BackupChunk>,
 ) -> impl Stream<Item = Result<SnapshotResponse, Status>> + Send {
     let all = (parts, true);
     futures::stream::unfold(all, |(mut parts, more)| async move {
         if !more {
             return None;
         }
+
         let Some(part) = parts.recv().await else {
-            let words = "etcdserver: the backup was cut short, ask again";
-            return Some((Err(Status::unavailable(words)), (parts, false)));
+            let message = "etcdserver: the snapshot stream was interrupted, retry the request";
+            return Some((Err(Status::unavailable(message)), (parts, false)));
         };
-        let backup::Part { blob, remaining_bytes } = part;
+
+        let backup::BackupChunk { blob, remaining_bytes } = part;
         let version = VERSION.to_owned();
-        let answer = SnapshotResponse { header: None, remaining_bytes, blob, version };
-        Some((Ok(answer), (parts, remaining_bytes > 0)))
+        let response = SnapshotResponse { header: None, remaining_bytes, blob, version };
+        Some((Ok(response), (parts, remaining_bytes > 0)))
     })
 }
 
-/// The hash of everything up to a revision (0 is now), that revision and the last compaction.
-async fn hash(services: &Services, asked: i64) -> Result<(u32, i64, i64), Status> {
-    let state = services.engine.applied.read().mvcc.clone();
-    let (revision, compacted) = (state.revision(), state.compacted());
-    if asked > revision {
-        return Err(status(Error::FutureRevision));
+/// Hashes the store up to `requested` (0 for the current revision). Returns the hash, the current
+/// revision and the compaction revision.
+async fn compute_hash(services: &Services, requested: i64) -> Result<(u32, i64, i64), Status> {
+    let state = services.server.applied.read().mvcc.clone();
+    let revision = state.revision();
+    let compacted = state.compacted();
+
+    if requested > revision {
+        return Err(mvcc_status(Error::FutureRevision));
     }
-    if asked > 0 && asked < compacted {
-        return Err(status(Error::Compacted));
+    if requested > 0 && requested < compacted {
+        return Err(mvcc_status(Error::Compacted));
     }
-    let at = if asked == 0 { revision } else { asked };
-    let engine = services.engine.clone();
-    let hashed = services.ctx.tasks.blocking(move || mvcc::hash(&state, &*engine.state, at)).await;
-    let hash = hashed.map_err(|error| Status::internal(error.to_string()))?.map_err(status)?;
+
+    let at = if requested == 0 { revision } else { requested };
+    let server = services.server.clone();
+    let hashed =
+        services.ctx.tasks.spawn_blocking(move || mvcc::hash(&state, &*server.backend, at)).await;
+    let hash = hashed.map_err(|error| Status::internal(error.to_string()))?.map_err(mvcc_status)?;
+
     Ok((hash, revision, compacted))
 }
 
@@ -288,23 +329,24 @@ mod tests {
 
     use super::*;
 
-    fn part(remaining_bytes: u64) -> backup::Part {
-        backup::Part { blob: bytes::Bytes::from_static(b"x"), remaining_bytes }
+    fn part(remaining_bytes: u64) -> backup::BackupChunk {
+        backup::BackupChunk { blob: bytes::Bytes::from_static(b"x"), remaining_bytes }
     }
 
     #[test]
-    fn a_client_may_be_slow_but_not_trickle() {
-        let (minute, hour) = (Duration::from_secs(60), Duration::from_secs(3600));
-        assert!(!trickles(PART_TIMEOUT, 0));
-        assert!(trickles(minute, 1 << 20));
-        assert!(!trickles(minute, 1 << 30));
-        assert!(!trickles(hour, 1 << 30));
-        assert!(trickles(2 * hour, 1 << 30));
+    fn snapshot_enforces_minimum_transfer_rate() {
+        let minute = Duration::from_secs(60);
+        let hour = Duration::from_secs(3600);
+        assert!(!is_too_slow(CHUNK_TIMEOUT, 0));
+        assert!(is_too_slow(minute, 1 << 20));
+        assert!(!is_too_slow(minute, 1 << 30));
+        assert!(!is_too_slow(hour, 1 << 30));
+        assert!(is_too_slow(2 * hour, 1 << 30));
     }
 
     #[test]
-    fn a_downgrade_is_checked_and_never_begun() {
-        for (action, version, words) in [
+    fn downgrade_is_validated_but_never_enabled() {
+        for (action, version, message) in [
             (DowngradeAction::Validate, "3.5.0", None),
             (DowngradeAction::Validate, "3.5", None),
             (DowngradeAction::Validate, "3.4.0", Some("invalid downgrade target version")),
@@ -314,19 +356,21 @@ mod tests {
             (DowngradeAction::Cancel, "", Some("no inflight downgrade job")),
         ] {
             let request = DowngradeRequest { action: action.into(), version: version.into() };
-            let refused = downgrade(&request).err().map(|status| status.message().to_owned());
-            assert_eq!(refused.is_some(), words.is_some(), "{request:?}");
-            assert!(refused.is_none_or(|text| text.contains(words.unwrap_or(""))), "{request:?}");
+            let error =
+                validate_downgrade(&request).err().map(|status| status.message().to_owned());
+            assert_eq!(error.is_some(), message.is_some(), "{request:?}");
+            assert!(error.is_none_or(|text| text.contains(message.unwrap_or(""))), "{request:?}");
         }
     }
 
     #[tokio::test]
-    async fn a_client_that_reads_nothing_holds_up_no_leader() {
+    async fn stalled_backup_does_not_block_snapshot_install() {
         let (sender, _unread) = tokio::sync::mpsc::channel(1);
         let replacing = watch::Sender::new(false);
         let mut replaced = replacing.subscribe();
-        hand_over(part(1), &sender, &mut replaced).await.unwrap();
-        let full = hand_over(part(0), &sender, &mut replaced);
+        send_chunk(part(1), &sender, &mut replaced).await.unwrap();
+
+        let full = send_chunk(part(0), &sender, &mut replaced);
         tokio::pin!(full);
         assert!(futures::poll!(&mut full).is_pending());
         replacing.send_replace(true);
@@ -334,14 +378,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_backup_that_is_cut_short_ends_with_an_error() {
-        for (last, whole) in [(0, true), (1, false)] {
+    async fn incomplete_backup_ends_with_error() {
+        for (last, complete) in [(0, true), (1, false)] {
             let (sender, parts) = tokio::sync::mpsc::channel(2);
             sender.send(part(2)).await.unwrap();
             sender.send(part(last)).await.unwrap();
             drop(sender);
-            let heard: Vec<_> = to_the_end(parts).collect().await;
-            assert_eq!(heard.iter().all(Result::is_ok), whole, "{heard:?}");
+
+            let responses: Vec<_> = chunk_stream(parts).collect().await;
+            assert_eq!(responses.iter().all(Result::is_ok), complete, "{responses:?}");
         }
     }
 }

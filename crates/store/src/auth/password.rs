@@ -1,16 +1,17 @@
-//! Passwords as they are kept: never themselves, and slow to guess.
+//! Password hashing with salted PBKDF2-HMAC-SHA512.
 
 use std::num::NonZeroU32;
 
 use aws_lc_rs::pbkdf2::{PBKDF2_HMAC_SHA512, derive, verify};
 
-/// Rounds of a new hash. A hash says its own, so that the number can rise.
+/// PBKDF2 iterations for new hashes. Each hash records its own count, so this can be raised.
 const ROUNDS: u32 = 210_000;
-/// Bytes of a salt.
+
+/// Salt length in bytes.
 pub const SALT_BYTES: usize = 16;
 const HASH_BYTES: usize = 32;
 
-/// The text to keep of a password. Takes a tenth of a second, on purpose.
+/// Hashes a password for storage. Deliberately takes about 100 ms.
 #[must_use]
 pub fn hash(password: &str, salt: [u8; SALT_BYTES]) -> String {
     let rounds = NonZeroU32::new(ROUNDS).unwrap_or(NonZeroU32::MIN);
@@ -19,16 +20,19 @@ pub fn hash(password: &str, salt: [u8; SALT_BYTES]) -> String {
     format!("pbkdf2-sha512:{ROUNDS}:{}:{}", hex(&salt), hex(&out))
 }
 
-/// Whether a password is the one that was kept.
+/// Returns whether `password` matches a stored hash.
 #[must_use]
-pub fn matches(password: &str, kept: &str) -> bool {
-    let mut parts = kept.split(':');
-    let (kind, rounds) = (parts.next(), parts.next().and_then(|n| n.parse().ok()));
-    let (salt, hash) = (parts.next().and_then(unhex), parts.next().and_then(unhex));
+pub fn matches(password: &str, stored: &str) -> bool {
+    let mut parts = stored.split(':');
+    let kind = parts.next();
+    let rounds = parts.next().and_then(|n| n.parse().ok());
+    let salt = parts.next().and_then(unhex);
+    let hash = parts.next().and_then(unhex);
     let (Some("pbkdf2-sha512"), Some(rounds), Some(salt), Some(hash)) = (kind, rounds, salt, hash)
     else {
         return false;
     };
+
     verify(PBKDF2_HMAC_SHA512, rounds, &salt, password.as_bytes(), &hash).is_ok()
 }
 
@@ -46,12 +50,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_password_itself_matches() {
-        let kept = hash("secret", [7; SALT_BYTES]);
-        assert!(kept.starts_with("pbkdf2-sha512:210000:07070707"));
-        assert!(matches("secret", &kept));
-        assert!(!matches("Secret", &kept));
+    fn hash_matches_only_its_password() {
+        let stored = hash("secret", [7; SALT_BYTES]);
+        assert!(stored.starts_with("pbkdf2-sha512:210000:07070707"));
+        assert!(matches("secret", &stored));
+        assert!(!matches("Secret", &stored));
         assert!(!matches("", ""));
-        assert!(!matches("secret", &kept.replace("210000", "0")));
+        assert!(!matches("secret", &stored.replace("210000", "0")));
     }
 }

@@ -1,47 +1,52 @@
-//! Users and roles by etcd's rules.
+//! Tests that the auth store follows etcd's rules for users and roles.
 
 use super::*;
 
-fn did(auth: &mut Auth, what: What) -> Result<Sessions, AuthError> {
-    auth.apply(&Change { what: Some(what) })
+fn apply_op(auth: &mut AuthStore, op: AuthOp) -> Result<TokenEffect, AuthError> {
+    auth.apply(&AuthChange { op: Some(op) })
 }
 
-fn user(auth: &mut Auth, name: &str, roles: &[&str]) {
+fn add_user(auth: &mut AuthStore, name: &str, roles: &[&str]) {
     let request = AuthUserAddRequest { name: name.into(), ..AuthUserAddRequest::default() };
-    did(auth, What::UserAdd(request)).unwrap();
+    apply_op(auth, AuthOp::UserAdd(request)).unwrap();
+
     for role in roles {
         let request = AuthUserGrantRoleRequest { user: name.into(), role: (*role).into() };
-        did(auth, What::UserGrant(request)).unwrap();
+        apply_op(auth, AuthOp::UserGrant(request)).unwrap();
     }
 }
 
-fn role(auth: &mut Auth, name: &str, permissions: &[(Type, &'static str, &'static str)]) {
+fn add_role(auth: &mut AuthStore, name: &str, permissions: &[(Type, &'static str, &'static str)]) {
     let request = AuthRoleAddRequest { name: name.into() };
-    did(auth, What::RoleAdd(request)).unwrap();
+    apply_op(auth, AuthOp::RoleAdd(request)).unwrap();
+
     for (kind, key, range_end) in permissions {
         let perm = Permission {
             perm_type: (*kind).into(),
             key: (*key).into(),
             range_end: (*range_end).into(),
         };
+
         let request = AuthRoleGrantPermissionRequest { name: name.into(), perm: Some(perm) };
-        did(auth, What::RoleGrant(request)).unwrap();
+        apply_op(auth, AuthOp::RoleGrant(request)).unwrap();
     }
 }
 
-/// `ann` reads and writes `a` to `c` in two pieces, reads from `x` on, and writes `k`.
-fn sample() -> Auth {
-    let mut auth = Auth::default();
-    role(&mut auth, "left", &[(Type::Readwrite, "a", "b"), (Type::Write, "k", "")]);
-    role(&mut auth, "right", &[(Type::Readwrite, "b", "c"), (Type::Read, "x", "\0")]);
-    user(&mut auth, "ann", &["left", "right"]);
-    user(&mut auth, "root", &[ROOT]);
-    did(&mut auth, What::Enable(AuthEnableRequest {})).unwrap();
+/// Builds a store in which `ann` can read and write `a` to `c` through two roles, read from `x`
+/// onwards, and write `k`.
+fn sample() -> AuthStore {
+    let mut auth = AuthStore::default();
+    add_role(&mut auth, "left", &[(Type::Readwrite, "a", "b"), (Type::Write, "k", "")]);
+    add_role(&mut auth, "right", &[(Type::Readwrite, "b", "c"), (Type::Read, "x", "\0")]);
+    add_user(&mut auth, "ann", &["left", "right"]);
+    add_user(&mut auth, "root", &[ROOT]);
+    apply_op(&mut auth, AuthOp::Enable(AuthEnableRequest {})).unwrap();
+
     auth
 }
 
-fn as_user(auth: &Auth, user: &str) -> By {
-    By::Client(Caller { user: user.into(), revision: auth.revision() })
+fn as_user(auth: &AuthStore, user: &str) -> Proposer {
+    Proposer::Client(AuthInfo { user: user.into(), revision: auth.revision() })
 }
 
 fn put(key: &'static str) -> PutRequest {
@@ -49,7 +54,7 @@ fn put(key: &'static str) -> PutRequest {
 }
 
 #[test]
-fn ranges_of_all_roles_count_together() {
+fn permissions_are_merged_across_roles() {
     let auth = sample();
     let ann = as_user(&auth, "ann");
     for (key, end, allowed) in [
@@ -66,26 +71,39 @@ fn ranges_of_all_roles_count_together() {
         ("y", "z", true),
         ("a", "\0", false),
     ] {
-        let read = auth.read(&ann, &key.into(), &end.into());
+        let read = auth.authorize_read(&ann, &key.into(), &end.into());
         assert_eq!(read.is_ok(), allowed, "{key:?} to {end:?}: {read:?}");
     }
-    assert_eq!(auth.read(&as_user(&auth, "root"), &"a".into(), &"\0".into()), Ok(()));
-    assert_eq!(auth.read(&By::nobody(), &"a".into(), &"".into()), Err(AuthError::UserEmpty));
-    assert_eq!(auth.read(&as_user(&auth, "bob"), &"a".into(), &"".into()), Err(AuthError::Denied));
+
+    assert_eq!(auth.authorize_read(&as_user(&auth, "root"), &"a".into(), &"\0".into()), Ok(()));
+    assert_eq!(
+        auth.authorize_read(&Proposer::anonymous(), &"a".into(), &"".into()),
+        Err(AuthError::UserEmpty)
+    );
+
+    assert_eq!(
+        auth.authorize_read(&as_user(&auth, "bob"), &"a".into(), &"".into()),
+        Err(AuthError::Denied)
+    );
 }
 
 #[test]
-fn what_an_operation_shows_or_deletes_must_be_allowed_too() {
+fn prev_kv_and_leased_keys_require_permission() {
     let auth = sample();
-    let (ann, mut leases) = (as_user(&auth, "ann"), Leases::default());
+    let ann = as_user(&auth, "ann");
+    let mut leases = Leases::default();
     leases.grant(7, 10).unwrap();
     leases.attach(&"secret".into(), 0, 7);
-    let allow = |op: Op| auth.allow(&ann, &op, &leases);
+
+    let allow = |op: Op| auth.authorize(&ann, &op, &leases);
     assert_eq!(allow(Op::Put(put("k"))), Ok(()));
+
     let shown = PutRequest { prev_kv: true, ..put("k") };
     assert_eq!(allow(Op::Put(shown.clone())), Err(AuthError::Denied));
+
     let leased = PutRequest { lease: 7, ..put("k") };
     assert_eq!(allow(Op::Put(leased.clone())), Err(AuthError::Denied));
+
     for hidden in [shown, leased, put("z")] {
         let op = |request| RequestOp { request: Some(request) };
         let inner =
@@ -94,49 +112,65 @@ fn what_an_operation_shows_or_deletes_must_be_allowed_too() {
             TxnRequest { success: vec![op(Request::RequestTxn(inner))], ..Default::default() };
         assert_eq!(allow(Op::Txn(outer)), Err(AuthError::Denied));
     }
+
     let end = wire::etcdserverpb::LeaseRevokeRequest { id: 7 };
     assert_eq!(allow(Op::Revoke(end)), Err(AuthError::Denied));
-    assert_eq!(auth.allow(&By::Store, &Op::Revoke(end), &leases), Ok(()));
+    assert_eq!(auth.authorize(&Proposer::Store, &Op::Revoke(end), &leases), Ok(()));
     assert_eq!(allow(Op::Compact(Default::default())), Err(AuthError::Denied));
 }
 
 #[test]
-fn callers_identified_before_a_change_are_refused() {
+fn stale_auth_revision_is_rejected() {
     let mut auth = sample();
     let ann = as_user(&auth, "ann");
-    user(&mut auth, "bob", &[]);
+    add_user(&mut auth, "bob", &[]);
+
     let op = Op::Put(put("a"));
-    assert_eq!(auth.allow(&ann, &op, &Leases::default()), Err(AuthError::OldRevision));
+    assert_eq!(auth.authorize(&ann, &op, &Leases::default()), Err(AuthError::OldRevision));
+
     let session = Session { user: "ann".into(), secret: "s".into(), revision: 1 };
-    assert_eq!(did(&mut auth, What::Begin(session.clone())), Err(AuthError::OldRevision));
+    assert_eq!(
+        apply_op(&mut auth, AuthOp::Authenticate(session.clone())),
+        Err(AuthError::OldRevision)
+    );
+
     let session = Session { revision: auth.revision(), ..session };
-    let begun = Sessions::Begin("ann".into(), "s".into());
-    assert_eq!(did(&mut auth, What::Begin(session)), Ok(begun));
-    assert_eq!(did(&mut auth, What::Disable(AuthDisableRequest {})), Ok(Sessions::EndAll));
-    assert_eq!(auth.allow(&By::nobody(), &op, &Leases::default()), Ok(()));
+    let begun = TokenEffect::Issue("ann".into(), "s".into());
+    assert_eq!(apply_op(&mut auth, AuthOp::Authenticate(session)), Ok(begun));
+
+    assert_eq!(
+        apply_op(&mut auth, AuthOp::Disable(AuthDisableRequest {})),
+        Ok(TokenEffect::InvalidateAll)
+    );
+
+    assert_eq!(auth.authorize(&Proposer::anonymous(), &op, &Leases::default()), Ok(()));
 }
 
 #[test]
-fn root_cannot_be_lost_while_callers_count() {
-    let mut auth = Auth::default();
-    let enable = What::Enable(AuthEnableRequest {});
-    assert_eq!(did(&mut auth, enable.clone()), Err(AuthError::NoRootUser));
-    user(&mut auth, "root", &[]);
-    assert_eq!(did(&mut auth, enable), Err(AuthError::NoRootRole));
+fn auth_protects_root_while_enabled() {
+    let mut auth = AuthStore::default();
+    let enable = AuthOp::Enable(AuthEnableRequest {});
+    assert_eq!(apply_op(&mut auth, enable.clone()), Err(AuthError::NoRootUser));
+    add_user(&mut auth, "root", &[]);
+    assert_eq!(apply_op(&mut auth, enable), Err(AuthError::NoRootRole));
+
     let mut auth = sample();
     let before = auth.revision();
-    let (name, role) = (ROOT.to_owned(), ROOT.to_owned());
-    for what in [
-        What::UserDelete(AuthUserDeleteRequest { name: name.clone() }),
-        What::UserRevoke(AuthUserRevokeRoleRequest { name, role: role.clone() }),
-        What::RoleDelete(AuthRoleDeleteRequest { role }),
+    let name = ROOT.to_owned();
+    let role = ROOT.to_owned();
+
+    for op in [
+        AuthOp::UserDelete(AuthUserDeleteRequest { name: name.clone() }),
+        AuthOp::UserRevoke(AuthUserRevokeRoleRequest { name, role: role.clone() }),
+        AuthOp::RoleDelete(AuthRoleDeleteRequest { role }),
     ] {
-        assert_eq!(did(&mut auth, what), Err(AuthError::InvalidManagement));
+        assert_eq!(apply_op(&mut auth, op), Err(AuthError::InvalidManagement));
     }
+
     assert_eq!(auth.revision(), before);
     let left = AuthRoleDeleteRequest { role: "left".into() };
-    did(&mut auth, What::RoleDelete(left)).unwrap();
+    apply_op(&mut auth, AuthOp::RoleDelete(left)).unwrap();
     assert_eq!(auth.users["ann"].roles, ["right"]);
     assert_eq!(auth.revision(), before + 1);
-    assert_eq!(Auth::decode(auth.encode_to_vec().as_slice()), Ok(auth));
+    assert_eq!(AuthStore::decode(auth.encode_to_vec().as_slice()), Ok(auth));
 }

@@ -1,51 +1,51 @@
-//! Tokens of sessions and when they end. Pure: time is an argument.
+//! Simple auth tokens and their expiry. The caller supplies the time.
 //!
-//! Not part of the state: a member that starts again knows none, and its clients ask for new
-//! ones, which they do by themselves when a token is refused.
+//! Tokens are not persisted. After a restart, etcd clients re-authenticate automatically when their
+//! token is rejected.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The sessions that this member knows of.
+/// The valid tokens known to this member.
 #[derive(Debug)]
-pub struct Tokens {
-    life: Duration,
-    by_token: BTreeMap<String, Held>,
+pub struct TokenStore {
+    ttl: Duration,
+    by_token: BTreeMap<String, TokenEntry>,
 }
 
 #[derive(Debug)]
-struct Held {
+struct TokenEntry {
     user: String,
-    until: Duration,
+    expires_at: Duration,
 }
 
-impl Tokens {
-    /// None yet; each will live for `life` after its last use.
+impl TokenStore {
+    /// Creates an empty store whose tokens expire `ttl` after their last use.
     #[must_use]
-    pub fn new(life: Duration) -> Self {
-        Self { life, by_token: BTreeMap::new() }
+    pub fn new(ttl: Duration) -> Self {
+        Self { ttl, by_token: BTreeMap::new() }
     }
 
-    /// A session begins. Those that ended meanwhile are forgotten.
-    pub fn begin(&mut self, token: String, user: String, now: Duration) {
-        self.by_token.retain(|_, held| held.until > now);
-        self.by_token.insert(token, Held { user, until: now + self.life });
+    /// Adds a token and removes expired ones.
+    pub fn insert(&mut self, token: String, user: String, now: Duration) {
+        self.by_token.retain(|_, entry| entry.expires_at > now);
+        self.by_token.insert(token, TokenEntry { user, expires_at: now + self.ttl });
     }
 
-    /// Whose token it is; using it lengthens its life.
-    pub fn user(&mut self, token: &str, now: Duration) -> Option<String> {
-        let held = self.by_token.get_mut(token).filter(|held| held.until > now)?;
-        held.until = now + self.life;
-        Some(held.user.clone())
+    /// Returns the user of a valid token and extends its lifetime.
+    pub fn authenticate(&mut self, token: &str, now: Duration) -> Option<String> {
+        let entry = self.by_token.get_mut(token).filter(|entry| entry.expires_at > now)?;
+        entry.expires_at = now + self.ttl;
+        Some(entry.user.clone())
     }
 
-    /// All sessions of a user end.
-    pub fn end(&mut self, user: &str) {
-        self.by_token.retain(|_, held| held.user != user);
+    /// Invalidates all tokens of a user.
+    pub fn invalidate_user(&mut self, user: &str) {
+        self.by_token.retain(|_, entry| entry.user != user);
     }
 
-    /// All sessions end.
-    pub fn end_all(&mut self) {
+    /// Invalidates all tokens.
+    pub fn invalidate_all(&mut self) {
         self.by_token.clear();
     }
 }
@@ -55,18 +55,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_lives_while_it_is_used_and_ends_with_its_user() {
+    fn token_is_extended_by_use_and_invalidated_with_user() {
         let at = Duration::from_secs;
-        let mut tokens = Tokens::new(at(10));
-        tokens.begin("a.1".into(), "ann".into(), at(0));
-        tokens.begin("b.2".into(), "bob".into(), at(0));
-        assert_eq!(tokens.user("a.1", at(9)).as_deref(), Some("ann"));
-        assert_eq!(tokens.user("a.1", at(18)).as_deref(), Some("ann"));
-        assert_eq!(tokens.user("b.2", at(10)), None);
-        assert_eq!(tokens.user("c.3", at(10)), None);
-        tokens.end("ann");
-        assert_eq!(tokens.user("a.1", at(18)), None);
-        tokens.begin("d.4".into(), "bob".into(), at(20));
+        let mut tokens = TokenStore::new(at(10));
+        tokens.insert("a.1".into(), "ann".into(), at(0));
+        tokens.insert("b.2".into(), "bob".into(), at(0));
+        assert_eq!(tokens.authenticate("a.1", at(9)).as_deref(), Some("ann"));
+        assert_eq!(tokens.authenticate("a.1", at(18)).as_deref(), Some("ann"));
+        assert_eq!(tokens.authenticate("b.2", at(10)), None);
+        assert_eq!(tokens.authenticate("c.3", at(10)), None);
+        tokens.invalidate_user("ann");
+        assert_eq!(tokens.authenticate("a.1", at(18)), None);
+        tokens.insert("d.4".into(), "bob".into(), at(20));
         assert_eq!(tokens.by_token.len(), 1);
     }
 }

@@ -1,7 +1,7 @@
-//! `ironclad-store import`: a new store from the data of a running etcd, read through its API only.
+//! `ironclad-store import`: migrates a running etcd into a new store, using only its API.
 //!
-//! All keys are read as they are at one revision, which is that of the first answer. Leases and users have no history:
-//! they are read after the keys, so that the lease of every key is known or is known to have ended.
+//! All keys are read at the revision of the first response. Leases and users have no history, so
+//! they are read after the keys. Each key's lease is then either known or known to have expired.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -28,47 +28,55 @@ use wire::etcdserverpb::{
 use wire::mvccpb::event::EventType;
 use wire::mvccpb::{Event, KeyValue};
 
-use crate::apply::Applied;
+use crate::apply::StateMachine;
 use crate::auth::password::{self, SALT_BYTES};
-use crate::auth::{Auth, Change, ROOT, What};
+use crate::auth::{AuthChange, AuthOp, AuthStore, ROOT};
 use crate::cmd::snapshot;
 use crate::membership::bootstrap;
 use crate::mvcc::lease::TTL_S_MIN;
-use crate::mvcc::record::Summary;
-use crate::mvcc::{Mvcc, Revision};
-use crate::storage::snapshot::Mark;
+use crate::mvcc::record::MvccMetadata;
+use crate::mvcc::{MvccStore, Revision};
+use crate::storage::snapshot::EntryId;
 
-/// How far revisions are raised unless told otherwise: just past the one that was read, so that whoever has seen all up
-/// to there goes on without a gap, and whoever has not is told that its revision is compacted.
-const RAISE: i64 = 1;
-/// What a page of keys should hold, and may at most.
+/// Default revision bump. With 1, an up-to-date watcher resumes without a gap, and any other gets a
+/// compaction error.
+const DEFAULT_REVISION_BUMP: i64 = 1;
+
+/// Target size of a page of keys, in bytes.
 const PAGE_BYTES: usize = 4 << 20;
+
+/// Maximum size of a response, in bytes.
 const PAGE_BYTES_MAX: usize = 256 << 20;
-/// Keys of the first page, and of the largest.
+
+/// Key limit of the first page.
 const FIRST_PAGE_KEYS: i64 = 64;
 const PAGE_KEYS_MAX: i64 = 1000;
+
 /// Factor by which the key count may grow after a page, and by which it shrinks after an oversized one.
 const PAGE_RESIZE_FACTOR: i64 = 4;
-/// Keys between two lines about how far it is.
-const KEYS_PER_LINE: usize = 50_000;
-/// Leases that are asked for at the same time.
-const LEASES_AT_ONCE: usize = 32;
-/// etcd's words where nobody is asked who he is.
+
+/// Number of keys between progress messages.
+const PROGRESS_INTERVAL_KEYS: usize = 50_000;
+
+/// Number of concurrent lease lookups.
+const LEASE_CONCURRENCY: usize = 32;
+
+/// etcd's error message when authentication is disabled.
 const AUTH_NOT_ENABLED: &str = "etcdserver: authentication is not enabled";
-const HELP: &str = "\
-usage: ironclad-store import --from URL[,URL] [--cacert FILE] [--cert FILE --key FILE]
-                             [--user NAME --password-file FILE] [--without-passwords] [--raise N] [SETTINGS]
+const HELP: &str = "usage: ironclad-store import --from URL[,URL] [--cacert FILE] [--cert FILE --key \
+     FILE]\n                             [--user NAME --password-file FILE] \
+     [--without-passwords] [--raise N] [SETTINGS]\n\nCreate a new store in data_dir from the \
+     keys, leases, users and roles of a running etcd.\n\nSETTINGS are --config FILE and --set \
+     KEY=VALUE, as for the daemon. Keys keep their revisions and versions. Earlier\nhistory is \
+     compacted, and the store's revision is raised by N (default 1). Stop all writers first: \
+     later writes are not\nimported. Only the password of NAME is preserved. Pass \
+     --without-passwords to confirm that other users need new ones.";
 
-Makes a new store in data_dir from the keys, leases, users and roles of a running etcd. SETTINGS are --config FILE and
---set KEY=VALUE, as for the daemon. Keys keep their revisions and versions; history before is compacted, and the store's
-revision is N (1) higher. Stop what writes to the old store first: later writes are not imported. The password of NAME is
-kept; those of other users cannot be read, and have to be set again (--without-passwords says that this is known).";
+type SourceChannel = InterceptedService<Channel, TokenInterceptor>;
 
-type Link = InterceptedService<Channel, Token>;
-
-/// What the command line says.
+/// The parsed command line.
 #[derive(Debug, Default, PartialEq)]
-struct Words {
+struct ImportArgs {
     from: Vec<String>,
     files: TlsPaths,
     user: String,
@@ -85,127 +93,150 @@ struct TlsPaths {
     key: String,
 }
 
-/// Runs the subcommand.
+/// Runs the `import` subcommand.
 ///
 /// # Errors
-/// When the words make no sense, the source cannot be read, or the disk fails.
-pub fn run(words: &[String]) -> anyhow::Result<()> {
-    let words = parse(words)?;
-    let config = snapshot::settings(&words.settings)?;
-    // Members that are imported one by one would begin with different states.
+/// Fails if the arguments are invalid, the source cannot be read, or disk I/O fails.
+pub fn run(args: &[String]) -> anyhow::Result<()> {
+    let args = parse(args)?;
+    let config = snapshot::load_config(&args.settings)?;
+
+    // Members imported separately would start with different states.
     ensure!(
-        config.first_members()?.len() == 1,
+        config.initial_members()?.len() == 1,
         "initial_cluster names several members: import into one, then add the others to it"
     );
+
     let dir = Path::new(&config.data_dir);
-    snapshot::prepare(dir)?;
+    snapshot::prepare_data_dir(dir)?;
+
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    let (mark, applied) = runtime.block_on(read(&words))?;
-    let revision = snapshot::make(&config, mark, applied, words.raise.unwrap_or(RAISE))?;
+    let (mark, applied) = runtime.block_on(read_source(&args))?;
+    let revision = snapshot::create_store(
+        &config,
+        mark,
+        applied,
+        args.raise.unwrap_or(DEFAULT_REVISION_BUMP),
+    )?;
     println!("imported to {} at revision {revision}", dir.display());
+
     Ok(())
 }
 
-fn parse(words: &[String]) -> anyhow::Result<Words> {
-    let mut found = Words::default();
-    let mut rest = words.iter();
-    while let Some(word) = rest.next() {
+fn parse(args: &[String]) -> anyhow::Result<ImportArgs> {
+    let mut parsed = ImportArgs::default();
+    let mut rest = args.iter();
+    while let Some(arg) = rest.next() {
         let (flag, inline) =
-            word.split_once('=').map_or((word.as_str(), None), |(f, v)| (f, Some(v)));
+            arg.split_once('=').map_or((arg.as_str(), None), |(f, v)| (f, Some(v)));
         let mut value = || {
             let next = inline.map(str::to_owned).or_else(|| rest.next().cloned());
             next.with_context(|| format!("{flag} needs a value"))
         };
+
         match flag {
-            "--from" => found.from = bootstrap::urls(&value()?).context("--from")?,
-            "--cacert" => found.files.ca = value()?,
-            "--cert" => found.files.cert = value()?,
-            "--key" => found.files.key = value()?,
-            "--user" => found.user = value()?,
-            "--password-file" => found.password_file = value()?,
-            "--without-passwords" => found.without_passwords = true,
+            "--from" => parsed.from = bootstrap::parse_urls(&value()?).context("--from")?,
+            "--cacert" => parsed.files.ca = value()?,
+            "--cert" => parsed.files.cert = value()?,
+            "--key" => parsed.files.key = value()?,
+            "--user" => parsed.user = value()?,
+            "--password-file" => parsed.password_file = value()?,
+            "--without-passwords" => parsed.without_passwords = true,
             "--raise" => {
-                let by = value()?;
-                let by = by.parse().ok().filter(|by: &i64| *by >= 1);
-                found.raise = Some(by.context("--raise takes a number from 1 on")?);
+                let bump = value()?;
+                let bump = bump.parse().ok().filter(|bump: &i64| *bump >= 1);
+                parsed.raise = Some(bump.context("--raise must be an integer of at least 1")?);
             }
-            "--config" | "--set" => found.settings.extend([flag.to_owned(), value()?]),
+            "--config" | "--set" => parsed.settings.extend([flag.to_owned(), value()?]),
             _ => bail!("{HELP}"),
         }
     }
-    ensure!(!found.from.is_empty(), "{HELP}");
+
+    ensure!(!parsed.from.is_empty(), "{HELP}");
     ensure!(
-        found.user.is_empty() == found.password_file.is_empty(),
+        parsed.user.is_empty() == parsed.password_file.is_empty(),
         "--user and --password-file go together"
     );
-    let secure = found.from.iter().any(|url| url.starts_with("https://"));
-    ensure!(!secure || !found.files.ca.is_empty(), "--from has https, so --cacert is needed");
-    Ok(found)
+
+    let secure = parsed.from.iter().any(|url| url.starts_with("https://"));
+    ensure!(!secure || !parsed.files.ca.is_empty(), "--from has https, so --cacert is needed");
+    Ok(parsed)
 }
 
-/// Everything that the source has.
-async fn read(words: &Words) -> anyhow::Result<(Mark, Applied)> {
-    let TlsPaths { ca, cert, key } = &words.files;
+/// Reads all keys, leases, users and roles from the source.
+async fn read_source(args: &ImportArgs) -> anyhow::Result<(EntryId, StateMachine)> {
+    let TlsPaths { ca, cert, key } = &args.files;
     let files = TlsFiles { ca: ca.clone(), cert: cert.clone(), key: key.clone() };
-    let channel = reach(&words.from, files.client()?.as_ref()).await?;
-    let password = match words.password_file.as_str() {
+    let channel = connect_any(&args.from, files.client()?.as_ref()).await?;
+
+    let password = match args.password_file.as_str() {
         "" => String::new(),
         file => std::fs::read_to_string(file).with_context(|| format!("read {file}"))?,
     };
-    let login = Login { name: &words.user, password: password.trim_end_matches(['\r', '\n']) };
-    let (link, enabled) = login.begin(channel).await?;
-    let mut keys = Keys::default();
-    keys.read(&link).await?;
-    let leases = leases(&link, keys.leases).await?;
+
+    let login = Login { name: &args.user, password: password.trim_end_matches(['\r', '\n']) };
+    let (source, enabled) = login.log_in(channel).await?;
+    let mut keys = KeySnapshot::default();
+    keys.read(&source).await?;
+
+    let leases = read_leases(&source, keys.leases).await?;
     let count = keys.records.len();
     eprintln!("{count} keys and {} leases at revision {}", leases.len(), keys.revision);
-    let auth = users(&link, &login, enabled, words.without_passwords).await?;
-    let summary = Summary { revision: keys.revision, compacted: -1, leases, alarms: Vec::new() };
-    let mut mvcc = Mvcc::begin(&summary);
+
+    let auth = read_auth(&source, &login, enabled, args.without_passwords).await?;
+    let summary =
+        MvccMetadata { revision: keys.revision, compacted: -1, leases, alarms: Vec::new() };
+    let mut mvcc = MvccStore::from_metadata(&summary);
     keys.records.sort_unstable_by_key(|kv| kv.mod_revision);
+
     let mut at = Revision { main: 0, sub: 0 };
     for kv in keys.records {
-        // The order within a transaction cannot be read; the history that shows it is not there either.
+        // The order within a transaction is not exposed, but neither is the history that would
+        // reveal it.
         let sub = if kv.mod_revision == at.main { at.sub + 1 } else { 0 };
         at = Revision { main: kv.mod_revision, sub };
+
         let put = Event { r#type: EventType::Put.into(), kv: Some(kv), prev_kv: None };
         mvcc.load(at, &put);
     }
-    Ok((keys.mark, Applied { mvcc, auth, ..Applied::default() }))
+
+    Ok((keys.mark, StateMachine { mvcc, auth, ..StateMachine::default() }))
 }
 
-/// The first of the members that answers.
-async fn reach(urls: &[String], tls: Option<&ClientTls>) -> anyhow::Result<Channel> {
-    let mut refusals = Vec::new();
+/// Connects to the first reachable member.
+async fn connect_any(urls: &[String], tls: Option<&ClientTls>) -> anyhow::Result<Channel> {
+    let mut failures = Vec::new();
     for url in urls {
         let channel = daemon::net::channel::connect(url, tls)?;
         match MaintenanceClient::new(channel.clone()).status(StatusRequest {}).await {
-            // Whoever refuses a stranger is there.
+            // Any other error, such as an auth failure, shows that the member is reachable.
             Err(status) if status.code() == Code::Unavailable || status.code() == Code::Unknown => {
-                refusals.push(format!("{url}: {}", explain(&status)));
+                failures.push(format!("{url}: {}", describe_status(&status)));
             }
             _ => return Ok(channel),
         }
     }
-    bail!("no member of the source answers: {}", refusals.join("; "))
+
+    bail!("cannot reach any member of the source cluster: {}", failures.join("; "))
 }
 
-/// What a failure says, down to its first cause.
-fn explain(status: &Status) -> String {
+/// Formats a status with its chain of causes.
+fn describe_status(status: &Status) -> String {
     let mut text = status.message().to_owned();
     let mut cause = std::error::Error::source(status);
     while let Some(error) = cause {
         text = format!("{text}: {error}");
         cause = error.source();
     }
+
     text
 }
 
-/// Says who asks.
+/// Adds the auth token, if any, to each request.
 #[derive(Debug, Clone)]
-struct Token(Option<AsciiMetadataValue>);
+struct TokenInterceptor(Option<AsciiMetadataValue>);
 
-impl Interceptor for Token {
+impl Interceptor for TokenInterceptor {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         if let Some(token) = &self.0 {
             request.metadata_mut().insert("token", token.clone());
@@ -214,43 +245,49 @@ impl Interceptor for Token {
     }
 }
 
-/// Who reads; nobody if the name is empty.
+/// Credentials for the source. An empty name means anonymous.
 struct Login<'a> {
     name: &'a str,
     password: &'a str,
 }
 
 impl Login<'_> {
-    /// Logs in, and finds out whether that is needed: versions before 3.5 do not say so in any other way.
-    async fn begin(&self, channel: Channel) -> anyhow::Result<(Link, bool)> {
-        let (name, password) = (self.name.to_owned(), self.password.to_owned());
+    /// Logs in, and returns the connection and whether auth is enabled. etcd before 3.5 has no
+    /// other way to tell.
+    async fn log_in(&self, channel: Channel) -> anyhow::Result<(SourceChannel, bool)> {
+        let name = self.name.to_owned();
+        let password = self.password.to_owned();
         let mut client = AuthClient::new(channel.clone());
+
         let (token, enabled) =
             match client.authenticate(AuthenticateRequest { name, password }).await {
-                Ok(answer) => (Some(answer.into_inner().token.parse()?), true),
+                Ok(response) => (Some(response.into_inner().token.parse()?), true),
                 Err(status) if status.message() == AUTH_NOT_ENABLED => (None, false),
-                // A client certificate may say who we are.
+                // A client certificate may still authenticate us.
                 Err(_) if self.name.is_empty() => (None, true),
-                Err(status) => bail!("log in as {}: {}", self.name, explain(&status)),
+                Err(status) => bail!("log in as {}: {}", self.name, describe_status(&status)),
             };
-        Ok((InterceptedService::new(channel, Token(token)), enabled))
+        Ok((InterceptedService::new(channel, TokenInterceptor(token)), enabled))
     }
 }
 
-/// The keys at one revision.
+/// All keys of the source at one revision.
 #[derive(Default)]
-struct Keys {
+struct KeySnapshot {
     revision: i64,
-    mark: Mark,
+    mark: EntryId,
     records: Vec<KeyValue>,
     leases: BTreeSet<i64>,
 }
 
-impl Keys {
-    async fn read(&mut self, link: &Link) -> anyhow::Result<()> {
-        let mut client = KvClient::new(link.clone()).max_decoding_message_size(PAGE_BYTES_MAX);
-        let (mut from, mut limit, mut all) = (Bytes::from_static(&[0]), FIRST_PAGE_KEYS, 0);
-        let mut said = 0;
+impl KeySnapshot {
+    async fn read(&mut self, source: &SourceChannel) -> anyhow::Result<()> {
+        let mut client = KvClient::new(source.clone()).max_decoding_message_size(PAGE_BYTES_MAX);
+        let mut from = Bytes::from_static(&[0]);
+        let mut limit = FIRST_PAGE_KEYS;
+        let mut total = 0;
+        let mut reported = 0;
+
         loop {
             let request = RangeRequest {
                 key: from.clone(),
@@ -262,39 +299,44 @@ impl Keys {
             let mut request = Request::new(request);
             request.metadata_mut().insert(crate::RANGE_BYTES_HEADER, PAGE_BYTES.into());
 
-            let answer = match client.range(request).await {
+            let response = match client.range(request).await {
                 // Large values can follow small ones, and etcd limits a page only by key count.
                 Err(status) if limit > 1 && is_too_large(&status) => {
                     limit = (limit / PAGE_RESIZE_FACTOR).max(1);
                     continue;
                 }
-                answer => answer.map_err(|status| refused(&status))?,
+                response => response.map_err(|status| range_error(&status))?,
             };
-            let RangeResponse { header, kvs, more, count } = answer.into_inner();
+            let RangeResponse { header, kvs, more, count } = response.into_inner();
             if self.revision == 0 {
-                let header = header.context("an answer without a header")?;
+                let header = header.context("response has no header")?;
                 self.revision = header.revision;
-                self.mark = Mark { index: header.cluster_id, term: header.raft_term };
-                all = count;
+                self.mark = EntryId { index: header.cluster_id, term: header.raft_term };
+                total = count;
             }
             limit = next_limit(&kvs).min(limit * PAGE_RESIZE_FACTOR);
-            self.take(kvs);
-            let found = self.records.len();
-            if found / KEYS_PER_LINE > said {
-                said = found / KEYS_PER_LINE;
-                eprintln!("{found} of {all} keys");
+            self.add_page(kvs);
+            let fetched = self.records.len();
+            if fetched / PROGRESS_INTERVAL_KEYS > reported {
+                reported = fetched / PROGRESS_INTERVAL_KEYS;
+                eprintln!("{fetched} of {total} keys");
             }
             let last = self.records.last().filter(|_| more);
             let Some(last) = last else { break };
             from = Bytes::from([last.key.as_ref(), &[0]].concat());
         }
-        let found = i64::try_from(self.records.len())?;
-        ensure!(found == all, "the source said {all} keys and gave {found}: try again");
+
+        let fetched = i64::try_from(self.records.len())?;
+        ensure!(
+            fetched == total,
+            "the source reported {total} keys but returned {fetched}: try again"
+        );
+
         Ok(())
     }
 
-    /// Each in memory of its own: a slice would keep its whole page alive.
-    fn take(&mut self, kvs: Vec<KeyValue>) {
+    /// Stores a page of keys. Copies each one, because a slice would keep the whole page in memory.
+    fn add_page(&mut self, kvs: Vec<KeyValue>) {
         self.leases.extend(kvs.iter().map(|kv| kv.lease).filter(|lease| *lease != 0));
         self.records.extend(kvs.into_iter().map(|kv| KeyValue {
             key: Bytes::copy_from_slice(&kv.key),
@@ -304,7 +346,7 @@ impl Keys {
     }
 }
 
-/// How many keys like those of the last page make a page.
+/// Estimates from the last page how many keys fit into `PAGE_BYTES`.
 fn next_limit(kvs: &[KeyValue]) -> i64 {
     let bytes: usize = kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
     let mean = bytes / kvs.len().max(1);
@@ -316,105 +358,125 @@ fn is_too_large(status: &Status) -> bool {
     status.message().contains("too large") || status.message().contains("larger than max")
 }
 
-/// Why keys cannot be read, and what to do.
-fn refused(status: &Status) -> anyhow::Error {
-    let what_to_do = match status.message() {
-        "etcdserver: user name is empty" => "it asks for --user and --password-file",
+/// Converts a range error into a message with advice.
+fn range_error(status: &Status) -> anyhow::Error {
+    let advice = match status.message() {
+        "etcdserver: user name is empty" => "pass --user and --password-file",
         "etcdserver: permission denied" => "the user needs the role root",
         "etcdserver: mvcc: required revision has been compacted" => {
             "the source was compacted while it was read: stop its clients, or try again"
         }
-        _ => return anyhow::anyhow!("read keys: {}", explain(status)),
+        _ => return anyhow::anyhow!("read keys: {}", describe_status(status)),
     };
-    anyhow::anyhow!("read keys: {}: {what_to_do}", status.message())
+    anyhow::anyhow!("read keys: {}: {advice}", status.message())
 }
 
-/// Every lease with its granted life: those that there are, and those that keys had.
-async fn leases(link: &Link, of_keys: BTreeSet<i64>) -> anyhow::Result<Vec<(i64, i64)>> {
-    let client = LeaseClient::new(link.clone()).max_decoding_message_size(PAGE_BYTES_MAX);
+/// Returns (ID, granted TTL) for all current leases and those that the imported keys reference.
+async fn read_leases(
+    source: &SourceChannel,
+    referenced: BTreeSet<i64>,
+) -> anyhow::Result<Vec<(i64, i64)>> {
+    let client = LeaseClient::new(source.clone()).max_decoding_message_size(PAGE_BYTES_MAX);
     let listed = client.clone().lease_leases(LeaseLeasesRequest {}).await;
-    let listed = listed.map_err(|status| anyhow::anyhow!("list leases: {}", explain(&status)))?;
+    let listed =
+        listed.map_err(|status| anyhow::anyhow!("list leases: {}", describe_status(&status)))?;
     let mut ids: BTreeSet<i64> = listed.into_inner().leases.iter().map(|lease| lease.id).collect();
-    ids.extend(&of_keys);
-    let asking = ids.into_iter().map(|id| {
-        let (mut client, asked) = (client.clone(), LeaseTimeToLiveRequest { id, keys: false });
+
+    ids.extend(&referenced);
+    let lookups = ids.into_iter().map(|id| {
+        let mut client = client.clone();
+        let request = LeaseTimeToLiveRequest { id, keys: false };
         async move {
-            let answer = client.lease_time_to_live(asked).await;
-            let answer = answer.map_err(|s| anyhow::anyhow!("lease {id:x}: {}", explain(&s)))?;
-            Ok::<_, anyhow::Error>((id, answer.into_inner()))
+            let response = client.lease_time_to_live(request).await;
+            let response =
+                response.map_err(|s| anyhow::anyhow!("lease {id:x}: {}", describe_status(&s)))?;
+            Ok::<_, anyhow::Error>((id, response.into_inner()))
         }
     });
-    let answers: Vec<_> = stream::iter(asking).buffered(LEASES_AT_ONCE).try_collect().await?;
-    let lives = answers.into_iter().filter_map(|(id, answer)| match answer.ttl {
-        // It ended after its keys were read: they are to end, too.
-        ..0 if of_keys.contains(&id) => Some((id, TTL_S_MIN)),
+
+    let responses: Vec<_> = stream::iter(lookups).buffered(LEASE_CONCURRENCY).try_collect().await?;
+    let ttls = responses.into_iter().filter_map(|(id, response)| match response.ttl {
+        // The lease expired after its keys were read, so give it the minimum TTL to expire them
+        // too.
+        ..0 if referenced.contains(&id) => Some((id, TTL_S_MIN)),
         ..0 => None,
-        _ => Some((id, answer.granted_ttl)),
+        _ => Some((id, response.granted_ttl)),
     });
-    Ok(lives.collect())
+    Ok(ttls.collect())
 }
 
-/// Users and roles. Only the password of who reads is known.
-async fn users(
-    link: &Link,
+/// Reads users and roles. Only the importing user's password can be preserved.
+async fn read_auth(
+    source: &SourceChannel,
     login: &Login<'_>,
     enabled: bool,
     without_passwords: bool,
-) -> anyhow::Result<Auth> {
-    let failed = |status: Status| anyhow::anyhow!("read users and roles: {}", explain(&status));
-    let mut client = AuthClient::new(link.clone());
-    let mut auth = Auth::default();
-    let mut change = |what: What| auth.apply(&Change { what: Some(what) }).map(drop);
+) -> anyhow::Result<AuthStore> {
+    let failed =
+        |status: Status| anyhow::anyhow!("read users and roles: {}", describe_status(&status));
+    let mut client = AuthClient::new(source.clone());
+    let mut auth = AuthStore::default();
+    let mut change = |op: AuthOp| auth.apply(&AuthChange { op: Some(op) }).map(drop);
     let roles = client.role_list(AuthRoleListRequest {}).await.map_err(failed)?.into_inner().roles;
+
     for name in roles {
-        let asked = AuthRoleGetRequest { role: name.clone() };
-        let role = client.role_get(asked).await.map_err(failed)?.into_inner();
-        change(What::RoleAdd(AuthRoleAddRequest { name: name.clone() }))?;
+        let request = AuthRoleGetRequest { role: name.clone() };
+        let role = client.role_get(request).await.map_err(failed)?.into_inner();
+        change(AuthOp::RoleAdd(AuthRoleAddRequest { name: name.clone() }))?;
+
         for perm in role.perm {
             let grant = AuthRoleGrantPermissionRequest { name: name.clone(), perm: Some(perm) };
-            change(What::RoleGrant(grant)).with_context(|| format!("role {name}"))?;
+            change(AuthOp::RoleGrant(grant)).with_context(|| format!("role {name}"))?;
         }
     }
+
     let users = client.user_list(AuthUserListRequest {}).await.map_err(failed)?.into_inner().users;
     let others: Vec<&str> =
         users.iter().map(String::as_str).filter(|name| !enabled || *name != login.name).collect();
+
     ensure!(
         others.is_empty() || without_passwords,
-        "passwords cannot be read, so these users need new ones: {}; if that is well, say \
-         --without-passwords",
+        "passwords cannot be read, so these users need new ones: {}; pass \
+             --without-passwords to continue",
         others.join(", ")
     );
+
     let mut root_can_log_in = false;
     for name in &users {
-        let known = enabled && *name == login.name;
-        let hashed_password = if known {
+        let has_password = enabled && *name == login.name;
+        let hashed_password = if has_password {
             let salt: [u8; SALT_BYTES] = rand::random();
             password::hash(login.password, salt)
         } else {
             String::new()
         };
+
         let new = AuthUserAddRequest {
             name: name.clone(),
             hashed_password,
             ..AuthUserAddRequest::default()
         };
-        change(What::UserAdd(new))?;
-        let asked = AuthUserGetRequest { name: name.clone() };
-        let user = client.user_get(asked).await.map_err(failed)?.into_inner();
+        change(AuthOp::UserAdd(new))?;
+
+        let request = AuthUserGetRequest { name: name.clone() };
+        let user = client.user_get(request).await.map_err(failed)?.into_inner();
         for role in user.roles {
-            root_can_log_in |= known && role == ROOT;
+            root_can_log_in |= has_password && role == ROOT;
             let grant = AuthUserGrantRoleRequest { user: name.clone(), role };
-            change(What::UserGrant(grant)).with_context(|| format!("user {name}"))?;
+            change(AuthOp::UserGrant(grant)).with_context(|| format!("user {name}"))?;
         }
     }
+
     if enabled {
         ensure!(
             root_can_log_in,
-            "the source asks its clients who they are: give --user and --password-file of one with \
-             the role root, or nobody could set passwords in the new store"
+            "the source has authentication enabled: pass --user and --password-file for a \
+                 user with the role root, so that passwords can be set in the new store"
         );
-        change(What::Enable(AuthEnableRequest {})).context("authentication")?;
+
+        change(AuthOp::Enable(AuthEnableRequest {})).context("authentication")?;
     }
+
     Ok(auth)
 }
 
@@ -422,16 +484,17 @@ async fn users(
 mod tests {
     use super::*;
 
-    fn words(text: &str) -> anyhow::Result<Words> {
-        let words: Vec<String> = text.split_whitespace().map(str::to_owned).collect();
-        parse(&words)
+    fn parse_line(text: &str) -> anyhow::Result<ImportArgs> {
+        let args: Vec<String> = text.split_whitespace().map(str::to_owned).collect();
+        parse(&args)
     }
 
     #[test]
-    fn words_are_read_or_refused_with_what_is_missing() {
-        let found = words("--from=http://h:1,http://g:2/ --raise 7 --set a=b=c").unwrap();
+    fn import_args_are_validated() {
+        let found = parse_line("--from=http://h:1,http://g:2/ --raise 7 --set a=b=c").unwrap();
         assert_eq!(found.from, ["http://g:2", "http://h:1"]);
         assert_eq!((found.raise, found.settings), (Some(7), vec!["--set".into(), "a=b=c".into()]));
+
         for (text, expected) in [
             ("", HELP),
             ("--from http://h:1 --else", HELP),
@@ -439,14 +502,14 @@ mod tests {
             ("--from h:1", "--from"),
             ("--from https://h:1", "--from has https, so --cacert is needed"),
             ("--from http://h:1 --user u", "--user and --password-file go together"),
-            ("--from http://h:1 --raise 0", "--raise takes a number from 1 on"),
+            ("--from http://h:1 --raise 0", "--raise must be an integer of at least 1"),
         ] {
-            assert_eq!(words(text).unwrap_err().to_string(), expected, "{text}");
+            assert_eq!(parse_line(text).unwrap_err().to_string(), expected, "{text}");
         }
     }
 
     #[test]
-    fn pages_hold_about_the_same_bytes_whatever_the_keys() {
+    fn page_limit_adapts_to_value_size() {
         let page = |bytes: usize, count: usize| {
             vec![KeyValue { value: vec![0; bytes].into(), ..KeyValue::default() }; count]
         };

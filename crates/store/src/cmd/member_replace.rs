@@ -1,7 +1,8 @@
-//! `ironclad-store member replace`: another machine takes a member's place, without a majority that is weaker on the way.
+//! `ironclad-store member replace`: replaces a member without weakening the quorum.
 //!
-//! The new member listens until it has caught up; then one joint change promotes it and lets the old one go. Every step looks
-//! at the members first, so that the command can be given again after anything.
+//! The new member joins as a learner and catches up. One joint-consensus change then promotes it
+//! and removes the old one. Each step is derived from the current member list, so the command can
+//! be rerun after an interruption.
 
 use std::time::Duration;
 
@@ -19,178 +20,200 @@ use crate::config::Config;
 use crate::membership::MemberError;
 use crate::membership::bootstrap::check_url;
 
-/// How often the members are asked, how long an answer may take, and for how long nobody may answer.
-const PAUSE: Duration = Duration::from_secs(1);
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-const SILENT_ROUNDS_MAX: u32 = 30;
-const HELP: &str = "\
-usage: ironclad-store member replace OLD_ID --peer-urls URL[,URL] [--endpoints URL[,URL]] [SETTINGS]
+/// Interval between polls of the member list.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-Adds a learner at the peer URLs, waits until it runs and has caught up, then promotes it and removes the member OLD_ID in
-one joint change. Start the new member as soon as the command says so. It may be given again if it was interrupted.
-Without --endpoints the member at client.listen is asked; if that is the old one, name another. SETTINGS are --config FILE
-and --set KEY=VALUE, as for the daemon; client.files are the certificates. When users are on, they must be those of root.";
+/// Number of consecutive transient failures after which the command gives up.
+const TRANSIENT_FAILURES_MAX: u32 = 30;
+const HELP: &str = "usage: ironclad-store member replace OLD_ID --peer-urls URL[,URL] [--endpoints URL[,URL]] \
+     [SETTINGS]\n\nReplace a member. Adds a learner at the peer URLs, waits until it has caught \
+     up, then promotes it and removes OLD_ID in\none joint change. Start the new member when \
+     prompted. The command can be rerun after an interruption.\n\n--endpoints defaults to \
+     client.listen; name another member if that is the one being replaced. SETTINGS are \
+     --config FILE\nand --set KEY=VALUE, as for the daemon. client.files holds the \
+     certificates, which must be root's if auth is enabled.";
 
-/// Runs a `member` subcommand.
+/// Runs the `member` subcommand.
 ///
 /// # Errors
-/// When the words make no sense, or what they ask for fails.
-pub fn run(words: &[String]) -> anyhow::Result<()> {
-    let [verb, old, rest @ ..] = words else { bail!("{HELP}") };
+/// Fails if the arguments are invalid or the replacement fails.
+pub fn run(args: &[String]) -> anyhow::Result<()> {
+    let [verb, old, rest @ ..] = args else { bail!("{HELP}") };
     ensure!(verb == "replace", "{HELP}");
+
     let old = u64::from_str_radix(old, 16).with_context(|| format!("member id {old:?}"))?;
-    let (mut urls, mut endpoints, mut settings) = (Vec::new(), Vec::new(), Vec::new());
+    let mut urls = Vec::new();
+    let mut endpoints = Vec::new();
+    let mut settings = Vec::new();
     let mut rest = rest.iter();
-    while let Some(word) = rest.next() {
-        let list = match word.as_str() {
+
+    while let Some(arg) = rest.next() {
+        let list = match arg.as_str() {
             "--peer-urls" => &mut urls,
             "--endpoints" => &mut endpoints,
             _ => {
-                settings.push(word.clone());
+                settings.push(arg.clone());
                 continue;
             }
         };
-        let value = rest.next().with_context(|| format!("{word} needs a value"))?;
+
+        let value = rest.next().with_context(|| format!("{arg} needs a value"))?;
         list.extend(value.split(',').map(str::to_owned));
     }
+
     ensure!(!urls.is_empty(), "{HELP}");
     let mut urls: Vec<String> = urls.iter().map(|url| check_url(url)).collect::<Result<_, _>>()?;
     urls.sort();
+
     let config = load::<Config>("store", &parse_args(settings)?)?.daemon;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    runtime.block_on(async { replace(&Cluster::new(&config, endpoints)?, old, &urls).await })
+    runtime
+        .block_on(async { replace(&ClusterEndpoints::new(&config, endpoints)?, old, &urls).await })
 }
 
-async fn replace(cluster: &Cluster, old: u64, urls: &[String]) -> anyhow::Result<()> {
-    let mut told = false;
-    let mut silent = 0;
+async fn replace(cluster: &ClusterEndpoints, old: u64, urls: &[String]) -> anyhow::Result<()> {
+    let mut reported = false;
+    let mut failures = 0;
     loop {
         match cluster.advance(old, urls).await {
-            Ok(State::Done) => break,
-            Ok(State::Added(id)) => {
+            Ok(ReplaceProgress::Done) => break,
+            Ok(ReplaceProgress::Added(id)) => {
                 println!(
                     "added member {id:x}; start it now at {} with initial_cluster_state existing",
                     urls.join(",")
                 );
-                silent = 0;
+                failures = 0;
             }
-            Ok(State::Waiting(why)) => {
-                if !told {
-                    println!("waiting: {why}");
+            Ok(ReplaceProgress::Waiting(reason)) => {
+                if !reported {
+                    println!("waiting: {reason}");
                 }
-                (told, silent) = (true, 0);
+                (reported, failures) = (true, 0);
             }
-            // A leader that leaves is replaced in between, and its last answer may be lost.
-            Err(status) if is_passing(&status) && silent < SILENT_ROUNDS_MAX => silent += 1,
+            // Replacing the leader causes an election, and its last response may be lost.
+            Err(status) if is_transient(&status) && failures < TRANSIENT_FAILURES_MAX => {
+                failures += 1
+            }
             Err(status) => bail!("{}", status.message()),
         }
-        tokio::time::sleep(PAUSE).await;
+
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-    println!("member {old:x} is gone; its machine can be switched off");
+
+    println!("member {old:x} was removed; its host can be shut down");
     Ok(())
 }
 
-fn is_passing(status: &Status) -> bool {
+fn is_transient(status: &Status) -> bool {
     matches!(status.code(), tonic::Code::Unavailable | tonic::Code::DeadlineExceeded)
 }
 
-/// How far it is.
-enum State {
+/// The progress of a replacement.
+enum ReplaceProgress {
     Added(u64),
     Waiting(String),
     Done,
 }
 
-/// What is to be done next.
+/// The next step of a replacement.
 #[derive(Debug, PartialEq)]
-enum Next {
-    Refuse(MemberError),
+enum ReplaceStep {
+    Reject(MemberError),
     Add,
     Swap(u64),
     Wait,
     Done,
 }
 
-/// What members that are so still need.
-fn next(members: &[Member], old: u64, urls: &[String]) -> Next {
+/// Derives the next step from the current member list.
+fn next_step(members: &[Member], old: u64, urls: &[String]) -> ReplaceStep {
     let new = members.iter().find(|member| member.peer_ur_ls == urls);
     let is_old = members.iter().any(|member| member.id == old);
     match new {
-        Some(new) if new.id == old => Next::Refuse(MemberError::AddressExists),
-        Some(new) if new.is_learner && is_old => Next::Swap(new.id),
-        // The change is taken; the cluster lets go of it when it can.
-        Some(_) if is_old => Next::Wait,
-        Some(new) if !new.is_learner => Next::Done,
-        None if is_old => Next::Add,
-        _ => Next::Refuse(MemberError::NotFound),
+        Some(new) if new.id == old => ReplaceStep::Reject(MemberError::AddressExists),
+        Some(new) if new.is_learner && is_old => ReplaceStep::Swap(new.id),
+        // The change is committed, and the leader will remove the old member.
+        Some(_) if is_old => ReplaceStep::Wait,
+        Some(new) if !new.is_learner => ReplaceStep::Done,
+        None if is_old => ReplaceStep::Add,
+        _ => ReplaceStep::Reject(MemberError::NotFound),
     }
 }
 
-struct Cluster {
+struct ClusterEndpoints {
     channels: Vec<Channel>,
 }
 
-impl Cluster {
+impl ClusterEndpoints {
     fn new(config: &Config, mut endpoints: Vec<String>) -> anyhow::Result<Self> {
         let is_tls = config.client.tls == "files";
         if endpoints.is_empty() {
             endpoints.push(config.client.local_url());
         }
+
         let tls = if is_tls { config.client.files.client()? } else { None };
         let channels: Result<_, _> =
             endpoints.iter().map(|url| daemon::net::channel::connect(url, tls.as_ref())).collect();
         Ok(Self { channels: channels? })
     }
 
-    /// Does what is next, if it can be done now.
-    async fn advance(&self, old: u64, urls: &[String]) -> Result<State, Status> {
+    /// Performs the next step, if it is possible now.
+    async fn advance(&self, old: u64, urls: &[String]) -> Result<ReplaceProgress, Status> {
         let members = self.members().await?;
-        let steps = match next(&members, old, urls) {
-            Next::Done => return Ok(State::Done),
-            Next::Wait => return Ok(State::Waiting("the old member is being let go".to_owned())),
-            Next::Refuse(error) => return Err(crate::api::errors::member_status(error)),
-            Next::Add => vec![Step::Add(NewMember { peer_urls: urls.to_vec(), is_learner: true })],
-            Next::Swap(new) => vec![Step::Promote(new), Step::Remove(old)],
+        let steps = match next_step(&members, old, urls) {
+            ReplaceStep::Done => return Ok(ReplaceProgress::Done),
+            ReplaceStep::Wait => {
+                return Ok(ReplaceProgress::Waiting("the old member is being removed".to_owned()));
+            }
+            ReplaceStep::Reject(error) => return Err(crate::api::errors::member_status(error)),
+            ReplaceStep::Add => {
+                vec![Step::Add(NewMember { peer_urls: urls.to_vec(), is_learner: true })]
+            }
+            ReplaceStep::Swap(new) => vec![Step::Promote(new), Step::Remove(old)],
         };
+
         let steps = steps.into_iter().map(|step| ChangeStep { step: Some(step) }).collect();
         let request = ChangeRequest { steps };
-        let changed = self.ask(async |channel| {
+        let changed = self.call_any(async |channel| {
             let mut client = MembersClient::new(channel);
             client.change(request.clone()).await
         });
+
         match changed.await {
-            Ok(answer) => Ok(match answer.added.first() {
-                Some(id) => State::Added(*id),
-                None => State::Waiting("the old member is being let go".to_owned()),
+            Ok(response) => Ok(match response.added.first() {
+                Some(id) => ReplaceProgress::Added(*id),
+                None => ReplaceProgress::Waiting("the old member is being removed".to_owned()),
             }),
             Err(status) if status.message() == MemberError::LearnerNotReady.to_string() => {
-                Ok(State::Waiting("the new member has not caught up".to_owned()))
+                Ok(ReplaceProgress::Waiting("the new member has not caught up".to_owned()))
             }
             Err(status) => Err(status),
         }
     }
 
     async fn members(&self) -> Result<Vec<Member>, Status> {
-        let listed = self.ask(async |channel| {
+        let listed = self.call_any(async |channel| {
             ClusterClient::new(channel).member_list(MemberListRequest { linearizable: true }).await
         });
         Ok(listed.await?.members)
     }
 
-    /// Asks one member after another until one can be reached.
-    async fn ask<T>(
+    /// Tries the call on each endpoint until one is reachable.
+    async fn call_any<T>(
         &self,
         call: impl AsyncFn(Channel) -> Result<tonic::Response<T>, Status>,
     ) -> Result<T, Status> {
         let mut last = Status::unavailable("no endpoints");
         for channel in &self.channels {
-            let answered = tokio::time::timeout(ANSWER_TIMEOUT, call(channel.clone())).await;
-            match answered.map_err(|_| Status::deadline_exceeded("no answer in time")) {
-                Ok(Ok(answer)) => return Ok(answer.into_inner()),
-                Ok(Err(status)) | Err(status) if is_passing(&status) => last = status,
+            let result = tokio::time::timeout(REQUEST_TIMEOUT, call(channel.clone())).await;
+            match result.map_err(|_| Status::deadline_exceeded("request timed out")) {
+                Ok(Ok(response)) => return Ok(response.into_inner()),
+                Ok(Err(status)) | Err(status) if is_transient(&status) => last = status,
                 Ok(Err(status)) | Err(status) => return Err(status),
             }
         }
+
         Err(last)
     }
 }
@@ -200,24 +223,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_step_follows_from_the_members() {
+    fn next_step_follows_from_member_list() {
         let member = |id: u64, is_learner| Member {
             id,
             is_learner,
             peer_ur_ls: vec![format!("http://m{id}:1")],
             ..Member::default()
         };
+
         let urls = ["http://m4:1".to_owned()];
         for (members, expected) in [
-            (vec![member(1, false), member(2, false)], Next::Add),
-            (vec![member(1, false), member(4, true)], Next::Swap(4)),
-            (vec![member(1, false), member(4, false)], Next::Wait),
-            (vec![member(2, false), member(4, false)], Next::Done),
-            (vec![member(2, false)], Next::Refuse(MemberError::NotFound)),
-            (vec![member(2, false), member(4, true)], Next::Refuse(MemberError::NotFound)),
+            (vec![member(1, false), member(2, false)], ReplaceStep::Add),
+            (vec![member(1, false), member(4, true)], ReplaceStep::Swap(4)),
+            (vec![member(1, false), member(4, false)], ReplaceStep::Wait),
+            (vec![member(2, false), member(4, false)], ReplaceStep::Done),
+            (vec![member(2, false)], ReplaceStep::Reject(MemberError::NotFound)),
+            (vec![member(2, false), member(4, true)], ReplaceStep::Reject(MemberError::NotFound)),
         ] {
-            assert_eq!(next(&members, 1, &urls), expected, "{members:?}");
+            assert_eq!(next_step(&members, 1, &urls), expected, "{members:?}");
         }
-        assert_eq!(next(&[member(4, false)], 4, &urls), Next::Refuse(MemberError::AddressExists));
+
+        assert_eq!(
+            next_step(&[member(4, false)], 4, &urls),
+            ReplaceStep::Reject(MemberError::AddressExists)
+        );
     }
 }

@@ -11,13 +11,13 @@ use std::io;
 
 use daemon::{Disk as _, SystemDisk};
 
-use crate::apply::{Applied, Round};
-use crate::cmd::snapshot::RAISE;
-use crate::raft::replica::{self, Committed, ReplicaError};
+use crate::apply::{ApplyBatch, StateMachine};
+use crate::cmd::snapshot::RESTORE_REVISION_BUMP;
+use crate::raft::replica::{self, CommittedEntry, ReplicaError};
 use crate::server::startup::DataDir;
-use crate::storage::backend::{State, StateError};
-use crate::storage::snapshot::{self, Mark};
-use crate::storage::wal::{Entry, Log, LogError, Scan, Sizes, WalEnd};
+use crate::storage::backend::{BackendError, DiskBackend};
+use crate::storage::snapshot::{self, EntryId};
+use crate::storage::wal::{Entry, Scan, Wal, WalEnd, WalError, WalSizes};
 
 /// Why a data directory cannot be salvaged.
 #[derive(Debug, thiserror::Error)]
@@ -34,9 +34,9 @@ pub(crate) enum SalvageError {
     )]
     NothingLeft,
     #[error(transparent)]
-    Log(#[from] LogError),
+    Log(#[from] WalError),
     #[error(transparent)]
-    State(#[from] StateError),
+    State(#[from] BackendError),
     #[error(transparent)]
     Replay(#[from] ReplicaError),
     #[error(transparent)]
@@ -49,8 +49,8 @@ pub(crate) enum SalvageError {
 /// A crash at any step leaves a directory that can be salvaged again.
 pub(crate) fn run(
     dir: &DataDir,
-    state: &mut State,
-    initial: Option<&Applied>,
+    state: &mut DiskBackend,
+    initial: Option<&StateMachine>,
 ) -> Result<u64, SalvageError> {
     let end = WalEnd::read(&SystemDisk, &dir.wal)?;
     if end.is_some_and(|end| end.has_peers) {
@@ -62,22 +62,23 @@ pub(crate) fn run(
     let mut applied =
         newest_state(dir, state)?.or_else(fallback).ok_or(SalvageError::NothingLeft)?;
 
-    let wal = Scan::read_until_damage(&SystemDisk, &dir.wal, applied.mark.index + 1)?;
+    let wal = Scan::read_until_damage(&SystemDisk, &dir.wal, applied.entry_id.index + 1)?;
     replay(&mut applied, &wal.entries, state)?;
-    let [member] = &applied.members.all[..] else { return Err(SalvageError::HasPeers) };
+    let [member] = &applied.members.members[..] else { return Err(SalvageError::HasPeers) };
     let member_id = member.id;
 
     // The new snapshot must sort after all existing ones, including damaged ones.
-    let recovered_index = applied.mark.index;
+    let recovered_index = applied.entry_id.index;
     let snapshots = snapshot::list(&SystemDisk, &dir.snapshots)?;
-    let newest_snapshot_index = snapshots.first().map_or(0, |(mark, _)| mark.index);
+    let newest_snapshot_index = snapshots.first().map_or(0, |(entry_id, _)| entry_id.index);
     let last_index =
         recovered_index.max(newest_snapshot_index).max(end.map_or(0, |end| end.last_index));
 
-    applied.mark = Mark { index: last_index + 1, term: applied.mark.term.max(wal.vote.term) + 1 };
-    applied.mvcc.raise(RAISE);
+    applied.entry_id =
+        EntryId { index: last_index + 1, term: applied.entry_id.term.max(wal.hard_state.term) + 1 };
+    applied.mvcc.bump_revision(RESTORE_REVISION_BUMP);
     snapshot::save(&SystemDisk, &dir.snapshots, &applied, state)?;
-    replace_wal(dir, applied.mark)?;
+    replace_wal(dir, applied.entry_id)?;
 
     tracing::warn!(
         recovered_index,
@@ -89,14 +90,17 @@ pub(crate) fn run(
 }
 
 /// The applied state or the newest readable snapshot, whichever is further.
-fn newest_state(dir: &DataDir, state: &mut State) -> Result<Option<Applied>, SalvageError> {
+fn newest_state(
+    dir: &DataDir,
+    state: &mut DiskBackend,
+) -> Result<Option<StateMachine>, SalvageError> {
     // The new snapshot needs every value, so reject a state that cannot produce one.
     let cached = state.load()?;
-    let cached = cached.filter(|cached| cached.mvcc.records(state, |_, _| Ok(())).is_ok());
-    let cached_index = cached.as_ref().map_or(0, |cached| cached.mark.index);
+    let cached = cached.filter(|cached| cached.mvcc.for_each_record(state, |_, _| Ok(())).is_ok());
+    let cached_index = cached.as_ref().map_or(0, |cached| cached.entry_id.index);
 
     let snapshots = snapshot::list(&SystemDisk, &dir.snapshots)?;
-    for (_, path) in snapshots.iter().filter(|(mark, _)| mark.index > cached_index) {
+    for (_, path) in snapshots.iter().filter(|(entry_id, _)| entry_id.index > cached_index) {
         match snapshot::load(&SystemDisk, path) {
             Ok(applied) => return Ok(Some(applied)),
             Err(error) if snapshot::is_damage(&error) => {
@@ -110,35 +114,43 @@ fn newest_state(dir: &DataDir, state: &mut State) -> Result<Option<Applied>, Sal
 }
 
 /// Applies the entries that directly follow `applied`. For a sole member, every synced entry is committed.
-fn replay(applied: &mut Applied, entries: &[Entry], state: &State) -> Result<(), ReplicaError> {
+fn replay(
+    applied: &mut StateMachine,
+    entries: &[Entry],
+    state: &DiskBackend,
+) -> Result<(), ReplicaError> {
     let mut members = applied.members.clone();
 
     for entry in entries {
-        if entry.index != applied.mark.index + 1 {
+        if entry.index != applied.entry_id.index + 1 {
             continue;
         }
 
-        let what = replica::decode_entry(entry, &mut members)?.what;
-        let mark = Mark { index: entry.index, term: entry.term };
-        applied.apply(&Committed { mark, ticket: None, what }, state, &mut Round::default())?;
+        let payload = replica::decode_entry(entry, &mut members)?.payload;
+        let entry_id = EntryId { index: entry.index, term: entry.term };
+        applied.apply(
+            &CommittedEntry { entry_id, request_id: None, payload },
+            state,
+            &mut ApplyBatch::default(),
+        )?;
     }
 
     Ok(())
 }
 
 /// Moves the damaged WAL aside and starts one that continues from the snapshot at `mark`.
-fn replace_wal(dir: &DataDir, mark: Mark) -> Result<(), SalvageError> {
+fn replace_wal(dir: &DataDir, entry_id: EntryId) -> Result<(), SalvageError> {
     let ignore_missing = |result: io::Result<()>| match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         result => result,
     };
-    let damaged = dir.wal.with_extension(format!("damaged-{}", mark.index));
+    let damaged = dir.wal.with_extension(format!("damaged-{}", entry_id.index));
 
     ignore_missing(SystemDisk.rename(&dir.wal, &damaged))?;
     ignore_missing(SystemDisk.remove(&WalEnd::path(&dir.wal)))?;
     SystemDisk.sync_dir(&dir.root)?;
 
-    let (mut log, _) = Log::open(&SystemDisk, &dir.wal, Sizes::default())?;
-    log.begin_again(mark);
+    let (mut log, _) = Wal::open(&SystemDisk, &dir.wal, WalSizes::default())?;
+    log.save_snapshot(entry_id);
     Ok(log.sync()?)
 }

@@ -1,5 +1,5 @@
-//! `ironclad-store snapshot …`: backups of a running store, and a new store from one. And how a new store is made, whatever
-//! its state came from.
+//! `ironclad-store snapshot`: saves, verifies, inspects and restores backups. Also initializes the
+//! data directory for `import`.
 
 use std::fs::File;
 use std::io::{Read as _, Write as _};
@@ -12,55 +12,57 @@ use wire::etcdserverpb::SnapshotRequest;
 use wire::etcdserverpb::maintenance_client::MaintenanceClient;
 
 use crate::api::VERSION;
-use crate::apply::Applied;
+use crate::apply::StateMachine;
 use crate::config::Config;
 use crate::server::join;
 use crate::storage::backup;
-use crate::storage::snapshot::{self, Mark};
+use crate::storage::snapshot::{self, EntryId};
 
-/// How far revisions are raised unless told otherwise: beyond all that clients of the old store may have seen.
-pub(crate) const RAISE: i64 = 1_000_000_000;
-const HELP: &str = "\
-usage: ironclad-store snapshot save FILE [SETTINGS]      the state of the running member that listens at client.listen
-       ironclad-store snapshot verify FILE               whether a backup is whole, and what is in it
-       ironclad-store snapshot status FILE [-o table|json]
-                                                         its hash, revision, keys and bytes, as etcdutl prints them
-       ironclad-store snapshot restore FILE [--raise N] [SETTINGS]
-                                                         a new store in data_dir from a backup
+/// Default revision bump on restore, beyond any revision that clients of the old store may have
+/// seen.
+pub(crate) const RESTORE_REVISION_BUMP: i64 = 1_000_000_000;
+const HELP: &str = "usage: ironclad-store snapshot save FILE [SETTINGS]      Back up the running member at \
+     client.listen\n       ironclad-store snapshot verify FILE               Check a backup's \
+     integrity and summarize it\n       ironclad-store snapshot status FILE [-o \
+     table|json]\n                                                         Show hash, revision, \
+     keys and size, as etcdutl does\n       ironclad-store snapshot restore FILE [--raise N] \
+     [SETTINGS]\n                                                         Create a new store in \
+     data_dir from a backup\n\nSETTINGS are --config FILE and --set KEY=VALUE, as for the \
+     daemon. `etcdctl snapshot save` writes the same format.\nA restored store is a new \
+     cluster. Its revision is raised by N (default 1000000000) and earlier history is \
+     compacted, so\nthat clients relist. For several members, restore the same file on each \
+     with its own settings (name, initial_cluster,\npeer.listen) before starting any of them.";
 
-SETTINGS are --config FILE and --set KEY=VALUE, as for the daemon. `etcdctl snapshot save` makes the same files.
-A restored store is a new cluster. Its revisions are N (1000000000) higher than those of the backup and all history before
-is compacted, so that no client takes old revisions for new ones. For several members, restore the same file on each, with
-its own settings (name, initial_cluster, peer.listen), before any of them is started.";
-
-/// Runs a `snapshot` subcommand.
+/// Runs the `snapshot` subcommand.
 ///
 /// # Errors
-/// When the words make no sense, or what they ask for fails.
-pub fn run(words: &[String]) -> anyhow::Result<()> {
-    let (Some(verb), Some(file)) = (words.first(), words.get(1)) else { bail!("{HELP}") };
-    let (file, rest) = (PathBuf::from(file), &words[2..]);
-    match verb.as_str() {
+/// Fails if the arguments are invalid or the operation fails.
+pub fn run(args: &[String]) -> anyhow::Result<()> {
+    let (Some(subcommand), Some(file)) = (args.first(), args.get(1)) else { bail!("{HELP}") };
+    let file = PathBuf::from(file);
+    let rest = &args[2..];
+
+    match subcommand.as_str() {
         "save" => {
             let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-            runtime.block_on(save(&file, &settings(rest)?))
+            runtime.block_on(save(&file, &load_config(rest)?))
         }
         "verify" => verify(&file),
         "status" => status(&file, rest),
         "restore" => match rest {
-            [flag, by, rest @ ..] if flag == "--raise" => {
-                let by = by.parse().with_context(|| format!("--raise {by}"))?;
-                restore(&file, &settings(rest)?, by)
+            [flag, bump, rest @ ..] if flag == "--raise" => {
+                let bump = bump.parse().with_context(|| format!("--raise {bump}"))?;
+                restore(&file, &load_config(rest)?, bump)
             }
-            rest => restore(&file, &settings(rest)?, RAISE),
+            rest => restore(&file, &load_config(rest)?, RESTORE_REVISION_BUMP),
         },
         _ => bail!("{HELP}"),
     }
 }
 
-/// What `--config` and `--set` say.
-pub(crate) fn settings(words: &[String]) -> anyhow::Result<Config> {
-    let args: Args = parse_args(words.iter().cloned())?;
+/// Loads the configuration from `--config` and `--set` arguments.
+pub(crate) fn load_config(raw_args: &[String]) -> anyhow::Result<Config> {
+    let args: Args = parse_args(raw_args.iter().cloned())?;
     Ok(load::<Config>("store", &args)?.daemon)
 }
 
@@ -69,55 +71,66 @@ async fn save(file: &Path, config: &Config) -> anyhow::Result<()> {
     let tls = if config.client.tls == "files" { config.client.files.client()? } else { None };
     let channel = daemon::net::channel::connect(&url, tls.as_ref())?;
     let mut client = MaintenanceClient::new(channel);
-    let answer = client.snapshot(SnapshotRequest {}).await;
-    let mut parts = answer.map_err(|s| anyhow::anyhow!("{url}: {}", s.message()))?.into_inner();
-    let unfinished = file.with_extension("unfinished");
-    let mut out = File::create(&unfinished).with_context(|| unfinished.display().to_string())?;
-    while let Some(part) = parts.message().await? {
-        out.write_all(&part.blob)?;
+    let response = client.snapshot(SnapshotRequest {}).await;
+    let mut chunks = response.map_err(|s| anyhow::anyhow!("{url}: {}", s.message()))?.into_inner();
+    let temp_path = file.with_extension("unfinished");
+    let mut out = File::create(&temp_path).with_context(|| temp_path.display().to_string())?;
+
+    while let Some(chunk) = chunks.message().await? {
+        out.write_all(&chunk.blob)?;
     }
+
     out.sync_all()?;
-    backup::read(&unfinished).context("what arrived is not whole")?;
-    std::fs::rename(&unfinished, file)?;
+    backup::read(&temp_path).context("the downloaded backup is incomplete or corrupt")?;
+    std::fs::rename(&temp_path, file)?;
     println!("saved {}", file.display());
+
     Ok(())
 }
 
 fn verify(file: &Path) -> anyhow::Result<()> {
     let applied = backup::read(file).with_context(|| file.display().to_string())?;
-    println!("{} is whole", file.display());
+    println!("{} is valid", file.display());
     println!("  revision {}", applied.mvcc.revision());
     println!("  keys     {}", applied.mvcc.index().iter().count());
     println!("  bytes    {}", applied.mvcc.bytes());
     println!("  leases   {}", applied.mvcc.leases().iter().count());
-    println!("  members  {}", applied.members.all.len());
+    println!("  members  {}", applied.members.members.len());
+
     Ok(())
 }
 
-fn status(file: &Path, words: &[String]) -> anyhow::Result<()> {
-    let json = match words {
+fn status(file: &Path, args: &[String]) -> anyhow::Result<()> {
+    let json = match args {
         [] => false,
-        [flag, form] if flag == "-o" || flag == "-w" => match form.as_str() {
+        [flag, format] if flag == "-o" || flag == "-w" => match format.as_str() {
             "json" => true,
             "table" => false,
-            other => bail!("{other}: the forms are table and json"),
+            other => bail!("unknown output format {other}: use table or json"),
         },
         _ => bail!("{HELP}"),
     };
+
     let applied = backup::read(file).with_context(|| file.display().to_string())?;
     let mut crc = crc32fast::Hasher::new();
-    let (mut input, mut part) = (File::open(file)?, vec![0; 1 << 16]);
+    let mut input = File::open(file)?;
+    let mut chunk = vec![0; 1 << 16];
     let mut size = 0_u64;
+
     loop {
-        let read = input.read(&mut part)?;
+        let read = input.read(&mut chunk)?;
         if read == 0 {
             break;
         }
-        crc.update(&part[..read]);
+
+        crc.update(&chunk[..read]);
         size += read as u64;
     }
-    let (hash, revision) = (crc.finalize(), applied.mvcc.revision());
+
+    let hash = crc.finalize();
+    let revision = applied.mvcc.revision();
     let keys = applied.mvcc.index().len();
+
     if json {
         println!(
             "{{\"hash\":{hash},\"revision\":{revision},\"totalKey\":{keys},\"totalSize\":{size},\"version\":\"{VERSION}\"}}"
@@ -129,20 +142,23 @@ fn status(file: &Path, words: &[String]) -> anyhow::Result<()> {
         );
         println!("{hash:08x}  {revision:>12}  {keys:>10}  {size:>12}  {VERSION}");
     }
+
     Ok(())
 }
 
-fn restore(file: &Path, config: &Config, raise: i64) -> anyhow::Result<()> {
+fn restore(file: &Path, config: &Config, bump: i64) -> anyhow::Result<()> {
     let dir = Path::new(&config.data_dir);
     let old = backup::read(file).with_context(|| file.display().to_string())?;
-    prepare(dir)?;
-    let revision = make(config, old.mark, old, raise)?;
+    prepare_data_dir(dir)?;
+
+    let revision = create_store(config, old.entry_id, old, bump)?;
     println!("restored {} at revision {revision}", dir.display());
     Ok(())
 }
 
-/// Takes an empty directory, or one in which another attempt did not end. Until [`make`] is done, no member starts in it.
-pub(crate) fn prepare(dir: &Path) -> anyhow::Result<()> {
+/// Claims a directory that is empty or left over from an interrupted attempt. No member starts in
+/// it until `create_store` finishes.
+pub(crate) fn prepare_data_dir(dir: &Path) -> anyhow::Result<()> {
     let incomplete = dir.join(join::INCOMPLETE);
     let found = SystemDisk.list(dir)?;
     ensure!(
@@ -150,24 +166,34 @@ pub(crate) fn prepare(dir: &Path) -> anyhow::Result<()> {
         "{} is not empty: a new store needs a directory of its own",
         dir.display()
     );
+
     SystemDisk.create_dir(dir).with_context(|| format!("create {}", dir.display()))?;
     SystemDisk.create(&incomplete)?.sync()?;
     SystemDisk.sync_dir(dir)?;
+
     for path in found.into_iter().filter(|path| *path != incomplete) {
         let path = path.as_path();
         if path.is_dir() { std::fs::remove_dir_all(path)? } else { SystemDisk.remove(path)? }
     }
+
     Ok(())
 }
 
-/// Makes a new store in a directory that was prepared, and returns its revision. Its ids are derived from `from`.
-pub(crate) fn make(config: &Config, from: Mark, state: Applied, raise: i64) -> anyhow::Result<i64> {
+/// Creates a store in a prepared directory and returns its revision. The cluster ID is derived from
+/// `source`.
+pub(crate) fn create_store(
+    config: &Config,
+    source: EntryId,
+    state: StateMachine,
+    bump: i64,
+) -> anyhow::Result<i64> {
     let dir = Path::new(&config.data_dir);
-    let members = join::restored(config, from, state.mvcc.revision())?;
-    let mut new = Applied { members, mark: Mark { index: 1, term: 1 }, ..state };
-    new.mvcc.raise(raise);
+    let members = join::init_restored_member(config, source, state.mvcc.revision())?;
+    let mut new = StateMachine { members, entry_id: EntryId { index: 1, term: 1 }, ..state };
+    new.mvcc.bump_revision(bump);
     snapshot::save(&SystemDisk, &dir.join("snapshots"), &new, &())?;
     SystemDisk.remove(&dir.join(join::INCOMPLETE))?;
     SystemDisk.sync_dir(dir)?;
+
     Ok(new.mvcc.revision())
 }

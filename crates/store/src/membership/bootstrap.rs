@@ -1,100 +1,106 @@
-//! Who the first members of a cluster are, and their ids. Pure.
+//! Static cluster bootstrap: parses `initial_cluster` and derives member and cluster IDs.
 //!
-//! Ids are derived as etcd derives them, so that every member of a new cluster finds the same ones by itself.
+//! IDs are derived as in etcd, so all members of a new cluster compute the same ones independently.
 
 use std::collections::BTreeSet;
 
 use sha1::{Digest as _, Sha1};
 
-/// A member as the configuration names it.
+/// A member listed in `initial_cluster`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Named {
-    /// Its name.
+pub struct InitialMember {
+    /// The member name.
     pub name: String,
-    /// Where other members reach it, in order.
+    /// The peer URLs, sorted.
     pub urls: Vec<String>,
 }
 
-/// What is wrong with a list of members.
+/// An invalid member list or URL.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ListError {
-    /// Not a pair.
+pub enum MemberListError {
+    /// An item is not of the form `name=url`.
     #[error("{0:?} is not of the form name=url")]
-    Pair(String),
-    /// Not a place that can be reached.
+    InvalidPair(String),
+    /// A URL is not of the form `scheme://host:port`.
     #[error("{0:?} is not a URL of the form https://host:port")]
-    Url(String),
-    /// One place for two.
-    #[error("{0} stands for more than one member")]
-    Twice(String),
+    InvalidUrl(String),
+    /// A URL is listed more than once.
+    #[error("{0} is listed for more than one member")]
+    DuplicateUrl(String),
 }
 
-/// Reads `a=https://host:port,b=…`; a name that comes again has another URL.
+/// Parses `a=https://host:port,b=…`. A repeated name adds a URL to that member.
 ///
 /// # Errors
-/// When it is not of this form, or two members share a URL.
-pub fn parse(list: &str) -> Result<Vec<Named>, ListError> {
-    let mut found: Vec<Named> = Vec::new();
+/// Fails if the list is malformed or contains a duplicate URL.
+pub fn parse(list: &str) -> Result<Vec<InitialMember>, MemberListError> {
+    let mut members: Vec<InitialMember> = Vec::new();
     let mut seen = BTreeSet::new();
     for pair in list.split(',').map(str::trim).filter(|pair| !pair.is_empty()) {
-        let (name, url) = pair.split_once('=').ok_or_else(|| ListError::Pair(pair.to_owned()))?;
+        let (name, url) =
+            pair.split_once('=').ok_or_else(|| MemberListError::InvalidPair(pair.to_owned()))?;
         let url = check_url(url)?;
+
         if !seen.insert(url.clone()) {
-            return Err(ListError::Twice(url));
+            return Err(MemberListError::DuplicateUrl(url));
         }
-        match found.iter_mut().find(|known| known.name == name) {
+
+        match members.iter_mut().find(|known| known.name == name) {
             Some(known) => known.urls.push(url),
-            None => found.push(Named { name: name.to_owned(), urls: vec![url] }),
+            None => members.push(InitialMember { name: name.to_owned(), urls: vec![url] }),
         }
     }
-    found.iter_mut().for_each(|named| named.urls.sort());
-    Ok(found)
+
+    members.iter_mut().for_each(|named| named.urls.sort());
+    Ok(members)
 }
 
-/// Reads URLs between commas, in order.
+/// Parses and sorts comma-separated URLs.
 ///
 /// # Errors
-/// When one is none.
-pub fn urls(list: &str) -> Result<Vec<String>, ListError> {
+/// Fails if a URL is invalid.
+pub fn parse_urls(list: &str) -> Result<Vec<String>, MemberListError> {
     let parts = list.split(',').map(str::trim).filter(|url| !url.is_empty());
     let mut urls: Vec<String> = parts.map(check_url).collect::<Result<_, _>>()?;
     urls.sort();
     Ok(urls)
 }
 
-/// A URL without its last slash, if it has scheme, host and port and nothing else.
+/// Validates a URL and strips trailing slashes.
 ///
 /// # Errors
-/// When it is another kind of URL or none.
-pub fn check_url(url: &str) -> Result<String, ListError> {
-    let wrong = || ListError::Url(url.to_owned());
+/// Fails unless the URL consists of exactly a scheme, host and port.
+pub fn check_url(url: &str) -> Result<String, MemberListError> {
+    let invalid = || MemberListError::InvalidUrl(url.to_owned());
     let trimmed = url.trim_end_matches('/');
     let rest = trimmed.strip_prefix("https://").or_else(|| trimmed.strip_prefix("http://"));
-    let (host, port) = rest.and_then(|rest| rest.rsplit_once(':')).ok_or_else(wrong)?;
-    let whole = !host.is_empty() && !host.contains(['/', '?', '#', '@', ' ']);
+    let (host, port) = rest.and_then(|rest| rest.rsplit_once(':')).ok_or_else(invalid)?;
+    let valid_host = !host.is_empty() && !host.contains(['/', '?', '#', '@', ' ']);
+
     match port.parse::<u16>() {
-        Ok(1..) if whole => Ok(trimmed.to_owned()),
-        _ => Err(wrong()),
+        Ok(1..) if valid_host => Ok(trimmed.to_owned()),
+        _ => Err(invalid()),
     }
 }
 
-/// The id of a member: of its URLs, the cluster's token, and the second in which it was added, if it was not there at first.
+/// Derives a member ID from the peer URLs, the cluster token and, for a member added later, the
+/// Unix time in seconds.
 #[must_use]
 pub fn member_id(urls: &[String], token: &str, added_s: Option<u64>) -> u64 {
     let mut sorted: Vec<&str> = urls.iter().map(String::as_str).collect();
     sorted.sort_unstable();
     let added = added_s.map_or_else(String::new, |second| second.to_string());
-    first_eight([sorted.concat().as_bytes(), token.as_bytes(), added.as_bytes()].concat())
+    sha1_prefix([sorted.concat().as_bytes(), token.as_bytes(), added.as_bytes()].concat())
 }
 
-/// The id of a cluster: of its first members' ids.
+/// Derives the cluster ID from the IDs of the initial members.
 #[must_use]
 pub fn cluster_id(members: impl IntoIterator<Item = u64>) -> u64 {
     let sorted: BTreeSet<u64> = members.into_iter().collect();
-    first_eight(sorted.into_iter().flat_map(u64::to_be_bytes).collect())
+    sha1_prefix(sorted.into_iter().flat_map(u64::to_be_bytes).collect())
 }
 
-fn first_eight(bytes: Vec<u8>) -> u64 {
+fn sha1_prefix(bytes: Vec<u8>) -> u64 {
     let hash = Sha1::digest(bytes);
     hash.iter().take(8).fold(0, |id, byte| id << 8 | u64::from(*byte))
 }
@@ -104,8 +110,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_are_those_of_etcd() {
-        // What every etcd with its default settings has.
+    fn ids_match_etcd() {
+        // These are the IDs of an etcd server with default settings.
         let member = member_id(&["http://localhost:2380".to_owned()], "etcd-cluster", None);
         assert_eq!(member, 0x8e9e_05c5_2164_694d);
         assert_eq!(cluster_id([member]), 0xcdf8_1819_4e3a_8c32);
@@ -113,25 +119,27 @@ mod tests {
     }
 
     #[test]
-    fn a_list_of_members_is_read_or_refused_with_the_part_that_is_wrong() {
-        let named = |name: &str, urls: &[&str]| Named {
+    fn member_list_errors_name_the_invalid_item() {
+        let named = |name: &str, urls: &[&str]| InitialMember {
             name: name.to_owned(),
             urls: urls.iter().map(|url| (*url).to_owned()).collect(),
         };
+
         assert_eq!(
             parse("a=http://h:2,b=https://[::1]:3/, a=http://h:1").unwrap(),
             [named("a", &["http://h:1", "http://h:2"]), named("b", &["https://[::1]:3"])]
         );
+
         assert_eq!(parse("").unwrap(), []);
-        for (list, words) in [
+        for (list, message) in [
             ("http://h:1", "\"http://h:1\" is not of the form name=url"),
             ("a=h:1", "\"h:1\" is not a URL of the form https://host:port"),
             ("a=http://h", "\"http://h\" is not a URL of the form https://host:port"),
             ("a=http://h:0", "\"http://h:0\" is not a URL of the form https://host:port"),
             ("a=http://h:1/p", "\"http://h:1/p\" is not a URL of the form https://host:port"),
-            ("a=http://h:1,b=http://h:1/", "http://h:1 stands for more than one member"),
+            ("a=http://h:1,b=http://h:1/", "http://h:1 is listed for more than one member"),
         ] {
-            assert_eq!(parse(list).unwrap_err().to_string(), words);
+            assert_eq!(parse(list).unwrap_err().to_string(), message);
         }
     }
 }

@@ -1,12 +1,12 @@
-//! Why the state machine refuses an operation. `etcd::errors` turns these into gRPC statuses.
+//! Errors of the MVCC store. The `api::errors` module maps them to gRPC statuses.
 
-/// A refusal, with the words etcd's clients compare.
+/// A rejected operation. The messages match etcd's because clients compare them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The revision asked for is older than the last compaction.
+    /// The requested revision is older than the last compaction.
     #[error("etcdserver: mvcc: required revision has been compacted")]
     Compacted,
-    /// The revision asked for does not exist yet.
+    /// The requested revision does not exist yet.
     #[error("etcdserver: mvcc: required revision is a future revision")]
     FutureRevision,
     /// The lease does not exist.
@@ -15,7 +15,7 @@ pub enum Error {
     /// A lease with this id exists.
     #[error("etcdserver: lease already exists")]
     LeaseExists,
-    /// The lease would live longer than a lease may.
+    /// The TTL exceeds the maximum.
     #[error("etcdserver: too large lease TTL")]
     LeaseTtlTooLarge,
     /// `ignore_value` or `ignore_lease` on a key that does not exist.
@@ -39,13 +39,13 @@ pub enum Error {
     /// A sort order or target that does not exist.
     #[error("etcdserver: invalid sort option")]
     InvalidSort,
-    /// A request larger than the store takes.
+    /// The request exceeds the size limit.
     #[error("etcdserver: request is too large")]
     RequestTooLarge,
-    /// The quota is used up.
+    /// The storage quota is exhausted.
     #[error("etcdserver: mvcc: database space exceeded")]
     NoSpace,
-    /// A value that the archive must have is not there.
+    /// A value is missing from the backend.
     #[error("etcdserver: corrupt cluster")]
     Corrupt,
 }

@@ -1,7 +1,7 @@
-//! The life of every key: its versions in the order of their revisions.
+//! The in-memory key index: each key's versions in revision order. Upstream: etcd's `treeIndex`.
 //!
-//! The versions between two tombstones are one generation of the key. A version without a value
-//! is cold: its value is read from the archive by its revision. Old values go cold, and large ones.
+//! The versions between two tombstones form one generation of the key. Superseded and large values
+//! can be evicted from memory and are then read from the backend by revision.
 
 use std::collections::BTreeMap;
 
@@ -9,72 +9,81 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 use wire::mvccpb::KeyValue;
 
-use super::key_range::Span;
+use super::key_range::KeyRange;
 
-/// A value of so many bytes goes cold when memory has no room for it. Below, it costs about as much as what stays of it.
+/// Values of at least this many bytes are evictable. Smaller ones cost about as much as their index
+/// entry.
 pub const LARGE_BYTES: usize = 1 << 10;
-/// What a version costs in memory beside its key and value.
-pub const VERSION_BYTES: usize = size_of::<Version>();
 
-/// Which change of which transaction.
+/// Memory overhead of one version in bytes, excluding key and value.
+pub const VERSION_BYTES: usize = size_of::<KeyVersion>();
+
+/// Identifies one change within one transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Revision {
     /// The store's revision after the transaction.
     pub main: i64,
-    /// Changes before this one in the same transaction.
+    /// The position of the change within the transaction.
     pub sub: u32,
 }
 
 /// One version of a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Version {
-    /// When it was written.
-    pub at: Revision,
-    /// When its generation began.
-    pub create: i64,
-    /// Its number in the generation; 0 for a tombstone.
+pub struct KeyVersion {
+    /// The revision that wrote it.
+    pub revision: Revision,
+    /// The revision that created this generation of the key.
+    pub create_revision: i64,
+    /// The version number within the generation, or 0 for a tombstone.
     pub version: i64,
-    /// The lease it dies with, or 0.
+    /// The attached lease ID, or 0.
     pub lease: i64,
-    /// Its value while hot.
+    /// The value, or `None` if it is evicted.
     pub value: Option<Bytes>,
-    /// Bytes of its value, hot or cold.
+    /// The value's size in bytes, even when evicted.
     pub size: u32,
 }
 
-impl Version {
-    /// The end of a generation.
+impl KeyVersion {
+    /// Creates a tombstone, which ends a generation.
     #[must_use]
     pub fn tombstone(at: Revision) -> Self {
-        Self { at, create: 0, version: 0, lease: 0, value: Some(Bytes::new()), size: 0 }
+        Self {
+            revision: at,
+            create_revision: 0,
+            version: 0,
+            lease: 0,
+            value: Some(Bytes::new()),
+            size: 0,
+        }
     }
 
-    /// Whether memory may do without its value as long as it is the newest.
+    /// Returns whether the value may be evicted even while it is the latest.
     #[must_use]
     pub fn is_large(&self) -> bool {
         self.size as usize >= LARGE_BYTES
     }
 
-    /// Forgets its value, if there is anything to forget.
-    fn cool(&mut self) {
+    /// Evicts the value, unless it is empty.
+    fn evict(&mut self) {
         if self.size > 0 {
             self.value = None;
         }
     }
 
-    /// Whether the key is deleted here.
+    /// Returns whether this version marks a deletion.
     #[must_use]
     pub fn is_tombstone(&self) -> bool {
         self.version == 0
     }
 
-    /// The pair without its value.
+    /// Returns the key-value with an empty value.
     #[must_use]
-    pub fn bare(&self, key: &Bytes) -> KeyValue {
+    pub fn without_value(&self, key: &Bytes) -> KeyValue {
         KeyValue {
             key: key.clone(),
-            create_revision: self.create,
-            mod_revision: self.at.main,
+            create_revision: self.create_revision,
+            mod_revision: self.revision.main,
             version: self.version,
             value: Bytes::new(),
             lease: self.lease,
@@ -84,131 +93,143 @@ impl Version {
 
 /// All versions of one key that are not compacted, oldest first.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct History {
+pub struct KeyHistory {
     /// Never empty in the index.
-    pub versions: SmallVec<[Version; 1]>,
+    pub versions: SmallVec<[KeyVersion; 1]>,
 }
 
-impl History {
+impl KeyHistory {
     /// The live version as of revision `main`.
     #[must_use]
-    pub fn at(&self, main: i64) -> Option<&Version> {
+    pub fn live_at(&self, main: i64) -> Option<&KeyVersion> {
         let last = self.versions.last()?;
-        let version = if last.at.main <= main {
+        let version = if last.revision.main <= main {
             last
         } else {
-            let after = self.versions.partition_point(|v| v.at.main <= main);
+            let after = self.versions.partition_point(|v| v.revision.main <= main);
             self.versions.get(after.checked_sub(1)?)?
         };
         (!version.is_tombstone()).then_some(version)
     }
 
-    /// The version that `at` replaced, tombstones included.
+    /// Returns the version preceding `at`, which may be a tombstone.
     #[must_use]
-    pub fn before(&self, at: Revision) -> Option<&Version> {
-        let here = self.versions.partition_point(|v| v.at < at);
-        self.versions.get(here.checked_sub(1)?)
+    pub fn before(&self, at: Revision) -> Option<&KeyVersion> {
+        let position = self.versions.partition_point(|v| v.revision < at);
+        self.versions.get(position.checked_sub(1)?)
     }
 
-    /// Drops what no reader at or after `main` can see, and returns what it dropped. A tombstone
-    /// of just that revision stays, since a watcher may still ask for it.
-    pub fn trim(&mut self, main: i64) -> SmallVec<[Version; 1]> {
-        let visible = self.versions.partition_point(|v| v.at.main <= main);
+    /// Removes and returns the versions that are invisible at and after revision `main`. A
+    /// tombstone at exactly `main` stays for watchers.
+    pub fn compact(&mut self, main: i64) -> SmallVec<[KeyVersion; 1]> {
+        let visible = self.versions.partition_point(|v| v.revision.main <= main);
         let Some(last) = visible.checked_sub(1) else { return SmallVec::new() };
-        let gone = self.versions[last].is_tombstone() && self.versions[last].at.main < main;
-        let keep_from = if gone { visible } else { last };
+        let is_deleted =
+            self.versions[last].is_tombstone() && self.versions[last].revision.main < main;
+        let keep_from = if is_deleted { visible } else { last };
+
         self.versions.drain(..keep_from).collect()
     }
 }
 
 /// Every key with its history.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Index {
-    keys: BTreeMap<Bytes, History>,
+pub struct KeyIndex {
+    keys: BTreeMap<Bytes, KeyHistory>,
 }
 
-impl Index {
+impl KeyIndex {
     /// The history of one key.
     #[must_use]
-    pub fn history(&self, key: &[u8]) -> Option<&History> {
+    pub fn history(&self, key: &[u8]) -> Option<&KeyHistory> {
         self.keys.get(key)
     }
 
-    /// The history of one key, to be changed.
-    pub fn history_mut(&mut self, key: &[u8]) -> Option<&mut History> {
+    /// Returns the history of one key for modification.
+    pub fn history_mut(&mut self, key: &[u8]) -> Option<&mut KeyHistory> {
         self.keys.get_mut(key)
     }
 
-    /// Adds the newest version of a key, and says whether it is the only one.
-    pub fn push(&mut self, key: &Bytes, version: Version) -> bool {
+    /// Adds the latest version of a key. Returns `true` if the key is new to the index.
+    pub fn push(&mut self, key: &Bytes, version: KeyVersion) -> bool {
         match self.keys.get_mut(key.as_ref()) {
             Some(history) => {
                 history.versions.push(version);
                 false
             }
             None => {
-                let history = History { versions: SmallVec::from_buf([version]) };
+                let history = KeyHistory { versions: SmallVec::from_buf([version]) };
                 self.keys.insert(key.clone(), history);
                 true
             }
         }
     }
 
-    /// The key as the index holds it, or a copy to be put there: a slice of a log entry would keep
-    /// the whole entry alive as long as the key lives.
+    /// Returns the index's own copy of a key, or a fresh copy. A slice of a log entry would keep
+    /// the entire entry in memory.
     #[must_use]
-    pub fn key(&self, key: &Bytes) -> Bytes {
-        let held = self.keys.get_key_value(key.as_ref());
-        held.map_or_else(|| Bytes::copy_from_slice(key), |(held, _)| held.clone())
+    pub fn intern_key(&self, key: &Bytes) -> Bytes {
+        let interned = self.keys.get_key_value(key.as_ref());
+        interned.map_or_else(|| Bytes::copy_from_slice(key), |(interned, _)| interned.clone())
     }
 
-    /// Forgets the value of the version at `at` if it is large, and of the one that it replaced.
-    pub fn cool(&mut self, key: &[u8], at: Revision) {
+    /// Evicts the value that `at` superseded, and the value at `at` if it is large.
+    pub fn evict(&mut self, key: &[u8], at: Revision) {
         let Some(history) = self.keys.get_mut(key) else { return };
-        let here = history.versions.partition_point(|v| v.at < at);
-        if let Some(before) = here.checked_sub(1).and_then(|i| history.versions.get_mut(i)) {
-            before.cool();
+        let position = history.versions.partition_point(|v| v.revision < at);
+        if let Some(before) = position.checked_sub(1).and_then(|i| history.versions.get_mut(i)) {
+            before.evict();
         }
-        if let Some(version) = history.versions.get_mut(here).filter(|v| v.at == at && v.is_large())
+
+        if let Some(version) =
+            history.versions.get_mut(position).filter(|v| v.revision == at && v.is_large())
         {
-            version.cool();
+            version.evict();
         }
     }
 
-    /// Forgets every value that is old or large.
-    pub fn cool_all(&mut self) {
+    /// Evicts all superseded and large values.
+    pub fn evict_all(&mut self) {
         for history in self.keys.values_mut() {
             if let Some((last, old)) = history.versions.split_last_mut() {
-                old.iter_mut().for_each(Version::cool);
+                old.iter_mut().for_each(KeyVersion::evict);
                 if last.is_large() {
-                    last.cool();
+                    last.evict();
                 }
             }
         }
     }
 
-    /// Trims one key's history and forgets the key when nothing is left.
-    pub fn trim(&mut self, key: &[u8], main: i64) -> SmallVec<[Version; 1]> {
+    /// Compacts one key's history and removes the key if no version remains.
+    pub fn compact(&mut self, key: &[u8], main: i64) -> SmallVec<[KeyVersion; 1]> {
         let Some(history) = self.keys.get_mut(key) else { return SmallVec::new() };
-        let gone = history.trim(main);
+        let removed = history.compact(main);
         if history.versions.is_empty() {
             self.keys.remove(key);
         }
-        gone
+
+        removed
     }
 
-    /// The keys in `span` that live at revision `main`, in order.
-    pub fn live(&self, span: &Span, main: i64) -> impl Iterator<Item = (&Bytes, &Version)> {
-        let range = (!span.is_empty()).then(|| self.keys.range::<[u8], _>(span.bounds()));
-        range.into_iter().flatten().filter_map(move |(key, history)| Some((key, history.at(main)?)))
+    /// Iterates in key order over the keys in `key_range` that exist at revision `main`.
+    pub fn live(
+        &self,
+        key_range: &KeyRange,
+        main: i64,
+    ) -> impl Iterator<Item = (&Bytes, &KeyVersion)> {
+        let range = (!key_range.is_empty()).then(|| self.keys.range::<[u8], _>(key_range.bounds()));
+        range
+            .into_iter()
+            .flatten()
+            .filter_map(move |(key, history)| Some((key, history.live_at(main)?)))
     }
 
-    /// Everything, in order of keys.
-    pub fn iter(&self) -> impl Iterator<Item = (&Bytes, &History)> {
+    /// Iterates over all keys and their histories in key order.
+    pub fn iter(&self) -> impl Iterator<Item = (&Bytes, &KeyHistory)> {
         self.keys.iter()
     }
 
-    /// How many keys have a history.
+    /// Returns the number of keys, including deleted ones that are not yet compacted.
     #[must_use]
     pub fn len(&self) -> usize {
         self.keys.len()

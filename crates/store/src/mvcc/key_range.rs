@@ -1,22 +1,23 @@
-//! A set of neighbouring keys, as etcd writes it: a key and a range end.
+//! Key ranges, which the etcd API expresses as `key` and `range_end`.
 
 use std::ops::Bound;
 
 use bytes::Bytes;
 
-/// The keys that a request is about.
+/// The keys that a request addresses.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Span {
+pub enum KeyRange {
     /// One key.
     Key(Bytes),
-    /// From the key on, to the end of all keys.
+    /// All keys from this one onwards.
     From(Bytes),
-    /// From the first up to and without the second.
+    /// A half-open interval.
     Between(Bytes, Bytes),
 }
 
-impl Span {
-    /// Reads etcd's form: no end for one key, a zero byte for all that follow.
+impl KeyRange {
+    /// Parses etcd's form: an empty `range_end` means one key, and a zero byte means all following
+    /// keys.
     #[must_use]
     pub fn new(key: Bytes, range_end: Bytes) -> Self {
         match range_end.as_ref() {
@@ -26,13 +27,13 @@ impl Span {
         }
     }
 
-    /// Whether no key can be in it.
+    /// Returns whether the range contains no key.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         matches!(self, Self::Between(from, to) if from >= to)
     }
 
-    /// Whether `key` is in it.
+    /// Returns whether the range contains `key`.
     #[must_use]
     pub fn contains(&self, key: &[u8]) -> bool {
         match self {
@@ -42,7 +43,7 @@ impl Span {
         }
     }
 
-    /// Bounds for a map's range; not for an empty span.
+    /// Returns bounds for `BTreeMap::range`. The range must not be empty.
     #[must_use]
     pub fn bounds(&self) -> (Bound<&[u8]>, Bound<&[u8]>) {
         match self {

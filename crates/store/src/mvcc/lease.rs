@@ -1,4 +1,5 @@
-//! Which leases exist and which keys die with them. When one expires is the leader's business.
+//! The replicated lease table: granted leases and their attached keys. Expiry is tracked by the
+//! leader's `Lessor`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,15 +7,16 @@ use bytes::Bytes;
 
 use super::error::Error;
 
-/// The longest life of a lease, in seconds.
+/// Maximum lease TTL in seconds.
 pub const TTL_S_MAX: i64 = 9_000_000_000;
-/// The shortest: a lease must survive the election of a new leader.
+
+/// Minimum lease TTL in seconds, long enough to outlast a leader election.
 pub const TTL_S_MIN: i64 = 2;
 
-/// One lease.
+/// A granted lease and its keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Lease {
-    /// Granted life in seconds.
+    /// The granted TTL in seconds.
     pub ttl_s: i64,
     /// Keys that are deleted with it.
     pub keys: BTreeSet<Bytes>,
@@ -27,10 +29,10 @@ pub struct Leases {
 }
 
 impl Leases {
-    /// Creates a lease and returns its life in seconds.
+    /// Grants a lease and returns its TTL in seconds, raised to the minimum if necessary.
     ///
     /// # Errors
-    /// When the id is taken or the life too long.
+    /// Fails if the ID is zero or in use, or the TTL is too large.
     pub fn grant(&mut self, id: i64, ttl_s: i64) -> Result<i64, Error> {
         if id == 0 {
             return Err(Error::LeaseNotFound);
@@ -41,15 +43,16 @@ impl Leases {
         if self.by_id.contains_key(&id) {
             return Err(Error::LeaseExists);
         }
+
         let ttl_s = ttl_s.max(TTL_S_MIN);
         self.by_id.insert(id, Lease { ttl_s, keys: BTreeSet::new() });
         Ok(ttl_s)
     }
 
-    /// Ends a lease and returns it.
+    /// Removes and returns a lease.
     ///
     /// # Errors
-    /// When it does not exist.
+    /// Fails if the lease does not exist.
     pub fn revoke(&mut self, id: i64) -> Result<Lease, Error> {
         self.by_id.remove(&id).ok_or(Error::LeaseNotFound)
     }
@@ -60,7 +63,7 @@ impl Leases {
         self.by_id.get(&id)
     }
 
-    /// Moves a key from one lease to another; 0 is none.
+    /// Moves a key from lease `old` to lease `new`. An ID of 0 means no lease.
     pub fn attach(&mut self, key: &Bytes, old: i64, new: i64) {
         if old == new {
             return;

@@ -1,4 +1,4 @@
-//! What an entry of the replicated log says, and its bytes: one for the kind, then protobuf.
+//! State machine operations and their encoding in Raft entries: a type byte followed by protobuf.
 
 use bytes::{Buf, BufMut, Bytes};
 use prost::Message;
@@ -7,7 +7,7 @@ use wire::etcdserverpb::{
     PutRequest, TxnRequest,
 };
 
-use crate::auth::{By, Caller, Change};
+use crate::auth::{AuthChange, AuthInfo, Proposer};
 
 const PUT: u8 = 1;
 const DELETE: u8 = 2;
@@ -17,7 +17,8 @@ const GRANT: u8 = 5;
 const REVOKE: u8 = 6;
 const ALARM: u8 = 7;
 const AUTH: u8 = 8;
-/// Before an operation: who proposed it, if not a client that did not say.
+
+/// Prefix bytes that identify the proposer. Anonymous clients have no prefix.
 const STORE: u8 = 64;
 const USER: u8 = 65;
 
@@ -30,29 +31,29 @@ pub enum Op {
     Delete(DeleteRangeRequest),
     /// Compare, then do one list of operations or the other.
     Txn(TxnRequest),
-    /// Forget old revisions.
+    /// Compact old revisions.
     Compact(CompactionRequest),
-    /// Create a lease, whose id is set.
+    /// Grant a lease. The ID is already chosen.
     Grant(LeaseGrantRequest),
-    /// End a lease and delete its keys.
+    /// Revoke a lease and delete its keys.
     Revoke(LeaseRevokeRequest),
     /// Raise or clear an alarm.
     Alarm(AlarmRequest),
     /// Change users and roles.
-    Auth(Change),
+    Auth(AuthChange),
 }
 
-/// An entry that is not an operation.
+/// A failure to decode an operation.
 #[derive(Debug, thiserror::Error)]
 pub enum OpError {
-    /// Written by a later version, or not by us.
+    /// The type is unknown, possibly because a later release wrote it.
     #[error("unknown kind of operation {0}")]
     Kind(u8),
-    /// An entry without a kind.
+    /// The entry has no type byte.
     #[error("empty operation")]
     Empty,
-    /// Who proposed it does not parse.
-    #[error("operation of nobody")]
+    /// The proposer prefix is malformed.
+    #[error("malformed proposer prefix")]
     Caller,
     /// The message does not parse.
     #[error("operation: {0}")]
@@ -60,68 +61,70 @@ pub enum OpError {
 }
 
 impl Op {
-    /// The entry's bytes, made once and shared by log, peers and state.
+    /// Encodes the operation. The WAL, peers and state machine share the result.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         match self {
-            Self::Put(m) => frame(PUT, m),
-            Self::Delete(m) => frame(DELETE, m),
-            Self::Txn(m) => frame(TXN, m),
-            Self::Compact(m) => frame(COMPACT, m),
-            Self::Grant(m) => frame(GRANT, m),
-            Self::Revoke(m) => frame(REVOKE, m),
-            Self::Alarm(m) => frame(ALARM, m),
-            Self::Auth(m) => frame(AUTH, m),
+            Self::Put(m) => encode_tagged(PUT, m),
+            Self::Delete(m) => encode_tagged(DELETE, m),
+            Self::Txn(m) => encode_tagged(TXN, m),
+            Self::Compact(m) => encode_tagged(COMPACT, m),
+            Self::Grant(m) => encode_tagged(GRANT, m),
+            Self::Revoke(m) => encode_tagged(REVOKE, m),
+            Self::Alarm(m) => encode_tagged(ALARM, m),
+            Self::Auth(m) => encode_tagged(AUTH, m),
         }
     }
 
-    /// The entry's bytes with who proposes it.
+    /// Encodes the operation, prefixed with its proposer.
     #[must_use]
-    pub fn encode_by(&self, by: &By) -> Vec<u8> {
+    pub fn encode_with_proposer(&self, proposer: &Proposer) -> Vec<u8> {
         let op = self.encode();
         let mut bytes = Vec::with_capacity(op.len() + 32);
-        match by {
-            By::Client(caller) if caller.revision == 0 => return op,
-            By::Store => bytes.push(STORE),
-            By::Client(Caller { user, revision }) => {
+        match proposer {
+            Proposer::Client(caller) if caller.revision == 0 => return op,
+            Proposer::Store => bytes.push(STORE),
+            Proposer::Client(AuthInfo { user, revision }) => {
                 bytes.push(USER);
                 bytes.put_u64_le(*revision);
-                // A request's size bounds the name far below this.
+                // The request size limit keeps the length far below `u32::MAX`.
                 bytes.put_u32_le(u32::try_from(user.len()).unwrap_or(u32::MAX));
                 bytes.put_slice(user.as_bytes());
             }
         }
+
         bytes.extend_from_slice(&op);
         bytes
     }
 
-    /// Reads an entry with who proposed it.
+    /// Decodes an operation and its proposer.
     ///
     /// # Errors
-    /// When the entry was not made by [`Op::encode_by`].
-    pub fn decode_by(mut entry: Bytes) -> Result<(By, Self), OpError> {
-        let by = match entry.first() {
+    /// Fails if the entry was not produced by `encode_with_proposer`.
+    pub fn decode_with_proposer(mut entry: Bytes) -> Result<(Proposer, Self), OpError> {
+        let proposer = match entry.first() {
             Some(&STORE) => {
                 entry.advance(1);
-                By::Store
+                Proposer::Store
             }
             Some(&USER) => {
                 entry.advance(1);
-                By::Client(caller(&mut entry).ok_or(OpError::Caller)?)
+                Proposer::Client(decode_auth_info(&mut entry).ok_or(OpError::Caller)?)
             }
-            _ => By::nobody(),
+            _ => Proposer::anonymous(),
         };
-        Ok((by, Self::decode(entry)?))
+        Ok((proposer, Self::decode(entry)?))
     }
 
-    /// Reads an entry; keys and values are slices of it.
+    /// Decodes an operation. Keys and values are slices of `entry`.
     ///
     /// # Errors
-    /// When the entry was not made by [`Op::encode`].
+    /// Fails if the entry was not produced by `encode`.
     pub fn decode(mut entry: Bytes) -> Result<Self, OpError> {
         if entry.is_empty() {
             return Err(OpError::Empty);
         }
+
         Ok(match entry.get_u8() {
             PUT => Self::Put(PutRequest::decode(entry)?),
             DELETE => Self::Delete(DeleteRangeRequest::decode(entry)?),
@@ -130,23 +133,24 @@ impl Op {
             GRANT => Self::Grant(LeaseGrantRequest::decode(entry)?),
             REVOKE => Self::Revoke(LeaseRevokeRequest::decode(entry)?),
             ALARM => Self::Alarm(AlarmRequest::decode(entry)?),
-            AUTH => Self::Auth(Change::decode(entry)?),
+            AUTH => Self::Auth(AuthChange::decode(entry)?),
             other => return Err(OpError::Kind(other)),
         })
     }
 }
 
-fn caller(entry: &mut Bytes) -> Option<Caller> {
+fn decode_auth_info(entry: &mut Bytes) -> Option<AuthInfo> {
     let revision = entry.try_get_u64_le().ok()?;
     let len = entry.try_get_u32_le().ok()? as usize;
     if entry.len() < len {
         return None;
     }
+
     let user = String::from_utf8(entry.split_to(len).to_vec()).ok()?;
-    Some(Caller { user, revision })
+    Some(AuthInfo { user, revision })
 }
 
-fn frame(kind: u8, message: &impl Message) -> Vec<u8> {
+fn encode_tagged(kind: u8, message: &impl Message) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(1 + message.encoded_len());
     bytes.push(kind);
     message.encode_raw(&mut bytes);
@@ -158,16 +162,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_proposed_an_operation_comes_back_with_it() {
+    fn proposer_round_trips_with_operation() {
         let op = Op::Put(PutRequest { key: "k".into(), ..PutRequest::default() });
-        let ann = Caller { user: "ann".into(), revision: 7 };
-        for by in [By::Store, By::nobody(), By::Client(ann)] {
-            let entry = Bytes::from(op.encode_by(&by));
-            assert_eq!(Op::decode_by(entry.clone()).unwrap(), (by, op.clone()));
+        let ann = AuthInfo { user: "ann".into(), revision: 7 };
+        for proposer in [Proposer::Store, Proposer::anonymous(), Proposer::Client(ann)] {
+            let entry = Bytes::from(op.encode_with_proposer(&proposer));
+            assert_eq!(Op::decode_with_proposer(entry.clone()).unwrap(), (proposer, op.clone()));
             for cut in 0..entry.len() - 3 {
-                assert!(Op::decode_by(entry.slice(..cut)).is_err(), "cut at {cut}");
+                assert!(Op::decode_with_proposer(entry.slice(..cut)).is_err(), "cut at {cut}");
             }
         }
-        assert_eq!(op.encode_by(&By::nobody()), op.encode());
+
+        assert_eq!(op.encode_with_proposer(&Proposer::anonymous()), op.encode());
     }
 }

@@ -1,67 +1,75 @@
-//! Reads: one revision of a span of keys, filtered, sorted and cut.
+//! Range reads: a key range at one revision, with filtering, sorting and limits.
 
 use bytes::Bytes;
 use wire::etcdserverpb::range_request::{SortOrder, SortTarget};
 use wire::etcdserverpb::{RangeRequest, RangeResponse};
 use wire::mvccpb::KeyValue;
 
-use super::Archive;
+use super::Backend;
 use super::error::Error;
-use super::index::{Index, Revision, Version};
-use super::key_range::Span;
+use super::index::{KeyIndex, KeyVersion, Revision};
+use super::key_range::KeyRange;
 
-/// Which revisions a reader may see.
+/// The window of readable revisions.
 #[derive(Debug, Clone, Copy)]
-pub struct View {
-    /// The newest, and the one read if none is named.
+pub struct RevisionWindow {
+    /// The current revision, which is the default.
     pub current: i64,
-    /// The oldest that is complete.
+    /// The compaction revision, which is the oldest readable one.
     pub compacted: i64,
 }
 
-/// What a range request found: all of its answer but the values that are cold.
+/// The result of a range lookup, before evicted values are loaded.
 #[derive(Debug, Default)]
-pub struct Found {
+pub struct RangeResult {
     kvs: Vec<KeyValue>,
-    cold: Cold,
+    evicted: EvictedValues,
     total: usize,
     limit: usize,
     order: Option<(SortTarget, bool)>,
     keys_only: bool,
 }
 
-impl Found {
-    /// Whether the answer is there without the archive.
+impl RangeResult {
+    /// Returns whether the result needs no backend reads.
     #[must_use]
-    pub fn is_whole(&self) -> bool {
-        self.cold.places.is_empty()
+    pub fn is_in_memory(&self) -> bool {
+        self.evicted.positions.is_empty()
     }
 
-    /// The answer; the header is the caller's.
+    /// Loads evicted values and builds the response, without a header.
     ///
     /// # Errors
-    /// When the archive lost a value.
-    pub fn finish(self, archive: &dyn Archive) -> Result<RangeResponse, Error> {
-        let Self { mut kvs, cold, total, limit, order, keys_only } = self;
-        cold.fill(&mut kvs, archive)?;
+    /// Fails if a value is missing from the backend.
+    pub fn finish(self, backend: &dyn Backend) -> Result<RangeResponse, Error> {
+        let Self { mut kvs, evicted, total, limit, order, keys_only } = self;
+        evicted.fill(&mut kvs, backend)?;
+
         if let Some((target, descending)) = order {
             sort(&mut kvs, target, descending);
         }
+
         let more = kvs.len() > limit;
         kvs.truncate(limit);
+
         if keys_only {
             kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
         }
+
         Ok(RangeResponse { header: None, kvs, more, count: count(total) })
     }
 }
 
-/// Finds what a range request asks for.
+/// Looks up a range request in the index.
 ///
 /// # Errors
-/// When the revision is compacted or in the future.
-pub fn find(index: &Index, view: View, request: &RangeRequest) -> Result<Found, Error> {
-    find_page(index, view, request, usize::MAX)
+/// Fails if the revision is compacted or in the future.
+pub fn find(
+    index: &KeyIndex,
+    window: RevisionWindow,
+    request: &RangeRequest,
+) -> Result<RangeResult, Error> {
+    find_page(index, window, request, usize::MAX)
 }
 
 /// Like [`find`], but ends a result in key order with the key that brings it to `bytes_max`.
@@ -69,42 +77,48 @@ pub fn find(index: &Index, view: View, request: &RangeRequest) -> Result<Found, 
 /// # Errors
 /// When the revision is compacted or in the future.
 pub fn find_page(
-    index: &Index,
-    view: View,
+    index: &KeyIndex,
+    window: RevisionWindow,
     request: &RangeRequest,
     bytes_max: usize,
-) -> Result<Found, Error> {
-    let at = if request.revision <= 0 { view.current } else { request.revision };
-    if at > view.current {
+) -> Result<RangeResult, Error> {
+    let at = if request.revision <= 0 { window.current } else { request.revision };
+    if at > window.current {
         return Err(Error::FutureRevision);
     }
-    if at < view.compacted {
+    if at < window.compacted {
         return Err(Error::Compacted);
     }
-    let span = Span::new(request.key.clone(), request.range_end.clone());
-    let live = index.live(&span, at);
+
+    let key_range = KeyRange::new(request.key.clone(), request.range_end.clone());
+    let live = index.live(&key_range, at);
     if request.count_only {
-        return Ok(Found { total: live.count(), ..Found::default() });
+        return Ok(RangeResult { total: live.count(), ..RangeResult::default() });
     }
+
     let mut limit = usize::try_from(request.limit).ok().filter(|n| *n > 0).unwrap_or(usize::MAX);
-    let order = order(request);
-    // Without a sort order etcd sorts by another target than the key only what the limit let in.
+    let order = sort_spec(request);
+
+    // With a sort target but no sort order, etcd applies the limit before sorting.
     let unsorted = order.is_none() || request.sort_order() == SortOrder::None;
-    let in_order = unsorted && !filters(request);
+    let in_order = unsorted && !has_revision_filter(request);
     let mut fetch = if in_order { limit.saturating_add(1) } else { usize::MAX };
     let needs_value = !request.keys_only || order.is_some_and(|o| o.0 == SortTarget::Value);
-    let (mut total, mut kvs, mut cold) = (0, Vec::new(), Cold::default());
+    let mut total = 0;
+    let mut kvs = Vec::new();
+    let mut evicted = EvictedValues::default();
     let mut bytes = 0;
+
     for (key, version) in live {
         total += 1;
-        if !passes(request, version) || kvs.len() >= fetch {
+        if !matches_revision_filter(request, version) || kvs.len() >= fetch {
             continue;
         }
-        let mut kv = version.bare(key);
+        let mut kv = version.without_value(key);
         if needs_value {
             match &version.value {
                 Some(value) => kv.value = value.clone(),
-                None => cold.push(kvs.len(), version),
+                None => evicted.push(kvs.len(), version),
             }
         }
         kvs.push(kv);
@@ -115,56 +129,59 @@ pub fn find_page(
             fetch = limit + 1;
         }
     }
-    // What is only there to show that there is more needs no value.
+
+    // The extra key only signals `more`, so its value is not needed.
     if order.is_none() {
-        cold.truncate(limit);
+        evicted.truncate(limit);
     }
-    Ok(Found { kvs, cold, total, limit, order, keys_only: request.keys_only })
+
+    Ok(RangeResult { kvs, evicted, total, limit, order, keys_only: request.keys_only })
 }
 
-/// A version's value, from memory or the archive.
+/// Returns a version's value from memory or the backend.
 ///
 /// # Errors
-/// When it is cold and the archive does not have it.
-pub fn value(version: &Version, archive: &dyn Archive) -> Result<Bytes, Error> {
+/// Fails if it is evicted and missing from the backend.
+pub fn load_value(version: &KeyVersion, backend: &dyn Backend) -> Result<Bytes, Error> {
     match &version.value {
         Some(value) => Ok(value.clone()),
-        None => archive.value(version.at, version.size).ok_or(Error::Corrupt),
+        None => backend.value(version.revision, version.size).ok_or(Error::Corrupt),
     }
 }
 
-/// Pairs whose values have to be read from the archive, all at once.
+/// Evicted values to load from the backend in one batch.
 #[derive(Debug, Default)]
-pub struct Cold {
-    places: Vec<usize>,
+pub struct EvictedValues {
+    positions: Vec<usize>,
     wanted: Vec<(Revision, u32)>,
 }
 
-impl Cold {
-    /// Adds the pair at a place among others.
-    pub fn push(&mut self, place: usize, version: &Version) {
-        self.places.push(place);
-        self.wanted.push((version.at, version.size));
+impl EvictedValues {
+    /// Adds the key-value at `position` in the result.
+    pub fn push(&mut self, position: usize, version: &KeyVersion) {
+        self.positions.push(position);
+        self.wanted.push((version.revision, version.size));
     }
 
-    /// Leaves only those before a place; they were added in the order of their places.
-    fn truncate(&mut self, place: usize) {
-        let left = self.places.partition_point(|p| *p < place);
-        self.places.truncate(left);
+    /// Keeps only the positions before `position`. They were added in ascending order.
+    fn truncate(&mut self, position: usize) {
+        let left = self.positions.partition_point(|p| *p < position);
+        self.positions.truncate(left);
         self.wanted.truncate(left);
     }
 
-    /// Reads the values.
+    /// Loads the values into `kvs`.
     ///
     /// # Errors
-    /// When the archive lost one.
-    pub fn fill(self, kvs: &mut [KeyValue], archive: &dyn Archive) -> Result<(), Error> {
-        if self.places.is_empty() {
+    /// Fails if a value is missing from the backend.
+    pub fn fill(self, kvs: &mut [KeyValue], backend: &dyn Backend) -> Result<(), Error> {
+        if self.positions.is_empty() {
             return Ok(());
         }
-        for (place, value) in self.places.into_iter().zip(archive.values(&self.wanted)) {
-            kvs[place].value = value.ok_or(Error::Corrupt)?;
+        for (position, value) in self.positions.into_iter().zip(backend.values(&self.wanted)) {
+            kvs[position].value = value.ok_or(Error::Corrupt)?;
         }
+
         Ok(())
     }
 }
@@ -173,21 +190,21 @@ fn count(n: usize) -> i64 {
     i64::try_from(n).unwrap_or(i64::MAX)
 }
 
-fn filters(request: &RangeRequest) -> bool {
+fn has_revision_filter(request: &RangeRequest) -> bool {
     request.min_mod_revision != 0
         || request.max_mod_revision != 0
         || request.min_create_revision != 0
         || request.max_create_revision != 0
 }
 
-fn passes(request: &RangeRequest, version: &Version) -> bool {
+fn matches_revision_filter(request: &RangeRequest, version: &KeyVersion) -> bool {
     let within = |at: i64, min: i64, max: i64| at >= min && (max == 0 || at <= max);
-    within(version.at.main, request.min_mod_revision, request.max_mod_revision)
-        && within(version.create, request.min_create_revision, request.max_create_revision)
+    within(version.revision.main, request.min_mod_revision, request.max_mod_revision)
+        && within(version.create_revision, request.min_create_revision, request.max_create_revision)
 }
 
-/// The target and direction to sort by, or none when the order of keys will do.
-fn order(request: &RangeRequest) -> Option<(SortTarget, bool)> {
+/// Returns the sort target and whether it is descending, or `None` for key order.
+fn sort_spec(request: &RangeRequest) -> Option<(SortTarget, bool)> {
     let target = request.sort_target();
     match (request.sort_order(), target) {
         (SortOrder::None | SortOrder::Ascend, SortTarget::Key) => None,

@@ -1,24 +1,28 @@
-//! One change as bytes, for the archive and snapshots; and the state rebuilt from them.
+//! The on-disk encoding of events for the backend and snapshots, and rebuilding the MVCC store from
+//! it.
 
 use bytes::Bytes;
 use prost::Message;
 use wire::mvccpb::event::EventType;
 use wire::mvccpb::{Event, KeyValue};
 
-use super::index::{Revision, Version};
-use super::range::Cold;
-use super::{Archive, Mvcc};
+use super::index::{KeyVersion, Revision};
+use super::range::EvictedValues;
+use super::{Backend, MvccStore};
 
 const PUT: u8 = 0;
 const TOMBSTONE: u8 = 1;
-/// Records whose cold values are read from the archive together.
-const READ_TOGETHER: usize = 128;
+
+/// Number of records whose evicted values are loaded in one batch.
+const READ_BATCH_RECORDS: usize = 128;
+
 /// Size limit of the values that are read together.
-const READ_TOGETHER_BYTES: usize = 8 << 20;
+const READ_BATCH_BYTES: usize = 8 << 20;
+
 /// Bytes of an encoded revision.
 pub const REVISION_BYTES: usize = 12;
 
-/// A revision as bytes that sort as revisions do.
+/// Encodes a revision so that byte order matches revision order.
 #[must_use]
 pub fn encode_revision(at: Revision) -> [u8; REVISION_BYTES] {
     let mut bytes = [0; REVISION_BYTES];
@@ -35,7 +39,7 @@ pub fn decode_revision(bytes: &[u8]) -> Option<Revision> {
     Some(Revision { main, sub })
 }
 
-/// A change as bytes: one for its kind, then the pair.
+/// Encodes an event as a type byte followed by the key-value.
 pub fn encode(event: &Event, out: &mut Vec<u8>) {
     let Some(kv) = &event.kv else { return };
     let put = event.r#type == i32::from(EventType::Put);
@@ -49,30 +53,32 @@ pub fn decode(mut bytes: Bytes) -> Option<Event> {
     if bytes.is_empty() {
         return None;
     }
+
     let kind = match bytes.split_to(1)[0] {
         PUT => EventType::Put,
         TOMBSTONE => EventType::Delete,
         _ => return None,
     };
+
     let kv = KeyValue::decode(bytes).ok()?;
     Some(Event { r#type: kind.into(), kv: Some(kv), prev_kv: None })
 }
 
-/// What the state is beside its keys.
+/// The MVCC state other than the keys.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Summary {
-    /// The newest revision.
+pub struct MvccMetadata {
+    /// The current revision.
     pub revision: i64,
-    /// The last compaction.
+    /// The compaction revision.
     pub compacted: i64,
-    /// Leases with their lives in seconds.
+    /// Leases as (ID, TTL in seconds).
     pub leases: Vec<(i64, i64)>,
-    /// Alarms by member.
+    /// Alarms as (member ID, type).
     pub alarms: Vec<(u64, i32)>,
 }
 
-impl Summary {
-    /// Its bytes.
+impl MvccMetadata {
+    /// Encodes the metadata as little-endian integers.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
@@ -80,15 +86,18 @@ impl Summary {
         put(self.revision);
         put(self.compacted);
         put(i64::try_from(self.leases.len()).unwrap_or(0));
+
         for (id, ttl_s) in &self.leases {
             put(*id);
             put(*ttl_s);
         }
+
         put(i64::try_from(self.alarms.len()).unwrap_or(0));
         for (member, kind) in &self.alarms {
             put(member.cast_signed());
             put(i64::from(*kind));
         }
+
         out
     }
 
@@ -96,25 +105,29 @@ impl Summary {
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let mut numbers = bytes.chunks_exact(8).map(|c| c.try_into().map_or(0, i64::from_le_bytes));
-        let (revision, compacted) = (numbers.next()?, numbers.next()?);
+        let revision = numbers.next()?;
+        let compacted = numbers.next()?;
         let mut leases = Vec::new();
+
         for _ in 0..numbers.next()? {
             leases.push((numbers.next()?, numbers.next()?));
         }
+
         let mut alarms = Vec::new();
         for _ in 0..numbers.next()? {
             let member = numbers.next()?.cast_unsigned();
             alarms.push((member, i32::try_from(numbers.next()?).ok()?));
         }
+
         Some(Self { revision, compacted, leases, alarms })
     }
 }
 
-impl Mvcc {
-    /// The state beside its keys.
+impl MvccStore {
+    /// Returns the state other than the keys.
     #[must_use]
-    pub fn summary(&self) -> Summary {
-        Summary {
+    pub fn metadata(&self) -> MvccMetadata {
+        MvccMetadata {
             revision: self.revision,
             compacted: self.compacted,
             leases: self.leases.iter().map(|(id, lease)| (id, lease.ttl_s)).collect(),
@@ -122,17 +135,18 @@ impl Mvcc {
         }
     }
 
-    /// Begins a state that is filled by [`Mvcc::load`].
+    /// Creates a store without keys, to be filled with `load`.
     #[must_use]
-    pub fn begin(summary: &Summary) -> Self {
+    pub fn from_metadata(metadata: &MvccMetadata) -> Self {
         let mut mvcc = Self {
-            revision: summary.revision,
-            compacted: summary.compacted,
-            alarms: summary.alarms.iter().copied().collect(),
+            revision: metadata.revision,
+            compacted: metadata.compacted,
+            alarms: metadata.alarms.iter().copied().collect(),
             ..Self::default()
         };
-        for (id, ttl_s) in &summary.leases {
-            // Ids are unique in a summary, so this cannot be refused.
+
+        for (id, ttl_s) in &metadata.leases {
+            // Lease IDs are unique here, so the grant cannot fail.
             let _granted = mvcc.leases.grant(*id, *ttl_s);
         }
         mvcc
@@ -145,78 +159,83 @@ impl Mvcc {
         self.add(at, event, kv, size);
     }
 
-    /// Adds a change from the archive, in the order of revisions. A large value may be missing: it is cold, as are those
-    /// that the change makes old.
-    pub fn load_archived(&mut self, at: Revision, event: &Event, size: u32) {
+    /// Adds an event from the backend, in revision order. A large value may be absent. It is marked
+    /// as evicted, as is the value that it supersedes.
+    pub fn load_from_backend(&mut self, at: Revision, event: &Event, size: u32) {
         let Some(kv) = &event.kv else { return };
         self.add(at, event, kv, size);
-        self.index.cool(&kv.key, at);
+        self.index.evict(&kv.key, at);
     }
 
     fn add(&mut self, at: Revision, event: &Event, kv: &KeyValue, size: u32) {
-        let key = self.index.key(&kv.key);
+        let key = self.index.intern_key(&kv.key);
         let put = event.r#type == i32::from(EventType::Put);
-        let old = self.index.history(&key).and_then(|h| h.at(i64::MAX)).map_or(0, |v| v.lease);
+        let old = self.index.history(&key).and_then(|h| h.live_at(i64::MAX)).map_or(0, |v| v.lease);
+
         let version = if put {
-            Version {
-                at,
-                create: kv.create_revision,
+            KeyVersion {
+                revision: at,
+                create_revision: kv.create_revision,
                 version: kv.version,
                 lease: kv.lease,
                 size,
                 value: Some(Bytes::copy_from_slice(&kv.value)),
             }
         } else {
-            Version::tombstone(at)
+            KeyVersion::tombstone(at)
         };
+
         let lease = version.lease;
         self.push(&key, version);
         self.leases.attach(&key, old, lease);
+
         if !put {
-            // Compaction must look at it even if nothing replaces it.
+            // Compaction must visit the tombstone even if nothing supersedes it.
             self.stale.push_back((at.main, key.clone()));
         }
     }
 
-    /// Every change that is not compacted, in the order of revisions, values included.
+    /// Visits every uncompacted event in revision order, with its value.
     ///
     /// # Errors
-    /// When the archive lost a value.
-    pub fn records(
+    /// Fails if a value is missing from the backend or `visit` fails.
+    pub fn for_each_record(
         &self,
-        archive: &dyn Archive,
-        mut each: impl FnMut(Revision, &Event) -> std::io::Result<()>,
+        backend: &dyn Backend,
+        mut visit: impl FnMut(Revision, &Event) -> std::io::Result<()>,
     ) -> std::io::Result<()> {
-        let mut all: Vec<(Revision, &Bytes, &Version)> = self
+        let mut versions: Vec<(Revision, &Bytes, &KeyVersion)> = self
             .index
             .iter()
-            .flat_map(|(key, h)| h.versions.iter().map(move |v| (v.at, key, v)))
+            .flat_map(|(key, h)| h.versions.iter().map(move |v| (v.revision, key, v)))
             .collect();
-        all.sort_unstable_by_key(|(at, _, _)| *at);
+        versions.sort_unstable_by_key(|(at, _, _)| *at);
 
-        let mut rest = &all[..];
+        let mut rest = &versions[..];
         while !rest.is_empty() {
             let mut bytes = 0;
-            let fitting = rest.iter().take(READ_TOGETHER).take_while(|(_, _, version)| {
+            let fitting = rest.iter().take(READ_BATCH_RECORDS).take_while(|(_, _, version)| {
                 bytes += version.size as usize;
-                bytes <= READ_TOGETHER_BYTES
+                bytes <= READ_BATCH_BYTES
             });
-            let part;
-            (part, rest) = rest.split_at(fitting.count().max(1));
+            let batch;
+            (batch, rest) = rest.split_at(fitting.count().max(1));
 
-            let (mut kvs, mut cold) = (Vec::with_capacity(part.len()), Cold::default());
-            for (place, (_, key, version)) in part.iter().enumerate() {
-                let mut kv = version.bare(key);
+            let mut kvs = Vec::with_capacity(batch.len());
+            let mut evicted = EvictedValues::default();
+            for (position, (_, key, version)) in batch.iter().enumerate() {
+                let mut kv = version.without_value(key);
                 match &version.value {
                     Some(value) => kv.value = value.clone(),
-                    None => cold.push(place, version),
+                    None => evicted.push(position, version),
                 }
+
                 kvs.push(kv);
             }
-            cold.fill(&mut kvs, archive).map_err(std::io::Error::other)?;
-            for ((at, _, version), kv) in part.iter().zip(kvs) {
+            evicted.fill(&mut kvs, backend).map_err(std::io::Error::other)?;
+            for ((at, _, version), kv) in batch.iter().zip(kvs) {
                 let kind = if version.is_tombstone() { EventType::Delete } else { EventType::Put };
-                each(*at, &Event { r#type: kind.into(), kv: Some(kv), prev_kv: None })?;
+                visit(*at, &Event { r#type: kind.into(), kv: Some(kv), prev_kv: None })?;
             }
         }
         Ok(())

@@ -1,4 +1,5 @@
-//! The state against a naive model: a list of every change ever made.
+//! Tests of the MVCC store, including a comparison with a naive model that keeps every revision in
+//! full.
 
 use std::collections::BTreeMap;
 
@@ -67,7 +68,7 @@ fn op(step: &Step) -> Op {
 
 type Pairs = BTreeMap<u8, (u8, i64, i64, i64)>;
 
-/// Every revision's pairs in full: value, create and mod revision, version.
+/// The key-values of every revision, as (value, create revision, mod revision, version).
 struct Model {
     revisions: Vec<Pairs>,
     compacted: i64,
@@ -115,7 +116,7 @@ impl Model {
     }
 }
 
-fn all_at(mvcc: &Mvcc, revision: i64) -> Result<Pairs, Error> {
+fn all_at(mvcc: &MvccStore, revision: i64) -> Result<Pairs, Error> {
     let everything = Bytes::from_static(&[0]);
     let request = RangeRequest {
         key: everything.clone(),
@@ -123,6 +124,7 @@ fn all_at(mvcc: &Mvcc, revision: i64) -> Result<Pairs, Error> {
         revision,
         ..Default::default()
     };
+
     let kvs = mvcc.range(&(), &request)?.kvs.into_iter();
     Ok(kvs
         .map(|kv| {
@@ -133,13 +135,13 @@ fn all_at(mvcc: &Mvcc, revision: i64) -> Result<Pairs, Error> {
 
 proptest! {
     #[test]
-    fn every_readable_revision_is_what_the_model_says(
+    fn readable_revisions_match_model(
         steps in proptest::collection::vec(step(), 1..60)
     ) {
-        let mut mvcc = Mvcc::default();
+        let mut mvcc = MvccStore::default();
         let mut model = Model { revisions: vec![Pairs::new()], compacted: -1 };
         for step in &steps {
-            // The log's bytes say the same as the operation.
+            // Apply the operation after an encoding round trip.
             let op = Op::decode(op(step).encode().into()).unwrap();
             mvcc.apply(&op, &());
             model.apply(step);
@@ -159,15 +161,15 @@ proptest! {
     }
 
     #[test]
-    fn a_state_loaded_from_its_records_is_the_same(
+    fn store_round_trips_through_records(
         steps in proptest::collection::vec(step(), 1..60)
     ) {
-        let mut mvcc = Mvcc::default();
+        let mut mvcc = MvccStore::default();
         for step in &steps {
             mvcc.apply(&op(step), &());
         }
-        let mut loaded = Mvcc::begin(&mvcc.summary());
-        mvcc.records(&(), |at, event| {
+        let mut loaded = MvccStore::from_metadata(&mvcc.metadata());
+        mvcc.for_each_record(&(), |at, event| {
             let mut bytes = Vec::new();
             record::encode(event, &mut bytes);
             loaded.load(at, &record::decode(bytes.into()).unwrap());
@@ -175,7 +177,7 @@ proptest! {
         }).unwrap();
         prop_assert_eq!(loaded.index(), mvcc.index());
         prop_assert_eq!(loaded.bytes(), mvcc.bytes());
-        // Both forget the same when they are compacted later.
+        // A later compaction must remove the same versions from both.
         let last = Op::Compact(CompactionRequest { revision: mvcc.revision(), physical: false });
         loaded.apply(&last, &());
         mvcc.apply(&last, &());
@@ -184,14 +186,16 @@ proptest! {
 }
 
 #[test]
-fn a_lease_takes_its_keys_along_and_only_those() {
-    let mut mvcc = Mvcc::default();
+fn lease_revoke_deletes_only_attached_keys() {
+    let mut mvcc = MvccStore::default();
     mvcc.apply(&Op::Grant(LeaseGrantRequest { id: 5, ttl: 9 }), &());
+
     for n in 0..3 {
         let request = PutRequest { lease: 5, ..put(n, n) };
         mvcc.apply(&Op::Put(request), &());
     }
-    mvcc.apply(&Op::Put(put(1, 9)), &()); // not on the lease any more
+
+    mvcc.apply(&Op::Put(put(1, 9)), &()); // This detaches the key from the lease.
     let before = mvcc.revision();
     let outcome = mvcc.apply(&Op::Revoke(LeaseRevokeRequest { id: 5 }), &());
     assert_eq!(outcome.changes.unwrap().events.len(), 2);
@@ -200,25 +204,27 @@ fn a_lease_takes_its_keys_along_and_only_those() {
 }
 
 #[test]
-fn a_txn_that_fails_changes_nothing() {
-    let mut mvcc = Mvcc::default();
+fn failed_txn_changes_nothing() {
+    let mut mvcc = MvccStore::default();
     let nested = |p| RequestOp { request: Some(Request::RequestPut(p)) };
     let missing = PutRequest { ignore_value: true, value: Bytes::new(), ..put(1, 0) };
     let txn =
         TxnRequest { success: vec![nested(put(0, 1)), nested(missing)], ..Default::default() };
     let outcome = mvcc.apply(&Op::Txn(txn), &());
+
     assert_eq!(outcome.reply, Err(Error::KeyNotFound));
     assert_eq!((mvcc.revision(), mvcc.index().len()), (1, 0));
 }
 
 #[test]
-fn a_key_may_be_written_once_per_txn_but_in_either_branch() {
+fn txn_rejects_duplicate_writes_within_a_branch() {
     let p = |n| RequestOp { request: Some(Request::RequestPut(put(n, 0))) };
     let d = |a, b| RequestOp { request: Some(Request::RequestDeleteRange(delete(a, b))) };
     let t = |success, failure| RequestOp {
         request: Some(Request::RequestTxn(TxnRequest { success, failure, ..Default::default() })),
     };
-    let check = |success| validate::txn(&TxnRequest { success, ..Default::default() });
+    let check = |success| validate::validate_txn(&TxnRequest { success, ..Default::default() });
+
     assert_eq!(check(vec![p(0), p(0)]), Err(Error::DuplicateKey));
     assert_eq!(check(vec![p(1), d(0, 3)]), Err(Error::DuplicateKey));
     assert_eq!(check(vec![d(0, 3), d(0, 2)]), Ok(()));
@@ -230,7 +236,7 @@ fn a_key_may_be_written_once_per_txn_but_in_either_branch() {
 
 #[test]
 fn range_page_ends_at_the_byte_limit_and_reports_more() {
-    let mut mvcc = Mvcc::default();
+    let mut mvcc = MvccStore::default();
     for key in ["a", "b", "c", "d"] {
         let value = vec![0; 1000].into();
         let put = wire::etcdserverpb::PutRequest { key: key.into(), value, ..Default::default() };

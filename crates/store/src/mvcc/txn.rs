@@ -1,4 +1,4 @@
-//! Writes: the changes of one transaction, and the transactions themselves.
+//! Write transactions: put, delete and `Txn` evaluation.
 
 use std::cmp::Ordering;
 
@@ -14,32 +14,32 @@ use wire::mvccpb::event::EventType;
 use wire::mvccpb::{Event, KeyValue};
 
 use super::error::Error;
-use super::index::{Revision, Version};
-use super::key_range::Span;
-use super::range::{self, View};
-use super::{Archive, Mvcc};
+use super::index::{KeyVersion, Revision};
+use super::key_range::KeyRange;
+use super::range::{self, RevisionWindow};
+use super::{Backend, MvccStore};
 
-/// A transaction under way: what it changed so far, all at one revision.
-pub(super) struct Write<'a> {
-    mvcc: &'a mut Mvcc,
-    archive: &'a dyn Archive,
+/// An open write transaction. All its events share one main revision.
+pub(super) struct WriteTxn<'a> {
+    mvcc: &'a mut MvccStore,
+    backend: &'a dyn Backend,
     main: i64,
     events: Vec<Event>,
 }
 
-/// Which branches a transaction takes, decided before it changes anything.
-pub(super) struct Path {
+/// The branches that a transaction takes, decided before any write.
+pub(super) struct TxnPath {
     succeeded: bool,
-    nested: Vec<Path>,
+    nested: Vec<TxnPath>,
 }
 
-impl<'a> Write<'a> {
-    pub(super) fn new(mvcc: &'a mut Mvcc, archive: &'a dyn Archive) -> Self {
+impl<'a> WriteTxn<'a> {
+    pub(super) fn new(mvcc: &'a mut MvccStore, backend: &'a dyn Backend) -> Self {
         let main = mvcc.revision + 1;
-        Self { mvcc, archive, main, events: Vec::new() }
+        Self { mvcc, backend, main, events: Vec::new() }
     }
 
-    /// The changes; the store's revision moves if there are any.
+    /// Returns the events, and advances the store's revision if there are any.
     pub(super) fn finish(self) -> Vec<Event> {
         if !self.events.is_empty() {
             self.mvcc.revision = self.main;
@@ -55,108 +55,128 @@ impl<'a> Write<'a> {
         Some(ResponseHeader { revision: self.revision(), ..Default::default() })
     }
 
-    fn next(&self) -> Revision {
-        // A request's size bounds its changes far below this.
+    fn next_revision(&self) -> Revision {
+        // The request size limit keeps the event count far below `u32::MAX`.
         let sub = u32::try_from(self.events.len()).unwrap_or(u32::MAX);
         Revision { main: self.main, sub }
     }
 
     pub(super) fn range(&self, request: &RangeRequest) -> Result<RangeResponse, Error> {
-        let view = View { current: self.revision(), compacted: self.mvcc.compacted };
-        let mut response = range::find(&self.mvcc.index, view, request)?.finish(self.archive)?;
+        let view = RevisionWindow { current: self.revision(), compacted: self.mvcc.compacted };
+        let mut response = range::find(&self.mvcc.index, view, request)?.finish(self.backend)?;
         response.header = self.header();
         Ok(response)
     }
 
     pub(super) fn put(&mut self, request: &PutRequest) -> Result<PutResponse, Error> {
         check_lease(self.mvcc, request)?;
-        check_old(self.mvcc, request)?;
-        let at = self.next();
-        let key = self.mvcc.index.key(&request.key);
-        let old = self.mvcc.index.history(&request.key).and_then(|h| h.at(i64::MAX));
+        check_key_exists(self.mvcc, request)?;
+
+        let at = self.next_revision();
+        let key = self.mvcc.index.intern_key(&request.key);
+        let old = self.mvcc.index.history(&request.key).and_then(|h| h.live_at(i64::MAX));
         let read = request.prev_kv || request.ignore_value;
-        let (prev, known) = old.map(|old| self.pair(&key, old, read)).transpose()?.unzip();
+        let (prev, has_value) = old.map(|old| self.key_value(&key, old, read)).transpose()?.unzip();
+
         let lease = match &prev {
             Some(prev) if request.ignore_lease => prev.lease,
             _ => request.lease,
         };
+
         let value = match &prev {
             Some(prev) if request.ignore_value => prev.value.clone(),
             _ => request.value.clone(),
         };
-        let version = Version {
-            at,
-            create: prev.as_ref().map_or(at.main, |p| p.create_revision),
+
+        let version = KeyVersion {
+            revision: at,
+            create_revision: prev.as_ref().map_or(at.main, |p| p.create_revision),
             version: prev.as_ref().map_or(1, |p: &KeyValue| p.version + 1),
             lease,
             size: u32::try_from(value.len()).unwrap_or(u32::MAX),
             value: None,
         };
-        // A slice of a message with many entries would keep all of it as long as the value is the newest.
-        let own = if version.is_large() { value.clone() } else { Bytes::copy_from_slice(&value) };
-        let version = Version { value: Some(own), ..version };
-        let kv = KeyValue { value, ..version.bare(&key) };
+
+        // Copy small values, because a slice would keep the entire Raft message in memory.
+        let stored =
+            if version.is_large() { value.clone() } else { Bytes::copy_from_slice(&value) };
+        let version = KeyVersion { value: Some(stored), ..version };
+        let kv = KeyValue { value, ..version.without_value(&key) };
         self.mvcc.push(&key, version);
         self.mvcc.leases.attach(&key, prev.as_ref().map_or(0, |p| p.lease), lease);
-        let answer = prev.clone().filter(|_| request.prev_kv);
-        let prev_kv = prev.filter(|_| known == Some(true));
+
+        let response_prev_kv = prev.clone().filter(|_| request.prev_kv);
+        let prev_kv = prev.filter(|_| has_value == Some(true));
         self.events.push(Event { r#type: EventType::Put.into(), kv: Some(kv), prev_kv });
-        Ok(PutResponse { header: self.header(), prev_kv: answer })
+        Ok(PutResponse { header: self.header(), prev_kv: response_prev_kv })
     }
 
     pub(super) fn delete(
         &mut self,
         request: &DeleteRangeRequest,
     ) -> Result<DeleteRangeResponse, Error> {
-        let span = Span::new(request.key.clone(), request.range_end.clone());
-        let live = self.mvcc.index.live(&span, i64::MAX);
-        let doomed: Vec<(KeyValue, bool)> =
-            live.map(|(key, v)| self.pair(key, v, request.prev_kv)).collect::<Result<_, _>>()?;
-        for (kv, known) in &doomed {
-            self.bury(kv.clone(), *known);
+        let key_range = KeyRange::new(request.key.clone(), request.range_end.clone());
+        let live = self.mvcc.index.live(&key_range, i64::MAX);
+        let targets: Vec<(KeyValue, bool)> = live
+            .map(|(key, v)| self.key_value(key, v, request.prev_kv))
+            .collect::<Result<_, _>>()?;
+
+        for (kv, has_value) in &targets {
+            self.delete_key(kv.clone(), *has_value);
         }
-        let deleted = i64::try_from(doomed.len()).unwrap_or(i64::MAX);
-        let prev_kvs = doomed.into_iter().filter(|_| request.prev_kv).map(|(kv, _)| kv).collect();
+
+        let deleted = i64::try_from(targets.len()).unwrap_or(i64::MAX);
+        let prev_kvs = targets.into_iter().filter(|_| request.prev_kv).map(|(kv, _)| kv).collect();
         Ok(DeleteRangeResponse { header: self.header(), deleted, prev_kvs })
     }
 
-    /// A pair as it is, and whether its value is there: one that is cold is read only if it must be.
-    fn pair(&self, key: &Bytes, version: &Version, read: bool) -> Result<(KeyValue, bool), Error> {
-        let known = read || version.value.is_some();
-        let value = if known { range::value(version, self.archive)? } else { Bytes::new() };
-        Ok((KeyValue { value, ..version.bare(key) }, known))
+    /// Returns a key-value and whether its value is present. An evicted value is loaded only if
+    /// `read` is set.
+    fn key_value(
+        &self,
+        key: &Bytes,
+        version: &KeyVersion,
+        read: bool,
+    ) -> Result<(KeyValue, bool), Error> {
+        let has_value = read || version.value.is_some();
+        let value =
+            if has_value { range::load_value(version, self.backend)? } else { Bytes::new() };
+        Ok((KeyValue { value, ..version.without_value(key) }, has_value))
     }
 
-    /// Deletes one live key, the value of which is `known` or not.
-    fn bury(&mut self, prev: KeyValue, known: bool) {
-        let at = self.next();
-        let tombstone = Version::tombstone(at);
+    /// Deletes a live key. `has_value` says whether `prev` includes its value.
+    fn delete_key(&mut self, prev: KeyValue, has_value: bool) {
+        let at = self.next_revision();
+        let tombstone = KeyVersion::tombstone(at);
         let kv = KeyValue { key: prev.key.clone(), mod_revision: at.main, ..Default::default() };
         self.mvcc.push(&prev.key, tombstone);
         self.mvcc.leases.attach(&prev.key, prev.lease, 0);
+
         self.events.push(Event {
             r#type: EventType::Delete.into(),
             kv: Some(kv),
-            prev_kv: Some(prev).filter(|_| known),
+            prev_kv: Some(prev).filter(|_| has_value),
         });
     }
 
-    /// Deletes the keys of a lease that ends.
-    pub(super) fn bury_keys<'k>(&mut self, keys: impl Iterator<Item = &'k Bytes>) {
+    /// Deletes the keys of a revoked lease.
+    pub(super) fn delete_keys<'k>(&mut self, keys: impl Iterator<Item = &'k Bytes>) {
         for key in keys {
-            let live = self.mvcc.index.history(key).and_then(|h| h.at(i64::MAX));
-            let Some(Ok((prev, known))) = live.map(|v| self.pair(key, v, false)) else { continue };
-            self.bury(prev, known);
+            let live = self.mvcc.index.history(key).and_then(|h| h.live_at(i64::MAX));
+            let Some(Ok((prev, has_value))) = live.map(|v| self.key_value(key, v, false)) else {
+                continue;
+            };
+            self.delete_key(prev, has_value);
         }
     }
 
     pub(super) fn txn(&mut self, request: &TxnRequest) -> Result<TxnResponse, Error> {
-        let path = choose(self.mvcc, self.archive, request)?;
-        check(self.mvcc, request, &path)?;
+        let path = choose_path(self.mvcc, self.backend, request)?;
+        validate_path(self.mvcc, request, &path)?;
         self.run(request, &path)
     }
 
-    fn run(&mut self, request: &TxnRequest, path: &Path) -> Result<TxnResponse, Error> {
+    fn run(&mut self, request: &TxnRequest, path: &TxnPath) -> Result<TxnResponse, Error> {
         let mut nested = path.nested.iter();
         let mut responses = Vec::new();
         for op in branch(request, path) {
@@ -167,85 +187,98 @@ impl<'a> Write<'a> {
                     Some(Response::ResponseDeleteRange(self.delete(r)?))
                 }
                 Some(Request::RequestTxn(r)) => match nested.next() {
-                    Some(path) => Some(Response::ResponseTxn(nested_answer(self.run(r, path)?))),
+                    Some(path) => Some(Response::ResponseTxn(nested_response(self.run(r, path)?))),
                     None => None,
                 },
                 None => None,
             };
+
             responses.push(ResponseOp { response });
         }
+
         Ok(TxnResponse { header: self.header(), succeeded: path.succeeded, responses })
     }
 }
 
-/// Answers a transaction that only reads.
+/// Serves a read-only transaction.
 pub(super) fn read(
-    mvcc: &Mvcc,
-    archive: &dyn Archive,
+    mvcc: &MvccStore,
+    backend: &dyn Backend,
     request: &TxnRequest,
 ) -> Result<TxnResponse, Error> {
-    let path = choose(mvcc, archive, request)?;
-    check(mvcc, request, &path)?;
-    answer(mvcc, archive, request, &path)
+    let path = choose_path(mvcc, backend, request)?;
+    validate_path(mvcc, request, &path)?;
+    execute_read(mvcc, backend, request, &path)
 }
 
-fn answer(
-    mvcc: &Mvcc,
-    archive: &dyn Archive,
+fn execute_read(
+    mvcc: &MvccStore,
+    backend: &dyn Backend,
     request: &TxnRequest,
-    path: &Path,
+    path: &TxnPath,
 ) -> Result<TxnResponse, Error> {
     let mut nested = path.nested.iter();
     let mut responses = Vec::new();
     for op in branch(request, path) {
         let response = match &op.request {
             Some(Request::RequestRange(r)) => {
-                Some(Response::ResponseRange(mvcc.range(archive, r)?))
+                Some(Response::ResponseRange(mvcc.range(backend, r)?))
             }
             Some(Request::RequestTxn(r)) => match nested.next() {
-                Some(path) => {
-                    Some(Response::ResponseTxn(nested_answer(answer(mvcc, archive, r, path)?)))
-                }
+                Some(path) => Some(Response::ResponseTxn(nested_response(execute_read(
+                    mvcc, backend, r, path,
+                )?))),
                 None => None,
             },
             _ => None,
         };
+
         responses.push(ResponseOp { response });
     }
+
     Ok(TxnResponse { header: Some(mvcc.header()), succeeded: path.succeeded, responses })
 }
 
 /// etcd leaves the header of a nested transaction empty.
-fn nested_answer(response: TxnResponse) -> TxnResponse {
+fn nested_response(response: TxnResponse) -> TxnResponse {
     TxnResponse { header: Some(ResponseHeader::default()), ..response }
 }
 
-fn branch<'r>(request: &'r TxnRequest, path: &Path) -> &'r [RequestOp] {
+fn branch<'r>(request: &'r TxnRequest, path: &TxnPath) -> &'r [RequestOp] {
     if path.succeeded { &request.success } else { &request.failure }
 }
 
-fn choose(mvcc: &Mvcc, archive: &dyn Archive, request: &TxnRequest) -> Result<Path, Error> {
-    let mut path = Path { succeeded: true, nested: Vec::new() };
+fn choose_path(
+    mvcc: &MvccStore,
+    backend: &dyn Backend,
+    request: &TxnRequest,
+) -> Result<TxnPath, Error> {
+    let mut path = TxnPath { succeeded: true, nested: Vec::new() };
     for compare in &request.compare {
-        path.succeeded = path.succeeded && holds(mvcc, archive, compare)?;
+        path.succeeded = path.succeeded && evaluate_compare(mvcc, backend, compare)?;
     }
+
     let nested = branch(request, &path).iter().filter_map(|op| match &op.request {
-        Some(Request::RequestTxn(nested)) => Some(choose(mvcc, archive, nested)),
+        Some(Request::RequestTxn(nested)) => Some(choose_path(mvcc, backend, nested)),
         _ => None,
     });
     path.nested = nested.collect::<Result<_, _>>()?;
+
     Ok(path)
 }
 
-/// Everything that could fail half way is refused before anything is changed: the puts of all
-/// levels first, as etcd has it, then the ranges.
-fn check(mvcc: &Mvcc, request: &TxnRequest, path: &Path) -> Result<(), Error> {
-    each(request, path, &|op| match op {
-        // The other way round than for a single put, as etcd has it.
-        Request::RequestPut(put) => check_old(mvcc, put).and_then(|()| check_lease(mvcc, put)),
+/// Rejects anything that could fail midway, before the first write. As in etcd, puts at all levels
+/// are checked before ranges.
+fn validate_path(mvcc: &MvccStore, request: &TxnRequest, path: &TxnPath) -> Result<(), Error> {
+    for_each_op(request, path, &|op| match op {
+        // etcd checks these in the opposite order from a standalone put.
+        Request::RequestPut(put) => {
+            check_key_exists(mvcc, put).and_then(|()| check_lease(mvcc, put))
+        }
         _ => Ok(()),
     })?;
-    each(request, path, &|op| match op {
+
+    for_each_op(request, path, &|op| match op {
         Request::RequestRange(range) if range.revision > mvcc.revision => {
             Err(Error::FutureRevision)
         }
@@ -256,71 +289,88 @@ fn check(mvcc: &Mvcc, request: &TxnRequest, path: &Path) -> Result<(), Error> {
     })
 }
 
-/// Visits the operations that will run, those of nested transactions in their place.
-fn each(
+/// Visits the operations that will run, descending into nested transactions.
+fn for_each_op(
     request: &TxnRequest,
-    path: &Path,
+    path: &TxnPath,
     visit: &dyn Fn(&Request) -> Result<(), Error>,
 ) -> Result<(), Error> {
     let mut nested = path.nested.iter();
     for op in branch(request, path).iter().filter_map(|op| op.request.as_ref()) {
         match op {
-            Request::RequestTxn(txn) => nested.next().map_or(Ok(()), |p| each(txn, p, visit))?,
+            Request::RequestTxn(txn) => {
+                nested.next().map_or(Ok(()), |p| for_each_op(txn, p, visit))?
+            }
             other => visit(other)?,
         }
     }
+
     Ok(())
 }
 
-fn check_old(mvcc: &Mvcc, request: &PutRequest) -> Result<(), Error> {
+fn check_key_exists(mvcc: &MvccStore, request: &PutRequest) -> Result<(), Error> {
     if request.ignore_value || request.ignore_lease {
-        let live = mvcc.index.history(&request.key).and_then(|h| h.at(i64::MAX));
+        let live = mvcc.index.history(&request.key).and_then(|h| h.live_at(i64::MAX));
         live.ok_or(Error::KeyNotFound)?;
     }
     Ok(())
 }
 
-fn check_lease(mvcc: &Mvcc, request: &PutRequest) -> Result<(), Error> {
+fn check_lease(mvcc: &MvccStore, request: &PutRequest) -> Result<(), Error> {
     if request.lease != 0 && mvcc.leases.find(request.lease).is_none() {
         return Err(Error::LeaseNotFound);
     }
     Ok(())
 }
 
-fn holds(mvcc: &Mvcc, archive: &dyn Archive, compare: &Compare) -> Result<bool, Error> {
-    let span = Span::new(compare.key.clone(), compare.range_end.clone());
-    let mut live = mvcc.index.live(&span, i64::MAX).peekable();
+fn evaluate_compare(
+    mvcc: &MvccStore,
+    backend: &dyn Backend,
+    compare: &Compare,
+) -> Result<bool, Error> {
+    let key_range = KeyRange::new(compare.key.clone(), compare.range_end.clone());
+    let mut live = mvcc.index.live(&key_range, i64::MAX).peekable();
     if live.peek().is_none() {
         // A missing key has revisions and version 0, but no value, not even an empty one.
-        let missing = Version::tombstone(Revision { main: 0, sub: 0 });
-        return Ok(compare.target() != CompareTarget::Value && matches(compare, &missing, archive)?);
+        let missing = KeyVersion::tombstone(Revision { main: 0, sub: 0 });
+        return Ok(compare.target() != CompareTarget::Value
+            && version_matches(compare, &missing, backend)?);
     }
+
     for (_, version) in live {
-        if !matches(compare, version, archive)? {
+        if !version_matches(compare, version, backend)? {
             return Ok(false);
         }
     }
+
     Ok(true)
 }
 
-fn matches(compare: &Compare, version: &Version, archive: &dyn Archive) -> Result<bool, Error> {
+fn version_matches(
+    compare: &Compare,
+    version: &KeyVersion,
+    backend: &dyn Backend,
+) -> Result<bool, Error> {
     let ordering = match (compare.target(), &compare.target_union) {
         (CompareTarget::Value, wanted) => {
             let wanted = match wanted {
                 Some(TargetUnion::Value(value)) => value.as_ref(),
                 _ => &[],
             };
-            range::value(version, archive)?.as_ref().cmp(wanted)
+            range::load_value(version, backend)?.as_ref().cmp(wanted)
         }
         (CompareTarget::Version, Some(TargetUnion::Version(v))) => version.version.cmp(v),
-        (CompareTarget::Create, Some(TargetUnion::CreateRevision(v))) => version.create.cmp(v),
-        (CompareTarget::Mod, Some(TargetUnion::ModRevision(v))) => version.at.main.cmp(v),
+        (CompareTarget::Create, Some(TargetUnion::CreateRevision(v))) => {
+            version.create_revision.cmp(v)
+        }
+        (CompareTarget::Mod, Some(TargetUnion::ModRevision(v))) => version.revision.main.cmp(v),
         (CompareTarget::Lease, Some(TargetUnion::Lease(v))) => version.lease.cmp(v),
         (CompareTarget::Version, _) => version.version.cmp(&0),
-        (CompareTarget::Create, _) => version.create.cmp(&0),
-        (CompareTarget::Mod, _) => version.at.main.cmp(&0),
+        (CompareTarget::Create, _) => version.create_revision.cmp(&0),
+        (CompareTarget::Mod, _) => version.revision.main.cmp(&0),
         (CompareTarget::Lease, _) => version.lease.cmp(&0),
     };
+
     Ok(match compare.result() {
         CompareResult::Equal => ordering == Ordering::Equal,
         CompareResult::Greater => ordering == Ordering::Greater,

@@ -1,5 +1,7 @@
-//! A pure step around the raft core: inputs go in, what must be written, sent and applied comes
-//! out. The only file that names raft's types; knows neither disk, time nor sockets.
+//! A wrapper around the `raft` crate's `RawNode`. Turns inputs into entries to persist, messages to
+//! send and entries to apply.
+//!
+//! This is the only module that uses `raft` types. It does no I/O and reads no clock.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -15,116 +17,121 @@ use raft::{
     StorageError,
 };
 
-use crate::storage::snapshot::Mark;
-use crate::storage::wal::{Entry, EntryKind, Vote};
+use crate::storage::snapshot::EntryId;
+use crate::storage::wal::{Entry, EntryKind, RaftHardState};
 
-/// Ticks without a leader after which a member stands for election, before spreading.
+/// Base election timeout in ticks, before randomization.
 pub const ELECTION_TICKS: usize = 10;
 const HEARTBEAT_TICKS: usize = 1;
-/// Bytes of entries in one message, and messages on their way to one member.
+
+/// Maximum bytes of entries in one append message.
 const MESSAGE_BYTES_MAX: u64 = 1 << 20;
+
+/// Maximum number of in-flight append messages per follower.
 const IN_FLIGHT_MAX: usize = 256;
+
 /// Bytes of committed entries that are applied in one round, for example while the WAL is replayed.
 const APPLY_BYTES_MAX: u64 = 8 << 20;
-/// Bytes of entries that a leader takes on before the first of them is committed.
+
+/// Maximum bytes of uncommitted entries that a leader accepts.
 const UNCOMMITTED_BYTES_MAX: u64 = 256 << 20;
 
-/// Where a member starts from.
+/// The state from which a Raft node starts.
 #[derive(Debug, Clone, Default)]
-pub struct Start {
-    /// Its own id.
+pub struct RaftStartState {
+    /// This member's ID.
     pub id: u64,
-    /// Who votes and who listens.
-    pub seats: Seats,
-    /// Its last vote.
-    pub vote: Vote,
-    /// The entry before the first one that is kept.
-    pub before: Mark,
-    /// The entries behind it.
+    /// The voters and learners.
+    pub conf: RaftConfiguration,
+    /// The persisted hard state.
+    pub hard_state: RaftHardState,
+    /// The entry preceding the first retained one.
+    pub log_start: EntryId,
+    /// The retained entries.
     pub entries: Vec<Entry>,
-    /// The last entry that its state has.
+    /// The applied index.
     pub applied: u64,
-    /// What its election timeouts are drawn from: seeds must replay.
+    /// Seed for election timeouts, so that simulations are reproducible.
     pub seed: u64,
 }
 
-/// Who votes and who listens.
+/// The Raft configuration: voters and learners. Mirrors `ConfState`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Seats {
+pub struct RaftConfiguration {
     /// The voters of the cluster.
     pub voters: Vec<u64>,
-    /// The voters before a joint change that is not through; both majorities must agree.
+    /// The voters of the old configuration during joint consensus.
     pub outgoing: Vec<u64>,
-    /// Members that listen only.
+    /// The non-voting members.
     pub learners: Vec<u64>,
-    /// Those of `outgoing` that will listen only.
+    /// The outgoing voters that become learners when joint consensus ends.
     pub learners_next: Vec<u64>,
 }
 
-/// A change of who votes and who listens.
+/// A change to one member's role in the Raft configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Seat {
-    /// Votes from now on.
+pub enum RoleChange {
+    /// Makes the member a voter.
     Voter(u64),
-    /// Listens from now on.
+    /// Makes the member a learner.
     Learner(u64),
-    /// Belongs no more.
-    Gone(u64),
+    /// Removes the member.
+    Removed(u64),
 }
 
-/// A message for another member.
+/// A Raft message to another member.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Outgoing {
-    /// Whom it is for.
+pub struct OutgoingMessage {
+    /// The recipient's ID.
     pub to: u64,
-    /// The message.
+    /// The encoded message.
     pub bytes: Bytes,
-    /// The snapshot that must arrive before it.
-    pub snapshot: Option<Mark>,
+    /// The snapshot to transfer before the message.
+    pub snapshot: Option<EntryId>,
 }
 
-/// What a step asks for. Entries, vote and snapshot must be durable before [`Node::written`] is
-/// called; the messages may go before.
+/// The work from one Raft `Ready`. The entries, hard state and snapshot must be durable before
+/// `on_persisted` is called. Messages may be sent earlier.
 #[derive(Debug, Default)]
-pub struct Effects {
-    /// May be sent at once.
-    pub messages: Vec<Outgoing>,
-    /// A snapshot to begin again from; all entries known so far are void.
-    pub install: Option<Mark>,
-    /// To be written to the log.
+pub struct RaftReady {
+    /// Messages that may be sent immediately.
+    pub messages: Vec<OutgoingMessage>,
+    /// A snapshot to install, which discards all existing entries.
+    pub snapshot: Option<EntryId>,
+    /// Entries to append to the WAL.
     pub entries: Vec<Entry>,
-    /// To be written to the log.
-    pub vote: Option<Vote>,
-    /// To be applied, in order.
+    /// The hard state to write to the WAL.
+    pub hard_state: Option<RaftHardState>,
+    /// Committed entries to apply, in order.
     pub committed: Vec<Entry>,
-    /// Reads that may be answered once the entry is applied: what [`Node::read`] was given, the entry's place.
+    /// `ReadIndex` results, as (request ID, index that must be applied first).
     pub reads: Vec<(u64, u64)>,
 }
 
-/// What follows from a step that is durable.
+/// The work that follows once a `Ready` is durable.
 #[derive(Debug, Default)]
-pub struct After {
-    /// May be sent now.
-    pub messages: Vec<Outgoing>,
-    /// To be applied, in order.
+pub struct PersistedReady {
+    /// Messages that may now be sent.
+    pub messages: Vec<OutgoingMessage>,
+    /// Committed entries to apply, in order.
     pub committed: Vec<Entry>,
 }
 
-/// What went wrong inside the raft core.
+/// An error from the Raft core.
 #[derive(Debug, thiserror::Error)]
-pub enum NodeError {
-    /// There is no leader that takes proposals now.
+pub enum RaftNodeError {
+    /// The proposal was dropped, for example because there is no leader.
     #[error("etcdserver: no leader")]
     Dropped,
-    /// The core refused.
+    /// Raft rejected the input.
     #[error("raft: {0}")]
     Raft(raft::Error),
-    /// Bytes that are not of the core.
+    /// A Raft message or entry could not be decoded.
     #[error("raft: {0}")]
     Encoding(#[from] protobuf::ProtobufError),
 }
 
-impl From<raft::Error> for NodeError {
+impl From<raft::Error> for RaftNodeError {
     fn from(error: raft::Error) -> Self {
         match error {
             raft::Error::ProposalDropped => Self::Dropped,
@@ -133,20 +140,20 @@ impl From<raft::Error> for NodeError {
     }
 }
 
-/// One member's view of the replicated log.
-pub struct Node {
-    raw: RawNode<Memory>,
+/// One member's Raft state.
+pub struct RaftNode {
+    raw: RawNode<MemoryStorage>,
     ready: Option<raft::Ready>,
     seed: u64,
 }
 
-impl Node {
-    /// Takes up where the member left off. A member alone leads at once.
+impl RaftNode {
+    /// Resumes from persisted state. A sole voter campaigns immediately.
     ///
     /// # Errors
-    /// When the core refuses the start, which is a mistake of ours.
-    pub fn new(start: Start) -> Result<Self, NodeError> {
-        let alone = start.seats.voters == [start.id] && start.seats.outgoing.is_empty();
+    /// Fails if Raft rejects the initial state, which is a bug.
+    pub fn new(start: RaftStartState) -> Result<Self, RaftNodeError> {
+        let alone = start.conf.voters == [start.id] && start.conf.outgoing.is_empty();
         let config = raft::Config {
             id: start.id,
             election_tick: ELECTION_TICKS,
@@ -160,55 +167,63 @@ impl Node {
             pre_vote: true,
             ..Default::default()
         };
+
         let seed = start.seed;
         let logger = slog::Logger::root(slog::Discard, slog::o!());
-        let raw = RawNode::new(&config, Memory::new(start), &logger)?;
+        let raw = RawNode::new(&config, MemoryStorage::new(start), &logger)?;
         let mut node = Self { raw, ready: None, seed };
-        node.spread();
+        node.reseed_election_timeout();
+
         if alone {
             node.raw.campaign()?;
         }
+
         Ok(node)
     }
 
-    /// Time passes.
+    /// Advances Raft's logical clock by one tick.
     pub fn tick(&mut self) {
         self.raw.tick();
-        self.spread();
+        self.reseed_election_timeout();
     }
 
-    /// A message from another member; returns from whom.
+    /// Processes a message from a peer and returns the sender's ID.
     ///
     /// # Errors
-    /// When it cannot be read, or comes from nobody known: it is lost then, which is allowed.
-    pub fn receive(&mut self, bytes: &Bytes) -> Result<u64, NodeError> {
+    /// Fails if it is malformed or from an unknown member. Raft tolerates the loss.
+    pub fn receive(&mut self, bytes: &Bytes) -> Result<u64, RaftNodeError> {
         let message = Message::parse_from_carllerche_bytes(bytes)?;
         let from = message.from;
         self.raw.step(message)?;
-        self.spread();
+        self.reseed_election_timeout();
         Ok(from)
     }
 
-    /// Offers an entry to the cluster, through the leader if that is another member.
+    /// Proposes an entry. A follower forwards it to the leader.
     ///
     /// # Errors
-    /// When there is no leader, or it takes nothing now; the entry is dropped.
-    pub fn propose(&mut self, data: Vec<u8>) -> Result<(), NodeError> {
+    /// Fails if there is no leader or it is not accepting proposals.
+    pub fn propose(&mut self, data: Vec<u8>) -> Result<(), RaftNodeError> {
         Ok(self.raw.propose(Vec::new(), data)?)
     }
 
-    /// Offers a change of the seats, with what [`change_data`] gives back from its entry. One at a time. One of several seats
-    /// is joint, and the leader ends that by an entry of its own.
+    /// Proposes a configuration change with `data` as its context. Several changes at once use
+    /// joint consensus, which the leader leaves automatically.
     ///
     /// # Errors
-    /// When this member does not lead, or another change is not through.
-    pub fn propose_seats(&mut self, seats: &[Seat], data: Vec<u8>) -> Result<(), NodeError> {
+    /// Fails if this member is not the leader or another change is pending.
+    pub fn propose_conf_change(
+        &mut self,
+        role_changes: &[RoleChange],
+        data: Vec<u8>,
+    ) -> Result<(), RaftNodeError> {
         let raft = &self.raw.raft;
         let is_joint = !raft.prs().conf().to_conf_state().voters_outgoing.is_empty();
-        if !self.leads() || raft.has_pending_conf() || is_joint {
-            return Err(NodeError::Dropped);
+        if !self.is_leader() || raft.has_pending_conf() || is_joint {
+            return Err(RaftNodeError::Dropped);
         }
-        let changes: Vec<ConfChangeSingle> = seats.iter().map(single).collect();
+
+        let changes: Vec<ConfChangeSingle> = role_changes.iter().map(to_conf_change).collect();
         let change = ConfChangeV2 {
             transition: ConfChangeTransition::Auto,
             changes: changes.into(),
@@ -218,153 +233,160 @@ impl Node {
         Ok(self.raw.propose_conf_change(Vec::new(), change)?)
     }
 
-    /// Takes a committed change of the seats into account.
+    /// Applies a committed configuration change.
     ///
     /// # Errors
-    /// When it contradicts the seats, which the proposer has checked.
-    pub fn apply_seats(&mut self, entry: &Entry) -> Result<(), NodeError> {
+    /// Fails if it conflicts with the configuration, which the proposer has already checked.
+    pub fn apply_conf_change(&mut self, entry: &Entry) -> Result<(), RaftNodeError> {
         let change = ConfChangeV2::parse_from_carllerche_bytes(&entry.data)?;
-        let seats = self.raw.apply_conf_change(&change)?;
-        self.raw.mut_store().seats.push_back((entry.index, seats));
+        let conf = self.raw.apply_conf_change(&change)?;
+        self.raw.mut_store().conf_history.push_back((entry.index, conf));
         Ok(())
     }
 
-    /// Asks for the place up to which a read must wait to see all that was acknowledged before.
-    pub fn read(&mut self, id: u64) {
-        // Leaders tell questions apart by these bytes alone.
+    /// Starts a `ReadIndex` request.
+    pub fn read_index(&mut self, id: u64) {
+        // The leader distinguishes requests only by this context, so include our member ID.
         self.raw.read_index([self.raw.raft.id, id].map(u64::to_le_bytes).concat());
     }
 
-    /// Hands leadership to another member, if it is up to date.
-    pub fn transfer(&mut self, to: u64) {
+    /// Transfers leadership to another member once it is up to date.
+    pub fn transfer_leader(&mut self, to: u64) {
         self.raw.transfer_leader(to);
     }
 
-    /// A member could not be reached.
-    pub fn unreachable(&mut self, id: u64) {
+    /// Reports that a member is unreachable.
+    pub fn report_unreachable(&mut self, id: u64) {
         self.raw.report_unreachable(id);
     }
 
-    /// A snapshot has arrived at a member, or has not.
-    pub fn snapshot_sent(&mut self, id: u64, arrived: bool) {
+    /// Reports whether a snapshot reached a member.
+    pub fn report_snapshot(&mut self, id: u64, arrived: bool) {
         let status = if arrived { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
         self.raw.report_snapshot(id, status);
+
         if !arrived {
-            // Perhaps its file is gone: have another made.
-            self.raw.mut_store().offer = None;
+            // The file may have been deleted, so request a new snapshot.
+            self.raw.mut_store().latest_snapshot = None;
         }
     }
 
-    /// A snapshot file is there for members that need one.
-    pub fn offer(&mut self, mark: Mark) {
-        self.raw.mut_store().offer = Some(mark);
+    /// Makes a snapshot file available for lagging members.
+    pub fn set_snapshot(&mut self, entry_id: EntryId) {
+        self.raw.mut_store().latest_snapshot = Some(entry_id);
     }
 
-    /// Whether a member needs a snapshot newer than what was offered. Asked once.
+    /// Returns and clears the flag that a member needs a newer snapshot.
     #[must_use]
-    pub fn wants_snapshot(&mut self) -> bool {
-        self.raw.store().wanted.take()
+    pub fn take_snapshot_request(&mut self) -> bool {
+        self.raw.store().snapshot_requested.take()
     }
 
-    /// What must be done next, if anything. After writing it, call [`Node::written`].
-    pub fn step(&mut self) -> Option<Effects> {
+    /// Returns the pending work, if any. Call `on_persisted` after writing it.
+    pub fn next_ready(&mut self) -> Option<RaftReady> {
         if self.ready.is_some() || !self.raw.has_ready() {
             return None;
         }
+
         let mut ready = self.raw.ready();
         let entries = ready.take_entries();
-        let mut effects = Effects {
-            messages: outgoing(ready.take_messages()),
-            install: None,
+        let mut effects = RaftReady {
+            messages: encode_messages(ready.take_messages()),
+            snapshot: None,
             entries: entries.iter().map(from_raft).collect(),
-            vote: ready.hs().map(vote),
+            hard_state: ready.hs().map(from_raft_hard_state),
             committed: ready.take_committed_entries().iter().map(from_raft).collect(),
-            reads: ready.take_read_states().iter().map(read).collect(),
+            reads: ready.take_read_states().iter().map(parse_read_state).collect(),
         };
+
         let store = self.raw.mut_store();
         let snapshot = ready.snapshot().get_metadata();
         if snapshot.index > 0 {
-            effects.install = Some(Mark { index: snapshot.index, term: snapshot.term });
-            store.begin_again(snapshot.index, snapshot.term, snapshot.get_conf_state().clone());
+            effects.snapshot = Some(EntryId { index: snapshot.index, term: snapshot.term });
+            store.restore(snapshot.index, snapshot.term, snapshot.get_conf_state().clone());
         }
+
         store.append(entries);
         if let Some(hs) = ready.hs() {
-            store.hard = hs.clone();
+            store.hard_state = hs.clone();
         }
+
         self.ready = Some(ready);
         Some(effects)
     }
 
-    /// The last step is durable. Changes of seats in what it and this return must be applied before
-    /// [`Node::done`].
-    pub fn written(&mut self) -> After {
-        let Some(mut ready) = self.ready.take() else { return After::default() };
+    /// Reports that the last `Ready` is durable. Configuration changes from it and from the result
+    /// must be applied before `advance_apply`.
+    pub fn on_persisted(&mut self) -> PersistedReady {
+        let Some(mut ready) = self.ready.take() else { return PersistedReady::default() };
         let raft = &mut self.raw.raft;
         if raft.state == StateRole::Leader && raft.prs().get(raft.id).is_none() {
-            // A leader that let itself go while it wrote: the core would look for its own progress.
+            // The leader removed itself during the write. Raft would look up its missing progress.
             raft.become_follower(raft.term, raft::INVALID_ID);
         }
-        let mut messages = outgoing(ready.take_persisted_messages());
+
+        let mut messages = encode_messages(ready.take_persisted_messages());
         let mut light = self.raw.advance_append(ready);
         if let Some(commit) = light.commit_index() {
-            self.raw.mut_store().hard.commit = commit;
+            self.raw.mut_store().hard_state.commit = commit;
         }
-        messages.extend(outgoing(light.take_messages()));
+
+        messages.extend(encode_messages(light.take_messages()));
         let committed = light.take_committed_entries().iter().map(from_raft).collect();
-        After { messages, committed }
+        PersistedReady { messages, committed }
     }
 
-    /// All that was committed so far is on its way to the state.
-    pub fn done(&mut self) {
+    /// Reports that all committed entries were handed to the state machine.
+    pub fn advance_apply(&mut self) {
         self.raw.advance_apply();
-        self.spread();
+        self.reseed_election_timeout();
     }
 
-    /// Drops entries up to `index` from memory, which nobody needs any more.
+    /// Drops entries up to `index` from memory.
     pub fn compact(&mut self, index: u64) {
         self.raw.mut_store().compact(index);
     }
 
-    /// How many entries are in memory, and their bytes.
+    /// Returns the number and total bytes of the entries in memory.
     #[must_use]
-    pub fn kept(&self) -> (usize, usize) {
+    pub fn log_size(&self) -> (usize, usize) {
         let store = self.raw.store();
         (store.entries.len(), store.bytes)
     }
 
-    /// Whether this member leads.
+    /// Returns whether this member is the leader.
     #[must_use]
-    pub fn leads(&self) -> bool {
+    pub fn is_leader(&self) -> bool {
         self.raw.raft.state == StateRole::Leader
     }
 
-    /// Whether this member is the only one.
+    /// Returns whether this member is the leader and the only member.
     #[must_use]
-    pub fn is_alone(&self) -> bool {
+    pub fn is_sole_member(&self) -> bool {
         let progress = self.raw.raft.prs();
-        progress.is_singleton() && progress.iter().count() == 1 && self.leads()
+        progress.is_singleton() && progress.iter().count() == 1 && self.is_leader()
     }
 
-    /// Who leads, as far as this member knows; 0 is nobody.
+    /// Returns the known leader's ID, or 0 if there is none.
     #[must_use]
     pub fn leader(&self) -> u64 {
         self.raw.raft.leader_id
     }
 
-    /// Whether a question for a read's place would be answered: a leader knows it once it has committed in its term.
+    /// Returns whether `ReadIndex` can be served. A leader must first commit an entry in its term.
     #[must_use]
-    pub fn answers_reads(&self) -> bool {
+    pub fn can_read_index(&self) -> bool {
         let raft = &self.raw.raft;
-        if self.leads() { raft.commit_to_current_term() } else { raft.leader_id != INVALID_ID }
+        if self.is_leader() { raft.commit_to_current_term() } else { raft.leader_id != INVALID_ID }
     }
 
-    /// How many of the leader's entries a member is known to have; leaders only.
+    /// Returns a member's match index. Meaningful only on the leader.
     #[must_use]
     pub fn matched(&self, id: u64) -> u64 {
         self.raw.raft.prs().get(id).map_or(0, |progress| progress.matched)
     }
 
-    /// Up to which entry a member is known to know what is committed; leaders only.
+    /// Returns the commit index that a member has reported. Meaningful only on the leader.
     #[must_use]
     pub fn known_committed(&self, id: u64) -> u64 {
         self.raw.raft.prs().get(id).map_or(0, |progress| progress.committed_index)
@@ -382,8 +404,8 @@ impl Node {
         self.raw.raft.raft_log.committed
     }
 
-    /// The core draws its election timeout from a generator of its own: replace it by ours, another in each term.
-    fn spread(&mut self) {
+    /// Replaces Raft's random election timeout with one derived from our seed and the term.
+    fn reseed_election_timeout(&mut self) {
         let drawn = mix(self.seed ^ mix(self.raw.raft.term)) % ELECTION_TICKS as u64;
         let wanted = ELECTION_TICKS + usize::try_from(drawn).unwrap_or(0);
         if self.raw.raft.randomized_election_timeout() != wanted {
@@ -392,30 +414,31 @@ impl Node {
     }
 }
 
-/// What the proposer of a change of seats gave with it; nothing in the core's own.
+/// Returns the context of a configuration change. It is empty for the entry that leaves joint
+/// consensus.
 ///
 /// # Errors
-/// When the entry cannot be read.
-pub fn change_data(entry: &Entry) -> Result<Bytes, NodeError> {
+/// Fails if the entry cannot be decoded.
+pub fn conf_change_context(entry: &Entry) -> Result<Bytes, RaftNodeError> {
     Ok(ConfChangeV2::parse_from_carllerche_bytes(&entry.data)?.context)
 }
 
-/// The snapshot that a message says has come before it, if any.
+/// Returns the snapshot that a message refers to, if any.
 ///
 /// # Errors
-/// When the message cannot be read.
-pub fn snapshot_of(message: &Bytes) -> Result<Option<Mark>, NodeError> {
+/// Fails if the message cannot be decoded.
+pub fn snapshot_of(message: &Bytes) -> Result<Option<EntryId>, RaftNodeError> {
     let message = Message::parse_from_carllerche_bytes(message)?;
-    Ok(snapshot_mark(&message))
+    Ok(snapshot_id(&message))
 }
 
-fn snapshot_mark(message: &Message) -> Option<Mark> {
+fn snapshot_id(message: &Message) -> Option<EntryId> {
     let metadata = message.get_snapshot().get_metadata();
     let carries = message.get_msg_type() == MessageType::MsgSnapshot;
-    carries.then_some(Mark { index: metadata.index, term: metadata.term })
+    carries.then_some(EntryId { index: metadata.index, term: metadata.term })
 }
 
-/// A well-mixed number (splitmix64).
+/// The splitmix64 mixing function.
 fn mix(n: u64) -> u64 {
     let mut n = n.wrapping_add(0x9e37_79b9_7f4a_7c15);
     n = (n ^ (n >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -423,40 +446,40 @@ fn mix(n: u64) -> u64 {
     n ^ (n >> 31)
 }
 
-fn single(seat: &Seat) -> ConfChangeSingle {
-    let (change_type, node_id) = match *seat {
-        Seat::Voter(id) => (ConfChangeType::AddNode, id),
-        Seat::Learner(id) => (ConfChangeType::AddLearnerNode, id),
-        Seat::Gone(id) => (ConfChangeType::RemoveNode, id),
+fn to_conf_change(change: &RoleChange) -> ConfChangeSingle {
+    let (change_type, node_id) = match *change {
+        RoleChange::Voter(id) => (ConfChangeType::AddNode, id),
+        RoleChange::Learner(id) => (ConfChangeType::AddLearnerNode, id),
+        RoleChange::Removed(id) => (ConfChangeType::RemoveNode, id),
     };
     ConfChangeSingle { change_type, node_id, ..Default::default() }
 }
 
-fn outgoing(messages: Vec<Message>) -> Vec<Outgoing> {
+fn encode_messages(messages: Vec<Message>) -> Vec<OutgoingMessage> {
     let encode = |message: Message| {
-        let snapshot = snapshot_mark(&message);
-        // Only a message without its required parts cannot be written, and these have none.
+        let snapshot = snapshot_id(&message);
+        // Encoding fails only on missing required fields, and Raft messages have none.
         let bytes = message.write_to_bytes().unwrap_or_default();
-        Outgoing { to: message.to, bytes: bytes.into(), snapshot }
+        OutgoingMessage { to: message.to, bytes: bytes.into(), snapshot }
     };
     messages.into_iter().filter(|message| message.to != INVALID_ID).map(encode).collect()
 }
 
-fn read(state: &raft::ReadState) -> (u64, u64) {
+fn parse_read_state(state: &raft::ReadState) -> (u64, u64) {
     let mut id = [0; 8];
     id.iter_mut().zip(state.request_ctx.iter().skip(8)).for_each(|(to, from)| *to = *from);
     (u64::from_le_bytes(id), state.index)
 }
 
-fn vote(hs: &HardState) -> Vote {
-    Vote { term: hs.term, vote: hs.vote, commit: hs.commit }
+fn from_raft_hard_state(hs: &HardState) -> RaftHardState {
+    RaftHardState { term: hs.term, vote: hs.vote, commit: hs.commit }
 }
 
 fn from_raft(entry: &RaftEntry) -> Entry {
     let kind = match entry.entry_type {
         EntryType::EntryNormal => EntryKind::Operation,
-        EntryType::EntryConfChange => EntryKind::Member,
-        EntryType::EntryConfChangeV2 => EntryKind::Members,
+        EntryType::EntryConfChange => EntryKind::ConfChange,
+        EntryType::EntryConfChangeV2 => EntryKind::ConfChangeV2,
     };
     Entry { term: entry.term, index: entry.index, kind, data: entry.data.clone() }
 }
@@ -464,9 +487,10 @@ fn from_raft(entry: &RaftEntry) -> Entry {
 fn to_raft(entry: Entry) -> RaftEntry {
     let entry_type = match entry.kind {
         EntryKind::Operation => EntryType::EntryNormal,
-        EntryKind::Member => EntryType::EntryConfChange,
-        EntryKind::Members => EntryType::EntryConfChangeV2,
+        EntryKind::ConfChange => EntryType::EntryConfChange,
+        EntryKind::ConfChangeV2 => EntryType::EntryConfChangeV2,
     };
+
     RaftEntry {
         entry_type,
         term: entry.term,
@@ -476,36 +500,40 @@ fn to_raft(entry: Entry) -> RaftEntry {
     }
 }
 
-/// The tail of the log as the core reads it back.
-struct Memory {
-    hard: HardState,
-    /// The seats from an entry on, oldest first; the first are those of the oldest entry kept.
-    seats: VecDeque<(u64, ConfState)>,
-    /// The entry before the first one kept: index and term.
-    before: (u64, u64),
+/// The in-memory tail of the log, which implements `raft::Storage`.
+struct MemoryStorage {
+    hard_state: HardState,
+    /// Configurations with the index at which each took effect, oldest first. The first covers the
+    /// oldest retained entry.
+    conf_history: VecDeque<(u64, ConfState)>,
+    /// Index and term of the entry preceding the first retained one.
+    log_start: (u64, u64),
     entries: VecDeque<RaftEntry>,
     bytes: usize,
-    /// The newest snapshot that can be sent, and whether a newer one was asked for.
-    offer: Option<Mark>,
-    wanted: Cell<bool>,
+    /// The latest snapshot available for sending.
+    latest_snapshot: Option<EntryId>,
+    /// Whether Raft asked for a newer snapshot.
+    snapshot_requested: Cell<bool>,
 }
 
-impl Memory {
-    fn new(start: Start) -> Self {
-        let Mark { index: first, term: first_term } = start.before;
-        let mut hard = HardState {
-            term: start.vote.term,
-            vote: start.vote.vote,
-            commit: start.vote.commit.max(first).max(start.applied),
+impl MemoryStorage {
+    fn new(start: RaftStartState) -> Self {
+        let EntryId { index: first, term: first_term } = start.log_start;
+        let mut hard_state = HardState {
+            term: start.hard_state.term,
+            vote: start.hard_state.vote,
+            commit: start.hard_state.commit.max(first).max(start.applied),
             ..Default::default()
         };
+
         let entries: VecDeque<RaftEntry> =
             start.entries.into_iter().filter(|entry| entry.index > first).map(to_raft).collect();
         let last = entries.back().map_or((first, first_term), |e| (e.index, e.term));
-        hard.commit = hard.commit.min(last.0);
-        hard.term = hard.term.max(last.1);
-        let Seats { voters, outgoing, learners, learners_next } = start.seats;
-        let seats = ConfState {
+        hard_state.commit = hard_state.commit.min(last.0);
+        hard_state.term = hard_state.term.max(last.1);
+
+        let RaftConfiguration { voters, outgoing, learners, learners_next } = start.conf;
+        let conf = ConfState {
             auto_leave: !outgoing.is_empty(),
             voters,
             voters_outgoing: outgoing,
@@ -513,25 +541,26 @@ impl Memory {
             learners_next,
             ..Default::default()
         };
+
         let bytes = entries.iter().map(|entry| entry.data.len()).sum();
         Self {
-            hard,
-            seats: [(start.applied, seats)].into(),
-            before: (first, first_term),
+            hard_state,
+            conf_history: [(start.applied, conf)].into(),
+            log_start: (first, first_term),
             entries,
             bytes,
-            offer: None,
-            wanted: Cell::new(false),
+            latest_snapshot: None,
+            snapshot_requested: Cell::new(false),
         }
     }
 
-    fn begin_again(&mut self, index: u64, term: u64, seats: ConfState) {
+    fn restore(&mut self, index: u64, term: u64, conf: ConfState) {
         self.entries.clear();
         self.bytes = 0;
-        self.before = (index, term);
-        self.seats = [(index, seats)].into();
-        self.offer = None;
-        self.hard.commit = self.hard.commit.max(index);
+        self.log_start = (index, term);
+        self.conf_history = [(index, conf)].into();
+        self.latest_snapshot = None;
+        self.hard_state.commit = self.hard_state.commit.max(index);
     }
 
     fn append(&mut self, entries: Vec<RaftEntry>) {
@@ -548,34 +577,39 @@ impl Memory {
         while self.entries.front().is_some_and(|first| first.index <= index) {
             if let Some(first) = self.entries.pop_front() {
                 self.bytes -= first.data.len();
-                self.before = (first.index, first.term);
+                self.log_start = (first.index, first.term);
             }
         }
-        while self.seats.get(1).is_some_and(|(from, _)| *from <= self.before.0) {
-            self.seats.pop_front();
+
+        while self.conf_history.get(1).is_some_and(|(from, _)| *from <= self.log_start.0) {
+            self.conf_history.pop_front();
         }
     }
 
     fn last(&self) -> u64 {
-        self.before.0 + self.entries.len() as u64
+        self.log_start.0 + self.entries.len() as u64
     }
 
     fn position(&self, index: u64) -> raft::Result<usize> {
-        let behind = index.checked_sub(self.before.0 + 1);
-        let behind = behind.ok_or(raft::Error::Store(StorageError::Compacted))?;
-        usize::try_from(behind).map_err(|_| raft::Error::Store(StorageError::Unavailable))
+        let offset = index.checked_sub(self.log_start.0 + 1);
+        let offset = offset.ok_or(raft::Error::Store(StorageError::Compacted))?;
+        usize::try_from(offset).map_err(|_| raft::Error::Store(StorageError::Unavailable))
     }
 
-    /// The seats as they were behind an entry, if that is known.
-    fn seats_at(&self, index: u64) -> Option<ConfState> {
-        self.seats.iter().rev().find(|(from, _)| *from <= index).map(|(_, seats)| seats.clone())
+    /// Returns the configuration in effect after entry `index`, if known.
+    fn conf_at(&self, index: u64) -> Option<ConfState> {
+        self.conf_history
+            .iter()
+            .rev()
+            .find(|(from, _)| *from <= index)
+            .map(|(_, conf)| conf.clone())
     }
 }
 
-impl Storage for Memory {
+impl Storage for MemoryStorage {
     fn initial_state(&self) -> raft::Result<RaftState> {
-        let seats = self.seats.back().map(|(_, seats)| seats.clone()).unwrap_or_default();
-        Ok(RaftState { hard_state: self.hard.clone(), conf_state: seats })
+        let conf = self.conf_history.back().map(|(_, conf)| conf.clone()).unwrap_or_default();
+        Ok(RaftState { hard_state: self.hard_state.clone(), conf_state: conf })
     }
 
     fn entries(
@@ -585,48 +619,58 @@ impl Storage for Memory {
         max_size: impl Into<Option<u64>>,
         _context: GetEntriesContext,
     ) -> raft::Result<Vec<RaftEntry>> {
-        let (from, to) = (self.position(low)?, self.position(high)?);
+        let from = self.position(low)?;
+        let to = self.position(high)?;
         if to > self.entries.len() {
             return Err(raft::Error::Store(StorageError::Unavailable));
         }
+
         let mut entries: Vec<RaftEntry> = self.entries.range(from..to).cloned().collect();
         raft::util::limit_size(&mut entries, max_size.into());
         Ok(entries)
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
-        if index == self.before.0 {
-            return Ok(self.before.1);
+        if index == self.log_start.0 {
+            return Ok(self.log_start.1);
         }
         let entry = self.entries.get(self.position(index)?);
         entry.map(|e| e.term).ok_or(raft::Error::Store(StorageError::Unavailable))
     }
 
     fn first_index(&self) -> raft::Result<u64> {
-        Ok(self.before.0 + 1)
+        Ok(self.log_start.0 + 1)
     }
 
     fn last_index(&self) -> raft::Result<u64> {
         Ok(self.last())
     }
 
-    /// Where a member behind the entries kept has to begin. The content travels beside the message.
+    /// Returns snapshot metadata for a lagging member. The transport sends the file separately.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
-        let fits = |mark: &Mark| mark.index >= request_index && mark.index >= self.before.0;
-        let found =
-            self.offer.filter(fits).and_then(|mark| Some((mark, self.seats_at(mark.index)?)));
-        // A member takes no snapshot that does not know it.
-        let known = |seats: &ConfState| {
-            [&seats.voters, &seats.learners, &seats.voters_outgoing].iter().any(|s| s.contains(&to))
+        let fits = |entry_id: &EntryId| {
+            entry_id.index >= request_index && entry_id.index >= self.log_start.0
         };
-        let Some((mark, seats)) = found.filter(|(_, seats)| known(seats)) else {
-            self.wanted.set(true);
+
+        let found = self
+            .latest_snapshot
+            .filter(fits)
+            .and_then(|entry_id| Some((entry_id, self.conf_at(entry_id.index)?)));
+
+        // A member ignores a snapshot whose configuration does not include it.
+        let includes_peer = |conf: &ConfState| {
+            [&conf.voters, &conf.learners, &conf.voters_outgoing].iter().any(|s| s.contains(&to))
+        };
+        let Some((entry_id, conf)) = found.filter(|(_, conf)| includes_peer(conf)) else {
+            self.snapshot_requested.set(true);
             return Err(raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable));
         };
+
         let mut snapshot = Snapshot::default();
         let metadata = snapshot.mut_metadata();
-        (metadata.index, metadata.term) = (mark.index, mark.term);
-        metadata.set_conf_state(seats);
+        (metadata.index, metadata.term) = (entry_id.index, entry_id.term);
+        metadata.set_conf_state(conf);
+
         Ok(snapshot)
     }
 }
@@ -635,56 +679,67 @@ impl Storage for Memory {
 mod tests {
     use super::*;
 
-    fn alone(start: Start) -> Node {
-        let seats = Seats { voters: vec![1], ..Seats::default() };
-        Node::new(Start { id: 1, seats, ..start }).unwrap()
+    fn single_node(start: RaftStartState) -> RaftNode {
+        let conf = RaftConfiguration { voters: vec![1], ..RaftConfiguration::default() };
+        RaftNode::new(RaftStartState { id: 1, conf, ..start }).unwrap()
     }
 
-    fn settle(node: &mut Node) -> (Vec<Entry>, Vec<Entry>) {
-        let (mut written, mut committed) = (Vec::new(), Vec::new());
-        while let Some(effects) = node.step() {
+    fn settle(node: &mut RaftNode) -> (Vec<Entry>, Vec<Entry>) {
+        let mut written = Vec::new();
+        let mut committed = Vec::new();
+        while let Some(effects) = node.next_ready() {
             written.extend(effects.entries);
             committed.extend(effects.committed);
-            committed.extend(node.written().committed);
-            node.done();
+            committed.extend(node.on_persisted().committed);
+            node.advance_apply();
         }
+
         (written, committed)
     }
 
     #[test]
-    fn a_member_alone_leads_at_once_and_commits_what_it_wrote() {
-        let mut node = alone(Start::default());
+    fn single_node_elects_itself_and_commits() {
+        let mut node = single_node(RaftStartState::default());
         settle(&mut node);
-        assert!(node.leads());
+        assert!(node.is_leader());
         node.propose(b"x".to_vec()).unwrap();
+
         let (written, committed) = settle(&mut node);
         assert_eq!(written, committed);
         assert_eq!(committed[0].data, "x");
     }
 
     #[test]
-    fn nothing_is_committed_before_it_is_written() {
-        let mut node = alone(Start::default());
+    fn entries_commit_only_after_persisting() {
+        let mut node = single_node(RaftStartState::default());
         settle(&mut node);
         node.propose(b"x".to_vec()).unwrap();
-        let effects = node.step().unwrap();
+
+        let effects = node.next_ready().unwrap();
         assert!(effects.committed.is_empty());
-        assert_eq!(node.written().committed.len(), 1);
+        assert_eq!(node.on_persisted().committed.len(), 1);
     }
 
     #[test]
-    fn a_restarted_member_commits_the_rest_of_its_log() {
-        let mut node = alone(Start::default());
+    fn restarted_node_commits_remaining_entries() {
+        let mut node = single_node(RaftStartState::default());
         let (mut log, _) = settle(&mut node);
         for n in 0..3u8 {
             node.propose(vec![n]).unwrap();
         }
+
         log.extend(settle(&mut node).0);
-        let vote = Vote { term: node.term(), vote: 1, commit: 2 };
-        let mut node = alone(Start { entries: log, vote, applied: 2, ..Start::default() });
+        let vote = RaftHardState { term: node.term(), vote: 1, commit: 2 };
+        let mut node = single_node(RaftStartState {
+            entries: log,
+            hard_state: vote,
+            applied: 2,
+            ..RaftStartState::default()
+        });
+
         let (_, committed) = settle(&mut node);
         let data: Vec<&[u8]> = committed.iter().map(|e| e.data.as_ref()).collect();
         assert_eq!(data, [&[1u8][..], &[2], &[]]);
-        assert!(node.leads());
+        assert!(node.is_leader());
     }
 }

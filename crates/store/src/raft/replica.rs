@@ -1,10 +1,10 @@
-//! One member's replicated log without threads, sockets or a clock: the raft core over its write-ahead log.
+//! One member's Raft replica: the Raft node on top of its WAL, without threads, sockets or a clock.
 //!
-//! Inputs go in, the log is written and synced, and what follows comes out. The engine runs it on a thread with real peers,
-//! the simulation runs a whole cluster of them in one.
+//! Each step takes inputs, syncs the WAL and returns the resulting work. The server drives it from
+//! a thread, and the simulation drives a whole cluster of them.
 //!
-//! An entry says who proposed it and by which ticket, so that a follower's proposal is answered by the follower itself, when
-//! it applies the entry; its client then reads what it wrote.
+//! Each entry carries its proposer and request ID. A follower therefore responds to its own
+//! proposals when it applies them, which gives its clients read-your-writes consistency.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,249 +13,263 @@ use daemon::{Disk, SystemDisk};
 use prost::Message as _;
 
 use crate::auth::AuthError;
-use crate::membership::{Change, MemberError, Members, Step, What};
+use crate::membership::{MemberError, MemberOp, Membership, MembershipChange, MembershipStep};
 use crate::mvcc::Error;
-use crate::raft::node::{self, ELECTION_TICKS, Node, NodeError, Outgoing, Seat};
-use crate::storage::snapshot::Mark;
-use crate::storage::wal::{Entry, EntryKind, Log, LogError};
+use crate::raft::node::{
+    self, ELECTION_TICKS, OutgoingMessage, RaftNode, RaftNodeError, RoleChange,
+};
+use crate::storage::snapshot::EntryId;
+use crate::storage::wal::{Entry, EntryKind, Wal, WalError};
 
-/// How long a tick is.
+/// Duration of a Raft tick in milliseconds.
 pub const TICK_MS: u64 = 100;
-/// Ticks after which nobody waits any more: etcd's five seconds and two elections.
-const PATIENCE_TICKS: u64 = 70;
-/// Ticks after which an unanswered read is asked again.
-const READ_TICKS: u64 = 2;
-/// Proposals that may wait for a leader.
-const PARKED_MAX: usize = 4096;
-/// Entries kept for members that are a little behind, and bytes of them.
-pub const KEPT_ENTRIES: usize = 10_000;
-const KEPT_BYTES: usize = 64 << 20;
-/// A learner is in sync when it has so many of a hundred of the leader's entries.
+
+/// Request timeout in ticks: five seconds plus two election timeouts, as in etcd.
+const REQUEST_TIMEOUT_TICKS: u64 = 70;
+
+/// Ticks after which a `ReadIndex` request is retried.
+const READ_RETRY_TICKS: u64 = 2;
+
+/// Maximum number of proposals queued while there is no leader.
+const QUEUED_PROPOSALS_MAX: usize = 4096;
+
+/// Number of applied entries retained for lagging followers.
+pub const CATCH_UP_ENTRIES: usize = 10_000;
+const CATCH_UP_BYTES: usize = 64 << 20;
+
+/// A learner can be promoted once its match index reaches this percentage of the leader's.
 const IN_SYNC_PERCENT: u64 = 90;
 
 const ENVELOPE_BYTES: usize = 17;
 const OPERATION: u8 = 0;
-/// A change of members of one step, as format 2 of the log has it, and of any number.
+
+/// Envelope type of a single-step membership change, used by WAL format 2.
 const STEP: u8 = 1;
+
+/// Envelope type of a membership change with any number of steps.
 const MEMBERS: u8 = 2;
 
-/// What happens to a member.
+/// An input to the replica. Requests start with their request ID.
 #[derive(Debug)]
-pub enum Input {
-    /// [`TICK_MS`] have passed.
+pub enum ReplicaInput {
+    /// One tick of `TICK_MS` has elapsed.
     Tick,
-    /// Another member's message.
+    /// A Raft message from a peer.
     Message(Bytes),
-    /// A snapshot file has arrived from another member and is durable: its mark, its members, and the message that says so.
-    Arrived(Mark, Members, Bytes),
+    /// A peer's snapshot is durable on disk. Holds its entry ID, its membership and the Raft
+    /// message.
+    SnapshotReceived(EntryId, Membership, Bytes),
     /// An operation to replicate.
     Propose(u64, Vec<u8>),
-    /// An operation that only the leader of a term may propose, now or never: it was decided on what that leader knew.
-    Lead(u64, u64, Vec<u8>),
-    /// A change of members to replicate; taken by leaders only.
-    Change(u64, Change),
-    /// A read that must see all that was acknowledged before.
+    /// An operation to propose only if this member still leads in the given term, because it
+    /// depends on that leader's knowledge.
+    ProposeAsLeader(u64, u64, Vec<u8>),
+    /// A membership change. Only the leader accepts it.
+    Change(u64, MembershipChange),
+    /// A linearizable read.
     Read(u64),
-    /// Leadership shall go to another member.
+    /// Transfers leadership to the given member.
     Transfer(u64),
-    /// Leadership shall go to whoever is best prepared for it.
-    HandOver,
-    /// A member could not be reached.
+    /// Transfers leadership to the most up-to-date voter.
+    TransferToBest,
+    /// A peer is unreachable.
     Unreachable(u64),
-    /// A snapshot has arrived at a member, or has not.
+    /// Reports whether a snapshot reached a peer.
     SnapshotSent(u64, bool),
-    /// A snapshot file was made.
-    Snapshot(Mark),
-    /// Log entries up to here are in two snapshots.
-    Release(Mark),
+    /// A local snapshot file was written.
+    Snapshot(EntryId),
+    /// WAL entries up to this one are covered by two snapshots and can be deleted.
+    Release(EntryId),
 }
 
-/// Why a request has no reply.
+/// The reason that a request failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
-    /// The state refused it.
+pub enum RequestError {
+    /// The MVCC store rejected it.
     #[error(transparent)]
-    State(#[from] Error),
-    /// The members cannot change so.
+    Mvcc(#[from] Error),
+    /// The membership change is invalid.
     #[error(transparent)]
     Members(#[from] MemberError),
-    /// The caller may not, or users cannot change so.
+    /// The caller is unauthorized, or the auth change is invalid.
     #[error(transparent)]
     Auth(#[from] AuthError),
     /// It was not committed in time; it may still be.
     #[error("etcdserver: request timed out")]
     Timeout,
-    /// Whoever led when it was offered does no longer, and a later leader's first entry came without it. It may still
-    /// be committed, if it is on its way.
+    /// The leader changed, and the new leader's first entry committed without the proposal. It may
+    /// still commit if it is in flight.
     #[error("etcdserver: request timed out, possibly due to previous leader failure")]
     LeaderLost,
-    /// Too many wait.
+    /// Too many requests are queued.
     #[error("etcdserver: too many requests")]
     TooMany,
-    /// Only the leader takes it.
+    /// Only the leader accepts this request.
     #[error("etcdserver: not leader")]
     NotLeader,
-    /// The member is going down.
+    /// The member is shutting down.
     #[error("etcdserver: server stopped")]
     Stopped,
 }
 
-impl Refusal {
-    /// Whether it is the state's answer, so that it was decided.
+impl RequestError {
+    /// Returns whether the state machine decided the outcome, as opposed to a replication failure.
     #[must_use]
-    pub fn is_answer(&self) -> bool {
-        matches!(self, Self::State(_) | Self::Members(_) | Self::Auth(_))
+    pub fn is_decided(&self) -> bool {
+        matches!(self, Self::Mvcc(_) | Self::Members(_) | Self::Auth(_))
     }
 }
 
 /// A committed entry.
 #[derive(Debug, Clone)]
-pub struct Committed {
-    /// Its place and term.
-    pub mark: Mark,
-    /// Who waits for it here.
-    pub ticket: Option<u64>,
-    /// What it says.
-    pub what: Said,
+pub struct CommittedEntry {
+    /// The entry's index and term.
+    pub entry_id: EntryId,
+    /// The ID of the local request waiting for this entry, if any.
+    pub request_id: Option<u64>,
+    /// The decoded payload.
+    pub payload: EntryPayload,
 }
 
-/// What an entry says.
+/// The decoded payload of a committed entry.
 #[derive(Debug, Clone)]
-pub enum Said {
-    /// Nothing: a leader's first entry, or the core's own.
-    Nothing,
-    /// An operation on the state.
+pub enum EntryPayload {
+    /// A no-op, such as a new leader's first entry.
+    Noop,
+    /// An encoded state machine operation.
     Operation(Bytes),
-    /// The members from here on, or why they stay as they are.
-    Members(Result<Members, MemberError>),
+    /// The new membership, or the reason that the change was rejected.
+    Members(Result<Membership, MemberError>),
 }
 
-/// What is to be done, in order.
+/// A task for the apply loop.
 #[derive(Debug)]
-pub enum Work {
-    /// Apply these.
-    Apply(Vec<Committed>),
-    /// Begin again from the snapshot file of this mark.
-    Install(Mark),
+pub enum ApplyTask {
+    /// Apply these committed entries.
+    Apply(Vec<CommittedEntry>),
+    /// Replace the state with this snapshot.
+    Install(EntryId),
 }
 
-/// What comes out of a step.
+/// The result of one replica step.
 #[derive(Debug, Default)]
-pub struct Output {
-    /// To be done, in order.
-    pub work: Vec<Work>,
-    /// Reads that may be answered when the work is done.
+pub struct ReplicaOutput {
+    /// Tasks for the apply loop, in order.
+    pub work: Vec<ApplyTask>,
+    /// IDs of the reads that may proceed once `work` is applied.
     pub reads: Vec<u64>,
-    /// Tickets that come to nothing.
-    pub lost: Vec<(u64, Refusal)>,
-    /// A member needs a newer snapshot than there is.
+    /// Requests that failed, with the reason.
+    pub failed: Vec<(u64, RequestError)>,
+    /// Whether a peer needs a newer snapshot.
     pub wants_snapshot: bool,
-    /// Bytes logged.
+    /// Bytes appended to the WAL.
     pub logged_bytes: usize,
 }
 
-/// What went wrong for good: the member cannot go on.
+/// A fatal error, after which the member must stop.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplicaError {
-    /// The log failed.
+    /// The WAL failed.
     #[error(transparent)]
-    Log(#[from] LogError),
-    /// The core refused what it must take.
+    Log(#[from] WalError),
+    /// Raft rejected an input that it must accept.
     #[error(transparent)]
-    Node(#[from] NodeError),
+    Node(#[from] RaftNodeError),
     /// A committed entry cannot be read.
     #[error("entry {0} cannot be read")]
     Entry(u64),
-    /// What a committed entry needs of the state on disk cannot be read.
-    #[error("the state on disk lost a value that entry {0} needs; restart to fill it again")]
-    Archive(u64),
-    /// The core begins again from a snapshot that has not come.
+    /// A committed entry needs a value that the backend cannot read.
+    #[error("the backend lost a value that entry {0} needs; restart the member to rebuild it")]
+    Backend(u64),
+    /// Raft asked to install a snapshot that was not received.
     #[error("no snapshot of entry {0} has arrived")]
     NoSnapshot(u64),
 }
 
-/// Reads on their way: one question to the leader is out at a time, and all that come meanwhile share the next.
+/// Batches linearizable reads. One `ReadIndex` request is in flight at a time, and reads that
+/// arrive meanwhile share the next.
 #[derive(Debug, Default)]
-struct Reads {
-    /// The question that is out, the tick at which it was asked, and the leader and term then.
-    asked: Option<(u64, u64, (u64, u64))>,
-    asking: Vec<u64>,
+struct ReadIndexQueue {
+    /// The in-flight request: its ID, the tick when it was sent, and the (leader, term) at that
+    /// time.
+    in_flight: Option<(u64, u64, (u64, u64))>,
+    batched: Vec<u64>,
     next: Vec<u64>,
-    questions: u64,
-    /// Answered, but not committed here yet.
-    placed: VecDeque<(u64, Vec<u64>)>,
+    last_request_id: u64,
+    /// Reads with a confirmed index that is not yet committed locally.
+    confirmed: VecDeque<(u64, Vec<u64>)>,
 }
 
-/// One member's replicated log.
+/// One member's Raft node and WAL.
 pub struct Replica<D: Disk = SystemDisk> {
     id: u64,
-    node: Node,
-    log: Log<D>,
-    members: Members,
-    vote: (u64, u64),
+    node: RaftNode,
+    wal: Wal<D>,
+    members: Membership,
+    persisted_vote: (u64, u64),
     ticks: u64,
-    /// Tickets out, with the tick at which they are given up.
-    waiting: BTreeMap<u64, u64>,
+    /// Pending request IDs, with the tick at which each times out.
+    pending: BTreeMap<u64, u64>,
     deadlines: VecDeque<(u64, u64)>,
-    parked: VecDeque<(u64, Parked)>,
-    /// Tickets that were offered to a leader, with the term.
-    offered: VecDeque<(u64, u64)>,
-    reads: Reads,
-    /// The last committed entry that was given out.
-    given: u64,
-    /// No change of seats is committed behind this entry.
-    seated: u64,
-    /// When a member was last heard of.
-    heard: BTreeMap<u64, u64>,
-    /// The last snapshot that came, until it is installed.
-    arrived: Option<(Mark, Members)>,
+    queued: VecDeque<(u64, QueuedProposal)>,
+    /// Proposed requests, as (term, request ID).
+    proposed: VecDeque<(u64, u64)>,
+    reads: ReadIndexQueue,
+    /// Index of the last entry handed to the apply loop.
+    delivered_index: u64,
+    /// No configuration change is committed after this index.
+    last_conf_index: u64,
+    /// The tick at which each peer was last heard from.
+    last_contact: BTreeMap<u64, u64>,
+    /// The last received snapshot, until it is installed.
+    received_snapshot: Option<(EntryId, Membership)>,
 }
 
 #[derive(Debug)]
-enum Parked {
+enum QueuedProposal {
     Operation(Vec<u8>),
-    Change(Change),
+    Change(MembershipChange),
 }
 
 impl<D: Disk> Replica<D> {
-    /// A member's log with the core that has begun from it. `members` and `applied` are those of its state.
-    /// `incarnation` is another number after each start, so that an answer to an earlier one is not taken for one of ours.
+    /// Creates a replica. `members` and `applied` come from the state machine. `incarnation` must
+    /// differ on each start, so that responses to an earlier run are ignored.
     #[must_use]
     pub fn new(
         (id, incarnation): (u64, u64),
-        node: Node,
-        log: Log<D>,
-        members: Members,
+        node: RaftNode,
+        wal: Wal<D>,
+        members: Membership,
         applied: u64,
     ) -> Self {
         Self {
             id,
             node,
-            log,
+            wal,
             members,
-            vote: (0, 0),
+            persisted_vote: (0, 0),
             ticks: 0,
-            waiting: BTreeMap::new(),
+            pending: BTreeMap::new(),
             deadlines: VecDeque::new(),
-            parked: VecDeque::new(),
-            offered: VecDeque::new(),
-            reads: Reads { questions: incarnation, ..Reads::default() },
-            given: applied,
-            seated: applied,
-            heard: BTreeMap::new(),
-            arrived: None,
+            queued: VecDeque::new(),
+            proposed: VecDeque::new(),
+            reads: ReadIndexQueue { last_request_id: incarnation, ..ReadIndexQueue::default() },
+            delivered_index: applied,
+            last_conf_index: applied,
+            last_contact: BTreeMap::new(),
+            received_snapshot: None,
         }
     }
 
-    /// The raft core, to ask who leads.
+    /// Returns the Raft node, for querying its status.
     #[must_use]
-    pub fn node(&self) -> &Node {
+    pub fn node(&self) -> &RaftNode {
         &self.node
     }
 
-    /// The members as the log has them, which the state may not have applied yet.
+    /// Returns the committed membership, which the state machine may not have applied yet.
     #[must_use]
-    pub fn members(&self) -> &Members {
+    pub fn members(&self) -> &Membership {
         &self.members
     }
 
@@ -268,80 +282,102 @@ impl<D: Disk> Replica<D> {
     /// Whether the disk is full.
     #[must_use]
     pub fn is_full(&self) -> bool {
-        self.log.is_full()
+        self.wal.is_full()
     }
 
-    /// Whether anything depends on ticks: others, or somebody who waits.
+    /// Returns whether ticks are needed, which is the case with peers or pending requests.
     #[must_use]
     pub fn needs_ticks(&self) -> bool {
-        !self.node.is_alone() || !self.waiting.is_empty()
+        !self.node.is_sole_member() || !self.pending.is_empty()
     }
 
-    /// Takes what happened, writes and syncs what must be durable, and says what follows. Messages are given to `send`
-    /// as soon as they may go.
+    /// Processes inputs, syncs the WAL and returns the resulting work. Messages are passed to
+    /// `send` as early as Raft allows.
     ///
     /// # Errors
-    /// When the member cannot go on; nothing more may be acknowledged then.
+    /// Errors are fatal. Nothing may be acknowledged afterwards.
     pub fn step(
         &mut self,
-        inputs: impl IntoIterator<Item = Input>,
-        send: &mut dyn FnMut(Outgoing),
-    ) -> Result<Output, ReplicaError> {
-        let mut output = Output::default();
+        inputs: impl IntoIterator<Item = ReplicaInput>,
+        send: &mut dyn FnMut(OutgoingMessage),
+    ) -> Result<ReplicaOutput, ReplicaError> {
+        let mut output = ReplicaOutput::default();
         for input in inputs {
-            self.take(input, &mut output)?;
+            self.handle_input(input, &mut output)?;
         }
-        self.unpark(&mut output);
-        self.ask_reads();
-        while let Some(effects) = self.node.step() {
+
+        self.propose_queued(&mut output);
+        self.request_read_index();
+
+        while let Some(effects) = self.node.next_ready() {
             effects.messages.into_iter().for_each(&mut *send);
-            if let Some(mark) = effects.install {
-                let arrived = self.arrived.take().filter(|(arrived, _)| *arrived == mark);
-                let (_, members) = arrived.ok_or(ReplicaError::NoSnapshot(mark.index))?;
+            if let Some(entry_id) = effects.snapshot {
+                let arrived =
+                    self.received_snapshot.take().filter(|(arrived, _)| *arrived == entry_id);
+                let (_, members) = arrived.ok_or(ReplicaError::NoSnapshot(entry_id.index))?;
                 self.members = members;
-                self.log.begin_again(mark);
+                self.wal.save_snapshot(entry_id);
             }
+
             for entry in &effects.entries {
-                self.log.entry(entry);
+                self.wal.append(entry);
                 output.logged_bytes += entry.data.len() + 40;
             }
-            // The commit index alone need not be durable: a restart finds it again.
-            if let Some(new) = effects.vote.filter(|v| (v.term, v.vote) != self.vote) {
-                self.log.vote(new);
-                self.vote = (new.term, new.vote);
+
+            // A change of only the commit index need not be durable, because a restart relearns it.
+            if let Some(new) =
+                effects.hard_state.filter(|v| (v.term, v.vote) != self.persisted_vote)
+            {
+                self.wal.save_hard_state(new);
+                self.persisted_vote = (new.term, new.vote);
             }
-            self.log.sync()?;
-            if let Some(mark) = effects.install {
-                (self.given, self.seated) = (mark.index, mark.index);
-                output.work.push(Work::Install(mark));
+
+            self.wal.sync()?;
+            if let Some(entry_id) = effects.snapshot {
+                (self.delivered_index, self.last_conf_index) = (entry_id.index, entry_id.index);
+                output.work.push(ApplyTask::Install(entry_id));
             }
-            let after = self.node.written();
+
+            let after = self.node.on_persisted();
             let committed: Vec<Entry> =
                 effects.committed.into_iter().chain(after.committed).collect();
-            self.keep_seats(&committed)?;
+            self.persist_conf_commit(&committed)?;
             after.messages.into_iter().for_each(&mut *send);
-            self.give(committed, &mut output)?;
-            self.node.done();
-            self.place_reads(&effects.reads);
-            self.unpark(&mut output);
-            self.ask_reads();
+            self.deliver_committed(committed, &mut output)?;
+            self.node.advance_apply();
+            self.confirm_reads(&effects.reads);
+            self.propose_queued(&mut output);
+            self.request_read_index();
         }
-        while self.reads.placed.front().is_some_and(|(index, _)| *index <= self.given) {
-            for ticket in
-                self.reads.placed.pop_front().map(|(_, tickets)| tickets).into_iter().flatten()
+
+        while self.reads.confirmed.front().is_some_and(|(index, _)| *index <= self.delivered_index)
+        {
+            for request_id in self
+                .reads
+                .confirmed
+                .pop_front()
+                .map(|(_, request_ids)| request_ids)
+                .into_iter()
+                .flatten()
             {
-                if self.waiting.remove(&ticket).is_some() {
-                    output.reads.push(ticket);
+                if self.pending.remove(&request_id).is_some() {
+                    output.reads.push(request_id);
                 }
             }
         }
-        let waiting = &self.waiting;
-        while self.deadlines.front().is_some_and(|(_, ticket)| !waiting.contains_key(ticket)) {
+
+        let pending = &self.pending;
+        while self
+            .deadlines
+            .front()
+            .is_some_and(|(_, request_id)| !pending.contains_key(request_id))
+        {
             self.deadlines.pop_front();
         }
-        output.wants_snapshot = self.node.wants_snapshot();
-        self.trim();
-        self.log.set_has_peers(self.members.all.len() > 1)?;
+
+        output.wants_snapshot = self.node.take_snapshot_request();
+        self.compact_log();
+        self.wal.set_has_peers(self.members.members.len() > 1)?;
         Ok(output)
     }
 
@@ -349,374 +385,427 @@ impl<D: Disk> Replica<D> {
     ///
     /// # Errors
     /// When the disk fails.
-    pub fn close(self) -> Result<(), LogError> {
-        self.log.close()
+    pub fn close(self) -> Result<(), WalError> {
+        self.wal.close()
     }
 
-    /// Makes durable that changes of seats are committed, before anybody hears that we know it: members that were let go end
-    /// then, and could not help us decide it once more.
-    fn keep_seats(&mut self, committed: &[Entry]) -> Result<(), LogError> {
-        let seats = committed.iter().rfind(|entry| entry.kind != EntryKind::Operation);
-        if let Some(last) = seats {
-            self.seated = last.index;
-            self.log.committed(last.index);
-            self.log.sync()?;
+    /// Persists the commit index of configuration changes before reporting it to peers. Removed
+    /// members then exit, and could not help to commit the change again.
+    fn persist_conf_commit(&mut self, committed: &[Entry]) -> Result<(), WalError> {
+        let conf_changes = committed.iter().rfind(|entry| entry.kind != EntryKind::Operation);
+        if let Some(last) = conf_changes {
+            self.last_conf_index = last.index;
+            self.wal.save_commit(last.index);
+            self.wal.sync()?;
         }
+
         Ok(())
     }
 
-    fn take(&mut self, input: Input, output: &mut Output) -> Result<(), ReplicaError> {
+    fn handle_input(
+        &mut self,
+        input: ReplicaInput,
+        output: &mut ReplicaOutput,
+    ) -> Result<(), ReplicaError> {
         match input {
-            Input::Tick => {
+            ReplicaInput::Tick => {
                 self.ticks += 1;
                 self.node.tick();
-                self.give_up(output);
-                self.let_go();
+                self.expire_requests(output);
+                self.remove_leaving_members();
             }
-            Input::Message(bytes) => self.receive(&bytes),
-            Input::Arrived(mark, members, bytes) => {
-                self.arrived = Some((mark, members));
+            ReplicaInput::Message(bytes) => self.receive(&bytes),
+            ReplicaInput::SnapshotReceived(entry_id, members, bytes) => {
+                self.received_snapshot = Some((entry_id, members));
                 self.receive(&bytes);
             }
-            Input::Propose(ticket, data) => {
-                self.wait(ticket);
-                self.park(ticket, Parked::Operation(data), output);
+            ReplicaInput::Propose(request_id, data) => {
+                self.track_request(request_id);
+                self.enqueue_proposal(request_id, QueuedProposal::Operation(data), output);
             }
-            Input::Lead(ticket, term, data) => {
-                let data = envelope(self.id, ticket, OPERATION, &data);
-                let leads = self.node.leads() && self.node.term() == term;
-                if leads && self.node.propose(data).is_ok() {
-                    self.wait(ticket);
-                    self.offered.push_back((term, ticket));
+            ReplicaInput::ProposeAsLeader(request_id, term, data) => {
+                let data = envelope(self.id, request_id, OPERATION, &data);
+                let is_leader = self.node.is_leader() && self.node.term() == term;
+                if is_leader && self.node.propose(data).is_ok() {
+                    self.track_request(request_id);
+                    self.proposed.push_back((term, request_id));
                 } else {
-                    output.lost.push((ticket, Refusal::NotLeader));
+                    output.failed.push((request_id, RequestError::NotLeader));
                 }
             }
-            Input::Change(ticket, change) => match self.check(&change) {
+            ReplicaInput::Change(request_id, change) => match self.validate_change(&change) {
                 Ok(()) => {
-                    self.wait(ticket);
-                    self.park(ticket, Parked::Change(change), output);
+                    self.track_request(request_id);
+                    self.enqueue_proposal(request_id, QueuedProposal::Change(change), output);
                 }
-                Err(refusal) => output.lost.push((ticket, refusal)),
+                Err(error) => output.failed.push((request_id, error)),
             },
-            Input::Read(ticket) => {
-                self.wait(ticket);
-                self.reads.next.push(ticket);
+            ReplicaInput::Read(request_id) => {
+                self.track_request(request_id);
+                self.reads.next.push(request_id);
             }
-            Input::Transfer(to) => self.node.transfer(to),
-            Input::HandOver => {
-                if let Some(heir) = self.heir() {
-                    self.node.transfer(heir);
+            ReplicaInput::Transfer(to) => self.node.transfer_leader(to),
+            ReplicaInput::TransferToBest => {
+                if let Some(transferee) = self.transferee() {
+                    self.node.transfer_leader(transferee);
                 }
             }
-            Input::Unreachable(id) => self.node.unreachable(id),
-            Input::SnapshotSent(id, arrived) => self.node.snapshot_sent(id, arrived),
-            Input::Snapshot(mark) => self.node.offer(mark),
-            Input::Release(mark) => self.log.release(mark.index)?,
+            ReplicaInput::Unreachable(id) => self.node.report_unreachable(id),
+            ReplicaInput::SnapshotSent(id, arrived) => self.node.report_snapshot(id, arrived),
+            ReplicaInput::Snapshot(entry_id) => self.node.set_snapshot(entry_id),
+            ReplicaInput::Release(entry_id) => self.wal.release(entry_id.index)?,
         }
+
         Ok(())
     }
 
     fn receive(&mut self, bytes: &Bytes) {
-        // A message may be lost, so one that cannot be used may be too.
+        // Raft tolerates message loss, so an unusable message can be dropped.
         match self.node.receive(bytes) {
-            Ok(from) => drop(self.heard.insert(from, self.ticks)),
-            Err(error) => tracing::debug!(%error, "a member's message is of no use"),
+            Ok(from) => drop(self.last_contact.insert(from, self.ticks)),
+            Err(error) => tracing::debug!(%error, "dropping invalid Raft message"),
         }
     }
 
-    fn wait(&mut self, ticket: u64) {
-        let until = self.ticks + PATIENCE_TICKS;
-        self.waiting.insert(ticket, until);
-        self.deadlines.push_back((until, ticket));
+    fn track_request(&mut self, request_id: u64) {
+        let until = self.ticks + REQUEST_TIMEOUT_TICKS;
+        self.pending.insert(request_id, until);
+        self.deadlines.push_back((until, request_id));
     }
 
-    fn give_up(&mut self, output: &mut Output) {
+    fn expire_requests(&mut self, output: &mut ReplicaOutput) {
         while self.deadlines.front().is_some_and(|(until, _)| *until <= self.ticks) {
-            let Some((_, ticket)) = self.deadlines.pop_front() else { break };
-            if self.waiting.remove(&ticket).is_some() {
-                output.lost.push((ticket, Refusal::Timeout));
+            let Some((_, request_id)) = self.deadlines.pop_front() else { break };
+            if self.pending.remove(&request_id).is_some() {
+                output.failed.push((request_id, RequestError::Timeout));
             }
         }
-        let waiting = &self.waiting;
-        self.parked.retain(|(ticket, _)| waiting.contains_key(ticket));
+
+        let pending = &self.pending;
+        self.queued.retain(|(request_id, _)| pending.contains_key(request_id));
     }
 
-    fn park(&mut self, ticket: u64, parked: Parked, output: &mut Output) {
-        if self.parked.len() >= PARKED_MAX {
-            self.waiting.remove(&ticket);
-            output.lost.push((ticket, Refusal::TooMany));
+    fn enqueue_proposal(
+        &mut self,
+        request_id: u64,
+        queued: QueuedProposal,
+        output: &mut ReplicaOutput,
+    ) {
+        if self.queued.len() >= QUEUED_PROPOSALS_MAX {
+            self.pending.remove(&request_id);
+            output.failed.push((request_id, RequestError::TooMany));
             return;
         }
-        self.parked.push_back((ticket, parked));
-        if self.parked.len() == 1 {
-            self.unpark(output);
+
+        self.queued.push_back((request_id, queued));
+        if self.queued.len() == 1 {
+            self.propose_queued(output);
         }
     }
 
-    /// Offers what waits for a leader, in order, until it is refused again.
-    fn unpark(&mut self, output: &mut Output) {
-        while let Some((ticket, parked)) = self.parked.pop_front() {
-            let offered = match &parked {
-                Parked::Operation(data) => {
-                    self.node.propose(envelope(self.id, ticket, OPERATION, data))
+    /// Proposes queued requests in order, stopping at the first one that Raft drops.
+    fn propose_queued(&mut self, output: &mut ReplicaOutput) {
+        while let Some((request_id, queued)) = self.queued.pop_front() {
+            let proposed = match &queued {
+                QueuedProposal::Operation(data) => {
+                    self.node.propose(envelope(self.id, request_id, OPERATION, data))
                 }
-                Parked::Change(change) => match self.check(change) {
-                    Ok(()) => self.offer_change(ticket, change),
-                    Err(refusal) => {
-                        self.waiting.remove(&ticket);
-                        output.lost.push((ticket, refusal));
+                QueuedProposal::Change(change) => match self.validate_change(change) {
+                    Ok(()) => self.propose_change(request_id, change),
+                    Err(error) => {
+                        self.pending.remove(&request_id);
+                        output.failed.push((request_id, error));
                         continue;
                     }
                 },
             };
-            if offered.is_err() {
-                self.parked.push_front((ticket, parked));
+
+            if proposed.is_err() {
+                self.queued.push_front((request_id, queued));
                 return;
             }
-            self.offered.push_back((self.node.term(), ticket));
+            self.proposed.push_back((self.node.term(), request_id));
         }
     }
 
-    fn offer_change(&mut self, ticket: u64, change: &Change) -> Result<(), NodeError> {
-        let data = envelope(self.id, ticket, MEMBERS, &change.encode_to_vec());
-        match self.members.changed_seats(change)[..] {
+    fn propose_change(
+        &mut self,
+        request_id: u64,
+        change: &MembershipChange,
+    ) -> Result<(), RaftNodeError> {
+        let data = envelope(self.id, request_id, MEMBERS, &change.encode_to_vec());
+        match self.members.raft_changes(change)[..] {
             [] => self.node.propose(data),
-            ref seats => self.node.propose_seats(seats, data),
+            ref conf_changes => self.node.propose_conf_change(conf_changes, data),
         }
     }
 
-    /// Ends what a joint change has begun, one step at a tick, if this member leads: a leader that leaves hands over, and
-    /// those that leave are let go when most of those that stay know for good that they may decide alone.
-    fn let_go(&mut self) {
+    /// On the leader, finishes a joint change one step per tick. A leaving leader transfers
+    /// leadership. Other leaving members are removed once a quorum of the remaining voters has
+    /// persisted the commit.
+    fn remove_leaving_members(&mut self) {
         let Some(first) = self.members.leaving.first().copied() else { return };
-        if self.members.is_joint() || !self.node.leads() {
+        if self.members.is_joint() || !self.node.is_leader() {
             return;
         }
+
         if self.members.leaving.contains(&self.id) {
-            if let Some(heir) = self.heir() {
-                self.node.transfer(heir);
+            if let Some(transferee) = self.transferee() {
+                self.node.transfer_leader(transferee);
             }
             return;
         }
+
         let voters = self.members.voters();
-        let know = voters.iter().filter(|id| self.node.known_committed(**id) >= self.seated);
-        if know.count() >= quorum(voters.len()) {
-            let change = Change::of([What::Remove(first)]).encode_to_vec();
-            // Nobody waits for it. If it cannot be now, the next tick tries again.
-            let _later =
-                self.node.propose_seats(&[Seat::Gone(first)], envelope(0, 0, MEMBERS, &change));
+        let informed =
+            voters.iter().filter(|id| self.node.known_committed(**id) >= self.last_conf_index);
+
+        if informed.count() >= quorum(voters.len()) {
+            let change = MembershipChange::from_ops([MemberOp::Remove(first)]).encode_to_vec();
+
+            // No request waits for this. If it is dropped, the next tick retries.
+            let _later = self.node.propose_conf_change(
+                &[RoleChange::Removed(first)],
+                envelope(0, 0, MEMBERS, &change),
+            );
         }
     }
 
-    /// Whether a member was heard of within an election's time.
+    /// Returns whether a member was heard from within the election timeout.
     #[must_use]
     pub fn is_active(&self, id: u64) -> bool {
-        let lately = |at: &u64| self.ticks < at + ELECTION_TICKS as u64;
-        id == self.id || self.heard.get(&id).is_some_and(lately)
+        let is_recent = |at: &u64| self.ticks < at + ELECTION_TICKS as u64;
+        id == self.id || self.last_contact.get(&id).is_some_and(is_recent)
     }
 
-    /// Whether a change would leave a cluster that can decide; etcd's rules.
-    fn check(&self, change: &Change) -> Result<(), Refusal> {
+    /// Checks that a change preserves the quorum, following etcd's strict reconfiguration check.
+    fn validate_change(&self, change: &MembershipChange) -> Result<(), RequestError> {
         let mut after = self.members.clone();
         after.apply(change)?;
-        if change.all().all(|what| matches!(what, What::Publish(_))) {
+
+        if change.ops().all(|op| matches!(op, MemberOp::Publish(_))) {
             return Ok(());
         }
-        if !self.node.leads() {
-            return Err(Refusal::NotLeader);
+        if !self.node.is_leader() {
+            return Err(RequestError::NotLeader);
         }
+
         let in_sync =
             |id: &u64| self.node.matched(*id) * 100 >= self.node.matched(self.id) * IN_SYNC_PERCENT;
-        let mut promoted = change.all().filter_map(|what| match what {
-            What::Promote(id) => Some(id),
+        let mut promoted = change.ops().filter_map(|op| match op {
+            MemberOp::Promote(id) => Some(id),
             _ => None,
         });
+
         if !promoted.all(in_sync) {
             return Err(MemberError::LearnerNotReady.into());
         }
-        let (voters, left) = (self.members.voters(), after.voters());
-        let one = change.steps.len() == 1;
-        let adds = left.iter().any(|id| self.members.get(*id).is_none());
-        let removes: Vec<&u64> = voters.iter().filter(|id| !left.contains(id)).collect();
+
+        let voters = self.members.voters();
+        let remaining = after.voters();
+        let single_step = change.steps.len() == 1;
+        let adds = remaining.iter().any(|id| self.members.get(*id).is_none());
+        let removes: Vec<&u64> = voters.iter().filter(|id| !remaining.contains(id)).collect();
+
         if !adds && removes.is_empty() {
             return Ok(());
         }
+
         let started = |id: &&u64| self.members.get(**id).is_some_and(|m| !m.name.is_empty());
-        let running = left.iter().filter(started).count();
-        // etcd lets a second member in beside one that is alone, though neither can do without the other then.
-        let second = one && adds && voters.len() == 1 && running == 1;
-        if !second && running < quorum(left.len()) {
+        let running = remaining.iter().filter(started).count();
+
+        // etcd allows adding a second member to a single one, although the quorum then needs both.
+        let is_second_member = single_step && adds && voters.len() == 1 && running == 1;
+        if !is_second_member && running < quorum(remaining.len()) {
             return Err(MemberError::NotEnoughStarted.into());
         }
-        let active = left.iter().filter(|id| self.is_active(**id)).count();
+
+        let active = remaining.iter().filter(|id| self.is_active(**id)).count();
         let healthy = match removes[..] {
-            // A new voter needs all others, but who cannot be reached may be removed if that leaves no fewer.
-            _ if one && adds => voters.iter().all(|id| self.is_active(*id)),
-            [gone] if one && !self.is_active(*gone) => true,
-            _ => active >= quorum(left.len()),
+            // Adding a voter requires all voters to be active. Removing an inactive one is always
+            // safe.
+            _ if single_step && adds => voters.iter().all(|id| self.is_active(*id)),
+            [gone] if single_step && !self.is_active(*gone) => true,
+            _ => active >= quorum(remaining.len()),
         };
         if healthy { Ok(()) } else { Err(MemberError::Unhealthy.into()) }
     }
 
-    /// The voter that has most of the log, if this member leads.
-    fn heir(&self) -> Option<u64> {
+    /// Returns the active voter with the highest match index, if this member is the leader.
+    fn transferee(&self) -> Option<u64> {
         let node = &self.node;
         let others = self.members.voters().into_iter();
-        let ready = others.filter(|id| *id != self.id && node.leads() && self.is_active(*id));
+        let ready = others.filter(|id| *id != self.id && node.is_leader() && self.is_active(*id));
         ready.max_by_key(|id| node.matched(*id))
     }
 
-    /// Gives committed entries out, with who waits for them.
-    fn give(&mut self, entries: Vec<Entry>, output: &mut Output) -> Result<(), ReplicaError> {
+    /// Hands committed entries to the apply loop, matched with their pending requests.
+    fn deliver_committed(
+        &mut self,
+        entries: Vec<Entry>,
+        output: &mut ReplicaOutput,
+    ) -> Result<(), ReplicaError> {
         let mut committed = Vec::new();
         for entry in entries {
-            let mark = Mark { index: entry.index, term: entry.term };
-            let (ticket, what) = self.read_entry(entry)?;
-            let ticket = ticket.filter(|ticket| self.waiting.remove(ticket).is_some());
-            self.given = mark.index;
-            committed.push(Committed { mark, ticket, what });
+            let entry_id = EntryId { index: entry.index, term: entry.term };
+            let (request_id, payload) = self.read_entry(entry)?;
+            let request_id =
+                request_id.filter(|request_id| self.pending.remove(request_id).is_some());
+            self.delivered_index = entry_id.index;
+            committed.push(CommittedEntry { entry_id, request_id, payload });
         }
+
         if let Some(last) = committed.last() {
-            self.lose_before(last.mark.term, output);
-            output.work.push(Work::Apply(committed));
+            self.fail_stale_proposals(last.entry_id.term, output);
+            output.work.push(ApplyTask::Apply(committed));
         }
+
         Ok(())
     }
 
-    /// A leader's first entry comes after all that is left of earlier leaders, so nobody has to wait for them any longer.
-    fn lose_before(&mut self, term: u64, output: &mut Output) {
-        while let Some((offered, ticket)) = self.offered.front().copied() {
-            let waits = self.waiting.contains_key(&ticket);
-            if waits && offered >= term {
+    /// Fails proposals from terms before `term`. Any that survived would have committed before this
+    /// term's first entry.
+    fn fail_stale_proposals(&mut self, term: u64, output: &mut ReplicaOutput) {
+        while let Some((proposed, request_id)) = self.proposed.front().copied() {
+            let is_pending = self.pending.contains_key(&request_id);
+            if is_pending && proposed >= term {
                 return;
             }
-            self.offered.pop_front();
-            if waits {
-                self.waiting.remove(&ticket);
-                output.lost.push((ticket, Refusal::LeaderLost));
+
+            self.proposed.pop_front();
+            if is_pending {
+                self.pending.remove(&request_id);
+                output.failed.push((request_id, RequestError::LeaderLost));
             }
         }
     }
 
-    fn read_entry(&mut self, entry: Entry) -> Result<(Option<u64>, Said), ReplicaError> {
-        let DecodedEntry { what, origin, ticket } = decode_entry(&entry, &mut self.members)?;
-        if entry.kind != EntryKind::Operation && matches!(what, Said::Members(Ok(_))) {
-            self.node.apply_seats(&entry)?;
+    fn read_entry(&mut self, entry: Entry) -> Result<(Option<u64>, EntryPayload), ReplicaError> {
+        let DecodedEntry { payload, origin, request_id } = decode_entry(&entry, &mut self.members)?;
+        if entry.kind != EntryKind::Operation && matches!(payload, EntryPayload::Members(Ok(_))) {
+            self.node.apply_conf_change(&entry)?;
         }
-        Ok((ticket.filter(|_| origin == self.id), what))
+        Ok((request_id.filter(|_| origin == self.id), payload))
     }
 
-    fn ask_reads(&mut self) {
-        let (reads, node) = (&mut self.reads, &mut self.node);
+    fn request_read_index(&mut self) {
+        let reads = &mut self.reads;
+        let node = &mut self.node;
         let leader = (node.leader(), node.term());
-        let lost = |&(_, at, asked): &(u64, u64, (u64, u64))| {
-            // On its way, or with a leader that is none any more.
-            self.ticks >= at + READ_TICKS || asked != leader
+
+        let is_stale = |&(_, at, asked): &(u64, u64, (u64, u64))| {
+            // The request timed out, or the leader has changed.
+            self.ticks >= at + READ_RETRY_TICKS || asked != leader
         };
-        if reads.asked.as_ref().is_some_and(lost) {
-            reads.asked = None;
+
+        if reads.in_flight.as_ref().is_some_and(is_stale) {
+            reads.in_flight = None;
         }
-        if reads.asked.is_none() && node.answers_reads() {
-            reads.asking.append(&mut reads.next);
-            let waiting = &self.waiting;
-            reads.asking.retain(|ticket| waiting.contains_key(ticket));
-            if !reads.asking.is_empty() {
-                reads.questions = reads.questions.wrapping_add(1);
-                reads.asked = Some((reads.questions, self.ticks, leader));
-                node.read(reads.questions);
+
+        if reads.in_flight.is_none() && node.can_read_index() {
+            reads.batched.append(&mut reads.next);
+            let pending = &self.pending;
+            reads.batched.retain(|request_id| pending.contains_key(request_id));
+
+            if !reads.batched.is_empty() {
+                reads.last_request_id = reads.last_request_id.wrapping_add(1);
+                reads.in_flight = Some((reads.last_request_id, self.ticks, leader));
+                node.read_index(reads.last_request_id);
             }
         }
     }
 
-    fn place_reads(&mut self, answers: &[(u64, u64)]) {
-        for &(question, index) in answers {
-            // An answer to an older question is too old for those that joined the newer one.
-            if self.reads.asked.is_some_and(|(asked, ..)| asked == question) {
-                self.reads.asked = None;
-                self.reads.placed.push_back((index, std::mem::take(&mut self.reads.asking)));
+    fn confirm_reads(&mut self, read_states: &[(u64, u64)]) {
+        for &(read_id, index) in read_states {
+            // The response to an older request is too stale for reads that joined the newer one.
+            if self.reads.in_flight.is_some_and(|(asked, ..)| asked == read_id) {
+                self.reads.in_flight = None;
+                self.reads.confirmed.push_back((index, std::mem::take(&mut self.reads.batched)));
             }
         }
     }
 
-    /// Forgets entries that everybody has, or that a snapshot serves better.
-    fn trim(&mut self) {
-        if self.node.is_alone() {
-            self.node.compact(self.given);
+    /// Drops in-memory entries that no follower needs, or that a snapshot serves better.
+    fn compact_log(&mut self) {
+        if self.node.is_sole_member() {
+            self.node.compact(self.delivered_index);
             return;
         }
-        let (entries, bytes) = self.node.kept();
-        let surplus = entries.saturating_sub(KEPT_ENTRIES);
-        if surplus > KEPT_ENTRIES / 10 {
-            self.node.compact(self.given.saturating_sub(KEPT_ENTRIES as u64));
-        } else if bytes > KEPT_BYTES {
-            self.node.compact(self.given.saturating_sub(entries as u64 / 2));
+
+        let (entries, bytes) = self.node.log_size();
+        let surplus = entries.saturating_sub(CATCH_UP_ENTRIES);
+        if surplus > CATCH_UP_ENTRIES / 10 {
+            self.node.compact(self.delivered_index.saturating_sub(CATCH_UP_ENTRIES as u64));
+        } else if bytes > CATCH_UP_BYTES {
+            self.node.compact(self.delivered_index.saturating_sub(entries as u64 / 2));
         }
     }
 }
 
 /// The meaning of a committed entry.
 pub(crate) struct DecodedEntry {
-    pub(crate) what: Said,
+    pub(crate) payload: EntryPayload,
     /// The ID of the member that proposed the entry, or 0 for Raft's own entries.
     origin: u64,
-    /// The proposer's ticket.
-    ticket: Option<u64>,
+    /// The proposer's request ID.
+    request_id: Option<u64>,
 }
 
 /// Decodes a committed entry. A membership change is applied to `members`.
 pub(crate) fn decode_entry(
     entry: &Entry,
-    members: &mut Members,
+    members: &mut Membership,
 ) -> Result<DecodedEntry, ReplicaError> {
     let index = entry.index;
     let mut data = match entry.kind {
         EntryKind::Operation => entry.data.clone(),
-        EntryKind::Member | EntryKind::Members => node::change_data(entry)?,
+        EntryKind::ConfChange | EntryKind::ConfChangeV2 => node::conf_change_context(entry)?,
     };
 
     if data.is_empty() {
-        let what = if entry.kind == EntryKind::Operation {
-            Said::Nothing
+        let payload = if entry.kind == EntryKind::Operation {
+            EntryPayload::Noop
         } else {
             members.leave_joint();
-            Said::Members(Ok(members.clone()))
+            EntryPayload::Members(Ok(members.clone()))
         };
-        return Ok(DecodedEntry { what, origin: 0, ticket: None });
+        return Ok(DecodedEntry { payload, origin: 0, request_id: None });
     }
     if data.len() < ENVELOPE_BYTES {
         return Err(ReplicaError::Entry(index));
     }
 
     let origin = data.get_u64_le();
-    let ticket = data.get_u64_le();
-    let what = match data.get_u8() {
-        OPERATION => Said::Operation(data),
+    let request_id = data.get_u64_le();
+    let payload = match data.get_u8() {
+        OPERATION => EntryPayload::Operation(data),
         kind @ (STEP | MEMBERS) => {
             let change = if kind == STEP {
-                Step::decode(data).map(|step| Change { steps: vec![step] })
+                MembershipStep::decode(data).map(|step| MembershipChange { steps: vec![step] })
             } else {
-                Change::decode(data)
+                MembershipChange::decode(data)
             };
+
             let change = change.map_err(|_| ReplicaError::Entry(index))?;
-            Said::Members(members.apply(&change).map(|()| members.clone()))
+            EntryPayload::Members(members.apply(&change).map(|()| members.clone()))
         }
         _ => return Err(ReplicaError::Entry(index)),
     };
-    Ok(DecodedEntry { what, origin, ticket: Some(ticket) })
+    Ok(DecodedEntry { payload, origin, request_id: Some(request_id) })
 }
 
-fn quorum(of: usize) -> usize {
-    of / 2 + 1
+fn quorum(voters: usize) -> usize {
+    voters / 2 + 1
 }
 
-/// An entry's data: who proposed it, by which ticket, what it is.
-fn envelope(origin: u64, ticket: u64, kind: u8, body: &[u8]) -> Vec<u8> {
+/// Builds an entry's payload: proposer ID, request ID, type byte and body.
+fn envelope(origin: u64, request_id: u64, kind: u8, body: &[u8]) -> Vec<u8> {
     let mut data = Vec::with_capacity(ENVELOPE_BYTES + body.len());
     data.extend_from_slice(&origin.to_le_bytes());
-    data.extend_from_slice(&ticket.to_le_bytes());
+    data.extend_from_slice(&request_id.to_le_bytes());
     data.push(kind);
     data.extend_from_slice(body);
+
     data
 }
 

@@ -1,9 +1,12 @@
-//! The four threads of a member.
+//! The write pipeline: the four threads of a member.
 //!
-//! A request waits for the log thread, which gathers all that wait into one sync; the apply
-//! thread works on what is committed while the next sync runs, tells the watchers, then answers; the
-//! archive thread writes old values to disk, the snapshot thread now and then the whole state.
-//! A member that is alone has its log thread apply a lone write itself: see [`Applying`].
+//! - The Raft thread batches all waiting requests into one WAL sync.
+//! - The apply thread applies committed entries during the next sync, notifies watchers and then
+//!   responds.
+//! - The backend thread persists the changes.
+//! - The snapshot thread periodically writes the complete state.
+//!
+//! In a single-member cluster, the Raft thread applies a lone write itself. See `ApplyState`.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,517 +18,604 @@ use anyhow::Context as _;
 use daemon::SystemDisk;
 use parking_lot::Mutex;
 
-use crate::apply::{Applied, Round};
-use crate::auth::Sessions;
+use crate::apply::{ApplyBatch, StateMachine};
+use crate::auth::TokenEffect;
 use crate::lessor::Lessor;
-use crate::mvcc::Changes;
-use crate::raft::node::Outgoing;
-use crate::raft::replica::{Committed, Input, Output, Refusal, Replica, Said, TICK_MS, Work};
-use crate::server::{Answer, Ask, Engine, Turn};
-use crate::storage::snapshot::{self, Mark};
+use crate::mvcc::RevisionEvents;
+use crate::raft::node::OutgoingMessage;
+use crate::raft::replica::{
+    ApplyTask, CommittedEntry, EntryPayload, Replica, ReplicaInput, ReplicaOutput, RequestError,
+    TICK_MS,
+};
+use crate::server::{RaftRequest, ReadIndexSender, ReplySender, Server};
+use crate::storage::snapshot::{self, EntryId};
 use crate::storage::wal;
-use crate::watch::Behind;
+use crate::watch::UnsyncedWatcher;
 
-/// Rounds that may wait between two threads.
-pub const ROUNDS_MAX: usize = 64;
-/// Bytes of requests that one sync takes, and that one write to the state takes.
+/// Capacity of the queues between threads, in batches.
+pub const PIPELINE_QUEUE_CAPACITY: usize = 64;
+
+/// Maximum request bytes per WAL sync and per backend commit.
 const BATCH_BYTES_MAX: usize = 8 << 20;
-/// The archive gets a large round, or what there is once nothing has come for so long: many changes cost it little more
-/// than one.
-const KEEP_PAUSE: Duration = Duration::from_millis(50);
-/// Log bytes after which a snapshot is made, if it would not be larger than that.
+
+/// Idle time after which a small batch is flushed to the backend. A commit of many changes costs
+/// little more than one.
+const BACKEND_FLUSH_DELAY: Duration = Duration::from_millis(50);
+
+/// WAL growth in bytes that triggers a snapshot, provided that it also exceeds the last snapshot's
+/// size.
 const SNAPSHOT_LOG_BYTES: u64 = 64 << 20;
 const TICK: Duration = Duration::from_millis(TICK_MS);
 
-/// What the log thread hands to the apply thread.
+/// A job for the apply thread.
 #[derive(Debug)]
-pub enum Job {
-    /// Apply these, and answer.
-    Apply(Vec<(Committed, Option<Answer>)>),
-    /// Begin again from a snapshot.
-    Install(Mark),
-    /// These reads may go on.
-    Turns(Vec<Turn>),
-    /// Have a snapshot made.
+pub enum ApplyJob {
+    /// Applies entries and responds to their waiting requests.
+    Apply(Vec<(CommittedEntry, Option<ReplySender>)>),
+    /// Installs a snapshot from the leader.
+    Install(EntryId),
+    /// Releases linearizable reads.
+    ReleaseReads(Vec<ReadIndexSender>),
+    /// Requests a snapshot.
     Snapshot,
 }
 
-/// What the log thread knows of the apply thread, to do a lone write in its place: waking it takes longer than applying one.
+/// State shared with the Raft thread so that it can apply a lone write inline, which is faster than
+/// waking the apply thread.
 #[derive(Debug, Default)]
-pub struct Applying {
-    /// Jobs that were handed over and are not done.
+pub struct ApplyState {
+    /// Number of jobs that are queued or running.
     jobs: AtomicUsize,
-    /// What is applied and not yet with the archive. While there is some, the apply thread looks at it now and then.
-    unkept: Mutex<Option<Box<Round>>>,
+    /// Applied changes not yet sent to the backend. While there are any, the apply thread wakes
+    /// periodically.
+    unflushed: Mutex<Option<Box<ApplyBatch>>>,
 }
 
-impl Applying {
-    /// Does a job at once if it is a lone write and nothing is before it, else hands it over.
-    fn give(&self, engine: &Engine, jobs: &SyncSender<Job>, job: Job) -> anyhow::Result<()> {
-        // Among others the log thread must not wait for readers of the state: it keeps up the heartbeat.
-        let is_free =
-            engine.alone.load(Ordering::Acquire) && self.jobs.load(Ordering::Acquire) == 0;
+impl ApplyState {
+    /// Applies a lone write inline if no job precedes it, and otherwise queues the job.
+    fn submit(
+        &self,
+        server: &Server,
+        jobs: &SyncSender<ApplyJob>,
+        job: ApplyJob,
+    ) -> anyhow::Result<()> {
+        // With peers, the Raft thread must never wait for readers, because it sends the heartbeats.
+        let can_inline =
+            server.is_sole_member.load(Ordering::Acquire) && self.jobs.load(Ordering::Acquire) == 0;
         match job {
-            Job::Apply(entries) if is_free && entries.len() == 1 => {
-                if let Some(unkept) = self.unkept.lock().as_mut().filter(|round| !round.is_large())
+            ApplyJob::Apply(entries) if can_inline && entries.len() == 1 => {
+                if let Some(unflushed) =
+                    self.unflushed.lock().as_mut().filter(|batch| !batch.is_large())
                 {
-                    unkept.merge(*apply(engine, entries)?);
+                    unflushed.merge(*apply(server, entries)?);
                     return Ok(());
                 }
-                self.hand(jobs, Job::Apply(entries))
+
+                self.enqueue(jobs, ApplyJob::Apply(entries))
             }
-            job => self.hand(jobs, job),
+            job => self.enqueue(jobs, job),
         }
     }
 
-    fn hand(&self, jobs: &SyncSender<Job>, job: Job) -> anyhow::Result<()> {
+    fn enqueue(&self, jobs: &SyncSender<ApplyJob>, job: ApplyJob) -> anyhow::Result<()> {
         self.jobs.fetch_add(1, Ordering::AcqRel);
         Ok(jobs.send(job)?)
     }
 
-    /// Adds a round to what is not yet with the archive.
-    fn add(&self, round: Box<Round>) {
-        match &mut *self.unkept.lock() {
-            Some(before) => before.merge(*round),
-            none => *none = Some(round),
+    /// Merges a batch into the unflushed changes.
+    fn add(&self, batch: Box<ApplyBatch>) {
+        match &mut *self.unflushed.lock() {
+            Some(before) => before.merge(*batch),
+            none => *none = Some(batch),
         }
     }
 }
 
-/// What the apply thread hands to the archive thread.
+/// A job for the backend thread.
 #[derive(Debug)]
-pub enum Keep {
-    /// What a round changed.
-    Round(Box<Round>),
-    /// Forget all, and keep this state.
-    Instead(Box<Applied>, SyncSender<()>),
-    /// Make a snapshot.
+pub enum BackendJob {
+    /// Persists an apply batch.
+    Commit(Box<ApplyBatch>),
+    /// Rebuilds the backend from this state, then signals completion.
+    Rebuild(Box<StateMachine>, SyncSender<()>),
+    /// Requests a snapshot.
     Snapshot,
 }
 
-/// Whether a snapshot is to be made.
+/// A request to the snapshot thread.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Wanted {
-    /// If the log has grown enough.
+pub enum SnapshotRequest {
+    /// Takes a snapshot if the WAL has grown enough.
     IfDue,
-    /// Since a member needs it.
+    /// Takes a snapshot because a peer needs one.
     Now,
-    /// None any more: everything is archived, and the state can be closed.
+    /// Closes the backend, which has received all changes.
     Close,
 }
 
 #[derive(Debug)]
 enum Waiter {
-    Answer(Answer),
-    Turn(Turn),
+    Proposal(ReplySender),
+    Read(ReadIndexSender),
 }
 
-/// Who waits, by ticket.
-struct Desk {
+/// The callers waiting for a result, by request ID.
+struct PendingRequests {
     next: u64,
     waiters: BTreeMap<u64, Waiter>,
 }
 
-impl Desk {
-    /// Adds what is asked to `inputs`; returns the bytes of what clients propose by it.
-    fn take_in(&mut self, ask: Ask, inputs: &mut Vec<Input>) -> usize {
+impl PendingRequests {
+    /// Converts a request into replica inputs. Returns the number of bytes that clients proposed.
+    fn accept(&mut self, request: RaftRequest, inputs: &mut Vec<ReplicaInput>) -> usize {
         let mut bytes = 0;
-        match ask {
-            Ask::Propose(proposals) => {
-                for (data, answer) in proposals {
+        match request {
+            RaftRequest::Propose(proposals) => {
+                for (data, responder) in proposals {
                     bytes += data.len();
-                    inputs.push(Input::Propose(self.ticket(Waiter::Answer(answer)), data));
+                    inputs.push(ReplicaInput::Propose(
+                        self.register(Waiter::Proposal(responder)),
+                        data,
+                    ));
                 }
             }
-            Ask::Lead(term, data, answer) => {
-                inputs.push(Input::Lead(self.ticket(Waiter::Answer(answer)), term, data));
+            RaftRequest::ProposeAsLeader(term, data, responder) => {
+                inputs.push(ReplicaInput::ProposeAsLeader(
+                    self.register(Waiter::Proposal(responder)),
+                    term,
+                    data,
+                ));
             }
-            Ask::Change(change, answer) => {
-                inputs.push(Input::Change(self.ticket(Waiter::Answer(answer)), change));
+            RaftRequest::ConfChange(change, responder) => {
+                inputs
+                    .push(ReplicaInput::Change(self.register(Waiter::Proposal(responder)), change));
             }
-            Ask::Read(turn) => inputs.push(Input::Read(self.ticket(Waiter::Turn(turn)))),
-            Ask::Tell(input) => inputs.push(input),
-            Ask::Stop => {}
+            RaftRequest::ReadIndex(reader) => {
+                inputs.push(ReplicaInput::Read(self.register(Waiter::Read(reader))))
+            }
+            RaftRequest::Step(input) => inputs.push(input),
+            RaftRequest::Stop => {}
         }
+
         bytes
     }
 
-    fn ticket(&mut self, waiter: Waiter) -> u64 {
-        let ticket = self.next;
+    fn register(&mut self, waiter: Waiter) -> u64 {
+        let request_id = self.next;
         self.next = self.next.wrapping_add(1);
-        self.waiters.insert(ticket, waiter);
-        ticket
+        self.waiters.insert(request_id, waiter);
+        request_id
     }
 
-    fn answer(&mut self, ticket: u64) -> Option<Answer> {
-        match self.waiters.remove(&ticket) {
-            Some(Waiter::Answer(answer)) => Some(answer),
+    fn take_proposal(&mut self, request_id: u64) -> Option<ReplySender> {
+        match self.waiters.remove(&request_id) {
+            Some(Waiter::Proposal(responder)) => Some(responder),
             _ => None,
         }
     }
 
-    fn turn(&mut self, ticket: u64) -> Option<Turn> {
-        match self.waiters.remove(&ticket) {
-            Some(Waiter::Turn(turn)) => Some(turn),
+    fn take_read(&mut self, request_id: u64) -> Option<ReadIndexSender> {
+        match self.waiters.remove(&request_id) {
+            Some(Waiter::Read(reader)) => Some(reader),
             _ => None,
         }
     }
 
-    /// Whoever does not wait any more does not need the news.
-    fn refuse(&mut self, ticket: u64, refusal: Refusal) {
-        match self.waiters.remove(&ticket) {
-            Some(Waiter::Answer(answer)) => drop(answer.send(Err(refusal))),
-            Some(Waiter::Turn(turn)) => drop(turn.send(Err(refusal))),
+    /// Fails a pending request. The caller may already have given up.
+    fn fail(&mut self, request_id: u64, error: RequestError) {
+        match self.waiters.remove(&request_id) {
+            Some(Waiter::Proposal(responder)) => drop(responder.send(Err(error))),
+            Some(Waiter::Read(reader)) => drop(reader.send(Err(error))),
             None => {}
         }
     }
 }
 
-/// Runs the log thread until it is told to stop. Tickets begin at `incarnation`.
+/// Runs the Raft thread until it is stopped. Request IDs start at `incarnation`.
 ///
 /// # Errors
-/// When the disk fails: nothing can be acknowledged any more.
-pub fn log_thread(
-    engine: &Engine,
+/// Fails if the WAL fails or this member is removed.
+pub fn raft_thread(
+    server: &Server,
     mut replica: Replica,
     incarnation: u64,
-    asks: &Receiver<Ask>,
-    (jobs, applying): (&SyncSender<Job>, &Applying),
-    send: &mut dyn FnMut(Outgoing),
+    requests: &Receiver<RaftRequest>,
+    (jobs, apply_state): (&SyncSender<ApplyJob>, &ApplyState),
+    send: &mut dyn FnMut(OutgoingMessage),
 ) -> anyhow::Result<()> {
-    let mut desk = Desk { next: incarnation, waiters: BTreeMap::new() };
+    let mut pending = PendingRequests { next: incarnation, waiters: BTreeMap::new() };
     let mut inputs = Vec::new();
-    let mut ticked = engine.clock.monotonic();
+    let mut last_tick = server.clock.monotonic();
+
     loop {
         let output = replica.step(inputs.drain(..), send)?;
-        tell(engine, &replica, &output);
-        hand_over(output, &mut desk, |job| applying.give(engine, jobs, job))?;
+        publish_status(server, &replica, &output);
+        dispatch_output(output, &mut pending, |job| apply_state.submit(server, jobs, job))?;
+
         if replica.is_removed() {
             anyhow::bail!(crate::raft::transport::removed_error());
         }
+
         let first = if replica.needs_ticks() {
-            let now = engine.clock.monotonic();
-            // A thread that was stopped for long does not make up for it: others have moved on.
-            if now >= ticked + TICK {
-                inputs.push(Input::Tick);
-                ticked = now.max(ticked + TICK);
+            let now = server.clock.monotonic();
+
+            // Do not replay ticks that were missed during a long pause.
+            if now >= last_tick + TICK {
+                inputs.push(ReplicaInput::Tick);
+                last_tick = now.max(last_tick + TICK);
             }
-            let wait = if inputs.is_empty() { ticked + TICK - now } else { Duration::ZERO };
-            match asks.recv_timeout(wait) {
-                Ok(ask) => ask,
+
+            let wait = if inputs.is_empty() { last_tick + TICK - now } else { Duration::ZERO };
+            match requests.recv_timeout(wait) {
+                Ok(request) => request,
                 Err(RecvTimeoutError::Timeout) => continue,
                 Err(RecvTimeoutError::Disconnected) => return Ok(()),
             }
         } else {
-            let Ok(ask) = asks.recv() else { return Ok(()) };
-            ask
+            let Ok(request) = requests.recv() else { return Ok(()) };
+            request
         };
+
         let mut bytes = 0;
         let mut next = Some(first);
-        while let Some(ask) = next {
-            if matches!(ask, Ask::Stop) {
+        while let Some(request) = next {
+            if matches!(request, RaftRequest::Stop) {
                 return Ok(replica.close()?);
             }
-            bytes += desk.take_in(ask, &mut inputs);
-            next = if bytes > BATCH_BYTES_MAX { None } else { asks.try_recv().ok() };
+            bytes += pending.accept(request, &mut inputs);
+            next = if bytes > BATCH_BYTES_MAX { None } else { requests.try_recv().ok() };
         }
     }
 }
 
-fn tell(engine: &Engine, replica: &Replica, output: &Output) {
+fn publish_status(server: &Server, replica: &Replica, output: &ReplicaOutput) {
     let node = replica.node();
-    engine.logged_bytes.fetch_add(output.logged_bytes as u64, Ordering::Relaxed);
-    engine.term.store(node.term(), Ordering::Relaxed);
-    let before = engine.leader.swap(node.leader(), Ordering::Relaxed);
+    server.logged_bytes.fetch_add(output.logged_bytes as u64, Ordering::Relaxed);
+    server.term.store(node.term(), Ordering::Relaxed);
+
+    let before = server.leader.swap(node.leader(), Ordering::Relaxed);
     if node.leader() != 0 && node.leader() != before {
-        engine.figures.leader_changes.inc();
+        server.metrics.leader_changes.inc();
     }
-    engine.committed.store(node.committed(), Ordering::Relaxed);
-    engine.alone.store(node.is_alone(), Ordering::Release);
+
+    server.committed.store(node.committed(), Ordering::Relaxed);
+    server.is_sole_member.store(node.is_sole_member(), Ordering::Release);
 }
 
-fn hand_over(
-    output: Output,
-    desk: &mut Desk,
-    give: impl Fn(Job) -> anyhow::Result<()>,
+fn dispatch_output(
+    output: ReplicaOutput,
+    pending: &mut PendingRequests,
+    submit: impl Fn(ApplyJob) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    for (ticket, refusal) in output.lost {
-        desk.refuse(ticket, refusal);
+    for (request_id, error) in output.failed {
+        pending.fail(request_id, error);
     }
+
     for work in output.work {
-        give(match work {
-            Work::Apply(entries) => {
-                let mut answer = |c: &Committed| c.ticket.and_then(|ticket| desk.answer(ticket));
-                Job::Apply(
-                    entries.into_iter().map(|c| (answer(&c), c)).map(|(a, c)| (c, a)).collect(),
+        submit(match work {
+            ApplyTask::Apply(entries) => {
+                let mut responder = |c: &CommittedEntry| {
+                    c.request_id.and_then(|request_id| pending.take_proposal(request_id))
+                };
+                ApplyJob::Apply(
+                    entries.into_iter().map(|c| (responder(&c), c)).map(|(a, c)| (c, a)).collect(),
                 )
             }
-            Work::Install(mark) => Job::Install(mark),
+            ApplyTask::Install(entry_id) => ApplyJob::Install(entry_id),
         })?;
     }
-    let turns: Vec<Turn> = output.reads.iter().filter_map(|ticket| desk.turn(*ticket)).collect();
-    if !turns.is_empty() {
-        give(Job::Turns(turns))?;
+
+    let readers: Vec<ReadIndexSender> =
+        output.reads.iter().filter_map(|request_id| pending.take_read(*request_id)).collect();
+    if !readers.is_empty() {
+        submit(ApplyJob::ReleaseReads(readers))?;
     }
     if output.wants_snapshot {
-        give(Job::Snapshot)?;
+        submit(ApplyJob::Snapshot)?;
     }
+
     Ok(())
 }
 
-/// Runs the apply thread until the log thread ends.
+/// Runs the apply thread until the Raft thread exits.
 ///
 /// # Errors
-/// When a committed entry cannot be read: this member cannot go on.
+/// Fails if a committed entry cannot be applied, which is fatal.
 pub fn apply_thread(
-    engine: &Engine,
-    (jobs, applying): (&Receiver<Job>, &Applying),
-    archive: &SyncSender<Keep>,
+    server: &Server,
+    (jobs, apply_state): (&Receiver<ApplyJob>, &ApplyState),
+    backend_jobs: &SyncSender<BackendJob>,
 ) -> anyhow::Result<()> {
-    let keep = |is_due: &dyn Fn(&Round) -> bool| {
-        let round = applying.unkept.lock().take_if(|round| is_due(round));
-        round.map_or(Ok(()), |round| archive.send(Keep::Round(round)))
+    let flush = |is_due: &dyn Fn(&ApplyBatch) -> bool| {
+        let batch = apply_state.unflushed.lock().take_if(|batch| is_due(batch));
+        batch.map_or(Ok(()), |batch| backend_jobs.send(BackendJob::Commit(batch)))
     };
+
     loop {
-        let reached = applying.unkept.lock().as_ref().map(|round| round.mark);
+        let reached = apply_state.unflushed.lock().as_ref().map(|batch| batch.entry_id);
         let job = match reached {
             None => jobs.recv().map_err(RecvTimeoutError::from),
-            Some(_) => jobs.recv_timeout(KEEP_PAUSE),
+            Some(_) => jobs.recv_timeout(BACKEND_FLUSH_DELAY),
         };
+
         match job {
-            Ok(Job::Apply(entries)) => {
-                applying.add(apply(engine, entries)?);
-                keep(&Round::is_large)?;
+            Ok(ApplyJob::Apply(entries)) => {
+                apply_state.add(apply(server, entries)?);
+                flush(&ApplyBatch::is_large)?;
             }
-            Ok(Job::Turns(turns)) => {
-                for turn in turns {
-                    let _gone = turn.send(Ok(()));
+            Ok(ApplyJob::ReleaseReads(readers)) => {
+                for reader in readers {
+                    let _gone = reader.send(Ok(()));
                 }
             }
-            Ok(Job::Install(mark)) => {
-                keep(&|_| true)?;
-                install(engine, mark, archive)?;
+            Ok(ApplyJob::Install(entry_id)) => {
+                flush(&|_| true)?;
+                install_snapshot(server, entry_id, backend_jobs)?;
             }
-            Ok(Job::Snapshot) => {
-                keep(&|_| true)?;
-                archive.send(Keep::Snapshot)?;
+            Ok(ApplyJob::Snapshot) => {
+                flush(&|_| true)?;
+                backend_jobs.send(BackendJob::Snapshot)?;
             }
             Err(RecvTimeoutError::Timeout) => {
-                keep(&|round| Some(round.mark) == reached)?;
+                flush(&|batch| Some(batch.entry_id) == reached)?;
                 continue;
             }
-            Err(RecvTimeoutError::Disconnected) => return Ok(keep(&|_| true)?),
+            Err(RecvTimeoutError::Disconnected) => return Ok(flush(&|_| true)?),
         }
-        applying.jobs.fetch_sub(1, Ordering::AcqRel);
+
+        apply_state.jobs.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
-/// Applies entries, tells the watchers, answers.
-fn apply(engine: &Engine, entries: Vec<(Committed, Option<Answer>)>) -> anyhow::Result<Box<Round>> {
-    let mut round = Box::<Round>::default();
+/// Applies entries, publishes their events to watchers, and then responds.
+fn apply(
+    server: &Server,
+    entries: Vec<(CommittedEntry, Option<ReplySender>)>,
+) -> anyhow::Result<Box<ApplyBatch>> {
+    let mut batch = Box::<ApplyBatch>::default();
     let mut replies = Vec::new();
-    let mut begun = None;
+    let mut new_term = None;
+
     {
-        let mut applied = engine.applied.write();
-        for (committed, answer) in entries {
-            if matches!(committed.what, Said::Nothing) {
-                begun = Some(committed.mark.term);
+        let mut applied = server.applied.write();
+        for (committed, responder) in entries {
+            if matches!(committed.payload, EntryPayload::Noop) {
+                new_term = Some(committed.entry_id.term);
             }
-            let reply = applied.apply(&committed, &*engine.state, &mut round)?;
-            replies.extend(answer.zip(reply));
+            let reply = applied.apply(&committed, &*server.backend, &mut batch)?;
+            replies.extend(responder.zip(reply));
         }
-        applied.mvcc.cool(engine.archived.load(Ordering::Acquire));
+
+        applied.mvcc.evict_values(server.persisted_revision.load(Ordering::Acquire));
     }
-    if let Some(members) = &round.members {
-        engine.members.send_replace(members.clone());
+
+    if let Some(members) = &batch.members {
+        server.members.send_replace(members.clone());
     }
-    keep_leases(engine, &round, begun);
-    keep_sessions(engine, &round);
-    publish(engine, &round.changes);
-    for (answer, reply) in replies {
-        drop(answer.send(reply));
+
+    update_lessor(server, &batch, new_term);
+    update_tokens(server, &batch);
+    publish(server, &batch.changes);
+
+    for (responder, reply) in replies {
+        drop(responder.send(reply));
     }
-    Ok(round)
+
+    Ok(batch)
 }
 
-/// Follows the leases. A leader whose first entry is `begun` has applied all that earlier ones did, and begins to count.
-fn keep_leases(engine: &Engine, round: &Round, begun: Option<u64>) {
-    if round.leases.is_empty() && begun.is_none() {
+/// Updates the lessor. `new_term` is set if the batch has a leader's first entry, at which point
+/// all leases are refreshed.
+fn update_lessor(server: &Server, batch: &ApplyBatch, new_term: Option<u64>) {
+    if batch.leases.is_empty() && new_term.is_none() {
         return;
     }
-    let now = engine.clock.monotonic();
-    let mut lessor = engine.lessor.lock();
-    lessor.note(&round.leases, begun.is_some(), now);
-    if let Some(term) = begun {
-        engine.leases_term.store(term, Ordering::Release);
+
+    let now = server.clock.monotonic();
+    let mut lessor = server.lessor.lock();
+    lessor.apply_changes(&batch.leases, new_term.is_some(), now);
+
+    if let Some(term) = new_term {
+        server.leases_term.store(term, Ordering::Release);
     }
 }
 
-fn keep_sessions(engine: &Engine, round: &Round) {
-    if let Some(auth) = &round.auth {
-        engine.auth_enabled.store(auth.enabled, Ordering::Release);
+fn update_tokens(server: &Server, batch: &ApplyBatch) {
+    if let Some(auth) = &batch.auth {
+        server.auth_enabled.store(auth.enabled, Ordering::Release);
     }
-    if round.sessions.is_empty() {
+    if batch.sessions.is_empty() {
         return;
     }
-    let now = engine.clock.monotonic();
-    let mut tokens = engine.tokens.lock();
-    for change in &round.sessions {
+
+    let now = server.clock.monotonic();
+    let mut tokens = server.tokens.lock();
+    for change in &batch.sessions {
         match change {
-            Sessions::Stay => {}
-            Sessions::Begin(user, token) => tokens.begin(token.clone(), user.clone(), now),
-            Sessions::End(user) => tokens.end(user),
-            Sessions::EndAll => tokens.end_all(),
+            TokenEffect::Unchanged => {}
+            TokenEffect::Issue(user, token) => tokens.insert(token.clone(), user.clone(), now),
+            TokenEffect::InvalidateUser(user) => tokens.invalidate_user(user),
+            TokenEffect::InvalidateAll => tokens.invalidate_all(),
         }
     }
 }
 
-fn publish(engine: &Engine, changes: &[Changes]) {
+fn publish(server: &Server, changes: &[RevisionEvents]) {
     if changes.is_empty() {
         return;
     }
-    let header = engine.header(0);
-    let mut hub = engine.hub.lock();
-    let filled = (hub.wants_prev() && changes.iter().any(Changes::lack_prev))
-        .then(|| engine.with_prev(changes));
+
+    let header = server.header(0);
+    let mut watchers = server.watchers.lock();
+    let filled = (watchers.needs_prev_kv() && changes.iter().any(RevisionEvents::lacks_prev_kv))
+        .then(|| server.with_prev_kvs(changes));
     let changes = filled.as_deref().unwrap_or(changes);
-    let behind = hub.publish(header, changes, |sink, responses| sink.offer(responses));
-    for Behind { stream, watch, next } in behind {
-        stream.fell_behind(watch, next);
+    let unsynced = watchers.publish(header, changes, |sink, responses| sink.try_send(responses));
+
+    for UnsyncedWatcher { stream, watch, next } in unsynced {
+        stream.mark_unsynced(watch, next);
     }
 }
 
-/// Takes the state of a snapshot in place of ours. Watchers read what they missed from it.
-fn install(engine: &Engine, mark: Mark, archive: &SyncSender<Keep>) -> anyhow::Result<()> {
-    let found = snapshot::list(&SystemDisk, &engine.snapshot_dir)?;
-    let path = found.into_iter().find(|(found, _)| *found == mark).map(|(_, path)| path);
-    let path = path.with_context(|| format!("the snapshot of entry {} is gone", mark.index))?;
+/// Replaces the state with a snapshot from the leader. Watchers replay what they missed from it.
+fn install_snapshot(
+    server: &Server,
+    entry_id: EntryId,
+    backend_jobs: &SyncSender<BackendJob>,
+) -> anyhow::Result<()> {
+    let found = snapshot::list(&SystemDisk, &server.snapshot_dir)?;
+    let path = found.into_iter().find(|(found, _)| *found == entry_id).map(|(_, path)| path);
+    let path =
+        path.with_context(|| format!("the snapshot of entry {} is missing", entry_id.index))?;
     let new = snapshot::load(&SystemDisk, &path).context("read the leader's snapshot")?;
+
     tracing::info!(
-        index = mark.index,
+        index = entry_id.index,
         revision = new.mvcc.revision(),
-        "begin again from a snapshot"
+        "installing snapshot from the leader"
     );
+
     let revision = new.mvcc.revision();
-    let now = engine.clock.monotonic();
-    *engine.lessor.lock() = Lessor::new(new.mvcc.leases(), now);
-    engine.members.send_replace(new.members.clone());
-    // Sessions that began or ended in between are unknown: clients begin new ones.
-    engine.tokens.lock().end_all();
-    engine.auth_enabled.store(new.auth.enabled, Ordering::Release);
+    let now = server.clock.monotonic();
+    *server.lessor.lock() = Lessor::new(new.mvcc.leases(), now);
+    server.members.send_replace(new.members.clone());
+
+    // Token changes in the skipped entries are unknown, so clients must authenticate again.
+    server.tokens.lock().invalidate_all();
+    server.auth_enabled.store(new.auth.enabled, Ordering::Release);
+
     {
-        // The new state has all its values in memory; the archive is of use again when it is full.
-        engine.replacing.send_replace(true);
-        let _refilling = engine.refill.write();
-        engine.replacing.send_replace(false);
-        *engine.applied.write() = new.clone();
+        // The new state holds all values in memory. Evict them only after the backend is rebuilt.
+        server.rebuild_pending.send_replace(true);
+        let _rebuild_guard = server.rebuild_lock.write();
+        server.rebuild_pending.send_replace(false);
+        *server.applied.write() = new.clone();
+
         let (done, wait) = std::sync::mpsc::sync_channel(1);
-        archive.send(Keep::Instead(Box::new(new), done))?;
-        wait.recv().context("the archive thread has ended")?;
-        engine.applied.write().mvcc.cool_all();
+        backend_jobs.send(BackendJob::Rebuild(Box::new(new), done))?;
+        wait.recv().context("the backend thread has exited")?;
+        server.applied.write().mvcc.evict_all_values();
     }
-    // Nobody may be told how far he is before he knows that he is behind.
-    let mut hub = engine.hub.lock();
-    for Behind { stream, watch, next } in hub.jump(revision) {
-        stream.fell_behind(watch, next);
+
+    // Hold the lock so that no progress notification is sent before watchers are marked unsynced.
+    let mut watchers = server.watchers.lock();
+    for UnsyncedWatcher { stream, watch, next } in watchers.skip_to(revision) {
+        stream.mark_unsynced(watch, next);
     }
+
     Ok(())
 }
 
-/// Runs the archive thread until the apply thread ends: writes old values to disk, and has snapshots made.
+/// Runs the backend thread until the apply thread exits. Persists changes and triggers snapshots.
 ///
 /// # Errors
-/// When the disk fails.
-pub fn archive_thread(
-    engine: &Engine,
-    kept: &Receiver<Keep>,
-    snapshots: &SyncSender<Wanted>,
+/// Fails on disk errors.
+pub fn backend_thread(
+    server: &Server,
+    jobs: &Receiver<BackendJob>,
+    snapshots: &SyncSender<SnapshotRequest>,
 ) -> anyhow::Result<()> {
     let mut next = None;
-    while let Some(keep) = next.take().or_else(|| kept.recv().ok()) {
-        let wanted = match keep {
-            Keep::Round(mut round) => {
-                while round.bytes < BATCH_BYTES_MAX
-                    && let Ok(more) = kept.try_recv()
+    while let Some(job) = next.take().or_else(|| jobs.recv().ok()) {
+        let wanted = match job {
+            BackendJob::Commit(mut batch) => {
+                while batch.bytes < BATCH_BYTES_MAX
+                    && let Ok(more) = jobs.try_recv()
                 {
                     match more {
-                        Keep::Round(more) => round.merge(*more),
+                        BackendJob::Commit(more) => batch.merge(*more),
                         other => {
                             next = Some(other);
                             break;
                         }
                     }
                 }
-                let began = engine.clock.monotonic();
-                engine.state.write(&round)?;
-                let took = engine.clock.monotonic().saturating_sub(began);
-                engine.figures.rounds.observe(took.as_secs_f64());
-                engine.archived.store(round.revision, Ordering::Release);
-                engine.look_at_disk();
-                Wanted::IfDue
+
+                let started = server.clock.monotonic();
+                server.backend.write(&batch)?;
+
+                let elapsed = server.clock.monotonic().saturating_sub(started);
+                server.metrics.backend_commit_seconds.observe(elapsed.as_secs_f64());
+                server.persisted_revision.store(batch.revision, Ordering::Release);
+                server.check_disk_space();
+
+                SnapshotRequest::IfDue
             }
-            Keep::Instead(applied, done) => {
-                engine.state.fill(&applied)?;
-                engine.archived.store(applied.mvcc.revision(), Ordering::Release);
+            BackendJob::Rebuild(applied, done) => {
+                server.backend.rebuild(&applied)?;
+                server.persisted_revision.store(applied.mvcc.revision(), Ordering::Release);
                 let _gone = done.send(());
                 continue;
             }
-            Keep::Snapshot => Wanted::Now,
+            BackendJob::Snapshot => SnapshotRequest::Now,
         };
-        // If one is being made, the next round asks again, and so does whoever wants one.
+
+        // If the snapshot thread is busy, the next batch or the waiting peer asks again.
         let _busy = snapshots.try_send(wanted);
     }
-    // The snapshot thread may still be reading the state. If it has failed, the state stays unclean.
-    let _failed = snapshots.send(Wanted::Close);
+
+    // The snapshot thread may still be reading, so it closes the backend. If it has failed, the
+    // backend stays unclean.
+    let _failed = snapshots.send(SnapshotRequest::Close);
     Ok(())
 }
 
-/// Runs the snapshot thread until the archive thread ends. It has its own, since a large state takes its time.
-/// Closes the state at the end.
+/// Runs the snapshot thread until the backend thread exits, then closes the backend. Snapshots have
+/// their own thread because they are slow.
 ///
 /// # Errors
-/// When the disk fails.
-pub fn snapshot_thread(engine: &Engine, wanted: &Receiver<Wanted>) -> anyhow::Result<()> {
-    let newest = snapshot::list(&SystemDisk, &engine.snapshot_dir)?;
-    let mut last = newest.first().map_or(Mark::default(), |(mark, _)| *mark);
+/// Fails on disk errors.
+pub fn snapshot_thread(server: &Server, wanted: &Receiver<SnapshotRequest>) -> anyhow::Result<()> {
+    let newest = snapshot::list(&SystemDisk, &server.snapshot_dir)?;
+    let mut last = newest.first().map_or(EntryId::default(), |(entry_id, _)| *entry_id);
     let mut snapshot_bytes = 0;
+
     while let Ok(wanted) = wanted.recv() {
-        if wanted == Wanted::Close {
-            return Ok(engine.state.close()?);
+        if wanted == SnapshotRequest::Close {
+            return Ok(server.backend.close()?);
         }
-        let mark = engine.applied.read().mark;
-        let entries = mark.index.saturating_sub(last.index);
-        let logged = engine.logged_bytes.load(Ordering::Relaxed);
-        let due = entries >= engine.snapshot_entries || logged >= SNAPSHOT_LOG_BYTES;
+
+        let entry_id = server.applied.read().entry_id;
+        let entries = entry_id.index.saturating_sub(last.index);
+        let logged = server.logged_bytes.load(Ordering::Relaxed);
+        let due = entries >= server.snapshot_entries || logged >= SNAPSHOT_LOG_BYTES;
         let due = due && logged >= snapshot_bytes;
-        if due || (wanted == Wanted::Now && entries > 0) {
-            engine.logged_bytes.store(0, Ordering::Relaxed);
-            match make_snapshot(engine) {
-                Ok(made) => (last, snapshot_bytes) = made,
-                // The log goes on without it, and as much of it must come before the next try.
+
+        if due || (wanted == SnapshotRequest::Now && entries > 0) {
+            server.logged_bytes.store(0, Ordering::Relaxed);
+            match save_snapshot(server) {
+                Ok(saved) => (last, snapshot_bytes) = saved,
+                // Continue without the snapshot, and retry after the same amount of WAL growth.
                 Err(error) if wal::is_full(&error) => {
-                    tracing::warn!(%error, "no room for a snapshot");
+                    tracing::warn!(%error, "skipping snapshot because the disk is full");
                 }
-                Err(error) => return Err(error).context("make a snapshot"),
+                Err(error) => return Err(error).context("save a snapshot"),
             }
         }
-        if due || wanted == Wanted::Now {
-            // What was offered before may be gone now. A full channel loses it, and it is wanted again.
-            let _lost = engine.ask(Ask::Tell(Input::Snapshot(last)));
+
+        if due || wanted == SnapshotRequest::Now {
+            // Raft's previous snapshot may have been deleted. If this message is dropped, Raft asks
+            // again.
+            let _lost = server.send_request(RaftRequest::Step(ReplicaInput::Snapshot(last)));
         }
     }
+
     Ok(())
 }
 
-/// Writes the applied state to a snapshot file, and has the log forget what two snapshots have.
-fn make_snapshot(engine: &Engine) -> io::Result<(Mark, u64)> {
-    let (_whole, _held) = (engine.refill.read(), engine.state.hold());
-    let applied = engine.applied.read().clone();
-    let bytes = snapshot::save(&SystemDisk, &engine.snapshot_dir, &applied, &*engine.state)?;
-    tracing::info!(index = applied.mark.index, bytes, "made a snapshot");
-    // The log reaches back to the older of the two snapshots that are kept; the next one releases more if this is lost.
-    if let [_, (older, _), ..] = snapshot::list(&SystemDisk, &engine.snapshot_dir)?[..] {
-        let _lost = engine.ask(Ask::Tell(Input::Release(older)));
+/// Saves a snapshot and releases the WAL segments that two snapshots cover.
+fn save_snapshot(server: &Server) -> io::Result<(EntryId, u64)> {
+    let _rebuild_guard = server.rebuild_lock.read();
+    let _held = server.backend.read_guard();
+    let applied = server.applied.read().clone();
+    let bytes = snapshot::save(&SystemDisk, &server.snapshot_dir, &applied, &*server.backend)?;
+    tracing::info!(index = applied.entry_id.index, bytes, "saved snapshot");
+
+    // Keep the WAL back to the older snapshot. If this message is dropped, the next snapshot
+    // releases more.
+    if let [_, (older, _), ..] = snapshot::list(&SystemDisk, &server.snapshot_dir)?[..] {
+        let _lost = server.send_request(RaftRequest::Step(ReplicaInput::Release(older)));
     }
-    Ok((applied.mark, bytes))
+
+    Ok((applied.entry_id, bytes))
 }

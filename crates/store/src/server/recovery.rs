@@ -1,29 +1,31 @@
-//! What a member finds on its disk when it starts: a state, and the log that goes on from it.
+//! Crash recovery: combines the backend or a snapshot with the WAL entries that follow it.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
 use daemon::{Disk, SystemDisk};
 
-use crate::apply::Applied;
-use crate::raft::replica::KEPT_ENTRIES;
-use crate::storage::backend::StateError;
-use crate::storage::snapshot::{self, Mark};
-use crate::storage::wal::{Entry, Log, LogError, Recovered, Scan, Sizes, Vote, WalEnd};
+use crate::apply::StateMachine;
+use crate::raft::replica::CATCH_UP_ENTRIES;
+use crate::storage::backend::BackendError;
+use crate::storage::snapshot::{self, EntryId};
+use crate::storage::wal::{
+    Entry, RaftHardState, RecoveredWal, Scan, Wal, WalEnd, WalError, WalSizes,
+};
 
-/// A member's disk that cannot be used.
+/// A failure to recover a member's data.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoveryError {
-    /// The log cannot.
+    /// The WAL is unusable.
     #[error(transparent)]
-    Log(#[from] LogError),
-    /// The snapshots cannot, or the state beside them.
+    Log(#[from] WalError),
+    /// A snapshot could not be read.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// The applied state cannot be opened or rebuilt.
+    /// The backend cannot be opened or rebuilt.
     #[error(transparent)]
-    State(#[from] StateError),
-    /// State and log do not meet.
+    State(#[from] BackendError),
+    /// There is a gap between the state and the WAL.
     #[error(
         "{wal}: the WAL begins at entry {first}, but the newest usable snapshot in {snapshots} ends \
          at entry {last}: a snapshot or WAL segment is missing"
@@ -33,9 +35,9 @@ pub enum RecoveryError {
         wal: PathBuf,
         /// The snapshot directory.
         snapshots: PathBuf,
-        /// The first entry of the log.
+        /// The index of the first WAL entry.
         first: u64,
-        /// The last of the state.
+        /// The applied index of the state.
         last: u64,
     },
     /// The WAL ends before an entry that was already applied.
@@ -78,35 +80,35 @@ impl RecoveryError {
     }
 }
 
-/// What a member starts from.
+/// The recovered data of a member.
 #[derive(Debug)]
 pub struct Recovery<D: Disk = SystemDisk> {
-    /// The state.
-    pub applied: Applied,
-    /// The log, open for writing.
-    pub log: Log<D>,
-    /// The last vote.
-    pub vote: Vote,
+    /// The state machine.
+    pub applied: StateMachine,
+    /// The WAL, open for appending.
+    pub wal: Wal<D>,
+    /// The persisted hard state.
+    pub hard_state: RaftHardState,
     /// The entry before those in `entries`.
-    pub before: Mark,
-    /// Entries behind the state, and those before it that members a little behind may need.
+    pub log_start: EntryId,
+    /// The unapplied entries, preceded by some applied ones for lagging followers.
     pub entries: Vec<Entry>,
-    /// Bytes of a torn tail that were cut off the log.
+    /// Size in bytes of the truncated torn tail.
     pub torn_bytes: usize,
 }
 
-/// Opens the log in `logs` and the state that it goes on from: the newest snapshot in `snapshots`,
-/// or what `known` says to have beside them, if that is not older than where the log begins.
+/// Opens the WAL and the state that it continues. Uses `cached` unless it predates the WAL's start,
+/// and otherwise the newest snapshot.
 ///
 /// # Errors
-/// When something that was synced is damaged or missing, or the disk fails.
+/// Fails on disk errors, or if synced data is corrupt or missing.
 pub fn recover<D: Disk>(
     disk: &D,
-    (logs, sizes): (&Path, Sizes),
+    (wal_dir, sizes): (&Path, WalSizes),
     snapshots: &Path,
-    known: Option<Applied>,
+    cached: Option<StateMachine>,
 ) -> Result<Recovery<D>, RecoveryError> {
-    recover_at_least(disk, (logs, sizes), snapshots, known, 0)
+    recover_at_least(disk, (wal_dir, sizes), snapshots, cached, 0)
 }
 
 /// Like [`recover`], but also requires the WAL to reach `applied_index`.
@@ -115,68 +117,70 @@ pub fn recover<D: Disk>(
 /// As [`recover`]. If data is missing, no file has been changed.
 pub fn recover_at_least<D: Disk>(
     disk: &D,
-    (logs, sizes): (&Path, Sizes),
+    (wal_dir, sizes): (&Path, WalSizes),
     snapshots: &Path,
-    known: Option<Applied>,
+    cached: Option<StateMachine>,
     applied_index: u64,
 ) -> Result<Recovery<D>, RecoveryError> {
-    let mut applied = known.map_or_else(|| snapshot::newest(disk, snapshots), Ok)?;
-    let scan = Scan::read(disk, logs, applied.mark.index.saturating_sub(KEPT_ENTRIES as u64))?;
-    let end = WalEnd::read(disk, logs)?;
+    let mut applied = cached.map_or_else(|| snapshot::load_newest(disk, snapshots), Ok)?;
+    let scan =
+        Scan::read(disk, wal_dir, applied.entry_id.index.saturating_sub(CATCH_UP_ENTRIES as u64))?;
+    let end = WalEnd::read(disk, wal_dir)?;
     match end {
-        Some(end) => scan.verify_end(logs, end)?,
-        None => scan.verify_successor(disk, logs)?,
+        Some(end) => scan.verify_end(wal_dir, end)?,
+        None => scan.verify_successor(disk, wal_dir)?,
     }
 
-    let begin = scan.recovered.begin;
-    if applied.mark.index < begin.index {
-        applied = snapshot::newest(disk, snapshots)?;
+    let begin = scan.recovered.snapshot;
+    if applied.entry_id.index < begin.index {
+        applied = snapshot::load_newest(disk, snapshots)?;
     }
-    let mark = applied.mark;
+    let entry_id = applied.entry_id;
     let first = scan.recovered.entries.first().map_or(begin.index + 1, |first| first.index);
-    if first > mark.index + 1 {
-        let wal = logs.to_owned();
+    if first > entry_id.index + 1 {
+        let wal = wal_dir.to_owned();
         let snapshots = snapshots.to_owned();
-        return Err(RecoveryError::Missing { wal, snapshots, first, last: mark.index });
+        return Err(RecoveryError::Missing { wal, snapshots, first, last: entry_id.index });
     }
 
     // Entries are synced before they are applied. A snapshot can be ahead of the WAL only if it is
     // the initial one or came from another member.
-    let has_peers = applied.members.all.len() > 1;
-    let own_snapshot_index = if has_peers || mark.index <= 1 { 0 } else { mark.index };
+    let has_peers = applied.members.members.len() > 1;
+    let own_snapshot_index = if has_peers || entry_id.index <= 1 { 0 } else { entry_id.index };
     let required = applied_index.max(own_snapshot_index);
     let last = scan.last_index();
     if last < required {
-        let path = scan.continuation_path(logs);
+        let path = scan.continuation_path(wal_dir);
         return Err(RecoveryError::WalBehindState { path, last, applied: required });
     }
 
-    let (mut log, Recovered { mut entries, vote, torn_bytes, .. }) =
-        scan.open(disk, logs, sizes)?;
+    let (mut log, RecoveredWal { mut entries, hard_state, torn_bytes, .. }) =
+        scan.open(disk, wal_dir, sizes)?;
     log.track_end(end.map_or(has_peers, |end| end.has_peers))?;
 
-    let of_another = entries.iter().any(|e| e.index == mark.index && e.term != mark.term);
-    if of_another || last < mark.index {
-        // A snapshot of the leader's had come when the end came, and was not installed. What is in
-        // the log was never acknowledged or is in the snapshot, and what follows must not be taken
-        // for its continuation at the next start.
+    let conflicts = entries.iter().any(|e| e.index == entry_id.index && e.term != entry_id.term);
+    if conflicts || last < entry_id.index {
+        // The member crashed after receiving a snapshot but before installing it. The WAL's entries
+        // are either unacknowledged or in the snapshot, and must not be joined to new entries at
+        // the next start.
         entries.clear();
-        log.begin_again(mark);
+        log.save_snapshot(entry_id);
         log.sync()?;
     }
-    let before = kept_before(&mut entries, mark);
-    Ok(Recovery { applied, log, vote, before, entries, torn_bytes })
+    let log_start = trim_applied_entries(&mut entries, entry_id);
+    Ok(Recovery { applied, wal: log, hard_state, log_start, entries, torn_bytes })
 }
 
-/// Leaves entries that members a little behind may need, and returns what is before the first of
-/// them.
-fn kept_before(entries: &mut Vec<Entry>, mark: Mark) -> Mark {
-    let applied = entries.iter().take_while(|entry| entry.index <= mark.index).count();
-    let first = applied.saturating_sub(KEPT_ENTRIES);
+/// Drops all but the most recent applied entries, and returns the ID of the entry preceding those
+/// that remain.
+fn trim_applied_entries(entries: &mut Vec<Entry>, entry_id: EntryId) -> EntryId {
+    let applied = entries.iter().take_while(|entry| entry.index <= entry_id.index).count();
+    let first = applied.saturating_sub(CATCH_UP_ENTRIES);
     if applied == 0 {
-        return mark;
+        return entry_id;
     }
-    let before = Mark { index: entries[first].index, term: entries[first].term };
+
+    let log_start = EntryId { index: entries[first].index, term: entries[first].term };
     entries.drain(..=first);
-    before
+    log_start
 }

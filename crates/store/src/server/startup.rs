@@ -10,9 +10,9 @@ use crate::config::Config;
 use crate::server::Identity;
 use crate::server::join::{self, MEMBER_FILE, Stage};
 use crate::server::recovery::{Recovery, RecoveryError, recover, recover_at_least};
-use crate::storage::backend::State;
+use crate::storage::backend::DiskBackend;
 use crate::storage::snapshot;
-use crate::storage::wal::{self, Sizes, WalEnd};
+use crate::storage::wal::{self, WalEnd, WalSizes};
 
 /// What an operator can do about lost data.
 const DATA_LOSS_ADVICE: &str = "Acknowledged writes may be lost, so the store does not start. \
@@ -34,9 +34,9 @@ impl DataDir {
 }
 
 /// A member's data, ready to run.
-pub(crate) struct Found {
+pub(crate) struct LoadedMember {
     pub(crate) identity: Identity,
-    pub(crate) state: State,
+    pub(crate) state: DiskBackend,
     pub(crate) recovered: Recovery,
 }
 
@@ -44,13 +44,13 @@ pub(crate) struct Found {
 ///
 /// # Errors
 /// When data is missing or damaged and the loss is not accepted, or the disk fails.
-pub(crate) fn load(config: &Config, start: &join::Start) -> anyhow::Result<Found> {
+pub(crate) fn load(config: &Config, start: &join::Bootstrap) -> anyhow::Result<LoadedMember> {
     let dir = DataDir::new(Path::new(&config.data_dir));
     SystemDisk
         .create_dir(&dir.snapshots)
         .with_context(|| format!("create {}", dir.snapshots.display()))?;
 
-    let mut state = State::open(&dir.root)?;
+    let mut state = DiskBackend::open(&dir.root)?;
     let found = match recover_intact(&dir, start, &mut state) {
         Ok(recovered) => {
             if config.accept_data_loss {
@@ -75,27 +75,30 @@ pub(crate) fn load(config: &Config, start: &join::Start) -> anyhow::Result<Found
     })?;
 
     if recovered.torn_bytes > 0 {
-        tracing::warn!(bytes = recovered.torn_bytes, "cut an unfinished write off the log");
+        tracing::warn!(
+            bytes = recovered.torn_bytes,
+            "truncated a torn write at the end of the WAL"
+        );
     }
     if start.stage != Some(Stage::Started) {
-        join::write(&dir.root.join(MEMBER_FILE), identity, Stage::Started)?;
+        join::write_member_file(&dir.root.join(MEMBER_FILE), identity, Stage::Started)?;
     }
-    Ok(Found { identity, state, recovered })
+    Ok(LoadedMember { identity, state, recovered })
 }
 
 /// Recovers a data directory from which nothing is missing, and rebuilds the state if necessary.
 fn recover_intact(
     dir: &DataDir,
-    start: &join::Start,
-    state: &mut State,
+    start: &join::Bootstrap,
+    state: &mut DiskBackend,
 ) -> Result<Recovery, RecoveryError> {
     let has_wal = wal::has_segments(&SystemDisk, &dir.wal)?;
     match start.stage {
         None => return Err(RecoveryError::MemberFileMissing(dir.root.join(MEMBER_FILE))),
         Some(Stage::New) => {
             let is_empty = !has_wal && snapshot::list(&SystemDisk, &dir.snapshots)?.is_empty();
-            if is_empty && start.first.mark.index > 0 {
-                snapshot::save(&SystemDisk, &dir.snapshots, &start.first, state)?;
+            if is_empty && start.initial_state.entry_id.index > 0 {
+                snapshot::save(&SystemDisk, &dir.snapshots, &start.initial_state, state)?;
             }
         }
         Some(_) if !has_wal => return Err(RecoveryError::WalMissing(dir.wal.clone())),
@@ -108,14 +111,14 @@ fn recover_intact(
 
     // An unverified state is rebuilt, but it still shows how far the WAL must reach.
     let applied_index = state.applied_index()?;
-    let known = if state.is_verified() { state.load()? } else { None };
-    let known_mark = known.as_ref().map(|known| known.mark);
+    let cached = if state.is_verified() { state.load()? } else { None };
+    let cached_entry_id = cached.as_ref().map(|cached| cached.entry_id);
 
-    let wal = (dir.wal.as_path(), Sizes::default());
-    let mut recovered = recover_at_least(&SystemDisk, wal, &dir.snapshots, known, applied_index)?;
-    if known_mark != Some(recovered.applied.mark) {
+    let wal = (dir.wal.as_path(), WalSizes::default());
+    let mut recovered = recover_at_least(&SystemDisk, wal, &dir.snapshots, cached, applied_index)?;
+    if cached_entry_id != Some(recovered.applied.entry_id) {
         rebuild_state(state, &mut recovered)?;
-    } else if recovered.applied.mark.index > 0
+    } else if recovered.applied.entry_id.index > 0
         && snapshot::list(&SystemDisk, &dir.snapshots)?.is_empty()
     {
         // The state is the only copy, and a crash would discard it.
@@ -129,24 +132,25 @@ fn recover_intact(
 fn recover_salvaged(
     config: &Config,
     dir: &DataDir,
-    start: &join::Start,
-    state: &mut State,
+    start: &join::Bootstrap,
+    state: &mut DiskBackend,
 ) -> anyhow::Result<(Identity, Recovery)> {
     // Without a snapshot, a member whose settings list other members must not start alone.
-    let initial = (config.first_members()?.len() == 1).then_some(&start.first);
+    let initial = (config.initial_members()?.len() == 1).then_some(&start.initial_state);
     let member = salvage::run(dir, state, initial)?;
 
-    let mut recovered = recover(&SystemDisk, (&dir.wal, Sizes::default()), &dir.snapshots, None)?;
+    let mut recovered =
+        recover(&SystemDisk, (&dir.wal, WalSizes::default()), &dir.snapshots, None)?;
     rebuild_state(state, &mut recovered)?;
     Ok((Identity { member, ..start.identity }, recovered))
 }
 
-fn rebuild_state(state: &mut State, recovered: &mut Recovery) -> Result<(), RecoveryError> {
+fn rebuild_state(state: &mut DiskBackend, recovered: &mut Recovery) -> Result<(), RecoveryError> {
     if !state.is_verified() {
         state.recreate()?;
     }
 
-    state.fill(&recovered.applied)?;
-    recovered.applied.mvcc.cool_all();
+    state.rebuild(&recovered.applied)?;
+    recovered.applied.mvcc.evict_all_values();
     Ok(())
 }

@@ -1,7 +1,9 @@
-//! Applied state on disk: every change by its revision, in blocks. The only file that names sled.
+//! The on-disk backend: every change, keyed by revision and packed into blocks. This is the only
+//! module that uses sled.
 //!
-//! A cache: the log and the snapshots are the truth. It is used after a restart only if it was
-//! closed cleanly and its files are unchanged since; otherwise it is deleted and rebuilt.
+//! The backend is a cache, and the WAL and snapshots are the source of truth. It is reused after a
+//! restart only if it was closed cleanly and its files are unchanged. Otherwise it is deleted and
+//! rebuilt.
 
 mod integrity;
 
@@ -20,40 +22,44 @@ use prost::Message as _;
 use tokio_util::sync::CancellationToken;
 use wire::mvccpb::Event;
 
-use crate::apply::{Applied, Round};
-use crate::auth::Auth;
-use crate::membership::Members;
-use crate::mvcc::record::{self, REVISION_BYTES, Summary};
-use crate::mvcc::{self, Archive, Changes, LARGE_BYTES, Mvcc, Revision};
-use crate::storage::block::{self, Block, Packer};
-use crate::storage::snapshot::Mark;
+use crate::apply::{ApplyBatch, StateMachine};
+use crate::auth::AuthStore;
+use crate::membership::Membership;
+use crate::mvcc::record::{self, MvccMetadata, REVISION_BYTES};
+use crate::mvcc::{self, Backend, LARGE_BYTES, MvccStore, Revision, RevisionEvents};
+use crate::storage::block::{self, Block, BlockBuilder};
+use crate::storage::snapshot::EntryId;
 use integrity::Integrity;
 
 const BLOCK: u8 = b'b';
 const VALUES: u8 = b'v';
 const LEASE: u8 = b'l';
 const ALARM: u8 = b'a';
-/// Another name for each layout: a state of an older one looks empty and is filled again.
-const MARK: &[u8] = b"mark 4";
+
+/// Key of the applied index. The name changes with each layout, so that an older backend looks
+/// empty and is rebuilt.
+const APPLIED_KEY: &[u8] = b"mark 4";
 const MEMBERS: &[u8] = b"p";
 const AUTH: &[u8] = b"u";
 const KEY_BYTES: usize = 1 + REVISION_BYTES;
 const CACHE_BYTES: u64 = 16 << 20;
 const STATE_DIR: &str = "state";
 const MARK_FILE: &str = "state.mark";
-/// Blocks written at once while the state is filled from a snapshot or forgets what was compacted.
+
+/// Number of blocks per write batch during a rebuild or compaction.
 const BATCH_BLOCKS: usize = 64;
-/// Size limit of those blocks while the state is filled. A block with a large value can be 1.5 MiB.
+
+/// Size limit of a batch during a rebuild. A block with a large value can be 1.5 MiB.
 const BATCH_BYTES: usize = 8 << 20;
 
-/// The state on disk.
+/// The sled-based backend.
 #[derive(Debug)]
-pub struct State {
+pub struct DiskBackend {
     /// `None` once closed.
     db: RwLock<Option<sled::Db>>,
     dir: PathBuf,
     mark_file: PathBuf,
-    kept: Mutex<Kept>,
+    deferred: Mutex<DeferredDeletes>,
     integrity: Integrity,
     /// Cancelled when a read finds data missing.
     damaged: CancellationToken,
@@ -61,30 +67,31 @@ pub struct State {
     _lock: Option<File>,
 }
 
-/// What the state has forgotten and somebody may still read.
+/// Compacted revisions whose deletion is deferred while readers exist.
 #[derive(Debug, Default)]
-struct Kept {
+struct DeferredDeletes {
     readers: usize,
     removed: BTreeSet<Revision>,
 }
 
-/// As long as it lives, compacted values stay readable for a clone of the state made after it.
+/// Defers the deletion of compacted values, so that a later clone of the state machine stays
+/// readable.
 #[derive(Debug)]
-pub struct Held<'a>(&'a State);
+pub struct ReadGuard<'a>(&'a DiskBackend);
 
-impl Drop for Held<'_> {
+impl Drop for ReadGuard<'_> {
     fn drop(&mut self) {
-        self.0.kept.lock().readers -= 1;
+        self.0.deferred.lock().readers -= 1;
     }
 }
 
-/// A state that cannot be used.
+/// A failure to open, read or write the backend.
 #[derive(Debug, thiserror::Error)]
-pub enum StateError {
-    /// The disk refused.
+pub enum BackendError {
+    /// A disk operation failed.
     #[error("state: {0}")]
     Io(#[from] io::Error),
-    /// The database refused.
+    /// sled returned an error.
     #[error("state: {0}")]
     Database(#[from] sled::Error),
     /// Another process uses the data directory.
@@ -98,15 +105,16 @@ pub enum StateError {
     Stalled,
 }
 
-impl State {
-    /// Opens the state below `dir`; empty if what is there cannot be trusted.
+impl DiskBackend {
+    /// Opens the backend in `dir`, discarding its contents if they cannot be trusted.
     ///
     /// # Errors
-    /// When the disk fails or another process has it open.
-    pub fn open(dir: &Path) -> Result<Self, StateError> {
+    /// Fails on disk errors, or if another process has it open.
+    pub fn open(dir: &Path) -> Result<Self, BackendError> {
         let state_dir = dir.join(STATE_DIR);
         let mark_file = dir.join(MARK_FILE);
         let lock = integrity::lock(dir)?;
+
         // Older versions hold only sled's own lock.
         integrity::lock(&state_dir.join("db"))?;
 
@@ -116,7 +124,7 @@ impl State {
             db: RwLock::new(None),
             dir: state_dir,
             mark_file,
-            kept: Mutex::default(),
+            deferred: Mutex::default(),
             integrity,
             damaged: CancellationToken::new(),
             _lock: lock,
@@ -124,7 +132,7 @@ impl State {
 
         if integrity != Integrity::Unusable {
             let opened = std::panic::catch_unwind(AssertUnwindSafe(|| open_database(&state.dir)));
-            match opened.map_err(|_| StateError::Panicked).and_then(|db| Ok(db?)) {
+            match opened.map_err(|_| BackendError::Panicked).and_then(|db| Ok(db?)) {
                 Ok(db) => *state.db.get_mut() = Some(db),
                 Err(error) => tracing::warn!(%error, "state is damaged; rebuilding it"),
             }
@@ -145,7 +153,7 @@ impl State {
     ///
     /// # Errors
     /// When the disk fails.
-    pub fn recreate(&mut self) -> Result<(), StateError> {
+    pub fn recreate(&mut self) -> Result<(), BackendError> {
         *self.db.get_mut() = None;
         self.integrity = Integrity::Unusable;
         if self.dir.is_dir() {
@@ -191,8 +199,9 @@ impl State {
     ///
     /// # Errors
     /// When reading stalls.
-    pub fn applied_index(&self) -> Result<u64, StateError> {
-        let mark = self.read_at_startup(|db, _| Ok(db.get(MARK)?.and_then(|m| decode_mark(&m))))?;
+    pub fn applied_index(&self) -> Result<u64, BackendError> {
+        let mark =
+            self.read_at_startup(|db, _| Ok(db.get(APPLIED_KEY)?.and_then(|m| decode_mark(&m))))?;
         Ok(mark.map_or(0, |(mark, _)| mark.index))
     }
 
@@ -200,20 +209,20 @@ impl State {
     ///
     /// # Errors
     /// When reading stalls.
-    pub fn load(&self) -> Result<Option<Applied>, StateError> {
+    pub fn load(&self) -> Result<Option<StateMachine>, BackendError> {
         self.read_at_startup(Self::read_all)
     }
 
     /// Runs `read` on files that may be damaged. A failure yields `None` and is reported as damage.
     fn read_at_startup<T: Send + 'static>(
         &self,
-        read: impl FnOnce(&sled::Db, &AtomicU64) -> Result<Option<T>, StateError> + Send + 'static,
-    ) -> Result<Option<T>, StateError> {
+        read: impl FnOnce(&sled::Db, &AtomicU64) -> Result<Option<T>, BackendError> + Send + 'static,
+    ) -> Result<Option<T>, BackendError> {
         let db = self.db()?.clone();
         let result = integrity::supervise_read(move |progress| read(&db, progress));
 
         match result.inspect_err(|_| self.report_damage()) {
-            Err(StateError::Stalled) => Err(StateError::Stalled),
+            Err(BackendError::Stalled) => Err(BackendError::Stalled),
             Err(error) => {
                 tracing::warn!(%error, "state is damaged; rebuilding it");
                 Ok(None)
@@ -222,51 +231,58 @@ impl State {
         }
     }
 
-    fn read_all(db: &sled::Db, progress: &AtomicU64) -> Result<Option<Applied>, StateError> {
-        let Some(mark) = db.get(MARK)? else { return Ok(None) };
-        let Some((mark, mut summary)) = decode_mark(&mark) else { return Ok(None) };
+    fn read_all(db: &sled::Db, progress: &AtomicU64) -> Result<Option<StateMachine>, BackendError> {
+        let Some(mark) = db.get(APPLIED_KEY)? else { return Ok(None) };
+        let Some((mark, mut metadata)) = decode_mark(&mark) else { return Ok(None) };
         for item in db.scan_prefix([LEASE]) {
             progress.fetch_add(1, Ordering::Relaxed);
             let (key, value) = item?;
-            summary.leases.extend(number(&key[1..]).zip(number(&value)));
+            metadata.leases.extend(read_i64(&key[1..]).zip(read_i64(&value)));
         }
+
         for item in db.scan_prefix([ALARM]) {
             let (key, _) = item?;
-            let kind = key.get(9..).and_then(number).and_then(|n| i32::try_from(n).ok());
-            let member = key.get(1..9).and_then(number).map(i64::cast_unsigned);
-            summary.alarms.extend(member.zip(kind));
+            let kind = key.get(9..).and_then(read_i64).and_then(|n| i32::try_from(n).ok());
+            let member = key.get(1..9).and_then(read_i64).map(i64::cast_unsigned);
+            metadata.alarms.extend(member.zip(kind));
         }
-        let members = db.get(MEMBERS)?.and_then(|bytes| Members::decode(&*bytes).ok());
+
+        let members = db.get(MEMBERS)?.and_then(|bytes| Membership::decode(&*bytes).ok());
         let Some(members) = members else { return Ok(None) };
         let auth = match db.get(AUTH)? {
-            Some(bytes) => Auth::decode(&*bytes).ok(),
-            None => Some(Auth::default()),
+            Some(bytes) => AuthStore::decode(&*bytes).ok(),
+            None => Some(AuthStore::default()),
         };
+
         let Some(auth) = auth else { return Ok(None) };
-        let mut mvcc = Mvcc::begin(&summary);
+        let mut mvcc = MvccStore::from_metadata(&metadata);
         for item in db.scan_prefix([BLOCK]) {
             progress.fetch_add(1, Ordering::Relaxed);
             let (_, block) = item?;
             let Some(block) = block::decompress(&block) else { return Ok(None) };
+
             for (at, bytes) in block::records(&block) {
-                let Some((event, size)) = block::read(bytes) else { return Ok(None) };
-                mvcc.load_archived(at, &event, size);
+                let Some((event, size)) = block::decode_record(bytes) else { return Ok(None) };
+                mvcc.load_from_backend(at, &event, size);
             }
         }
-        Ok(Some(Applied { mvcc, members, auth, mark }))
+
+        Ok(Some(StateMachine { mvcc, members, auth, entry_id: mark }))
     }
 
-    /// Writes a whole state, as a snapshot gives it, over an empty one.
+    /// Replaces the backend's contents with a complete state.
     ///
     /// # Errors
-    /// When the disk fails.
-    pub fn fill(&self, applied: &Applied) -> Result<(), StateError> {
-        let Applied { mvcc, members, auth, mark } = applied;
-        // First, so that a crash leaves no state that looks whole.
-        self.db()?.remove(MARK)?;
+    /// Fails on disk errors.
+    pub fn rebuild(&self, applied: &StateMachine) -> Result<(), BackendError> {
+        let StateMachine { mvcc, members, auth, entry_id: mark } = applied;
+
+        // Remove the applied index first, so that a partial rebuild never looks complete.
+        self.db()?.remove(APPLIED_KEY)?;
         self.db()?.clear()?;
-        let mut writer = Writer::default();
-        mvcc.records(self, |at, event| {
+
+        let mut writer = BlockWriter::default();
+        mvcc.for_each_record(self, |at, event| {
             writer.add(at, event);
             if writer.blocks >= BATCH_BLOCKS || writer.bytes >= BATCH_BYTES {
                 writer.blocks = 0;
@@ -274,30 +290,32 @@ impl State {
                 let batch = std::mem::take(&mut writer.batch);
                 self.db().and_then(|db| db.apply_batch(batch)).map_err(io::Error::other)?;
             }
+
             Ok(())
         })?;
+
         self.db()?.apply_batch(writer.finish())?;
-        let summary = mvcc.summary();
-        self.write(&Round {
-            mark: *mark,
+        let metadata = mvcc.metadata();
+        self.write(&ApplyBatch {
+            entry_id: *mark,
             members: Some(members.clone()),
             auth: Some(auth.clone()),
-            revision: summary.revision,
-            compacted: summary.compacted,
-            leases: summary.leases.iter().map(|(id, ttl)| (*id, Some(*ttl))).collect(),
-            alarms: summary.alarms.iter().map(|alarm| (*alarm, true)).collect(),
-            ..Round::default()
+            revision: metadata.revision,
+            compacted: metadata.compacted,
+            leases: metadata.leases.iter().map(|(id, ttl)| (*id, Some(*ttl))).collect(),
+            alarms: metadata.alarms.iter().map(|alarm| (*alarm, true)).collect(),
+            ..ApplyBatch::default()
         })
     }
 
-    /// Writes what a round changed, all of it or nothing, then forgets what it compacted.
+    /// Atomically writes an apply batch, then deletes the revisions that it compacted.
     ///
     /// # Errors
-    /// When the disk fails.
-    pub fn write(&self, round: &Round) -> Result<(), StateError> {
-        let removed: BTreeSet<Revision> = round.removed.iter().copied().collect();
-        let mut writer = Writer::default();
-        for changes in &round.changes {
+    /// Fails on disk errors.
+    pub fn write(&self, applied_batch: &ApplyBatch) -> Result<(), BackendError> {
+        let removed: BTreeSet<Revision> = applied_batch.removed.iter().copied().collect();
+        let mut writer = BlockWriter::default();
+        for changes in &applied_batch.changes {
             for (sub, event) in changes.events.iter().enumerate() {
                 let sub = u32::try_from(sub).unwrap_or(u32::MAX);
                 let at = Revision { main: changes.main, sub };
@@ -306,91 +324,112 @@ impl State {
                 }
             }
         }
+
         let mut batch = writer.finish();
-        for (id, ttl_s) in &round.leases {
+        for (id, ttl_s) in &applied_batch.leases {
             let key = [&[LEASE][..], &id.to_be_bytes()].concat();
             match ttl_s {
                 Some(ttl_s) => batch.insert(key, &ttl_s.to_be_bytes()),
                 None => batch.remove(key),
             }
         }
-        for ((member, kind), raised) in &round.alarms {
+
+        for ((member, kind), raised) in &applied_batch.alarms {
             let kind = i64::from(*kind).to_be_bytes();
             let key = [&[ALARM][..], &member.to_be_bytes(), &kind].concat();
             if *raised { batch.insert(key, &[]) } else { batch.remove(key) }
         }
-        if let Some(members) = &round.members {
+
+        if let Some(members) = &applied_batch.members {
             batch.insert(MEMBERS, members.encode_to_vec());
         }
-        if let Some(auth) = &round.auth {
+        if let Some(auth) = &applied_batch.auth {
             batch.insert(AUTH, auth.encode_to_vec());
         }
-        batch.insert(MARK, encode_mark(round));
+
+        batch.insert(APPLIED_KEY, encode_mark(applied_batch));
         self.db()?.apply_batch(batch)?;
-        self.forget(removed)
+        self.delete_revisions(removed)
     }
 
-    /// Keeps what compaction removes from here on until the result is dropped.
+    /// Defers the deletion of compacted values until the guard is dropped.
     #[must_use]
-    pub fn hold(&self) -> Held<'_> {
-        self.kept.lock().readers += 1;
-        Held(self)
+    pub fn read_guard(&self) -> ReadGuard<'_> {
+        self.deferred.lock().readers += 1;
+        ReadGuard(self)
     }
 
-    /// Removes these revisions and those of earlier rounds, unless somebody may still read them. What a crash leaves over
-    /// goes with the next compaction.
-    fn forget(&self, mut removed: BTreeSet<Revision>) -> Result<(), StateError> {
+    /// Deletes these and any deferred revisions, unless a read guard exists. The next compaction
+    /// removes what a crash leaves behind.
+    fn delete_revisions(&self, mut removed: BTreeSet<Revision>) -> Result<(), BackendError> {
         {
-            let mut kept = self.kept.lock();
-            if kept.readers > 0 {
-                kept.removed.append(&mut removed);
+            let mut deferred = self.deferred.lock();
+            if deferred.readers > 0 {
+                deferred.removed.append(&mut removed);
                 return Ok(());
             }
-            removed.append(&mut kept.removed);
+
+            removed.append(&mut deferred.removed);
         }
-        self.forget_in(BLOCK, &removed)?;
-        self.forget_in(VALUES, &removed)
+
+        self.delete_in_family(BLOCK, &removed)?;
+        self.delete_in_family(VALUES, &removed)
     }
 
-    fn forget_in(&self, family: u8, removed: &BTreeSet<Revision>) -> Result<(), StateError> {
-        let (mut batch, mut count) = (sled::Batch::default(), 0);
+    fn delete_in_family(
+        &self,
+        family: u8,
+        removed: &BTreeSet<Revision>,
+    ) -> Result<(), BackendError> {
+        let mut batch = sled::Batch::default();
+        let mut count = 0;
         let mut next = removed.first().copied();
+
         while let Some(at) = next {
-            let found = self.block(family, at)?;
+            let found = self.find_block(family, at)?;
             let last = found.as_ref().and_then(|(_, block)| block::records(block).last());
             let Some(((key, block), (last, _))) = found.as_ref().zip(last).filter(|f| f.1.0 >= at)
             else {
-                // In no block: go on where the next one begins.
-                let after =
-                    (Bound::Excluded(key(family, at)), Bound::Excluded([family + 1; KEY_BYTES]));
+                // No block contains this revision, so skip to the next block.
+                let after = (
+                    Bound::Excluded(block_key(family, at)),
+                    Bound::Excluded([family + 1; KEY_BYTES]),
+                );
+
                 let Some((begin, _)) = self.db()?.range(after).next().transpose()? else { break };
                 let begin = begin.get(1..).and_then(record::decode_revision).unwrap_or(at);
                 next = removed.range(begin..).next().copied();
                 continue;
             };
+
             next = removed.range((Bound::Excluded(last), Bound::Unbounded)).next().copied();
             batch.remove(key);
-            if let Some((first, left)) = block::without(block, |at| removed.contains(&at)) {
-                batch.insert(&self::key(family, first)[..], block::compress(&left));
+
+            if let Some((first, remaining)) =
+                block::remove_revisions(block, |at| removed.contains(&at))
+            {
+                batch.insert(&self::block_key(family, first)[..], block::compress(&remaining));
             }
+
             count += 1;
             if count % BATCH_BLOCKS == 0 {
                 self.db()?.apply_batch(std::mem::take(&mut batch))?;
             }
         }
+
         self.db()?.apply_batch(batch)?;
         Ok(())
     }
 
-    /// The block of a family that a revision is in, if it is in one.
-    fn block(&self, family: u8, at: Revision) -> sled::Result<Option<(sled::IVec, Vec<u8>)>> {
+    /// Returns the block of `family` that would contain revision `at`, with its key.
+    fn find_block(&self, family: u8, at: Revision) -> sled::Result<Option<(sled::IVec, Vec<u8>)>> {
         let found =
-            self.db()?.range(&[family][..]..=&key(family, at)[..]).next_back().transpose()?;
-        found.map(|(key, block)| Ok((key, whole(&block)?))).transpose()
+            self.db()?.range(&[family][..]..=&block_key(family, at)[..]).next_back().transpose()?;
+        found.map(|(key, block)| Ok((key, decompress_block(&block)?))).transpose()
     }
 
-    /// One value, from the block that was read last or from another one.
-    fn find(
+    /// Reads one value, reusing the most recently read block if possible.
+    fn read_value(
         &self,
         (at, size): (Revision, u32),
         last: &mut Option<(u8, Vec<u8>)>,
@@ -401,77 +440,97 @@ impl State {
                 if family == VALUES {
                     return Some(Bytes::copy_from_slice(bytes));
                 }
-                block::read(bytes)?.0.kv.map(|kv| kv.value)
+                block::decode_record(bytes)?.0.kv.map(|kv| kv.value)
             })
         };
-        let known = last.as_ref().filter(|(of, _)| *of == family);
-        if let Some(value) = known.and_then(|(_, block)| within(block)) {
+
+        let cached = last.as_ref().filter(|(of, _)| *of == family);
+        if let Some(value) = cached.and_then(|(_, block)| within(block)) {
             return Ok(value);
         }
-        let Some((_, block)) = self.block(family, at)? else { return Ok(None) };
+
+        let Some((_, block)) = self.find_block(family, at)? else { return Ok(None) };
         let value = within(&block).flatten();
         *last = Some((family, block));
         Ok(value)
     }
 
-    /// The changes of one revision with the values that are elsewhere, if there are any changes.
-    fn whole(
+    /// Assembles one revision's events and loads their large values. Returns `None` if there are no
+    /// events.
+    fn assemble_events(
         &self,
         main: i64,
         events: Vec<(Revision, Event, u32)>,
-    ) -> sled::Result<Option<Changes>> {
-        let (mut last, mut filled) = (None, Vec::with_capacity(events.len()));
+    ) -> sled::Result<Option<RevisionEvents>> {
+        let mut last = None;
+        let mut filled = Vec::with_capacity(events.len());
         for (at, mut event, size) in events {
             if let Some(kv) = event.kv.as_mut().filter(|_| size as usize >= LARGE_BYTES) {
-                // Lost, unless it is compacted meanwhile: whoever asks looks at that first.
+                // The value is lost, unless it was just compacted. The caller checks for compaction
+                // first.
                 let lost = || sled::Error::ReportableBug(format!("no value of {at:?}"));
-                kv.value = self.find((at, size), &mut last)?.ok_or_else(lost)?;
+                kv.value = self.read_value((at, size), &mut last)?.ok_or_else(lost)?;
             }
+
             filled.push(event);
         }
-        Ok((!filled.is_empty()).then(|| Changes { main, events: filled.into() }))
+
+        Ok((!filled.is_empty()).then(|| RevisionEvents { main, events: filled.into() }))
     }
 
-    fn changes_on_disk(&self, from: i64, to: i64, bytes_max: usize) -> sled::Result<Vec<Changes>> {
-        let (from, to) = (Revision { main: from, sub: 0 }, Revision { main: to, sub: u32::MAX });
-        // The first may be in the middle of a block.
-        let first = self.block(BLOCK, from)?;
-        let first = first.map_or_else(|| key(BLOCK, from).to_vec(), |(key, _)| key.to_vec());
-        let mut all: Vec<Changes> = Vec::new();
-        let (mut main, mut events, mut bytes) = (from.main, Vec::new(), 0);
-        for item in self.db()?.range(first..=key(BLOCK, to).to_vec()) {
+    fn changes_on_disk(
+        &self,
+        from: i64,
+        to: i64,
+        bytes_max: usize,
+    ) -> sled::Result<Vec<RevisionEvents>> {
+        let from = Revision { main: from, sub: 0 };
+        let to = Revision { main: to, sub: u32::MAX };
+
+        // The first revision may be in the middle of a block.
+        let first = self.find_block(BLOCK, from)?;
+        let first = first.map_or_else(|| block_key(BLOCK, from).to_vec(), |(key, _)| key.to_vec());
+        let mut all: Vec<RevisionEvents> = Vec::new();
+        let mut main = from.main;
+        let mut events = Vec::new();
+        let mut bytes = 0;
+
+        for item in self.db()?.range(first..=block_key(BLOCK, to).to_vec()) {
             let (_, block) = item?;
-            for (at, record) in block::records(&whole(&block)?) {
+            for (at, record) in block::records(&decompress_block(&block)?) {
                 if at < from || at > to {
                     continue;
                 }
+
                 if at.main != main {
-                    all.extend(self.whole(main, std::mem::take(&mut events))?);
+                    all.extend(self.assemble_events(main, std::mem::take(&mut events))?);
                     if bytes >= bytes_max {
                         return Ok(all);
                     }
                     main = at.main;
                 }
-                let Some((event, size)) = block::read(record) else { continue };
+
+                let Some((event, size)) = block::decode_record(record) else { continue };
                 bytes += record.len() + size as usize;
                 events.push((at, event, size));
             }
         }
-        all.extend(self.whole(main, events)?);
+
+        all.extend(self.assemble_events(main, events)?);
         Ok(all)
     }
 
-    /// Bytes on disk.
+    /// Returns the size on disk in bytes.
     #[must_use]
-    pub fn bytes(&self) -> u64 {
+    pub fn size_on_disk(&self) -> u64 {
         self.db().and_then(|db| db.size_on_disk()).unwrap_or(0)
     }
 
-    /// Closes the state so that it can be used after a restart of the machine.
+    /// Flushes and closes the backend so that the next start can reuse it.
     ///
     /// # Errors
-    /// When the disk fails; the state is filled again then.
-    pub fn close(&self) -> Result<(), StateError> {
+    /// Fails on disk errors, in which case the next start rebuilds it.
+    pub fn close(&self) -> Result<(), BackendError> {
         let Some(db) = self.db.write().take() else { return Ok(()) };
         if self.damaged.is_cancelled() {
             return Ok(());
@@ -480,33 +539,44 @@ impl State {
         // Dropping the database stops its background thread, so the files no longer change.
         db.flush()?;
         drop(db);
-        sync_below(&self.dir)?;
+        sync_recursive(&self.dir)?;
         Ok(integrity::mark_closed(&self.dir, &self.mark_file, self.integrity)?)
     }
 }
 
-impl Archive for State {
+impl Backend for DiskBackend {
     fn values(&self, wanted: &[(Revision, u32)]) -> Vec<Option<Bytes>> {
         let mut order: Vec<usize> = (0..wanted.len()).collect();
-        // In the order of the disk, so that each block is read once.
+
+        // Read in revision order, so that each block is loaded once.
         order.sort_unstable_by_key(|i| wanted[*i].0);
-        let (mut values, mut last) = (vec![None; wanted.len()], None);
+        let mut values = vec![None; wanted.len()];
+        let mut last = None;
+
         if self.is_closed() {
             return values;
         }
+
         for i in order {
-            values[i] = self.find(wanted[i], &mut last).unwrap_or_else(|error| {
-                tracing::error!(%error, main = wanted[i].0.main, "cannot read a cold value");
+            values[i] = self.read_value(wanted[i], &mut last).unwrap_or_else(|error| {
+                tracing::error!(%error, main = wanted[i].0.main, "failed to read an evicted value from the backend");
                 None
             });
         }
+
         if values.contains(&None) {
             self.report_damage();
         }
+
         values
     }
 
-    fn changes(&self, from: i64, to: i64, bytes_max: usize) -> Result<Vec<Changes>, mvcc::Error> {
+    fn changes(
+        &self,
+        from: i64,
+        to: i64,
+        bytes_max: usize,
+    ) -> Result<Vec<RevisionEvents>, mvcc::Error> {
         self.changes_on_disk(from, to, bytes_max).map_err(|error| {
             tracing::error!(%error, from, to, "cannot read history");
             mvcc::Error::Corrupt
@@ -514,21 +584,22 @@ impl Archive for State {
     }
 }
 
-/// Changes on their way into blocks.
+/// Packs events into blocks and collects them in a sled batch.
 #[derive(Debug, Default)]
-struct Writer {
-    changes: Packer,
-    values: Packer,
+struct BlockWriter {
+    changes: BlockBuilder,
+    values: BlockBuilder,
     batch: sled::Batch,
     blocks: usize,
     bytes: usize,
 }
 
-impl Writer {
+impl BlockWriter {
     fn add(&mut self, at: Revision, event: &Event) {
-        let block = self.changes.add(at, |out| block::write(event, out));
+        let block = self.changes.add(at, |out| block::encode_record(event, out));
         self.put(BLOCK, block);
-        if let Some(value) = block::large(event) {
+
+        if let Some(value) = block::large_value(event) {
             let block = self.values.add(at, |out| out.extend_from_slice(value));
             self.put(VALUES, block);
         }
@@ -536,28 +607,30 @@ impl Writer {
 
     fn put(&mut self, family: u8, block: Option<Block>) {
         if let Some((first, block)) = block {
-            self.batch.insert(&self::key(family, first)[..], block::compress(&block));
+            self.batch.insert(&self::block_key(family, first)[..], block::compress(&block));
             self.blocks += 1;
             self.bytes += block.len();
         }
     }
 
     fn finish(mut self) -> sled::Batch {
-        let (changes, values) = (self.changes.take(), self.values.take());
+        let changes = self.changes.take();
+        let values = self.values.take();
         self.put(BLOCK, changes);
         self.put(VALUES, values);
         self.batch
     }
 }
 
-/// A block as it was before it was stored.
-fn whole(stored: &[u8]) -> sled::Result<Vec<u8>> {
+/// Decompresses a stored block.
+fn decompress_block(stored: &[u8]) -> sled::Result<Vec<u8>> {
     let damaged = || sled::Error::ReportableBug("a block is damaged".to_owned());
     block::decompress(stored).ok_or_else(damaged)
 }
 
 fn open_database(path: &Path) -> sled::Result<sled::Db> {
     daemon::private_files::create_dir(path)?;
+
     // sled chooses the modes of its own files.
     for dir in [path.to_owned(), path.join("blobs")] {
         daemon::private_files::restrict_new_entries(&dir);
@@ -571,44 +644,47 @@ fn open_database(path: &Path) -> sled::Result<sled::Db> {
         .open()
 }
 
-fn key(family: u8, at: Revision) -> [u8; KEY_BYTES] {
+fn block_key(family: u8, at: Revision) -> [u8; KEY_BYTES] {
     let mut key = [family; KEY_BYTES];
     key[1..].copy_from_slice(&record::encode_revision(at));
     key
 }
 
-fn number(bytes: &[u8]) -> Option<i64> {
+fn read_i64(bytes: &[u8]) -> Option<i64> {
     Some(i64::from_be_bytes(bytes.get(..8)?.try_into().ok()?))
 }
 
-fn encode_mark(round: &Round) -> Vec<u8> {
+fn encode_mark(applied_batch: &ApplyBatch) -> Vec<u8> {
     let numbers = [
-        round.mark.index.cast_signed(),
-        round.mark.term.cast_signed(),
-        round.revision,
-        round.compacted,
+        applied_batch.entry_id.index.cast_signed(),
+        applied_batch.entry_id.term.cast_signed(),
+        applied_batch.revision,
+        applied_batch.compacted,
     ];
     numbers.map(i64::to_be_bytes).concat()
 }
 
-fn decode_mark(bytes: &[u8]) -> Option<(Mark, Summary)> {
-    let mark = Mark {
-        index: number(bytes)?.cast_unsigned(),
-        term: number(bytes.get(8..)?)?.cast_unsigned(),
+fn decode_mark(bytes: &[u8]) -> Option<(EntryId, MvccMetadata)> {
+    let mark = EntryId {
+        index: read_i64(bytes)?.cast_unsigned(),
+        term: read_i64(bytes.get(8..)?)?.cast_unsigned(),
     };
-    let (revision, compacted) = (number(bytes.get(16..)?)?, number(bytes.get(24..)?)?);
-    Some((mark, Summary { revision, compacted, ..Summary::default() }))
+
+    let revision = read_i64(bytes.get(16..)?)?;
+    let compacted = read_i64(bytes.get(24..)?)?;
+    Some((mark, MvccMetadata { revision, compacted, ..MvccMetadata::default() }))
 }
 
-fn sync_below(dir: &Path) -> io::Result<()> {
+fn sync_recursive(dir: &Path) -> io::Result<()> {
     for item in std::fs::read_dir(dir)? {
         let path = item?.path();
         if path.is_dir() {
-            sync_below(&path)?;
+            sync_recursive(&path)?;
         } else {
             File::open(&path)?.sync_all()?;
         }
     }
+
     SystemDisk.sync_dir(dir)
 }
 
@@ -618,36 +694,40 @@ mod tests {
 
     use super::*;
 
-    fn put(main: i64, value: &'static [u8]) -> Changes {
+    fn put(main: i64, value: &'static [u8]) -> RevisionEvents {
         let kv = wire::mvccpb::KeyValue {
             key: Bytes::from_static(b"key"),
             value: Bytes::from_static(value),
             mod_revision: main,
             ..Default::default()
         };
+
         let event = wire::mvccpb::Event { kv: Some(kv), ..Default::default() };
-        Changes { main, events: Arc::from(vec![event]) }
+        RevisionEvents { main, events: Arc::from(vec![event]) }
     }
 
     #[test]
-    fn what_is_held_is_removed_when_the_last_holder_has_gone() {
+    fn compacted_values_are_deleted_after_last_read_guard() {
         let dir = tempfile::tempdir().unwrap();
-        let state = State::open(dir.path()).unwrap();
+        let state = DiskBackend::open(dir.path()).unwrap();
         let at = |main: i64| Revision { main, sub: 0 };
         let changes = vec![put(2, b"old"), put(3, b"older"), put(4, b"new")];
-        state.write(&Round { changes, revision: 4, ..Round::default() }).unwrap();
+        state.write(&ApplyBatch { changes, revision: 4, ..ApplyBatch::default() }).unwrap();
+
         let forget = |main: i64| {
             let removed = vec![at(main)];
-            state.write(&Round { removed, revision: 4, ..Round::default() }).unwrap();
+            state.write(&ApplyBatch { removed, revision: 4, ..ApplyBatch::default() }).unwrap();
         };
-        let (one, other) = (state.hold(), state.hold());
+
+        let one = state.read_guard();
+        let other = state.read_guard();
         forget(2);
         assert_eq!(state.value(at(2), 0).as_deref(), Some(&b"old"[..]));
         drop(one);
         forget(3);
         assert!(state.value(at(2), 0).is_some() && state.value(at(3), 0).is_some());
         drop(other);
-        state.write(&Round { revision: 4, ..Round::default() }).unwrap();
+        state.write(&ApplyBatch { revision: 4, ..ApplyBatch::default() }).unwrap();
         assert!(state.value(at(2), 0).is_none() && state.value(at(3), 0).is_none());
         assert_eq!(state.value(at(4), 0).as_deref(), Some(&b"new"[..]));
     }

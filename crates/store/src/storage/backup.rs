@@ -1,5 +1,7 @@
-//! A snapshot as it leaves the store and comes back: padded to whole sectors, then a SHA-256 of
-//! all before it, which is how etcd's tools tell a whole file from a cut one.
+//! The backup file format of `snapshot save` and `snapshot restore`.
+//!
+//! A backup is a snapshot padded to whole 512-byte sectors and followed by a SHA-256 digest. etcd's
+//! tools use this trailer to detect truncation.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read, Write};
@@ -9,100 +11,110 @@ use aws_lc_rs::digest::{Context, SHA256};
 use bytes::{Bytes, BytesMut};
 use daemon::SystemDisk;
 
-use crate::apply::Applied;
-use crate::mvcc::Archive;
+use crate::apply::StateMachine;
+use crate::mvcc::Backend;
 use crate::storage::snapshot;
 
-/// Bytes of one part, as etcd sends them.
-const PART_BYTES: usize = 32 << 10;
+/// Size of one streamed chunk in bytes, the same as etcd's.
+const CHUNK_BYTES: usize = 32 << 10;
 const SECTOR_BYTES: u64 = 512;
 const DIGEST_BYTES: u64 = 32;
 
-/// A part of a backup on its way.
+/// One chunk of a streamed backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Part {
-    /// Its bytes.
+pub struct BackupChunk {
+    /// The chunk's data.
     pub blob: Bytes,
-    /// How many follow.
+    /// The number of bytes that follow this chunk.
     pub remaining_bytes: u64,
 }
 
-/// Gives a whole state away in parts.
+/// Streams a backup of the state to `send` in chunks.
 ///
 /// # Errors
-/// When `send` fails, or the archive lost a value.
+/// Fails if `send` fails or a value is missing from the backend.
 pub fn write(
-    applied: &Applied,
-    archive: &dyn Archive,
-    send: impl FnMut(Part) -> io::Result<()>,
+    applied: &StateMachine,
+    backend: &dyn Backend,
+    send: impl FnMut(BackupChunk) -> io::Result<()>,
 ) -> io::Result<()> {
-    // Written twice: the first part says how many bytes follow.
-    let bytes = snapshot::write(applied, archive, &mut io::sink())?;
+    // Serialize once just to measure, because the first chunk must report the remaining size.
+    let bytes = snapshot::write(applied, backend, &mut io::sink())?;
     let padding = bytes.next_multiple_of(SECTOR_BYTES) - bytes;
-    let left = bytes + padding + DIGEST_BYTES;
-    let buffer = BytesMut::with_capacity(PART_BYTES);
-    let mut parts = Parts { buffer, left, digest: Context::new(&SHA256), send };
-    snapshot::write(applied, archive, &mut parts)?;
+    let remaining = bytes + padding + DIGEST_BYTES;
+    let buffer = BytesMut::with_capacity(CHUNK_BYTES);
+    let mut parts = ChunkWriter { buffer, remaining, digest: Context::new(&SHA256), send };
+
+    snapshot::write(applied, backend, &mut parts)?;
     io::copy(&mut io::repeat(0).take(padding), &mut parts)?;
+
     let digest = parts.digest.clone().finish();
     parts.write_all(digest.as_ref())?;
     parts.flush()
 }
 
-/// Reads a backup's state, once its digest was found to be right.
+/// Verifies the digest of a backup file and loads its state.
 ///
 /// # Errors
-/// When the file cannot be read, is cut or damaged.
-pub fn read(path: &Path) -> io::Result<Applied> {
+/// Fails if the file is unreadable, truncated or corrupt.
+pub fn read(path: &Path) -> io::Result<StateMachine> {
     let bytes = std::fs::metadata(path)?.len();
-    let wrong = |why: &str| io::Error::new(io::ErrorKind::InvalidData, why.to_owned());
+    let invalid = |reason: &str| io::Error::new(io::ErrorKind::InvalidData, reason.to_owned());
     if bytes % SECTOR_BYTES != DIGEST_BYTES {
-        return Err(wrong("it has no digest at its end: it is cut, or not a snapshot"));
+        return Err(invalid("the checksum is missing: the file is truncated or is not a snapshot"));
     }
-    let mut file = BufReader::with_capacity(PART_BYTES, File::open(path)?);
+
+    let mut file = BufReader::with_capacity(CHUNK_BYTES, File::open(path)?);
     let mut digest = Context::new(&SHA256);
-    let mut left = bytes - DIGEST_BYTES;
-    let mut buffer = vec![0; PART_BYTES];
-    while left > 0 {
-        let part = buffer.len().min(usize::try_from(left).unwrap_or(usize::MAX));
+    let mut remaining = bytes - DIGEST_BYTES;
+    let mut buffer = vec![0; CHUNK_BYTES];
+
+    while remaining > 0 {
+        let part = buffer.len().min(usize::try_from(remaining).unwrap_or(usize::MAX));
         file.read_exact(&mut buffer[..part])?;
         digest.update(&buffer[..part]);
-        left -= part as u64;
+        remaining -= part as u64;
     }
+
     let mut expected = [0; DIGEST_BYTES as usize];
     file.read_exact(&mut expected)?;
+
     if digest.finish().as_ref() != expected {
-        return Err(wrong("its digest is not that of its bytes: it is damaged"));
+        return Err(invalid("checksum mismatch: the file is corrupt"));
     }
+
     snapshot::load(&SystemDisk, path)
 }
 
-/// Cuts what is written into parts.
-struct Parts<S> {
+/// A writer that hashes its input and splits it into chunks.
+struct ChunkWriter<S> {
     buffer: BytesMut,
-    left: u64,
+    remaining: u64,
     digest: Context,
     send: S,
 }
 
-impl<S: FnMut(Part) -> io::Result<()>> Write for Parts<S> {
+impl<S: FnMut(BackupChunk) -> io::Result<()>> Write for ChunkWriter<S> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let taken = bytes.len().min(PART_BYTES - self.buffer.len());
+        let taken = bytes.len().min(CHUNK_BYTES - self.buffer.len());
         self.digest.update(&bytes[..taken]);
         self.buffer.extend_from_slice(&bytes[..taken]);
-        if self.buffer.len() == PART_BYTES {
+
+        if self.buffer.len() == CHUNK_BYTES {
             self.flush()?;
         }
+
         Ok(taken)
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        let blob = std::mem::replace(&mut self.buffer, BytesMut::with_capacity(PART_BYTES));
+        let blob = std::mem::replace(&mut self.buffer, BytesMut::with_capacity(CHUNK_BYTES));
         if blob.is_empty() {
             return Ok(());
         }
-        self.left -= blob.len() as u64;
-        (self.send)(Part { blob: blob.freeze(), remaining_bytes: self.left })
+
+        self.remaining -= blob.len() as u64;
+        (self.send)(BackupChunk { blob: blob.freeze(), remaining_bytes: self.remaining })
     }
 }
 
@@ -110,10 +122,11 @@ impl<S: FnMut(Part) -> io::Result<()>> Write for Parts<S> {
 mod tests {
     use super::*;
     use crate::mvcc::Op;
-    use crate::storage::snapshot::Mark;
+    use crate::storage::snapshot::EntryId;
 
-    fn sample() -> Applied {
-        let mut applied = Applied { mark: Mark { index: 5, term: 2 }, ..Applied::default() };
+    fn sample() -> StateMachine {
+        let mut applied =
+            StateMachine { entry_id: EntryId { index: 5, term: 2 }, ..StateMachine::default() };
         for n in 0..40u8 {
             let put = wire::etcdserverpb::PutRequest {
                 key: vec![b'k', n % 30].into(),
@@ -122,11 +135,12 @@ mod tests {
             };
             applied.mvcc.apply(&Op::Put(put), &());
         }
+
         applied
     }
 
     #[test]
-    fn a_backup_comes_back_whole_or_is_refused() {
+    fn backup_round_trips_and_rejects_corruption() {
         let applied = sample();
         let mut parts = Vec::new();
         write(&applied, &(), |part| {
@@ -134,19 +148,24 @@ mod tests {
             Ok(())
         })
         .unwrap();
+
         let mut bytes: Vec<u8> = parts.iter().flat_map(|part| part.blob.clone()).collect();
         assert_eq!(bytes.len() % 512, 32);
-        let mut left = bytes.len() as u64;
+
+        let mut remaining = bytes.len() as u64;
         for part in &parts {
-            left -= part.blob.len() as u64;
-            assert_eq!(part.remaining_bytes, left);
+            remaining -= part.blob.len() as u64;
+            assert_eq!(part.remaining_bytes, remaining);
         }
+
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("backup");
         std::fs::write(&path, &bytes).unwrap();
-        let back = read(&path).unwrap();
-        assert_eq!(back.mark, applied.mark);
-        assert_eq!(back.mvcc.summary(), applied.mvcc.summary());
+
+        let restored = read(&path).unwrap();
+        assert_eq!(restored.entry_id, applied.entry_id);
+        assert_eq!(restored.mvcc.metadata(), applied.mvcc.metadata());
+
         for at in [0, 100, bytes.len() / 2, bytes.len() - 40, bytes.len() - 1] {
             bytes[at] ^= 1;
             std::fs::write(&path, &bytes).unwrap();
@@ -158,20 +177,23 @@ mod tests {
     }
 
     #[test]
-    fn a_raised_state_has_its_keys_and_none_of_its_history() {
+    fn revision_bump_keeps_keys_and_compacts_history() {
         let mut mvcc = sample().mvcc;
         let before = mvcc.revision();
-        mvcc.raise(1_000_000);
+        mvcc.bump_revision(1_000_000);
         assert_eq!(mvcc.revision(), before + 1_000_000);
         assert_eq!(mvcc.compacted(), mvcc.revision());
+
         let all = wire::etcdserverpb::RangeRequest {
             key: "k".into(),
             range_end: "l".into(),
             ..Default::default()
         };
+
         let found = mvcc.range(&(), &all).unwrap();
         assert_eq!(found.count, 30);
         assert!(found.kvs.iter().all(|kv| kv.mod_revision <= before));
+
         let then = wire::etcdserverpb::RangeRequest { revision: before, ..all };
         assert_eq!(mvcc.range(&(), &then), Err(crate::mvcc::Error::Compacted));
     }

@@ -1,4 +1,5 @@
-//! Snapshot files: the whole state at one entry, checksummed, synced before they get their name.
+//! Snapshot files: the complete state at one log entry, stored as checksummed blocks and synced
+//! before being renamed into place.
 
 use std::io::{self, BufReader, BufWriter, Read as _, Write};
 use std::path::{Path, PathBuf};
@@ -7,97 +8,105 @@ use bytes::Bytes;
 use daemon::{Disk, DiskFile as _, SystemDisk};
 use prost::Message as _;
 
-use crate::apply::Applied;
-use crate::auth::Auth;
-use crate::membership::Members;
-use crate::mvcc::record::{self, REVISION_BYTES, Summary};
-use crate::mvcc::{Archive, Mvcc};
+use crate::apply::StateMachine;
+use crate::auth::AuthStore;
+use crate::membership::Membership;
+use crate::mvcc::record::{self, MvccMetadata, REVISION_BYTES};
+use crate::mvcc::{Backend, MvccStore};
 
-/// The format that is written, and the oldest that is read. Format 2 knows no members that change jointly.
+/// The format version that is written. Format 2, which lacks joint membership, is still readable.
 const FORMAT: u16 = 3;
 const FORMAT_MIN: u16 = 2;
 const MAGIC: &[u8; 6] = b"ICSNP\n";
-/// No block is larger: a value is bounded by the request, a summary by its leases.
-const BLOCK_BYTES_MAX: usize = 256 << 20;
-/// What is written or read at once.
-const BUFFER_BYTES: usize = 256 << 10;
-/// How many snapshots are kept.
-const KEPT: usize = 2;
 
-/// Which entry a snapshot ends with.
+/// Maximum block size. Values are bounded by the request limit, and metadata by the number of
+/// leases.
+const BLOCK_BYTES_MAX: usize = 256 << 20;
+
+/// I/O buffer size in bytes.
+const BUFFER_BYTES: usize = 256 << 10;
+
+/// How many snapshots are kept.
+const RETAINED_SNAPSHOTS: usize = 2;
+
+/// Identifies a Raft entry, such as the last one in a snapshot.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Mark {
-    /// Its place.
+pub struct EntryId {
+    /// The log index.
     pub index: u64,
-    /// Its term.
+    /// The term.
     pub term: u64,
 }
 
 /// Writes one snapshot, block by block.
 #[derive(Debug)]
-pub struct Writer<D: Disk = SystemDisk> {
+pub struct SnapshotWriter<D: Disk = SystemDisk> {
     disk: D,
     out: BufWriter<D::File>,
     dir: PathBuf,
-    unfinished: PathBuf,
-    mark: Mark,
+    temp_path: PathBuf,
+    entry_id: EntryId,
     blocks: u64,
     bytes: u64,
 }
 
-impl<D: Disk> Writer<D> {
-    /// Begins a snapshot in `dir`.
+impl<D: Disk> SnapshotWriter<D> {
+    /// Starts a snapshot in `dir`.
     ///
     /// # Errors
-    /// When the disk fails.
-    pub fn create(disk: &D, dir: &Path, mark: Mark) -> io::Result<Self> {
+    /// Fails on disk errors.
+    pub fn create(disk: &D, dir: &Path, entry_id: EntryId) -> io::Result<Self> {
         disk.create_dir(dir)?;
-        let unfinished = dir.join("unfinished");
-        let mut out = BufWriter::with_capacity(BUFFER_BYTES, disk.create(&unfinished)?);
-        out.write_all(&head(mark))?;
-        let (disk, dir) = (disk.clone(), dir.to_owned());
-        Ok(Self { disk, out, dir, unfinished, mark, blocks: 0, bytes: 0 })
+        let temp_path = dir.join("unfinished");
+        let mut out = BufWriter::with_capacity(BUFFER_BYTES, disk.create(&temp_path)?);
+        out.write_all(&encode_header(entry_id))?;
+
+        let disk = disk.clone();
+        let dir = dir.to_owned();
+        Ok(Self { disk, out, dir, temp_path, entry_id, blocks: 0, bytes: 0 })
     }
 
     /// Adds a block.
     ///
     /// # Errors
     /// When the disk fails.
-    pub fn block(&mut self, body: &[u8]) -> io::Result<()> {
-        self.out.write_all(&frame(self.blocks, body)?)?;
+    pub fn write_block(&mut self, body: &[u8]) -> io::Result<()> {
+        self.out.write_all(&block_header(self.blocks, body)?)?;
         self.out.write_all(body)?;
         self.blocks += 1;
         self.bytes += 8 + body.len() as u64;
         Ok(())
     }
 
-    /// Syncs the snapshot, gives it its name and removes older ones. Returns its bytes.
+    /// Syncs and renames the snapshot, then deletes old ones. Returns its size in bytes.
     ///
     /// # Errors
-    /// When the disk fails; the older snapshots are still there then.
+    /// Fails on disk errors, leaving the older snapshots in place.
     pub fn finish(mut self) -> io::Result<u64> {
-        self.out.write_all(&end(self.blocks))?;
+        self.out.write_all(&encode_trailer(self.blocks))?;
         self.out.flush()?;
         self.out.get_ref().sync()?;
-        self.disk.rename(&self.unfinished, &self.dir.join(file_name(self.mark)))?;
+        self.disk.rename(&self.temp_path, &self.dir.join(file_name(self.entry_id)))?;
         self.disk.sync_dir(&self.dir)?;
-        for (_, path) in list(&self.disk, &self.dir)?.into_iter().skip(KEPT) {
+
+        for (_, path) in list(&self.disk, &self.dir)?.into_iter().skip(RETAINED_SNAPSHOTS) {
             self.disk.remove(&path)?;
         }
+
         Ok(self.bytes)
     }
 }
 
 /// Reads one snapshot, block by block.
 #[derive(Debug)]
-pub struct Reader<D: Disk = SystemDisk> {
+pub struct SnapshotReader<D: Disk = SystemDisk> {
     input: BufReader<D::File>,
     blocks: u64,
-    /// Which entry it ends with.
-    pub mark: Mark,
+    /// The last entry that the snapshot includes.
+    pub entry_id: EntryId,
 }
 
-impl<D: Disk> Reader<D> {
+impl<D: Disk> SnapshotReader<D> {
     /// Opens the snapshot at `path`.
     ///
     /// # Errors
@@ -106,131 +115,151 @@ impl<D: Disk> Reader<D> {
         let mut input = BufReader::with_capacity(BUFFER_BYTES, disk.open(path)?);
         let mut head = [0; 24];
         input.read_exact(&mut head)?;
+
         let number = |at: usize| {
             let mut bytes = [0; 8];
             bytes.copy_from_slice(&head[at..at + 8]);
             u64::from_le_bytes(bytes)
         };
+
         let format = u16::from_le_bytes([head[6], head[7]]);
         if &head[..6] != MAGIC {
             return Err(damaged(path, "it is not a snapshot"));
         }
+
         if !(FORMAT_MIN..=FORMAT).contains(&format) {
             let text = format!(
                 "snapshot format {format}, but this version reads formats {FORMAT_MIN} to {FORMAT}"
             );
             return Err(damaged(path, &text));
         }
-        Ok(Self { input, blocks: 0, mark: Mark { index: number(8), term: number(16) } })
+
+        Ok(Self { input, blocks: 0, entry_id: EntryId { index: number(8), term: number(16) } })
     }
 
-    /// The next block, or none at the end.
+    /// Reads the next block, or `None` at the end.
     ///
     /// # Errors
-    /// When a block is damaged or the end is missing.
-    pub fn block(&mut self) -> io::Result<Option<Bytes>> {
+    /// Fails if a block is corrupt or the file is truncated.
+    pub fn read_block(&mut self) -> io::Result<Option<Bytes>> {
         let mut head = [0; 8];
         self.input.read_exact(&mut head)?;
+
         let len = u32::from_le_bytes([head[0], head[1], head[2], head[3]]);
         let crc = u32::from_le_bytes([head[4], head[5], head[6], head[7]]);
-        let wrong = || io::Error::new(io::ErrorKind::InvalidData, "snapshot: damaged block");
+        let corrupt = || io::Error::new(io::ErrorKind::InvalidData, "snapshot: damaged block");
+
         if len == u32::MAX {
-            let whole = crc == checksum(self.blocks, &self.blocks.to_le_bytes());
-            return if whole { Ok(None) } else { Err(wrong()) };
+            let valid = crc == checksum(self.blocks, &self.blocks.to_le_bytes());
+            return if valid { Ok(None) } else { Err(corrupt()) };
         }
+
         if len as usize > BLOCK_BYTES_MAX {
-            return Err(wrong());
+            return Err(corrupt());
         }
+
         let mut body = vec![0; len as usize];
         self.input.read_exact(&mut body)?;
+
         if crc != checksum(self.blocks, &body) {
-            return Err(wrong());
+            return Err(corrupt());
         }
+
         self.blocks += 1;
         Ok(Some(body.into()))
     }
 }
 
-/// Writes a whole state to a snapshot in `dir`. Returns its bytes.
+/// Saves the state as a snapshot in `dir` and returns its size in bytes.
 ///
 /// # Errors
-/// When the disk fails, or the archive lost a value.
+/// Fails on disk errors, or if a value is missing from the backend.
 pub fn save<D: Disk>(
     disk: &D,
     dir: &Path,
-    applied: &Applied,
-    archive: &dyn Archive,
+    applied: &StateMachine,
+    backend: &dyn Backend,
 ) -> io::Result<u64> {
-    let mut writer = Writer::create(disk, dir, applied.mark)?;
-    let unfinished = writer.unfinished.clone();
-    let filled = blocks(applied, archive, |block| writer.block(block));
+    let mut writer = SnapshotWriter::create(disk, dir, applied.entry_id)?;
+    let temp_path = writer.temp_path.clone();
+    let filled = for_each_block(applied, backend, |block| writer.write_block(block));
+
     filled.and_then(|()| writer.finish()).inspect_err(|_| {
-        // Its space may be what is missing.
-        if let Err(error) = disk.remove(&unfinished) {
+        // Free the space, because the disk may be full.
+        if let Err(error) = disk.remove(&temp_path) {
             tracing::debug!(%error, "cannot remove an unfinished snapshot");
         }
     })
 }
 
-/// Writes a whole state in the form of a snapshot file. Returns its bytes.
+/// Writes the state to `out` in snapshot format and returns the size in bytes.
 ///
 /// # Errors
-/// When `out` fails, or the archive lost a value.
-pub fn write(applied: &Applied, archive: &dyn Archive, out: &mut dyn Write) -> io::Result<u64> {
-    let begin = head(applied.mark);
+/// Fails if `out` fails or a value is missing from the backend.
+pub fn write(
+    applied: &StateMachine,
+    backend: &dyn Backend,
+    out: &mut dyn Write,
+) -> io::Result<u64> {
+    let begin = encode_header(applied.entry_id);
     out.write_all(&begin)?;
-    let (mut count, mut bytes) = (0, begin.len() as u64);
-    blocks(applied, archive, |block| {
-        out.write_all(&frame(count, block)?)?;
+
+    let mut count = 0;
+    let mut bytes = begin.len() as u64;
+    for_each_block(applied, backend, |block| {
+        out.write_all(&block_header(count, block)?)?;
         count += 1;
         bytes += 8 + block.len() as u64;
         out.write_all(block)
     })?;
-    out.write_all(&end(count))?;
+
+    out.write_all(&encode_trailer(count))?;
     Ok(bytes + 8)
 }
 
-/// What a snapshot says, block by block: what is beside the keys, then every change.
-fn blocks(
-    applied: &Applied,
-    archive: &dyn Archive,
-    mut each: impl FnMut(&[u8]) -> io::Result<()>,
+/// Visits the blocks of a snapshot: MVCC metadata, membership, auth, then every event.
+fn for_each_block(
+    applied: &StateMachine,
+    backend: &dyn Backend,
+    mut visit: impl FnMut(&[u8]) -> io::Result<()>,
 ) -> io::Result<()> {
-    each(&applied.mvcc.summary().encode())?;
-    each(&applied.members.encode_to_vec())?;
-    each(&applied.auth.encode_to_vec())?;
+    visit(&applied.mvcc.metadata().encode())?;
+    visit(&applied.members.encode_to_vec())?;
+    visit(&applied.auth.encode_to_vec())?;
+
     let mut block = Vec::new();
-    applied.mvcc.records(archive, |at, event| {
+    applied.mvcc.for_each_record(backend, |at, event| {
         block.clear();
         block.extend_from_slice(&record::encode_revision(at));
         record::encode(event, &mut block);
-        each(&block)
+        visit(&block)
     })
 }
 
-fn head(mark: Mark) -> Vec<u8> {
-    let (index, term) = (mark.index.to_le_bytes(), mark.term.to_le_bytes());
+fn encode_header(entry_id: EntryId) -> Vec<u8> {
+    let index = entry_id.index.to_le_bytes();
+    let term = entry_id.term.to_le_bytes();
     [MAGIC.as_slice(), &FORMAT.to_le_bytes(), &index, &term].concat()
 }
 
-/// What stands before a block: its length and checksum.
-fn frame(place: u64, body: &[u8]) -> io::Result<[u8; 8]> {
+/// Encodes a block header: length and checksum.
+fn block_header(position: u64, body: &[u8]) -> io::Result<[u8; 8]> {
     let len = u32::try_from(body.len()).map_err(io::Error::other)?.to_le_bytes();
-    let crc = checksum(place, body).to_le_bytes();
+    let crc = checksum(position, body).to_le_bytes();
     Ok([len[0], len[1], len[2], len[3], crc[0], crc[1], crc[2], crc[3]])
 }
 
-/// What stands after the last block.
-fn end(count: u64) -> [u8; 8] {
+/// Encodes the trailer that follows the last block.
+fn encode_trailer(count: u64) -> [u8; 8] {
     let crc = checksum(count, &count.to_le_bytes()).to_le_bytes();
     [255, 255, 255, 255, crc[0], crc[1], crc[2], crc[3]]
 }
 
-/// Reads the newest snapshot in `dir` that is whole; an empty state if there never was one.
+/// Loads the newest intact snapshot in `dir`, or an empty state if there are none.
 ///
 /// # Errors
-/// When there are snapshots and none can be used.
-pub fn newest<D: Disk>(disk: &D, dir: &Path) -> io::Result<Applied> {
+/// Fails if snapshots exist but none is usable.
+pub fn load_newest<D: Disk>(disk: &D, dir: &Path) -> io::Result<StateMachine> {
     let snapshots = list(disk, dir)?;
     let mut failure = None;
     for (_, path) in snapshots {
@@ -244,7 +273,8 @@ pub fn newest<D: Disk>(disk: &D, dir: &Path) -> io::Result<Applied> {
             }
         }
     }
-    failure.map_or_else(|| Ok(Applied::default()), Err)
+
+    failure.map_or_else(|| Ok(StateMachine::default()), Err)
 }
 
 /// Whether an error from reading a snapshot means that the file is damaged or truncated.
@@ -257,49 +287,54 @@ pub fn is_damage(error: &io::Error) -> bool {
 ///
 /// # Errors
 /// When it is damaged.
-pub fn load<D: Disk>(disk: &D, path: &Path) -> io::Result<Applied> {
-    let mut reader = Reader::open(disk, path)?;
-    let summary = reader.block()?.and_then(|block| Summary::decode(&block));
-    let members = reader.block()?.and_then(|block| Members::decode(block).ok());
-    let auth = reader.block()?.and_then(|block| Auth::decode(block).ok());
-    let mut mvcc = Mvcc::begin(&summary.ok_or_else(|| damaged(path, "its summary"))?);
-    let members = members.ok_or_else(|| damaged(path, "its members"))?;
-    let auth = auth.ok_or_else(|| damaged(path, "its users"))?;
-    while let Some(mut block) = reader.block()? {
+pub fn load<D: Disk>(disk: &D, path: &Path) -> io::Result<StateMachine> {
+    let mut reader = SnapshotReader::open(disk, path)?;
+    let summary = reader.read_block()?.and_then(|block| MvccMetadata::decode(&block));
+    let members = reader.read_block()?.and_then(|block| Membership::decode(block).ok());
+    let auth = reader.read_block()?.and_then(|block| AuthStore::decode(block).ok());
+    let mut mvcc =
+        MvccStore::from_metadata(&summary.ok_or_else(|| damaged(path, "invalid metadata block"))?);
+    let members = members.ok_or_else(|| damaged(path, "invalid membership block"))?;
+    let auth = auth.ok_or_else(|| damaged(path, "invalid auth block"))?;
+
+    while let Some(mut block) = reader.read_block()? {
         if block.len() < REVISION_BYTES {
             return Err(damaged(path, "a record is too short"));
         }
+
         let at = record::decode_revision(&block.split_to(REVISION_BYTES));
         let (Some(at), Some(event)) = (at, record::decode(block)) else {
             return Err(damaged(path, "a record does not parse"));
         };
+
         mvcc.load(at, &event);
     }
-    Ok(Applied { mvcc, members, auth, mark: reader.mark })
+
+    Ok(StateMachine { mvcc, members, auth, entry_id: reader.entry_id })
 }
 
-/// Reads the members in one snapshot, and its mark.
+/// Reads only the entry ID and membership of a snapshot.
 ///
 /// # Errors
-/// When it is damaged.
-pub fn members<D: Disk>(disk: &D, path: &Path) -> io::Result<(Mark, Members)> {
-    let mut reader = Reader::open(disk, path)?;
-    reader.block()?;
-    let members = reader.block()?.and_then(|block| Members::decode(block).ok());
-    Ok((reader.mark, members.ok_or_else(|| damaged(path, "its members"))?))
+/// Fails if the snapshot is corrupt.
+pub fn read_membership<D: Disk>(disk: &D, path: &Path) -> io::Result<(EntryId, Membership)> {
+    let mut reader = SnapshotReader::open(disk, path)?;
+    reader.read_block()?;
+    let members = reader.read_block()?.and_then(|block| Membership::decode(block).ok());
+    Ok((reader.entry_id, members.ok_or_else(|| damaged(path, "invalid membership block"))?))
 }
 
-/// What the file of a snapshot is called.
+/// Returns the file name of a snapshot.
 #[must_use]
-pub fn file_name(mark: Mark) -> String {
-    format!("{:016x}-{:016x}.snap", mark.index, mark.term)
+pub fn file_name(entry_id: EntryId) -> String {
+    format!("{:016x}-{:016x}.snap", entry_id.index, entry_id.term)
 }
 
-/// Reads a snapshot file in pieces until `take` wants no more.
+/// Reads a snapshot file in chunks until `take` returns `false`.
 ///
 /// # Errors
-/// When it is not there, or the disk fails.
-pub fn chunks<D: Disk>(
+/// Fails if the file is missing or unreadable.
+pub fn read_chunks<D: Disk>(
     disk: &D,
     path: &Path,
     chunk_bytes: usize,
@@ -310,38 +345,45 @@ pub fn chunks<D: Disk>(
         let mut chunk = vec![0; chunk_bytes];
         let read = file.read(&mut chunk)?;
         chunk.truncate(read);
+
         if read == 0 || !take(chunk.into()) {
             return Ok(());
         }
     }
 }
 
-/// Writes the pieces of another member's snapshot to a file in `dir`, checks it and syncs it before it gets its name.
-/// Returns its members.
+/// Writes a peer's snapshot to `dir`, then verifies, syncs and renames it. Returns its membership.
 ///
 /// # Errors
-/// When it is damaged or another snapshot, or the disk fails.
+/// Fails on disk errors, or if the snapshot is corrupt or not the announced one.
 pub fn receive<D: Disk>(
     disk: &D,
     dir: &Path,
-    mark: Mark,
-    pieces: impl Iterator<Item = Bytes>,
-) -> io::Result<Members> {
+    entry_id: EntryId,
+    chunks: impl Iterator<Item = Bytes>,
+) -> io::Result<Membership> {
     disk.create_dir(dir)?;
-    let unfinished = dir.join("arriving");
-    let mut file = disk.create(&unfinished)?;
-    for piece in pieces {
-        file.write_all(&piece)?;
+    let temp_path = dir.join("arriving");
+    let mut file = disk.create(&temp_path)?;
+
+    for chunk in chunks {
+        file.write_all(&chunk)?;
     }
+
     file.sync()?;
-    let (found, members) = members(disk, &unfinished)?;
-    if found != mark {
-        return Err(damaged(&unfinished, "it is another snapshot than it was said to be"));
+    let (found, members) = read_membership(disk, &temp_path)?;
+    if found != entry_id {
+        return Err(damaged(
+            &temp_path,
+            "the snapshot's index and term differ from the announced ones",
+        ));
     }
-    let mut reader = Reader::open(disk, &unfinished)?;
-    while reader.block()?.is_some() {}
-    disk.rename(&unfinished, &dir.join(file_name(mark)))?;
+
+    let mut reader = SnapshotReader::open(disk, &temp_path)?;
+    while reader.read_block()?.is_some() {}
+    disk.rename(&temp_path, &dir.join(file_name(entry_id)))?;
     disk.sync_dir(dir)?;
+
     Ok(members)
 }
 
@@ -349,33 +391,35 @@ pub fn receive<D: Disk>(
 ///
 /// # Errors
 /// When the disk fails.
-pub fn list<D: Disk>(disk: &D, dir: &Path) -> io::Result<Vec<(Mark, PathBuf)>> {
+pub fn list<D: Disk>(disk: &D, dir: &Path) -> io::Result<Vec<(EntryId, PathBuf)>> {
     let mut found = Vec::new();
     for path in disk.list(dir)? {
         let name = path.file_name().and_then(|n| n.to_str()).and_then(|n| n.strip_suffix(".snap"));
-        let mark = name.and_then(|name| name.split_once('-')).and_then(|(index, term)| {
+        let entry_id = name.and_then(|name| name.split_once('-')).and_then(|(index, term)| {
             let index = u64::from_str_radix(index, 16).ok()?;
-            Some(Mark { index, term: u64::from_str_radix(term, 16).ok()? })
+            Some(EntryId { index, term: u64::from_str_radix(term, 16).ok()? })
         });
-        if let Some(mark) = mark {
-            found.push((mark, path));
+
+        if let Some(entry_id) = entry_id {
+            found.push((entry_id, path));
         }
     }
+
     found.sort();
     found.reverse();
     Ok(found)
 }
 
-/// A block's checksum, in which its place counts.
-fn checksum(place: u64, body: &[u8]) -> u32 {
+/// Computes a block's checksum, which also covers its position in the file.
+fn checksum(position: u64, body: &[u8]) -> u32 {
     let mut crc = crc32fast::Hasher::new();
-    crc.update(&place.to_le_bytes());
+    crc.update(&position.to_le_bytes());
     crc.update(body);
     crc.finalize()
 }
 
-fn damaged(path: &Path, why: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("{}: {why}", path.display()))
+fn damaged(path: &Path, reason: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("{}: {reason}", path.display()))
 }
 
 #[cfg(test)]
@@ -383,39 +427,44 @@ mod tests {
     use super::*;
 
     fn sample(dir: &Path, index: u64) -> PathBuf {
-        let mut writer = Writer::create(&SystemDisk, dir, Mark { index, term: 2 }).unwrap();
-        writer.block(b"one").unwrap();
-        writer.block(b"two").unwrap();
+        let mut writer =
+            SnapshotWriter::create(&SystemDisk, dir, EntryId { index, term: 2 }).unwrap();
+        writer.write_block(b"one").unwrap();
+        writer.write_block(b"two").unwrap();
         writer.finish().unwrap();
+
         list(&SystemDisk, dir).unwrap()[0].1.clone()
     }
 
     fn read(path: &Path) -> io::Result<Vec<Bytes>> {
-        let mut reader = Reader::open(&SystemDisk, path)?;
+        let mut reader = SnapshotReader::open(&SystemDisk, path)?;
         let mut blocks = Vec::new();
-        while let Some(block) = reader.block()? {
+        while let Some(block) = reader.read_block()? {
             blocks.push(block);
         }
+
         Ok(blocks)
     }
 
     #[test]
-    fn blocks_come_back_and_old_snapshots_go() {
+    fn blocks_round_trip_and_old_snapshots_are_pruned() {
         let dir = tempfile::tempdir().unwrap();
         for index in [3, 4, 5] {
             let path = sample(dir.path(), index);
             assert_eq!(read(&path).unwrap(), ["one", "two"]);
         }
+
         let kept: Vec<u64> =
             list(&SystemDisk, dir.path()).unwrap().iter().map(|(m, _)| m.index).collect();
         assert_eq!(kept, [5, 4]);
     }
 
     #[test]
-    fn damage_anywhere_is_seen() {
+    fn corruption_is_detected_at_any_offset() {
         let dir = tempfile::tempdir().unwrap();
         let path = sample(dir.path(), 1);
         let good = std::fs::read(&path).unwrap();
+
         for at in 24..good.len() {
             let mut bad = good.clone();
             bad[at] ^= 4;

@@ -1,10 +1,11 @@
-//! The write-ahead log: segments of checksummed records, synced once for all that wait.
+//! The write-ahead log (WAL): segment files of checksummed records, with group commit.
 //!
-//! A segment begins with a header (magic, format version, sequence number). Every record says how
-//! far the segment was durable when the record was written. After a crash this tells a torn tail,
-//! which was never acknowledged and is cut off, from a corrupt middle, which is refused. Space is
-//! filled with zeros ahead of the writes, so that a sync need not commit the file's new length.
-//! Entries are compressed with LZ4. Writes cover whole blocks, so the kernel never has to read a block first.
+//! A segment starts with a header (magic, format version, sequence number). Each record stores the
+//! segment's durable offset at the time it was written. After a crash, this distinguishes an
+//! unacknowledged torn tail, which is truncated, from corruption of synced data, which is an error.
+//!
+//! Segments are preallocated with zeros, so that a sync need not update the file length. Entries
+//! are LZ4-compressed. Writes cover whole blocks, so the kernel never has to read a block first.
 
 mod compression;
 mod end;
@@ -18,123 +19,127 @@ use bytes::Bytes;
 use daemon::{Clock, Disk, DiskFile as _, SystemDisk};
 use prometheus_client::metrics::histogram::Histogram;
 
-use crate::storage::snapshot::Mark;
-use compression::{Packer, Unpacker};
+use crate::storage::snapshot::EntryId;
+use compression::{Compressor, Decompressor};
 use end::EndMarker;
 pub use end::WalEnd;
 pub use scan::Scan;
 use scan::{Tail, partial_block};
 
-/// The format that is written, and the oldest that is read; others are refused by name. Format 3 has no packed entries,
-/// and format 2 no joint changes of members either.
+/// The format version that is written. Versions back to `FORMAT_MIN` are readable. Format 3 lacks
+/// compressed entries, and format 2 also lacks joint membership changes.
 const FORMAT: u16 = 4;
 const FORMAT_MIN: u16 = 2;
 const MAGIC: &[u8; 6] = b"ICWAL\n";
 const HEADER_BYTES: usize = 16;
-const RECORD_BYTES: usize = 16;
-/// What disks write at once, or a multiple of it.
+const RECORD_HEADER_BYTES: usize = 16;
+
+/// Write alignment in bytes: a multiple of the disk's sector size.
 const BLOCK_BYTES: usize = 4096;
-/// Where the first entry of a segment is looked for.
-const BEGINNING_BYTES: u64 = 4 << 10;
-/// How large the pieces of a log are; the simulation takes smaller ones.
+
+/// Number of bytes read from the start of a segment to find its first entry.
+const FIRST_ENTRY_SCAN_BYTES: u64 = 4 << 10;
+
+/// WAL size limits. The simulation uses smaller ones.
 #[derive(Debug, Clone, Copy)]
-pub struct Sizes {
-    /// Data after which a new segment begins, packed or unpacked: a start reads whole ones.
+pub struct WalSizes {
+    /// Size, compressed or uncompressed, at which a new segment starts. Startup reads whole
+    /// segments.
     pub segment_bytes: usize,
-    /// Zeros written ahead at once. So much is always kept ahead, too: what still fits when the
-    /// disk is full.
-    pub ahead_bytes: usize,
+    /// Preallocation step in bytes. This much is always kept in reserve for when the disk fills up.
+    pub preallocate_bytes: usize,
 }
 
-impl Default for Sizes {
+impl Default for WalSizes {
     fn default() -> Self {
-        Self { segment_bytes: 32 << 20, ahead_bytes: 1 << 20 }
+        Self { segment_bytes: 32 << 20, preallocate_bytes: 1 << 20 }
     }
 }
 
-/// An entry of the formats before 4: term, index, kind, data.
+/// An uncompressed entry (formats before 4): term, index, kind, data.
 const KIND_ENTRY: u32 = 1;
-const KIND_VOTE: u32 = 2;
+const KIND_HARD_STATE: u32 = 2;
 const KIND_SEAL: u32 = 3;
-const KIND_BEGIN: u32 = 4;
-/// An entry: term, index, kind, length of its data, and that packed.
-const KIND_PACKED: u32 = 5;
+const KIND_SNAPSHOT: u32 = 4;
 
-/// One entry of the replicated log.
+/// A compressed entry: term, index, kind, uncompressed length, compressed data.
+const KIND_COMPRESSED: u32 = 5;
+
+/// A Raft log entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
     /// The term in which its leader proposed it.
     pub term: u64,
-    /// Its place.
+    /// The log index.
     pub index: u64,
-    /// What its data is.
+    /// The type of the payload.
     pub kind: EntryKind,
-    /// The operation, or a change of members; may be empty.
+    /// The encoded operation or membership change. May be empty.
     pub data: Bytes,
 }
 
-/// What an entry's data is.
+/// The payload type of a Raft entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EntryKind {
-    /// An operation on the state, or nothing.
+    /// A state machine operation, or a no-op.
     Operation,
-    /// A change of one member.
-    Member,
-    /// A joint change of members.
-    Members,
+    /// A single-member configuration change.
+    ConfChange,
+    /// A joint-consensus configuration change.
+    ConfChangeV2,
 }
 
-/// What a member must not forget about terms and votes.
+/// Raft's persistent term, vote and commit index.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Vote {
-    /// The newest term it knows.
+pub struct RaftHardState {
+    /// The current term.
     pub term: u64,
-    /// Whom it voted for in that term; 0 is nobody.
+    /// The member voted for in this term, or 0 for none.
     pub vote: u64,
-    /// What it knows to be committed.
+    /// The commit index.
     pub commit: u64,
 }
 
-/// What the log holds when it is opened.
+/// The contents of the WAL at startup.
 #[derive(Debug, Default)]
-pub struct Recovered {
-    /// Entries in order without gaps; later ones have replaced earlier ones of the same place.
+pub struct RecoveredWal {
+    /// Contiguous entries. Where an index was written twice, the later entry is kept.
     pub entries: Vec<Entry>,
-    /// The last vote.
-    pub vote: Vote,
-    /// The snapshot that took the place of all entries before; the state must not be older.
-    pub begin: Mark,
-    /// Bytes of a torn tail that were cut off.
+    /// The last hard state.
+    pub hard_state: RaftHardState,
+    /// The snapshot that replaced all earlier entries. The state must be at least this recent.
+    pub snapshot: EntryId,
+    /// Size in bytes of the truncated torn tail.
     pub torn_bytes: usize,
 }
 
-/// A log that cannot be used.
+/// A failure to read or write the WAL.
 #[derive(Debug, thiserror::Error)]
-pub enum LogError {
-    /// The disk refused.
-    #[error("{what} {path}: {source}")]
+pub enum WalError {
+    /// A disk operation failed.
+    #[error("{operation} {path}: {source}")]
     Io {
-        /// What was tried.
-        what: &'static str,
-        /// On which file.
+        /// The operation that was attempted.
+        operation: &'static str,
+        /// The affected file.
         path: PathBuf,
-        /// Why not.
+        /// The underlying error.
         source: io::Error,
     },
-    /// A file of another format.
+    /// A segment has an unsupported format version.
     #[error("{path}: log format {found}, but this version reads formats {FORMAT_MIN} to {FORMAT}")]
     Format {
         /// The file.
         path: PathBuf,
-        /// The format it names.
+        /// The version in its header.
         found: u16,
     },
-    /// Something that was synced is damaged.
+    /// Synced data is corrupt.
     #[error("{path}: corrupt at byte {offset}, before data that was synced later")]
     Corrupt {
         /// The file.
         path: PathBuf,
-        /// Where the damage is.
+        /// Byte offset of the corruption.
         offset: usize,
     },
     /// A segment or entry is missing.
@@ -144,7 +149,7 @@ pub enum LogError {
         path: PathBuf,
         /// The last entry before the gap.
         last: u64,
-        /// The first behind it.
+        /// The first entry after the gap.
         found: u64,
     },
     /// A segment file is missing.
@@ -165,7 +170,7 @@ pub enum LogError {
     },
 }
 
-impl LogError {
+impl WalError {
     /// Whether synced data is missing or damaged, as opposed to temporarily unreadable.
     #[must_use]
     pub fn is_data_loss(&self) -> bool {
@@ -179,62 +184,64 @@ struct Segment {
     last_index: u64,
 }
 
-/// The log, open for writing.
+/// The WAL, open for appending.
 #[derive(Debug)]
-pub struct Log<D: Disk = SystemDisk> {
+pub struct Wal<D: Disk = SystemDisk> {
     disk: D,
     dir: PathBuf,
-    sizes: Sizes,
-    old: VecDeque<Segment>,
+    sizes: WalSizes,
+    sealed: VecDeque<Segment>,
     file: D::File,
     path: PathBuf,
     sequence: u32,
-    /// Bytes written, bytes durable, and bytes that exist in the active segment.
+    /// Bytes written to the active segment.
     offset: usize,
+    /// Bytes of the active segment that are durable.
     synced: usize,
-    zeroed: usize,
-    /// The disk had no space for more zeros.
+    /// Preallocated size of the active segment.
+    preallocated: usize,
+    /// Preallocation failed because the disk is full.
     full: bool,
     last_index: u64,
-    vote: Vote,
+    hard_state: RaftHardState,
     /// Records for the next sync.
     buffer: Vec<u8>,
-    /// What is written of the block in which they begin; it is written again with them.
-    begun: Vec<u8>,
-    packer: Packer,
-    timer: Option<Timer>,
+    /// The already written part of the current block, which is rewritten with the next records.
+    partial_block: Vec<u8>,
+    compressor: Compressor,
+    timer: Option<SyncTimer>,
     end_marker: Option<EndMarker<D>>,
 }
 
-/// Measures syncs.
+/// Records WAL sync latency.
 #[derive(Debug)]
-pub struct Timer {
-    /// The time.
+pub struct SyncTimer {
+    /// The time source.
     pub clock: Clock,
-    /// Where the seconds of each go.
+    /// Receives the duration of each sync, in seconds.
     pub seconds: Histogram,
 }
 
-impl<D: Disk> Log<D> {
-    /// Opens the log in `dir`, or begins one, and reads what it holds.
+impl<D: Disk> Wal<D> {
+    /// Opens or creates the WAL in `dir` and reads its contents.
     ///
     /// # Errors
-    /// When the disk fails, or something that was synced is damaged or missing.
-    pub fn open(disk: &D, dir: &Path, sizes: Sizes) -> Result<(Self, Recovered), LogError> {
-        Self::open_behind(disk, dir, sizes, 0)
+    /// Fails on disk errors, or if synced data is corrupt or missing.
+    pub fn open(disk: &D, dir: &Path, sizes: WalSizes) -> Result<(Self, RecoveredWal), WalError> {
+        Self::open_from(disk, dir, sizes, 0)
     }
 
-    /// Opens the log without reading segments that have only entries before `needed`, which somebody else has. They stay
-    /// until they are released.
+    /// Opens the WAL, skipping segments that hold only entries before index `needed`. They stay on
+    /// disk until released.
     ///
     /// # Errors
-    /// As [`Log::open`], but damage where nothing is read is not found.
-    pub fn open_behind(
+    /// As for `open`, except that corruption in skipped segments goes undetected.
+    pub fn open_from(
         disk: &D,
         dir: &Path,
-        sizes: Sizes,
+        sizes: WalSizes,
         needed: u64,
-    ) -> Result<(Self, Recovered), LogError> {
+    ) -> Result<(Self, RecoveredWal), WalError> {
         Scan::read(disk, dir, needed)?.open(disk, dir, sizes)
     }
 
@@ -242,7 +249,7 @@ impl<D: Disk> Log<D> {
     ///
     /// # Errors
     /// When the disk fails.
-    pub fn track_end(&mut self, has_peers: bool) -> Result<(), LogError> {
+    pub fn track_end(&mut self, has_peers: bool) -> Result<(), WalError> {
         let end = WalEnd {
             sequence: self.sequence,
             has_peers,
@@ -251,6 +258,7 @@ impl<D: Disk> Log<D> {
             last_index: self.last_index,
         };
         self.end_marker = Some(EndMarker::open(&self.disk, &self.dir, end)?);
+
         Ok(())
     }
 
@@ -258,7 +266,7 @@ impl<D: Disk> Log<D> {
     ///
     /// # Errors
     /// When the disk fails.
-    pub fn set_has_peers(&mut self, has_peers: bool) -> Result<(), LogError> {
+    pub fn set_has_peers(&mut self, has_peers: bool) -> Result<(), WalError> {
         self.end_marker.as_mut().map_or(Ok(()), |marker| marker.set_has_peers(has_peers))
     }
 
@@ -266,156 +274,178 @@ impl<D: Disk> Log<D> {
     ///
     /// # Errors
     /// When the disk fails.
-    pub fn close(mut self) -> Result<(), LogError> {
+    pub fn close(mut self) -> Result<(), WalError> {
         self.end_marker.as_mut().map_or(Ok(()), EndMarker::close)
     }
 
-    /// Measures syncs from now on.
-    pub fn measure(&mut self, timer: Timer) {
+    /// Enables sync latency measurement.
+    pub fn set_sync_timer(&mut self, timer: SyncTimer) {
         self.timer = Some(timer);
     }
 
-    /// Adds an entry to what the next sync writes.
-    pub fn entry(&mut self, entry: &Entry) {
+    /// Buffers an entry for the next sync.
+    pub fn append(&mut self, entry: &Entry) {
         let kind = match entry.kind {
             EntryKind::Operation => 0u64,
-            EntryKind::Member => 1,
-            EntryKind::Members => 2,
+            EntryKind::ConfChange => 1,
+            EntryKind::ConfChangeV2 => 2,
         };
+
         let head = [entry.term, entry.index, kind, entry.data.len() as u64].map(u64::to_le_bytes);
-        let packed = self.packer.pack(&entry.data);
-        self.record(KIND_PACKED, &[head.as_flattened(), &packed]);
+        let compressed = self.compressor.compress(&entry.data);
+        self.record(KIND_COMPRESSED, &[head.as_flattened(), &compressed]);
         self.last_index = entry.index;
     }
 
-    /// Adds a vote to what the next sync writes.
-    pub fn vote(&mut self, vote: Vote) {
-        self.vote = vote;
+    /// Buffers the hard state for the next sync.
+    pub fn save_hard_state(&mut self, vote: RaftHardState) {
+        self.hard_state = vote;
         let body = [vote.term.to_le_bytes(), vote.vote.to_le_bytes(), vote.commit.to_le_bytes()];
-        self.record(KIND_VOTE, &[body.as_flattened()]);
+        self.record(KIND_HARD_STATE, &[body.as_flattened()]);
     }
 
-    /// Adds to what the next sync writes that entries up to `index` are committed.
-    pub fn committed(&mut self, index: u64) {
-        self.vote(Vote { commit: self.vote.commit.max(index), ..self.vote });
+    /// Buffers a hard state whose commit index is at least `index`.
+    pub fn save_commit(&mut self, index: u64) {
+        self.save_hard_state(RaftHardState {
+            commit: self.hard_state.commit.max(index),
+            ..self.hard_state
+        });
     }
 
-    /// Adds that a snapshot takes the place of all entries so far.
-    pub fn begin_again(&mut self, mark: Mark) {
+    /// Buffers a record that a snapshot replaces all entries so far.
+    pub fn save_snapshot(&mut self, mark: EntryId) {
         self.last_index = mark.index;
         let body = [mark.index.to_le_bytes(), mark.term.to_le_bytes()];
-        self.record(KIND_BEGIN, &[body.as_flattened()]);
+        self.record(KIND_SNAPSHOT, &[body.as_flattened()]);
     }
 
-    /// Writes and syncs everything added. When it returns, all of it survives a power cut.
+    /// Writes and syncs all buffered records. On success they survive a power failure.
     ///
     /// # Errors
-    /// When the disk fails; nothing may be acknowledged then, and the log must be opened again.
-    pub fn sync(&mut self) -> Result<(), LogError> {
+    /// Fails on disk errors. The caller must then acknowledge nothing and reopen the WAL.
+    pub fn sync(&mut self) -> Result<(), WalError> {
         if self.buffer.is_empty() {
             return Ok(());
         }
+
         let end = self.offset + self.buffer.len();
-        self.zero_ahead(end)?;
+        self.preallocate(end)?;
         self.write()?;
-        let began = self.timer.as_ref().map(|timer| timer.clock.monotonic());
+
+        let started = self.timer.as_ref().map(|timer| timer.clock.monotonic());
         self.file.sync().map_err(io_error("sync", &self.path))?;
-        if let Some((timer, began)) = self.timer.as_ref().zip(began) {
-            let took = timer.clock.monotonic().saturating_sub(began);
-            timer.seconds.observe(took.as_secs_f64());
+
+        if let Some((timer, started)) = self.timer.as_ref().zip(started) {
+            let elapsed = timer.clock.monotonic().saturating_sub(started);
+            timer.seconds.observe(elapsed.as_secs_f64());
         }
+
         let written = self.synced..end;
         self.synced = end;
+
         if let Some(marker) = &mut self.end_marker {
             marker.advance(self.sequence, written, self.last_index)?;
         }
-        if self.offset.max(self.packer.taken) >= self.sizes.segment_bytes {
+        if self.offset.max(self.compressor.input_bytes) >= self.sizes.segment_bytes {
             self.roll()?;
         }
+
         Ok(())
     }
 
-    /// Removes segments that hold nothing after `index`, which a snapshot covers.
+    /// Deletes the segments with no entries after `index`, which a snapshot must cover.
     ///
     /// # Errors
-    /// When the disk fails.
-    pub fn release(&mut self, index: u64) -> Result<(), LogError> {
-        while self.old.front().is_some_and(|segment| segment.last_index <= index) {
-            if let Some(segment) = self.old.pop_front() {
+    /// Fails on disk errors.
+    pub fn release(&mut self, index: u64) -> Result<(), WalError> {
+        while self.sealed.front().is_some_and(|segment| segment.last_index <= index) {
+            if let Some(segment) = self.sealed.pop_front() {
                 self.disk.remove(&segment.path).map_err(io_error("remove", &segment.path))?;
-                // One by one and in order, or a power cut could leave a gap.
+                // Delete in order and sync each time, so that a power failure cannot leave a gap.
                 self.disk.sync_dir(&self.dir).map_err(io_error("sync", &self.dir))?;
             }
         }
+
         Ok(())
     }
 
-    /// Whether the disk is full: only what was set aside is left to write on.
+    /// Returns whether the disk is full and only preallocated space remains.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.full
     }
 
-    /// How many segments there are beside the active one.
+    /// Returns the number of sealed segments.
     #[must_use]
-    pub fn old_segments(&self) -> usize {
-        self.old.len()
+    pub fn sealed_segment_count(&self) -> usize {
+        self.sealed.len()
     }
 
     fn record(&mut self, kind: u32, parts: &[&[u8]]) {
-        frame(&mut self.buffer, self.sequence, self.synced, kind, parts);
+        encode_record(&mut self.buffer, self.sequence, self.synced, kind, parts);
     }
 
-    fn write(&mut self) -> Result<(), LogError> {
-        let at = self.offset - self.begun.len();
+    fn write(&mut self) -> Result<(), WalError> {
+        let at = self.offset - self.partial_block.len();
         self.offset += self.buffer.len();
-        let (used, end) = (self.offset - at, self.offset.next_multiple_of(BLOCK_BYTES));
-        let blocks = zero_padded(&[&self.begun, &self.buffer], end.min(self.zeroed) - at);
+
+        let used = self.offset - at;
+        let end = self.offset.next_multiple_of(BLOCK_BYTES);
+        let blocks =
+            zero_padded(&[&self.partial_block, &self.buffer], end.min(self.preallocated) - at);
         let written = self.file.write_at(&blocks, at as u64);
-        blocks[used - used % BLOCK_BYTES..used].clone_into(&mut self.begun);
+
+        blocks[used - used % BLOCK_BYTES..used].clone_into(&mut self.partial_block);
         self.buffer.clear();
         self.buffer.shrink_to(4 << 20);
         written.map_err(io_error("write", &self.path))
     }
 
-    fn zero_ahead(&mut self, end: usize) -> Result<(), LogError> {
-        // One record's header of zeros must always follow the last record.
-        let needed = end + RECORD_BYTES;
+    fn preallocate(&mut self, end: usize) -> Result<(), WalError> {
+        // A zeroed record header must always follow the last record.
+        let needed = end + RECORD_HEADER_BYTES;
         self.full = false;
-        while needed + self.sizes.ahead_bytes > self.zeroed {
-            let zeros = vec![0; self.sizes.ahead_bytes];
-            let written = self.file.write_at(&zeros, self.zeroed as u64);
+
+        while needed + self.sizes.preallocate_bytes > self.preallocated {
+            let zeros = vec![0; self.sizes.preallocate_bytes];
+            let written = self.file.write_at(&zeros, self.preallocated as u64);
             self.full = written.as_ref().is_err_and(is_full);
-            if self.full && needed <= self.zeroed {
+
+            if self.full && needed <= self.preallocated {
                 break;
             }
+
             written.map_err(io_error("extend", &self.path))?;
-            self.zeroed += self.sizes.ahead_bytes;
+            self.preallocated += self.sizes.preallocate_bytes;
         }
+
         Ok(())
     }
 
-    /// Seals the active segment and begins the next, which gets its name when the seal is durable:
-    /// only the last segment can be without one. On a full disk the active one goes on.
-    fn roll(&mut self) -> Result<(), LogError> {
-        let (file, unnamed) = match create(&self.disk, &self.dir, self.sequence + 1, self.sizes) {
-            Err(LogError::Io { source, .. }) if is_full(&source) => {
-                self.full = true;
-                return Ok(());
-            }
-            created => created?,
-        };
+    /// Seals the active segment and starts the next. The new file is renamed only after the seal is
+    /// durable, so only the last segment can be unsealed. On a full disk, keeps the active segment.
+    fn roll(&mut self) -> Result<(), WalError> {
+        let (file, temp_path) =
+            match create_segment(&self.disk, &self.dir, self.sequence + 1, self.sizes) {
+                Err(WalError::Io { source, .. }) if is_full(&source) => {
+                    self.full = true;
+                    return Ok(());
+                }
+                created => created?,
+            };
         self.record(KIND_SEAL, &[]);
         self.write()?;
         self.file.sync().map_err(io_error("sync", &self.path))?;
-        let path = std::mem::replace(&mut self.path, name(&self.disk, &unnamed)?);
+
+        let path = std::mem::replace(&mut self.path, publish_segment(&self.disk, &temp_path)?);
         self.file = file;
         self.sequence += 1;
-        self.old.push_back(Segment { path, last_index: self.last_index });
+        self.sealed.push_back(Segment { path, last_index: self.last_index });
         (self.offset, self.synced) = (HEADER_BYTES, HEADER_BYTES);
-        self.zeroed = self.sizes.ahead_bytes;
-        (self.begun, self.packer) = (header(self.sequence), Packer::new());
-        self.vote(self.vote);
+        self.preallocated = self.sizes.preallocate_bytes;
+        (self.partial_block, self.compressor) = (segment_header(self.sequence), Compressor::new());
+        self.save_hard_state(self.hard_state);
+
         self.sync()
     }
 }
@@ -427,16 +457,16 @@ fn zero_padded(parts: &[&[u8]], length: usize) -> Vec<u8> {
     bytes
 }
 
-fn header(sequence: u32) -> Vec<u8> {
+fn segment_header(sequence: u32) -> Vec<u8> {
     [&MAGIC[..], &FORMAT.to_le_bytes(), &sequence.to_le_bytes(), &[0; 4]].concat()
 }
 
-fn io_error(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> LogError {
+fn io_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> WalError {
     let path = path.to_owned();
-    move |source| LogError::Io { what, path, source }
+    move |source| WalError::Io { operation, path, source }
 }
 
-/// Whether the disk refused for want of space.
+/// Returns whether an I/O error means that disk space or quota is exhausted.
 #[must_use]
 pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
@@ -446,70 +476,76 @@ pub fn is_full(error: &io::Error) -> bool {
 ///
 /// # Errors
 /// When the disk fails.
-pub fn has_segments<D: Disk>(disk: &D, dir: &Path) -> Result<bool, LogError> {
-    Ok(!segments(disk, dir)?.is_empty())
+pub fn has_segments<D: Disk>(disk: &D, dir: &Path) -> Result<bool, WalError> {
+    Ok(!list_segments(disk, dir)?.is_empty())
 }
 
 fn segment_path(dir: &Path, sequence: u32) -> PathBuf {
     dir.join(format!("{sequence:08x}.wal"))
 }
 
-fn segments<D: Disk>(disk: &D, dir: &Path) -> Result<Vec<(u32, PathBuf)>, LogError> {
+fn list_segments<D: Disk>(disk: &D, dir: &Path) -> Result<Vec<(u32, PathBuf)>, WalError> {
     let mut found = Vec::new();
     for path in disk.list(dir).map_err(io_error("list", dir))? {
         let is_segment = path.extension().is_some_and(|e| e == "wal");
         let stem = path.file_stem().and_then(|stem| stem.to_str());
         let number = stem.and_then(|stem| u32::from_str_radix(stem, 16).ok());
+
         if let (true, Some(number)) = (is_segment, number) {
             found.push((number, path));
         }
     }
+
     found.sort();
     Ok(found)
 }
 
-/// Makes an empty segment, whole and durable, but without the name under which it counts.
-fn create<D: Disk>(
+/// Creates and syncs an empty segment under a temporary name.
+fn create_segment<D: Disk>(
     disk: &D,
     dir: &Path,
     sequence: u32,
-    sizes: Sizes,
-) -> Result<(D::File, PathBuf), LogError> {
+    sizes: WalSizes,
+) -> Result<(D::File, PathBuf), WalError> {
     let path = dir.join(format!("{sequence:08x}.unfinished"));
     let file = disk.create(&path).map_err(io_error("create", &path))?;
-    let first = zero_padded(&[&header(sequence)], sizes.ahead_bytes);
+    let first = zero_padded(&[&segment_header(sequence)], sizes.preallocate_bytes);
     file.write_at(&first, 0).map_err(io_error("write", &path))?;
     file.sync().map_err(io_error("sync", &path))?;
+
     Ok((file, path))
 }
 
-/// Gives a new segment its name.
-fn name<D: Disk>(disk: &D, unnamed: &Path) -> Result<PathBuf, LogError> {
-    let path = unnamed.with_extension("wal");
-    disk.rename(unnamed, &path).map_err(io_error("rename", unnamed))?;
+/// Durably renames a new segment to its final name.
+fn publish_segment<D: Disk>(disk: &D, temp_path: &Path) -> Result<PathBuf, WalError> {
+    let path = temp_path.with_extension("wal");
+    disk.rename(temp_path, &path).map_err(io_error("rename", temp_path))?;
     path.parent().map_or(Ok(()), |dir| disk.sync_dir(dir)).map_err(io_error("sync", &path))?;
     Ok(path)
 }
 
-/// A record: length, checksum, how far the segment was durable, kind, body, padding to 8 bytes.
-fn frame(out: &mut Vec<u8>, sequence: u32, synced: usize, kind: u32, parts: &[&[u8]]) {
+/// Appends a record: length, checksum, durable offset, kind, body, and padding to 8 bytes.
+fn encode_record(out: &mut Vec<u8>, sequence: u32, synced: usize, kind: u32, parts: &[&[u8]]) {
     let len: usize = parts.iter().map(|part| part.len()).sum();
     let synced = u32::try_from(synced).unwrap_or(u32::MAX);
     let len32 = u32::try_from(len).unwrap_or(u32::MAX);
     let mut crc = crc32fast::Hasher::new_with_initial(sequence);
+
     for word in [len32, synced, kind] {
         crc.update(&word.to_le_bytes());
     }
     for part in parts {
         crc.update(part);
     }
-    out.reserve(RECORD_BYTES + len + 8);
+
+    out.reserve(RECORD_HEADER_BYTES + len + 8);
     for word in [len32, crc.finalize(), synced, kind] {
         out.extend_from_slice(&word.to_le_bytes());
     }
     for part in parts {
         out.extend_from_slice(part);
     }
+
     out.resize(out.len().next_multiple_of(8), 0);
 }
 
@@ -520,78 +556,101 @@ struct Record<'a> {
     next: usize,
 }
 
-fn word(bytes: &[u8], at: usize) -> Option<u32> {
+fn read_u32(bytes: &[u8], at: usize) -> Option<u32> {
     Some(u32::from_le_bytes(bytes.get(at..at + 4)?.try_into().ok()?))
 }
 
-fn long(bytes: &[u8], at: usize) -> Option<u64> {
+fn read_u64(bytes: &[u8], at: usize) -> Option<u64> {
     Some(u64::from_le_bytes(bytes.get(at..at + 8)?.try_into().ok()?))
 }
 
 /// The record at `at`, if there is a valid one.
 fn record_at(bytes: &[u8], sequence: u32, at: usize) -> Option<Record<'_>> {
-    let len = word(bytes, at)? as usize;
-    let kind = word(bytes, at + 12)?;
+    let len = read_u32(bytes, at)? as usize;
+    let kind = read_u32(bytes, at + 12)?;
     if kind == 0 {
         return None;
     }
-    let body = bytes.get(at + RECORD_BYTES..(at + RECORD_BYTES).checked_add(len)?)?;
+
+    let body = bytes.get(at + RECORD_HEADER_BYTES..(at + RECORD_HEADER_BYTES).checked_add(len)?)?;
     let mut crc = crc32fast::Hasher::new_with_initial(sequence);
     crc.update(&bytes[at..at + 4]);
     crc.update(&bytes[at + 8..at + 16]);
     crc.update(body);
-    let valid = word(bytes, at + 4)? == crc.finalize();
-    let next = (at + RECORD_BYTES + len).next_multiple_of(8);
-    valid.then_some(Record { synced: word(bytes, at + 8)? as usize, kind, body, next })
+
+    let valid = read_u32(bytes, at + 4)? == crc.finalize();
+    let next = (at + RECORD_HEADER_BYTES + len).next_multiple_of(8);
+    valid.then_some(Record { synced: read_u32(bytes, at + 8)? as usize, kind, body, next })
 }
 
-/// The first segments, which have nothing that is needed, with the last entry of each that the next ones did not replace.
-fn skipped<D: Disk>(disk: &D, names: &[(u32, PathBuf)], needed: u64) -> Result<Vec<u64>, LogError> {
-    let firsts: Vec<Option<u64>> = names
+/// Returns the last surviving index of each leading segment that holds nothing from `needed`
+/// onwards.
+fn skippable_segments<D: Disk>(
+    disk: &D,
+    names: &[(u32, PathBuf)],
+    needed: u64,
+) -> Result<Vec<u64>, WalError> {
+    let first_indexes: Vec<Option<u64>> = names
         .iter()
         .map(|(_, path)| first_index(disk, path).map_err(io_error("read", path)))
         .collect::<Result<_, _>>()?;
-    // What is behind the first entry of a segment follows without a gap.
-    let read_from = firsts.iter().rposition(|first| first.is_some_and(|first| first <= needed));
-    let behind = |i: usize| firsts[i + 1..].iter().flatten().next().map_or(0, |next| next - 1);
-    Ok((0..read_from.unwrap_or(0)).map(behind).collect())
+
+    // Entries are contiguous from a segment's first entry onwards.
+    let read_from =
+        first_indexes.iter().rposition(|first| first.is_some_and(|first| first <= needed));
+    let last_index_of =
+        |i: usize| first_indexes[i + 1..].iter().flatten().next().map_or(0, |next| next - 1);
+
+    Ok((0..read_from.unwrap_or(0)).map(last_index_of).collect())
 }
 
-/// The first entry of a segment, if one comes before anything but votes. Not checked: whoever relies on it reads it.
+/// Returns the index of a segment's first entry, if only hard states precede it. The checksum is
+/// verified later, when the segment is read.
 fn first_index<D: Disk>(disk: &D, path: &Path) -> io::Result<Option<u64>> {
     let mut bytes = Vec::new();
-    disk.open(path)?.take(BEGINNING_BYTES).read_to_end(&mut bytes)?;
+    disk.open(path)?.take(FIRST_ENTRY_SCAN_BYTES).read_to_end(&mut bytes)?;
+
     let mut at = HEADER_BYTES;
-    while let Some((len, kind)) = word(&bytes, at).zip(word(&bytes, at + 12)) {
+    while let Some((len, kind)) = read_u32(&bytes, at).zip(read_u32(&bytes, at + 12)) {
         match kind {
-            KIND_VOTE => at = (at + RECORD_BYTES).saturating_add(len as usize).next_multiple_of(8),
-            KIND_ENTRY | KIND_PACKED => {
-                return Ok(long(&bytes, at + RECORD_BYTES + 8).filter(|first| *first > 0));
+            KIND_HARD_STATE => {
+                at = (at + RECORD_HEADER_BYTES).saturating_add(len as usize).next_multiple_of(8)
+            }
+            KIND_ENTRY | KIND_COMPRESSED => {
+                return Ok(
+                    read_u64(&bytes, at + RECORD_HEADER_BYTES + 8).filter(|first| *first > 0)
+                );
             }
             _ => break,
         }
     }
+
     Ok(None)
 }
 
+/// Reads one segment into `recovered` and returns where its valid records end.
 fn read_segment<D: Disk>(
     disk: &D,
     path: &Path,
     number: u32,
     is_last: bool,
-    recovered: &mut Recovered,
-) -> Result<Tail, LogError> {
+    recovered: &mut RecoveredWal,
+) -> Result<Tail, WalError> {
     let bytes = disk.read(path).map_err(io_error("read", path))?;
-    let corrupt = |offset| LogError::Corrupt { path: path.to_owned(), offset };
-    if bytes.get(..6) != Some(MAGIC) || word(&bytes, 8) != Some(number) {
+    let corrupt = |offset| WalError::Corrupt { path: path.to_owned(), offset };
+    if bytes.get(..6) != Some(MAGIC) || read_u32(&bytes, 8) != Some(number) {
         return Err(corrupt(0));
     }
+
     let format = u16::from_le_bytes([bytes[6], bytes[7]]);
     if !(FORMAT_MIN..=FORMAT).contains(&format) {
-        return Err(LogError::Format { path: path.to_owned(), found: format });
+        return Err(WalError::Format { path: path.to_owned(), found: format });
     }
-    let (mut at, mut unpacker) = (HEADER_BYTES, Unpacker::new());
+
+    let mut at = HEADER_BYTES;
+    let mut decompressor = Decompressor::new();
     let mut entry_bytes = 0;
+
     let tail = |offset, entry_bytes, is_sealed| Tail {
         path: path.to_owned(),
         sequence: number,
@@ -602,90 +661,111 @@ fn read_segment<D: Disk>(
         entry_bytes,
         partial_block: partial_block(&bytes, offset),
     };
+
     while let Some(record) = record_at(&bytes, number, at) {
         match record.kind {
             KIND_SEAL => return Ok(tail(at, entry_bytes, true)),
-            KIND_VOTE => {
+            KIND_HARD_STATE => {
                 let body = record.body;
                 let (Some(term), Some(vote), Some(commit)) =
-                    (long(body, 0), long(body, 8), long(body, 16))
+                    (read_u64(body, 0), read_u64(body, 8), read_u64(body, 16))
                 else {
                     return Err(corrupt(at));
                 };
-                recovered.vote = Vote { term, vote, commit };
+
+                recovered.hard_state = RaftHardState { term, vote, commit };
             }
-            KIND_BEGIN => {
-                let (Some(index), Some(term)) = (long(record.body, 0), long(record.body, 8)) else {
+            KIND_SNAPSHOT => {
+                let (Some(index), Some(term)) =
+                    (read_u64(record.body, 0), read_u64(record.body, 8))
+                else {
                     return Err(corrupt(at));
                 };
-                recovered.begin = Mark { index, term };
+
+                recovered.snapshot = EntryId { index, term };
                 recovered.entries.clear();
             }
-            KIND_ENTRY | KIND_PACKED => {
-                let entry = read_entry(&record, &mut unpacker).ok_or_else(|| corrupt(at))?;
+            KIND_ENTRY | KIND_COMPRESSED => {
+                let entry = read_entry(&record, &mut decompressor).ok_or_else(|| corrupt(at))?;
                 entry_bytes += entry.data.len();
-                keep(entry, path, recovered)?;
+                push_recovered_entry(entry, path, recovered)?;
             }
             _ => return Err(corrupt(at)),
         }
+
         at = record.next;
     }
+
     if !is_last {
         return Err(corrupt(at));
     }
+
+    // An invalid record is a torn write, unless a later record shows that it had been synced.
     let was_synced = (at..bytes.len())
         .step_by(8)
         .filter_map(|later| record_at(&bytes, number, later))
         .any(|record| record.synced > at);
+
     if was_synced {
         return Err(corrupt(at));
     }
+
     // A file that was cut within the padding of a record ends before `at`.
     let rest = bytes.get(at..).unwrap_or_default();
     recovered.torn_bytes = rest.iter().rposition(|b| *b != 0).map_or(0, |last| last + 1);
     Ok(tail(at, entry_bytes, false))
 }
 
-fn read_entry(record: &Record, unpacker: &mut Unpacker) -> Option<Entry> {
+fn read_entry(record: &Record, decompressor: &mut Decompressor) -> Option<Entry> {
     let body = record.body;
-    let kind = match long(body, 16)? {
+    let kind = match read_u64(body, 16)? {
         0 => EntryKind::Operation,
-        1 => EntryKind::Member,
-        2 => EntryKind::Members,
+        1 => EntryKind::ConfChange,
+        2 => EntryKind::ConfChangeV2,
         _ => return None,
     };
+
     let data = match record.kind {
-        KIND_PACKED => unpacker.unpack(body.get(32..)?, long(body, 24)?.try_into().ok()?)?,
+        KIND_COMPRESSED => {
+            decompressor.decompress(body.get(32..)?, read_u64(body, 24)?.try_into().ok()?)?
+        }
         _ => body.get(24..)?.to_vec(),
     };
-    Some(Entry { term: long(body, 0)?, index: long(body, 8)?, kind, data: data.into() })
+    Some(Entry { term: read_u64(body, 0)?, index: read_u64(body, 8)?, kind, data: data.into() })
 }
 
-fn keep(entry: Entry, path: &Path, recovered: &mut Recovered) -> Result<(), LogError> {
+fn push_recovered_entry(
+    entry: Entry,
+    path: &Path,
+    recovered: &mut RecoveredWal,
+) -> Result<(), WalError> {
     let entries = &mut recovered.entries;
     while entries.last().is_some_and(|last| last.index >= entry.index) {
-        entries.pop(); // a newer leader wrote this place again
+        entries.pop(); // A later leader overwrote this index.
     }
+
     if let Some(last) = entries.last().filter(|last| last.index + 1 != entry.index) {
         let path = path.to_owned();
-        return Err(LogError::Gap { path, last: last.index, found: entry.index });
+        return Err(WalError::Gap { path, last: last.index, found: entry.index });
     }
+
     entries.push(entry);
     Ok(())
 }
 
-/// Ends a segment at `at`, so that nothing behind it is ever read again.
+/// Writes a seal record at `at` and zeroes the rest of the segment.
 fn seal<D: Disk>(
     disk: &D,
     path: &Path,
     number: u32,
     at: usize,
     len: usize,
-) -> Result<(), LogError> {
+) -> Result<(), WalError> {
     let mut tail = Vec::new();
-    frame(&mut tail, number, at, KIND_SEAL, &[]);
+    encode_record(&mut tail, number, at, KIND_SEAL, &[]);
     tail.resize(tail.len().max(len.saturating_sub(at)), 0);
-    let file = disk.edit(path).map_err(io_error("open", path))?;
+
+    let file = disk.open_read_write(path).map_err(io_error("open", path))?;
     file.write_at(&tail, at as u64).map_err(io_error("write", path))?;
     file.sync().map_err(io_error("sync", path))
 }

@@ -1,11 +1,12 @@
-//! What clients do and remember: puts, reads, swaps, leases, compactions, all of it on few keys.
+//! Simulated clients and their recorded history: puts, reads, compare-and-swap, leases and
+//! compactions on a few keys.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
 use store::mvcc::{Op, Reply};
-use testkit::linearizability::{Answer, Call, Operation, Stamp};
+use testkit::linearizability::{Call, Operation, Response, RevisionStamp};
 use testkit::sim::Rng;
 use wire::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use wire::etcdserverpb::request_op::Request as Part;
@@ -14,59 +15,61 @@ use wire::etcdserverpb::{
     RangeResponse, RequestOp, TxnRequest,
 };
 
-use super::member::{Heard, Request};
+use super::member::{ClientResponse, Request};
 
 const KEYS: [&str; 3] = ["a", "b", "c"];
-/// Keys that live with a lease begin so.
+
+/// Prefix of keys that are attached to a lease.
 const LEASED: &str = "lease-";
-/// The fastest clock of a member against the true one.
+
+/// Maximum speed of a member's clock, as a percentage of real time.
 pub const RATE_PERCENT_MAX: u64 = 110;
 
-/// What a client is doing.
+/// An operation that a client performs.
 #[derive(Debug, Clone)]
-pub enum Deed {
+pub enum ClientOp {
     /// Read, write, remove or swap one key.
-    One(&'static str, Call),
+    SingleKey(&'static str, Call),
     /// Read all keys at once.
-    All,
+    RangeAll,
     /// Write two keys in one transaction.
-    Both(u64, u64),
-    /// Begin a lease.
+    PutBoth(u64, u64),
+    /// Grant a lease.
     Grant(i64, i64),
-    /// Write a key that dies with a lease.
+    /// Write a key attached to a lease.
     Attach(i64),
-    /// Renew it.
+    /// Renew a lease.
     KeepAlive(i64),
-    /// Forget history but for so many revisions.
+    /// Compact all but this many revisions.
     Compact(i64),
 }
 
-/// One lease as its owner knows it.
+/// A lease as its client sees it.
 #[derive(Debug, Clone, Default)]
 pub struct Lease {
-    /// Its life in seconds.
+    /// The TTL in seconds.
     pub ttl_s: i64,
-    /// When the last call was made that gave it its full life for sure; none if it is not known
-    /// to be granted.
+    /// Start time of the last successful grant or renewal. `None` if the lease is not known to be
+    /// live.
     pub renewed: Option<Duration>,
     /// Its key was written.
     pub attached: bool,
-    /// When it ended.
+    /// When it was revoked.
     pub ended: Option<Duration>,
 }
 
-/// Everything that was seen.
+/// The history that clients observed.
 #[derive(Debug, Default)]
-pub struct Memory {
+pub struct ClientHistory {
     instant: u64,
     value: u64,
-    /// By key.
+    /// The operations on each key.
     pub operations: BTreeMap<&'static str, Vec<Operation>>,
-    /// Answers with their revisions.
-    pub stamps: Vec<Stamp>,
+    /// The timing and revision of each response.
+    pub stamps: Vec<RevisionStamp>,
     /// Reads of all keys.
     pub ranges: Vec<RangeResponse>,
-    /// By id.
+    /// The leases, by ID.
     pub leases: BTreeMap<i64, Lease>,
     /// The newest revision that a client knows.
     pub revision: i64,
@@ -76,143 +79,157 @@ pub struct Memory {
     seen: BTreeMap<&'static str, Option<u64>>,
 }
 
-/// A call without an answer yet.
+/// A request awaiting its response.
 #[derive(Debug, Clone)]
 pub struct Pending {
-    /// Its ticket.
-    pub ticket: u64,
-    deed: Deed,
+    /// The request ID.
+    pub request_id: u64,
+    op: ClientOp,
     called: u64,
     at: Duration,
 }
 
-impl Memory {
+impl ClientHistory {
     fn instant(&mut self) -> u64 {
         self.instant += 1;
         self.instant
     }
 
-    fn fresh(&mut self) -> u64 {
+    fn next_value(&mut self) -> u64 {
         self.value += 1;
         self.value
     }
 
-    /// What a client does next; `busy` is false near the end, when leases must be left alone.
-    pub fn choose(&mut self, rng: &mut Rng, busy: bool) -> Deed {
-        let key = KEYS[rng.place(KEYS.len())];
-        let living: Vec<i64> =
+    /// Picks a client's next operation. `busy` is false near the end, so that leases can expire.
+    pub fn choose(&mut self, rng: &mut Rng, busy: bool) -> ClientOp {
+        let key = KEYS[rng.index(KEYS.len())];
+        let live_leases: Vec<i64> =
             self.leases.iter().filter(|(_, l)| l.renewed.is_some()).map(|(id, _)| *id).collect();
-        let lease = rng.pick(&living).copied();
-        match (rng.within(0..100), lease) {
-            (0..30, _) => Deed::One(key, Call::Get),
-            (30..53, _) => Deed::One(key, Call::Put(self.fresh())),
-            (53..55, _) => Deed::Compact(0),
-            (55..60, _) => Deed::One(key, Call::Delete),
+        let lease = rng.pick(&live_leases).copied();
+
+        match (rng.in_range(0..100), lease) {
+            (0..30, _) => ClientOp::SingleKey(key, Call::Get),
+            (30..53, _) => ClientOp::SingleKey(key, Call::Put(self.next_value())),
+            (53..55, _) => ClientOp::Compact(0),
+            (55..60, _) => ClientOp::SingleKey(key, Call::Delete),
             (60..70, _) => {
                 let from = self.seen.get(key).copied().flatten();
-                Deed::One(key, Call::Swap(from, self.fresh()))
+                ClientOp::SingleKey(key, Call::Swap(from, self.next_value()))
             }
-            (70..75, _) => Deed::Both(self.fresh(), self.fresh()),
-            (75..80, _) => Deed::Compact(i64::try_from(rng.within(0..4)).unwrap_or(0)),
-            (80..85, _) if busy && living.len() < 4 => {
-                let ttl_s = i64::try_from(rng.within(2..4)).unwrap_or(2);
-                Deed::Grant(i64::try_from(self.fresh()).unwrap_or(1), ttl_s)
+            (70..75, _) => ClientOp::PutBoth(self.next_value(), self.next_value()),
+            (75..80, _) => ClientOp::Compact(i64::try_from(rng.in_range(0..4)).unwrap_or(0)),
+            (80..85, _) if busy && live_leases.len() < 4 => {
+                let ttl_s = i64::try_from(rng.in_range(2..4)).unwrap_or(2);
+                ClientOp::Grant(i64::try_from(self.next_value()).unwrap_or(1), ttl_s)
             }
-            (85..90, Some(id)) if busy => Deed::Attach(id),
-            (90.., Some(id)) if busy => Deed::KeepAlive(id),
-            _ => Deed::All,
+            (85..90, Some(id)) if busy => ClientOp::Attach(id),
+            (90.., Some(id)) if busy => ClientOp::KeepAlive(id),
+            _ => ClientOp::RangeAll,
         }
     }
 
-    /// The call of a deed.
-    pub fn call(&mut self, ticket: u64, deed: Deed, at: Duration) -> (Pending, Request) {
-        let request = match &deed {
-            Deed::One(key, Call::Get) => Request::Range(one(key)),
-            Deed::One(key, Call::Put(value)) => Request::Change(Op::Put(put(key, *value))),
-            Deed::One(key, Call::Delete) => {
+    /// Builds the request for an operation and records its start.
+    pub fn call(&mut self, request_id: u64, op: ClientOp, at: Duration) -> (Pending, Request) {
+        let request = match &op {
+            ClientOp::SingleKey(key, Call::Get) => Request::Range(one(key)),
+            ClientOp::SingleKey(key, Call::Put(value)) => {
+                Request::Change(Op::Put(put(key, *value)))
+            }
+            ClientOp::SingleKey(key, Call::Delete) => {
                 let key = Bytes::from_static(key.as_bytes());
                 Request::Change(Op::Delete(DeleteRangeRequest { key, ..Default::default() }))
             }
-            Deed::One(key, Call::Swap(from, to)) => Request::Change(Op::Txn(swap(key, *from, *to))),
-            Deed::All => Request::Range(RangeRequest {
+            ClientOp::SingleKey(key, Call::Swap(from, to)) => {
+                Request::Change(Op::Txn(swap(key, *from, *to)))
+            }
+            ClientOp::RangeAll => Request::Range(RangeRequest {
                 key: "a".into(),
                 range_end: "d".into(),
                 ..Default::default()
             }),
-            Deed::Both(one, two) => {
+            ClientOp::PutBoth(one, two) => {
                 let parts = [put("a", *one), put("b", *two)].map(Part::RequestPut);
                 let success = parts.map(|part| RequestOp { request: Some(part) }).into();
                 Request::Change(Op::Txn(TxnRequest { success, ..Default::default() }))
             }
-            Deed::Grant(id, ttl_s) => {
+            ClientOp::Grant(id, ttl_s) => {
                 self.leases.insert(*id, Lease { ttl_s: *ttl_s, ..Lease::default() });
                 Request::Change(Op::Grant(LeaseGrantRequest { id: *id, ttl: *ttl_s }))
             }
-            Deed::Attach(id) => {
+            ClientOp::Attach(id) => {
                 let key = format!("{LEASED}{id}").into();
                 let put = PutRequest { key, lease: *id, ..Default::default() };
                 Request::Change(Op::Put(put))
             }
-            Deed::KeepAlive(id) => Request::KeepAlive(*id),
-            Deed::Compact(kept) => {
+            ClientOp::KeepAlive(id) => Request::KeepAlive(*id),
+            ClientOp::Compact(kept) => {
                 let revision = (self.revision - kept).max(1);
                 Request::Change(Op::Compact(CompactionRequest { revision, physical: false }))
             }
         };
+
         let called = self.instant();
-        (Pending { ticket, deed, called, at }, request)
+        (Pending { request_id, op, called, at }, request)
     }
 
-    /// The answer to a call; none if it did not come in time.
-    pub fn hear(&mut self, pending: &Pending, heard: Option<Heard>, now: Duration) {
-        if matches!(heard, Some(Heard::Refused)) {
+    /// Records a response, or `None` for a timeout.
+    pub fn record_response(
+        &mut self,
+        pending: &Pending,
+        response: Option<ClientResponse>,
+        now: Duration,
+    ) {
+        if matches!(response, Some(ClientResponse::Rejected)) {
             return;
         }
+
         let answered = self.instant();
-        if let Some(Heard::Changed(Ok(reply))) = &heard
-            && let Some((revision, wrote)) = written(reply)
+        if let Some(ClientResponse::Changed(Ok(reply))) = &response
+            && let Some((revision, wrote)) = reply_revision(reply)
         {
             if wrote {
                 self.last_write = now;
             }
             self.stamp(pending, answered, revision, wrote);
         }
-        if let Some(Heard::Range(Ok(range))) = &heard {
+
+        if let Some(ClientResponse::Range(Ok(range))) = &response {
             let revision = range.header.as_ref().map_or(0, |header| header.revision);
             self.stamp(pending, answered, revision, false);
         }
-        match (&pending.deed, heard) {
-            (Deed::One(key, call), heard) => {
-                let answer = heard.and_then(|heard| answer(*call, &heard));
-                if let Some(Answer::Found(found)) = answer {
+
+        match (&pending.op, response) {
+            (ClientOp::SingleKey(key, call), response) => {
+                let answer = response.and_then(|response| answer(*call, &response));
+                if let Some(Response::Found(found)) = answer {
                     self.seen.insert(key, found);
                 }
-                self.remember(key, pending, *call, answer.map(|answer| (answered, answer)));
+                self.record_operation(key, pending, *call, answer.map(|answer| (answered, answer)));
             }
-            (Deed::Both(one, two), heard) => {
-                let answer = heard.map(|_| (answered, Answer::Done));
-                self.remember("a", pending, Call::Put(*one), answer);
-                self.remember("b", pending, Call::Put(*two), answer);
+            (ClientOp::PutBoth(one, two), response) => {
+                let answer = response.map(|_| (answered, Response::Done));
+                self.record_operation("a", pending, Call::Put(*one), answer);
+                self.record_operation("b", pending, Call::Put(*two), answer);
             }
-            (Deed::All, Some(Heard::Range(Ok(range)))) => self.ranges.push(range),
-            (Deed::Grant(id, _), Some(Heard::Changed(Ok(_))))
-            | (Deed::KeepAlive(id), Some(Heard::Alive(true))) => {
+            (ClientOp::RangeAll, Some(ClientResponse::Range(Ok(range)))) => self.ranges.push(range),
+            (ClientOp::Grant(id, _), Some(ClientResponse::Changed(Ok(_))))
+            | (ClientOp::KeepAlive(id), Some(ClientResponse::Alive(true))) => {
                 let lease = self.leases.entry(*id).or_default();
                 lease.renewed = lease.renewed.max(Some(pending.at));
             }
-            (Deed::Attach(id), Some(Heard::Changed(Ok(_)))) => {
+            (ClientOp::Attach(id), Some(ClientResponse::Changed(Ok(_)))) => {
                 self.leases.entry(*id).or_default().attached = true;
             }
             _ => {}
         }
     }
 
-    fn remember(
+    fn record_operation(
         &mut self,
         key: &'static str,
         pending: &Pending,
         call: Call,
-        answered: Option<(u64, Answer)>,
+        answered: Option<(u64, Response)>,
     ) {
         let operation = Operation { called: pending.called, call, answered };
         self.operations.entry(key).or_default().push(operation);
@@ -220,15 +237,15 @@ impl Memory {
 
     fn stamp(&mut self, pending: &Pending, answered: u64, revision: i64, wrote: bool) {
         self.revision = self.revision.max(revision);
-        self.stamps.push(Stamp { called: pending.called, answered, revision, wrote });
+        self.stamps.push(RevisionStamp { called: pending.called, answered, revision, wrote });
     }
 }
 
 impl Lease {
-    /// Before this moment it must not end.
+    /// Returns the earliest time at which the lease may expire.
     pub fn safe_until(&self) -> Option<Duration> {
-        let life = Duration::from_secs(u64::try_from(self.ttl_s).unwrap_or(0));
-        let shortest = life * 100 / u32::try_from(RATE_PERCENT_MAX).unwrap_or(100);
+        let ttl = Duration::from_secs(u64::try_from(self.ttl_s).unwrap_or(0));
+        let shortest = ttl * 100 / u32::try_from(RATE_PERCENT_MAX).unwrap_or(100);
         self.renewed.map(|renewed| renewed + shortest)
     }
 }
@@ -241,7 +258,7 @@ fn text(value: u64) -> Bytes {
     value.to_string().into()
 }
 
-/// The number that a value says.
+/// Parses a stored value as a number.
 pub fn value(bytes: &Bytes) -> Option<u64> {
     std::str::from_utf8(bytes).ok()?.parse().ok()
 }
@@ -255,6 +272,7 @@ fn swap(key: &str, from: Option<u64>, to: u64) -> TxnRequest {
         Some(from) => (CompareTarget::Value, TargetUnion::Value(text(from))),
         None => (CompareTarget::Create, TargetUnion::CreateRevision(0)),
     };
+
     let compare = Compare {
         result: CompareResult::Equal.into(),
         target: target.into(),
@@ -262,12 +280,13 @@ fn swap(key: &str, from: Option<u64>, to: u64) -> TxnRequest {
         target_union: Some(union),
         ..Default::default()
     };
+
     let success = vec![RequestOp { request: Some(Part::RequestPut(put(key, to))) }];
     TxnRequest { compare: vec![compare], success, ..Default::default() }
 }
 
-/// The revision of a reply, and whether the operation made it.
-fn written(reply: &Reply) -> Option<(i64, bool)> {
+/// Returns a reply's revision and whether the operation created it.
+fn reply_revision(reply: &Reply) -> Option<(i64, bool)> {
     let (header, wrote) = match reply {
         Reply::Put(put) => (&put.header, true),
         Reply::Delete(delete) => (&delete.header, delete.deleted > 0),
@@ -277,15 +296,15 @@ fn written(reply: &Reply) -> Option<(i64, bool)> {
     Some((header.as_ref()?.revision, wrote))
 }
 
-fn answer(call: Call, heard: &Heard) -> Option<Answer> {
-    match (call, heard) {
-        (Call::Get, Heard::Range(Ok(range))) => {
-            Some(Answer::Found(range.kvs.first().and_then(|kv| value(&kv.value))))
+fn answer(call: Call, response: &ClientResponse) -> Option<Response> {
+    match (call, response) {
+        (Call::Get, ClientResponse::Range(Ok(range))) => {
+            Some(Response::Found(range.kvs.first().and_then(|kv| value(&kv.value))))
         }
-        (Call::Swap(..), Heard::Changed(Ok(Reply::Txn(txn)))) => {
-            Some(Answer::Swapped(txn.succeeded))
+        (Call::Swap(..), ClientResponse::Changed(Ok(Reply::Txn(txn)))) => {
+            Some(Response::Swapped(txn.succeeded))
         }
-        (_, Heard::Changed(Ok(_))) => Some(Answer::Done),
+        (_, ClientResponse::Changed(Ok(_))) => Some(Response::Done),
         _ => None,
     }
 }

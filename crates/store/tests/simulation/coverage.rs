@@ -1,8 +1,8 @@
-//! Whether the simulation met what it is for.
+//! Coverage counters that show which scenarios a simulation exercised.
 
-/// How often the things happened that the simulation is for.
+/// How often each scenario occurred.
 #[derive(Debug, Default, Clone, Copy)]
-pub struct Counts {
+pub struct Coverage {
     pub crashes: u64,
     pub partitions: u64,
     pub leaders: u64,
@@ -17,8 +17,8 @@ pub struct Counts {
     pub leavers: u64,
 }
 
-impl Counts {
-    fn each(&mut self) -> [&mut u64; 12] {
+impl Coverage {
+    fn counters(&mut self) -> [&mut u64; 12] {
         [
             &mut self.crashes,
             &mut self.partitions,
@@ -37,13 +37,13 @@ impl Counts {
 
     pub fn add(&mut self, other: &Self) {
         let mut other = *other;
-        for (sum, more) in self.each().into_iter().zip(other.each()) {
+        for (sum, more) in self.counters().into_iter().zip(other.counters()) {
             *sum += *more;
         }
     }
 
-    /// How often what happened least happened.
-    pub fn least(mut self) -> u64 {
-        self.each().into_iter().map(|count| *count).min().unwrap_or(0)
+    /// Returns the lowest counter.
+    pub fn min_count(mut self) -> u64 {
+        self.counters().into_iter().map(|count| *count).min().unwrap_or(0)
     }
 }

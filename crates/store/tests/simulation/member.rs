@@ -1,7 +1,8 @@
-//! One member: the product's core, state, leases and watchers, in the shell of the simulation.
+//! A simulated member: the production replica, state machine, lessor and watcher registry in a
+//! single-threaded harness.
 //!
-//! What the product's shell does with threads, sockets and the machine's clock happens here in one
-//! step after another. The planted bugs are in this shell, so the product needs no switch for them.
+//! The harness replaces threads, sockets and the system clock with sequential steps. Injected bugs
+//! live here, so production code needs no hooks for them.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,147 +11,158 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use daemon::Disk as _;
-use store::apply::{Applied, Round};
+use store::apply::{ApplyBatch, StateMachine};
 use store::lessor::Lessor;
-use store::membership::{Change, Members};
-use store::mvcc::{Changes, Error, Op, Reply, Revision};
-use store::raft::node::{Node, Outgoing, Start};
-use store::raft::replica::{Committed, Input, Refusal, Replica, Said, Work};
+use store::membership::{Membership, MembershipChange};
+use store::mvcc::{Error, Op, Reply, Revision, RevisionEvents};
+use store::raft::node::{OutgoingMessage, RaftNode, RaftStartState};
+use store::raft::replica::{
+    ApplyTask, CommittedEntry, EntryPayload, Replica, ReplicaInput, RequestError,
+};
 use store::server::recovery::{Recovery, recover};
-use store::storage::snapshot::{self, Mark};
-use store::storage::wal::{self, Sizes};
-use store::watch::{Hub, Watch};
-use testkit::sim::{Cut, Rng, SimDisk};
+use store::storage::snapshot::{self, EntryId};
+use store::storage::wal::{self, WalSizes};
+use store::watch::{WatchSpec, WatcherRegistry};
+use testkit::sim::{PowerLoss, Rng, SimDisk};
 use wire::etcdserverpb::{LeaseRevokeRequest, Member as Known, RangeRequest, RangeResponse};
 use wire::mvccpb::Event;
 
-const SIZES: Sizes = Sizes { segment_bytes: 8 << 10, ahead_bytes: 2 << 10 };
+const SIZES: WalSizes = WalSizes { segment_bytes: 8 << 10, preallocate_bytes: 2 << 10 };
 const LOG: &str = "/member/log";
 const SNAPSHOTS: &str = "/member/snapshots";
+
 /// Entries after which a member makes a snapshot.
 const SNAPSHOT_ENTRIES: u64 = 20;
-/// Bytes of history that a watcher behind gets at once.
-const HISTORY_BYTES: usize = 512;
-/// The ticket of the end of a lease, which the member proposes itself, with the lease's id.
-const OWN: u64 = 1 << 63;
 
-/// A mistake that the simulation must find.
+/// Bytes of history that an unsynced watcher replays at a time.
+const HISTORY_BYTES: usize = 512;
+
+/// Request ID flag for lease revocations that the member proposes itself. The other bits are the
+/// lease ID.
+const INTERNAL_REQUEST: u64 = 1 << 63;
+
+/// An injected bug that the simulation must detect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Bug {
     /// Syncs are acknowledged before they are done.
     EarlyAcknowledgement,
-    /// A leader answers reads without asking whether it still leads.
+    /// A leader serves reads without confirming its leadership.
     StaleRead,
-    /// A watcher that was behind a compaction goes on after it as if nothing were missing.
+    /// A watcher behind a compaction resumes silently instead of being canceled.
     LostWatchEvent,
-    /// A follower ends leases whose renewals it never saw.
+    /// A follower expires leases whose renewals it never saw.
     FollowerExpiry,
-    /// A snapshot says it has one entry more than it has.
+    /// A snapshot claims one more entry than it contains.
     ShortSnapshot,
-    /// Members that a joint change lets go are switched off as if only the majority of those that stay counted.
-    OneMajority,
-    /// The network repeats proposals on their way to the leader, as the product's transport never does.
+    /// Members removed by a joint change are shut down as if only the new quorum mattered.
+    SingleQuorum,
+    /// The network duplicates forwarded proposals, which the real transport never does.
     RepeatedProposal,
 }
 
-/// What a client asks.
+/// A client request.
 #[derive(Debug, Clone)]
 pub enum Request {
-    /// The newest state of some keys.
+    /// A linearizable range read.
     Range(RangeRequest),
-    /// A change.
+    /// A write.
     Change(Op),
     /// A change of members.
-    Members(Change),
-    /// A longer life for a lease.
+    Members(MembershipChange),
+    /// A lease renewal.
     KeepAlive(i64),
 }
 
-/// What it hears.
+/// The response to a client request.
 #[derive(Debug, Clone)]
-pub enum Heard {
-    /// The keys.
+pub enum ClientResponse {
+    /// The result of a range read.
     Range(Result<RangeResponse, Error>),
-    /// What the change did.
-    Changed(Result<Reply, Refusal>),
-    /// Whether the lease lives on.
+    /// The result of a write or membership change.
+    Changed(Result<Reply, RequestError>),
+    /// Whether the lease was renewed.
     Alive(bool),
-    /// Nothing happened and nothing will; ask somebody else.
-    Refused,
+    /// The request definitely had no effect.
+    Rejected,
 }
 
-/// What a watcher hears.
+/// A message to a watcher.
 #[derive(Debug, Clone)]
-pub enum News {
-    /// These events.
+pub enum WatchMessage {
+    /// A batch of events.
     Events(Vec<Event>),
-    /// The revisions before this one are compacted; its watch is over.
+    /// Revisions before this one are compacted, and the watch is canceled.
     Compacted(i64),
 }
 
-/// A message with the snapshot file that must come before it.
+/// A Raft message, with the snapshot file that must precede it.
 #[derive(Debug, Clone)]
-pub struct Parcel {
-    /// Whom it is for.
+pub struct PeerMessage {
+    /// The recipient's ID.
     pub to: u64,
     /// The message.
     pub bytes: Bytes,
     /// The file, if there is one.
-    pub file: Option<(Mark, Bytes)>,
+    pub file: Option<(EntryId, Bytes)>,
 }
 
-/// What a step did to the world.
+/// The outputs of one member step.
 #[derive(Debug, Default)]
 pub struct Effects {
-    /// To other members.
-    pub parcels: Vec<Parcel>,
-    /// To clients, by ticket.
-    pub answers: Vec<(u64, Heard)>,
-    /// To watchers.
-    pub news: Vec<(u64, News)>,
+    /// Messages to peers.
+    pub messages: Vec<PeerMessage>,
+    /// Responses to clients, by request ID.
+    pub responses: Vec<(u64, ClientResponse)>,
+    /// Messages to watchers.
+    pub watch_messages: Vec<(u64, WatchMessage)>,
     /// Entries applied, and what they changed.
-    pub applied: Vec<(Committed, Option<Changes>)>,
+    pub applied: Vec<(CommittedEntry, Option<RevisionEvents>)>,
     /// How long the disk took.
     pub busy: Duration,
 }
 
-enum Place {
-    Level,
-    Behind(i64),
+enum WatcherState {
+    Synced,
+    Unsynced(i64),
 }
 
 /// A running member.
-pub struct Member {
+pub struct SimMember {
     disk: SimDisk,
     bug: Option<Bug>,
-    core: Replica<SimDisk>,
-    /// The applied state, and for a planted bug the one before the last entry.
-    pub applied: Applied,
-    before: Option<Applied>,
-    saved: Mark,
+    replica: Replica<SimDisk>,
+    /// The state machine.
+    pub applied: StateMachine,
+    before: Option<StateMachine>,
+    saved: EntryId,
     lessor: Lessor,
-    hub: Hub<u64>,
-    watchers: BTreeMap<u64, (Watch, Place)>,
+    registry: WatcherRegistry<u64>,
+    watchers: BTreeMap<u64, (WatchSpec, WatcherState)>,
     reads: BTreeMap<u64, Request>,
-    /// What the next step takes first.
-    later: Vec<Input>,
+    /// Inputs deferred to the next step.
+    deferred: Vec<ReplicaInput>,
     rng: Rng,
 }
 
-/// What a member of a new cluster finds on its disk: the same members on each.
-pub fn found(disk: &SimDisk, ids: &[u64]) {
-    let members = Members::new(ids.iter().map(|id| known(*id, false)).collect());
-    let applied = Applied { members, mark: Mark { index: 1, term: 1 }, ..Applied::default() };
+/// Writes the initial snapshot of a new cluster's member.
+pub fn bootstrap_disk(disk: &SimDisk, ids: &[u64]) {
+    let members = Membership::new(ids.iter().map(|id| member_info(*id, false)).collect());
+    let applied = StateMachine {
+        members,
+        entry_id: EntryId { index: 1, term: 1 },
+        ..StateMachine::default()
+    };
     snapshot::save(disk, Path::new(SNAPSHOTS), &applied, &()).expect("a new disk takes it");
 }
 
-/// A member as the others know it.
-pub fn known(id: u64, is_learner: bool) -> Known {
-    let (name, peer_ur_ls) = (format!("m{id}"), vec![format!("m{id}")]);
+/// Returns the membership record of a member.
+pub fn member_info(id: u64, is_learner: bool) -> Known {
+    let name = format!("m{id}");
+    let peer_ur_ls = vec![format!("m{id}")];
     Known { id, name, is_learner, peer_ur_ls, ..Known::default() }
 }
 
-impl Member {
+impl SimMember {
     /// Starts a member on what its disk holds.
     pub fn start(
         disk: &SimDisk,
@@ -158,269 +170,324 @@ impl Member {
         bug: Option<Bug>,
         (mut rng, now): (Rng, Duration),
     ) -> io::Result<Self> {
-        let (logs, snapshots) = ((Path::new(LOG), SIZES), Path::new(SNAPSHOTS));
+        let logs = (Path::new(LOG), SIZES);
+        let snapshots = Path::new(SNAPSHOTS);
         disk.create_dir(Path::new("/member"))?;
+
         let recovered = recover(disk, logs, snapshots, None).map_err(io::Error::other)?;
-        let Recovery { applied, log, vote, before, entries, .. } = recovered;
-        let (members, mark) = (applied.members.clone(), applied.mark);
-        let start = Start {
+        let Recovery { applied, wal: log, hard_state: vote, log_start: before, entries, .. } =
+            recovered;
+        let members = applied.members.clone();
+        let entry_id = applied.entry_id;
+
+        let start = RaftStartState {
             id,
-            seats: members.seats(),
-            vote,
-            before,
+            conf: members.raft_config(),
+            hard_state: vote,
+            log_start: before,
             entries,
-            applied: mark.index,
-            seed: rng.number(),
+            applied: entry_id.index,
+            seed: rng.next_u64(),
         };
-        let node = Node::new(start).map_err(io::Error::other)?;
-        let core = Replica::new((id, rng.number()), node, log, members, mark.index);
+
+        let node = RaftNode::new(start).map_err(io::Error::other)?;
+        let replica = Replica::new((id, rng.next_u64()), node, log, members, entry_id.index);
         Ok(Self {
             disk: disk.clone(),
             bug,
-            core,
-            hub: Hub::new(applied.mvcc.revision()),
+            replica,
+            registry: WatcherRegistry::new(applied.mvcc.revision()),
             before: (bug == Some(Bug::ShortSnapshot)).then(|| applied.clone()),
             lessor: Lessor::new(applied.mvcc.leases(), now),
             applied,
-            saved: mark,
+            saved: entry_id,
             watchers: BTreeMap::new(),
             reads: BTreeMap::new(),
-            later: Vec::new(),
+            deferred: Vec::new(),
             rng,
         })
     }
 
-    /// Whether it believes to lead.
-    pub fn leads(&self) -> bool {
-        self.core.node().leads()
+    /// Returns whether it considers itself the leader.
+    pub fn is_leader(&self) -> bool {
+        self.replica.node().is_leader()
     }
 
     /// The newest term it knows.
     pub fn term(&self) -> u64 {
-        self.core.node().term()
+        self.replica.node().term()
     }
 
-    /// Whether it counts the time of leases: it leads, and has given all of them their life again.
-    fn keeps_leases(&self) -> bool {
-        self.leads() && self.applied.mark.term == self.term()
+    /// Returns whether it tracks lease expiry: it is the leader and has refreshed all leases.
+    fn is_primary_lessor(&self) -> bool {
+        self.is_leader() && self.applied.entry_id.term == self.term()
     }
 
-    /// Takes what came in, at `now` on its own clock.
-    pub fn step(&mut self, mut inputs: Vec<Input>, now: Duration) -> io::Result<Effects> {
-        inputs.append(&mut self.later);
+    /// Processes inputs at `now` on the member's own clock.
+    pub fn step(&mut self, mut inputs: Vec<ReplicaInput>, now: Duration) -> io::Result<Effects> {
+        inputs.append(&mut self.deferred);
         inputs.extend(self.expired(now));
+
         let mut effects = Effects::default();
         let mut outgoing = Vec::new();
-        let output = self.core.step(inputs, &mut |message| outgoing.push(message));
+        let output = self.replica.step(inputs, &mut |message| outgoing.push(message));
         let output = output.map_err(io::Error::other)?;
+
         for message in outgoing {
-            effects.parcels.extend(self.pack(message)?);
+            effects.messages.extend(self.attach_snapshot(message)?);
         }
-        for (ticket, refusal) in output.lost {
-            if ticket & OWN != 0 {
-                self.lessor.retry((ticket ^ OWN).cast_signed());
+
+        for (request_id, error) in output.failed {
+            if request_id & INTERNAL_REQUEST != 0 {
+                self.lessor.retry((request_id ^ INTERNAL_REQUEST).cast_signed());
             }
-            // Whoever waited in vain cannot know what happened.
-            if !matches!(refusal, Refusal::Timeout | Refusal::LeaderLost) {
-                effects.answers.push((ticket, Heard::Refused));
+
+            // After a timeout or leader change, the client cannot know the outcome.
+            if !matches!(error, RequestError::Timeout | RequestError::LeaderLost) {
+                effects.responses.push((request_id, ClientResponse::Rejected));
             }
         }
+
         for work in output.work {
             match work {
-                Work::Apply(entries) => self.apply(entries, now, &mut effects)?,
-                Work::Install(mark) => self.install(mark, now)?,
+                ApplyTask::Apply(entries) => self.apply(entries, now, &mut effects)?,
+                ApplyTask::Install(entry_id) => self.install(entry_id, now)?,
             }
         }
-        for ticket in output.reads {
-            self.answer_read(ticket, now, &mut effects);
+
+        for request_id in output.reads {
+            self.serve_read(request_id, now, &mut effects);
         }
+
         self.catch_up(&mut effects);
         self.snapshot(output.wants_snapshot)?;
         effects.busy = self.disk.take_busy();
         Ok(effects)
     }
 
-    /// A message has arrived with the file that it is about, which must be durable before.
-    pub fn arrive(&self, mark: Mark, file: &[u8], bytes: Bytes) -> io::Result<Input> {
+    /// Durably stores a received snapshot and returns the input that announces it.
+    pub fn receive_snapshot(
+        &self,
+        entry_id: EntryId,
+        file: &[u8],
+        bytes: Bytes,
+    ) -> io::Result<ReplicaInput> {
         let pieces = file.chunks(1000).map(Bytes::copy_from_slice);
-        let members = snapshot::receive(&self.disk, Path::new(SNAPSHOTS), mark, pieces)?;
-        Ok(Input::Arrived(mark, members, bytes))
+        let members = snapshot::receive(&self.disk, Path::new(SNAPSHOTS), entry_id, pieces)?;
+        Ok(ReplicaInput::SnapshotReceived(entry_id, members, bytes))
     }
 
-    /// What a client's request puts in; or the answer at once.
-    pub fn ask(&mut self, ticket: u64, request: Request) -> Result<Input, Box<Heard>> {
+    /// Converts a client request into an input, or returns an immediate response as `Err`.
+    pub fn submit(
+        &mut self,
+        request_id: u64,
+        request: Request,
+    ) -> Result<ReplicaInput, Box<ClientResponse>> {
         match request {
-            Request::Change(op) => Ok(Input::Propose(ticket, op.encode())),
-            Request::Members(change) => Ok(Input::Change(ticket, change)),
-            Request::Range(range) if self.bug == Some(Bug::StaleRead) && self.leads() => {
-                Err(Box::new(Heard::Range(self.applied.mvcc.range(&(), &range))))
+            Request::Change(op) => Ok(ReplicaInput::Propose(request_id, op.encode())),
+            Request::Members(change) => Ok(ReplicaInput::Change(request_id, change)),
+            Request::Range(range) if self.bug == Some(Bug::StaleRead) && self.is_leader() => {
+                Err(Box::new(ClientResponse::Range(self.applied.mvcc.range(&(), &range))))
             }
-            Request::KeepAlive(_) if !self.leads() => Err(Box::new(Heard::Refused)),
+            Request::KeepAlive(_) if !self.is_leader() => Err(Box::new(ClientResponse::Rejected)),
             request => {
-                self.reads.insert(ticket, request);
-                Ok(Input::Read(ticket))
+                self.reads.insert(request_id, request);
+                Ok(ReplicaInput::Read(request_id))
             }
         }
     }
 
-    /// What it is and what it sees, for those who debug a seed.
+    /// Summarizes the member's state for debugging a seed.
     pub fn describe(&self) -> String {
-        let node = self.core.node();
+        let node = self.replica.node();
         format!(
             "leader {} term {} committed {} applied {:?} saved {:?} {:?} removed {:?}",
             node.leader(),
             node.term(),
             node.committed(),
-            self.applied.mark,
+            self.applied.entry_id,
             self.saved,
-            self.applied.members.seats(),
+            self.applied.members.raft_config(),
             self.applied.members.removed
         )
     }
 
-    /// Adds a watcher that has heard everything before `next`.
-    pub fn watch(&mut self, watcher: u64, watch: Watch, next: i64) {
-        self.watchers.insert(watcher, (watch, Place::Behind(next)));
+    /// Adds a watcher that has received everything before `next`.
+    pub fn watch(&mut self, watcher: u64, watch: WatchSpec, next: i64) {
+        self.watchers.insert(watcher, (watch, WatcherState::Unsynced(next)));
     }
 
-    /// Every watcher has heard everything that is applied here.
-    pub fn all_level(&self) -> bool {
-        self.watchers.values().all(|(_, place)| matches!(place, Place::Level))
+    /// Returns whether all watchers are synced.
+    pub fn all_synced(&self) -> bool {
+        self.watchers.values().all(|(_, state)| matches!(state, WatcherState::Synced))
     }
 
-    fn pack(&mut self, message: Outgoing) -> io::Result<Option<Parcel>> {
-        let Outgoing { to, bytes, snapshot } = message;
-        let Some(mark) = snapshot else { return Ok(Some(Parcel { to, bytes, file: None })) };
-        match self.disk.read(&path(mark)) {
-            Ok(file) => Ok(Some(Parcel { to, bytes, file: Some((mark, file.into())) })),
-            // A newer one has taken its place; the core is told that nothing arrived.
+    fn attach_snapshot(&mut self, message: OutgoingMessage) -> io::Result<Option<PeerMessage>> {
+        let OutgoingMessage { to, bytes, snapshot } = message;
+        let Some(entry_id) = snapshot else {
+            return Ok(Some(PeerMessage { to, bytes, file: None }));
+        };
+
+        match self.disk.read(&path(entry_id)) {
+            Ok(file) => Ok(Some(PeerMessage { to, bytes, file: Some((entry_id, file.into())) })),
+            // A newer snapshot replaced the file. Report the transfer as failed.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                self.later.push(Input::SnapshotSent(to, false));
+                self.deferred.push(ReplicaInput::SnapshotSent(to, false));
                 Ok(None)
             }
             Err(error) => Err(error),
         }
     }
 
-    fn expired(&mut self, now: Duration) -> Vec<Input> {
+    fn expired(&mut self, now: Duration) -> Vec<ReplicaInput> {
         let follows = self.bug == Some(Bug::FollowerExpiry);
-        if !self.keeps_leases() && !follows {
+        if !self.is_primary_lessor() && !follows {
             return Vec::new();
         }
+
         let term = self.term();
         let revoke = |id: i64| {
-            let ticket = OWN | id.cast_unsigned();
+            let request_id = INTERNAL_REQUEST | id.cast_unsigned();
             let op = Op::Revoke(LeaseRevokeRequest { id }).encode();
-            if follows { Input::Propose(ticket, op) } else { Input::Lead(ticket, term, op) }
+            if follows {
+                ReplicaInput::Propose(request_id, op)
+            } else {
+                ReplicaInput::ProposeAsLeader(request_id, term, op)
+            }
         };
         self.lessor.expired(now).into_iter().map(revoke).collect()
     }
 
     fn apply(
         &mut self,
-        entries: Vec<Committed>,
+        entries: Vec<CommittedEntry>,
         now: Duration,
         effects: &mut Effects,
     ) -> io::Result<()> {
-        let mut round = Round::default();
-        let mut leads_anew = false;
+        let mut batch = ApplyBatch::default();
+        let mut leader_changed = false;
         for committed in entries {
             if self.bug == Some(Bug::ShortSnapshot) {
                 self.before = Some(self.applied.clone());
             }
-            let known = round.changes.len();
-            leads_anew |= matches!(committed.what, Said::Nothing);
-            let reply = self.applied.apply(&committed, &(), &mut round);
-            let reply = reply.map_err(io::Error::other)?.map(Heard::Changed);
-            effects.answers.extend(committed.ticket.zip(reply));
-            effects.applied.push((committed, round.changes.get(known).cloned()));
+
+            let known = batch.changes.len();
+            leader_changed |= matches!(committed.payload, EntryPayload::Noop);
+
+            let reply = self.applied.apply(&committed, &(), &mut batch);
+            let reply = reply.map_err(io::Error::other)?.map(ClientResponse::Changed);
+            effects.responses.extend(committed.request_id.zip(reply));
+            effects.applied.push((committed, batch.changes.get(known).cloned()));
         }
-        self.lessor.note(&round.leases, leads_anew, now);
-        self.publish(&round.changes, effects);
+
+        self.lessor.apply_changes(&batch.leases, leader_changed, now);
+        self.publish(&batch.changes, effects);
         Ok(())
     }
 
-    fn install(&mut self, mark: Mark, now: Duration) -> io::Result<()> {
-        self.applied = snapshot::load(&self.disk, &path(mark))?;
+    fn install(&mut self, entry_id: EntryId, now: Duration) -> io::Result<()> {
+        self.applied = snapshot::load(&self.disk, &path(entry_id))?;
         self.lessor = Lessor::new(self.applied.mvcc.leases(), now);
-        self.saved = mark;
-        for behind in self.hub.jump(self.applied.mvcc.revision()) {
-            self.watchers.insert(behind.stream, (behind.watch, Place::Behind(behind.next)));
+        self.saved = entry_id;
+
+        for behind in self.registry.skip_to(self.applied.mvcc.revision()) {
+            self.watchers
+                .insert(behind.stream, (behind.watch, WatcherState::Unsynced(behind.next)));
         }
+
         Ok(())
     }
 
-    fn publish(&mut self, changes: &[Changes], effects: &mut Effects) {
+    fn publish(&mut self, changes: &[RevisionEvents], effects: &mut Effects) {
         let rng = &mut self.rng;
-        let news = &mut effects.news;
+        let watch_messages = &mut effects.watch_messages;
         let header = self.applied.mvcc.header();
-        let behind = self.hub.publish(header, changes, |watcher, responses| {
-            // Now and then a stream is full.
+
+        let behind = self.registry.publish(header, changes, |watcher, responses| {
+            // Occasionally simulate a full stream.
             if rng.chance(10) {
                 return false;
             }
-            news.extend(responses.into_iter().map(|r| (*watcher, News::Events(r.events))));
+
+            watch_messages
+                .extend(responses.into_iter().map(|r| (*watcher, WatchMessage::Events(r.events))));
             true
         });
+
         for lost in behind {
-            self.watchers.insert(lost.stream, (lost.watch, Place::Behind(lost.next)));
+            self.watchers.insert(lost.stream, (lost.watch, WatcherState::Unsynced(lost.next)));
         }
     }
 
-    fn answer_read(&mut self, ticket: u64, now: Duration, effects: &mut Effects) {
-        let heard = match self.reads.remove(&ticket) {
-            Some(Request::Range(range)) => Heard::Range(self.applied.mvcc.range(&(), &range)),
-            Some(Request::KeepAlive(id)) if self.keeps_leases() => {
-                Heard::Alive(self.lessor.renew(id, now).is_some())
+    fn serve_read(&mut self, request_id: u64, now: Duration, effects: &mut Effects) {
+        let response = match self.reads.remove(&request_id) {
+            Some(Request::Range(range)) => {
+                ClientResponse::Range(self.applied.mvcc.range(&(), &range))
             }
-            _ => Heard::Refused,
+            Some(Request::KeepAlive(id)) if self.is_primary_lessor() => {
+                ClientResponse::Alive(self.lessor.renew(id, now).is_some())
+            }
+            _ => ClientResponse::Rejected,
         };
-        effects.answers.push((ticket, heard));
+        effects.responses.push((request_id, response));
     }
 
     fn catch_up(&mut self, effects: &mut Effects) {
-        let behind = |(id, (_, place)): (&u64, &(Watch, Place))| match place {
-            Place::Behind(next) => Some((*id, *next)),
-            Place::Level => None,
+        let behind = |(id, (_, state)): (&u64, &(WatchSpec, WatcherState))| match state {
+            WatcherState::Unsynced(next) => Some((*id, *next)),
+            WatcherState::Synced => None,
         };
+
         let behind: Vec<(u64, i64)> = self.watchers.iter().filter_map(behind).collect();
         for (id, next) in behind {
             let Some((watch, _)) = self.watchers.remove(&id) else { continue };
             let next = match self.history(next) {
                 Ok((changes, reached)) => {
                     let events = changes.iter().flat_map(|changes| changes.events.iter());
-                    let events: Vec<Event> =
-                        events.filter(|e| watch.wants(e)).map(|e| watch.view(e)).collect();
+                    let events: Vec<Event> = events
+                        .filter(|e| watch.matches(e))
+                        .map(|e| watch.project_event(e))
+                        .collect();
+
                     if !events.is_empty() {
-                        effects.news.push((id, News::Events(events)));
+                        effects.watch_messages.push((id, WatchMessage::Events(events)));
                     }
+
                     reached
                 }
                 Err(compacted) if self.bug == Some(Bug::LostWatchEvent) => compacted,
                 Err(compacted) => {
-                    effects.news.push((id, News::Compacted(compacted)));
+                    effects.watch_messages.push((id, WatchMessage::Compacted(compacted)));
                     continue;
                 }
             };
-            let place =
-                self.hub.join(&watch, next, &id).map_or(Place::Behind(next), |_| Place::Level);
-            self.watchers.insert(id, (watch, place));
+
+            let state = self
+                .registry
+                .register(&watch, next, &id)
+                .map_or(WatcherState::Unsynced(next), |_| WatcherState::Synced);
+            self.watchers.insert(id, (watch, state));
         }
     }
 
-    /// Some changes from a revision on, and the first revision after them.
-    fn history(&self, from: i64) -> Result<(Vec<Changes>, i64), i64> {
+    /// Returns a chunk of changes and the next revision, or the compaction revision as `Err`.
+    fn history(&self, from: i64) -> Result<(Vec<RevisionEvents>, i64), i64> {
         if from < self.applied.mvcc.compacted() {
             return Err(self.applied.mvcc.compacted());
         }
-        let found =
-            self.applied.mvcc.recent(from, HISTORY_BYTES).unwrap_or_else(|| self.archived(from));
+
+        let found = self
+            .applied
+            .mvcc
+            .recent_changes(from, HISTORY_BYTES)
+            .unwrap_or_else(|| self.stored_history(from));
+
         let next = found.last().map_or(self.applied.mvcc.revision() + 1, |last| last.main + 1);
         Ok((found, next.max(from)))
     }
 
-    /// What memory does not have after a restart; the product reads it from its archive.
-    fn archived(&self, from: i64) -> Vec<Changes> {
+    /// Rebuilds history that is not buffered after a restart. Production reads it from the backend.
+    fn stored_history(&self, from: i64) -> Vec<RevisionEvents> {
         let mut all: BTreeMap<i64, Vec<Event>> = BTreeMap::new();
         let add = |at: Revision, event: &Event| {
             if at.main >= from {
@@ -428,43 +495,50 @@ impl Member {
             }
             Ok(())
         };
-        self.applied.mvcc.records(&(), add).expect("memory has every value");
-        all.into_iter().map(|(main, events)| Changes { main, events: events.into() }).collect()
+        self.applied.mvcc.for_each_record(&(), add).expect("memory has every value");
+
+        all.into_iter()
+            .map(|(main, events)| RevisionEvents { main, events: events.into() })
+            .collect()
     }
 
     fn snapshot(&mut self, wanted: bool) -> io::Result<()> {
-        let mark = self.applied.mark;
-        let due = mark.index >= self.saved.index + SNAPSHOT_ENTRIES;
-        if due || (wanted && mark > self.saved) {
+        let entry_id = self.applied.entry_id;
+        let due = entry_id.index >= self.saved.index + SNAPSHOT_ENTRIES;
+        if due || (wanted && entry_id > self.saved) {
             let dir = Path::new(SNAPSHOTS);
             let mut applied = self.before.as_ref().unwrap_or(&self.applied).clone();
-            applied.mark = mark;
+            applied.entry_id = entry_id;
+
             match snapshot::save(&self.disk, dir, &applied, &()) {
                 Err(error) if wal::is_full(&error) => return Ok(()),
                 saved => saved?,
             };
-            self.saved = mark;
+
+            self.saved = entry_id;
             if let [_, (older, _), ..] = snapshot::list(&self.disk, dir)?[..] {
-                self.later.push(Input::Release(older));
+                self.deferred.push(ReplicaInput::Release(older));
             }
         }
+
         if due || wanted {
-            // What was offered before may be gone now.
-            self.later.push(Input::Snapshot(self.saved));
+            // Raft's previous snapshot may have been deleted.
+            self.deferred.push(ReplicaInput::Snapshot(self.saved));
         }
+
         Ok(())
     }
 }
 
-fn path(mark: Mark) -> PathBuf {
-    Path::new(SNAPSHOTS).join(snapshot::file_name(mark))
+fn path(entry_id: EntryId) -> PathBuf {
+    Path::new(SNAPSHOTS).join(snapshot::file_name(entry_id))
 }
 
-/// A cut, drawn.
-pub fn cut(rng: &mut Rng) -> Cut {
-    match rng.within(0..4) {
-        0 => Cut::Lost,
-        1 => Cut::Landed,
-        _ => Cut::Torn(rng.fork()),
+/// Picks a random outcome for unsynced writes at a power loss.
+pub fn random_power_cut(rng: &mut Rng) -> PowerLoss {
+    match rng.in_range(0..4) {
+        0 => PowerLoss::Lost,
+        1 => PowerLoss::Persisted,
+        _ => PowerLoss::Torn(rng.fork()),
     }
 }

@@ -1,9 +1,8 @@
-//! A disk in memory that keeps exactly what was promised: at a power cut, what was not synced is
-//! gone, or there in part.
+//! A simulated disk for crash testing. After a power loss, unsynced data is lost or partly present.
 //!
-//! Writes that were not synced land sector by sector, any of them or none, also an older write of
-//! a sector that was written twice. Names that were not synced (created, renamed, removed) land in
-//! order, as journals have it: the first few or none.
+//! Unsynced writes persist sector by sector in any combination, including older versions of a
+//! rewritten sector. Unsynced directory operations persist in order, as with a journal: some prefix
+//! of them survives.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read, Write};
@@ -18,42 +17,43 @@ use super::Rng;
 
 const SECTOR_BYTES: usize = 512;
 
-/// What a power cut does to what was not synced.
+/// What a power loss does to unsynced data.
 #[derive(Debug, Clone)]
-pub enum Cut {
+pub enum PowerLoss {
     /// All of it is lost.
     Lost,
-    /// All of it is there.
-    Landed,
-    /// A part of it is there.
+    /// All of it persists.
+    Persisted,
+    /// A random part of it persists.
     Torn(Rng),
 }
 
-/// The disk; clones are the same disk.
+/// An in-memory disk. Clones share their state.
 #[derive(Debug, Clone)]
-pub struct SimDisk(Arc<Mutex<Platter>>);
+pub struct SimDisk(Arc<Mutex<DiskState>>);
 
 #[derive(Debug)]
-struct Platter {
+struct DiskState {
     files: BTreeMap<u64, Content>,
     dirs: BTreeMap<PathBuf, Dir>,
     next_file: u64,
-    /// Counts power cuts: a file opened before one is of no use after it.
-    life: u64,
+    /// Number of restarts. Files opened before a restart are invalid after it.
+    generation: u64,
     steps: u64,
     cut_at: u64,
     free: u64,
     delay: Duration,
     busy: Duration,
     syncs: u64,
-    lying: bool,
+    ignore_syncs: bool,
 }
 
 #[derive(Debug, Clone, Default)]
 struct Content {
     bytes: Vec<u8>,
     durable_len: usize,
-    /// Of every sector written since the last sync: what is durable, then older writes.
+    /// For each sector written since the last sync: its durable content, then each superseded
+    /// write.
     dirty: BTreeMap<usize, Vec<Vec<u8>>>,
 }
 
@@ -61,17 +61,17 @@ struct Content {
 struct Dir {
     names: BTreeMap<PathBuf, u64>,
     durable: BTreeMap<PathBuf, u64>,
-    pending: Vec<Naming>,
+    pending: Vec<DirOp>,
 }
 
 #[derive(Debug)]
-enum Naming {
+enum DirOp {
     Add(PathBuf, u64),
     Remove(PathBuf),
     Rename(PathBuf, PathBuf, u64),
 }
 
-impl Naming {
+impl DirOp {
     fn apply(&self, names: &mut BTreeMap<PathBuf, u64>) {
         match self {
             Self::Add(path, file) => drop(names.insert(path.clone(), *file)),
@@ -86,36 +86,36 @@ impl Naming {
 
 impl Default for SimDisk {
     fn default() -> Self {
-        Self(Arc::new(Mutex::new(Platter {
+        Self(Arc::new(Mutex::new(DiskState {
             files: BTreeMap::new(),
             dirs: BTreeMap::new(),
             next_file: 0,
-            life: 0,
+            generation: 0,
             steps: 0,
             cut_at: u64::MAX,
             free: u64::MAX,
             delay: Duration::ZERO,
             busy: Duration::ZERO,
             syncs: 0,
-            lying: false,
+            ignore_syncs: false,
         })))
     }
 }
 
 impl SimDisk {
-    /// Writes, syncs and changes of names so far.
+    /// Returns the number of writes, syncs and directory operations so far.
     #[must_use]
     pub fn steps(&self) -> u64 {
         self.0.lock().steps
     }
 
-    /// Syncs of files so far.
+    /// Returns the number of file syncs so far.
     #[must_use]
     pub fn syncs(&self) -> u64 {
         self.0.lock().syncs
     }
 
-    /// Cuts the power when that many steps are done: from then on everything fails.
+    /// Cuts the power once the step count reaches `steps`. Every later write fails.
     pub fn cut_after(&self, steps: u64) {
         self.0.lock().cut_at = steps;
     }
@@ -123,69 +123,72 @@ impl SimDisk {
     /// Whether the power is off.
     #[must_use]
     pub fn is_cut(&self) -> bool {
-        let platter = self.0.lock();
-        platter.steps >= platter.cut_at
+        let state = self.0.lock();
+        state.steps >= state.cut_at
     }
 
-    /// The power comes back after it was cut just now, at the latest. Files must be opened again.
-    pub fn restart(&self, cut: Cut) {
-        let mut platter = self.0.lock();
-        platter.cut_at = u64::MAX;
-        platter.life += 1;
-        platter.lose(cut);
+    /// Simulates a power loss and reboot. Files must be reopened.
+    pub fn restart(&self, cut: PowerLoss) {
+        let mut state = self.0.lock();
+        state.cut_at = u64::MAX;
+        state.generation += 1;
+        state.discard_unsynced(cut);
     }
 
-    /// How much may still be written.
+    /// Sets the free space in bytes.
     pub fn set_free(&self, bytes: u64) {
         self.0.lock().free = bytes;
     }
 
-    /// How long every sync takes.
+    /// Sets the simulated duration of each sync.
     pub fn set_delay(&self, delay: Duration) {
         self.0.lock().delay = delay;
     }
 
-    /// From now on syncs do nothing, as if what they make durable were acknowledged before.
-    pub fn lie(&self) {
-        self.0.lock().lying = true;
+    /// Makes later file syncs report success without making anything durable.
+    pub fn ignore_syncs(&self) {
+        self.0.lock().ignore_syncs = true;
     }
 
-    /// The time that syncs took since this was asked last.
+    /// Returns and resets the time spent in syncs.
     #[must_use]
     pub fn take_busy(&self) -> Duration {
         std::mem::take(&mut self.0.lock().busy)
     }
 
-    /// Turns a bit of a file.
+    /// Flips one bit of a file.
     ///
     /// # Errors
-    /// When the file does not reach so far.
-    pub fn flip(&self, path: &Path, byte: usize, bit: u32) -> io::Result<()> {
-        let mut platter = self.0.lock();
-        let file = platter.find(path)?;
-        let content = platter.files.get_mut(&file).ok_or(ErrorKind::NotFound)?;
+    ///
+    /// Fails if the file is missing or too short.
+    pub fn flip_bit(&self, path: &Path, byte: usize, bit: u32) -> io::Result<()> {
+        let mut state = self.0.lock();
+        let file = state.find(path)?;
+        let content = state.files.get_mut(&file).ok_or(ErrorKind::NotFound)?;
         *content.bytes.get_mut(byte).ok_or(ErrorKind::UnexpectedEof)? ^= 1 << (bit % 8);
         Ok(())
     }
 
     fn add(&self, path: &Path) -> io::Result<SimFile> {
-        let mut platter = self.0.lock();
-        platter.step()?;
-        let file = platter.next_file;
-        platter.next_file += 1;
-        platter.files.insert(file, Content::default());
-        platter.rename(Naming::Add(path.to_owned(), file), path)?;
-        Ok(SimFile { disk: self.clone(), file, at: 0, life: platter.life })
+        let mut state = self.0.lock();
+        state.step()?;
+
+        let file = state.next_file;
+        state.next_file += 1;
+        state.files.insert(file, Content::default());
+        state.apply_dir_op(DirOp::Add(path.to_owned(), file), path)?;
+
+        Ok(SimFile { disk: self.clone(), file, at: 0, generation: state.generation })
     }
 
     fn existing(&self, path: &Path) -> io::Result<SimFile> {
-        let platter = self.0.lock();
-        let file = platter.find(path)?;
-        Ok(SimFile { disk: self.clone(), file, at: 0, life: platter.life })
+        let state = self.0.lock();
+        let file = state.find(path)?;
+        Ok(SimFile { disk: self.clone(), file, at: 0, generation: state.generation })
     }
 }
 
-impl Platter {
+impl DiskState {
     /// Counts a step, unless the power is off.
     fn step(&mut self) -> io::Result<()> {
         if self.steps >= self.cut_at {
@@ -196,34 +199,39 @@ impl Platter {
     }
 
     fn dir(&mut self, path: &Path) -> io::Result<&mut Dir> {
-        let above = path.parent().ok_or(ErrorKind::NotFound)?;
-        Ok(self.dirs.get_mut(above).ok_or(ErrorKind::NotFound)?)
+        let parent = path.parent().ok_or(ErrorKind::NotFound)?;
+        Ok(self.dirs.get_mut(parent).ok_or(ErrorKind::NotFound)?)
     }
 
     fn find(&self, path: &Path) -> io::Result<u64> {
-        let dir = path.parent().and_then(|above| self.dirs.get(above));
+        let dir = path.parent().and_then(|parent| self.dirs.get(parent));
         let file = dir.and_then(|dir| dir.names.get(path));
         Ok(*file.ok_or(ErrorKind::NotFound)?)
     }
 
-    fn rename(&mut self, naming: Naming, path: &Path) -> io::Result<()> {
+    fn apply_dir_op(&mut self, op: DirOp, path: &Path) -> io::Result<()> {
         let dir = self.dir(path)?;
-        naming.apply(&mut dir.names);
-        dir.pending.push(naming);
-        let (files, dirs) = (&mut self.files, &self.dirs);
-        // What has no name any more, and will have none again, gives its space back.
+        op.apply(&mut dir.names);
+        dir.pending.push(op);
+
+        let files = &mut self.files;
+        let dirs = &self.dirs;
+
+        // Free the files that no current, durable or pending directory entry refers to.
         let named = |file: &u64| {
             dirs.values().any(|dir| {
                 let mut all = dir.names.values().chain(dir.durable.values());
-                all.any(|named| named == file) || dir.pending.iter().any(|n| n.names(*file))
+                all.any(|named| named == file) || dir.pending.iter().any(|n| n.refers_to(*file))
             })
         };
+
         let mut freed = 0;
         files.retain(|file, content| {
             let keep = named(file);
             freed += if keep { 0 } else { content.bytes.len() as u64 };
             keep
         });
+
         self.free = self.free.saturating_add(freed);
         Ok(())
     }
@@ -235,36 +243,41 @@ impl Platter {
         let fits = bytes.len() - usize::try_from(more.saturating_sub(self.free)).unwrap_or(0);
         self.free = self.free.saturating_sub(more);
         content.write(&bytes[..fits], at);
+
         if fits < bytes.len() {
             return Err(ErrorKind::StorageFull.into());
         }
+
         Ok(())
     }
 
-    /// Leaves on the disk what a power cut leaves.
-    fn lose(&mut self, mut cut: Cut) {
+    /// Discards unsynced data according to `cut`.
+    fn discard_unsynced(&mut self, mut cut: PowerLoss) {
         for dir in self.dirs.values_mut() {
-            let landed = match &mut cut {
-                Cut::Lost => 0,
-                Cut::Landed => dir.pending.len(),
-                Cut::Torn(rng) => rng.place(dir.pending.len() + 1),
+            let persisted = match &mut cut {
+                PowerLoss::Lost => 0,
+                PowerLoss::Persisted => dir.pending.len(),
+                PowerLoss::Torn(rng) => rng.index(dir.pending.len() + 1),
             };
-            for naming in dir.pending.drain(..).take(landed) {
-                naming.apply(&mut dir.durable);
+
+            for op in dir.pending.drain(..).take(persisted) {
+                op.apply(&mut dir.durable);
             }
             dir.names = dir.durable.clone();
         }
+
         let named: Vec<u64> =
             self.dirs.values().flat_map(|dir| dir.names.values().copied()).collect();
         self.files.retain(|file, _| named.contains(file));
+
         for content in self.files.values_mut() {
-            content.lose(&mut cut);
+            content.discard_unsynced(&mut cut);
         }
     }
 }
 
-impl Naming {
-    fn names(&self, file: u64) -> bool {
+impl DirOp {
+    fn refers_to(&self, file: u64) -> bool {
         match self {
             Self::Add(_, named) | Self::Rename(_, _, named) => *named == file,
             Self::Remove(_) => false,
@@ -284,13 +297,16 @@ impl Content {
         if bytes.is_empty() {
             return;
         }
+
         for number in at / SECTOR_BYTES..=(end - 1) / SECTOR_BYTES {
             let before = self.sector(number);
             self.dirty.entry(number).or_default().push(before);
         }
+
         if self.bytes.len() < end {
             self.bytes.resize(end, 0);
         }
+
         self.bytes[at..end].copy_from_slice(bytes);
     }
 
@@ -299,25 +315,28 @@ impl Content {
         self.dirty.clear();
     }
 
-    fn lose(&mut self, cut: &mut Cut) {
+    fn discard_unsynced(&mut self, cut: &mut PowerLoss) {
         let mut len = self.durable_len;
         for (number, versions) in std::mem::take(&mut self.dirty) {
             let newest = self.sector(number);
-            let landed = match cut {
-                Cut::Lost => 0,
-                Cut::Landed => versions.len(),
-                Cut::Torn(rng) => rng.place(versions.len() + 1),
+            let persisted = match cut {
+                PowerLoss::Lost => 0,
+                PowerLoss::Persisted => versions.len(),
+                PowerLoss::Torn(rng) => rng.index(versions.len() + 1),
             };
-            let left = versions.get(landed).unwrap_or(&newest);
+
+            let left = versions.get(persisted).unwrap_or(&newest);
             let start = number * SECTOR_BYTES;
-            if landed > 0 {
+            if persisted > 0 {
                 len = len.max(start + left.len());
             }
+
             let end = (start + SECTOR_BYTES).min(self.bytes.len());
             let sector = &mut self.bytes[start..end];
             sector.fill(0);
             sector[..left.len()].copy_from_slice(left);
         }
+
         self.bytes.truncate(len);
         self.durable_len = len;
     }
@@ -334,43 +353,45 @@ impl Disk for SimDisk {
         self.existing(path)
     }
 
-    fn edit(&self, path: &Path) -> io::Result<SimFile> {
+    fn open_read_write(&self, path: &Path) -> io::Result<SimFile> {
         self.existing(path)
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let mut platter = self.0.lock();
-        platter.step()?;
-        let file = platter.find(from)?;
-        platter.rename(Naming::Rename(from.to_owned(), to.to_owned(), file), from)
+        let mut state = self.0.lock();
+        state.step()?;
+        let file = state.find(from)?;
+        state.apply_dir_op(DirOp::Rename(from.to_owned(), to.to_owned(), file), from)
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        let mut platter = self.0.lock();
-        platter.step()?;
-        platter.find(path)?;
-        platter.rename(Naming::Remove(path.to_owned()), path)
+        let mut state = self.0.lock();
+        state.step()?;
+        state.find(path)?;
+        state.apply_dir_op(DirOp::Remove(path.to_owned()), path)
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
-        let platter = self.0.lock();
-        let names = platter.dirs.get(dir).into_iter().flat_map(|dir| dir.names.keys());
+        let state = self.0.lock();
+        let names = state.dirs.get(dir).into_iter().flat_map(|dir| dir.names.keys());
         Ok(names.cloned().collect())
     }
 
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
-        let mut platter = self.0.lock();
-        if !platter.dirs.contains_key(dir) {
-            platter.step()?;
-            platter.dirs.insert(dir.to_owned(), Dir::default());
+        let mut state = self.0.lock();
+        if !state.dirs.contains_key(dir) {
+            state.step()?;
+            state.dirs.insert(dir.to_owned(), Dir::default());
         }
+
         Ok(())
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        let mut platter = self.0.lock();
-        platter.step()?;
-        let dir = platter.dirs.get_mut(dir).ok_or(ErrorKind::NotFound)?;
+        let mut state = self.0.lock();
+        state.step()?;
+
+        let dir = state.dirs.get_mut(dir).ok_or(ErrorKind::NotFound)?;
         dir.pending.clear();
         dir.durable = dir.names.clone();
         Ok(())
@@ -387,37 +408,38 @@ pub struct SimFile {
     disk: SimDisk,
     file: u64,
     at: usize,
-    life: u64,
+    generation: u64,
 }
 
 impl SimFile {
-    fn with<T>(&self, act: impl FnOnce(&mut Platter) -> io::Result<T>) -> io::Result<T> {
-        let mut platter = self.disk.0.lock();
-        if platter.life != self.life {
+    fn with_state<T>(&self, act: impl FnOnce(&mut DiskState) -> io::Result<T>) -> io::Result<T> {
+        let mut state = self.disk.0.lock();
+        if state.generation != self.generation {
             return Err(io::Error::other("opened before the power was cut"));
         }
-        act(&mut platter)
+        act(&mut state)
     }
 }
 
 impl Read for SimFile {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let at = self.at;
-        let count = self.with(|platter| {
-            let content = platter.files.get(&self.file).ok_or(ErrorKind::NotFound)?;
+        let count = self.with_state(|state| {
+            let content = state.files.get(&self.file).ok_or(ErrorKind::NotFound)?;
             let rest = content.bytes.get(at..).unwrap_or_default();
             let count = rest.len().min(buffer.len());
             buffer[..count].copy_from_slice(&rest[..count]);
             Ok(count)
         })?;
         self.at += count;
+
         Ok(count)
     }
 }
 
 impl Write for SimFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.with(|platter| platter.write(self.file, bytes, self.at))?;
+        self.with_state(|state| state.write(self.file, bytes, self.at))?;
         self.at += bytes.len();
         Ok(bytes.len())
     }
@@ -430,19 +452,21 @@ impl Write for SimFile {
 impl DiskFile for SimFile {
     fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
         let at = usize::try_from(at).map_err(io::Error::other)?;
-        self.with(|platter| platter.write(self.file, bytes, at))
+        self.with_state(|state| state.write(self.file, bytes, at))
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.with(|platter| {
-            platter.step()?;
-            platter.syncs += 1;
-            platter.busy += platter.delay;
-            let lying = platter.lying;
-            let content = platter.files.get_mut(&self.file).ok_or(ErrorKind::NotFound)?;
-            if !lying {
+        self.with_state(|state| {
+            state.step()?;
+            state.syncs += 1;
+            state.busy += state.delay;
+
+            let ignore_syncs = state.ignore_syncs;
+            let content = state.files.get_mut(&self.file).ok_or(ErrorKind::NotFound)?;
+            if !ignore_syncs {
                 content.sync();
             }
+
             Ok(())
         })
     }
@@ -459,25 +483,26 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_synced_is_lost_and_its_name_with_it() {
+    fn unsynced_data_and_dir_entries_are_lost() {
         let (disk, path) = disk();
         let file = disk.create(&path).unwrap();
         file.write_at(b"one", 0).unwrap();
         file.sync().unwrap();
-        disk.restart(Cut::Lost);
+        disk.restart(PowerLoss::Lost);
         assert!(disk.read(&path).is_err(), "the name was not synced");
+
         let file = disk.create(&path).unwrap();
         file.write_at(b"one", 0).unwrap();
         file.sync().unwrap();
         disk.sync_dir(Path::new("/d")).unwrap();
         file.write_at(b"two and more", 0).unwrap();
-        disk.restart(Cut::Lost);
+        disk.restart(PowerLoss::Lost);
         assert_eq!(disk.read(&path).unwrap(), b"one");
         assert!(file.sync().is_err(), "opened before the cut");
     }
 
     #[test]
-    fn a_torn_write_is_there_by_sectors() {
+    fn torn_write_persists_whole_sectors() {
         let mut seen = std::collections::BTreeSet::new();
         for seed in 0..64 {
             let (disk, path) = disk();
@@ -487,39 +512,43 @@ mod tests {
             disk.sync_dir(Path::new("/d")).unwrap();
             file.write_at(&[2; 2 * SECTOR_BYTES], 0).unwrap();
             file.write_at(&[3; SECTOR_BYTES], 0).unwrap();
-            disk.restart(Cut::Torn(Rng::new(seed)));
+            disk.restart(PowerLoss::Torn(Rng::new(seed)));
+
             let bytes = disk.read(&path).unwrap();
             assert_eq!(bytes.len(), 3 * SECTOR_BYTES);
             assert!(bytes.chunks(SECTOR_BYTES).all(|s| s.iter().all(|b| *b == s[0])));
             seen.insert((bytes[0], bytes[SECTOR_BYTES], bytes[2 * SECTOR_BYTES]));
         }
+
         let all = [(1, 1), (2, 1), (3, 1), (1, 2), (2, 2), (3, 2)].map(|(a, b)| (a, b, 1));
         assert_eq!(seen, all.into());
     }
 
     #[test]
-    fn a_full_disk_takes_a_part_and_a_removed_file_gives_it_back() {
+    fn full_disk_writes_partially_and_remove_frees_space() {
         let (disk, path) = disk();
         disk.set_free(1000);
+
         let file = disk.create(&path).unwrap();
         let error = file.write_at(&[1; 1500], 0).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::StorageFull);
         assert_eq!(disk.read(&path).unwrap().len(), 1000);
         disk.remove(&path).unwrap();
         disk.sync_dir(Path::new("/d")).unwrap();
+
         let other = disk.create(Path::new("/d/g")).unwrap();
         other.write_at(&[1; 900], 0).unwrap();
     }
 
     #[test]
-    fn from_the_cut_on_everything_fails() {
+    fn operations_fail_after_power_loss() {
         let (disk, path) = disk();
         let file = disk.create(&path).unwrap();
         disk.cut_after(disk.steps() + 1);
         file.write_at(b"one", 0).unwrap();
         assert!(file.sync().is_err());
         assert!(disk.rename(&path, Path::new("/d/g")).is_err());
-        disk.restart(Cut::Landed);
+        disk.restart(PowerLoss::Persisted);
         assert_eq!(disk.read(&path).unwrap(), b"one");
     }
 }

@@ -1,36 +1,36 @@
-//! The time of a simulation: what happens next, and when. Nothing happens by itself.
+//! The event queue and virtual clock of a discrete-event simulation.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// What is going to happen, in the order of time; at one instant in the order it was planned.
+/// Pending events, ordered by time and then by insertion.
 #[derive(Debug)]
-pub struct Agenda<E> {
+pub struct EventQueue<E> {
     now: Duration,
-    planned: u64,
+    sequence: u64,
     events: BTreeMap<(Duration, u64), E>,
 }
 
-impl<E> Default for Agenda<E> {
+impl<E> Default for EventQueue<E> {
     fn default() -> Self {
-        Self { now: Duration::ZERO, planned: 0, events: BTreeMap::new() }
+        Self { now: Duration::ZERO, sequence: 0, events: BTreeMap::new() }
     }
 }
 
-impl<E> Agenda<E> {
-    /// The time.
+impl<E> EventQueue<E> {
+    /// Returns the current simulated time.
     #[must_use]
     pub fn now(&self) -> Duration {
         self.now
     }
 
-    /// Plans an event.
-    pub fn after(&mut self, delay: Duration, event: E) {
-        self.planned += 1;
-        self.events.insert((self.now + delay, self.planned), event);
+    /// Schedules an event after `delay`.
+    pub fn schedule_after(&mut self, delay: Duration, event: E) {
+        self.sequence += 1;
+        self.events.insert((self.now + delay, self.sequence), event);
     }
 
-    /// Goes on to the next event.
+    /// Advances the clock to the next event and returns it.
     pub fn next_event(&mut self) -> Option<E> {
         let ((at, _), event) = self.events.pop_first()?;
         self.now = at;
@@ -43,13 +43,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn events_come_in_the_order_of_time_then_of_planning() {
-        let mut agenda = Agenda::default();
+    fn events_are_ordered_by_time_then_insertion() {
+        let mut queue = EventQueue::default();
         for (delay, event) in [(5, 'c'), (1, 'a'), (5, 'd'), (1, 'b')] {
-            agenda.after(Duration::from_millis(delay), event);
+            queue.schedule_after(Duration::from_millis(delay), event);
         }
-        let order: String = std::iter::from_fn(|| agenda.next_event()).collect();
+
+        let order: String = std::iter::from_fn(|| queue.next_event()).collect();
         assert_eq!(order, "abcd");
-        assert_eq!(agenda.now(), Duration::from_millis(5));
+        assert_eq!(queue.now(), Duration::from_millis(5));
     }
 }

@@ -1,4 +1,5 @@
-//! The randomness of a simulation. Our own few lines, so that a seed means the same in years.
+//! A seeded random number generator. It is implemented here so that dependency upgrades never
+//! change a seed's sequence.
 
 use std::ops::Range;
 
@@ -7,14 +8,14 @@ use std::ops::Range;
 pub struct Rng(u64);
 
 impl Rng {
-    /// The generator of a seed.
+    /// Creates a generator from a seed.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self(seed)
     }
 
-    /// Any number.
-    pub fn number(&mut self) -> u64 {
+    /// Returns the next random `u64`.
+    pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -22,30 +23,30 @@ impl Rng {
         z ^ (z >> 31)
     }
 
-    /// A generator of its own, so that who draws from it does not disturb others.
+    /// Returns an independent generator, so that its user does not affect this one's sequence.
     pub fn fork(&mut self) -> Self {
-        Self(self.number())
+        Self(self.next_u64())
     }
 
-    /// A number in a range, which must not be empty.
-    pub fn within(&mut self, range: Range<u64>) -> u64 {
-        range.start + self.number() % (range.end - range.start)
+    /// Returns a number in `range`, which must not be empty.
+    pub fn in_range(&mut self, range: Range<u64>) -> u64 {
+        range.start + self.next_u64() % (range.end - range.start)
     }
 
-    /// A place in a list of `len` items, which must not be empty.
-    pub fn place(&mut self, len: usize) -> usize {
+    /// Returns an index below `len`, which must not be zero.
+    pub fn index(&mut self, len: usize) -> usize {
         let len = u64::try_from(len).unwrap_or(u64::MAX);
-        usize::try_from(self.within(0..len)).unwrap_or(0)
+        usize::try_from(self.in_range(0..len)).unwrap_or(0)
     }
 
-    /// True `percent` times of a hundred.
+    /// Returns true with a probability of `percent` in 100.
     pub fn chance(&mut self, percent: u64) -> bool {
-        self.within(0..100) < percent
+        self.in_range(0..100) < percent
     }
 
-    /// One of the items, if there are any.
+    /// Returns a random item, or `None` if there are none.
     pub fn pick<'a, T>(&mut self, items: &'a [T]) -> Option<&'a T> {
-        if items.is_empty() { None } else { items.get(self.place(items.len())) }
+        if items.is_empty() { None } else { items.get(self.index(items.len())) }
     }
 }
 
@@ -54,10 +55,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_means_the_same_for_ever() {
+    fn sequence_is_stable_for_a_seed() {
         let mut rng = Rng::new(7);
-        assert_eq!(rng.number(), 7_191_089_600_892_374_487);
-        assert!((0..1000).map(|_| rng.within(3..5)).all(|n| n == 3 || n == 4));
+        assert_eq!(rng.next_u64(), 7_191_089_600_892_374_487);
+        assert!((0..1000).map(|_| rng.in_range(3..5)).all(|n| n == 3 || n == 4));
         let hits = (0..1000).filter(|_| rng.chance(30)).count();
         assert!((250..350).contains(&hits), "{hits}");
     }

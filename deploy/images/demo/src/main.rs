@@ -1,10 +1,12 @@
-//! A web server that behaves well in a pod.
+//! The demo image: a small web server with probes and graceful shutdown.
 //!
-//! `/` says where it runs and what it was told to say (`GREETING`, or the file named by
-//! `GREETING_FILE`, which may come from a ConfigMap); `/healthz` and `/readyz` are for probes. On SIGTERM it
-//! stops being ready but goes on answering for `DRAIN_SECONDS`, asking clients to close, so that no
-//! request is lost while the Service forgets it. With arguments it is a small toolbox for tests,
-//! since its image has nothing else: `echo`, `env`, `cat`, `sleep`, `exit`, `write`, `get`, `fork`.
+//! `/` returns the pod and node names and a greeting from `GREETING` or the file `GREETING_FILE`.
+//! `/healthz` and `/readyz` serve probes. On SIGTERM the server fails readiness but keeps serving
+//! for `DRAIN_SECONDS` with `Connection: close`, so that no request is lost while its endpoint is
+//! removed.
+//!
+//! The image has no shell, so the binary also provides test commands: `echo`, `env`, `cat`,
+//! `sleep`, `exit`, `write`, `get` and `fork`.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -22,9 +24,10 @@ const PROCESSES_MAX: usize = 1000;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 
 fn main() -> ExitCode {
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    let words: Vec<&str> = words.iter().map(String::as_str).collect();
-    let result = if words.is_empty() || words[0] == "serve" { serve() } else { tool(&words) };
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let args: Vec<&str> = args.iter().map(String::as_str).collect();
+    let result = if args.is_empty() || args[0] == "serve" { serve() } else { run_command(&args) };
+
     match result {
         Ok(code) => code,
         Err(error) => {
@@ -34,13 +37,13 @@ fn main() -> ExitCode {
     }
 }
 
-fn variable(name: &str, default: &str) -> String {
+fn env_or(name: &str, default: &str) -> String {
     std::env::var(name).unwrap_or_else(|_| default.to_owned())
 }
 
-fn tool(words: &[&str]) -> std::io::Result<ExitCode> {
+fn run_command(args: &[&str]) -> std::io::Result<ExitCode> {
     let mut out = std::io::stdout().lock();
-    match words {
+    match args {
         ["echo", rest @ ..] => writeln!(out, "{}", rest.join(" "))?,
         ["env"] => {
             for (key, value) in std::env::vars() {
@@ -59,11 +62,11 @@ fn tool(words: &[&str]) -> std::io::Result<ExitCode> {
         ["sleep", seconds] => {
             std::thread::sleep(Duration::from_secs_f64(seconds.parse().unwrap_or(1.0)));
         }
-        // As many processes as there may be, in the way that programs gone wrong start them.
+        // Spawn processes until that fails, to test PID limits.
         ["fork"] => {
-            let more =
+            let spawn_child =
                 || std::process::Command::new("/proc/self/exe").args(["sleep", "600"]).spawn();
-            let count = 1 + (1..PROCESSES_MAX).take_while(|_| more().is_ok()).count();
+            let count = 1 + (1..PROCESSES_MAX).take_while(|_| spawn_child().is_ok()).count();
             writeln!(out, "{count} processes")?;
             out.flush()?;
             std::thread::sleep(Duration::from_secs(600));
@@ -76,10 +79,11 @@ fn tool(words: &[&str]) -> std::io::Result<ExitCode> {
             std::io::copy(&mut stream, &mut out)?;
         }
         _ => {
-            eprintln!("demo: unknown command {words:?}");
+            eprintln!("demo: unknown command {args:?}");
             return Ok(ExitCode::from(127));
         }
     }
+
     out.flush()?;
     Ok(ExitCode::SUCCESS)
 }
@@ -92,10 +96,12 @@ struct Server {
 fn serve() -> std::io::Result<ExitCode> {
     let signals = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT]);
     signals.thread_block()?;
-    let port = variable("PORT", "8080");
+
+    let port = env_or("PORT", "8080");
     let listener = TcpListener::bind(format!("[::]:{port}"))
         .or_else(|_| TcpListener::bind(format!("0.0.0.0:{port}")))?;
     println!("listening on port {port}");
+
     let server = Arc::new(Server { draining: AtomicBool::new(false), open: AtomicUsize::new(0) });
     let accepting = server.clone();
     std::thread::spawn(move || {
@@ -104,39 +110,48 @@ fn serve() -> std::io::Result<ExitCode> {
                 accepting.open.fetch_sub(1, Ordering::SeqCst);
                 continue;
             }
+
             let server = accepting.clone();
             std::thread::spawn(move || {
-                // A client that goes away is not our concern.
-                let _gone = server.connection(&stream);
+                // Ignore client disconnects.
+                let _gone = server.handle_connection(&stream);
                 server.open.fetch_sub(1, Ordering::SeqCst);
             });
         }
     });
+
     let signal = signals.wait()?;
     println!("{signal}: draining");
     server.draining.store(true, Ordering::SeqCst);
-    let seconds = variable("DRAIN_SECONDS", "5").parse().unwrap_or(5.0);
+
+    let seconds = env_or("DRAIN_SECONDS", "5").parse().unwrap_or(5.0);
     std::thread::sleep(Duration::from_secs_f64(seconds));
     println!("bye");
     Ok(ExitCode::SUCCESS)
 }
 
 impl Server {
-    fn connection(&self, stream: &TcpStream) -> std::io::Result<()> {
+    fn handle_connection(&self, stream: &TcpStream) -> std::io::Result<()> {
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(IDLE_TIMEOUT))?;
+
         let mut reader = BufReader::new(stream);
         loop {
             let mut line = String::new();
             if reader.by_ref().take(LINE_BYTES_MAX).read_line(&mut line)? == 0 {
                 return Ok(());
             }
-            let mut words = line.split_ascii_whitespace();
-            let (method, path) = (words.next().unwrap_or(""), words.next().unwrap_or("/"));
-            let (mut close, mut body) = (words.next() == Some("HTTP/1.0"), 0);
+
+            let mut args = line.split_ascii_whitespace();
+            let method = args.next().unwrap_or("");
+            let path = args.next().unwrap_or("/");
+            let mut close = args.next() == Some("HTTP/1.0");
+            let mut body = 0;
+
             loop {
                 let mut header = String::new();
                 reader.by_ref().take(LINE_BYTES_MAX).read_line(&mut header)?;
+
                 let Some((name, value)) = header.trim_end().split_once(':') else { break };
                 match name.to_ascii_lowercase().as_str() {
                     "connection" => close |= value.trim().eq_ignore_ascii_case("close"),
@@ -144,22 +159,28 @@ impl Server {
                     _ => {}
                 }
             }
+
             std::io::copy(
                 &mut reader.by_ref().take(body.min(BODY_BYTES_MAX)),
                 &mut std::io::sink(),
             )?;
+
             let draining = self.draining.load(Ordering::SeqCst);
             close |= draining;
-            let (status, text) = answer(path, draining);
+
+            let (status, text) = route(path, draining);
             let connection = if close { "close" } else { "keep-alive" };
             let length = text.len();
             let text = if method == "HEAD" { "" } else { &text };
+
             let response = format!(
                 "HTTP/1.1 {status}\r\nContent-Type: text/plain; charset=utf-8\r\n\
                  Content-Length: {length}\r\nConnection: {connection}\r\n\r\n{text}"
             );
+
             let mut stream = stream;
             stream.write_all(response.as_bytes())?;
+
             if close {
                 return Ok(());
             }
@@ -167,24 +188,25 @@ impl Server {
     }
 }
 
-fn answer(path: &str, draining: bool) -> (&'static str, String) {
+fn route(path: &str, draining: bool) -> (&'static str, String) {
     match path.split('?').next().unwrap_or(path) {
         "/healthz" => ("200 OK", "ok\n".to_owned()),
         "/readyz" if draining => ("503 Service Unavailable", "draining\n".to_owned()),
         "/readyz" => ("200 OK", "ok\n".to_owned()),
-        "/" | "/hostname" => ("200 OK", page()),
+        "/" | "/hostname" => ("200 OK", greeting_page()),
         _ => ("404 Not Found", "not found\n".to_owned()),
     }
 }
 
-fn page() -> String {
-    let file = variable("GREETING_FILE", "");
+fn greeting_page() -> String {
+    let file = env_or("GREETING_FILE", "");
     let greeting = if file.is_empty() {
-        variable("GREETING", "Hello")
+        env_or("GREETING", "Hello")
     } else {
         std::fs::read_to_string(&file).unwrap_or_else(|error| format!("{file}: {error}"))
     };
-    let pod = variable("POD_NAME", &variable("HOSTNAME", "?"));
-    let node = variable("NODE_NAME", "?");
+
+    let pod = env_or("POD_NAME", &env_or("HOSTNAME", "?"));
+    let node = env_or("NODE_NAME", "?");
     format!("{}\npod: {pod}\nnode: {node}\n", greeting.trim_end())
 }

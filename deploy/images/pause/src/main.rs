@@ -1,6 +1,7 @@
-//! Holds a pod's namespaces open: reaps orphans that end up here, and leaves when told to.
+//! The pause container: holds a pod's namespaces open, reaps orphaned processes, and exits on
+//! SIGINT or SIGTERM.
 //!
-//! Linked statically, it is all there is in its image.
+//! It is statically linked and is the only file in its image.
 
 use nix::errno::Errno;
 use nix::sys::signal::{SigSet, Signal};
@@ -11,6 +12,7 @@ fn main() -> std::process::ExitCode {
     if signals.thread_block().is_err() {
         return std::process::ExitCode::FAILURE;
     }
+
     loop {
         reap();
         match signals.wait() {

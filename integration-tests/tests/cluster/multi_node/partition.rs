@@ -1,65 +1,70 @@
-//! A worker loses its network for longer than its pods tolerate, and gets it back.
+//! A worker is partitioned for longer than its pods' tolerations, then recovers.
 
 use anyhow::{Context as _, ensure};
 use client::Patch;
-use integration_tests::load::{Load, expose, fetch};
-use integration_tests::store_cluster::soon;
-use integration_tests::{Cluster, container, host, uid};
+use integration_tests::load::{LoadGenerator, expose, fetch};
+use integration_tests::store_cluster::eventually;
+use integration_tests::{Cluster, container_status, host, uid};
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use serde_json::{Value, json};
 
-use super::{Joined, NEAR, invitation, plug, ready};
-use crate::controllers::daemonset_statefulset::{renewed, set};
+use super::{JoinedHost, NEAR, add_host, join_command, wait_for_ready_nodes};
+use crate::controllers::daemonset_statefulset::{wait_for_replacements, workload};
 
-pub(super) async fn worker() -> anyhow::Result<()> {
-    let near = plug(NEAR)?;
+pub(super) async fn worker_recovers_from_partition() -> anyhow::Result<()> {
+    let near = add_host(NEAR)?;
     let cluster = Cluster::with_node()?;
     cluster.up()?;
-    let seen = cluster.seen().await?;
-    let near = Joined::new("near", near, &invitation(&cluster)?)?;
-    ready(&seen, &["n1", "near"]).await?;
+    let watcher = cluster.watcher().await?;
+    let near = JoinedHost::new("near", near, &join_command(&cluster)?)?;
+    wait_for_ready_nodes(&watcher, &["n1", "near"]).await?;
     let cordon = |on| {
-        seen.client.patch::<Node>(
+        watcher.client.patch::<Node>(
             "",
             "n1",
             "",
             Patch::Merge(json!({"spec": {"unschedulable": on}})),
         )
     };
-    let impatient = |name| {
-        let mut set = set(name, &Value::Null);
+    let with_short_toleration = |name| {
+        let mut set = workload(name, &Value::Null);
         let toleration = json!({"key": "node.kubernetes.io/unreachable", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 1});
         set["spec"]["template"]["spec"]["tolerations"] = json!([toleration]);
         set
     };
     cordon(true).await?;
-    seen.create::<Deployment>(impatient("web")).await?;
-    seen.create::<StatefulSet>(impatient("db")).await?;
-    seen.create::<DaemonSet>(set("both", &Value::Null)).await?;
-    let (web, db) = (seen.ready_pods("web", 1).await?, seen.ready_pods("db", 1).await?);
+    watcher.create::<Deployment>(with_short_toleration("web")).await?;
+    watcher.create::<StatefulSet>(with_short_toleration("db")).await?;
+    watcher.create::<DaemonSet>(workload("both", &Value::Null)).await?;
+    let web = watcher.wait_for_ready_pods("web", 1).await?;
+    let db = watcher.wait_for_ready_pods("db", 1).await?;
     cordon(false).await?;
-    seen.ready_pods("both", 2).await?;
-    expose(&seen, "web").await?;
-    let address = expose(&seen, "both").await?;
-    let throughout = Load::start(&address);
+    watcher.wait_for_ready_pods("both", 2).await?;
+    expose(&watcher, "web").await?;
+    let address = expose(&watcher, "both").await?;
+    let throughout = LoadGenerator::start(&address);
 
-    near.machine.run("nft", &["add table inet cut; add chain inet cut out { type filter hook postrouting priority 0; policy drop; }"])?;
-    // Half of them are sent to the lost pod at first, and would give up long before the control plane notices.
+    near.host.run("nft", &["add table inet cut; add chain inet cut out { type filter hook postrouting priority 0; policy drop; }"])?;
+
+    // Half of these first go to the unreachable pod and would time out long before the control
+    // plane notices.
     let early = futures::future::try_join_all((0..20).map(|_| fetch(&address, "/")));
     early.await.context("a request just after the cut")?;
-    seen.until("each Service leads to a pod elsewhere, and to no other", |seen| {
-        let slices = seen.all::<EndpointSlice>();
-        let all = slices.iter().filter_map(|slice| slice["endpoints"].as_array()).flatten();
-        let serving = all
-            .filter(|e| e["conditions"]["serving"] == true)
-            .filter_map(|e| e["nodeName"].as_str());
-        serving.eq(["n1", "n1"]).then_some(())
-    })
-    .await?;
+    watcher
+        .wait_for("each Service has only endpoints on the reachable node", |watcher| {
+            let slices = watcher.list::<EndpointSlice>();
+            let all = slices.iter().filter_map(|slice| slice["endpoints"].as_array()).flatten();
+            let serving = all
+                .filter(|e| e["conditions"]["serving"] == true)
+                .filter_map(|e| e["nodeName"].as_str());
+
+            serving.eq(["n1", "n1"]).then_some(())
+        })
+        .await?;
     ensure!(
-        seen.one::<Pod>("default", "db-0").iter().map(uid).eq([uid(&db[0])]),
+        watcher.get::<Pod>("default", "db-0").iter().map(uid).eq([uid(&db[0])]),
         "a pod that may still run was replaced"
     );
 
@@ -67,15 +72,15 @@ pub(super) async fn worker() -> anyhow::Result<()> {
         let many = futures::future::try_join_all((0..20).map(|_| fetch(&address, "/")));
         tokio::time::timeout(std::time::Duration::from_secs(1), many).await?
     };
-    soon("the proxy has heard of it too", all_answered).await?;
-    let healing = Load::start(&address);
-    near.machine.run("nft", &["delete table inet cut"])?;
-    renewed(&seen, "db", 1, &db).await?;
+    eventually("the proxy has applied the change", all_answered).await?;
+    let healing = LoadGenerator::start(&address);
+    near.host.run("nft", &["delete table inet cut"])?;
+    wait_for_replacements(&watcher, "db", 1, &db).await?;
     let old = host::container_processes(
-        container(&db[0], "c")["containerID"].as_str().unwrap_or_default(),
+        container_status(&db[0], "c")["containerID"].as_str().unwrap_or_default(),
     );
     ensure!(old.unwrap_or_default().is_empty(), "db-0 runs twice");
-    renewed(&seen, "web", 1, &web).await?;
+    wait_for_replacements(&watcher, "web", 1, &web).await?;
     println!("{} requests since the loss was noticed, none failed", healing.stop().await?);
     throughout.report("a worker with one of two backends is cut off").await?;
     Ok(())

@@ -3,31 +3,31 @@
 use anyhow::{Context as _, ensure};
 use auth::cert_dir::write_pair;
 use auth::pki::Subject;
-use client::client::Delete;
+use client::client::DeleteOptions;
 use integration_tests::Cluster;
-use integration_tests::store_cluster::soon;
+use integration_tests::store_cluster::eventually;
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
-use super::{Joined, NEAR, invitation, plug};
+use super::{JoinedHost, NEAR, add_host, join_command};
 use crate::chaos::disk_full;
 
 const EXPIRED_DAYS: i64 = 400;
 
 pub(super) async fn worker() -> anyhow::Result<()> {
-    let host = plug(NEAR)?;
+    let host = add_host(NEAR)?;
     let cluster = Cluster::with_node()?;
-    cluster.says(&["up", "--detach", "--no-node"])?;
+    cluster.run_cli(&["up", "--detach", "--no-node"])?;
     let admin = cluster.client()?;
-    let command = invitation(&cluster)?;
+    let command = join_command(&cluster)?;
     let mut join: Vec<&str> = command.split_whitespace().skip(1).collect();
     join.extend(["--detach", "--node-name", "kubernetes"]);
 
     // The name is reserved for the API server, so the serving certificate has only the address.
-    let worker = Joined::new("kubernetes", host, &command)?;
+    let worker = JoinedHost::new("kubernetes", host, &command)?;
     let pki = worker.dir.path().join("pki");
-    disk_full::renewed(&pki.join("node-serving.crt")).await?;
-    soon("the worker's DNS server publishes its Service", async || {
+    disk_full::wait_for_renewal(&pki.join("node-serving.crt")).await?;
+    eventually("the worker's DNS server publishes its Service", async || {
         admin.get::<Service>("kube-system", "kube-dns").await?;
         Ok(admin.get::<EndpointSlice>("kube-system", "kube-dns").await?)
     })
@@ -36,17 +36,18 @@ pub(super) async fn worker() -> anyhow::Result<()> {
     // The Node stays Ready for a while after the kill, so only the old key lets the worker in.
     worker.kill()?;
     let subject = Subject::client("system:node:kubernetes", Some("system:nodes"));
-    let expired = disk_full::aged(&cluster.dir().join("pki"), &subject, EXPIRED_DAYS)?;
+    let expired =
+        disk_full::backdated_certificate(&cluster.dir().join("pki"), &subject, EXPIRED_DAYS)?;
     write_pair(&pki, "node", &expired)?;
     write_pair(&pki, "node-serving", &expired)?;
     expect_error(worker.ironclad(&["join", "--detach"]), "ironclad token create")?;
     worker.ironclad(&join)?;
-    disk_full::renewed(&pki.join("node.crt")).await?;
-    disk_full::renewed(&pki.join("node-serving.crt")).await?;
+    disk_full::wait_for_renewal(&pki.join("node.crt")).await?;
+    disk_full::wait_for_renewal(&pki.join("node-serving.crt")).await?;
 
     worker.ironclad(&["down", "--purge"])?;
     expect_error(worker.ironclad(&join), "kubectl delete node kubernetes")?;
-    admin.delete::<Node>("", "kubernetes", Delete::default()).await?;
+    admin.delete::<Node>("", "kubernetes", DeleteOptions::default()).await?;
     worker.ironclad(&join).map(drop)
 }
 

@@ -1,4 +1,4 @@
-//! What clients do to the cluster, through any member, and what they remember of it.
+//! Chaos test clients and the record of what they observe.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use daemon::Channel;
-use integration_tests::store_cluster::soon;
-use testkit::linearizability::{Answer, Call, Operation, Stamp};
+use integration_tests::store_cluster::eventually;
+use testkit::linearizability::{Call, Operation, Response, RevisionStamp};
 use testkit::sim::Rng;
 use tonic::{Code, Status};
 use wire::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -26,139 +26,144 @@ use wire::etcdserverpb::{
 use wire::mvccpb::Event;
 use wire::mvccpb::event::EventType;
 
-/// How long a client waits for an answer before it asks another member.
-pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
-/// Between two calls of one client, and after one that failed.
+/// How long a client waits for a response before it tries another member.
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Delay between a client's calls, and after a failed call.
 const PAUSE: Duration = Duration::from_millis(8);
 const PAUSE_FAILED: Duration = Duration::from_millis(100);
-/// So many calls go to the same three keys, then to others: a short history is judged quickly.
+
+/// Calls per set of three keys. Short histories keep the linearizability check fast.
 const ROUND_CALLS: u64 = 500;
 const KEYS: [&str; 3] = ["a", "b", "c"];
-/// Writes that must be acknowledged before something is said to go on.
-const GO_ON_WRITES: usize = 30;
-/// The life of a lease, and how often it is renewed.
+
+/// Acknowledged writes that count as progress.
+const PROGRESS_WRITES: usize = 30;
+
+/// Lease TTL and keep-alive interval.
 const TTL_S: i64 = 4;
 const RENEW: Duration = Duration::from_secs(1);
-/// What is said to a client whose write does not fit.
+
+/// The error for writes while the NOSPACE alarm is raised.
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 
 /// A change of a key: revision, key, and the new value unless it was removed.
 pub type Change = (i64, Bytes, Option<Bytes>);
 
-/// One lease as its owner knows it.
+/// A lease as its holder knows it.
 #[derive(Debug, Clone, Default)]
 pub struct Lease {
-    /// It must not end before; none if it is not known to be granted.
+    /// The lease must not expire before this time. `None` if the grant was not acknowledged.
     pub safe_until: Option<Instant>,
-    /// Its key was written, as the store said.
+    /// Whether the write of its key was acknowledged.
     pub attached: bool,
 }
 
-/// Everything that was seen.
+/// Everything that clients observed.
 #[derive(Debug, Default)]
-pub struct Memory {
+pub struct Observations {
     instant: u64,
-    /// By key.
+    /// Operations by key.
     pub operations: BTreeMap<String, Vec<Operation>>,
-    /// Linearizable answers with their revisions.
-    pub stamps: Vec<Stamp>,
+    /// Timing and revision of each linearizable response.
+    pub stamps: Vec<RevisionStamp>,
     /// Writes that were acknowledged.
     pub written: Vec<Change>,
-    /// Reads of a round's keys: its prefix and the answer.
+    /// Range reads: the key prefix and the response.
     pub ranges: Vec<(String, RangeResponse)>,
-    /// By id.
+    /// Leases by ID.
     pub leases: BTreeMap<i64, Lease>,
-    /// The last value seen, for swaps.
+    /// The last value read per key, for compare-and-swap.
     seen: BTreeMap<String, Option<u64>>,
 }
 
 /// What all clients share.
 pub struct Clients {
     channels: Vec<Channel>,
-    memory: Mutex<Memory>,
+    observations: Mutex<Observations>,
     calls: AtomicU64,
     acknowledged: AtomicUsize,
-    /// Writes that were refused since a disk is full.
-    pub refused: AtomicUsize,
+    /// Writes rejected because a disk is full.
+    pub rejected: AtomicUsize,
     stop: AtomicBool,
-    /// The last revision that watchers have to hear; 0 while there will be more.
+    /// The last revision that watchers must receive, or 0 while writes continue.
     goal: AtomicI64,
 }
 
 #[derive(Debug, Clone)]
-enum Deed {
-    One(String, Call),
-    /// Read a round's keys, from a quorum or as the member knows them.
-    All(String, bool),
-    Both(String, u64, u64),
+enum Action {
+    SingleKey(String, Call),
+    /// Reads a round's keys: linearizable if true, otherwise serializable.
+    RangeRead(String, bool),
+    TwoKeyTxn(String, u64, u64),
 }
 
-enum Heard {
-    Changed(ResponseHeader, Answer),
+enum Outcome {
+    Changed(ResponseHeader, Response),
     Range(RangeResponse),
 }
 
-/// Where a client goes: to the same member until it fails, or for a change.
-pub struct Place {
+/// The member that a client uses. It switches after a failure and occasionally at random.
+pub struct MemberPicker {
     rng: Rng,
-    at: usize,
+    index: usize,
 }
 
-impl Place {
-    /// Draws from `rng`.
+impl MemberPicker {
+    /// Starts at a random member.
     pub fn new(mut rng: Rng) -> Self {
-        let at = rng.place(integration_tests::store_netns::MEMBERS);
-        Self { rng, at }
+        let index = rng.index(integration_tests::store_netns::MEMBERS);
+        Self { rng, index }
     }
 
-    fn leave(&mut self) {
-        self.at += 1 + self.rng.place(integration_tests::store_netns::MEMBERS - 1);
-        self.at %= integration_tests::store_netns::MEMBERS;
+    fn switch_member(&mut self) {
+        self.index += 1 + self.rng.index(integration_tests::store_netns::MEMBERS - 1);
+        self.index %= integration_tests::store_netns::MEMBERS;
     }
 }
 
 impl Clients {
-    /// Clients of these members, none of which does anything yet.
+    /// Creates the shared state without starting any client.
     pub fn new(channels: Vec<Channel>) -> Arc<Self> {
         Arc::new(Self {
             channels,
-            memory: Mutex::default(),
+            observations: Mutex::default(),
             calls: AtomicU64::new(1),
             acknowledged: AtomicUsize::new(0),
-            refused: AtomicUsize::new(0),
+            rejected: AtomicUsize::new(0),
             stop: AtomicBool::new(false),
             goal: AtomicI64::new(0),
         })
     }
 
-    /// A way to a member.
-    pub fn channel(&self, at: usize) -> Channel {
-        self.channels[at].clone()
+    /// Returns a channel to a member.
+    pub fn channel(&self, index: usize) -> Channel {
+        self.channels[index].clone()
     }
 
-    /// What was seen so far.
-    pub fn memory(&self) -> MutexGuard<'_, Memory> {
-        self.memory.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Locks the observations recorded so far.
+    pub fn observations(&self) -> MutexGuard<'_, Observations> {
+        self.observations.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Nothing more is called.
+    /// Tells the clients to stop.
     pub fn stop(&self) {
         self.stop.store(true, Ordering::Relaxed);
     }
 
-    /// Watchers end when they have heard this revision.
-    pub fn last(&self, revision: i64) {
+    /// Sets the revision after which watchers finish.
+    pub fn set_final_revision(&self, revision: i64) {
         self.goal.store(revision, Ordering::Relaxed);
     }
 
-    /// Waits until some more writes are acknowledged.
-    pub async fn go_on(
+    /// Waits for `PROGRESS_WRITES` more acknowledged writes, calling `meanwhile` on each poll.
+    pub async fn wait_for_progress(
         &self,
-        why: &str,
+        description: &str,
         mut meanwhile: impl AsyncFnMut() -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
-        let goal = self.acknowledged.load(Ordering::Relaxed) + GO_ON_WRITES;
-        soon(why, async || {
+        let goal = self.acknowledged.load(Ordering::Relaxed) + PROGRESS_WRITES;
+        eventually(description, async || {
             meanwhile().await?;
             let now = self.acknowledged.load(Ordering::Relaxed);
             ensure!(now >= goal, "{now} writes acknowledged instead of {goal}");
@@ -167,239 +172,269 @@ impl Clients {
         .await
     }
 
-    /// Reads and writes until it is told to stop.
-    pub async fn work(self: Arc<Self>, mut place: Place) {
+    /// Issues random reads and writes until stopped.
+    pub async fn run_operations(self: Arc<Self>, mut picker: MemberPicker) {
         while !self.stop.load(Ordering::Relaxed) {
-            if place.rng.chance(3) {
-                place.leave();
+            if picker.rng.chance(3) {
+                picker.switch_member();
             }
-            let deed = self.choose(&mut place.rng);
-            let called = self.memory().next_instant();
-            let call = self.call(place.at, &deed);
-            let heard = tokio::time::timeout(ANSWER_TIMEOUT, call).await;
-            let heard = heard.unwrap_or_else(|_| Err(Status::deadline_exceeded("too late")));
-            let pause = if heard.is_ok() { PAUSE } else { PAUSE_FAILED };
-            if heard.as_ref().is_err_and(|status| !is_no_space(status)) {
-                place.leave();
+
+            let action = self.choose(&mut picker.rng);
+            let called = self.observations().next_instant();
+            let call = self.call(picker.index, &action);
+            let outcome = tokio::time::timeout(REQUEST_TIMEOUT, call).await;
+            let outcome = outcome.unwrap_or_else(|_| Err(Status::deadline_exceeded("too late")));
+            let pause = if outcome.is_ok() { PAUSE } else { PAUSE_FAILED };
+
+            if outcome.as_ref().is_err_and(|status| !is_no_space(status)) {
+                picker.switch_member();
             }
-            self.hear(deed, called, heard);
+
+            self.record(action, called, outcome);
             tokio::time::sleep(pause).await;
         }
     }
 
-    fn choose(&self, rng: &mut Rng) -> Deed {
+    fn choose(&self, rng: &mut Rng) -> Action {
         let value = self.calls.fetch_add(1, Ordering::Relaxed);
         let round = format!("d/{:05}/", value / ROUND_CALLS);
-        let key = format!("{round}{}", KEYS[rng.place(KEYS.len())]);
-        match rng.within(0..100) {
-            0..30 => Deed::One(key, Call::Get),
-            30..60 => Deed::One(key, Call::Put(value)),
-            60..67 => Deed::One(key, Call::Delete),
+        let key = format!("{round}{}", KEYS[rng.index(KEYS.len())]);
+
+        match rng.in_range(0..100) {
+            0..30 => Action::SingleKey(key, Call::Get),
+            30..60 => Action::SingleKey(key, Call::Put(value)),
+            60..67 => Action::SingleKey(key, Call::Delete),
             67..82 => {
-                let from = self.memory().seen.get(&key).copied().flatten();
-                Deed::One(key, Call::Swap(from, value))
+                let from = self.observations().seen.get(&key).copied().flatten();
+                Action::SingleKey(key, Call::Swap(from, value))
             }
-            82..88 => Deed::Both(round, value, self.calls.fetch_add(1, Ordering::Relaxed)),
-            88..94 => Deed::All(round, true),
-            _ => Deed::All(round, false),
+            82..88 => Action::TwoKeyTxn(round, value, self.calls.fetch_add(1, Ordering::Relaxed)),
+            88..94 => Action::RangeRead(round, true),
+            _ => Action::RangeRead(round, false),
         }
     }
 
-    async fn call(&self, at: usize, deed: &Deed) -> Result<Heard, Status> {
-        let mut kv = KvClient::new(self.channel(at));
+    async fn call(&self, index: usize, action: &Action) -> Result<Outcome, Status> {
+        let mut kv = KvClient::new(self.channel(index));
         let header = |header: Option<ResponseHeader>| {
             header.ok_or_else(|| Status::internal("an answer without a header"))
         };
-        Ok(match deed {
-            Deed::One(key, Call::Get) => {
+
+        Ok(match action {
+            Action::SingleKey(key, Call::Get) => {
                 let request = RangeRequest { key: key.clone().into(), ..Default::default() };
-                Heard::Range(kv.range(request).await?.into_inner())
+                Outcome::Range(kv.range(request).await?.into_inner())
             }
-            Deed::One(key, Call::Put(value)) => {
+            Action::SingleKey(key, Call::Put(value)) => {
                 let answer = kv.put(put(key, *value)).await?.into_inner();
-                Heard::Changed(header(answer.header)?, Answer::Done)
+                Outcome::Changed(header(answer.header)?, Response::Done)
             }
-            Deed::One(key, Call::Delete) => {
+            Action::SingleKey(key, Call::Delete) => {
                 let key = key.clone().into();
                 let request = DeleteRangeRequest { key, ..Default::default() };
                 let answer = kv.delete_range(request).await?.into_inner();
-                // That a key was there is said by the revisions, which only then move.
-                Heard::Changed(header(answer.header)?, Answer::Swapped(answer.deleted > 0))
+                // The revision only advances if the key existed.
+                Outcome::Changed(header(answer.header)?, Response::Swapped(answer.deleted > 0))
             }
-            Deed::One(key, Call::Swap(from, to)) => {
+            Action::SingleKey(key, Call::Swap(from, to)) => {
                 let answer = kv.txn(swap(key, *from, *to)).await?.into_inner();
-                Heard::Changed(header(answer.header)?, Answer::Swapped(answer.succeeded))
+                Outcome::Changed(header(answer.header)?, Response::Swapped(answer.succeeded))
             }
-            Deed::Both(round, one, two) => {
+            Action::TwoKeyTxn(round, one, two) => {
                 let parts = [put(&format!("{round}a"), *one), put(&format!("{round}b"), *two)];
                 let part = |put| RequestOp { request: Some(Part::RequestPut(put)) };
                 let success = parts.map(part).into();
                 let answer = kv.txn(TxnRequest { success, ..Default::default() }).await?;
-                Heard::Changed(header(answer.into_inner().header)?, Answer::Done)
+                Outcome::Changed(header(answer.into_inner().header)?, Response::Done)
             }
-            Deed::All(round, linearizable) => {
+            Action::RangeRead(round, linearizable) => {
                 let request = RangeRequest {
                     key: round.clone().into(),
                     range_end: format!("{round}~").into(),
                     serializable: !linearizable,
                     ..Default::default()
                 };
-                Heard::Range(kv.range(request).await?.into_inner())
+                Outcome::Range(kv.range(request).await?.into_inner())
             }
         })
     }
 
-    fn hear(&self, deed: Deed, called: u64, heard: Result<Heard, Status>) {
-        if heard.as_ref().is_err_and(is_no_space) {
-            self.refused.fetch_add(1, Ordering::Relaxed);
-            return; // it was not done, for sure
+    fn record(&self, action: Action, called: u64, outcome: Result<Outcome, Status>) {
+        if outcome.as_ref().is_err_and(is_no_space) {
+            self.rejected.fetch_add(1, Ordering::Relaxed);
+            return; // the write definitely did not happen
         }
-        let mut memory = self.memory();
-        let answered = memory.next_instant();
-        let heard = heard.ok();
-        let (revision, wrote) = match &heard {
-            Some(Heard::Changed(header, answer)) => {
-                (header.revision, !matches!(answer, Answer::Swapped(false)))
+
+        let mut observations = self.observations();
+        let answered = observations.next_instant();
+        let outcome = outcome.ok();
+
+        let (revision, wrote) = match &outcome {
+            Some(Outcome::Changed(header, answer)) => {
+                (header.revision, !matches!(answer, Response::Swapped(false)))
             }
-            Some(Heard::Range(range)) => (range.header.as_ref().map_or(0, |h| h.revision), false),
+            Some(Outcome::Range(range)) => (range.header.as_ref().map_or(0, |h| h.revision), false),
             None => (0, false),
         };
-        if heard.is_some() && !matches!(deed, Deed::All(_, false)) {
-            memory.stamps.push(Stamp { called, answered, revision, wrote });
+
+        if outcome.is_some() && !matches!(action, Action::RangeRead(_, false)) {
+            observations.stamps.push(RevisionStamp { called, answered, revision, wrote });
         }
         if wrote {
             self.acknowledged.fetch_add(1, Ordering::Relaxed);
         }
-        match (deed, heard) {
-            (Deed::One(key, call), heard) => {
+
+        match (action, outcome) {
+            (Action::SingleKey(key, call), outcome) => {
                 if wrote {
-                    memory.written.push((revision, key.clone().into(), written(call)));
+                    observations.written.push((revision, key.clone().into(), written(call)));
                 }
-                let answer = heard.map(|heard| (answered, answer(call, &heard)));
-                if let Some((_, Answer::Found(found))) = answer {
-                    memory.seen.insert(key.clone(), found);
+
+                let answer = outcome.map(|outcome| (answered, to_history_answer(call, &outcome)));
+                if let Some((_, Response::Found(found))) = answer {
+                    observations.seen.insert(key.clone(), found);
                 }
+
                 let operation = Operation { called, call, answered: answer };
-                memory.operations.entry(key).or_default().push(operation);
+                observations.operations.entry(key).or_default().push(operation);
             }
-            (Deed::Both(round, one, two), heard) => {
-                let answer = heard.map(|_| (answered, Answer::Done));
+            (Action::TwoKeyTxn(round, one, two), outcome) => {
+                let answer = outcome.map(|_| (answered, Response::Done));
                 for (key, value) in [("a", one), ("b", two)] {
                     let key = format!("{round}{key}");
                     if wrote {
-                        memory.written.push((revision, key.clone().into(), Some(text(value))));
+                        observations.written.push((
+                            revision,
+                            key.clone().into(),
+                            Some(text(value)),
+                        ));
                     }
+
                     let operation = Operation { called, call: Call::Put(value), answered: answer };
-                    memory.operations.entry(key).or_default().push(operation);
+                    observations.operations.entry(key).or_default().push(operation);
                 }
             }
-            (Deed::All(round, _), Some(Heard::Range(range))) => memory.ranges.push((round, range)),
-            (Deed::All(..), _) => {}
+            (Action::RangeRead(round, _), Some(Outcome::Range(range))) => {
+                observations.ranges.push((round, range))
+            }
+            (Action::RangeRead(..), _) => {}
         }
     }
 
-    /// Holds one lease after the other, each with a key, renews it for a while and lets it end.
-    pub async fn hold(self: Arc<Self>, mut place: Place) {
+    /// Repeatedly grants a lease with a key, keeps it alive for a while, and lets it expire.
+    pub async fn hold_leases(self: Arc<Self>, mut picker: MemberPicker) {
         while !self.stop.load(Ordering::Relaxed) {
             let id = i64::try_from(self.calls.fetch_add(1, Ordering::Relaxed)).unwrap_or(1);
-            if self.grant(place.at, id).await.is_err() {
-                place.leave();
+            if self.grant(picker.index, id).await.is_err() {
+                picker.switch_member();
                 tokio::time::sleep(PAUSE_FAILED).await;
                 continue;
             }
-            for _ in 0..place.rng.within(1..10) {
+
+            for _ in 0..picker.rng.in_range(1..10) {
                 tokio::time::sleep(RENEW).await;
-                if place.rng.chance(20) || self.renew(place.at, id).await.is_err() {
-                    place.leave();
+                if picker.rng.chance(20) || self.renew(picker.index, id).await.is_err() {
+                    picker.switch_member();
                 }
             }
         }
     }
 
-    async fn grant(&self, at: usize, id: i64) -> anyhow::Result<()> {
-        self.memory().leases.insert(id, Lease::default());
+    async fn grant(&self, index: usize, id: i64) -> anyhow::Result<()> {
+        self.observations().leases.insert(id, Lease::default());
         let called = Instant::now();
-        let mut client = LeaseClient::new(self.channel(at));
+        let mut client = LeaseClient::new(self.channel(index));
         let granting = client.lease_grant(LeaseGrantRequest { id, ttl: TTL_S });
-        let ttl = tokio::time::timeout(ANSWER_TIMEOUT, granting).await??.into_inner().ttl;
-        self.lives(id, called, ttl)?;
-        let (key, mut kv) = (format!("l/{id}").into(), KvClient::new(self.channel(at)));
+        let ttl = tokio::time::timeout(REQUEST_TIMEOUT, granting).await??.into_inner().ttl;
+
+        self.record_ttl(id, called, ttl)?;
+        let key = format!("l/{id}").into();
+        let mut kv = KvClient::new(self.channel(index));
         let attaching = kv.put(PutRequest { key, lease: id, ..Default::default() });
-        tokio::time::timeout(ANSWER_TIMEOUT, attaching).await??;
-        self.memory().leases.entry(id).or_default().attached = true;
+        tokio::time::timeout(REQUEST_TIMEOUT, attaching).await??;
+        self.observations().leases.entry(id).or_default().attached = true;
+
         Ok(())
     }
 
-    async fn renew(&self, at: usize, id: i64) -> anyhow::Result<()> {
+    async fn renew(&self, index: usize, id: i64) -> anyhow::Result<()> {
         let called = Instant::now();
         let request = tokio_stream::iter([LeaseKeepAliveRequest { id }]);
-        let mut client = LeaseClient::new(self.channel(at));
+        let mut client = LeaseClient::new(self.channel(index));
         let renewing =
             async { client.lease_keep_alive(request).await?.into_inner().message().await };
-        let answer = tokio::time::timeout(ANSWER_TIMEOUT, renewing).await??;
-        self.lives(id, called, answer.context("no answer")?.ttl)
+        let answer = tokio::time::timeout(REQUEST_TIMEOUT, renewing).await??;
+
+        self.record_ttl(id, called, answer.context("no response")?.ttl)
     }
 
-    /// A lease had so many seconds to live, some time after `called`.
-    fn lives(&self, id: i64, called: Instant, ttl: i64) -> anyhow::Result<()> {
+    /// Records that a lease had `ttl` seconds left at some time after `called`.
+    fn record_ttl(&self, id: i64, called: Instant, ttl: i64) -> anyhow::Result<()> {
         let life = Duration::from_secs(u64::try_from(ttl)?);
-        ensure!(!life.is_zero(), "lease {id} has ended");
-        let mut memory = self.memory();
-        let lease = memory.leases.entry(id).or_default();
+        ensure!(!life.is_zero(), "lease {id} has expired");
+
+        let mut observations = self.observations();
+        let lease = observations.leases.entry(id).or_default();
         lease.safe_until = lease.safe_until.max(Some(called + life));
         Ok(())
     }
 
-    /// Hears all changes up to the last, and when, going on through another member whenever one fails.
-    pub async fn watch(self: Arc<Self>, mut place: Place) -> (Vec<Change>, Vec<Instant>) {
-        let mut heard: (Vec<Change>, Vec<Instant>) = Default::default();
+    /// Records all events and their arrival times up to the final revision, failing over between
+    /// members.
+    pub async fn watch(self: Arc<Self>, mut picker: MemberPicker) -> (Vec<Change>, Vec<Instant>) {
+        let mut outcome: (Vec<Change>, Vec<Instant>) = Default::default();
         loop {
-            let ended = self.watch_through(place.at, &mut heard).await;
+            let ended = self.watch_through(picker.index, &mut outcome).await;
             let goal = self.goal.load(Ordering::Relaxed);
-            if goal != 0 && heard.0.last().is_some_and(|change| change.0 >= goal) {
-                return heard;
+            if goal != 0 && outcome.0.last().is_some_and(|change| change.0 >= goal) {
+                return outcome;
             }
             if ended.is_err() {
-                place.leave();
+                picker.switch_member();
             }
+
             tokio::time::sleep(PAUSE_FAILED).await;
         }
     }
 
     async fn watch_through(
         &self,
-        at: usize,
-        heard: &mut (Vec<Change>, Vec<Instant>),
+        index: usize,
+        outcome: &mut (Vec<Change>, Vec<Instant>),
     ) -> anyhow::Result<()> {
-        let next = heard.0.last().map_or(1, |change| change.0 + 1);
-        let mut events = Box::pin(watch(self.channel(at), next));
-        let mut events = tokio::time::timeout(ANSWER_TIMEOUT, &mut events).await??;
+        let next = outcome.0.last().map_or(1, |change| change.0 + 1);
+        let mut events = Box::pin(watch(self.channel(index), next));
+        let mut events = tokio::time::timeout(REQUEST_TIMEOUT, &mut events).await??;
+
         loop {
             let goal = self.goal.load(Ordering::Relaxed);
-            if goal != 0 && heard.0.last().is_some_and(|change| change.0 >= goal) {
+            if goal != 0 && outcome.0.last().is_some_and(|change| change.0 >= goal) {
                 return Ok(());
             }
-            // From time to time it looks whether the end was told.
-            let Ok(news) = tokio::time::timeout(ANSWER_TIMEOUT, events.message()).await else {
+
+            // Time out periodically to check whether the final revision has been set.
+            let Ok(response) = tokio::time::timeout(REQUEST_TIMEOUT, events.message()).await else {
                 continue;
             };
-            let news = news?.context("the watch ended")?;
-            ensure!(!news.canceled, "cancelled: {}", news.cancel_reason);
+
+            let response = response?.context("the watch closed")?;
+            ensure!(!response.canceled, "cancelled: {}", response.cancel_reason);
+
             let now = Instant::now();
-            heard.0.extend(news.events.into_iter().map(change));
-            heard.1.resize(heard.0.len(), now);
+            outcome.0.extend(response.events.into_iter().map(change));
+            outcome.1.resize(outcome.0.len(), now);
         }
     }
 }
 
-impl Memory {
+impl Observations {
     fn next_instant(&mut self) -> u64 {
         self.instant += 1;
         self.instant
     }
 }
 
-/// A watch on everything.
+/// Watches all keys.
 pub async fn watch(
     channel: Channel,
     start_revision: i64,
@@ -411,21 +446,23 @@ pub async fn watch(
         start_revision,
         ..Default::default()
     };
+
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    // The side that asks stays open as long as the answers are read.
+
+    // Keep the request stream open while responses are read.
     let requests =
         tokio_stream::StreamExt::chain(tokio_stream::once(request), tokio_stream::pending());
     Ok(WatchClient::new(channel).watch(requests).await?.into_inner())
 }
 
-/// What an event says.
+/// Converts a watch event into a `Change`.
 pub fn change(event: Event) -> Change {
     let put = event.r#type == i32::from(EventType::Put);
     let kv = event.kv.unwrap_or_default();
     (kv.mod_revision, kv.key, put.then_some(kv.value))
 }
 
-/// The number that a value says.
+/// Parses a stored value as a number.
 pub fn value(bytes: &Bytes) -> Option<u64> {
     std::str::from_utf8(bytes).ok()?.parse().ok()
 }
@@ -447,6 +484,7 @@ fn swap(key: &str, from: Option<u64>, to: u64) -> TxnRequest {
         Some(from) => (CompareTarget::Value, TargetUnion::Value(text(from))),
         None => (CompareTarget::Create, TargetUnion::CreateRevision(0)),
     };
+
     let compare = Compare {
         result: CompareResult::Equal.into(),
         target: target.into(),
@@ -454,11 +492,12 @@ fn swap(key: &str, from: Option<u64>, to: u64) -> TxnRequest {
         target_union: Some(union),
         ..Default::default()
     };
+
     let success = vec![RequestOp { request: Some(Part::RequestPut(put(key, to))) }];
     TxnRequest { compare: vec![compare], success, ..Default::default() }
 }
 
-/// What a write leaves.
+/// Returns the value that a write stores, or `None` for a read or delete.
 fn written(call: Call) -> Option<Bytes> {
     match call {
         Call::Put(value) | Call::Swap(_, value) => Some(text(value)),
@@ -466,12 +505,12 @@ fn written(call: Call) -> Option<Bytes> {
     }
 }
 
-fn answer(call: Call, heard: &Heard) -> Answer {
-    match (call, heard) {
-        (_, Heard::Range(range)) => {
-            Answer::Found(range.kvs.first().and_then(|kv| value(&kv.value)))
+fn to_history_answer(call: Call, outcome: &Outcome) -> Response {
+    match (call, outcome) {
+        (_, Outcome::Range(range)) => {
+            Response::Found(range.kvs.first().and_then(|kv| value(&kv.value)))
         }
-        (Call::Delete, _) => Answer::Done,
-        (_, Heard::Changed(_, answer)) => *answer,
+        (Call::Delete, _) => Response::Done,
+        (_, Outcome::Changed(_, answer)) => *answer,
     }
 }

@@ -1,4 +1,4 @@
-//! What happens to the members.
+//! Fault injection for the store chaos test.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use daemon::Channel;
-use integration_tests::store_cluster::{PATIENCE, soon};
-use integration_tests::store_netns::{Cut, Lab, MEMBERS};
+use integration_tests::store_cluster::{WAIT_TIMEOUT, eventually};
+use integration_tests::store_netns::{MEMBERS, NetnsStoreCluster, Partition};
 use nix::sys::signal::Signal;
 use testkit::sim::Rng;
 use tokio::task::JoinSet;
@@ -16,177 +16,201 @@ use wire::etcdserverpb::kv_client::KvClient;
 use wire::etcdserverpb::maintenance_client::MaintenanceClient;
 use wire::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType, DeleteRangeRequest, StatusRequest};
 
-use super::clients::{ANSWER_TIMEOUT, Clients};
+use super::clients::{Clients, REQUEST_TIMEOUT};
 
-/// How long a fault lasts at least once writes go on beside it, in milliseconds.
+/// How long a fault lasts after writes resume, in milliseconds.
 const HOLD_MS: std::ops::Range<u64> = 500..3000;
-/// How long there is no room at all.
+
+/// How long the disk stays completely full.
 const FULL: Duration = Duration::from_secs(2);
 
-/// More entries than members keep at hand for one that lags, and how many clients write them.
-const LAG_ENTRIES: usize = 2 * store::raft::replica::KEPT_ENTRIES;
+/// More entries than members retain for a lagging follower, and the clients that write them.
+const LAG_ENTRIES: usize = 2 * store::raft::replica::CATCH_UP_ENTRIES;
 const LAG_CLIENTS: usize = 64;
 
-/// A fault.
+/// A kind of injected fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    Kill(Who),
-    Stop(Who),
-    Cut(Who, Cut),
+    Kill(FaultTarget),
+    Stop(FaultTarget),
+    Partition(FaultTarget, Partition),
     FullDisk,
     KillAll,
 }
 
-/// Whom it meets.
+/// The member that a fault targets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Who {
+pub enum FaultTarget {
     Leader,
-    Anyone,
+    Random,
 }
 
-/// Each kind, in the order in which a seed does not put them.
+/// All faults. Each round shuffles them.
 pub const FAULTS: [Fault; 11] = [
-    Fault::Kill(Who::Leader),
-    Fault::Kill(Who::Anyone),
-    Fault::Stop(Who::Leader),
-    Fault::Stop(Who::Anyone),
-    Fault::Cut(Who::Leader, Cut::Both),
-    Fault::Cut(Who::Leader, Cut::Deaf),
-    Fault::Cut(Who::Leader, Cut::Mute),
-    Fault::Cut(Who::Anyone, Cut::Both),
-    Fault::Cut(Who::Anyone, Cut::Mute),
+    Fault::Kill(FaultTarget::Leader),
+    Fault::Kill(FaultTarget::Random),
+    Fault::Stop(FaultTarget::Leader),
+    Fault::Stop(FaultTarget::Random),
+    Fault::Partition(FaultTarget::Leader, Partition::Both),
+    Fault::Partition(FaultTarget::Leader, Partition::Inbound),
+    Fault::Partition(FaultTarget::Leader, Partition::Outbound),
+    Fault::Partition(FaultTarget::Random, Partition::Both),
+    Fault::Partition(FaultTarget::Random, Partition::Outbound),
     Fault::FullDisk,
     Fault::KillAll,
 ];
 
-/// Has the machines and the dice.
+/// Injects faults into the cluster.
 pub struct Nemesis<'a> {
-    pub lab: &'a mut Lab,
+    pub cluster: &'a mut NetnsStoreCluster,
     pub clients: &'a Clients,
     pub rng: Rng,
-    /// Now and then another member is killed on top.
-    pub cruel: bool,
+    /// Sometimes kills a second member during a fault.
+    pub double_faults: bool,
 }
 
 impl Nemesis<'_> {
-    /// All kinds of faults, one after the other; all is well again after each.
+    /// Injects every fault in random order and checks recovery after each.
     pub async fn round(&mut self) -> anyhow::Result<()> {
         let mut faults = FAULTS.to_vec();
         while !faults.is_empty() {
-            let fault = faults.swap_remove(self.rng.place(faults.len()));
-            let at = match fault {
-                Fault::Kill(who) | Fault::Stop(who) | Fault::Cut(who, _) => self.whom(who).await?,
-                Fault::FullDisk | Fault::KillAll => self.rng.place(MEMBERS),
+            let fault = faults.swap_remove(self.rng.index(faults.len()));
+            let index = match fault {
+                Fault::Kill(target) | Fault::Stop(target) | Fault::Partition(target, _) => {
+                    self.pick_member(target).await?
+                }
+                Fault::FullDisk | Fault::KillAll => self.rng.index(MEMBERS),
             };
-            eprintln!("{fault:?} of m{at}");
-            self.strike(fault, at).await.with_context(|| format!("{fault:?} of m{at}"))?;
+            eprintln!("{fault:?} of m{index}");
+            self.inject(fault, index).await.with_context(|| format!("{fault:?} of m{index}"))?;
         }
+
         Ok(())
     }
 
-    async fn strike(&mut self, fault: Fault, at: usize) -> anyhow::Result<()> {
+    async fn inject(&mut self, fault: Fault, index: usize) -> anyhow::Result<()> {
         match fault {
-            Fault::Kill(_) => self.lab.kill(at)?,
-            Fault::Stop(_) => self.lab.signal(at, Signal::SIGSTOP)?,
-            Fault::Cut(_, cut) => self.lab.cut(at, cut)?,
-            Fault::FullDisk => return self.full_disk(at).await,
+            Fault::Kill(_) => self.cluster.kill(index)?,
+            Fault::Stop(_) => self.cluster.signal(index, Signal::SIGSTOP)?,
+            Fault::Partition(_, cut) => self.cluster.partition(index, cut)?,
+            Fault::FullDisk => return self.full_disk(index).await,
             Fault::KillAll => {
                 for member in 0..MEMBERS {
-                    self.lab.kill(member)?;
+                    self.cluster.kill(member)?;
                 }
                 for member in 0..MEMBERS {
-                    self.lab.start(member)?;
+                    self.cluster.start(member)?;
                 }
-                return self.clients.go_on("all were killed", async || Ok(())).await;
+
+                return self.clients.wait_for_progress("all were killed", async || Ok(())).await;
             }
         }
-        self.clients.go_on("the others go on", async || Ok(())).await?;
-        if self.cruel && self.rng.chance(40) {
-            let other = (at + 1 + self.rng.place(MEMBERS - 1)) % MEMBERS;
+
+        self.clients.wait_for_progress("the other members accept writes", async || Ok(())).await?;
+        if self.double_faults && self.rng.chance(40) {
+            let other = (index + 1 + self.rng.index(MEMBERS - 1)) % MEMBERS;
             eprintln!("and m{other} is killed");
-            self.lab.kill(other)?;
-            self.lab.start(other)?;
+            self.cluster.kill(other)?;
+            self.cluster.start(other)?;
         }
-        tokio::time::sleep(Duration::from_millis(self.rng.within(HOLD_MS))).await;
+
+        tokio::time::sleep(Duration::from_millis(self.rng.in_range(HOLD_MS))).await;
         match fault {
-            Fault::Kill(_) => self.lab.start(at)?,
-            Fault::Stop(_) => self.lab.signal(at, Signal::SIGCONT)?,
-            _ => self.lab.join(at)?,
+            Fault::Kill(_) => self.cluster.start(index)?,
+            Fault::Stop(_) => self.cluster.signal(index, Signal::SIGCONT)?,
+            _ => self.cluster.heal_partition(index)?,
         }
-        self.clients.go_on("all is well again", async || Ok(())).await?;
+
+        self.clients.wait_for_progress("writes succeed after recovery", async || Ok(())).await?;
         let clients = self.clients;
-        soon("it is back", async || status(clients, at).await.map(drop)).await
+        eventually("the member has restarted", async || status(clients, index).await.map(drop))
+            .await
     }
 
-    /// A member is killed, and comes back when its place in the others' logs is gone: it has to begin again from a snapshot.
-    pub async fn lag(&mut self) -> anyhow::Result<()> {
-        let at = self.rng.place(MEMBERS);
-        eprintln!("m{at} lags behind");
-        self.lab.kill(at)?;
+    /// Kills a member and restarts it after the log is compacted, so that it must install a
+    /// snapshot.
+    pub async fn force_snapshot_install(&mut self) -> anyhow::Result<()> {
+        let index = self.rng.index(MEMBERS);
+        eprintln!("m{index} lags behind");
+        self.cluster.kill(index)?;
+
         let clients = self.clients;
-        clients.go_on("the others go on", async || Ok(())).await?;
+        clients.wait_for_progress("the other members accept writes", async || Ok(())).await?;
+
         let left = Arc::new(AtomicUsize::new(LAG_ENTRIES));
         let mut writing = JoinSet::new();
         for client in 0..LAG_CLIENTS {
-            let (left, through) = (left.clone(), (at + 1 + client % (MEMBERS - 1)) % MEMBERS);
-            writing.spawn(entries(KvClient::new(clients.channel(through)), left));
+            let left = left.clone();
+            let through = (index + 1 + client % (MEMBERS - 1)) % MEMBERS;
+            writing.spawn(append_noop_entries(KvClient::new(clients.channel(through)), left));
         }
-        tokio::time::timeout(PATIENCE, writing.join_all()).await.context("entries")?;
-        self.lab.start(at)?;
-        soon("it begins again from a snapshot", async || {
-            status(clients, at).await?;
-            ensure!(self.lab.log(at)?.contains("begin again from a snapshot"), "it did not");
+
+        tokio::time::timeout(WAIT_TIMEOUT, writing.join_all()).await.context("entries")?;
+        self.cluster.start(index)?;
+        eventually("the member installs a snapshot", async || {
+            status(clients, index).await?;
+            ensure!(
+                self.cluster.log(index)?.contains("installing snapshot from the leader"),
+                "it did not"
+            );
+
             Ok(())
         })
         .await
     }
 
-    /// There is less room than a member wants, then none at all, then enough again.
-    async fn full_disk(&mut self, at: usize) -> anyhow::Result<()> {
-        let (clients, refused) = (self.clients, self.clients.refused.load(Ordering::Relaxed));
-        self.lab.fill(at, Lab::reserve_bytes() / 2)?;
-        soon("writes are refused", async || {
-            ensure!(clients.refused.load(Ordering::Relaxed) > refused, "none was");
+    /// Fills a member's disk below its reserve, then completely, then frees it.
+    async fn full_disk(&mut self, index: usize) -> anyhow::Result<()> {
+        let clients = self.clients;
+        let refused = self.clients.rejected.load(Ordering::Relaxed);
+        self.cluster.fill_disk(index, NetnsStoreCluster::reserve_bytes() / 2)?;
+
+        eventually("writes are rejected", async || {
+            ensure!(clients.rejected.load(Ordering::Relaxed) > refused, "none was");
             Ok(())
         })
         .await?;
+
         ensure!(!alarms(clients).await?.is_empty(), "no alarm");
-        self.lab.fill(at, 0)?;
+        self.cluster.fill_disk(index, 0)?;
         tokio::time::sleep(FULL).await;
-        self.lab.free(at)?;
-        let lab = &mut *self.lab;
+        self.cluster.free_disk(index)?;
+
+        let cluster = &mut *self.cluster;
         clients
-            .go_on("there is room again", async || {
-                if let Some(how) = lab.ended(at)? {
-                    eprintln!("m{at} had ended: {how}");
-                    lab.start(at)?;
+            .wait_for_progress("writes succeed after space is freed", async || {
+                if let Some(how) = cluster.exit_status(index)? {
+                    eprintln!("m{index} exited: {how}");
+                    cluster.start(index)?;
                 }
+
                 for alarm in alarms(clients).await? {
                     alarm_call(clients, AlarmAction::Deactivate, alarm).await?;
                 }
                 Ok(())
             })
             .await?;
-        soon("it is back", async || {
-            // It may have ended only now, with what it could not write before.
-            if lab.ended(at)?.is_some() {
-                lab.start(at)?;
+
+        eventually("the member has restarted", async || {
+            // The member may exit only now, because of an earlier failed write.
+            if cluster.exit_status(index)?.is_some() {
+                cluster.start(index)?;
             }
-            status(clients, at).await.map(drop)
+            status(clients, index).await.map(drop)
         })
         .await
     }
 
-    async fn whom(&mut self, who: Who) -> anyhow::Result<usize> {
-        match who {
-            Who::Leader => leader(self.clients).await,
-            Who::Anyone => Ok(self.rng.place(MEMBERS)),
+    async fn pick_member(&mut self, target: FaultTarget) -> anyhow::Result<usize> {
+        match target {
+            FaultTarget::Leader => leader(self.clients).await,
+            FaultTarget::Random => Ok(self.rng.index(MEMBERS)),
         }
     }
 }
 
-/// Entries of the log that change nothing: deletes of what is not there.
-async fn entries(mut client: KvClient<Channel>, left: Arc<AtomicUsize>) {
+/// Appends no-op log entries by deleting a key that does not exist.
+async fn append_noop_entries(mut client: KvClient<Channel>, left: Arc<AtomicUsize>) {
     let take = || left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1));
     while take().is_ok() {
         let delete = DeleteRangeRequest { key: "nothing".into(), ..Default::default() };
@@ -196,26 +220,27 @@ async fn entries(mut client: KvClient<Channel>, left: Arc<AtomicUsize>) {
     }
 }
 
-/// What a member says of itself: its id, the leader's, and the term.
-async fn status(clients: &Clients, at: usize) -> anyhow::Result<(u64, u64, u64)> {
-    let mut client = MaintenanceClient::new(clients.channel(at));
-    let asking = client.status(StatusRequest {});
-    let answer = tokio::time::timeout(ANSWER_TIMEOUT, asking).await??.into_inner();
-    let own = answer.header.as_ref().map_or(0, |header| header.member_id);
-    Ok((own, answer.leader, answer.raft_term))
+/// Returns a member's ID, its leader's ID and its term.
+async fn status(clients: &Clients, index: usize) -> anyhow::Result<(u64, u64, u64)> {
+    let mut client = MaintenanceClient::new(clients.channel(index));
+    let request = client.status(StatusRequest {});
+    let response = tokio::time::timeout(REQUEST_TIMEOUT, request).await??.into_inner();
+    let own = response.header.as_ref().map_or(0, |header| header.member_id);
+    Ok((own, response.leader, response.raft_term))
 }
 
-/// Who leads in the newest term, once somebody does.
+/// Waits for a leader and returns the one with the highest term.
 async fn leader(clients: &Clients) -> anyhow::Result<usize> {
-    soon("somebody leads", async || {
+    eventually("a leader is elected", async || {
         let mut leads = None;
-        for at in 0..MEMBERS {
-            let Ok((own, leader, term)) = status(clients, at).await else { continue };
+        for index in 0..MEMBERS {
+            let Ok((own, leader, term)) = status(clients, index).await else { continue };
             if own == leader {
-                leads = leads.max(Some((term, at)));
+                leads = leads.max(Some((term, index)));
             }
         }
-        leads.map(|(_, at)| at).context("nobody leads")
+
+        leads.map(|(_, index)| index).context("no leader")
     })
     .await
 }
@@ -224,22 +249,24 @@ async fn alarms(clients: &Clients) -> anyhow::Result<Vec<AlarmMember>> {
     alarm_call(clients, AlarmAction::Get, AlarmMember::default()).await
 }
 
-/// Through the first member that answers.
+/// Sends an alarm request to the first member that responds.
 async fn alarm_call(
     clients: &Clients,
     action: AlarmAction,
-    of: AlarmMember,
+    alarm_member: AlarmMember,
 ) -> anyhow::Result<Vec<AlarmMember>> {
-    let alarm = if of.alarm == 0 { AlarmType::None.into() } else { of.alarm };
-    let request = AlarmRequest { action: action.into(), member_id: of.member_id, alarm };
-    let mut last = anyhow::anyhow!("nobody was asked");
-    for at in 0..MEMBERS {
-        let mut client = MaintenanceClient::new(clients.channel(at));
-        match tokio::time::timeout(ANSWER_TIMEOUT, client.alarm(request)).await {
-            Ok(Ok(answer)) => return Ok(answer.into_inner().alarms),
+    let alarm = if alarm_member.alarm == 0 { AlarmType::None.into() } else { alarm_member.alarm };
+    let request = AlarmRequest { action: action.into(), member_id: alarm_member.member_id, alarm };
+    let mut last = anyhow::anyhow!("no member was contacted");
+
+    for index in 0..MEMBERS {
+        let mut client = MaintenanceClient::new(clients.channel(index));
+        match tokio::time::timeout(REQUEST_TIMEOUT, client.alarm(request)).await {
+            Ok(Ok(response)) => return Ok(response.into_inner().alarms),
             Ok(Err(status)) => last = status.into(),
             Err(late) => last = late.into(),
         }
     }
+
     Err(last)
 }

@@ -1,20 +1,22 @@
-//! Pods' ports of their node.
+//! Pod `hostPort` handling.
 
 use std::net::{Ipv4Addr, UdpSocket};
 
-use proxy::proxier::Mode;
+use proxy::proxier::ProxyMode;
 use serde_json::json;
 use testkit::fake_api::FakeApi;
 
-use super::netns::{Space, TIMEOUT, ask, ip};
-use super::{CLIENT, NODE, rules, soon, with_daemon};
+use super::netns::{Netns, TIMEOUT, ip, probe};
+use super::{CLIENT, NODE, eventually, rules, with_daemon};
 
-/// A pod has a port of its node to itself, and sees who asks; another one's is for this machine alone.
-pub(crate) fn host_ports(mode: Mode) {
+/// A host port preserves the client address, and one bound to loopback is reachable only from the
+/// node.
+pub(crate) fn host_ports(mode: ProxyMode) {
     let [five, six, client] =
-        [[10, 244, 0, 5], [10, 244, 0, 6], CLIENT.octets()].map(|a| Space::new(a.into()));
+        [[10, 244, 0, 5], [10, 244, 0, 6], CLIENT.octets()].map(|a| Netns::new(a.into()));
     let api = FakeApi::new();
-    let put = |api: &FakeApi, space: &Space, phase: &str, port: serde_json::Value| {
+
+    let put = |api: &FakeApi, netns: &Netns, phase: &str, port: serde_json::Value| {
         let ports: Vec<_> = ["TCP", "UDP"]
             .map(|protocol| {
                 let mut port = port.clone();
@@ -23,24 +25,30 @@ pub(crate) fn host_ports(mode: Mode) {
                 port
             })
             .into();
+
         api.put("", "pods", json!({
-            "metadata": {"namespace": "ns", "name": format!("p{}", space.address.octets()[3])},
+            "metadata": {"namespace": "ns", "name": format!("p{}", netns.address.octets()[3])},
             "spec": {"nodeName": "n1", "containers": [{"name": "c", "ports": ports}]},
-            "status": {"phase": phase, "podIP": space.address, "podIPs": [{"ip": space.address}]},
+            "status": {"phase": phase, "podIP": netns.address, "podIPs": [{"ip": netns.address}]},
         }));
     };
-    for space in [&five, &six] {
-        space.serve();
+
+    for netns in [&five, &six] {
+        netns.serve();
     }
+
     let everywhere = json!({"hostPort": 80});
     put(&api, &five, "Running", everywhere.clone());
     put(&api, &six, "Running", json!({"hostPort": 81, "hostIP": Ipv4Addr::LOCALHOST}));
-    let (at, refused) = (Ipv4Addr::LOCALHOST, std::io::ErrorKind::ConnectionRefused);
+
+    let at = Ipv4Addr::LOCALHOST;
+    let refused = std::io::ErrorKind::ConnectionRefused;
     let inner = api.clone();
-    let look = move || {
-        soon("the host port answers", || client.run(|| ask(NODE, 80)).ok());
-        assert_eq!(client.run(|| ask(NODE, 80)).unwrap(), (5, CLIENT), "{}", rules());
-        soon("a datagram is answered", || {
+
+    let check = move || {
+        eventually("the host port responds", || client.run(|| probe(NODE, 80)).ok());
+        assert_eq!(client.run(|| probe(NODE, 80)).unwrap(), (5, CLIENT), "{}", rules());
+        eventually("a datagram is answered", || {
             client.run(|| {
                 let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
                 socket.set_read_timeout(Some(TIMEOUT / 4)).unwrap();
@@ -48,24 +56,29 @@ pub(crate) fn host_ports(mode: Mode) {
                 socket.recv_from(&mut [0]).ok()
             })
         });
+
         for (from, port, pod) in [(NODE, 80, 5), (at, 80, 5), (at, 81, 6)] {
-            assert_eq!(ask(from, port).unwrap().0, pod, "{from}:{port}\n{}", rules());
+            assert_eq!(probe(from, port).unwrap().0, pod, "{from}:{port}\n{}", rules());
         }
-        assert_eq!(five.run(|| ask(NODE, 80)).unwrap().0, 5, "a pod reaches itself");
-        assert_eq!(client.run(|| ask(NODE, 81)).unwrap_err().kind(), refused);
-        // One that knows how to send to the node's loopback address is not heard there.
+
+        assert_eq!(five.run(|| probe(NODE, 80)).unwrap().0, 5, "a pod reaches itself");
+        assert_eq!(client.run(|| probe(NODE, 81)).unwrap_err().kind(), refused);
+
+        // A pod that routes 127.0.0.1 to the node must not reach the loopback host port.
         five.run(move || {
             ip("route del local 127.0.0.0/8 dev lo table local");
             ip("route del local 127.0.0.1 dev lo table local");
             ip("route add 127.0.0.1 via 169.254.1.1 dev eth0");
-            assert!(ask(at, 81).is_err());
+            assert!(probe(at, 81).is_err());
         });
+
         put(&inner, &five, "Succeeded", everywhere);
-        soon("the port is free", || {
-            client.run(|| ask(NODE, 80)).err().filter(|e| e.kind() == refused)
+        eventually("the port is free", || {
+            client.run(|| probe(NODE, 80)).err().filter(|e| e.kind() == refused)
         });
     };
+
     with_daemon(mode, &api, async {
-        tokio::task::spawn_blocking(look).await.unwrap();
+        tokio::task::spawn_blocking(check).await.unwrap();
     });
 }

@@ -1,4 +1,4 @@
-//! A Service of both families, asked over IPv6.
+//! A dual-stack Service accessed over IPv6.
 
 use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};
@@ -7,24 +7,31 @@ use std::str::FromStr as _;
 
 use serde_json::json;
 
-use super::{CLUSTER, CancellationToken, FakeApi, Mode, Space, TIMEOUT, config, ip, rules, soon};
+use super::{
+    CLUSTER_IP, CancellationToken, FakeApi, Netns, ProxyMode, TIMEOUT, config, eventually, ip,
+    rules,
+};
 
-/// A pod that answers connections and datagrams with the last byte of its address.
-fn pod(last: u8) -> (Space, Ipv6Addr) {
-    let space = Space::new([10, 244, 0, last].into());
-    let (link, address) = (format!("to-{last}"), format!("fd00:244::{last}"));
+/// Creates a pod that replies over TCP and UDP with the last octet of its address.
+fn pod(last: u8) -> (Netns, Ipv6Addr) {
+    let netns = Netns::new([10, 244, 0, last].into());
+    let link = format!("to-{last}");
+    let address = format!("fd00:244::{last}");
     ip(&format!("addr add fe80::1/64 dev {link} nodad"));
     ip(&format!("route add {address}/128 dev {link}"));
+
     let own = address.clone();
-    space.run(move || {
+    netns.run(move || {
         ip(&format!("addr add {own}/128 dev eth0 nodad"));
         ip("route add default via fe80::1 dev eth0");
+
         let socket = UdpSocket::bind((own.as_str(), 8080)).unwrap();
         std::thread::spawn(move || {
             while let Ok((_, client)) = socket.recv_from(&mut [0]) {
                 socket.send_to(&[last], client).unwrap();
             }
         });
+
         let listener = TcpListener::bind((own.as_str(), 8080)).unwrap();
         std::thread::spawn(move || {
             for stream in listener.incoming() {
@@ -32,26 +39,30 @@ fn pod(last: u8) -> (Space, Ipv6Addr) {
             }
         });
     });
-    (space, address.parse::<Ipv6Addr>().unwrap())
+
+    (netns, address.parse::<Ipv6Addr>().unwrap())
 }
 
-/// Services of IPv6 reach their pods, and refuse without.
-pub(super) fn reach(mode: Mode) {
+/// IPv6 Services reach their endpoints and reject connections when there are none.
+pub(super) fn services_reach_endpoints(mode: ProxyMode) {
     let cluster = Ipv6Addr::from_str("fd00:96::9").unwrap();
     let pods = [5, 6].map(pod);
     ip("addr add fd00::1/128 dev lo nodad");
-    let ask = move || {
+
+    let probe = move || {
         let mut stream = TcpStream::connect_timeout(&(cluster, 80).into(), TIMEOUT)?;
-        let mut answer = [0];
-        stream.read_exact(&mut answer).map(|()| answer[0])
+        let mut reply = [0];
+        stream.read_exact(&mut reply).map(|()| reply[0])
     };
+
     let api = FakeApi::new();
     let put = |affinity: &str, pods: &[Ipv6Addr]| {
-        let (metadata, ips) =
-            (json!({"name": "web", "namespace": "ns"}), json!([CLUSTER, cluster]));
+        let metadata = json!({"name": "web", "namespace": "ns"});
+        let ips = json!([CLUSTER_IP, cluster]);
         let ports = json!([{"port": 80, "nodePort": 30080}, {"port": 53, "protocol": "UDP"}]);
-        let spec = json!({"clusterIP": CLUSTER, "clusterIPs": ips, "sessionAffinity": affinity, "ports": ports});
+        let spec = json!({"clusterIP": CLUSTER_IP, "clusterIPs": ips, "sessionAffinity": affinity, "ports": ports});
         api.put("", "services", json!({"metadata": metadata, "spec": spec}));
+
         let labels = json!({"kubernetes.io/service-name": "web"});
         let endpoints: Vec<_> = pods.iter().map(|pod| json!({"addresses": [pod]})).collect();
         let slice = json!({
@@ -60,37 +71,57 @@ pub(super) fn reach(mode: Mode) {
         });
         api.put("discovery.k8s.io", "endpointslices", slice);
     };
+
     let addresses = pods.each_ref().map(|(_, address)| *address);
     put("None", &addresses);
+
     let config = proxy::Config {
         pod_cidr: "10.244.0.0/16,fd00:244::/64".into(),
         service_cidr: "10.96.0.0/16,fd00:96::/112".into(),
         ..config(mode)
     };
-    let many = |ask: &dyn Fn() -> u8| -> BTreeSet<u8> { (0..30).map(|_| ask()).collect() };
+
+    let distinct_backends =
+        |probe: &dyn Fn() -> u8| -> BTreeSet<u8> { (0..30).map(|_| probe()).collect() };
     std::thread::scope(|threads| {
         let stop = CancellationToken::new();
-        let (ctx, channel) = (daemon::Context::new(stop.clone()), api.channel());
+        let ctx = daemon::Context::new(stop.clone());
+        let channel = api.channel();
         let health = ctx.health.clone();
-        // In this thread's network.
+
+        // The thread inherits this network namespace.
         threads.spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             runtime.unwrap().block_on(proxy::start(&config, channel, ctx)).unwrap();
         });
+
         let _stop = stop.drop_guard();
-        soon("the proxy has started", || health.has_started().then_some(()));
-        soon("IPv6 is served", || ask().ok());
+        eventually("the proxy has started", || health.has_started().then_some(()));
+        eventually("IPv6 is served", || probe().ok());
         TcpStream::connect("[fd00::1]:30080").unwrap().read_exact(&mut [0]).unwrap();
+
         let socket = UdpSocket::bind("[::]:0").unwrap();
         socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         socket.send_to(b"?", (cluster, 53)).unwrap();
         assert_eq!(socket.recv_from(&mut [0]).unwrap().1, (cluster, 53).into());
-        assert_eq!(many(&|| ask().unwrap()), [5, 6].into(), "{}", rules());
-        assert_eq!(many(&|| pods[0].0.run(ask).unwrap()), [5, 6].into(), "{}", rules());
+        assert_eq!(distinct_backends(&|| probe().unwrap()), [5, 6].into(), "{}", rules());
+
+        assert_eq!(
+            distinct_backends(&|| pods[0].0.run(probe).unwrap()),
+            [5, 6].into(),
+            "{}",
+            rules()
+        );
+
         put("ClientIP", &addresses);
-        soon("a client keeps its pod", || (many(&|| ask().unwrap()).len() == 1).then_some(()));
+        eventually("a client keeps its pod", || {
+            (distinct_backends(&|| probe().unwrap()).len() == 1).then_some(())
+        });
         put("None", &[]);
+
         let refused = std::io::ErrorKind::ConnectionRefused;
-        soon("nobody serves", || ask().err().filter(|error| error.kind() == refused));
+        eventually("connections are refused without endpoints", || {
+            probe().err().filter(|error| error.kind() == refused)
+        });
     });
 }

@@ -2,18 +2,20 @@
 
 use std::net::{Ipv4Addr, TcpListener};
 
-use proxy::proxier::Mode;
+use proxy::proxier::ProxyMode;
 use serde_json::json;
 use testkit::fake_api::FakeApi;
 
-use super::netns::{Space, ask, converse, ip};
-use super::{BALANCER, CLIENT, CLUSTER, NODE, rules, soon, with_daemon};
+use super::netns::{Netns, greet_and_echo, ip, probe};
+use super::{BALANCER, CLIENT, CLUSTER_IP, NODE, eventually, rules, with_daemon};
 
 /// A control-plane host that is not a node. Its API server has a non-default port.
 const CONTROL_PLANE: Ipv4Addr = Ipv4Addr::new(192, 168, 77, 3);
 const API_PORT: u16 = 7443;
+
 /// An address of this host that its Node does not list.
 const SECONDARY: Ipv4Addr = Ipv4Addr::new(192, 168, 78, 1);
+
 /// A cluster IP that is also an address of this host, as that of the node-local DNS server is.
 const DNS: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 10);
 
@@ -25,7 +27,7 @@ fn listen(address: Ipv4Addr, port: u16) {
     let listener = TcpListener::bind((address, port)).unwrap();
     std::thread::spawn(move || {
         for stream in listener.incoming() {
-            converse(stream.unwrap(), HOST);
+            greet_and_echo(stream.unwrap(), HOST);
         }
     });
 }
@@ -43,7 +45,7 @@ fn put_objects(api: &FakeApi, pod: Ipv4Addr) {
     let service = json!({
         "metadata": {"namespace": "ns", "name": "web"},
         "spec": {
-            "clusterIP": CLUSTER,
+            "clusterIP": CLUSTER_IP,
             "externalIPs": [NODE, SECONDARY, CONTROL_PLANE, BALANCER],
             "ports": numbers.map(|port| json!({"name": format!("p{port}"), "port": port})),
         },
@@ -68,11 +70,11 @@ fn put_objects(api: &FakeApi, pod: Ipv4Addr) {
 }
 
 /// Protected ports stay with the host, the other ports work, and both objects get an event.
-pub(crate) fn stay_with_the_host(mode: Mode) {
-    let pod = Space::new([10, 244, 0, POD].into());
+pub(crate) fn stay_with_the_host(mode: ProxyMode) {
+    let pod = Netns::new([10, 244, 0, POD].into());
     pod.serve();
-    let client = Space::new(CLIENT);
-    let control_plane = Space::new(CONTROL_PLANE);
+    let client = Netns::new(CLIENT);
+    let control_plane = Netns::new(CONTROL_PLANE);
     control_plane.run(|| listen(CONTROL_PLANE, API_PORT));
 
     ip(&format!("addr add {SECONDARY}/32 dev lo"));
@@ -87,10 +89,10 @@ pub(crate) fn stay_with_the_host(mode: Mode) {
     let observer = api.clone();
     let check = move || {
         let answer =
-            |address, port| client.run(move || ask(address, port).ok()).map(|(who, _)| who);
+            |address, port| client.run(move || probe(address, port).ok()).map(|(who, _)| who);
 
-        for (address, port) in [(NODE, 81), (NODE, 53), (CLUSTER, 22), (BALANCER, 22)] {
-            soon(&format!("the pod answers at {address}:{port}"), || {
+        for (address, port) in [(NODE, 81), (NODE, 53), (CLUSTER_IP, 22), (BALANCER, 22)] {
+            eventually(&format!("the pod answers at {address}:{port}"), || {
                 answer(address, port).filter(|who| *who == POD)
             });
         }
@@ -99,10 +101,10 @@ pub(crate) fn stay_with_the_host(mode: Mode) {
         {
             assert_eq!(answer(address, port), Some(HOST), "{address}:{port}\n{}", rules());
         }
-        assert_eq!(ask(CONTROL_PLANE, API_PORT).unwrap().0, HOST, "from the node itself");
+        assert_eq!(probe(CONTROL_PLANE, API_PORT).unwrap().0, HOST, "from the node itself");
 
         for kind in ["Service", "Pod"] {
-            soon(&format!("the {kind} has an event"), || {
+            eventually(&format!("the {kind} has an event"), || {
                 observer.all("", "events").into_iter().find(|event| {
                     event["reason"] == "HostPortConflict" && event["involvedObject"]["kind"] == kind
                 })

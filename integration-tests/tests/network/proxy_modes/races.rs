@@ -1,4 +1,4 @@
-//! Clients who come at a bad moment: before their node has heard of a new Service, or of the end of a pod.
+//! Connections that race with proxy updates: before a new Service or a pod's death is known.
 
 use std::io::{ErrorKind, Read as _, Result, Write as _};
 use std::net::{Ipv4Addr, TcpStream};
@@ -6,134 +6,158 @@ use std::sync::mpsc::{TryRecvError, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use proxy::model::{Cidr, Front, Masquerade, Model, Protocol, Target};
-use proxy::proxier::Mode;
+use proxy::model::{Cidr, Frontend, Masquerade, Protocol, ServiceEndpoint, ServiceModel};
+use proxy::proxier::ProxyMode;
 
-use super::netns::{Space, TIMEOUT, ask, ip};
-use super::{CLIENT, CLUSTER, NODE, Served, model, rules};
+use super::netns::{Netns, TIMEOUT, ip, probe};
+use super::{CLIENT, CLUSTER_IP, NODE, TestProxy, model, rules};
 
-/// In which the first packets of all clients are on their way.
-const MOMENT: Duration = Duration::from_millis(100);
+/// Long enough for every client to send its first packet.
+const SETTLE_TIME: Duration = Duration::from_millis(100);
 
-/// Ten clients at once, where the caller is.
-fn crowd(address: Ipv4Addr, port: u16) -> Vec<JoinHandle<Result<(u8, Ipv4Addr)>>> {
-    (0..10).map(|_| std::thread::spawn(move || ask(address, port))).collect()
+/// Starts ten concurrent clients in the caller's network namespace.
+fn spawn_clients(address: Ipv4Addr, port: u16) -> Vec<JoinHandle<Result<(u8, Ipv4Addr)>>> {
+    (0..10).map(|_| std::thread::spawn(move || probe(address, port))).collect()
 }
 
-fn all_answered<T>(asking: impl IntoIterator<Item = JoinHandle<Result<T>>>) {
-    for client in asking {
+fn assert_all_succeed<T>(pending: impl IntoIterator<Item = JoinHandle<Result<T>>>) {
+    for client in pending {
         client.join().unwrap().unwrap_or_else(|error| panic!("{error}\n{}", rules()));
     }
 }
 
-/// They wait until the Service is known.
-pub(super) fn new_service(mode: Mode) {
-    // Where this machine has the whole range, it refuses them.
-    if mode == Mode::Userspace {
+/// Connections to a Service that is not programmed yet succeed once it is.
+pub(super) fn new_service(mode: ProxyMode) {
+    // In userspace mode the host owns the whole Service CIDR and rejects them.
+    if mode == ProxyMode::Userspace {
         return;
     }
-    let (five, pod) = (Space::new([10, 244, 0, 5].into()), Space::new([10, 244, 0, 8].into()));
-    let (target, mut served) = (five.serve(), Served::new(mode));
-    served.set(Model::default());
+
+    let five = Netns::new([10, 244, 0, 5].into());
+    let pod = Netns::new([10, 244, 0, 8].into());
+    let target = five.serve();
+    let mut test_proxy = TestProxy::new(mode);
+    test_proxy.set(ServiceModel::default());
+
     let begin = || {
-        let ask = || TcpStream::connect_timeout(&(CLUSTER, 80).into(), 10 * TIMEOUT).map(drop);
+        let ask = || TcpStream::connect_timeout(&(CLUSTER_IP, 80).into(), 10 * TIMEOUT).map(drop);
         std::thread::spawn(ask)
     };
-    let asking = [begin(), pod.run(begin)];
-    std::thread::sleep(MOMENT);
-    served.set(model(&[&target], None, Masquerade::Always));
-    all_answered(asking);
+
+    let pending = [begin(), pod.run(begin)];
+    std::thread::sleep(SETTLE_TIME);
+    test_proxy.set(model(&[&target], None, Masquerade::Always));
+    assert_all_succeed(pending);
 }
 
-/// While a node begins to serve its first Service, whoever gets through stays connected, and no stranger does.
-pub(super) fn first_service(mode: Mode) {
-    let (five, stranger) = (Space::new([10, 244, 0, 5].into()), Space::new(CLIENT));
-    let (target, mut served) = (five.serve(), Served::new(mode));
+/// While the first Service is programmed, established connections stay up and source ranges are
+/// never bypassed.
+pub(super) fn first_service(mode: ProxyMode) {
+    let five = Netns::new([10, 244, 0, 5].into());
+    let stranger = Netns::new(CLIENT);
+    let target = five.serve();
+    let mut test_proxy = TestProxy::new(mode);
     let mut limited = model(&[&target], None, Masquerade::Always);
-    let port = limited.fronts.get_mut(&Front::NodePort(Protocol::Tcp, 30080)).unwrap();
-    port.sources = vec![Cidr { base: NODE, prefix: 32 }];
-    let knock = || {
+    let port = limited.frontends.get_mut(&Frontend::NodePort(Protocol::Tcp, 30080)).unwrap();
+
+    port.source_ranges = vec![Cidr { base: NODE, prefix: 32 }];
+    let start_connecting = || {
         let (stop, stopped) = channel::<()>();
-        let knocking = std::thread::spawn(move || {
+        let connector = std::thread::spawn(move || {
             let goes_on = || stopped.try_recv() == Err(TryRecvError::Empty);
-            let connect = || TcpStream::connect_timeout(&(NODE, 30080).into(), MOMENT).ok();
+            let connect = || TcpStream::connect_timeout(&(NODE, 30080).into(), SETTLE_TIME).ok();
             let tries = std::iter::from_fn(|| goes_on().then(connect));
             tries.flatten().take(20).collect::<Vec<_>>()
         });
-        (stop, knocking)
+        (stop, connector)
     };
-    let clients = [knock(), stranger.run(knock)];
-    served.set(limited);
-    std::thread::sleep(MOMENT);
+
+    let clients = [start_connecting(), stranger.run(start_connecting)];
+    test_proxy.set(limited);
+    std::thread::sleep(SETTLE_TIME);
+
     let talk = |mut stream: TcpStream| {
         stream.set_read_timeout(Some(TIMEOUT))?;
         stream.write_all(b"x")?;
         stream.read_exact(&mut [0; 6])
     };
-    let [own, strange] = clients.map(|(stop, knocking)| {
+
+    let [own, strange] = clients.map(|(stop, connector)| {
         drop(stop);
-        knocking.join().unwrap().into_iter().map(talk).collect::<Vec<_>>()
+        connector.join().unwrap().into_iter().map(talk).collect::<Vec<_>>()
     });
     assert!(own.iter().all(Result::is_ok), "{own:?}");
-    // What copies has to take a connection to see whose it is.
-    let is_closed = |talked: &Result<()>| talked.is_err() && mode == Mode::Userspace;
+
+    // The userspace proxy must accept a connection to see its source.
+    let is_closed = |talked: &Result<()>| talked.is_err() && mode == ProxyMode::Userspace;
     assert!(strange.iter().all(is_closed), "{strange:?}");
 }
 
-/// Nobody listens in a pod any more: clients get another one.
-pub(super) fn dead_pod(mode: Mode) {
-    // IPVS passes a refusal on.
-    if mode == Mode::Ipvs {
+/// Connections to a pod that no longer listens are retried on another.
+pub(super) fn dead_pod(mode: ProxyMode) {
+    // IPVS passes the reset on to the client.
+    if mode == ProxyMode::Ipvs {
         return;
     }
-    let (five, six) = (Space::new([10, 244, 0, 5].into()), Space::new([10, 244, 0, 6].into()));
-    let (client, pod) = (Space::new(CLIENT), Space::new([10, 244, 0, 8].into()));
-    let (alive, dead) = (five.serve(), Target { address: six.address, port: 8080 });
-    let mut served = Served::new(mode);
-    served.set(model(&[&alive, &dead], None, Masquerade::Always));
-    let mut asking = crowd(CLUSTER, 80);
-    asking.extend(pod.run(|| crowd(CLUSTER, 80)));
-    asking.extend(client.run(|| crowd(NODE, 30080)));
-    std::thread::sleep(MOMENT);
-    served.set(model(&[&alive], None, Masquerade::Always));
-    all_answered(asking);
+
+    let five = Netns::new([10, 244, 0, 5].into());
+    let six = Netns::new([10, 244, 0, 6].into());
+    let client = Netns::new(CLIENT);
+    let pod = Netns::new([10, 244, 0, 8].into());
+    let alive = five.serve();
+    let dead = ServiceEndpoint { address: six.address, port: 8080 };
+    let mut test_proxy = TestProxy::new(mode);
+
+    test_proxy.set(model(&[&alive, &dead], None, Masquerade::Always));
+    let mut pending = spawn_clients(CLUSTER_IP, 80);
+    pending.extend(pod.run(|| spawn_clients(CLUSTER_IP, 80)));
+    pending.extend(client.run(|| spawn_clients(NODE, 30080)));
+    std::thread::sleep(SETTLE_TIME);
+    test_proxy.set(model(&[&alive], None, Masquerade::Always));
+    assert_all_succeed(pending);
 }
 
-/// An error of ICMP is forgiven once as well; a refusal that lasts is told, and at once where there is no other pod.
-pub(super) fn limits() {
-    let (six, client) = (Space::new([10, 244, 0, 6].into()), Space::new(CLIENT));
-    let dead = Target { address: six.address, port: 8080 };
-    let mut served = Served::new(Mode::Nftables);
+/// An ICMP error is also retried once. A persistent refusal is reported, at once if there is no
+/// other endpoint.
+pub(super) fn retry_limits() {
+    let six = Netns::new([10, 244, 0, 6].into());
+    let client = Netns::new(CLIENT);
+    let dead = ServiceEndpoint { address: six.address, port: 8080 };
+    let mut test_proxy = TestProxy::new(ProxyMode::Nftables);
     for (pods, is_late) in [(&[&dead, &dead][..], true), (&[&dead], false)] {
-        served.set(model(pods, None, Masquerade::Always));
+        test_proxy.set(model(pods, None, Masquerade::Always));
         let begun = Instant::now();
-        assert_eq!(ask(CLUSTER, 80).unwrap_err().kind(), ErrorKind::ConnectionRefused);
+        assert_eq!(probe(CLUSTER_IP, 80).unwrap_err().kind(), ErrorKind::ConnectionRefused);
         assert_eq!(begun.elapsed() > Duration::from_millis(900), is_late, "{}", rules());
     }
 
     let alive = six.serve();
-    served.set(model(&[&alive, &alive], None, Masquerade::Always));
+    test_proxy.set(model(&[&alive, &alive], None, Masquerade::Always));
     let nft = |words: &'static str| {
         six.run(move || std::process::Command::new("nft").arg(words).status().unwrap());
     };
     nft(
         "add table ip t; add chain ip t c { type filter hook input priority 0; }; add rule ip t c reject with icmp type net-unreachable",
     );
-    let asking = client.run(|| vec![std::thread::spawn(|| ask(NODE, 30080))]);
-    std::thread::sleep(MOMENT);
+    let pending = client.run(|| vec![std::thread::spawn(|| probe(NODE, 30080))]);
+    std::thread::sleep(SETTLE_TIME);
     nft("delete table ip t");
-    all_answered(asking);
+    assert_all_succeed(pending);
 }
 
-/// A pod that says nothing leaves its Service: those who wait for it get another one.
+/// Connections waiting on an unresponsive pod move to another when it is removed.
 pub(super) fn silent_pod() {
-    let (five, six) = (Space::new([10, 244, 0, 5].into()), Space::new([10, 244, 0, 6].into()));
-    let (alive, silent) = (five.serve(), six.serve());
+    let five = Netns::new([10, 244, 0, 5].into());
+    let six = Netns::new([10, 244, 0, 6].into());
+    let alive = five.serve();
+    let silent = six.serve();
     six.run(|| ip("route del default"));
-    let mut served = Served::new(Mode::Nftables);
-    served.set(model(&[&silent], None, Masquerade::Never));
-    let asking = Space::new(CLIENT).run(|| crowd(NODE, 30080));
-    std::thread::sleep(MOMENT);
-    served.set(model(&[&alive], None, Masquerade::Never));
-    all_answered(asking);
+
+    let mut test_proxy = TestProxy::new(ProxyMode::Nftables);
+    test_proxy.set(model(&[&silent], None, Masquerade::Never));
+
+    let pending = Netns::new(CLIENT).run(|| spawn_clients(NODE, 30080));
+    std::thread::sleep(SETTLE_TIME);
+    test_proxy.set(model(&[&alive], None, Masquerade::Never));
+    assert_all_succeed(pending);
 }

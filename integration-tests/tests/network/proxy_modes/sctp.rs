@@ -1,4 +1,4 @@
-//! SCTP through a Service, where the kernel has it.
+//! SCTP through a Service. Needs kernel SCTP support.
 
 use std::io::Read as _;
 use std::net::{SocketAddrV4, TcpListener, TcpStream};
@@ -8,39 +8,46 @@ use nix::sys::socket::{
     self, AddressFamily, Backlog, SockFlag, SockProtocol, SockType, SockaddrIn,
 };
 
-use super::netns::converse;
-use super::{Backend, CLIENT, CLUSTER, Front, Mode, Model, NODE, Protocol, Served, Space, Target};
+use super::netns::greet_and_echo;
+use super::{
+    Backend, CLIENT, CLUSTER_IP, Frontend, NODE, Netns, Protocol, ProxyMode, ServiceEndpoint,
+    ServiceModel, TestProxy,
+};
 
-/// One that is used as those of TCP are (RFC 6458, 4).
-fn open() -> OwnedFd {
+/// Opens a one-to-one style SCTP socket (RFC 6458, section 4).
+fn sctp_socket() -> OwnedFd {
     socket::socket(AddressFamily::Inet, SockType::Stream, SockFlag::empty(), SockProtocol::Sctp)
         .unwrap()
 }
 
-pub(super) fn reach(mode: Mode) {
-    let (pod, client) = (Space::new([10, 244, 0, 5].into()), Space::new(CLIENT));
+pub(super) fn service_reaches_endpoint(mode: ProxyMode) {
+    let pod = Netns::new([10, 244, 0, 5].into());
+    let client = Netns::new(CLIENT);
     let at = |address, port| SockaddrIn::from(SocketAddrV4::new(address, port));
-    let listener = pod.run(open);
+    let listener = pod.run(sctp_socket);
     socket::bind(listener.as_raw_fd(), &at(pod.address, 8080)).unwrap();
     socket::listen(&listener, Backlog::MAXCONN).unwrap();
     let listener = TcpListener::from(listener);
     std::thread::spawn(move || {
-        listener.incoming().filter_map(|stream| converse(stream.ok()?, 5)).count()
+        listener.incoming().filter_map(|stream| greet_and_echo(stream.ok()?, 5)).count()
     });
 
     let backend = Backend {
-        targets: vec![Target { address: pod.address, port: 8080 }],
+        endpoints: vec![ServiceEndpoint { address: pod.address, port: 8080 }],
         ..Backend::default()
     };
-    let fronts =
-        [Front::Address(CLUSTER, Protocol::Sctp, 80), Front::NodePort(Protocol::Sctp, 30080)];
-    let mut served = Served::new(mode);
-    served.set(Model {
-        fronts: fronts.map(|front| (front, backend.clone())).into(),
-        ..Model::default()
+    let fronts = [
+        Frontend::Address(CLUSTER_IP, Protocol::Sctp, 80),
+        Frontend::NodePort(Protocol::Sctp, 30080),
+    ];
+    let mut test_proxy = TestProxy::new(mode);
+    test_proxy.set(ServiceModel {
+        frontends: fronts.map(|front| (front, backend.clone())).into(),
+        ..ServiceModel::default()
     });
-    for front in [at(CLUSTER, 80), at(NODE, 30080)] {
-        let (mut stream, mut greeting) = (TcpStream::from(client.run(open)), [0; 5]);
+    for front in [at(CLUSTER_IP, 80), at(NODE, 30080)] {
+        let mut stream = TcpStream::from(client.run(sctp_socket));
+        let mut greeting = [0; 5];
         stream.set_write_timeout(Some(super::TIMEOUT * 5)).unwrap();
         socket::connect(stream.as_raw_fd(), &front).unwrap();
         stream.read_exact(&mut greeting).unwrap();

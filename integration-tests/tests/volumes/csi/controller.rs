@@ -1,14 +1,15 @@
-//! The driver's controller, called by `ironclad csi-controller` with no more rights than the example gives it.
+//! The fake driver's controller service, called by `ironclad csi-controller` with only the
+//! example's RBAC permissions.
 
 use std::collections::HashMap;
 use std::fs;
 use std::path::Path;
 
 use anyhow::{Context as _, ensure};
-use client::client::{Delete, Scope};
+use client::client::{DeleteOptions, Scope};
 use client::{Key, Patch};
-use integration_tests::processes::project;
-use integration_tests::{Cluster, Seen, program};
+use integration_tests::processes::repo_path;
+use integration_tests::{Cluster, ClusterWatcher, binary_path};
 use k8s_openapi::api::core::v1::{
     PersistentVolume, PersistentVolumeClaim, Pod, Secret, ServiceAccount,
 };
@@ -20,15 +21,15 @@ use wire::csi::controller_server::Controller;
 use wire::csi::identity_server::Identity;
 use wire::csi::{self as pb, controller_service_capability as ability, plugin_capability};
 
-use super::{DRIVER, Disks, PATIENCE, reader, until};
+use super::{DRIVER, FakeCsiDriver, WAIT_TIMEOUT, reader, wait_for};
 
 type Reply<T> = Result<Response<T>, Status>;
 
-/// While this file is among the disks, volumes are made but the answer is lost.
+/// While this file exists, `CreateVolume` creates the volume but returns a timeout.
 const STALL: &str = "stall";
 
 #[tonic::async_trait]
-impl Identity for Disks {
+impl Identity for FakeCsiDriver {
     async fn get_plugin_info(
         &self,
         _: Request<pb::GetPluginInfoRequest>,
@@ -50,24 +51,27 @@ impl Identity for Disks {
 }
 
 #[tonic::async_trait]
-impl Controller for Disks {
+impl Controller for FakeCsiDriver {
     async fn create_volume(
         &self,
         request: Request<pb::CreateVolumeRequest>,
     ) -> Reply<pb::CreateVolumeResponse> {
-        let asked = request.into_inner();
-        let disk = self.disks.join(&asked.name);
+        let req = request.into_inner();
+        let disk = self.disks.join(&req.name);
         fs::create_dir_all(&disk)?;
-        let text = format!("{} {}", asked.parameters["text"], asked.secrets["key"]);
+
+        let text = format!("{} {}", req.parameters["text"], req.secrets["key"]);
         fs::write(disk.join("text"), text)?;
+
         if self.disks.join(STALL).exists() {
             return Err(Status::deadline_exceeded("still at work"));
         }
+
         let volume = pb::Volume {
-            capacity_bytes: 2 * asked.capacity_range.unwrap_or_default().required_bytes,
-            volume_id: asked.name,
+            capacity_bytes: 2 * req.capacity_range.unwrap_or_default().required_bytes,
+            volume_id: req.name,
             volume_context: HashMap::new(),
-            accessible_topology: asked.accessibility_requirements.unwrap_or_default().preferred,
+            accessible_topology: req.accessibility_requirements.unwrap_or_default().preferred,
         };
         Ok(Response::new(pb::CreateVolumeResponse { volume: Some(volume) }))
     }
@@ -76,14 +80,15 @@ impl Controller for Disks {
         &self,
         request: Request<pb::DeleteVolumeRequest>,
     ) -> Reply<pb::DeleteVolumeResponse> {
-        let asked = request.into_inner();
-        let disk = self.disks.join(&asked.volume_id);
-        if disk.join("at-here").exists() || !asked.secrets.contains_key("key") {
+        let req = request.into_inner();
+        let disk = self.disks.join(&req.volume_id);
+        if disk.join("at-here").exists() || !req.secrets.contains_key("key") {
             return Err(Status::failed_precondition("attached, or no secret"));
         }
         if disk.exists() {
             fs::remove_dir_all(disk)?;
         }
+
         Ok(Response::new(pb::DeleteVolumeResponse {}))
     }
 
@@ -91,9 +96,9 @@ impl Controller for Disks {
         &self,
         request: Request<pb::ControllerPublishVolumeRequest>,
     ) -> Reply<pb::ControllerPublishVolumeResponse> {
-        let asked = request.into_inner();
-        fs::write(self.disks.join(format!("{}/at-{}", asked.volume_id, asked.node_id)), "")?;
-        let publish_context = HashMap::from([("port".to_owned(), asked.node_id)]);
+        let req = request.into_inner();
+        fs::write(self.disks.join(format!("{}/at-{}", req.volume_id, req.node_id)), "")?;
+        let publish_context = HashMap::from([("port".to_owned(), req.node_id)]);
         Ok(Response::new(pb::ControllerPublishVolumeResponse { publish_context }))
     }
 
@@ -101,11 +106,12 @@ impl Controller for Disks {
         &self,
         request: Request<pb::ControllerUnpublishVolumeRequest>,
     ) -> Reply<pb::ControllerUnpublishVolumeResponse> {
-        let asked = request.into_inner();
-        let mark = self.disks.join(format!("{}/at-{}", asked.volume_id, asked.node_id));
+        let req = request.into_inner();
+        let mark = self.disks.join(format!("{}/at-{}", req.volume_id, req.node_id));
         if mark.exists() {
             fs::remove_file(mark)?;
         }
+
         Ok(Response::new(pb::ControllerUnpublishVolumeResponse {}))
     }
 
@@ -117,6 +123,7 @@ impl Controller for Disks {
         if capacity_bytes > 8 << 30 {
             return Err(Status::out_of_range("no disk is so large"));
         }
+
         let grown =
             pb::ControllerExpandVolumeResponse { capacity_bytes, node_expansion_required: true };
         Ok(Response::new(grown))
@@ -136,105 +143,130 @@ impl Controller for Disks {
     }
 }
 
-/// The command with all that a pod would have, in `dir`.
-async fn sidecar(cluster: &Cluster, seen: &Seen, dir: &Path) -> anyhow::Result<Command> {
-    let example = project("docs/examples/csi-controller.yaml");
-    cluster.says(&["apply", "-f", &example.to_string_lossy()])?;
-    let asked =
-        json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": {}});
+/// Returns the sidecar command, with service account files in `dir` as a pod would have them.
+async fn sidecar(
+    cluster: &Cluster,
+    watcher: &ClusterWatcher,
+    dir: &Path,
+) -> anyhow::Result<Command> {
+    let example = repo_path("docs/examples/csi-controller.yaml");
+    cluster.run_cli(&["apply", "-f", &example.to_string_lossy()])?;
+
+    let req = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": {}});
     let account = Key::new("csi", "csi-controller");
-    let reply = seen.client.post::<ServiceAccount, _, Value>(&account, "token", &asked).await?;
+    let reply = watcher.client.post::<ServiceAccount, _, Value>(&account, "token", &req).await?;
     fs::write(dir.join("token"), reply["status"]["token"].as_str().context("no token")?)?;
     fs::write(dir.join("namespace"), "csi")?;
     fs::copy(cluster.dir().join("pki/ca.crt"), dir.join("ca.crt"))?;
-    let mut command = Command::new(program("ironclad")?);
+
+    let mut command = Command::new(binary_path("ironclad")?);
     command
         .args(["csi-controller", "--csi-address", "csi.sock", "--account-dir", "."])
         .envs([("KUBERNETES_SERVICE_HOST", "127.0.0.1"), ("KUBERNETES_SERVICE_PORT", "6443")])
         .current_dir(dir)
         .kill_on_drop(true);
+
     Ok(command)
 }
 
-/// Makes a claim, and a class of its own that binds as `mode` says; returns the name that its volume will have.
-async fn claim(seen: &Seen, name: &str, mode: &str) -> anyhow::Result<String> {
-    seen.create::<StorageClass>(json!({
+/// Creates a StorageClass with binding mode `mode` and a PVC. Returns the name that its volume will
+/// have.
+async fn create_claim(watcher: &ClusterWatcher, name: &str, mode: &str) -> anyhow::Result<String> {
+    watcher.create::<StorageClass>(json!({
         "metadata": {"name": name}, "provisioner": DRIVER, "volumeBindingMode": mode, "allowVolumeExpansion": true,
         "parameters": {"text": "made with", "csi.storage.k8s.io/provisioner-secret-name": "login",
             "csi.storage.k8s.io/provisioner-secret-namespace": "csi"},
     }))
     .await?;
-    seen.create::<PersistentVolumeClaim>(json!({
+
+    watcher.create::<PersistentVolumeClaim>(json!({
         "metadata": {"name": name, "namespace": "default"},
         "spec": {"accessModes": ["ReadWriteOnce"], "storageClassName": name, "resources": {"requests": {"storage": "1Gi"}}},
     }))
     .await?;
-    let claim = seen.client.get::<PersistentVolumeClaim>("default", name).await?;
+
+    let claim = watcher.client.get::<PersistentVolumeClaim>("default", name).await?;
     Ok(format!("pvc-{}", claim.metadata.uid.context("no uid")?))
 }
 
-/// Too much is refused, and less can be had after that: first of the controller, then of the node.
-async fn enlarges(seen: &Seen, disks: &Disks, volume: &str) -> anyhow::Result<()> {
+/// An infeasible expansion is rejected, and a smaller one then succeeds on the controller and the
+/// node.
+async fn check_expansion(
+    watcher: &ClusterWatcher,
+    disks: &FakeCsiDriver,
+    volume: &str,
+) -> anyhow::Result<()> {
     for (size, field, expected) in [
         ("9Gi", "allocatedResourceStatuses", "ControllerResizeInfeasible"),
         ("3Gi", "capacity", "3Gi"),
     ] {
         let more = Patch::Merge(json!({"spec": {"resources": {"requests": {"storage": size}}}}));
-        seen.client.patch::<PersistentVolumeClaim>("default", "made", "", more).await?;
-        until(expected, async || {
-            let claim = seen.client.get::<PersistentVolumeClaim>("default", "made").await?;
+        watcher.client.patch::<PersistentVolumeClaim>("default", "made", "", more).await?;
+        wait_for(expected, async || {
+            let claim = watcher.client.get::<PersistentVolumeClaim>("default", "made").await?;
             Ok(json!(claim.status)[field]["storage"] == expected)
         })
         .await?;
     }
-    ensure!(disks.grown.lock().contains(&(volume.to_owned(), 3 << 30)), "the node was not asked");
+
+    ensure!(
+        disks.expanded.lock().contains(&(volume.to_owned(), 3 << 30)),
+        "the node was not asked"
+    );
+
     Ok(())
 }
 
-/// A claim's volume is created, attached, enlarged, detached and deleted.
-pub(super) async fn provisions(
+/// A PVC's volume is provisioned, attached, expanded, detached and deleted.
+pub(super) async fn check_provisioning(
     cluster: &Cluster,
-    seen: &Seen,
-    disks: &Disks,
+    watcher: &ClusterWatcher,
+    disks: &FakeCsiDriver,
 ) -> anyhow::Result<()> {
-    let mut command = sidecar(cluster, seen, &disks.disks).await?;
-    until("it refuses a driver that has not opted in", async || {
-        let refused = tokio::time::timeout(PATIENCE, command.output()).await??;
+    let mut command = sidecar(cluster, watcher, &disks.disks).await?;
+    wait_for("the sidecar rejects a driver that has not opted in", async || {
+        let refused = tokio::time::timeout(WAIT_TIMEOUT, command.output()).await??;
         Ok(String::from_utf8_lossy(&refused.stderr).contains("lacks the annotation"))
     })
     .await?;
     let opt_in = json!({"metadata": {"annotations": {"ironclad.io/csi-controller": "true"}}});
-    seen.client.patch::<CSIDriver>("", DRIVER, "", Patch::Merge(opt_in)).await?;
+    watcher.client.patch::<CSIDriver>("", DRIVER, "", Patch::Merge(opt_in)).await?;
     let _running = command.stderr(std::process::Stdio::inherit()).spawn()?;
     let login = json!({"name": "login", "namespace": "csi"});
-    seen.create::<Secret>(json!({"metadata": login, "stringData": {"key": "a secret"}})).await?;
+    watcher.create::<Secret>(json!({"metadata": login, "stringData": {"key": "a secret"}})).await?;
 
-    let made = claim(seen, "made", "WaitForFirstConsumer").await?;
+    let volume_name = create_claim(watcher, "made", "WaitForFirstConsumer").await?;
     let pod = reader("made", json!({"persistentVolumeClaim": {"claimName": "made"}}));
-    seen.create::<Pod>(pod).await?;
-    let pod = seen.ready_pods("made", 1).await?.remove(0);
-    ensure!(cluster.printed(&pod, "reads")? == "made with a secret", "it read something else");
-    let port = disks.mounts.lock().values().find_map(|told| told.get("port").cloned());
+    watcher.create::<Pod>(pod).await?;
+    let pod = watcher.wait_for_ready_pods("made", 1).await?.remove(0);
+    ensure!(
+        cluster.container_log(&pod, "reads")? == "made with a secret",
+        "it read something else"
+    );
+    let port = disks.mounts.lock().values().find_map(|context| context.get("port").cloned());
     ensure!(port.as_deref() == Some("here"), "staged with {port:?}");
-    let volume = seen.client.get::<PersistentVolume>("", &made).await?;
+    let volume = watcher.client.get::<PersistentVolume>("", &volume_name).await?;
     let spec = json!(volume.spec);
     ensure!(spec["capacity"]["storage"] == "2Gi", "{spec}");
     ensure!(spec["nodeAffinity"].to_string().contains("r1"), "{spec}");
-    enlarges(seen, disks, &made).await?;
-    seen.client.delete::<Pod>("default", "made", Delete::default()).await?;
+    check_expansion(watcher, disks, &volume_name).await?;
+    watcher.client.delete::<Pod>("default", "made", DeleteOptions::default()).await?;
 
-    // Nor is a volume left whose claim is deleted before the driver has answered.
+    // A volume does not leak if its PVC is deleted while provisioning is in progress.
     fs::write(disks.disks.join(STALL), "")?;
-    let late = claim(seen, "late", "Immediate").await?;
-    until("the driver is at work", async || Ok(disks.disks.join(&late).exists())).await?;
+    let late = create_claim(watcher, "late", "Immediate").await?;
+    wait_for("the driver is at work", async || Ok(disks.disks.join(&late).exists())).await?;
     for name in ["made", "late"] {
-        seen.client.delete::<PersistentVolumeClaim>("default", name, Delete::default()).await?;
+        watcher
+            .client
+            .delete::<PersistentVolumeClaim>("default", name, DeleteOptions::default())
+            .await?;
     }
     fs::remove_file(disks.disks.join(STALL))?;
-    until("just the volumes made by hand are left", async || {
-        let volumes = seen.client.list::<PersistentVolume>(&Scope::default()).await?.0;
+    wait_for("only the static volumes remain", async || {
+        let volumes = watcher.client.list::<PersistentVolume>(&Scope::default()).await?.0;
         let is_there = |name: &str| disks.disks.join(name).exists();
-        Ok(volumes.len() == 2 && is_there("disk-1") && !is_there(&made) && !is_there(&late))
+        Ok(volumes.len() == 2 && is_there("disk-1") && !is_there(&volume_name) && !is_there(&late))
     })
     .await
 }

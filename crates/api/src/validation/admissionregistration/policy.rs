@@ -1,26 +1,35 @@
-//! Rules of admission policies.
+//! Validation of ValidatingAdmissionPolicy, MutatingAdmissionPolicy and their bindings.
+//!
+//! Upstream: `pkg/apis/admissionregistration/validation`.
 
 use std::collections::BTreeSet;
 
-use super::webhook::{conditions, with_operations};
-use crate::validation::{At, label_selector, one_of, one_of_if_set, reasons};
+use super::webhook::{validate_match_conditions, validate_rule_with_operations};
+use crate::validation::{
+    FieldPath, add_invalid, validate_label_selector, validate_optional_enum, validate_required_enum,
+};
 use apimachinery::error::FieldErrors;
 use apimachinery::names;
 use apimachinery::value::Value;
 
 const ACTIONS: [&str; 3] = ["Audit", "Deny", "Warn"];
 const REASONS: [&str; 3] = ["Forbidden", "Invalid", "RequestEntityTooLarge"];
-/// Operations that a policy may make changes in: nothing is left of what is deleted.
-const CHANGING: [&str; 4] = ["*", "CONNECT", "CREATE", "UPDATE"];
-const ANNOTATIONS_MAX: usize = 20;
-const ANNOTATION_BYTES_MAX: usize = 5 << 10;
 
-/// What expressions of policies may use. One that wants more is refused: it would refuse every write later on.
-/// Messages have no `authorizer`, which is first, and policies without parameters no `params`, which are last.
-pub const NAMES: [&str; 7] =
+/// The operations that a mutating policy may match. DELETE has no object to mutate.
+const MUTATING_OPERATIONS: [&str; 4] = ["*", "CONNECT", "CREATE", "UPDATE"];
+const MAX_AUDIT_ANNOTATIONS: usize = 20;
+const MAX_VALUE_EXPRESSION_BYTES: usize = 5 << 10;
+
+/// The CEL variables of validating policies. An expression that uses any other is rejected, because
+/// it would fail every matching request.
+///
+/// The order matters: message expressions drop the first (`authorizer`), and policies without
+/// `paramKind` drop the last (`params`).
+pub const VALIDATION_VARIABLES: [&str; 7] =
     ["authorizer", "object", "oldObject", "request", "namespaceObject", "variables", "params"];
-/// What those may use that say what to change, and write objects.
-pub const MAKING_NAMES: [&str; 9] = [
+
+/// The CEL variables and constructible types of mutation expressions.
+pub const MUTATION_VARIABLES: [&str; 9] = [
     "authorizer",
     "object",
     "oldObject",
@@ -31,284 +40,410 @@ pub const MAKING_NAMES: [&str; 9] = [
     "JSONPatch",
     "params",
 ];
-/// What those may use that say whether a policy is asked at all.
-const CONDITION_NAMES: [&str; 6] =
+
+/// The CEL variables of match conditions.
+const MATCH_CONDITION_VARIABLES: [&str; 6] =
     ["authorizer", "object", "oldObject", "request", "namespaceObject", "params"];
 
-/// Those of the names that a policy has.
-fn names_of(spec: &Value, names: &'static [&'static str]) -> &'static [&'static str] {
+/// Drops the trailing `params` variable if the policy has no `paramKind`.
+fn variables_for(spec: &Value, names: &'static [&'static str]) -> &'static [&'static str] {
     &names[..names.len() - usize::from(spec["paramKind"].is_null())]
 }
 
-/// MutatingAdmissionPolicy.
-pub fn mutating_policy(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
+/// Validates a MutatingAdmissionPolicy.
+pub fn validate_mutating_policy(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
     let spec = &new["spec"];
-    policy(spec, errs);
-    changing(format_args!("spec.matchConstraints"), &spec["matchConstraints"], errs);
+    validate_policy_spec(spec, errs);
+    validate_mutating_operations(
+        format_args!("spec.matchConstraints"),
+        &spec["matchConstraints"],
+        errs,
+    );
+
     let mutations = spec["mutations"].items();
     if mutations.is_empty() {
         errs.required("spec.mutations", "mutations must contain at least one item");
     }
+
     for (i, mutation) in mutations.iter().enumerate() {
-        let at = format_args!("spec.mutations[{i}]");
-        let chosen = mutation["patchType"].text();
-        let (kind, other) = match chosen {
+        let field_path = format_args!("spec.mutations[{i}]");
+        let patch_type = mutation["patchType"].text();
+        let (kind, other) = match patch_type {
             "ApplyConfiguration" => ("applyConfiguration", "jsonPatch"),
             "JSONPatch" => ("jsonPatch", "applyConfiguration"),
             _ => {
-                let known = ["ApplyConfiguration", "JSONPatch"];
-                one_of(format_args!("{at}.patchType"), &mutation["patchType"], &known, errs);
+                let supported = ["ApplyConfiguration", "JSONPatch"];
+                validate_required_enum(
+                    format_args!("{field_path}.patchType"),
+                    &mutation["patchType"],
+                    &supported,
+                    errs,
+                );
+
                 continue;
             }
         };
+
         if mutation[kind].is_null() {
-            let text = format!("must be specified when patchType is {chosen}");
-            errs.required(format_args!("{at}.{kind}"), text);
+            let text = format!("must be specified when patchType is {patch_type}");
+            errs.required(format_args!("{field_path}.{kind}"), text);
         } else {
             let text = (&mutation[kind]["expression"], "");
-            let names = names_of(spec, &MAKING_NAMES);
-            expression(format_args!("{at}.{kind}.expression"), text, names, errs);
+            let names = variables_for(spec, &MUTATION_VARIABLES);
+            validate_expression(format_args!("{field_path}.{kind}.expression"), text, names, errs);
         }
+
         if !mutation[other].is_null() {
-            let text = format!("must not be specified when patchType is {chosen}");
-            errs.invalid(format_args!("{at}.{other}"), format!("{{{other}}}"), text);
+            let text = format!("must not be specified when patchType is {patch_type}");
+            errs.invalid(format_args!("{field_path}.{other}"), format!("{{{other}}}"), text);
         }
     }
-    let again = &spec["reinvocationPolicy"];
-    one_of(format_args!("spec.reinvocationPolicy"), again, &["IfNeeded", "Never"], errs);
+
+    let reinvocation = &spec["reinvocationPolicy"];
+    validate_required_enum(
+        format_args!("spec.reinvocationPolicy"),
+        reinvocation,
+        &["IfNeeded", "Never"],
+        errs,
+    );
 }
 
-fn changing(at: At<'_>, resources: &Value, errs: &mut FieldErrors) {
+fn validate_mutating_operations(
+    field_path: FieldPath<'_>,
+    resources: &Value,
+    errs: &mut FieldErrors,
+) {
     let rules = resources["resourceRules"].items().iter();
     for operation in rules.flat_map(|rule| rule["operations"].items()) {
-        let at = format_args!("{at}.resourceRules.operations");
-        one_of_if_set(at, operation, &CHANGING, errs);
+        let field_path = format_args!("{field_path}.resourceRules.operations");
+        validate_optional_enum(field_path, operation, &MUTATING_OPERATIONS, errs);
     }
 }
 
-/// ValidatingAdmissionPolicy.
-pub fn validating_policy(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
+/// Validates a ValidatingAdmissionPolicy.
+pub fn validate_validating_policy(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
     let spec = &new["spec"];
-    policy(spec, errs);
-    let (rules, annotations) = (spec["validations"].items(), spec["auditAnnotations"].items());
+    validate_policy_spec(spec, errs);
+
+    let rules = spec["validations"].items();
+    let annotations = spec["auditAnnotations"].items();
     if rules.is_empty() && annotations.is_empty() {
         let text = "validations or auditAnnotations must contain at least one item";
         errs.required("spec.validations", text);
         errs.required("spec.auditAnnotations", text);
     }
-    let names = names_of(spec, &NAMES);
+
+    let names = variables_for(spec, &VALIDATION_VARIABLES);
     for (i, rule) in rules.iter().enumerate() {
-        let at = format_args!("spec.validations[{i}]");
-        expression(format_args!("{at}.expression"), (&rule["expression"], UNSAID), names, errs);
+        let field_path = format_args!("spec.validations[{i}]");
+        validate_expression(
+            format_args!("{field_path}.expression"),
+            (&rule["expression"], EXPRESSION_MISSING),
+            names,
+            errs,
+        );
+
         for key in ["messageExpression", "message"] {
-            let (at, text) = (format_args!("{at}.{key}"), &rule[key]);
+            let field_path = format_args!("{field_path}.{key}");
+            let text = &rule[key];
             if text.text().is_empty() {
                 continue;
             }
+
             if text.text().trim().is_empty() {
-                errs.invalid(at, text.clone(), "must be non-empty if specified");
+                errs.invalid(field_path, text.clone(), "must be non-empty if specified");
             } else if key == "messageExpression" {
-                expression(at, (text, ""), &names[1..], errs);
+                validate_expression(field_path, (text, ""), &names[1..], errs);
             } else if text.text().trim().contains(['\n', '\r']) {
-                errs.invalid(at, text.clone(), "must not contain line breaks");
+                errs.invalid(field_path, text.clone(), "must not contain line breaks");
             }
         }
-        one_of_if_set(format_args!("{at}.reason"), &rule["reason"], &REASONS, errs);
+
+        validate_optional_enum(
+            format_args!("{field_path}.reason"),
+            &rule["reason"],
+            &REASONS,
+            errs,
+        );
     }
-    if annotations.len() > ANNOTATIONS_MAX {
-        let text = format!("must not have more than {ANNOTATIONS_MAX} auditAnnotations");
+
+    if annotations.len() > MAX_AUDIT_ANNOTATIONS {
+        let text = format!("must not have more than {MAX_AUDIT_ANNOTATIONS} auditAnnotations");
         errs.invalid("spec.auditAnnotations", spec["auditAnnotations"].clone(), text);
     }
+
     let mut keys = BTreeSet::new();
     for (i, annotation) in annotations.iter().enumerate() {
-        let at = format_args!("spec.auditAnnotations[{i}]");
+        let field_path = format_args!("spec.auditAnnotations[{i}]");
         let key = annotation["key"].text();
-        let whole = format!("{}/{key}", apimachinery::meta::name(new));
-        reasons(format_args!("{at}.key"), &whole, names::qualified(&whole), errs);
-        let (field, value) = (format_args!("{at}.valueExpression"), &annotation["valueExpression"]);
-        if value.text().trim().len() > ANNOTATION_BYTES_MAX {
-            let text = format!("must not exceed {ANNOTATION_BYTES_MAX} bytes in length");
+        let qualified_key = format!("{}/{key}", apimachinery::meta::name(new));
+
+        add_invalid(
+            format_args!("{field_path}.key"),
+            &qualified_key,
+            names::validate_qualified_name(&qualified_key),
+            errs,
+        );
+
+        let field = format_args!("{field_path}.valueExpression");
+        let value = &annotation["valueExpression"];
+        if value.text().trim().len() > MAX_VALUE_EXPRESSION_BYTES {
+            let text = format!("must not exceed {MAX_VALUE_EXPRESSION_BYTES} bytes in length");
             errs.required(field, text);
         } else {
-            expression(field, (value, "valueExpression is not specified"), names, errs);
+            validate_expression(field, (value, "valueExpression is not specified"), names, errs);
         }
+
         if !keys.insert(key) {
-            errs.duplicate(format_args!("{at}.key"), key);
+            errs.duplicate(format_args!("{field_path}.key"), key);
         }
     }
 }
 
-/// What the controller says of a ValidatingAdmissionPolicy.
-pub fn validating_policy_status(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
+/// Validates the status of a ValidatingAdmissionPolicy.
+pub fn validate_validating_policy_status(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
     let status = &new["status"];
     let warnings = status["typeChecking"]["expressionWarnings"].items();
     for (i, warning) in warnings.iter().enumerate() {
         for key in ["warning", "fieldRef"] {
             if warning[key].text().trim().is_empty() {
-                let at = format_args!("status.typeChecking.expressionWarnings[{i}]");
-                errs.required(format_args!("{at}.{key}"), "");
+                let field_path = format_args!("status.typeChecking.expressionWarnings[{i}]");
+                errs.required(format_args!("{field_path}.{key}"), "");
             }
         }
     }
-    crate::validation::meta::conditions(
+
+    crate::validation::meta::validate_conditions(
         format_args!("status.conditions"),
         &status["conditions"],
         errs,
     );
 }
 
-/// What both kinds of policies have.
-fn policy(spec: &Value, errs: &mut FieldErrors) {
-    one_of(format_args!("spec.failurePolicy"), &spec["failurePolicy"], &["Fail", "Ignore"], errs);
+/// Validates the fields that both policy kinds share.
+fn validate_policy_spec(spec: &Value, errs: &mut FieldErrors) {
+    validate_required_enum(
+        format_args!("spec.failurePolicy"),
+        &spec["failurePolicy"],
+        &["Fail", "Ignore"],
+        errs,
+    );
+
     if !spec["paramKind"].is_null() {
-        parameters(&spec["paramKind"], errs);
+        validate_param_kind(&spec["paramKind"], errs);
     }
+
     let constraints = &spec["matchConstraints"];
     if constraints.is_null() {
         errs.required("spec.matchConstraints", "");
     } else {
-        match_resources(format_args!("spec.matchConstraints"), constraints, errs);
+        validate_match_resources(format_args!("spec.matchConstraints"), constraints, errs);
         if constraints["resourceRules"].is_empty() {
             errs.required("spec.matchConstraints.resourceRules", "");
         }
     }
-    let names = names_of(spec, &CONDITION_NAMES);
-    conditions(format_args!("spec.matchConditions"), &spec["matchConditions"], names, errs);
+
+    let names = variables_for(spec, &MATCH_CONDITION_VARIABLES);
+    validate_match_conditions(
+        format_args!("spec.matchConditions"),
+        &spec["matchConditions"],
+        names,
+        errs,
+    );
+
     for (i, variable) in spec["variables"].items().iter().enumerate() {
-        let at = format_args!("spec.variables[{i}]");
-        let given = variable["name"].text();
-        if given.trim().is_empty() {
-            errs.required(format_args!("{at}.name"), "name is not specified");
-        } else if !names::identifier(given).is_empty() || cel::is_word(given) {
-            errs.invalid(format_args!("{at}.name"), given, "must be a valid CEL identifier");
+        let field_path = format_args!("spec.variables[{i}]");
+        let variable_name = variable["name"].text();
+        if variable_name.trim().is_empty() {
+            errs.required(format_args!("{field_path}.name"), "name is not specified");
+        } else if !names::validate_c_identifier(variable_name).is_empty()
+            || cel::is_reserved_word(variable_name)
+        {
+            errs.invalid(
+                format_args!("{field_path}.name"),
+                variable_name,
+                "must be a valid CEL identifier",
+            );
         }
-        let text = (&variable["expression"], UNSAID);
-        expression(format_args!("{at}.expression"), text, names_of(spec, &NAMES), errs);
+
+        let text = (&variable["expression"], EXPRESSION_MISSING);
+        validate_expression(
+            format_args!("{field_path}.expression"),
+            text,
+            variables_for(spec, &VALIDATION_VARIABLES),
+            errs,
+        );
     }
 }
 
-/// The kind of the objects that a policy gets its parameters from.
-fn parameters(of: &Value, errs: &mut FieldErrors) {
-    let (at, text) = ("spec.paramKind.apiVersion", of["apiVersion"].text());
+/// Validates `spec.paramKind`.
+fn validate_param_kind(param_kind: &Value, errs: &mut FieldErrors) {
+    let field_path = "spec.paramKind.apiVersion";
+    let text = param_kind["apiVersion"].text();
     let (group, version) = text.split_once('/').unwrap_or(("", text));
     let joined = |reasons: Vec<String>| Some(reasons.join(",")).filter(|text| !text.is_empty());
+
     if text.is_empty() {
-        errs.required(at, "");
+        errs.required(field_path, "");
     } else if version.contains('/') {
-        errs.invalid(at, text, format!("unexpected GroupVersion string: {text}"));
+        errs.invalid(field_path, text, format!("unexpected GroupVersion string: {text}"));
     } else {
-        if let Some(why) = joined(names::dns_subdomain(group)).filter(|_| !group.is_empty()) {
-            errs.invalid(at, group, why);
+        if let Some(detail) =
+            joined(names::validate_dns_subdomain(group)).filter(|_| !group.is_empty())
+        {
+            errs.invalid(field_path, group, detail);
         }
+
         if version.is_empty() {
-            errs.invalid(at, text, "version must be specified");
-        } else if let Some(why) = joined(names::dns_label_1035(version)) {
-            errs.invalid(at, version, why);
+            errs.invalid(field_path, text, "version must be specified");
+        } else if let Some(detail) = joined(names::validate_dns1035_label(version)) {
+            errs.invalid(field_path, version, detail);
         }
     }
-    let (at, kind) = ("spec.paramKind.kind", of["kind"].text());
+
+    let field_path = "spec.paramKind.kind";
+    let kind = param_kind["kind"].text();
     if kind.is_empty() {
-        errs.required(at, "");
-    } else if let Some(why) = joined(names::dns_label_1035(&kind.to_lowercase())) {
-        let text = format!("may have mixed case, but should otherwise match: {why}");
-        errs.invalid(at, kind, text);
+        errs.required(field_path, "");
+    } else if let Some(detail) = joined(names::validate_dns1035_label(&kind.to_lowercase())) {
+        let text = format!("may have mixed case, but should otherwise match: {detail}");
+        errs.invalid(field_path, kind, text);
     }
 }
 
-/// What a policy or a binding is for.
-fn match_resources(at: At<'_>, of: &Value, errs: &mut FieldErrors) {
-    let known = ["Equivalent", "Exact"];
-    one_of_if_set(format_args!("{at}.matchPolicy"), &of["matchPolicy"], &known, errs);
+/// Validates the `MatchResources` of a policy or binding.
+fn validate_match_resources(field_path: FieldPath<'_>, resources: &Value, errs: &mut FieldErrors) {
+    let supported = ["Equivalent", "Exact"];
+    validate_optional_enum(
+        format_args!("{field_path}.matchPolicy"),
+        &resources["matchPolicy"],
+        &supported,
+        errs,
+    );
+
     for key in ["namespaceSelector", "objectSelector"] {
-        label_selector(format_args!("{at}.{key}"), &of[key], errs);
+        validate_label_selector(format_args!("{field_path}.{key}"), &resources[key], errs);
     }
+
     for key in ["resourceRules", "excludeResourceRules"] {
-        for (i, rule) in of[key].items().iter().enumerate() {
-            let at = format_args!("{at}.{key}[{i}]");
+        for (i, rule) in resources[key].items().iter().enumerate() {
+            let field_path = format_args!("{field_path}.{key}[{i}]");
             let mut names = BTreeSet::new();
             for (i, item) in rule["resourceNames"].items().iter().enumerate() {
-                let (at, text) = (format_args!("{at}.resourceNames[{i}]"), item.text());
-                reasons(at, text, names::path_segment(text), errs);
+                let field_path = format_args!("{field_path}.resourceNames[{i}]");
+                let text = item.text();
+                add_invalid(field_path, text, names::validate_path_segment(text), errs);
+
                 if !names.insert(text) {
-                    errs.duplicate(at, text);
+                    errs.duplicate(field_path, text);
                 }
             }
-            with_operations(at, rule, errs);
+
+            validate_rule_with_operations(field_path, rule, errs);
         }
     }
 }
 
-/// What is said of an expression that is missing.
-const UNSAID: &str = "expression is not specified";
+/// The error message for a missing expression.
+const EXPRESSION_MISSING: &str = "expression is not specified";
 
-/// An expression that may use these names, and what to say where there is none.
-pub(crate) fn expression(
-    at: At<'_>,
+/// Validates a CEL expression that may use `names`. `missing` is the error message if it is empty.
+pub(crate) fn validate_expression(
+    field_path: FieldPath<'_>,
     (text, missing): (&Value, &str),
     names: &'static [&'static str],
     errs: &mut FieldErrors,
 ) {
     if text.text().trim().is_empty() {
-        return errs.required(at, missing);
+        return errs.required(field_path, missing);
     }
-    if let Err(error) = cel::read(text.text(), names).as_ref() {
-        errs.invalid(at, text.clone(), format!("compilation failed: {error}"));
+    if let Err(error) = cel::compile_cached(text.text(), names).as_ref() {
+        errs.invalid(field_path, text.clone(), format!("compilation failed: {error}"));
     }
 }
 
-/// MutatingAdmissionPolicyBinding.
-pub fn mutating_binding(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
-    binding(&new["spec"], errs);
-    changing(format_args!("spec.matchResources"), &new["spec"]["matchResources"], errs);
+/// Validates a MutatingAdmissionPolicyBinding.
+pub fn validate_mutating_binding(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
+    validate_binding_spec(&new["spec"], errs);
+    validate_mutating_operations(
+        format_args!("spec.matchResources"),
+        &new["spec"]["matchResources"],
+        errs,
+    );
 }
 
-/// What both kinds of bindings have.
-fn binding(spec: &Value, errs: &mut FieldErrors) {
+/// Validates the fields that both binding kinds share.
+fn validate_binding_spec(spec: &Value, errs: &mut FieldErrors) {
     match spec["policyName"].text() {
         "" => errs.required("spec.policyName", ""),
-        text => reasons(format_args!("spec.policyName"), text, names::dns_subdomain(text), errs),
+        text => add_invalid(
+            format_args!("spec.policyName"),
+            text,
+            names::validate_dns_subdomain(text),
+            errs,
+        ),
     }
-    let of = &spec["paramRef"];
-    if !of.is_null() {
-        let (at, named) = ("spec.paramRef", of["name"].text());
-        let selects = !of["selector"].is_null();
-        reasons(format_args!("{at}.name"), named, names::path_segment(named), errs);
-        label_selector(format_args!("{at}.selector"), &of["selector"], errs);
-        if !named.is_empty() && selects {
+
+    let param_ref = &spec["paramRef"];
+    if !param_ref.is_null() {
+        let field_path = "spec.paramRef";
+        let param_name = param_ref["name"].text();
+        let has_selector = !param_ref["selector"].is_null();
+
+        add_invalid(
+            format_args!("{field_path}.name"),
+            param_name,
+            names::validate_path_segment(param_name),
+            errs,
+        );
+
+        validate_label_selector(
+            format_args!("{field_path}.selector"),
+            &param_ref["selector"],
+            errs,
+        );
+
+        if !param_name.is_empty() && has_selector {
             for key in ["name", "selector"] {
                 let text = "name and selector are mutually exclusive";
-                errs.forbidden(format_args!("{at}.{key}"), text);
+                errs.forbidden(format_args!("{field_path}.{key}"), text);
             }
-        } else if named.is_empty() && !selects {
-            errs.required(at, "one of name or selector must be specified");
+        } else if param_name.is_empty() && !has_selector {
+            errs.required(field_path, "one of name or selector must be specified");
         }
-        let (at, known) = (format_args!("{at}.parameterNotFoundAction"), ["Deny", "Allow"]);
-        one_of(at, &of["parameterNotFoundAction"], &known, errs);
+
+        let field_path = format_args!("{field_path}.parameterNotFoundAction");
+        let supported = ["Deny", "Allow"];
+        validate_required_enum(field_path, &param_ref["parameterNotFoundAction"], &supported, errs);
     }
-    match_resources(format_args!("spec.matchResources"), &spec["matchResources"], errs);
+
+    validate_match_resources(format_args!("spec.matchResources"), &spec["matchResources"], errs);
 }
 
-/// ValidatingAdmissionPolicyBinding.
-pub fn validating_binding(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
-    binding(&new["spec"], errs);
-    let at = "spec.validationActions";
+/// Validates a ValidatingAdmissionPolicyBinding.
+pub fn validate_validating_binding(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
+    validate_binding_spec(&new["spec"], errs);
+    let field_path = "spec.validationActions";
     let all = &new["spec"]["validationActions"];
     let list = all.items();
-    let mut before = BTreeSet::new();
+    let mut seen = BTreeSet::new();
+
     for (i, action) in list.iter().enumerate() {
-        let at = format_args!("{at}[{i}]");
-        one_of_if_set(at, action, &ACTIONS, errs);
-        if !before.insert(action.text()) {
-            errs.duplicate(at, action.clone());
+        let field_path = format_args!("{field_path}[{i}]");
+        validate_optional_enum(field_path, action, &ACTIONS, errs);
+        if !seen.insert(action.text()) {
+            errs.duplicate(field_path, action.clone());
         }
     }
-    if before.contains("Deny") && before.contains("Warn") {
-        let why = "must not contain both Deny and Warn (repeating the same validation failure information in the API \
+
+    if seen.contains("Deny") && seen.contains("Warn") {
+        let detail = "must not contain both Deny and Warn (repeating the same validation failure information in the API \
                    response and headers serves no purpose)";
-        errs.invalid(at, all.clone(), why);
+        errs.invalid(field_path, all.clone(), detail);
     }
+
     if list.is_empty() {
-        errs.required(at, "at least one validation action is required");
+        errs.required(field_path, "at least one validation action is required");
     }
 }
 
@@ -316,8 +451,11 @@ pub fn validating_binding(new: &Value, _: Option<&Value>, errs: &mut FieldErrors
 mod tests {
     use super::*;
 
-    /// The fields that a rule finds wrong in an object of this spec.
-    fn wrong(rule: fn(&Value, Option<&Value>, &mut FieldErrors), spec: &Value) -> Vec<String> {
+    /// Returns the paths of the errors that a validator reports for this spec.
+    fn error_fields(
+        rule: fn(&Value, Option<&Value>, &mut FieldErrors),
+        spec: &Value,
+    ) -> Vec<String> {
         let object =
             apimachinery::json!({"metadata": {"name": "p.example.com"}, "spec": (spec.clone())});
         let mut errs = FieldErrors::new();
@@ -326,13 +464,14 @@ mod tests {
     }
 
     #[test]
-    fn a_policy_says_what_it_is_for_and_what_holds() {
+    fn validating_policy_reports_invalid_fields() {
         let rule = apimachinery::json!({"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["pods"]});
         let good = apimachinery::json!({"failurePolicy": "Fail", "matchConstraints": {"resourceRules": [(rule.clone())]},
             "variables": [{"name": "x", "expression": "object.spec"}],
             "validations": [{"expression": "variables.x != null", "messageExpression": "'no ' + object.kind"}],
             "auditAnnotations": [{"key": "k", "valueExpression": "'v'"}]});
-        assert!(wrong(validating_policy, &good).is_empty());
+        assert!(error_fields(validate_validating_policy, &good).is_empty());
+
         let bad = apimachinery::json!({"failurePolicy": "Fail", "paramKind": {"apiVersion": "a/b/c", "kind": "K_"},
             "matchConstraints": {"matchPolicy": "Like", "excludeResourceRules": [{"resourceNames": ["a", "a"],
                 "operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["pods"]}]},
@@ -340,7 +479,8 @@ mod tests {
             "variables": [{"name": "in", "expression": "1"}],
             "validations": [{"expression": "true", "message": "a\nb", "messageExpression": "authorizer", "reason": "No"}],
             "auditAnnotations": [{"key": "a/b"}]});
-        let wanted = [
+
+        let expected = [
             "paramKind.apiVersion",
             "paramKind.kind",
             "matchConstraints.matchPolicy",
@@ -355,16 +495,22 @@ mod tests {
             "auditAnnotations[0].key",
             "auditAnnotations[0].valueExpression",
         ];
-        assert_eq!(wrong(validating_policy, &bad), wanted);
+
+        assert_eq!(error_fields(validate_validating_policy, &bad), expected);
         let mut params = good.clone();
         params.set("validations", apimachinery::json!([{"expression": "params.a"}]));
-        assert_eq!(wrong(validating_policy, &params), ["validations[0].expression"]);
+
+        assert_eq!(
+            error_fields(validate_validating_policy, &params),
+            ["validations[0].expression"]
+        );
+
         params.set("paramKind", apimachinery::json!({"apiVersion": "v1", "kind": "ConfigMap"}));
-        assert!(wrong(validating_policy, &params).is_empty());
+        assert!(error_fields(validate_validating_policy, &params).is_empty());
     }
 
     #[test]
-    fn a_binding_names_a_policy_and_what_to_do() {
+    fn binding_requires_policy_name_and_actions() {
         let cases = [
             (apimachinery::json!({"policyName": "p", "validationActions": ["Deny"]}), vec![]),
             (
@@ -381,8 +527,9 @@ mod tests {
                 vec!["paramRef.name", "paramRef.selector", "paramRef.parameterNotFoundAction"],
             ),
         ];
-        for (spec, wanted) in cases {
-            assert_eq!(wrong(validating_binding, &spec), wanted, "{spec}");
+
+        for (spec, expected) in cases {
+            assert_eq!(error_fields(validate_validating_binding, &spec), expected, "{spec}");
         }
     }
 }

@@ -1,96 +1,117 @@
-//! Rules of the schemas in custom resource definitions: what they may ask for, and that they say what there is
-//! outside of what they ask.
+//! Validation of CRD schemas: the supported OpenAPI subset and the structural schema rules
+//! (KEP-2335).
+//!
+//! Upstream: `k8s.io/apiextensions-apiserver/pkg/apiserver/schema`.
 
 use std::collections::BTreeSet;
 
-use crate::apiextensions::cel::faults;
-use crate::validation::{At, one_of_if_set};
+use crate::apiextensions::cel::rule_compile_error;
+use crate::validation::{FieldPath, validate_optional_enum};
 use apimachinery::error::{FieldError, FieldErrors};
 use apimachinery::value::Value;
 
 const TYPES: [&str; 6] = ["array", "boolean", "integer", "number", "object", "string"];
 const REASONS: [&str; 4] =
     ["FieldValueDuplicate", "FieldValueForbidden", "FieldValueInvalid", "FieldValueRequired"];
-const EMBEDDED: &str = "x-kubernetes-embedded-resource";
+const EMBEDDED_RESOURCE: &str = "x-kubernetes-embedded-resource";
 const INT_OR_STRING: &str = "x-kubernetes-int-or-string";
-const KEYS: &str = "x-kubernetes-list-map-keys";
-const LIST: &str = "x-kubernetes-list-type";
-const MAP: &str = "x-kubernetes-map-type";
-const FREE: &str = "x-kubernetes-preserve-unknown-fields";
-const RULES: &str = "x-kubernetes-validations";
-/// What a part of `allOf` and its like cannot say, and what it has to be instead.
-const NOT_NESTED: [(&str, &str); 13] = [
+const LIST_MAP_KEYS: &str = "x-kubernetes-list-map-keys";
+const LIST_TYPE: &str = "x-kubernetes-list-type";
+const MAP_TYPE: &str = "x-kubernetes-map-type";
+const PRESERVE_UNKNOWN_FIELDS: &str = "x-kubernetes-preserve-unknown-fields";
+const VALIDATIONS: &str = "x-kubernetes-validations";
+
+/// The keywords forbidden inside `allOf`, `anyOf`, `oneOf` and `not`, with the word that the error
+/// message uses.
+const FORBIDDEN_IN_COMBINATORS: [(&str, &str); 13] = [
     ("type", "empty"),
     ("additionalProperties", "undefined"),
     ("default", "undefined"),
     ("title", "empty"),
     ("description", "empty"),
     ("nullable", "false"),
-    (FREE, "false"),
-    (EMBEDDED, "false"),
+    (PRESERVE_UNKNOWN_FIELDS, "false"),
+    (EMBEDDED_RESOURCE, "false"),
     (INT_OR_STRING, "false"),
-    (KEYS, "empty"),
-    (LIST, "undefined"),
-    (MAP, "undefined"),
-    (RULES, "empty"),
+    (LIST_MAP_KEYS, "empty"),
+    (LIST_TYPE, "undefined"),
+    (MAP_TYPE, "undefined"),
+    (VALIDATIONS, "empty"),
 ];
 const UNSUPPORTED: [&str; 6] =
     ["id", "additionalItems", "patternProperties", "definitions", "dependencies", "$ref"];
-/// What the root may say beside `type` when the status is written by itself, in upstream's names and ours.
-const AT_ROOT: &str = "Description Type Format Title Maximum ExclusiveMaximum Minimum ExclusiveMinimum \
+
+/// The keywords allowed at the root when the status subresource is enabled, by upstream's Go field
+/// names.
+const ALLOWED_AT_ROOT: &str = "Description Type Format Title Maximum ExclusiveMaximum Minimum ExclusiveMinimum \
 MaxLength MinLength Pattern MaxItems MinItems UniqueItems MultipleOf Required Items Properties ExternalDocs Example \
 XPreserveUnknownFields XValidations";
 
-/// Whether a field says anything.
-fn says(v: &Value) -> bool {
+/// Returns whether a schema keyword is set to a non-zero value.
+fn is_set(v: &Value) -> bool {
     !v.is_empty() && v.as_bool() != Some(false)
 }
 
-fn holds(v: &Value, key: &str) -> bool {
+fn is_true(v: &Value, key: &str) -> bool {
     v[key].as_bool() == Some(true)
 }
 
-/// The schema of a version; `status` tells whether its status is written by itself.
-pub(crate) fn schema(at: At<'_>, root: &Value, status: bool, errs: &mut FieldErrors) {
+/// Validates the schema of a CRD version. `status` is set if the status subresource is enabled.
+pub(crate) fn validate_crd_schema(
+    field_path: FieldPath<'_>,
+    root: &Value,
+    status: bool,
+    errs: &mut FieldErrors,
+) {
     if root.is_null() {
         return;
     }
     if status {
-        with_status(at, root, errs);
+        validate_root_with_status(field_path, root, errs);
     }
-    if holds(root, "nullable") {
-        errs.forbidden(format!("{at}.nullable"), "nullable cannot be true at the root");
+    if is_true(root, "nullable") {
+        errs.forbidden(format!("{field_path}.nullable"), "nullable cannot be true at the root");
     }
+
     let mut found = FieldErrors::new();
-    structural(at, root, Level::Root, &mut found);
-    complete(Some(root), at, root, at, &mut found);
+    validate_structural(field_path, root, Level::Root, &mut found);
+    validate_completeness(Some(root), field_path, root, field_path, &mut found);
+
     if found.is_empty() {
-        defaults(at, root, &mut found);
+        validate_defaults(field_path, root, &mut found);
     }
+
     errs.extend(found);
-    plain(at, root, &Place { root: true, ..Place::default() }, errs);
+    validate_openapi(
+        field_path,
+        root,
+        &SchemaPosition { root: true, ..SchemaPosition::default() },
+        errs,
+    );
 }
 
-fn with_status(at: At<'_>, root: &Value, errs: &mut FieldErrors) {
+fn validate_root_with_status(field_path: FieldPath<'_>, root: &Value, errs: &mut FieldErrors) {
     let kind = root["type"].text();
     if !kind.is_empty() && kind != "object" {
         let text = "only \"object\" is allowed as the type at the root of the schema if the status subresource is \
                     enabled";
-        return errs.invalid(format!("{at}.type"), kind, text);
+        return errs.invalid(format!("{field_path}.type"), kind, text);
     }
-    let known = |key: &str| match key {
-        FREE | RULES => true,
-        _ => AT_ROOT.split(' ').any(|name| name.eq_ignore_ascii_case(key)),
+
+    let allowed = |key: &str| match key {
+        PRESERVE_UNKNOWN_FIELDS | VALIDATIONS => true,
+        _ => ALLOWED_AT_ROOT.split(' ').any(|name| name.eq_ignore_ascii_case(key)),
     };
-    if root.members().any(|(key, v)| !known(key) && says(v)) {
+
+    if root.members().any(|(key, v)| !allowed(key) && is_set(v)) {
         let text = format!(
-            "only [{AT_ROOT}] fields are allowed at the root of the schema if the status subresource is enabled"
+            "only [{ALLOWED_AT_ROOT}] fields are allowed at the root of the schema if the status subresource is enabled"
         );
-        errs.invalid(at, crate::validation::internal(root), text);
+        errs.invalid(field_path, crate::validation::to_go_field_names(root), text);
     }
 }
 
-/// What a node describes.
+/// The position of a schema node, for error messages.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Level {
     Root,
@@ -98,107 +119,153 @@ enum Level {
     Field,
 }
 
-/// One node and those below.
-fn structural(at: At<'_>, s: &Value, level: Level, errs: &mut FieldErrors) {
-    let (kind, root, rest) = (s["type"].text(), level == Level::Root, &s["additionalProperties"]);
-    if kind == "array" && s["items"].is_null() {
-        errs.required(format!("{at}.items"), "must be specified");
+/// Validates the structural invariants of a node and its descendants.
+fn validate_structural(
+    field_path: FieldPath<'_>,
+    schema: &Value,
+    level: Level,
+    errs: &mut FieldErrors,
+) {
+    let kind = schema["type"].text();
+    let root = level == Level::Root;
+    let additional = &schema["additionalProperties"];
+
+    if kind == "array" && schema["items"].is_null() {
+        errs.required(format!("{field_path}.items"), "must be specified");
     }
+
     for (field, level) in [("items", Level::Item), ("additionalProperties", Level::Field)] {
-        if s[field].as_object().is_some() {
-            structural(format_args!("{at}.{field}"), &s[field], level, errs);
+        if schema[field].as_object().is_some() {
+            validate_structural(format_args!("{field_path}.{field}"), &schema[field], level, errs);
         }
     }
-    for (key, inner) in s["properties"].members() {
-        structural(format_args!("{at}.properties[{key}]"), inner, Level::Field, errs);
+
+    for (key, inner) in schema["properties"].members() {
+        validate_structural(
+            format_args!("{field_path}.properties[{key}]"),
+            inner,
+            Level::Field,
+            errs,
+        );
     }
-    if root && !rest.is_null() {
-        errs.forbidden(format!("{at}.additionalProperties"), "must not be used at the root");
+
+    if root && !additional.is_null() {
+        errs.forbidden(
+            format!("{field_path}.additionalProperties"),
+            "must not be used at the root",
+        );
     }
-    for key in [FREE, EMBEDDED].iter().filter(|key| holds(s, key) && holds(s, INT_OR_STRING)) {
+
+    for key in [PRESERVE_UNKNOWN_FIELDS, EMBEDDED_RESOURCE]
+        .iter()
+        .filter(|key| is_true(schema, key) && is_true(schema, INT_OR_STRING))
+    {
         let text = "must be false if x-kubernetes-int-or-string is true";
-        errs.invalid(format!("{at}.{key}"), true, text);
+        errs.invalid(format!("{field_path}.{key}"), true, text);
     }
-    let first = s["allOf"].items().first().is_some_and(|part| is_int_or_string(&part["anyOf"]));
-    conditions(at, s, is_int_or_string(&s["anyOf"]), first, errs);
-    let embedded = holds(s, EMBEDDED);
+
+    let first =
+        schema["allOf"].items().first().is_some_and(|part| is_int_or_string(&part["anyOf"]));
+    validate_value_validations(field_path, schema, is_int_or_string(&schema["anyOf"]), first, errs);
+
+    let embedded = is_true(schema, EMBEDDED_RESOURCE);
     let text = "must be object if x-kubernetes-embedded-resource is true";
     match kind {
-        "" if embedded => errs.required(format!("{at}.type"), text),
+        "" if embedded => errs.required(format!("{field_path}.type"), text),
         "object" => {}
-        _ if embedded => errs.invalid(format!("{at}.type"), kind, text),
-        "" if !holds(s, INT_OR_STRING) && !holds(s, FREE) => {
-            let of = match level {
+        _ if embedded => errs.invalid(format!("{field_path}.type"), kind, text),
+        "" if !is_true(schema, INT_OR_STRING) && !is_true(schema, PRESERVE_UNKNOWN_FIELDS) => {
+            let position = match level {
                 Level::Root => "at the root",
                 Level::Item => "for specified array items",
                 Level::Field => "for specified object fields",
             };
-            errs.required(format!("{at}.type"), format!("must not be empty {of}"));
+            errs.required(format!("{field_path}.type"), format!("must not be empty {position}"));
         }
         _ => {}
     }
+
     if root && !kind.is_empty() && kind != "object" {
-        errs.invalid(format!("{at}.type"), kind, "must be object at the root");
+        errs.invalid(format!("{field_path}.type"), kind, "must be object at the root");
     }
     if root || embedded {
-        identity(at, s, root, errs);
+        validate_meta_fields(field_path, schema, root, errs);
     }
-    if embedded && !rest.is_null() {
+
+    if embedded && !additional.is_null() {
         let text = "must not be used if x-kubernetes-embedded-resource is set";
-        errs.forbidden(format!("{at}.additionalProperties"), text);
+        errs.forbidden(format!("{field_path}.additionalProperties"), text);
     }
-    if embedded && !holds(s, FREE) && s["properties"].is_empty() {
+
+    if embedded && !is_true(schema, PRESERVE_UNKNOWN_FIELDS) && schema["properties"].is_empty() {
         let text = "must not be empty if x-kubernetes-embedded-resource is true without \
                     x-kubernetes-preserve-unknown-fields";
-        errs.required(format!("{at}.properties"), text);
+        errs.required(format!("{field_path}.properties"), text);
     }
 }
 
-/// What every object has is known already.
-fn identity(at: At<'_>, s: &Value, root: bool, errs: &mut FieldErrors) {
+/// Validates what a schema says about the implicit `apiVersion`, `kind` and `metadata` fields.
+fn validate_meta_fields(
+    field_path: FieldPath<'_>,
+    schema: &Value,
+    root: bool,
+    errs: &mut FieldErrors,
+) {
     for (key, kind) in [("kind", "string"), ("apiVersion", "string"), ("metadata", "object")] {
-        let found = &s["properties"][key];
+        let found = &schema["properties"][key];
         if !found.is_null() && found["type"].text() != kind {
-            let at = format_args!("{at}.properties[{key}].type");
-            errs.invalid(at, found["type"].text(), format!("must be {kind}"));
+            let field_path = format_args!("{field_path}.properties[{key}].type");
+            errs.invalid(field_path, found["type"].text(), format!("must be {kind}"));
         }
     }
-    let metadata = &s["properties"]["metadata"];
-    let named =
+
+    let metadata = &schema["properties"]["metadata"];
+    let only_names =
         metadata["properties"].members().all(|(key, _)| matches!(key, "name" | "generateName"));
-    let known = |key: &str| matches!(key, "type" | "default" | "properties");
-    if root && (!named || metadata.members().any(|(key, v)| !known(key) && says(v))) {
+    let allowed = |key: &str| matches!(key, "type" | "default" | "properties");
+
+    if root && (!only_names || metadata.members().any(|(key, v)| !allowed(key) && is_set(v))) {
         let text = "must not specify anything other than name and generateName, but metadata is implicitly specified";
-        errs.forbidden(format!("{at}.properties[metadata]"), text);
+        errs.forbidden(format!("{field_path}.properties[metadata]"), text);
     }
 }
 
-/// The one form in which a condition may name types.
+/// Returns whether an `anyOf` is the int-or-string form, the only one in which a combinator may
+/// specify types.
 fn is_int_or_string(any: &Value) -> bool {
     *any == apimachinery::json!([{"type": "integer"}, {"type": "string"}])
 }
 
-/// What is asked beyond the structure.
-fn conditions(at: At<'_>, v: &Value, skip_any: bool, skip_first: bool, errs: &mut FieldErrors) {
+/// Validates a node's value validations: its combinators and `pattern`.
+fn validate_value_validations(
+    field_path: FieldPath<'_>,
+    v: &Value,
+    skip_any: bool,
+    skip_first: bool,
+    errs: &mut FieldErrors,
+) {
     for list in ["anyOf", "allOf", "oneOf"].iter().filter(|list| **list != "anyOf" || !skip_any) {
         for (i, part) in v[*list].items().iter().enumerate() {
             let skip = *list == "allOf" && skip_first && i == 0;
-            nested(format_args!("{at}.{list}[{i}]"), part, skip, errs);
+            validate_nested(format_args!("{field_path}.{list}[{i}]"), part, skip, errs);
         }
     }
+
     if v["not"].as_object().is_some() {
-        nested(format_args!("{at}.not"), &v["not"], false, errs);
+        validate_nested(format_args!("{field_path}.not"), &v["not"], false, errs);
     }
+
     let pattern = v["pattern"].text();
-    if let Some(wrong) = broken(pattern) {
+    if let Some(error) = regex_error(pattern) {
         let text =
-            format!("must be a valid regular expression, but isn't: error parsing regexp: {wrong}");
-        errs.invalid(format!("{at}.pattern"), pattern, text);
+            format!("must be a valid regular expression, but isn't: error parsing regexp: {error}");
+        errs.invalid(format!("{field_path}.pattern"), pattern, text);
     }
 }
 
-/// Only what all readers of patterns find wrong: some know more than others.
-fn broken(pattern: &str) -> Option<String> {
+/// Returns Go's error for an invalid pattern. Only errors that RE2 also reports count, because the
+/// dialects differ.
+fn regex_error(pattern: &str) -> Option<String> {
     let regex::Error::Syntax(text) = regex::Regex::new(pattern).err()? else { return None };
     let first = pattern.chars().next().filter(|c| matches!(c, '*' | '+' | '?'));
     match first {
@@ -209,129 +276,168 @@ fn broken(pattern: &str) -> Option<String> {
     }
 }
 
-fn nested(at: At<'_>, v: &Value, skip_any: bool, errs: &mut FieldErrors) {
-    conditions(at, v, skip_any, false, errs);
+fn validate_nested(field_path: FieldPath<'_>, v: &Value, skip_any: bool, errs: &mut FieldErrors) {
+    validate_value_validations(field_path, v, skip_any, false, errs);
     if v["items"].as_object().is_some() {
-        nested(format_args!("{at}.items"), &v["items"], false, errs);
+        validate_nested(format_args!("{field_path}.items"), &v["items"], false, errs);
     }
     for (key, inner) in v["properties"].members() {
-        nested(format_args!("{at}.properties[{key}]"), inner, false, errs);
+        validate_nested(format_args!("{field_path}.properties[{key}]"), inner, false, errs);
     }
-    for (key, what) in NOT_NESTED.iter().filter(|(key, _)| says(&v[*key])) {
-        errs.forbidden(format!("{at}.{key}"), format!("must be {what} to be structural"));
+    for (key, what) in FORBIDDEN_IN_COMBINATORS.iter().filter(|(key, _)| is_set(&v[*key])) {
+        errs.forbidden(format!("{field_path}.{key}"), format!("must be {what} to be structural"));
     }
+
     if v["properties"].has("metadata") {
         let text = "must not be specified in a nested context";
-        errs.forbidden(format!("{at}.properties[metadata]"), text);
+        errs.forbidden(format!("{field_path}.properties[metadata]"), text);
     }
 }
 
-/// Whatever a condition names exists in the structure `s` at `s_at`.
-fn complete(s: Option<&Value>, s_at: At<'_>, v: &Value, v_at: At<'_>, errs: &mut FieldErrors) {
+/// Validates that every field named inside a combinator also exists in the structural schema `s` at
+/// `s_path`.
+fn validate_completeness(
+    s: Option<&Value>,
+    s_path: FieldPath<'_>,
+    v: &Value,
+    v_path: FieldPath<'_>,
+    errs: &mut FieldErrors,
+) {
     let Some(s) = s else {
-        return errs.required(s_at, format!("because it is defined in {v_at}"));
+        return errs.required(s_path, format!("because it is defined in {v_path}"));
     };
+
     let mut parts: Vec<(String, &Value)> = Vec::new();
     for list in ["allOf", "anyOf", "oneOf"] {
         let each = v[list].items().iter().enumerate();
-        parts.extend(each.map(|(i, part)| (format!("{v_at}.{list}[{i}]"), part)));
+        parts.extend(each.map(|(i, part)| (format!("{v_path}.{list}[{i}]"), part)));
     }
+
     if v["not"].as_object().is_some() {
-        parts.push((format!("{v_at}.not"), &v["not"]));
+        parts.push((format!("{v_path}.not"), &v["not"]));
     }
-    for (at, part) in parts {
-        complete(Some(s), s_at, part, format_args!("{at}"), errs);
+
+    for (field_path, part) in parts {
+        validate_completeness(Some(s), s_path, part, format_args!("{field_path}"), errs);
         if part["items"].as_object().is_some() {
             let items = s.get("items");
-            complete(
+            validate_completeness(
                 items,
-                format_args!("{s_at}.items"),
+                format_args!("{s_path}.items"),
                 &part["items"],
-                format_args!("{at}.items"),
+                format_args!("{field_path}.items"),
                 errs,
             );
         }
+
         for (key, inner) in part["properties"].members() {
             let field = format_args!("properties[{key}]");
-            let (s_at, at) = (format_args!("{s_at}.{field}"), format_args!("{at}.{field}"));
-            complete(s["properties"].get(key), s_at, inner, at, errs);
+            let s_path = format_args!("{s_path}.{field}");
+            let field_path = format_args!("{field_path}.{field}");
+            validate_completeness(s["properties"].get(key), s_path, inner, field_path, errs);
         }
     }
 }
 
-/// Values that are filled in fit the schema they stand in.
-fn defaults(at: At<'_>, s: &Value, errs: &mut FieldErrors) {
-    if let Some(value) = s.get("default") {
-        let at = format_args!("{at}.default");
-        if unknown(s, value) {
-            errs.invalid(at, value.clone(), "must not have unknown fields");
+/// Validates that default values conform to their schema.
+fn validate_defaults(field_path: FieldPath<'_>, schema: &Value, errs: &mut FieldErrors) {
+    if let Some(value) = schema.get("default") {
+        let field_path = format_args!("{field_path}.default");
+        if has_unknown_fields(schema, value) {
+            errs.invalid(field_path, value.clone(), "must not have unknown fields");
         }
+
         let mut found = FieldErrors::new();
-        crate::apiextensions::check("", s, (value, None), &mut found, 0);
+        crate::apiextensions::validate_value("", schema, (value, None), &mut found, 0);
+
         for FieldError { field, reason } in found.iter() {
             let dot = if field.is_empty() { "" } else { "." };
-            errs.push(format!("{at}{dot}{field}"), reason.clone());
+            errs.push(format!("{field_path}{dot}{field}"), reason.clone());
         }
     }
-    for (key, inner) in s["properties"].members() {
-        defaults(format_args!("{at}.properties[{key}]"), inner, errs);
+
+    for (key, inner) in schema["properties"].members() {
+        validate_defaults(format_args!("{field_path}.properties[{key}]"), inner, errs);
     }
-    if s["items"].as_object().is_some() {
-        defaults(format_args!("{at}.items"), &s["items"], errs);
+    if schema["items"].as_object().is_some() {
+        validate_defaults(format_args!("{field_path}.items"), &schema["items"], errs);
     }
 }
 
-/// Whether a value has fields that would be taken from it.
-fn unknown(s: &Value, value: &Value) -> bool {
-    let own = |key: &str| matches!(key, "apiVersion" | "kind" | "metadata") && holds(s, EMBEDDED);
-    value.items().iter().any(|item| unknown(&crate::apiextensions::items(s), item))
+/// Returns whether a value has fields that pruning would remove.
+fn has_unknown_fields(schema: &Value, value: &Value) -> bool {
+    let is_meta_field = |key: &str| {
+        matches!(key, "apiVersion" | "kind" | "metadata") && is_true(schema, EMBEDDED_RESOURCE)
+    };
+
+    value
+        .items()
+        .iter()
+        .any(|item| has_unknown_fields(&crate::apiextensions::item_schema(schema), item))
         || value.members().any(|(key, inner)| {
-            let rest = &s["additionalProperties"];
-            match s["properties"].get(key) {
-                Some(property) => unknown(property, inner),
-                None if rest.as_object().is_some() => unknown(rest, inner),
-                None => !holds(s, FREE) && rest.as_bool() != Some(true) && !own(key),
+            let additional = &schema["additionalProperties"];
+            match schema["properties"].get(key) {
+                Some(property) => has_unknown_fields(property, inner),
+                None if additional.as_object().is_some() => has_unknown_fields(additional, inner),
+                None => {
+                    !is_true(schema, PRESERVE_UNKNOWN_FIELDS)
+                        && additional.as_bool() != Some(true)
+                        && !is_meta_field(key)
+                }
             }
         })
 }
 
-/// Where a node stands, for rules that hold only there.
+/// The position of a schema node, for position-dependent rules.
 #[derive(Clone, Default)]
-struct Place {
+struct SchemaPosition {
     root: bool,
-    /// Within what every object has.
-    of_identity: bool,
-    /// Why nothing can be filled in.
+    /// Whether the node is inside `apiVersion`, `kind` or `metadata`.
+    inside_meta: bool,
+    /// If defaults are forbidden here, the reason.
     no_default: Option<String>,
 }
 
-/// What no schema may say, in whichever part.
-fn plain(at: At<'_>, s: &Value, place: &Place, errs: &mut FieldErrors) {
-    if !s["type"].text().is_empty() {
-        one_of_if_set(format_args!("{at}.type"), &s["type"], &TYPES, errs);
+/// Validates the OpenAPI keywords of a node and all its descendants.
+fn validate_openapi(
+    field_path: FieldPath<'_>,
+    schema: &Value,
+    position: &SchemaPosition,
+    errs: &mut FieldErrors,
+) {
+    if !schema["type"].text().is_empty() {
+        validate_optional_enum(format_args!("{field_path}.type"), &schema["type"], &TYPES, errs);
     }
-    if let Some(why) = place.no_default.as_ref().filter(|_| s.has("default")) {
-        errs.forbidden(format!("{at}.default"), format!("must not be set {why}"));
+    if let Some(reason) = position.no_default.as_ref().filter(|_| schema.has("default")) {
+        errs.forbidden(format!("{field_path}.default"), format!("must not be set {reason}"));
     }
-    for key in UNSUPPORTED.iter().filter(|key| s.has(key)) {
-        errs.forbidden(format!("{at}.{key}"), format!("{key} is not supported"));
+    for key in UNSUPPORTED.iter().filter(|key| schema.has(key)) {
+        errs.forbidden(format!("{field_path}.{key}"), format!("{key} is not supported"));
     }
-    let rest = &s["additionalProperties"];
-    let exclusive = !rest.is_null() && rest.as_bool() != Some(true) && !s["properties"].is_empty();
-    for (is, key, text) in [
+
+    let additional = &schema["additionalProperties"];
+    let exclusive = !additional.is_null()
+        && additional.as_bool() != Some(true)
+        && !schema["properties"].is_empty();
+
+    for (violated, key, text) in [
         (
-            s["type"].text() == "null",
+            schema["type"].text() == "null",
             "type",
             "type cannot be set to null, use nullable as an alternative",
         ),
-        (!s["items"].items().is_empty(), "items", "items must be a schema object and not an array"),
         (
-            place.of_identity && holds(s, EMBEDDED),
-            EMBEDDED,
+            !schema["items"].items().is_empty(),
+            "items",
+            "items must be a schema object and not an array",
+        ),
+        (
+            position.inside_meta && is_true(schema, EMBEDDED_RESOURCE),
+            EMBEDDED_RESOURCE,
             "must not be used inside of resource meta",
         ),
         (
-            holds(s, "uniqueItems"),
+            is_true(schema, "uniqueItems"),
             "uniqueItems",
             "uniqueItems cannot be set to true since the runtime complexity becomes quadratic",
         ),
@@ -341,178 +447,267 @@ fn plain(at: At<'_>, s: &Value, place: &Place, errs: &mut FieldErrors) {
             "additionalProperties and properties are mutual exclusive",
         ),
     ] {
-        if is {
-            errs.forbidden(format!("{at}.{key}"), text);
+        if violated {
+            errs.forbidden(format!("{field_path}.{key}"), text);
         }
     }
-    below(at, s, place, errs);
-    if s[FREE].as_bool() == Some(false) {
-        errs.invalid(format!("{at}.{FREE}"), false, "must be true or undefined");
+
+    validate_children(field_path, schema, position, errs);
+    if schema[PRESERVE_UNKNOWN_FIELDS].as_bool() == Some(false) {
+        errs.invalid(
+            format!("{field_path}.{PRESERVE_UNKNOWN_FIELDS}"),
+            false,
+            "must be true or undefined",
+        );
     }
-    kinds_of_lists(at, s, errs);
-    for (i, rule) in s[RULES].items().iter().enumerate() {
-        expression(format_args!("{at}.{RULES}[{i}]"), rule, s, errs);
+
+    validate_list_and_map_types(field_path, schema, errs);
+    for (i, rule) in schema[VALIDATIONS].items().iter().enumerate() {
+        validate_cel_rule(format_args!("{field_path}.{VALIDATIONS}[{i}]"), rule, schema, errs);
     }
 }
 
-fn below(at: At<'_>, s: &Value, place: &Place, errs: &mut FieldErrors) {
-    let here = Place { root: false, ..place.clone() };
-    if s["additionalProperties"].as_object().is_some() {
-        let mut inner = here.clone();
-        if place.of_identity {
-            let why = "inside additionalProperties applying to object metadata";
-            inner.no_default = Some(why.to_owned());
+fn validate_children(
+    field_path: FieldPath<'_>,
+    schema: &Value,
+    position: &SchemaPosition,
+    errs: &mut FieldErrors,
+) {
+    let base = SchemaPosition { root: false, ..position.clone() };
+    if schema["additionalProperties"].as_object().is_some() {
+        let mut inner = base.clone();
+        if position.inside_meta {
+            let reason = "inside additionalProperties applying to object metadata";
+            inner.no_default = Some(reason.to_owned());
         }
-        plain(format_args!("{at}.additionalProperties"), &s["additionalProperties"], &inner, errs);
+
+        validate_openapi(
+            format_args!("{field_path}.additionalProperties"),
+            &schema["additionalProperties"],
+            &inner,
+            errs,
+        );
     }
-    for (key, property) in s["properties"].members() {
-        let mut inner = here.clone();
-        if (place.root || holds(s, EMBEDDED)) && matches!(key, "metadata" | "kind" | "apiVersion") {
-            inner.of_identity = true;
-            if place.root {
+
+    for (key, property) in schema["properties"].members() {
+        let mut inner = base.clone();
+        if (position.root || is_true(schema, EMBEDDED_RESOURCE))
+            && matches!(key, "metadata" | "kind" | "apiVersion")
+        {
+            inner.inside_meta = true;
+            if position.root {
                 inner.no_default = Some(format!("in top-level {key}"));
             }
         }
-        plain(format_args!("{at}.properties[{key}]"), property, &inner, errs);
+
+        validate_openapi(format_args!("{field_path}.properties[{key}]"), property, &inner, errs);
     }
-    for field in ["not", "items"].iter().filter(|field| s[**field].as_object().is_some()) {
-        plain(format_args!("{at}.{field}"), &s[*field], &here, errs);
+
+    for field in ["not", "items"].iter().filter(|field| schema[**field].as_object().is_some()) {
+        validate_openapi(format_args!("{field_path}.{field}"), &schema[*field], &base, errs);
     }
+
     for list in ["allOf", "oneOf", "anyOf", "items"] {
-        for (i, part) in s[list].items().iter().enumerate() {
-            plain(format_args!("{at}.{list}[{i}]"), part, &here, errs);
+        for (i, part) in schema[list].items().iter().enumerate() {
+            validate_openapi(format_args!("{field_path}.{list}[{i}]"), part, &base, errs);
         }
     }
 }
 
-/// How lists and maps are merged fits what they are.
-fn kinds_of_lists(at: At<'_>, s: &Value, errs: &mut FieldErrors) {
-    let (kind, list, items) = (s["type"].text(), s[LIST].text(), &s["items"]);
-    for (key, wanted) in [(MAP, "object"), (LIST, "array")] {
-        let text = format!("must be {wanted} if {key} is specified");
+/// Validates `x-kubernetes-list-type` and `x-kubernetes-map-type`.
+fn validate_list_and_map_types(field_path: FieldPath<'_>, schema: &Value, errs: &mut FieldErrors) {
+    let kind = schema["type"].text();
+    let list = schema[LIST_TYPE].text();
+    let items = &schema["items"];
+
+    for (key, expected) in [(MAP_TYPE, "object"), (LIST_TYPE, "array")] {
+        let text = format!("must be {expected} if {key} is specified");
         match kind {
-            _ if !s.has(key) || kind == wanted => {}
-            "" => errs.required(format!("{at}.type"), text),
-            _ => errs.invalid(format!("{at}.type"), kind, text),
+            _ if !schema.has(key) || kind == expected => {}
+            "" => errs.required(format!("{field_path}.type"), text),
+            _ => errs.invalid(format!("{field_path}.type"), kind, text),
         }
     }
-    one_of_if_set(format_args!("{at}.{MAP}"), &s[MAP], &["atomic", "granular"], errs);
+
+    validate_optional_enum(
+        format_args!("{field_path}.{MAP_TYPE}"),
+        &schema[MAP_TYPE],
+        &["atomic", "granular"],
+        errs,
+    );
+
     if kind == "array" && list == "set" {
         let text = "must be atomic as item of a list with x-kubernetes-list-type=set";
         match items["type"].text() {
-            "array" if !matches!(items[LIST].text(), "" | "atomic") => {
-                errs.invalid(format!("{at}.items.{LIST}"), items[LIST].clone(), text);
+            "array" if !matches!(items[LIST_TYPE].text(), "" | "atomic") => {
+                errs.invalid(
+                    format!("{field_path}.items.{LIST_TYPE}"),
+                    items[LIST_TYPE].clone(),
+                    text,
+                );
             }
-            "object" if items[MAP].text() != "atomic" => {
-                errs.invalid(format!("{at}.items.{MAP}"), items[LIST].clone(), text);
+            "object" if items[MAP_TYPE].text() != "atomic" => {
+                errs.invalid(
+                    format!("{field_path}.items.{MAP_TYPE}"),
+                    items[LIST_TYPE].clone(),
+                    text,
+                );
             }
             _ => {}
         }
     }
-    one_of_if_set(format_args!("{at}.{LIST}"), &s[LIST], &["atomic", "set", "map"], errs);
-    if !s[KEYS].is_empty() && list != "map" {
+
+    validate_optional_enum(
+        format_args!("{field_path}.{LIST_TYPE}"),
+        &schema[LIST_TYPE],
+        &["atomic", "set", "map"],
+        errs,
+    );
+
+    if !schema[LIST_MAP_KEYS].is_empty() && list != "map" {
         let text = "must be map if x-kubernetes-list-map-keys is non-empty";
-        match s.get(LIST) {
-            None => errs.required(format!("{at}.{LIST}"), text),
-            Some(found) => errs.invalid(format!("{at}.{LIST}"), found.clone(), text),
+        match schema.get(LIST_TYPE) {
+            None => errs.required(format!("{field_path}.{LIST_TYPE}"), text),
+            Some(found) => errs.invalid(format!("{field_path}.{LIST_TYPE}"), found.clone(), text),
         }
     }
-    if matches!(list, "set" | "map") && holds(items, "nullable") {
+
+    if matches!(list, "set" | "map") && is_true(items, "nullable") {
         let text = format!("cannot be nullable when x-kubernetes-list-type is {list}");
-        errs.forbidden(format!("{at}.items.nullable"), text);
+        errs.forbidden(format!("{field_path}.items.nullable"), text);
     }
+
     if list == "map" {
-        keyed(at, s, errs);
+        validate_list_map_keys(field_path, schema, errs);
     }
 }
 
-/// A list whose items are told apart by some of their fields.
-fn keyed(at: At<'_>, s: &Value, errs: &mut FieldErrors) {
-    let (keys, items) = (s[KEYS].items(), &s["items"]);
+/// Validates the keys of a list with `x-kubernetes-list-type: map`.
+fn validate_list_map_keys(field_path: FieldPath<'_>, schema: &Value, errs: &mut FieldErrors) {
+    let keys = schema[LIST_MAP_KEYS].items();
+    let items = &schema["items"];
     if keys.is_empty() {
         let text = "must not be empty if x-kubernetes-list-type is map";
-        errs.required(format!("{at}.{KEYS}"), text);
+        errs.required(format!("{field_path}.{LIST_MAP_KEYS}"), text);
     }
+
     if items.is_null() {
         let text = "must have a schema if x-kubernetes-list-type is map";
-        return errs.required(format!("{at}.items"), text);
+        return errs.required(format!("{field_path}.items"), text);
     }
+
     if items["type"].text() != "object" {
         let text = "must be object if parent array's x-kubernetes-list-type is map";
-        return errs.invalid(format!("{at}.items.type"), items["type"].text(), text);
+        return errs.invalid(format!("{field_path}.items.type"), items["type"].text(), text);
     }
+
     let required: BTreeSet<&str> = items["required"].items().iter().map(Value::text).collect();
-    let mut before = BTreeSet::new();
+    let mut seen = BTreeSet::new();
     for key in keys {
-        // Some of what is said of a key shows all of them.
+        // Some of these errors print the whole key list, so stop at the size limit.
         if errs.is_full() {
             return;
         }
-        let (property, key) = (&items["properties"][key.text()], key.text());
-        let field = format_args!("{at}.items.properties[{key}]");
+
+        let property = &items["properties"][key.text()];
+        let key = key.text();
+        let field = format_args!("{field_path}.items.properties[{key}]");
+
         if property.is_null() {
             let text = "entries must all be names of item properties";
-            errs.invalid(format!("{at}.{KEYS}"), s[KEYS].clone(), text);
+            errs.invalid(
+                format!("{field_path}.{LIST_MAP_KEYS}"),
+                schema[LIST_MAP_KEYS].clone(),
+                text,
+            );
         }
+
         if matches!(property["type"].text(), "array" | "object") {
             let text = "must be a scalar type if parent array's x-kubernetes-list-type is map";
             errs.invalid(format!("{field}.type"), "object", text);
         }
-        if !before.insert(key) {
+
+        if !seen.insert(key) {
             let text = "must not contain duplicate entries";
-            errs.invalid(format!("{at}.{KEYS}"), s[KEYS].clone(), text);
+            errs.invalid(
+                format!("{field_path}.{LIST_MAP_KEYS}"),
+                schema[LIST_MAP_KEYS].clone(),
+                text,
+            );
         }
+
         if !property.is_null() && !required.contains(key) && !property.has("default") {
             let text = "this property is in x-kubernetes-list-map-keys, so it must have a default or be a required \
                         property";
             errs.required(format!("{field}.default"), text);
         }
-        if holds(property, "nullable") {
+
+        if is_true(property, "nullable") {
             let text = "this property is in x-kubernetes-list-map-keys, so it cannot be nullable";
             errs.forbidden(format!("{field}.nullable"), text);
         }
     }
 }
 
-/// An expression, and what stands around it.
-fn expression(at: At<'_>, rule: &Value, s: &Value, errs: &mut FieldErrors) {
-    let lines = |text: &str| text.contains(['\n', '\r']);
-    let (text, message) = (rule["rule"].text().trim(), rule["message"].text());
-    let said = |key: &str| !rule[key].text().is_empty();
-    let blank = |key: &str| said(key) && rule[key].text().trim().is_empty();
+/// Validates one entry of `x-kubernetes-validations`.
+fn validate_cel_rule(
+    field_path: FieldPath<'_>,
+    rule: &Value,
+    schema: &Value,
+    errs: &mut FieldErrors,
+) {
+    let has_line_breaks = |text: &str| text.contains(['\n', '\r']);
+    let text = rule["rule"].text().trim();
+    let message = rule["message"].text();
+    let present = |key: &str| !rule[key].text().is_empty();
+    let blank = |key: &str| present(key) && rule[key].text().trim().is_empty();
+
     if text.is_empty() {
-        errs.required(format!("{at}.rule"), "rule is not specified");
+        errs.required(format!("{field_path}.rule"), "rule is not specified");
     } else if blank("message") {
-        errs.invalid(format!("{at}.message"), message, "must be non-empty if specified");
-    } else if lines(message.trim()) {
-        errs.invalid(format!("{at}.message"), message, "must not contain line breaks");
-    } else if lines(text) && !said("message") {
+        errs.invalid(format!("{field_path}.message"), message, "must be non-empty if specified");
+    } else if has_line_breaks(message.trim()) {
+        errs.invalid(format!("{field_path}.message"), message, "must not contain line breaks");
+    } else if has_line_breaks(text) && !present("message") {
         let text = "message must be specified if rule contains line breaks";
-        errs.required(format!("{at}.message"), text);
+        errs.required(format!("{field_path}.message"), text);
     }
-    if let Some(fault) = Some(text).filter(|t| !t.is_empty()).and_then(|t| faults(t, s)) {
-        errs.invalid(format!("{at}.rule"), text, fault);
+
+    if let Some(error) =
+        Some(text).filter(|t| !t.is_empty()).and_then(|t| rule_compile_error(t, schema))
+    {
+        errs.invalid(format!("{field_path}.rule"), text, error);
     }
+
     if blank("messageExpression") {
         let text = "messageExpression must be non-empty if specified";
-        errs.required(format!("{at}.messageExpression"), text);
+        errs.required(format!("{field_path}.messageExpression"), text);
     }
-    one_of_if_set(format_args!("{at}.reason"), &rule["reason"], &REASONS, errs);
-    let (field, path) = (format!("{at}.fieldPath"), rule["fieldPath"].text());
+
+    validate_optional_enum(format_args!("{field_path}.reason"), &rule["reason"], &REASONS, errs);
+    let field = format!("{field_path}.fieldPath");
+    let path = rule["fieldPath"].text();
+
     if blank("fieldPath") {
         errs.invalid(&field, path, "must be non-empty if specified");
     }
-    if lines(path) {
+    if has_line_breaks(path) {
         errs.invalid(&field, path, "must not contain line breaks");
     }
-    if said("fieldPath") && find(s, path, true).is_err() {
+    if present("fieldPath") && resolve_schema_path(schema, path, true).is_err() {
         errs.invalid(field, path, "must be a valid path");
     }
 }
 
-/// The node that a path as `.spec.color` leads to, or `['color']` where `brackets` are allowed.
-pub(crate) fn find<'a>(root: &'a Value, path: &str, brackets: bool) -> Result<&'a Value, String> {
-    let (mut node, mut rest) = (root, path);
+/// Resolves a path such as `.spec.color` to its schema node. `['color']` is accepted only if
+/// `brackets` is set.
+pub(crate) fn resolve_schema_path<'a>(
+    root: &'a Value,
+    path: &str,
+    brackets: bool,
+) -> Result<&'a Value, String> {
+    let mut node = root;
+    let mut rest = path;
     while !rest.is_empty() {
         let name = if let Some(after) = rest.strip_prefix('.') {
             let end = after.find(['.', '[']).unwrap_or(after.len());
@@ -527,13 +722,16 @@ pub(crate) fn find<'a>(root: &'a Value, path: &str, brackets: bool) -> Result<&'
         } else {
             return Err(format!("expected [ or . but got: {rest}"));
         };
+
         if name.is_empty() {
             return Err("unexpected end of JSON path".to_owned());
         }
+
         let other =
             node.get("additionalProperties").filter(|v| v.as_object().is_some() && brackets);
         let found = node["properties"].get(name).or(other);
         node = found.ok_or("does not refer to a valid field")?;
     }
+
     Ok(node)
 }

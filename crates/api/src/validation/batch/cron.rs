@@ -1,87 +1,101 @@
-//! Rules of schedules: five fields as cron has them, or a word, and the zone they are meant in.
+//! Validation of CronJob schedules (five cron fields or a descriptor such as `@daily`) and time
+//! zones.
+//!
+//! The error messages match `github.com/robfig/cron`.
 
-use crate::validation::At;
+use crate::validation::FieldPath;
 use apimachinery::error::FieldErrors;
 use apimachinery::value::Value;
 
 const MONTHS: &[&str] =
     &["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
 const DAYS: &[&str] = &["sun", "mon", "tue", "wed", "thu", "fri", "sat"];
-/// The least and greatest value of each field, and names for them from the least on.
+
+/// The minimum and maximum of each cron field, and the names of its values starting at the minimum.
 const FIELDS: [(i64, i64, &[&str]); 5] =
     [(0, 59, &[]), (0, 23, &[]), (1, 31, &[]), (1, 12, MONTHS), (0, 6, DAYS)];
-const WORDS: [&str; 7] =
+const DESCRIPTORS: [&str; 7] =
     ["@yearly", "@annually", "@monthly", "@weekly", "@daily", "@midnight", "@hourly"];
 
-/// Whether a schedule can be read.
-pub(crate) fn parse(text: &str) -> Result<(), String> {
+/// Validates a schedule and returns the parser's error message.
+pub(crate) fn validate_schedule(text: &str) -> Result<(), String> {
     let mut text = text;
     if let Some((zone, rest)) = ["TZ=", "CRON_TZ="]
         .iter()
         .find_map(|prefix| text.strip_prefix(prefix))
         .and_then(|rest| rest.split_once(' '))
     {
-        if !is_zone(zone) {
+        if !is_known_zone(zone) {
             return Err(format!("provided bad location {zone}: unknown time zone {zone}"));
         }
         text = rest.trim();
     }
+
     if text.starts_with('@') {
-        return word(text);
+        return validate_descriptor(text);
     }
+
     let fields: Vec<&str> = text.split_whitespace().collect();
     if fields.len() != FIELDS.len() {
         let shown = fields.join(" ");
         return Err(format!("expected exactly 5 fields, found {}: [{shown}]", fields.len()));
     }
+
     let mut all = fields.iter().zip(FIELDS);
     all.try_for_each(|(field, bounds)| {
-        field.split(',').filter(|part| !part.is_empty()).try_for_each(|part| range(part, bounds))
+        field
+            .split(',')
+            .filter(|part| !part.is_empty())
+            .try_for_each(|part| validate_range(part, bounds))
     })
 }
 
-fn word(text: &str) -> Result<(), String> {
+fn validate_descriptor(text: &str) -> Result<(), String> {
     match text.strip_prefix("@every ") {
-        Some(every) if duration(every) => Ok(()),
+        Some(every) if is_duration(every) => Ok(()),
         Some(every) => Err(format!(
             "failed to parse duration {text}: time: invalid duration {}",
             Value::from(every)
         )),
-        None if WORDS.contains(&text) => Ok(()),
+        None if DESCRIPTORS.contains(&text) => Ok(()),
         None => Err(format!("unrecognized descriptor: {text}")),
     }
 }
 
-/// Numbers with units, as `1h30m`.
-fn duration(text: &str) -> bool {
+/// Returns whether `text` is a Go duration, such as `1h30m`.
+fn is_duration(text: &str) -> bool {
     let mut rest = text.trim_start_matches(['+', '-']);
     if rest == "0" {
         return true;
     }
-    let some = !rest.is_empty();
+
+    let non_empty = !rest.is_empty();
     while !rest.is_empty() {
         let unit = rest.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.');
         let units = ["ns", "us", "µs", "ms", "s", "m", "h"];
-        // The longest that fits, as `m` begins `ms`.
+
+        // Take the longest match, because `m` is a prefix of `ms`.
         let found = units.iter().filter(|u| unit.starts_with(**u)).max_by_key(|u| u.len());
         let Some(found) = found.filter(|_| unit.len() < rest.len()) else { return false };
         rest = &unit[found.len()..];
     }
-    some
+
+    non_empty
 }
 
-fn range(part: &str, (least, most, names): (i64, i64, &[&str])) -> Result<(), String> {
+fn validate_range(part: &str, (min, max, names): (i64, i64, &[&str])) -> Result<(), String> {
     let (ends, step) = part.split_once('/').map_or((part, None), |(e, s)| (e, Some(s)));
     let (first, last) = ends.split_once('-').map_or((ends, None), |(f, l)| (f, Some(l)));
     let number = |text: &str| {
         let named = names.iter().position(|name| text.eq_ignore_ascii_case(name));
         match named.and_then(|i| i64::try_from(i).ok()) {
-            Some(i) => Ok(least + i),
-            None => integer(text),
+            Some(i) => Ok(min + i),
+            None => parse_non_negative(text),
         }
     };
+
     let (start, mut end) = match (first, last) {
-        ("*" | "?", _) => (least, most),
+        ("*" | "?", _) => (min, max),
         (_, Some(last)) if last.contains('-') => {
             number(first)?;
             return Err(format!("too many hyphens: {part}"));
@@ -91,18 +105,21 @@ fn range(part: &str, (least, most, names): (i64, i64, &[&str])) -> Result<(), St
             (start, last.map_or(Ok(start), number)?)
         }
     };
+
     let every = match step {
         Some(step) if step.contains('/') => return Err(format!("too many slashes: {part}")),
-        Some(step) => integer(step)?,
+        Some(step) => parse_non_negative(step)?,
         None => 1,
     };
+
     if step.is_some() && last.is_none() {
-        end = most;
+        end = max;
     }
-    if start < least {
-        Err(format!("beginning of range ({start}) below minimum ({least}): {part}"))
-    } else if end > most {
-        Err(format!("end of range ({end}) above maximum ({most}): {part}"))
+
+    if start < min {
+        Err(format!("beginning of range ({start}) below minimum ({min}): {part}"))
+    } else if end > max {
+        Err(format!("end of range ({end}) above maximum ({max}): {part}"))
     } else if start > end {
         Err(format!("beginning of range ({start}) beyond end of range ({end}): {part}"))
     } else if every == 0 {
@@ -112,7 +129,7 @@ fn range(part: &str, (least, most, names): (i64, i64, &[&str])) -> Result<(), St
     }
 }
 
-fn integer(text: &str) -> Result<i64, String> {
+fn parse_non_negative(text: &str) -> Result<i64, String> {
     match text.parse::<i64>() {
         Ok(n) if n < 0 => Err(format!("negative number ({n}) not allowed: {text}")),
         Ok(n) => Ok(n),
@@ -123,13 +140,14 @@ fn integer(text: &str) -> Result<i64, String> {
     }
 }
 
-/// Whether the machine knows the zone. One that knows none takes all.
-fn is_zone(name: &str) -> bool {
+/// Returns whether the host's time zone database has the zone. Without a database, every name is
+/// accepted.
+fn is_known_zone(name: &str) -> bool {
     jiff::tz::db().is_definitively_empty() || jiff::tz::TimeZone::get(name).is_ok()
 }
 
-/// A zone by its IANA name.
-pub(crate) fn time_zone(at: At<'_>, zone: &Value, errs: &mut FieldErrors) {
+/// Validates an IANA time zone name.
+pub(crate) fn validate_time_zone(path: FieldPath<'_>, zone: &Value, errs: &mut FieldErrors) {
     let Some(text) = zone.as_str() else { return };
     let part = |part: &str| {
         let known = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_' | '+');
@@ -138,18 +156,21 @@ pub(crate) fn time_zone(at: At<'_>, zone: &Value, errs: &mut FieldErrors) {
             && !matches!(part, "." | "..")
             && !part.starts_with('-')
     };
+
     let local = text.eq_ignore_ascii_case("local");
     if text.is_empty() {
-        errs.invalid(at, "", "timeZone must be nil or non-empty string");
+        errs.invalid(path, "", "timeZone must be nil or non-empty string");
         return;
     }
+
     if local {
-        let why =
+        let detail =
             "timeZone must be an explicit time zone as defined in https://www.iana.org/time-zones";
-        errs.invalid(at, text, why);
+        errs.invalid(path, text, detail);
     }
-    if !text.split('/').all(part) || (text != "Local" && !is_zone(text)) {
-        errs.invalid(at, text, format!("unknown time zone {text}"));
+
+    if !text.split('/').all(part) || (text != "Local" && !is_known_zone(text)) {
+        errs.invalid(path, text, format!("unknown time zone {text}"));
     }
 }
 
@@ -158,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn schedules_are_read_as_cron_reads_them() {
+    fn schedule_errors_match_robfig_cron() {
         let cases = [
             ("*/5 * * * *", ""),
             ("0 9-17 * jan,FEB mon-fri", ""),
@@ -175,17 +196,18 @@ mod tests {
                 "failed to parse int from x: strconv.Atoi: parsing \"x\": invalid syntax",
             ),
         ];
-        for (text, wanted) in cases {
-            assert_eq!(parse(text).err().unwrap_or_default(), wanted, "{text}");
+
+        for (text, expected) in cases {
+            assert_eq!(validate_schedule(text).err().unwrap_or_default(), expected, "{text}");
         }
     }
 
     #[test]
-    fn zones_have_names_of_their_own() {
-        for (name, wrong) in [("Europe/Berlin", 0), ("", 1), ("local", 2), ("a//b", 1)] {
+    fn time_zone_must_be_explicit_iana_name() {
+        for (name, error_count) in [("Europe/Berlin", 0), ("", 1), ("local", 2), ("a//b", 1)] {
             let mut errs = FieldErrors::new();
-            time_zone(format_args!("z"), &Value::from(name), &mut errs);
-            assert_eq!(errs.len(), wrong, "{name}");
+            validate_time_zone(format_args!("z"), &Value::from(name), &mut errs);
+            assert_eq!(errs.len(), error_count, "{name}");
         }
     }
 }

@@ -1,16 +1,16 @@
-//! What the status of a job may say, and how it may go on.
+//! Validation of Job status and its transitions (KEP-4368).
 
 use std::collections::BTreeSet;
 
-use super::{index_count, intervals};
-use crate::validation::{IMMUTABLE, internal, non_negative};
+use super::{count_indexes, parse_intervals};
+use crate::validation::{FIELD_IMMUTABLE, to_go_field_names, validate_non_negative};
 use apimachinery::error::{FieldErrors, FieldReason};
 use apimachinery::meta;
 use apimachinery::time::parse;
 use apimachinery::value::Value;
 
-/// Conditions that cannot be true together.
-const EXCLUDE: [(&str, &str, &str); 4] = [
+/// Pairs of conditions that cannot both be true, with the error message.
+const EXCLUSIVE_CONDITIONS: [(&str, &str, &str); 4] = [
     ("Complete", "Failed", "cannot set Complete=True and Failed=true conditions"),
     ("Complete", "FailureTarget", "cannot set Complete=True and FailureTarget=true conditions"),
     (
@@ -24,8 +24,9 @@ const EXCLUDE: [(&str, &str, &str); 4] = [
         "cannot set SuccessCriteriaMet=True and FailureTarget=true conditions",
     ),
 ];
-/// Conditions that are not true without another.
-const NEED: [(&str, &str, &str); 2] = [
+
+/// Conditions that require another condition to be true, with the error message.
+const DEPENDENT_CONDITIONS: [(&str, &str, &str); 2] = [
     (
         "Failed",
         "FailureTarget",
@@ -38,139 +39,160 @@ const NEED: [(&str, &str, &str); 2] = [
     ),
 ];
 
-fn holds(job: &Value, kind: &str) -> bool {
+fn is_condition_true(job: &Value, kind: &str) -> bool {
     meta::condition(job, kind).is_some_and(|c| c["status"].text() == "True")
 }
 
-fn conditions(text: impl Into<String>, errs: &mut FieldErrors) {
+fn add_conditions_error(text: impl Into<String>, errs: &mut FieldErrors) {
     errs.push("status.conditions", FieldReason::InvalidAs(String::new(), text.into()));
 }
 
-/// A write to the status of a job.
-pub fn job_status(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
+/// Validates a Job status update.
+pub fn validate_job_status(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
     let status = &new["status"];
     for key in ["active", "succeeded", "failed", "ready", "terminating"] {
-        non_negative(format_args!("status.{key}"), &status[key], errs);
+        validate_non_negative(format_args!("status.{key}"), &status[key], errs);
     }
-    uncounted(&status["uncountedTerminatedPods"], errs);
-    for (one, other, text) in EXCLUDE {
-        if holds(new, one) && holds(new, other) {
-            conditions(text, errs);
+
+    validate_uncounted_pods(&status["uncountedTerminatedPods"], errs);
+    for (one, other, text) in EXCLUSIVE_CONDITIONS {
+        if is_condition_true(new, one) && is_condition_true(new, other) {
+            add_conditions_error(text, errs);
         }
     }
-    for (one, other, text) in NEED {
-        if holds(new, one) && !holds(new, other) {
-            conditions(text, errs);
+
+    for (one, other, text) in DEPENDENT_CONDITIONS {
+        if is_condition_true(new, one) && !is_condition_true(new, other) {
+            add_conditions_error(text, errs);
         }
     }
+
     let policy = new["spec"].has("successPolicy");
-    if policy && holds(new, "Complete") && !holds(new, "SuccessCriteriaMet") {
+    if policy && is_condition_true(new, "Complete") && !is_condition_true(new, "SuccessCriteriaMet")
+    {
         let text =
             "cannot set Complete=True for Job with SuccessPolicy unless SuccessCriteriaMet=True";
-        conditions(text, errs);
+        add_conditions_error(text, errs);
     }
+
     if status["ready"].as_int().unwrap_or(0) > status["active"].as_int().unwrap_or(0) {
         let text = "cannot set more ready pods than active";
         errs.invalid("status.ready", status["ready"].clone(), text);
     }
-    times(new, errs);
-    if holds(new, "Complete") || holds(new, "Failed") {
-        finished(status, errs);
+
+    validate_timestamps(new, errs);
+    if is_condition_true(new, "Complete") || is_condition_true(new, "Failed") {
+        validate_finished_job(status, errs);
     }
-    indexes(new, errs);
+
+    validate_indexes(new, errs);
     if let Some(old) = old {
-        went_on(new, old, errs);
+        validate_status_transition(new, old, errs);
     }
 }
 
-/// Pods that ended and are not counted yet are named once.
-fn uncounted(pods: &Value, errs: &mut FieldErrors) {
+/// Validates that the UIDs in `uncountedTerminatedPods` are non-empty and unique.
+fn validate_uncounted_pods(pods: &Value, errs: &mut FieldErrors) {
     let mut seen = BTreeSet::new();
     for list in ["succeeded", "failed"] {
         for (i, uid) in pods[list].items().iter().enumerate() {
-            let at = format_args!("status.uncountedTerminatedPods.{list}[{i}]");
+            let field_path = format_args!("status.uncountedTerminatedPods.{list}[{i}]");
             if uid.text().is_empty() {
-                errs.invalid(at, "", "must not be empty");
+                errs.invalid(field_path, "", "must not be empty");
             } else if !seen.insert(uid.text()) {
-                errs.duplicate(at, uid.clone());
+                errs.duplicate(field_path, uid.clone());
             }
         }
     }
 }
 
-fn times(new: &Value, errs: &mut FieldErrors) {
-    let (start, end) = (&new["status"]["startTime"], &new["status"]["completionTime"]);
-    let at = "status.completionTime";
-    match (end.is_null(), holds(new, "Complete")) {
-        (true, true) => errs.required(at, "completionTime is required for Complete jobs"),
+fn validate_timestamps(new: &Value, errs: &mut FieldErrors) {
+    let start = &new["status"]["startTime"];
+    let end = &new["status"]["completionTime"];
+    let field_path = "status.completionTime";
+
+    match (end.is_null(), is_condition_true(new, "Complete")) {
+        (true, true) => errs.required(field_path, "completionTime is required for Complete jobs"),
         (false, false) => {
             let text = "cannot set completionTime when there is no Complete=True condition";
-            errs.invalid(at, end.clone(), text);
+            errs.invalid(field_path, end.clone(), text);
         }
         _ => {}
     }
+
     if let (Some(start), Some(ended)) = (parse(start.text()), parse(end.text()))
         && ended < start
     {
-        errs.invalid(at, end.clone(), "completionTime cannot be set before startTime");
+        errs.invalid(field_path, end.clone(), "completionTime cannot be set before startTime");
     }
 }
 
-/// Nothing is under way any more.
-fn finished(status: &Value, errs: &mut FieldErrors) {
+/// Validates that a finished Job has a start time and no active, terminating or uncounted pods.
+fn validate_finished_job(status: &Value, errs: &mut FieldErrors) {
     for key in ["active", "terminating"] {
         if status[key].as_int().is_some_and(|n| n > 0) {
             let text = format!("{key}>0 is invalid for finished job");
             errs.invalid(format!("status.{key}"), status[key].clone(), text);
         }
     }
+
     if status["startTime"].is_null() {
         errs.required("status.startTime", "startTime is required for finished job");
     }
+
     let pods = &status["uncountedTerminatedPods"];
     if ["succeeded", "failed"].iter().any(|list| !pods[*list].is_empty()) {
         let text = "uncountedTerminatedPods needs to be empty for finished job";
-        errs.invalid("status.uncountedTerminatedPods", internal(pods), text);
+        errs.invalid("status.uncountedTerminatedPods", to_go_field_names(pods), text);
     }
 }
 
-fn indexes(new: &Value, errs: &mut FieldErrors) {
-    let (spec, status) = (&new["spec"], &new["status"]);
-    let (done, failed) = (&status["completedIndexes"], &status["failedIndexes"]);
+fn validate_indexes(new: &Value, errs: &mut FieldErrors) {
+    let spec = &new["spec"];
+    let status = &new["status"];
+    let done = &status["completedIndexes"];
+    let failed = &status["failedIndexes"];
+
     for (key, list) in [("completedIndexes", done), ("failedIndexes", failed)] {
-        let looked_at = key == "completedIndexes" || spec.has("backoffLimitPerIndex");
-        if let Some(most) = spec["completions"].as_int().filter(|_| looked_at)
-            && let Err(wrong) = index_count(list.text(), most)
+        let applies = key == "completedIndexes" || spec.has("backoffLimitPerIndex");
+        if let Some(completions) = spec["completions"].as_int().filter(|_| applies)
+            && let Err(error) = count_indexes(list.text(), completions)
         {
-            let text = format!("error parsing {key}: {wrong}");
+            let text = format!("error parsing {key}: {error}");
             errs.invalid(format!("status.{key}"), list.clone(), text);
         }
     }
-    if let Some(most) = spec["completions"].as_int()
-        && let Some(index) = shared_index(done.text(), failed.text(), most)
+
+    if let Some(completions) = spec["completions"].as_int()
+        && let Some(index) = first_overlap(done.text(), failed.text(), completions)
     {
         let text = format!("failedIndexes and completedIndexes overlap at index: {index}");
         errs.invalid("status.failedIndexes", failed.clone(), text);
     }
+
     if !done.text().is_empty() && spec["completionMode"].text() != "Indexed" {
         let text = "cannot set non-empty completedIndexes when non-indexed completion mode";
         errs.invalid("status.completedIndexes", done.clone(), text);
     }
+
     if !failed.is_null() && !spec.has("backoffLimitPerIndex") {
         let text = "cannot set non-null failedIndexes when backoffLimitPerIndex is null";
         errs.invalid("status.failedIndexes", failed.clone(), text);
     }
 }
 
-/// The first index that both texts name. Parts that cannot be read are spoken of elsewhere.
-fn shared_index(done: &str, failed: &str, completions: i64) -> Option<i64> {
-    let mut done = intervals(done, completions).flatten().peekable();
-    let mut failed = intervals(failed, completions).flatten().peekable();
+/// Returns the first index that is in both lists. Unparsable intervals are skipped here and
+/// reported elsewhere.
+fn first_overlap(done: &str, failed: &str, completions: i64) -> Option<i64> {
+    let mut done = parse_intervals(done, completions).flatten().peekable();
+    let mut failed = parse_intervals(failed, completions).flatten().peekable();
     loop {
-        let ((from, to), (first, last)) = (*done.peek()?, *failed.peek()?);
+        let (from, to) = *done.peek()?;
+        let (first, last) = *failed.peek()?;
         if from <= last && first <= to {
             return Some(from.max(first));
         }
+
         if from <= first {
             done.next().map(drop)
         } else {
@@ -179,42 +201,59 @@ fn shared_index(done: &str, failed: &str, completions: i64) -> Option<i64> {
     }
 }
 
-/// What was counted stays counted, and what has ended stays so.
-fn went_on(new: &Value, old: &Value, errs: &mut FieldErrors) {
+/// Validates a status transition: counters never decrease, and terminal conditions and timestamps
+/// are not undone.
+fn validate_status_transition(new: &Value, old: &Value, errs: &mut FieldErrors) {
     for kind in ["Failed", "Complete", "FailureTarget"] {
-        if holds(old, kind) && !holds(new, kind) {
-            conditions(format!("cannot disable the terminal {kind}=True condition"), errs);
+        if is_condition_true(old, kind) && !is_condition_true(new, kind) {
+            add_conditions_error(
+                format!("cannot disable the terminal {kind}=True condition"),
+                errs,
+            );
         }
     }
-    if holds(old, "SuccessCriteriaMet") && !holds(new, "SuccessCriteriaMet") {
-        conditions("cannot disable the SuccessCriteriaMet=True condition", errs);
+
+    if is_condition_true(old, "SuccessCriteriaMet") && !is_condition_true(new, "SuccessCriteriaMet")
+    {
+        add_conditions_error("cannot disable the SuccessCriteriaMet=True condition", errs);
     }
-    if holds(old, "Complete")
-        && !holds(old, "SuccessCriteriaMet")
-        && holds(new, "SuccessCriteriaMet")
+
+    if is_condition_true(old, "Complete")
+        && !is_condition_true(old, "SuccessCriteriaMet")
+        && is_condition_true(new, "SuccessCriteriaMet")
     {
         let text =
             "cannot set SuccessCriteriaMet=True for Job already has Complete=true conditions";
-        conditions(text, errs);
+        add_conditions_error(text, errs);
     }
-    let (spec, now, before) = (&new["spec"], &new["status"], &old["status"]);
-    let scales =
+
+    let spec = &new["spec"];
+    let new_status = &new["status"];
+    let old_status = &old["status"];
+    let is_elastic =
         spec["completionMode"].text() == "Indexed" && spec["completions"] == spec["parallelism"];
-    for key in ["failed", "succeeded"].iter().filter(|key| **key == "failed" || !scales) {
+
+    for key in ["failed", "succeeded"].iter().filter(|key| **key == "failed" || !is_elastic) {
         let count = |status: &Value| status[*key].as_int().unwrap_or(0);
-        if count(now) < count(before) {
+        if count(new_status) < count(old_status) {
             let text = format!("cannot decrease the {key} counter");
-            errs.invalid(format!("status.{key}"), count(now), text);
+            errs.invalid(format!("status.{key}"), count(new_status), text);
         }
     }
-    let changed = |key: &str| !before[key].is_null() && now[key] != before[key];
-    if !now["completionTime"].is_null() && changed("completionTime") {
-        errs.invalid("status.completionTime", now["completionTime"].clone(), IMMUTABLE);
+
+    let changed = |key: &str| !old_status[key].is_null() && new_status[key] != old_status[key];
+    if !new_status["completionTime"].is_null() && changed("completionTime") {
+        errs.invalid(
+            "status.completionTime",
+            new_status["completionTime"].clone(),
+            FIELD_IMMUTABLE,
+        );
     }
-    let resumes = holds(old, "Suspended") && !holds(new, "Suspended");
+
+    let resumes = is_condition_true(old, "Suspended") && !is_condition_true(new, "Suspended");
     if changed("startTime") && spec["suspend"].as_bool() != Some(true) && !resumes {
         let text = "field is immutable for unsuspended job once set";
-        errs.invalid("status.startTime", now["startTime"].clone(), text);
+        errs.invalid("status.startTime", new_status["startTime"].clone(), text);
     }
 }
 
@@ -222,7 +261,7 @@ fn went_on(new: &Value, old: &Value, errs: &mut FieldErrors) {
 mod tests {
     use super::*;
 
-    fn found(old: &Value, new: &Value) -> Vec<String> {
+    fn error_fields(old: &Value, new: &Value) -> Vec<String> {
         let job = |status: &Value| {
             let spec = apimachinery::json!({"completions": 1, "completionMode": "NonIndexed"});
             let mut job = Value::object();
@@ -230,28 +269,36 @@ mod tests {
             job.set("status", status.clone());
             job
         };
+
         let mut errs = FieldErrors::new();
-        job_status(&job(new), Some(&job(old)), &mut errs);
+        validate_job_status(&job(new), Some(&job(old)), &mut errs);
         errs.iter().map(|e| e.field.clone()).collect()
     }
 
     #[test]
-    fn a_job_ends_once_and_with_all_that_belongs_to_it() {
-        let (start, end) = ("2020-01-01T00:00:00Z", "2020-01-01T00:01:00Z");
+    fn finished_job_status_is_consistent_and_final() {
+        let start = "2020-01-01T00:00:00Z";
+        let end = "2020-01-01T00:01:00Z";
         let done = apimachinery::json!({"startTime": start, "completionTime": end, "succeeded": 1,
             "conditions": [{"type": "SuccessCriteriaMet", "status": "True"},
                 {"type": "Complete", "status": "True"}]});
         let running = apimachinery::json!({"startTime": start, "active": 1});
-        assert_eq!(found(&running, &done), [""; 0]);
-        let wanted = ["status.conditions", "status.conditions", "status.succeeded"];
-        assert_eq!(found(&done, &running), wanted);
+
+        assert_eq!(error_fields(&running, &done), [""; 0]);
+        let expected = ["status.conditions", "status.conditions", "status.succeeded"];
+        assert_eq!(error_fields(&done, &running), expected);
+
         let mut early = done;
         early.set("completionTime", "2019-01-01T00:00:00Z");
         early.set("active", 2_i64);
-        assert_eq!(found(&running, &early), ["status.completionTime", "status.active"]);
-        assert_eq!(shared_index("1,3-5", "0,2,4-6", 9), Some(4));
-        assert_eq!(shared_index("1,3", "0,2", 9), None);
+        assert_eq!(error_fields(&running, &early), ["status.completionTime", "status.active"]);
+        assert_eq!(first_overlap("1,3-5", "0,2,4-6", 9), Some(4));
+        assert_eq!(first_overlap("1,3", "0,2", 9), None);
+
         let numbered = apimachinery::json!({"completedIndexes": "0"});
-        assert_eq!(found(&running, &numbered), ["status.completedIndexes", "status.startTime"]);
+        assert_eq!(
+            error_fields(&running, &numbered),
+            ["status.completedIndexes", "status.startTime"]
+        );
     }
 }

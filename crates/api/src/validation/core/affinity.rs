@@ -1,55 +1,70 @@
-//! Rules of what says where a pod may run: tolerations, affinity, spreading.
+//! Validation of tolerations, node and pod affinity, and topology spread constraints.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::validation::{At, one_of, one_of_if_set, reasons};
+use crate::validation::{FieldPath, add_invalid, validate_optional_enum, validate_required_enum};
 use apimachinery::error::FieldErrors;
 use apimachinery::names;
 use apimachinery::value::Value;
 
-pub(crate) fn tolerations(path: At<'_>, v: &Value, errs: &mut FieldErrors) {
-    for (i, t) in v.items().iter().enumerate() {
-        let at = format_args!("{path}[{i}]");
-        let (key, op) = (t["key"].text(), t["operator"].text());
+pub(crate) fn validate_tolerations(path: FieldPath<'_>, v: &Value, errs: &mut FieldErrors) {
+    for (i, toleration) in v.items().iter().enumerate() {
+        let field_path = format_args!("{path}[{i}]");
+        let key = toleration["key"].text();
+        let op = toleration["operator"].text();
+
         if !key.is_empty() {
-            reasons(format_args!("{at}.key"), key, names::qualified(key), errs);
+            add_invalid(
+                format_args!("{field_path}.key"),
+                key,
+                names::validate_qualified_name(key),
+                errs,
+            );
         } else if op != "Exists" {
             errs.invalid(
-                format!("{at}.operator"),
+                format!("{field_path}.operator"),
                 op,
                 "operator must be Exists when `key` is empty, which means \"match all values and all keys\"",
             );
         }
-        if t.has("tolerationSeconds") && t["effect"].text() != "NoExecute" {
+
+        if toleration.has("tolerationSeconds") && toleration["effect"].text() != "NoExecute" {
             errs.invalid(
-                format!("{at}.effect"),
-                t["effect"].text(),
+                format!("{field_path}.effect"),
+                toleration["effect"].text(),
                 "effect must be 'NoExecute' when `tolerationSeconds` is set",
             );
         }
+
         match op {
             "" | "Equal" => {
-                let value = t["value"].text();
-                let wrong = names::label_value(value);
-                if !wrong.is_empty() {
-                    errs.invalid(format!("{at}.operator"), value, wrong.join(";"));
+                let value = toleration["value"].text();
+                let messages = names::validate_label_value(value);
+                if !messages.is_empty() {
+                    errs.invalid(format!("{field_path}.operator"), value, messages.join(";"));
                 }
             }
-            "Exists" if !t["value"].text().is_empty() => {
+            "Exists" if !toleration["value"].text().is_empty() => {
                 let text = "value must be empty when `operator` is 'Exists'";
-                errs.invalid(format!("{at}.operator"), t["value"].clone(), text);
+                errs.invalid(format!("{field_path}.operator"), toleration["value"].clone(), text);
             }
             "Exists" => {}
-            // Known, but switched off in this version.
+            // These operators exist but are disabled by default in this version.
             "Lt" | "Gt" => {
-                let known = ["Equal", "Exists", "Lt", "Gt"];
-                errs.not_supported(format!("{at}.operator"), op, &known);
+                let supported = ["Equal", "Exists", "Lt", "Gt"];
+                errs.not_supported(format!("{field_path}.operator"), op, &supported);
             }
-            _ => errs.not_supported(format!("{at}.operator"), op, &["Equal", "Exists"]),
+            _ => errs.not_supported(format!("{field_path}.operator"), op, &["Equal", "Exists"]),
         }
-        if !t["effect"].text().is_empty() {
-            let known = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
-            one_of(format_args!("{at}.effect"), &t["effect"], &known, errs);
+
+        if !toleration["effect"].text().is_empty() {
+            let supported = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
+            validate_required_enum(
+                format_args!("{field_path}.effect"),
+                &toleration["effect"],
+                &supported,
+                errs,
+            );
         }
     }
 }
@@ -57,202 +72,302 @@ pub(crate) fn tolerations(path: At<'_>, v: &Value, errs: &mut FieldErrors) {
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
 
-/// A node affinity, of a pod or of what is added to all pods.
-pub fn node_affinity(path: At<'_>, a: &Value, errs: &mut FieldErrors) {
+/// Validates a node affinity, from a pod or from the scheduler's `addedAffinity`.
+pub fn validate_node_affinity(path: FieldPath<'_>, a: &Value, errs: &mut FieldErrors) {
     if a.has(REQUIRED) {
-        node_selector(format_args!("{path}.{REQUIRED}"), &a[REQUIRED], errs);
+        validate_node_selector(format_args!("{path}.{REQUIRED}"), &a[REQUIRED], errs);
     }
+
     for (i, p) in a[PREFERRED].items().iter().enumerate() {
-        let at = format_args!("{path}.{PREFERRED}[{i}]");
-        weight(at, p, errs);
-        node_selector_term(format_args!("{at}.preference"), &p["preference"], false, errs);
+        let field_path = format_args!("{path}.{PREFERRED}[{i}]");
+        validate_weight(field_path, p, errs);
+        validate_node_selector_term(
+            format_args!("{field_path}.preference"),
+            &p["preference"],
+            false,
+            errs,
+        );
     }
 }
 
-pub(crate) fn affinity(path: At<'_>, a: &Value, errs: &mut FieldErrors) {
-    node_affinity(format_args!("{path}.nodeAffinity"), &a["nodeAffinity"], errs);
+pub(crate) fn validate_affinity(path: FieldPath<'_>, a: &Value, errs: &mut FieldErrors) {
+    validate_node_affinity(format_args!("{path}.nodeAffinity"), &a["nodeAffinity"], errs);
     for kind in ["podAffinity", "podAntiAffinity"] {
         for (i, t) in a[kind][REQUIRED].items().iter().enumerate() {
-            affinity_term(format_args!("{path}.{kind}.{REQUIRED}[{i}]"), t, errs);
+            validate_pod_affinity_term(format_args!("{path}.{kind}.{REQUIRED}[{i}]"), t, errs);
         }
+
         for (i, t) in a[kind][PREFERRED].items().iter().enumerate() {
-            let at = format_args!("{path}.{kind}.{PREFERRED}[{i}]");
-            weight(at, t, errs);
-            affinity_term(format_args!("{at}.podAffinityTerm"), &t["podAffinityTerm"], errs);
+            let field_path = format_args!("{path}.{kind}.{PREFERRED}[{i}]");
+            validate_weight(field_path, t, errs);
+            validate_pod_affinity_term(
+                format_args!("{field_path}.podAffinityTerm"),
+                &t["podAffinityTerm"],
+                errs,
+            );
         }
     }
 }
 
-/// Which nodes will do.
-pub(crate) fn node_selector(at: At<'_>, v: &Value, errs: &mut FieldErrors) {
+/// Validates a `NodeSelector`.
+pub(crate) fn validate_node_selector(field_path: FieldPath<'_>, v: &Value, errs: &mut FieldErrors) {
     let terms = v["nodeSelectorTerms"].items();
     if terms.is_empty() {
         let text = "must have at least one node selector term";
-        errs.required(format!("{at}.nodeSelectorTerms"), text);
+        errs.required(format!("{field_path}.nodeSelectorTerms"), text);
     }
+
     for (i, t) in terms.iter().enumerate() {
-        node_selector_term(format_args!("{at}.nodeSelectorTerms[{i}]"), t, true, errs);
+        validate_node_selector_term(
+            format_args!("{field_path}.nodeSelectorTerms[{i}]"),
+            t,
+            true,
+            errs,
+        );
     }
 }
 
-fn weight(at: At<'_>, v: &Value, errs: &mut FieldErrors) {
+fn validate_weight(field_path: FieldPath<'_>, v: &Value, errs: &mut FieldErrors) {
     if !v["weight"].as_int().is_some_and(|n| (1..=100).contains(&n)) {
-        errs.invalid(format!("{at}.weight"), v["weight"].clone(), "must be in the range 1-100");
+        errs.invalid(
+            format!("{field_path}.weight"),
+            v["weight"].clone(),
+            "must be in the range 1-100",
+        );
     }
 }
 
-fn affinity_term(at: At<'_>, t: &Value, errs: &mut FieldErrors) {
+fn validate_pod_affinity_term(field_path: FieldPath<'_>, term: &Value, errs: &mut FieldErrors) {
     for key in ["labelSelector", "namespaceSelector"] {
-        crate::validation::label_selector(format_args!("{at}.{key}"), &t[key], errs);
+        crate::validation::validate_label_selector(
+            format_args!("{field_path}.{key}"),
+            &term[key],
+            errs,
+        );
     }
-    for n in t["namespaces"].items() {
-        reasons(format_args!("{at}.namespace"), n.text(), names::dns_label(n.text()), errs);
+
+    for n in term["namespaces"].items() {
+        add_invalid(
+            format_args!("{field_path}.namespace"),
+            n.text(),
+            names::validate_dns_label(n.text()),
+            errs,
+        );
     }
-    label_keys(at, t, errs);
-    let key = t["topologyKey"].text();
+
+    validate_match_label_keys(field_path, term, errs);
+    let key = term["topologyKey"].text();
     if key.is_empty() {
-        errs.required(format!("{at}.topologyKey"), "can not be empty");
+        errs.required(format!("{field_path}.topologyKey"), "can not be empty");
     }
-    reasons(format_args!("{at}.topologyKey"), key, names::qualified(key), errs);
+
+    add_invalid(
+        format_args!("{field_path}.topologyKey"),
+        key,
+        names::validate_qualified_name(key),
+        errs,
+    );
 }
 
-/// Keys whose values are those of the incoming pod make sense only beside a selector. The server writes them into it, so that
-/// one is there twice if the selector had it by itself.
-fn label_keys(at: At<'_>, t: &Value, errs: &mut FieldErrors) {
-    let selector = &t["labelSelector"];
-    for list in ["matchLabelKeys", "mismatchLabelKeys"].iter().filter(|list| !t[**list].is_empty())
+/// Validates `matchLabelKeys` and `mismatchLabelKeys`, which require a `labelSelector`.
+///
+/// The server has already merged these keys into the selector, so a key appears twice there if the
+/// selector also had it.
+fn validate_match_label_keys(field_path: FieldPath<'_>, term: &Value, errs: &mut FieldErrors) {
+    let selector = &term["labelSelector"];
+    for list in
+        ["matchLabelKeys", "mismatchLabelKeys"].iter().filter(|list| !term[**list].is_empty())
     {
-        let at = format_args!("{at}.{list}");
+        let field_path = format_args!("{field_path}.{list}");
         if selector.is_null() {
-            errs.forbidden(at, "must not be specified when labelSelector is not set");
+            errs.forbidden(field_path, "must not be specified when labelSelector is not set");
             continue;
         }
-        for (i, key) in t[*list].items().iter().enumerate() {
-            reasons(format_args!("{at}[{i}]"), key.text(), names::qualified(key.text()), errs);
+
+        for (i, key) in term[*list].items().iter().enumerate() {
+            add_invalid(
+                format_args!("{field_path}[{i}]"),
+                key.text(),
+                names::validate_qualified_name(key.text()),
+                errs,
+            );
         }
     }
-    let own = t["matchLabelKeys"].items().iter().map(Value::text).enumerate();
-    let own: BTreeMap<&str, usize> = own.map(|(i, key)| (key, i)).collect();
-    let mut named: BTreeSet<&str> = selector["matchLabels"].members().map(|(key, _)| key).collect();
-    for e in selector["matchExpressions"].items() {
-        let key = e["key"].text();
-        if let (false, Some(i)) = (named.insert(key), own.get(key)) {
+
+    let match_keys = term["matchLabelKeys"].items().iter().map(Value::text).enumerate();
+    let match_keys: BTreeMap<&str, usize> = match_keys.map(|(i, key)| (key, i)).collect();
+    let mut selector_keys: BTreeSet<&str> =
+        selector["matchLabels"].members().map(|(key, _)| key).collect();
+
+    for expr in selector["matchExpressions"].items() {
+        let key = expr["key"].text();
+        if let (false, Some(i)) = (selector_keys.insert(key), match_keys.get(key)) {
             errs.invalid(
-                format!("{at}[{i}]"),
+                format!("{field_path}[{i}]"),
                 key,
                 "exists in both matchLabelKeys and labelSelector",
             );
         }
     }
-    let not: BTreeSet<&str> = t["mismatchLabelKeys"].items().iter().map(Value::text).collect();
-    for (i, key) in t["matchLabelKeys"].items().iter().enumerate() {
-        if not.contains(key.text()) {
+
+    let mismatch_keys: BTreeSet<&str> =
+        term["mismatchLabelKeys"].items().iter().map(Value::text).collect();
+    for (i, key) in term["matchLabelKeys"].items().iter().enumerate() {
+        if mismatch_keys.contains(key.text()) {
             let text = "exists in both matchLabelKeys and mismatchLabelKeys";
-            errs.invalid(format!("{at}.matchLabelKeys[{i}]"), key.clone(), text);
+            errs.invalid(format!("{field_path}.matchLabelKeys[{i}]"), key.clone(), text);
         }
     }
 }
 
-/// One term of a node selector; `strict` where its values have to be those of labels.
-fn node_selector_term(at: At<'_>, t: &Value, strict: bool, errs: &mut FieldErrors) {
-    for (j, e) in t["matchExpressions"].items().iter().enumerate() {
-        let at = format_args!("{at}.matchExpressions[{j}]");
-        let n = e["values"].items().len();
-        match e["operator"].text() {
+/// Validates a node selector term. If `strict` is set, its values must be valid label values.
+fn validate_node_selector_term(
+    field_path: FieldPath<'_>,
+    term: &Value,
+    strict: bool,
+    errs: &mut FieldErrors,
+) {
+    for (j, expr) in term["matchExpressions"].items().iter().enumerate() {
+        let field_path = format_args!("{field_path}.matchExpressions[{j}]");
+        let n = expr["values"].items().len();
+        match expr["operator"].text() {
             "In" | "NotIn" if n == 0 => {
                 errs.required(
-                    format!("{at}.values"),
+                    format!("{field_path}.values"),
                     "must be specified when `operator` is 'In' or 'NotIn'",
                 );
             }
             "Exists" | "DoesNotExist" if n > 0 => {
                 let text = "may not be specified when `operator` is 'Exists' or 'DoesNotExist'";
-                errs.forbidden(format!("{at}.values"), text);
+                errs.forbidden(format!("{field_path}.values"), text);
             }
             "Gt" | "Lt" if n != 1 => {
                 let text = "must be specified single value when `operator` is 'Lt' or 'Gt'";
-                errs.required(format!("{at}.values"), text);
+                errs.required(format!("{field_path}.values"), text);
             }
             "In" | "NotIn" | "Exists" | "DoesNotExist" | "Gt" | "Lt" => {}
-            op => errs.invalid(format!("{at}.operator"), op, "not a valid selector operator"),
+            op => {
+                errs.invalid(format!("{field_path}.operator"), op, "not a valid selector operator")
+            }
         }
-        reasons(format_args!("{at}.key"), e["key"].text(), names::qualified(e["key"].text()), errs);
-        for (k, value) in e["values"].items().iter().enumerate().filter(|_| strict) {
-            let wrong = names::label_value(value.text());
-            reasons(format_args!("{at}.values[{k}]"), value.text(), wrong, errs);
+
+        add_invalid(
+            format_args!("{field_path}.key"),
+            expr["key"].text(),
+            names::validate_qualified_name(expr["key"].text()),
+            errs,
+        );
+
+        for (k, value) in expr["values"].items().iter().enumerate().filter(|_| strict) {
+            let messages = names::validate_label_value(value.text());
+            add_invalid(format_args!("{field_path}.values[{k}]"), value.text(), messages, errs);
         }
     }
-    for (j, e) in t["matchFields"].items().iter().enumerate() {
-        let at = format_args!("{at}.matchFields[{j}]");
-        match e["operator"].text() {
-            "In" | "NotIn" if e["values"].items().len() != 1 => errs.required(
-                format!("{at}.values"),
+
+    for (j, expr) in term["matchFields"].items().iter().enumerate() {
+        let field_path = format_args!("{field_path}.matchFields[{j}]");
+        match expr["operator"].text() {
+            "In" | "NotIn" if expr["values"].items().len() != 1 => errs.required(
+                format!("{field_path}.values"),
                 "must be only one value when `operator` is 'In' or 'NotIn' for node field selector",
             ),
             "In" | "NotIn" => {}
-            op => errs.invalid(format!("{at}.operator"), op, "not a valid selector operator"),
+            op => {
+                errs.invalid(format!("{field_path}.operator"), op, "not a valid selector operator")
+            }
         }
-        if e["key"].text() != "metadata.name" {
-            errs.invalid(format!("{at}.key"), e["key"].text(), "not a valid field selector key");
+
+        if expr["key"].text() != "metadata.name" {
+            errs.invalid(
+                format!("{field_path}.key"),
+                expr["key"].text(),
+                "not a valid field selector key",
+            );
+
             continue;
         }
-        for (k, value) in e["values"].items().iter().enumerate() {
-            let wrong = names::dns_subdomain(value.text());
-            reasons(format_args!("{at}.values[{k}]"), value.text(), wrong, errs);
+
+        for (k, value) in expr["values"].items().iter().enumerate() {
+            let messages = names::validate_dns_subdomain(value.text());
+            add_invalid(format_args!("{field_path}.values[{k}]"), value.text(), messages, errs);
         }
     }
 }
 
-pub(crate) fn spread(path: At<'_>, v: &Value, errs: &mut FieldErrors) {
+pub(crate) fn validate_topology_spread_constraints(
+    path: FieldPath<'_>,
+    v: &Value,
+    errs: &mut FieldErrors,
+) {
     let list = v.items();
-    let pair = |c: &'_ Value| {
-        (c["topologyKey"].text().to_owned(), c["whenUnsatisfiable"].text().to_owned())
+    let pair = |constraint: &'_ Value| {
+        (
+            constraint["topologyKey"].text().to_owned(),
+            constraint["whenUnsatisfiable"].text().to_owned(),
+        )
     };
-    let last: BTreeMap<_, _> = list.iter().enumerate().map(|(i, c)| (pair(c), i)).collect();
-    for (i, c) in list.iter().enumerate() {
-        let at = format_args!("{path}[{i}]");
-        if c["maxSkew"].as_int().unwrap_or(0) <= 0 {
+
+    let last: BTreeMap<_, _> =
+        list.iter().enumerate().map(|(i, constraint)| (pair(constraint), i)).collect();
+    for (i, constraint) in list.iter().enumerate() {
+        let field_path = format_args!("{path}[{i}]");
+        if constraint["maxSkew"].as_int().unwrap_or(0) <= 0 {
             errs.invalid(
-                format!("{at}.maxSkew"),
-                c["maxSkew"].clone(),
+                format!("{field_path}.maxSkew"),
+                constraint["maxSkew"].clone(),
                 "must be greater than zero",
             );
         }
-        if c["topologyKey"].text().is_empty() {
-            errs.required(format!("{at}.topologyKey"), "can not be empty");
+
+        if constraint["topologyKey"].text().is_empty() {
+            errs.required(format!("{field_path}.topologyKey"), "can not be empty");
         }
-        let known = ["DoNotSchedule", "ScheduleAnyway"];
-        if !known.contains(&c["whenUnsatisfiable"].text()) {
+
+        let supported = ["DoNotSchedule", "ScheduleAnyway"];
+        if !supported.contains(&constraint["whenUnsatisfiable"].text()) {
             errs.not_supported(
-                format!("{at}.whenUnsatisfiable"),
-                c["whenUnsatisfiable"].clone(),
-                &known,
+                format!("{field_path}.whenUnsatisfiable"),
+                constraint["whenUnsatisfiable"].clone(),
+                &supported,
             );
         }
-        if let Some(n) = c["minDomains"].as_int() {
-            let at = format_args!("{at}.minDomains");
+
+        if let Some(n) = constraint["minDomains"].as_int() {
+            let field_path = format_args!("{field_path}.minDomains");
             if n <= 0 {
-                errs.invalid(at, n, "must be greater than zero");
+                errs.invalid(field_path, n, "must be greater than zero");
             }
-            let when = c["whenUnsatisfiable"].text();
+
+            let when = constraint["whenUnsatisfiable"].text();
             if when != "DoNotSchedule" {
                 let text = "can only use minDomains if whenUnsatisfiable=DoNotSchedule, not ";
-                errs.invalid(at, n, format!("{text}{when}"));
+                errs.invalid(field_path, n, format!("{text}{when}"));
             }
         }
-        // The first of two that are the same is the one upstream names.
-        if last.get(&pair(c)).is_some_and(|last| *last > i) {
-            let shown =
-                format!("{{{}, {}}}", c["topologyKey"].text(), c["whenUnsatisfiable"].text());
-            errs.duplicate(format!("{at}.{{topologyKey, whenUnsatisfiable}}"), shown);
+
+        // Upstream reports the first of two duplicates.
+        if last.get(&pair(constraint)).is_some_and(|last| *last > i) {
+            let shown = format!(
+                "{{{}, {}}}",
+                constraint["topologyKey"].text(),
+                constraint["whenUnsatisfiable"].text()
+            );
+            errs.duplicate(format!("{field_path}.{{topologyKey, whenUnsatisfiable}}"), shown);
         }
+
         for key in ["nodeAffinityPolicy", "nodeTaintsPolicy"] {
-            one_of_if_set(format_args!("{at}.{key}"), &c[key], &["Honor", "Ignore"], errs);
+            validate_optional_enum(
+                format_args!("{field_path}.{key}"),
+                &constraint[key],
+                &["Honor", "Ignore"],
+                errs,
+            );
         }
-        label_keys(at, c, errs);
-        crate::validation::label_selector(
-            format_args!("{at}.labelSelector"),
-            &c["labelSelector"],
+
+        validate_match_label_keys(field_path, constraint, errs);
+        crate::validation::validate_label_selector(
+            format_args!("{field_path}.labelSelector"),
+            &constraint["labelSelector"],
             errs,
         );
     }

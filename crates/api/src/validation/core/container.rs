@@ -1,58 +1,64 @@
-//! Rules of single containers: those that run, those that come before them, and those added later.
+//! Validation of regular, init and ephemeral containers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::env::{env, env_from, resize_policies};
-use super::resources::resources;
-use super::security_context::security;
-use super::volume_mounts::mounts;
+use super::env::{validate_env, validate_env_from, validate_resize_policies};
+use super::resources::validate_container_resources;
+use super::security_context::validate_security_context;
+use super::volume_mounts::validate_volume_mounts;
 use super::volumes::Volumes;
 use crate::validation::{
-    At, among, non_negative, one_of, one_of_if_set, port, port_number, reasons,
+    FieldPath, add_invalid, validate_enum, validate_non_negative, validate_optional_enum,
+    validate_port_num_or_name, validate_port_number, validate_required_enum,
 };
 use apimachinery::error::{FieldErrors, FieldReason};
 use apimachinery::names;
 use apimachinery::value::Value;
 
-/// What containers may refer to.
-pub(crate) struct Seen<'a> {
+/// The parts of the pod that its containers may refer to.
+pub(crate) struct PodContext<'a> {
     pub volumes: &'a Volumes<'a>,
     pub claims: &'a BTreeSet<&'a str>,
     pub spec: &'a Value,
-    /// Of a pod, not of a template.
-    pub pod: bool,
+    /// Whether this is a Pod rather than a pod template.
+    pub is_pod: bool,
 }
 
-/// A list of containers; `names` are those of all lists before.
-pub(crate) fn containers<'v>(
-    path: At<'_>,
+/// Validates a container list. `names` holds the names from the lists validated so far.
+pub(crate) fn validate_containers<'v>(
+    path: FieldPath<'_>,
     list: &'v [Value],
-    seen: &Seen<'_>,
+    ctx: &PodContext<'_>,
     names: &mut BTreeSet<&'v str>,
     init: bool,
     errs: &mut FieldErrors,
 ) {
-    for (i, c) in list.iter().enumerate() {
-        let at = format_args!("{path}[{i}]");
-        container(at, c, seen, errs);
-        let n = c["name"].text();
-        if (!init || !n.is_empty()) && !names.insert(n) {
-            errs.duplicate(format!("{at}.name"), n);
+    for (i, container) in list.iter().enumerate() {
+        let field_path = format_args!("{path}[{i}]");
+        validate_container(field_path, container, ctx, errs);
+
+        let container_name = container["name"].text();
+        if (!init || !container_name.is_empty()) && !names.insert(container_name) {
+            errs.duplicate(format!("{field_path}.name"), container_name);
         }
-        let sidecar = init && c["restartPolicy"].text() == "Always";
-        restart_policy(at, c, errs);
-        let running = ["lifecycle", "livenessProbe", "readinessProbe", "startupProbe"];
+
+        let sidecar = init && container["restartPolicy"].text() == "Always";
+        validate_restart_policy(field_path, container, errs);
+
+        let long_running_fields = ["lifecycle", "livenessProbe", "readinessProbe", "startupProbe"];
         if !init || sidecar {
-            while_running(at, c, seen, errs);
+            validate_probes_and_hooks(field_path, container, ctx, errs);
             continue;
         }
-        for key in running.iter().filter(|key| c.has(key)) {
+
+        for key in long_running_fields.iter().filter(|key| container.has(key)) {
             let text = "may not be set for init containers without restartPolicy=Always";
-            errs.forbidden(format!("{at}.{key}"), text);
+            errs.forbidden(format!("{field_path}.{key}"), text);
         }
-        for (j, p) in c["resizePolicy"].items().iter().enumerate() {
+
+        for (j, p) in container["resizePolicy"].items().iter().enumerate() {
             if p["restartPolicy"].text() == "RestartContainer" {
-                let field = format_args!("{at}.resizePolicy[{j}].restartPolicy");
+                let field = format_args!("{field_path}.resizePolicy[{j}].restartPolicy");
                 let text = "must not be set to 'RestartContainer' for non-sidecar initContainers";
                 errs.invalid(field, "RestartContainer", text);
             }
@@ -60,8 +66,8 @@ pub(crate) fn containers<'v>(
     }
 }
 
-/// What a container that is added to a running pod cannot have.
-const NOT_EPHEMERAL: [&str; 9] = [
+/// The fields that an ephemeral container may not set.
+const EPHEMERAL_FORBIDDEN_FIELDS: [&str; 9] = [
     "ports",
     "resources",
     "resizePolicy",
@@ -73,205 +79,312 @@ const NOT_EPHEMERAL: [&str; 9] = [
     "lifecycle",
 ];
 
-/// Containers for a look at a pod that runs; `others` are the names of those that do its work.
-pub(crate) fn ephemeral_containers(
-    path: At<'_>,
-    seen: &Seen<'_>,
+/// Validates ephemeral containers. `others` holds the names of the regular and init containers.
+pub(crate) fn validate_ephemeral_containers(
+    path: FieldPath<'_>,
+    ctx: &PodContext<'_>,
     others: &BTreeSet<&str>,
     errs: &mut FieldErrors,
 ) {
     let mut names = others.clone();
-    for (i, c) in seen.spec["ephemeralContainers"].items().iter().enumerate() {
-        let (at, text) = (format!("{path}[{i}]"), "cannot be set for an Ephemeral Container");
-        container(format_args!("{at}"), c, seen, errs);
-        if !names.insert(c["name"].text()) {
-            errs.duplicate(format!("{at}.name"), c["name"].text());
+    for (i, container) in ctx.spec["ephemeralContainers"].items().iter().enumerate() {
+        let field_path = format!("{path}[{i}]");
+        let text = "cannot be set for an Ephemeral Container";
+        validate_container(format_args!("{field_path}"), container, ctx, errs);
+
+        if !names.insert(container["name"].text()) {
+            errs.duplicate(format!("{field_path}.name"), container["name"].text());
         }
-        let target = c["targetContainerName"].text();
+
+        let target = container["targetContainerName"].text();
         if !target.is_empty() && !others.contains(target) {
-            errs.not_found(format!("{at}.targetContainerName"), target);
+            errs.not_found(format!("{field_path}.targetContainerName"), target);
         }
-        for key in NOT_EPHEMERAL.iter().filter(|key| !c[**key].is_empty()) {
-            errs.forbidden(format!("{at}.{key}"), text);
+        for key in EPHEMERAL_FORBIDDEN_FIELDS.iter().filter(|key| !container[**key].is_empty()) {
+            errs.forbidden(format!("{field_path}.{key}"), text);
         }
-        for (j, mount) in c["volumeMounts"].items().iter().enumerate() {
+
+        for (j, mount) in container["volumeMounts"].items().iter().enumerate() {
             for key in ["subPath", "subPathExpr"] {
                 if !mount[key].text().is_empty() {
-                    errs.forbidden(format!("{at}.volumeMounts[{j}].{key}"), text);
+                    errs.forbidden(format!("{field_path}.volumeMounts[{j}].{key}"), text);
                 }
             }
         }
     }
 }
 
-/// When a single container is started again.
-fn restart_policy(at: At<'_>, c: &Value, errs: &mut FieldErrors) {
-    let (field, rules) = (format!("{at}.restartPolicy"), c["restartPolicyRules"].items());
-    if c["restartPolicy"].is_null() && !rules.is_empty() {
+/// Validates a container's `restartPolicy` and `restartPolicyRules`.
+fn validate_restart_policy(field_path: FieldPath<'_>, container: &Value, errs: &mut FieldErrors) {
+    let field = format!("{field_path}.restartPolicy");
+    let rules = container["restartPolicyRules"].items();
+    if container["restartPolicy"].is_null() && !rules.is_empty() {
         errs.required(&field, "must specify restartPolicy when restart rules are used");
     }
-    one_of_if_set(
+
+    validate_optional_enum(
         format_args!("{field}"),
-        &c["restartPolicy"],
+        &container["restartPolicy"],
         &["Always", "Never", "OnFailure"],
         errs,
     );
-    if rules.len() > RESTART_RULES_MAX {
-        errs.too_many(format!("{at}.restartPolicyRules"), rules.len(), RESTART_RULES_MAX);
+
+    if rules.len() > MAX_RESTART_RULES {
+        errs.too_many(format!("{field_path}.restartPolicyRules"), rules.len(), MAX_RESTART_RULES);
     }
+
     for (i, rule) in rules.iter().enumerate() {
-        let (at, codes) = (format!("{at}.restartPolicyRules[{i}]"), &rule["exitCodes"]);
-        among(format_args!("{at}.action"), &rule["action"], &RESTART_ACTIONS, errs);
+        let field_path = format!("{field_path}.restartPolicyRules[{i}]");
+        let codes = &rule["exitCodes"];
+        validate_enum(format_args!("{field_path}.action"), &rule["action"], &RESTART_ACTIONS, errs);
+
         if codes.is_null() {
-            errs.required(format!("{at}.exitCodes"), "must be specified");
+            errs.required(format!("{field_path}.exitCodes"), "must be specified");
             continue;
         }
-        let field = format_args!("{at}.exitCodes.operator");
-        among(field, &codes["operator"], &["In", "NotIn"], errs);
-        let many = codes["values"].items().len();
-        if many > EXIT_CODES_MAX {
-            errs.too_many(format!("{at}.exitCodes.values"), many, EXIT_CODES_MAX);
+
+        let field = format_args!("{field_path}.exitCodes.operator");
+        validate_enum(field, &codes["operator"], &["In", "NotIn"], errs);
+
+        let count = codes["values"].items().len();
+        if count > MAX_EXIT_CODES {
+            errs.too_many(format!("{field_path}.exitCodes.values"), count, MAX_EXIT_CODES);
         }
     }
 }
 
-const RESTART_RULES_MAX: usize = 20;
+const MAX_RESTART_RULES: usize = 20;
 const RESTART_ACTIONS: [&str; 2] = ["Restart", "RestartAllContainers"];
-const EXIT_CODES_MAX: usize = 255;
+const MAX_EXIT_CODES: usize = 255;
 
-/// Probes and hooks, of containers that run as long as the pod does.
-fn while_running(at: At<'_>, c: &Value, seen: &Seen<'_>, errs: &mut FieldErrors) {
-    let grace_s = seen.spec["terminationGracePeriodSeconds"].as_int();
+/// Validates the probes and lifecycle hooks of a regular or sidecar container.
+fn validate_probes_and_hooks(
+    field_path: FieldPath<'_>,
+    container: &Value,
+    ctx: &PodContext<'_>,
+    errs: &mut FieldErrors,
+) {
+    let grace_seconds = ctx.spec["terminationGracePeriodSeconds"].as_int();
     for (key, liveness) in
         [("livenessProbe", true), ("readinessProbe", false), ("startupProbe", true)]
     {
-        probe(format_args!("{at}.{key}"), &c[key], liveness, errs);
+        validate_probe(format_args!("{field_path}.{key}"), &container[key], liveness, errs);
     }
-    for hook in ["postStart", "preStop"].iter().filter(|hook| c["lifecycle"].has(hook)) {
-        let h = &c["lifecycle"][*hook];
-        handler(format_args!("{at}.lifecycle.{hook}"), h, grace_s, errs);
+
+    for hook in ["postStart", "preStop"].iter().filter(|hook| container["lifecycle"].has(hook)) {
+        let handler = &container["lifecycle"][*hook];
+        validate_handler(
+            format_args!("{field_path}.lifecycle.{hook}"),
+            handler,
+            grace_seconds,
+            errs,
+        );
     }
 }
 
-fn container(at: At<'_>, c: &Value, seen: &Seen<'_>, errs: &mut FieldErrors) {
-    match c["name"].text() {
-        "" => errs.required(format!("{at}.name"), ""),
-        n => reasons(format_args!("{at}.name"), n, names::dns_label(n), errs),
+fn validate_container(
+    field_path: FieldPath<'_>,
+    container: &Value,
+    ctx: &PodContext<'_>,
+    errs: &mut FieldErrors,
+) {
+    match container["name"].text() {
+        "" => errs.required(format!("{field_path}.name"), ""),
+        container_name => add_invalid(
+            format_args!("{field_path}.name"),
+            container_name,
+            names::validate_dns_label(container_name),
+            errs,
+        ),
     }
-    let image = c["image"].text();
+
+    let image = container["image"].text();
     if image.is_empty() {
-        errs.required(format!("{at}.image"), "");
-    } else if image.trim() != image && seen.pod {
+        errs.required(format!("{field_path}.image"), "");
+    } else if image.trim() != image && ctx.is_pod {
         let text = "must not have leading or trailing whitespace";
-        errs.invalid(format!("{at}.image"), image, text);
+        errs.invalid(format!("{field_path}.image"), image, text);
     }
+
     let policies = ["Always", "IfNotPresent", "Never"];
-    one_of(format_args!("{at}.imagePullPolicy"), &c["imagePullPolicy"], &policies, errs);
+    validate_required_enum(
+        format_args!("{field_path}.imagePullPolicy"),
+        &container["imagePullPolicy"],
+        &policies,
+        errs,
+    );
+
     let messages = ["File", "FallbackToLogsOnError"];
-    one_of(
-        format_args!("{at}.terminationMessagePolicy"),
-        &c["terminationMessagePolicy"],
+    validate_required_enum(
+        format_args!("{field_path}.terminationMessagePolicy"),
+        &container["terminationMessagePolicy"],
         &messages,
         errs,
     );
-    ports(format_args!("{at}.ports"), &c["ports"], errs);
-    env(format_args!("{at}.env"), &c["env"], errs);
-    env_files(format_args!("{at}.env"), &c["env"], seen.spec, errs);
-    env_from(format_args!("{at}.envFrom"), &c["envFrom"], errs);
-    mounts(at, c, seen.volumes, errs);
-    let never = seen.spec["restartPolicy"].text() == "Never";
-    resize_policies(format_args!("{at}.resizePolicy"), &c["resizePolicy"], never, errs);
-    resources(format_args!("{at}.resources"), &c["resources"], errs);
-    claimed(format_args!("{at}.resources.claims"), &c["resources"]["claims"], seen.claims, errs);
-    let host_users = seen.spec["hostUsers"].as_bool() != Some(false);
-    security(format_args!("{at}.securityContext"), &c["securityContext"], host_users, errs);
+
+    validate_container_ports(format_args!("{field_path}.ports"), &container["ports"], errs);
+    validate_env(format_args!("{field_path}.env"), &container["env"], errs);
+    validate_env_file_volumes(format_args!("{field_path}.env"), &container["env"], ctx.spec, errs);
+    validate_env_from(format_args!("{field_path}.envFrom"), &container["envFrom"], errs);
+    validate_volume_mounts(field_path, container, ctx.volumes, errs);
+
+    let never = ctx.spec["restartPolicy"].text() == "Never";
+    validate_resize_policies(
+        format_args!("{field_path}.resizePolicy"),
+        &container["resizePolicy"],
+        never,
+        errs,
+    );
+
+    validate_container_resources(
+        format_args!("{field_path}.resources"),
+        &container["resources"],
+        errs,
+    );
+
+    validate_resource_claims(
+        format_args!("{field_path}.resources.claims"),
+        &container["resources"]["claims"],
+        ctx.claims,
+        errs,
+    );
+
+    let host_users = ctx.spec["hostUsers"].as_bool() != Some(false);
+    validate_security_context(
+        format_args!("{field_path}.securityContext"),
+        &container["securityContext"],
+        host_users,
+        errs,
+    );
 }
 
-/// Files with variables lie on volumes that a container before this one can write to.
-fn env_files(path: At<'_>, v: &Value, spec: &Value, errs: &mut FieldErrors) {
-    let files = |e: &Value| !e["valueFrom"]["fileKeyRef"].is_null();
-    if !v.items().iter().any(files) {
+/// Validates that each `fileKeyRef` names an emptyDir volume, which an earlier container can write
+/// to.
+fn validate_env_file_volumes(path: FieldPath<'_>, v: &Value, spec: &Value, errs: &mut FieldErrors) {
+    let has_file_ref = |e: &Value| !e["valueFrom"]["fileKeyRef"].is_null();
+    if !v.items().iter().any(has_file_ref) {
         return;
     }
-    let volumes = crate::validation::by_name(&spec["volumes"]);
-    for (i, e) in v.items().iter().enumerate().filter(|(_, e)| files(e)) {
+
+    let volumes = crate::validation::index_by_name(&spec["volumes"]);
+    for (i, e) in v.items().iter().enumerate().filter(|(_, e)| has_file_ref(e)) {
         let file = &e["valueFrom"]["fileKeyRef"];
-        let (at, n) = (format!("{path}[{i}].valueFrom.fileKeyRef.volumeName"), &file["volumeName"]);
-        match volumes.get(n.text()) {
-            None => errs.not_found(at, n.text()),
+        let field_path = format!("{path}[{i}].valueFrom.fileKeyRef.volumeName");
+        let volume_name = &file["volumeName"];
+
+        match volumes.get(volume_name.text()) {
+            None => errs.not_found(field_path, volume_name.text()),
             Some(volume) if !volume.has("emptyDir") => {
-                errs.invalid(at, n.text(), "referenced volume must be of type emptyDir");
+                errs.invalid(
+                    field_path,
+                    volume_name.text(),
+                    "referenced volume must be of type emptyDir",
+                );
             }
             Some(_) => {}
         }
     }
 }
 
-/// The devices that a container uses are among those of the pod.
-fn claimed(path: At<'_>, v: &Value, known: &BTreeSet<&str>, errs: &mut FieldErrors) {
-    let mut before: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+/// Validates that a container's resource claims are unique and declared by the pod.
+fn validate_resource_claims(
+    path: FieldPath<'_>,
+    v: &Value,
+    declared: &BTreeSet<&str>,
+    errs: &mut FieldErrors,
+) {
+    let mut seen_requests: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for (i, claim) in v.items().iter().enumerate() {
-        let (at, n, request) =
-            (format!("{path}[{i}]"), claim["name"].text(), claim["request"].text());
-        if n.is_empty() {
-            errs.required(at, "");
+        let field_path = format!("{path}[{i}]");
+        let claim_name = claim["name"].text();
+        let request = claim["request"].text();
+
+        if claim_name.is_empty() {
+            errs.required(field_path, "");
             continue;
         }
-        // Without a request, all of the claim is meant.
-        let requests = before.entry(n).or_default();
+
+        // An empty request refers to the whole claim.
+        let requests = seen_requests.entry(claim_name).or_default();
         if requests.contains("") || (request.is_empty() && !requests.is_empty()) {
-            errs.duplicate(&at, n);
+            errs.duplicate(&field_path, claim_name);
         } else if requests.contains(request) {
-            errs.duplicate(&at, format!("{n}/{request}"));
+            errs.duplicate(&field_path, format!("{claim_name}/{request}"));
         }
+
         requests.insert(request);
         if !request.is_empty() {
-            reasons(format_args!("{at}.request"), request, names::dns_label(request), errs);
+            add_invalid(
+                format_args!("{field_path}.request"),
+                request,
+                names::validate_dns_label(request),
+                errs,
+            );
         }
-        if !known.contains(n) {
-            let names: Vec<&str> = known.iter().copied().collect();
+
+        if !declared.contains(claim_name) {
+            let names: Vec<&str> = declared.iter().copied().collect();
             let list = match names.join(", ") {
                 none if none.is_empty() => " which is empty".to_owned(),
                 list => format!(": {list}"),
             };
+
             let text = format!("must be one of the names in pod.spec.resourceClaims{list}");
-            errs.push(at, FieldReason::NotFound(Value::from(n), text));
+            errs.push(field_path, FieldReason::NotFound(Value::from(claim_name), text));
         }
     }
 }
 
-fn ports(path: At<'_>, v: &Value, errs: &mut FieldErrors) {
+fn validate_container_ports(path: FieldPath<'_>, v: &Value, errs: &mut FieldErrors) {
     let mut names = BTreeSet::new();
     for (i, p) in v.items().iter().enumerate() {
-        let at = format_args!("{path}[{i}]");
-        let n = p["name"].text();
-        if !n.is_empty() {
-            let wrong = names::port_name(n);
-            if wrong.is_empty() && !names.insert(n) {
-                errs.duplicate(format!("{at}.name"), n);
+        let field_path = format_args!("{path}[{i}]");
+        let port_name = p["name"].text();
+        if !port_name.is_empty() {
+            let messages = names::validate_port_name(port_name);
+            if messages.is_empty() && !names.insert(port_name) {
+                errs.duplicate(format!("{field_path}.name"), port_name);
             }
-            reasons(format_args!("{at}.name"), n, wrong, errs);
+            add_invalid(format_args!("{field_path}.name"), port_name, messages, errs);
         }
+
         match p["containerPort"].as_int() {
-            None | Some(0) => errs.required(format!("{at}.containerPort"), ""),
-            _ => port_number(format_args!("{at}.containerPort"), &p["containerPort"], errs),
+            None | Some(0) => errs.required(format!("{field_path}.containerPort"), ""),
+            _ => validate_port_number(
+                format_args!("{field_path}.containerPort"),
+                &p["containerPort"],
+                errs,
+            ),
         }
+
         if p["hostPort"].as_int().unwrap_or(0) != 0 {
-            port_number(format_args!("{at}.hostPort"), &p["hostPort"], errs);
+            validate_port_number(format_args!("{field_path}.hostPort"), &p["hostPort"], errs);
         }
-        one_of(format_args!("{at}.protocol"), &p["protocol"], &["SCTP", "TCP", "UDP"], errs);
+
+        validate_required_enum(
+            format_args!("{field_path}.protocol"),
+            &p["protocol"],
+            &["SCTP", "TCP", "UDP"],
+            errs,
+        );
     }
 }
 
-pub(crate) fn host_port_conflicts(path: At<'_>, list: &[Value], errs: &mut FieldErrors) {
+pub(crate) fn validate_host_port_conflicts(
+    path: FieldPath<'_>,
+    list: &[Value],
+    errs: &mut FieldErrors,
+) {
     let mut used = BTreeSet::new();
-    for (i, c) in list.iter().enumerate() {
-        for (j, p) in c["ports"].items().iter().enumerate() {
+    for (i, container) in list.iter().enumerate() {
+        for (j, p) in container["ports"].items().iter().enumerate() {
             let port = p["hostPort"].as_int().unwrap_or(0);
             if port == 0 {
                 continue;
             }
-            let (protocol, ip) = (p["protocol"].text(), p["hostIP"].text());
+
+            let protocol = p["protocol"].text();
+            let ip = p["hostIP"].text();
             if !used.insert((protocol, ip, port)) {
                 let shown = format!("{protocol}/{ip}/{port}");
                 errs.duplicate(format!("{path}[{i}].ports[{j}].hostPort"), shown);
@@ -280,11 +393,17 @@ pub(crate) fn host_port_conflicts(path: At<'_>, list: &[Value], errs: &mut Field
     }
 }
 
-fn probe(at: At<'_>, p: &Value, single_success: bool, errs: &mut FieldErrors) {
-    if p.is_null() {
+fn validate_probe(
+    field_path: FieldPath<'_>,
+    probe: &Value,
+    single_success: bool,
+    errs: &mut FieldErrors,
+) {
+    if probe.is_null() {
         return;
     }
-    handler(at, p, None, errs);
+
+    validate_handler(field_path, probe, None, errs);
     for key in [
         "initialDelaySeconds",
         "timeoutSeconds",
@@ -292,68 +411,111 @@ fn probe(at: At<'_>, p: &Value, single_success: bool, errs: &mut FieldErrors) {
         "successThreshold",
         "failureThreshold",
     ] {
-        non_negative(format_args!("{at}.{key}"), &p[key], errs);
+        validate_non_negative(format_args!("{field_path}.{key}"), &probe[key], errs);
     }
-    if p["terminationGracePeriodSeconds"].as_int().is_some_and(|n| n <= 0) {
-        let shown = p["terminationGracePeriodSeconds"].clone();
+
+    if probe["terminationGracePeriodSeconds"].as_int().is_some_and(|n| n <= 0) {
+        let shown = probe["terminationGracePeriodSeconds"].clone();
         errs.invalid(
-            format!("{at}.terminationGracePeriodSeconds"),
+            format!("{field_path}.terminationGracePeriodSeconds"),
             shown,
             "must be greater than 0",
         );
     }
-    if !single_success && p.has("terminationGracePeriodSeconds") {
-        let shown = p["terminationGracePeriodSeconds"].clone();
+
+    if !single_success && probe.has("terminationGracePeriodSeconds") {
+        let shown = probe["terminationGracePeriodSeconds"].clone();
         let text = "must not be set for readinessProbes";
-        errs.invalid(format!("{at}.terminationGracePeriodSeconds"), shown, text);
+        errs.invalid(format!("{field_path}.terminationGracePeriodSeconds"), shown, text);
     }
-    if single_success && p["successThreshold"].as_int().unwrap_or(1) != 1 {
-        errs.invalid(format!("{at}.successThreshold"), p["successThreshold"].clone(), "must be 1");
+
+    if single_success && probe["successThreshold"].as_int().unwrap_or(1) != 1 {
+        errs.invalid(
+            format!("{field_path}.successThreshold"),
+            probe["successThreshold"].clone(),
+            "must be 1",
+        );
     }
 }
 
-/// One handler; a hook may sleep for as long as a pod has to end.
-fn handler(at: At<'_>, h: &Value, grace_s: Option<i64>, errs: &mut FieldErrors) {
-    let mut kinds = 0;
+/// Validates a probe or lifecycle handler. A sleep action may not exceed the termination grace
+/// period.
+fn validate_handler(
+    field_path: FieldPath<'_>,
+    handler: &Value,
+    grace_seconds: Option<i64>,
+    errs: &mut FieldErrors,
+) {
+    let mut handler_count = 0;
     for key in ["exec", "httpGet", "tcpSocket", "grpc", "sleep"] {
-        if !h.has(key) {
+        if !handler.has(key) {
             continue;
         }
-        kinds += 1;
-        let at = format_args!("{at}.{key}");
-        if kinds > 1 {
-            errs.forbidden(at, "may not specify more than 1 handler type");
+
+        handler_count += 1;
+        let field_path = format_args!("{field_path}.{key}");
+        if handler_count > 1 {
+            errs.forbidden(field_path, "may not specify more than 1 handler type");
             continue;
         }
+
         match key {
-            "exec" if h[key]["command"].is_empty() => errs.required(format!("{at}.command"), ""),
+            "exec" if handler[key]["command"].is_empty() => {
+                errs.required(format!("{field_path}.command"), "")
+            }
             "httpGet" => {
-                if h[key]["path"].text().is_empty() {
-                    errs.required(format!("{at}.path"), "");
+                if handler[key]["path"].text().is_empty() {
+                    errs.required(format!("{field_path}.path"), "");
                 }
-                port(format_args!("{at}.port"), &h[key]["port"], errs);
-                one_of(format_args!("{at}.scheme"), &h[key]["scheme"], &["HTTP", "HTTPS"], errs);
-                for header in h[key]["httpHeaders"].items() {
-                    let n = header["name"].text();
-                    reasons(format_args!("{at}.httpHeaders"), n, names::header(n), errs);
+
+                validate_port_num_or_name(
+                    format_args!("{field_path}.port"),
+                    &handler[key]["port"],
+                    errs,
+                );
+
+                validate_required_enum(
+                    format_args!("{field_path}.scheme"),
+                    &handler[key]["scheme"],
+                    &["HTTP", "HTTPS"],
+                    errs,
+                );
+
+                for header in handler[key]["httpHeaders"].items() {
+                    let header_name = header["name"].text();
+                    add_invalid(
+                        format_args!("{field_path}.httpHeaders"),
+                        header_name,
+                        names::validate_http_header_name(header_name),
+                        errs,
+                    );
                 }
             }
-            "tcpSocket" => port(format_args!("{at}.port"), &h[key]["port"], errs),
-            "grpc" => port_number(format_args!("{at}.port"), &h[key]["port"], errs),
+            "tcpSocket" => validate_port_num_or_name(
+                format_args!("{field_path}.port"),
+                &handler[key]["port"],
+                errs,
+            ),
+            "grpc" => {
+                validate_port_number(format_args!("{field_path}.port"), &handler[key]["port"], errs)
+            }
             "sleep" => {
-                let seconds = h[key]["seconds"].as_int().unwrap_or(0);
-                if let Some(grace_s) = grace_s.filter(|most| !(0..=*most).contains(&seconds)) {
-                    let why = format!(
-                        "must be non-negative and less than terminationGracePeriodSeconds ({grace_s})"
+                let seconds = handler[key]["seconds"].as_int().unwrap_or(0);
+                if let Some(grace_seconds) =
+                    grace_seconds.filter(|max| !(0..=*max).contains(&seconds))
+                {
+                    let detail = format!(
+                        "must be non-negative and less than terminationGracePeriodSeconds ({grace_seconds})"
                     );
-                    errs.invalid(at, seconds, why);
+                    errs.invalid(field_path, seconds, detail);
                 }
             }
             _ => {}
         }
     }
-    if kinds == 0 {
-        errs.required(at, "must specify a handler type");
+
+    if handler_count == 0 {
+        errs.required(field_path, "must specify a handler type");
     }
 }
 
@@ -361,42 +523,54 @@ fn handler(at: At<'_>, h: &Value, grace_s: Option<i64>, errs: &mut FieldErrors) 
 mod tests {
     use super::*;
 
-    fn fields(c: Value, restart: &str) -> Vec<String> {
+    fn error_fields(container: Value, restart: &str) -> Vec<String> {
         let spec = apimachinery::json!({"restartPolicy": restart, "volumes": [{"name": "v", "hostPath": {}}]});
-        let (volumes, claims) = (Volumes::new(), BTreeSet::new());
-        let seen = Seen { volumes: &volumes, claims: &claims, spec: &spec, pod: true };
-        let mut c = c;
+        let volumes = Volumes::new();
+        let claims = BTreeSet::new();
+        let ctx = PodContext { volumes: &volumes, claims: &claims, spec: &spec, is_pod: true };
+        let mut container = container;
+
         for (key, value) in [
             ("name", "c"),
             ("image", "i"),
             ("imagePullPolicy", "Always"),
             ("terminationMessagePolicy", "File"),
         ] {
-            c.default_to(key, value);
+            container.default_to(key, value);
         }
+
         let mut errs = FieldErrors::new();
-        containers(format_args!("c"), &[c], &seen, &mut BTreeSet::new(), true, &mut errs);
+        validate_containers(
+            format_args!("c"),
+            &[container],
+            &ctx,
+            &mut BTreeSet::new(),
+            true,
+            &mut errs,
+        );
+
         errs.iter().map(|e| e.field.clone()).collect()
     }
 
     #[test]
-    fn what_runs_before_others_is_not_probed() {
+    fn only_sidecar_init_containers_may_have_probes() {
         let probed = apimachinery::json!({"livenessProbe": {"exec": {"command": ["a"]}}});
-        assert_eq!(fields(probed.clone(), "Always"), ["c[0].livenessProbe"]);
+        assert_eq!(error_fields(probed.clone(), "Always"), ["c[0].livenessProbe"]);
         let mut sidecar = probed;
         sidecar.set("restartPolicy", "Always");
-        assert!(fields(sidecar, "Always").is_empty());
+        assert!(error_fields(sidecar, "Always").is_empty());
     }
 
     #[test]
-    fn variables_come_from_files_that_can_be_written() {
+    fn file_key_ref_requires_empty_dir_volume() {
         let from = |volume: &str| {
             let file = apimachinery::json!({"volumeName": volume, "path": "a", "key": "b"});
             let env = apimachinery::json!({"name": "A", "valueFrom": {"fileKeyRef": file}});
-            fields(apimachinery::json!({"env": [env]}), "Always")
+            error_fields(apimachinery::json!({"env": [env]}), "Always")
         };
-        let at = "c[0].env[0].valueFrom.fileKeyRef.volumeName";
-        assert_eq!(from("v"), [at], "of the host");
-        assert_eq!(from("w"), [at], "not there");
+
+        let field_path = "c[0].env[0].valueFrom.fileKeyRef.volumeName";
+        assert_eq!(from("v"), [field_path], "hostPath volume");
+        assert_eq!(from("w"), [field_path], "missing volume");
     }
 }

@@ -1,14 +1,14 @@
-//! Rules of environment variables and of references to fields of the pod.
+//! Validation of environment variables, downward API references and resize policies.
 
 use std::collections::BTreeSet;
 
-use crate::validation::{At, one_of_if_set, reasons};
+use crate::validation::{FieldPath, add_invalid, validate_optional_enum};
 use apimachinery::error::FieldErrors;
 use apimachinery::names;
 use apimachinery::quantity::Quantity;
 use apimachinery::value::Value;
 
-const FIELD_REFS: [&str; 9] = [
+const ENV_FIELD_PATHS: [&str; 9] = [
     "metadata.name",
     "metadata.namespace",
     "metadata.uid",
@@ -19,8 +19,9 @@ const FIELD_REFS: [&str; 9] = [
     "status.podIP",
     "status.podIPs",
 ];
-/// All that a reference can name; each place knows some of them.
-const LABELS: [&str; 14] = [
+
+/// Every field path that the downward API knows. Each context supports a subset.
+const DOWNWARD_API_FIELD_PATHS: [&str; 14] = [
     "metadata.annotations",
     "metadata.labels",
     "metadata.name",
@@ -36,7 +37,7 @@ const LABELS: [&str; 14] = [
     "status.podIP",
     "status.podIPs",
 ];
-const RESOURCES: [&str; 6] = [
+const RESOURCE_FIELD_PATHS: [&str; 6] = [
     "limits.cpu",
     "limits.ephemeral-storage",
     "limits.memory",
@@ -44,129 +45,180 @@ const RESOURCES: [&str; 6] = [
     "requests.ephemeral-storage",
     "requests.memory",
 ];
-const SIZES: [&str; 13] =
+const SIZE_DIVISORS: [&str; 13] =
     ["1", "1k", "1M", "1G", "1T", "1P", "1E", "1Ki", "1Mi", "1Gi", "1Ti", "1Pi", "1Ei"];
 
-pub(crate) fn env(path: At<'_>, v: &Value, errs: &mut FieldErrors) {
-    for (i, e) in v.items().iter().enumerate() {
-        let at = format_args!("{path}[{i}]");
-        match e["name"].text() {
-            "" => errs.required(format!("{at}.name"), ""),
-            n => reasons(format_args!("{at}.name"), n, names::env_name(n), errs),
+pub(crate) fn validate_env(path: FieldPath<'_>, v: &Value, errs: &mut FieldErrors) {
+    for (i, env_var) in v.items().iter().enumerate() {
+        let field_path = format_args!("{path}[{i}]");
+        match env_var["name"].text() {
+            "" => errs.required(format!("{field_path}.name"), ""),
+            n => add_invalid(
+                format_args!("{field_path}.name"),
+                n,
+                names::validate_env_var_name(n),
+                errs,
+            ),
         }
-        if e.has("valueFrom") {
-            value_from(format_args!("{at}.valueFrom"), e, errs);
+
+        if env_var.has("valueFrom") {
+            validate_value_from(format_args!("{field_path}.valueFrom"), env_var, errs);
         }
     }
 }
 
-fn value_from(at: At<'_>, e: &Value, errs: &mut FieldErrors) {
-    let from = &e["valueFrom"];
+fn validate_value_from(field_path: FieldPath<'_>, env_var: &Value, errs: &mut FieldErrors) {
+    let from = &env_var["valueFrom"];
     if from.has("fieldRef") {
-        field_ref(format_args!("{at}.fieldRef"), &from["fieldRef"], &FIELD_REFS, errs);
+        validate_field_ref(
+            format_args!("{field_path}.fieldRef"),
+            &from["fieldRef"],
+            &ENV_FIELD_PATHS,
+            errs,
+        );
     }
+
     if from.has("resourceFieldRef") {
-        let field = format_args!("{at}.resourceFieldRef");
-        resource_ref(field, &from["resourceFieldRef"], false, errs);
+        let field = format_args!("{field_path}.resourceFieldRef");
+        validate_resource_field_ref(field, &from["resourceFieldRef"], false, errs);
     }
+
     for key in ["configMapKeyRef", "secretKeyRef"] {
-        let Some(r) = from.get(key) else { continue };
-        let n = r["name"].text();
-        reasons(format_args!("{at}.{key}.name"), n, names::dns_subdomain(n), errs);
-        match r["key"].text() {
-            "" => errs.required(format!("{at}.{key}.key"), ""),
-            k => reasons(format_args!("{at}.{key}.key"), k, names::config_key(k), errs),
+        let Some(reference) = from.get(key) else { continue };
+        let n = reference["name"].text();
+        add_invalid(
+            format_args!("{field_path}.{key}.name"),
+            n,
+            names::validate_dns_subdomain(n),
+            errs,
+        );
+
+        match reference["key"].text() {
+            "" => errs.required(format!("{field_path}.{key}.key"), ""),
+            k => add_invalid(
+                format_args!("{field_path}.{key}.key"),
+                k,
+                names::validate_config_key(k),
+                errs,
+            ),
         }
     }
+
     if from.has("fileKeyRef") {
-        let (at, file) = (format!("{at}.fileKeyRef"), &from["fileKeyRef"]);
+        let field_path = format!("{field_path}.fileKeyRef");
+        let file = &from["fileKeyRef"];
         for key in ["key", "volumeName", "path"] {
-            let (at, text) = (format_args!("{at}.{key}"), file[key].text());
+            let field_path = format_args!("{field_path}.{key}");
+            let text = file[key].text();
             match key {
-                _ if text.is_empty() => errs.required(at, ""),
-                "volumeName" => reasons(at, text, names::dns_label(text), errs),
-                "key" => reasons(at, text, names::env_name(text), errs),
-                _ => super::volumes::descending_path(at, text, errs),
+                _ if text.is_empty() => errs.required(field_path, ""),
+                "volumeName" => {
+                    add_invalid(field_path, text, names::validate_dns_label(text), errs)
+                }
+                "key" => add_invalid(field_path, text, names::validate_env_var_name(text), errs),
+                _ => super::volumes::validate_descending_path(field_path, text, errs),
             }
         }
     }
+
     match from.members().filter(|(_, v)| !v.is_null()).count() {
         0 => errs.invalid(
-            at,
+            field_path,
             "",
             "must specify one of: `fieldRef`, `resourceFieldRef`, `configMapKeyRef`, `secretKeyRef` or `fileKeyRef`",
         ),
-        _ if !e["value"].text().is_empty() => {
-            errs.invalid(at, "", "may not be specified when `value` is not empty");
+        _ if !env_var["value"].text().is_empty() => {
+            errs.invalid(field_path, "", "may not be specified when `value` is not empty");
         }
         1 => {}
-        _ => errs.invalid(at, "", "may not have more than one field specified at a time"),
+        _ => errs.invalid(field_path, "", "may not have more than one field specified at a time"),
     }
 }
 
-/// A reference to a field of the pod, one of `known`.
-pub(crate) fn field_ref(at: At<'_>, r: &Value, known: &[&str], errs: &mut FieldErrors) {
-    let field = r["fieldPath"].text();
-    if r["apiVersion"].text().is_empty() {
-        errs.required(format!("{at}.apiVersion"), "");
+/// Validates a `fieldRef`, which must name one of the `supported` pod fields.
+pub(crate) fn validate_field_ref(
+    field_path: FieldPath<'_>,
+    reference: &Value,
+    supported: &[&str],
+    errs: &mut FieldErrors,
+) {
+    let field = reference["fieldPath"].text();
+    if reference["apiVersion"].text().is_empty() {
+        errs.required(format!("{field_path}.apiVersion"), "");
         return;
     }
+
     if field.is_empty() {
-        errs.required(format!("{at}.fieldPath"), "");
+        errs.required(format!("{field_path}.fieldPath"), "");
         return;
     }
-    let version = r["apiVersion"].text();
+
+    let version = reference["apiVersion"].text();
     if version != "v1" {
         let text = format!("error converting fieldPath: unsupported pod version: {version}");
-        errs.invalid(format!("{at}.fieldPath"), field, text);
+        errs.invalid(format!("{field_path}.fieldPath"), field, text);
         return;
     }
+
     let unknown =
         |field: &str| format!("error converting fieldPath: field label not supported: {field}");
     let subscript =
         field.split_once("['").and_then(|(p, rest)| Some((p, rest.strip_suffix("']")?)));
+
     match subscript {
         Some(("metadata.annotations", key)) => {
             let key = key.to_lowercase();
-            reasons(at, &key, names::qualified(&key), errs);
+            add_invalid(field_path, &key, names::validate_qualified_name(&key), errs);
         }
-        Some(("metadata.labels", key)) => reasons(at, key, names::qualified(key), errs),
+        Some(("metadata.labels", key)) => {
+            add_invalid(field_path, key, names::validate_qualified_name(key), errs)
+        }
         Some(_) => errs.invalid(
-            format!("{at}.fieldPath"),
+            format!("{field_path}.fieldPath"),
             field,
             format!("error converting fieldPath: field label does not support subscript: {field}"),
         ),
-        None if !LABELS.contains(&field) => {
-            errs.invalid(format!("{at}.fieldPath"), field, unknown(field));
+        None if !DOWNWARD_API_FIELD_PATHS.contains(&field) => {
+            errs.invalid(format!("{field_path}.fieldPath"), field, unknown(field));
         }
-        None if !known.contains(&field) => {
-            errs.not_supported(format!("{at}.fieldPath"), field, known);
+        None if !supported.contains(&field) => {
+            errs.not_supported(format!("{field_path}.fieldPath"), field, supported);
         }
         None => {}
     }
 }
 
-/// A reference to what a container asks for; `named` where the container has to be named.
-pub(crate) fn resource_ref(at: At<'_>, r: &Value, named: bool, errs: &mut FieldErrors) {
-    let resource = r["resource"].text();
-    let huge = ["limits.hugepages-", "requests.hugepages-"].iter().any(|p| resource.starts_with(p));
-    if named && r["containerName"].text().is_empty() {
-        errs.required(format!("{at}.containerName"), "");
+/// Validates a `resourceFieldRef`. Volumes set `container_required`, because they have no implicit
+/// container.
+pub(crate) fn validate_resource_field_ref(
+    field_path: FieldPath<'_>,
+    reference: &Value,
+    container_required: bool,
+    errs: &mut FieldErrors,
+) {
+    let resource = reference["resource"].text();
+    let is_hugepages =
+        ["limits.hugepages-", "requests.hugepages-"].iter().any(|p| resource.starts_with(p));
+
+    if container_required && reference["containerName"].text().is_empty() {
+        errs.required(format!("{field_path}.containerName"), "");
     } else if resource.is_empty() {
-        errs.required(format!("{at}.resource"), "");
-    } else if !RESOURCES.contains(&resource) && !huge {
-        errs.not_supported(format!("{at}.resource"), resource, &RESOURCES);
+        errs.required(format!("{field_path}.resource"), "");
+    } else if !RESOURCE_FIELD_PATHS.contains(&resource) && !is_hugepages {
+        errs.not_supported(format!("{field_path}.resource"), resource, &RESOURCE_FIELD_PATHS);
     }
-    let Ok(divisor) = Quantity::parse(r["divisor"].text()) else { return };
+
+    let Ok(divisor) = Quantity::parse(reference["divisor"].text()) else { return };
     if divisor.is_zero() {
         return;
     }
+
     let shown = divisor.to_string();
     let kind = match resource.split_once('.').map(|(_, kind)| kind) {
         Some("cpu") if matches!(shown.as_str(), "1m" | "1") => return,
         Some("cpu") => {
             let text = "only divisor's values 1m and 1 are supported with the cpu resource";
-            errs.invalid(format!("{at}.divisor"), resource, text);
+            errs.invalid(format!("{field_path}.divisor"), resource, text);
             return;
         }
         Some("memory") => "memory",
@@ -174,32 +226,46 @@ pub(crate) fn resource_ref(at: At<'_>, r: &Value, named: bool, errs: &mut FieldE
         Some(kind) if kind.starts_with("hugepages-") => "hugepages",
         _ => return,
     };
-    if !SIZES.contains(&shown.as_str()) {
+
+    if !SIZE_DIVISORS.contains(&shown.as_str()) {
         let text = format!(
             "only divisor's values {} are supported with the {kind} resource",
-            SIZES.join(", ")
+            SIZE_DIVISORS.join(", ")
         );
-        errs.invalid(format!("{at}.divisor"), resource, text);
+        errs.invalid(format!("{field_path}.divisor"), resource, text);
     }
 }
 
-pub(crate) fn env_from(path: At<'_>, v: &Value, errs: &mut FieldErrors) {
-    for (i, e) in v.items().iter().enumerate() {
-        let at = format_args!("{path}[{i}]");
-        let prefix = e["prefix"].text();
+pub(crate) fn validate_env_from(path: FieldPath<'_>, v: &Value, errs: &mut FieldErrors) {
+    for (i, source) in v.items().iter().enumerate() {
+        let field_path = format_args!("{path}[{i}]");
+        let prefix = source["prefix"].text();
         if !prefix.is_empty() {
-            reasons(format_args!("{at}.prefix"), prefix, names::env_name(prefix), errs);
+            add_invalid(
+                format_args!("{field_path}.prefix"),
+                prefix,
+                names::validate_env_var_name(prefix),
+                errs,
+            );
         }
+
         let mut sources = 0;
         for key in ["configMapRef", "secretRef"] {
-            let Some(r) = e.get(key) else { continue };
+            let Some(reference) = source.get(key) else { continue };
             sources += 1;
-            match r["name"].text() {
-                "" => errs.required(format!("{at}.{key}.name"), ""),
-                n => reasons(format_args!("{at}.{key}.name"), n, names::dns_subdomain(n), errs),
+
+            match reference["name"].text() {
+                "" => errs.required(format!("{field_path}.{key}.name"), ""),
+                n => add_invalid(
+                    format_args!("{field_path}.{key}.name"),
+                    n,
+                    names::validate_dns_subdomain(n),
+                    errs,
+                ),
             }
         }
-        // Upstream does not say which of the list it is.
+
+        // Upstream reports these on the list, without the item's index.
         match sources {
             0 => errs.invalid(path, "", "must specify one of: `configMapRef` or `secretRef`"),
             1 => {}
@@ -208,24 +274,32 @@ pub(crate) fn env_from(path: At<'_>, v: &Value, errs: &mut FieldErrors) {
     }
 }
 
-/// How a change of resources reaches a running container.
-pub(crate) fn resize_policies(path: At<'_>, v: &Value, never: bool, errs: &mut FieldErrors) {
+/// Validates a container's `resizePolicy`. `restart_never` is set if the pod's restart policy is
+/// `Never`.
+pub(crate) fn validate_resize_policies(
+    path: FieldPath<'_>,
+    v: &Value,
+    restart_never: bool,
+    errs: &mut FieldErrors,
+) {
     let mut names = BTreeSet::new();
     for (i, p) in v.items().iter().enumerate() {
         if !names.insert(p["resourceName"].text()) {
             errs.duplicate(format!("{path}[{i}]"), p["resourceName"].clone());
         }
-        for (key, known) in [
+
+        for (key, supported) in [
             ("resourceName", ["cpu", "memory"]),
             ("restartPolicy", ["NotRequired", "RestartContainer"]),
         ] {
             if p[key].text().is_empty() {
                 errs.required(path, "");
             } else {
-                one_of_if_set(path, &p[key], &known, errs);
+                validate_optional_enum(path, &p[key], &supported, errs);
             }
         }
-        if never && p["restartPolicy"].text() != "NotRequired" {
+
+        if restart_never && p["restartPolicy"].text() != "NotRequired" {
             let text = "must be 'NotRequired' when pod `restartPolicy` is 'Never'";
             errs.invalid(path, p["restartPolicy"].text(), text);
         }
@@ -237,7 +311,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn variables_come_from_one_place_that_exists() {
+    fn env_value_from_requires_one_valid_source() {
         let cases = [
             (
                 apimachinery::json!([{"name": "a", "valueFrom": {"secretKeyRef": {"name": "s", "key": "k"}}}]),
@@ -260,11 +334,12 @@ mod tests {
                 vec!["e[0].valueFrom.configMapKeyRef.name", "e[0].valueFrom.configMapKeyRef.key"],
             ),
         ];
-        for (list, wanted) in cases {
+
+        for (list, expected) in cases {
             let mut errs = FieldErrors::new();
-            env(format_args!("e"), &list, &mut errs);
+            validate_env(format_args!("e"), &list, &mut errs);
             let fields: Vec<&str> = errs.iter().map(|e| e.field.as_str()).collect();
-            assert_eq!(fields, wanted, "{list}");
+            assert_eq!(fields, expected, "{list}");
         }
     }
 }

@@ -1,118 +1,173 @@
-//! Rules of what nodes and controllers write about pods.
+//! Validation of pod status updates.
 
 use std::collections::BTreeSet;
 
-use super::pod::annotation_changes;
-use crate::validation::{At, IMMUTABLE, among, by_name, reasons, texts};
+use super::pod::validate_pod_annotation_update;
+use crate::validation::{
+    FIELD_IMMUTABLE, FieldPath, add_invalid, field_values, index_by_name, validate_enum,
+};
 use apimachinery::error::FieldErrors;
 use apimachinery::names;
 use apimachinery::value::Value;
 
-const GENERATION: &str = "must be a non-negative integer";
+const NON_NEGATIVE_INTEGER: &str = "must be a non-negative integer";
 
-/// A write to the status of a pod.
-pub fn pod_status(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
+/// Validates a pod status update.
+pub fn validate_pod_status(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
     let Some(old) = old else { return };
-    annotation_changes(new, old, errs);
-    let (n, o) = (&new["status"], &old["status"]);
-    let negative = |v: &Value| v["observedGeneration"].as_int().is_some_and(|n| n < 0);
-    for (i, condition) in n["conditions"].items().iter().enumerate() {
-        let (at, kind) = (format!("status.conditions[{i}]"), condition["type"].text());
+    validate_pod_annotation_update(new, old, errs);
+
+    let new_status = &new["status"];
+    let old_status = &old["status"];
+    let negative =
+        |v: &Value| v["observedGeneration"].as_int().is_some_and(|new_status| new_status < 0);
+
+    for (i, condition) in new_status["conditions"].items().iter().enumerate() {
+        let field_path = format!("status.conditions[{i}]");
+        let kind = condition["type"].text();
         if negative(condition) {
             let shown = condition["observedGeneration"].clone();
-            errs.invalid(format!("{at}.observedGeneration"), shown, GENERATION);
+            errs.invalid(format!("{field_path}.observedGeneration"), shown, NON_NEGATIVE_INTEGER);
         }
+
         if !matches!(kind, "PodScheduled" | "Ready" | "Initialized") {
-            reasons(format_args!("{at}.Type"), kind, names::qualified(kind), errs);
+            add_invalid(
+                format_args!("{field_path}.Type"),
+                kind,
+                names::validate_qualified_name(kind),
+                errs,
+            );
         }
     }
-    let node = n["nominatedNodeName"].text();
-    if !node.is_empty() && node != o["nominatedNodeName"].text() {
-        reasons(format_args!("status.nominatedNodeName"), node, names::dns_subdomain(node), errs);
+
+    let node = new_status["nominatedNodeName"].text();
+    if !node.is_empty() && node != old_status["nominatedNodeName"].text() {
+        add_invalid(
+            format_args!("status.nominatedNodeName"),
+            node,
+            names::validate_dns_subdomain(node),
+            errs,
+        );
+
         if !old["spec"]["nodeName"].text().is_empty() {
             let text = "may not be set on pods that are already bound to a node";
             errs.forbidden("status.nominatedNodeName", text);
         }
     }
-    if negative(n) {
-        errs.invalid("status.observedGeneration", n["observedGeneration"].clone(), GENERATION);
+
+    if negative(new_status) {
+        errs.invalid(
+            "status.observedGeneration",
+            new_status["observedGeneration"].clone(),
+            NON_NEGATIVE_INTEGER,
+        );
     }
-    if n["qosClass"] != o["qosClass"] {
-        errs.invalid("status.qosClass", n["qosClass"].text(), IMMUTABLE);
+
+    if new_status["qosClass"] != old_status["qosClass"] {
+        errs.invalid("status.qosClass", new_status["qosClass"].text(), FIELD_IMMUTABLE);
     }
+
     for list in ["containerStatuses", "initContainerStatuses", "ephemeralContainerStatuses"] {
-        ended(list, new, old, errs);
-        for (i, container) in n[list].items().iter().enumerate() {
-            reported(format_args!("status.{list}[{i}]"), container, errs);
+        validate_container_state_transitions(list, new, old, errs);
+        for (i, container) in new_status[list].items().iter().enumerate() {
+            validate_container_status(format_args!("status.{list}[{i}]"), container, errs);
         }
     }
-    claims(new, errs);
-    addresses("pod", n, errs);
-    addresses("host", n, errs);
+
+    validate_claim_statuses(new, errs);
+    validate_ips("pod", new_status, errs);
+    validate_ips("host", new_status, errs);
 }
 
-/// What a node tells of a container's user and devices.
-fn reported(at: At<'_>, container: &Value, errs: &mut FieldErrors) {
+/// Validates the user IDs and device health in a container status.
+fn validate_container_status(field_path: FieldPath<'_>, container: &Value, errs: &mut FieldErrors) {
     let user = &container["user"]["linux"];
-    let mut id = |field: At<'_>, v: &Value| {
-        // Larger ones are let in: an image may have them, and its pod would have no status at all.
+    let mut validate_id = |field: FieldPath<'_>, v: &Value| {
+        // IDs above the range are accepted, because an image may use them and its pod could
+        // otherwise report no status.
         if v.as_int().is_some_and(|n| n < 0) {
             let text = format!("must be between 0 and {}, inclusive", i32::MAX);
-            errs.invalid(format!("{at}.user.linux.{field}"), v.clone(), text);
+            errs.invalid(format!("{field_path}.user.linux.{field}"), v.clone(), text);
         }
     };
-    id(format_args!("uid"), &user["uid"]);
-    id(format_args!("gid"), &user["gid"]);
+    validate_id(format_args!("uid"), &user["uid"]);
+    validate_id(format_args!("gid"), &user["gid"]);
+
     for (i, group) in user["supplementalGroups"].items().iter().enumerate() {
-        id(format_args!("supplementalGroups[{i}]"), group);
+        validate_id(format_args!("supplementalGroups[{i}]"), group);
     }
+
     for (i, resource) in container["allocatedResourcesStatus"].items().iter().enumerate() {
         for (j, device) in resource["resources"].items().iter().enumerate() {
-            let at = format_args!("{at}.allocatedResourcesStatus[{i}].resources[{j}].health");
-            among(at, &device["health"], &["Healthy", "Unhealthy", "Unknown"], errs);
+            let field_path =
+                format_args!("{field_path}.allocatedResourcesStatus[{i}].resources[{j}].health");
+            validate_enum(
+                field_path,
+                &device["health"],
+                &["Healthy", "Unhealthy", "Unknown"],
+                errs,
+            );
         }
     }
 }
 
-/// A container that has ended and is not started again stays ended.
-fn ended(list: &str, new: &Value, old: &Value, errs: &mut FieldErrors) {
-    if old["status"][list].items().iter().all(|was| !was["state"].has("terminated")) {
+/// Validates that a terminated container stays terminated unless its restart policy restarts it.
+fn validate_container_state_transitions(
+    list: &str,
+    new: &Value,
+    old: &Value,
+    errs: &mut FieldErrors,
+) {
+    if old["status"][list]
+        .items()
+        .iter()
+        .all(|old_container| !old_container["state"].has("terminated"))
+    {
         return;
     }
+
     let spec = &old["spec"];
-    let of_spec = match list {
+    let spec_list = match list {
         "containerStatuses" => "containers",
         "initContainerStatuses" => "initContainers",
         _ => "ephemeralContainers",
     };
+
     let all = || ["containers", "initContainers"].into_iter().flat_map(|list| spec[list].items());
     let restarts_all = |rule: &Value| rule["action"].text() == "RestartAllContainers";
-    let any = all().flat_map(|c| c["restartPolicyRules"].items()).any(restarts_all);
-    if any && of_spec != "ephemeralContainers" {
+    let has_restart_all = all().flat_map(|c| c["restartPolicyRules"].items()).any(restarts_all);
+
+    if has_restart_all && spec_list != "ephemeralContainers" {
         return;
     }
-    let (containers, news) = (by_name(&spec[of_spec]), by_name(&new["status"][list]));
-    for (i, was) in old["status"][list].items().iter().enumerate() {
-        let ended = &was["state"]["terminated"];
-        let again = |code: i64| {
-            let container = containers.get(was["name"].text());
-            container.is_some_and(|c| starts_again(c, spec, code))
+
+    let containers = index_by_name(&spec[spec_list]);
+    let new_statuses = index_by_name(&new["status"][list]);
+    for (i, old_container) in old["status"][list].items().iter().enumerate() {
+        let terminated = &old_container["state"]["terminated"];
+        let restarts = |code: i64| {
+            let container = containers.get(old_container["name"].text());
+            container.is_some_and(|c| should_restart(c, spec, code))
         };
-        if ended.is_null()
-            || (of_spec != "ephemeralContainers" && again(ended["exitCode"].as_int().unwrap_or(0)))
+
+        if terminated.is_null()
+            || (spec_list != "ephemeralContainers"
+                && restarts(terminated["exitCode"].as_int().unwrap_or(0)))
         {
             continue;
         }
-        let now = news.get(was["name"].text());
-        if now.is_some_and(|c| !c["state"].has("terminated")) {
+
+        let current = new_statuses.get(old_container["name"].text());
+        if current.is_some_and(|c| !c["state"].has("terminated")) {
             let text = "may not be transitioned to non-terminated state";
             errs.forbidden(format!("status.{list}[{i}].state"), text);
         }
     }
 }
 
-/// Whether a container is started again after it ended so: by its own rules first, then as its pod says.
-fn starts_again(container: &Value, spec: &Value, code: i64) -> bool {
+/// Returns whether a container restarts after this exit code, by its restart rules, its own policy,
+/// or else the pod's.
+fn should_restart(container: &Value, spec: &Value, code: i64) -> bool {
     for rule in container["restartPolicyRules"].items() {
         let codes = &rule["exitCodes"];
         let listed = codes["values"].items().iter().any(|v| v.as_int() == Some(code));
@@ -120,55 +175,79 @@ fn starts_again(container: &Value, spec: &Value, code: i64) -> bool {
             return true;
         }
     }
-    let own = container["restartPolicy"].text();
-    match if own.is_empty() { spec["restartPolicy"].text() } else { own } {
+
+    let container_policy = container["restartPolicy"].text();
+    match if container_policy.is_empty() { spec["restartPolicy"].text() } else { container_policy }
+    {
         "Always" => true,
         "OnFailure" => code != 0,
         _ => false,
     }
 }
 
-/// The claims that were made for a pod are those it asks for.
-fn claims(new: &Value, errs: &mut FieldErrors) {
-    let (asked, mut before) =
-        (texts(new["spec"]["resourceClaims"].items(), "name"), BTreeSet::new());
+/// Validates that `resourceClaimStatuses` match the claims in the spec.
+fn validate_claim_statuses(new: &Value, errs: &mut FieldErrors) {
+    let declared = field_values(new["spec"]["resourceClaims"].items(), "name");
+    let mut seen = BTreeSet::new();
     for (i, claim) in new["status"]["resourceClaimStatuses"].items().iter().enumerate() {
-        let at = format_args!("status.resourceClaimStatuses[{i}]");
-        if !asked.contains(claim["name"].text()) {
+        let field_path = format_args!("status.resourceClaimStatuses[{i}]");
+        if !declared.contains(claim["name"].text()) {
             let text = "must match the name of an entry in `spec.resourceClaims`";
-            errs.invalid(format!("{at}.name"), claim["name"].text(), text);
+            errs.invalid(format!("{field_path}.name"), claim["name"].text(), text);
         }
-        if !before.insert(claim["name"].text()) {
-            errs.duplicate(format!("{at}.name"), claim["name"].text());
+
+        if !seen.insert(claim["name"].text()) {
+            errs.duplicate(format!("{field_path}.name"), claim["name"].text());
         }
+
         if let Some(name) = claim["resourceClaimName"].as_str() {
-            reasons(format_args!("{at}.resourceClaimName"), name, names::dns_subdomain(name), errs);
+            add_invalid(
+                format_args!("{field_path}.resourceClaimName"),
+                name,
+                names::validate_dns_subdomain(name),
+                errs,
+            );
         }
     }
 }
 
-/// The addresses of the pod, or of its host: one for each family, the first of them twice.
-fn addresses(of: &str, status: &Value, errs: &mut FieldErrors) {
-    let (one, many) = (format!("{of}IP"), format!("{of}IPs"));
-    let (first, list) = (status[one.as_str()].text(), status[many.as_str()].items());
-    let at = format_args!("status.{many}");
-    if of == "host" && list.is_empty() {
+/// Validates `podIPs` or `hostIPs`, as selected by `prefix`: at most one per IP family, and the
+/// first equals the singular field.
+fn validate_ips(prefix: &str, status: &Value, errs: &mut FieldErrors) {
+    let singular = format!("{prefix}IP");
+    let plural = format!("{prefix}IPs");
+    let first = status[singular.as_str()].text();
+    let list = status[plural.as_str()].items();
+    let field_path = format_args!("status.{plural}");
+
+    if prefix == "host" && list.is_empty() {
         return;
     }
+
     let mut families = Vec::new();
     for (i, ip) in list.iter().enumerate() {
-        let ip = crate::validation::ip::ip(format_args!("{at}[{i}]"), ip["ip"].text(), errs);
+        let ip = crate::validation::ip::validate_ip(
+            format_args!("{field_path}[{i}]"),
+            ip["ip"].text(),
+            errs,
+        );
         families.extend(ip.map(|ip| ip.is_ipv4()));
     }
-    let shown = || crate::validation::internal(&status[many.as_str()]);
+
+    let shown = || crate::validation::to_go_field_names(&status[plural.as_str()]);
     if list.len() > 2 || (families.len() == 2 && families[0] == families[1]) {
-        errs.invalid(at, shown(), "may specify no more than one IP for each IP family");
+        errs.invalid(field_path, shown(), "may specify no more than one IP for each IP family");
     }
-    if first.is_empty() != list.is_empty() && of == "pod" {
-        errs.invalid(at, shown(), "podIP and podIPs must either both be set or both be unset");
+
+    if first.is_empty() != list.is_empty() && prefix == "pod" {
+        errs.invalid(
+            field_path,
+            shown(),
+            "podIP and podIPs must either both be set or both be unset",
+        );
     } else if list.first().is_some_and(|ip| ip["ip"].text() != first) {
-        let text = format!("must be equal to `{one}`");
-        errs.invalid(format!("{at}[0].ip"), list[0]["ip"].text(), text);
+        let text = format!("must be equal to `{singular}`");
+        errs.invalid(format!("{field_path}[0].ip"), list[0]["ip"].text(), text);
     }
 }
 
@@ -177,12 +256,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_status_says_nothing_that_cannot_be() {
+    fn invalid_status_updates_are_rejected() {
         let ended = apimachinery::json!([{"name": "c", "state": {"terminated": {"exitCode": 0}}}]);
         let old = apimachinery::json!({
             "spec": {"restartPolicy": "OnFailure", "containers": [{"name": "c"}]},
             "status": {"qosClass": "BestEffort", "containerStatuses": ended}
         });
+
         let cases = [
             (apimachinery::json!({"podIP": "10.0.0.1", "podIPs": [{"ip": "10.0.0.1"}]}), vec![]),
             (
@@ -204,15 +284,18 @@ mod tests {
                 vec!["status.resourceClaimStatuses[0].name"],
             ),
         ];
-        for (change, wanted) in cases {
+
+        for (change, expected) in cases {
             let mut new = old.clone();
             for (key, value) in change.members() {
                 new.set_at(&["status", key], value.clone());
             }
+
             let mut errs = FieldErrors::new();
-            pod_status(&new, Some(&old), &mut errs);
+            validate_pod_status(&new, Some(&old), &mut errs);
+
             let fields: Vec<&str> = errs.iter().map(|e| e.field.as_str()).collect();
-            assert_eq!(fields, wanted, "{change}");
+            assert_eq!(fields, expected, "{change}");
         }
     }
 }

@@ -1,91 +1,119 @@
-//! What of a pod may change once it exists.
+//! Validation of pod updates, including the `ephemeralcontainers` and `resize` subresources.
+//!
+//! Upstream: `ValidatePodUpdate` and `ValidatePodResize` in `pkg/apis/core/validation`.
 
 use std::collections::BTreeSet;
 
-use super::pod::{MIRROR, annotation_changes};
-use crate::validation::At;
+use super::pod::{MIRROR_POD_ANNOTATION, validate_pod_annotation_update};
+use crate::validation::FieldPath;
 use apimachinery::error::FieldErrors;
 use apimachinery::value::Value;
 
-const ALLOWED: &str = "pod updates may not change fields other than `spec.containers[*].image`,\
+const UPDATABLE_FIELDS_MESSAGE: &str = "pod updates may not change fields other than `spec.containers[*].image`,\
 `spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing \
 tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
 
-/// A write to the main resource.
-pub fn update(new: &Value, old: &Value, errs: &mut FieldErrors) {
-    // One that was stored with fewer defaults gets them now, which is no change. A spec that is left alone stays unread.
+/// Validates an update of the main pod resource.
+pub fn validate_pod_update(new: &Value, old: &Value, errs: &mut FieldErrors) {
+    // A pod stored without pod-level request defaults gets them now, which must not count as a
+    // change. An untouched spec stays raw JSON.
     let differs = new["spec"] != old["spec"];
-    let mut filled = (differs && old["spec"].has("resources")).then(|| old["spec"].clone());
-    filled.iter_mut().for_each(crate::defaults::pod::pod_level_requests);
-    let (n, o) = (&new["spec"], filled.as_ref().unwrap_or(&old["spec"]));
-    if n == o {
-        // What was let in stays in: most writes change labels, annotations or finalizers only.
-        super::pod::annotations(format_args!("metadata.annotations"), new, n, errs);
-        return annotation_changes(new, old, errs);
+    let mut defaulted_old = (differs && old["spec"].has("resources")).then(|| old["spec"].clone());
+    defaulted_old.iter_mut().for_each(crate::defaults::pod::default_pod_level_requests);
+
+    let new_spec = &new["spec"];
+    let old_spec = defaulted_old.as_ref().unwrap_or(&old["spec"]);
+    if new_spec == old_spec {
+        // An unchanged spec is not revalidated. Most updates change only labels, annotations or
+        // finalizers.
+        super::pod::validate_pod_annotations(
+            format_args!("metadata.annotations"),
+            new,
+            new_spec,
+            errs,
+        );
+
+        return validate_pod_annotation_update(new, old, errs);
     }
-    super::pod::whole(new, errs);
-    annotation_changes(new, old, errs);
+
+    super::pod::validate_pod_metadata_and_spec(new, errs);
+    validate_pod_annotation_update(new, old, errs);
+
     for list in ["containers", "initContainers"] {
-        if n[list].items().len() != o[list].items().len() {
+        if new_spec[list].items().len() != old_spec[list].items().len() {
             let text = "pod updates may not add or remove containers";
             errs.forbidden(format!("spec.{list}"), text);
             return;
         }
-        for (i, c) in n[list].items().iter().enumerate() {
-            let (at, image) = (format!("spec.{list}[{i}].image"), c["image"].text());
+
+        for (i, c) in new_spec[list].items().iter().enumerate() {
+            let field_path = format!("spec.{list}[{i}].image");
+            let image = c["image"].text();
             if image.is_empty() {
-                errs.required(at, "");
+                errs.required(field_path, "");
             } else if image.trim() != image {
-                errs.invalid(at, image, "must not have leading or trailing whitespace");
+                errs.invalid(field_path, image, "must not have leading or trailing whitespace");
             }
         }
     }
-    if !deadline(n, o, errs) {
+
+    if !validate_deadline_update(new_spec, old_spec, errs) {
         return;
     }
-    if !tolerations_grow(n, o) {
+
+    if !only_adds_tolerations(new_spec, old_spec) {
         let text = "existing toleration can not be modified except its tolerationSeconds";
         errs.forbidden("spec.tolerations", text);
     }
-    let gates = crate::validation::texts(o["schedulingGates"].items(), "name");
-    for (i, gate) in n["schedulingGates"].items().iter().enumerate() {
+
+    let gates = crate::validation::field_values(old_spec["schedulingGates"].items(), "name");
+    for (i, gate) in new_spec["schedulingGates"].items().iter().enumerate() {
         let name = gate["name"].text();
         if !gates.contains(name) {
             let text = format!("only deletion is allowed, but found new scheduling gate '{name}'");
             errs.forbidden(format!("spec.schedulingGates[{i}].name"), text);
         }
     }
-    let mut munged = n.clone();
+
+    // Revert the mutable fields. Any remaining difference is forbidden.
+    let mut munged = new_spec.clone();
     for list in ["containers", "initContainers"] {
-        let olds = o[list].items();
+        let old_containers = old_spec[list].items();
         if let Some(items) = munged.get_mut(list) {
-            for (c, old) in items.items_mut().iter_mut().zip(olds) {
+            for (c, old) in items.items_mut().iter_mut().zip(old_containers) {
                 c.set("image", old["image"].clone());
             }
         }
     }
+
     let mut keys = vec!["activeDeadlineSeconds", "tolerations", "schedulingGates"];
-    if o["terminationGracePeriodSeconds"].as_int().is_some_and(|s| s < 0)
-        && n["terminationGracePeriodSeconds"].as_int() == Some(1)
+    if old_spec["terminationGracePeriodSeconds"].as_int().is_some_and(|s| s < 0)
+        && new_spec["terminationGracePeriodSeconds"].as_int() == Some(1)
     {
         keys.push("terminationGracePeriodSeconds");
     }
-    if !o["schedulingGates"].is_empty() {
-        narrowed(n, o, errs);
+
+    if !old_spec["schedulingGates"].is_empty() {
+        validate_gated_pod_scheduling_update(new_spec, old_spec, errs);
         keys.push("nodeSelector");
-        put_back(&mut munged, o, &["affinity", "nodeAffinity"]);
-        if munged["affinity"].is_empty() && !o.has("affinity") {
+        restore_field(&mut munged, old_spec, &["affinity", "nodeAffinity"]);
+
+        if munged["affinity"].is_empty() && !old_spec.has("affinity") {
             munged.remove("affinity");
         }
     }
-    keys.iter().for_each(|key| put_back(&mut munged, o, &[key]));
-    if munged != *o {
-        errs.forbidden("spec", format!("{ALLOWED}{}", crate::validation::difference(o, &munged)));
+
+    keys.iter().for_each(|key| restore_field(&mut munged, old_spec, &[key]));
+    if munged != *old_spec {
+        errs.forbidden(
+            "spec",
+            format!("{UPDATABLE_FIELDS_MESSAGE}{}", crate::validation::diff(old_spec, &munged)),
+        );
     }
 }
 
-/// Takes one field from the old spec.
-fn put_back(spec: &mut Value, old: &Value, path: &[&str]) {
+/// Restores one field from the old spec.
+fn restore_field(spec: &mut Value, old: &Value, path: &[&str]) {
     match old.at(path) {
         Some(v) => spec.set_at(path, v.clone()),
         None => {
@@ -94,52 +122,65 @@ fn put_back(spec: &mut Value, old: &Value, path: &[&str]) {
     }
 }
 
-/// While a pod is held back from the scheduler, the nodes it may run on may become fewer, not more.
-fn narrowed(n: &Value, o: &Value, errs: &mut FieldErrors) {
-    let at = "spec.nodeSelector";
-    for (key, v) in o["nodeSelector"].members() {
-        if n["nodeSelector"].get(key) != Some(v) {
+/// Validates that the node selector and affinity of a pod with scheduling gates only become
+/// stricter (KEP-3838).
+fn validate_gated_pod_scheduling_update(
+    new_spec: &Value,
+    old_spec: &Value,
+    errs: &mut FieldErrors,
+) {
+    let field_path = "spec.nodeSelector";
+    for (key, v) in old_spec["nodeSelector"].members() {
+        if new_spec["nodeSelector"].get(key) != Some(v) {
             let text =
                 "only additions to spec.nodeSelector are allowed (no mutations or deletions)";
-            let shown = n["nodeSelector"].clone();
-            errs.invalid(at, if shown.is_null() { Value::object() } else { shown }, text);
+            let shown = new_spec["nodeSelector"].clone();
+            errs.invalid(field_path, if shown.is_null() { Value::object() } else { shown }, text);
             break;
         }
     }
-    let at = "spec.affinity.nodeAffinity";
+
+    let field_path = "spec.affinity.nodeAffinity";
     let required = "requiredDuringSchedulingIgnoredDuringExecution";
     let terms =
         |spec: &Value| spec["affinity"]["nodeAffinity"][required]["nodeSelectorTerms"].clone();
-    let (new, old) = (terms(n), terms(o));
+    let new = terms(new_spec);
+    let old = terms(old_spec);
+
     if old.is_empty() {
         return;
     }
+
     if new.items().len() != old.items().len() {
         let text = "no additions/deletions to non-empty NodeSelectorTerms list are allowed";
-        let field = format_args!("{at}.{required}.nodeSelectorTerms");
-        errs.invalid(field, crate::validation::internal(&new), text);
+        let field = format_args!("{field_path}.{required}.nodeSelectorTerms");
+        errs.invalid(field, crate::validation::to_go_field_names(&new), text);
         return;
     }
+
     for (i, (new, old)) in new.items().iter().zip(old.items()).enumerate() {
-        let wider = ["matchExpressions", "matchFields"].iter().any(|list| {
+        let loosened = ["matchExpressions", "matchFields"].iter().any(|list| {
             !old[*list]
                 .items()
                 .iter()
                 .enumerate()
                 .all(|(j, e)| new[*list].items().get(j) == Some(e))
         });
-        if wider || (old.is_empty() && !new.is_empty()) {
+
+        if loosened || (old.is_empty() && !new.is_empty()) {
             let text = "only additions are allowed (no mutations or deletions)";
-            let field = format_args!("{at}.{required}.nodeSelectorTerms[{i}]");
-            errs.invalid(field, crate::validation::internal(new), text);
+            let field = format_args!("{field_path}.{required}.nodeSelectorTerms[{i}]");
+            errs.invalid(field, crate::validation::to_go_field_names(new), text);
         }
     }
 }
 
-/// Whether there is more to look at.
-fn deadline(n: &Value, o: &Value, errs: &mut FieldErrors) -> bool {
-    let (new, old) = (n["activeDeadlineSeconds"].as_int(), o["activeDeadlineSeconds"].as_int());
+/// Validates a change to `activeDeadlineSeconds`. Returns `false` if validation should stop.
+fn validate_deadline_update(n: &Value, o: &Value, errs: &mut FieldErrors) -> bool {
+    let new = n["activeDeadlineSeconds"].as_int();
+    let old = o["activeDeadlineSeconds"].as_int();
     let path = "spec.activeDeadlineSeconds";
+
     match (new, old) {
         (Some(n), _) if n < 0 || n > i64::from(i32::MAX) => {
             errs.invalid(path, n, format!("must be between 0 and {}, inclusive", i32::MAX));
@@ -158,35 +199,39 @@ fn deadline(n: &Value, o: &Value, errs: &mut FieldErrors) -> bool {
     }
 }
 
-/// Tolerations may be added; of those there are only the seconds may change.
-fn tolerations_grow(n: &Value, o: &Value) -> bool {
-    let bare = |t: &Value| {
+/// Returns whether all old tolerations are kept, ignoring `tolerationSeconds`.
+fn only_adds_tolerations(new_spec: &Value, old_spec: &Value) -> bool {
+    let without_seconds = |t: &Value| {
         let mut t = t.clone();
         t.remove("tolerationSeconds");
         t.to_string()
     };
-    let news: BTreeSet<String> = n["tolerations"].items().iter().map(bare).collect();
-    o["tolerations"].items().iter().map(bare).all(|t| news.contains(&t))
+
+    let current: BTreeSet<String> =
+        new_spec["tolerations"].items().iter().map(without_seconds).collect();
+    old_spec["tolerations"].items().iter().map(without_seconds).all(|t| current.contains(&t))
 }
 
-/// A write through `ephemeralcontainers`.
-pub fn ephemeral_containers(new: &Value, old: &Value, errs: &mut FieldErrors) {
-    if apimachinery::meta::annotation(old, MIRROR).is_some() {
+/// Validates an update through the `ephemeralcontainers` subresource.
+pub fn validate_ephemeral_containers_update(new: &Value, old: &Value, errs: &mut FieldErrors) {
+    if apimachinery::meta::annotation(old, MIRROR_POD_ANNOTATION).is_some() {
         return errs.forbidden("", "static pods do not support ephemeral containers");
     }
-    super::pod::whole(new, errs);
-    annotation_changes(new, old, errs);
+
+    super::pod::validate_pod_metadata_and_spec(new, errs);
+    validate_pod_annotation_update(new, old, errs);
+
     let path = "spec.ephemeralContainers";
-    let news = crate::validation::by_name(&new["spec"]["ephemeralContainers"]);
+    let current = crate::validation::index_by_name(&new["spec"]["ephemeralContainers"]);
     for old in old["spec"]["ephemeralContainers"].items() {
         let name = old["name"].text();
-        match news.get(name).copied() {
+        match current.get(name).copied() {
             None => {
                 let text = format!("existing ephemeral containers {name:?} may not be removed\n");
                 errs.forbidden(path, text);
             }
             Some(new) if new != old => {
-                let hunk = crate::validation::difference(old, new);
+                let hunk = crate::validation::diff(old, new);
                 let text =
                     format!("existing ephemeral containers {name:?} may not be changed{hunk}");
                 errs.forbidden(path, text);
@@ -196,81 +241,102 @@ pub fn ephemeral_containers(new: &Value, old: &Value, errs: &mut FieldErrors) {
     }
 }
 
-/// A write through `resize`.
-pub fn resize(new: &Value, old: &Value, errs: &mut FieldErrors) {
-    let (n, o) = (&new["spec"], &old["spec"]);
-    if apimachinery::meta::annotation(old, MIRROR).is_some() {
+/// Validates an in-place resize through the `resize` subresource (KEP-1287).
+pub fn validate_pod_resize(new: &Value, old: &Value, errs: &mut FieldErrors) {
+    let new_spec = &new["spec"];
+    let old_spec = &old["spec"];
+    if apimachinery::meta::annotation(old, MIRROR_POD_ANNOTATION).is_some() {
         return errs.forbidden("", "static pods cannot be resized");
     }
-    if o["os"]["name"].text() == "windows" {
+    if old_spec["os"]["name"].text() == "windows" {
         return errs.forbidden("", "windows pods cannot be resized");
     }
-    super::pod::whole(new, errs);
-    if super::pod::qos_class(n) != super::pod::qos_class(o) {
+
+    super::pod::validate_pod_metadata_and_spec(new, errs);
+    if super::pod::qos_class(new_spec) != super::pod::qos_class(old_spec) {
         let class = new["status"]["qosClass"].text();
         errs.invalid("spec", class, "Pod QOS Class may not change as a result of resizing");
     }
+
     let mut running = old["status"]["containerStatuses"].items().iter();
     if running.find(|c| c["state"].has("running")).is_some_and(|c| !c.has("resources")) {
         errs.forbidden("spec", "Pod running on node without support for resize");
     }
-    removed(
+
+    forbid_removed_resources(
         format_args!("spec.resources"),
         "pod-level resource",
-        &n["resources"],
-        &o["resources"],
+        &new_spec["resources"],
+        &old_spec["resources"],
         errs,
     );
-    for (list, what) in [
+
+    for (list, message) in [
         (
             "initContainers",
             "only cpu and memory resources for init or sidecar containers are mutable",
         ),
         ("containers", "only cpu and memory resources are mutable"),
     ] {
-        for (i, (c, old)) in n[list].items().iter().zip(o[list].items()).enumerate() {
-            let at = format_args!("spec.{list}[{i}]");
-            removed(
-                format_args!("{at}.resources"),
+        for (i, (c, old)) in new_spec[list].items().iter().zip(old_spec[list].items()).enumerate() {
+            let field_path = format_args!("spec.{list}[{i}]");
+            forbid_removed_resources(
+                format_args!("{field_path}.resources"),
                 "resource",
                 &c["resources"],
                 &old["resources"],
                 errs,
             );
-            if beside_cpu_and_memory(c, old) != *old {
+
+            if with_old_cpu_and_memory(c, old) != *old {
                 let all = format_args!("spec");
-                errs.forbidden(if list == "containers" { all } else { at }, what);
+                errs.forbidden(if list == "containers" { all } else { field_path }, message);
             }
+
             let mut policies = c["resizePolicy"].items().iter();
-            let once = list == "initContainers" && c["restartPolicy"].text() != "Always";
-            if once && c != old && policies.any(|p| p["restartPolicy"].text() == "RestartContainer")
+            let non_sidecar_init =
+                list == "initContainers" && c["restartPolicy"].text() != "Always";
+
+            if non_sidecar_init
+                && c != old
+                && policies.any(|p| p["restartPolicy"].text() == "RestartContainer")
             {
                 let text = "non-sidecar init containers with a resize policy of RestartContainer cannot be resized";
-                errs.forbidden(at, text);
+                errs.forbidden(field_path, text);
             }
         }
     }
 }
 
-/// A container with the cpu and memory that it had.
-fn beside_cpu_and_memory(c: &Value, old: &Value) -> Value {
+/// Returns the container with its CPU and memory reverted to those of `old`.
+fn with_old_cpu_and_memory(c: &Value, old: &Value) -> Value {
     let mut c = c.clone();
     for list in ["requests", "limits"] {
         for key in ["cpu", "memory"] {
-            put_back(&mut c, old, &["resources", list, key]);
+            restore_field(&mut c, old, &["resources", list, key]);
         }
         if c["resources"][list].is_empty() && !old["resources"].has(list) {
             c.remove_at(&["resources", list]);
         }
     }
+
     c
 }
 
-/// Nothing that was promised may be taken away.
-fn removed(at: At<'_>, what: &str, now: &Value, old: &Value, errs: &mut FieldErrors) {
+/// Forbids removing a request or limit.
+fn forbid_removed_resources(
+    field_path: FieldPath<'_>,
+    noun: &str,
+    new: &Value,
+    old: &Value,
+    errs: &mut FieldErrors,
+) {
     for list in ["requests", "limits"] {
-        if old[list].members().any(|(key, _)| !now[list].has(key)) {
-            errs.forbidden(format!("{at}.{list}"), format!("{what} {list} cannot be removed"));
+        if old[list].members().any(|(key, _)| !new[list].has(key)) {
+            errs.forbidden(
+                format!("{field_path}.{list}"),
+                format!("{noun} {list} cannot be removed"),
+            );
         }
     }
 }
@@ -280,16 +346,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_resize_keeps_the_class_and_touches_cpu_and_memory_only() {
+    fn resize_keeps_qos_and_changes_only_cpu_and_memory() {
         let pod = |resources: Value| {
             let mut pod = apimachinery::json!({"metadata": {"name": "p"}, "status": {"qosClass": "Burstable"},
                 "spec": {"containers": [{"name": "c", "image": "i"}]}});
             if let Some(list) = pod.at_mut(&["spec", "containers"]) {
                 list.items_mut()[0].set("resources", resources);
             }
-            crate::defaults::pod::pod(&mut pod);
+
+            crate::defaults::pod::default_pod(&mut pod);
             pod
         };
+
         let old = pod(apimachinery::json!({"requests": {"cpu": "1"}}));
         let cases = [
             (apimachinery::json!({"requests": {"cpu": "2"}}), 0),
@@ -299,10 +367,11 @@ mod tests {
             ),
             (apimachinery::json!({"requests": {"cpu": "1", "ephemeral-storage": "1"}}), 1),
         ];
-        for (resources, wanted) in cases {
+
+        for (resources, expected) in cases {
             let mut errs = FieldErrors::new();
-            resize(&pod(resources.clone()), &old, &mut errs);
-            assert_eq!(errs.len(), wanted, "{resources}");
+            validate_pod_resize(&pod(resources.clone()), &old, &mut errs);
+            assert_eq!(errs.len(), expected, "{resources}");
         }
     }
 }

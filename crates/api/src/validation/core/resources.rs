@@ -1,26 +1,26 @@
-//! Rules of what is asked for and of limits, by containers and by pods as a whole.
+//! Validation of resource names, requests and limits, for containers and pods.
 
-use crate::validation::{At, NON_NEGATIVE, reasons};
+use crate::validation::{FieldPath, NON_NEGATIVE, add_invalid};
 use apimachinery::error::FieldErrors;
 use apimachinery::names;
 use apimachinery::quantity::Quantity;
 use apimachinery::value::Value;
 
-const STANDARD: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
-const HUGE: &str = "hugepages-";
+const STANDARD_CONTAINER_RESOURCES: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
+const HUGEPAGES_PREFIX: &str = "hugepages-";
 
-/// Whether a resource belongs to Kubernetes itself.
-pub(crate) fn is_native(key: &str) -> bool {
+/// Returns whether a resource is unprefixed or in the `kubernetes.io` domain.
+pub(crate) fn is_native_resource(key: &str) -> bool {
     !key.contains('/') || key.contains("kubernetes.io/")
 }
 
-/// Whether more of it may be promised than there is.
-pub(crate) fn overcommits(key: &str) -> bool {
-    is_native(key) && !key.starts_with(HUGE)
+/// Returns whether a resource's request may be lower than its limit.
+pub(crate) fn is_overcommit_allowed(key: &str) -> bool {
+    is_native_resource(key) && !key.starts_with(HUGEPAGES_PREFIX)
 }
 
-/// What a quota can limit beside huge pages and what others define.
-const OF_QUOTAS: [&str; 19] = [
+/// The standard quota resources, apart from huge pages and extended resources.
+const STANDARD_QUOTA_RESOURCES: [&str; 19] = [
     "cpu",
     "memory",
     "ephemeral-storage",
@@ -41,97 +41,134 @@ const OF_QUOTAS: [&str; 19] = [
     "services.nodeports",
     "services.loadbalancers",
 ];
-/// From here on they are counted, not measured.
-const COUNTED: usize = 10;
 
-/// Whether quotas know the resource by itself.
-pub(crate) fn is_of_quotas(key: &str) -> bool {
-    OF_QUOTAS.contains(&key) || key.starts_with(HUGE) || key.starts_with("requests.hugepages-")
+/// The index in `STANDARD_QUOTA_RESOURCES` from which resources are object counts and must be
+/// integers.
+const FIRST_INTEGER_RESOURCE: usize = 10;
+
+/// Returns whether `key` is a standard quota resource.
+pub(crate) fn is_standard_quota_resource(key: &str) -> bool {
+    STANDARD_QUOTA_RESOURCES.contains(&key)
+        || key.starts_with(HUGEPAGES_PREFIX)
+        || key.starts_with("requests.hugepages-")
 }
 
-/// Whether somebody else defined it.
-pub(crate) fn is_extended(key: &str) -> bool {
-    !is_native(key)
+/// Returns whether `key` is an extended resource.
+pub(crate) fn is_extended_resource(key: &str) -> bool {
+    !is_native_resource(key)
         && !key.starts_with("requests.")
-        && names::qualified(&format!("requests.{key}")).is_empty()
+        && names::validate_qualified_name(&format!("requests.{key}")).is_empty()
 }
 
-/// The name of a resource of any kind.
-pub(crate) fn any_resource_name(at: At<'_>, key: &str, errs: &mut FieldErrors) {
-    let wrong = names::qualified(key);
-    if wrong.is_empty() && !key.contains('/') && !is_of_quotas(key) && key != "storage" {
-        errs.invalid(at, key, "must be a standard resource type or fully qualified");
+/// Validates a resource name in any context.
+pub(crate) fn validate_resource_name(field_path: FieldPath<'_>, key: &str, errs: &mut FieldErrors) {
+    let messages = names::validate_qualified_name(key);
+    if messages.is_empty()
+        && !key.contains('/')
+        && !is_standard_quota_resource(key)
+        && key != "storage"
+    {
+        errs.invalid(field_path, key, "must be a standard resource type or fully qualified");
     }
-    reasons(at, key, wrong, errs);
+
+    add_invalid(field_path, key, messages, errs);
 }
 
-/// The name of a resource that containers may ask for.
-pub(crate) fn resource_name(at: At<'_>, key: &str, errs: &mut FieldErrors) {
-    any_resource_name(at, key, errs);
+/// Validates the name of a container resource.
+pub(crate) fn validate_container_resource_name(
+    field_path: FieldPath<'_>,
+    key: &str,
+    errs: &mut FieldErrors,
+) {
+    validate_resource_name(field_path, key, errs);
     if !key.contains('/') {
-        if !STANDARD.contains(&key) && !key.starts_with(HUGE) {
-            errs.invalid(at, key, "must be a standard resource for containers");
+        if !STANDARD_CONTAINER_RESOURCES.contains(&key) && !key.starts_with(HUGEPAGES_PREFIX) {
+            errs.invalid(field_path, key, "must be a standard resource for containers");
         }
-    } else if !is_native(key) && !is_extended(key) {
-        errs.invalid(at, key, "doesn't follow extended resource name standard");
+    } else if !is_native_resource(key) && !is_extended_resource(key) {
+        errs.invalid(field_path, key, "doesn't follow extended resource name standard");
     }
 }
 
-/// An amount is not below zero, and whole where things are counted.
-pub(crate) fn quantity(at: At<'_>, key: &str, v: &Value, errs: &mut FieldErrors) {
+/// Validates that a quantity is non-negative, and an integer for counted and extended resources.
+pub(crate) fn validate_resource_quantity(
+    field_path: FieldPath<'_>,
+    key: &str,
+    v: &Value,
+    errs: &mut FieldErrors,
+) {
     let Ok(q) = Quantity::parse(v.text()) else { return };
     if q.is_negative() {
-        errs.invalid(at, v.clone(), NON_NEGATIVE);
+        errs.invalid(field_path, v.clone(), NON_NEGATIVE);
     }
-    if !q.is_whole() && (OF_QUOTAS[COUNTED..].contains(&key) || is_extended(key)) {
-        errs.invalid(at, v.clone(), "must be an integer");
+
+    if !q.is_integer()
+        && (STANDARD_QUOTA_RESOURCES[FIRST_INTEGER_RESOURCE..].contains(&key)
+            || is_extended_resource(key))
+    {
+        errs.invalid(field_path, v.clone(), "must be an integer");
     }
 }
 
-/// What a pod may ask for as a whole (KEP-2837).
-const OF_PODS: [&str; 3] = ["cpu", HUGE, "memory"];
+/// The resources allowed in pod-level `resources` (KEP-2837).
+const POD_LEVEL_RESOURCES: [&str; 3] = ["cpu", HUGEPAGES_PREFIX, "memory"];
 
-fn pod_resource_name(at: At<'_>, key: &str, errs: &mut FieldErrors) {
+fn validate_pod_resource_name(field_path: FieldPath<'_>, key: &str, errs: &mut FieldErrors) {
     let before = errs.len();
-    any_resource_name(at, key, errs);
-    if errs.len() == before && !key.starts_with(HUGE) && !OF_PODS.contains(&key) {
-        errs.not_supported(at, key, &OF_PODS);
+    validate_resource_name(field_path, key, errs);
+
+    if errs.len() == before
+        && !key.starts_with(HUGEPAGES_PREFIX)
+        && !POD_LEVEL_RESOURCES.contains(&key)
+    {
+        errs.not_supported(field_path, key, &POD_LEVEL_RESOURCES);
     }
 }
 
-/// Requests and limits of a container.
-pub(crate) fn resources(at: At<'_>, r: &Value, errs: &mut FieldErrors) {
-    named_resources(at, r, resource_name, errs);
+/// Validates the requests and limits of a container.
+pub(crate) fn validate_container_resources(
+    field_path: FieldPath<'_>,
+    requirements: &Value,
+    errs: &mut FieldErrors,
+) {
+    validate_requirements(field_path, requirements, validate_container_resource_name, errs);
 }
 
-/// Requests and limits of a pod as a whole.
-pub(crate) fn pod_resources(at: At<'_>, r: &Value, errs: &mut FieldErrors) {
-    named_resources(at, r, pod_resource_name, errs);
+/// Validates pod-level requests and limits.
+pub(crate) fn validate_pod_resources(
+    field_path: FieldPath<'_>,
+    requirements: &Value,
+    errs: &mut FieldErrors,
+) {
+    validate_requirements(field_path, requirements, validate_pod_resource_name, errs);
 }
 
-fn named_resources(
-    at: At<'_>,
-    r: &Value,
-    resource_name: fn(At<'_>, &str, &mut FieldErrors),
+fn validate_requirements(
+    field_path: FieldPath<'_>,
+    requirements: &Value,
+    validate_name: fn(FieldPath<'_>, &str, &mut FieldErrors),
     errs: &mut FieldErrors,
 ) {
     for list in ["limits", "requests"] {
-        for (key, v) in r[list].members() {
-            let at = format_args!("{at}.{list}[{key}]");
-            resource_name(at, key, errs);
-            amount(at, key, v, errs);
+        for (key, v) in requirements[list].members() {
+            let field_path = format_args!("{field_path}.{list}[{key}]");
+            validate_name(field_path, key, errs);
+            validate_quantity_and_hugepages(field_path, key, v, errs);
         }
     }
-    for (key, v) in r["requests"].members() {
+
+    for (key, v) in requirements["requests"].members() {
         let Ok(request) = Quantity::parse(v.text()) else { continue };
-        let limit = r["limits"][key].as_str().and_then(|text| Quantity::parse(text).ok());
-        let field = format_args!("{at}.requests");
+        let limit =
+            requirements["limits"][key].as_str().and_then(|text| Quantity::parse(text).ok());
+        let field = format_args!("{field_path}.requests");
+
         match limit {
-            None if !overcommits(key) => errs.required(
-                format!("{at}.limits"),
+            None if !is_overcommit_allowed(key) => errs.required(
+                format!("{field_path}.limits"),
                 "Limit must be set for non overcommitable resources",
             ),
-            Some(limit) if !overcommits(key) && request != limit => {
+            Some(limit) if !is_overcommit_allowed(key) && request != limit => {
                 errs.invalid(field, v.clone(), format!("must be equal to {key} limit of {limit}"));
             }
             Some(limit) if request > limit => {
@@ -141,22 +178,34 @@ fn named_resources(
             _ => {}
         }
     }
-    let any = |wanted: &dyn Fn(&str) -> bool| {
-        ["limits", "requests"].iter().any(|list| r[*list].members().any(|(key, _)| wanted(key)))
+
+    let any_resource = |matches: &dyn Fn(&str) -> bool| {
+        ["limits", "requests"]
+            .iter()
+            .any(|list| requirements[*list].members().any(|(key, _)| matches(key)))
     };
-    if any(&|key| key.starts_with(HUGE)) && !any(&|key| matches!(key, "cpu" | "memory")) {
-        errs.forbidden(at, "HugePages require cpu or memory");
+
+    if any_resource(&|key| key.starts_with(HUGEPAGES_PREFIX))
+        && !any_resource(&|key| matches!(key, "cpu" | "memory"))
+    {
+        errs.forbidden(field_path, "HugePages require cpu or memory");
     }
 }
 
-fn amount(at: At<'_>, key: &str, v: &Value, errs: &mut FieldErrors) {
-    quantity(at, key, v, errs);
+fn validate_quantity_and_hugepages(
+    field_path: FieldPath<'_>,
+    key: &str,
+    v: &Value,
+    errs: &mut FieldErrors,
+) {
+    validate_resource_quantity(field_path, key, v, errs);
     let Ok(q) = Quantity::parse(v.text()) else { return };
-    if let Some(size) = key.strip_prefix(HUGE).and_then(|size| Quantity::parse(size).ok())
+    if let Some(size) =
+        key.strip_prefix(HUGEPAGES_PREFIX).and_then(|size| Quantity::parse(size).ok())
         && (size.value() == 0 || q.value() % size.value() != 0)
     {
         let text = format!("{} is not positive integer multiple of {key}", v.text());
-        errs.invalid(at, v.clone(), text);
+        errs.invalid(field_path, v.clone(), text);
     }
 }
 
@@ -165,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_fit_into_limits() {
+    fn requests_must_fit_limits() {
         let cases = [
             (apimachinery::json!({"requests": {"cpu": "1"}, "limits": {"cpu": "2"}}), vec![]),
             (
@@ -180,11 +229,12 @@ mod tests {
             ),
             (apimachinery::json!({"limits": {"foo": "1"}}), vec!["r.limits[foo]", "r.limits[foo]"]),
         ];
-        for (r, wanted) in cases {
+
+        for (requirements, expected) in cases {
             let mut errs = FieldErrors::new();
-            resources(format_args!("r"), &r, &mut errs);
+            validate_container_resources(format_args!("r"), &requirements, &mut errs);
             let fields: Vec<&str> = errs.iter().map(|e| e.field.as_str()).collect();
-            assert_eq!(fields, wanted, "{r}");
+            assert_eq!(fields, expected, "{requirements}");
         }
     }
 }

@@ -1,17 +1,18 @@
-//! Rules of security contexts, and of what an operating system rules out.
+//! Validation of pod and container security contexts, and of OS-specific restrictions.
 
 use std::collections::BTreeSet;
 
-use crate::validation::{At, one_of_if_set, reasons};
+use crate::validation::{FieldPath, add_invalid, validate_optional_enum};
 use apimachinery::error::FieldErrors;
 use apimachinery::names;
 use apimachinery::value::Value;
 
-/// The name of an AppArmor profile is no longer than a path.
-const PROFILE_BYTES_MAX: usize = 4095;
+/// Maximum length of an AppArmor profile name: `PATH_MAX` minus the terminator.
+const MAX_PROFILE_NAME_BYTES: usize = 4095;
 
-/// What pods, and containers, for Windows cannot have of `securityContext`; and pods beside it.
-const NOT_ON_WINDOWS: [&[&str]; 3] = [
+/// The fields forbidden on Windows pods: in the pod spec, the pod `securityContext` and the
+/// container `securityContext`.
+const FORBIDDEN_ON_WINDOWS: [&[&str]; 3] = [
     &["hostPID", "hostIPC", "hostUsers", "shareProcessNamespace"],
     &[
         "appArmorProfile",
@@ -40,97 +41,118 @@ const NOT_ON_WINDOWS: [&[&str]; 3] = [
     ],
 ];
 
-/// What the operating system that a pod names rules out.
-pub(crate) fn operating_system(path: At<'_>, s: &Value, errs: &mut FieldErrors) {
-    let each = |at: At<'_>, v: &Value, keys: &[&str], errs: &mut FieldErrors| {
-        for key in keys.iter().filter(|key| v.has(key)) {
-            errs.forbidden(format!("{at}.{key}"), "cannot be set for a windows pod");
-        }
-    };
+/// Validates the fields that depend on `spec.os`, and the Windows options.
+pub(crate) fn validate_os_fields(path: FieldPath<'_>, spec: &Value, errs: &mut FieldErrors) {
+    let forbid_fields =
+        |field_path: FieldPath<'_>, v: &Value, keys: &[&str], errs: &mut FieldErrors| {
+            for key in keys.iter().filter(|key| v.has(key)) {
+                errs.forbidden(format!("{field_path}.{key}"), "cannot be set for a windows pod");
+            }
+        };
+
     let lists = ["containers", "initContainers"];
-    let all = || {
+    let container_contexts = || {
         lists.into_iter().flat_map(|list| {
-            let each = s[list].items().iter().enumerate();
-            each.map(move |(i, c)| {
+            let forbid_fields = spec[list].items().iter().enumerate();
+            forbid_fields.map(move |(i, c)| {
                 (format!("{path}.{list}[{i}].securityContext"), &c["securityContext"])
             })
         })
     };
-    let own = (format!("{path}.securityContext"), &s["securityContext"]);
-    match s["os"]["name"].text() {
+
+    let own_context = (format!("{path}.securityContext"), &spec["securityContext"]);
+    match spec["os"]["name"].text() {
         "windows" => {
-            each(path, s, NOT_ON_WINDOWS[0], errs);
-            each(format_args!("{}", &own.0), own.1, NOT_ON_WINDOWS[1], errs);
-            all().for_each(|(at, security)| {
-                each(format_args!("{at}"), security, NOT_ON_WINDOWS[2], errs)
+            forbid_fields(path, spec, FORBIDDEN_ON_WINDOWS[0], errs);
+            forbid_fields(
+                format_args!("{}", &own_context.0),
+                own_context.1,
+                FORBIDDEN_ON_WINDOWS[1],
+                errs,
+            );
+
+            container_contexts().for_each(|(field_path, security)| {
+                forbid_fields(format_args!("{field_path}"), security, FORBIDDEN_ON_WINDOWS[2], errs)
             });
         }
         "linux" => {
-            for (at, security) in std::iter::once(own.clone()).chain(all()) {
+            for (field_path, security) in
+                std::iter::once(own_context.clone()).chain(container_contexts())
+            {
                 if security.has("windowsOptions") {
                     let text = "windows options cannot be set for a linux pod";
-                    errs.forbidden(format!("{at}.windowsOptions"), text);
+                    errs.forbidden(format!("{field_path}.windowsOptions"), text);
                 }
             }
         }
         _ => {}
     }
-    for (at, security) in std::iter::once(own).chain(all()) {
+
+    for (field_path, security) in std::iter::once(own_context).chain(container_contexts()) {
         if security.has("windowsOptions") {
             let options = &security["windowsOptions"];
-            windows_options(format_args!("{at}.windowsOptions"), options, errs);
+            validate_windows_options(format_args!("{field_path}.windowsOptions"), options, errs);
         }
     }
-    let hosts = |v: &Value| v["windowsOptions"]["hostProcess"].as_bool();
-    let whole = hosts(&s["securityContext"]);
-    for (at, security) in all() {
-        if let (Some(pod), Some(own)) = (whole, hosts(security))
-            && pod != own
+
+    let host_process = |v: &Value| v["windowsOptions"]["hostProcess"].as_bool();
+    let pod_host_process = host_process(&spec["securityContext"]);
+    for (field_path, security) in container_contexts() {
+        if let (Some(pod), Some(own_context)) = (pod_host_process, host_process(security))
+            && pod != own_context
         {
             let text =
                 format!("pod hostProcess value must be identical if both are specified, was {pod}");
-            errs.invalid(format!("{at}.windowsOptions.hostProcess"), own, text);
+            errs.invalid(format!("{field_path}.windowsOptions.hostProcess"), own_context, text);
         }
     }
-    let host = |(_, security): &(String, &Value)| hosts(security).or(whole) == Some(true);
-    if all().any(|c| host(&c)) {
-        if !all().all(|c| host(&c)) {
+
+    let is_host_process = |(_, security): &(String, &Value)| {
+        host_process(security).or(pod_host_process) == Some(true)
+    };
+
+    if container_contexts().any(|c| is_host_process(&c)) {
+        if !container_contexts().all(|c| is_host_process(&c)) {
             let text = "If pod contains any hostProcess containers then all containers must be HostProcess containers";
             errs.invalid(path, "", text);
         }
-        if s["hostNetwork"].as_bool() != Some(true) {
+
+        if spec["hostNetwork"].as_bool() != Some(true) {
             let text = "hostNetwork must be true if pod contains any hostProcess containers";
             errs.invalid(format!("{path}.hostNetwork"), false, text);
         }
     }
 }
 
-const CREDENTIALS_KIB_MAX: usize = 64;
+const MAX_GMSA_SPEC_KIB: usize = 64;
 
-/// Who a container is on Windows.
-fn windows_options(at: At<'_>, options: &Value, errs: &mut FieldErrors) {
+/// Validates `windowsOptions`: the GMSA credentials and `runAsUserName`.
+fn validate_windows_options(field_path: FieldPath<'_>, options: &Value, errs: &mut FieldErrors) {
     if let Some(text) = options.get("gmsaCredentialSpecName").map(Value::text) {
-        let at = format_args!("{at}.gmsaCredentialSpecName");
-        reasons(at, text, names::dns_subdomain(text), errs);
+        let field_path = format_args!("{field_path}.gmsaCredentialSpecName");
+        add_invalid(field_path, text, names::validate_dns_subdomain(text), errs);
     }
+
     if let Some(text) = options.get("gmsaCredentialSpec").map(Value::text) {
-        let at = format!("{at}.gmsaCredentialSpec");
+        let field_path = format!("{field_path}.gmsaCredentialSpec");
         if text.is_empty() {
-            errs.invalid(at, text, "gmsaCredentialSpec cannot be an empty string");
-        } else if text.len() > CREDENTIALS_KIB_MAX << 10 {
-            let why = format!("gmsaCredentialSpec size must be under {CREDENTIALS_KIB_MAX} KiB");
-            errs.invalid(at, text, why);
+            errs.invalid(field_path, text, "gmsaCredentialSpec cannot be an empty string");
+        } else if text.len() > MAX_GMSA_SPEC_KIB << 10 {
+            let detail = format!("gmsaCredentialSpec size must be under {MAX_GMSA_SPEC_KIB} KiB");
+            errs.invalid(field_path, text, detail);
         }
     }
+
     let Some(text) = options.get("runAsUserName").map(Value::text) else { return };
     let (domain, user) = text.split_once('\\').map_or((None, text), |(d, u)| (Some(d), u));
-    let known = |domain: &str| {
+    let is_valid_domain = |domain: &str| {
         let netbios = !domain.starts_with('.')
             && (1..=15).contains(&domain.chars().count())
             && !domain.contains(['\\', '/', ':', '*', '?', '"', '<', '>', '|']);
-        netbios || names::dns_subdomain(&domain.to_lowercase()).is_empty()
+        netbios || names::validate_dns_subdomain(&domain.to_lowercase()).is_empty()
     };
-    let faults = match text {
+
+    let checks = match text {
         "" => vec![(true, " cannot be an empty string")],
         _ if text.chars().any(char::is_control) => {
             vec![(true, " cannot contain control characters")]
@@ -142,7 +164,7 @@ fn windows_options(at: At<'_>, options: &Value, errs: &mut FieldErrors) {
                 "'s Domain length must be under 256 characters",
             ),
             (
-                domain.is_some_and(|d| !known(d)),
+                domain.is_some_and(|d| !is_valid_domain(d)),
                 "'s Domain doesn't match the NetBios nor the DNS format",
             ),
             (user.is_empty(), "'s User cannot be empty"),
@@ -159,67 +181,80 @@ fn windows_options(at: At<'_>, options: &Value, errs: &mut FieldErrors) {
             ),
         ],
     };
-    for (_, why) in faults.iter().filter(|(wrong, _)| *wrong) {
-        errs.invalid(format!("{at}.runAsUserName"), text, format!("runAsUserName{why}"));
+
+    for (_, detail) in checks.iter().filter(|(failed, _)| *failed) {
+        errs.invalid(format!("{field_path}.runAsUserName"), text, format!("runAsUserName{detail}"));
     }
 }
 
-/// What a pod says of all its containers.
-pub(crate) fn pod_security(at: At<'_>, spec: &Value, errs: &mut FieldErrors) {
-    let s = &spec["securityContext"];
-    ids(at, s, &["runAsUser", "runAsGroup", "fsGroup"], errs);
-    for (i, group) in s["supplementalGroups"].items().iter().enumerate() {
-        id(format_args!("{at}.supplementalGroups[{i}]"), group, errs);
+/// Validates the pod-level `securityContext`.
+pub(crate) fn validate_pod_security_context(
+    field_path: FieldPath<'_>,
+    spec: &Value,
+    errs: &mut FieldErrors,
+) {
+    let context = &spec["securityContext"];
+    validate_ids(field_path, context, &["runAsUser", "runAsGroup", "fsGroup"], errs);
+
+    for (i, group) in context["supplementalGroups"].items().iter().enumerate() {
+        validate_id(format_args!("{field_path}.supplementalGroups[{i}]"), group, errs);
     }
-    let both = |key: &str| spec[key].as_bool() == Some(true);
-    if both("shareProcessNamespace") && both("hostPID") {
+
+    let enabled = |key: &str| spec[key].as_bool() == Some(true);
+    if enabled("shareProcessNamespace") && enabled("hostPID") {
         let text = "ShareProcessNamespace and HostPID cannot both be enabled";
-        errs.invalid(format!("{at}.shareProcessNamespace"), true, text);
+        errs.invalid(format!("{field_path}.shareProcessNamespace"), true, text);
     }
-    sysctls(format_args!("{at}.sysctls"), spec, errs);
+
+    validate_sysctls(format_args!("{field_path}.sysctls"), spec, errs);
     for (key, known) in [
         ("fsGroupChangePolicy", ["Always", "OnRootMismatch"]),
         ("supplementalGroupsPolicy", ["Merge", "Strict"]),
         ("seLinuxChangePolicy", ["MountOption", "Recursive"]),
     ] {
-        one_of_if_set(format_args!("{at}.{key}"), &s[key], &known, errs);
+        validate_optional_enum(format_args!("{field_path}.{key}"), &context[key], &known, errs);
     }
-    profiles(at, s, errs);
+
+    validate_profiles(field_path, context, errs);
 }
 
-/// Kernel parameters that belong to a namespace which a pod shares with the host.
-fn sysctls(path: At<'_>, spec: &Value, errs: &mut FieldErrors) {
+/// Validates sysctl names, and rejects those for a namespace that the pod shares with the host.
+fn validate_sysctls(path: FieldPath<'_>, spec: &Value, errs: &mut FieldErrors) {
     let mut names = BTreeSet::new();
     for (i, sysctl) in spec["securityContext"]["sysctls"].items().iter().enumerate() {
-        let at = format_args!("{path}[{i}].name");
+        let field_path = format_args!("{path}[{i}].name");
         let text = sysctl["name"].text();
-        let wrong = names::sysctl(text);
+        let messages = names::validate_sysctl_name(text);
+
         if text.is_empty() {
-            errs.required(at, "");
-        } else if !wrong.is_empty() {
-            reasons(at, text, wrong, errs);
+            errs.required(field_path, "");
+        } else if !messages.is_empty() {
+            add_invalid(field_path, text, messages, errs);
         } else if !names.insert(text) {
-            errs.duplicate(at, text);
+            errs.duplicate(field_path, text);
         }
+
         let dotted = text.replace('/', ".");
         let shares = |key: &str| spec[key].as_bool() == Some(true);
-        let of_ipc =
+        let is_ipc =
             ["kernel.shm", "kernel.msg", "fs.mqueue."].iter().any(|p| dotted.starts_with(p))
                 || dotted == "kernel.sem";
+
         if dotted.starts_with("net.") && shares("hostNetwork") {
-            errs.invalid(at, text, "may not be specified when 'hostNetwork' is true");
-        } else if of_ipc && shares("hostIPC") {
-            errs.invalid(at, text, "may not be specified when 'hostIPC' is true");
+            errs.invalid(field_path, text, "may not be specified when 'hostNetwork' is true");
+        } else if is_ipc && shares("hostIPC") {
+            errs.invalid(field_path, text, "may not be specified when 'hostIPC' is true");
         }
     }
 }
 
-/// Users of its own need namespaces of its own.
-pub(crate) fn host_users(path: At<'_>, spec: &Value, errs: &mut FieldErrors) {
+/// Validates that a pod with `hostUsers: false` shares no host namespace and uses no block volumes.
+pub(crate) fn validate_host_users(path: FieldPath<'_>, spec: &Value, errs: &mut FieldErrors) {
     if spec["hostUsers"].as_bool() != Some(false) {
         return;
     }
-    // The words are upstream's, where two are named as they are in its own structs.
+
+    // Upstream's field paths use the Go field names for two of these.
     for (key, shown) in
         [("hostNetwork", "hostNetwork"), ("hostPID", "HostPID"), ("hostIPC", "HostIPC")]
     {
@@ -227,89 +262,121 @@ pub(crate) fn host_users(path: At<'_>, spec: &Value, errs: &mut FieldErrors) {
             errs.forbidden(format!("{path}.{shown}"), "when `hostUsers` is false");
         }
     }
-    // Users of a namespace cannot be written onto devices as they are onto files.
+
+    // ID-mapped mounts work for files but not for block devices.
     for list in ["initContainers", "containers", "ephemeralContainers"] {
         for (i, _) in
             spec[list].items().iter().enumerate().filter(|(_, c)| !c["volumeDevices"].is_empty())
         {
-            let at = format!("{path}.{list}[{i}].volumeDevices");
-            errs.forbidden(at, "when `hostUsers` is false");
+            let field_path = format!("{path}.{list}[{i}].volumeDevices");
+            errs.forbidden(field_path, "when `hostUsers` is false");
         }
     }
 }
 
-fn ids(at: At<'_>, s: &Value, keys: &[&str], errs: &mut FieldErrors) {
-    keys.iter().for_each(|key| id(format_args!("{at}.{key}"), &s[*key], errs));
+fn validate_ids(field_path: FieldPath<'_>, context: &Value, keys: &[&str], errs: &mut FieldErrors) {
+    keys.iter()
+        .for_each(|key| validate_id(format_args!("{field_path}.{key}"), &context[*key], errs));
 }
 
-fn id(at: At<'_>, v: &Value, errs: &mut FieldErrors) {
+fn validate_id(field_path: FieldPath<'_>, v: &Value, errs: &mut FieldErrors) {
     if v.as_int().is_some_and(|n| !(0..=i64::from(i32::MAX)).contains(&n)) {
-        errs.invalid(at, v.clone(), format!("must be between 0 and {}, inclusive", i32::MAX));
+        errs.invalid(
+            field_path,
+            v.clone(),
+            format!("must be between 0 and {}, inclusive", i32::MAX),
+        );
     }
 }
 
-/// What a container says of itself.
-pub(crate) fn security(at: At<'_>, s: &Value, host_users: bool, errs: &mut FieldErrors) {
-    ids(at, s, &["runAsUser", "runAsGroup"], errs);
-    if s["allowPrivilegeEscalation"].as_bool() == Some(false) {
-        let refuse = |with: &str, errs: &mut FieldErrors| {
+/// Validates a container's `securityContext`.
+pub(crate) fn validate_security_context(
+    field_path: FieldPath<'_>,
+    context: &Value,
+    host_users: bool,
+    errs: &mut FieldErrors,
+) {
+    validate_ids(field_path, context, &["runAsUser", "runAsGroup"], errs);
+    if context["allowPrivilegeEscalation"].as_bool() == Some(false) {
+        let reject = |with: &str, errs: &mut FieldErrors| {
             let text = format!("cannot set `allowPrivilegeEscalation` to false and {with}");
-            errs.invalid(at, crate::validation::internal(s), text);
+            errs.invalid(field_path, crate::validation::to_go_field_names(context), text);
         };
-        if s["privileged"].as_bool() == Some(true) {
-            refuse("`privileged` to true", errs);
+
+        if context["privileged"].as_bool() == Some(true) {
+            reject("`privileged` to true", errs);
         }
-        for _ in s["capabilities"]["add"].items().iter().filter(|c| c.text() == "CAP_SYS_ADMIN") {
-            refuse("`capabilities.Add` CAP_SYS_ADMIN", errs);
+
+        for _ in
+            context["capabilities"]["add"].items().iter().filter(|c| c.text() == "CAP_SYS_ADMIN")
+        {
+            reject("`capabilities.Add` CAP_SYS_ADMIN", errs);
         }
     }
-    let mount = &s["procMount"];
-    one_of_if_set(format_args!("{at}.procMount"), mount, &["Default", "Unmasked"], errs);
+
+    let mount = &context["procMount"];
+    validate_optional_enum(
+        format_args!("{field_path}.procMount"),
+        mount,
+        &["Default", "Unmasked"],
+        errs,
+    );
+
     if host_users && mount.text() == "Unmasked" {
         let text = "`hostUsers` must be false to use `Unmasked`";
-        errs.invalid(format!("{at}.procMount"), mount.clone(), text);
+        errs.invalid(format!("{field_path}.procMount"), mount.clone(), text);
     }
-    profiles(at, s, errs);
+
+    validate_profiles(field_path, context, errs);
 }
 
-fn profiles(at: At<'_>, s: &Value, errs: &mut FieldErrors) {
+fn validate_profiles(field_path: FieldPath<'_>, context: &Value, errs: &mut FieldErrors) {
     for (key, shown) in [("seccompProfile", "seccomp"), ("appArmorProfile", "AppArmor")] {
-        if s.has(key) {
-            profile(format_args!("{at}.{key}"), key, shown, &s[key], errs);
+        if context.has(key) {
+            validate_profile(format_args!("{field_path}.{key}"), key, shown, &context[key], errs);
         }
     }
 }
 
-fn profile(at: At<'_>, key: &str, shown: &str, profile: &Value, errs: &mut FieldErrors) {
+fn validate_profile(
+    field_path: FieldPath<'_>,
+    key: &str,
+    shown: &str,
+    profile: &Value,
+    errs: &mut FieldErrors,
+) {
     let known = ["Localhost", "RuntimeDefault", "Unconfined"];
     let kind = profile["type"].text();
     if kind.is_empty() {
-        errs.required(format!("{at}.type"), format!("type is required when {key} is set"));
+        errs.required(format!("{field_path}.type"), format!("type is required when {key} is set"));
     } else if !known.contains(&kind) {
-        errs.not_supported(format!("{at}.type"), kind, &known);
+        errs.not_supported(format!("{field_path}.type"), kind, &known);
     }
+
     let file = &profile["localhostProfile"];
-    let at = format_args!("{at}.localhostProfile");
+    let field_path = format_args!("{field_path}.localhostProfile");
     if kind != "Localhost" {
         if !file.is_null() && (shown == "seccomp" || known.contains(&kind)) {
             let text = format!("can only be set when {shown} type is Localhost");
             let value = if shown == "seccomp" {
-                crate::validation::internal(profile)
+                crate::validation::to_go_field_names(profile)
             } else {
                 file.clone()
             };
-            errs.invalid(at, value, text);
+            errs.invalid(field_path, value, text);
         }
+
         return;
     }
+
     if file.text().trim() != file.text() && shown == "AppArmor" {
-        errs.invalid(at, file.clone(), "must not be padded with whitespace");
+        errs.invalid(field_path, file.clone(), "must not be padded with whitespace");
     } else if file.is_null() || (file.text().is_empty() && shown == "AppArmor") {
-        errs.required(at, format!("must be set when {shown} type is Localhost"));
+        errs.required(field_path, format!("must be set when {shown} type is Localhost"));
     } else if shown == "seccomp" {
-        super::volumes::descending_path(at, file.text(), errs);
-    } else if file.text().len() > PROFILE_BYTES_MAX {
-        errs.too_long(at, PROFILE_BYTES_MAX);
+        super::volumes::validate_descending_path(field_path, file.text(), errs);
+    } else if file.text().len() > MAX_PROFILE_NAME_BYTES {
+        errs.too_long(field_path, MAX_PROFILE_NAME_BYTES);
     }
 }
 
@@ -318,7 +385,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_shared_with_the_host_is_not_set_for_it() {
+    fn pod_security_context_errors_are_reported() {
         let cases = [
             (
                 apimachinery::json!({"hostNetwork": true, "securityContext": {"sysctls": [{"name": "net.core.somaxconn"}]}}),
@@ -337,11 +404,12 @@ mod tests {
                 vec!["s.supplementalGroups[0]", "s.shareProcessNamespace"],
             ),
         ];
-        for (spec, wanted) in cases {
+
+        for (spec, expected) in cases {
             let mut errs = FieldErrors::new();
-            pod_security(format_args!("s"), &spec, &mut errs);
+            validate_pod_security_context(format_args!("s"), &spec, &mut errs);
             let fields: Vec<&str> = errs.iter().map(|e| e.field.as_str()).collect();
-            assert_eq!(fields, wanted, "{spec}");
+            assert_eq!(fields, expected, "{spec}");
         }
     }
 }

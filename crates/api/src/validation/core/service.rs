@@ -1,31 +1,39 @@
-//! Rules of services.
+//! Validation of Service.
+//!
+//! Upstream: `ValidateService` in `pkg/apis/core/validation`.
 
 use std::collections::BTreeSet;
 
-use crate::validation::{ip, labels, one_of, one_of_if_set, port, port_number, reasons};
+use crate::validation::{
+    add_invalid, ip, validate_labels, validate_optional_enum, validate_port_num_or_name,
+    validate_port_number, validate_required_enum,
+};
 use apimachinery::error::FieldErrors;
 use apimachinery::value::Value;
 use apimachinery::{meta, names};
 
-const TYPES: [&str; 4] = ["ClusterIP", "ExternalName", "LoadBalancer", "NodePort"];
-const CLIENT_IP_SECONDS_MAX: i64 = 86_400;
+const SERVICE_TYPES: [&str; 4] = ["ClusterIP", "ExternalName", "LoadBalancer", "NodePort"];
+const MAX_CLIENT_IP_AFFINITY_SECONDS: i64 = 86_400;
 const KUBELET_PORT: i64 = 10_250;
 
-/// Service.
-pub fn service(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
+/// Validates a Service.
+pub fn validate_service(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
     let spec = &new["spec"];
     let kind = spec["type"].text();
     let headless = spec["clusterIP"].text() == "None";
     let ports = spec["ports"].items();
+
     if ports.is_empty() && !headless && kind != "ExternalName" {
         errs.required("spec.ports", "");
     }
+
     for (i, p) in ports.iter().enumerate().filter(|_| kind == "LoadBalancer") {
         if p["port"].as_int() == Some(KUBELET_PORT) {
             let text = "may not expose port 10250 externally since it is used by kubelet";
             errs.invalid(format!("spec.ports[{i}]"), KUBELET_PORT, text);
         }
     }
+
     match kind {
         "LoadBalancer" if headless => {
             errs.invalid(
@@ -41,163 +49,215 @@ pub fn service(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
                 "may not be set to 'None' for NodePort services",
             );
         }
-        "ExternalName" => external_name(spec, errs),
+        "ExternalName" => validate_external_name(spec, errs),
         _ => {}
     }
-    service_ports(ports, kind, errs);
-    labels(format_args!("spec.selector"), &spec["selector"], errs);
-    one_of(
+
+    validate_service_ports(ports, kind, errs);
+    validate_labels(format_args!("spec.selector"), &spec["selector"], errs);
+    validate_required_enum(
         format_args!("spec.sessionAffinity"),
         &spec["sessionAffinity"],
         &["ClientIP", "None"],
         errs,
     );
-    session_affinity(spec, errs);
+
+    validate_session_affinity(spec, errs);
     if kind != "ExternalName" {
-        cluster_ips(spec, errs);
+        validate_cluster_ips(spec, errs);
     }
+
     for (i, ip) in spec["externalIPs"].items().iter().enumerate() {
-        let at = format_args!("spec.externalIPs[{i}]");
-        if let Some(ip) = ip::ip(at, ip.text(), errs) {
-            ip::of_endpoint(at, ip, errs);
+        let field_path = format_args!("spec.externalIPs[{i}]");
+        if let Some(ip) = ip::validate_ip(field_path, ip.text(), errs) {
+            ip::validate_endpoint_ip(field_path, ip, errs);
         }
     }
-    if !TYPES.contains(&kind) {
-        errs.not_supported("spec.type", spec["type"].clone(), &TYPES);
+
+    if !SERVICE_TYPES.contains(&kind) {
+        errs.not_supported("spec.type", spec["type"].clone(), &SERVICE_TYPES);
     }
-    traffic(spec, kind, errs);
-    hints(new, errs);
+
+    validate_traffic_fields(spec, kind, errs);
+    validate_service_annotations(new, errs);
+
     if let Some(old) = old {
-        update(new, old, errs);
+        validate_service_update(new, old, errs);
     }
 }
 
-const HINTS: &str = "service.kubernetes.io/topology-aware-hints";
-const MODE: &str = "service.kubernetes.io/topology-mode";
-const RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
+const TOPOLOGY_HINTS_ANNOTATION: &str = "service.kubernetes.io/topology-aware-hints";
+const TOPOLOGY_MODE_ANNOTATION: &str = "service.kubernetes.io/topology-mode";
+const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 
-/// Annotations that say what fields say now.
-fn hints(new: &Value, errs: &mut FieldErrors) {
-    if let (Some(old_way), Some(mode)) = (meta::annotation(new, HINTS), meta::annotation(new, MODE))
-        && old_way != mode
+/// Validates the topology mode and load balancer source range annotations.
+fn validate_service_annotations(new: &Value, errs: &mut FieldErrors) {
+    if let (Some(legacy), Some(mode)) = (
+        meta::annotation(new, TOPOLOGY_HINTS_ANNOTATION),
+        meta::annotation(new, TOPOLOGY_MODE_ANNOTATION),
+    ) && legacy != mode
     {
-        let text = format!("must match annotations[{HINTS}] when both are specified");
-        errs.invalid(format!("metadata.annotations[{MODE}]"), mode, text);
+        let text =
+            format!("must match annotations[{TOPOLOGY_HINTS_ANNOTATION}] when both are specified");
+        errs.invalid(format!("metadata.annotations[{TOPOLOGY_MODE_ANNOTATION}]"), mode, text);
     }
+
     let spec = &new["spec"];
-    let Some(ranges) = meta::annotation(new, RANGES) else { return };
+    let Some(ranges) = meta::annotation(new, SOURCE_RANGES_ANNOTATION) else { return };
     if !spec["loadBalancerSourceRanges"].is_empty() {
         return;
     }
-    let at = format_args!("metadata.annotations[{RANGES}]");
+
+    let field_path = format_args!("metadata.annotations[{SOURCE_RANGES_ANNOTATION}]");
     if spec["type"].text() != "LoadBalancer" {
-        errs.forbidden(at, "may only be used when `type` is 'LoadBalancer'");
+        errs.forbidden(field_path, "may only be used when `type` is 'LoadBalancer'");
     }
-    let each = ranges.split(',').map(str::trim).filter(|_| !ranges.trim().is_empty());
-    for range in each {
-        ip::cidr(at, range, errs);
+
+    let cidrs = ranges.split(',').map(str::trim).filter(|_| !ranges.trim().is_empty());
+    for range in cidrs {
+        ip::validate_cidr(field_path, range, errs);
     }
 }
 
-/// What the status of a balancer says of its addresses.
-pub fn balancer_status(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
-    let at = "status.loadBalancer.ingress";
+/// Validates a Service's load balancer status.
+pub fn validate_service_status(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
+    let field_path = "status.loadBalancer.ingress";
     let list = new["status"]["loadBalancer"]["ingress"].items();
     let kind = new["spec"]["type"].text();
+
     if !list.is_empty() && !matches!(kind, "" | "LoadBalancer") {
-        errs.forbidden(at, "may only be used when `spec.type` is 'LoadBalancer'");
+        errs.forbidden(field_path, "may only be used when `spec.type` is 'LoadBalancer'");
         return;
     }
+
     for (i, ingress) in list.iter().enumerate() {
-        let at = format_args!("{at}[{i}]");
-        let (ip, host) = (ingress["ip"].text(), ingress["hostname"].text());
+        let field_path = format_args!("{field_path}[{i}]");
+        let ip = ingress["ip"].text();
+        let host = ingress["hostname"].text();
+
         if !ip.is_empty() {
-            ip::ip(format_args!("{at}.ip"), ip, errs);
+            ip::validate_ip(format_args!("{field_path}.ip"), ip, errs);
         }
+
         match ingress.get("ipMode") {
             None if !ip.is_empty() && kind == "LoadBalancer" => {
-                errs.required(format!("{at}.ipMode"), "must be specified when `ip` is set");
+                errs.required(format!("{field_path}.ipMode"), "must be specified when `ip` is set");
             }
             Some(_) if ip.is_empty() => {
                 let text = "may not be specified when `ip` is not set";
-                errs.forbidden(format!("{at}.ipMode"), text);
+                errs.forbidden(format!("{field_path}.ipMode"), text);
             }
             Some(mode) => {
-                one_of_if_set(format_args!("{at}.ipMode"), mode, &["Proxy", "VIP"], errs);
+                validate_optional_enum(
+                    format_args!("{field_path}.ipMode"),
+                    mode,
+                    &["Proxy", "VIP"],
+                    errs,
+                );
             }
             None => {}
         }
+
         if !host.is_empty() {
-            reasons(format_args!("{at}.hostname"), host, names::dns_subdomain(host), errs);
+            add_invalid(
+                format_args!("{field_path}.hostname"),
+                host,
+                names::validate_dns_subdomain(host),
+                errs,
+            );
+
             if host.parse::<std::net::IpAddr>().is_ok() {
                 let text = "must be a DNS name, not an IP address";
-                errs.invalid(format!("{at}.hostname"), host, text);
+                errs.invalid(format!("{field_path}.hostname"), host, text);
             }
         }
     }
 }
 
-fn external_name(spec: &Value, errs: &mut FieldErrors) {
+fn validate_external_name(spec: &Value, errs: &mut FieldErrors) {
     if !spec["clusterIPs"].is_empty() || !spec["clusterIP"].text().is_empty() {
         errs.forbidden("spec.clusterIPs", "may not be set for ExternalName services");
     }
     for key in ["ipFamilies", "ipFamilyPolicy"].iter().filter(|key| spec.has(key)) {
         errs.forbidden(format!("spec.{key}"), "may not be set for ExternalName services");
     }
+
     match spec["externalName"].text().strip_suffix('.').unwrap_or(spec["externalName"].text()) {
         "" => errs.required("spec.externalName", ""),
-        n => reasons(format_args!("spec.externalName"), n, names::dns_subdomain(n), errs),
+        n => add_invalid(
+            format_args!("spec.externalName"),
+            n,
+            names::validate_dns_subdomain(n),
+            errs,
+        ),
     }
 }
 
-fn service_ports(ports: &[Value], kind: &str, errs: &mut FieldErrors) {
-    let (mut names, mut numbers, mut of_nodes) =
-        (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+fn validate_service_ports(ports: &[Value], kind: &str, errs: &mut FieldErrors) {
+    let mut names = BTreeSet::new();
+    let mut numbers = BTreeSet::new();
+    let mut node_ports = BTreeSet::new();
+
     for (i, p) in ports.iter().enumerate() {
-        let at = format_args!("spec.ports[{i}]");
+        let field_path = format_args!("spec.ports[{i}]");
         let n = p["name"].text();
         if n.is_empty() {
             if ports.len() > 1 {
-                errs.required(format!("{at}.name"), "");
+                errs.required(format!("{field_path}.name"), "");
             }
         } else {
-            reasons(format_args!("{at}.name"), n, names::dns_label(n), errs);
+            add_invalid(format_args!("{field_path}.name"), n, names::validate_dns_label(n), errs);
             if !names.insert(n) {
-                errs.duplicate(format!("{at}.name"), n);
+                errs.duplicate(format!("{field_path}.name"), n);
             }
         }
-        port_number(format_args!("{at}.port"), &p["port"], errs);
-        one_of(format_args!("{at}.protocol"), &p["protocol"], &["SCTP", "TCP", "UDP"], errs);
-        port(format_args!("{at}.targetPort"), &p["targetPort"], errs);
+
+        validate_port_number(format_args!("{field_path}.port"), &p["port"], errs);
+        validate_required_enum(
+            format_args!("{field_path}.protocol"),
+            &p["protocol"],
+            &["SCTP", "TCP", "UDP"],
+            errs,
+        );
+
+        validate_port_num_or_name(format_args!("{field_path}.targetPort"), &p["targetPort"], errs);
         if let Some(protocol) = p.get("appProtocol") {
-            let found = names::qualified(protocol.text());
-            reasons(format_args!("{at}.appProtocol"), protocol.text(), found, errs);
+            let messages = names::validate_qualified_name(protocol.text());
+            add_invalid(format_args!("{field_path}.appProtocol"), protocol.text(), messages, errs);
         }
+
         let node_port = p["nodePort"].as_int().unwrap_or(0);
         if kind == "ClusterIP" && node_port != 0 {
-            errs.forbidden(format!("{at}.nodePort"), "may not be used when `type` is 'ClusterIP'");
+            errs.forbidden(
+                format!("{field_path}.nodePort"),
+                "may not be used when `type` is 'ClusterIP'",
+            );
         }
+
         let protocol = p["protocol"].text();
         if !numbers.insert((protocol, p["port"].as_int())) {
             let shown = apimachinery::json!({"port": p["port"].as_int(), "protocol": protocol});
-            errs.duplicate(at, crate::validation::internal(&shown));
+            errs.duplicate(field_path, crate::validation::to_go_field_names(&shown));
         }
-        if node_port != 0 && !of_nodes.insert((protocol, node_port)) {
-            errs.duplicate(format!("{at}.nodePort"), node_port);
+
+        if node_port != 0 && !node_ports.insert((protocol, node_port)) {
+            errs.duplicate(format!("{field_path}.nodePort"), node_port);
         }
     }
 }
 
-fn session_affinity(spec: &Value, errs: &mut FieldErrors) {
+fn validate_session_affinity(spec: &Value, errs: &mut FieldErrors) {
     let path = "spec.sessionAffinityConfig";
     match spec["sessionAffinity"].text() {
         "ClientIP" => {
             let seconds = &spec["sessionAffinityConfig"]["clientIP"]["timeoutSeconds"];
-            if !seconds.as_int().is_some_and(|n| n > 0 && n <= CLIENT_IP_SECONDS_MAX) {
+            if !seconds.as_int().is_some_and(|n| n > 0 && n <= MAX_CLIENT_IP_AFFINITY_SECONDS) {
                 errs.invalid(
                     format!("{path}.clientIP.timeoutSeconds"),
                     seconds.clone(),
-                    format!("must be greater than 0 and less than {CLIENT_IP_SECONDS_MAX}"),
+                    format!(
+                        "must be greater than 0 and less than {MAX_CLIENT_IP_AFFINITY_SECONDS}"
+                    ),
                 );
             }
         }
@@ -208,63 +268,79 @@ fn session_affinity(spec: &Value, errs: &mut FieldErrors) {
     }
 }
 
-fn cluster_ips(spec: &Value, errs: &mut FieldErrors) {
-    let at = "spec.clusterIPs";
+fn validate_cluster_ips(spec: &Value, errs: &mut FieldErrors) {
+    let field_path = "spec.clusterIPs";
     let ips = spec["clusterIPs"].items();
     let first = spec["clusterIP"].text();
+
     match ips.first() {
         Some(_) if first.is_empty() => {
             let text = "must be empty when `clusterIP` is not specified";
-            errs.invalid(at, spec["clusterIPs"].clone(), text);
+            errs.invalid(field_path, spec["clusterIPs"].clone(), text);
         }
         Some(ip) if ip.text() != first => {
-            errs.invalid(at, spec["clusterIPs"].clone(), "first value must match `clusterIP`");
+            errs.invalid(
+                field_path,
+                spec["clusterIPs"].clone(),
+                "first value must match `clusterIP`",
+            );
         }
         _ => {}
     }
-    let (families, mut before) = (spec["ipFamilies"].items(), BTreeSet::new());
+
+    let families = spec["ipFamilies"].items();
+    let mut seen = BTreeSet::new();
     for (i, f) in families.iter().enumerate() {
-        let at = format_args!("spec.ipFamilies[{i}]");
+        let field_path = format_args!("spec.ipFamilies[{i}]");
         if !matches!(f.text(), "IPv4" | "IPv6") {
-            errs.not_supported(at, f.clone(), &["IPv4", "IPv6"]);
+            errs.not_supported(field_path, f.clone(), &["IPv4", "IPv6"]);
         }
-        if !before.insert(f.text()) {
-            errs.duplicate(at, f.clone());
+        if !seen.insert(f.text()) {
+            errs.duplicate(field_path, f.clone());
         }
     }
+
     let policies = ["PreferDualStack", "RequireDualStack", "SingleStack"];
-    one_of_if_set(format_args!("spec.ipFamilyPolicy"), &spec["ipFamilyPolicy"], &policies, errs);
-    let mut good = true;
+    validate_optional_enum(
+        format_args!("spec.ipFamilyPolicy"),
+        &spec["ipFamilyPolicy"],
+        &policies,
+        errs,
+    );
+
+    let mut valid = true;
     for (i, ip) in ips.iter().enumerate() {
         if i == 0 && ip.text() == "None" {
             if ips.len() > 1 {
-                good = false;
+                valid = false;
                 let text = "'None' must be the first and only value";
-                errs.invalid(at, spec["clusterIPs"].clone(), text);
+                errs.invalid(field_path, spec["clusterIPs"].clone(), text);
             }
-        } else if ip::ip(format_args!("{at}[{i}]"), ip.text(), errs).is_none() {
-            good = false;
+        } else if ip::validate_ip(format_args!("{field_path}[{i}]"), ip.text(), errs).is_none() {
+            valid = false;
         }
     }
+
     if ips.len() > 2 {
-        errs.invalid(at, spec["clusterIPs"].clone(), "may only hold up to 2 values");
+        errs.invalid(field_path, spec["clusterIPs"].clone(), "may only hold up to 2 values");
     }
-    if good && first != "None" {
-        two_families(spec, ips, families, errs);
+    if valid && first != "None" {
+        validate_dual_stack(spec, ips, families, errs);
     }
 }
 
-/// Two addresses are of two families, in the order that is asked for.
-fn two_families(spec: &Value, ips: &[Value], families: &[Value], errs: &mut FieldErrors) {
-    let is_six = |ip: &Value| ip.text().contains(':');
-    let both = ips.len() == 2 && is_six(&ips[0]) != is_six(&ips[1]);
+/// Validates that dual-stack cluster IPs are of different families, in the order of `ipFamilies`.
+fn validate_dual_stack(spec: &Value, ips: &[Value], families: &[Value], errs: &mut FieldErrors) {
+    let is_ipv6 = |ip: &Value| ip.text().contains(':');
+    let both = ips.len() == 2 && is_ipv6(&ips[0]) != is_ipv6(&ips[1]);
     if ips.len() > 1 && !both {
         let text = "may specify no more than one IP for each IP family";
         errs.invalid("spec.clusterIPs", spec["clusterIPs"].clone(), text);
     }
+
     for (i, (ip, family)) in ips.iter().zip(families).enumerate() {
-        let found = if is_six(ip) { "IPv6" } else { "IPv4" };
-        if matches!(family.text(), "IPv4" | "IPv6") && family.text() != found {
+        let actual = if is_ipv6(ip) { "IPv6" } else { "IPv4" };
+        if matches!(family.text(), "IPv4" | "IPv6") && family.text() != actual {
             let text =
                 format!("expected an {} value as indicated by `ipFamilies[{i}]`", family.text());
             errs.invalid(format!("spec.clusterIPs[{i}]"), ip.clone(), text);
@@ -272,27 +348,35 @@ fn two_families(spec: &Value, ips: &[Value], families: &[Value], errs: &mut Fiel
     }
 }
 
-fn traffic(spec: &Value, kind: &str, errs: &mut FieldErrors) {
-    one_of_if_set(
+fn validate_traffic_fields(spec: &Value, kind: &str, errs: &mut FieldErrors) {
+    validate_optional_enum(
         format_args!("spec.internalTrafficPolicy"),
         &spec["internalTrafficPolicy"],
         &["Cluster", "Local"],
         errs,
     );
+
     let known = ["PreferClose", "PreferSameZone", "PreferSameNode"];
-    one_of_if_set(
+    validate_optional_enum(
         format_args!("spec.trafficDistribution"),
         &spec["trafficDistribution"],
         &known,
         errs,
     );
+
     if kind != "LoadBalancer" && !spec["loadBalancerSourceRanges"].is_empty() {
         let text = "may only be used when `type` is 'LoadBalancer'";
         errs.forbidden("spec.LoadBalancerSourceRanges", text);
     }
+
     for (i, c) in spec["loadBalancerSourceRanges"].items().iter().enumerate() {
-        ip::cidr(format_args!("spec.LoadBalancerSourceRanges[{i}]"), c.text().trim(), errs);
+        ip::validate_cidr(
+            format_args!("spec.LoadBalancerSourceRanges[{i}]"),
+            c.text().trim(),
+            errs,
+        );
     }
+
     if kind != "LoadBalancer" {
         for key in ["allocateLoadBalancerNodePorts", "loadBalancerClass"] {
             if spec.has(key) {
@@ -301,13 +385,14 @@ fn traffic(spec: &Value, kind: &str, errs: &mut FieldErrors) {
             }
         }
     } else if let Some(class) = spec.get("loadBalancerClass") {
-        let found = names::qualified(class.text());
-        reasons(format_args!("spec.loadBalancerClass"), class.text(), found, errs);
+        let messages = names::validate_qualified_name(class.text());
+        add_invalid(format_args!("spec.loadBalancerClass"), class.text(), messages, errs);
     }
+
     let external = &spec["externalTrafficPolicy"];
     if !external.text().is_empty() {
-        if crate::strategy::service::is_external(spec) {
-            one_of(
+        if crate::strategy::service::is_externally_accessible(spec) {
+            validate_required_enum(
                 format_args!("spec.externalTrafficPolicy"),
                 external,
                 &["Cluster", "Local"],
@@ -321,9 +406,14 @@ fn traffic(spec: &Value, kind: &str, errs: &mut FieldErrors) {
             );
         }
     }
+
     let health = spec["healthCheckNodePort"].as_int().unwrap_or(0);
-    if health != 0 && crate::strategy::service::needs_health_port(spec) {
-        port_number(format_args!("spec.healthCheckNodePort"), &spec["healthCheckNodePort"], errs);
+    if health != 0 && crate::strategy::service::needs_health_check_node_port(spec) {
+        validate_port_number(
+            format_args!("spec.healthCheckNodePort"),
+            &spec["healthCheckNodePort"],
+            errs,
+        );
     } else if health != 0 {
         let text =
             "may only be set when `type` is 'LoadBalancer' and `externalTrafficPolicy` is 'Local'";
@@ -331,56 +421,76 @@ fn traffic(spec: &Value, kind: &str, errs: &mut FieldErrors) {
     }
 }
 
-fn update(new: &Value, old: &Value, errs: &mut FieldErrors) {
-    let (n, o) = (&new["spec"], &old["spec"]);
-    let once = "may not change once set";
-    if n["type"].text() != "ExternalName" && o["type"].text() != "ExternalName" {
-        address_update(n, o, errs);
+fn validate_service_update(new: &Value, old: &Value, errs: &mut FieldErrors) {
+    let new_spec = &new["spec"];
+    let old_spec = &old["spec"];
+    let immutable_message = "may not change once set";
+
+    if new_spec["type"].text() != "ExternalName" && old_spec["type"].text() != "ExternalName" {
+        validate_cluster_ip_update(new_spec, old_spec, errs);
     }
-    let both_lb = n["type"].text() == "LoadBalancer" && o["type"].text() == "LoadBalancer";
-    if both_lb && n["loadBalancerClass"] != o["loadBalancerClass"] {
-        errs.invalid("spec.loadBalancerClass", n["loadBalancerClass"].clone(), once);
+
+    let both_lb =
+        new_spec["type"].text() == "LoadBalancer" && old_spec["type"].text() == "LoadBalancer";
+    if both_lb && new_spec["loadBalancerClass"] != old_spec["loadBalancerClass"] {
+        errs.invalid(
+            "spec.loadBalancerClass",
+            new_spec["loadBalancerClass"].clone(),
+            immutable_message,
+        );
     }
-    let health = crate::strategy::service::needs_health_port;
-    if health(n) && health(o) && n["healthCheckNodePort"] != o["healthCheckNodePort"] {
-        errs.forbidden("spec.healthCheckNodePort", crate::validation::IMMUTABLE);
+
+    let health = crate::strategy::service::needs_health_check_node_port;
+    if health(new_spec)
+        && health(old_spec)
+        && new_spec["healthCheckNodePort"] != old_spec["healthCheckNodePort"]
+    {
+        errs.forbidden("spec.healthCheckNodePort", crate::validation::FIELD_IMMUTABLE);
     }
 }
 
-/// Addresses and families may be added or dropped behind the first, and neither changes.
-fn address_update(n: &Value, o: &Value, errs: &mut FieldErrors) {
-    let once = "may not change once set";
+/// Validates changes to `clusterIPs` and `ipFamilies`. A secondary entry may be added or removed,
+/// but existing entries are immutable.
+fn validate_cluster_ip_update(new_spec: &Value, old_spec: &Value, errs: &mut FieldErrors) {
+    let immutable_message = "may not change once set";
     let headless = |spec: &Value| spec["clusterIP"].text() == "None";
-    let single = n["ipFamilyPolicy"].text() == "SingleStack";
+    let single = new_spec["ipFamilyPolicy"].text() == "SingleStack";
+
     let lists = [
         ("clusterIPs", "secondary clusterIP", "primary clusterIP"),
         ("ipFamilies", "secondary ipFamily", "primary ipFamily"),
     ];
+
     for (key, second, first) in lists {
         let skip = if key == "clusterIPs" {
-            headless(n) && headless(o)
+            headless(new_spec) && headless(old_spec)
         } else {
-            headless(n) || headless(o)
+            headless(new_spec) || headless(old_spec)
         };
+
         if skip {
             continue;
         }
-        let (new, old) = (n[key].items(), o[key].items());
-        let at = format_args!("spec.{key}[0]");
+
+        let new = new_spec[key].items();
+        let old = old_spec[key].items();
+        let field_path = format_args!("spec.{key}[0]");
+
         if new.is_empty() && !old.is_empty() {
-            errs.invalid(at, n[key].clone(), format!("{first} can not be unset"));
+            errs.invalid(field_path, new_spec[key].clone(), format!("{first} can not be unset"));
         } else if new.len() == old.len() {
             for (i, _) in new.iter().zip(old).enumerate().filter(|(_, (a, b))| a != b) {
                 let i = if key == "clusterIPs" { i } else { 0 };
-                let at = format_args!("spec.{key}[{i}]");
-                errs.invalid(at, n[key].clone(), once);
+                let field_path = format_args!("spec.{key}[{i}]");
+                errs.invalid(field_path, new_spec[key].clone(), immutable_message);
             }
         } else if !old.is_empty() && new[0] != old[0] {
-            errs.invalid(at, n[key].clone(), once);
+            errs.invalid(field_path, new_spec[key].clone(), immutable_message);
         }
+
         if new.len() == 1 && old.len() == 2 && !single {
             let text = format!("must be set to 'SingleStack' when releasing the {second}");
-            errs.invalid("spec.ipFamilyPolicy", n["ipFamilyPolicy"].clone(), text);
+            errs.invalid("spec.ipFamilyPolicy", new_spec["ipFamilyPolicy"].clone(), text);
         }
     }
 }

@@ -1,118 +1,170 @@
-//! Rules of where containers mount the volumes of their pod.
+//! Validation of a container's `volumeMounts` and `volumeDevices`.
 
 use std::collections::BTreeSet;
 
-use super::volumes::{Volumes, descending_path};
-use crate::validation::{At, one_of_if_set, texts};
+use super::volumes::{Volumes, validate_descending_path};
+use crate::validation::{FieldPath, field_values, validate_optional_enum};
 use apimachinery::error::FieldErrors;
 use apimachinery::value::Value;
 
-pub(crate) fn mounts(at: At<'_>, container: &Value, volumes: &Volumes<'_>, errs: &mut FieldErrors) {
-    let path = format_args!("{at}.volumeMounts");
-    let (list, devices) = (container["volumeMounts"].items(), container["volumeDevices"].items());
-    let (names, paths) = (texts(devices, "name"), texts(devices, "devicePath"));
+pub(crate) fn validate_volume_mounts(
+    field_path: FieldPath<'_>,
+    container: &Value,
+    volumes: &Volumes<'_>,
+    errs: &mut FieldErrors,
+) {
+    let path = format_args!("{field_path}.volumeMounts");
+    let list = container["volumeMounts"].items();
+    let devices = container["volumeDevices"].items();
+    let names = field_values(devices, "name");
+    let paths = field_values(devices, "devicePath");
     let mut used = BTreeSet::new();
-    for (i, m) in list.iter().enumerate() {
-        let at = format_args!("{path}[{i}]");
-        let (n, mount_path) = (m["name"].text(), m["mountPath"].text());
-        if n.is_empty() {
-            errs.required(format!("{at}.name"), "");
+
+    for (i, mount) in list.iter().enumerate() {
+        let field_path = format_args!("{path}[{i}]");
+        let volume_name = mount["name"].text();
+        let mount_path = mount["mountPath"].text();
+
+        if volume_name.is_empty() {
+            errs.required(format!("{field_path}.name"), "");
         }
         if mount_path.is_empty() {
-            errs.required(format!("{at}.mountPath"), "");
+            errs.required(format!("{field_path}.mountPath"), "");
         }
-        if !volumes.contains_key(n) {
-            errs.not_found(format!("{at}.name"), n);
+        if !volumes.contains_key(volume_name) {
+            errs.not_found(format!("{field_path}.name"), volume_name);
         }
-        if names.contains(n) {
-            errs.invalid(format!("{at}.name"), n, "must not already exist in volumeDevices");
+
+        if names.contains(volume_name) {
+            errs.invalid(
+                format!("{field_path}.name"),
+                volume_name,
+                "must not already exist in volumeDevices",
+            );
         }
+
         if paths.contains(mount_path) {
             let text = "must not already exist as a path in volumeDevices";
-            errs.invalid(format!("{at}.mountPath"), mount_path, text);
+            errs.invalid(format!("{field_path}.mountPath"), mount_path, text);
         }
+
         if !used.insert(mount_path) {
-            errs.invalid(format!("{at}.mountPath"), mount_path, "must be unique");
+            errs.invalid(format!("{field_path}.mountPath"), mount_path, "must be unique");
         }
-        descending_path(format_args!("{path}.subPath"), m["subPath"].text(), errs);
-        if !m["subPath"].text().is_empty() && !m["subPathExpr"].text().is_empty() {
+
+        validate_descending_path(format_args!("{path}.subPath"), mount["subPath"].text(), errs);
+        if !mount["subPath"].text().is_empty() && !mount["subPathExpr"].text().is_empty() {
             let text = "subPathExpr and subPath are mutually exclusive";
-            errs.invalid(format!("{at}.subPathExpr"), m["subPathExpr"].text(), text);
+            errs.invalid(format!("{field_path}.subPathExpr"), mount["subPathExpr"].text(), text);
         }
-        descending_path(format_args!("{path}.subPathExpr"), m["subPathExpr"].text(), errs);
-        propagation(path, m, container, errs);
+
+        validate_descending_path(
+            format_args!("{path}.subPathExpr"),
+            mount["subPathExpr"].text(),
+            errs,
+        );
+
+        validate_mount_propagation(path, mount, container, errs);
     }
-    volume_devices(format_args!("{at}.volumeDevices"), devices, list, volumes, errs);
+
+    validate_volume_devices(
+        format_args!("{field_path}.volumeDevices"),
+        devices,
+        list,
+        volumes,
+        errs,
+    );
 }
 
-fn propagation(path: At<'_>, m: &Value, container: &Value, errs: &mut FieldErrors) {
+fn validate_mount_propagation(
+    path: FieldPath<'_>,
+    mount: &Value,
+    container: &Value,
+    errs: &mut FieldErrors,
+) {
     let modes = ["Bidirectional", "HostToContainer", "None"];
-    let at = format_args!("{path}.mountPropagation");
-    let mode = &m["mountPropagation"];
-    one_of_if_set(at, mode, &modes, errs);
+    let field_path = format_args!("{path}.mountPropagation");
+    let mode = &mount["mountPropagation"];
+    validate_optional_enum(field_path, mode, &modes, errs);
+
     let privileged = container["securityContext"]["privileged"].as_bool() == Some(true);
     if mode.text() == "Bidirectional" && !privileged {
         let text = "Bidirectional mount propagation is available only to privileged containers";
-        errs.forbidden(at, text);
+        errs.forbidden(field_path, text);
     }
-    let at = format_args!("{path}.recursiveReadOnly");
-    match m["recursiveReadOnly"].text() {
-        _ if m["recursiveReadOnly"].is_null() => {}
+
+    let field_path = format_args!("{path}.recursiveReadOnly");
+    match mount["recursiveReadOnly"].text() {
+        _ if mount["recursiveReadOnly"].is_null() => {}
         "Disabled" => {}
         "Enabled" | "IfPossible" => {
-            if m["readOnly"].as_bool() != Some(true) {
-                errs.forbidden(at, "may only be specified when readOnly is true");
+            if mount["readOnly"].as_bool() != Some(true) {
+                errs.forbidden(field_path, "may only be specified when readOnly is true");
             }
+
             if !mode.is_null() && mode.text() != "None" {
                 let text = "may only be specified when mountPropagation is None or not specified";
-                errs.forbidden(at, text);
+                errs.forbidden(field_path, text);
             }
         }
-        other => errs.not_supported(at, other, &["Disabled", "Enabled", "IfPossible"]),
+        other => errs.not_supported(field_path, other, &["Disabled", "Enabled", "IfPossible"]),
     }
 }
 
-fn volume_devices(
-    path: At<'_>,
+fn validate_volume_devices(
+    path: FieldPath<'_>,
     devices: &[Value],
     mounts: &[Value],
     volumes: &Volumes<'_>,
     errs: &mut FieldErrors,
 ) {
-    let (mounted, places) = (texts(mounts, "name"), texts(mounts, "mountPath"));
-    let (mut names, mut paths) = (BTreeSet::new(), BTreeSet::new());
+    let mounted = field_values(mounts, "name");
+    let mount_paths = field_values(mounts, "mountPath");
+    let mut names = BTreeSet::new();
+    let mut paths = BTreeSet::new();
+
     for (i, device) in devices.iter().enumerate() {
-        let at = format_args!("{path}[{i}]");
-        let (n, device_path) = (device["name"].text(), device["devicePath"].text());
-        if n.is_empty() {
-            errs.required(format!("{at}.name"), "");
+        let field_path = format_args!("{path}[{i}]");
+        let volume_name = device["name"].text();
+        let device_path = device["devicePath"].text();
+
+        if volume_name.is_empty() {
+            errs.required(format!("{field_path}.name"), "");
         }
-        if !names.insert(n) {
-            errs.invalid(format!("{at}.name"), n, "must be unique");
+        if !names.insert(volume_name) {
+            errs.invalid(format!("{field_path}.name"), volume_name, "must be unique");
         }
-        match volumes.get(n) {
-            None => errs.not_found(format!("{at}.name"), n),
+
+        match volumes.get(volume_name) {
+            None => errs.not_found(format!("{field_path}.name"), volume_name),
             Some(v) if !v.has("persistentVolumeClaim") && !v.has("ephemeral") => errs.invalid(
-                format!("{at}.name"),
-                n,
+                format!("{field_path}.name"),
+                volume_name,
                 "can only use volume source type of PersistentVolumeClaim or Ephemeral for block mode",
             ),
             Some(_) => {}
         }
+
         if device_path.is_empty() {
-            errs.required(format!("{at}.devicePath"), "");
+            errs.required(format!("{field_path}.devicePath"), "");
         } else if device_path.split('/').any(|part| part == "..") {
             let text = "can not contain backsteps ('..')";
-            errs.invalid(format!("{at}.devicePath"), device_path, text);
+            errs.invalid(format!("{field_path}.devicePath"), device_path, text);
         } else if !paths.insert(device_path) {
-            errs.invalid(format!("{at}.devicePath"), device_path, "must be unique");
+            errs.invalid(format!("{field_path}.devicePath"), device_path, "must be unique");
         }
-        if places.contains(device_path) {
+
+        if mount_paths.contains(device_path) {
             let text = "must not already exist as a path in volumeMounts";
-            errs.invalid(format!("{at}.devicePath"), device_path, text);
+            errs.invalid(format!("{field_path}.devicePath"), device_path, text);
         }
-        if mounted.contains(n) {
-            errs.invalid(format!("{at}.name"), n, "must not already exist in volumeMounts");
+
+        if mounted.contains(volume_name) {
+            errs.invalid(
+                format!("{field_path}.name"),
+                volume_name,
+                "must not already exist in volumeMounts",
+            );
         }
     }
 }

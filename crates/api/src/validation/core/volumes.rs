@@ -1,93 +1,118 @@
-//! Rules of volumes, of pods and of the cluster, and of where containers mount them.
+//! Validation of volume sources, for pod volumes and PersistentVolumes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
 use regex::Regex;
 
-use crate::validation::{At, one_of_if_set, reasons};
+use crate::validation::{FieldPath, add_invalid, validate_optional_enum};
 use apimachinery::error::FieldErrors;
 use apimachinery::names;
 use apimachinery::quantity::Quantity;
 use apimachinery::value::Value;
 
-const MORE: &str = "may not specify more than 1 volume type";
+const MULTIPLE_SOURCES: &str = "may not specify more than 1 volume type";
 
-/// The volumes of a pod that are good in themselves, by name.
+/// The valid volumes of a pod, by name.
 pub(crate) type Volumes<'v> = BTreeMap<&'v str, &'v Value>;
 
-/// A path that stays below where it begins.
-pub(crate) fn descending_path(at: At<'_>, text: &str, errs: &mut FieldErrors) {
+/// Validates a relative path without `..` components.
+pub(crate) fn validate_descending_path(
+    field_path: FieldPath<'_>,
+    text: &str,
+    errs: &mut FieldErrors,
+) {
     if text.starts_with('/') {
-        errs.invalid(at, text, "must be a relative path");
+        errs.invalid(field_path, text, "must be a relative path");
     }
-    no_backsteps(at, text, errs);
+    validate_no_backsteps(field_path, text, errs);
 }
 
-pub(crate) fn no_backsteps(at: At<'_>, text: &str, errs: &mut FieldErrors) {
+pub(crate) fn validate_no_backsteps(field_path: FieldPath<'_>, text: &str, errs: &mut FieldErrors) {
     if text.split('/').any(|part| part == "..") {
-        errs.invalid(at, text, "must not contain '..'");
+        errs.invalid(field_path, text, "must not contain '..'");
     }
 }
 
-/// The same for names of files that the node writes, which keeps those that begin with two dots for itself.
-fn file_path(at: At<'_>, text: &str, errs: &mut FieldErrors) {
-    descending_path(at, text, errs);
+/// Like `validate_descending_path`, and also rejects the `..` prefix, which the node agent
+/// reserves.
+fn validate_file_path(field_path: FieldPath<'_>, text: &str, errs: &mut FieldErrors) {
+    validate_descending_path(field_path, text, errs);
     if text.starts_with("..") && !text.split('/').any(|part| part == "..") {
-        errs.invalid(at, text, "must not start with '..'");
+        errs.invalid(field_path, text, "must not start with '..'");
     }
 }
 
-/// Checks volumes and gives those that are good in themselves. `pod` names the pod they are of, if it is one.
-pub(crate) fn volumes<'v>(
-    path: At<'_>,
+/// Validates a pod's volumes and returns the valid ones. `pod` is the pod's name, or empty for a
+/// template.
+pub(crate) fn validate_volumes<'v>(
+    path: FieldPath<'_>,
     v: &'v Value,
     pod: &str,
     errs: &mut FieldErrors,
 ) -> Volumes<'v> {
     let claim = |volume: &Value| format!("{pod}-{}", volume["name"].text());
-    let own = v.items().iter().filter(|volume| !pod.is_empty() && volume.has("ephemeral"));
-    let made: BTreeSet<String> = own.map(claim).collect();
-    let mut good = Volumes::new();
+    let ephemeral = v.items().iter().filter(|volume| !pod.is_empty() && volume.has("ephemeral"));
+    let generated_claims: BTreeSet<String> = ephemeral.map(claim).collect();
+    let mut valid = Volumes::new();
+
     for (i, volume) in v.items().iter().enumerate() {
-        let (at, n, before) = (format_args!("{path}[{i}]"), volume["name"].text(), errs.len());
-        sources(at, volume, false, errs);
-        // A template may leave it to whoever makes its pods.
+        let field_path = format_args!("{path}[{i}]");
+        let volume_name = volume["name"].text();
+        let before = errs.len();
+        validate_volume_source(field_path, volume, false, errs);
+
+        // A template may leave the reference to the controller that creates its pods.
         if volume.has("image") && !pod.is_empty() && volume["image"]["reference"].is_empty() {
-            errs.required(format!("{at}.image.reference"), "");
+            errs.required(format!("{field_path}.image.reference"), "");
         }
-        if volume.has("ephemeral") && !pod.is_empty() && !n.is_empty() {
+
+        if volume.has("ephemeral") && !pod.is_empty() && !volume_name.is_empty() {
             let claim = claim(volume);
-            for reason in names::dns_subdomain(&claim) {
-                errs.invalid(format!("{at}.name"), n, format!("PVC name {claim:?}: {reason}"));
+            for reason in names::validate_dns_subdomain(&claim) {
+                errs.invalid(
+                    format!("{field_path}.name"),
+                    volume_name,
+                    format!("PVC name {claim:?}: {reason}"),
+                );
             }
         }
-        if n.is_empty() {
-            errs.required(format!("{at}.name"), "");
+
+        if volume_name.is_empty() {
+            errs.required(format!("{field_path}.name"), "");
         } else {
-            reasons(format_args!("{at}.name"), n, names::dns_label(n), errs);
+            add_invalid(
+                format_args!("{field_path}.name"),
+                volume_name,
+                names::validate_dns_label(volume_name),
+                errs,
+            );
         }
-        if good.contains_key(n) {
-            errs.duplicate(format!("{at}.name"), n);
+
+        if valid.contains_key(volume_name) {
+            errs.duplicate(format!("{field_path}.name"), volume_name);
         }
-        // A volume that is wrong in itself does not count as there.
+
+        // An invalid volume counts as missing for volume mounts.
         if errs.len() == before {
-            good.insert(n, volume);
+            valid.insert(volume_name, volume);
         }
+
         let claim = volume["persistentVolumeClaim"]["claimName"].text();
-        if made.contains(claim) {
+        if generated_claims.contains(claim) {
             let text = "must not reference a PVC that gets created for an ephemeral volume";
-            errs.invalid(format!("{at}.persistentVolumeClaim.claimName"), claim, text);
+            errs.invalid(format!("{field_path}.persistentVolumeClaim.claimName"), claim, text);
         }
     }
-    good
+
+    valid
 }
 
-/// The kinds of volumes in the order upstream looks at them, what each needs to have, and the number it may have up
-/// to 255.
-type Source = (&'static str, &'static [&'static str], &'static str);
+/// A volume source: its field name, its required fields, and a field limited to 0-255, if any.
+/// `VOLUME_SOURCES` is in upstream's validation order.
+type VolumeSource = (&'static str, &'static [&'static str], &'static str);
 
-const SOURCES: [Source; 31] = [
+const VOLUME_SOURCES: [VolumeSource; 31] = [
     ("emptyDir", &[], ""),
     ("hostPath", &["path"], ""),
     ("gitRepo", &["repository"], ""),
@@ -121,102 +146,163 @@ const SOURCES: [Source; 31] = [
     ("image", &[], ""),
 ];
 
-/// The one source that a volume has; `persistent` for a volume of the cluster.
-pub(crate) fn sources(at: At<'_>, v: &Value, persistent: bool, errs: &mut FieldErrors) {
-    let mut found = SOURCES.iter().filter(|(key, ..)| v.has(key));
+/// Validates that a volume has exactly one valid source. `persistent` is set for a
+/// PersistentVolume.
+pub(crate) fn validate_volume_source(
+    field_path: FieldPath<'_>,
+    v: &Value,
+    persistent: bool,
+    errs: &mut FieldErrors,
+) {
+    let mut found = VOLUME_SOURCES.iter().filter(|(key, ..)| v.has(key));
     let Some(first) = found.next() else {
-        errs.required(at, "must specify a volume type");
+        errs.required(field_path, "must specify a volume type");
         return;
     };
-    source(at, first, v, persistent, errs);
+
+    validate_source_fields(field_path, first, v, persistent, errs);
     for (key, ..) in found {
         let shown = match *key {
             "downwardAPI" => "downwarAPI",
             "cephfs" => "cephFS",
             key => key,
         };
-        errs.forbidden(format!("{at}.{shown}"), MORE);
+        errs.forbidden(format!("{field_path}.{shown}"), MULTIPLE_SOURCES);
     }
 }
 
-fn source(at: At<'_>, of: &Source, v: &Value, persistent: bool, errs: &mut FieldErrors) {
-    let (key, needed, byte) = *of;
-    let s = &v[key];
+fn validate_source_fields(
+    field_path: FieldPath<'_>,
+    definition: &VolumeSource,
+    v: &Value,
+    persistent: bool,
+    errs: &mut FieldErrors,
+) {
+    let (key, required, byte_field) = *definition;
+    let source = &v[key];
     let shown = if key == "gcePersistentDisk" { "persistentDisk" } else { key };
-    let at = format_args!("{at}.{shown}");
-    for field in needed.iter().filter(|field| s[**field].is_empty()) {
-        errs.required(format!("{at}.{field}"), "");
+    let field_path = format_args!("{field_path}.{shown}");
+
+    for field in required.iter().filter(|field| source[**field].is_empty()) {
+        errs.required(format!("{field_path}.{field}"), "");
     }
-    if s[byte].as_int().is_some_and(|n| !(0..=255).contains(&n)) {
-        let why = "must be between 1 and 255, inclusive";
-        errs.invalid(format!("{at}.{byte}"), s[byte].clone(), why);
+
+    if source[byte_field].as_int().is_some_and(|n| !(0..=255).contains(&n)) {
+        let detail = "must be between 1 and 255, inclusive";
+        errs.invalid(format!("{field_path}.{byte_field}"), source[byte_field].clone(), detail);
     }
+
     match key {
-        "emptyDir" => empty_dir(at, s, errs),
-        "hostPath" => host_path(at, s, errs),
-        "local" => no_backsteps(format_args!("{at}.path"), s["path"].text(), errs),
-        "gitRepo" => descending_path(format_args!("{at}.directory"), s["directory"].text(), errs),
-        "nfs" if !s["path"].text().starts_with('/') => {
-            errs.invalid(format!("{at}.path"), s["path"].text(), "must be an absolute path");
+        "emptyDir" => validate_empty_dir(field_path, source, errs),
+        "hostPath" => validate_host_path(field_path, source, errs),
+        "local" => {
+            validate_no_backsteps(format_args!("{field_path}.path"), source["path"].text(), errs)
         }
-        "iscsi" => iscsi(at, s, persistent, errs),
-        "fc" => fibre(at, s, errs),
-        "flocker" => flocker(at, s, errs),
-        "quobyte" => quobyte(at, s, errs),
-        "flexVolume" => flex(at, s, errs),
-        "azureDisk" => azure_disk(at, s, errs),
-        "azureFile" if persistent && s.get("secretNamespace").is_some_and(|n| n.is_empty()) => {
-            errs.required(format!("{at}.secretNamespace"), "");
+        "gitRepo" => validate_descending_path(
+            format_args!("{field_path}.directory"),
+            source["directory"].text(),
+            errs,
+        ),
+        "nfs" if !source["path"].text().starts_with('/') => {
+            errs.invalid(
+                format!("{field_path}.path"),
+                source["path"].text(),
+                "must be an absolute path",
+            );
+        }
+        "iscsi" => validate_iscsi(field_path, source, persistent, errs),
+        "fc" => validate_fibre_channel(field_path, source, errs),
+        "flocker" => validate_flocker(field_path, source, errs),
+        "quobyte" => validate_quobyte(field_path, source, errs),
+        "flexVolume" => validate_flex_volume(field_path, source, errs),
+        "azureDisk" => validate_azure_disk(field_path, source, errs),
+        "azureFile"
+            if persistent && source.get("secretNamespace").is_some_and(|n| n.is_empty()) =>
+        {
+            errs.required(format!("{field_path}.secretNamespace"), "");
         }
         "image" => {
             let policies = ["Always", "IfNotPresent", "Never"];
-            one_of_if_set(format_args!("{at}.pullPolicy"), &s["pullPolicy"], &policies, errs);
+            validate_optional_enum(
+                format_args!("{field_path}.pullPolicy"),
+                &source["pullPolicy"],
+                &policies,
+                errs,
+            );
         }
         "storageos" => {
-            secret_ref(format_args!("{at}.secretRef"), &s["secretRef"], persistent, errs);
+            validate_secret_ref(
+                format_args!("{field_path}.secretRef"),
+                &source["secretRef"],
+                persistent,
+                errs,
+            );
+
             for field in ["volumeName", "volumeNamespace"] {
-                let text = s[field].text();
+                let text = source[field].text();
                 if !text.is_empty() {
-                    reasons(format_args!("{at}.{field}"), text, names::dns_label(text), errs);
+                    add_invalid(
+                        format_args!("{field_path}.{field}"),
+                        text,
+                        names::validate_dns_label(text),
+                        errs,
+                    );
                 }
             }
         }
-        "cinder" => secret_ref(format_args!("{at}.secretRef"), &s["secretRef"], persistent, errs),
-        "projected" => projections(at, s, errs),
-        "csi" => csi(at, s, persistent, errs),
-        "ephemeral" if s.has("volumeClaimTemplate") => {
-            let (at, template) =
-                (format_args!("{at}.volumeClaimTemplate"), &s["volumeClaimTemplate"]);
+        "cinder" => validate_secret_ref(
+            format_args!("{field_path}.secretRef"),
+            &source["secretRef"],
+            persistent,
+            errs,
+        ),
+        "projected" => validate_projected_sources(field_path, source, errs),
+        "csi" => validate_csi(field_path, source, persistent, errs),
+        "ephemeral" if source.has("volumeClaimTemplate") => {
+            let field_path = format_args!("{field_path}.volumeClaimTemplate");
+            let template = &source["volumeClaimTemplate"];
             let metadata = &template["metadata"];
-            crate::validation::meta::of_template(format_args!("{at}.metadata"), metadata, errs);
-            super::claim_spec(format_args!("{at}.spec"), &template["spec"], errs);
+
+            crate::validation::meta::validate_template_meta(
+                format_args!("{field_path}.metadata"),
+                metadata,
+                errs,
+            );
+
+            super::validate_pvc_spec(format_args!("{field_path}.spec"), &template["spec"], errs);
         }
         _ => {}
     }
+
     if matches!(key, "secret" | "configMap" | "downwardAPI" | "projected") {
-        file_mode(format_args!("{at}.defaultMode"), &s["defaultMode"], errs);
+        validate_file_mode(format_args!("{field_path}.defaultMode"), &source["defaultMode"], errs);
     }
     if matches!(key, "secret" | "configMap") {
-        key_paths(at, s, errs);
+        validate_key_to_paths(field_path, source, errs);
     }
+
     if key == "downwardAPI" {
-        s["items"].items().iter().for_each(|file| downward_file(at, file, errs));
+        source["items"]
+            .items()
+            .iter()
+            .for_each(|file| validate_downward_api_file(field_path, file, errs));
     }
 }
 
-fn empty_dir(at: At<'_>, s: &Value, errs: &mut FieldErrors) {
-    let limit = s["sizeLimit"].as_str().and_then(|q| Quantity::parse(q).ok());
+fn validate_empty_dir(field_path: FieldPath<'_>, source: &Value, errs: &mut FieldErrors) {
+    let limit = source["sizeLimit"].as_str().and_then(|q| Quantity::parse(q).ok());
     if limit.is_some_and(Quantity::is_negative) {
         let text = "SizeLimit field must be a valid resource quantity";
-        errs.forbidden(format!("{at}.sizeLimit"), text);
+        errs.forbidden(format!("{field_path}.sizeLimit"), text);
     }
 }
 
-fn host_path(at: At<'_>, s: &Value, errs: &mut FieldErrors) {
-    if s["path"].text().is_empty() {
+fn validate_host_path(field_path: FieldPath<'_>, source: &Value, errs: &mut FieldErrors) {
+    if source["path"].text().is_empty() {
         return;
     }
-    no_backsteps(format_args!("{at}.path"), s["path"].text(), errs);
+
+    validate_no_backsteps(format_args!("{field_path}.path"), source["path"].text(), errs);
     let known = [
         "",
         "BlockDevice",
@@ -227,11 +313,11 @@ fn host_path(at: At<'_>, s: &Value, errs: &mut FieldErrors) {
         "FileOrCreate",
         "Socket",
     ];
-    one_of_if_set(format_args!("{at}.type"), &s["type"], &known, errs);
+    validate_optional_enum(format_args!("{field_path}.type"), &source["type"], &known, errs);
 }
 
-/// Names of iSCSI's ends: by a domain and the day it was owned, or by number (RFC 3721).
-static INITIATOR: LazyLock<Option<Regex>> = LazyLock::new(|| {
+/// Matches iSCSI names in IQN, EUI or NAA format (RFC 3721).
+static ISCSI_NAME: LazyLock<Option<Regex>> = LazyLock::new(|| {
     let forms = [
         r"iqn\.\d{4}-\d{2}\.[[:alnum:].-]+:[^,;*&$|\s]+",
         r"eui.[[:alnum:]]{16}",
@@ -240,33 +326,51 @@ static INITIATOR: LazyLock<Option<Regex>> = LazyLock::new(|| {
     Regex::new(&format!("^({})$", forms.join("|"))).ok()
 });
 
-fn iscsi(at: At<'_>, s: &Value, persistent: bool, errs: &mut FieldErrors) {
-    let form = |key: &str, field: &str, errs: &mut FieldErrors| {
-        let text = s[key].text();
+fn validate_iscsi(
+    field_path: FieldPath<'_>,
+    source: &Value,
+    persistent: bool,
+    errs: &mut FieldErrors,
+) {
+    let check_name = |key: &str, field: &str, errs: &mut FieldErrors| {
+        let text = source[key].text();
         let known = ["iqn", "eui", "naa"].iter().any(|p| text.starts_with(p));
-        let missing = text.is_empty() && (key == "iqn" || !s.has(key));
-        if !missing && !INITIATOR.as_ref().is_some_and(|form| form.is_match(text)) {
-            let why = if known || persistent { "" } else { " starting with iqn, eui, or naa" };
-            errs.invalid(format!("{at}.{field}"), text, format!("must be valid format{why}"));
+        let missing = text.is_empty() && (key == "iqn" || !source.has(key));
+
+        if !missing && !ISCSI_NAME.as_ref().is_some_and(|check_name| check_name.is_match(text)) {
+            let detail = if known || persistent { "" } else { " starting with iqn, eui, or naa" };
+            errs.invalid(
+                format!("{field_path}.{field}"),
+                text,
+                format!("must be valid format{detail}"),
+            );
         }
     };
-    form("iqn", "iqn", errs);
-    if let Some(n) = s["lun"].as_int().filter(|n| !(0..=255).contains(n)) {
-        errs.invalid(format!("{at}.lun"), n, "must be between 0 and 255, inclusive");
+
+    check_name("iqn", "iqn", errs);
+    if let Some(n) = source["lun"].as_int().filter(|n| !(0..=255).contains(n)) {
+        errs.invalid(format!("{field_path}.lun"), n, "must be between 0 and 255, inclusive");
     }
+
     let secure = ["chapAuthDiscovery", "chapAuthSession"];
-    if secure.iter().any(|key| s[*key].as_bool() == Some(true)) && s["secretRef"].is_null() {
-        errs.required(format!("{at}.secretRef"), "");
+    if secure.iter().any(|key| source[*key].as_bool() == Some(true))
+        && source["secretRef"].is_null()
+    {
+        errs.required(format!("{field_path}.secretRef"), "");
     }
-    if persistent && s.has("secretRef") && s["secretRef"]["name"].text().is_empty() {
-        errs.required(format!("{at}.secretRef.name"), "");
+
+    if persistent && source.has("secretRef") && source["secretRef"]["name"].text().is_empty() {
+        errs.required(format!("{field_path}.secretRef.name"), "");
     }
-    form("initiatorName", "initiatorname", errs);
+
+    check_name("initiatorName", "initiatorname", errs);
 }
 
-fn fibre(at: At<'_>, s: &Value, errs: &mut FieldErrors) {
-    let (names, ids) = (&s["targetWWNs"], &s["wwids"]);
-    let field = format_args!("{at}.targetWWNs");
+fn validate_fibre_channel(field_path: FieldPath<'_>, source: &Value, errs: &mut FieldErrors) {
+    let names = &source["targetWWNs"];
+    let ids = &source["wwids"];
+    let field = format_args!("{field_path}.targetWWNs");
+
     match (names.is_empty(), ids.is_empty()) {
         (true, true) => {
             errs.required(field, "must specify either targetWWNs or wwids, but not both");
@@ -278,66 +382,79 @@ fn fibre(at: At<'_>, s: &Value, errs: &mut FieldErrors) {
         ),
         _ => {}
     }
-    match s["lun"].as_int() {
+
+    match source["lun"].as_int() {
         _ if names.is_empty() => {}
-        None => errs.required(format!("{at}.lun"), "lun is required if targetWWNs is specified"),
+        None => {
+            errs.required(format!("{field_path}.lun"), "lun is required if targetWWNs is specified")
+        }
         Some(n) if !(0..=255).contains(&n) => {
-            errs.invalid(format!("{at}.lun"), n, "must be between 0 and 255, inclusive");
+            errs.invalid(format!("{field_path}.lun"), n, "must be between 0 and 255, inclusive");
         }
         Some(_) => {}
     }
 }
 
-fn flocker(at: At<'_>, s: &Value, errs: &mut FieldErrors) {
-    let (name, uuid) = (s["datasetName"].text(), s["datasetUUID"].text());
+fn validate_flocker(field_path: FieldPath<'_>, source: &Value, errs: &mut FieldErrors) {
+    let name = source["datasetName"].text();
+    let uuid = source["datasetUUID"].text();
     match (name.is_empty(), uuid.is_empty()) {
-        (true, true) => errs.required(at, "one of datasetName and datasetUUID is required"),
+        (true, true) => errs.required(field_path, "one of datasetName and datasetUUID is required"),
         (false, false) => errs.invalid(
-            at,
+            field_path,
             "resource",
             "datasetName and datasetUUID can not be specified simultaneously",
         ),
         _ => {}
     }
+
     if name.contains('/') {
-        errs.invalid(format!("{at}.datasetName"), name, "must not contain '/'");
+        errs.invalid(format!("{field_path}.datasetName"), name, "must not contain '/'");
     }
 }
 
-fn quobyte(at: At<'_>, s: &Value, errs: &mut FieldErrors) {
+fn validate_quobyte(field_path: FieldPath<'_>, source: &Value, errs: &mut FieldErrors) {
     let text = "must be a host:port pair or multiple pairs separated by commas";
-    let registry = s["registry"].text();
+    let registry = source["registry"].text();
     if registry.is_empty() {
-        errs.required(format!("{at}.registry"), text);
-    } else if s["tenant"].text().len() > 64 {
+        errs.required(format!("{field_path}.registry"), text);
+    } else if source["tenant"].text().len() > 64 {
         let text = "must be a UUID and may not exceed a length of 64 characters";
-        errs.required(format!("{at}.tenant"), text);
+        errs.required(format!("{field_path}.tenant"), text);
     } else {
         for _ in registry.split(',').filter(|pair| pair.matches(':').count() != 1) {
-            errs.invalid(format!("{at}.registry"), registry, text);
+            errs.invalid(format!("{field_path}.registry"), registry, text);
         }
     }
-    if s["volume"].text().is_empty() {
-        errs.required(format!("{at}.volume"), "");
+
+    if source["volume"].text().is_empty() {
+        errs.required(format!("{field_path}.volume"), "");
     }
 }
 
-fn flex(at: At<'_>, s: &Value, errs: &mut FieldErrors) {
-    for (key, _) in s["options"].members() {
+fn validate_flex_volume(field_path: FieldPath<'_>, source: &Value, errs: &mut FieldErrors) {
+    for (key, _) in source["options"].members() {
         let owner = format!(".{}", key.split('/').next().unwrap_or(key).to_lowercase());
         if owner.ends_with(".kubernetes.io") || owner.ends_with(".k8s.io") {
             let text = "kubernetes.io and k8s.io namespaces are reserved";
-            errs.invalid(format!("{at}.options[{key}]"), key, text);
+            errs.invalid(format!("{field_path}.options[{key}]"), key, text);
         }
     }
 }
 
-fn azure_disk(at: At<'_>, s: &Value, errs: &mut FieldErrors) {
+fn validate_azure_disk(field_path: FieldPath<'_>, source: &Value, errs: &mut FieldErrors) {
     let modes = ["None", "ReadOnly", "ReadWrite"];
-    one_of_if_set(format_args!("{at}.cachingMode"), &s["cachingMode"], &modes, errs);
+    validate_optional_enum(
+        format_args!("{field_path}.cachingMode"),
+        &source["cachingMode"],
+        &modes,
+        errs,
+    );
+
     let kinds = ["Dedicated", "Managed", "Shared"];
-    one_of_if_set(format_args!("{at}.kind"), &s["kind"], &kinds, errs);
-    let (begin, shown) = if s["kind"].text() == "Managed" {
+    validate_optional_enum(format_args!("{field_path}.kind"), &source["kind"], &kinds, errs);
+
+    let (prefix, shown) = if source["kind"].text() == "Managed" {
         (
             "/subscriptions/",
             "/subscriptions/{sub-id}/resourcegroups/{group-name}/providers/microsoft.compute/disks/{disk-id}",
@@ -348,176 +465,241 @@ fn azure_disk(at: At<'_>, s: &Value, errs: &mut FieldErrors) {
             "https://{account-name}.blob.core.windows.net/{container-name}/{disk-name}.vhd",
         )
     };
-    if s.has("kind") && !s["diskURI"].text().starts_with(begin) {
-        errs.not_supported(format!("{at}.diskURI"), s["diskURI"].clone(), &[shown]);
+
+    if source.has("kind") && !source["diskURI"].text().starts_with(prefix) {
+        errs.not_supported(format!("{field_path}.diskURI"), source["diskURI"].clone(), &[shown]);
     }
 }
 
-type Form = fn(&str) -> Vec<String>;
+type NameValidator = fn(&str) -> Vec<String>;
 
-fn csi(at: At<'_>, s: &Value, persistent: bool, errs: &mut FieldErrors) {
-    let driver = s["driver"].text();
-    csi_name(format_args!("{at}.driver"), driver, errs);
+fn validate_csi(
+    field_path: FieldPath<'_>,
+    source: &Value,
+    persistent: bool,
+    errs: &mut FieldErrors,
+) {
+    let driver = source["driver"].text();
+    validate_csi_name(format_args!("{field_path}.driver"), driver, errs);
+
     if !persistent {
-        let secret = &s["nodePublishSecretRef"];
+        let secret = &source["nodePublishSecretRef"];
         let n = secret["name"].text();
         match secret.is_null() {
             true => {}
-            false if n.is_empty() => errs.required(format!("{at}.nodePublishSecretRef.name"), ""),
-            false => reasons(format_args!("{at}.name"), n, names::dns_subdomain(n), errs),
+            false if n.is_empty() => {
+                errs.required(format!("{field_path}.nodePublishSecretRef.name"), "")
+            }
+            false => add_invalid(
+                format_args!("{field_path}.name"),
+                n,
+                names::validate_dns_subdomain(n),
+                errs,
+            ),
         }
+
         return;
     }
-    if s["volumeHandle"].text().is_empty() {
-        errs.required(format!("{at}.volumeHandle"), "");
+
+    if source["volumeHandle"].text().is_empty() {
+        errs.required(format!("{field_path}.volumeHandle"), "");
     }
+
     for key in [
         "controllerPublishSecretRef",
         "controllerExpandSecretRef",
         "nodePublishSecretRef",
         "nodeExpandSecretRef",
     ] {
-        for (field, form) in
-            [("name", names::dns_subdomain as Form), ("namespace", names::dns_label)]
-        {
-            let at = format_args!("{at}.{key}.{field}");
-            match s[key][field].text() {
-                _ if s[key].is_null() => {}
-                "" => errs.required(at, ""),
-                text => reasons(at, text, form(text), errs),
+        for (field, check_name) in [
+            ("name", names::validate_dns_subdomain as NameValidator),
+            ("namespace", names::validate_dns_label),
+        ] {
+            let field_path = format_args!("{field_path}.{key}.{field}");
+            match source[key][field].text() {
+                _ if source[key].is_null() => {}
+                "" => errs.required(field_path, ""),
+                text => add_invalid(field_path, text, check_name(text), errs),
             }
         }
     }
 }
 
-/// The name of a driver; that there is one is checked elsewhere.
-pub(crate) fn csi_name(at: At<'_>, driver: &str, errs: &mut FieldErrors) {
+/// Validates a CSI driver name. The caller checks that it is not empty.
+pub(crate) fn validate_csi_name(field_path: FieldPath<'_>, driver: &str, errs: &mut FieldErrors) {
     if driver.len() > 63 {
-        errs.too_long(at, 63);
+        errs.too_long(field_path, 63);
     }
-    reasons(at, driver, names::dns_subdomain(&driver.to_lowercase()), errs);
+    add_invalid(field_path, driver, names::validate_dns_subdomain(&driver.to_lowercase()), errs);
 }
 
-fn secret_ref(at: At<'_>, s: &Value, namespaced: bool, errs: &mut FieldErrors) {
+fn validate_secret_ref(
+    field_path: FieldPath<'_>,
+    s: &Value,
+    namespaced: bool,
+    errs: &mut FieldErrors,
+) {
     let fields = if namespaced { &["name", "namespace"][..] } else { &["name"] };
     for field in fields.iter().filter(|field| !s.is_null() && s[**field].text().is_empty()) {
-        errs.required(format!("{at}.{field}"), "");
+        errs.required(format!("{field_path}.{field}"), "");
     }
 }
 
-fn projections(at: At<'_>, projected: &Value, errs: &mut FieldErrors) {
+fn validate_projected_sources(
+    field_path: FieldPath<'_>,
+    projected: &Value,
+    errs: &mut FieldErrors,
+) {
     let mut paths = BTreeSet::new();
     for (i, source) in projected["sources"].items().iter().enumerate() {
-        let here = format_args!("{at}.sources[{i}]");
+        let source_path = format_args!("{field_path}.sources[{i}]");
         for key in ["secret", "configMap"] {
             let Some(s) = source.get(key) else { continue };
             if s["name"].text().is_empty() {
-                errs.required(format!("{here}.{key}.name"), "");
+                errs.required(format!("{source_path}.{key}.name"), "");
             }
-            key_paths(format_args!("{here}.{key}"), s, errs);
+
+            validate_key_to_paths(format_args!("{source_path}.{key}"), s, errs);
             for item in s["items"].items() {
-                claim_path(&mut paths, at, item["path"].text(), s["name"].text(), errs);
+                record_unique_path(
+                    &mut paths,
+                    field_path,
+                    item["path"].text(),
+                    s["name"].text(),
+                    errs,
+                );
             }
         }
+
         for file in source["downwardAPI"]["items"].items() {
-            downward_file(format_args!("{here}.downwardAPI"), file, errs);
+            validate_downward_api_file(format_args!("{source_path}.downwardAPI"), file, errs);
             let path = file["path"].text();
-            claim_path(&mut paths, at, path, path, errs);
+            record_unique_path(&mut paths, field_path, path, path, errs);
         }
+
         if let Some(token) = source.get("serviceAccountToken") {
-            account_token(at, here, token, errs);
+            validate_token_projection(field_path, source_path, token, errs);
         }
+
         if let Some(bundle) = source.get("clusterTrustBundle") {
-            trust_bundle(format_args!("{here}.clusterTrustBundle"), bundle, errs);
+            validate_trust_bundle_projection(
+                format_args!("{source_path}.clusterTrustBundle"),
+                bundle,
+                errs,
+            );
+
             let path = bundle["path"].text();
-            claim_path(&mut paths, at, path, path, errs);
+            record_unique_path(&mut paths, field_path, path, path, errs);
         }
+
         if source.members().filter(|(_, s)| !s.is_null()).count() > 1 {
-            errs.forbidden(here, "may not specify more than 1 volume type per source");
+            errs.forbidden(source_path, "may not specify more than 1 volume type per source");
         }
     }
 }
 
-/// Two sources cannot write the same file.
-fn claim_path<'p>(
+/// Records a projected file path and rejects duplicates.
+fn record_unique_path<'p>(
     paths: &mut BTreeSet<&'p str>,
-    at: At<'_>,
+    field_path: FieldPath<'_>,
     path: &'p str,
     shown: &str,
     errs: &mut FieldErrors,
 ) {
     if !path.is_empty() && !paths.insert(path) {
-        errs.invalid(at, shown, "conflicting duplicate paths");
+        errs.invalid(field_path, shown, "conflicting duplicate paths");
     }
 }
 
-fn account_token(at: At<'_>, here: At<'_>, token: &Value, errs: &mut FieldErrors) {
-    let path = format_args!("{here}.serviceAccountToken.expirationSeconds");
-    let life_s = token["expirationSeconds"].as_int().unwrap_or(3600);
-    if life_s < 600 {
-        errs.invalid(path, life_s, "may not specify a duration less than 10 minutes");
-    } else if life_s > 1 << 32 {
-        errs.invalid(path, life_s, "may not specify a duration larger than 2^32 seconds");
+fn validate_token_projection(
+    field_path: FieldPath<'_>,
+    source_path: FieldPath<'_>,
+    token: &Value,
+    errs: &mut FieldErrors,
+) {
+    let path = format_args!("{source_path}.serviceAccountToken.expirationSeconds");
+    let expiration_seconds = token["expirationSeconds"].as_int().unwrap_or(3600);
+    if expiration_seconds < 600 {
+        errs.invalid(path, expiration_seconds, "may not specify a duration less than 10 minutes");
+    } else if expiration_seconds > 1 << 32 {
+        errs.invalid(
+            path,
+            expiration_seconds,
+            "may not specify a duration larger than 2^32 seconds",
+        );
     }
+
     match token["path"].text() {
-        "" => errs.required(format!("{at}.path"), ""),
-        text => file_path(format_args!("{at}.path"), text, errs),
+        "" => errs.required(format!("{field_path}.path"), ""),
+        text => validate_file_path(format_args!("{field_path}.path"), text, errs),
     }
 }
 
-fn trust_bundle(at: At<'_>, bundle: &Value, errs: &mut FieldErrors) {
+fn validate_trust_bundle_projection(
+    field_path: FieldPath<'_>,
+    bundle: &Value,
+    errs: &mut FieldErrors,
+) {
     match (bundle.get("name"), bundle.get("signerName")) {
         (Some(_), Some(_)) => {
             let text = "only one of name and signerName may be used";
-            errs.invalid(at, crate::validation::internal(bundle), text);
+            errs.invalid(field_path, crate::validation::to_go_field_names(bundle), text);
         }
         (Some(n), None) => {
             if n.text().is_empty() {
-                errs.required(format!("{at}.name"), "must be a valid object name");
+                errs.required(format!("{field_path}.name"), "must be a valid object name");
             }
+
             if bundle.has("labelSelector") {
                 let text = "labelSelector must be unset if name is specified";
-                let shown = crate::validation::internal(&bundle["labelSelector"]);
-                errs.invalid(format!("{at}.labelSelector"), shown, text);
+                let shown = crate::validation::to_go_field_names(&bundle["labelSelector"]);
+                errs.invalid(format!("{field_path}.labelSelector"), shown, text);
             }
         }
         (None, Some(n)) if n.text().is_empty() => {
-            errs.required(format!("{at}.signerName"), "must be a valid signer name");
+            errs.required(format!("{field_path}.signerName"), "must be a valid signer name");
         }
         (None, Some(_)) => {
             let selector = &bundle["labelSelector"];
-            crate::validation::label_selector(format_args!("{at}.labelSelector"), selector, errs);
+            crate::validation::validate_label_selector(
+                format_args!("{field_path}.labelSelector"),
+                selector,
+                errs,
+            );
         }
-        (None, None) => errs.required(at, "either name or signerName must be specified"),
+        (None, None) => errs.required(field_path, "either name or signerName must be specified"),
     }
+
     match bundle["path"].text() {
-        "" => errs.required(format!("{at}.path"), ""),
-        text => file_path(format_args!("{at}.path"), text, errs),
+        "" => errs.required(format!("{field_path}.path"), ""),
+        text => validate_file_path(format_args!("{field_path}.path"), text, errs),
     }
 }
 
-fn file_mode(at: At<'_>, v: &Value, errs: &mut FieldErrors) {
+fn validate_file_mode(field_path: FieldPath<'_>, v: &Value, errs: &mut FieldErrors) {
     if v.as_int().is_some_and(|n| !(0..=0o777).contains(&n)) {
         let text = "must be a number between 0 and 0777 (octal), both inclusive";
-        errs.invalid(at, v.clone(), text);
+        errs.invalid(field_path, v.clone(), text);
     }
 }
 
-fn key_paths(at: At<'_>, s: &Value, errs: &mut FieldErrors) {
-    for (i, item) in s["items"].items().iter().enumerate() {
-        let at = format_args!("{at}.items[{i}]");
+fn validate_key_to_paths(field_path: FieldPath<'_>, source: &Value, errs: &mut FieldErrors) {
+    for (i, item) in source["items"].items().iter().enumerate() {
+        let field_path = format_args!("{field_path}.items[{i}]");
         if item["key"].text().is_empty() {
-            errs.required(format!("{at}.key"), "");
+            errs.required(format!("{field_path}.key"), "");
         }
+
         match item["path"].text() {
-            "" => errs.required(format!("{at}.path"), ""),
-            p => file_path(format_args!("{at}.path"), p, errs),
+            "" => errs.required(format!("{field_path}.path"), ""),
+            p => validate_file_path(format_args!("{field_path}.path"), p, errs),
         }
-        file_mode(format_args!("{at}.mode"), &item["mode"], errs);
+
+        validate_file_mode(format_args!("{field_path}.mode"), &item["mode"], errs);
     }
 }
 
-const FILE_REFS: [&str; 5] = [
+const VOLUME_FIELD_PATHS: [&str; 5] = [
     "metadata.annotations",
     "metadata.labels",
     "metadata.name",
@@ -525,56 +707,63 @@ const FILE_REFS: [&str; 5] = [
     "metadata.uid",
 ];
 
-/// A file of the downward API. Upstream does not say which of the list it is.
-fn downward_file(at: At<'_>, file: &Value, errs: &mut FieldErrors) {
+/// Validates a downward API file. Upstream reports errors without the item's index.
+fn validate_downward_api_file(field_path: FieldPath<'_>, file: &Value, errs: &mut FieldErrors) {
     match file["path"].text() {
-        "" => errs.required(format!("{at}.path"), ""),
-        p => file_path(format_args!("{at}.path"), p, errs),
+        "" => errs.required(format!("{field_path}.path"), ""),
+        p => validate_file_path(format_args!("{field_path}.path"), p, errs),
     }
+
     match (file.has("fieldRef"), file.has("resourceFieldRef")) {
         (true, both) => {
-            let field = format_args!("{at}.fieldRef");
-            super::env::field_ref(field, &file["fieldRef"], &FILE_REFS, errs);
+            let field = format_args!("{field_path}.fieldRef");
+            super::env::validate_field_ref(field, &file["fieldRef"], &VOLUME_FIELD_PATHS, errs);
+
             if both {
                 let text = "fieldRef and resourceFieldRef can not be specified simultaneously";
-                errs.invalid(at, "resource", text);
+                errs.invalid(field_path, "resource", text);
             }
         }
         (false, true) => {
-            let field = format_args!("{at}.resourceFieldRef");
-            super::env::resource_ref(field, &file["resourceFieldRef"], true, errs);
+            let field = format_args!("{field_path}.resourceFieldRef");
+            super::env::validate_resource_field_ref(field, &file["resourceFieldRef"], true, errs);
         }
-        (false, false) => errs.required(at, "one of fieldRef and resourceFieldRef is required"),
+        (false, false) => {
+            errs.required(field_path, "one of fieldRef and resourceFieldRef is required")
+        }
     }
-    file_mode(format_args!("{at}.mode"), &file["mode"], errs);
+
+    validate_file_mode(format_args!("{field_path}.mode"), &file["mode"], errs);
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn fields(volume: Value, persistent: bool) -> Vec<String> {
+    fn error_fields(volume: Value, persistent: bool) -> Vec<String> {
         let mut errs = FieldErrors::new();
-        sources(format_args!("v"), &volume, persistent, &mut errs);
+        validate_volume_source(format_args!("v"), &volume, persistent, &mut errs);
         errs.iter().map(|e| e.field.clone()).collect()
     }
 
     #[test]
-    fn each_source_needs_what_it_cannot_be_found_without() {
-        for source in &SOURCES {
+    fn each_source_reports_required_fields() {
+        for source in &VOLUME_SOURCES {
             let mut volume = Value::object();
             volume.set(source.0, Value::object());
-            let found = fields(volume, false);
+            let found = error_fields(volume, false);
             let needs = matches!(source.0, "flocker" | "fc" | "quobyte") || !source.1.is_empty();
             assert_eq!(!found.is_empty(), needs, "{} {found:?}", source.0);
         }
-        assert_eq!(fields(Value::object(), false), ["v"]);
+
+        assert_eq!(error_fields(Value::object(), false), ["v"]);
     }
 
     #[test]
-    fn sources_are_checked_in_upstreams_order() {
+    fn sources_are_validated_in_upstream_order() {
         let two = apimachinery::json!({"configMap": {"name": "c"}, "emptyDir": {}});
-        assert_eq!(fields(two, false), ["v.configMap"]);
+        assert_eq!(error_fields(two, false), ["v.configMap"]);
+
         let cases = [
             (apimachinery::json!({"csi": {"driver": "d"}}), true, vec!["v.csi.volumeHandle"]),
             (apimachinery::json!({"csi": {"driver": "d"}}), false, vec![]),
@@ -594,8 +783,9 @@ mod tests {
                 vec!["v.downwardAPI.path"],
             ),
         ];
-        for (volume, persistent, wanted) in cases {
-            assert_eq!(fields(volume.clone(), persistent), wanted, "{volume}");
+
+        for (volume, persistent, expected) in cases {
+            assert_eq!(error_fields(volume.clone(), persistent), expected, "{volume}");
         }
     }
 }

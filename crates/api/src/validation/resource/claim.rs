@@ -1,294 +1,459 @@
-//! Rules of claims on devices and of their classes; [`super::device_slice`] has those of the devices themselves.
+//! Validation of ResourceClaim, ResourceClaimTemplate and DeviceClass (Dynamic Resource
+//! Allocation).
+//!
+//! Upstream: `pkg/apis/resource/validation`.
 
 use std::collections::HashSet;
 
-use crate::validation::core::affinity::node_selector;
-use crate::validation::core::resources::is_extended;
-use crate::validation::core::volumes::csi_name;
-use crate::validation::{At, IMMUTABLE, internal, one_of, reasons};
+use crate::validation::core::affinity::validate_node_selector;
+use crate::validation::core::resources::is_extended_resource;
+use crate::validation::core::volumes::validate_csi_name;
+use crate::validation::{
+    FIELD_IMMUTABLE, FieldPath, add_invalid, to_go_field_names, validate_required_enum,
+};
 use apimachinery::error::FieldErrors;
 use apimachinery::names;
 use apimachinery::value::Value;
 
-/// Requests of a claim; also selectors, constraints and configurations, each.
-const LIST_MAX: usize = 32;
-const ALTERNATIVES_MAX: usize = 8;
-const CONSUMERS_MAX: usize = 256;
-/// An expression, or what a driver is told.
-const TEXT_BYTES_MAX: usize = 10 * 1024;
-const POOL_NAME_BYTES_MAX: usize = 253;
-const IDENTIFIER_BYTES_MAX: usize = 32;
-/// What a driver may say of a device.
-const CONDITIONS_MAX: usize = 8;
-const IPS_MAX: usize = 16;
-const INTERFACE_BYTES_MAX: usize = 256;
-const HARDWARE_ADDRESS_BYTES_MAX: usize = 128;
-/// Conditions under which a device is ready, and those under which it never will be, each.
-const BINDING_MAX: usize = 4;
+/// Maximum number of requests, selectors, constraints or configurations.
+const MAX_LIST_ITEMS: usize = 32;
+const MAX_SUBREQUESTS: usize = 8;
+const MAX_RESERVED_FOR: usize = 256;
+
+/// Maximum size of a CEL expression or of opaque driver parameters.
+const MAX_TEXT_BYTES: usize = 10 * 1024;
+const MAX_POOL_NAME_BYTES: usize = 253;
+const MAX_IDENTIFIER_BYTES: usize = 32;
+
+/// Maximum number of conditions in a device status.
+const MAX_CONDITIONS: usize = 8;
+const MAX_IPS: usize = 16;
+const MAX_INTERFACE_NAME_BYTES: usize = 256;
+const MAX_HARDWARE_ADDRESS_BYTES: usize = 128;
+
+/// Maximum number of binding conditions, and of binding failure conditions.
+const MAX_BINDING_CONDITIONS: usize = 4;
 pub(crate) const TAINT_EFFECTS: [&str; 3] = ["NoExecute", "NoSchedule", "None"];
 
-/// ResourceClaim.
-pub fn claim(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
+/// Validates a ResourceClaim.
+pub fn validate_resource_claim(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
     match old {
-        Some(old) => fixed_spec(new, old, errs),
-        None => claim_devices(format_args!("spec.devices"), &new["spec"]["devices"], errs),
+        Some(old) => validate_spec_immutable(new, old, errs),
+        None => validate_device_claim(format_args!("spec.devices"), &new["spec"]["devices"], errs),
     }
 }
 
-/// ResourceClaimTemplate.
-pub fn claim_template(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
+/// Validates a ResourceClaimTemplate.
+pub fn validate_resource_claim_template(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
     match old {
-        Some(old) => fixed_spec(new, old, errs),
+        Some(old) => validate_spec_immutable(new, old, errs),
         None => {
-            crate::validation::meta::of_template(
+            crate::validation::meta::validate_template_meta(
                 format_args!("spec.metadata"),
                 &new["spec"]["metadata"],
                 errs,
             );
-            claim_devices(format_args!("spec.spec.devices"), &new["spec"]["spec"]["devices"], errs);
+
+            validate_device_claim(
+                format_args!("spec.spec.devices"),
+                &new["spec"]["spec"]["devices"],
+                errs,
+            );
         }
     }
 }
 
-fn fixed_spec(new: &Value, old: &Value, errs: &mut FieldErrors) {
+fn validate_spec_immutable(new: &Value, old: &Value, errs: &mut FieldErrors) {
     if old["spec"] != new["spec"] {
-        errs.invalid("spec", internal(&new["spec"]), IMMUTABLE);
+        errs.invalid("spec", to_go_field_names(&new["spec"]), FIELD_IMMUTABLE);
     }
 }
 
-/// What happened to a claim, and what drivers say of its devices.
-pub fn claim_status(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
-    let (status, before) = (&new["status"], old.map_or(&Value::Null, |old| &old["status"]));
-    let consumer = |at: At<'_>, by: &Value, errs: &mut FieldErrors| {
-        for key in ["resource", "name", "uid"].iter().filter(|key| by[**key].text().is_empty()) {
-            errs.required(format_args!("{at}.{key}"), "");
-        }
-    };
+/// Validates the status of a ResourceClaim: allocation, reservations and device statuses.
+pub fn validate_resource_claim_status(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
+    let old_status = old.map_or(&Value::Null, |old| &old["status"]);
+    let status = &new["status"];
+    let validate_consumer =
+        |field_path: FieldPath<'_>, reference: &Value, errs: &mut FieldErrors| {
+            for key in
+                ["resource", "name", "uid"].iter().filter(|key| reference[**key].text().is_empty())
+            {
+                errs.required(format_args!("{field_path}.{key}"), "");
+            }
+        };
+
     let reserved = &status["reservedFor"];
-    set(format_args!("status.reservedFor"), reserved, CONSUMERS_MAX, "uid", errs, consumer);
+    validate_set(
+        format_args!("status.reservedFor"),
+        reserved,
+        MAX_RESERVED_FOR,
+        "uid",
+        errs,
+        validate_consumer,
+    );
+
     let results = status["allocation"]["devices"]["results"].items();
-    let allocated: HashSet<[&str; 4]> = results.iter().map(full_id).collect();
-    let mut told = HashSet::new();
+    let allocated: HashSet<[&str; 4]> = results.iter().map(device_key).collect();
+    let mut reported = HashSet::new();
+
     for (i, device) in status["devices"].items().iter().enumerate() {
-        let at = format_args!("status.devices[{i}]");
-        device_status(at, device, errs);
-        let id = full_id(device);
+        let field_path = format_args!("status.devices[{i}]");
+        validate_device_status(field_path, device, errs);
+
+        let id = device_key(device);
         let text = || id.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("/");
         if !allocated.contains(&id) {
-            errs.invalid(at, text(), "must be an allocated device in the claim");
+            errs.invalid(field_path, text(), "must be an allocated device in the claim");
         }
-        if !told.insert(id) {
-            errs.duplicate(at, text());
+        if !reported.insert(id) {
+            errs.duplicate(field_path, text());
         }
     }
+
     if !reserved.is_empty() && status["allocation"].is_null() {
         errs.forbidden("status.reservedFor", "may not be specified when `allocated` is not set");
     } else if !new["metadata"]["deletionTimestamp"].is_null()
-        && reserved.items().iter().any(|by| !before["reservedFor"].items().contains(by))
+        && reserved
+            .items()
+            .iter()
+            .any(|reference| !old_status["reservedFor"].items().contains(reference))
     {
         let text = "new entries may not be added while `deallocationRequested` or `deletionTimestamp` are set";
         errs.forbidden("status.reservedFor", text);
     }
-    match (before["allocation"].is_null(), status["allocation"].is_null()) {
-        (false, false) if before["allocation"] != status["allocation"] => {
-            errs.invalid("status.allocation", internal(&status["allocation"]), IMMUTABLE);
+
+    match (old_status["allocation"].is_null(), status["allocation"].is_null()) {
+        (false, false) if old_status["allocation"] != status["allocation"] => {
+            errs.invalid(
+                "status.allocation",
+                to_go_field_names(&status["allocation"]),
+                FIELD_IMMUTABLE,
+            );
         }
-        (true, false) => allocation(new, errs),
+        (true, false) => validate_allocation(new, errs),
         _ => {}
     }
 }
 
-/// A device and which share of it, if it is shared.
-fn full_id(v: &Value) -> [&str; 4] {
+/// Returns the driver, pool, device name and share ID that identify an allocated device.
+fn device_key(v: &Value) -> [&str; 4] {
     ["driver", "pool", "device", "shareID"].map(|key| v[key].text())
 }
 
-/// What its driver says of an allocated device.
-fn device_status(at: At<'_>, told: &Value, errs: &mut FieldErrors) {
-    device_id(at, told, errs);
-    let (here, conditions) = (format_args!("{at}.conditions"), &told["conditions"]);
-    if conditions.items().len() > CONDITIONS_MAX {
-        errs.too_many(here, conditions.items().len(), CONDITIONS_MAX);
+/// Validates the status that a driver reports for an allocated device.
+fn validate_device_status(field_path: FieldPath<'_>, status: &Value, errs: &mut FieldErrors) {
+    validate_device_id(field_path, status, errs);
+    let conditions_path = format_args!("{field_path}.conditions");
+    let conditions = &status["conditions"];
+
+    if conditions.items().len() > MAX_CONDITIONS {
+        errs.too_many(conditions_path, conditions.items().len(), MAX_CONDITIONS);
     }
-    crate::validation::meta::conditions(here, conditions, errs);
-    if !told["data"].is_null() {
-        parameters(format_args!("{at}.data"), &told["data"], errs);
+
+    crate::validation::meta::validate_conditions(conditions_path, conditions, errs);
+    if !status["data"].is_null() {
+        validate_opaque_parameters(format_args!("{field_path}.data"), &status["data"], errs);
     }
-    let (at, network) = (format_args!("{at}.networkData"), &told["networkData"]);
-    for (key, max) in
-        [("interfaceName", INTERFACE_BYTES_MAX), ("hardwareAddress", HARDWARE_ADDRESS_BYTES_MAX)]
-    {
+
+    let field_path = format_args!("{field_path}.networkData");
+    let network = &status["networkData"];
+    for (key, max) in [
+        ("interfaceName", MAX_INTERFACE_NAME_BYTES),
+        ("hardwareAddress", MAX_HARDWARE_ADDRESS_BYTES),
+    ] {
         if network[key].text().len() > max {
-            errs.too_long(format_args!("{at}.{key}"), max);
+            errs.too_long(format_args!("{field_path}.{key}"), max);
         }
     }
-    set(format_args!("{at}.ips"), &network["ips"], IPS_MAX, "", errs, |at, ip, errs| {
-        crate::validation::ip::interface(at, ip.text(), errs);
-    });
+
+    validate_set(
+        format_args!("{field_path}.ips"),
+        &network["ips"],
+        MAX_IPS,
+        "",
+        errs,
+        |field_path, ip, errs| {
+            crate::validation::ip::validate_interface_address(field_path, ip.text(), errs);
+        },
+    );
 }
 
-fn allocation(claim: &Value, errs: &mut FieldErrors) {
-    let (known, given) = (request_names(&claim["spec"]["devices"]), &claim["status"]["allocation"]);
-    let at = format_args!("status.allocation.devices");
-    let result = |at: At<'_>, result: &Value, errs: &mut FieldErrors| {
-        request_named(format_args!("{at}.request"), &result["request"], &known, errs);
-        device_id(at, result, errs);
-        binding_conditions(at, result, errs);
-        let tolerations = (format_args!("{at}.tolerations"), &result["tolerations"]);
-        items(tolerations.0, tolerations.1, usize::MAX, errs, toleration);
+fn validate_allocation(claim: &Value, errs: &mut FieldErrors) {
+    let requests = request_names(&claim["spec"]["devices"]);
+    let allocated = &claim["status"]["allocation"];
+    let field_path = format_args!("status.allocation.devices");
+
+    let result = |field_path: FieldPath<'_>, result: &Value, errs: &mut FieldErrors| {
+        validate_request_ref(
+            format_args!("{field_path}.request"),
+            &result["request"],
+            &requests,
+            errs,
+        );
+
+        validate_device_id(field_path, result, errs);
+        validate_binding_conditions(field_path, result, errs);
+
+        let tolerations = (format_args!("{field_path}.tolerations"), &result["tolerations"]);
+        validate_list(tolerations.0, tolerations.1, usize::MAX, errs, validate_device_toleration);
     };
-    let devices = &given["devices"];
-    items(format_args!("{at}.results"), &devices["results"], LIST_MAX, errs, result);
-    items(format_args!("{at}.config"), &devices["config"], 2 * LIST_MAX, errs, |at, one, errs| {
-        one_of(format_args!("{at}.source"), &one["source"], &["FromClaim", "FromClass"], errs);
-        configuration(at, one, &known, errs);
-    });
-    if !given["nodeSelector"].is_null() {
-        node_selector(format_args!("status.allocation.nodeSelector"), &given["nodeSelector"], errs);
+
+    let devices = &allocated["devices"];
+    validate_list(
+        format_args!("{field_path}.results"),
+        &devices["results"],
+        MAX_LIST_ITEMS,
+        errs,
+        result,
+    );
+
+    validate_list(
+        format_args!("{field_path}.config"),
+        &devices["config"],
+        2 * MAX_LIST_ITEMS,
+        errs,
+        |field_path, item, errs| {
+            validate_required_enum(
+                format_args!("{field_path}.source"),
+                &item["source"],
+                &["FromClaim", "FromClass"],
+                errs,
+            );
+
+            validate_device_config(field_path, item, &requests, errs);
+        },
+    );
+
+    if !allocated["nodeSelector"].is_null() {
+        validate_node_selector(
+            format_args!("status.allocation.nodeSelector"),
+            &allocated["nodeSelector"],
+            errs,
+        );
     }
 }
 
-/// DeviceClass.
-pub fn class(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
+/// Validates a DeviceClass.
+pub fn validate_device_class(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
     let spec = &new["spec"];
-    // What is stored was good when it was written.
+
+    // Unchanged fields were valid when they were stored.
     let changed = |key: &str| old.is_none_or(|old| old["spec"][key] != spec[key]);
     if changed("selectors") {
-        selectors(format_args!("spec.selectors"), &spec["selectors"], errs);
+        validate_selectors(format_args!("spec.selectors"), &spec["selectors"], errs);
     }
+
     if changed("config") {
-        items(format_args!("spec.config"), &spec["config"], LIST_MAX, errs, opaque);
+        validate_list(
+            format_args!("spec.config"),
+            &spec["config"],
+            MAX_LIST_ITEMS,
+            errs,
+            validate_opaque_config,
+        );
     }
+
     let name = &spec["extendedResourceName"];
-    let extended = name.text().contains('/') && is_extended(name.text());
+    let extended = name.text().contains('/') && is_extended_resource(name.text());
     if !extended && !name.is_null() {
         let text = "must be a valid extended resource name";
         errs.invalid("spec.extendedResourceName", name.clone(), text);
     }
 }
 
-/// Names of requests, and of alternatives below them as `request/alternative`.
+/// Returns the names of all requests, and of subrequests as `request/subrequest`.
 fn request_names(devices: &Value) -> Vec<String> {
     let names = devices["requests"].items().iter().flat_map(|request| {
         let name = request["name"].text();
-        let below = request["firstAvailable"].items().iter();
-        let below = below.map(move |sub| format!("{name}/{}", sub["name"].text()));
-        std::iter::once(name.to_owned()).chain(below)
+        let subrequests = request["firstAvailable"].items().iter();
+        let subrequests = subrequests.map(move |sub| format!("{name}/{}", sub["name"].text()));
+        std::iter::once(name.to_owned()).chain(subrequests)
     });
     names.collect()
 }
 
-/// Something that is about a request names it.
-fn request_named(at: At<'_>, name: &Value, known: &[String], errs: &mut FieldErrors) {
+/// Validates a reference to a request or subrequest of the claim.
+fn validate_request_ref(
+    field_path: FieldPath<'_>,
+    name: &Value,
+    requests: &[String],
+    errs: &mut FieldErrors,
+) {
     for part in name.text().split('/').filter(|_| name.text().matches('/').count() < 2) {
-        reasons(at, part, names::dns_label(part), errs);
+        add_invalid(field_path, part, names::validate_dns_label(part), errs);
     }
-    if !known.iter().any(|known| known == name.text()) {
+
+    if !requests.iter().any(|requests| requests == name.text()) {
         let text = "must be the name of a request in the claim or the name of a request and a subrequest \
                     separated by '/'";
-        errs.invalid(at, name.clone(), text);
+        errs.invalid(field_path, name.clone(), text);
     }
 }
 
-/// Each item of a list that is not too long; false if it is.
-pub(crate) fn items(
-    at: At<'_>,
+/// Validates each item of a list. If the list is longer than `max`, reports only that and returns
+/// `false`.
+pub(crate) fn validate_list(
+    field_path: FieldPath<'_>,
     list: &Value,
     max: usize,
     errs: &mut FieldErrors,
-    check: impl Fn(At<'_>, &Value, &mut FieldErrors),
+    check: impl Fn(FieldPath<'_>, &Value, &mut FieldErrors),
 ) -> bool {
     let list = list.items();
     if list.len() > max {
-        errs.too_many(at, list.len(), max);
+        errs.too_many(field_path, list.len(), max);
         return false;
     }
+
     for (i, item) in list.iter().enumerate() {
-        check(format_args!("{at}[{i}]"), item, errs);
+        check(format_args!("{field_path}[{i}]"), item, errs);
     }
+
     true
 }
 
-/// The same for a list where nothing stands twice; `key` is what tells items apart, or empty.
-pub(crate) fn set(
-    at: At<'_>,
+/// Like `validate_list`, and also rejects duplicates. Items are compared by their field `key`, or
+/// by value if `key` is empty.
+pub(crate) fn validate_set(
+    field_path: FieldPath<'_>,
     list: &Value,
     max: usize,
     key: &str,
     errs: &mut FieldErrors,
-    check: impl Fn(At<'_>, &Value, &mut FieldErrors),
+    check: impl Fn(FieldPath<'_>, &Value, &mut FieldErrors),
 ) {
-    if !items(at, list, max, errs, check) {
+    if !validate_list(field_path, list, max, errs, check) {
         return;
     }
+
     let mut seen = HashSet::new();
     for (i, item) in list.items().iter().enumerate() {
         let name = if key.is_empty() { item } else { &item[key] };
         if !seen.insert(name.text()) {
-            errs.duplicate(format_args!("{at}[{i}]"), name.clone());
+            errs.duplicate(format_args!("{field_path}[{i}]"), name.clone());
         }
     }
 }
 
-fn claim_devices(at: At<'_>, devices: &Value, errs: &mut FieldErrors) {
-    let known = request_names(devices);
-    set(format_args!("{at}.requests"), &devices["requests"], LIST_MAX, "name", errs, request);
-    let constraint = |at: At<'_>, one: &Value, errs: &mut FieldErrors| {
-        let named = |at: At<'_>, name: &Value, errs: &mut FieldErrors| {
-            request_named(at, name, &known, errs)
+fn validate_device_claim(field_path: FieldPath<'_>, devices: &Value, errs: &mut FieldErrors) {
+    let requests = request_names(devices);
+    validate_set(
+        format_args!("{field_path}.requests"),
+        &devices["requests"],
+        MAX_LIST_ITEMS,
+        "name",
+        errs,
+        validate_device_request,
+    );
+
+    let constraint = |field_path: FieldPath<'_>, item: &Value, errs: &mut FieldErrors| {
+        let validate_ref = |field_path: FieldPath<'_>, name: &Value, errs: &mut FieldErrors| {
+            validate_request_ref(field_path, name, &requests, errs)
         };
-        set(format_args!("{at}.requests"), &one["requests"], LIST_MAX, "", errs, named);
+
+        validate_set(
+            format_args!("{field_path}.requests"),
+            &item["requests"],
+            MAX_LIST_ITEMS,
+            "",
+            errs,
+            validate_ref,
+        );
+
         let attributes = ["matchAttribute", "distinctAttribute"];
-        let Some(key) = attributes.into_iter().find(|key| !one[*key].is_null()) else {
+        let Some(key) = attributes.into_iter().find(|key| !item[*key].is_null()) else {
             let text = r#"exactly one of "matchAttribute" or "distinctAttribute" is required, but multiple fields are set"#;
-            return errs.required(at, text);
+            return errs.required(field_path, text);
         };
-        let (at, attribute) = (format_args!("{at}.{key}"), one[key].text());
-        qualified(at, attribute, errs);
+
+        let field_path = format_args!("{field_path}.{key}");
+        let attribute = item[key].text();
+        validate_attribute_name(field_path, attribute, errs);
+
         if !attribute.contains('/') {
             let text = "a fully qualified name must be a domain and a name separated by a slash";
-            errs.invalid(at, attribute, text);
+            errs.invalid(field_path, attribute, text);
         }
     };
-    items(format_args!("{at}.constraints"), &devices["constraints"], LIST_MAX, errs, constraint);
-    let config =
-        |at: At<'_>, one: &Value, errs: &mut FieldErrors| configuration(at, one, &known, errs);
-    items(format_args!("{at}.config"), &devices["config"], LIST_MAX, errs, config);
+
+    validate_list(
+        format_args!("{field_path}.constraints"),
+        &devices["constraints"],
+        MAX_LIST_ITEMS,
+        errs,
+        constraint,
+    );
+
+    let config = |field_path: FieldPath<'_>, item: &Value, errs: &mut FieldErrors| {
+        validate_device_config(field_path, item, &requests, errs)
+    };
+
+    validate_list(
+        format_args!("{field_path}.config"),
+        &devices["config"],
+        MAX_LIST_ITEMS,
+        errs,
+        config,
+    );
 }
 
-fn request(at: At<'_>, request: &Value, errs: &mut FieldErrors) {
+fn validate_device_request(field_path: FieldPath<'_>, request: &Value, errs: &mut FieldErrors) {
     let n = request["name"].text();
-    reasons(format_args!("{at}.name"), n, names::dns_label(n), errs);
+    add_invalid(format_args!("{field_path}.name"), n, names::validate_dns_label(n), errs);
+
     let exactly = &request["exactly"];
     match (exactly.is_null(), request["firstAvailable"].is_empty()) {
         (true, true) => {
-            errs.required(at, "exactly one of `exactly` or `firstAvailable` is required");
+            errs.required(field_path, "exactly one of `exactly` or `firstAvailable` is required");
         }
         (false, false) => errs.invalid(
-            at,
-            internal(request),
+            field_path,
+            to_go_field_names(request),
             "exactly one of `exactly` or `firstAvailable` is required, but multiple fields are set",
         ),
-        (false, true) => wanted(format_args!("{at}.exactly"), exactly, errs),
+        (false, true) => {
+            validate_exact_request(format_args!("{field_path}.exactly"), exactly, errs)
+        }
         (true, false) => {
-            let (at, list) = (format_args!("{at}.firstAvailable"), &request["firstAvailable"]);
-            set(at, list, ALTERNATIVES_MAX, "name", errs, |at, sub, errs| {
-                let n = sub["name"].text();
-                reasons(format_args!("{at}.name"), n, names::dns_label(n), errs);
-                wanted(at, sub, errs);
-            });
+            let field_path = format_args!("{field_path}.firstAvailable");
+            let list = &request["firstAvailable"];
+            validate_set(
+                field_path,
+                list,
+                MAX_SUBREQUESTS,
+                "name",
+                errs,
+                |field_path, sub, errs| {
+                    let n = sub["name"].text();
+                    add_invalid(
+                        format_args!("{field_path}.name"),
+                        n,
+                        names::validate_dns_label(n),
+                        errs,
+                    );
+
+                    validate_exact_request(field_path, sub, errs);
+                },
+            );
         }
     }
 }
 
-fn wanted(at: At<'_>, request: &Value, errs: &mut FieldErrors) {
+fn validate_exact_request(field_path: FieldPath<'_>, request: &Value, errs: &mut FieldErrors) {
     match request["deviceClassName"].text() {
-        "" => errs.required(format!("{at}.deviceClassName"), ""),
-        n => reasons(format_args!("{at}.deviceClassName"), n, names::dns_subdomain(n), errs),
+        "" => errs.required(format!("{field_path}.deviceClassName"), ""),
+        n => add_invalid(
+            format_args!("{field_path}.deviceClassName"),
+            n,
+            names::validate_dns_subdomain(n),
+            errs,
+        ),
     }
-    selectors(format_args!("{at}.selectors"), &request["selectors"], errs);
+
+    validate_selectors(format_args!("{field_path}.selectors"), &request["selectors"], errs);
     let count = &request["count"];
-    let field = format_args!("{at}.count");
+    let field = format_args!("{field_path}.count");
+
     match request["allocationMode"].text() {
         "All" if count.as_int().unwrap_or(0) != 0 => {
             errs.invalid(
@@ -301,23 +466,29 @@ fn wanted(at: At<'_>, request: &Value, errs: &mut FieldErrors) {
             errs.invalid(field, count.clone(), "must be greater than zero");
         }
         "All" | "ExactCount" => {}
-        other => errs.not_supported(format!("{at}.allocationMode"), other, &["All", "ExactCount"]),
+        other => errs.not_supported(
+            format!("{field_path}.allocationMode"),
+            other,
+            &["All", "ExactCount"],
+        ),
     }
-    let (at, list) = (format_args!("{at}.tolerations"), &request["tolerations"]);
-    items(at, list, usize::MAX, errs, toleration);
+
+    let field_path = format_args!("{field_path}.tolerations");
+    let list = &request["tolerations"];
+    validate_list(field_path, list, usize::MAX, errs, validate_device_toleration);
 }
 
-fn selectors(at: At<'_>, list: &Value, errs: &mut FieldErrors) {
-    items(at, list, LIST_MAX, errs, |at, selector, errs| {
+fn validate_selectors(field_path: FieldPath<'_>, list: &Value, errs: &mut FieldErrors) {
+    validate_list(field_path, list, MAX_LIST_ITEMS, errs, |field_path, selector, errs| {
         let expression = &selector["cel"]["expression"];
         if selector["cel"].is_null() {
-            errs.required(format_args!("{at}.cel"), "");
-        } else if expression.text().len() > TEXT_BYTES_MAX {
-            errs.too_long(format_args!("{at}.cel.expression"), TEXT_BYTES_MAX);
+            errs.required(format_args!("{field_path}.cel"), "");
+        } else if expression.text().len() > MAX_TEXT_BYTES {
+            errs.too_long(format_args!("{field_path}.cel.expression"), MAX_TEXT_BYTES);
         } else {
-            let at = format_args!("{at}.cel.expression");
-            crate::validation::admissionregistration::policy::expression(
-                at,
+            let field_path = format_args!("{field_path}.cel.expression");
+            crate::validation::admissionregistration::policy::validate_expression(
+                field_path,
                 (expression, ""),
                 &["device"],
                 errs,
@@ -326,125 +497,208 @@ fn selectors(at: At<'_>, list: &Value, errs: &mut FieldErrors) {
     });
 }
 
-fn toleration(at: At<'_>, t: &Value, errs: &mut FieldErrors) {
-    let (key, value) = (t["key"].text(), t["value"].text());
+fn validate_device_toleration(field_path: FieldPath<'_>, t: &Value, errs: &mut FieldErrors) {
+    let key = t["key"].text();
+    let value = t["value"].text();
     if !key.is_empty() {
-        reasons(format_args!("{at}.key"), key, names::qualified(key), errs);
+        add_invalid(
+            format_args!("{field_path}.key"),
+            key,
+            names::validate_qualified_name(key),
+            errs,
+        );
     }
+
     match t["operator"].text() {
         "Exists" if !value.is_empty() => {
-            errs.invalid(format_args!("{at}.value"), value, "must be empty for operator `Exists`");
+            errs.invalid(
+                format_args!("{field_path}.value"),
+                value,
+                "must be empty for operator `Exists`",
+            );
         }
         "Exists" => {}
-        "Equal" => reasons(format_args!("{at}.value"), value, names::label_value(value), errs),
-        _ => one_of(format_args!("{at}.operator"), &t["operator"], &["Equal", "Exists"], errs),
+        "Equal" => add_invalid(
+            format_args!("{field_path}.value"),
+            value,
+            names::validate_label_value(value),
+            errs,
+        ),
+        _ => validate_required_enum(
+            format_args!("{field_path}.operator"),
+            &t["operator"],
+            &["Equal", "Exists"],
+            errs,
+        ),
     }
+
     if !t["effect"].text().is_empty() {
-        one_of(format_args!("{at}.effect"), &t["effect"], &TAINT_EFFECTS, errs);
+        validate_required_enum(
+            format_args!("{field_path}.effect"),
+            &t["effect"],
+            &TAINT_EFFECTS,
+            errs,
+        );
     }
 }
 
-/// What drivers are told about some requests of a claim.
-fn configuration(at: At<'_>, one: &Value, known: &[String], errs: &mut FieldErrors) {
-    let named =
-        |at: At<'_>, name: &Value, errs: &mut FieldErrors| request_named(at, name, known, errs);
-    set(format_args!("{at}.requests"), &one["requests"], LIST_MAX, "", errs, named);
-    opaque(at, one, errs);
+/// Validates a device configuration and the requests that it applies to.
+fn validate_device_config(
+    field_path: FieldPath<'_>,
+    item: &Value,
+    requests: &[String],
+    errs: &mut FieldErrors,
+) {
+    let validate_ref = |field_path: FieldPath<'_>, name: &Value, errs: &mut FieldErrors| {
+        validate_request_ref(field_path, name, requests, errs)
+    };
+
+    validate_set(
+        format_args!("{field_path}.requests"),
+        &item["requests"],
+        MAX_LIST_ITEMS,
+        "",
+        errs,
+        validate_ref,
+    );
+
+    validate_opaque_config(field_path, item, errs);
 }
 
-fn opaque(at: At<'_>, config: &Value, errs: &mut FieldErrors) {
-    let (at, opaque) = (format_args!("{at}.opaque"), &config["opaque"]);
+fn validate_opaque_config(field_path: FieldPath<'_>, config: &Value, errs: &mut FieldErrors) {
+    let field_path = format_args!("{field_path}.opaque");
+    let opaque = &config["opaque"];
     if opaque.is_null() {
-        return errs.required(at, "");
+        return errs.required(field_path, "");
     }
-    driver(format_args!("{at}.driver"), &opaque["driver"], errs);
-    parameters(format_args!("{at}.parameters"), &opaque["parameters"], errs);
+
+    validate_driver_name(format_args!("{field_path}.driver"), &opaque["driver"], errs);
+    validate_opaque_parameters(
+        format_args!("{field_path}.parameters"),
+        &opaque["parameters"],
+        errs,
+    );
 }
 
-/// What only a driver understands.
-fn parameters(at: At<'_>, v: &Value, errs: &mut FieldErrors) {
-    match v.opened() {
-        Value::Null => errs.required(at, ""),
-        Value::Object(_) if v.to_string().len() > TEXT_BYTES_MAX => {
-            errs.too_long(at, TEXT_BYTES_MAX)
+/// Validates opaque driver parameters.
+fn validate_opaque_parameters(field_path: FieldPath<'_>, v: &Value, errs: &mut FieldErrors) {
+    match v.parsed() {
+        Value::Null => errs.required(field_path, ""),
+        Value::Object(_) if v.to_string().len() > MAX_TEXT_BYTES => {
+            errs.too_long(field_path, MAX_TEXT_BYTES)
         }
         Value::Object(_) => {}
-        _ => errs.invalid(at, "<value omitted>", "must be a valid JSON object"),
+        _ => errs.invalid(field_path, "<value omitted>", "must be a valid JSON object"),
     }
 }
 
-pub(crate) fn driver(at: At<'_>, v: &Value, errs: &mut FieldErrors) {
+pub(crate) fn validate_driver_name(field_path: FieldPath<'_>, v: &Value, errs: &mut FieldErrors) {
     match v.text() {
-        "" => errs.required(at, ""),
-        text => csi_name(at, text, errs),
+        "" => errs.required(field_path, ""),
+        text => validate_csi_name(field_path, text, errs),
     }
 }
 
-/// Which device it is: its driver, the pool and its name there.
-fn device_id(at: At<'_>, v: &Value, errs: &mut FieldErrors) {
-    driver(format_args!("{at}.driver"), &v["driver"], errs);
-    pool_name(format_args!("{at}.pool"), v["pool"].text(), errs);
+/// Validates the driver, pool, device name and share ID of a device.
+fn validate_device_id(field_path: FieldPath<'_>, v: &Value, errs: &mut FieldErrors) {
+    validate_driver_name(format_args!("{field_path}.driver"), &v["driver"], errs);
+    validate_pool_name(format_args!("{field_path}.pool"), v["pool"].text(), errs);
+
     let device = v["device"].text();
-    reasons(format_args!("{at}.device"), device, names::dns_label(device), errs);
+    add_invalid(
+        format_args!("{field_path}.device"),
+        device,
+        names::validate_dns_label(device),
+        errs,
+    );
+
     if let Some(share) = v["shareID"].as_str() {
-        reasons(format_args!("{at}.shareID"), share, names::uuid(share), errs);
+        add_invalid(format_args!("{field_path}.shareID"), share, names::validate_uuid(share), errs);
     }
 }
 
-/// What has to be true, and what must not become true, before pods that use a device may run.
-pub(crate) fn binding_conditions(at: At<'_>, v: &Value, errs: &mut FieldErrors) {
+/// Validates `bindingConditions` and `bindingFailureConditions`.
+pub(crate) fn validate_binding_conditions(
+    field_path: FieldPath<'_>,
+    v: &Value,
+    errs: &mut FieldErrors,
+) {
     let keys = ["bindingConditions", "bindingFailureConditions"];
-    let (good, bad) = (&v[keys[0]], &v[keys[1]]);
+    let required = &v[keys[0]];
+    let failure = &v[keys[1]];
+
     for key in keys {
-        set(format_args!("{at}.{key}"), &v[key], BINDING_MAX, "", errs, |at, kind, errs| {
-            reasons(at, kind.text(), names::qualified(kind.text()), errs);
-        });
+        validate_set(
+            format_args!("{field_path}.{key}"),
+            &v[key],
+            MAX_BINDING_CONDITIONS,
+            "",
+            errs,
+            |field_path, kind, errs| {
+                add_invalid(
+                    field_path,
+                    kind.text(),
+                    names::validate_qualified_name(kind.text()),
+                    errs,
+                );
+            },
+        );
     }
-    for (i, both) in bad.items().iter().take(BINDING_MAX).enumerate() {
-        if good.items().iter().take(BINDING_MAX).any(|one| one == both) {
+
+    for (i, condition) in failure.items().iter().take(MAX_BINDING_CONDITIONS).enumerate() {
+        if required.items().iter().take(MAX_BINDING_CONDITIONS).any(|item| item == condition) {
             let text = "bindingFailureConditions must not overlap with bindingConditions";
-            errs.invalid(format_args!("{at}.{}[{i}]", keys[1]), both.clone(), text);
+            errs.invalid(format_args!("{field_path}.{}[{i}]", keys[1]), condition.clone(), text);
         }
     }
+
     for (missing, other) in [(keys[0], keys[1]), (keys[1], keys[0])] {
         if v[missing].is_empty() && !v[other].is_empty() {
             let text = format!("{missing} are required to use {other}");
-            errs.invalid(format_args!("{at}.{missing}"), Value::Null, text);
+            errs.invalid(format_args!("{field_path}.{missing}"), Value::Null, text);
         }
     }
 }
 
-pub(crate) fn pool_name(at: At<'_>, text: &str, errs: &mut FieldErrors) {
+pub(crate) fn validate_pool_name(field_path: FieldPath<'_>, text: &str, errs: &mut FieldErrors) {
     if text.is_empty() {
-        return errs.required(at, "");
+        return errs.required(field_path, "");
     }
-    if text.len() > POOL_NAME_BYTES_MAX {
-        errs.too_long(at, POOL_NAME_BYTES_MAX);
+    if text.len() > MAX_POOL_NAME_BYTES {
+        errs.too_long(field_path, MAX_POOL_NAME_BYTES);
     }
-    text.split('/').for_each(|part| reasons(at, part, names::dns_subdomain(part), errs));
+
+    text.split('/')
+        .for_each(|part| add_invalid(field_path, part, names::validate_dns_subdomain(part), errs));
 }
 
-/// The name of an attribute or a capacity, with or without a domain.
-pub(crate) fn qualified(at: At<'_>, text: &str, errs: &mut FieldErrors) {
+/// Validates the name of an attribute or capacity, with an optional domain.
+pub(crate) fn validate_attribute_name(
+    field_path: FieldPath<'_>,
+    text: &str,
+    errs: &mut FieldErrors,
+) {
     let name = match text.split_once('/') {
-        // Upstream lets these pass.
+        // Upstream accepts names with more than one slash.
         Some((_, rest)) if rest.contains('/') => return,
         Some((domain, name)) => {
             match domain {
-                "" => errs.invalid(at, "", "the domain must not be empty"),
-                _ => csi_name(at, domain, errs),
+                "" => errs.invalid(field_path, "", "the domain must not be empty"),
+                _ => validate_csi_name(field_path, domain, errs),
             }
+
             if name.is_empty() {
-                return errs.invalid(at, "", "the name must not be empty");
+                return errs.invalid(field_path, "", "the name must not be empty");
             }
             name
         }
         None => text,
     };
-    if name.len() > IDENTIFIER_BYTES_MAX {
-        errs.too_long(at, IDENTIFIER_BYTES_MAX);
+
+    if name.len() > MAX_IDENTIFIER_BYTES {
+        errs.too_long(field_path, MAX_IDENTIFIER_BYTES);
     }
-    reasons(at, name, names::identifier(name), errs);
+    add_invalid(field_path, name, names::validate_c_identifier(name), errs);
 }
 
 #[cfg(test)]
@@ -452,23 +706,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_claim_names_what_it_wants() {
+    fn claim_validates_requests_and_constraints() {
         let check = |devices: Value| {
             let mut claim_object = Value::object();
             claim_object.set_at(&["spec", "devices"], devices);
             let mut errs = FieldErrors::new();
-            claim(&claim_object, None, &mut errs);
+            validate_resource_claim(&claim_object, None, &mut errs);
             errs.iter().map(|e| e.field.clone()).collect::<Vec<_>>()
         };
+
         let exactly = apimachinery::json!({"deviceClassName": "c", "allocationMode": "ExactCount", "count": 1});
         let mut good = apimachinery::json!({"requests": [{"name": "r"}],
             "constraints": [{"requests": ["r"], "matchAttribute": "d/a"}]});
+
         if let Some(requests) = good.get_mut("requests") {
             requests.items_mut()[0].set("exactly", exactly);
         }
+
         assert!(check(good).is_empty());
         let bad = apimachinery::json!({"requests": [{"name": "r"}],
             "constraints": [{"requests": ["x"], "matchAttribute": "a"}]});
+
         assert_eq!(
             check(bad),
             [
@@ -480,7 +738,7 @@ mod tests {
     }
 
     #[test]
-    fn drivers_speak_of_devices_that_the_claim_has() {
+    fn device_status_must_match_allocation() {
         let check = |devices: Value| {
             let result =
                 apimachinery::json!({"request": "r", "driver": "d.io", "pool": "p", "device": "a"});
@@ -489,19 +747,23 @@ mod tests {
             claim
                 .set_at(&["status", "allocation", "devices", "results"], Value::from(vec![result]));
             claim.set_at(&["status", "devices"], devices);
+
             let mut errs = FieldErrors::new();
-            claim_status(&claim, None, &mut errs);
+            validate_resource_claim_status(&claim, None, &mut errs);
             errs.iter().map(|e| e.field.clone()).collect::<Vec<_>>()
         };
+
         let good = apimachinery::json!([{"driver": "d.io", "pool": "p", "device": "a",
             "networkData": {"ips": ["10.9.8.7/24", "2001:db8::1/64"]},
             "conditions": [{"type": "Ready", "status": "True", "reason": "Set_up", "lastTransitionTime": "2026-01-01T00:00:00Z"}]}]);
         assert!(check(good).is_empty());
+
         let bad = apimachinery::json!([{"driver": "d.io", "pool": "p", "device": "a",
             "networkData": {"ips": ["010.9.8.7/24", "10.9.8.7"]},
             "conditions": [{"type": "Ready", "status": "yes", "reason": "Set up"}]},
             {"driver": "d.io", "pool": "p", "device": "a", "shareID": "1"},
             {"driver": "d.io", "pool": "p", "device": "a"}]);
+
         assert_eq!(
             check(bad),
             [

@@ -1,48 +1,61 @@
-//! Rules of the devices that a driver offers (ResourceSlice).
+//! Validation of ResourceSlice, in which a DRA driver publishes its devices.
+//!
+//! Upstream: `pkg/apis/resource/validation`.
 
-use super::claim::{TAINT_EFFECTS, binding_conditions, driver, items, pool_name, qualified, set};
-use crate::validation::core::affinity::node_selector;
-use crate::validation::{At, IMMUTABLE, one_of, reasons};
+use super::claim::{
+    TAINT_EFFECTS, validate_attribute_name, validate_binding_conditions, validate_driver_name,
+    validate_list, validate_pool_name, validate_set,
+};
+use crate::validation::core::affinity::validate_node_selector;
+use crate::validation::{FIELD_IMMUTABLE, FieldPath, add_invalid, validate_required_enum};
 use apimachinery::error::FieldErrors;
 use apimachinery::names;
 use apimachinery::quantity::Quantity;
 use apimachinery::value::Value;
 
-const DEVICES_MAX: usize = 128;
-/// With taints or counters, which make devices larger.
-const LARGE_DEVICES_MAX: usize = 64;
-const FIELDS_MAX: usize = 32;
-const VALUE_BYTES_MAX: usize = 64;
-const TAINTS_MAX: usize = 16;
-const COUNTER_SETS_MAX: usize = 8;
-const COUNTERS_MAX: usize = 32;
-const CHOICES_MAX: usize = 10;
+const MAX_DEVICES: usize = 128;
 
-/// ResourceSlice.
-pub fn slice(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
-    let (spec, before) = (&new["spec"], old.map(|old| &old["spec"]));
-    driver(format_args!("spec.driver"), &spec["driver"], errs);
+/// The lower limit that applies if any device has taints or consumes counters.
+const MAX_DEVICES_WITH_TAINTS_OR_COUNTERS: usize = 64;
+const MAX_ATTRIBUTES_AND_CAPACITIES: usize = 32;
+const MAX_ATTRIBUTE_VALUE_BYTES: usize = 64;
+const MAX_TAINTS: usize = 16;
+const MAX_COUNTER_SETS: usize = 8;
+const MAX_COUNTERS: usize = 32;
+const MAX_VALID_VALUES: usize = 10;
+
+/// Validates a ResourceSlice.
+pub fn validate_resource_slice(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
+    let old_spec = old.map(|old| &old["spec"]);
+    let spec = &new["spec"];
+    validate_driver_name(format_args!("spec.driver"), &spec["driver"], errs);
+
     let pool = &spec["pool"];
-    pool_name(format_args!("spec.pool.name"), pool["name"].text(), errs);
-    let (count, generation) = (pool["resourceSliceCount"].as_int(), pool["generation"].as_int());
+    validate_pool_name(format_args!("spec.pool.name"), pool["name"].text(), errs);
+
+    let count = pool["resourceSliceCount"].as_int();
+    let generation = pool["generation"].as_int();
     if count.is_none_or(|n| n <= 0) {
         let count = count.unwrap_or(0);
         errs.invalid("spec.pool.resourceSliceCount", count, "must be greater than zero");
     }
+
     if let Some(n) = generation.filter(|n| *n < 0) {
         errs.invalid("spec.pool.generation", n, "must be greater than or equal to zero");
     }
+
     for path in [&["pool", "name"][..], &["driver"], &["nodeName"]] {
-        if let Some(before) = before
-            && before.at(path) != spec.at(path)
+        if let Some(old_spec) = old_spec
+            && old_spec.at(path) != spec.at(path)
         {
             let now = spec.at(path).cloned().unwrap_or_default();
-            errs.invalid(format_args!("spec.{}", path.join(".")), now, IMMUTABLE);
+            errs.invalid(format_args!("spec.{}", path.join(".")), now, FIELD_IMMUTABLE);
         }
     }
-    let places = ["nodeName", "nodeSelector", "allNodes", "perDeviceNodeSelection"];
+
+    let selection_fields = ["nodeName", "nodeSelector", "allNodes", "perDeviceNodeSelection"];
     let text = "exactly one of `nodeName`, `nodeSelector`, `allNodes`, `perDeviceNodeSelection` is required";
-    match place(format_args!("spec"), spec, &places, errs).as_slice() {
+    match validate_node_selection(format_args!("spec"), spec, &selection_fields, errs).as_slice() {
         [] => errs.required("spec", text),
         [_] => {}
         several => {
@@ -50,242 +63,378 @@ pub fn slice(new: &Value, old: Option<&Value>, errs: &mut FieldErrors) {
             errs.invalid("spec", format!("{{{}}}", several.join(", ")), text);
         }
     }
+
     if !spec["sharedCounters"].is_null() && !spec["devices"].is_null() {
         errs.invalid("spec", "", "only one of `sharedCounters` or `devices` is allowed");
     }
-    let each = &spec["perDeviceNodeSelection"];
-    if before
-        .is_none_or(|b| b["devices"] != spec["devices"] || b["perDeviceNodeSelection"] != *each)
-    {
-        devices(&spec["devices"], *each == Value::Bool(true), errs);
+
+    let per_device = &spec["perDeviceNodeSelection"];
+    if old_spec.is_none_or(|b| {
+        b["devices"] != spec["devices"] || b["perDeviceNodeSelection"] != *per_device
+    }) {
+        validate_devices(&spec["devices"], *per_device == Value::Bool(true), errs);
     }
-    let at = format_args!("spec.sharedCounters");
-    set(at, &spec["sharedCounters"], COUNTER_SETS_MAX, "name", errs, |at, counters_of, errs| {
-        counters(at, "name", counters_of, errs);
-    });
+
+    let field_path = format_args!("spec.sharedCounters");
+    validate_set(
+        field_path,
+        &spec["sharedCounters"],
+        MAX_COUNTER_SETS,
+        "name",
+        errs,
+        |field_path, counter_set, errs| {
+            validate_counters(field_path, "name", counter_set, errs);
+        },
+    );
 }
 
-/// Where something is: of the fields that say so, those that do.
-fn place(at: At<'_>, v: &Value, known: &[&str], errs: &mut FieldErrors) -> Vec<String> {
-    let (mut said, whole) = (Vec::new(), known.contains(&"perDeviceNodeSelection"));
-    for key in known.iter().filter(|key| !v[**key].is_null()) {
-        let (at, value) = (format_args!("{at}.{key}"), &v[*key]);
+/// Validates the node selection fields in `supported`, and returns the names of those that are set.
+fn validate_node_selection(
+    field_path: FieldPath<'_>,
+    v: &Value,
+    supported: &[&str],
+    errs: &mut FieldErrors,
+) -> Vec<String> {
+    let mut set_fields = Vec::new();
+    let is_slice = supported.contains(&"perDeviceNodeSelection");
+    for key in supported.iter().filter(|key| !v[**key].is_null()) {
+        let field_path = format_args!("{field_path}.{key}");
+        let value = &v[*key];
         match value {
             Value::Str(node) if node.is_empty() => {
-                let of_device = "must not be empty";
-                let of_slice = "must be either unset or set to a non-empty string";
-                errs.invalid(at, "", if whole { of_slice } else { of_device });
+                let device_message = "must not be empty";
+                let slice_message = "must be either unset or set to a non-empty string";
+                errs.invalid(field_path, "", if is_slice { slice_message } else { device_message });
                 continue;
             }
-            Value::Str(_) => reasons(at, value.text(), names::dns_subdomain(value.text()), errs),
+            Value::Str(_) => add_invalid(
+                field_path,
+                value.text(),
+                names::validate_dns_subdomain(value.text()),
+                errs,
+            ),
             Value::Bool(false) => {
-                errs.invalid(at, false, "must be either unset or set to true");
+                errs.invalid(field_path, false, "must be either unset or set to true");
                 continue;
             }
             Value::Object(_) => {
-                node_selector(at, value, errs);
+                validate_node_selector(field_path, value, errs);
                 let terms = &value["nodeSelectorTerms"];
-                if whole && terms.items().len() != 1 {
+                if is_slice && terms.items().len() != 1 {
                     let text = "must have exactly one node selector term";
-                    errs.invalid(format_args!("{at}.nodeSelectorTerms"), terms.clone(), text);
+                    errs.invalid(
+                        format_args!("{field_path}.nodeSelectorTerms"),
+                        terms.clone(),
+                        text,
+                    );
                 }
             }
             _ => {}
         }
-        said.push(format!("`{key}`"));
+
+        set_fields.push(format!("`{key}`"));
     }
-    said
+
+    set_fields
 }
 
-fn devices(list: &Value, each_has_its_place: bool, errs: &mut FieldErrors) {
-    let is_large = |d: &Value| !d["taints"].is_empty() || !d["consumesCounters"].is_empty();
+fn validate_devices(list: &Value, per_device_selection: bool, errs: &mut FieldErrors) {
+    let is_large = |dev: &Value| !dev["taints"].is_empty() || !dev["consumesCounters"].is_empty();
     let large = list.items().iter().any(is_large);
-    let max = if large { LARGE_DEVICES_MAX } else { DEVICES_MAX };
-    set(format_args!("spec.devices"), list, max, "name", errs, |at, one, errs| {
-        device(at, one, errs);
-        let places = ["nodeName", "nodeSelector", "allNodes"];
-        if !each_has_its_place {
-            if places.iter().any(|key| !one[*key].is_null()) {
-                let text = "`nodeName`, `nodeSelector` and `allNodes` can only be set if `perDeviceNodeSelection` is \
-                            set to true in the ResourceSlice spec";
-                errs.invalid(at, Value::Null, text);
-            }
-            return;
-        }
-        let text = "exactly one of `nodeName`, `nodeSelector`, or `allNodes` is required when \
-                    `perDeviceNodeSelection` is set to true in the ResourceSlice spec";
-        match place(at, one, &places, errs).as_slice() {
-            [] => errs.required(at, text),
-            [_] => {}
-            several => errs.invalid(at, format!("{{{}}}", several.join(", ")), text),
-        }
-    });
-}
+    let max = if large { MAX_DEVICES_WITH_TAINTS_OR_COUNTERS } else { MAX_DEVICES };
 
-fn device(at: At<'_>, d: &Value, errs: &mut FieldErrors) {
-    let n = d["name"].text();
-    reasons(format_args!("{at}.name"), n, names::dns_label(n), errs);
-    let fields = d["attributes"].members().count() + d["capacity"].members().count();
-    if fields > FIELDS_MAX {
-        let text =
-            format!("the total number of attributes and capacities must not exceed {FIELDS_MAX}");
-        errs.invalid(at, i64::try_from(fields).unwrap_or(i64::MAX), text);
-    }
-    for (key, value) in d["attributes"].members() {
-        qualified(format_args!("{at}.attributes"), key, errs);
-        attribute(format_args!("{at}.attributes[{key}]"), value, errs);
-    }
-    for (key, value) in d["capacity"].members() {
-        qualified(format_args!("{at}.capacity"), key, errs);
-        let (at, policy) =
-            (format_args!("{at}.capacity[{key}].requestPolicy"), &value["requestPolicy"]);
-        match policy.is_null() {
-            true => {}
-            false if d["allowMultipleAllocations"] != Value::Bool(true) => {
-                errs.forbidden(at, "allowMultipleAllocations must be true");
-            }
-            false => request_policy(at, policy, amount(&value["value"]), errs),
-        }
-    }
-    items(format_args!("{at}.taints"), &d["taints"], TAINTS_MAX, errs, |at, taint, errs| {
-        let (key, value) = (taint["key"].text(), taint["value"].text());
-        reasons(format_args!("{at}.key"), key, names::qualified(key), errs);
-        reasons(format_args!("{at}.value"), value, names::label_value(value), errs);
-        one_of(format_args!("{at}.effect"), &taint["effect"], &TAINT_EFFECTS, errs);
-    });
-    let consumed = format_args!("{at}.consumesCounters");
-    set(
-        consumed,
-        &d["consumesCounters"],
-        COUNTER_SETS_MAX,
-        "counterSet",
+    validate_set(
+        format_args!("spec.devices"),
+        list,
+        max,
+        "name",
         errs,
-        |at, from, errs| {
-            counters(at, "counterSet", from, errs);
+        |field_path, entry, errs| {
+            validate_device(field_path, entry, errs);
+            let selection_fields = ["nodeName", "nodeSelector", "allNodes"];
+            if !per_device_selection {
+                if selection_fields.iter().any(|key| !entry[*key].is_null()) {
+                    let text = "`nodeName`, `nodeSelector` and `allNodes` can only be set if `perDeviceNodeSelection` is \
+                            set to true in the ResourceSlice spec";
+                    errs.invalid(field_path, Value::Null, text);
+                }
+
+                return;
+            }
+
+            let text = "exactly one of `nodeName`, `nodeSelector`, or `allNodes` is required when \
+                    `perDeviceNodeSelection` is set to true in the ResourceSlice spec";
+            match validate_node_selection(field_path, entry, &selection_fields, errs).as_slice() {
+                [] => errs.required(field_path, text),
+                [_] => {}
+                several => errs.invalid(field_path, format!("{{{}}}", several.join(", ")), text),
+            }
         },
     );
-    binding_conditions(at, d, errs);
 }
 
-/// Counters and the name of their set, which is in the field `key`.
-fn counters(at: At<'_>, key: &str, v: &Value, errs: &mut FieldErrors) {
+fn validate_device(field_path: FieldPath<'_>, dev: &Value, errs: &mut FieldErrors) {
+    let n = dev["name"].text();
+    add_invalid(format_args!("{field_path}.name"), n, names::validate_dns_label(n), errs);
+
+    let fields = dev["attributes"].members().count() + dev["capacity"].members().count();
+    if fields > MAX_ATTRIBUTES_AND_CAPACITIES {
+        let text = format!(
+            "the total number of attributes and capacities must not exceed {MAX_ATTRIBUTES_AND_CAPACITIES}"
+        );
+        errs.invalid(field_path, i64::try_from(fields).unwrap_or(i64::MAX), text);
+    }
+
+    for (key, value) in dev["attributes"].members() {
+        validate_attribute_name(format_args!("{field_path}.attributes"), key, errs);
+        validate_attribute(format_args!("{field_path}.attributes[{key}]"), value, errs);
+    }
+
+    for (key, value) in dev["capacity"].members() {
+        validate_attribute_name(format_args!("{field_path}.capacity"), key, errs);
+        let field_path = format_args!("{field_path}.capacity[{key}].requestPolicy");
+        let policy = &value["requestPolicy"];
+
+        match policy.is_null() {
+            true => {}
+            false if dev["allowMultipleAllocations"] != Value::Bool(true) => {
+                errs.forbidden(field_path, "allowMultipleAllocations must be true");
+            }
+            false => {
+                validate_request_policy(field_path, policy, quantity_or_zero(&value["value"]), errs)
+            }
+        }
+    }
+
+    validate_list(
+        format_args!("{field_path}.taints"),
+        &dev["taints"],
+        MAX_TAINTS,
+        errs,
+        |field_path, taint, errs| {
+            let key = taint["key"].text();
+            let value = taint["value"].text();
+            add_invalid(
+                format_args!("{field_path}.key"),
+                key,
+                names::validate_qualified_name(key),
+                errs,
+            );
+
+            add_invalid(
+                format_args!("{field_path}.value"),
+                value,
+                names::validate_label_value(value),
+                errs,
+            );
+
+            validate_required_enum(
+                format_args!("{field_path}.effect"),
+                &taint["effect"],
+                &TAINT_EFFECTS,
+                errs,
+            );
+        },
+    );
+
+    let consumed = format_args!("{field_path}.consumesCounters");
+    validate_set(
+        consumed,
+        &dev["consumesCounters"],
+        MAX_COUNTER_SETS,
+        "counterSet",
+        errs,
+        |field_path, from, errs| {
+            validate_counters(field_path, "counterSet", from, errs);
+        },
+    );
+
+    validate_binding_conditions(field_path, dev, errs);
+}
+
+/// Validates a counter set, whose name is in the field `key`.
+fn validate_counters(field_path: FieldPath<'_>, key: &str, v: &Value, errs: &mut FieldErrors) {
     match v[key].text() {
-        "" => errs.required(format_args!("{at}.{key}"), ""),
-        n => reasons(format_args!("{at}.{key}"), n, names::dns_label(n), errs),
+        "" => errs.required(format_args!("{field_path}.{key}"), ""),
+        n => add_invalid(format_args!("{field_path}.{key}"), n, names::validate_dns_label(n), errs),
     }
-    let (at, all) = (format_args!("{at}.counters"), &v["counters"]);
+
+    let field_path = format_args!("{field_path}.counters");
+    let all = &v["counters"];
     match all.members().count() {
-        0 => errs.required(at, ""),
-        n if n > COUNTERS_MAX => errs.too_many(at, n, COUNTERS_MAX),
-        _ => all.members().for_each(|(n, _)| reasons(at, n, names::dns_label(n), errs)),
+        0 => errs.required(field_path, ""),
+        n if n > MAX_COUNTERS => errs.too_many(field_path, n, MAX_COUNTERS),
+        _ => all
+            .members()
+            .for_each(|(n, _)| add_invalid(field_path, n, names::validate_dns_label(n), errs)),
     }
 }
 
-fn attribute(at: At<'_>, v: &Value, errs: &mut FieldErrors) {
+fn validate_attribute(field_path: FieldPath<'_>, v: &Value, errs: &mut FieldErrors) {
     for (key, value) in v.members().filter(|(key, _)| matches!(*key, "string" | "version")) {
-        let at = format_args!("{at}.{key}");
+        let field_path = format_args!("{field_path}.{key}");
         if key == "version" && semver::Version::parse(value.text()).is_err() {
             let text = "must be a string compatible with semver.org spec 2.0.0";
-            errs.invalid(at, value.clone(), text);
+            errs.invalid(field_path, value.clone(), text);
         }
-        if value.text().len() > VALUE_BYTES_MAX {
-            errs.too_long(at, VALUE_BYTES_MAX);
+
+        if value.text().len() > MAX_ATTRIBUTE_VALUE_BYTES {
+            errs.too_long(field_path, MAX_ATTRIBUTE_VALUE_BYTES);
         }
     }
+
     if v.members().count() != 1 {
-        errs.invalid(at, crate::validation::internal(v), "exactly one value must be specified");
+        errs.invalid(
+            field_path,
+            crate::validation::to_go_field_names(v),
+            "exactly one value must be specified",
+        );
     }
 }
 
-fn amount(v: &Value) -> Quantity {
+fn quantity_or_zero(v: &Value) -> Quantity {
     Quantity::parse(v.text()).unwrap_or(Quantity::ZERO)
 }
 
-/// How much of a capacity that is shared may be asked for.
-fn request_policy(at: At<'_>, policy: &Value, capacity: Quantity, errs: &mut FieldErrors) {
-    let (values, range, default) =
-        (&policy["validValues"], &policy["validRange"], &policy["default"]);
+/// Validates the `requestPolicy` of a consumable capacity.
+fn validate_request_policy(
+    field_path: FieldPath<'_>,
+    policy: &Value,
+    capacity: Quantity,
+    errs: &mut FieldErrors,
+) {
+    let values = &policy["validValues"];
+    let range = &policy["validRange"];
+    let default = &policy["default"];
+
     let kind = match (values.is_empty(), range.is_null()) {
         (true, true) => return,
         (false, false) => {
             let text = "exactly one policy can be specified, cannot specify \"validValues\" and \"validRange\" at the \
                         same time";
-            return errs.forbidden(at, text);
+            return errs.forbidden(field_path, text);
         }
         (false, true) => "validValues",
         (true, false) => "validRange",
     };
+
     if default.is_null() {
-        return errs
-            .required(format_args!("{at}.default"), format!("required when {kind} is defined"));
+        return errs.required(
+            format_args!("{field_path}.default"),
+            format!("required when {kind} is defined"),
+        );
     }
+
     match kind {
-        "validValues" => choices(format_args!("{at}.{kind}"), values, default, capacity, errs),
-        _ => bounds(format_args!("{at}.{kind}"), range, default, capacity, errs),
+        "validValues" => validate_valid_values(
+            format_args!("{field_path}.{kind}"),
+            values,
+            default,
+            capacity,
+            errs,
+        ),
+        _ => validate_valid_range(
+            format_args!("{field_path}.{kind}"),
+            range,
+            default,
+            capacity,
+            errs,
+        ),
     }
 }
 
-fn choices(
-    at: At<'_>,
+fn validate_valid_values(
+    field_path: FieldPath<'_>,
     values: &Value,
     default: &Value,
     capacity: Quantity,
     errs: &mut FieldErrors,
 ) {
-    for (i, two) in values.items().windows(2).enumerate() {
-        if amount(&two[0]) > amount(&two[1]) {
+    for (i, pair) in values.items().windows(2).enumerate() {
+        if quantity_or_zero(&pair[0]) > quantity_or_zero(&pair[1]) {
             let text = "values must be sorted in ascending order";
-            errs.invalid(format_args!("{at}[{}]", i + 1), two[1].clone(), text);
+            errs.invalid(format_args!("{field_path}[{}]", i + 1), pair[1].clone(), text);
         }
     }
-    set(at, values, CHOICES_MAX, "", errs, |at, value, errs| {
-        if amount(value) > capacity {
+
+    validate_set(field_path, values, MAX_VALID_VALUES, "", errs, |field_path, value, errs| {
+        if quantity_or_zero(value) > capacity {
             let text = format!("option is larger than capacity value: {capacity}");
-            errs.invalid(at, value.clone(), text);
+            errs.invalid(field_path, value.clone(), text);
         }
     });
-    if !values.items().iter().any(|value| amount(value) == amount(default)) {
+
+    if !values.items().iter().any(|value| quantity_or_zero(value) == quantity_or_zero(default)) {
         let text = "default value is not valid according to the requestPolicy";
-        errs.invalid(at, default.clone(), text);
+        errs.invalid(field_path, default.clone(), text);
     }
 }
 
-fn bounds(at: At<'_>, range: &Value, default: &Value, capacity: Quantity, errs: &mut FieldErrors) {
-    let (min, max, step) = (&range["min"], &range["max"], &range["step"]);
+fn validate_valid_range(
+    field_path: FieldPath<'_>,
+    range: &Value,
+    default: &Value,
+    capacity: Quantity,
+    errs: &mut FieldErrors,
+) {
+    let min = &range["min"];
+    let max = &range["max"];
+    let step = &range["step"];
+
     if min.is_null() {
-        return errs.required(format_args!("{at}.min"), "required when validRange is defined");
+        return errs
+            .required(format_args!("{field_path}.min"), "required when validRange is defined");
     }
-    let (least, usual) = (amount(min), amount(default));
-    let mut refuse = |wrong: bool, key: &str, value: &Value, why: &str, than: Quantity| {
-        if wrong {
-            errs.invalid(format_args!("{at}.{key}"), value.clone(), format!("{why}: {than}"));
+
+    let min_value = quantity_or_zero(min);
+    let default_value = quantity_or_zero(default);
+    let mut reject_if = |failed: bool, key: &str, value: &Value, detail: &str, bound: Quantity| {
+        if failed {
+            errs.invalid(
+                format_args!("{field_path}.{key}"),
+                value.clone(),
+                format!("{detail}: {bound}"),
+            );
         }
     };
-    refuse(least > capacity, "min", min, "min is larger than capacity value", capacity);
-    refuse(usual < least, "default", default, "default is less than min", least);
+    reject_if(min_value > capacity, "min", min, "min is larger than capacity value", capacity);
+    reject_if(default_value < min_value, "default", default, "default is less than min", min_value);
+
     if !max.is_null() {
-        let most = amount(max);
-        refuse(least > most, "max", min, "min is larger than max", most);
-        refuse(most > capacity, "max", max, "max is larger than capacity value", capacity);
-        refuse(usual > most, "default", default, "default is more than max", most);
+        let max_value = quantity_or_zero(max);
+        reject_if(min_value > max_value, "max", min, "min is larger than max", max_value);
+        reject_if(max_value > capacity, "max", max, "max is larger than capacity value", capacity);
+
+        reject_if(
+            default_value > max_value,
+            "default",
+            default,
+            "default is more than max",
+            max_value,
+        );
     }
-    let (at, width) = (format_args!("{at}.step"), amount(step).value());
+
+    let field_path = format_args!("{field_path}.step");
+    let step_size = quantity_or_zero(step).value();
     if step.is_null() {
         return;
     }
-    if width <= 0 {
-        return errs.invalid(at, step.clone(), "must be greater than zero");
+    if step_size <= 0 {
+        return errs.invalid(field_path, step.clone(), "must be greater than zero");
     }
-    let next = least.plus(amount(step));
+
+    let next = min_value.plus(quantity_or_zero(step));
     if next > capacity {
         let text = format!("one step {next} is larger than capacity value: {capacity}");
-        errs.invalid(at, step.clone(), text);
+        errs.invalid(field_path, step.clone(), text);
     }
+
     for value in [default, max].into_iter().filter(|value| !value.is_null()) {
-        if amount(value).value().wrapping_sub(least.value()) % width != 0 {
-            let (step, min) = (step.text(), min.text());
+        if quantity_or_zero(value).value().wrapping_sub(min_value.value()) % step_size != 0 {
+            let step = step.text();
+            let min = min.text();
             let text = format!("value is not a multiple of a given step ({step}) from ({min})");
-            errs.invalid(at, value.clone(), text);
+            errs.invalid(field_path, value.clone(), text);
         }
     }
 }
@@ -294,28 +443,31 @@ fn bounds(at: At<'_>, range: &Value, default: &Value, capacity: Quantity, errs: 
 mod tests {
     use super::*;
 
-    fn wrong(spec: Value) -> Vec<String> {
+    fn error_fields(spec: Value) -> Vec<String> {
         let mut errs = FieldErrors::new();
-        slice(&apimachinery::json!({ "spec": spec }), None, &mut errs);
+        validate_resource_slice(&apimachinery::json!({ "spec": spec }), None, &mut errs);
         errs.iter().map(|e| e.field.clone()).collect()
     }
 
     #[test]
-    fn a_slice_says_whose_devices_it_has_and_where() {
+    fn slice_requires_driver_pool_and_node_selection() {
         assert_eq!(
-            wrong(Value::object()),
+            error_fields(Value::object()),
             ["spec.driver", "spec.pool.name", "spec.pool.resourceSliceCount", "spec"]
         );
+
         let with = |devices: Value| {
             let pool = apimachinery::json!({"name": "p", "resourceSliceCount": 1});
             let mut spec = apimachinery::json!({"driver": "d.example.com", "nodeName": "n"});
             spec.set("pool", pool);
             spec.set("devices", devices);
-            wrong(spec)
+            error_fields(spec)
         };
+
         let good = apimachinery::json!([{"name": "a", "attributes": {"x.org/v": {"version": "1.2.3-rc.1"}, "n": {"int": 4}},
             "capacity": {"memory": {"value": "4Gi"}}}]);
         assert_eq!(with(good), [""; 0]);
+
         let bad = apimachinery::json!([{"name": "a", "attributes": {"v": {"version": "1.2"}, "a b": {"int": 1, "bool": true}}},
             {"name": "a", "allNodes": true, "capacity": {"m": {"value": "1", "requestPolicy": {}}}}]);
         let fields = [
@@ -330,23 +482,26 @@ mod tests {
     }
 
     #[test]
-    fn a_range_lies_within_the_capacity_and_is_walked_in_steps() {
+    fn valid_range_respects_capacity_and_step() {
         let check = |range: Value, default: &str| {
             let mut errs = FieldErrors::new();
-            bounds(
+            validate_valid_range(
                 format_args!("r"),
                 &range,
                 &Value::from(default),
-                amount(&"10".into()),
+                quantity_or_zero(&"10".into()),
                 &mut errs,
             );
+
             errs.iter().map(|e| e.message()).collect::<Vec<_>>().join("; ")
         };
         assert_eq!(check(apimachinery::json!({"min": "2", "max": "10", "step": "4"}), "6"), "");
+
         assert_eq!(
             check(apimachinery::json!({"min": "12"}), "12"),
             "Invalid value: \"12\": min is larger than capacity value: 10"
         );
+
         assert_eq!(
             check(apimachinery::json!({"min": "2", "step": "9"}), "3"),
             "Invalid value: \"9\": one step 11 is larger than capacity value: 10; \

@@ -1,6 +1,7 @@
-//! Who may approve and sign requests for certificates, attest bundles, and what may be asked for.
+//! The CertificateApproval, CertificateSigning, CertificateSubjectRestriction and
+//! ClusterTrustBundleAttest admission plugins.
 //!
-//! The plugins CertificateApproval, CertificateSigning, ClusterTrustBundleAttest and CertificateSubjectRestriction:
+//! Upstream: `plugin/pkg/admission/certificates`. See
 //! <https://kubernetes.io/docs/reference/access-authn-authz/certificate-signing-requests/#authorization>.
 
 use apimachinery::error::ApiError;
@@ -8,70 +9,94 @@ use auth::csr::CertificateRequest;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-use crate::admission::Review;
+use crate::admission::AdmissionAttributes;
 use crate::authorization::rbac::Attributes;
 
 const GROUP: &str = "certificates.k8s.io";
-/// The signer of certificates that the API server itself accepts.
+
+/// The signer of client certificates that the API server accepts.
 const CLIENT_SIGNER: &str = "kubernetes.io/kube-apiserver-client";
 const NODE_SIGNERS: [&str; 2] =
     ["kubernetes.io/kubelet-serving", "kubernetes.io/kube-apiserver-client-kubelet"];
 
-/// Checks a write of this group.
-pub(crate) fn validate(review: &Review<'_>) -> Result<(), ApiError> {
-    if review.resource.group != GROUP {
+/// Runs CertificateApproval, CertificateSigning, CertificateSubjectRestriction or
+/// ClusterTrustBundleAttest, whichever applies to this write.
+pub(crate) fn validate(attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
+    if attrs.resource.group != GROUP {
         return Ok(());
     }
-    let signer = review.object.str_at(&["spec", "signerName"]).unwrap_or_default();
-    match (review.resource.plural.as_ref(), review.request.subresource.as_str()) {
+
+    let signer = attrs.object.str_at(&["spec", "signerName"]).unwrap_or_default();
+    match (attrs.resource.plural.as_ref(), attrs.request.subresource.as_str()) {
+        // CertificateApproval.
         ("certificatesigningrequests", "approval") => {
-            let of = review.old.and_then(|old| old.str_at(&["spec", "signerName"]));
-            permitted(review, "approve", of.unwrap_or(signer), "approve requests with")
+            let old_signer = attrs.old.and_then(|old| old.str_at(&["spec", "signerName"]));
+            authorize_signer(
+                attrs,
+                "approve",
+                old_signer.unwrap_or(signer),
+                "approve requests with",
+            )
         }
-        ("certificatesigningrequests", "status") => match review.old {
-            Some(old) if old["status"] != review.object["status"] => {
+        // CertificateSigning.
+        ("certificatesigningrequests", "status") => match attrs.old {
+            Some(old) if old["status"] != attrs.object["status"] => {
                 let signer = old.str_at(&["spec", "signerName"]).unwrap_or_default();
-                permitted(review, "sign", signer, "sign requests with")
+                authorize_signer(attrs, "sign", signer, "sign requests with")
             }
             _ => Ok(()),
         },
-        ("certificatesigningrequests", "") if review.old.is_none() => {
-            let request = review.object.str_at(&["spec", "request"]).unwrap_or_default();
-            // What cannot be read is refused by the kind's own rules, or later by the signer.
+        ("certificatesigningrequests", "") if attrs.old.is_none() => {
+            let request = attrs.object.str_at(&["spec", "request"]).unwrap_or_default();
+
+            // A malformed CSR is rejected by validation, or later by the signer.
             let pem = STANDARD.decode(request).unwrap_or_default();
-            let Ok(asked) = CertificateRequest::parse(&pem) else { return Ok(()) };
-            let user = &review.request.user;
-            if NODE_SIGNERS.contains(&signer) && user.node().is_some() && asked.name != user.name {
+            let Ok(csr) = CertificateRequest::parse(&pem) else { return Ok(()) };
+            let user = &attrs.request.user;
+
+            // NodeRestriction: a node may request certificates only for its own identity.
+            if NODE_SIGNERS.contains(&signer) && user.node().is_some() && csr.name != user.name {
                 return Err(
-                    review.forbidden(format!("can only create a node CSR with CN={}", user.name))
+                    attrs.forbidden(format!("can only create a node CSR with CN={}", user.name))
                 );
             }
+
+            // CertificateSubjectRestriction.
             if signer == CLIENT_SIGNER
-                && asked.groups.iter().any(|group| group == auth::identity::MASTERS)
+                && csr.groups.iter().any(|group| group == auth::identity::MASTERS)
             {
-                return Err(review.forbidden(format!(
+                return Err(attrs.forbidden(format!(
                     "use of {CLIENT_SIGNER} signer with system:masters group is not allowed"
                 )));
             }
+
             Ok(())
         }
+        // ClusterTrustBundleAttest.
         ("clustertrustbundles", "") if !signer.is_empty() => {
-            permitted(review, "attest", signer, "attest for")
+            authorize_signer(attrs, "attest", signer, "attest for")
         }
         _ => Ok(()),
     }
 }
 
-/// Whether the user has this verb for the signer, by its whole name or for all of its domain.
-fn permitted(review: &Review<'_>, verb: &str, signer: &str, doing: &str) -> Result<(), ApiError> {
+/// Checks that the user has `verb` on the signer, either by its full name or as `<domain>/*`.
+fn authorize_signer(
+    attrs: &AdmissionAttributes<'_>,
+    verb: &str,
+    signer: &str,
+    action: &str,
+) -> Result<(), ApiError> {
     let domain = signer.split('/').next().unwrap_or_default();
-    let may = [signer.to_owned(), format!("{domain}/*")].iter().any(|name| {
-        let ask =
+    let allowed = [signer.to_owned(), format!("{domain}/*")].iter().any(|name| {
+        let attributes =
             Attributes { verb, group: GROUP, resource: "signers", name, ..Attributes::default() };
-        review.api.authorizer.allows(&review.request.user, &ask)
+        attrs.api.authorizer.allows(&attrs.request.user, &attributes)
     });
-    if may {
+
+    if allowed {
         return Ok(());
     }
-    Err(review.forbidden(format!("user not permitted to {doing} signerName {signer:?}")))
+
+    Err(attrs.forbidden(format!("user not permitted to {action} signerName {signer:?}")))
 }

@@ -8,7 +8,7 @@ use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 use auth::node_component::DNS_USER;
 
-use crate::admission::Review;
+use crate::admission::AdmissionAttributes;
 
 const NAMESPACE: &str = "kube-system";
 const NAME: &str = "kube-dns";
@@ -28,28 +28,28 @@ const SLICE_LABELS: [(&str, &str); 2] = [
 ///
 /// # Errors
 /// 403 for anything but the standard `kube-dns` objects.
-pub(crate) async fn validate(review: &Review<'_>) -> Result<(), ApiError> {
-    if review.request.user.name != DNS_USER {
+pub(crate) async fn validate(attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
+    if attrs.request.user.name != DNS_USER {
         return Ok(());
     }
 
-    let new = &*review.object;
-    let old = review.old.unwrap_or(&Value::Null);
-    let is_standard = if review.is("", "services") {
+    let new = &*attrs.object;
+    let old = attrs.old.unwrap_or(&Value::Null);
+    let is_standard = if attrs.is_resource("", "services") {
         is_standard_service(new, old)
-    } else if review.is("discovery.k8s.io", "endpointslices") {
-        let services = review.api.resource("", "v1", "services");
-        let service = review.api.find(&services, NAMESPACE, NAME).await?;
+    } else if attrs.is_resource("discovery.k8s.io", "endpointslices") {
+        let services = attrs.api.resource("", "v1", "services");
+        let service = attrs.api.get_consistent(&services, NAMESPACE, NAME).await?;
         service.is_some_and(|service| is_standard_slice(new, old, &service.parse()))
     } else {
         return Ok(());
     };
 
-    if is_standard && review.request.namespace == NAMESPACE && apimachinery::meta::name(new) == NAME
+    if is_standard && attrs.request.namespace == NAMESPACE && apimachinery::meta::name(new) == NAME
     {
         return Ok(());
     }
-    Err(review.forbidden(format!(
+    Err(attrs.forbidden(format!(
         "the DNS server can only publish its own address as {NAMESPACE}/{NAME}"
     )))
 }

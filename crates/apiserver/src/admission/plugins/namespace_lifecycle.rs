@@ -1,85 +1,105 @@
-//! NamespaceLifecycle: nothing new in a namespace that is not there or on its way out; some may not be deleted. The same for
-//! the definition of a custom resource.
+//! The NamespaceLifecycle admission plugin: rejects creates in a missing or terminating namespace,
+//! and deletion of the system namespaces. Creates of a custom resource get the same check against
+//! its CRD.
+//!
+//! Upstream: `k8s.io/apiserver/pkg/admission/plugin/namespace/lifecycle`.
 
 use api::catalog::Resource;
 use apimachinery::error::ApiError;
 
-use crate::admission::Review;
+use crate::admission::AdmissionAttributes;
 use crate::controllers::crd;
 use crate::storage::cacher::entry::Entry;
-use crate::storage::etcd::Expect;
+use crate::storage::etcd::Precondition;
 use crate::storage::keys;
 
-/// Namespaces that no cluster can do without.
-const IMMORTAL: [&str; 3] = ["default", "kube-system", "kube-public"];
+/// Namespaces that cannot be deleted.
+const IMMORTAL_NAMESPACES: [&str; 3] = ["default", "kube-system", "kube-public"];
 
-/// Checks what a new object is to be in, and returns the conditions under which that still holds. An object stored
-/// without them could come after the others have been deleted, and be found by the next owner of the name.
-pub(crate) async fn admit(review: &Review<'_>) -> Result<Vec<Expect>, ApiError> {
-    let mut holds = Vec::new();
-    if review.old.is_none() && review.resource.custom {
-        holds.push(definition(review).await?);
+/// NamespaceLifecycle: checks a new object's namespace and CRD, and returns storage preconditions
+/// under which the result still holds.
+///
+/// Without them, a create that races with the deletion of the namespace or CRD could leave an
+/// orphan that reappears when the name is reused.
+pub(crate) async fn admit(attrs: &AdmissionAttributes<'_>) -> Result<Vec<Precondition>, ApiError> {
+    let mut preconditions = Vec::new();
+    if attrs.old.is_none() && attrs.resource.custom {
+        preconditions.push(check_crd(attrs).await?);
     }
-    if review.old.is_none() && review.resource.namespaced {
-        holds.push(namespace(review).await?);
+    if attrs.old.is_none() && attrs.resource.namespaced {
+        preconditions.push(check_namespace(attrs).await?);
     }
-    Ok(holds)
+
+    Ok(preconditions)
 }
 
-async fn definition(review: &Review<'_>) -> Result<Expect, ApiError> {
-    let Resource { group, version, plural, .. } = review.resource;
-    let (api, name) = (review.api, format!("{plural}.{group}"));
-    let definitions = crd::resource(api);
-    let entry = api.shelf(&definitions).get(&name).ok_or_else(|| review.request.not_found())?;
-    Box::pin(crd::reach(api, entry.revision)).await;
-    let is_open = api.catalog.load().find(group, version, plural).map(|row| row.has_verb("create"));
-    if !is_open.ok_or_else(|| review.request.not_found())? {
-        let why = "create not allowed while custom resource definition is terminating";
-        return Err(review.forbidden(why));
+async fn check_crd(attrs: &AdmissionAttributes<'_>) -> Result<Precondition, ApiError> {
+    let Resource { group, version, plural, .. } = attrs.resource;
+    let api = attrs.api;
+    let name = format!("{plural}.{group}");
+    let crds = crd::crd_resource(api);
+    let entry = api.resource_cache(&crds).get(&name).ok_or_else(|| attrs.request.not_found())?;
+
+    Box::pin(crd::wait_for_catalog_revision(api, entry.revision)).await;
+    let allows_create =
+        api.catalog.load().find(group, version, plural).map(|resource| resource.has_verb("create"));
+
+    if !allows_create.ok_or_else(|| attrs.request.not_found())? {
+        let message = "create not allowed while custom resource definition is terminating";
+        return Err(attrs.forbidden(message));
     }
-    Ok(Expect { key: keys::object(&definitions, "", &name), revision: entry.revision })
+
+    Ok(Precondition { key: keys::object_key(&crds, "", &name), revision: entry.revision })
 }
 
-async fn namespace(review: &Review<'_>) -> Result<Expect, ApiError> {
-    let api = review.api;
+async fn check_namespace(attrs: &AdmissionAttributes<'_>) -> Result<Precondition, ApiError> {
+    let api = attrs.api;
     let namespaces = api.resource("", "v1", "namespaces");
-    let name = &review.request.namespace;
-    let is_leaving = |entry: &Entry| entry.tree()["status"]["phase"].text() == "Terminating";
-    let found = match api.shelf(&namespaces).get(name) {
-        Some(entry) if !is_leaving(&entry) => Some(entry),
-        // Perhaps it was made a moment ago, or made anew. The cache must have it then: other plugins look there for its rules.
-        _ => Box::pin(api.find(&namespaces, "", name)).await?,
+    let name = &attrs.request.namespace;
+    let is_terminating = |entry: &Entry| entry.parsed()["status"]["phase"].text() == "Terminating";
+
+    let found = match api.resource_cache(&namespaces).get(name) {
+        Some(entry) if !is_terminating(&entry) => Some(entry),
+        // The namespace may have just been created or recreated. Wait until the watch cache has it,
+        // because other plugins read its labels there.
+        _ => Box::pin(api.get_consistent(&namespaces, "", name)).await?,
     };
+
     let Some(entry) = found else {
         return Err(ApiError::NotFound {
             resource: namespaces.resource_name(),
             name: name.clone(),
         });
     };
-    if is_leaving(&entry) {
-        let mut error = review.forbidden(format!(
+
+    if is_terminating(&entry) {
+        let mut error = attrs.forbidden(format!(
             "unable to create new content in namespace {name} because it is being terminated"
         ));
+
         if let ApiError::Forbidden { causes, .. } = &mut error {
-            let why = format!("namespace {name} is being terminated");
-            causes.push(("NamespaceTerminating".into(), why, "metadata.namespace".into()));
+            let message = format!("namespace {name} is being terminated");
+            causes.push(("NamespaceTerminating".into(), message, "metadata.namespace".into()));
         }
         return Err(error);
     }
-    Ok(Expect { key: keys::object(&namespaces, "", name), revision: entry.revision })
+
+    Ok(Precondition { key: keys::object_key(&namespaces, "", name), revision: entry.revision })
 }
 
-/// Checks the deletion of a namespace.
-pub(crate) fn admit_deletion(review: &Review<'_>) -> Result<(), ApiError> {
-    let name = apimachinery::meta::name(review.object);
-    let namespace = review.resource.group.is_empty() && review.resource.plural == "namespaces";
-    if namespace && IMMORTAL.contains(&name) {
-        let mut error = review.forbidden("this namespace may not be deleted");
+/// NamespaceLifecycle: rejects deletion of an immortal namespace.
+pub(crate) fn admit_deletion(attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
+    let name = apimachinery::meta::name(attrs.object);
+    let is_namespace = attrs.resource.group.is_empty() && attrs.resource.plural == "namespaces";
+    if is_namespace && IMMORTAL_NAMESPACES.contains(&name) {
+        let mut error = attrs.forbidden("this namespace may not be deleted");
         if let ApiError::Forbidden { name: shown, .. } = &mut error {
             shown.clear();
             shown.push_str(name);
         }
+
         return Err(error);
     }
+
     Ok(())
 }

@@ -1,17 +1,21 @@
-//! NodeRestriction: a node writes its own Node, Lease, CSINode and ResourceSlices, and what becomes of its own pods; nothing else.
+//! The NodeRestriction admission plugin: a node may modify only its own Node, Lease, CSINode and
+//! ResourceSlices, and the pods bound to it.
 //!
-//! Specified by <https://kubernetes.io/docs/reference/access-authn-authz/admission-controllers/#noderestriction>.
+//! Upstream: `plugin/pkg/admission/noderestriction`. See
+//! <https://kubernetes.io/docs/reference/access-authn-authz/admission-controllers/#noderestriction>.
 
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 
-use crate::admission::Review;
+use crate::admission::AdmissionAttributes;
 use crate::request::Request;
 
-const LEASES: &str = "kube-node-lease";
-const MIRROR: &str = "kubernetes.io/config.mirror";
-/// Labels of Kubernetes that a node may give itself, and the owners of those it may.
-const LABELS: [&str; 11] = [
+const NODE_LEASE_NAMESPACE: &str = "kube-node-lease";
+const MIRROR_POD_ANNOTATION: &str = "kubernetes.io/config.mirror";
+
+/// The Kubernetes-reserved labels that a node may set on itself. It may also set any label under
+/// `KUBELET_LABEL_NAMESPACES`.
+const KUBELET_LABELS: [&str; 11] = [
     "beta.kubernetes.io/arch",
     "beta.kubernetes.io/instance-type",
     "beta.kubernetes.io/os",
@@ -24,101 +28,112 @@ const LABELS: [&str; 11] = [
     "topology.kubernetes.io/region",
     "topology.kubernetes.io/zone",
 ];
-const OWNERS: [&str; 2] = ["kubelet.kubernetes.io", "node.kubernetes.io"];
-const RESTRICTED: &str = "node-restriction.kubernetes.io";
+const KUBELET_LABEL_NAMESPACES: [&str; 2] = ["kubelet.kubernetes.io", "node.kubernetes.io"];
+const RESTRICTED_LABEL_NAMESPACE: &str = "node-restriction.kubernetes.io";
 
-/// Checks what a node writes or deletes.
-pub(crate) fn admit(review: &Review<'_>) -> Result<(), ApiError> {
-    let user = review.request.user.clone();
+/// NodeRestriction: checks a write or delete by a node. Other users are not affected.
+pub(crate) fn admit(attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
+    let user = attrs.request.user.clone();
     let Some(node) = user.node() else { return Ok(()) };
-    let decided = match (
-        review.resource.group.as_ref(),
-        review.resource.plural.as_ref(),
-        review.request.subresource.as_str(),
+    let decision = match (
+        attrs.resource.group.as_ref(),
+        attrs.resource.plural.as_ref(),
+        attrs.request.subresource.as_str(),
     ) {
-        ("", "pods", "" | "eviction") => pod(review, node),
-        ("", "pods", "status") => pod_status(review, node),
-        ("", "nodes", "" | "status") => own_node(review, node),
-        ("", "persistentvolumeclaims", "status") => claim_status(review, node),
-        ("coordination.k8s.io", "leases", "") => lease(review, node),
-        ("storage.k8s.io", "csinodes", "") if target(review) != node => {
+        ("", "pods", "" | "eviction") => admit_pod(attrs, node),
+        ("", "pods", "status") => admit_pod_status(attrs, node),
+        ("", "nodes", "" | "status") => admit_node(attrs, node),
+        ("", "persistentvolumeclaims", "status") => admit_claim_status(attrs, node),
+        ("coordination.k8s.io", "leases", "") => admit_lease(attrs, node),
+        ("storage.k8s.io", "csinodes", "") if target_name(attrs) != node => {
             Err("can only access CSINode with the same name as the requesting node".to_owned())
         }
-        ("resource.k8s.io", "resourceslices", "") => slice(review, node),
+        ("resource.k8s.io", "resourceslices", "") => admit_resource_slice(attrs, node),
         _ => Ok(()),
     };
-    decided.map_err(|why| review.forbidden(why))
+
+    decision.map_err(|message| attrs.forbidden(message))
 }
 
 type Decision = Result<(), String>;
 
-/// The name of the object that is written.
-fn target<'a>(review: &'a Review<'_>) -> &'a str {
-    match review.request.name.as_str() {
-        "" => apimachinery::meta::name(review.object),
+/// Returns the name of the object being written.
+fn target_name<'a>(attrs: &'a AdmissionAttributes<'_>) -> &'a str {
+    match attrs.request.name.as_str() {
+        "" => apimachinery::meta::name(attrs.object),
         name => name,
     }
 }
 
-fn node_of(pod: &Value) -> &str {
+fn spec_node_name(pod: &Value) -> &str {
     pod.str_at(&["spec", "nodeName"]).unwrap_or_default()
 }
 
-fn pod(review: &Review<'_>, node: &str) -> Decision {
-    if review.deletes() {
-        if node_of(review.object) == node {
+fn admit_pod(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
+    if attrs.is_delete() {
+        if spec_node_name(attrs.object) == node {
             return Ok(());
         }
         return Err(format!("node {node:?} can only delete pods with spec.nodeName set to itself"));
     }
-    if review.old.is_some() {
+
+    if attrs.old.is_some() {
         return Err(format!(
             "unexpected operation \"UPDATE\", node {node:?} can only create and delete mirror pods"
         ));
     }
-    let uid = review.api.cache.shelf("minions").get(node).map(|entry| entry.parse());
-    let uid = uid.map(|own| apimachinery::meta::uid(&own).to_owned());
-    mirror(review.object, node, uid.as_deref())
+
+    let uid = attrs.api.cache.resource("minions").get(node).map(|entry| entry.parse());
+    let uid = uid.map(|node_object| apimachinery::meta::uid(&node_object).to_owned());
+    validate_mirror_pod(attrs.object, node, uid.as_deref())
 }
 
-/// A pod that a node creates only shows what it runs anyway. Pure.
-fn mirror(pod: &Value, node: &str, uid: Option<&str>) -> Decision {
-    if apimachinery::meta::annotation(pod, MIRROR).is_none() {
+/// NodeRestriction: a node may create only mirror pods that it owns and that reference no other API
+/// objects.
+fn validate_mirror_pod(pod: &Value, node: &str, uid: Option<&str>) -> Decision {
+    if apimachinery::meta::annotation(pod, MIRROR_POD_ANNOTATION).is_none() {
         return Err(format!(
-            "pod does not have {MIRROR:?} annotation, node {node:?} can only create mirror pods"
+            "pod does not have {MIRROR_POD_ANNOTATION:?} annotation, node {node:?} can only create mirror pods"
         ));
     }
-    if node_of(pod) != node {
+
+    if spec_node_name(pod) != node {
         return Err(format!("node {node:?} can only create pods with spec.nodeName set to itself"));
     }
-    let can = format!("node {node:?} can only create pods with");
+
+    let prefix = format!("node {node:?} can only create pods with");
     let owner = match apimachinery::meta::owner_references(pod) {
         [owner] => owner,
-        [] => return Err(format!("{can} an owner reference set to itself")),
-        _ => return Err(format!("{can} a single owner reference set to itself")),
+        [] => return Err(format!("{prefix} an owner reference set to itself")),
+        _ => return Err(format!("{prefix} a single owner reference set to itself")),
     };
+
     if (owner["apiVersion"].text(), owner["kind"].text(), owner["name"].text())
         != ("v1", "Node", node)
     {
-        return Err(format!("{can} an owner reference set to itself"));
+        return Err(format!("{prefix} an owner reference set to itself"));
     }
+
     if owner["controller"].as_bool() != Some(true) {
-        return Err(format!("{can} a controller owner reference set to itself"));
+        return Err(format!("{prefix} a controller owner reference set to itself"));
     }
     if owner["blockOwnerDeletion"].as_bool() == Some(true) {
         return Err(format!("node {node:?} must not set blockOwnerDeletion on an owner reference"));
     }
-    let given = owner["uid"].text();
-    if uid.is_some_and(|uid| uid != given) {
+
+    let owner_uid = owner["uid"].text();
+    if uid.is_some_and(|uid| uid != owner_uid) {
         let uid = uid.unwrap_or_default();
-        return Err(format!("node {node} UID mismatch: expected {given} got {uid}"));
+        return Err(format!("node {node} UID mismatch: expected {owner_uid} got {uid}"));
     }
-    let cannot = format!("node {node:?} can not create pods that reference");
+
+    let reference_prefix = format!("node {node:?} can not create pods that reference");
     let spec = &pod["spec"];
     if !spec["serviceAccountName"].text().is_empty() {
-        return Err(format!("{cannot} a service account"));
+        return Err(format!("{reference_prefix} a service account"));
     }
-    for (keys, what) in [
+
+    for (keys, resource) in [
         (&["secretRef", "secretKeyRef", "secret", "imagePullSecrets"][..], "secrets"),
         (&["nodePublishSecretRef", "azureFile"], "secrets"),
         (&["configMapRef", "configMapKeyRef", "configMap"], "configmaps"),
@@ -126,30 +141,34 @@ fn mirror(pod: &Value, node: &str, uid: Option<&str>) -> Decision {
         (&["persistentVolumeClaim", "ephemeral"], "persistentvolumeclaims"),
         (&["resourceClaims"], "resourceclaims"),
     ] {
-        if names_any(spec, keys) {
-            return Err(format!("{cannot} {what}"));
+        if references_any(spec, keys) {
+            return Err(format!("{reference_prefix} {resource}"));
         }
     }
+
     Ok(())
 }
 
-fn names_any(value: &Value, keys: &[&str]) -> bool {
-    match value.opened() {
-        Value::Array(items) => items.iter().any(|item| names_any(item, keys)),
+/// Returns whether any of `keys` has a non-empty value, at any depth.
+fn references_any(value: &Value, keys: &[&str]) -> bool {
+    match value.parsed() {
+        Value::Array(items) => items.iter().any(|item| references_any(item, keys)),
         Value::Object(map) => map.iter().any(|(key, inner)| {
-            (keys.contains(&key) && !inner.is_empty()) || names_any(inner, keys)
+            (keys.contains(&key) && !inner.is_empty()) || references_any(inner, keys)
         }),
         _ => false,
     }
 }
 
-/// Rejects a node's update of another node's pod before the request body is applied.
+/// NodeRestriction: rejects a node's update of another node's pod before the request body is
+/// applied.
 ///
 /// The error for a malformed patch quotes the patched object, and a JSON patch can test any field,
 /// so a rejection during admission would come too late to keep the pod's spec secret.
 ///
 /// # Errors
-/// 403, in the same words as [`admit`].
+///
+/// Returns 403 with the same message as `admit`.
 pub(crate) fn check_before_update(request: &Request, old: &Value) -> Result<(), ApiError> {
     let Some(node) = request.user.node() else { return Ok(()) };
     let resource = &request.resource;
@@ -157,7 +176,7 @@ pub(crate) fn check_before_update(request: &Request, old: &Value) -> Result<(), 
         return Ok(());
     }
 
-    own_pod_status(old, node).map_err(|message| ApiError::Forbidden {
+    check_pod_is_on_node(old, node).map_err(|message| ApiError::Forbidden {
         resource: resource.resource_name(),
         name: request.name.clone(),
         message,
@@ -165,95 +184,109 @@ pub(crate) fn check_before_update(request: &Request, old: &Value) -> Result<(), 
     })
 }
 
-fn own_pod_status(pod: &Value, node: &str) -> Decision {
-    if node_of(pod) == node {
+fn check_pod_is_on_node(pod: &Value, node: &str) -> Decision {
+    if spec_node_name(pod) == node {
         return Ok(());
     }
+
     Err(format!(
         "node {node:?} can only update pod status for pods with spec.nodeName set to itself"
     ))
 }
 
-fn pod_status(review: &Review<'_>, node: &str) -> Decision {
-    let Some(old) = review.old else { return Ok(()) };
-    own_pod_status(old, node)?;
+fn admit_pod_status(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
+    let Some(old) = attrs.old else { return Ok(()) };
+    check_pod_is_on_node(old, node)?;
+
     let labels = |pod: &Value| pod["metadata"]["labels"].clone();
-    if labels(old) != labels(review.object) {
+    if labels(old) != labels(attrs.object) {
         return Err(format!("node {node:?} cannot update labels through pod status"));
     }
+
     let claims = |pod: &Value| {
         ["resourceClaimStatuses", "extendedResourceClaimStatus"]
             .map(|key| pod["status"][key].clone())
     };
-    if claims(old) != claims(review.object) {
+
+    if claims(old) != claims(attrs.object) {
         return Err(format!("node {node:?} cannot update resource claim statues"));
     }
+
     Ok(())
 }
 
-fn own_node(review: &Review<'_>, node: &str) -> Decision {
-    let name = target(review);
+/// NodeRestriction: a node may write only its own Node, and not its taints, owners, pod CIDRs or
+/// reserved labels.
+fn admit_node(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
+    let name = target_name(attrs);
     if name != node {
         return Err(format!("node {node:?} is not allowed to modify node {name:?}"));
     }
-    if review.deletes() {
+    if attrs.is_delete() {
         return Ok(());
     }
 
     // Every node routes a pod CIDR to its owner, so only the IPAM controller may assign one.
-    let old_spec = &review.old.unwrap_or(&Value::Null)["spec"];
+    let old_spec = &attrs.old.unwrap_or(&Value::Null)["spec"];
     let changes = |field: &str| {
-        let new = &review.object["spec"][field];
+        let new = &attrs.object["spec"][field];
         *new != old_spec[field] && !(new.is_empty() && old_spec[field].is_empty())
     };
     if changes("podCIDR") || changes("podCIDRs") {
         return Err(format!("node {node:?} is not allowed to set its own podCIDR"));
     }
 
-    let Some(old) = review.old else {
-        let forbidden = forbidden_labels(&review.object["metadata"]["labels"], &Value::Null);
+    let Some(old) = attrs.old else {
+        let forbidden = forbidden_labels(&attrs.object["metadata"]["labels"], &Value::Null);
         if forbidden.is_empty() {
             return Ok(());
         }
+
         let list = forbidden.join(", ");
         return Err(format!("node {node:?} is not allowed to set the following labels: {list}"));
     };
-    if review.object["spec"]["taints"] != old["spec"]["taints"] {
+    if attrs.object["spec"]["taints"] != old["spec"]["taints"] {
         return Err(format!("node {node:?} is not allowed to modify taints"));
     }
-    if review.object["metadata"]["ownerReferences"] != old["metadata"]["ownerReferences"] {
+    if attrs.object["metadata"]["ownerReferences"] != old["metadata"]["ownerReferences"] {
         return Err(format!("node {node:?} is not allowed to modify ownerReferences"));
     }
     let labels = |v: &Value| v["metadata"]["labels"].clone();
-    let forbidden = forbidden_labels(&labels(review.object), &labels(old));
+    let forbidden = forbidden_labels(&labels(attrs.object), &labels(old));
     if forbidden.is_empty() {
         return Ok(());
     }
     Err(format!("is not allowed to modify labels: {}", forbidden.join(", ")))
 }
 
-/// Labels that changed and that a node may not change, in order. Pure.
+/// Returns the changed labels that a node may not set, sorted.
 fn forbidden_labels(new: &Value, old: &Value) -> Vec<String> {
     let keys = new.members().chain(old.members()).map(|(key, _)| key);
     let changed = keys.filter(|key| new.get(key) != old.get(key));
-    let below = |owner: &str, root: &str| owner == root || owner.ends_with(&format!(".{root}"));
+    let is_within =
+        |domain: &str, root: &str| domain == root || domain.ends_with(&format!(".{root}"));
+
     let mut found: Vec<String> = changed
         .filter(|key| {
-            let owner = key.split_once('/').map_or("", |(owner, _)| owner);
-            let kubernetes = below(owner, "kubernetes.io") || below(owner, "k8s.io");
-            let allowed = LABELS.contains(key) || OWNERS.iter().any(|root| below(owner, root));
-            below(owner, RESTRICTED) || (kubernetes && !allowed)
+            let domain = key.split_once('/').map_or("", |(domain, _)| domain);
+            let kubernetes = is_within(domain, "kubernetes.io") || is_within(domain, "k8s.io");
+            let allowed = KUBELET_LABELS.contains(key)
+                || KUBELET_LABEL_NAMESPACES.iter().any(|root| is_within(domain, root));
+            is_within(domain, RESTRICTED_LABEL_NAMESPACE) || (kubernetes && !allowed)
         })
         .map(str::to_owned)
         .collect();
     found.sort_unstable();
     found.dedup();
+
     found
 }
 
-fn claim_status(review: &Review<'_>, node: &str) -> Decision {
-    let Some(old) = review.old else { return Ok(()) };
-    let rest = |claim: &Value| {
+/// NodeRestriction: a node may update only the resize-related status fields of a
+/// PersistentVolumeClaim.
+fn admit_claim_status(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
+    let Some(old) = attrs.old else { return Ok(()) };
+    let without_allowed_fields = |claim: &Value| {
         let mut claim = claim.clone();
         for path in [
             &["metadata", "resourceVersion"][..],
@@ -265,51 +298,65 @@ fn claim_status(review: &Review<'_>, node: &str) -> Decision {
         ] {
             claim.remove_at(path);
         }
+
         claim
     };
-    if rest(old) == rest(review.object) {
+
+    if without_allowed_fields(old) == without_allowed_fields(attrs.object) {
         return Ok(());
     }
+
     Err(format!(
         "node {node:?} is not allowed to update fields other than status.capacity and status.conditions"
     ))
 }
 
-fn lease(review: &Review<'_>, node: &str) -> Decision {
-    if review.request.namespace != LEASES {
-        return Err(format!("can only access leases in the {LEASES:?} system namespace"));
+fn admit_lease(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
+    if attrs.request.namespace != NODE_LEASE_NAMESPACE {
+        return Err(format!(
+            "can only access leases in the {NODE_LEASE_NAMESPACE:?} system namespace"
+        ));
     }
-    if target(review) != node {
+
+    if target_name(attrs) != node {
         return Err(
             "can only access node lease with the same name as the requesting node".to_owned()
         );
     }
+
     Ok(())
 }
 
-/// What drivers offer on a node is withdrawn by that node alone.
-fn slice(review: &Review<'_>, node: &str) -> Decision {
-    if node_of(review.object) == node {
+/// NodeRestriction: a node may create or delete only its own ResourceSlices.
+fn admit_resource_slice(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
+    if spec_node_name(attrs.object) == node {
         return Ok(());
     }
-    let verb = if review.deletes() { "delete" } else { "create" };
+    let verb = if attrs.is_delete() { "delete" } else { "create" };
     Err(format!("can only {verb} ResourceSlice with the same NodeName as the requesting node"))
 }
 
-/// A token for a node is bound to a pod that runs there.
+/// NodeRestriction: a token that a node requests must be bound to a pod on that node.
 ///
 /// # Errors
-/// 403 for any other.
-pub(crate) fn token(asked: &Value, pod: Option<&Value>, node: &str) -> Result<(), String> {
-    let bound = &asked["spec"]["boundObjectRef"];
-    let of_pod = bound["kind"].text() == "Pod" && bound["apiVersion"].text() == "v1";
-    if !of_pod || bound["name"].text().is_empty() {
+///
+/// Returns the message for a 403 response.
+pub(crate) fn admit_token_request(
+    token_request: &Value,
+    pod: Option<&Value>,
+    node: &str,
+) -> Result<(), String> {
+    let bound = &token_request["spec"]["boundObjectRef"];
+    let is_pod = bound["kind"].text() == "Pod" && bound["apiVersion"].text() == "v1";
+    if !is_pod || bound["name"].text().is_empty() {
         return Err("node requested token not bound to a pod".to_owned());
     }
+
     let uid = bound["uid"].text();
     if uid.is_empty() {
         return Err("node requested token with a pod binding without a uid".to_owned());
     }
+
     let Some(pod) = pod else { return Ok(()) };
     if apimachinery::meta::uid(pod) != uid {
         return Err(format!(
@@ -317,9 +364,11 @@ pub(crate) fn token(asked: &Value, pod: Option<&Value>, node: &str) -> Result<()
              been deleted and then recreated"
         ));
     }
-    if node_of(pod) != node {
+
+    if spec_node_name(pod) != node {
         return Err("node requested token bound to a pod scheduled on a different node".to_owned());
     }
+
     Ok(())
 }
 
@@ -332,44 +381,48 @@ mod tests {
     }
 
     #[test]
-    fn a_node_names_itself_but_not_its_purpose() {
+    fn node_may_set_kubelet_labels_but_not_reserved_ones() {
         let new = parse(
             r#"{"kubernetes.io/hostname":"n","example.com/a":"b","node-role.kubernetes.io/master":"",
             "x.node-restriction.kubernetes.io/y":"z","node.kubernetes.io/c":"d","kept.k8s.io/e":"f"}"#,
         );
+
         let old = parse(r#"{"kept.k8s.io/e":"f","gone.k8s.io/g":"h"}"#);
-        let wanted = [
+        let expected = [
             "gone.k8s.io/g",
             "node-role.kubernetes.io/master",
             "x.node-restriction.kubernetes.io/y",
         ];
-        assert_eq!(forbidden_labels(&new, &old), wanted);
+        assert_eq!(forbidden_labels(&new, &old), expected);
     }
 
     #[test]
-    fn a_mirror_pod_is_the_nodes_own_and_refers_to_nothing() {
+    fn mirror_pod_must_be_node_owned_without_references() {
         let pod = |more: &str| {
             parse(&format!(
                 r#"{{"metadata":{{"annotations":{{"kubernetes.io/config.mirror":"h"}},"ownerReferences":[{{"apiVersion":"v1",
                 "kind":"Node","name":"n","uid":"u","controller":true}}]}},"spec":{{"nodeName":"n"{more}}}}}"#
             ))
         };
-        assert_eq!(mirror(&pod(""), "n", Some("u")), Ok(()));
-        assert!(mirror(&pod(""), "n", Some("other")).is_err());
-        assert!(mirror(&pod(""), "m", Some("u")).is_err());
+        assert_eq!(validate_mirror_pod(&pod(""), "n", Some("u")), Ok(()));
+        assert!(validate_mirror_pod(&pod(""), "n", Some("other")).is_err());
+        assert!(validate_mirror_pod(&pod(""), "m", Some("u")).is_err());
+
         let secret = r#","volumes":[{"name":"v","secret":{"secretName":"s"}}]"#;
-        assert!(mirror(&pod(secret), "n", Some("u")).unwrap_err().ends_with("secrets"));
-        assert!(mirror(&parse("{}"), "n", None).is_err());
+        assert!(
+            validate_mirror_pod(&pod(secret), "n", Some("u")).unwrap_err().ends_with("secrets")
+        );
+        assert!(validate_mirror_pod(&parse("{}"), "n", None).is_err());
     }
 
     #[test]
-    fn a_token_for_a_node_is_bound_to_its_pod() {
-        let asked = parse(
+    fn node_token_must_be_bound_to_own_pod() {
+        let token_request = parse(
             r#"{"spec":{"boundObjectRef":{"apiVersion":"v1","kind":"Pod","name":"p","uid":"u"}}}"#,
         );
         let pod = parse(r#"{"metadata":{"uid":"u"},"spec":{"nodeName":"n"}}"#);
-        assert_eq!(token(&asked, Some(&pod), "n"), Ok(()));
-        assert!(token(&asked, Some(&pod), "m").is_err());
-        assert!(token(&parse("{}"), Some(&pod), "n").is_err());
+        assert_eq!(admit_token_request(&token_request, Some(&pod), "n"), Ok(()));
+        assert!(admit_token_request(&token_request, Some(&pod), "m").is_err());
+        assert!(admit_token_request(&parse("{}"), Some(&pod), "n").is_err());
     }
 }

@@ -1,24 +1,27 @@
-//! PodSecurity: holds a namespace's pods to the level its labels ask for, or warns of those that break it.
+//! The PodSecurity admission plugin: enforces, or warns about, the Pod Security Standards level in
+//! a namespace's labels. The checks themselves are in `api::pod_security`.
 //!
-//! Specified by <https://kubernetes.io/docs/concepts/security/pod-security-admission/>. The rules are
-//! [`api::pod_security`].
+//! Upstream: `k8s.io/pod-security-admission`. See
+//! <https://kubernetes.io/docs/concepts/security/pod-security-admission/>.
 
-use api::pod_security::{self, Level, Violation, violations};
+use api::pod_security::{self, Level, Violation, check_pod};
 use apimachinery::error::{ApiError, FieldErrors};
 use apimachinery::value::Value;
 
-use crate::admission::Review;
+use crate::admission::AdmissionAttributes;
 use crate::request::Action;
 
-const PREFIX: &str = "pod-security.kubernetes.io/";
-/// Pods looked at, when a namespace becomes stricter.
-const PODS_MAX: usize = 3000;
+const LABEL_PREFIX: &str = "pod-security.kubernetes.io/";
 
-/// A level of a namespace as its labels give it, with the version named.
-fn level(namespace: &Value, mode: &str) -> (Level, String) {
-    let label = |key: &str| apimachinery::meta::label(namespace, &format!("{PREFIX}{key}"));
+/// Maximum number of existing pods evaluated when a namespace's enforce level becomes stricter.
+const MAX_PODS_TO_CHECK: usize = 3000;
+
+/// Returns the level and version that the namespace's labels set for a mode (`enforce`, `audit` or
+/// `warn`).
+fn namespace_policy(namespace: &Value, mode: &str) -> (Level, String) {
+    let label = |key: &str| apimachinery::meta::label(namespace, &format!("{LABEL_PREFIX}{key}"));
     let level = label(mode).map_or(Level::Privileged, |text| {
-        // What cannot be read is held to the strictest.
+        // An invalid `enforce` label fails closed.
         Level::parse(text).unwrap_or(if mode == "enforce" {
             Level::Restricted
         } else {
@@ -28,9 +31,9 @@ fn level(namespace: &Value, mode: &str) -> (Level, String) {
     (level, label(&format!("{mode}-version")).unwrap_or("latest").to_owned())
 }
 
-/// Where a kind keeps the template of its pods.
-fn template<'a>(review: &'a Review<'_>) -> Option<&'a Value> {
-    let path: &[&str] = match (review.resource.group.as_ref(), review.resource.plural.as_ref()) {
+/// Returns the pod template of a workload resource.
+fn pod_template<'a>(attrs: &'a AdmissionAttributes<'_>) -> Option<&'a Value> {
+    let path: &[&str] = match (attrs.resource.group.as_ref(), attrs.resource.plural.as_ref()) {
         ("", "podtemplates") => &["template"],
         ("", "replicationcontrollers")
         | ("apps", "deployments" | "replicasets" | "statefulsets" | "daemonsets")
@@ -38,65 +41,71 @@ fn template<'a>(review: &'a Review<'_>) -> Option<&'a Value> {
         ("batch", "cronjobs") => &["spec", "jobTemplate", "spec", "template"],
         _ => return None,
     };
-    review.object.at(path)
+    attrs.object.at(path)
 }
 
-fn detail(all: &[Violation]) -> String {
-    let each = all.iter().map(|v| match v.detail.as_str() {
+fn format_violations(found: &[Violation]) -> String {
+    let parts = found.iter().map(|v| match v.detail.as_str() {
         "" => v.reason.to_owned(),
         detail => format!("{} ({detail})", v.reason),
     });
-    each.collect::<Vec<_>>().join(", ")
+    parts.collect::<Vec<_>>().join(", ")
 }
 
-/// Checks a pod, a template of pods, or a namespace.
-pub(crate) fn validate(review: &mut Review<'_>) -> Result<(), ApiError> {
-    if matches!(review.request.action, Action::Get { .. }) {
+/// PodSecurity: checks a pod, a workload's pod template, or a namespace's labels.
+pub(crate) fn validate(attrs: &mut AdmissionAttributes<'_>) -> Result<(), ApiError> {
+    if matches!(attrs.request.action, Action::Get { .. }) {
         return Ok(());
     }
-    if review.is("", "namespaces") {
-        return namespace(review);
+    if attrs.is_resource("", "namespaces") {
+        return validate_namespace(attrs);
     }
-    let pod = review.resource.group.is_empty() && review.resource.plural == "pods";
-    let watched = if pod {
-        let watched = matches!(review.request.subresource.as_str(), "" | "ephemeralcontainers");
-        watched && !review.keeps_spec() && changed(review)
+
+    let is_pod = attrs.resource.group.is_empty() && attrs.resource.plural == "pods";
+    let is_relevant = if is_pod {
+        let is_relevant = matches!(attrs.request.subresource.as_str(), "" | "ephemeralcontainers");
+        is_relevant && !attrs.is_spec_unchanged() && is_significant_update(attrs)
     } else {
-        review.request.subresource.is_empty()
+        attrs.request.subresource.is_empty()
     };
-    let subject = if pod { Some(&*review.object) } else { template(review) };
-    let Some(subject) = subject.filter(|_| watched) else { return Ok(()) };
-    let shelf = review.api.cache.shelf("namespaces");
-    let Some(entry) = shelf.get(&review.request.namespace) else { return Ok(()) };
-    let namespace = entry.tree();
-    let broken = |level, version: &str| {
-        violations(level, minor(version), &subject["metadata"], &subject["spec"])
+
+    let subject = if is_pod { Some(&*attrs.object) } else { pod_template(attrs) };
+    let Some(subject) = subject.filter(|_| is_relevant) else { return Ok(()) };
+    let cache = attrs.api.cache.resource("namespaces");
+    let Some(entry) = cache.get(&attrs.request.namespace) else { return Ok(()) };
+    let namespace = entry.parsed();
+    let violated = |level, version: &str| {
+        check_pod(level, minor_version(version), &subject["metadata"], &subject["spec"])
     };
-    let (enforced, version) = level(&namespace, "enforce");
-    if pod {
-        let broken = broken(enforced, &version);
-        if !broken.is_empty() {
-            return Err(review.forbidden(format!(
+    let (enforced, version) = namespace_policy(&namespace, "enforce");
+
+    if is_pod {
+        let violated = violated(enforced, &version);
+        if !violated.is_empty() {
+            return Err(attrs.forbidden(format!(
                 "violates PodSecurity \"{}:{version}\": {}",
                 enforced.name(),
-                detail(&broken)
+                format_violations(&violated)
             )));
         }
     }
-    let (warned, version) = level(&namespace, "warn");
-    let broken = broken(warned, &version);
-    if !broken.is_empty() {
-        let (name, detail) = (warned.name(), detail(&broken));
+
+    let (warn_level, version) = namespace_policy(&namespace, "warn");
+    let violated = violated(warn_level, &version);
+    if !violated.is_empty() {
+        let name = warn_level.name();
+        let detail = format_violations(&violated);
         let text = format!("would violate PodSecurity \"{name}:{version}\": {detail}");
-        review.request.warnings.add([text]);
+        attrs.request.warnings.add([text]);
     }
+
     Ok(())
 }
 
-/// Whether an update of a pod touches what the rules look at.
-fn changed(review: &Review<'_>) -> bool {
-    let Some(old) = review.old else { return true };
-    let part = |pod: &Value| {
+/// Returns whether this is a create, or an update that changes container names or images.
+fn is_significant_update(attrs: &AdmissionAttributes<'_>) -> bool {
+    let Some(old) = attrs.old else { return true };
+    let container_images = |pod: &Value| {
         ["initContainers", "containers", "ephemeralContainers"].map(|list| {
             let images = pod["spec"][list].items().iter();
             images
@@ -104,46 +113,61 @@ fn changed(review: &Review<'_>) -> bool {
                 .collect::<Vec<_>>()
         })
     };
-    part(old) != part(review.object)
+    container_images(old) != container_images(attrs.object)
 }
 
-/// Refuses labels that mean nothing, and names pods that a stricter level would not have let in.
-fn namespace(review: &mut Review<'_>) -> Result<(), ApiError> {
-    if review.deletes() || !review.request.subresource.is_empty() {
+/// PodSecurity: rejects invalid namespace labels, and warns about existing pods that violate a
+/// stricter enforce level.
+fn validate_namespace(attrs: &mut AdmissionAttributes<'_>) -> Result<(), ApiError> {
+    if attrs.is_delete() || !attrs.request.subresource.is_empty() {
         return Ok(());
     }
-    let errors = label_errors(review.object);
-    if !errors.is_empty() && review.old.is_none_or(|old| label_errors(old) != errors) {
+
+    let errors = label_errors(attrs.object);
+    if !errors.is_empty() && attrs.old.is_none_or(|old| label_errors(old) != errors) {
         return Err(ApiError::invalid(
             "",
             "Namespace",
-            apimachinery::meta::name(review.object),
+            apimachinery::meta::name(attrs.object),
             errors,
         ));
     }
-    let Some(old) = review.old else { return Ok(()) };
-    let (now, before) = (level(review.object, "enforce"), level(old, "enforce"));
-    if now.0 == Level::Privileged || now == before || (now.1 == before.1 && now.0 < before.0) {
+
+    let Some(old) = attrs.old else { return Ok(()) };
+    let new_policy = namespace_policy(attrs.object, "enforce");
+    let old_policy = namespace_policy(old, "enforce");
+
+    if new_policy.0 == Level::Privileged
+        || new_policy == old_policy
+        || (new_policy.1 == old_policy.1 && new_policy.0 < old_policy.0)
+    {
         return Ok(());
     }
-    let name = apimachinery::meta::name(review.object).to_owned();
-    let pods = review.api.cache.shelf("pods").list(&format!("{name}/"), "");
-    // By what they break: the first pod's name and how many there are.
+
+    let name = apimachinery::meta::name(attrs.object).to_owned();
+    let pods = attrs.api.cache.resource("pods").list(&format!("{name}/"), "");
+
+    // Group pods by their violations, keeping the first pod's name and a count.
     let mut groups: std::collections::BTreeMap<String, (String, usize)> =
         std::collections::BTreeMap::new();
-    for (_, entry) in pods.into_iter().take(PODS_MAX) {
+    for (_, entry) in pods.into_iter().take(MAX_PODS_TO_CHECK) {
         let pod = entry.parse();
-        let broken = violations(now.0, minor(&now.1), &pod["metadata"], &pod["spec"]);
-        if broken.is_empty() {
+        let violated =
+            check_pod(new_policy.0, minor_version(&new_policy.1), &pod["metadata"], &pod["spec"]);
+
+        if violated.is_empty() {
             continue;
         }
-        let reasons: Vec<&str> = broken.iter().map(|v| v.reason).collect();
+
+        let reasons: Vec<&str> = violated.iter().map(|v| v.reason).collect();
         let first = || (apimachinery::meta::name(&pod).to_owned(), 0);
         groups.entry(reasons.join(", ")).or_insert_with(first).1 += 1;
     }
+
     if groups.is_empty() {
         return Ok(());
     }
+
     let mut lines: Vec<String> = groups
         .into_iter()
         .map(|(reasons, (pod, count))| match count {
@@ -153,39 +177,43 @@ fn namespace(review: &mut Review<'_>) -> Result<(), ApiError> {
         })
         .collect();
     lines.sort();
+
     let head = format!(
         "existing pods in namespace {name:?} violate the new PodSecurity enforce level \"{}:{}\"",
-        now.0.name(),
-        now.1
+        new_policy.0.name(),
+        new_policy.1
     );
-    review.request.warnings.add(std::iter::once(head).chain(lines));
+    attrs.request.warnings.add(std::iter::once(head).chain(lines));
+
     Ok(())
 }
 
 fn label_errors(namespace: &Value) -> FieldErrors {
     let mut errors = FieldErrors::new();
     for mode in ["enforce", "audit", "warn"] {
-        let key = format!("{PREFIX}{mode}");
+        let key = format!("{LABEL_PREFIX}{mode}");
         if let Some(text) =
             apimachinery::meta::label(namespace, &key).filter(|t| Level::parse(t).is_none())
         {
             let field = format!("metadata.labels[{key}]");
             errors.invalid(field, text, "must be one of privileged, baseline, restricted");
         }
+
         let key = format!("{key}-version");
         if let Some(text) = apimachinery::meta::label(namespace, &key)
-            .filter(|t| pod_security::version(t).is_none())
+            .filter(|t| pod_security::parse_version(t).is_none())
         {
             let field = format!("metadata.labels[{key}]");
             errors.invalid(field, text, "must be \"latest\" or \"v1.x\"");
         }
     }
+
     errors
 }
 
-/// The minor version of the standards; the newest where the text names none.
-fn minor(version: &str) -> u32 {
-    pod_security::version(version).unwrap_or(pod_security::LATEST)
+/// Returns the minor version of the standards to apply. Defaults to the latest.
+fn minor_version(version: &str) -> u32 {
+    pod_security::parse_version(version).unwrap_or(pod_security::LATEST)
 }
 
 #[cfg(test)]
@@ -193,16 +221,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn labels_give_levels_and_say_what_they_cannot_mean() {
+    fn namespace_labels_are_parsed_and_validated() {
         let namespace = apimachinery::codec::json::parse(
             br#"{"metadata":{"labels":{"pod-security.kubernetes.io/enforce":"x",
                 "pod-security.kubernetes.io/warn":"baseline","pod-security.kubernetes.io/warn-version":"v1.30"}}}"#,
         )
         .unwrap();
-        assert_eq!(level(&namespace, "enforce").0, Level::Restricted);
-        assert_eq!(level(&namespace, "warn"), (Level::Baseline, "v1.30".to_owned()));
-        assert_eq!(level(&namespace, "audit").0, Level::Privileged);
+        assert_eq!(namespace_policy(&namespace, "enforce").0, Level::Restricted);
+        assert_eq!(namespace_policy(&namespace, "warn"), (Level::Baseline, "v1.30".to_owned()));
+        assert_eq!(namespace_policy(&namespace, "audit").0, Level::Privileged);
         assert_eq!(label_errors(&namespace).len(), 1);
-        assert_eq!((minor("v1.24"), minor("latest"), minor("1.24")), (24, u32::MAX, u32::MAX));
+
+        assert_eq!(
+            (minor_version("v1.24"), minor_version("latest"), minor_version("1.24")),
+            (24, u32::MAX, u32::MAX)
+        );
     }
 }

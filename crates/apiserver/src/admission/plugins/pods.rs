@@ -1,112 +1,139 @@
-//! Small plugins around pods and nodes: TaintNodesByCondition, Priority, DefaultTolerationSeconds, PodTopologyLabels.
+//! The TaintNodesByCondition, Priority, DefaultTolerationSeconds and PodTopologyLabels admission
+//! plugins, and the checks on pod resizes (NodeDeclaredFeatureValidator, PodResizeValidator).
 
 use apimachinery::error::ApiError;
 use apimachinery::quantity::Quantity;
 use apimachinery::value::{Map, Value};
 
-use crate::admission::Review;
+use crate::admission::AdmissionAttributes;
 
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
 const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
-const TOLERATION_S: i64 = 300;
+const DEFAULT_TOLERATION_SECONDS: i64 = 300;
 
-/// Adds an item to the list at `path`, which is made if there is none.
-pub(crate) fn push(object: &mut Value, path: &[&str], item: Value) {
+/// Appends an item to the list at `path`, creating the list if needed.
+pub(crate) fn append_at(object: &mut Value, path: &[&str], item: Value) {
     match object.at_mut(path) {
         Some(Value::Array(items)) => items.push(item),
         _ => object.set_at(path, Value::Array(vec![item])),
     }
 }
 
-/// A new node is not ready until the node controller has seen it ready.
-pub(crate) fn taint_new_nodes(review: &mut Review<'_>) {
-    if !review.creates("", "nodes") {
+/// The TaintNodesByCondition plugin: taints a new node as not ready until the node lifecycle
+/// controller sees it ready.
+pub(crate) fn taint_new_nodes(attrs: &mut AdmissionAttributes<'_>) {
+    if !attrs.is_create_of("", "nodes") {
         return;
     }
-    let taints = review.object.at(&["spec", "taints"]).map(Value::items).unwrap_or_default();
+
+    let taints = attrs.object.at(&["spec", "taints"]).map(Value::items).unwrap_or_default();
     if taints.iter().any(|t| t.str_at(&["key"]) == Some(NOT_READY)) {
         return;
     }
+
     let mut taint = Value::Object(Map::default());
     taint.set("key", NOT_READY);
     taint.set("effect", "NoSchedule");
-    push(review.object, &["spec", "taints"], taint);
+    append_at(attrs.object, &["spec", "taints"], taint);
 }
 
-/// The number behind a pod's priority class.
-pub(crate) fn priority(review: &mut Review<'_>) -> Result<(), ApiError> {
-    if !review.is("", "pods") || review.keeps_spec() {
+/// The mutating half of the Priority plugin: resolves a pod's PriorityClass to `spec.priority` and
+/// `spec.preemptionPolicy`.
+pub(crate) fn resolve_priority(attrs: &mut AdmissionAttributes<'_>) -> Result<(), ApiError> {
+    if !attrs.is_resource("", "pods") || attrs.is_spec_unchanged() {
         return Ok(());
     }
-    if let Some(old) = review.old {
+
+    // On update, keep the resolved values if the client omitted them.
+    if let Some(old) = attrs.old {
         for key in ["priority", "preemptionPolicy"] {
-            if let (None, Some(kept)) = (review.object["spec"].get(key), old["spec"].get(key)) {
-                review.object.set_at(&["spec", key], kept.clone());
+            if let (None, Some(previous)) = (attrs.object["spec"].get(key), old["spec"].get(key)) {
+                attrs.object.set_at(&["spec", key], previous.clone());
             }
         }
+
         return Ok(());
     }
-    let shelf = review.api.cache.shelf("priorityclasses");
-    let named = review.object.str_at(&["spec", "priorityClassName"]).unwrap_or("").to_owned();
-    let class = if named.is_empty() {
-        let all = shelf.list("", "").into_iter().map(|(_, entry)| entry.tree());
-        all.filter(|c| c.bool_at(&["globalDefault"]) == Some(true))
+
+    let cache = attrs.api.cache.resource("priorityclasses");
+    let class_name = attrs.object.str_at(&["spec", "priorityClassName"]).unwrap_or("").to_owned();
+    let class = if class_name.is_empty() {
+        let classes = cache.list("", "").into_iter().map(|(_, entry)| entry.parsed());
+        classes
+            .filter(|c| c.bool_at(&["globalDefault"]) == Some(true))
             .min_by_key(|c| c.int_at(&["value"]).unwrap_or(0))
     } else {
-        let Some(class) = shelf.get(&named) else {
-            return Err(review.forbidden(format!("no PriorityClass with name {named} was found")));
+        let Some(class) = cache.get(&class_name) else {
+            return Err(
+                attrs.forbidden(format!("no PriorityClass with name {class_name} was found"))
+            );
         };
-        Some(class.tree())
+
+        Some(class.parsed())
     };
+
     let value = class.as_ref().and_then(|c| c.int_at(&["value"])).unwrap_or(0);
     let policy = class
         .as_ref()
         .and_then(|c| c.str_at(&["preemptionPolicy"]))
         .unwrap_or("PreemptLowerPriority")
         .to_owned();
-    if let Some(given) = review.object.int_at(&["spec", "priority"]).filter(|g| *g != value) {
-        return Err(review.forbidden(format!(
+
+    if let Some(given) = attrs.object.int_at(&["spec", "priority"]).filter(|g| *g != value) {
+        return Err(attrs.forbidden(format!(
             "the integer value of priority ({given}) must not be provided in pod spec; priority admission controller \
              computed {value} from the given PriorityClass name"
         )));
     }
-    if let Some(class) = class.filter(|_| named.is_empty()) {
+
+    if let Some(class) = class.filter(|_| class_name.is_empty()) {
         let name = apimachinery::meta::name(&class).to_owned();
-        review.object.set_at(&["spec", "priorityClassName"], name);
+        attrs.object.set_at(&["spec", "priorityClassName"], name);
     }
-    review.object.set_at(&["spec", "priority"], value);
-    match review.object.str_at(&["spec", "preemptionPolicy"]) {
-        Some(given) if given != policy => Err(review.forbidden(format!(
+
+    attrs.object.set_at(&["spec", "priority"], value);
+    match attrs.object.str_at(&["spec", "preemptionPolicy"]) {
+        Some(given) if given != policy => Err(attrs.forbidden(format!(
             "the string value of PreemptionPolicy ({given}) must not be provided in pod spec; priority admission \
              controller computed {policy} from the given PriorityClass name"
         ))),
         _ => {
-            review.object.set_at(&["spec", "preemptionPolicy"], policy);
+            attrs.object.set_at(&["spec", "preemptionPolicy"], policy);
             Ok(())
         }
     }
 }
 
-/// Refuses to delete the priority classes that a cluster cannot work without.
-pub(crate) fn keep_system_priorities(review: &Review<'_>) -> Result<(), ApiError> {
-    let classes = review.is("scheduling.k8s.io", "priorityclasses");
-    if classes && apimachinery::meta::name(review.object).starts_with("system-") {
-        return Err(review.forbidden("this is a system priority class and cannot be deleted"));
+/// Rejects deletion of the system PriorityClasses. Upstream does this in the PriorityClass
+/// registry.
+pub(crate) fn protect_system_priority_classes(
+    attrs: &AdmissionAttributes<'_>,
+) -> Result<(), ApiError> {
+    let classes = attrs.is_resource("scheduling.k8s.io", "priorityclasses");
+    if classes && apimachinery::meta::name(attrs.object).starts_with("system-") {
+        return Err(attrs.forbidden("this is a system priority class and cannot be deleted"));
     }
     Ok(())
 }
 
-/// Only one priority class may be the default.
-pub(crate) fn one_default_priority(review: &Review<'_>) -> Result<(), ApiError> {
-    let marked = |class: &Value| class.bool_at(&["globalDefault"]) == Some(true);
-    if !review.is("scheduling.k8s.io", "priorityclasses") || !marked(review.object) {
+/// The validating half of the Priority plugin: at most one PriorityClass may be the global default.
+pub(crate) fn validate_single_default_priority(
+    attrs: &AdmissionAttributes<'_>,
+) -> Result<(), ApiError> {
+    let is_default = |class: &Value| class.bool_at(&["globalDefault"]) == Some(true);
+    if !attrs.is_resource("scheduling.k8s.io", "priorityclasses") || !is_default(attrs.object) {
         return Ok(());
     }
-    let own = apimachinery::meta::name(review.object);
-    let shelf = review.api.cache.shelf("priorityclasses");
-    let all = shelf.list("", "").into_iter().map(|(_, entry)| entry.tree());
-    match all.into_iter().find(|class| marked(class) && apimachinery::meta::name(class) != own) {
-        Some(other) => Err(review.forbidden(format!(
+
+    let name = apimachinery::meta::name(attrs.object);
+    let cache = attrs.api.cache.resource("priorityclasses");
+    let classes = cache.list("", "").into_iter().map(|(_, entry)| entry.parsed());
+
+    match classes
+        .into_iter()
+        .find(|class| is_default(class) && apimachinery::meta::name(class) != name)
+    {
+        Some(other) => Err(attrs.forbidden(format!(
             "PriorityClass {} is already marked as default. Only one default can exist",
             apimachinery::meta::name(&other)
         ))),
@@ -114,70 +141,87 @@ pub(crate) fn one_default_priority(review: &Review<'_>) -> Result<(), ApiError> 
     }
 }
 
-/// A pod is resized only on a node that is there and can do it, and to no more than all that the node has.
-pub(crate) fn validate_resize(review: &Review<'_>) -> Result<(), ApiError> {
-    let resized = review.resource.plural == "pods" && review.request.subresource == "resize";
-    let Some(old) = review.old.filter(|_| resized) else { return Ok(()) };
-    let node = review.object.str_at(&["spec", "nodeName"]).unwrap_or("");
-    if node.is_empty() || old.get("spec") == review.object.get("spec") {
+/// The NodeDeclaredFeatureValidator and PodResizeValidator plugins: a resize requires that the
+/// pod's node exists, declares the needed features, and has enough allocatable CPU and memory.
+pub(crate) fn validate_pod_resize(attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
+    let resized = attrs.resource.plural == "pods" && attrs.request.subresource == "resize";
+    let Some(old) = attrs.old.filter(|_| resized) else { return Ok(()) };
+    let node = attrs.object.str_at(&["spec", "nodeName"]).unwrap_or("");
+
+    if node.is_empty() || old.get("spec") == attrs.object.get("spec") {
         return Ok(());
     }
-    let Some(found) = review.api.cache.shelf("minions").get(node) else {
-        return Err(review.forbidden(format!("node {node:?} not found")));
+
+    let Some(found) = attrs.api.cache.resource("minions").get(node) else {
+        return Err(attrs.forbidden(format!("node {node:?} not found")));
     };
+
     let has = |feature: &str| {
-        found.tree()["status"]["declaredFeatures"].items().iter().any(|it| it.text() == feature)
+        found.parsed()["status"]["declaredFeatures"].items().iter().any(|it| it.text() == feature)
     };
-    let needed = apimachinery::node_features::for_resize(&old["spec"], &review.object["spec"]);
+    let needed =
+        apimachinery::node_features::required_for_resize(&old["spec"], &attrs.object["spec"]);
     let missing = needed.filter(|feature| !has(feature)).collect::<Vec<_>>().join(", ");
+
     if !missing.is_empty() {
-        return Err(review.forbidden(format!(
+        return Err(attrs.forbidden(format!(
             "pod update requires features {missing} which are not available on node {node:?}"
         )));
     }
-    let (node, wanted) = (found.tree(), api::quota::pod_total(&review.object["spec"], "requests"));
-    let lacking = |name: &str| {
+
+    let node = found.parsed();
+    let requests = api::quota::pod_total(&attrs.object["spec"], "requests");
+    let shortfall = |name: &str| {
         let amount = if name == "cpu" { Quantity::milli_value } else { Quantity::value };
         let has = amount(Quantity::parse(node["status"]["allocatable"][name].text()).ok()?);
-        let asked = amount(*wanted.get(name)?);
-        (asked > has).then(|| format!("{name}, requested: {asked}, allocatable: {has}"))
+        let requested = amount(*requests.get(name)?);
+        (requested > has).then(|| format!("{name}, requested: {requested}, allocatable: {has}"))
     };
-    let lacking = ["cpu", "memory"].into_iter().filter_map(lacking).collect::<Vec<_>>().join("; ");
-    if lacking.is_empty() {
+
+    let shortfall =
+        ["cpu", "memory"].into_iter().filter_map(shortfall).collect::<Vec<_>>().join("; ");
+    if shortfall.is_empty() {
         return Ok(());
     }
-    Err(review.forbidden(format!("node didn't have enough allocatable resources: {lacking}")))
+
+    Err(attrs.forbidden(format!("node didn't have enough allocatable resources: {shortfall}")))
 }
 
-/// A pod that comes with its node is labelled with where that is, as others are when they are bound.
-pub(crate) fn topology_labels(review: &mut Review<'_>) {
-    let node = review.creates("", "pods").then(|| review.object.str_at(&["spec", "nodeName"]));
+/// The PodTopologyLabels plugin: copies the node's topology labels to a pod created with
+/// `spec.nodeName`. Other pods get them when they are bound.
+pub(crate) fn add_topology_labels(attrs: &mut AdmissionAttributes<'_>) {
+    let node = attrs.is_create_of("", "pods").then(|| attrs.object.str_at(&["spec", "nodeName"]));
     let Some(node) = node.flatten().filter(|node| !node.is_empty()) else { return };
-    for (label, value) in review.api.topology_of(node) {
-        review.object.set_at(&["metadata", "labels", label], value);
+    for (label, value) in attrs.api.node_topology_labels(node) {
+        attrs.object.set_at(&["metadata", "labels", label], value);
     }
 }
 
-/// Pods stay five minutes on a node that is lost, unless they say otherwise.
-pub(crate) fn default_tolerations(review: &mut Review<'_>) {
-    if !review.is("", "pods") || review.deletes() || review.keeps_spec() {
+/// The DefaultTolerationSeconds plugin: lets a pod tolerate a not-ready or unreachable node for
+/// five minutes, unless it has its own toleration.
+pub(crate) fn add_default_tolerations(attrs: &mut AdmissionAttributes<'_>) {
+    if !attrs.is_resource("", "pods") || attrs.is_delete() || attrs.is_spec_unchanged() {
         return;
     }
+
     for key in [NOT_READY, UNREACHABLE] {
-        let present = review.object.at(&["spec", "tolerations"]).map(Value::items);
+        let present = attrs.object.at(&["spec", "tolerations"]).map(Value::items);
         let covered = present.unwrap_or_default().iter().any(|t| {
-            let own = t.str_at(&["key"]).unwrap_or("");
+            let toleration_key = t.str_at(&["key"]).unwrap_or("");
             let effect = t.str_at(&["effect"]).unwrap_or("");
-            (own.is_empty() || own == key) && (effect.is_empty() || effect == "NoExecute")
+            (toleration_key.is_empty() || toleration_key == key)
+                && (effect.is_empty() || effect == "NoExecute")
         });
+
         if covered {
             continue;
         }
+
         let mut toleration = Value::Object(Map::default());
         toleration.set("key", key);
         toleration.set("operator", "Exists");
         toleration.set("effect", "NoExecute");
-        toleration.set("tolerationSeconds", TOLERATION_S);
-        push(review.object, &["spec", "tolerations"], toleration);
+        toleration.set("tolerationSeconds", DEFAULT_TOLERATION_SECONDS);
+        append_at(attrs.object, &["spec", "tolerations"], toleration);
     }
 }

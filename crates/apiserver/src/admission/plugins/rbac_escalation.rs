@@ -1,104 +1,137 @@
-//! Nobody grants what they do not hold: roles and bindings are checked against the rules of their author.
+//! RBAC privilege escalation prevention: a user can create roles and bindings only for permissions
+//! that the user already holds.
 //!
-//! Specified by <https://kubernetes.io/docs/reference/access-authn-authz/rbac/#privilege-escalation-prevention-and-bootstrapping>.
+//! Upstream has no admission plugin for this, and checks it in the `policybased` storage of
+//! `pkg/registry/rbac`. See
+//! <https://kubernetes.io/docs/reference/access-authn-authz/rbac/#privilege-escalation-prevention-and-bootstrapping>.
 
 use std::collections::BTreeMap;
 
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 
-use crate::admission::Review;
-use crate::authorization::rbac::{Attributes, Rule};
+use crate::admission::AdmissionAttributes;
+use crate::authorization::rbac::{Attributes, PolicyRule};
 
 const GROUP: &str = "rbac.authorization.k8s.io";
-/// Permissions that are checked one by one: a rule names the product of its lists.
-const PERMISSIONS_MAX: usize = 100_000;
-/// Of those that lack, how many an answer names, and how much of each word.
-const SHOWN_MAX: usize = 1000;
-const SHOWN_CHARS_MAX: usize = 256;
 
-/// Checks a role's rules, or those that a binding hands out.
-pub(crate) fn validate(review: &mut Review<'_>) -> Result<(), ApiError> {
-    if review.resource.group != GROUP {
+/// Maximum number of individual permissions checked. A rule expands to the product of its lists.
+const MAX_PERMISSIONS: usize = 100_000;
+
+/// Limits on the error message: the number of missing permissions listed, and the length of each
+/// value.
+const MAX_REPORTED_PERMISSIONS: usize = 1000;
+const MAX_REPORTED_CHARS: usize = 256;
+
+/// Checks the rules of a role, or of the role that a binding refers to.
+pub(crate) fn validate(attrs: &mut AdmissionAttributes<'_>) -> Result<(), ApiError> {
+    if attrs.resource.group != GROUP {
         return Ok(());
     }
-    // What the garbage collector changes grants nothing. Labels do: they gather a role into others.
-    let meant = |object: &Value| {
+
+    // Garbage collector updates grant nothing. Label changes do count, because labels aggregate a
+    // role into others.
+    let without_gc_fields = |object: &Value| {
         let mut object = object.clone();
         for key in ["finalizers", "ownerReferences", "managedFields", "resourceVersion"] {
             object.remove_at(&["metadata", key]);
         }
         object
     };
-    if review.old.is_some_and(|old| meant(old) == meant(review.object)) {
+
+    if attrs.old.is_some_and(|old| without_gc_fields(old) == without_gc_fields(attrs.object)) {
         return Ok(());
     }
-    let read = |object: &Value| -> Vec<Rule> {
-        object.get("rules").map(Value::items).unwrap_or_default().iter().map(Rule::read).collect()
+
+    let parse_rules = |object: &Value| -> Vec<PolicyRule> {
+        object
+            .get("rules")
+            .map(Value::items)
+            .unwrap_or_default()
+            .iter()
+            .map(PolicyRule::from_value)
+            .collect()
     };
-    match review.resource.plural.as_ref() {
+
+    match attrs.resource.plural.as_ref() {
         "roles" | "clusterroles" => {
-            if may(
-                review,
+            if is_allowed(
+                attrs,
                 "escalate",
-                &review.resource.plural,
-                apimachinery::meta::name(review.object),
+                &attrs.resource.plural,
+                apimachinery::meta::name(attrs.object),
             ) {
                 return Ok(());
             }
-            // Selectors can gather the rules of any role.
-            let gathers =
+
+            // An aggregation rule can pull in the rules of any role.
+            let aggregates =
                 |role: &Value| !role["aggregationRule"]["clusterRoleSelectors"].is_empty();
-            if gathers(review.object) || review.old.is_some_and(gathers) {
-                return Err(review
+            if aggregates(attrs.object) || attrs.old.is_some_and(aggregates) {
+                return Err(attrs
                     .forbidden("must have cluster-admin privileges to use the aggregationRule"));
             }
-            covered(review, &read(review.object))
+
+            confirm_no_escalation(attrs, &parse_rules(attrs.object))
         }
         "rolebindings" | "clusterrolebindings" => {
-            let kind = review.object.str_at(&["roleRef", "kind"]).unwrap_or("");
-            let name = review.object.str_at(&["roleRef", "name"]).unwrap_or("").to_owned();
+            let kind = attrs.object.str_at(&["roleRef", "kind"]).unwrap_or("");
+            let name = attrs.object.str_at(&["roleRef", "name"]).unwrap_or("").to_owned();
             let (plural, namespace) = if kind == "Role" {
-                ("roles", review.request.namespace.as_str())
+                ("roles", attrs.request.namespace.as_str())
             } else {
                 ("clusterroles", "")
             };
-            if may(review, "bind", plural, &name) {
+
+            if is_allowed(attrs, "bind", plural, &name) {
                 return Ok(());
             }
-            let rules = review.api.authorizer.with_policy(|policy| policy.role(namespace, &name));
+
+            let rules = attrs.api.authorizer.with_policy(|policy| policy.role(namespace, &name));
             let rules = rules.ok_or_else(|| ApiError::NotFound {
                 resource: apimachinery::error::ResourceName::new(GROUP, plural),
                 name: name.clone(),
             })?;
-            covered(review, &rules)
+            confirm_no_escalation(attrs, &rules)
         }
         _ => Ok(()),
     }
 }
 
-fn may(review: &Review<'_>, verb: &str, resource: &str, name: &str) -> bool {
-    let namespace = review.request.namespace.as_str();
-    let ask = Attributes { verb, group: GROUP, resource, namespace, name, ..Attributes::default() };
-    review.api.authorizer.allows(&review.request.user, &ask)
+fn is_allowed(attrs: &AdmissionAttributes<'_>, verb: &str, resource: &str, name: &str) -> bool {
+    let namespace = attrs.request.namespace.as_str();
+    let attributes =
+        Attributes { verb, group: GROUP, resource, namespace, name, ..Attributes::default() };
+    attrs.api.authorizer.allows(&attrs.request.user, &attributes)
 }
 
-fn covered(review: &Review<'_>, rules: &[Rule]) -> Result<(), ApiError> {
-    let user = &review.request.user;
-    if rules.iter().map(Rule::permissions).fold(0, usize::saturating_add) > PERMISSIONS_MAX {
-        return Err(review.forbidden(format!(
-            "more than {PERMISSIONS_MAX} permissions are granted only by who may escalate or bind"
+/// Checks that the user holds every permission in `rules`. Upstream: `ConfirmNoEscalation`.
+fn confirm_no_escalation(
+    attrs: &AdmissionAttributes<'_>,
+    rules: &[PolicyRule],
+) -> Result<(), ApiError> {
+    let user = &attrs.request.user;
+    if rules.iter().map(PolicyRule::permission_count).fold(0, usize::saturating_add)
+        > MAX_PERMISSIONS
+    {
+        return Err(attrs.forbidden(format!(
+            "granting more than {MAX_PERMISSIONS} permissions requires the escalate or bind verb"
         )));
     }
-    let missing: Vec<String> = review.api.authorizer.with_policy(|policy| {
-        let held: Vec<&Rule> = policy.rules(user, &review.request.namespace).collect();
-        show(rules.iter().flat_map(|rule| rule.lacking(&held)).take(SHOWN_MAX))
+
+    let missing: Vec<String> = attrs.api.authorizer.with_policy(|policy| {
+        let held: Vec<&PolicyRule> = policy.rules(user, &attrs.request.namespace).collect();
+        format_permissions(
+            rules.iter().flat_map(|rule| rule.uncovered_by(&held)).take(MAX_REPORTED_PERMISSIONS),
+        )
     });
+
     if missing.is_empty() {
         return Ok(());
     }
+
     let groups: Vec<String> = user.groups.iter().map(|g| format!("{g:?}")).collect();
-    Err(review.forbidden(format!(
+    Err(attrs.forbidden(format!(
         "user {:?} (groups=[{}]) is attempting to grant RBAC permissions not currently held:\n{}",
         user.name,
         groups.join(" "),
@@ -106,22 +139,28 @@ fn covered(review: &Review<'_>, rules: &[Rule]) -> Result<(), ApiError> {
     )))
 }
 
-/// Permissions as upstream's message shows them: a line for each thing, with its verbs.
-fn show<'a>(permissions: impl Iterator<Item = Attributes<'a>>) -> Vec<String> {
-    let quoted = |text: &str| format!("{:?}", format!("{text:.SHOWN_CHARS_MAX$}"));
+/// Formats permissions as upstream does: one line per resource or URL, with its verbs.
+fn format_permissions<'a>(permissions: impl Iterator<Item = Attributes<'a>>) -> Vec<String> {
+    let quoted = |text: &str| format!("{:?}", format!("{text:.MAX_REPORTED_CHARS$}"));
     let mut verbs: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for Attributes { verb, group, resource, subresource, name, path, .. } in permissions {
         let slash = if subresource.is_empty() { "" } else { "/" };
-        let (group, whole) = (quoted(group), quoted(&format!("{resource}{slash}{subresource}")));
-        let of = match (resource, name) {
+        let group = quoted(group);
+        let full_resource = quoted(&format!("{resource}{slash}{subresource}"));
+
+        let target = match (resource, name) {
             ("", _) => format!("NonResourceURLs:[{}]", quoted(path)),
-            (_, "") => format!("APIGroups:[{group}], Resources:[{whole}]"),
+            (_, "") => format!("APIGroups:[{group}], Resources:[{full_resource}]"),
             _ => format!(
-                "APIGroups:[{group}], Resources:[{whole}], ResourceNames:[{}]",
+                "APIGroups:[{group}], Resources:[{full_resource}], ResourceNames:[{}]",
                 quoted(name)
             ),
         };
-        verbs.entry(of).or_default().push(quoted(verb));
+        verbs.entry(target).or_default().push(quoted(verb));
     }
-    verbs.iter().map(|(of, verbs)| format!("{{{of}, Verbs:[{}]}}", verbs.join(" "))).collect()
+
+    verbs
+        .iter()
+        .map(|(target, verbs)| format!("{{{target}, Verbs:[{}]}}", verbs.join(" ")))
+        .collect()
 }

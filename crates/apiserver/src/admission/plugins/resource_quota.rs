@@ -1,128 +1,156 @@
-//! ResourceQuota: what a namespace may use. A write claims its share in its own transaction.
+//! The ResourceQuota admission plugin. The increase in `status.used` commits in the same
+//! transaction as the write itself. Only the resource quota controller lowers it again.
 //!
-//! The amounts in `status.used` go down again only by the controller, which counts what there is.
+//! Upstream: `k8s.io/apiserver/pkg/admission/plugin/resourcequota`.
 
 use api::catalog::Resource;
-use api::managedfields::Writer;
-use api::quota::{Usage, covers, unsaid, usage};
+use api::managedfields::FieldManager;
+use api::quota::{Usage, matches_scopes, missing_requirements, object_usage};
 use apimachinery::error::ApiError;
 use apimachinery::quantity::Quantity;
 use apimachinery::value::Value;
 
 use crate::registry::Api;
-use crate::registry::commit::{Claims, stored_bytes};
-use crate::storage::etcd::{Expect, Write};
+use crate::registry::commit::{TxnExtras, encode_for_storage_version};
+use crate::storage::etcd::{Precondition, Write};
 use crate::storage::keys;
 
-/// Who is recorded as writing a quota's status here.
+/// The field manager recorded for quota status updates.
 const MANAGER: &str = "kube-apiserver";
 
-/// Adds what the write of `object` uses to the quotas that count it.
+/// ResourceQuota: charges the write of `object` to each matching quota, adding the status updates
+/// to the transaction.
 ///
 /// # Errors
-/// 403 when a quota has not that much left. As upstream, it holds from its first status on.
-pub(crate) fn claim(
+///
+/// Returns 403 if a quota would be exceeded. As upstream, a quota is enforced only once its status
+/// is set.
+pub(crate) fn charge_quota(
     api: &Api,
     resource: &Resource,
     object: &Value,
     old: Option<&Value>,
-    claims: &mut Claims,
+    claims: &mut TxnExtras,
 ) -> Result<(), ApiError> {
-    let (group, plural) = (resource.group.as_ref(), resource.plural.as_ref());
-    let grows = matches!(plural, "pods" | "services" | "persistentvolumeclaims");
-    if !resource.namespaced || (old.is_some() && !(group.is_empty() && grows)) {
+    let group = resource.group.as_ref();
+    let plural = resource.plural.as_ref();
+    let can_grow = matches!(plural, "pods" | "services" | "persistentvolumeclaims");
+
+    if !resource.namespaced || (old.is_some() && !(group.is_empty() && can_grow)) {
         return Ok(());
     }
+
     let quotas = api.resource("", "v1", "resourcequotas");
     let prefix = format!("{}/", apimachinery::meta::namespace(object));
-    let found = api.shelf(&quotas).list(&prefix, "");
+    let found = api.resource_cache(&quotas).list(&prefix, "");
+
     if found.is_empty() {
         return Ok(());
     }
-    let now = usage(group, plural, object);
+
+    let new_usage = object_usage(group, plural, object);
     for (_, entry) in found {
         let mut quota = entry.parse();
-        if !covers(&quota, plural, object) {
+        if !matches_scopes(&quota, plural, object) {
             continue;
         }
-        let before =
-            old.filter(|old| covers(&quota, plural, old)).map(|old| usage(group, plural, old));
-        let wanted = more(&now, before.as_ref(), &quota["status"]["hard"]);
-        let refuse = |message: String| ApiError::Forbidden {
+
+        let old_usage = old
+            .filter(|old| matches_scopes(&quota, plural, old))
+            .map(|old| object_usage(group, plural, old));
+        let delta = usage_increase(&new_usage, old_usage.as_ref(), &quota["status"]["hard"]);
+
+        let forbidden = |message: String| ApiError::Forbidden {
             resource: resource.resource_name(),
             name: apimachinery::meta::name(object).to_owned(),
             message,
             causes: Vec::new(),
         };
+
         let name = apimachinery::meta::name(&quota).to_owned();
         if plural == "pods"
             && old.is_none()
-            && let Some(missing) = unsaid(&quota["status"]["hard"], &object["spec"])
+            && let Some(missing) = missing_requirements(&quota["status"]["hard"], &object["spec"])
         {
-            return Err(refuse(format!("failed quota: {name}: {missing}")));
+            return Err(forbidden(format!("failed quota: {name}: {missing}")));
         }
-        if wanted.is_empty() {
+
+        if delta.is_empty() {
             continue;
         }
-        let used = add(&quota, &wanted).map_err(refuse)?;
+
+        let used = check_and_add(&quota, &delta).map_err(forbidden)?;
         let prior = quota.clone();
         for (key, amount) in used {
             quota.set_at(&["status", "used", &key], amount.to_string());
         }
-        let writer = Writer { manager: MANAGER, subresource: "status", now: api.clock.now() };
+
+        let writer = FieldManager { manager: MANAGER, subresource: "status", now: api.clock.now() };
         api::managedfields::track_update(Some(&prior), &mut quota, &quotas, writer);
-        let key = keys::object(&quotas, apimachinery::meta::namespace(&quota), &name);
-        claims.expect.push(Expect { key: key.clone(), revision: entry.revision });
-        let value = stored_bytes(&quotas, &quota);
+
+        let key = keys::object_key(&quotas, apimachinery::meta::namespace(&quota), &name);
+        claims.expect.push(Precondition { key: key.clone(), revision: entry.revision });
+
+        let value = encode_for_storage_version(&quotas, &quota);
         claims.writes.push(Write::Put { key, value, lease: 0 });
     }
+
     Ok(())
 }
 
-/// What is used beyond what was used before, of the resources that the quota limits.
-fn more(now: &Usage, before: Option<&Usage>, hard: &Value) -> Usage {
+/// Returns the increase in usage of the resources that the quota limits.
+fn usage_increase(new_usage: &Usage, old_usage: Option<&Usage>, hard: &Value) -> Usage {
     let mut out = Usage::new();
-    for (key, amount) in now.iter().filter(|(key, _)| hard.has(key)) {
-        let had = before.and_then(|before| before.get(key)).copied().unwrap_or(Quantity::ZERO);
-        let grown = amount.minus(had);
-        if grown > Quantity::ZERO {
-            out.insert(key.clone(), grown);
+    for (key, amount) in new_usage.iter().filter(|(key, _)| hard.has(key)) {
+        let previous =
+            old_usage.and_then(|old_usage| old_usage.get(key)).copied().unwrap_or(Quantity::ZERO);
+        let increase = amount.minus(previous);
+
+        if increase > Quantity::ZERO {
+            out.insert(key.clone(), increase);
         }
     }
+
     out
 }
 
-/// The new totals, or why they may not be.
-fn add(quota: &Value, wanted: &Usage) -> Result<Usage, String> {
+/// Returns the new usage totals, or the message for exceeding the quota.
+fn check_and_add(quota: &Value, delta: &Usage) -> Result<Usage, String> {
     let name = apimachinery::meta::name(quota);
     let amount = |part: &str, key: &str| {
         let text = quota.str_at(&["status", part, key])?;
         Quantity::parse(text).ok()
     };
-    let unknown: Vec<&str> = wanted
+
+    let unknown: Vec<&str> = delta
         .keys()
         .filter(|key| amount("hard", key).is_none() || amount("used", key).is_none())
         .map(String::as_str)
         .collect();
+
     if !unknown.is_empty() {
         return Err(format!("status unknown for quota: {name}, resources: {}", unknown.join(",")));
     }
+
     let used = |key: &str| amount("used", key).unwrap_or(Quantity::ZERO);
-    let total: Usage = wanted.iter().map(|(k, more)| (k.clone(), used(k).plus(*more))).collect();
-    let over: Vec<&String> = total
+    let total: Usage = delta.iter().map(|(k, more)| (k.clone(), used(k).plus(*more))).collect();
+    let exceeded: Vec<&String> = total
         .iter()
         .filter(|(key, sum)| amount("hard", key).is_some_and(|hard| **sum > hard))
         .map(|(key, _)| key)
         .collect();
-    if over.is_empty() {
+
+    if exceeded.is_empty() {
         return Ok(total);
     }
-    let list = |of: &dyn Fn(&str) -> String| {
-        over.iter().map(|key| format!("{key}={}", of(key))).collect::<Vec<_>>().join(",")
+
+    let list = |value_of: &dyn Fn(&str) -> String| {
+        exceeded.iter().map(|key| format!("{key}={}", value_of(key))).collect::<Vec<_>>().join(",")
     };
+
     Err(format!(
         "exceeded quota: {name}, requested: {}, used: {}, limited: {}",
-        list(&|key| wanted[key].to_string()),
+        list(&|key| delta[key].to_string()),
         list(&|key| used(key).to_string()),
         list(&|key| amount("hard", key).unwrap_or(Quantity::ZERO).to_string())
     ))
@@ -135,32 +163,41 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_quota_says_what_is_left() {
+    fn exceeded_quota_reports_requested_used_and_limit() {
         let mut quota = Value::Object(Map::default());
         quota.set_at(&["metadata", "name"], "q");
-        let wanted = |n| Usage::from([("pods".to_owned(), Quantity::of(n))]);
+
+        let delta = |n| Usage::from([("pods".to_owned(), Quantity::from_int(n))]);
         assert_eq!(
-            add(&quota, &wanted(1)).unwrap_err(),
+            check_and_add(&quota, &delta(1)).unwrap_err(),
             "status unknown for quota: q, resources: pods"
         );
+
         quota.set_at(&["status", "hard", "pods"], "2");
         quota.set_at(&["status", "used", "pods"], "1");
-        assert_eq!(add(&quota, &wanted(1)).unwrap()["pods"].to_string(), "2");
+        assert_eq!(check_and_add(&quota, &delta(1)).unwrap()["pods"].to_string(), "2");
+
         assert_eq!(
-            add(&quota, &wanted(2)).unwrap_err(),
+            check_and_add(&quota, &delta(2)).unwrap_err(),
             "exceeded quota: q, requested: pods=2, used: pods=1, limited: pods=2"
         );
     }
 
     #[test]
-    fn only_what_grows_and_is_limited_is_claimed() {
+    fn only_increases_of_limited_resources_are_charged() {
         let usage = |n: i64| {
-            Usage::from([("cpu".to_owned(), Quantity::of(n)), ("x".to_owned(), Quantity::of(n))])
+            Usage::from([
+                ("cpu".to_owned(), Quantity::from_int(n)),
+                ("x".to_owned(), Quantity::from_int(n)),
+            ])
         };
+
         let mut hard = Value::Object(Map::default());
         hard.set("cpu", "9");
-        let grown =
-            |now, before: Option<i64>| more(&usage(now), before.map(usage).as_ref(), &hard).len();
-        assert_eq!((grown(1, None), grown(2, Some(1)), grown(1, Some(2))), (1, 1, 0));
+
+        let increase = |new_usage, old_usage: Option<i64>| {
+            usage_increase(&usage(new_usage), old_usage.map(usage).as_ref(), &hard).len()
+        };
+        assert_eq!((increase(1, None), increase(2, Some(1)), increase(1, Some(2))), (1, 1, 0));
     }
 }

@@ -1,4 +1,5 @@
-//! Encoded discovery and OpenAPI documents: they are large, seldom change, and every run of kubectl or Helm asks for some.
+//! A cache of encoded discovery and OpenAPI documents, which are large, rarely change, and are
+//! fetched by every run of kubectl or Helm.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
@@ -7,44 +8,48 @@ use api::catalog::Catalog;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::endpoints::aggregator::Served;
+use crate::endpoints::aggregator::RemoteApiService;
 
-/// The documents that were asked for since the catalog last changed, by name.
+/// The documents requested since the catalog last changed, by name.
 #[derive(Debug, Default)]
-pub(crate) struct Documents(Mutex<HashMap<String, Arc<Document>>>);
+pub(crate) struct DiscoveryCache(Mutex<HashMap<String, Arc<CachedDocument>>>);
 
 #[derive(Debug)]
-struct Document {
+struct CachedDocument {
     catalog: Arc<Catalog>,
-    remote: Vec<Arc<Served>>,
+    remote: Vec<Arc<RemoteApiService>>,
     bytes: OnceLock<Bytes>,
 }
 
-impl Documents {
-    /// The document `name`, which `build` makes of nothing but `catalog` and the aggregated APIs `remote`. Each name takes memory,
-    /// so clients must not be free to choose it.
+impl DiscoveryCache {
+    /// Returns the document `name`, calling `build` if it is not cached. `build` must depend only
+    /// on `catalog` and `remote`. Every name uses memory, so clients must not be able to choose it
+    /// freely.
     pub(crate) fn get(
         &self,
         name: &str,
         catalog: &Arc<Catalog>,
-        remote: &[Arc<Served>],
+        remote: &[Arc<RemoteApiService>],
         build: impl FnOnce() -> Vec<u8>,
     ) -> Bytes {
-        let mut all = self.0.lock();
-        all.retain(|_, kept| Arc::ptr_eq(&kept.catalog, catalog));
-        let current = all
-            .get(name)
-            .filter(|kept| kept.remote.iter().map(Arc::as_ptr).eq(remote.iter().map(Arc::as_ptr)));
+        let mut cache = self.0.lock();
+        cache.retain(|_, cached| Arc::ptr_eq(&cached.catalog, catalog));
+
+        let current = cache.get(name).filter(|cached| {
+            cached.remote.iter().map(Arc::as_ptr).eq(remote.iter().map(Arc::as_ptr))
+        });
+
         let document = current.cloned().unwrap_or_else(|| {
-            Arc::new(Document {
+            Arc::new(CachedDocument {
                 catalog: catalog.clone(),
                 remote: remote.to_vec(),
                 bytes: OnceLock::new(),
             })
         });
-        all.insert(name.to_owned(), document.clone());
-        // Building one document does not hold up the others.
-        drop(all);
+        cache.insert(name.to_owned(), document.clone());
+
+        // Release the lock, so that building one document does not block the others.
+        drop(cache);
         document.bytes.get_or_init(|| Bytes::from(build().into_boxed_slice())).clone()
     }
 }
@@ -56,7 +61,7 @@ mod tests {
     #[test]
     fn a_document_is_built_once_for_each_catalog() {
         let [old, new] = [(); 2].map(|()| Arc::new(Catalog::builtin().with_custom(Vec::new())));
-        let documents = Documents::default();
+        let documents = DiscoveryCache::default();
         assert_eq!(documents.get("a", &old, &[], || vec![1])[0], 1);
         assert_eq!(documents.get("b", &old, &[], || vec![2])[0], 2);
         assert_eq!(documents.get("a", &old, &[], || vec![3])[0], 1);

@@ -1,4 +1,5 @@
-//! Why pods are where they are: a question is passed on to a scheduler, which keeps a stream open for it.
+//! The `Placement` gRPC service, which explains a pod's scheduling result. Requests are forwarded
+//! over a stream that each scheduler keeps open.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -14,97 +15,108 @@ use tonic::{Request as Call, Response as Reply, Status, Streaming};
 use wire::apiserver as pb;
 use wire::apiserver::placement_server::Placement;
 
-use super::{status, user};
+use super::{authenticated_user, to_grpc_status};
 use crate::authorization::rbac::Attributes;
 use crate::registry::Api;
 use crate::request::Request;
 
-/// Questions on their way to one scheduler.
-const QUESTIONS_QUEUED: usize = 64;
-/// How long an answer may take.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum number of requests queued for one scheduler.
+const MAX_QUEUED_REQUESTS: usize = 64;
 
-type Answered = Result<pb::WhyReply, Status>;
+/// How long to wait for a scheduler's response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The placement service.
+type ExplainResult = Result<pb::WhyReply, Status>;
+
+/// Implements the `Placement` gRPC service.
 #[derive(Debug, Clone)]
-pub(crate) struct Service {
+pub(crate) struct ExplainService {
     api: Arc<Api>,
     ctx: daemon::Context,
-    asked: Arc<Mutex<Asked>>,
+    broker: Arc<Mutex<ExplainBroker>>,
 }
 
-/// Who answers, and what is not answered yet.
+/// The connected schedulers and the requests that await a response.
 #[derive(Debug, Default)]
-struct Asked {
-    /// The last to come is the first to be asked.
+struct ExplainBroker {
+    /// In connection order. The most recent one is tried first.
     schedulers: Vec<mpsc::Sender<Result<pb::WhyQuestion, Status>>>,
-    open: HashMap<u64, oneshot::Sender<Answered>>,
+    pending: HashMap<u64, oneshot::Sender<ExplainResult>>,
     last_id: u64,
 }
 
-impl Asked {
-    /// Puts a question to a scheduler that is there.
-    fn put(&mut self, request: &Request) -> Result<(u64, oneshot::Receiver<Answered>), ApiError> {
+impl ExplainBroker {
+    /// Sends a request to a connected scheduler. Returns its ID and the receiver for the response.
+    fn dispatch(
+        &mut self,
+        request: &Request,
+    ) -> Result<(u64, oneshot::Receiver<ExplainResult>), ApiError> {
         self.schedulers.retain(|scheduler| !scheduler.is_closed());
         self.last_id += 1;
+
         let id = self.last_id;
-        let (namespace, name) = (request.namespace.clone(), request.name.clone());
-        let question = pb::WhyQuestion { id, namespace, name };
-        let took = |s: &mpsc::Sender<_>| s.try_send(Ok(question.clone())).is_ok();
-        if !self.schedulers.iter().rev().any(took) {
-            let why = "no scheduler that could answer is connected to this server";
-            return Err(ApiError::Unavailable(why.to_owned()));
+        let namespace = request.namespace.clone();
+        let name = request.name.clone();
+        let message = pb::WhyQuestion { id, namespace, name };
+        let try_send = |s: &mpsc::Sender<_>| s.try_send(Ok(message.clone())).is_ok();
+
+        if !self.schedulers.iter().rev().any(try_send) {
+            let reason = "no scheduler is connected to this API server";
+            return Err(ApiError::Unavailable(reason.to_owned()));
         }
-        let (send, answer) = oneshot::channel();
-        self.open.insert(id, send);
-        Ok((id, answer))
+
+        let (sender, receiver) = oneshot::channel();
+        self.pending.insert(id, sender);
+        Ok((id, receiver))
     }
 
-    fn answer(&mut self, answer: pb::WhyAnswer) {
-        // Whoever asked may be gone.
-        let Some(asker) = self.open.remove(&answer.id) else { return };
+    fn complete(&mut self, answer: pb::WhyAnswer) {
+        // The client may have timed out or disconnected.
+        let Some(waiter) = self.pending.remove(&answer.id) else { return };
         let reply = match answer.answer {
             Some(pb::why_answer::Answer::Reply(reply)) => Ok(reply),
             Some(pb::why_answer::Answer::Error(error)) => Err(Status::unavailable(error)),
-            None => Err(Status::internal("the scheduler's answer is empty")),
+            None => Err(Status::internal("the scheduler returned an empty response")),
         };
-        drop(asker.send(reply));
+        drop(waiter.send(reply));
     }
 }
 
-impl Service {
+impl ExplainService {
     pub(crate) fn new(api: Arc<Api>, ctx: daemon::Context) -> Self {
-        Self { api, ctx, asked: Arc::default() }
+        Self { api, ctx, broker: Arc::default() }
     }
 
-    async fn ask(&self, request: &Request) -> Answered {
-        let refused = |error: ApiError| status(&error);
+    async fn explain(&self, request: &Request) -> ExplainResult {
+        let to_status = |error: ApiError| to_grpc_status(&error);
         let check = Attributes { verb: "get", ..request.attributes() };
-        self.api.authorizer.check(&request.user, &check).map_err(refused)?;
-        let pod = self.api.find(&request.resource, &request.namespace, &request.name);
-        pod.await.map_err(refused)?.ok_or_else(|| refused(request.not_found()))?;
-        let (id, answer) = self.asked.lock().put(request).map_err(refused)?;
-        let answer = tokio::time::timeout(ANSWER_TIMEOUT, answer).await;
-        self.asked.lock().open.remove(&id);
-        match answer {
+        self.api.authorizer.check(&request.user, &check).map_err(to_status)?;
+
+        let pod = self.api.get_consistent(&request.resource, &request.namespace, &request.name);
+        pod.await.map_err(to_status)?.ok_or_else(|| to_status(request.not_found()))?;
+
+        let (id, response) = self.broker.lock().dispatch(request).map_err(to_status)?;
+        let response = tokio::time::timeout(RESPONSE_TIMEOUT, response).await;
+        self.broker.lock().pending.remove(&id);
+
+        match response {
             Ok(Ok(reply)) => reply,
-            Ok(Err(_)) => Err(Status::unavailable("the scheduler went away")),
-            Err(_) => Err(Status::deadline_exceeded("the scheduler did not answer")),
+            Ok(Err(_)) => Err(Status::unavailable("the scheduler disconnected")),
+            Err(_) => Err(Status::deadline_exceeded("timed out waiting for the scheduler")),
         }
     }
 }
 
 #[tonic::async_trait]
-impl Placement for Service {
+impl Placement for ExplainService {
     type AnswerStream = Pin<Box<dyn Stream<Item = Result<pb::WhyQuestion, Status>> + Send>>;
 
     async fn why(&self, call: Call<pb::WhyRequest>) -> Result<Reply<pb::WhyReply>, Status> {
-        let user = user(&call)?;
+        let user = authenticated_user(&call)?;
         let pb::WhyRequest { namespace, name } = call.into_inner();
         let pods = self.api.resource("", "v1", "pods");
-        let request = Request::read(user, pods, "why", &namespace, &name);
-        self.ask(&request).await.map(Reply::new)
+        let request = Request::new_get(user, pods, "why", &namespace, &name);
+        self.explain(&request).await.map(Reply::new)
     }
 
     async fn answer(
@@ -117,24 +129,35 @@ impl Placement for Service {
             subresource: "binding",
             ..Attributes::default()
         };
-        self.api.authorizer.check(&*user(&call)?, &check).map_err(|error| status(&error))?;
-        let (send, questions) = mpsc::channel(QUESTIONS_QUEUED);
-        self.asked.lock().schedulers.push(send.clone());
-        let (asked, mut answers) = (self.asked.clone(), call.into_inner());
+
+        self.api
+            .authorizer
+            .check(&*authenticated_user(&call)?, &check)
+            .map_err(|error| to_grpc_status(&error))?;
+
+        let (sender, requests) = mpsc::channel(MAX_QUEUED_REQUESTS);
+        self.broker.lock().schedulers.push(sender.clone());
+
+        let broker = self.broker.clone();
+        let mut responses = call.into_inner();
         let shutdown = self.ctx.shutdown.clone();
-        self.ctx.tasks.job(async move {
-            // Ends with the scheduler's side of the stream, and takes ours with it.
+
+        self.ctx.tasks.spawn(async move {
+            // When the scheduler closes its side of the stream, drop the sender to close this side
+            // too.
             loop {
                 tokio::select! {
                     () = shutdown.cancelled() => break,
-                    answer = answers.message() => match answer {
-                        Ok(Some(answer)) => asked.lock().answer(answer),
+                    answer = responses.message() => match answer {
+                        Ok(Some(answer)) => broker.lock().complete(answer),
                         Ok(None) | Err(_) => break,
                     },
                 }
             }
-            asked.lock().schedulers.retain(|scheduler| !scheduler.same_channel(&send));
+
+            broker.lock().schedulers.retain(|scheduler| !scheduler.same_channel(&sender));
         });
-        Ok(Reply::new(Box::pin(ReceiverStream::new(questions))))
+
+        Ok(Reply::new(Box::pin(ReceiverStream::new(requests))))
     }
 }

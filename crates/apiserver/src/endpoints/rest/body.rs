@@ -1,4 +1,5 @@
-//! Bodies of requests: bounded in size and in time, and in what all of them need together.
+//! Reads request bodies with limits on size, on read time, and on the total memory held by all
+//! in-flight requests.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,94 +12,105 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::HttpBody;
 
-/// The largest body taken.
-const BODY_BYTES_MAX: usize = 3 << 20;
+/// Maximum size of one request body.
+const MAX_BODY_BYTES: usize = 3 << 20;
+
 /// How long a client may take to send its body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
-/// What the bodies of all requests that are not answered yet may have together. As a tree a body can be twenty times as
-/// large, so this stands for a little more than a gigabyte.
-const BODIES_KIB_MAX: usize = 64 << 10;
-/// The half of it that only the beginnings of bodies may have, and how long those are: a few large bodies that never end
-/// keep no small ones out.
-const BEGINNINGS_KIB_MAX: usize = BODIES_KIB_MAX / 2;
-const BEGINNING_BYTES: usize = 64 << 10;
-/// What is still read of a body that nobody wants, and for how long.
-const SKIPPED_BYTES_MAX: usize = 256 << 10;
-const SKIP_TIMEOUT: Duration = Duration::from_secs(1);
-/// When a client that found no room may come again.
-const RETRY_S: u32 = 1;
 
-/// The room for bodies.
+/// The memory budget for the bodies of all in-flight requests. A parsed body can be twenty times
+/// larger, so this corresponds to slightly more than a gigabyte.
+const TOTAL_BUDGET_KIB: usize = 64 << 10;
+
+/// The half of the budget reserved for the first `HEAD_BYTES` of each body, so that a few large
+/// stalled bodies cannot starve small ones.
+const HEAD_BUDGET_KIB: usize = TOTAL_BUDGET_KIB / 2;
+const HEAD_BYTES: usize = 64 << 10;
+
+/// Limits on the bytes and time spent draining the body of a rejected request.
+const MAX_DRAIN_BYTES: usize = 256 << 10;
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The `Retry-After` value when the budget is exhausted.
+const RETRY_AFTER_SECONDS: u32 = 1;
+
+/// The memory budget shared by all request bodies.
 #[derive(Debug)]
-pub(crate) struct Bodies {
-    beginnings: Arc<Semaphore>,
+pub(crate) struct BodyBudget {
+    heads: Arc<Semaphore>,
     rest: Arc<Semaphore>,
 }
 
-impl Default for Bodies {
+impl Default for BodyBudget {
     fn default() -> Self {
         Self {
-            beginnings: Arc::new(Semaphore::new(BEGINNINGS_KIB_MAX)),
-            rest: Arc::new(Semaphore::new(BODIES_KIB_MAX - BEGINNINGS_KIB_MAX)),
+            heads: Arc::new(Semaphore::new(HEAD_BUDGET_KIB)),
+            rest: Arc::new(Semaphore::new(TOTAL_BUDGET_KIB - HEAD_BUDGET_KIB)),
         }
     }
 }
 
-/// What one request has of it, until it is answered.
+/// One request's share of the budget, held until the request completes.
 #[derive(Debug)]
-pub(super) struct Room<'a> {
-    all: &'a Bodies,
-    beginning: Option<OwnedSemaphorePermit>,
+pub(super) struct BodyPermit<'a> {
+    budget: &'a BodyBudget,
+    head: Option<OwnedSemaphorePermit>,
     rest: Option<OwnedSemaphorePermit>,
     bytes: usize,
 }
 
-impl Bodies {
-    /// Room for one request, none yet.
-    pub(super) fn room(&self) -> Room<'_> {
-        Room { all: self, beginning: None, rest: None, bytes: 0 }
+impl BodyBudget {
+    /// Returns an empty permit for one request.
+    pub(super) fn permit(&self) -> BodyPermit<'_> {
+        BodyPermit { budget: self, head: None, rest: None, bytes: 0 }
     }
 }
 
-/// Reads away the body of a request that is refused without it. A connection with an unread body is closed after the
-/// answer, and a client that sends its next request on it finds it gone.
-pub(super) async fn skip(body: HttpBody) {
+/// Drains the body of a rejected request. Otherwise the connection is closed after the response,
+/// and the client's next request on it fails.
+pub(super) async fn drain(body: HttpBody) {
     if body.is_end_stream() {
         return;
     }
-    let mut body = Limited::new(body, SKIPPED_BYTES_MAX);
-    let skipped = async { while let Some(Ok(_)) = body.frame().await {} };
-    // One that is too long or too slow does lose its connection.
-    let _ = tokio::time::timeout(SKIP_TIMEOUT, skipped).await;
+
+    let mut body = Limited::new(body, MAX_DRAIN_BYTES);
+    let draining = async { while let Some(Ok(_)) = body.frame().await {} };
+
+    // A body that is too large or too slow still costs the client its connection.
+    let _ = tokio::time::timeout(DRAIN_TIMEOUT, draining).await;
 }
 
-impl Room<'_> {
+impl BodyPermit<'_> {
     fn grow(&mut self, bytes: usize) -> Result<(), ApiError> {
-        let (from, held) = if self.bytes < BEGINNING_BYTES {
-            (&self.all.beginnings, &mut self.beginning)
+        let (semaphore, held) = if self.bytes < HEAD_BYTES {
+            (&self.budget.heads, &mut self.head)
         } else {
-            (&self.all.rest, &mut self.rest)
+            (&self.budget.rest, &mut self.rest)
         };
         self.bytes += bytes;
+
         let kib = u32::try_from(bytes.div_ceil(1024)).unwrap_or(u32::MAX);
-        let more = from.clone().try_acquire_many_owned(kib);
-        let more = more.map_err(|_| ApiError::TooManyRequests {
+        let acquired = semaphore.clone().try_acquire_many_owned(kib);
+        let acquired = acquired.map_err(|_| ApiError::TooManyRequests {
             message: "too many requests, please try again later".into(),
-            retry_after_s: RETRY_S,
+            retry_after_s: RETRY_AFTER_SECONDS,
         })?;
+
         match held {
-            Some(held) => held.merge(more),
-            None => *held = Some(more),
+            Some(held) => held.merge(acquired),
+            None => *held = Some(acquired),
         }
+
         Ok(())
     }
 
-    /// Reads a body.
+    /// Reads a body, charging it to the budget.
     ///
     /// # Errors
-    /// 413 when it is too large, 429 when there is no room for it, 504 when it does not come.
+    ///
+    /// Returns 413 if it is too large, 429 if the budget is exhausted, and 504 on timeout.
     pub(super) async fn read(&mut self, body: HttpBody) -> Result<Bytes, ApiError> {
-        match tokio::time::timeout(BODY_TIMEOUT, self.frames(body)).await {
+        match tokio::time::timeout(BODY_TIMEOUT, self.read_frames(body)).await {
             Ok(read) => read,
             Err(_) => Err(ApiError::Timeout {
                 message: "the request body took too long".into(),
@@ -107,19 +119,23 @@ impl Room<'_> {
         }
     }
 
-    async fn frames(&mut self, body: HttpBody) -> Result<Bytes, ApiError> {
-        let mut body = Limited::new(body, BODY_BYTES_MAX);
-        let (mut first, mut rest) = (Bytes::new(), BytesMut::new());
+    async fn read_frames(&mut self, body: HttpBody) -> Result<Bytes, ApiError> {
+        let mut body = Limited::new(body, MAX_BODY_BYTES);
+        let mut first = Bytes::new();
+        let mut rest = BytesMut::new();
+
         while let Some(frame) = body.frame().await {
             let frame = frame.map_err(|error| {
                 if error.is::<LengthLimitError>() {
-                    return ApiError::TooLarge(format!("limit is {BODY_BYTES_MAX}"));
+                    return ApiError::TooLarge(format!("limit is {MAX_BODY_BYTES}"));
                 }
                 ApiError::BadRequest(error.to_string())
             })?;
+
             let Ok(data) = frame.into_data() else { continue };
             self.grow(data.len())?;
-            // Most bodies come in one piece, which needs no copy.
+
+            // Most bodies arrive in one frame, which needs no copy.
             if first.is_empty() && rest.is_empty() {
                 first = data;
             } else {
@@ -127,6 +143,7 @@ impl Room<'_> {
                 rest.extend_from_slice(&data);
             }
         }
+
         Ok(if rest.is_empty() { first } else { rest.freeze() })
     }
 }
@@ -135,7 +152,7 @@ impl Room<'_> {
 mod tests {
     use super::*;
 
-    /// A body that comes in pieces.
+    /// Builds a body that arrives in several frames.
     fn body(bytes: usize) -> HttpBody {
         const PIECE_BYTES: usize = 16 << 10;
         let pieces = (0..bytes).step_by(PIECE_BYTES).map(move |from| {
@@ -146,29 +163,34 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn large_bodies_have_room_for_so_many_and_leave_some_for_small_ones() {
-        let (bodies, large) = (Bodies::default(), 2 << 20);
+    async fn large_bodies_cannot_starve_small_ones() {
+        let budget = BodyBudget::default();
+        let large = 2 << 20;
         let mut held = Vec::new();
+
         loop {
-            let mut room = bodies.room();
-            match room.read(body(large)).await {
+            let mut permit = budget.permit();
+            match permit.read(body(large)).await {
                 Ok(read) => assert_eq!(read.len(), large),
-                Err(refused) => {
-                    assert_eq!(refused.status().0, 429);
+                Err(error) => {
+                    assert_eq!(error.status().0, 429);
                     break;
                 }
             }
-            held.push(room);
-            assert!(held.len() * large <= BODIES_KIB_MAX << 10);
+
+            held.push(permit);
+            assert!(held.len() * large <= TOTAL_BUDGET_KIB << 10);
         }
-        assert!(bodies.room().read(body(4 << 10)).await.is_ok());
+
+        assert!(budget.permit().read(body(4 << 10)).await.is_ok());
         held.pop();
-        assert!(bodies.room().read(body(large)).await.is_ok());
+        assert!(budget.permit().read(body(large)).await.is_ok());
     }
 
     #[tokio::test]
-    async fn a_body_that_is_too_large_is_refused() {
-        let refused = Bodies::default().room().read(body(BODY_BYTES_MAX + 1)).await.unwrap_err();
-        assert_eq!(refused.status().0, 413);
+    async fn oversized_body_is_rejected() {
+        let error =
+            BodyBudget::default().permit().read(body(MAX_BODY_BYTES + 1)).await.unwrap_err();
+        assert_eq!(error.status().0, 413);
     }
 }

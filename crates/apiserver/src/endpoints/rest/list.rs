@@ -1,6 +1,7 @@
-//! A list as a response, in any form and encoding: put together item by item while it is sent.
+//! Streams a list response in any format, encoding items as the client reads them.
 //!
-//! Only the piece that is on its way is a copy, so any number of clients may read the largest list at once.
+//! Only the chunk in flight is copied, so many clients can read a large list concurrently.
+//! Upstream: streaming list encoding (KEP-5116).
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -16,87 +17,100 @@ use http_body::Frame;
 use http_body_util::StreamBody;
 use memchr::memmem::Finder;
 
-use super::negotiation::{Accepted, Form, refused};
+use super::negotiation::{Accepted, ResponseTransform, not_acceptable};
 use super::query::Query;
-use super::{HttpBody, HttpResponse, full, response};
+use super::{HttpBody, HttpResponse, full_response, response};
 use crate::request::{Format, List};
 use crate::storage::cacher::entry::Entry;
 
-/// What is put together at once, and one item more.
-const PIECE_BYTES: usize = 48 << 10;
-/// The number of `items` in the message of every list.
+/// The target chunk size. A chunk ends with the item that reaches it.
+const CHUNK_BYTES: usize = 48 << 10;
+
+/// The protobuf field number of `items` in every list message.
 const ITEMS_FIELD: u32 = 2;
 
-/// Makes of an object what stands for it in a list.
-type Show = Box<dyn Fn(Value) -> Value + Send + Sync>;
+/// Converts an object to its representation in the list.
+type ItemTransform = Box<dyn Fn(Value) -> Value + Send + Sync>;
 
-/// The list as the client takes it; ages in a table are as of `now`.
+/// Renders a list in the negotiated format. Ages in a Table are relative to `now`.
 ///
 /// # Errors
-/// 406 for a form that it cannot have, 422 for bad options of a table.
-pub(super) async fn answer(
+///
+/// Returns 406 if the list cannot be represented as requested, and 422 for invalid Table options.
+pub(super) async fn list_response(
     resource: &Arc<Resource>,
     list: List,
-    Accepted { form, format }: Accepted,
+    Accepted { transform: form, format }: Accepted,
     query: &Query,
     now: Timestamp,
 ) -> Result<HttpResponse, ApiError> {
-    let (mut shell, show) = shape(resource.clone(), form, query, now)?;
-    shell.set("metadata", metadata(&list));
-    let member = if matches!(form, Form::Table { .. }) { "rows" } else { "items" };
+    let (mut envelope, transform) = list_envelope(resource.clone(), form, query, now)?;
+    envelope.set("metadata", list_metadata(&list));
+
+    let member = if matches!(form, ResponseTransform::Table { .. }) { "rows" } else { "items" };
     Ok(match format {
-        Format::Protobuf => protobuf(resource, form, &shell, list.items, show).await?,
+        Format::Protobuf => protobuf_list(resource, form, &envelope, list.items, transform).await?,
         Format::Yaml => {
-            let mut head = yaml::encode(&shell);
-            let none = if list.items.is_empty() { " []" } else { "" };
-            head.extend(format!("{member}:{none}\n").bytes());
-            stream("application/yaml", head, list.items, b"", move |item, out| {
-                let item = show(json::parse(&item.bytes).unwrap_or_default());
+            let mut head = yaml::encode(&envelope);
+            let empty_list = if list.items.is_empty() { " []" } else { "" };
+            head.extend(format!("{member}:{empty_list}\n").bytes());
+
+            stream_items("application/yaml", head, list.items, b"", move |item, out| {
+                let item = transform(json::parse(&item.bytes).unwrap_or_default());
                 out.extend(yaml::encode(&Value::Array(vec![item])));
             })
         }
         Format::Json => {
-            let mut head = shell.to_bytes();
+            let mut head = envelope.to_bytes();
             head.pop();
             head.extend(format!(",\"{member}\":[").bytes());
+
             let version = format!("{{\"apiVersion\":\"{}\",", resource.api_version());
             let kind = Finder::new(&format!("\"kind\":\"{}\",", resource.kind)).into_owned();
-            let (is_custom, mut between) = (resource.custom, None);
-            stream("application/json", head, list.items, b"]}", move |item, out| {
-                out.extend(between.replace(b','));
+            let is_custom = resource.custom;
+            let mut separator = None;
+
+            stream_items("application/json", head, list.items, b"]}", move |item, out| {
+                out.extend(separator.replace(b','));
                 match form {
-                    Form::Plain if is_custom => out.extend_from_slice(&item.bytes),
-                    Form::Plain if strip_into(&item.bytes, version.as_bytes(), &kind, out) => {}
-                    _ => show(item.parse()).write_to(out),
+                    ResponseTransform::Plain if is_custom => out.extend_from_slice(&item.bytes),
+                    ResponseTransform::Plain
+                        if write_without_type_meta(&item.bytes, version.as_bytes(), &kind, out) => {
+                    }
+                    _ => transform(item.parse()).write_to(out),
                 }
             })
         }
     })
 }
 
-/// A list in this form without its items, and what becomes of these.
-fn shape(
+/// Returns the list object without its items, and the transform for each item.
+fn list_envelope(
     resource: Arc<Resource>,
-    form: Form,
+    form: ResponseTransform,
     query: &Query,
     now: Timestamp,
-) -> Result<(Value, Show), ApiError> {
+) -> Result<(Value, ItemTransform), ApiError> {
     Ok(match form {
-        Form::Table { beta } => {
-            let (mut shell, include) = (response::table_head(beta), response::include(query)?);
-            shell.set("columnDefinitions", api::printers::definitions(&resource));
-            (shell, Box::new(move |item| response::row(&resource, &item, now, include)))
+        ResponseTransform::Table { beta } => {
+            let mut envelope = response::new_table(beta);
+            let include = response::parse_include_object(query)?;
+            envelope.set("columnDefinitions", api::printers::column_definitions(&resource));
+            (envelope, Box::new(move |item| response::table_row(&resource, &item, now, include)))
         }
-        Form::Metadata { list: false, .. } => return Err(response::misfit(&resource, true)),
-        Form::Metadata { beta, .. } => {
-            let mut shell = response::table_head(beta);
-            shell.set("kind", "PartialObjectMetadataList");
-            (shell, Box::new(move |item| response::partial(&item, beta)))
+        ResponseTransform::Metadata { list: false, .. } => {
+            return Err(response::partial_metadata_mismatch(&resource, true));
         }
-        Form::Plain | Form::Discovery { .. } => {
-            let mut shell = Value::object();
-            shell.set("kind", resource.list_kind.as_ref());
-            shell.set("apiVersion", resource.api_version());
+        ResponseTransform::Metadata { beta, .. } => {
+            let mut envelope = response::new_table(beta);
+            envelope.set("kind", "PartialObjectMetadataList");
+            (envelope, Box::new(move |item| response::partial_metadata(&item, beta)))
+        }
+        ResponseTransform::Plain | ResponseTransform::Discovery { .. } => {
+            let mut envelope = Value::object();
+            envelope.set("kind", resource.list_kind.as_ref());
+            envelope.set("apiVersion", resource.api_version());
+
             let strip = move |mut item: Value| {
                 if !resource.custom {
                     item.remove("kind");
@@ -104,53 +118,64 @@ fn shape(
                 }
                 item
             };
-            (shell, Box::new(strip))
+            (envelope, Box::new(strip))
         }
     })
 }
 
-fn metadata(list: &List) -> Value {
+fn list_metadata(list: &List) -> Value {
     let mut metadata = Value::object();
     metadata.set("resourceVersion", list.revision.to_string());
+
     if !list.continue_token.is_empty() {
         metadata.set("continue", list.continue_token.as_str());
     }
     if let Some(remaining) = list.remaining {
         metadata.set("remainingItemCount", remaining);
     }
+
     metadata
 }
 
-/// A message begins with its length, so all items are encoded first. Whole objects stay so, for all readers.
-async fn protobuf(
+/// Encodes a list as protobuf. The message starts with its length, so all items are encoded up
+/// front. Encodings of complete objects are cached and shared between readers.
+async fn protobuf_list(
     resource: &Resource,
-    form: Form,
-    shell: &Value,
+    form: ResponseTransform,
+    envelope: &Value,
     items: Vec<Arc<Entry>>,
-    show: Show,
+    transform: ItemTransform,
 ) -> Result<HttpResponse, ApiError> {
-    let name = if form == Form::Plain { &resource.schema.name } else { response::PARTIAL_TYPE };
-    let types =
-        apimachinery::schema::find(name).zip(apimachinery::schema::find(&format!("{name}List")));
-    let (item_type, list_type) = types.ok_or_else(refused)?;
+    let name = if form == ResponseTransform::Plain {
+        &resource.schema.name
+    } else {
+        response::PARTIAL_TYPE
+    };
+
+    let types = apimachinery::schema::find_type(name)
+        .zip(apimachinery::schema::find_type(&format!("{name}List")));
+    let (item_type, list_type) = types.ok_or_else(not_acceptable)?;
     let mut messages = Vec::with_capacity(items.len());
+
     for item in items {
         tokio::task::consume_budget().await;
-        messages.push(if form == Form::Plain {
-            let whole = item.protobuf(|object| protobuf::encode(object, item_type));
-            whole.slice_ref(protobuf::open(whole)?.raw)
+        messages.push(if form == ResponseTransform::Plain {
+            let complete = item.protobuf(|object| protobuf::encode(object, item_type));
+            complete.slice_ref(protobuf::decode_envelope(complete)?.raw)
         } else {
-            protobuf::message(&show(item.parse()), item_type).into()
+            protobuf::encode_message(&transform(item.parse()), item_type).into()
         });
     }
+
     let bytes = prost::encoding::bytes::encoded_len_repeated(ITEMS_FIELD, &messages);
-    let head = protobuf::begin(shell, list_type, bytes);
+    let head = protobuf::encode_prefix(envelope, list_type, bytes);
     let write = |message: Bytes, out: &mut Vec<u8>| protobuf::put_bytes(ITEMS_FIELD, &message, out);
-    Ok(stream(response::PROTOBUF, head, messages, protobuf::END, write))
+    Ok(stream_items(response::PROTOBUF, head, messages, protobuf::ENVELOPE_TRAILER, write))
 }
 
-/// `head`, the items as `write` writes them, and `tail`. What is one piece says its length.
-fn stream<T: Send + 'static>(
+/// Streams `head`, each item as encoded by `write`, and `tail`. A response that fits in one chunk
+/// gets a `Content-Length`.
+fn stream_items<T: Send + 'static>(
     content_type: &'static str,
     mut head: Vec<u8>,
     items: Vec<T>,
@@ -159,32 +184,44 @@ fn stream<T: Send + 'static>(
 ) -> HttpResponse {
     let mut items = items.into_iter();
     let mut fill = move |out: &mut Vec<u8>| {
-        while out.len() < PIECE_BYTES {
+        while out.len() < CHUNK_BYTES {
             let Some(item) = items.next() else {
                 out.extend_from_slice(tail);
                 return false;
             };
             write(item, out);
         }
+
         true
     };
+
     let mut has_more = fill(&mut head);
     if !has_more {
-        return full(StatusCode::OK, content_type, head);
+        return full_response(StatusCode::OK, content_type, head);
     }
+
     let rest = std::iter::from_fn(move || {
-        let mut piece = has_more.then(|| Vec::with_capacity(PIECE_BYTES.next_power_of_two()))?;
-        has_more = fill(&mut piece);
-        Some(piece)
+        let mut chunk = has_more.then(|| Vec::with_capacity(CHUNK_BYTES.next_power_of_two()))?;
+        has_more = fill(&mut chunk);
+        Some(chunk)
     });
+
     let frames = std::iter::once(head).chain(rest).map(Bytes::from).map(Frame::data);
     let body = StreamBody::new(futures::stream::iter(frames.map(Ok::<_, Infallible>)));
-    full(StatusCode::OK, content_type, Bytes::new()).map(|_| HttpBody::new(body))
+    full_response(StatusCode::OK, content_type, Bytes::new()).map(|_| HttpBody::new(body))
 }
 
-/// Writes an object without its apiVersion and kind, as lists of built-in kinds have it. Canonical bytes begin with
-/// the one, and have the other right before the metadata; false where that is not so.
-fn strip_into(item: &[u8], version: &[u8], kind: &Finder<'_>, out: &mut Vec<u8>) -> bool {
+/// Writes an item without its `apiVersion` and `kind`, as lists of built-in resources require,
+/// without parsing it.
+///
+/// Canonical JSON starts with `apiVersion` and has `kind` directly before `metadata`. Returns
+/// `false` if the item does not.
+fn write_without_type_meta(
+    item: &[u8],
+    version: &[u8],
+    kind: &Finder<'_>,
+    out: &mut Vec<u8>,
+) -> bool {
     const METADATA: &[u8] = b"\"metadata\":{";
     let Some(rest) = item.strip_prefix(version) else { return false };
     let length = kind.needle().len();
@@ -192,6 +229,7 @@ fn strip_into(item: &[u8], version: &[u8], kind: &Finder<'_>, out: &mut Vec<u8>)
     let Some(at) = kinds.find(|at| rest[at + length..].starts_with(METADATA)) else {
         return false;
     };
+
     out.extend_from_slice(b"{");
     out.extend_from_slice(&rest[..at]);
     out.extend_from_slice(&rest[at + length..]);
@@ -203,40 +241,46 @@ mod tests {
     use super::*;
 
     #[test]
-    fn items_lose_their_kind_without_being_parsed() {
+    fn type_meta_is_stripped_without_parsing() {
         let mut out = Vec::new();
         let item = br#"{"apiVersion":"v1","data":{"kind":"ConfigMap","x":"y"},"kind":"ConfigMap","metadata":{"name":"a"}}"#;
         let kind = Finder::new(b"\"kind\":\"ConfigMap\",");
-        assert!(strip_into(item, b"{\"apiVersion\":\"v1\",", &kind, &mut out));
+        assert!(write_without_type_meta(item, b"{\"apiVersion\":\"v1\",", &kind, &mut out));
+
         let bare = br#"{"data":{"kind":"ConfigMap","x":"y"},"metadata":{"name":"a"}}"#;
         assert_eq!(&out[..], bare);
     }
 
     #[tokio::test]
-    async fn a_list_in_pieces_reads_as_one_in_every_encoding() {
+    async fn chunked_list_matches_unchunked_in_every_encoding() {
         let catalog = api::catalog::Catalog::builtin();
         let resource = catalog.find("", "v1", "configmaps").unwrap();
         let bare =
             apimachinery::json!({"data": {"a": "x\n".repeat(10_000)}, "metadata": {"name": "a"}});
         let mut item = bare.clone();
+
         item.set("apiVersion", "v1");
         item.set("kind", "ConfigMap");
+
         for count in [0, 1, 6, 7] {
-            let whole = apimachinery::json!({"apiVersion": "v1", "kind": "ConfigMapList",
+            let complete = apimachinery::json!({"apiVersion": "v1", "kind": "ConfigMapList",
                 "metadata": {"resourceVersion": "5"}, "items": vec![bare.clone(); count]});
             let sent = async |format| {
-                let items = vec![Entry::other(&item, 5); count];
+                let items = vec![Entry::from_object(&item, 5); count];
                 let list =
                     List { revision: 5, items, continue_token: String::new(), remaining: None };
-                let (accepted, query) = (Accepted { form: Form::Plain, format }, Query::new(""));
+                let accepted = Accepted { transform: ResponseTransform::Plain, format };
+                let query = Query::new("");
                 let response =
-                    answer(resource, list, accepted, &query, Timestamp::UNIX_EPOCH).await;
+                    list_response(resource, list, accepted, &query, Timestamp::UNIX_EPOCH).await;
+
                 http_body_util::BodyExt::collect(response.unwrap()).await.unwrap().to_bytes()
             };
-            assert_eq!(json::parse(&sent(Format::Json).await).unwrap(), whole);
-            assert_eq!(yaml::parse(&sent(Format::Yaml).await).unwrap().value, whole);
-            let ty = apimachinery::schema::find("io.k8s.api.core.v1.ConfigMapList").unwrap();
-            assert_eq!(sent(Format::Protobuf).await, protobuf::encode(&whole, ty));
+            assert_eq!(json::parse(&sent(Format::Json).await).unwrap(), complete);
+            assert_eq!(yaml::parse(&sent(Format::Yaml).await).unwrap().value, complete);
+
+            let ty = apimachinery::schema::find_type("io.k8s.api.core.v1.ConfigMapList").unwrap();
+            assert_eq!(sent(Format::Protobuf).await, protobuf::encode(&complete, ty));
         }
     }
 }

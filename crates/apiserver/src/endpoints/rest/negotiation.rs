@@ -1,12 +1,13 @@
-//! Which encoding and form of an object the client takes, and which it sends.
+//! Content negotiation: parses the `Accept` and `Content-Type` headers. Upstream:
+//! `k8s.io/apiserver/pkg/endpoints/handlers/negotiation`.
 
 use apimachinery::error::ApiError;
 
 use crate::request::{Format, PatchType};
 
-/// The form of the answer.
+/// The representation that the `as=` parameter of an `Accept` clause requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Form {
+pub(crate) enum ResponseTransform {
     /// The object itself.
     Plain,
     /// `meta.k8s.io/v1` (or v1beta1) Table.
@@ -17,18 +18,18 @@ pub(crate) enum Form {
     Discovery { beta: bool },
 }
 
-/// What the client takes.
+/// The negotiated encoding and representation of a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Accepted {
     pub(crate) format: Format,
-    pub(crate) form: Form,
+    pub(crate) transform: ResponseTransform,
 }
 
 const PARTIAL: &str = "PartialObjectMetadata";
 const PARTIAL_LIST: &str = "PartialObjectMetadataList";
-const PLAIN: Accepted = Accepted { format: Format::Json, form: Form::Plain };
+const PLAIN: Accepted = Accepted { format: Format::Json, transform: ResponseTransform::Plain };
 
-pub(super) fn refused() -> ApiError {
+pub(super) fn not_acceptable() -> ApiError {
     ApiError::NotAcceptable(
         "only the following media types are accepted: application/json, application/yaml, \
          application/vnd.kubernetes.protobuf"
@@ -36,41 +37,44 @@ pub(super) fn refused() -> ApiError {
     )
 }
 
-/// Reads an Accept header: the first clause we can serve, in the order of their weights. Of `custom` kinds only the
-/// metadata has a form in protobuf.
+/// Returns the highest-weighted `Accept` clause that can be served. Custom resources support
+/// protobuf only as partial metadata.
 ///
 /// # Errors
-/// 406 when there is none.
-pub(crate) fn accept(header: Option<&str>, custom: bool) -> Result<Accepted, ApiError> {
-    let served = |a: &Accepted| match (a.format, a.form) {
-        (Format::Protobuf, Form::Table { .. }) => false,
-        (Format::Protobuf, Form::Plain) => !custom,
+///
+/// Returns 406 if there is none.
+pub(crate) fn negotiate_response(header: Option<&str>, custom: bool) -> Result<Accepted, ApiError> {
+    let is_supported = |a: &Accepted| match (a.format, a.transform) {
+        (Format::Protobuf, ResponseTransform::Table { .. }) => false,
+        (Format::Protobuf, ResponseTransform::Plain) => !custom,
         _ => true,
     };
-    clauses(header).into_iter().find(served).ok_or_else(refused)
+    parse_accept(header).into_iter().find(is_supported).ok_or_else(not_acceptable)
 }
 
-/// The encoding of an answer that has one form only, such as an error.
+/// Negotiates the encoding of a response that has only one representation, such as an error.
 ///
 /// # Errors
-/// 406 when the client takes none of them so.
-pub(crate) fn plain(header: Option<&str>) -> Result<Format, ApiError> {
-    let clause = clauses(header).into_iter().find(|a| a.form == Form::Plain);
-    clause.map(|a| a.format).ok_or_else(refused)
+///
+/// Returns 406 if no clause accepts the plain representation.
+pub(crate) fn negotiate_plain_format(header: Option<&str>) -> Result<Format, ApiError> {
+    let clause = parse_accept(header).into_iter().find(|a| a.transform == ResponseTransform::Plain);
+    clause.map(|a| a.format).ok_or_else(not_acceptable)
 }
 
-/// What we understand of an Accept header, by weight.
-fn clauses(header: Option<&str>) -> Vec<Accepted> {
+/// Returns the supported clauses of an `Accept` header, highest weight first.
+fn parse_accept(header: Option<&str>) -> Vec<Accepted> {
     let header = header.unwrap_or("").trim();
     if header.is_empty() {
         return vec![PLAIN];
     }
-    let mut clauses: Vec<(f32, &str)> = header.split(',').map(|c| (weight(c), c)).collect();
+
+    let mut clauses: Vec<(f32, &str)> = header.split(',').map(|c| (quality(c), c)).collect();
     clauses.sort_by(|a, b| b.0.total_cmp(&a.0));
-    clauses.iter().filter_map(|(_, clause)| clause_form(clause)).collect()
+    clauses.iter().filter_map(|(_, clause)| parse_clause(clause)).collect()
 }
 
-fn weight(clause: &str) -> f32 {
+fn quality(clause: &str) -> f32 {
     clause
         .split(';')
         .filter_map(|p| p.trim().strip_prefix("q="))
@@ -78,7 +82,7 @@ fn weight(clause: &str) -> f32 {
         .unwrap_or(1.0)
 }
 
-fn clause_form(clause: &str) -> Option<Accepted> {
+fn parse_clause(clause: &str) -> Option<Accepted> {
     let mut parts = clause.split(';').map(str::trim);
     let format = match parts.next()? {
         "application/json" | "application/*" | "*/*" => Format::Json,
@@ -86,7 +90,11 @@ fn clause_form(clause: &str) -> Option<Accepted> {
         "application/vnd.kubernetes.protobuf" => Format::Protobuf,
         _ => return None,
     };
-    let (mut kind, mut version, mut group) = ("", "", "");
+
+    let mut kind = "";
+    let mut version = "";
+    let mut group = "";
+
     for parameter in parts {
         match parameter.split_once('=') {
             Some(("as", value)) => kind = value,
@@ -95,27 +103,32 @@ fn clause_form(clause: &str) -> Option<Accepted> {
             _ => {}
         }
     }
-    let form = match (kind, group, version) {
-        ("", _, _) => Form::Plain,
-        ("Table", "meta.k8s.io", "v1") => Form::Table { beta: false },
-        ("Table", "meta.k8s.io", "v1beta1") => Form::Table { beta: true },
+
+    let transform = match (kind, group, version) {
+        ("", _, _) => ResponseTransform::Plain,
+        ("Table", "meta.k8s.io", "v1") => ResponseTransform::Table { beta: false },
+        ("Table", "meta.k8s.io", "v1beta1") => ResponseTransform::Table { beta: true },
         (PARTIAL | PARTIAL_LIST, "meta.k8s.io", "v1" | "v1beta1") => {
-            Form::Metadata { beta: version == "v1beta1", list: kind == PARTIAL_LIST }
+            ResponseTransform::Metadata { beta: version == "v1beta1", list: kind == PARTIAL_LIST }
         }
-        ("APIGroupDiscoveryList", "apidiscovery.k8s.io", "v2") => Form::Discovery { beta: false },
+        ("APIGroupDiscoveryList", "apidiscovery.k8s.io", "v2") => {
+            ResponseTransform::Discovery { beta: false }
+        }
         ("APIGroupDiscoveryList", "apidiscovery.k8s.io", "v2beta1") => {
-            Form::Discovery { beta: true }
+            ResponseTransform::Discovery { beta: true }
         }
         _ => return None,
     };
-    Some(Accepted { format, form })
+
+    Some(Accepted { format, transform })
 }
 
-/// Reads the Content-Type of a request that carries an object.
+/// Parses the `Content-Type` of a request body.
 ///
 /// # Errors
-/// 415 for a type we do not read.
-pub(crate) fn content(header: Option<&str>) -> Result<Format, ApiError> {
+///
+/// Returns 415 for an unsupported media type.
+pub(crate) fn request_format(header: Option<&str>) -> Result<Format, ApiError> {
     match media_type(header) {
         "" | "application/json" => Ok(Format::Json),
         "application/yaml" => Ok(Format::Yaml),
@@ -124,11 +137,12 @@ pub(crate) fn content(header: Option<&str>) -> Result<Format, ApiError> {
     }
 }
 
-/// Reads the Content-Type of a patch.
+/// Parses the `Content-Type` of a patch.
 ///
 /// # Errors
-/// 415 for a type that is no patch.
-pub(crate) fn patch(header: Option<&str>) -> Result<(PatchType, Format), ApiError> {
+///
+/// Returns 415 if it is not a patch media type.
+pub(crate) fn patch_type(header: Option<&str>) -> Result<(PatchType, Format), ApiError> {
     match media_type(header) {
         "application/json-patch+json" => Ok((PatchType::Json, Format::Json)),
         "application/merge-patch+json" => Ok((PatchType::Merge, Format::Json)),
@@ -147,24 +161,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_servable_clause_by_weight_wins() {
-        let form = |header| accept(Some(header), false).map(|a| (a.format, a.form)).ok();
-        assert_eq!(form("text/html,application/json;q=0.8"), Some((Format::Json, Form::Plain)));
+    fn highest_weighted_supported_clause_wins() {
+        let transform =
+            |header| negotiate_response(Some(header), false).map(|a| (a.format, a.transform)).ok();
         assert_eq!(
-            form("application/json;as=Table;v=v1;g=meta.k8s.io,application/json"),
-            Some((Format::Json, Form::Table { beta: false }))
+            transform("text/html,application/json;q=0.8"),
+            Some((Format::Json, ResponseTransform::Plain))
         );
+
         assert_eq!(
-            form("application/json;q=0.1, application/vnd.kubernetes.protobuf"),
-            Some((Format::Protobuf, Form::Plain))
+            transform("application/json;as=Table;v=v1;g=meta.k8s.io,application/json"),
+            Some((Format::Json, ResponseTransform::Table { beta: false }))
         );
-        assert_eq!(form("application/json;as=Table;v=v9;g=meta.k8s.io"), None);
-        assert_eq!(form("text/html"), None);
+
+        assert_eq!(
+            transform("application/json;q=0.1, application/vnd.kubernetes.protobuf"),
+            Some((Format::Protobuf, ResponseTransform::Plain))
+        );
+
+        assert_eq!(transform("application/json;as=Table;v=v9;g=meta.k8s.io"), None);
+        assert_eq!(transform("text/html"), None);
     }
 
     #[test]
-    fn patches_need_a_patch_type() {
-        assert!(patch(Some("application/json")).is_err());
-        assert_eq!(patch(Some("application/json-patch+json")).unwrap().0, PatchType::Json);
+    fn patch_requires_patch_media_type() {
+        assert!(patch_type(Some("application/json")).is_err());
+        assert_eq!(patch_type(Some("application/json-patch+json")).unwrap().0, PatchType::Json);
     }
 }

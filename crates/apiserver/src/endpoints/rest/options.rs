@@ -1,4 +1,4 @@
-//! Options of requests, from their query, headers and body.
+//! Parses list, watch, write and delete options from a request's query, headers and body.
 
 use std::time::Duration;
 
@@ -11,14 +11,15 @@ use super::query::Query;
 use super::{negotiation, response};
 use crate::request::{DeleteOptions, FieldValidation, ListOptions, WatchOptions, WriteOptions};
 
-/// What a list goes by, or a watch for what it begins with.
-pub(crate) fn list(query: &Query, is_watch: bool) -> Result<ListOptions, ApiError> {
+/// Parses `ListOptions`, for a list or for the initial state of a watch.
+pub(crate) fn list_options(query: &Query, is_watch: bool) -> Result<ListOptions, ApiError> {
     query.int("timeoutSeconds")?;
     if !is_watch && query.get("sendInitialEvents").is_some() {
         let mut errors = apimachinery::error::FieldErrors::new();
         errors.forbidden("sendInitialEvents", "sendInitialEvents is forbidden for list");
         return Err(ApiError::invalid("meta.k8s.io", "ListOptions", "", errors));
     }
+
     Ok(ListOptions {
         labels: query.text("labelSelector"),
         fields: query.text("fieldSelector"),
@@ -29,31 +30,37 @@ pub(crate) fn list(query: &Query, is_watch: bool) -> Result<ListOptions, ApiErro
     })
 }
 
-pub(crate) fn watch(query: &Query) -> Result<WatchOptions, ApiError> {
+pub(crate) fn watch_options(query: &Query) -> Result<WatchOptions, ApiError> {
     let timeout = query.int("timeoutSeconds")?.filter(|s| *s > 0).unwrap_or_else(|| {
-        // Spread, so that watches of one start do not all end at once.
+        // Randomize the default timeout, so that watches started together do not all expire
+        // together.
         rand::random_range(1800..3600)
     });
+
     Ok(WatchOptions {
-        list: list(query, true)?,
+        list: list_options(query, true)?,
         bookmarks: query.flag("allowWatchBookmarks"),
-        initial_events: query.given_flag("sendInitialEvents"),
+        initial_events: query.optional_flag("sendInitialEvents"),
         timeout: u64::try_from(timeout).ok().map(Duration::from_secs),
     })
 }
 
-pub(crate) fn write(parts: &Parts, query: &Query) -> Result<WriteOptions, ApiError> {
+/// Parses create, update or patch options. The field manager defaults to the `User-Agent` product
+/// name.
+pub(crate) fn write_options(parts: &Parts, query: &Query) -> Result<WriteOptions, ApiError> {
     let mut errors = apimachinery::error::FieldErrors::new();
     let kind = match parts.method {
         Method::POST => "CreateOptions",
         Method::PUT => "UpdateOptions",
         _ => "PatchOptions",
     };
+
     let dry_run = query.all("dryRun");
     if dry_run.iter().any(|d| d != "All") {
         let value: Vec<apimachinery::Value> = dry_run.iter().map(|d| d.as_str().into()).collect();
         errors.not_supported("dryRun", apimachinery::Value::Array(value), &["All"]);
     }
+
     let validation = match query.text("fieldValidation").as_str() {
         "" | "Warn" => FieldValidation::Warn,
         "Ignore" => FieldValidation::Ignore,
@@ -63,6 +70,7 @@ pub(crate) fn write(parts: &Parts, query: &Query) -> Result<WriteOptions, ApiErr
             FieldValidation::Warn
         }
     };
+
     let given = query.text("fieldManager");
     if given.len() > 128 {
         errors.too_long("fieldManager", 128);
@@ -70,11 +78,14 @@ pub(crate) fn write(parts: &Parts, query: &Query) -> Result<WriteOptions, ApiErr
     if !errors.is_empty() {
         return Err(ApiError::invalid("meta.k8s.io", kind, "", errors));
     }
-    let agent = parts.headers.get(header::USER_AGENT).and_then(|v| v.to_str().ok()).unwrap_or("");
+
+    let user_agent =
+        parts.headers.get(header::USER_AGENT).and_then(|v| v.to_str().ok()).unwrap_or("");
     let manager_given = !given.is_empty();
     let manager =
-        if manager_given { given } else { agent.split('/').next().unwrap_or("").to_owned() };
+        if manager_given { given } else { user_agent.split('/').next().unwrap_or("").to_owned() };
     let manager = if manager.is_empty() { "unknown".to_owned() } else { manager };
+
     Ok(WriteOptions {
         dry_run: !dry_run.is_empty(),
         manager,
@@ -84,32 +95,36 @@ pub(crate) fn write(parts: &Parts, query: &Query) -> Result<WriteOptions, ApiErr
     })
 }
 
-/// Deletion options come in the body, or in the query where there is none.
-pub(crate) fn delete(
+/// Parses `DeleteOptions`. Values in the body take precedence over those in the query.
+pub(crate) fn delete_options(
     query: &Query,
     body: Bytes,
-    content: Option<&str>,
+    content_type: Option<&str>,
 ) -> Result<DeleteOptions, ApiError> {
     let mut options = DeleteOptions {
-        grace_s: query.int("gracePeriodSeconds")?,
+        grace_period_seconds: query.int("gracePeriodSeconds")?,
         propagation: Some(query.text("propagationPolicy")).filter(|p| !p.is_empty()),
-        orphan: query.given_flag("orphanDependents"),
+        orphan: query.optional_flag("orphanDependents"),
         dry_run_given: query.all("dryRun"),
         ..DeleteOptions::default()
     };
+
     if !body.is_empty() {
-        let format = negotiation::content(content)?;
-        let value = response::delete_body(&body, format)?;
+        let format = negotiation::request_format(content_type)?;
+        let value = response::decode_delete_options(&body, format)?;
         let text = |path: &[&str]| value.str_at(path).map(str::to_owned);
         options.uid = text(&["preconditions", "uid"]);
         options.version = text(&["preconditions", "resourceVersion"]);
-        options.grace_s = value.int_at(&["gracePeriodSeconds"]).or(options.grace_s);
+        options.grace_period_seconds =
+            value.int_at(&["gracePeriodSeconds"]).or(options.grace_period_seconds);
         options.propagation = text(&["propagationPolicy"]).or(options.propagation);
         options.orphan = value.bool_at(&["orphanDependents"]).or(options.orphan);
+
         let given = value.at(&["dryRun"]).map(apimachinery::Value::items).unwrap_or_default();
         let given = given.iter().filter_map(apimachinery::Value::as_str);
         options.dry_run_given.extend(given.map(str::to_owned));
     }
+
     options.dry_run = !options.dry_run_given.is_empty();
     Ok(options)
 }

@@ -1,8 +1,8 @@
-//! The query string, decoded once.
+//! A decoded query string.
 
 use apimachinery::error::ApiError;
 
-/// Decoded pairs in the order given.
+/// The decoded key-value pairs, in request order.
 #[derive(Debug, Default)]
 pub(crate) struct Query(Vec<(String, String)>);
 
@@ -12,35 +12,37 @@ impl Query {
         Self(pairs.map(|(k, v)| (k.into_owned(), v.into_owned())).collect())
     }
 
-    /// The first value of a key.
+    /// Returns the first value of a key.
     pub(crate) fn get(&self, key: &str) -> Option<&str> {
         self.0.iter().find(|(k, _)| k == key).map(|(_, v)| v.as_str())
     }
 
-    /// The same, empty if absent.
+    /// Returns the first value of a key, or an empty string if it is absent.
     pub(crate) fn text(&self, key: &str) -> String {
         self.get(key).unwrap_or_default().to_owned()
     }
 
-    /// All values of a key.
+    /// Returns all values of a key.
     pub(crate) fn all(&self, key: &str) -> Vec<String> {
         self.0.iter().filter(|(k, _)| k == key).map(|(_, v)| v.clone()).collect()
     }
 
-    /// Whether a key is set to something true; `?watch` alone counts.
+    /// Returns whether a boolean parameter is true. A bare key such as `?watch` is true.
     pub(crate) fn flag(&self, key: &str) -> bool {
-        self.given_flag(key) == Some(true)
+        self.optional_flag(key) == Some(true)
     }
 
-    /// The same, where absent is not false. All but two words are true, such as Python's `True`.
-    pub(crate) fn given_flag(&self, key: &str) -> Option<bool> {
+    /// Parses a boolean parameter, or returns `None` if it is absent. As upstream, everything
+    /// except `0` and `false` (in any case) is true.
+    pub(crate) fn optional_flag(&self, key: &str) -> Option<bool> {
         self.get(key).map(|v| v != "0" && !v.eq_ignore_ascii_case("false"))
     }
 
-    /// A number.
+    /// Parses an integer parameter.
     ///
     /// # Errors
-    /// 400 for what is none.
+    ///
+    /// Returns 400 if the value is not an integer.
     pub(crate) fn int(&self, key: &str) -> Result<Option<i64>, ApiError> {
         match self.get(key) {
             None | Some("") => Ok(None),

@@ -1,7 +1,8 @@
-//! Port-forward: connections to ports of a pod, each a pair of streams for data and for what went wrong.
+//! The `pods/portforward` subresource. Each forwarded connection uses one data stream and one error
+//! stream.
 //!
-//! The streams are SPDY's, inside a WebSocket as kubectl does it, or bare as it did before; or the channels of a plain
-//! WebSocket, two for each port that the query names.
+//! Three transports are supported: SPDY tunnelled through a WebSocket (current kubectl, KEP-4006),
+//! plain SPDY (older kubectl), and WebSocket channels, two for each port in the query.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,141 +19,151 @@ use wire::apiserver::PortForwardInput;
 use wire::apiserver::port_forward_input::{Input, Start};
 
 use super::spdy::{self, Stream};
-use super::upgrade::{self, Door, Socket, Tunnel};
-use crate::egress::node_client::{Agent, Place};
+use super::upgrade::{self, Socket, Tunnel, UpgradeProtocol};
+use crate::egress::node_client::{AgentClient, ContainerLocation};
 use crate::endpoints::rest::HttpResponse;
 use crate::endpoints::rest::query::Query;
 use crate::registry::Api;
 use crate::request::Request;
 
-const TUNNEL: &str = "SPDY/3.1+portforward.k8s.io";
-const WEBSOCKET: [&str; 3] = [TUNNEL, "v4.channel.k8s.io", "portforward.k8s.io"];
-const SPDY: [&str; 1] = ["portforward.k8s.io"];
-const FRAMES_QUEUED: usize = 16;
-/// Ports that one plain WebSocket may name; each needs two channel numbers.
-const PORTS_MAX: usize = 100;
+const TUNNEL_PROTOCOL: &str = "SPDY/3.1+portforward.k8s.io";
+const WEBSOCKET_PROTOCOLS: [&str; 3] = [TUNNEL_PROTOCOL, "v4.channel.k8s.io", "portforward.k8s.io"];
+const SPDY_PROTOCOLS: [&str; 1] = ["portforward.k8s.io"];
+const MAX_QUEUED_FRAMES: usize = 16;
 
-/// The pod whose ports are meant, and its node's agent.
+/// Maximum number of ports on a channel-based WebSocket. Each port needs two channel numbers.
+const MAX_PORTS: usize = 100;
+
+/// The target pod and the client for its node agent.
 #[derive(Clone)]
-struct Target {
-    agent: Agent,
+struct ForwardTarget {
+    agent: AgentClient,
     namespace: String,
     pod: String,
     uid: String,
 }
 
-/// Upgrades the connection and serves it.
-pub(crate) async fn answer(
+/// Upgrades the connection and serves port forwarding in a background task.
+pub(crate) async fn serve_port_forward(
     api: &Arc<Api>,
     ctx: &daemon::Context,
     parts: &mut Parts,
     request: &Request,
     query: &Query,
 ) -> Result<HttpResponse, ApiError> {
-    let Place { node, uid, .. } = api.place(request, None).await?;
-    let door = upgrade::door(parts, &WEBSOCKET, &SPDY)?;
-    let target = Target {
-        agent: api.nodes.session(&node)?,
+    let ContainerLocation { node, uid, .. } = api.locate_container(request, None).await?;
+    let negotiated = upgrade::negotiate_upgrade(parts, &WEBSOCKET_PROTOCOLS, &SPDY_PROTOCOLS)?;
+    let target = ForwardTarget {
+        agent: api.nodes.dedicated_client(&node)?,
         namespace: request.namespace.clone(),
         pod: request.name.clone(),
         uid,
     };
-    let plain = matches!(&door, Door::WebSocket { protocol, .. } if *protocol != TUNNEL);
-    let ports = if plain { ports(query)? } else { Vec::new() };
-    let promised = upgrade::promised(parts)?;
-    let response = door.response();
+
+    let uses_channels = matches!(&negotiated, UpgradeProtocol::WebSocket { protocol, .. } if *protocol != TUNNEL_PROTOCOL);
+    let ports = if uses_channels { parse_ports(query)? } else { Vec::new() };
+    let on_upgrade = upgrade::take_upgrade(parts)?;
+    let response = negotiated.response();
+
     upgrade::spawn_session(ctx, async move {
-        let Some(io) = upgrade::upgraded(promised).await else { return };
-        let ended = match door {
-            Door::Spdy { .. } => spdy::serve(io, |streams| pairs(target, streams)).await,
-            Door::WebSocket { protocol: TUNNEL, .. } => {
-                let tunnel = Tunnel::new(upgrade::socket(io).await);
-                spdy::serve(tunnel, |streams| pairs(target, streams)).await
+        let Some(io) = upgrade::wait_for_upgrade(on_upgrade).await else { return };
+        let result = match negotiated {
+            UpgradeProtocol::Spdy { .. } => {
+                spdy::serve(io, |streams| serve_stream_pairs(target, streams)).await
             }
-            Door::WebSocket { .. } => {
-                channels(upgrade::socket(io).await, &ports, &target).await;
+            UpgradeProtocol::WebSocket { protocol: TUNNEL_PROTOCOL, .. } => {
+                let tunnel = Tunnel::new(upgrade::accept_websocket(io).await);
+                spdy::serve(tunnel, |streams| serve_stream_pairs(target, streams)).await
+            }
+            UpgradeProtocol::WebSocket { .. } => {
+                serve_channels(upgrade::accept_websocket(io).await, &ports, &target).await;
                 Ok(())
             }
         };
-        if let Err(error) = ended {
-            tracing::debug!(%error, "port-forward ended");
+
+        if let Err(error) = result {
+            tracing::debug!(%error, "port-forward session failed");
         }
     });
+
     Ok(response)
 }
 
-pub(crate) fn ports(query: &Query) -> Result<Vec<u16>, ApiError> {
+pub(crate) fn parse_ports(query: &Query) -> Result<Vec<u16>, ApiError> {
     let texts = query.all("ports");
     let texts: Vec<&str> =
         texts.iter().flat_map(|t| t.split(',')).filter(|t| !t.is_empty()).collect();
-    if texts.is_empty() || texts.len() > PORTS_MAX {
+
+    if texts.is_empty() || texts.len() > MAX_PORTS {
         return Err(ApiError::BadRequest(format!(
-            "query parameter \"ports\" is required, with at most {PORTS_MAX} ports"
+            "query parameter \"ports\" is required, with at most {MAX_PORTS} ports"
         )));
     }
-    texts.into_iter().map(port).collect()
+
+    texts.into_iter().map(parse_port).collect()
 }
 
-fn port(text: &str) -> Result<u16, ApiError> {
+fn parse_port(text: &str) -> Result<u16, ApiError> {
     let bad = || ApiError::BadRequest(format!("unable to parse {text:?} as a port"));
     text.parse().ok().filter(|port| *port > 0).ok_or_else(bad)
 }
 
-/// Where bytes for one stream of the client go.
-struct Out {
-    lane: Lane,
+/// The writer for one stream or channel to the client.
+struct StreamWriter {
+    id: StreamId,
     frames: mpsc::Sender<Vec<u8>>,
 }
 
 #[derive(Clone, Copy)]
-enum Lane {
+enum StreamId {
     Stream(u32),
     Channel(u8),
 }
 
-impl Out {
-    /// Whether there is still somebody to hear it.
+impl StreamWriter {
+    /// Sends data. Returns `false` if the client has disconnected.
     async fn send(&self, bytes: &[u8]) -> bool {
-        let frame = match self.lane {
-            Lane::Stream(id) => spdy::data(id, bytes, false),
-            Lane::Channel(number) => [&[number], bytes].concat(),
+        let frame = match self.id {
+            StreamId::Stream(id) => spdy::data_frame(id, bytes, false),
+            StreamId::Channel(number) => [&[number], bytes].concat(),
         };
         self.frames.send(frame).await.is_ok()
     }
 
-    /// Ends the stream. A channel has no end of its own.
-    async fn end(&self) {
-        if let Lane::Stream(id) = self.lane {
-            // The client may have gone.
-            let _gone = self.frames.send(spdy::data(id, &[], true)).await;
+    /// Closes the stream. WebSocket channels cannot be closed individually.
+    async fn close(&self) {
+        if let StreamId::Stream(id) = self.id {
+            // The client may have disconnected.
+            let _disconnected = self.frames.send(spdy::data_frame(id, &[], true)).await;
         }
     }
 }
 
 impl Stream {
-    fn out(&self) -> Out {
-        Out { lane: Lane::Stream(self.id), frames: self.frames.clone() }
+    fn writer(&self) -> StreamWriter {
+        StreamWriter { id: StreamId::Stream(self.id), frames: self.frames.clone() }
     }
 }
 
-/// Serves pairs of streams with the same request number, until the client opens no more and all have ended.
-async fn pairs(target: Target, mut streams: mpsc::Receiver<Stream>) {
+/// Pairs data and error streams by request ID and serves each pair, until the client stops opening
+/// streams.
+async fn serve_stream_pairs(target: ForwardTarget, mut streams: mpsc::Receiver<Stream>) {
     let mut waiting: HashMap<String, Stream> = HashMap::new();
     let mut running = FuturesUnordered::new();
     loop {
         tokio::select! {
             stream = streams.recv() => {
                 let Some(stream) = stream else { return };
-                if waiting.len() + running.len() >= spdy::STREAMS_MAX {
+                if waiting.len() + running.len() >= spdy::MAX_STREAMS {
                     return;
                 }
                 let request = stream.header("requestid").to_owned();
                 match (waiting.remove(&request), stream.header("streamtype")) {
                     (Some(error), "data") if error.header("streamtype") == "error" => {
-                        running.push(pair(target.clone(), stream, error));
+                        running.push(serve_stream_pair(target.clone(), stream, error));
                     }
                     (Some(data), "error") if data.header("streamtype") == "data" => {
-                        running.push(pair(target.clone(), data, stream));
+                        running.push(serve_stream_pair(target.clone(), data, stream));
                     }
                     _ => {
                         waiting.insert(request, stream);
@@ -164,39 +175,49 @@ async fn pairs(target: Target, mut streams: mpsc::Receiver<Stream>) {
     }
 }
 
-async fn pair(target: Target, stream: Stream, error: Stream) {
-    let (data, said) = (stream.out(), error.out());
-    match port(stream.header("port")) {
+async fn serve_stream_pair(target: ForwardTarget, stream: Stream, error: Stream) {
+    let data = stream.writer();
+    let errors = error.writer();
+    match parse_port(stream.header("port")) {
         Ok(port) => tokio::select! {
-            () = forward(target, port, stream.input, data, said) => {}
-            // kubectl waits for this end, and would take any text for the end of all.
-            _reset = stream.wanted => error.out().end().await,
+            () = forward(target, port, stream.input, data, errors) => {}
+            // kubectl waits for the error stream to close, and would treat any text on it as fatal
+            // to the whole session.
+            _reset = stream.reset_signal => error.writer().close().await,
         },
         Err(error) => {
-            said.send(error.message().as_bytes()).await;
-            said.end().await;
-            data.end().await;
+            errors.send(error.message().as_bytes()).await;
+            errors.close().await;
+            data.close().await;
         }
     }
 }
 
-/// One connection to a port, from beginning to end.
-async fn forward(target: Target, port: u16, input: mpsc::Receiver<Bytes>, data: Out, error: Out) {
-    let (pod, uid) = (target.pod.clone(), target.uid.clone());
-    if let Err(status) = connection(target, port, input, &data).await {
+/// Forwards one connection, reports any failure on the error stream, and closes both streams.
+async fn forward(
+    target: ForwardTarget,
+    port: u16,
+    input: mpsc::Receiver<Bytes>,
+    data: StreamWriter,
+    error: StreamWriter,
+) {
+    let pod = target.pod.clone();
+    let uid = target.uid.clone();
+    if let Err(status) = relay_connection(target, port, input, &data).await {
         let text =
             format!("error forwarding port {port} to pod {pod}, uid {uid}: {}", status.message());
         error.send(text.as_bytes()).await;
     }
-    error.end().await;
-    data.end().await;
+
+    error.close().await;
+    data.close().await;
 }
 
-async fn connection(
-    mut target: Target,
+async fn relay_connection(
+    mut target: ForwardTarget,
     port: u16,
     input: mpsc::Receiver<Bytes>,
-    data: &Out,
+    data: &StreamWriter,
 ) -> Result<(), tonic::Status> {
     let start = Start {
         namespace: target.namespace,
@@ -204,34 +225,44 @@ async fn connection(
         uid: target.uid,
         port: u32::from(port),
     };
+
     let message = |input| PortForwardInput { input: Some(input) };
     let first = futures::stream::iter([message(Input::Start(start))]);
     let rest = ReceiverStream::new(input).map(move |bytes| message(Input::Data(bytes)));
-    // The end of the messages is the end of what the client sends.
+
+    // Ending the request stream signals that the client has finished sending.
     let mut output = target.agent.port_forward(first.chain(rest)).await?.into_inner();
-    while let Some(piece) = output.message().await? {
-        if !data.send(&piece.data).await {
+    while let Some(chunk) = output.message().await? {
+        if !data.send(&chunk.data).await {
             return Ok(());
         }
     }
+
     Ok(())
 }
 
-/// A plain WebSocket: channel 2n is the data of port n, 2n+1 its errors; each begins with the port's number.
-async fn channels(socket: Socket, ports: &[u16], target: &Target) {
+/// Serves a channel-based WebSocket. Channel 2n carries the data of the nth port and 2n+1 its
+/// errors. Each starts with the port number.
+async fn serve_channels(socket: Socket, ports: &[u16], target: &ForwardTarget) {
     let (mut send, mut receive) = socket.split();
-    let (frames, mut outgoing) = mpsc::channel::<Vec<u8>>(FRAMES_QUEUED);
-    let (mut inputs, mut running) = (Vec::new(), FuturesUnordered::new());
+    let (frames, mut outgoing) = mpsc::channel::<Vec<u8>>(MAX_QUEUED_FRAMES);
+    let mut inputs = Vec::new();
+    let mut running = FuturesUnordered::new();
     for (number, port) in (0_u8..).step_by(2).zip(ports) {
-        let (sender, input) = mpsc::channel(FRAMES_QUEUED);
-        let out = |number| Out { lane: Lane::Channel(number), frames: frames.clone() };
-        let (data, error) = (out(number), out(number + 1));
-        let (target, port) = (target.clone(), *port);
+        let (sender, input) = mpsc::channel(MAX_QUEUED_FRAMES);
+        let writer =
+            |number| StreamWriter { id: StreamId::Channel(number), frames: frames.clone() };
+        let data = writer(number);
+        let error = writer(number + 1);
+        let target = target.clone();
+        let port = *port;
+
         running.push(async move {
             if data.send(&port.to_le_bytes()).await && error.send(&port.to_le_bytes()).await {
                 forward(target, port, input, data, error).await;
             }
         });
+
         inputs.push(sender);
     }
     drop(frames);
@@ -242,9 +273,10 @@ async fn channels(socket: Socket, ports: &[u16], target: &Target) {
                 Message::Close(_) => return,
                 _ => continue,
             };
+
             let channel = data.first().copied().unwrap_or(u8::MAX);
             if let (0, Some(input)) = (channel % 2, inputs.get(usize::from(channel / 2))) {
-                // A connection that has ended takes no more.
+                // Data for a closed connection is dropped.
                 let _ended = input.send(data.slice(1..)).await;
             }
         }
@@ -255,12 +287,13 @@ async fn channels(socket: Socket, ports: &[u16], target: &Target) {
                 return;
             }
         }
-        let _gone = send.close().await;
+
+        let _disconnected = send.close().await;
     };
-    let working = async { while running.next().await.is_some() {} };
+    let forwarding = async { while running.next().await.is_some() {} };
     tokio::select! {
         () = reading => {}
-        ((), ()) = futures::future::join(writing, working) => {}
+        ((), ()) = futures::future::join(writing, forwarding) => {}
     }
 
     // Dropping the connections to the pod must not wait for a slow client.
@@ -273,8 +306,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ports_are_read_in_either_form() {
-        let read = |text: &str| ports(&Query::new(text)).map_err(|error| error.status().0);
+    fn ports_parse_from_repeated_or_comma_separated_values() {
+        let read = |text: &str| parse_ports(&Query::new(text)).map_err(|error| error.status().0);
         assert_eq!(read("ports=80&ports=81,82"), Ok(vec![80, 81, 82]));
         for bad in ["", "ports=", "ports=0", "ports=x", "ports=70000"] {
             assert_eq!(read(bad), Err(400), "{bad}");

@@ -1,5 +1,7 @@
-//! Exec and attach: Kubernetes' remote command protocol over WebSocket (`v5.channel.k8s.io`, KEP-4006, and v4), where
-//! each message begins with the number of its channel, and over SPDY's streams for clients older than that.
+//! The `pods/exec` and `pods/attach` subresources: Kubernetes' remote command protocol.
+//!
+//! Over WebSocket (`v5.channel.k8s.io`, KEP-4006, and older versions) each message starts with its
+//! channel number. Older clients use SPDY, with one stream per channel.
 
 use apimachinery::error::ApiError;
 use apimachinery::value::{Map, Value};
@@ -20,8 +22,8 @@ use wire::apiserver::exec_output::Output;
 use wire::apiserver::{ExecInput, ExecOutput};
 
 use super::spdy::{self, Stream};
-use super::upgrade::{self, Door, Socket};
-use crate::egress::node_client::Agent;
+use super::upgrade::{self, Socket, UpgradeProtocol};
+use crate::egress::node_client::AgentClient;
 use crate::endpoints::rest::HttpResponse;
 use crate::endpoints::rest::query::Query;
 use crate::registry::Api;
@@ -33,19 +35,25 @@ const STDERR: u8 = 2;
 const ERROR: u8 = 3;
 const RESIZE: u8 = 4;
 const CLOSE: u8 = 255;
-/// Messages on their way in one direction of a session.
-const MESSAGES_QUEUED: usize = 16;
+
+/// Maximum number of messages buffered in each direction of a session.
+const MAX_QUEUED_MESSAGES: usize = 16;
+
 /// How long a client may take to open its streams.
-const STREAMS_TIMEOUT: Duration = Duration::from_secs(30);
+const STREAM_CREATION_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// How many bytes of output are sent between two unsolicited pongs (RFC 6455, section 5.5.3).
 ///
 /// client-go gives up when it has read no pong for a minute. The replies to its pings queue behind
 /// all buffered output, which a slow reader takes longer than that to consume.
 const PONG_INTERVAL_BYTES: usize = 64 << 10;
-/// The largest message about a terminal's size.
-const RESIZE_BYTES_MAX: usize = 4 << 10;
-/// Below v4 an end without fault goes unsaid, and a fault is plain text.
-const WEBSOCKET: [&str; 6] = [
+
+/// Maximum size of a terminal resize message.
+const MAX_RESIZE_BYTES: usize = 4 << 10;
+
+/// The supported WebSocket subprotocols, in order of preference. Before v4, success is not reported
+/// and errors are plain text.
+const WEBSOCKET_PROTOCOLS: [&str; 6] = [
     "v5.channel.k8s.io",
     "v4.channel.k8s.io",
     "v4.base64.channel.k8s.io",
@@ -53,65 +61,71 @@ const WEBSOCKET: [&str; 6] = [
     "base64.channel.k8s.io",
     "",
 ];
-const SPDY: [&str; 1] = ["v4.channel.k8s.io"];
+const SPDY_PROTOCOLS: [&str; 1] = ["v4.channel.k8s.io"];
 
-/// A command, or a container to attach to, and the agent that has it.
-struct Remote {
-    agent: Agent,
+/// An exec or attach request and the client for the node agent that serves it.
+struct RemoteCommand {
+    agent: AgentClient,
     start: Start,
     exec: bool,
 }
 
-/// Upgrades the connection and connects it with the agent.
-pub(crate) async fn answer(
+/// Upgrades the connection and relays it to the node agent in a background task.
+pub(crate) async fn serve_remote_command(
     api: &Api,
     ctx: &daemon::Context,
     parts: &mut Parts,
     request: &Request,
     query: &Query,
 ) -> Result<HttpResponse, ApiError> {
-    let place = api.place(request, Some(&query.text("container"))).await?;
-    let door = upgrade::door(parts, &WEBSOCKET, &SPDY)?;
+    let location = api.locate_container(request, Some(&query.text("container"))).await?;
+    let negotiated = upgrade::negotiate_upgrade(parts, &WEBSOCKET_PROTOCOLS, &SPDY_PROTOCOLS)?;
     let start = Start {
         namespace: request.namespace.clone(),
         pod: request.name.clone(),
-        uid: place.uid,
-        container: place.container,
+        uid: location.uid,
+        container: location.container,
         command: query.all("command"),
         stdin: query.flag("stdin"),
         stdout: query.flag("stdout"),
         stderr: query.flag("stderr"),
         tty: query.flag("tty"),
     };
+
     let exec = request.subresource == "exec";
     if exec && start.command.is_empty() {
         return Err(ApiError::BadRequest("you must specify at least 1 command".into()));
     }
-    let remote = Remote { agent: api.nodes.session(&place.node)?, start, exec };
-    let promised = upgrade::promised(parts)?;
-    let response = door.response();
+
+    let remote = RemoteCommand { agent: api.nodes.dedicated_client(&location.node)?, start, exec };
+    let on_upgrade = upgrade::take_upgrade(parts)?;
+    let response = negotiated.response();
+
     upgrade::spawn_session(ctx, async move {
-        let Some(io) = upgrade::upgraded(promised).await else { return };
-        match door {
-            Door::WebSocket { protocol, .. } => {
-                websocket(upgrade::socket(io).await, protocol, remote).await;
+        let Some(io) = upgrade::wait_for_upgrade(on_upgrade).await else { return };
+        match negotiated {
+            UpgradeProtocol::WebSocket { protocol, .. } => {
+                serve_websocket(upgrade::accept_websocket(io).await, protocol, remote).await;
             }
-            Door::Spdy { .. } => {
-                if let Err(error) = spdy::serve(io, |streams| lanes(remote, streams)).await {
-                    tracing::debug!(%error, "session ended");
+            UpgradeProtocol::Spdy { .. } => {
+                if let Err(error) = spdy::serve(io, |streams| serve_spdy(remote, streams)).await {
+                    tracing::debug!(%error, "remote command session failed");
                 }
             }
         }
     });
+
     Ok(response)
 }
 
-impl Remote {
-    /// Starts it; what is sent becomes its input.
+impl RemoteCommand {
+    /// Starts the session on the node agent. Returns the sender for its input and the stream of its
+    /// output.
     async fn run(mut self) -> Result<(mpsc::Sender<ExecInput>, Outputs), tonic::Status> {
-        let (input, inputs) = mpsc::channel(MESSAGES_QUEUED);
-        let first = futures::stream::iter([message(Input::Start(self.start))]);
+        let (input, inputs) = mpsc::channel(MAX_QUEUED_MESSAGES);
+        let first = futures::stream::iter([exec_input(Input::Start(self.start))]);
         let stream = first.chain(ReceiverStream::new(inputs));
+
         let outputs = if self.exec {
             self.agent.exec(stream).await?
         } else {
@@ -121,7 +135,7 @@ impl Remote {
     }
 }
 
-fn message(input: Input) -> ExecInput {
+fn exec_input(input: Input) -> ExecInput {
     ExecInput { input: Some(input) }
 }
 
@@ -132,8 +146,8 @@ struct Outputs {
     expects_exit_code: bool,
 }
 
-/// The next piece of output as its channel, data, and whether it is the last.
-async fn next(outputs: &mut Outputs) -> (u8, Bytes, bool) {
+/// Returns the next output as its channel, its data, and whether it ends the session.
+async fn next_output(outputs: &mut Outputs) -> (u8, Bytes, bool) {
     loop {
         return match outputs.stream.next().await {
             Some(Ok(ExecOutput { output: None })) => continue,
@@ -142,17 +156,19 @@ async fn next(outputs: &mut Outputs) -> (u8, Bytes, bool) {
             Some(Ok(ExecOutput { output: Some(Output::ExitCode(code)) })) => {
                 (ERROR, exit_status(code).into(), true)
             }
-            Some(Err(status)) => (ERROR, failure(status.message()).into(), true),
-            None if outputs.expects_exit_code => {
-                (ERROR, failure("the node ended the session without an exit code").into(), true)
-            }
+            Some(Err(status)) => (ERROR, failure_status(status.message()).into(), true),
+            None if outputs.expects_exit_code => (
+                ERROR,
+                failure_status("the node ended the session without an exit code").into(),
+                true,
+            ),
             None => (ERROR, exit_status(0).into(), true),
         };
     }
 }
 
-/// Moves messages both ways until the command ends or the client goes.
-async fn websocket(socket: Socket, protocol: &'static str, remote: Remote) {
+/// Relays WebSocket messages until the command exits or the client disconnects.
+async fn serve_websocket(socket: Socket, protocol: &'static str, remote: RemoteCommand) {
     let (mut send, mut receive) = socket.split();
     relay_messages(&mut send, &mut receive, protocol, remote).await;
     upgrade::close_websocket(send, receive).await;
@@ -162,34 +178,39 @@ async fn relay_messages(
     send: &mut SplitSink<Socket, Message>,
     receive: &mut SplitStream<Socket>,
     protocol: &'static str,
-    remote: Remote,
+    remote: RemoteCommand,
 ) {
-    // Clients expect the upgrade first, and then to hear on the error channel what went wrong.
+    // Clients expect the upgrade to succeed, and startup errors to arrive on the error channel.
     let (input, mut outputs) = match remote.run().await {
         Ok(started) => started,
         Err(status) => {
-            // The client may have gone already.
-            if let Some(said) = said(protocol, ERROR, &failure(status.message())) {
-                let _gone = send.send(said).await;
+            // The client may have disconnected already.
+            if let Some(encoded) = encode_output(protocol, ERROR, &failure_status(status.message()))
+            {
+                let _disconnected = send.send(encoded).await;
             }
-            let _gone = send.send(goodbye()).await;
+
+            let _disconnected = send.send(normal_close()).await;
             return;
         }
     };
-    // Side by side: a command may take no more input until its output was taken.
+
+    // Read and write concurrently, because a command may block on output before it reads more
+    // input.
     let reading = async {
         while let Some(Ok(received)) = receive.next().await
             && !received.is_close()
         {
-            if let Some(next) = from_client(&plain(protocol, received)) {
-                let _ended = input.send(message(next)).await;
+            if let Some(next) = parse_client_message(&decode_base64_message(protocol, received)) {
+                let _ended = input.send(exec_input(next)).await;
             }
         }
     };
+
     let writing = async {
         let mut bytes_since_pong = 0;
         loop {
-            let (channel, data, last) = next(&mut outputs).await;
+            let (channel, data, last) = next_output(&mut outputs).await;
 
             bytes_since_pong += data.len();
             if bytes_since_pong >= PONG_INTERVAL_BYTES {
@@ -197,72 +218,79 @@ async fn relay_messages(
                 bytes_since_pong = 0;
             }
 
-            if let Some(said) = said(protocol, channel, &data) {
-                send.send(said).await?;
+            if let Some(encoded) = encode_output(protocol, channel, &data) {
+                send.send(encoded).await?;
             }
             if last {
-                return send.send(goodbye()).await;
+                return send.send(normal_close()).await;
             }
         }
     };
+
     tokio::select! {
         () = reading => {}
         // The client may have closed first.
-        _gone = writing => {}
+        _disconnected = writing => {}
     }
 }
 
-/// A piece of output as a message; none for what the protocol leaves unsaid.
-fn said(protocol: &str, channel: u8, data: &[u8]) -> Option<Message> {
+/// Encodes output as a WebSocket message. Returns `None` for a success status under a protocol
+/// older than v4.
+fn encode_output(protocol: &str, channel: u8, data: &[u8]) -> Option<Message> {
     if channel != ERROR || protocol.starts_with('v') {
-        return Some(upgrade::message(protocol, Some(channel), data));
+        return Some(upgrade::encode_message(protocol, Some(channel), data));
     }
+
     let status = apimachinery::codec::json::parse(data).ok()?;
-    let fault = status["message"].text();
-    (!fault.is_empty()).then(|| upgrade::message(protocol, Some(channel), fault.as_bytes()))
+    let error_text = status["message"].text();
+    (!error_text.is_empty())
+        .then(|| upgrade::encode_message(protocol, Some(channel), error_text.as_bytes()))
 }
 
-/// A client's message in the form without base64.
-fn plain(protocol: &str, message: Message) -> Message {
+/// Decodes a client message of a base64 subprotocol to the binary form.
+fn decode_base64_message(protocol: &str, message: Message) -> Message {
     let Message::Text(text) = &message else { return message };
     let Some(digit) = text.as_bytes().first().filter(|_| protocol.contains("base64.")) else {
         return message;
     };
+
     let data = STANDARD.decode(&text.as_bytes()[1..]).unwrap_or_default();
     Message::Binary([&[digit.wrapping_sub(b'0')], data.as_slice()].concat().into())
 }
 
-/// The end of a session that went as it should; clients take any other code for a failure.
-fn goodbye() -> Message {
+/// Builds the normal close frame. Clients treat any other close code as a failure.
+fn normal_close() -> Message {
     Message::Close(Some(CloseFrame { code: CloseCode::Normal, reason: Utf8Bytes::default() }))
 }
 
-/// What a message of a client means, if anything.
-pub(crate) fn from_client(message: &Message) -> Option<Input> {
+/// Parses a client message. Returns `None` for an unknown channel or malformed data.
+pub(crate) fn parse_client_message(message: &Message) -> Option<Input> {
     let data: Bytes = match message {
         Message::Binary(data) => data.clone(),
         Message::Text(text) => Bytes::from(Utf8Bytes::clone(text).as_str().to_owned()),
         _ => return None,
     };
-    let (channel, data) = (*data.first()?, data.slice(1..));
+
+    let channel = *data.first()?;
+    let data = data.slice(1..);
     match channel {
         STDIN => Some(Input::Stdin(data)),
-        RESIZE => resize(&data),
+        RESIZE => parse_resize(&data),
         CLOSE if data.first() == Some(&STDIN) => Some(Input::StdinClosed(true)),
         _ => None,
     }
 }
 
-fn resize(data: &[u8]) -> Option<Input> {
+fn parse_resize(data: &[u8]) -> Option<Input> {
     let size = apimachinery::codec::json::parse(data).ok()?;
     let side = |key: &str| size.int_at(&[key]).and_then(|n| u32::try_from(n).ok());
     Some(Input::Resize(Resize { width: side("Width")?, height: side("Height")? }))
 }
 
-/// Waits for the client's streams and moves their data both ways until the command ends.
-async fn lanes(remote: Remote, mut opened: mpsc::Receiver<Stream>) {
+/// Waits for the client's SPDY streams, then relays them until the command exits.
+async fn serve_spdy(remote: RemoteCommand, mut opened: mpsc::Receiver<Stream>) {
     let start = &remote.start;
-    let wanted: Vec<&str> = [
+    let required: Vec<&str> = [
         ("error", true),
         ("stdin", start.stdin),
         ("stdout", start.stdout),
@@ -270,124 +298,144 @@ async fn lanes(remote: Remote, mut opened: mpsc::Receiver<Stream>) {
         ("resize", start.tty),
     ]
     .into_iter()
-    .filter_map(|(name, wanted)| wanted.then_some(name))
+    .filter_map(|(name, required)| required.then_some(name))
     .collect();
+
     let mut streams: Vec<Stream> = Vec::new();
     let has = |streams: &[Stream], name: &str| {
         streams.iter().any(|stream| stream.header("streamtype") == name)
     };
-    while !wanted.iter().all(|name| has(&streams, name)) {
-        match tokio::time::timeout(STREAMS_TIMEOUT, opened.recv()).await {
+
+    while !required.iter().all(|name| has(&streams, name)) {
+        match tokio::time::timeout(STREAM_CREATION_TIMEOUT, opened.recv()).await {
             Ok(Some(stream)) => streams.push(stream),
             Ok(None) | Err(_) => return,
         }
     }
-    let out: Vec<(String, u32)> =
+
+    let stream_ids: Vec<(String, u32)> =
         streams.iter().map(|s| (s.header("streamtype").to_owned(), s.id)).collect();
     let Some(frames) = streams.first().map(|stream| stream.frames.clone()) else { return };
-    let id = |name: &str| out.iter().find(|(kind, _)| kind == name).map(|(_, id)| *id);
-    let working = async {
+    let id = |name: &str| stream_ids.iter().find(|(kind, _)| kind == name).map(|(_, id)| *id);
+
+    let session = async {
         match remote.run().await {
-            Err(status) => send(&frames, id("error"), &failure(status.message())).await,
+            Err(status) => send_data(&frames, id("error"), &failure_status(status.message())).await,
             Ok((input, mut outputs)) => {
-                let reading = streams.into_iter().map(|stream| pass(stream, input.clone()));
+                let reading =
+                    streams.into_iter().map(|stream| forward_input(stream, input.clone()));
                 let reading = futures::future::join_all(reading);
-                // The input stays open until the end: its end would be the session's.
+
+                // Keep `input` open until the command exits, because closing it would end the
+                // session.
                 let writing = async {
                     loop {
-                        let (channel, data, last) = next(&mut outputs).await;
+                        let (channel, data, last) = next_output(&mut outputs).await;
                         let name = match channel {
                             STDOUT => "stdout",
                             STDERR => "stderr",
                             _ => "error",
                         };
-                        send(&frames, id(name), &data).await;
+                        send_data(&frames, id(name), &data).await;
+
                         if last {
                             return;
                         }
                     }
                 };
+
                 let reading = async {
                     reading.await;
                     std::future::pending::<()>().await;
                 };
+
                 tokio::select! {
                     () = writing => {}
                     () = reading => {}
                 }
+
                 drop(input);
             }
         }
     };
-    working.await;
-    for (_, id) in &out {
-        // The client may have gone.
-        let _gone = frames.send(spdy::data(*id, &[], true)).await;
+
+    session.await;
+    for (_, id) in &stream_ids {
+        // The client may have disconnected.
+        let _disconnected = frames.send(spdy::data_frame(*id, &[], true)).await;
     }
 }
 
-async fn send(frames: &mpsc::Sender<Vec<u8>>, stream: Option<u32>, data: &[u8]) {
+async fn send_data(frames: &mpsc::Sender<Vec<u8>>, stream: Option<u32>, data: &[u8]) {
     if let Some(id) = stream {
-        // The client may have gone; then the session ends by itself.
-        let _gone = frames.send(spdy::data(id, data, false)).await;
+        // If the client has disconnected, the session ends on its own.
+        let _disconnected = frames.send(spdy::data_frame(id, data, false)).await;
     }
 }
 
-/// Passes what a stream carries on to the command.
-async fn pass(mut stream: Stream, input: mpsc::Sender<ExecInput>) {
+/// Forwards a `stdin` or `resize` stream to the command.
+async fn forward_input(mut stream: Stream, input: mpsc::Sender<ExecInput>) {
     let resizes = stream.header("streamtype") == "resize";
     if !resizes && stream.header("streamtype") != "stdin" {
         return;
     }
+
     let mut line = Vec::new();
     while let Some(data) = stream.input.recv().await {
         if !resizes {
-            if input.send(message(Input::Stdin(data))).await.is_err() {
+            if input.send(exec_input(Input::Stdin(data))).await.is_err() {
                 return;
             }
             continue;
         }
-        // One JSON value on each line, however they are cut into frames.
+
+        // Resize messages are newline-delimited JSON, independent of frame boundaries.
         line.extend_from_slice(&data);
         while let Some(end) = line.iter().position(|byte| *byte == b'\n') {
             let rest = line.split_off(end + 1);
-            let size = resize(&std::mem::replace(&mut line, rest));
+            let size = parse_resize(&std::mem::replace(&mut line, rest));
             if let Some(size) = size
-                && input.send(message(size)).await.is_err()
+                && input.send(exec_input(size)).await.is_err()
             {
                 return;
             }
         }
-        if line.len() > RESIZE_BYTES_MAX {
+
+        if line.len() > MAX_RESIZE_BYTES {
             return;
         }
     }
+
     if !resizes {
-        // The command may have ended.
-        let _ended = input.send(message(Input::StdinClosed(true))).await;
+        // The command may have exited.
+        let _ended = input.send(exec_input(Input::StdinClosed(true))).await;
     }
 }
 
-/// The Status that ends a session.
+/// Builds the `Status` that reports the command's exit code.
 fn exit_status(code: i32) -> Vec<u8> {
     let mut status = Value::Object(Map::default());
     status.set("metadata", Value::Object(Map::default()));
+
     if code == 0 {
         status.set("status", "Success");
         return status.to_bytes();
     }
+
     status.set("status", "Failure");
     status.set("reason", "NonZeroExitCode");
     status
         .set("message", format!("command terminated with non-zero exit code: exit status {code}"));
+
     let mut cause = Value::Object(Map::default());
     cause.set("reason", "ExitCode");
     cause.set("message", code.to_string());
     status.set_at(&["details", "causes"], Value::Array(vec![cause]));
+
     status.to_bytes()
 }
 
-fn failure(message: &str) -> Vec<u8> {
+fn failure_status(message: &str) -> Vec<u8> {
     let message = format!("error executing command in container: {message}");
     ApiError::Internal(message).to_status().to_bytes()
 }
@@ -397,29 +445,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn channels_of_a_client_mean_input() {
-        let read = |bytes: &'static [u8]| from_client(&Message::Binary(Bytes::from_static(bytes)));
+    fn client_channels_map_to_exec_input() {
+        let read = |bytes: &'static [u8]| {
+            parse_client_message(&Message::Binary(Bytes::from_static(bytes)))
+        };
         assert_eq!(read(b"\0ab"), Some(Input::Stdin(Bytes::from_static(b"ab"))));
+
         let size = Resize { width: 80, height: 24 };
         assert_eq!(read(b"\x04{\"Width\":80,\"Height\":24}"), Some(Input::Resize(size)));
         assert_eq!(read(b"\xff\0"), Some(Input::StdinClosed(true)));
+
         for nothing in [&b""[..], b"\x01x", b"\x04{", b"\x04{\"Width\":-1,\"Height\":2}", b"\xff"] {
             assert_eq!(read(nothing), None, "{nothing:?}");
         }
     }
 
     #[test]
-    fn old_clients_hear_of_faults_only() {
-        let old = |data: &[u8]| said("channel.k8s.io", ERROR, data);
+    fn pre_v4_clients_receive_only_errors() {
+        let old = |data: &[u8]| encode_output("channel.k8s.io", ERROR, data);
         assert_eq!(old(&exit_status(0)), None);
-        let fault = b"\x03command terminated with non-zero exit code: exit status 3";
-        assert_eq!(old(&exit_status(3)), Some(Message::Binary(Bytes::from_static(fault))));
-        let text = plain("base64.channel.k8s.io", Message::Text("0YWI=".into()));
-        assert_eq!(from_client(&text), Some(Input::Stdin(Bytes::from_static(b"ab"))));
+
+        let error_text = b"\x03command terminated with non-zero exit code: exit status 3";
+        assert_eq!(old(&exit_status(3)), Some(Message::Binary(Bytes::from_static(error_text))));
+
+        let text = decode_base64_message("base64.channel.k8s.io", Message::Text("0YWI=".into()));
+        assert_eq!(parse_client_message(&text), Some(Input::Stdin(Bytes::from_static(b"ab"))));
     }
 
     #[test]
-    fn the_exit_code_is_in_the_status() {
+    fn status_reports_exit_code() {
         let text = |code| String::from_utf8(exit_status(code)).unwrap();
         assert!(text(0).contains(r#""status":"Success""#));
         assert!(

@@ -1,7 +1,8 @@
-//! SPDY/3.1, as far as Kubernetes' streaming protocols use it: streams that the client opens, with headers and data.
+//! The subset of SPDY/3.1 that Kubernetes' streaming protocols use: client-initiated streams with
+//! headers and data.
 //!
-//! The framing is pure; [`serve`] moves frames. There is no flow control, as no client of these protocols has it: a
-//! stream that is not read holds up its connection.
+//! The framing code does no I/O, and `serve` drives a connection. Flow control is not implemented,
+//! because these clients do not use it, so one unread stream stalls the whole connection.
 
 use std::collections::HashMap;
 
@@ -10,12 +11,13 @@ use flate2::{Compress, Compression, Decompress, FlushCompress, FlushDecompress};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::{mpsc, oneshot};
 
-/// The largest frame taken.
-const FRAME_BYTES_MAX: usize = 4 << 20;
-/// The largest block of headers, uncompressed.
-const HEADER_BYTES_MAX: usize = 64 << 10;
-pub(crate) const STREAMS_MAX: usize = 1024;
-const FRAMES_QUEUED: usize = 16;
+/// Maximum size of a received frame.
+const MAX_FRAME_BYTES: usize = 4 << 20;
+
+/// Maximum uncompressed size of a header block.
+const MAX_HEADER_BYTES: usize = 64 << 10;
+pub(crate) const MAX_STREAMS: usize = 1024;
+const MAX_QUEUED_FRAMES: usize = 16;
 const READ_BYTES: usize = 32 << 10;
 
 const VERSION: u16 = 3;
@@ -28,7 +30,7 @@ const PING: u16 = 6;
 const GOAWAY: u16 = 7;
 const REFUSED_STREAM: u32 = 3;
 
-/// Why a connection cannot go on.
+/// A fatal connection error.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
     #[error("SPDY: {0}")]
@@ -37,7 +39,7 @@ pub(crate) enum Error {
     Io(#[from] std::io::Error),
 }
 
-/// What a client says.
+/// A frame received from the client.
 #[derive(Debug, PartialEq, Eq)]
 enum Frame {
     Open {
@@ -55,12 +57,13 @@ enum Frame {
     },
     Ping(u32),
     GoAway,
-    /// What has no meaning here.
+    /// A frame type that is ignored.
     Other,
 }
 
-/// Words of the compressor's dictionary (SPDY/3, 2.6.10.1), each after its length in four bytes.
-const WORDS: &str = "options head post put delete trace accept accept-charset accept-encoding \
+/// The words of the zlib dictionary (SPDY/3, section 2.6.10.1). In the dictionary, each has a
+/// four-byte length prefix.
+const DICTIONARY_WORDS: &str = "options head post put delete trace accept accept-charset accept-encoding \
     accept-language accept-ranges age allow authorization cache-control connection content-base \
     content-encoding content-language content-length content-location content-md5 content-range \
     content-type date etag expect expires from host if-match if-modified-since if-none-match \
@@ -68,8 +71,9 @@ const WORDS: &str = "options head post put delete trace accept accept-charset ac
     proxy-authorization range referer retry-after server te trailer transfer-encoding upgrade \
     user-agent vary via warning www-authenticate method get status 200|OK version HTTP/1.1 url \
     public set-cookie keep-alive origin";
-/// What follows the words.
-const TAIL: &str = "100101201202205206300302303304305306307402405406407408409410411412413414415416417502504505\
+
+/// The remainder of the dictionary.
+const DICTIONARY_TAIL: &str = "100101201202205206300302303304305306307402405406407408409410411412413414415416417502504505\
     203 Non-Authoritative Information204 No Content301 Moved Permanently400 Bad Request401 Unauthorized403 Forbidden\
     404 Not Found500 Internal Server Error501 Not Implemented503 Service UnavailableJan Feb Mar Apr May Jun Jul Aug \
     Sept Oct Nov Dec 00:00:00 Mon, Tue, Wed, Thu, Fri, Sat, Sun, GMTchunked,text/html,image/png,image/jpg,image/gif,\
@@ -78,16 +82,17 @@ const TAIL: &str = "100101201202205206300302303304305306307402405406407408409410
 
 fn dictionary() -> Vec<u8> {
     let mut out = Vec::new();
-    for word in WORDS.split_ascii_whitespace() {
+    for word in DICTIONARY_WORDS.split_ascii_whitespace() {
         let word = word.replace('|', " ");
         out.extend_from_slice(&u32::try_from(word.len()).unwrap_or(0).to_be_bytes());
         out.extend_from_slice(word.as_bytes());
     }
-    out.extend_from_slice(TAIL.as_bytes());
+
+    out.extend_from_slice(DICTIONARY_TAIL.as_bytes());
     out
 }
 
-/// Reads frames from bytes as they come.
+/// An incremental frame decoder.
 struct Decoder {
     buffer: BytesMut,
     inflate: Decompress,
@@ -98,21 +103,27 @@ impl Decoder {
         Self { buffer: BytesMut::new(), inflate: Decompress::new(true) }
     }
 
-    /// The next whole frame, if it is there.
+    /// Returns the next frame, or `None` if more bytes are needed.
     fn next(&mut self) -> Result<Option<Frame>, Error> {
         let Some(head) = self.buffer.get(..8) else { return Ok(None) };
         let word =
             |at: usize| u32::from_be_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
-        let (first, flags, length) = (word(0), head[4], (word(4) & 0x00ff_ffff) as usize);
-        if length > FRAME_BYTES_MAX {
+        let first = word(0);
+        let flags = head[4];
+        let length = (word(4) & 0x00ff_ffff) as usize;
+
+        if length > MAX_FRAME_BYTES {
             return Err(Error::Protocol("frame too large"));
         }
+
         if self.buffer.len() < 8 + length {
             self.buffer.reserve(8 + length - self.buffer.len());
             return Ok(None);
         }
+
         let control = head[0] & CONTROL != 0;
         self.buffer.advance(8);
+
         let mut body = self.buffer.split_to(length).freeze();
         let fin = flags & FLAG_FIN != 0;
         if !control {
@@ -121,42 +132,49 @@ impl Decoder {
         if (first >> 16) & 0x7fff != u32::from(VERSION) {
             return Err(Error::Protocol("not version 3"));
         }
-        let mut number = || {
+
+        let mut read_u32 = || {
             if body.len() < 4 { Err(Error::Protocol("short frame")) } else { Ok(body.get_u32()) }
         };
         let kind = (first & 0xffff) as u16;
+
         Ok(Some(match kind {
             SYN_STREAM => {
-                let stream = number()? & 0x7fff_ffff;
-                number()?; // the stream it belongs to, which is none
+                let stream = read_u32()? & 0x7fff_ffff;
+                read_u32()?; // the associated stream ID, which is unused
+
                 if body.len() < 2 {
                     return Err(Error::Protocol("short frame"));
                 }
+
                 body.advance(2); // priority
-                Frame::Open { stream, headers: self.headers(&body)?, fin }
+                Frame::Open { stream, headers: self.decode_headers(&body)?, fin }
             }
-            // Headers are decoded even if nobody wants them: the compressor's state goes on.
+            // A HEADERS frame is ignored, but must be decompressed to keep the zlib state in sync.
             8 => {
-                number()?;
-                self.headers(&body)?;
+                read_u32()?;
+                self.decode_headers(&body)?;
                 Frame::Other
             }
-            RST_STREAM => Frame::Reset { stream: number()? & 0x7fff_ffff },
-            PING => Frame::Ping(number()?),
+            RST_STREAM => Frame::Reset { stream: read_u32()? & 0x7fff_ffff },
+            PING => Frame::Ping(read_u32()?),
             GOAWAY => Frame::GoAway,
             _ => Frame::Other,
         }))
     }
 
-    fn headers(&mut self, block: &[u8]) -> Result<Vec<(String, String)>, Error> {
+    fn decode_headers(&mut self, block: &[u8]) -> Result<Vec<(String, String)>, Error> {
         let bad = |_| Error::Protocol("headers cannot be decompressed");
-        let (mut plain, mut at) = (Vec::with_capacity(HEADER_BYTES_MAX), 0);
+        let mut plain = Vec::with_capacity(MAX_HEADER_BYTES);
+        let mut at = 0;
+
         while at < block.len() {
             let before = self.inflate.total_in();
             let result =
                 self.inflate.decompress_vec(&block[at..], &mut plain, FlushDecompress::Sync);
             let consumed = self.inflate.total_in() - before;
             at += usize::try_from(consumed).unwrap_or(0);
+
             match result {
                 Err(error) if error.needs_dictionary().is_some() => {
                     self.inflate.set_dictionary(&dictionary()).map_err(bad)?;
@@ -169,69 +187,75 @@ impl Decoder {
                 }
             }
         }
-        pairs(&plain).ok_or(Error::Protocol("malformed headers"))
+
+        parse_header_block(&plain).ok_or(Error::Protocol("malformed headers"))
     }
 }
 
-fn pairs(mut plain: &[u8]) -> Option<Vec<(String, String)>> {
+fn parse_header_block(mut plain: &[u8]) -> Option<Vec<(String, String)>> {
     fn text(from: &mut &[u8]) -> Option<String> {
         let length = from.try_get_u32().ok()? as usize;
         let (text, rest) = from.split_at_checked(length)?;
         *from = rest;
         String::from_utf8(text.to_vec()).ok()
     }
+
     let count = plain.try_get_u32().ok()?;
     let mut found = Vec::new();
     for _ in 0..count {
         found.push((text(&mut plain)?, text(&mut plain)?));
     }
+
     Some(found)
 }
 
-fn control(kind: u16, body: &[u8]) -> Vec<u8> {
+fn control_frame(kind: u16, body: &[u8]) -> Vec<u8> {
     let mut frame = Vec::with_capacity(8 + body.len());
     frame.extend_from_slice(&(0x8000 | VERSION).to_be_bytes());
     frame.extend_from_slice(&kind.to_be_bytes());
     frame.extend_from_slice(&u32::try_from(body.len()).unwrap_or(0).to_be_bytes());
     frame.extend_from_slice(body);
+
     frame
 }
 
-/// A frame of data; with `fin` the last of its stream.
-pub(crate) fn data(stream: u32, data: &[u8], fin: bool) -> Vec<u8> {
+/// Encodes a data frame. `fin` marks the last frame of the stream.
+pub(crate) fn data_frame(stream: u32, data: &[u8], fin: bool) -> Vec<u8> {
     let mut frame = Vec::with_capacity(8 + data.len());
     frame.extend_from_slice(&stream.to_be_bytes());
+
     let length = u32::try_from(data.len()).unwrap_or(0) & 0x00ff_ffff;
     frame.extend_from_slice(&((u32::from(fin) << 24) | length).to_be_bytes());
     frame.extend_from_slice(data);
     frame
 }
 
-fn reset(stream: u32, why: u32) -> Vec<u8> {
-    control(RST_STREAM, &[stream.to_be_bytes(), why.to_be_bytes()].concat())
+fn reset_frame(stream: u32, status_code: u32) -> Vec<u8> {
+    control_frame(RST_STREAM, &[stream.to_be_bytes(), status_code.to_be_bytes()].concat())
 }
 
-/// Writes the answers to opened streams, whose headers are compressed as one stream of bytes.
-struct Replies {
+/// Encodes SYN_REPLY frames, whose header blocks share one zlib stream.
+struct ReplyEncoder {
     deflate: Compress,
 }
 
-impl Replies {
+impl ReplyEncoder {
     fn new() -> Result<Self, Error> {
         let mut deflate = Compress::new(Compression::fast(), true);
         let set = deflate.set_dictionary(&dictionary());
-        set.map_err(|_| Error::Protocol("no dictionary"))?;
+        set.map_err(|_| Error::Protocol("failed to set the compression dictionary"))?;
         Ok(Self { deflate })
     }
 
-    /// Accepts a stream, without headers.
+    /// Encodes a reply that accepts the stream, with no headers.
     fn accept(&mut self, stream: u32) -> Result<Vec<u8>, Error> {
         let mut body = Vec::with_capacity(64);
         body.extend_from_slice(&stream.to_be_bytes());
+
         let none = 0_u32.to_be_bytes();
         let written = self.deflate.compress_vec(&none, &mut body, FlushCompress::Sync);
         written.map_err(|_| Error::Protocol("headers cannot be compressed"))?;
-        Ok(control(SYN_REPLY, &body))
+        Ok(control_frame(SYN_REPLY, &body))
     }
 }
 
@@ -240,22 +264,23 @@ impl Replies {
 pub(crate) struct Stream {
     pub(crate) id: u32,
     headers: Vec<(String, String)>,
-    /// What the client sends, until it ends its side.
+    /// The data that the client sends, until it closes its side.
     pub(crate) input: mpsc::Receiver<Bytes>,
-    /// Where frames go out.
+    /// The connection's queue of outgoing frames.
     pub(crate) frames: mpsc::Sender<Vec<u8>>,
-    /// Has ended when the client has reset the stream: it wants nothing more of it.
-    pub(crate) wanted: oneshot::Receiver<()>,
+    /// Completes when the client resets the stream.
+    pub(crate) reset_signal: oneshot::Receiver<()>,
 }
 
 impl Stream {
-    /// A header, by its name in lower case.
+    /// Returns a header by its lowercase name, or an empty string.
     pub(crate) fn header(&self, name: &str) -> &str {
         self.headers.iter().find(|(key, _)| key == name).map_or("", |(_, value)| value)
     }
 }
 
-/// Speaks SPDY over `io` until the client goes or `handle`, which is given the streams, has ended.
+/// Serves SPDY on `io`, passing new streams to `handle`, until the client disconnects or `handle`
+/// returns.
 pub(crate) async fn serve<S, F, R>(io: S, handle: F) -> Result<(), Error>
 where
     S: AsyncRead + AsyncWrite,
@@ -263,8 +288,8 @@ where
     R: Future<Output = ()>,
 {
     let (mut read, mut write) = tokio::io::split(io);
-    let (frames, mut outgoing) = mpsc::channel::<Vec<u8>>(FRAMES_QUEUED);
-    let (opened, streams) = mpsc::channel(FRAMES_QUEUED);
+    let (frames, mut outgoing) = mpsc::channel::<Vec<u8>>(MAX_QUEUED_FRAMES);
+    let (opened, streams) = mpsc::channel(MAX_QUEUED_FRAMES);
     let mut writing = std::pin::pin!(async {
         while let Some(frame) = outgoing.recv().await {
             write.write_all(&frame).await?;
@@ -272,7 +297,7 @@ where
                 write.flush().await?;
             }
         }
-        write.write_all(&control(GOAWAY, &[0; 8])).await?;
+        write.write_all(&control_frame(GOAWAY, &[0; 8])).await?;
         write.shutdown().await
     });
     {
@@ -294,50 +319,64 @@ async fn receive(
     frames: mpsc::Sender<Vec<u8>>,
     opened: mpsc::Sender<Stream>,
 ) -> Result<(), Error> {
-    let (mut decoder, mut replies) = (Decoder::new(), Replies::new()?);
+    let mut decoder = Decoder::new();
+    let mut replies = ReplyEncoder::new()?;
     let mut inputs: HashMap<u32, mpsc::Sender<Bytes>> = HashMap::new();
-    let mut wishes: HashMap<u32, oneshot::Sender<()>> = HashMap::new();
-    let gone = |_| Error::Protocol("the session has ended");
+    let mut reset_senders: HashMap<u32, oneshot::Sender<()>> = HashMap::new();
+    let session_ended = |_| Error::Protocol("the session has ended");
+
     loop {
         while let Some(frame) = decoder.next()? {
             match frame {
-                Frame::Open { stream, .. } if inputs.len() >= STREAMS_MAX => {
-                    frames.send(reset(stream, REFUSED_STREAM)).await.map_err(|_| gone(()))?;
+                Frame::Open { stream, .. } if inputs.len() >= MAX_STREAMS => {
+                    frames
+                        .send(reset_frame(stream, REFUSED_STREAM))
+                        .await
+                        .map_err(|_| session_ended(()))?;
                 }
                 Frame::Open { stream, headers, fin } => {
-                    let (sender, input) = mpsc::channel(FRAMES_QUEUED);
+                    let (sender, input) = mpsc::channel(MAX_QUEUED_FRAMES);
                     if !fin {
                         inputs.insert(stream, sender);
                     }
-                    frames.send(replies.accept(stream)?).await.map_err(|_| gone(()))?;
-                    let (wish, wanted) = oneshot::channel();
-                    wishes.retain(|_, wish| !wish.is_closed());
-                    wishes.insert(stream, wish);
+
+                    frames.send(replies.accept(stream)?).await.map_err(|_| session_ended(()))?;
+                    let (reset_sender, reset_signal) = oneshot::channel();
+                    reset_senders.retain(|_, reset_sender| !reset_sender.is_closed());
+                    reset_senders.insert(stream, reset_sender);
+
                     let frames = frames.clone();
-                    let stream = Stream { id: stream, headers, input, frames, wanted };
-                    opened.send(stream).await.map_err(|_| gone(()))?;
+                    let stream = Stream { id: stream, headers, input, frames, reset_signal };
+                    opened.send(stream).await.map_err(|_| session_ended(()))?;
                 }
                 Frame::Data { stream, data, fin } => {
-                    // Of a stream that nobody reads any more, nothing is kept.
-                    for piece in data.chunks(READ_BYTES) {
+                    // Discard data for a stream whose reader is gone.
+                    for chunk in data.chunks(READ_BYTES) {
                         if let Some(input) = inputs.get(&stream)
-                            && input.send(Bytes::copy_from_slice(piece)).await.is_err()
+                            && input.send(Bytes::copy_from_slice(chunk)).await.is_err()
                         {
                             inputs.remove(&stream);
                         }
                     }
+
                     if fin {
                         inputs.remove(&stream);
                     }
                 }
-                Frame::Reset { stream } => drop((inputs.remove(&stream), wishes.remove(&stream))),
-                // What the client sent comes back; ours have even numbers, and there are none.
+                Frame::Reset { stream } => {
+                    drop((inputs.remove(&stream), reset_senders.remove(&stream)))
+                }
+                // Echo client pings, which have odd IDs. The server never sends its own.
                 Frame::Ping(id) if id % 2 == 1 => {
-                    frames.send(control(PING, &id.to_be_bytes())).await.map_err(|_| gone(()))?;
+                    frames
+                        .send(control_frame(PING, &id.to_be_bytes()))
+                        .await
+                        .map_err(|_| session_ended(()))?;
                 }
                 Frame::GoAway | Frame::Ping(_) | Frame::Other => {}
             }
         }
+
         decoder.buffer.reserve(READ_BYTES);
         if read.read_buf(&mut decoder.buffer).await? == 0 {
             return Ok(());
@@ -349,18 +388,20 @@ async fn receive(
 mod tests {
     use super::*;
 
-    /// A client's opening of a stream, as its compressor writes it.
+    /// Encodes a SYN_STREAM frame as a client would.
     fn open(deflate: &mut Compress, stream: u32, headers: &[(&str, &str)]) -> Vec<u8> {
         let mut plain = u32::try_from(headers.len()).unwrap().to_be_bytes().to_vec();
         for text in headers.iter().flat_map(|(key, value)| [key, value]) {
             plain.extend_from_slice(&u32::try_from(text.len()).unwrap().to_be_bytes());
             plain.extend_from_slice(text.as_bytes());
         }
+
         let mut body = [stream.to_be_bytes(), [0; 4]].concat();
         body.extend_from_slice(&[0, 0]);
         body.reserve(1024);
         deflate.compress_vec(&plain, &mut body, FlushCompress::Sync).unwrap();
-        control(SYN_STREAM, &body)
+
+        control_frame(SYN_STREAM, &body)
     }
 
     fn deflate() -> Compress {
@@ -370,50 +411,56 @@ mod tests {
     }
 
     #[test]
-    fn the_dictionary_is_that_of_the_specification() {
+    fn dictionary_matches_specification() {
         let dictionary = dictionary();
         assert_eq!(dictionary.len(), 1423);
-        // Its Adler-32 stands in every stream that was compressed with it.
+
+        // Every zlib stream that uses the dictionary contains its Adler-32 checksum.
         let mut out = Vec::with_capacity(64);
         deflate().compress_vec(b"x", &mut out, FlushCompress::Sync).unwrap();
         assert_eq!(out[2..6], [0xe3, 0xc6, 0xa7, 0xc2]);
     }
 
     #[test]
-    fn frames_are_read_however_they_are_cut() {
+    fn decoder_handles_any_chunking() {
         let mut deflate = deflate();
         let mut bytes = open(&mut deflate, 1, &[("streamtype", "error"), ("port", "80")]);
         bytes.extend(open(&mut deflate, 3, &[("streamtype", "data"), ("port", "80")]));
-        bytes.extend(data(3, b"hello", true));
-        bytes.extend(control(PING, &7_u32.to_be_bytes()));
+        bytes.extend(data_frame(3, b"hello", true));
+        bytes.extend(control_frame(PING, &7_u32.to_be_bytes()));
+
         let headers = |kind: &str| {
             vec![("streamtype".to_owned(), kind.to_owned()), ("port".to_owned(), "80".to_owned())]
         };
-        let want = [
+
+        let expected = [
             Frame::Open { stream: 1, headers: headers("error"), fin: false },
             Frame::Open { stream: 3, headers: headers("data"), fin: false },
             Frame::Data { stream: 3, data: Bytes::from_static(b"hello"), fin: true },
             Frame::Ping(7),
         ];
+
         for size in [1, 7, bytes.len()] {
-            let (mut decoder, mut found) = (Decoder::new(), Vec::new());
-            for piece in bytes.chunks(size) {
-                decoder.buffer.extend_from_slice(piece);
+            let mut decoder = Decoder::new();
+            let mut found = Vec::new();
+            for chunk in bytes.chunks(size) {
+                decoder.buffer.extend_from_slice(chunk);
                 while let Some(frame) = decoder.next().unwrap() {
                     found.push(frame);
                 }
             }
-            assert_eq!(found, want);
+
+            assert_eq!(found, expected);
         }
     }
 
     #[test]
-    fn nonsense_is_an_error_and_not_a_panic() {
+    fn malformed_frames_return_errors() {
         for bytes in [
-            vec![0x80, 2, 0, 1, 0, 0, 0, 0],                   // version 2
-            vec![0x80, 3, 0, 1, 0, 0, 0, 2, 0, 0],             // too short for its kind
-            vec![0, 0, 0, 1, 0, 0xff, 0xff, 0xff],             // too large
-            control(SYN_STREAM, b"\0\0\0\x01\0\0\0\0\0\0xyz"), // not compressed
+            vec![0x80, 2, 0, 1, 0, 0, 0, 0],                         // version 2
+            vec![0x80, 3, 0, 1, 0, 0, 0, 2, 0, 0],                   // too short for its kind
+            vec![0, 0, 0, 1, 0, 0xff, 0xff, 0xff],                   // too large
+            control_frame(SYN_STREAM, b"\0\0\0\x01\0\0\0\0\0\0xyz"), // not compressed
         ] {
             let mut decoder = Decoder::new();
             decoder.buffer.extend_from_slice(&bytes);
@@ -422,30 +469,38 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stream_is_accepted_and_echoed_to_its_end() {
-        let (near, mut far) = tokio::io::duplex(1 << 16);
-        let server = serve(near, async |mut streams: mpsc::Receiver<Stream>| {
+    async fn stream_is_accepted_and_echoed_until_fin() {
+        let (server_io, mut client_io) = tokio::io::duplex(1 << 16);
+        let server = serve(server_io, async |mut streams: mpsc::Receiver<Stream>| {
             let Some(mut stream) = streams.recv().await else { return };
             assert_eq!(stream.header("streamtype"), "data");
+
             while let Some(bytes) = stream.input.recv().await {
-                stream.frames.send(data(stream.id, &bytes, false)).await.unwrap();
+                stream.frames.send(data_frame(stream.id, &bytes, false)).await.unwrap();
             }
-            stream.frames.send(data(stream.id, b"", true)).await.unwrap();
+
+            stream.frames.send(data_frame(stream.id, b"", true)).await.unwrap();
         });
+
         let client = async move {
             let mut bytes = open(&mut deflate(), 1, &[("streamtype", "data")]);
-            bytes.extend(data(1, b"ab", false));
-            bytes.extend(data(1, b"c", true));
-            far.write_all(&bytes).await.unwrap();
-            let mut answer = Vec::new();
-            far.read_to_end(&mut answer).await.unwrap();
-            answer
+            bytes.extend(data_frame(1, b"ab", false));
+            bytes.extend(data_frame(1, b"c", true));
+            client_io.write_all(&bytes).await.unwrap();
+
+            let mut response = Vec::new();
+            client_io.read_to_end(&mut response).await.unwrap();
+            response
         };
-        let (served, answer) = tokio::join!(server, client);
+
+        let (served, response) = tokio::join!(server, client);
         served.unwrap();
-        assert_eq!(answer[..4], [0x80, 3, 0, 2], "a reply comes first");
-        let rest = [data(1, b"ab", false), data(1, b"c", false), data(1, b"", true)].concat();
-        let rest = [rest, control(GOAWAY, &[0; 8])].concat();
-        assert!(answer.ends_with(&rest), "{answer:?}");
+        assert_eq!(response[..4], [0x80, 3, 0, 2], "the first frame must be a SYN_REPLY");
+
+        let rest =
+            [data_frame(1, b"ab", false), data_frame(1, b"c", false), data_frame(1, b"", true)]
+                .concat();
+        let rest = [rest, control_frame(GOAWAY, &[0; 8])].concat();
+        assert!(response.ends_with(&rest), "{response:?}");
     }
 }

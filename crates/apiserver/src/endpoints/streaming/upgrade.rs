@@ -1,4 +1,4 @@
-//! From HTTP to a stream of bytes or messages: WebSocket, and SPDY/3.1 for clients older than it.
+//! HTTP connection upgrades to WebSocket, and to SPDY/3.1 for older clients.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -20,47 +20,50 @@ use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 use tokio_tungstenite::tungstenite::{Error, Message};
 
-use crate::endpoints::rest::{HttpResponse, full};
+use crate::endpoints::rest::{HttpResponse, full_response};
 
-/// Clients send some 32 KiB at a time.
-const MESSAGE_BYTES_MAX: usize = 4 << 20;
-const STREAM_PROTOCOL: &str = "x-stream-protocol-version";
-const TOKEN_PROTOCOL: &str = "base64url.bearer.authorization.k8s.io.";
-/// How logs and watches come over a WebSocket.
+/// Maximum size of a WebSocket message. Clients normally send about 32 KiB at a time.
+const MAX_MESSAGE_BYTES: usize = 4 << 20;
+const STREAM_PROTOCOL_HEADER: &str = "x-stream-protocol-version";
+const TOKEN_PROTOCOL_PREFIX: &str = "base64url.bearer.authorization.k8s.io.";
+
+/// The WebSocket subprotocols for logs and watches.
 const ONE_WAY_PROTOCOLS: [&str; 3] = ["binary.k8s.io", "base64.binary.k8s.io", ""];
 
 /// How long a client may take to read the rest of a finished session's output. This is the default
 /// of the kubelet's `streamingConnectionIdleTimeout`.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(4 * 60 * 60);
+
 /// How long a session may continue after shutdown has begun, to tell its client why it ends.
 const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 pub(crate) type Io = TokioIo<hyper::upgrade::Upgraded>;
 pub(crate) type Socket = WebSocketStream<Io>;
 
-/// How a client wants to go on, and by which protocol.
+/// The negotiated transport and subprotocol.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Door {
+pub(crate) enum UpgradeProtocol {
     WebSocket { key: String, protocol: &'static str },
     Spdy { protocol: &'static str },
 }
 
-/// Whether a client asks for a WebSocket.
+/// Returns whether the request asks for a WebSocket upgrade.
 pub(crate) fn is_websocket(parts: &Parts) -> bool {
-    let wish = parts.headers.get(header::UPGRADE).and_then(|wish| wish.to_str().ok());
-    wish.is_some_and(|wish| wish.eq_ignore_ascii_case("websocket"))
+    let upgrade = parts.headers.get(header::UPGRADE).and_then(|upgrade| upgrade.to_str().ok());
+    upgrade.is_some_and(|upgrade| upgrade.eq_ignore_ascii_case("websocket"))
 }
 
-/// Browsers can give a WebSocket no header but its protocols, so one of these may be a token. It is put where others have it, and
-/// is passed on as little as that.
-pub(crate) fn move_token(parts: &mut Parts) {
+/// Moves a bearer token from the WebSocket subprotocol list, the only header that browsers can set,
+/// to `Authorization`. It is then stripped from proxied requests like any other token.
+pub(crate) fn extract_websocket_token(parts: &mut Parts) {
     let offered = parts.headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).iter();
     let offered = offered.filter_map(|line| line.to_str().ok()).flat_map(|line| line.split(','));
     let (tokens, others): (Vec<_>, Vec<_>) =
-        offered.map(str::trim).partition(|protocol| protocol.starts_with(TOKEN_PROTOCOL));
+        offered.map(str::trim).partition(|protocol| protocol.starts_with(TOKEN_PROTOCOL_PREFIX));
     let Some(token) = tokens.first() else { return };
-    // What is no token is refused as a wrong one is.
-    let token = URL_SAFE_NO_PAD.decode(&token[TOKEN_PROTOCOL.len()..]).unwrap_or_default();
+
+    // A malformed token fails authentication like an invalid one.
+    let token = URL_SAFE_NO_PAD.decode(&token[TOKEN_PROTOCOL_PREFIX.len()..]).unwrap_or_default();
     let bearer = HeaderValue::from_bytes(&[b"Bearer ", &token[..]].concat());
     if let (Ok(bearer), Ok(others)) = (bearer, HeaderValue::from_str(&others.join(", "))) {
         parts.headers.insert(header::SEC_WEBSOCKET_PROTOCOL, others);
@@ -68,17 +71,18 @@ pub(crate) fn move_token(parts: &mut Parts) {
     }
 }
 
-/// Reads the wish from a request's headers. The protocols are in the order of our preference; the empty one is for clients
-/// that name none.
-pub(crate) fn door(
+/// Negotiates the upgrade from the request headers. The protocol lists are in the server's order of
+/// preference, and the empty protocol matches clients that offer none.
+pub(crate) fn negotiate_upgrade(
     parts: &Parts,
     websocket: &[&'static str],
     spdy: &[&'static str],
-) -> Result<Door, ApiError> {
+) -> Result<UpgradeProtocol, ApiError> {
     let text = |name: &str| {
         let values = parts.headers.get_all(name).iter().filter_map(|v| v.to_str().ok());
         values.collect::<Vec<_>>().join(",")
     };
+
     let choose = |served: &[&'static str], offered: &str| {
         let found = served.iter().find(|p| offered.split(',').any(|o| o.trim() == **p));
         found.copied().ok_or_else(|| {
@@ -89,41 +93,51 @@ pub(crate) fn door(
             ))
         })
     };
+
     let upgrade = text("upgrade").to_ascii_lowercase();
     let key = text("sec-websocket-key");
     match upgrade.as_str() {
         "websocket" if !key.is_empty() => {
             let protocol = choose(websocket, &text("sec-websocket-protocol"))?;
-            Ok(Door::WebSocket { key, protocol })
+            Ok(UpgradeProtocol::WebSocket { key, protocol })
         }
-        "spdy/3.1" => Ok(Door::Spdy { protocol: choose(spdy, &text(STREAM_PROTOCOL))? }),
+        "spdy/3.1" => {
+            Ok(UpgradeProtocol::Spdy { protocol: choose(spdy, &text(STREAM_PROTOCOL_HEADER))? })
+        }
         _ => Err(ApiError::BadRequest("Upgrade request required".into())),
     }
 }
 
-/// Answers with a WebSocket on which only we speak: the `messages` for the protocol that was agreed on, until either side ends.
+/// Upgrades to a send-only WebSocket and streams `messages`, built for the negotiated subprotocol,
+/// until either side finishes.
 ///
 /// # Errors
-/// 400 for a client that wants no protocol of ours.
-pub(crate) fn tell<S: Stream<Item = Message> + Send + 'static>(
+///
+/// Returns 400 if no subprotocol matches.
+pub(crate) fn stream_over_websocket<S: Stream<Item = Message> + Send + 'static>(
     ctx: &daemon::Context,
     parts: &mut Parts,
     messages: impl FnOnce(&'static str) -> S,
 ) -> Result<HttpResponse, ApiError> {
-    let door = door(parts, &ONE_WAY_PROTOCOLS, &[])?;
-    let (Door::WebSocket { protocol, .. } | Door::Spdy { protocol }) = door;
-    let (promised, messages) = (promised(parts)?, messages(protocol));
+    let negotiated = negotiate_upgrade(parts, &ONE_WAY_PROTOCOLS, &[])?;
+    let (UpgradeProtocol::WebSocket { protocol, .. } | UpgradeProtocol::Spdy { protocol }) =
+        negotiated;
+    let on_upgrade = take_upgrade(parts)?;
+    let messages = messages(protocol);
+
     spawn_session(ctx, async move {
-        let Some(io) = upgraded(promised).await else { return };
-        let (mut to, mut from) = socket(io).await.split();
+        let Some(io) = wait_for_upgrade(on_upgrade).await else { return };
+        let (mut sink, mut source) = accept_websocket(io).await.split();
         tokio::select! {
-            // The client may have gone.
-            _gone = messages.map(Ok).forward(&mut to) => {}
-            _gone = (&mut from).try_for_each(async |_| Ok(())) => {}
+            // The client may have disconnected.
+            _disconnected = messages.map(Ok).forward(&mut sink) => {}
+            _disconnected = (&mut source).try_for_each(async |_| Ok(())) => {}
         }
-        close_websocket(to, from).await;
+
+        close_websocket(sink, source).await;
     });
-    Ok(door.response())
+
+    Ok(negotiated.response())
 }
 
 /// Runs an upgraded connection in a task that ends shortly after shutdown begins, at the latest.
@@ -137,7 +151,7 @@ pub(crate) fn spawn_session(
         tokio::time::sleep(SHUTDOWN_GRACE_PERIOD).await;
     };
 
-    ctx.tasks.job(async move {
+    ctx.tasks.spawn(async move {
         tokio::select! {
             () = session => {}
             () = grace_period_over => {}
@@ -175,14 +189,14 @@ pub(crate) async fn close_websocket(
     }
 }
 
-/// The promise of an upgraded connection.
-pub(crate) fn promised(parts: &mut Parts) -> Result<OnUpgrade, ApiError> {
+/// Takes the request's pending connection upgrade.
+pub(crate) fn take_upgrade(parts: &mut Parts) -> Result<OnUpgrade, ApiError> {
     let upgrade = parts.extensions.remove::<OnUpgrade>();
     upgrade.ok_or_else(|| ApiError::BadRequest("this connection cannot be upgraded".into()))
 }
 
-/// The connection once it is upgraded; a client that goes away before is of no further interest.
-pub(crate) async fn upgraded(upgrade: OnUpgrade) -> Option<Io> {
+/// Waits for the upgrade to complete. Returns `None` if the client disconnects first.
+pub(crate) async fn wait_for_upgrade(upgrade: OnUpgrade) -> Option<Io> {
     match upgrade.await {
         Ok(upgraded) => Some(TokioIo::new(upgraded)),
         Err(error) => {
@@ -192,23 +206,25 @@ pub(crate) async fn upgraded(upgrade: OnUpgrade) -> Option<Io> {
     }
 }
 
-pub(crate) async fn socket(io: Io) -> Socket {
+pub(crate) async fn accept_websocket(io: Io) -> Socket {
     WebSocketStream::from_raw_socket(io, Role::Server, Some(websocket_config())).await
 }
 
-/// How much a client may have under way in one message.
+/// Returns the WebSocket size limits.
 pub(crate) fn websocket_config() -> WebSocketConfig {
-    let bytes = Some(MESSAGE_BYTES_MAX);
+    let bytes = Some(MAX_MESSAGE_BYTES);
     WebSocketConfig::default().max_message_size(bytes).max_frame_size(bytes)
 }
 
-impl Door {
-    /// The answer that switches protocols.
+impl UpgradeProtocol {
+    /// Builds the `101 Switching Protocols` response.
     pub(crate) fn response(&self) -> HttpResponse {
-        let mut response = full(StatusCode::SWITCHING_PROTOCOLS, "text/plain", Bytes::new());
+        let mut response =
+            full_response(StatusCode::SWITCHING_PROTOCOLS, "text/plain", Bytes::new());
         let headers = response.headers_mut();
         headers.remove(header::CONTENT_TYPE);
         headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
+
         match self {
             Self::WebSocket { key, protocol } => {
                 headers.insert(header::UPGRADE, HeaderValue::from_static("websocket"));
@@ -216,44 +232,47 @@ impl Door {
                     let protocol = HeaderValue::from_static(protocol);
                     headers.insert(header::SEC_WEBSOCKET_PROTOCOL, protocol);
                 }
+
                 if let Ok(accept) = HeaderValue::from_str(&derive_accept_key(key.as_bytes())) {
                     headers.insert(header::SEC_WEBSOCKET_ACCEPT, accept);
                 }
             }
             Self::Spdy { protocol } => {
                 headers.insert(header::UPGRADE, HeaderValue::from_static("SPDY/3.1"));
-                headers.insert(STREAM_PROTOCOL, HeaderValue::from_static(protocol));
+                headers.insert(STREAM_PROTOCOL_HEADER, HeaderValue::from_static(protocol));
             }
         }
+
         response
     }
 }
 
-/// Data as a message: as it is, or as text where the protocol is one for clients that take nothing else.
-pub(crate) fn message(protocol: &str, channel: Option<u8>, data: &[u8]) -> Message {
+/// Encodes data as a binary message, or as text under a base64 subprotocol.
+pub(crate) fn encode_message(protocol: &str, channel: Option<u8>, data: &[u8]) -> Message {
     if protocol.contains("base64.") {
         let channel = channel.map(|channel| char::from(b'0' + channel));
         let text = channel.into_iter().chain(STANDARD.encode(data).chars()).collect::<String>();
         return Message::Text(text.into());
     }
+
     Message::Binary(channel.iter().chain(data).copied().collect())
 }
 
-/// The bytes of a WebSocket's binary messages, as one stream.
+/// Adapts a WebSocket's binary messages to a byte stream.
 pub(crate) struct Tunnel {
     socket: Socket,
-    /// What is left of the message read last.
-    left: Bytes,
+    /// The unread remainder of the last message.
+    remaining: Bytes,
 }
 
 impl Tunnel {
     pub(crate) fn new(socket: Socket) -> Self {
-        Self { socket, left: Bytes::new() }
+        Self { socket, remaining: Bytes::new() }
     }
 }
 
-/// A connection that was closed, in whatever way, is at its end.
-fn ended(error: Error) -> std::io::Error {
+/// Converts a WebSocket error to an I/O error. A closed connection becomes `BrokenPipe`.
+fn to_io_error(error: Error) -> std::io::Error {
     match error {
         Error::ConnectionClosed | Error::AlreadyClosed => std::io::ErrorKind::BrokenPipe.into(),
         Error::Io(error) => error,
@@ -267,17 +286,18 @@ impl AsyncRead for Tunnel {
         cx: &mut Context<'_>,
         into: &mut ReadBuf<'_>,
     ) -> Poll<std::io::Result<()>> {
-        while self.left.is_empty() {
+        while self.remaining.is_empty() {
             match std::task::ready!(Pin::new(&mut self.socket).poll_next(cx)) {
                 None | Some(Ok(Message::Close(_))) => return Poll::Ready(Ok(())),
-                Some(Ok(Message::Binary(data))) => self.left = data,
+                Some(Ok(Message::Binary(data))) => self.remaining = data,
                 Some(Ok(_)) => {}
-                Some(Err(error)) => return Poll::Ready(Err(ended(error))),
+                Some(Err(error)) => return Poll::Ready(Err(to_io_error(error))),
             }
         }
-        let count = self.left.len().min(into.remaining());
-        into.put_slice(&self.left[..count]);
-        self.left.advance(count);
+
+        let count = self.remaining.len().min(into.remaining());
+        into.put_slice(&self.remaining[..count]);
+        self.remaining.advance(count);
         Poll::Ready(Ok(()))
     }
 }
@@ -288,18 +308,18 @@ impl AsyncWrite for Tunnel {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<std::io::Result<usize>> {
-        std::task::ready!(Pin::new(&mut self.socket).poll_ready(cx)).map_err(ended)?;
+        std::task::ready!(Pin::new(&mut self.socket).poll_ready(cx)).map_err(to_io_error)?;
         let message = Message::Binary(Bytes::copy_from_slice(bytes));
-        Pin::new(&mut self.socket).start_send(message).map_err(ended)?;
+        Pin::new(&mut self.socket).start_send(message).map_err(to_io_error)?;
         Poll::Ready(Ok(bytes.len()))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
-        Pin::new(&mut self.socket).poll_flush(cx).map_err(ended)
+        Pin::new(&mut self.socket).poll_flush(cx).map_err(to_io_error)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
-        Pin::new(&mut self.socket).poll_close(cx).map_err(ended)
+        Pin::new(&mut self.socket).poll_close(cx).map_err(to_io_error)
     }
 }
 
@@ -307,38 +327,49 @@ impl AsyncWrite for Tunnel {
 mod tests {
     use super::*;
 
-    fn asked(headers: &[(&'static str, &'static str)]) -> Result<Door, u16> {
+    fn negotiate(headers: &[(&'static str, &'static str)]) -> Result<UpgradeProtocol, u16> {
         let mut request = http::Request::builder();
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
+
         let parts = request.body(()).unwrap().into_parts().0;
-        door(&parts, &["v5", "v4"], &["v4"]).map_err(|error| error.status().0)
+        negotiate_upgrade(&parts, &["v5", "v4"], &["v4"]).map_err(|error| error.status().0)
     }
 
     #[test]
-    fn the_best_protocol_that_both_know_is_spoken() {
+    fn negotiation_picks_best_common_protocol() {
         let key = ("sec-websocket-key", "k");
         let socket = [("upgrade", "websocket"), key, ("sec-websocket-protocol", "v4, v5")];
-        assert_eq!(asked(&socket), Ok(Door::WebSocket { key: "k".into(), protocol: "v5" }));
-        let (stream, old) = (STREAM_PROTOCOL, ("upgrade", "SPDY/3.1"));
+        assert_eq!(
+            negotiate(&socket),
+            Ok(UpgradeProtocol::WebSocket { key: "k".into(), protocol: "v5" })
+        );
+
+        let stream = STREAM_PROTOCOL_HEADER;
+        let old = ("upgrade", "SPDY/3.1");
         let spdy = [old, (stream, "v9"), (stream, "v4")];
-        assert_eq!(asked(&spdy), Ok(Door::Spdy { protocol: "v4" }));
-        assert_eq!(asked(&[old, (stream, "v1")]), Err(400));
-        assert_eq!(asked(&[]), Err(400));
-        assert_eq!(asked(&[("upgrade", "websocket")]), Err(400));
+        assert_eq!(negotiate(&spdy), Ok(UpgradeProtocol::Spdy { protocol: "v4" }));
+        assert_eq!(negotiate(&[old, (stream, "v1")]), Err(400));
+        assert_eq!(negotiate(&[]), Err(400));
+        assert_eq!(negotiate(&[("upgrade", "websocket")]), Err(400));
     }
 
     #[test]
-    fn messages_are_text_for_who_asks_for_it() {
+    fn base64_protocols_use_text_messages() {
         assert_eq!(
-            message("channel.k8s.io", Some(1), b"ab"),
+            encode_message("channel.k8s.io", Some(1), b"ab"),
             Message::Binary(Bytes::from_static(b"\x01ab"))
         );
+
         assert_eq!(
-            message("v4.base64.channel.k8s.io", Some(1), b"ab"),
+            encode_message("v4.base64.channel.k8s.io", Some(1), b"ab"),
             Message::Text("1YWI=".into())
         );
-        assert_eq!(message("base64.binary.k8s.io", None, b"ab"), Message::Text("YWI=".into()));
+
+        assert_eq!(
+            encode_message("base64.binary.k8s.io", None, b"ab"),
+            Message::Text("YWI=".into())
+        );
     }
 }

@@ -1,172 +1,214 @@
-//! Eviction: a pod is deleted if the budget that covers it allows one more disruption, and is told why it goes.
+//! The `pods/eviction` subresource: deletes a pod if its PodDisruptionBudget (PDB) allows it, after
+//! adding the `DisruptionTarget` condition.
+//!
+//! Upstream: `pkg/registry/core/pod/storage/eviction.go`.
 
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 
 use crate::admission;
-use crate::registry::create::Track;
-use crate::registry::subresource::{kind_row, success};
-use crate::registry::update::Change;
+use crate::registry::create::FieldTracking;
+use crate::registry::subresource::{created_status, resource_for_kind};
+use crate::registry::update::UpdatedObject;
 use crate::registry::{Api, decode, delete};
 use crate::request::{Action, DeleteOptions, Outcome, Request, WriteOptions};
 
-/// The controller of budgets has this long to look at a new one before a client asks again.
-const UNSEEN_RETRY_S: u32 = 10;
+/// The `Retry-After` value while the disruption controller has not yet observed the PDB.
+const RETRY_AFTER_SECONDS: u32 = 10;
 
-/// What a budget says of an eviction.
+/// How an allowed eviction affects the PDB.
 #[derive(Debug, PartialEq, Eq)]
-enum Budget {
-    /// It takes one of the disruptions that are allowed.
-    Spends,
-    /// A pod that isn't ready takes nothing from it, as long as it stays so.
-    Spares,
+enum PdbEffect {
+    /// It consumes one allowed disruption.
+    Decrements,
+    /// It consumes nothing, provided that the pod stays unready.
+    Exempt,
 }
 
 impl Api {
-    /// `POST pods/NAME/eviction`.
+    /// Handles `POST pods/NAME/eviction`.
     pub(crate) async fn evict(&self, request: &Request) -> Result<Outcome, ApiError> {
         let Action::Create { body, options } = &request.action else {
             return Err(ApiError::MethodNotAllowed);
         };
-        let row = kind_row(self, "policy", "v1", "Eviction");
-        let mut eviction = decode::object(body, &row, options.validation, &request.warnings)?;
-        let own = apimachinery::meta::name(&eviction);
-        if own != request.name {
+
+        let eviction_resource = resource_for_kind(self, "policy", "v1", "Eviction");
+        let mut eviction =
+            decode::decode_object(body, &eviction_resource, options.validation, &request.warnings)?;
+        let body_name = apimachinery::meta::name(&eviction);
+
+        if body_name != request.name {
             return Err(ApiError::bad_request(
                 "name in URL does not match name in Eviction object",
             ));
         }
-        decode::place(&mut eviction, &request.namespace, &request.name)?;
-        admission::sent(self, request, &row, &mut eviction, None).await?;
-        // kubectl says it here.
+
+        decode::ensure_name_and_namespace(&mut eviction, &request.namespace, &request.name)?;
+        admission::admit_subresource(self, request, &eviction_resource, &mut eviction, None)
+            .await?;
+
+        // kubectl sets the dry-run flag in `deleteOptions`.
         let dry_run = options.dry_run || !eviction["deleteOptions"]["dryRun"].is_empty();
         let options = &WriteOptions { dry_run, ..options.clone() };
         let text = |path: &[&str]| eviction.str_at(path).map(str::to_owned);
+
         let mut delete = DeleteOptions {
             uid: text(&["deleteOptions", "preconditions", "uid"]),
             version: text(&["deleteOptions", "preconditions", "resourceVersion"]),
-            grace_s: eviction.int_at(&["deleteOptions", "gracePeriodSeconds"]),
+            grace_period_seconds: eviction.int_at(&["deleteOptions", "gracePeriodSeconds"]),
             propagation: text(&["deleteOptions", "propagationPolicy"]),
             dry_run: options.dry_run,
             ..DeleteOptions::default()
         };
-        let found = self.find(&request.resource, &request.namespace, &request.name).await?;
+
+        let found =
+            self.get_consistent(&request.resource, &request.namespace, &request.name).await?;
         let pod = found.ok_or_else(|| request.not_found())?.parse();
         let phase = pod.str_at(&["status", "phase"]);
-        let idle = matches!(phase, Some("Succeeded" | "Failed" | "Pending"))
+        let ignores_pdb = matches!(phase, Some("Succeeded" | "Failed" | "Pending"))
             || apimachinery::meta::deletion_timestamp(&pod).is_some();
-        let spent = if idle { None } else { self.spend_budget(request, &pod, options).await? };
-        self.mark(request, &mut delete, spent, options).await?;
+
+        let effect = if ignores_pdb {
+            None
+        } else {
+            self.check_and_decrement_pdb(request, &pod, options).await?
+        };
+        self.add_disruption_condition(request, &mut delete, effect, options).await?;
+
         let request = Request { action: Action::Delete(delete.clone()), ..request.clone() };
         self.delete(&request, &delete).await?;
-        Ok(Outcome::Status { status: success(), code: 201 })
+        Ok(Outcome::Status { status: created_status(), code: 201 })
     }
 
-    /// Says in the pod's status that it is evicted, which policies for failed pods go by; deletes no other state of it.
-    async fn mark(
+    /// Adds the `DisruptionTarget` condition, which Job pod failure policies match on. Also checks
+    /// the delete preconditions.
+    async fn add_disruption_condition(
         &self,
         request: &Request,
         delete: &mut DeleteOptions,
-        budget: Option<Budget>,
+        effect: Option<PdbEffect>,
         options: &WriteOptions,
     ) -> Result<(), ApiError> {
         let now = apimachinery::time::format(self.clock.now());
-        let status = Request { subresource: "status".into(), ..request.following() };
+        let status = Request { subresource: "status".into(), ..request.derived() };
         let change = |old: Option<&Value>| {
             let old = old.ok_or_else(|| status.not_found())?;
-            delete::preconditions(&request.resource, old, delete)?;
-            if budget == Some(Budget::Spares) && is_ready(old) {
+            delete::check_preconditions(&request.resource, old, delete)?;
+
+            if effect == Some(PdbEffect::Exempt) && is_ready(old) {
                 return Err(ApiError::DisruptionBudget {
-                    why: "The pod has become ready".into(),
-                    retry_after_s: UNSEEN_RETRY_S,
+                    cause_message: "The pod has become ready".into(),
+                    retry_after_s: RETRY_AFTER_SECONDS,
                 });
             }
-            Ok(Change::to(disrupted(old, &now)))
+
+            Ok(UpdatedObject::unconditional(with_disruption_condition(old, &now)))
         };
-        let marked = self.modify(&status, change, &Track::None, options.dry_run).await?;
+
+        let marked =
+            self.guaranteed_update(&status, change, &FieldTracking::None, options.dry_run).await?;
         if let Outcome::Object { object, .. } = marked
             && delete.version.is_some()
             && !options.dry_run
         {
-            // The one that was asked for is the one before.
+            // The client's precondition held for the previous version, so advance it past this
+            // write.
             let object = apimachinery::codec::json::parse(&object.json)?;
             delete.version = Some(apimachinery::meta::resource_version(&object).to_owned());
         }
+
         Ok(())
     }
 
-    /// Takes one disruption from the budget that covers the pod, if there is one and it has to.
-    async fn spend_budget(
+    /// Decrements `disruptionsAllowed` of the PDB that covers the pod, if needed. Returns `None` if
+    /// no PDB covers it.
+    async fn check_and_decrement_pdb(
         &self,
         request: &Request,
         pod: &Value,
         options: &WriteOptions,
-    ) -> Result<Option<Budget>, ApiError> {
-        let budgets = self.resource("policy", "v1", "poddisruptionbudgets");
-        let shelf = self.shelf(&budgets);
+    ) -> Result<Option<PdbEffect>, ApiError> {
+        let pdbs = self.resource("policy", "v1", "poddisruptionbudgets");
+        let cache = self.resource_cache(&pdbs);
         let mut covering = Vec::new();
-        for (_, entry) in shelf.list(&format!("{}/", request.namespace), "") {
-            let budget = entry.parse();
-            let selector = budget.at(&["spec", "selector"]).cloned().unwrap_or(Value::Null);
+
+        for (_, entry) in cache.list(&format!("{}/", request.namespace), "") {
+            let pdb = entry.parse();
+            let selector = pdb.at(&["spec", "selector"]).cloned().unwrap_or(Value::Null);
             if apimachinery::selector::LabelSelector::from_object(&selector)?.matches(pod) {
-                covering.push(budget);
+                covering.push(pdb);
             }
         }
-        let Some(budget) = covering.pop() else { return Ok(None) };
+
+        let Some(pdb) = covering.pop() else { return Ok(None) };
         if !covering.is_empty() {
             return Err(ApiError::Unexpected(
                 "This pod has more than one PodDisruptionBudget, which the eviction subresource does not support."
                     .into(),
             ));
         }
-        if allows(&budget, is_ready(pod))? == Budget::Spares {
-            return Ok(Some(Budget::Spares));
+
+        if check_pdb(&pdb, is_ready(pod))? == PdbEffect::Exempt {
+            return Ok(Some(PdbEffect::Exempt));
         }
+
         let now = apimachinery::time::format(self.clock.now());
         let status = Request {
-            resource: budgets,
+            resource: pdbs,
             subresource: "status".into(),
-            name: apimachinery::meta::name(&budget).to_owned(),
-            ..request.following()
+            name: apimachinery::meta::name(&pdb).to_owned(),
+            ..request.derived()
         };
+
         let change = |old: Option<&Value>| {
             let old = old.ok_or_else(|| status.not_found())?;
-            allows(old, true)?;
-            let left = old.int_at(&["status", "disruptionsAllowed"]).unwrap_or(0);
+            check_pdb(old, true)?;
+
+            let allowed = old.int_at(&["status", "disruptionsAllowed"]).unwrap_or(0);
             let mut object = old.clone();
-            object.set_at(&["status", "disruptionsAllowed"], left - 1);
+            object.set_at(&["status", "disruptionsAllowed"], allowed - 1);
             object.set_at(&["status", "disruptedPods", &request.name], now.as_str());
-            Ok(Change::to(object))
+
+            Ok(UpdatedObject::unconditional(object))
         };
-        self.modify(&status, change, &Track::Update(options), options.dry_run).await?;
-        Ok(Some(Budget::Spends))
+
+        self.guaranteed_update(&status, change, &FieldTracking::Update(options), options.dry_run)
+            .await?;
+        Ok(Some(PdbEffect::Decrements))
     }
 }
 
-/// Whether a budget allows one more pod to go.
-fn allows(budget: &Value, ready: bool) -> Result<Budget, ApiError> {
-    let number = |name: &str| budget.int_at(&["status", name]).unwrap_or(0);
-    let (healthy, wanted) = (number("currentHealthy"), number("desiredHealthy"));
-    let always = budget.str_at(&["spec", "unhealthyPodEvictionPolicy"]) == Some("AlwaysAllow");
-    if !ready && (always || wanted > 0 && healthy >= wanted) {
-        return Ok(Budget::Spares);
+/// Checks whether the PDB allows the eviction of a pod with this readiness.
+fn check_pdb(pdb: &Value, ready: bool) -> Result<PdbEffect, ApiError> {
+    let number = |name: &str| pdb.int_at(&["status", name]).unwrap_or(0);
+    let healthy = number("currentHealthy");
+    let desired = number("desiredHealthy");
+    let always = pdb.str_at(&["spec", "unhealthyPodEvictionPolicy"]) == Some("AlwaysAllow");
+
+    if !ready && (always || desired > 0 && healthy >= desired) {
+        return Ok(PdbEffect::Exempt);
     }
-    let name = apimachinery::meta::name(budget);
-    if number("observedGeneration") < budget.int_at(&["metadata", "generation"]).unwrap_or(0) {
+
+    let name = apimachinery::meta::name(pdb);
+    if number("observedGeneration") < pdb.int_at(&["metadata", "generation"]).unwrap_or(0) {
         return Err(ApiError::DisruptionBudget {
-            why: format!("The disruption budget {name} is still being processed by the server."),
-            retry_after_s: UNSEEN_RETRY_S,
+            cause_message: format!(
+                "The disruption budget {name} is still being processed by the server."
+            ),
+            retry_after_s: RETRY_AFTER_SECONDS,
         });
     }
+
     if number("disruptionsAllowed") <= 0 {
         return Err(ApiError::DisruptionBudget {
-            why: format!(
-                "The disruption budget {name} needs {wanted} healthy pods and has {healthy} currently"
+            cause_message: format!(
+                "The disruption budget {name} needs {desired} healthy pods and has {healthy} currently"
             ),
             retry_after_s: 0,
         });
     }
-    Ok(Budget::Spends)
+
+    Ok(PdbEffect::Decrements)
 }
 
 fn conditions(pod: &Value) -> &[Value] {
@@ -178,12 +220,13 @@ fn is_ready(pod: &Value) -> bool {
     conditions(pod).iter().any(|c| ready(c) && c.str_at(&["status"]) == Some("True"))
 }
 
-/// The pod with the condition that says why it goes.
-fn disrupted(pod: &Value, now: &str) -> Value {
+/// Returns a copy of the pod with the `DisruptionTarget` condition.
+fn with_disruption_condition(pod: &Value, now: &str) -> Value {
     let of_type = |c: &Value| c.str_at(&["type"]) == Some("DisruptionTarget");
     let old = conditions(pod).iter().find(|c| of_type(c) && c.str_at(&["status"]) == Some("True"));
     let since = old.and_then(|c| c.str_at(&["lastTransitionTime"])).unwrap_or(now);
     let mut list: Vec<Value> = conditions(pod).iter().filter(|c| !of_type(c)).cloned().collect();
+
     list.push(apimachinery::json!({
         "type": "DisruptionTarget",
         "status": "True",
@@ -191,6 +234,7 @@ fn disrupted(pod: &Value, now: &str) -> Value {
         "message": "Eviction API: evicting",
         "lastTransitionTime": since,
     }));
+
     let mut pod = pod.clone();
     pod.set_at(&["status", "conditions"], list);
     pod

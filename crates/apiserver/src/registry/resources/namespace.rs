@@ -1,18 +1,21 @@
-//! Namespaces: held by `spec.finalizers` until the namespace controller has emptied them.
+//! The Namespace strategy: `spec.finalizers` blocks removal until the namespace controller has
+//! deleted the contents.
 
 use api::catalog::Resource;
 use apimachinery::value::Value;
 
 use crate::registry::Api;
 
-const LABEL: &str = "kubernetes.io/metadata.name";
+const NAME_LABEL: &str = "kubernetes.io/metadata.name";
 
-/// The label with the namespace's own name, and the finalizer that every namespace begins with.
-pub(crate) fn complete(_: &Api, object: &mut Value, old: Option<&Value>) {
+/// Sets the `kubernetes.io/metadata.name` label and, on create, the `kubernetes` finalizer and the
+/// `Active` phase.
+pub(crate) fn prepare(_: &Api, object: &mut Value, old: Option<&Value>) {
     let name = apimachinery::meta::name(object).to_owned();
     if !name.is_empty() {
-        object.set_at(&["metadata", "labels", LABEL], name);
+        object.set_at(&["metadata", "labels", NAME_LABEL], name);
     }
+
     if old.is_none() {
         let listed = object.at(&["spec", "finalizers"]).map(Value::items).unwrap_or_default();
         if !listed.iter().any(|f| f.as_str() == Some("kubernetes")) {
@@ -20,27 +23,28 @@ pub(crate) fn complete(_: &Api, object: &mut Value, old: Option<&Value>) {
             finalizers.push(Value::from("kubernetes"));
             object.set_at(&["spec", "finalizers"], Value::Array(finalizers));
         }
+
         object.set_at(&["status", "phase"], "Active");
     }
 }
 
-/// Whether the namespace still has finalizers of its own.
-pub(crate) fn holds(object: &Value) -> bool {
+/// Returns whether `spec.finalizers` is non-empty.
+pub(crate) fn blocks_deletion(object: &Value) -> bool {
     object.at(&["spec", "finalizers"]).is_some_and(|f| !f.items().is_empty())
 }
 
-/// A namespace that is being deleted says so.
-pub(crate) fn on_mark(object: &mut Value) {
+/// Sets the phase of a namespace that is being deleted to `Terminating`.
+pub(crate) fn on_terminating(object: &mut Value) {
     if apimachinery::meta::deletion_timestamp(object).is_some() {
-        // What holds a namespace is its content, not a time.
+        // A namespace waits for its contents, not for a grace period.
         object.remove_at(&["metadata", "deletionGracePeriodSeconds"]);
         object.set_at(&["status", "phase"], "Terminating");
     }
 }
 
-/// `finalize` writes metadata and `spec.finalizers`, not the status.
+/// Restricts the `finalize` subresource to metadata and `spec.finalizers`.
 pub(crate) fn prepare_finalize(object: &mut Value, old: &Value, resource: &Resource) {
-    api::strategy::keep_metadata(object, old, resource);
+    api::strategy::restore_system_metadata(object, old, resource);
     object.set("status", old["status"].clone());
     if object["spec"]["finalizers"].is_empty() {
         object.remove_at(&["spec", "finalizers"]);

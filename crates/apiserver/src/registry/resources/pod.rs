@@ -1,36 +1,37 @@
-//! Pods: how long their deletion waits, and what their subresources may touch.
+//! The Pod strategy: graceful deletion, and the fields that each subresource may change.
 
 use apimachinery::value::Value;
 
-const DEFAULT_GRACE_S: i64 = 30;
+const DEFAULT_GRACE_PERIOD_SECONDS: i64 = 30;
 
-/// A pod that no node knows, or that has ended, goes at once; others get the time they asked for.
-pub(crate) fn grace_s(pod: &Value, asked: Option<i64>) -> Option<i64> {
-    let wanted = asked
+/// Returns the grace period in seconds. Unscheduled and terminal pods are deleted immediately.
+pub(crate) fn grace_period_seconds(pod: &Value, requested: Option<i64>) -> Option<i64> {
+    let period = requested
         .or_else(|| pod.int_at(&["spec", "terminationGracePeriodSeconds"]))
-        .unwrap_or(DEFAULT_GRACE_S);
-    // Upstream takes a negative time for the shortest there is.
-    let wanted = if wanted < 0 { 1 } else { wanted };
+        .unwrap_or(DEFAULT_GRACE_PERIOD_SECONDS);
+
+    // Upstream treats a negative grace period as one second.
+    let period = if period < 0 { 1 } else { period };
     let scheduled = pod.str_at(&["spec", "nodeName"]).is_some_and(|node| !node.is_empty());
-    let ended = matches!(pod.str_at(&["status", "phase"]), Some("Succeeded" | "Failed"));
-    Some(if !scheduled || ended { 0 } else { wanted })
+    let terminal = matches!(pod.str_at(&["status", "phase"]), Some("Succeeded" | "Failed"));
+    Some(if !scheduled || terminal { 0 } else { period })
 }
 
-/// `ephemeralcontainers` writes nothing but that list.
+/// Restricts the `ephemeralcontainers` subresource to `spec.ephemeralContainers`.
 pub(crate) fn prepare_ephemeral(object: &mut Value, old: &Value) {
     keep_only(object, old, &[&["spec", "ephemeralContainers"]]);
 }
 
-/// `resize` writes nothing but what containers may use.
+/// Restricts the `resize` subresource to resources and resize policies.
 pub(crate) fn prepare_resize(object: &mut Value, old: &Value) {
     let written = object["spec"].clone();
     let mut spec = old["spec"].clone();
     for list in ["containers", "initContainers"] {
-        let twins = api::validation::by_name(&written[list]);
+        let submitted_by_name = api::validation::index_by_name(&written[list]);
         for container in spec.get_mut(list).map(Value::items_mut).unwrap_or_default() {
-            let twin = twins.get(container["name"].text()).copied();
+            let submitted = submitted_by_name.get(container["name"].text()).copied();
             for field in ["resources", "resizePolicy"] {
-                match twin.and_then(|c| c.get(field)) {
+                match submitted.and_then(|c| c.get(field)) {
                     Some(value) => container.set(field, value.clone()),
                     None => {
                         container.remove(field);
@@ -39,14 +40,17 @@ pub(crate) fn prepare_resize(object: &mut Value, old: &Value) {
             }
         }
     }
+
     if let Some(resources) = written.get("resources") {
         spec.set("resources", resources.clone());
     }
+
     object.set("spec", spec);
     keep_only(object, old, &[&["spec"]]);
 }
 
-/// Takes all but `paths` and the record of owners from `old`; a change of the spec counts.
+/// Resets everything except `paths`, `resourceVersion` and `managedFields` to `old`. Increments the
+/// generation if the spec changed.
 fn keep_only(object: &mut Value, old: &Value, paths: &[&[&str]]) {
     let kept = [["metadata", "resourceVersion"], ["metadata", "managedFields"]];
     let written: Vec<(&[&str], Option<Value>)> = paths
@@ -56,6 +60,7 @@ fn keep_only(object: &mut Value, old: &Value, paths: &[&[&str]]) {
         .map(|path| (path, object.at(path).cloned()))
         .collect();
     *object = old.clone();
+
     for (path, value) in written {
         match value {
             Some(value) => object.set_at(path, value),
@@ -64,7 +69,12 @@ fn keep_only(object: &mut Value, old: &Value, paths: &[&[&str]]) {
             }
         }
     }
+
     if object["spec"] != old["spec"] {
-        apimachinery::meta::set(object, "generation", apimachinery::meta::generation(old) + 1);
+        apimachinery::meta::set_field(
+            object,
+            "generation",
+            apimachinery::meta::generation(old) + 1,
+        );
     }
 }

@@ -1,8 +1,9 @@
-//! The resource metrics API (`metrics.k8s.io`): what nodes and pods use just now, asked of the node agents.
+//! The resource metrics API (`metrics.k8s.io`), served on demand from the node agents. It replaces
+//! metrics-server.
 //!
-//! Nothing is stored. Processor use is the difference of two readings; the first question about a node takes two, a moment
-//! apart. Readings are kept for a while, so that many who ask cost a node no more than one. Nodes that do not answer are left
-//! out, as upstream's metrics server leaves them out.
+//! Nothing is stored. CPU usage is the rate between two samples, so the first request for a node
+//! takes two, a second apart. Samples are cached briefly, so concurrent clients cost a node no more
+//! than one does. As in metrics-server, unreachable nodes are omitted.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -15,63 +16,69 @@ use futures::StreamExt as _;
 use parking_lot::Mutex;
 use wire::apiserver::StatsRequest;
 
-use crate::registry::list::Filter;
-use crate::registry::{Api, shelf_key};
+use crate::registry::list::SelectionPredicate;
+use crate::registry::{Api, cache_key};
 use crate::request::{Action, List, Outcome, Request};
 use crate::storage::cacher::entry::Entry;
 
-pub(crate) const GROUP: &str = "metrics.k8s.io";
-/// How old an answer may be.
-const FRESH: Duration = Duration::from_secs(10);
-/// How old the reading before may be, so that the difference still means `just now`.
-const WINDOW_MAX: Duration = Duration::from_secs(90);
-/// Between the two readings that a first question takes.
-const MOMENT: Duration = Duration::from_secs(1);
-const NODE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How many nodes are asked at a time.
-const NODES_MAX: usize = 32;
+pub(crate) const METRICS_GROUP: &str = "metrics.k8s.io";
 
-/// What a node and its containers have used up to a moment.
+/// How long a sample is served from the cache.
+const CACHE_TTL: Duration = Duration::from_secs(10);
+
+/// Maximum age of a sample that can still start a rate window.
+const MAX_WINDOW: Duration = Duration::from_secs(90);
+
+/// The delay between the two samples of a first request.
+const INITIAL_WINDOW: Duration = Duration::from_secs(1);
+const NODE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Maximum number of nodes scraped concurrently.
+const SCRAPE_CONCURRENCY: usize = 32;
+
+/// One sample of the usage of a node and its containers.
 #[derive(Clone, Debug, Default)]
-struct Reading {
-    /// Our clock.
+struct Sample {
+    /// The time of the sample on this server's monotonic clock.
     at: Duration,
-    node: Used,
-    /// By pod uid: container and what it has used.
-    pods: HashMap<String, Vec<(String, Used)>>,
+    node: Usage,
+    /// The name and usage of each container, by pod UID.
+    pods: HashMap<String, Vec<(String, Usage)>>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Used {
+struct Usage {
     cpu_ns: i64,
     memory_bytes: i64,
 }
 
-/// Two readings of one node, and the time of the second.
+/// Two samples of one node, and the timestamp of the second.
 #[derive(Debug)]
-struct Pair {
-    before: Reading,
-    after: Reading,
+struct SamplePair {
+    before: Sample,
+    after: Sample,
     timestamp: String,
 }
 
-type Slot = Arc<tokio::sync::Mutex<Option<Arc<Pair>>>>;
+type Slot = Arc<tokio::sync::Mutex<Option<Arc<SamplePair>>>>;
 
-/// The last readings of each node.
+/// The latest samples of each node.
 #[derive(Debug, Default)]
-pub(crate) struct Readings(Mutex<HashMap<String, Slot>>);
+pub(crate) struct SampleCache(Mutex<HashMap<String, Slot>>);
 
-impl Reading {
-    /// From the page `stats/summary`.
+impl Sample {
+    /// Parses a `stats/summary` response.
     fn parse(page: &[u8], at: Duration) -> Option<Self> {
         let page = apimachinery::codec::json::parse(page).ok()?;
-        let used = |of: &Value| Used {
-            cpu_ns: of.int_at(&["cpu", "usageCoreNanoSeconds"]).unwrap_or(0),
-            memory_bytes: of.int_at(&["memory", "workingSetBytes"]).unwrap_or(0),
+        let used = |value: &Value| Usage {
+            cpu_ns: value.int_at(&["cpu", "usageCoreNanoSeconds"]).unwrap_or(0),
+            memory_bytes: value.int_at(&["memory", "workingSetBytes"]).unwrap_or(0),
         };
-        let items = |of: &'_ Value, name: &str| -> Vec<Value> {
-            of.at(&[name]).map(Value::items).unwrap_or_default().to_vec()
+
+        let items = |value: &'_ Value, name: &str| -> Vec<Value> {
+            value.at(&[name]).map(Value::items).unwrap_or_default().to_vec()
         };
+
         let pods = items(&page, "pods").into_iter().filter_map(|pod| {
             let containers = items(&pod, "containers");
             let containers =
@@ -82,18 +89,19 @@ impl Reading {
     }
 }
 
-impl Pair {
+impl SamplePair {
     fn window(&self) -> Duration {
         self.after.at.saturating_sub(self.before.at)
     }
 
-    /// What is used now, where something was used before.
-    fn usage(&self, before: Option<&Used>, after: &Used) -> Option<Value> {
+    /// Computes the CPU rate and current memory. Returns `None` without an earlier sample.
+    fn usage(&self, before: Option<&Usage>, after: &Usage) -> Option<Value> {
         let window_s = self.window().as_secs_f64();
         let cpu_ns = (after.cpu_ns - before?.cpu_ns).max(0) as f64 / window_s;
         let mut usage = Value::Object(Map::default());
         usage.set("cpu", format!("{}n", cpu_ns as i64));
         usage.set("memory", format!("{}Ki", after.memory_bytes / 1024));
+
         Some(usage)
     }
 
@@ -101,7 +109,8 @@ impl Pair {
         self.usage(Some(&self.before.node), &self.after.node)
     }
 
-    /// The containers of a pod that ran all the time; none while one of them has been read only once.
+    /// Returns the usage of a pod's containers, or `None` if any of them has been sampled only
+    /// once.
     fn pod(&self, uid: &str) -> Option<Value> {
         let before = self.before.pods.get(uid)?;
         let containers = self.after.pods.get(uid)?.iter().map(|(name, after)| {
@@ -116,92 +125,120 @@ impl Pair {
 }
 
 impl Api {
-    /// Answers GET and LIST of node and pod metrics.
-    pub(crate) async fn used(&self, request: &Request) -> Result<Outcome, ApiError> {
-        let revision = self.catch_up().await?;
-        let of_nodes = !request.resource.namespaced;
-        let subjects = self.resource("", "v1", if of_nodes { "nodes" } else { "pods" });
-        // An entry keeps what its own kind's selectors look at.
-        let of_subjects = Request { resource: subjects.clone(), ..request.clone() };
+    /// Serves `get` and `list` of NodeMetrics and PodMetrics.
+    pub(crate) async fn serve_resource_metrics(
+        &self,
+        request: &Request,
+    ) -> Result<Outcome, ApiError> {
+        let revision = self.wait_until_fresh().await?;
+        let is_node_metrics = !request.resource.namespaced;
+        let subjects = self.resource("", "v1", if is_node_metrics { "nodes" } else { "pods" });
+
+        // Build the selector for the underlying resource, because entries cache that resource's
+        // selectable fields.
+        let subject_request = Request { resource: subjects.clone(), ..request.clone() };
         let filter = match &request.action {
-            Action::List(options) => Filter::new(&of_subjects, options)?,
-            _ => Filter::new(&of_subjects, &crate::request::ListOptions::default())?,
+            Action::List(options) => SelectionPredicate::new(&subject_request, options)?,
+            _ => {
+                SelectionPredicate::new(&subject_request, &crate::request::ListOptions::default())?
+            }
         };
+
         let single = matches!(request.action, Action::Get { .. });
         let found: Vec<Arc<Entry>> = if single {
-            let key = shelf_key(&subjects, &request.namespace, &request.name);
-            self.shelf(&subjects).get(&key).into_iter().collect()
+            let key = cache_key(&subjects, &request.namespace, &request.name);
+            self.resource_cache(&subjects).get(&key).into_iter().collect()
         } else {
             let prefix = match request.namespace.as_str() {
-                namespace if of_nodes || namespace.is_empty() => String::new(),
+                namespace if is_node_metrics || namespace.is_empty() => String::new(),
                 namespace => format!("{namespace}/"),
             };
-            self.shelf(&subjects).list(&prefix, "").into_iter().map(|(_, entry)| entry).collect()
+
+            self.resource_cache(&subjects)
+                .list(&prefix, "")
+                .into_iter()
+                .map(|(_, entry)| entry)
+                .collect()
         };
+
         let found: Vec<Value> =
-            found.iter().filter(|entry| filter.passes(entry)).map(|entry| entry.parse()).collect();
+            found.iter().filter(|entry| filter.matches(entry)).map(|entry| entry.parse()).collect();
         let node_of = |object: &Value| {
             let path: &[&str] =
-                if of_nodes { &["metadata", "name"] } else { &["spec", "nodeName"] };
+                if is_node_metrics { &["metadata", "name"] } else { &["spec", "nodeName"] };
             object.str_at(path).unwrap_or_default().to_owned()
         };
+
         let nodes: BTreeSet<String> = found.iter().map(node_of).filter(|n| !n.is_empty()).collect();
-        let read = futures::stream::iter(nodes).map(|node| async move {
-            let pair = self.read_node(&node).await?;
+        let samples = futures::stream::iter(nodes).map(|node| async move {
+            let pair = self.sample_node(&node).await?;
             Some((node, pair))
         });
-        let read: HashMap<String, Arc<Pair>> =
-            read.buffer_unordered(NODES_MAX).filter_map(std::future::ready).collect().await;
-        let measured = found.iter().filter_map(|subject| {
-            measured(&request.resource, subject, read.get(&node_of(subject))?)
+
+        let samples: HashMap<String, Arc<SamplePair>> = samples
+            .buffer_unordered(SCRAPE_CONCURRENCY)
+            .filter_map(std::future::ready)
+            .collect()
+            .await;
+
+        let metrics = found.iter().filter_map(|subject| {
+            build_metrics(&request.resource, subject, samples.get(&node_of(subject))?)
         });
-        let mut items = measured.map(|object| Entry::other(&object, revision));
+        let mut items = metrics.map(|object| Entry::from_object(&object, revision));
+
         if single {
             let entry = items.next().ok_or_else(|| request.not_found())?;
             return Ok(Outcome::object(entry.bytes.clone(), false));
         }
-        let (items, continue_token) = (items.collect(), String::new());
+
+        let items = items.collect();
+        let continue_token = String::new();
         Ok(Outcome::List(List { revision, items, continue_token, remaining: None }))
     }
 
-    /// Two readings of a node, the second of just now; none if it does not answer.
-    async fn read_node(&self, node: &str) -> Option<Arc<Pair>> {
-        let slot = self.readings.0.lock().entry(node.to_owned()).or_default().clone();
+    /// Returns a recent pair of samples for a node, or `None` if it is unreachable.
+    async fn sample_node(&self, node: &str) -> Option<Arc<SamplePair>> {
+        let slot = self.usage_samples.0.lock().entry(node.to_owned()).or_default().clone();
         let mut slot = slot.lock().await;
         let now = self.clock.monotonic();
         let last = slot.take();
+
         let before = match last {
-            Some(pair) if now.saturating_sub(pair.after.at) < FRESH => {
+            Some(pair) if now.saturating_sub(pair.after.at) < CACHE_TTL => {
                 *slot = Some(pair.clone());
                 return Some(pair);
             }
-            Some(pair) if now.saturating_sub(pair.after.at) < WINDOW_MAX => pair.after.clone(),
+            Some(pair) if now.saturating_sub(pair.after.at) < MAX_WINDOW => pair.after.clone(),
             _ => {
-                let first = self.ask_node(node).await;
+                let first = self.scrape_node(node).await;
                 if first.is_none() {
-                    self.readings.0.lock().remove(node);
+                    self.usage_samples.0.lock().remove(node);
                 }
+
                 let first = first?;
-                tokio::time::sleep(MOMENT).await;
+                tokio::time::sleep(INITIAL_WINDOW).await;
                 first
             }
         };
-        let after = self.ask_node(node).await?;
+
+        let after = self.scrape_node(node).await?;
         let timestamp = apimachinery::time::format(self.clock.now());
-        let pair = Arc::new(Pair { before, after, timestamp });
+        let pair = Arc::new(SamplePair { before, after, timestamp });
         *slot = Some(pair.clone());
+
         Some(pair)
     }
 
-    async fn ask_node(&self, node: &str) -> Option<Reading> {
+    async fn scrape_node(&self, node: &str) -> Option<Sample> {
         let page = "stats/summary".to_owned();
-        let ask = StatsRequest { page, node: node.to_owned(), only_cpu_and_memory: true };
-        let mut agent = self.nodes.client(node).ok()?;
-        let reply = tokio::time::timeout(NODE_TIMEOUT, agent.stats(ask)).await;
+        let stats_request = StatsRequest { page, node: node.to_owned(), only_cpu_and_memory: true };
+        let mut agent = self.nodes.shared_client(node).ok()?;
+        let reply = tokio::time::timeout(NODE_TIMEOUT, agent.stats(stats_request)).await;
+
         match reply {
-            Ok(Ok(reply)) => Reading::parse(&reply.into_inner().body, self.clock.monotonic()),
+            Ok(Ok(reply)) => Sample::parse(&reply.into_inner().body, self.clock.monotonic()),
             Ok(Err(status)) => {
-                tracing::debug!(node, %status, "the node's use was not told");
+                tracing::debug!(node, %status, "failed to fetch node stats");
                 None
             }
             Err(_) => None,
@@ -209,26 +246,30 @@ impl Api {
     }
 }
 
-/// The metrics of one node or pod.
-fn measured(resource: &Resource, subject: &Value, pair: &Pair) -> Option<Value> {
+/// Builds the NodeMetrics or PodMetrics object.
+fn build_metrics(resource: &Resource, subject: &Value, pair: &SamplePair) -> Option<Value> {
     let mut object = Value::Object(Map::default());
     object.set("apiVersion", resource.api_version());
     object.set("kind", resource.kind.as_ref());
+
     let mut metadata = Value::Object(Map::default());
     for field in ["name", "namespace", "labels"] {
         if let Some(value) = subject.at(&["metadata", field]) {
             metadata.set(field, value.clone());
         }
     }
+
     metadata.set("creationTimestamp", pair.timestamp.as_str());
     object.set("metadata", metadata);
     object.set("timestamp", pair.timestamp.as_str());
     object.set("window", format!("{:.3}s", pair.window().as_secs_f64()));
+
     if resource.namespaced {
         object.set("containers", pair.pod(subject.str_at(&["metadata", "uid"])?)?);
     } else {
         object.set("usage", pair.node()?);
     }
+
     Some(object)
 }
 
@@ -236,35 +277,37 @@ fn measured(resource: &Resource, subject: &Value, pair: &Pair) -> Option<Value> 
 mod tests {
     use super::*;
 
-    fn reading(at_s: u64, cpu_ns: i64) -> Reading {
+    fn sample(at_s: u64, cpu_ns: i64) -> Sample {
         let page = format!(
             r#"{{"node":{{"cpu":{{"usageCoreNanoSeconds":{cpu_ns}}},"memory":{{"workingSetBytes":2048}}}},
             "pods":[{{"podRef":{{"uid":"u"}},"containers":[
               {{"name":"c","cpu":{{"usageCoreNanoSeconds":{cpu_ns}}},"memory":{{"workingSetBytes":1024}}}}]}}]}}"#
         );
-        Reading::parse(page.as_bytes(), Duration::from_secs(at_s)).unwrap()
+        Sample::parse(page.as_bytes(), Duration::from_secs(at_s)).unwrap()
     }
 
     #[test]
-    fn processor_use_is_the_difference_of_two_readings() {
-        let pair = Pair {
-            before: reading(10, 1_000_000_000),
-            after: reading(14, 3_000_000_000),
+    fn cpu_usage_is_rate_between_two_samples() {
+        let pair = SamplePair {
+            before: sample(10, 1_000_000_000),
+            after: sample(14, 3_000_000_000),
             timestamp: String::new(),
         };
+
         let usage = pair.node().unwrap();
         assert_eq!(usage.str_at(&["cpu"]), Some("500000000n"));
         assert_eq!(usage.str_at(&["memory"]), Some("2Ki"));
+
         let containers = pair.pod("u").unwrap();
         assert_eq!(containers.items()[0].str_at(&["usage", "memory"]), Some("1Ki"));
         assert!(pair.pod("other").is_none());
     }
 
     #[test]
-    fn a_container_that_was_read_once_is_not_measured() {
-        let mut before = reading(10, 0);
+    fn container_with_one_sample_has_no_metrics() {
+        let mut before = sample(10, 0);
         before.pods.get_mut("u").unwrap().clear();
-        let pair = Pair { before, after: reading(14, 1), timestamp: String::new() };
+        let pair = SamplePair { before, after: sample(14, 1), timestamp: String::new() };
         assert!(pair.pod("u").is_none());
     }
 }

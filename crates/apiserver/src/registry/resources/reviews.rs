@@ -1,4 +1,5 @@
-//! Kinds that are questions: access reviews, token reviews, and who am I. Nothing of them is stored.
+//! The virtual review resources: SubjectAccessReview and its variants, SelfSubjectRulesReview,
+//! TokenReview and SelfSubjectReview. They are evaluated on create and never stored.
 
 use api::field_selector::FieldSelector;
 use apimachinery::error::ApiError;
@@ -6,62 +7,70 @@ use apimachinery::selector::LabelSelector;
 use apimachinery::value::{Map, Value};
 use auth::User;
 
-use crate::authorization::rbac::{Attributes, Rule};
+use crate::authorization::rbac::{Attributes, PolicyRule};
 use crate::registry::{Api, decode};
 use crate::request::{Action, Outcome, Request};
 
-/// Answers the creation of a review.
-pub(crate) async fn answer(api: &Api, request: &Request) -> Result<Outcome, ApiError> {
+/// Evaluates a review and returns it with its status set.
+pub(crate) async fn create_review(api: &Api, request: &Request) -> Result<Outcome, ApiError> {
     let Action::Create { body, options } = &request.action else {
         return Err(ApiError::MethodNotAllowed);
     };
+
     let resource = &request.resource;
-    let mut object = decode::object(body, resource, options.validation, &request.warnings)?;
-    api::defaults::apply(&mut object, resource);
+    let mut object = decode::decode_object(body, resource, options.validation, &request.warnings)?;
+    api::defaults::apply_defaults(&mut object, resource);
+
     let now = api.clock.now();
-    crate::registry::create::Track::Update(options).record(None, &mut object, request, now);
+    crate::registry::create::FieldTracking::Update(options).record(None, &mut object, request, now);
+
     let namespace = request.namespace.as_str();
     if resource.namespaced {
-        decode::place(&mut object, namespace, &request.name)?;
+        decode::ensure_name_and_namespace(&mut object, namespace, &request.name)?;
     }
+
     let mut errors = apimachinery::error::FieldErrors::new();
-    if let Some(rules) = resource.rules {
+    if let Some(rules) = resource.validator {
         rules(&object, None, &mut errors);
     }
+
     if !errors.is_empty() {
-        // Upstream names the group and no kind.
+        // Upstream's error names the group but no kind.
         return Err(ApiError::invalid(&resource.group, "", "", errors));
     }
-    api.catch_up().await?;
+
+    api.wait_until_fresh().await?;
     let status = match resource.kind.as_ref() {
         "TokenReview" if object.str_at(&["spec", "token"]).unwrap_or("").is_empty() => {
             return Err(ApiError::bad_request(
                 "token is required for TokenReview in authentication",
             ));
         }
-        "TokenReview" => token(api, &object),
+        "TokenReview" => review_token(api, &object),
         "SelfSubjectReview" => {
             let mut status = Value::Object(Map::default());
             status.set("userInfo", user_info(&request.user));
-            apimachinery::meta::set(
+            apimachinery::meta::set_field(
                 &mut object,
                 "creationTimestamp",
                 apimachinery::time::format(now),
             );
+
             status
         }
-        "SelfSubjectAccessReview" => access(api, &request.user, &object),
+        "SelfSubjectAccessReview" => review_access(api, &request.user, &object),
         "SubjectAccessReview" | "LocalSubjectAccessReview" => {
-            access(api, &subject(&object), &object)
+            review_access(api, &review_subject(&object), &object)
         }
         "SelfSubjectRulesReview"
             if object.str_at(&["spec", "namespace"]).unwrap_or("").is_empty() =>
         {
             return Err(ApiError::bad_request("no namespace on request"));
         }
-        "SelfSubjectRulesReview" => rules(api, &request.user, &object),
+        "SelfSubjectRulesReview" => review_rules(api, &request.user, &object),
         _ => return Err(ApiError::MethodNotAllowed),
     };
+
     object.set("status", status);
     Ok(Outcome::object(object.to_bytes().into(), true))
 }
@@ -70,10 +79,11 @@ fn array(items: impl IntoIterator<Item = impl AsRef<str>>) -> Value {
     Value::Array(items.into_iter().map(|s| Value::from(s.as_ref())).collect())
 }
 
-/// A user as `UserInfo`.
+/// Converts a user to the `UserInfo` API type.
 pub(crate) fn user_info(user: &User) -> Value {
     let mut info = Value::Object(Map::default());
     info.set("username", user.name.as_str());
+
     if !user.uid.is_empty() {
         info.set("uid", user.uid.as_str());
     }
@@ -83,14 +93,17 @@ pub(crate) fn user_info(user: &User) -> Value {
     for (key, values) in &user.extra {
         info.set_at(&["extra", key], array(values));
     }
+
     info
 }
 
-fn subject(object: &Value) -> User {
+/// Returns the user that a SubjectAccessReview asks about.
+fn review_subject(object: &Value) -> User {
     let strings = |value: &Value| -> Vec<String> {
         value.items().iter().filter_map(Value::as_str).map(str::to_owned).collect()
     };
     let spec = |key: &str| object.str_at(&["spec", key]).unwrap_or("").to_owned();
+
     User {
         name: spec("user"),
         uid: spec("uid"),
@@ -102,46 +115,53 @@ fn subject(object: &Value) -> User {
     }
 }
 
-fn access(api: &Api, user: &User, object: &Value) -> Value {
-    let ask = |section: &str, key: &str| object.str_at(&["spec", section, key]).unwrap_or("");
+/// Returns the status of an access review.
+fn review_access(api: &Api, user: &User, object: &Value) -> Value {
+    let field = |section: &str, key: &str| object.str_at(&["spec", section, key]).unwrap_or("");
     let attributes = if object.at(&["spec", "nonResourceAttributes"]).is_some() {
         Attributes {
-            verb: ask("nonResourceAttributes", "verb"),
-            path: ask("nonResourceAttributes", "path"),
+            verb: field("nonResourceAttributes", "verb"),
+            path: field("nonResourceAttributes", "path"),
             ..Attributes::default()
         }
     } else {
         Attributes {
-            verb: ask("resourceAttributes", "verb"),
-            group: ask("resourceAttributes", "group"),
-            resource: ask("resourceAttributes", "resource"),
-            subresource: ask("resourceAttributes", "subresource"),
-            namespace: ask("resourceAttributes", "namespace"),
-            name: ask("resourceAttributes", "name"),
+            verb: field("resourceAttributes", "verb"),
+            group: field("resourceAttributes", "group"),
+            resource: field("resourceAttributes", "resource"),
+            subresource: field("resourceAttributes", "subresource"),
+            namespace: field("resourceAttributes", "namespace"),
+            name: field("resourceAttributes", "name"),
             ..Attributes::default()
         }
     };
+
     let mut status = Value::Object(Map::default());
     let (allowed, reason) = api.authorizer.explain(user, &attributes);
     status.set("allowed", Value::Bool(allowed));
+
     if let Some(reason) = reason {
         status.set("reason", reason);
     }
+
     let raw = |key: &str| object.str_at(&["spec", "resourceAttributes", key, "rawSelector"]);
-    let unreadable = [
+    let selector_errors = [
         ("fieldSelector", raw("fieldSelector").is_some_and(|t| FieldSelector::parse(t).is_err())),
         ("labelSelector", raw("labelSelector").is_some_and(|t| LabelSelector::parse(t).is_err())),
     ];
-    for (key, _) in unreadable.iter().filter(|(_, wrong)| *wrong) {
+
+    for (key, _) in selector_errors.iter().filter(|(_, invalid)| *invalid) {
         let text = format!("spec.resourceAttributes.{key} ignored due to parse error");
         status.set("evaluationError", text);
     }
+
     status
 }
 
-fn token(api: &Api, object: &Value) -> Value {
+/// Returns the status of a TokenReview.
+fn review_token(api: &Api, object: &Value) -> Value {
     let text = object.str_at(&["spec", "token"]).unwrap_or("");
-    let asked: Vec<String> = object
+    let requested: Vec<String> = object
         .at(&["spec", "audiences"])
         .map(Value::items)
         .unwrap_or_default()
@@ -149,70 +169,89 @@ fn token(api: &Api, object: &Value) -> Value {
         .filter_map(Value::as_str)
         .map(str::to_owned)
         .collect();
-    let own = &api.authenticator.audiences;
-    let audiences = if asked.is_empty() { own.clone() } else { asked };
+
+    let api_audiences = &api.authenticator.audiences;
+    let audiences = if requested.is_empty() { api_audiences.clone() } else { requested };
     let mut status = Value::Object(Map::default());
-    let known = api.authenticator.tokens.get(text);
-    let found = match known.filter(|_| audiences.iter().any(|a| own.contains(a))) {
-        Some(user) => Ok((user.clone(), own.clone())),
-        None => api.authenticator.service_account(text, &audiences).map(|(user, claims)| {
-            (user, audiences.into_iter().filter(|a| claims.aud.contains(a)).collect())
-        }),
+    let known = api.authenticator.static_tokens.get(text);
+
+    let found = match known.filter(|_| audiences.iter().any(|a| api_audiences.contains(a))) {
+        Some(user) => Ok((user.clone(), api_audiences.clone())),
+        None => api.authenticator.verify_service_account_token(text, &audiences).map(
+            |(user, claims)| {
+                (user, audiences.into_iter().filter(|a| claims.aud.contains(a)).collect())
+            },
+        ),
     };
+
     match found {
         Ok((user, audiences)) => {
             status.set("authenticated", Value::Bool(true));
             status.set("user", user_info(&user));
             status.set("audiences", array(audiences));
         }
-        Err(refusal) => {
+        Err(failure) => {
             status.set("user", Value::Object(Map::default()));
-            let detail = refusal.to_string();
+            let detail = failure.to_string();
             let general = "invalid bearer token".to_owned();
             let error = if detail.is_empty() { general } else { format!("[{general}, {detail}]") };
             status.set("error", error);
         }
     }
+
     status
 }
 
-fn rules(api: &Api, user: &User, object: &Value) -> Value {
+/// Returns the status of a SelfSubjectRulesReview.
+fn review_rules(api: &Api, user: &User, object: &Value) -> Value {
     let namespace = object.str_at(&["spec", "namespace"]).unwrap_or("");
-    let rules: Vec<Rule> = api.authorizer.with_policy(|policy| {
-        let everything = Rule {
+    let rules: Vec<PolicyRule> = api.authorizer.with_policy(|policy| {
+        let everything = PolicyRule {
             verbs: vec!["*".into()],
             groups: vec!["*".into()],
             resources: vec!["*".into()],
-            ..Rule::default()
+            ..PolicyRule::default()
         };
-        let all_paths =
-            Rule { verbs: vec!["*".into()], paths: vec!["*".into()], ..Rule::default() };
-        let own = policy.rules(user, namespace).cloned();
+
+        let all_paths = PolicyRule {
+            verbs: vec!["*".into()],
+            paths: vec!["*".into()],
+            ..PolicyRule::default()
+        };
+
+        let granted = policy.rules(user, namespace).cloned();
         if user.in_group(auth::identity::MASTERS) {
-            [everything, all_paths].into_iter().chain(own).collect()
+            [everything, all_paths].into_iter().chain(granted).collect()
         } else {
-            own.collect()
+            granted.collect()
         }
     });
-    let (mut resources, mut paths) = (Vec::new(), Vec::new());
+
+    let mut resources = Vec::new();
+    let mut paths = Vec::new();
     for rule in &rules {
         let mut item = Value::Object(Map::default());
         item.set("verbs", array(&rule.verbs));
+
         if rule.paths.is_empty() {
             item.set("apiGroups", array(&rule.groups));
             item.set("resources", array(&rule.resources));
+
             if !rule.names.is_empty() {
                 item.set("resourceNames", array(&rule.names));
             }
+
             resources.push(item);
         } else {
             item.set("nonResourceURLs", array(&rule.paths));
             paths.push(item);
         }
     }
+
     let mut status = Value::Object(Map::default());
     status.set("resourceRules", Value::Array(resources));
     status.set("nonResourceRules", Value::Array(paths));
     status.set("incomplete", Value::Bool(false));
+
     status
 }

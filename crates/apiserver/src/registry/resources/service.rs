@@ -1,7 +1,8 @@
-//! Services: cluster IPs and node ports, claimed in the same transaction as the object.
+//! Allocates Service cluster IPs and node ports in the same transaction as the Service.
 //!
-//! A cluster IP is claimed by creating its IPAddress object, as upstream does; a node port by a key of our own below
-//! `/registry/ironclad/nodeports/`. Both fail the transaction if they exist, so nothing is handed out twice.
+//! As upstream, a cluster IP is allocated by creating its IPAddress object. A node port is
+//! allocated by creating a key under `/registry/ironclad/nodeports/`. The transaction fails if
+//! either exists, so nothing is allocated twice.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -12,34 +13,41 @@ use apimachinery::value::{Map, Value};
 use bytes::Bytes;
 
 use crate::registry::Api;
-use crate::registry::commit::Claims;
-use crate::storage::etcd::{Expect, Write};
+use crate::registry::commit::TxnExtras;
+use crate::storage::etcd::{Precondition, Write};
 
-/// Random picks before a pool is searched from the start.
-const RANDOM_TRIES: usize = 32;
-/// All node ports of a service are claimed and given back in one transaction, beside its addresses and quotas.
-const PORTS_MAX: usize = crate::storage::etcd::WRITES_MAX - 64;
-/// A service with more has no condition for each, but the one that nobody took any port meanwhile.
-const PORTS_FEW: usize = 32;
-const PORTS_SHELF: &str = "ironclad";
+/// The number of random probes before a range is scanned linearly.
+const RANDOM_PROBES: usize = 32;
 
-/// Addresses that services may be given, of one family.
+/// Maximum number of node ports changed in one write. They must fit in one transaction along with
+/// IPs and quota updates.
+const MAX_NODE_PORTS_PER_WRITE: usize = crate::storage::etcd::MAX_WRITES_PER_TXN - 64;
+
+/// Above this many new ports, one precondition on the whole prefix replaces the per-port
+/// preconditions.
+const MAX_PORT_PRECONDITIONS: usize = 32;
+const NODE_PORTS_PREFIX: &str = "ironclad";
+
+/// A Service CIDR of one IP family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Range {
-    /// The first address.
+pub(crate) struct ServiceCidr {
+    /// The network address.
     base: IpAddr,
-    /// Bits of its prefix.
+    /// The prefix length in bits.
     prefix: u8,
 }
 
-/// No range has more addresses to choose from than 2 to the power of this.
-const SIZE_BITS_MAX: u8 = 24;
+/// At most 2 to this power addresses of a CIDR are allocatable.
+const MAX_HOST_BITS: u8 = 24;
 
-impl Range {
-    /// Reads `a.b.c.d/n` or `a:b::/n`; none where that is no range, or is too large or small to be of use.
+impl ServiceCidr {
+    /// Parses `a.b.c.d/n` or `a:b::/n`. Returns `None` if it is malformed or the prefix length is
+    /// unsupported.
     fn parse(cidr: &str) -> Option<Self> {
         let (address, prefix) = cidr.trim().split_once('/')?;
-        let (address, prefix): (IpAddr, u8) = (address.parse().ok()?, prefix.parse().ok()?);
+        let address: IpAddr = address.parse().ok()?;
+        let prefix: u8 = prefix.parse().ok()?;
+
         let base = match address {
             IpAddr::V4(a) if (8..=30).contains(&prefix) => {
                 Ipv4Addr::from(u32::from(a) & (u32::MAX << (32 - prefix))).into()
@@ -58,10 +66,10 @@ impl Range {
 
     fn size(self) -> u32 {
         let bits = if self.base.is_ipv4() { 32 } else { 128 };
-        1 << (bits - self.prefix).min(SIZE_BITS_MAX)
+        1 << (bits - self.prefix).min(MAX_HOST_BITS)
     }
 
-    fn at(self, offset: u32) -> IpAddr {
+    fn address_at(self, offset: u32) -> IpAddr {
         match self.base {
             IpAddr::V4(base) => Ipv4Addr::from(u32::from(base) + offset).into(),
             IpAddr::V6(base) => Ipv6Addr::from(u128::from(base) + u128::from(offset)).into(),
@@ -77,77 +85,86 @@ impl Range {
         offset > 0 && offset < u128::from(self.size()) - 1
     }
 
-    /// An address that nobody has.
-    fn free(self, api: &Api) -> Option<IpAddr> {
-        let taken = api.cache.shelf("ipaddresses");
-        let free = |offset: &u32| taken.get(&self.at(*offset).to_string()).is_none();
-        // The lower part of the range is left to those who choose for themselves (KEP-3070).
+    /// Returns an unallocated address, or `None` if the CIDR is full.
+    fn find_free_address(self, api: &Api) -> Option<IpAddr> {
+        let allocated = api.cache.resource("ipaddresses");
+        let is_free = |offset: &u32| allocated.get(&self.address_at(*offset).to_string()).is_none();
+
+        // The lower band is used last, to keep it free for static allocation (KEP-3070).
         let dynamic = (self.size() / 16).clamp(16, 256).min(self.size() / 2);
         let random = std::iter::repeat_with(|| rand::random_range(dynamic..self.size() - 1));
-        let found = random.take(RANDOM_TRIES).find(free);
+        let found = random.take(RANDOM_PROBES).find(is_free);
+
         found
-            .or_else(|| (dynamic..self.size() - 1).find(free))
-            .or_else(|| (2..dynamic).find(free))
-            .map(|offset| self.at(offset))
+            .or_else(|| (dynamic..self.size() - 1).find(is_free))
+            .or_else(|| (2..dynamic).find(is_free))
+            .map(|offset| self.address_at(offset))
     }
 }
 
-impl std::fmt::Display for Range {
+impl std::fmt::Display for ServiceCidr {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}/{}", self.base, self.prefix)
     }
 }
 
-/// What services may be given, before anybody adds a ServiceCIDR.
+/// The configured Service CIDRs and node port range. ServiceCIDR objects can add more CIDRs.
 #[derive(Debug, Clone)]
-pub(crate) struct Network {
-    pub(crate) range: Range,
-    /// The range of the other family, where there is one.
-    pub(crate) second: Option<Range>,
+pub(crate) struct ServiceNetwork {
+    pub(crate) primary: ServiceCidr,
+    /// The CIDR of the secondary IP family in a dual-stack cluster.
+    pub(crate) secondary: Option<ServiceCidr>,
     pub(crate) node_ports: RangeInclusive<u16>,
 }
 
-impl Network {
-    /// Reads one range, or one of each family with a comma between, and `from-to`.
+impl ServiceNetwork {
+    /// Parses one CIDR, or one per IP family separated by a comma, and a `from-to` port range.
     ///
     /// # Errors
-    /// Says what the text should be.
+    ///
+    /// Fails with a description of the expected format.
     pub(crate) fn parse(cidrs: &str, ports: &str) -> anyhow::Result<Self> {
-        let wanted = "is no range like 10.96.0.0/16 or fd00:96::/112, with a prefix of /8 to /30 or /64 to /126, nor one of each family like 10.96.0.0/16,fd00:96::/112";
-        let ranges: Option<Vec<Range>> = cidrs.split(',').map(Range::parse).collect();
-        let (range, second) = match ranges.as_deref() {
+        let expected_format = "is not a valid Service CIDR: expected a prefix of /8 to /30 such as 10.96.0.0/16, \
+             a prefix of /64 to /126 such as fd00:96::/112, or one of each separated by a comma";
+        let ranges: Option<Vec<ServiceCidr>> = cidrs.split(',').map(ServiceCidr::parse).collect();
+
+        let (range, secondary) = match ranges.as_deref() {
             Some([range]) => (*range, None),
-            Some([range, second]) if range.family() != second.family() => (*range, Some(*second)),
-            _ => anyhow::bail!("{cidrs:?} {wanted}"),
+            Some([range, secondary]) if range.family() != secondary.family() => {
+                (*range, Some(*secondary))
+            }
+            _ => anyhow::bail!("{cidrs:?} {expected_format}"),
         };
-        let bad = || anyhow::anyhow!("{ports:?} is no port range like 30000-32767");
+
+        let bad = || anyhow::anyhow!("{ports:?} is not a port range such as 30000-32767");
         let (from, to) = ports.split_once('-').ok_or_else(bad)?;
         let node_ports = from.parse().map_err(|_| bad())?..=to.parse().map_err(|_| bad())?;
-        Ok(Self { range, second, node_ports })
+        Ok(Self { primary: range, secondary, node_ports })
     }
 
-    /// The address of the `kubernetes` Service: the first of the range.
-    pub(crate) fn first(&self) -> IpAddr {
-        self.range.at(1)
+    /// Returns the cluster IP of the `kubernetes` Service: the first address of the primary CIDR.
+    pub(crate) fn kubernetes_service_ip(&self) -> IpAddr {
+        self.primary.address_at(1)
     }
 }
 
-/// The range of the configuration, then those of ServiceCIDRs that are ready.
-fn ranges(api: &Api) -> impl Iterator<Item = Range> {
-    let more = std::iter::once_with(|| api.cache.shelf("servicecidrs").list("", ""));
-    let more = more.flatten().map(|(_, entry)| entry.parse());
+/// Returns the configured CIDRs, then those of ready ServiceCIDR objects.
+fn service_cidrs(api: &Api) -> impl Iterator<Item = ServiceCidr> {
+    let additional = std::iter::once_with(|| api.cache.resource("servicecidrs").list("", ""));
+    let additional = additional.flatten().map(|(_, entry)| entry.parse());
     let ready = |cidr: &Value| {
         let conditions = cidr["status"]["conditions"].items();
         let ready = conditions.iter().find(|c| c["type"].text() == "Ready");
         !cidr["metadata"].has("deletionTimestamp")
             && ready.is_some_and(|condition| condition["status"].text() == "True")
     };
-    let texts = |cidr: Value| -> Vec<Range> {
-        cidr["spec"]["cidrs"].items().iter().filter_map(|c| Range::parse(c.text())).collect()
+
+    let parse_cidrs = |cidr: Value| -> Vec<ServiceCidr> {
+        cidr["spec"]["cidrs"].items().iter().filter_map(|c| ServiceCidr::parse(c.text())).collect()
     };
-    std::iter::once(api.network.range)
-        .chain(api.network.second)
-        .chain(more.filter(ready).flat_map(texts))
+    std::iter::once(api.service_network.primary)
+        .chain(api.service_network.secondary)
+        .chain(additional.filter(ready).flat_map(parse_cidrs))
 }
 
 fn ip_key(address: &str) -> Bytes {
@@ -155,187 +172,228 @@ fn ip_key(address: &str) -> Bytes {
 }
 
 fn port_key(port: impl std::fmt::Display) -> Bytes {
-    format!("/registry/{PORTS_SHELF}/nodeports/{port}").into()
+    format!("/registry/{NODE_PORTS_PREFIX}/nodeports/{port}").into()
 }
 
-fn kind(service: &Value) -> &str {
+fn service_type(service: &Value) -> &str {
     service.str_at(&["spec", "type"]).unwrap_or("ClusterIP")
 }
 
-/// The addresses that a service holds.
+/// Returns the cluster IPs allocated to a Service.
 fn cluster_ips(service: &Value) -> Vec<String> {
-    if kind(service) == "ExternalName" {
+    if service_type(service) == "ExternalName" {
         return Vec::new();
     }
+
     let spec = &service["spec"];
-    let mut all = spec["clusterIPs"].items().to_vec();
-    if all.is_empty() {
-        all.push(spec["clusterIP"].clone());
+    let mut values = spec["clusterIPs"].items().to_vec();
+    if values.is_empty() {
+        values.push(spec["clusterIP"].clone());
     }
-    let texts = all.iter().map(|ip| ip.text().to_owned());
+
+    let texts = values.iter().map(|ip| ip.text().to_owned());
     texts.filter(|ip| !ip.is_empty() && ip != "None").collect()
 }
 
-/// The node ports a service holds: of its ports, and for health checks.
+/// Returns the node ports allocated to a Service, including the health check node port.
 fn node_ports(service: &Value) -> Vec<i64> {
-    if !matches!(kind(service), "NodePort" | "LoadBalancer") {
+    if !matches!(service_type(service), "NodePort" | "LoadBalancer") {
         return Vec::new();
     }
+
     let ports = service.at(&["spec", "ports"]).map(Value::items).unwrap_or_default();
-    let own = ports.iter().filter_map(|p| p.int_at(&["nodePort"]));
-    let mut all: Vec<i64> =
-        own.chain(service.int_at(&["spec", "healthCheckNodePort"])).filter(|p| *p > 0).collect();
-    all.sort_unstable();
-    all.dedup();
-    all
+    let from_ports = ports.iter().filter_map(|p| p.int_at(&["nodePort"]));
+    let mut values: Vec<i64> = from_ports
+        .chain(service.int_at(&["spec", "healthCheckNodePort"]))
+        .filter(|p| *p > 0)
+        .collect();
+    values.sort_unstable();
+    values.dedup();
+
+    values
 }
 
-/// Chooses what the service leaves open and claims it; gives back what it no longer has.
-pub(crate) fn claim(
+/// Allocates the IPs and ports that the Service needs, and releases those that it no longer uses.
+pub(crate) fn allocate(
     api: &Api,
     service: &mut Value,
     old: Option<&Value>,
-) -> Result<Claims, ApiError> {
-    let mut claims = Claims::default();
-    if kind(service) == "ExternalName" {
+) -> Result<TxnExtras, ApiError> {
+    let mut claims = TxnExtras::default();
+    if service_type(service) == "ExternalName" {
         service.remove_at(&["spec", "ipFamilies"]);
         service.remove_at(&["spec", "ipFamilyPolicy"]);
     } else {
-        families(service, old, api.network.range.family(), api.network.second.is_some())?;
+        init_ip_families(
+            service,
+            old,
+            api.service_network.primary.family(),
+            api.service_network.secondary.is_some(),
+        )?;
     }
-    claim_ip(api, service, old, &mut claims)?;
-    claim_ports(api, service, old, &mut claims)?;
+
+    allocate_cluster_ips(api, service, old, &mut claims)?;
+    allocate_node_ports(api, service, old, &mut claims)?;
     Ok(claims)
 }
 
-/// Settles the families of addresses: the cluster's `usual` one, and with `dual` the other as well. A headless service without a
-/// selector may have whatever addresses somebody gives it.
-fn families(
+/// Defaults and validates `ipFamilyPolicy` and `ipFamilies` for a cluster with the given `primary`
+/// family. A headless Service without a selector may use both families even in a single-stack
+/// cluster.
+fn init_ip_families(
     service: &mut Value,
     old: Option<&Value>,
-    usual: &'static str,
-    dual: bool,
+    primary: &'static str,
+    dual_stack: bool,
 ) -> Result<(), ApiError> {
     let other = |family: &str| if family == "IPv4" { "IPv6" } else { "IPv4" };
     let spec = &service["spec"];
-    let free = spec["clusterIP"].text() == "None" && spec["selector"].is_empty();
-    let both = free || dual;
-    let was = old.map_or(&Value::Null, |old| &old["spec"]);
-    let policy = match [spec, was].map(|spec| spec["ipFamilyPolicy"].text()) {
-        ["", ""] if free => "RequireDualStack",
+    let headless_without_selector =
+        spec["clusterIP"].text() == "None" && spec["selector"].is_empty();
+    let allows_both = headless_without_selector || dual_stack;
+    let old_spec = old.map_or(&Value::Null, |old| &old["spec"]);
+
+    let policy = match [spec, old_spec].map(|spec| spec["ipFamilyPolicy"].text()) {
+        ["", ""] if headless_without_selector => "RequireDualStack",
         ["", ""] => "SingleStack",
         ["", policy] | [policy, _] => policy,
     }
     .to_owned();
+
     let mut errors = FieldErrors::new();
-    for (list, what) in [("clusterIPs", "cluster IPs"), ("ipFamilies", "IP families")] {
-        if policy == "SingleStack" && spec[list].items().len() == 2 && spec[list] != was[list] {
-            let why = format!(
-                "must be 'RequireDualStack' or 'PreferDualStack' when multiple {what} are specified"
+    for (list, description) in [("clusterIPs", "cluster IPs"), ("ipFamilies", "IP families")] {
+        if policy == "SingleStack" && spec[list].items().len() == 2 && spec[list] != old_spec[list]
+        {
+            let message = format!(
+                "must be 'RequireDualStack' or 'PreferDualStack' when multiple {description} are specified"
             );
-            errors.invalid("spec.ipFamilyPolicy", policy.as_str(), why);
+            errors.invalid("spec.ipFamilyPolicy", policy.as_str(), message);
         }
     }
-    let is_sound = errors.is_empty();
-    if policy == "RequireDualStack" && !both {
-        let why = "this cluster is not configured for dual-stack services";
-        errors.invalid("spec.ipFamilyPolicy", policy.as_str(), why);
+
+    let policy_is_valid = errors.is_empty();
+    if policy == "RequireDualStack" && !allows_both {
+        let message = "this cluster is not configured for dual-stack services";
+        errors.invalid("spec.ipFamilyPolicy", policy.as_str(), message);
     }
+
     for (i, family) in spec["ipFamilies"].items().iter().enumerate() {
-        if family.text() == other(usual) && !both && is_sound {
+        if family.text() == other(primary) && !allows_both && policy_is_valid {
             let field = format!("spec.ipFamilies[{i}]");
             errors.invalid(field, family.clone(), "not configured on this cluster");
         }
     }
+
     if !errors.is_empty() {
         return Err(ApiError::invalid("", "Service", apimachinery::meta::name(service), errors));
     }
+
     let mut listed = spec["ipFamilies"].items().to_vec();
     let given = spec["clusterIPs"].items().iter().map(Value::text).filter(|ip| *ip != "None");
     let given: Vec<Value> =
         given.map(|ip| if ip.contains(':') { "IPv6".into() } else { "IPv4".into() }).collect();
+
     if listed.len() < given.len() {
         listed = given;
     }
-    let families = match (listed.as_slice(), both && policy != "SingleStack") {
-        ([], true) => vec![usual.into(), other(usual).into()],
-        ([], false) => vec![usual.into()],
+
+    let families = match (listed.as_slice(), allows_both && policy != "SingleStack") {
+        ([], true) => vec![primary.into(), other(primary).into()],
+        ([], false) => vec![primary.into()],
         ([one], true) => vec![one.clone(), other(one.text()).into()],
-        // Two become one again.
+        // A dual-stack Service is downgraded to single-stack.
         ([one, _], false) => vec![one.clone()],
         (given, _) => given.to_vec(),
     };
     service.set_at(&["spec", "ipFamilyPolicy"], policy);
     service.set_at(&["spec", "ipFamilies"], Value::Array(families));
+
     Ok(())
 }
 
-fn claim_ip(
+fn allocate_cluster_ips(
     api: &Api,
     service: &mut Value,
     old: Option<&Value>,
-    claims: &mut Claims,
+    claims: &mut TxnExtras,
 ) -> Result<(), ApiError> {
-    let held = old.map(cluster_ips).unwrap_or_default();
+    let previous = old.map(cluster_ips).unwrap_or_default();
     let first = service.str_at(&["spec", "clusterIP"]).unwrap_or("").to_owned();
     if first == "None" && service.at(&["spec", "clusterIPs"]).is_none() {
         service.set_at(&["spec", "clusterIPs"], Value::Array(vec!["None".into()]));
     }
-    let mut has = Vec::new();
-    if kind(service) != "ExternalName" && first != "None" {
+
+    let mut assigned = Vec::new();
+    if service_type(service) != "ExternalName" && first != "None" {
         let given = cluster_ips(service);
         for (i, family) in service["spec"]["ipFamilies"].items().iter().enumerate() {
             let address = match given.get(i) {
-                Some(address) if held.contains(address) => address.clone(),
-                Some(address) => given_address(api, service, address)?.to_string(),
+                Some(address) if previous.contains(address) => address.clone(),
+                Some(address) => validate_requested_ip(api, service, address)?.to_string(),
                 None => {
-                    let mut ranges = ranges(api).filter(|range| range.family() == family.text());
-                    let free = ranges.find_map(|range| range.free(api)).ok_or_else(|| {
-                        ApiError::Internal("failed to allocate a serviceIP: range is full".into())
-                    })?;
+                    let mut ranges =
+                        service_cidrs(api).filter(|range| range.family() == family.text());
+                    let free =
+                        ranges.find_map(|range| range.find_free_address(api)).ok_or_else(|| {
+                            ApiError::Internal(
+                                "failed to allocate a serviceIP: range is full".into(),
+                            )
+                        })?;
                     free.to_string()
                 }
             };
-            has.push(address);
+
+            assigned.push(address);
         }
-        service.set_at(&["spec", "clusterIP"], has[0].as_str());
-        let all = has.iter().map(|ip| Value::from(ip.as_str())).collect();
-        service.set_at(&["spec", "clusterIPs"], Value::Array(all));
+
+        service.set_at(&["spec", "clusterIP"], assigned[0].as_str());
+        let values = assigned.iter().map(|ip| Value::from(ip.as_str())).collect();
+        service.set_at(&["spec", "clusterIPs"], Value::Array(values));
     }
-    for address in has.iter().filter(|address| !held.contains(*address)) {
-        claims.expect.push(Expect { key: ip_key(address), revision: 0 });
+
+    for address in assigned.iter().filter(|address| !previous.contains(*address)) {
+        claims.expect.push(Precondition { key: ip_key(address), revision: 0 });
         let value = ip_object(api, address, service);
         claims.writes.push(Write::Put { key: ip_key(address), value, lease: 0 });
     }
-    let left = held.iter().filter(|address| !has.contains(*address));
-    claims.writes.extend(left.map(|ip| Write::Delete { key: ip_key(ip) }));
+
+    let released = previous.iter().filter(|address| !assigned.contains(*address));
+    claims.writes.extend(released.map(|ip| Write::Delete { key: ip_key(ip) }));
     Ok(())
 }
 
-fn given_address(api: &Api, service: &Value, wanted: &str) -> Result<IpAddr, ApiError> {
-    let refuse = |field: &str, why: String| {
+/// Checks that a requested cluster IP is in a Service CIDR and not yet allocated.
+fn validate_requested_ip(api: &Api, service: &Value, requested: &str) -> Result<IpAddr, ApiError> {
+    let invalid = |field: &str, message: String| {
         let mut errors = FieldErrors::new();
-        errors.invalid(field, Value::Array(vec![Value::from(wanted)]), why);
+        errors.invalid(field, Value::Array(vec![Value::from(requested)]), message);
         ApiError::invalid("", "Service", apimachinery::meta::name(service), errors)
     };
-    let failed =
-        |why: &str| refuse("spec.clusterIPs", format!("failed to allocate IP {wanted}: {why}"));
-    let address: Option<IpAddr> = wanted.parse().ok();
+
+    let failed = |message: &str| {
+        invalid("spec.clusterIPs", format!("failed to allocate IP {requested}: {message}"))
+    };
+    let address: Option<IpAddr> = requested.parse().ok();
     let family = address.map(|address| if address.is_ipv4() { "IPv4" } else { "IPv6" });
-    if let Some(family) = family.filter(|f| !ranges(api).any(|range| range.family() == *f)) {
-        let why = format!("{family} is not configured on this cluster");
-        return Err(refuse("spec.clusterIPs[0]", why));
+
+    if let Some(family) = family.filter(|f| !service_cidrs(api).any(|range| range.family() == *f)) {
+        let message = format!("{family} is not configured on this cluster");
+        return Err(invalid("spec.clusterIPs[0]", message));
     }
-    let Some(address) = address.filter(|a| ranges(api).any(|range| range.contains(*a))) else {
+
+    let Some(address) = address.filter(|a| service_cidrs(api).any(|range| range.contains(*a)))
+    else {
         return Err(failed("the provided network does not match the current range"));
     };
-    if api.cache.shelf("ipaddresses").get(wanted).is_some() {
+
+    if api.cache.resource("ipaddresses").get(requested).is_some() {
         return Err(failed("provided IP is already allocated"));
     }
+
     Ok(address)
 }
 
-/// The IPAddress object that stands for a claim.
+/// Builds the IPAddress object that records an allocation.
 fn ip_object(api: &Api, address: &str, service: &Value) -> Bytes {
     let mut object = Value::Object(Map::default());
     object.set("apiVersion", "networking.k8s.io/v1");
@@ -343,158 +401,187 @@ fn ip_object(api: &Api, address: &str, service: &Value) -> Bytes {
     object.set_at(&["metadata", "name"], address);
     object.set_at(&["metadata", "uid"], uuid::Uuid::new_v4().to_string());
     object.set_at(&["metadata", "creationTimestamp"], apimachinery::time::format(api.clock.now()));
+
     let family = if address.contains(':') { "IPv6" } else { "IPv4" };
     object.set_at(&["metadata", "labels", "ipaddress.kubernetes.io/ip-family"], family);
+
     let managed = "ipaddress.kubernetes.io/managed-by";
     object.set_at(&["metadata", "labels", managed], "ipallocator.k8s.io");
     object.set_at(&["spec", "parentRef", "resource"], "services");
     object.set_at(&["spec", "parentRef", "namespace"], apimachinery::meta::namespace(service));
     object.set_at(&["spec", "parentRef", "name"], apimachinery::meta::name(service));
-    let row = api.resource("networking.k8s.io", "v1", "ipaddresses");
+
+    let resource = api.resource("networking.k8s.io", "v1", "ipaddresses");
     let now = api.clock.now();
-    let writer = api::managedfields::Writer {
+    let writer = api::managedfields::FieldManager {
         manager: crate::controllers::bootstrap::MANAGER,
         subresource: "",
         now,
     };
-    api::managedfields::track_update(None, &mut object, &row, writer);
+    api::managedfields::track_update(None, &mut object, &resource, writer);
+
     object.to_bytes().into()
 }
 
-fn claim_ports(
+fn allocate_node_ports(
     api: &Api,
     service: &mut Value,
     old: Option<&Value>,
-    claims: &mut Claims,
+    claims: &mut TxnExtras,
 ) -> Result<(), ApiError> {
-    let held = old.map(node_ports).unwrap_or_default();
-    choose_ports(api, service, &held)?;
-    let wanted = node_ports(service);
-    let touched = wanted.len() + held.iter().filter(|port| !wanted.contains(port)).count();
-    if touched > PORTS_MAX {
+    let previous = old.map(node_ports).unwrap_or_default();
+    assign_node_ports(api, service, &previous)?;
+
+    let desired = node_ports(service);
+    let touched = desired.len() + previous.iter().filter(|port| !desired.contains(port)).count();
+    if touched > MAX_NODE_PORTS_PER_WRITE {
         let mut errors = FieldErrors::new();
-        errors.too_many("spec.ports[*].nodePort", touched, PORTS_MAX);
+        errors.too_many("spec.ports[*].nodePort", touched, MAX_NODE_PORTS_PER_WRITE);
         return Err(ApiError::invalid("", "Service", apimachinery::meta::name(service), errors));
     }
+
     let owner =
         format!("{}/{}", apimachinery::meta::namespace(service), apimachinery::meta::name(service));
-    let shelf = api.cache.shelf(PORTS_SHELF);
-    let new: Vec<&i64> = wanted.iter().filter(|port| !held.contains(port)).collect();
-    if new.len() > PORTS_FEW {
-        claims.expect.push(Expect { key: port_key(""), revision: api.cache.revision() });
+    let cache = api.cache.resource(NODE_PORTS_PREFIX);
+    let new: Vec<&i64> = desired.iter().filter(|port| !previous.contains(port)).collect();
+
+    if new.len() > MAX_PORT_PRECONDITIONS {
+        claims.expect.push(Precondition { key: port_key(""), revision: api.cache.revision() });
     } else {
-        claims.expect.extend(new.iter().map(|port| Expect { key: port_key(port), revision: 0 }));
+        claims
+            .expect
+            .extend(new.iter().map(|port| Precondition { key: port_key(port), revision: 0 }));
     }
+
     for port in new {
-        if shelf.get(&format!("nodeports/{port}")).is_some() {
-            return Err(port_refused(service, *port, "provided port is already allocated"));
+        if cache.get(&format!("nodeports/{port}")).is_some() {
+            return Err(node_port_error(service, *port, "provided port is already allocated"));
         }
         let value = Bytes::from(owner.clone());
         claims.writes.push(Write::Put { key: port_key(*port), value, lease: 0 });
     }
-    let dropped = held.iter().filter(|p| !wanted.contains(p));
+
+    let dropped = previous.iter().filter(|p| !desired.contains(p));
     claims.writes.extend(dropped.map(|port| Write::Delete { key: port_key(*port) }));
     Ok(())
 }
 
-/// Gives a port to each entry that has none, and refuses those outside the range.
-fn choose_ports(api: &Api, service: &mut Value, held: &[i64]) -> Result<(), ApiError> {
-    if !matches!(kind(service), "NodePort" | "LoadBalancer") {
+/// Assigns a node port to each port that lacks one, and rejects requested ports outside the range.
+fn assign_node_ports(api: &Api, service: &mut Value, previous: &[i64]) -> Result<(), ApiError> {
+    if !matches!(service_type(service), "NodePort" | "LoadBalancer") {
         return Ok(());
     }
+
     let mut used = node_ports(service);
-    let range = &api.network.node_ports;
+    let range = &api.service_network.node_ports;
     for port in &used {
         let inside = u16::try_from(*port).is_ok_and(|p| range.contains(&p));
-        if !inside && !held.contains(port) {
-            let why = format!(
+        if !inside && !previous.contains(port) {
+            let message = format!(
                 "provided port is not in the valid range. The range of valid ports is {}-{}",
                 range.start(),
                 range.end()
             );
-            return Err(port_refused(service, *port, &why));
+            return Err(node_port_error(service, *port, &message));
         }
     }
+
     let local = service.str_at(&["spec", "externalTrafficPolicy"]) == Some("Local");
     let needs_health = local
-        && kind(service) == "LoadBalancer"
+        && service_type(service) == "LoadBalancer"
         && service.int_at(&["spec", "healthCheckNodePort"]).unwrap_or(0) == 0;
-    let without = kind(service) == "LoadBalancer"
+    let skip_allocation = service_type(service) == "LoadBalancer"
         && service.bool_at(&["spec", "allocateLoadBalancerNodePorts"]) == Some(false);
     let full = || ApiError::Internal("failed to allocate a nodePort: range is full".into());
+
     if needs_health {
-        let port = free_port(api, &used).ok_or_else(full)?;
+        let port = find_free_node_port(api, &used).ok_or_else(full)?;
         used.push(port);
         service.set_at(&["spec", "healthCheckNodePort"], port);
     }
-    let Some(ports) = service.at_mut(&["spec", "ports"]).filter(|_| !without) else {
+
+    let Some(ports) = service.at_mut(&["spec", "ports"]).filter(|_| !skip_allocation) else {
         return Ok(());
     };
-    // Entries of a new service that differ in their protocol alone have the same one.
+
+    // In a new Service, entries that differ only in protocol share one node port.
     let pair = |entry: &Value| (entry["port"].as_int(), entry["nodePort"].as_int().unwrap_or(0));
     let mut given: BTreeMap<_, _> =
-        ports.items().iter().map(pair).filter(|(_, of_node)| *of_node != 0).collect();
+        ports.items().iter().map(pair).filter(|(_, node_port)| *node_port != 0).collect();
+
     for entry in ports.items_mut() {
         if let (port, 0) = pair(entry) {
-            let shared = given.get(&port).copied().filter(|_| held.is_empty());
-            let of_node = shared.or_else(|| free_port(api, &used)).ok_or_else(full)?;
-            used.push(of_node);
-            given.insert(port, of_node);
-            entry.set("nodePort", of_node);
+            let shared = given.get(&port).copied().filter(|_| previous.is_empty());
+            let node_port = shared.or_else(|| find_free_node_port(api, &used)).ok_or_else(full)?;
+            used.push(node_port);
+            given.insert(port, node_port);
+            entry.set("nodePort", node_port);
         }
     }
+
     Ok(())
 }
 
-fn free_port(api: &Api, used: &[i64]) -> Option<i64> {
-    let shelf = api.cache.shelf(PORTS_SHELF);
-    let range = api.network.node_ports.clone();
-    let free = |port: &u16| {
-        !used.contains(&i64::from(*port)) && shelf.get(&format!("nodeports/{port}")).is_none()
+fn find_free_node_port(api: &Api, used: &[i64]) -> Option<i64> {
+    let cache = api.cache.resource(NODE_PORTS_PREFIX);
+    let range = api.service_network.node_ports.clone();
+    let is_free = |port: &u16| {
+        !used.contains(&i64::from(*port)) && cache.get(&format!("nodeports/{port}")).is_none()
     };
-    // The lowest are given last: they are for who chooses a port (KEP-3668).
-    let (first, last) = (*range.start(), *range.end());
-    let chosen = if range.len() > 16 { ((last - first) / 32).clamp(16, 128) } else { 0 };
-    let random = std::iter::repeat_with(|| rand::random_range(first + chosen..=last));
-    random.take(RANDOM_TRIES).chain(range.rev()).find(free).map(i64::from)
+
+    // The lower band is used last, to keep it free for static allocation (KEP-3668).
+    let first = *range.start();
+    let last = *range.end();
+    let static_band = if range.len() > 16 { ((last - first) / 32).clamp(16, 128) } else { 0 };
+    let random = std::iter::repeat_with(|| rand::random_range(first + static_band..=last));
+
+    random.take(RANDOM_PROBES).chain(range.rev()).find(is_free).map(i64::from)
 }
 
-fn port_refused(service: &Value, port: i64, why: &str) -> ApiError {
+fn node_port_error(service: &Value, port: i64, message: &str) -> ApiError {
     let ports = service.at(&["spec", "ports"]).map(Value::items).unwrap_or_default();
     let index = ports.iter().position(|p| p.int_at(&["nodePort"]) == Some(port)).unwrap_or(0);
     let mut errors = FieldErrors::new();
-    errors.invalid(format!("spec.ports[{index}].nodePort"), port, why);
+    errors.invalid(format!("spec.ports[{index}].nodePort"), port, message);
     ApiError::invalid("", "Service", apimachinery::meta::name(service), errors)
 }
 
-/// Claims again the addresses of services whose IPAddress somebody has deleted.
+/// Recreates missing IPAddress objects for existing Services.
 ///
 /// # Errors
-/// When the store fails.
-pub(crate) async fn repair(api: &Api) -> anyhow::Result<()> {
-    let (services, taken) = (api.resource("", "v1", "services"), api.cache.shelf("ipaddresses"));
-    for (_, entry) in api.shelf(&services).list("", "") {
+///
+/// Fails if the store fails.
+pub(crate) async fn repair_ip_allocations(api: &Api) -> anyhow::Result<()> {
+    let services = api.resource("", "v1", "services");
+    let allocated = api.cache.resource("ipaddresses");
+    for (_, entry) in api.resource_cache(&services).list("", "") {
         tokio::task::coop::consume_budget().await;
         let service = entry.parse();
-        for ip in cluster_ips(&service).iter().filter(|ip| taken.get(ip).is_none()) {
-            let (namespace, name) =
-                (apimachinery::meta::namespace(&service), apimachinery::meta::name(&service));
-            let key = crate::storage::keys::object(&services, namespace, name);
-            let expect =
-                [Expect { key, revision: entry.revision }, Expect { key: ip_key(ip), revision: 0 }];
+        for ip in cluster_ips(&service).iter().filter(|ip| allocated.get(ip).is_none()) {
+            let namespace = apimachinery::meta::namespace(&service);
+            let name = apimachinery::meta::name(&service);
+            let key = crate::storage::keys::object_key(&services, namespace, name);
+
+            let expect = [
+                Precondition { key, revision: entry.revision },
+                Precondition { key: ip_key(ip), revision: 0 },
+            ];
+
             let claim =
                 Write::Put { key: ip_key(ip), value: ip_object(api, ip, &service), lease: 0 };
             api.etcd.txn(&expect, vec![claim]).await?;
         }
     }
+
     Ok(())
 }
 
-/// Gives back all a deleted service had.
-pub(crate) fn release(_: &Api, service: &Value) -> Claims {
-    let mut claims = Claims::default();
+/// Releases the IPs and node ports of a deleted Service.
+pub(crate) fn release(_: &Api, service: &Value) -> TxnExtras {
+    let mut claims = TxnExtras::default();
     let addresses = cluster_ips(service).into_iter();
     claims.writes.extend(addresses.map(|ip| Write::Delete { key: ip_key(&ip) }));
+
     let ports = node_ports(service).into_iter();
     claims.writes.extend(ports.map(|port| Write::Delete { key: port_key(port) }));
     claims
@@ -504,16 +591,20 @@ pub(crate) fn release(_: &Api, service: &Value) -> Claims {
 mod tests {
     use super::*;
 
-    fn settled(service: &mut Value, usual: &'static str, dual: bool) -> Option<(String, String)> {
-        families(service, None, usual, dual).ok()?;
+    fn resolved_families(
+        service: &mut Value,
+        primary: &'static str,
+        dual_stack: bool,
+    ) -> Option<(String, String)> {
+        init_ip_families(service, None, primary, dual_stack).ok()?;
         let spec = &service["spec"];
         let families: Vec<_> = spec["ipFamilies"].items().iter().map(Value::text).collect();
         Some((spec["ipFamilyPolicy"].text().to_owned(), families.join(" ")))
     }
 
     #[test]
-    fn clusters_of_ipv6_prefer_it() {
-        for (spec, dual, wanted) in [
+    fn ipv6_primary_cluster_defaults_to_ipv6() {
+        for (spec, dual_stack, expected) in [
             ("{}", false, Some("IPv6")),
             ("{}", true, Some("IPv6")),
             (r#"{"ipFamilyPolicy":"PreferDualStack"}"#, true, Some("IPv6 IPv4")),
@@ -523,13 +614,14 @@ mod tests {
         ] {
             let mut service = Value::object();
             service.set("spec", apimachinery::codec::json::parse(spec.as_bytes()).unwrap());
-            let families = settled(&mut service, "IPv6", dual).map(|(_, families)| families);
-            assert_eq!(families.as_deref(), wanted, "{spec}, dual: {dual}");
+            let families =
+                resolved_families(&mut service, "IPv6", dual_stack).map(|(_, families)| families);
+            assert_eq!(families.as_deref(), expected, "{spec}, dual: {dual_stack}");
         }
     }
 
     #[test]
-    fn families_are_settled_for_one_range_and_for_two() {
+    fn ip_families_default_for_single_and_dual_stack() {
         let single = Some(("SingleStack", "IPv4"));
         let cases = [
             (r#"{}"#, single, single),
@@ -562,39 +654,47 @@ mod tests {
                 Some(("RequireDualStack", "IPv6 IPv4")),
             ),
         ];
+
         for (spec, one, two) in cases {
-            for (dual, wanted) in [(false, one), (true, two)] {
+            for (dual_stack, expected) in [(false, one), (true, two)] {
                 let mut service = Value::object();
                 service.set("spec", apimachinery::codec::json::parse(spec.as_bytes()).unwrap());
-                let settled = settled(&mut service, "IPv4", dual);
-                let wanted = wanted.map(|(policy, all)| (policy.to_owned(), all.to_owned()));
-                assert_eq!(settled, wanted, "{spec}, dual: {dual}");
+
+                let settled = resolved_families(&mut service, "IPv4", dual_stack);
+                let expected =
+                    expected.map(|(policy, values)| (policy.to_owned(), values.to_owned()));
+                assert_eq!(settled, expected, "{spec}, dual: {dual_stack}");
             }
         }
     }
 
     #[test]
-    fn a_network_is_read_and_knows_its_addresses() {
-        let network = Network::parse("10.96.7.0/16", "30000-32767").unwrap();
-        let inside = |range: Range, text: &str| range.contains(text.parse().unwrap());
-        assert_eq!(network.first().to_string(), "10.96.0.1");
-        assert!(inside(network.range, "10.96.255.254") && network.second.is_none());
-        assert!(!inside(network.range, "10.96.255.255") && !inside(network.range, "10.97.0.1"));
-        let both = Network::parse("10.96.0.0/16,fd00:96::/112", "30000-32767").unwrap();
-        let six = both.second.unwrap();
-        assert_eq!((six.at(9).to_string().as_str(), six.family()), ("fd00:96::9", "IPv6"));
+    fn service_cidrs_are_parsed_and_contain_their_addresses() {
+        let network = ServiceNetwork::parse("10.96.7.0/16", "30000-32767").unwrap();
+        let inside = |range: ServiceCidr, text: &str| range.contains(text.parse().unwrap());
+        assert_eq!(network.kubernetes_service_ip().to_string(), "10.96.0.1");
+        assert!(inside(network.primary, "10.96.255.254") && network.secondary.is_none());
+        assert!(!inside(network.primary, "10.96.255.255") && !inside(network.primary, "10.97.0.1"));
+
+        let both = ServiceNetwork::parse("10.96.0.0/16,fd00:96::/112", "30000-32767").unwrap();
+        let six = both.secondary.unwrap();
+        assert_eq!((six.address_at(9).to_string().as_str(), six.family()), ("fd00:96::9", "IPv6"));
         assert!(inside(six, "fd00:96::fffe") && !inside(six, "fd00:96::1:1"));
-        assert!(!inside(six, "10.96.0.9") && !inside(network.range, "fd00:96::9"));
-        let turned = Network::parse("fd00:96::/112,10.96.0.0/16", "30000-32767").unwrap();
+        assert!(!inside(six, "10.96.0.9") && !inside(network.primary, "fd00:96::9"));
+
+        let ipv6_primary =
+            ServiceNetwork::parse("fd00:96::/112,10.96.0.0/16", "30000-32767").unwrap();
         assert_eq!(
-            (turned.first().to_string().as_str(), turned.second),
-            ("fd00:96::1", Some(network.range))
+            (ipv6_primary.kubernetes_service_ip().to_string().as_str(), ipv6_primary.secondary),
+            ("fd00:96::1", Some(network.primary))
         );
+
         for bad in
             ["10.96.0.0", "fd00:96::/48", "10.96.0.0/16,10.97.0.0/16", "10.96.0.0/16,", "fd00::/8"]
         {
-            assert!(Network::parse(bad, "1-2").is_err(), "{bad}");
+            assert!(ServiceNetwork::parse(bad, "1-2").is_err(), "{bad}");
         }
-        assert!(Network::parse("10.96.0.0/16", "x").is_err());
+
+        assert!(ServiceNetwork::parse("10.96.0.0/16", "x").is_err());
     }
 }

@@ -1,8 +1,9 @@
-//! `serviceaccounts/token`: signs a bound token (TokenRequest).
+//! The `serviceaccounts/token` subresource (TokenRequest), which issues bound service account
+//! tokens.
 
 use apimachinery::error::{ApiError, FieldErrors};
 use apimachinery::value::Value;
-use auth::token::{Bound, Claims, Reference};
+use auth::token::{BoundObjectRef, BoundObjects, Claims};
 
 use crate::admission;
 use crate::admission::plugins::node_restriction;
@@ -10,55 +11,88 @@ use crate::authorization::rbac::Attributes;
 use crate::registry::{Api, decode};
 use crate::request::{Action, Object, Outcome, Request};
 
-const MINUTES_10: i64 = 600;
-const YEAR: i64 = 365 * 86400;
-const LIFE_DEFAULT_S: i64 = 3600;
-const LIFE_PROJECTED_S: i64 = 3607;
-const LIFE_MAX_S: i64 = 1 << 32;
+const MIN_EXPIRATION_SECONDS: i64 = 600;
+const YEAR_SECONDS: i64 = 365 * 86400;
+const DEFAULT_EXPIRATION_SECONDS: i64 = 3600;
+const PROJECTED_EXPIRATION_SECONDS: i64 = 3607;
+const MAX_EXPIRATION_SECONDS: i64 = 1 << 32;
 
-/// Answers `create` of a token.
+/// Handles a TokenRequest and returns it with the signed token.
 pub(crate) async fn create(api: &Api, request: &Request) -> Result<Outcome, ApiError> {
     let Action::Create { body, options } = &request.action else {
         return Err(ApiError::MethodNotAllowed);
     };
-    let mut asked = decode::object(body, &row(api), options.validation, &request.warnings)?;
+
+    let mut token_request = decode::decode_object(
+        body,
+        &token_request_resource(api),
+        options.validation,
+        &request.warnings,
+    )?;
+
     let account = api
-        .find(&request.resource, &request.namespace, &request.name)
+        .get_consistent(&request.resource, &request.namespace, &request.name)
         .await?
         .ok_or_else(|| request.not_found())?
         .parse();
-    api::defaults::apply(&mut asked, &row(api));
-    if let Some(spec) = asked.get_mut("spec") {
-        spec.default_to("expirationSeconds", LIFE_DEFAULT_S);
+    api::defaults::apply_defaults(&mut token_request, &token_request_resource(api));
+
+    if let Some(spec) = token_request.get_mut("spec") {
+        spec.default_to("expirationSeconds", DEFAULT_EXPIRATION_SECONDS);
     }
-    allow_node(api, request, &asked).await?;
-    admission::sent(api, request, &row(api), &mut asked, None).await?;
+
+    restrict_node_request(api, request, &token_request).await?;
+    admission::admit_subresource(
+        api,
+        request,
+        &token_request_resource(api),
+        &mut token_request,
+        None,
+    )
+    .await?;
+
     let now = api.clock.now();
     let writer =
-        api::managedfields::Writer { manager: &options.manager, subresource: "token", now };
-    api::managedfields::track_update(None, &mut asked, &row(api), writer);
-    check(&asked)?;
-    // One that is kept in a Secret is meant to last, and ends with it.
-    let kept = asked["spec"]["boundObjectRef"]["kind"].text() == "Secret";
-    let most_s = if kept { LIFE_MAX_S } else { YEAR };
-    let life_s = asked.int_at(&["spec", "expirationSeconds"]).unwrap_or(LIFE_DEFAULT_S).min(most_s);
-    let audiences = audiences(api, &asked);
-    let mut bound = Bound {
+        api::managedfields::FieldManager { manager: &options.manager, subresource: "token", now };
+
+    api::managedfields::track_update(
+        None,
+        &mut token_request,
+        &token_request_resource(api),
+        writer,
+    );
+
+    validate_expiration(&token_request)?;
+
+    // A token bound to a Secret is meant to be long-lived, and deleting the Secret revokes it.
+    let secret_bound = token_request["spec"]["boundObjectRef"]["kind"].text() == "Secret";
+    let max_seconds = if secret_bound { MAX_EXPIRATION_SECONDS } else { YEAR_SECONDS };
+    let expiration_seconds = token_request
+        .int_at(&["spec", "expirationSeconds"])
+        .unwrap_or(DEFAULT_EXPIRATION_SECONDS)
+        .min(max_seconds);
+
+    let audiences = effective_audiences(api, &token_request);
+    let mut bound = BoundObjects {
         namespace: request.namespace.clone(),
-        serviceaccount: Reference {
+        serviceaccount: BoundObjectRef {
             name: request.name.clone(),
             uid: apimachinery::meta::uid(&account).to_owned(),
         },
-        ..Bound::default()
+        ..BoundObjects::default()
     };
-    bind(api, request, &asked, &mut bound).await?;
-    // Some programs read their token once. As upstream, the one that every pod gets lasts longer than it says; it ends with the pod.
-    let is_usual = life_s == LIFE_PROJECTED_S
+    resolve_bound_object(api, request, &token_request, &mut bound).await?;
+
+    // Some clients never reload their token. As upstream
+    // (`--service-account-extend-token-expiration`), the default projected token stays valid longer
+    // than reported. Deleting the pod still revokes it.
+    let extend_expiration = expiration_seconds == PROJECTED_EXPIRATION_SECONDS
         && bound.pod.is_some()
         && audiences == api.authenticator.audiences;
+
     let claims = Claims {
         aud: audiences.clone(),
-        exp: now.as_second() + if is_usual { YEAR } else { life_s },
+        exp: now.as_second() + if extend_expiration { YEAR_SECONDS } else { expiration_seconds },
         iat: now.as_second(),
         iss: api.authenticator.signer.issuer().to_owned(),
         jti: uuid::Uuid::new_v4().to_string(),
@@ -66,124 +100,170 @@ pub(crate) async fn create(api: &Api, request: &Request) -> Result<Outcome, ApiE
         nbf: now.as_second(),
         sub: format!("system:serviceaccount:{}:{}", request.namespace, request.name),
     };
+
     let token = api
         .authenticator
         .signer
         .sign(&claims)
         .map_err(|error| ApiError::Internal(error.to_string()))?;
-    let expires = now.checked_add(jiff::SignedDuration::from_secs(life_s)).unwrap_or(now);
+
+    let expires =
+        now.checked_add(jiff::SignedDuration::from_secs(expiration_seconds)).unwrap_or(now);
     let audiences = audiences.iter().map(|a| Value::from(a.as_str())).collect();
-    asked.set_at(&["spec", "audiences"], Value::Array(audiences));
-    asked.set_at(&["spec", "expirationSeconds"], life_s);
-    asked.set_at(&["status", "token"], token);
-    asked.set_at(&["status", "expirationTimestamp"], apimachinery::time::format(expires));
-    if asked.at(&["spec", "boundObjectRef"]).is_none_or(Value::is_empty) {
-        asked.set_at(&["spec", "boundObjectRef"], Value::Null);
+    token_request.set_at(&["spec", "audiences"], Value::Array(audiences));
+    token_request.set_at(&["spec", "expirationSeconds"], expiration_seconds);
+    token_request.set_at(&["status", "token"], token);
+    token_request.set_at(&["status", "expirationTimestamp"], apimachinery::time::format(expires));
+
+    if token_request.at(&["spec", "boundObjectRef"]).is_none_or(Value::is_empty) {
+        token_request.set_at(&["spec", "boundObjectRef"], Value::Null);
     }
-    asked.set_at(&["metadata", "uid"], uuid::Uuid::new_v4().to_string());
-    asked.set_at(&["metadata", "name"], request.name.as_str());
-    asked.set_at(&["metadata", "namespace"], request.namespace.as_str());
-    asked.set_at(&["metadata", "creationTimestamp"], apimachinery::time::format(now));
+
+    token_request.set_at(&["metadata", "uid"], uuid::Uuid::new_v4().to_string());
+    token_request.set_at(&["metadata", "name"], request.name.as_str());
+    token_request.set_at(&["metadata", "namespace"], request.namespace.as_str());
+    token_request.set_at(&["metadata", "creationTimestamp"], apimachinery::time::format(now));
+
     let kind = Some(("authentication.k8s.io".to_owned(), "TokenRequest".to_owned()));
-    let object = Object { json: asked.to_bytes().into(), kind };
+    let object = Object { json: token_request.to_bytes().into(), kind };
     Ok(Outcome::Object { object, created: true })
 }
 
-/// A node asks for tokens of the pods that run on it, and for no others.
-async fn allow_node(api: &Api, request: &Request, asked: &Value) -> Result<(), ApiError> {
+/// The NodeRestriction admission plugin's check for tokens: a node may request them only for its
+/// own pods, and only for permitted audiences.
+async fn restrict_node_request(
+    api: &Api,
+    request: &Request,
+    token_request: &Value,
+) -> Result<(), ApiError> {
     let Some(node) = request.user.node() else {
         return Ok(());
     };
-    let name = asked["spec"]["boundObjectRef"]["name"].text().to_owned();
+
+    let name = token_request["spec"]["boundObjectRef"]["name"].text().to_owned();
     let pods = api.resource("", "v1", "pods");
-    let pod = api.find(&pods, &request.namespace, &name).await?.map(|entry| entry.parse());
-    let known = |audience: &Value| match &pod {
-        Some(pod) if !is_audience(api, request, pod, audience.text()) => Err(format!(
+    let pod =
+        api.get_consistent(&pods, &request.namespace, &name).await?.map(|entry| entry.parse());
+
+    let check_audience = |audience: &Value| match &pod {
+        Some(pod) if !is_audience_allowed(api, request, pod, audience.text()) => Err(format!(
             "audience {audience} not found in pod spec volume, {} is not authorized to request tokens for this audience",
             request.user.name
         )),
         _ => Ok(()),
     };
-    let allowed = node_restriction::token(asked, pod.as_ref(), node);
-    allowed.and_then(|()| asked["spec"]["audiences"].items().iter().try_for_each(known)).map_err(
-        |message| ApiError::Forbidden {
+
+    let allowed = node_restriction::admit_token_request(token_request, pod.as_ref(), node);
+    allowed
+        .and_then(|()| {
+            token_request["spec"]["audiences"].items().iter().try_for_each(check_audience)
+        })
+        .map_err(|message| ApiError::Forbidden {
             resource: request.resource.resource_name(),
             name: request.name.clone(),
             message,
             causes: Vec::new(),
-        },
-    )
+        })
 }
 
-/// Whether a volume of the pod needs tokens for this audience, or the node is permitted them (KEP-4412).
-fn is_audience(api: &Api, request: &Request, pod: &Value, audience: &str) -> bool {
+/// NodeRestriction: returns whether one of the pod's volumes needs this audience, or the node is
+/// authorized to request it (KEP-4412).
+fn is_audience_allowed(api: &Api, request: &Request, pod: &Value, audience: &str) -> bool {
     let get = |plural, key: &str| {
-        api.cache.shelf(plural).get(key).map(|entry| entry.parse()).unwrap_or_default()
+        api.cache.resource(plural).get(key).map(|entry| entry.parse()).unwrap_or_default()
     };
-    let needs = |volume: &Value| {
-        let own = format!("{}-{}", apimachinery::meta::name(pod), volume["name"].text());
+
+    let needs_audience = |volume: &Value| {
+        let ephemeral_claim =
+            format!("{}-{}", apimachinery::meta::name(pod), volume["name"].text());
         let claim = if volume.has("ephemeral") {
-            &own
+            &ephemeral_claim
         } else {
             volume["persistentVolumeClaim"]["claimName"].text()
         };
+
         let claim = get("persistentvolumeclaims", &format!("{}/{claim}", request.namespace));
         let bound = get("persistentvolumes", claim["spec"]["volumeName"].text());
         let driver =
             get("csidrivers", volume.get("csi").unwrap_or(&bound["spec"]["csi"])["driver"].text());
+
         let projected = volume["projected"]["sources"]
             .items()
             .iter()
             .filter_map(|source| source.get("serviceAccountToken"));
+
         projected
             .chain(driver["spec"]["tokenRequests"].items())
             .any(|token| token["audience"].text() == audience)
     };
+
     let verb = "request-serviceaccounts-token-audience";
-    let ask = Attributes { verb, resource: audience, subresource: "", ..request.attributes() };
-    pod["spec"]["volumes"].items().iter().any(needs) || api.authorizer.allows(&request.user, &ask)
+    let attributes =
+        Attributes { verb, resource: audience, subresource: "", ..request.attributes() };
+    pod["spec"]["volumes"].items().iter().any(needs_audience)
+        || api.authorizer.allows(&request.user, &attributes)
 }
 
-/// Whom the token is for: those asked for, or ourselves.
-fn audiences(api: &Api, asked: &Value) -> Vec<String> {
-    let named = asked.at(&["spec", "audiences"]).map(Value::items).unwrap_or_default();
-    let named: Vec<String> = named.iter().filter_map(Value::as_str).map(str::to_owned).collect();
-    if named.is_empty() { api.authenticator.audiences.clone() } else { named }
+/// Returns the requested audiences, or the API server's own if none were requested.
+fn effective_audiences(api: &Api, token_request: &Value) -> Vec<String> {
+    let requested = token_request.at(&["spec", "audiences"]).map(Value::items).unwrap_or_default();
+    let requested: Vec<String> =
+        requested.iter().filter_map(Value::as_str).map(str::to_owned).collect();
+    if requested.is_empty() { api.authenticator.audiences.clone() } else { requested }
 }
 
-/// The row of the kind that this subresource takes.
-fn row(api: &Api) -> std::sync::Arc<api::catalog::Resource> {
-    crate::registry::subresource::kind_row(api, "authentication.k8s.io", "v1", "TokenRequest")
+/// Returns the resource that describes the TokenRequest kind.
+fn token_request_resource(api: &Api) -> std::sync::Arc<api::catalog::Resource> {
+    crate::registry::subresource::resource_for_kind(
+        api,
+        "authentication.k8s.io",
+        "v1",
+        "TokenRequest",
+    )
 }
 
-fn check(asked: &Value) -> Result<(), ApiError> {
+fn validate_expiration(token_request: &Value) -> Result<(), ApiError> {
     let mut errors = FieldErrors::new();
     let field = "spec.expirationSeconds";
-    let life_s = asked.int_at(&["spec", "expirationSeconds"]).unwrap_or(LIFE_DEFAULT_S);
-    if life_s < MINUTES_10 {
-        errors.invalid(field, life_s, "may not specify a duration less than 10 minutes");
+    let expiration_seconds =
+        token_request.int_at(&["spec", "expirationSeconds"]).unwrap_or(DEFAULT_EXPIRATION_SECONDS);
+
+    if expiration_seconds < MIN_EXPIRATION_SECONDS {
+        errors.invalid(
+            field,
+            expiration_seconds,
+            "may not specify a duration less than 10 minutes",
+        );
     }
-    if life_s > LIFE_MAX_S {
-        errors.invalid(field, life_s, "may not specify a duration larger than 2^32 seconds");
+
+    if expiration_seconds > MAX_EXPIRATION_SECONDS {
+        errors.invalid(
+            field,
+            expiration_seconds,
+            "may not specify a duration larger than 2^32 seconds",
+        );
     }
+
     if errors.is_empty() {
         return Ok(());
     }
+
     Err(ApiError::invalid("authentication.k8s.io", "TokenRequest", "", errors))
 }
 
-/// Binds the token to the object that the request names, if that is there.
-async fn bind(
+/// Resolves `spec.boundObjectRef`, if set, and records the object in the token's claims.
+async fn resolve_bound_object(
     api: &Api,
     request: &Request,
-    asked: &Value,
-    bound: &mut Bound,
+    token_request: &Value,
+    bound: &mut BoundObjects,
 ) -> Result<(), ApiError> {
-    let reference = asked.at(&["spec", "boundObjectRef"]).filter(|r| !r.is_empty());
+    let reference = token_request.at(&["spec", "boundObjectRef"]).filter(|r| !r.is_empty());
     let Some(reference) = reference else { return Ok(()) };
     let kind = reference.str_at(&["kind"]).unwrap_or("");
     let name = reference.str_at(&["name"]).unwrap_or("");
     let uid = reference.str_at(&["uid"]).unwrap_or("");
+
     let plural = match kind {
         "Pod" => "pods",
         "Secret" => "secrets",
@@ -196,14 +276,16 @@ async fn bind(
             )));
         }
     };
+
     let resource = api.resource("", "v1", plural);
-    let found = api.find(&resource, &request.namespace, name).await?;
+    let found = api.get_consistent(&resource, &request.namespace, name).await?;
     let object = found
         .ok_or_else(|| ApiError::NotFound {
             resource: resource.resource_name(),
             name: name.to_owned(),
         })?
         .parse();
+
     let found = apimachinery::meta::uid(&object);
     if !uid.is_empty() && uid != found {
         return Err(ApiError::Conflict {
@@ -215,7 +297,8 @@ async fn bind(
             ),
         });
     }
-    let reference = Reference { name: name.to_owned(), uid: found.to_owned() };
+
+    let reference = BoundObjectRef { name: name.to_owned(), uid: found.to_owned() };
     match plural {
         "pods" => {
             let account = object.str_at(&["spec", "serviceAccountName"]).unwrap_or("");
@@ -225,20 +308,23 @@ async fn bind(
                     request.name
                 )));
             }
-            bound.node = node_of(api, &object).await?;
+
+            bound.node = node_reference(api, &object).await?;
             bound.pod = Some(reference);
         }
         "secrets" => bound.secret = Some(reference),
         _ => bound.node = Some(reference),
     }
+
     Ok(())
 }
 
-async fn node_of(api: &Api, pod: &Value) -> Result<Option<Reference>, ApiError> {
+async fn node_reference(api: &Api, pod: &Value) -> Result<Option<BoundObjectRef>, ApiError> {
     let Some(name) = pod.str_at(&["spec", "nodeName"]).filter(|n| !n.is_empty()) else {
         return Ok(None);
     };
-    let node = api.find(&api.resource("", "v1", "nodes"), "", name).await?;
+
+    let node = api.get_consistent(&api.resource("", "v1", "nodes"), "", name).await?;
     let uid = node.map(|n| apimachinery::meta::uid(&n.parse()).to_owned()).unwrap_or_default();
-    Ok(Some(Reference { name: name.to_owned(), uid }))
+    Ok(Some(BoundObjectRef { name: name.to_owned(), uid }))
 }

@@ -1,4 +1,5 @@
-//! Keeps the cache in step with the store, and tells readers which revision is the newest.
+//! The reflector, which lists and watches the store to keep the watch cache current, and the
+//! progress requests behind consistent reads from the cache (KEP-2340).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,100 +19,117 @@ use wire::mvccpb::Event;
 use wire::mvccpb::event::EventType;
 
 use super::entry::Entry;
-use super::{Cache, Raw};
+use super::{StoreEvent, WatchCache};
 use crate::storage::etcd::{Etcd, StoreError};
 use crate::storage::keys;
 use crate::storage::pager::Pager;
 
-const RETRY_FIRST: Duration = Duration::from_millis(50);
-const RETRY_MOST: Duration = Duration::from_secs(2);
-/// How long the store may take for a progress notice.
-const NOTICE_MAX: Duration = Duration::from_secs(10);
-/// Readers that may wait for the same answer.
-const WAITING_MAX: usize = 4096;
-/// In the metadata of the watch if a progress notice is as new as a read. Our store says so; etcd's may be older.
-const PROGRESS: &str = "ironclad-progress";
+const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(50);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// Fills the cache and follows the store until shutdown. `loaded` is told once, when it is full.
-pub(crate) async fn follow(
+/// How long to wait for a progress notification.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Maximum number of readers that can wait for one progress notification.
+const MAX_WAITING_READERS: usize = 4096;
+
+/// Watch response metadata by which Ironclad's store promises that progress notifications are as
+/// fresh as a linearizable read. etcd's may be older.
+const PROGRESS_HEADER: &str = "ironclad-progress";
+
+/// Fills the cache and keeps it current until shutdown. Signals `loaded` after the initial list.
+pub(crate) async fn run_reflector(
     etcd: Etcd,
-    cache: Arc<Cache>,
-    newest: Newest,
+    cache: Arc<WatchCache>,
+    progress_requester: ProgressRequester,
     loaded: oneshot::Sender<()>,
     ctx: Context,
 ) -> anyhow::Result<()> {
-    let backoff = Backoff::new(RETRY_FIRST, RETRY_MOST);
-    let mut feed = Feed { etcd, cache, newest, loaded: Some(loaded), backoff, resume: None };
+    let backoff = Backoff::new(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY);
+    let mut reflector =
+        Reflector { etcd, cache, progress_requester, loaded: Some(loaded), backoff, resume: None };
+
     while !ctx.shutdown.is_cancelled() {
-        let end = tokio::select! {
+        let result = tokio::select! {
             () = ctx.shutdown.cancelled() => return Ok(()),
-            end = feed.session() => end,
+            result = reflector.list_and_watch() => result,
         };
-        if let Err(error) = end {
-            tracing::info!(error = format!("{error:#}"), "watch on the store ended, trying again");
+
+        if let Err(error) = result {
+            tracing::info!(error = format!("{error:#}"), "store watch failed, reconnecting");
         }
+
         tokio::select! {
             () = ctx.shutdown.cancelled() => {}
-            () = tokio::time::sleep(feed.backoff.delay()) => {}
+            () = tokio::time::sleep(reflector.backoff.delay()) => {}
         }
     }
+
     Ok(())
 }
 
-struct Feed {
+struct Reflector {
     etcd: Etcd,
-    cache: Arc<Cache>,
-    newest: Newest,
+    cache: Arc<WatchCache>,
+    progress_requester: ProgressRequester,
     loaded: Option<oneshot::Sender<()>>,
     backoff: Backoff,
-    /// The revision that the next watch goes on from; `None` reads the whole registry again.
+    /// The revision to resume the watch from. `None` forces a full relist.
     resume: Option<i64>,
 }
 
-impl Feed {
-    /// One watch on the store, from where the last one ended.
-    async fn session(&mut self) -> anyhow::Result<()> {
+impl Reflector {
+    /// Lists if necessary, then watches from the last revision until an error occurs.
+    async fn list_and_watch(&mut self) -> anyhow::Result<()> {
         let from = match self.resume {
             Some(revision) => revision,
-            None => load(&self.etcd, &self.cache).await.context("read the registry")?,
+            None => list_all(&self.etcd, &self.cache).await.context("failed to list the store")?,
         };
         self.resume = Some(from);
+
         if let Some(loaded) = self.loaded.take() {
-            // Nobody waits any more during a shutdown.
+            // The receiver is gone only during shutdown.
             let _ = loaded.send(());
         }
+
         let (requests, stream) = mpsc::channel(4);
-        requests.send(create(from + 1)).await.context("open the watch")?;
-        let answer = self.etcd.watch().watch(ReceiverStream::new(stream)).await;
-        let answer = answer.context("open the watch")?;
-        let vouches = answer.metadata().contains_key(PROGRESS);
-        let mut events = answer.into_inner();
-        let (ask, mut readers) = mpsc::channel(WAITING_MAX);
-        if vouches {
-            self.newest.watch.store(Some(Arc::new(ask.clone())));
+        requests.send(watch_create_request(from + 1)).await.context("failed to open the watch")?;
+
+        let response = self.etcd.watch().watch(ReceiverStream::new(stream)).await;
+        let response = response.context("failed to open the watch")?;
+        let reliable_progress = response.metadata().contains_key(PROGRESS_HEADER);
+        let mut events = response.into_inner();
+        let (reader_sender, mut readers) = mpsc::channel(MAX_WAITING_READERS);
+
+        if reliable_progress {
+            self.progress_requester.watch.store(Some(Arc::new(reader_sender.clone())));
         }
-        // Those who wait for the progress notice that was asked for last, and how long it may take.
-        let (mut waiting, mut notice_due) = (Vec::new(), None);
+
+        // The readers that wait for the outstanding progress notification, and its deadline.
+        let mut waiting = Vec::new();
+        let mut progress_deadline = None;
         let mut fragments = Fragments::default();
+
         loop {
             let message = tokio::select! {
-                () = self.cache.lagging.notified(), if notice_due.is_none() => None,
-                _ = readers.recv_many(&mut waiting, WAITING_MAX), if notice_due.is_none() => None,
-                Some(()) = OptionFuture::from(notice_due.map(sleep_until)) => {
-                    anyhow::bail!("no progress notice in time")
+                () = self.cache.lagging.notified(), if progress_deadline.is_none() => None,
+                _ = readers.recv_many(&mut waiting, MAX_WAITING_READERS), if progress_deadline.is_none() => None,
+                Some(()) = OptionFuture::from(progress_deadline.map(sleep_until)) => {
+                    anyhow::bail!("timed out waiting for a progress notification")
                 }
                 message = events.next() => Some(message.context("stream closed")?),
             };
             let Some(message) = message else {
-                // Whoever comes in the meantime shares the question.
+                // Yield, so that readers arriving now share this progress request.
                 tokio::task::yield_now().await;
                 while let Ok(reader) = readers.try_recv() {
                     waiting.push(reader);
                 }
+
                 let progress = RequestUnion::ProgressRequest(WatchProgressRequest {});
                 let request = WatchRequest { request_union: Some(progress) };
-                requests.send(request).await.context("ask for progress")?;
-                notice_due = vouches.then(|| Instant::now() + NOTICE_MAX);
+                requests.send(request).await.context("failed to request watch progress")?;
+                progress_deadline = reliable_progress.then(|| Instant::now() + PROGRESS_TIMEOUT);
                 continue;
             };
 
@@ -123,38 +141,41 @@ impl Feed {
             })?;
             let Some(message) = fragments.complete_revisions(message) else { continue };
 
-            let is_notice = message.events.is_empty() && !message.created;
-            let reached = self.take(message)?;
-            if is_notice && notice_due.take().is_some() {
+            let is_progress = message.events.is_empty() && !message.created;
+            let reached = self.apply_response(message)?;
+            if is_progress && progress_deadline.take().is_some() {
                 for reader in waiting.drain(..) {
-                    // A reader that has gone needs no answer.
+                    // The reader may have been cancelled.
                     let _ = reader.send(reached);
                 }
             }
         }
     }
 
-    /// Brings a response of the watch into the cache; returns the revision up to which it is complete.
-    fn take(&mut self, message: WatchResponse) -> anyhow::Result<i64> {
+    /// Applies a watch response to the cache, and returns the revision up to which the cache is
+    /// complete.
+    fn apply_response(&mut self, message: WatchResponse) -> anyhow::Result<i64> {
         if message.canceled {
-            // Compacted behind us, or the store was restored: start over.
+            // The resume revision was compacted, or the store was restored, so relist.
             self.resume = None;
             anyhow::bail!("cancelled by the store: {}", message.cancel_reason);
         }
+
         self.backoff.reset();
-        let Some(reached) = heard_up_to(&message) else { return Ok(self.cache.revision()) };
-        let changes: Vec<Raw> = message
+        let Some(reached) = delivered_revision(&message) else { return Ok(self.cache.revision()) };
+        let changes: Vec<StoreEvent> = message
             .events
             .into_iter()
             .filter_map(|event| {
                 let deleted = event.r#type() == EventType::Delete;
                 let kv = event.kv?;
                 let value = if deleted { None } else { Some(kv.value) };
-                Some(Raw { revision: kv.mod_revision, key: kv.key, value })
+                Some(StoreEvent { revision: kv.mod_revision, key: kv.key, value })
             })
             .collect();
         self.cache.apply(&changes, reached);
         self.resume = Some(self.cache.revision());
+
         Ok(reached)
     }
 }
@@ -186,12 +207,13 @@ impl Fragments {
     }
 }
 
-/// The revision up to which a response of the watch shows that nothing is still to come.
+/// Returns the revision up to which a watch response proves that all events were delivered.
 ///
-/// With events it is that of the last one: the store may be further. A progress notice vouches for its header.
-/// The response that says the watch exists vouches for nothing: its header is the store's revision,
-/// and what happened between the watch's start and that revision follows it.
-fn heard_up_to(message: &WatchResponse) -> Option<i64> {
+/// With events, that is the last event's revision, because the store may be further ahead. For a
+/// progress notification it is the header's revision. The response that confirms the watch's
+/// creation proves nothing, because events between the start revision and its header are still to
+/// come.
+fn delivered_revision(message: &WatchResponse) -> Option<i64> {
     match message.events.last() {
         Some(event) => event.kv.as_ref().map(|kv| kv.mod_revision),
         None if message.created => None,
@@ -199,10 +221,10 @@ fn heard_up_to(message: &WatchResponse) -> Option<i64> {
     }
 }
 
-fn create(start_revision: i64) -> WatchRequest {
+fn watch_create_request(start_revision: i64) -> WatchRequest {
     let create = WatchCreateRequest {
         key: Bytes::from_static(keys::ROOT.as_bytes()),
-        range_end: keys::end_of(keys::ROOT),
+        range_end: keys::prefix_range_end(keys::ROOT),
         start_revision,
         // Otherwise etcd sends a lagging watcher up to 1,000 revisions in one message.
         fragment: true,
@@ -211,47 +233,49 @@ fn create(start_revision: i64) -> WatchRequest {
     WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
 }
 
-/// Reads the whole registry at one revision.
-async fn load(etcd: &Etcd, cache: &Cache) -> Result<i64, StoreError> {
+/// Lists the whole registry at one revision into the cache.
+async fn list_all(etcd: &Etcd, cache: &WatchCache) -> Result<i64, StoreError> {
     let start = Bytes::from_static(keys::ROOT.as_bytes());
-    let mut pager = Pager::new(etcd, start, keys::end_of(keys::ROOT), 0);
+    let mut pager = Pager::new(etcd, start, keys::prefix_range_end(keys::ROOT), 0);
 
     let mut items = Vec::new();
     while let Some(page) = pager.next(usize::MAX).await? {
-        // Copies, so that no page stays in memory as a whole.
-        items.extend(page.iter().map(|item| (item.key.to_vec(), Entry::of(item))));
+        // Copy the keys, so that they do not keep whole response buffers alive.
+        items.extend(page.iter().map(|item| (item.key.to_vec(), Entry::from_stored(item))));
     }
 
-    cache.load(pager.revision(), items);
+    cache.replace(pager.revision(), items);
     Ok(pager.revision())
 }
 
 type Reader = oneshot::Sender<i64>;
 
-/// Answers "which revision is the newest?".
+/// Determines the store's latest revision, for consistent reads.
 #[derive(Clone, Debug)]
-pub(crate) struct Newest {
+pub(crate) struct ProgressRequester {
     etcd: Etcd,
-    /// To the watch, where the store's progress notices can be relied on: one serves all who wait.
+    /// Reaches the reflector if the store's progress notifications are reliable. One notification
+    /// serves all waiting readers.
     watch: Arc<ArcSwapOption<mpsc::Sender<Reader>>>,
 }
 
-impl Newest {
+impl ProgressRequester {
     pub(crate) fn new(etcd: Etcd) -> Self {
         Self { etcd, watch: Arc::default() }
     }
 
-    /// The store's newest revision, read after this call.
+    /// Returns a revision at least as new as every write acknowledged before this call.
     pub(crate) async fn revision(&self) -> Result<i64, StoreError> {
         if let Some(watch) = self.watch.load_full() {
-            let (reader, answer) = oneshot::channel();
+            let (reader, receiver) = oneshot::channel();
             if watch.send(reader).await.is_ok()
-                && let Ok(revision) = answer.await
+                && let Ok(revision) = receiver.await
             {
                 return Ok(revision);
             }
-            // That watch has ended.
+            // The watch ended, so fall back to a read.
         }
+
         self.etcd.revision().await
     }
 }
@@ -271,10 +295,11 @@ mod tests {
                 kv: Some(KeyValue { mod_revision, ..Default::default() }),
                 ..Default::default()
             });
+
             let message =
                 WatchResponse { events: events.collect(), fragment, ..Default::default() };
             let complete = fragments.complete_revisions(message)?;
-            Some((complete.events.len(), heard_up_to(&complete)?))
+            Some((complete.events.len(), delivered_revision(&complete)?))
         };
 
         assert_eq!(receive(&[5, 6, 7], true), Some((2, 6)));
@@ -284,15 +309,17 @@ mod tests {
     }
 
     #[test]
-    fn a_watch_that_only_exists_has_heard_nothing() {
+    fn watch_created_response_does_not_advance_revision() {
         let header = Some(ResponseHeader { revision: 9, ..Default::default() });
         let created = WatchResponse { header, created: true, ..Default::default() };
-        assert_eq!(heard_up_to(&created), None);
+        assert_eq!(delivered_revision(&created), None);
+
         let progress = WatchResponse { header, ..Default::default() };
-        assert_eq!(heard_up_to(&progress), Some(9));
+        assert_eq!(delivered_revision(&progress), Some(9));
+
         let kv = Some(KeyValue { mod_revision: 7, ..Default::default() });
         let events = vec![Event { kv, ..Default::default() }];
         let behind = WatchResponse { header, events, ..Default::default() };
-        assert_eq!(heard_up_to(&behind), Some(7));
+        assert_eq!(delivered_revision(&behind), Some(7));
     }
 }

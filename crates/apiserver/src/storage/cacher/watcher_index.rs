@@ -1,7 +1,9 @@
-//! Watchers that have seen all there is, by what they wait for.
+//! Index of idle watchers, keyed by object, namespace or `spec.nodeName`.
 //!
-//! Every node watches its own pods, and each Secret that these mount. A write wakes only those whom it may concern, so that it costs
-//! the same beside ten thousand watches as beside none.
+//! Every node watches its own pods and each Secret they mount, so a large cluster has thousands of
+//! narrow watches. The index lets a write wake only the watchers it can match.
+//!
+//! Upstream: `indexedWatchers` in `k8s.io/apiserver/pkg/storage/cacher`.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -10,59 +12,65 @@ use compact_str::CompactString;
 use memchr::memmem::Finder;
 use tokio::sync::oneshot;
 
-use super::Change;
+use super::CacheEvent;
 
-/// Watchers that went away while they slept are looked for after this many more have lain down than there were.
+/// Disconnected watchers are swept after this many registrations, plus the number that survived the
+/// last sweep.
 const SWEEP_AFTER: usize = 1024;
 
-/// Which changes may concern a watcher.
+/// The changes that a watcher can match.
 #[derive(Debug)]
-pub(crate) enum Interest {
-    /// Those of one key, of a namespace (`namespace/`), or all (empty).
-    Scope(CompactString),
-    /// Those of objects with this `nodeName`.
+pub(crate) enum WatchScope {
+    /// Changes to one key, to one namespace (`namespace/`), or to everything (empty).
+    Keys(CompactString),
+    /// Changes to objects with this `nodeName`.
     Node(CompactString),
 }
 
-/// Tells the revision of the first change that may be of interest. Closed without one when the shelf starts over.
-pub(crate) type Alarm = oneshot::Receiver<i64>;
+/// Receives the revision of the first change that may match. It closes without a value if the cache
+/// is relisted.
+pub(crate) type Wakeup = oneshot::Receiver<i64>;
 
-type Alarms = HashMap<CompactString, Vec<oneshot::Sender<i64>>>;
+type WakeupSenders = HashMap<CompactString, Vec<oneshot::Sender<i64>>>;
 
-/// The sleeping watchers of one resource.
+/// The idle watchers of one resource.
 #[derive(Debug, Default)]
-pub(crate) struct Sleepers {
-    by_scope: Alarms,
-    by_node: Alarms,
+pub(crate) struct WatcherIndex {
+    by_scope: WakeupSenders,
+    by_node: WakeupSenders,
     until_sweep: usize,
 }
 
-impl Sleepers {
-    pub(crate) fn add(&mut self, interest: &Interest) -> Alarm {
+impl WatcherIndex {
+    pub(crate) fn add(&mut self, watch_scope: &WatchScope) -> Wakeup {
         if self.until_sweep == 0 {
             self.until_sweep = SWEEP_AFTER + sweep(&mut self.by_scope) + sweep(&mut self.by_node);
         }
+
         self.until_sweep -= 1;
-        let (ring, alarm) = oneshot::channel();
-        let entry = match interest {
-            Interest::Scope(scope) => self.by_scope.entry(scope.clone()),
-            Interest::Node(node) => self.by_node.entry(node.clone()),
+        let (sender, wakeup) = oneshot::channel();
+        let entry = match watch_scope {
+            WatchScope::Keys(scope) => self.by_scope.entry(scope.clone()),
+            WatchScope::Node(node) => self.by_node.entry(node.clone()),
         };
-        entry.or_default().push(ring);
-        alarm
+        entry.or_default().push(sender);
+
+        wakeup
     }
 
-    /// Wakes those whom `change` may concern. Changes have to come in their order.
-    pub(crate) fn wake(&mut self, change: &Change) {
-        let wake = |alarms: &mut Alarms, name: &str| {
-            for ring in alarms.remove(name).into_iter().flatten() {
-                let _gone = ring.send(change.revision);
+    /// Wakes the watchers that `change` may match. Changes must be passed in revision order.
+    pub(crate) fn wake(&mut self, change: &CacheEvent) {
+        let wake = |senders: &mut WakeupSenders, name: &str| {
+            for sender in senders.remove(name).into_iter().flatten() {
+                let _disconnected = sender.send(change.revision);
             }
         };
+
         if !self.by_scope.is_empty() {
             let namespace = change.key.split_inclusive('/').next().unwrap_or_default();
             ["", namespace, &change.key].iter().for_each(|scope| wake(&mut self.by_scope, scope));
         }
+
         if !self.by_node.is_empty() {
             let entries = change.before.iter().chain([&change.entry]);
             entries.flat_map(|e| node_names(&e.bytes)).for_each(|n| wake(&mut self.by_node, n));
@@ -70,14 +78,15 @@ impl Sleepers {
     }
 }
 
-/// Forgets those who have gone; how many are left.
-fn sweep(alarms: &mut Alarms) -> usize {
-    alarms.values_mut().for_each(|rings| rings.retain(|ring| !ring.is_closed()));
-    alarms.retain(|_, rings| !rings.is_empty());
-    alarms.values().map(Vec::len).sum()
+/// Removes disconnected watchers and returns the number that remain.
+fn sweep(senders: &mut WakeupSenders) -> usize {
+    senders.values_mut().for_each(|list| list.retain(|sender| !sender.is_closed()));
+    senders.retain(|_, list| !list.is_empty());
+    senders.values().map(Vec::len).sum()
 }
 
-/// Every `nodeName` in canonical JSON, wherever it stands: one too many only wakes somebody in vain.
+/// Finds every `nodeName` in canonical JSON, at any depth. A false match only causes a spurious
+/// wake-up.
 pub(crate) fn node_names(json: &[u8]) -> impl Iterator<Item = &str> {
     static MEMBER: LazyLock<Finder<'_>> = LazyLock::new(|| Finder::new(b"\"nodeName\":\""));
     MEMBER.find_iter(json).filter_map(|at| {
@@ -91,13 +100,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn watchers_that_went_away_are_forgotten() {
-        let mut sleepers = Sleepers::default();
-        let _stays = sleepers.add(&Interest::Node("n".into()));
+    fn disconnected_watchers_are_swept() {
+        let mut index = WatcherIndex::default();
+        let _connected = index.add(&WatchScope::Node("n".into()));
         for name in 0..10 * SWEEP_AFTER {
-            drop(sleepers.add(&Interest::Scope(name.to_string().into())));
+            drop(index.add(&WatchScope::Keys(name.to_string().into())));
         }
-        assert!(sleepers.by_scope.len() <= SWEEP_AFTER + 1);
-        assert_eq!(sleepers.by_node.len(), 1);
+
+        assert!(index.by_scope.len() <= SWEEP_AFTER + 1);
+        assert_eq!(index.by_node.len(), 1);
     }
 }

@@ -1,4 +1,4 @@
-//! When a CronJob is due: its schedule in its time zone. Pure.
+//! Parses CronJob schedules and computes start times in the CronJob's time zone.
 
 use croner::Cron;
 use croner::parser::{CronParser, Seconds, Year};
@@ -6,98 +6,105 @@ use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp, Zoned};
 use k8s_openapi::api::batch::v1::CronJobSpec;
 
-/// More missed starts than this are not looked through one by one.
-pub(super) const MISSED_MAX: usize = 100;
+/// Maximum number of missed start times to enumerate.
+pub(super) const MAX_MISSED_SCHEDULES: usize = 100;
 
-/// A schedule that can be asked.
+/// A parsed schedule with its time zone.
 #[derive(Debug)]
 pub(super) struct Schedule {
-    when: When,
+    kind: ScheduleKind,
     pub(super) zone: TimeZone,
 }
 
 #[derive(Debug)]
-enum When {
+enum ScheduleKind {
     Cron(Box<Cron>),
-    /// `@every 5m`: so long after the last time.
+    /// A fixed interval since the last run, such as `@every 5m`.
     Every(SignedDuration),
 }
 
-/// The starts between two times.
+/// The start times within an interval.
 #[derive(Debug, Default, PartialEq)]
-pub(super) struct Due {
-    /// The last of them.
+pub(super) struct DueTimes {
+    /// The most recent start time.
     pub(super) last: Option<Timestamp>,
-    /// How many there were, counted to one more than [`MISSED_MAX`].
+    /// The number of start times, capped at `MAX_MISSED_SCHEDULES + 1`.
     pub(super) count: usize,
 }
 
 impl Schedule {
-    /// Reads the schedule; the error is for people.
-    pub(super) fn read(spec: &CronJobSpec) -> Result<Self, (&'static str, String)> {
+    /// Parses the schedule and time zone. The error is an event reason and message.
+    pub(super) fn parse(spec: &CronJobSpec) -> Result<Self, (&'static str, String)> {
         let zone = match spec.time_zone.as_deref() {
             None => TimeZone::UTC,
             Some(name) => TimeZone::get(name)
                 .map_err(|e| ("UnknownTimeZone", format!("invalid timeZone: {name:?}: {e}")))?,
         };
+
         let text = spec.schedule.trim();
         let bad =
             |e: String| ("UnparseableSchedule", format!("unparseable schedule: {text:?} : {e}"));
+
         if let Some(every) = text.strip_prefix("@every ") {
             let every: SignedDuration =
                 every.trim().parse().map_err(|e: jiff::Error| bad(e.to_string()))?;
             let every = every.max(SignedDuration::from_secs(1));
-            return Ok(Self { when: When::Every(every), zone });
+            return Ok(Self { kind: ScheduleKind::Every(every), zone });
         }
+
         let parser = CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed);
-        // The parser knows neither that name, nor that steps of one day restrict nothing.
+
+        // The parser lacks `@midnight` and treats `*/1` as a restriction on the day.
         let fields = text.split_whitespace().map(|field| match field {
             "@midnight" => "@daily",
             "*/1" => "*",
             other => other,
         });
+
         let cron = parser.sloppy_ranges(true).build().parse(&fields.collect::<Vec<_>>().join(" "));
         let cron = cron.map_err(|e| bad(e.to_string()))?;
-        Ok(Self { when: When::Cron(Box::new(cron)), zone })
+        Ok(Self { kind: ScheduleKind::Cron(Box::new(cron)), zone })
     }
 
-    /// The first start after `time`.
+    /// Returns the first start time after `time`.
     pub(super) fn next(&self, time: Timestamp) -> Option<Timestamp> {
-        match &self.when {
-            When::Every(every) => time.checked_add(*every).ok(),
-            When::Cron(cron) => {
+        match &self.kind {
+            ScheduleKind::Every(every) => time.checked_add(*every).ok(),
+            ScheduleKind::Cron(cron) => {
                 let zoned: Zoned = time.to_zoned(self.zone.clone());
                 cron.find_next_occurrence(&zoned, false).ok().map(|next| next.timestamp())
             }
         }
     }
 
-    /// The starts after `from`, up to `to`.
-    pub(super) fn due(&self, from: Timestamp, to: Timestamp) -> Due {
-        let mut due = Due::default();
+    /// Returns the start times after `from`, up to and including `to`.
+    pub(super) fn due_between(&self, from: Timestamp, to: Timestamp) -> DueTimes {
+        let mut due = DueTimes::default();
         let mut at = from;
         while let Some(next) = self.next(at)
             && next <= to
         {
-            due = Due { last: Some(next), count: due.count + 1 };
+            due = DueTimes { last: Some(next), count: due.count + 1 };
             at = next;
-            if due.count > MISSED_MAX {
-                // The last one is all that matters of so many.
-                due.last = due.last.max(self.last(next, to));
+
+            if due.count > MAX_MISSED_SCHEDULES {
+                // Too many to enumerate: jump to the most recent one.
+                due.last = due.last.max(self.most_recent(next, to));
                 break;
             }
         }
+
         due
     }
 
-    /// The last start up to `to`; `known` is an earlier one.
-    fn last(&self, known: Timestamp, to: Timestamp) -> Option<Timestamp> {
+    /// Returns the last start time at or before `to`. `known` is any earlier start time.
+    fn most_recent(&self, known: Timestamp, to: Timestamp) -> Option<Timestamp> {
         let to = to.as_second();
-        match &self.when {
-            When::Every(every) => {
+        match &self.kind {
+            ScheduleKind::Every(every) => {
                 Timestamp::from_second(to - (to - known.as_second()) % every.as_secs()).ok()
             }
-            When::Cron(cron) => {
+            ScheduleKind::Cron(cron) => {
                 let zoned = Timestamp::from_second(to).ok()?.to_zoned(self.zone.clone());
                 cron.find_previous_occurrence(&zoned, true).ok().map(|last| last.timestamp())
             }
@@ -110,8 +117,9 @@ mod tests {
     use super::*;
 
     fn schedule(text: &str, zone: Option<&str>) -> Schedule {
-        let (schedule, time_zone) = (text.to_owned(), zone.map(str::to_owned));
-        Schedule::read(&CronJobSpec { schedule, time_zone, ..CronJobSpec::default() }).unwrap()
+        let schedule = text.to_owned();
+        let time_zone = zone.map(str::to_owned);
+        Schedule::parse(&CronJobSpec { schedule, time_zone, ..CronJobSpec::default() }).unwrap()
     }
 
     fn at(text: &str) -> Timestamp {
@@ -119,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_start_is_of_the_zone() {
+    fn next_start_honours_time_zone() {
         let now = at("2026-03-28T12:00:00Z");
         for (text, zone, next) in [
             ("*/15 * * * *", None, "2026-03-28T12:15:00Z"),
@@ -129,7 +137,7 @@ mod tests {
             ("@every 90s", None, "2026-03-28T12:01:30Z"),
             ("30 8 * * MON-FRI", None, "2026-03-30T08:30:00Z"),
             ("0 9 * * *", Some("America/New_York"), "2026-03-28T13:00:00Z"),
-            // Either day is enough when both are given.
+            // If both day of month and day of week are set, either may match.
             ("0 0 1 * 0", None, "2026-03-29T00:00:00Z"),
         ] {
             assert_eq!(schedule(text, zone).next(now), Some(at(next)), "{text}");
@@ -137,31 +145,38 @@ mod tests {
     }
 
     #[test]
-    fn what_was_missed_is_counted_and_the_last_of_it_found() {
+    fn missed_starts_are_counted_and_latest_is_found() {
         let hourly = schedule("0 * * * *", None);
-        let due = hourly.due(at("2026-01-01T00:00:00Z"), at("2026-01-01T03:30:00Z"));
-        assert_eq!(due, Due { last: Some(at("2026-01-01T03:00:00Z")), count: 3 });
+        let due = hourly.due_between(at("2026-01-01T00:00:00Z"), at("2026-01-01T03:30:00Z"));
+        assert_eq!(due, DueTimes { last: Some(at("2026-01-01T03:00:00Z")), count: 3 });
+
         let uneven = schedule("* 0-3 1 1 *", None);
-        let due = uneven.due(at("2024-01-01T00:00:00Z"), at("2026-06-01T00:00:00Z"));
+        let due = uneven.due_between(at("2024-01-01T00:00:00Z"), at("2026-06-01T00:00:00Z"));
         assert_eq!(due.last, Some(at("2026-01-01T03:59:00Z")));
+
         let minutely = schedule("* * * * *", None);
-        let due = minutely.due(at("2020-01-01T00:00:00Z"), at("2026-01-01T03:30:30Z"));
-        assert_eq!(due, Due { last: Some(at("2026-01-01T03:30:00Z")), count: MISSED_MAX + 1 });
+        let due = minutely.due_between(at("2020-01-01T00:00:00Z"), at("2026-01-01T03:30:30Z"));
+        assert_eq!(
+            due,
+            DueTimes { last: Some(at("2026-01-01T03:30:00Z")), count: MAX_MISSED_SCHEDULES + 1 }
+        );
     }
 
     #[test]
-    fn what_cannot_be_read_says_why() {
+    fn invalid_schedule_or_zone_reports_reason() {
         let spec = |schedule: &str, zone: &str| CronJobSpec {
             schedule: schedule.into(),
             time_zone: Some(zone.into()),
             ..CronJobSpec::default()
         };
+
         assert_eq!(
-            Schedule::read(&spec("* * * * *", "Mars/Base")).unwrap_err().0,
+            Schedule::parse(&spec("* * * * *", "Mars/Base")).unwrap_err().0,
             "UnknownTimeZone"
         );
+
         assert_eq!(
-            Schedule::read(&spec("61 * * * *", "UTC")).unwrap_err().0,
+            Schedule::parse(&spec("61 * * * *", "UTC")).unwrap_err().0,
             "UnparseableSchedule"
         );
     }

@@ -9,9 +9,9 @@ use k8s_openapi::api::core::v1::{ConfigMap, Endpoints, Node, Service};
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 
 use super::serving_policy::ClusterHosts;
-use super::{AUTHORITY, Verdict};
+use super::{SIGNING_CA, Verdict};
 use crate::controllers::node_ipam;
-use crate::controllers::service_lb::Pools;
+use crate::controllers::service_lb::AddressPools;
 
 /// Decides a request for the client certificate of `node` by another user, usually a join token.
 pub(super) async fn decide_join(
@@ -19,7 +19,7 @@ pub(super) async fn decide_join(
     request: &CertificateSigningRequest,
     node: &str,
 ) -> Result<Verdict, Error> {
-    if !apimachinery::names::dns_subdomain(node).is_empty() {
+    if !apimachinery::names::validate_dns_subdomain(node).is_empty() {
         return Ok(Verdict::Deny(format!(
             "{node:?} is not a valid node name. Choose a lowercase DNS name with --node-name"
         )));
@@ -71,7 +71,7 @@ async fn cluster_hosts(client: &Client, cache: &Cache) -> Result<ClusterHosts, E
         api_servers: api_server_hosts(client).await?,
         service_cidrs: service_cidrs.flatten().collect(),
         pod_cidrs: node_ipam::cluster_cidrs(),
-        load_balancer_pools: Pools::configured(),
+        load_balancer_pools: AddressPools::configured(),
     })
 }
 
@@ -94,7 +94,7 @@ fn proven_certificate(
     request: &CertificateSigningRequest,
 ) -> Result<PreviousCertificate, ProofError> {
     let annotations = request.metadata.annotations.as_ref().ok_or(ProofError::Missing)?;
-    let authority = AUTHORITY.read().clone().ok_or(ProofError::UnknownIssuer)?;
+    let authority = SIGNING_CA.read().clone().ok_or(ProofError::UnknownIssuer)?;
 
     previous_certificate::verify(annotations, &request.spec.request.0, &authority.pair().cert)
 }

@@ -11,10 +11,11 @@ use auth::serving_names::{CONFIG_MAP_NAME, CONFIG_MAP_NAMESPACE};
 use k8s_openapi::api::core::v1::{Node, Service};
 
 use super::Verdict;
-use crate::controllers::service_lb::Pools;
+use crate::controllers::service_lb::AddressPools;
 
 /// The well-known NAT64 prefix 64:ff9b::/96 (RFC 6052), as 16-bit segments.
 const NAT64_PREFIX: [u16; 6] = [0x64, 0xff9b, 0, 0, 0, 0];
+
 /// Names other than `localhost` that `/etc/hosts` usually maps to a loopback address.
 const LOOPBACK_ALIASES: [&str; 4] = ["localhost4", "localhost6", "ip6-localhost", "ip6-loopback"];
 
@@ -82,7 +83,7 @@ pub(super) struct ClusterHosts {
     pub(super) api_servers: Vec<String>,
     pub(super) service_cidrs: Vec<String>,
     pub(super) pod_cidrs: Vec<String>,
-    pub(super) load_balancer_pools: Pools,
+    pub(super) load_balancer_pools: AddressPools,
 }
 
 impl ClusterHosts {
@@ -148,7 +149,7 @@ impl ClusterHosts {
     }
 
     fn name_violation(&self, name: &str) -> Option<Violation> {
-        if !apimachinery::names::dns_subdomain(name).is_empty() {
+        if !apimachinery::names::validate_dns_subdomain(name).is_empty() {
             return Some(Violation::InvalidName);
         }
 
@@ -258,7 +259,7 @@ mod tests {
             api_servers: vec!["10.0.0.9".into(), "fd00::9".into(), "API.example.com".into()],
             service_cidrs: vec!["10.96.0.0/16".into(), "fd00:96::/112".into()],
             pod_cidrs: vec!["10.244.0.0/16".into()],
-            load_balancer_pools: Pools::parse(&["192.0.2.64/27".into()]).unwrap(),
+            load_balancer_pools: AddressPools::parse(&["192.0.2.64/27".into()]).unwrap(),
         }
     }
 

@@ -1,4 +1,5 @@
-//! A DaemonSet step by step, against nodes on which pods come up at once or not at all.
+//! Tests the DaemonSet controller against a simulated cluster in which pods become ready
+//! immediately or never.
 
 use super::*;
 use client::plan::Op;
@@ -9,8 +10,8 @@ struct Cluster {
     pods: Vec<Arc<Pod>>,
     revisions: Vec<Arc<ControllerRevision>>,
     /// Whether new pods become ready.
-    well: bool,
-    made: usize,
+    pods_become_ready: bool,
+    created: usize,
 }
 
 fn set(image: &str, rolling: serde_json::Value) -> DaemonSet {
@@ -37,23 +38,30 @@ impl Cluster {
     fn new(nodes: &[&str], rolling: serde_json::Value) -> Self {
         let nodes = nodes.iter().map(|name| node(name, json!([]))).collect();
         let set = set("a", rolling);
-        Self { set, nodes, pods: Vec::new(), revisions: Vec::new(), well: true, made: 0 }
+        Self {
+            set,
+            nodes,
+            pods: Vec::new(),
+            revisions: Vec::new(),
+            pods_become_ready: true,
+            created: 0,
+        }
     }
 
     fn plan(&self) -> Plan {
-        let seen = Seen {
-            strays: Vec::new(),
+        let state = DaemonSetState {
+            orphaned_revisions: Vec::new(),
             set: Arc::new(self.set.clone()),
-            nodes: compare(&self.set, &self.nodes),
-            own: self.pods.clone(),
+            nodes: compute_node_eligibility(&self.set, &self.nodes),
+            owned: self.pods.clone(),
             orphans: Vec::new(),
             revisions: self.revisions.clone(),
-            taken: BTreeSet::new(),
+            other_revision_names: BTreeSet::new(),
         };
-        DaemonSets::reconcile(&seen, Timestamp::UNIX_EPOCH)
+        DaemonSetController::reconcile(&state, Timestamp::UNIX_EPOCH)
     }
 
-    /// Decides and carries out; how many pods of the newest and of older templates there are then.
+    /// Reconciles and applies the plan. Returns the number of updated pods and of old pods.
     fn step(&mut self) -> (usize, usize) {
         for action in self.plan().actions {
             match action.op {
@@ -82,22 +90,27 @@ impl Cluster {
                 _ => {}
             }
         }
+
         let newest = self.revisions.iter().max_by_key(|r| r.revision).unwrap();
-        let new = self.pods.iter().filter(|p| hash_of(p) == history::hash(newest)).count();
+        let new =
+            self.pods.iter().filter(|p| pod_revision_hash(p) == history::hash(newest)).count();
         (new, self.pods.len() - new)
     }
 
     fn create(&mut self, mut pod: Pod) {
-        self.made += 1;
-        pod.metadata.name = Some(format!("ds-{}", self.made));
+        self.created += 1;
+        pod.metadata.name = Some(format!("ds-{}", self.created));
         pod.metadata.uid.clone_from(&pod.metadata.name);
-        let node = node_of(&pod).unwrap().to_owned();
+
+        let node = target_node(&pod).unwrap().to_owned();
         pod.spec.as_mut().unwrap().node_name = Some(node);
-        let ready = if self.well { "True" } else { "False" };
+
+        let ready = if self.pods_become_ready { "True" } else { "False" };
         pod.status = serde_json::from_value(
             json!({"phase": "Running", "conditions": [{"type": "Ready", "status": ready}]}),
         )
         .unwrap();
+
         self.pods.push(Arc::new(pod));
     }
 
@@ -108,17 +121,18 @@ impl Cluster {
 }
 
 #[test]
-fn each_node_gets_one_and_a_new_node_too() {
+fn creates_one_pod_per_node() {
     let mut cluster = Cluster::new(&["a", "b"], json!({}));
     assert_eq!(cluster.step(), (2, 0));
     cluster.nodes.push(node("c", json!([])));
     assert_eq!(cluster.step(), (3, 0));
-    let deeds: Vec<String> = cluster.plan().actions.iter().map(ToString::to_string).collect();
-    assert_eq!(deeds, ["status daemonsets.apps ns/ds"]);
+
+    let actions: Vec<String> = cluster.plan().actions.iter().map(ToString::to_string).collect();
+    assert_eq!(actions, ["status daemonsets.apps ns/ds"]);
 }
 
 #[test]
-fn a_taint_keeps_new_pods_away_and_one_that_drives_out_takes_them() {
+fn no_schedule_blocks_and_no_execute_evicts_daemon_pods() {
     let mut cluster = Cluster::new(&["a"], json!({}));
     cluster.nodes.push(node("b", json!([{"key": "k", "effect": "NoSchedule"}])));
     cluster
@@ -132,39 +146,43 @@ fn a_taint_keeps_new_pods_away_and_one_that_drives_out_takes_them() {
 }
 
 #[test]
-fn a_roll_takes_down_no_more_than_allowed() {
+fn rolling_update_respects_max_unavailable() {
     let mut cluster = Cluster::new(&["a", "b", "c", "d"], json!({"maxUnavailable": "50%"}));
     cluster.step();
     cluster.image("b");
-    let seen: Vec<_> = (0..6).map(|_| cluster.step()).collect();
-    assert_eq!(seen, [(0, 2), (2, 2), (2, 0), (4, 0), (4, 0), (4, 0)]);
+
+    let counts: Vec<_> = (0..6).map(|_| cluster.step()).collect();
+    assert_eq!(counts, [(0, 2), (2, 2), (2, 0), (4, 0), (4, 0), (4, 0)]);
     assert_eq!(cluster.revisions.len(), 2);
 }
 
 #[test]
-fn a_broken_template_takes_down_no_more_and_going_back_mends_it() {
+fn broken_rollout_stalls_and_rollback_recovers() {
     let mut cluster = Cluster::new(&["a", "b", "c"], json!({"maxUnavailable": 1}));
     cluster.step();
     cluster.image("broken");
-    cluster.well = false;
+    cluster.pods_become_ready = false;
+
     for _ in 0..5 {
         cluster.step();
     }
+
     assert_eq!(cluster.step(), (1, 2));
     cluster.image("a");
-    cluster.well = true;
-    let seen: Vec<_> = (0..3).map(|_| cluster.step()).collect();
-    assert_eq!(seen.last(), Some(&(3, 0)));
+    cluster.pods_become_ready = true;
+
+    let counts: Vec<_> = (0..3).map(|_| cluster.step()).collect();
+    assert_eq!(counts.last(), Some(&(3, 0)));
     assert_eq!(cluster.revisions.iter().map(|r| r.revision).collect::<Vec<_>>(), [3, 2]);
 }
 
 #[test]
-fn a_surge_keeps_the_old_pod_until_the_new_one_is_there() {
+fn surge_keeps_old_pod_until_new_is_available() {
     let mut cluster = Cluster::new(&["a", "b"], json!({"maxSurge": 1, "maxUnavailable": 0}));
     cluster.step();
     cluster.image("b");
-    let seen: Vec<_> = (0..5).map(|_| cluster.step()).collect();
-    assert_eq!(seen, [(1, 2), (2, 1), (2, 0), (2, 0), (2, 0)]);
+    let counts: Vec<_> = (0..5).map(|_| cluster.step()).collect();
+    assert_eq!(counts, [(1, 2), (2, 1), (2, 0), (2, 0), (2, 0)]);
 }
 
 #[test]
@@ -173,6 +191,7 @@ fn a_surge_does_not_replace_a_failed_pod_at_once() {
     cluster.step();
     cluster.image("b");
     cluster.step();
+
     let new = Arc::make_mut(cluster.pods.last_mut().unwrap());
     new.status = serde_json::from_value(json!({"phase": "Failed"})).unwrap();
     new.metadata.creation_timestamp = None;
@@ -180,7 +199,7 @@ fn a_surge_does_not_replace_a_failed_pod_at_once() {
 }
 
 #[test]
-fn on_delete_waits_for_somebody_to_delete() {
+fn on_delete_strategy_waits_for_pod_deletion() {
     let mut cluster = Cluster::new(&["a"], json!({}));
     let strategy = cluster.set.spec.as_mut().unwrap().update_strategy.as_mut().unwrap();
     strategy.type_ = Some("OnDelete".into());
@@ -192,15 +211,17 @@ fn on_delete_waits_for_somebody_to_delete() {
 }
 
 #[test]
-fn old_history_goes() {
+fn revision_history_is_pruned() {
     let mut cluster = Cluster::new(&["a"], json!({}));
     cluster.set.spec.as_mut().unwrap().revision_history_limit = Some(2);
+
     for image in ["a", "b", "c", "d", "e", "f"] {
         cluster.image(image);
         for _ in 0..4 {
             cluster.step();
         }
     }
+
     let kept: Vec<i64> = cluster.revisions.iter().map(|r| r.revision).collect();
     assert_eq!(kept, [4, 5, 6]);
 }
@@ -209,22 +230,25 @@ fn old_history_goes() {
 fn a_duplicate_revision_replaces_no_pod() {
     let mut cluster = Cluster::new(&["a"], json!({}));
     cluster.step();
+
     let mut copy = ControllerRevision { revision: 2, ..(*cluster.revisions[0]).clone() };
     copy.metadata.name = Some("copy".into());
-    copy.metadata.labels = Some([(HASH.to_owned(), "copy".to_owned())].into());
+    copy.metadata.labels = Some([(REVISION_HASH_LABEL.to_owned(), "copy".to_owned())].into());
     cluster.revisions.push(Arc::new(copy));
-    let label = json!({"metadata": {"labels": {HASH: "copy"}}});
+
+    let label = json!({"metadata": {"labels": {REVISION_HASH_LABEL: "copy"}}});
     assert_eq!(cluster.plan().actions, [Action::merge(&*cluster.pods[0], label)]);
 }
 
 #[test]
 fn nodes_are_read_again_only_after_they_or_the_spec_have_changed() {
     let read = |nodes: Vec<Node>, image: &str| {
-        let cache = Cache::fixed().with::<Node>(client::Select::all(), nodes);
-        fits(&cache, "d", &Arc::new(set(image, json!({})))).len()
+        let cache = Cache::fake().with_objects::<Node>(client::InformerSpec::all(), nodes);
+        cached_node_eligibility(&cache, "d", &Arc::new(set(image, json!({})))).len()
     };
+
     let one = || vec![Node::clone(&node("a", json!([])))];
     assert_eq!([read(one(), "a"), read(vec![], "a"), read(vec![], "b")], [1, 1, 0]);
-    forget_nodes();
+    invalidate_node_eligibility();
     assert_eq!(read(one(), "b"), 1);
 }

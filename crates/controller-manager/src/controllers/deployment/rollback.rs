@@ -1,31 +1,38 @@
-//! The old way back to an earlier version: an annotation names its number, 0 for the one before this. Pure.
+//! Legacy Deployment rollback through the `deprecated.deployment.rollback.to` annotation. Revision
+//! 0 means the previous revision.
 
 use client::{Action, Plan};
 use k8s_openapi::api::apps::v1::Deployment;
 use serde_json::json;
 
-use super::{Seen, bare, revision};
+use super::{DeploymentState, revision, without_hash_label};
 
 pub(super) const ROLLBACK_TO: &str = "deprecated.deployment.rollback.to";
 
-/// The number that is asked for.
-fn wanted(deployment: &Deployment) -> Option<i64> {
+/// Returns the revision that the annotation requests.
+fn requested_revision(deployment: &Deployment) -> Option<i64> {
     deployment.metadata.annotations.as_ref()?.get(ROLLBACK_TO)?.parse().ok()
 }
 
-/// Puts the template in place that is asked for, and takes the annotation away; `None` where nothing is asked.
-pub(super) fn plan(seen: &Seen) -> Option<Plan> {
-    let deployment = &*seen.deployment;
-    let asked = wanted(deployment)?;
+/// Restores the requested revision's template and removes the annotation. Returns `None` if no
+/// rollback is requested.
+pub(super) fn plan(state: &DeploymentState) -> Option<Plan> {
+    let deployment = &*state.deployment;
+    let requested = requested_revision(deployment)?;
     let name = deployment.metadata.name.as_deref().unwrap_or_default();
+
     let mut change = json!({"metadata": {
         "resourceVersion": deployment.metadata.resource_version,
         "annotations": {ROLLBACK_TO: null},
     }});
-    let mut numbers: Vec<i64> = seen.sets.iter().map(|set| revision(set)).collect();
+
+    let mut numbers: Vec<i64> = state.sets.iter().map(|set| revision(set)).collect();
     numbers.sort_unstable();
-    let number = if asked == 0 { numbers.iter().rev().nth(1).copied() } else { Some(asked) };
-    let set = seen.sets.iter().find(|set| Some(revision(set)) == number);
+
+    let number =
+        if requested == 0 { numbers.iter().rev().nth(1).copied() } else { Some(requested) };
+    let set = state.sets.iter().find(|set| Some(revision(set)) == number);
+
     let (kind, reason, message) = match (number, set) {
         (None, _) => {
             let message = "Unable to find last revision.".to_owned();
@@ -36,8 +43,8 @@ pub(super) fn plan(seen: &Seen) -> Option<Plan> {
             ("Warning", "DeploymentRollbackRevisionNotFound", message)
         }
         (Some(number), Some(set)) => {
-            let template = bare(set.spec.as_ref().and_then(|s| s.template.as_ref()));
-            if template == bare(deployment.spec.as_ref().map(|s| &s.template)) {
+            let template = without_hash_label(set.spec.as_ref().and_then(|s| s.template.as_ref()));
+            if template == without_hash_label(deployment.spec.as_ref().map(|s| &s.template)) {
                 let message = format!(
                     "The rollback revision contains the same template as current deployment {name:?}"
                 );
@@ -50,6 +57,7 @@ pub(super) fn plan(seen: &Seen) -> Option<Plan> {
             }
         }
     };
+
     Some(
         Plan::new()
             .push(Action::strategic(deployment, change))

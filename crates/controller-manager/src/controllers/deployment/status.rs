@@ -1,4 +1,5 @@
-//! What a Deployment says of itself: counts, and the conditions Available, Progressing and ReplicaFailure.
+//! Computes Deployment status: replica counts and the Available, Progressing and ReplicaFailure
+//! conditions.
 
 use std::sync::Arc;
 
@@ -9,80 +10,93 @@ use k8s_openapi::api::apps::v1::{Deployment, DeploymentCondition, ReplicaSet};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::{Value, json};
 
-use super::{Seen, available, look_again, margins, newest};
-use crate::controllers::replicaset::FAILURE;
+use super::{
+    DeploymentState, available, find_new_replica_set, requeue_after_seconds, resolve_fenceposts,
+};
+use crate::controllers::replicaset::REPLICA_FAILURE;
 
-/// Why there is no new ReplicaSet.
-const NOT_CREATED: &str = "ReplicaSetCreateError";
+/// Condition reason for a failure to create the new ReplicaSet.
+const REPLICA_SET_CREATE_ERROR: &str = "ReplicaSetCreateError";
 const AVAILABLE: &str = "Available";
 const PROGRESSING: &str = "Progressing";
 
 /// Adds the status to the plan.
-pub(super) fn plan(plan: Plan, seen: &Seen, now: Timestamp) -> Plan {
-    let mut conditions = Conditions::of(&seen.deployment, now);
-    let counts = Counts::of(seen);
-    available_condition(&mut conditions, seen, counts.available);
+pub(super) fn plan(plan: Plan, state: &DeploymentState, now: Timestamp) -> Plan {
+    let mut conditions = Conditions::new(&state.deployment, now);
+    let counts = ReplicaCounts::new(state);
+    set_available_condition(&mut conditions, state, counts.available);
+
     let creates = plan.actions.iter().any(|action| matches!(action.op, Op::Create { .. }));
-    let look_at = progressing(&mut conditions, seen, &counts, creates);
-    failure(&mut conditions, seen);
-    let plan = counts.write(plan, seen, conditions);
-    match look_at {
-        Some(seconds) => look_again(plan, seconds),
+    let requeue_seconds = set_progressing_condition(&mut conditions, state, &counts, creates);
+    set_replica_failure_condition(&mut conditions, state);
+
+    let plan = counts.write(plan, state, conditions);
+    match requeue_seconds {
+        Some(seconds) => requeue_after_seconds(plan, seconds),
         None => plan,
     }
 }
 
-/// Says why the new ReplicaSet could not be made.
-pub(super) fn not_created(seen: &Seen, why: &Error, now: Timestamp) -> Plan {
-    let deployment = &*seen.deployment;
-    let message =
-        format!("Failed to create new replica set {:?}: {why}", super::set_name(deployment));
-    let mut conditions = Conditions::of(deployment, now);
-    conditions.set(PROGRESSING, "False", NOT_CREATED, message.clone());
-    let plan = Plan::new().push(Action::event(deployment, "Warning", NOT_CREATED, message));
-    Counts::of(seen).write(plan, seen, conditions)
+/// Reports that the new ReplicaSet could not be created.
+pub(super) fn report_create_failure(
+    state: &DeploymentState,
+    error: &Error,
+    now: Timestamp,
+) -> Plan {
+    let deployment = &*state.deployment;
+    let message = format!(
+        "Failed to create new replica set {:?}: {error}",
+        super::new_replica_set_name(deployment)
+    );
+
+    let mut conditions = Conditions::new(deployment, now);
+    conditions.set(PROGRESSING, "False", REPLICA_SET_CREATE_ERROR, message.clone());
+
+    let plan =
+        Plan::new().push(Action::event(deployment, "Warning", REPLICA_SET_CREATE_ERROR, message));
+    ReplicaCounts::new(state).write(plan, state, conditions)
 }
 
-/// The pods of all versions together.
-struct Counts {
+/// Replica counts summed over all ReplicaSets.
+struct ReplicaCounts {
     total: i32,
     updated: i32,
     ready: i32,
     available: i32,
 }
 
-impl Counts {
-    fn of(seen: &Seen) -> Self {
-        let sum = |count: fn(&ReplicaSet) -> i32| seen.sets.iter().map(|set| count(set)).sum();
-        let new = newest(&seen.deployment, &seen.sets);
+impl ReplicaCounts {
+    fn new(state: &DeploymentState) -> Self {
+        let sum = |count: fn(&ReplicaSet) -> i32| state.sets.iter().map(|set| count(set)).sum();
+        let new = find_new_replica_set(&state.deployment, &state.sets);
         Self {
-            total: sum(counted),
-            updated: new.map_or(0, |set| counted(set)),
+            total: sum(status_replicas),
+            updated: new.map_or(0, |set| status_replicas(set)),
             ready: sum(ready),
             available: sum(available),
         }
     }
 
-    fn write(&self, plan: Plan, seen: &Seen, conditions: Conditions) -> Plan {
-        let some = |n: i32| if n == 0 { Value::Null } else { json!(n) };
-        let wanted = super::total_replicas(&seen.sets);
+    fn write(&self, plan: Plan, state: &DeploymentState, conditions: Conditions) -> Plan {
+        let null_if_zero = |n: i32| if n == 0 { Value::Null } else { json!(n) };
+        let wanted = super::total_replicas(&state.sets);
         plan.status(
-            &*seen.deployment,
+            &*state.deployment,
             json!({
-                "observedGeneration": seen.deployment.metadata.generation,
-                "replicas": some(self.total),
-                "updatedReplicas": some(self.updated),
-                "readyReplicas": some(self.ready),
-                "availableReplicas": some(self.available),
-                "unavailableReplicas": some((wanted - self.available).max(0)),
-                "terminatingReplicas": seen.sets.iter().map(|set| terminating(set)).sum::<i32>(),
+                "observedGeneration": state.deployment.metadata.generation,
+                "replicas": null_if_zero(self.total),
+                "updatedReplicas": null_if_zero(self.updated),
+                "readyReplicas": null_if_zero(self.ready),
+                "availableReplicas": null_if_zero(self.available),
+                "unavailableReplicas": null_if_zero((wanted - self.available).max(0)),
+                "terminatingReplicas": state.sets.iter().map(|set| terminating(set)).sum::<i32>(),
                 "conditions": conditions.all,
             }),
         )
     }
 }
 
-fn counted(set: &ReplicaSet) -> i32 {
+fn status_replicas(set: &ReplicaSet) -> i32 {
     set.status.as_ref().map_or(0, |s| s.replicas)
 }
 
@@ -94,30 +108,31 @@ fn ready(set: &ReplicaSet) -> i32 {
     set.status.as_ref().and_then(|s| s.ready_replicas).unwrap_or(0)
 }
 
-/// Whether only the present version runs, and all of it is available.
+/// Returns whether the rollout is complete: all replicas are updated and available.
 pub(super) fn is_complete(
     deployment: &Deployment,
     new: &ReplicaSet,
     sets: &[Arc<ReplicaSet>],
 ) -> bool {
     let wanted = deployment.spec.as_ref().and_then(|s| s.replicas).unwrap_or(1);
-    let total: i32 = sets.iter().map(|set| counted(set)).sum();
+    let total: i32 = sets.iter().map(|set| status_replicas(set)).sum();
     let observed = |set: &ReplicaSet| {
         set.status.as_ref().and_then(|s| s.observed_generation) >= set.metadata.generation
     };
-    counted(new) == wanted && total == wanted && available(new) == wanted && observed(new)
+
+    status_replicas(new) == wanted && total == wanted && available(new) == wanted && observed(new)
 }
 
-/// The conditions as they will be; those of others stay.
+/// The Deployment's conditions under construction. Unknown condition types are preserved.
 struct Conditions {
     all: Vec<DeploymentCondition>,
     now: Timestamp,
 }
 
 impl Conditions {
-    fn of(deployment: &Deployment, now: Timestamp) -> Self {
+    fn new(deployment: &Deployment, now: Timestamp) -> Self {
         let all = deployment.status.as_ref().and_then(|s| s.conditions.clone());
-        // The API keeps whole seconds.
+        // API timestamps have second precision.
         let now = Timestamp::from_second(now.as_second()).unwrap_or(now);
         Self { all: all.unwrap_or_default(), now }
     }
@@ -130,18 +145,19 @@ impl Conditions {
         self.get(kind).and_then(|c| c.reason.as_deref()).unwrap_or_default()
     }
 
-    /// Sets one, unless status and reason are as before.
+    /// Sets a condition, unless its status and reason are unchanged.
     fn set(&mut self, kind: &str, status: &str, reason: &str, message: String) {
         if self.get(kind).is_none_or(|c| c.status != status || self.reason(kind) != reason) {
-            self.renew(kind, status, reason, message);
+            self.refresh(kind, status, reason, message);
         }
     }
 
-    /// Sets one anew: something has happened, even if it is called as before.
-    fn renew(&mut self, kind: &str, status: &str, reason: &str, message: String) {
+    /// Sets a condition and always refreshes `lastUpdateTime`.
+    fn refresh(&mut self, kind: &str, status: &str, reason: &str, message: String) {
         let same = self.get(kind).filter(|c| c.status == status);
         let since = same.and_then(|c| c.last_transition_time.clone()).unwrap_or(Time(self.now));
         self.remove(kind);
+
         self.all.push(DeploymentCondition {
             type_: kind.to_owned(),
             status: status.to_owned(),
@@ -157,46 +173,55 @@ impl Conditions {
     }
 }
 
-fn available_condition(conditions: &mut Conditions, seen: &Seen, up: i32) {
-    let spec = seen.deployment.spec.clone().unwrap_or_default();
-    let (status, reason, has) = if up >= spec.replicas.unwrap_or(1) - margins(&spec).1 {
-        ("True", "MinimumReplicasAvailable", "has")
-    } else {
-        ("False", "MinimumReplicasUnavailable", "does not have")
-    };
+fn set_available_condition(
+    conditions: &mut Conditions,
+    state: &DeploymentState,
+    available_replicas: i32,
+) {
+    let spec = state.deployment.spec.clone().unwrap_or_default();
+    let (status, reason, has) =
+        if available_replicas >= spec.replicas.unwrap_or(1) - resolve_fenceposts(&spec).1 {
+            ("True", "MinimumReplicasAvailable", "has")
+        } else {
+            ("False", "MinimumReplicasUnavailable", "does not have")
+        };
     conditions.set(AVAILABLE, status, reason, format!("Deployment {has} minimum availability."));
 }
 
-/// A ReplicaSet's failure to make pods is the Deployment's too, the newest version's first.
-fn failure(conditions: &mut Conditions, seen: &Seen) {
-    let new = newest(&seen.deployment, &seen.sets);
+/// Copies the ReplicaFailure condition from a ReplicaSet, preferring the new one.
+fn set_replica_failure_condition(conditions: &mut Conditions, state: &DeploymentState) {
+    let new = find_new_replica_set(&state.deployment, &state.sets);
     let mut all = new
         .into_iter()
-        .chain(&seen.sets)
+        .chain(&state.sets)
         .flat_map(|set| set.status.iter().flat_map(|s| s.conditions.iter().flatten()));
-    match all.find(|c| c.type_ == FAILURE) {
+
+    match all.find(|c| c.type_ == REPLICA_FAILURE) {
         Some(c) => {
-            let (reason, message) = (c.reason.as_deref(), c.message.clone());
+            let reason = c.reason.as_deref();
+            let message = c.message.clone();
             let reason = reason.unwrap_or_default();
-            conditions.set(FAILURE, &c.status, reason, message.unwrap_or_default());
+            conditions.set(REPLICA_FAILURE, &c.status, reason, message.unwrap_or_default());
         }
-        None => conditions.remove(FAILURE),
+        None => conditions.remove(REPLICA_FAILURE),
     }
 }
 
-/// Sets the Progressing condition; in how many seconds its deadline is to be looked at.
-fn progressing(
+/// Sets the Progressing condition. Returns the seconds until the progress deadline should be
+/// checked.
+fn set_progressing_condition(
     conditions: &mut Conditions,
-    seen: &Seen,
-    counts: &Counts,
+    state: &DeploymentState,
+    counts: &ReplicaCounts,
     creates: bool,
 ) -> Option<i64> {
-    let deployment = &*seen.deployment;
+    let deployment = &*state.deployment;
     let spec = deployment.spec.as_ref()?;
     let Some(deadline_s) = spec.progress_deadline_seconds.filter(|s| *s != i32::MAX) else {
         conditions.remove(PROGRESSING);
         return None;
     };
+
     let exceeded = "ProgressDeadlineExceeded";
     if spec.paused == Some(true) {
         if conditions.reason(PROGRESSING) != exceeded {
@@ -205,57 +230,68 @@ fn progressing(
         }
         return None;
     }
+
     if conditions.reason(PROGRESSING) == "DeploymentPaused" {
         let message = "Deployment is resumed".to_owned();
         conditions.set(PROGRESSING, "Unknown", "DeploymentResumed", message);
     }
-    let new = newest(deployment, &seen.sets);
+
+    let new = find_new_replica_set(deployment, &state.sets);
     if new.is_none() && creates {
-        let message = format!("Created new replica set {:?}", super::set_name(deployment));
+        let message =
+            format!("Created new replica set {:?}", super::new_replica_set_name(deployment));
         conditions.set(PROGRESSING, "True", "NewReplicaSetCreated", message);
         return None;
     }
-    // Recreate has no new set while it waits for old pods, and that may take too long as well.
+
+    // The deadline also applies while Recreate waits for old pods and has no new ReplicaSet yet.
     let (kind, meta) =
         new.map_or(("Deployment", &deployment.metadata), |set| ("ReplicaSet", &set.metadata));
     let name = meta.name.as_deref().unwrap_or_default();
+
     if new.is_some() && conditions.get(PROGRESSING).is_none() {
         let message = format!("Found new replica set {name:?}");
         conditions.set(PROGRESSING, "True", "FoundNewReplicaSet", message);
     }
-    let there = "NewReplicaSetAvailable";
-    if counts.total == counts.updated && conditions.reason(PROGRESSING) == there {
-        // Nothing is rolled: that pods are added or lost is no progress.
+
+    let complete_reason = "NewReplicaSetAvailable";
+    if counts.total == counts.updated && conditions.reason(PROGRESSING) == complete_reason {
+        // No rollout is in progress. Scaling and pod failures do not count as progress.
         return None;
     }
-    if new.is_some_and(|set| is_complete(deployment, set, &seen.sets)) {
+
+    if new.is_some_and(|set| is_complete(deployment, set, &state.sets)) {
         let message = format!("ReplicaSet {name:?} has successfully progressed.");
-        conditions.set(PROGRESSING, "True", there, message);
+        conditions.set(PROGRESSING, "True", complete_reason, message);
         return None;
     }
-    // A rollout may begin with no progress at all, such as when its first pod is refused.
-    if progressed(seen, counts) || conditions.reason(PROGRESSING) == there {
+
+    // A rollout can start without any progress, for example if its first pod is rejected.
+    if has_progressed(state, counts) || conditions.reason(PROGRESSING) == complete_reason {
         let message = format!("{kind} {name:?} is progressing.");
-        conditions.renew(PROGRESSING, "True", "ReplicaSetUpdated", message);
+        conditions.refresh(PROGRESSING, "True", "ReplicaSetUpdated", message);
         return Some(i64::from(deadline_s) + 1);
     }
+
     let last = conditions.get(PROGRESSING)?;
     if last.reason.as_deref() == Some(exceeded) {
         return None;
     }
+
     let since = last.last_update_time.as_ref().map_or(conditions.now, |t| t.0);
     let left = i64::from(deadline_s) - (conditions.now.as_second() - since.as_second());
     if left >= 0 {
         return Some(left + 1);
     }
+
     let message = format!("{kind} {name:?} has timed out progressing.");
     conditions.set(PROGRESSING, "False", exceeded, message);
     None
 }
 
-/// Whether the counts have come nearer to the goal since the status was written.
-fn progressed(seen: &Seen, counts: &Counts) -> bool {
-    let status = seen.deployment.status.clone().unwrap_or_default();
+/// Returns whether the rollout has advanced since the last status update.
+fn has_progressed(state: &DeploymentState, counts: &ReplicaCounts) -> bool {
+    let status = state.deployment.status.clone().unwrap_or_default();
     let before = status.replicas.unwrap_or(0) - status.updated_replicas.unwrap_or(0);
     counts.updated > status.updated_replicas.unwrap_or(0)
         || counts.total - counts.updated < before

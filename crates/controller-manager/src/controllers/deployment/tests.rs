@@ -1,4 +1,4 @@
-//! A Deployment rolled step by step against sets whose pods come up at once.
+//! Tests Deployment rollouts against simulated ReplicaSets whose pods become available immediately.
 
 use super::*;
 
@@ -19,8 +19,8 @@ fn deployment(replicas: i32, image: &str) -> Deployment {
     .unwrap()
 }
 
-/// Carries out what a plan says about ReplicaSets; pods are available at once.
-fn carry_out(plan: &Plan, sets: &mut Vec<Arc<ReplicaSet>>) {
+/// Applies a plan's ReplicaSet changes and marks all pods available.
+fn apply_plan(plan: &Plan, sets: &mut Vec<Arc<ReplicaSet>>) {
     for action in &plan.actions {
         match &action.op {
             client::plan::Op::Create { body, .. } => {
@@ -37,18 +37,21 @@ fn carry_out(plan: &Plan, sets: &mut Vec<Arc<ReplicaSet>>) {
                     if let Some(count) = change["spec"]["replicas"].as_i64() {
                         new.spec.get_or_insert_default().replicas = i32::try_from(count).ok();
                     }
+
                     for (k, v) in
                         change["metadata"]["annotations"].as_object().into_iter().flatten()
                     {
                         let annotations = new.metadata.annotations.get_or_insert_default();
                         annotations.insert(k.clone(), v.as_str().unwrap_or_default().into());
                     }
+
                     *set = Arc::new(new);
                 }
             }
             _ => {}
         }
     }
+
     for set in sets {
         let mut new = (**set).clone();
         let count = replicas(&new);
@@ -61,93 +64,103 @@ fn carry_out(plan: &Plan, sets: &mut Vec<Arc<ReplicaSet>>) {
 }
 
 fn step(deployment: &Deployment, sets: &mut Vec<Arc<ReplicaSet>>) -> Vec<String> {
-    let seen = Seen {
+    let state = DeploymentState {
         deployment: Arc::new(deployment.clone()),
         sets: sets.clone(),
         orphans: Vec::new(),
         old_pods: false,
         collision: false,
     };
-    let plan = Deployments::reconcile(&seen, Timestamp::UNIX_EPOCH);
-    carry_out(&plan, sets);
+
+    let plan = DeploymentController::reconcile(&state, Timestamp::UNIX_EPOCH);
+    apply_plan(&plan, sets);
     sets.iter().map(|s| format!("{}", replicas(s))).collect()
 }
 
 #[test]
-fn a_new_deployment_gets_all_its_pods_at_once() {
+fn new_deployment_starts_at_full_scale() {
     let mut sets = Vec::new();
     assert_eq!(step(&deployment(3, "a"), &mut sets), ["3"]);
     assert_eq!(step(&deployment(3, "a"), &mut sets), ["3"]);
 }
 
 #[test]
-fn a_roll_never_has_fewer_pods_than_wanted_nor_more_than_the_surge() {
+fn rolling_update_respects_surge_and_unavailability() {
     let mut sets = Vec::new();
     step(&deployment(3, "a"), &mut sets);
-    let mut seen = Vec::new();
+
+    let mut counts = Vec::new();
     for _ in 0..8 {
-        seen.push(step(&deployment(3, "b"), &mut sets).join("+"));
+        counts.push(step(&deployment(3, "b"), &mut sets).join("+"));
     }
-    assert_eq!(seen, ["3+1", "2+1", "2+2", "1+2", "1+3", "0+3", "0+3", "0+3"]);
+
+    assert_eq!(counts, ["3+1", "2+1", "2+2", "1+2", "1+3", "0+3", "0+3", "0+3"]);
 }
 
 #[test]
-fn going_back_uses_the_old_set_under_a_new_number() {
+fn rollback_reuses_replica_set_with_new_revision() {
     let mut sets = Vec::new();
     step(&deployment(2, "a"), &mut sets);
+
     for _ in 0..8 {
         step(&deployment(2, "b"), &mut sets);
     }
     for _ in 0..8 {
         step(&deployment(2, "a"), &mut sets);
     }
+
     assert_eq!(sets.len(), 2);
     assert_eq!((replicas(&sets[0]), revision(&sets[0])), (2, 3));
 }
 
 #[test]
-fn an_annotation_asks_for_an_earlier_version() {
+fn rollback_annotation_restores_revision() {
     let mut sets = Vec::new();
     for image in ["a", "b", "c"] {
         (0..8).for_each(|_| drop(step(&deployment(1, image), &mut sets)));
     }
-    let asked = |number: &str| {
+
+    let roll_back_to = |number: &str| {
         let mut deployment = deployment(1, "c");
-        let asks = (rollback::ROLLBACK_TO.to_owned(), number.to_owned());
-        deployment.metadata.annotations = Some(BTreeMap::from([asks]));
-        let seen = Seen {
+        let request = (rollback::ROLLBACK_TO.to_owned(), number.to_owned());
+        deployment.metadata.annotations = Some(BTreeMap::from([request]));
+
+        let state = DeploymentState {
             deployment: Arc::new(deployment),
             sets: sets.clone(),
             orphans: Vec::new(),
             old_pods: false,
             collision: false,
         };
-        let plan = Deployments::reconcile(&seen, Timestamp::UNIX_EPOCH);
+
+        let plan = DeploymentController::reconcile(&state, Timestamp::UNIX_EPOCH);
         let client::plan::Op::Patch { patch: client::Patch::Strategic(change), .. } =
             &plan.actions[0].op
         else {
             panic!("{:?}", plan.actions)
         };
+
         let image = &change["spec"]["template"]["spec"]["containers"][0]["image"];
         format!("{} {}", image.as_str().unwrap_or("-"), plan.actions[1])
     };
-    assert_eq!(asked("0"), "b event web DeploymentRollback");
-    assert_eq!(asked("1"), "a event web DeploymentRollback");
-    assert_eq!(asked("3"), "- event web DeploymentRollbackTemplateUnchanged");
-    assert_eq!(asked("9"), "- event web DeploymentRollbackRevisionNotFound");
+
+    assert_eq!(roll_back_to("0"), "b event web DeploymentRollback");
+    assert_eq!(roll_back_to("1"), "a event web DeploymentRollback");
+    assert_eq!(roll_back_to("3"), "- event web DeploymentRollbackTemplateUnchanged");
+    assert_eq!(roll_back_to("9"), "- event web DeploymentRollbackRevisionNotFound");
 }
 
 #[test]
-fn shares_of_percent_round_as_upstream_rounds() {
+fn surge_rounds_up_and_unavailable_rounds_down() {
     let mut spec = deployment(10, "a").spec.unwrap();
     let rolling = spec.strategy.as_mut().unwrap().rolling_update.as_mut().unwrap();
     rolling.max_surge = Some(IntOrString::String("25%".into()));
     rolling.max_unavailable = Some(IntOrString::String("25%".into()));
-    assert_eq!(margins(&spec), (3, 2));
+    assert_eq!(resolve_fenceposts(&spec), (3, 2));
 }
 
 #[test]
-fn scaling_changes_the_set_that_runs() {
+fn scaling_resizes_active_replica_set() {
     let mut sets = Vec::new();
     step(&deployment(2, "a"), &mut sets);
     assert_eq!(step(&deployment(5, "a"), &mut sets), ["5"]);
@@ -155,25 +168,27 @@ fn scaling_changes_the_set_that_runs() {
 }
 
 #[test]
-fn a_set_that_it_selects_is_taken_over_before_anything_else() {
+fn orphans_are_adopted_before_rollout() {
     let mut sets = Vec::new();
     step(&deployment(1, "a"), &mut sets);
-    let seen = Seen {
+
+    let state = DeploymentState {
         deployment: Arc::new(deployment(1, "b")),
         sets: Vec::new(),
         orphans: sets,
         old_pods: false,
         collision: false,
     };
-    let plan = Deployments::reconcile(&seen, Timestamp::UNIX_EPOCH);
+
+    let plan = DeploymentController::reconcile(&state, Timestamp::UNIX_EPOCH);
     let lines: Vec<String> = plan.actions.iter().map(ToString::to_string).collect();
     assert_eq!(lines.len(), 1);
     assert!(lines[0].starts_with("patch replicasets.apps ns/web-"), "{lines:?}");
 }
 
 #[test]
-fn each_version_grows_by_its_share() {
-    // Upstream's own case: 8 and 5 of 10 with a surge of 3 become 20 and 13 of 30.
+fn scaling_during_rollout_is_proportional() {
+    // With a surge of 3, scaling from 10 to 30 replicas turns 8 and 5 into 20 and 13.
     let mut sets = Vec::new();
     let rolling = |wanted: i32, image: &str| {
         let mut deployment = deployment(wanted, image);
@@ -183,82 +198,91 @@ fn each_version_grows_by_its_share() {
     };
     step(&rolling(10, "a"), &mut sets);
     step(&rolling(10, "b"), &mut sets);
+
     for (set, count) in sets.iter_mut().zip([8, 5]) {
         Arc::make_mut(set).spec.as_mut().unwrap().replicas = Some(count);
     }
+
     assert_eq!(step(&rolling(30, "b"), &mut sets), ["20", "13"]);
 }
 
 #[test]
-fn a_version_that_came_back_remembers_its_numbers() {
+fn revision_history_is_appended_and_bounded() {
     let annotations = |known: &str| {
         BTreeMap::from([
-            (REVISION.to_owned(), "7".to_owned()),
-            (HISTORY.to_owned(), known.to_owned()),
+            (REVISION_ANNOTATION.to_owned(), "7".to_owned()),
+            (REVISION_HISTORY_ANNOTATION.to_owned(), known.to_owned()),
         ])
     };
-    assert_eq!(history(&annotations(""), 7).as_deref(), Some("7"));
-    assert_eq!(history(&annotations("1,3"), 7).as_deref(), Some("1,3,7"));
-    let long = history(&annotations(&"1234,".repeat(400)[..1999]), 7).unwrap();
+    assert_eq!(append_revision_history(&annotations(""), 7).as_deref(), Some("7"));
+    assert_eq!(append_revision_history(&annotations("1,3"), 7).as_deref(), Some("1,3,7"));
+
+    let long = append_revision_history(&annotations(&"1234,".repeat(400)[..1999]), 7).unwrap();
     assert!(long.len() <= HISTORY_BYTES_MAX && long.ends_with("1234,7"));
-    assert_eq!(history(&BTreeMap::new(), 7), None);
+    assert_eq!(append_revision_history(&BTreeMap::new(), 7), None);
 }
 
-/// Status and conditions after a look, as `type=status/reason`.
+/// Reconciles, stores the status and returns the conditions as `type=status/reason`.
 fn conditions(deployment: &mut Deployment, sets: &[Arc<ReplicaSet>], now: i64) -> Vec<String> {
-    let seen = Seen {
+    let state = DeploymentState {
         deployment: Arc::new(deployment.clone()),
         sets: sets.to_vec(),
         orphans: Vec::new(),
         old_pods: false,
         collision: false,
     };
-    let plan = Deployments::reconcile(&seen, Timestamp::from_second(now).unwrap());
+
+    let plan = DeploymentController::reconcile(&state, Timestamp::from_second(now).unwrap());
     for action in plan.actions {
         if let client::plan::Op::Status { patch, .. } = action.op {
             deployment.status = serde_json::from_value(patch["status"].clone()).unwrap();
         }
     }
+
     let all = deployment.status.iter().flat_map(|s| s.conditions.iter().flatten());
     all.map(|c| format!("{}={}/{}", c.type_, c.status, c.reason.as_deref().unwrap())).collect()
 }
 
 #[test]
-fn conditions_tell_the_story_of_a_roll() {
+fn conditions_track_rollout_progress() {
     let mut sets = Vec::new();
     let mut web = deployment(2, "a");
     let down = "Available=False/MinimumReplicasUnavailable";
     assert_eq!(conditions(&mut web, &[], 0), [down, "Progressing=True/NewReplicaSetCreated"]);
     step(&web, &mut sets);
+
     let mut unready = sets.clone();
     Arc::make_mut(&mut unready[0]).status = serde_json::from_value(json!({"replicas": 2,
         "conditions": [{"type": "ReplicaFailure", "status": "True", "reason": "FailedCreate"}]}))
     .unwrap();
+
     let failed = "ReplicaFailure=True/FailedCreate";
     assert_eq!(
         conditions(&mut web, &unready, 10),
         [down, "Progressing=True/ReplicaSetUpdated", failed]
     );
+
     Arc::make_mut(&mut unready[0]).status.as_mut().unwrap().conditions = None;
     assert_eq!(conditions(&mut web, &unready, 610)[1], "Progressing=True/ReplicaSetUpdated");
     assert_eq!(
         conditions(&mut web, &unready, 611),
         [down, "Progressing=False/ProgressDeadlineExceeded"]
     );
+
     let up = "Available=True/MinimumReplicasAvailable";
-    let there = "Progressing=True/NewReplicaSetAvailable";
-    assert_eq!(conditions(&mut web, &sets, 700), [up, there]);
+    let complete = "Progressing=True/NewReplicaSetAvailable";
+    assert_eq!(conditions(&mut web, &sets, 700), [up, complete]);
     web.spec.as_mut().unwrap().paused = Some(true);
     assert_eq!(conditions(&mut web, &sets, 800), [up, "Progressing=Unknown/DeploymentPaused"]);
     web.spec.as_mut().unwrap().paused = None;
-    assert_eq!(conditions(&mut web, &sets, 900), [up, there]);
+    assert_eq!(conditions(&mut web, &sets, 900), [up, complete]);
 }
 
 #[test]
-fn an_amount_in_another_notation_is_the_same_template() {
+fn equal_quantities_give_equal_templates() {
     let [binary, plain, decimal] = ["1Ki", "1024", "1k"].map(|memory| {
 let template = json!({"spec": {"containers": [{"name": "c", "resources": {"limits": {"memory": memory}}}]}});
-meant(Some(&serde_json::from_value::<PodTemplateSpec>(template).unwrap()))
+normalized_template(Some(&serde_json::from_value::<PodTemplateSpec>(template).unwrap()))
 });
     assert_eq!(binary, plain);
     assert_ne!(binary, decimal);

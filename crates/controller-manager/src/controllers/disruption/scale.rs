@@ -1,5 +1,5 @@
-//! How many pods owners want whose kinds are not in the cache, as those of operators: asked of the API server, again and again
-//! while a budget needs to know.
+//! Polls the `scale` subresource of pod owners that have no informer, such as custom resources,
+//! while a PDB needs it.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::LazyLock;
@@ -11,55 +11,59 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-/// Between two rounds of questions.
-const EVERY: Duration = Duration::from_secs(5);
-/// So many answers are kept.
-const ANSWERS_MAX: usize = 10_000;
+/// Minimum interval between polls.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Maximum number of cached scales. The cache is cleared when it is full.
+const MAX_CACHED_SCALES: usize = 10_000;
 
 #[derive(Debug, Default)]
-struct Scales {
-    /// By the owner's uid: group, kind, and where it is.
-    asked: Mutex<BTreeMap<String, (String, String, Key)>>,
-    /// By the owner's uid; none for what has no scale.
-    answers: Mutex<HashMap<String, Option<i32>>>,
-    more: Notify,
+struct ScaleCache {
+    /// Lookups for the next poll: group, kind and key, by owner UID.
+    pending: Mutex<BTreeMap<String, (String, String, Key)>>,
+    /// Replica counts by owner UID. `None` if the owner has no readable scale.
+    replicas: Mutex<HashMap<String, Option<i32>>>,
+    wakeup: Notify,
 }
 
-static SCALES: LazyLock<Scales> = LazyLock::new(Scales::default);
+static SCALES: LazyLock<ScaleCache> = LazyLock::new(ScaleCache::default);
 
-/// What was last heard of an owner's scale; `None`: nothing yet. It is asked for again in any case.
-pub(super) fn of(owner: &OwnerReference, namespace: &str) -> Option<Option<i32>> {
+/// Returns the cached scale of an owner, or `None` if it was never fetched. Always queues a
+/// refresh.
+pub(super) fn lookup_scale(owner: &OwnerReference, namespace: &str) -> Option<Option<i32>> {
     let group = owner.api_version.split_once('/').map_or("", |(group, _)| group).to_owned();
-    let place = (group, owner.kind.clone(), Key::new(namespace, owner.name.as_str()));
-    SCALES.asked.lock().insert(owner.uid.clone(), place);
-    SCALES.more.notify_one();
-    SCALES.answers.lock().get(&owner.uid).copied()
+    let target = (group, owner.kind.clone(), Key::new(namespace, owner.name.as_str()));
+    SCALES.pending.lock().insert(owner.uid.clone(), target);
+    SCALES.wakeup.notify_one();
+    SCALES.replicas.lock().get(&owner.uid).copied()
 }
 
-/// Asks until `leading` ends.
+/// Serves scale lookups until `leading` is cancelled.
 pub async fn run(client: Client, leading: CancellationToken) {
     loop {
         tokio::select! {
             () = leading.cancelled() => return,
-            () = SCALES.more.notified() => {}
+            () = SCALES.wakeup.notified() => {}
         }
-        if let Err(error) = ask(&client).await {
-            tracing::info!(%error, "scales of owners could not be read, trying again");
+
+        if let Err(error) = fetch_pending_scales(&client).await {
+            tracing::info!(%error, "failed to read the scale of pod owners, will retry");
         }
+
         tokio::select! {
             () = leading.cancelled() => return,
-            () = tokio::time::sleep(EVERY) => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
     }
 }
 
-async fn ask(client: &Client) -> Result<(), client::Error> {
-    let asked = std::mem::take(&mut *SCALES.asked.lock());
+async fn fetch_pending_scales(client: &Client) -> Result<(), client::Error> {
+    let pending = std::mem::take(&mut *SCALES.pending.lock());
     let rows = client.resources().await?;
-    for (uid, (group, kind, key)) in asked {
+    for (uid, (group, kind, key)) in pending {
         let row = rows.iter().filter(|row| row.kind == kind).filter_map(|row| row.resource.clone());
         let row = row.into_iter().find(|resource| resource.group == group);
-        let answer = match row {
+        let count = match row {
             None => None,
             Some(row) => {
                 let kind = Kind { group: row.group, version: row.version, resource: row.resource };
@@ -75,11 +79,14 @@ async fn ask(client: &Client) -> Result<(), client::Error> {
                 }
             }
         };
-        let mut answers = SCALES.answers.lock();
-        if answers.len() >= ANSWERS_MAX {
-            answers.clear();
+
+        let mut replicas = SCALES.replicas.lock();
+        if replicas.len() >= MAX_CACHED_SCALES {
+            replicas.clear();
         }
-        answers.insert(uid, answer);
+
+        replicas.insert(uid, count);
     }
+
     Ok(())
 }

@@ -1,74 +1,80 @@
-//! EndpointSlices for Endpoints that somebody wrote for a Service without selector: who reads only slices finds them too.
+//! The EndpointSlice mirroring controller: copies user-managed Endpoints of selectorless Services
+//! to EndpointSlices.
+//!
+//! Upstream: `pkg/controller/endpointslicemirroring`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use client::plan::controlled_by;
-use client::{Cache, Controller, Key, Plan, Wake};
+use client::plan::controller_ref;
+use client::{Cache, Controller, Key, Plan, Trigger};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{EndpointAddress, EndpointSubset, Endpoints, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
 
 use super::{
-    MANAGED_BY, SERVICE_NAME, Wanted, service_of, settle, slices_of, truncate_to_slice_limits,
-    truncation_warning,
+    EndpointGroup, MANAGED_BY, SERVICE_NAME, managed_slices, reconcile_slices, service_for_slice,
+    truncate_to_slice_limits, truncation_warning,
 };
-use crate::controllers::endpoints::{TRIGGER_TIME, family_of};
+use crate::controllers::endpoints::{TRIGGER_TIME_ANNOTATION, ip_family};
 
 const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
-const SKIP: &str = "endpointslice.kubernetes.io/skip-mirror";
-/// Endpoints with this annotation are a lock of leaders.
-const LEADER: &str = "control-plane.alpha.kubernetes.io/leader";
-/// Addresses of a subset that are mirrored.
+const SKIP_MIRROR_LABEL: &str = "endpointslice.kubernetes.io/skip-mirror";
+
+/// Annotation that marks an Endpoints object as a leader election lock, which is not mirrored.
+const LEADER_ANNOTATION: &str = "control-plane.alpha.kubernetes.io/leader";
+
+/// Maximum number of addresses mirrored per subset.
 const ADDRESSES_MAX: usize = 1000;
 
-/// Endpoints to mirror, if they are, and the slices there are of them.
+/// The Endpoints object, if it should be mirrored, and its existing slices.
 #[derive(Debug)]
-pub struct Seen {
+pub struct MirroringState {
     pub(super) endpoints: Option<Arc<Endpoints>>,
     pub(super) slices: Vec<Arc<EndpointSlice>>,
 }
 
-/// Mirrors Endpoints.
+/// Mirrors Endpoints to EndpointSlices.
 #[derive(Debug)]
-pub struct EndpointsMirror;
+pub struct EndpointSliceMirroringController;
 
-impl Controller for EndpointsMirror {
+impl Controller for EndpointSliceMirroringController {
     const NAME: &'static str = "endpointslice-mirroring";
-    type Seen = Seen;
-    const WAKES: &'static [Wake] = &[
-        Wake::own("Endpoints"),
-        Wake::keys("Service", |_, changed| vec![changed.key.clone()]),
-        Wake::keys("EndpointSlice", service_of),
+    type State = MirroringState;
+    const TRIGGERS: &'static [Trigger] = &[
+        Trigger::own("Endpoints"),
+        Trigger::keys("Service", |_, changed| vec![changed.key.clone()]),
+        Trigger::keys("EndpointSlice", service_for_slice),
     ];
 
-    fn observe(cache: &Cache, key: &Key) -> Option<Seen> {
-        let service = cache.at::<Service>(key);
+    fn observe(cache: &Cache, key: &Key) -> Option<MirroringState> {
+        let service = cache.get_by_key::<Service>(key);
         let selects = |service: &Service| {
             service.spec.as_ref().and_then(|s| s.selector.as_ref()).is_some_and(|s| !s.is_empty())
         };
         let mirrored = service.is_some_and(|service| !selects(&service));
-        let endpoints = cache.at::<Endpoints>(key).filter(|e| mirrored && is_mirrored(e));
-        Some(Seen { endpoints, slices: slices_of(cache, key, MANAGER) })
+        let endpoints = cache.get_by_key::<Endpoints>(key).filter(|e| mirrored && is_mirrored(e));
+
+        Some(MirroringState { endpoints, slices: managed_slices(cache, key, MANAGER) })
     }
 
-    fn reconcile(seen: &Seen, _: Timestamp) -> Plan {
-        let Some(endpoints) = &seen.endpoints else {
-            return settle(&seen.slices, Vec::new(), &EndpointSlice::default());
+    fn reconcile(state: &MirroringState, _: Timestamp) -> Plan {
+        let Some(endpoints) = &state.endpoints else {
+            return reconcile_slices(&state.slices, Vec::new(), &EndpointSlice::default());
         };
         let subsets = endpoints.subsets.as_deref().unwrap_or_default();
-        let mut groups: BTreeMap<(&str, String), Wanted> = BTreeMap::new();
+        let mut groups: BTreeMap<(&str, String), EndpointGroup> = BTreeMap::new();
         for subset in subsets {
             let ports: Vec<EndpointPort> = subset.ports.iter().flatten().map(port).collect();
             for family in ["IPv4", "IPv6"] {
                 let mut found: Vec<Endpoint> = addresses(subset).collect();
-                found.retain(|endpoint| family_of(&endpoint.addresses[0]) == family);
+                found.retain(|endpoint| ip_family(&endpoint.addresses[0]) == family);
                 if found.is_empty() {
                     continue;
                 }
 
                 let group =
-                    groups.entry((family, format!("{ports:?}"))).or_insert_with(|| Wanted {
+                    groups.entry((family, format!("{ports:?}"))).or_insert_with(|| EndpointGroup {
                         family: family.to_owned(),
                         ports: ports.clone(),
                         endpoints: Vec::new(),
@@ -77,18 +83,19 @@ impl Controller for EndpointsMirror {
             }
         }
 
-        let form = form(endpoints);
-        let mut wanted = groups.into_values().collect();
-        let is_truncated = truncate_to_slice_limits(&mut wanted, &form);
-        settle(&seen.slices, wanted, &form)
-            .maybe(is_truncated.then(|| truncation_warning(&**endpoints)))
+        let template = slice_template(endpoints);
+        let mut desired = groups.into_values().collect();
+        let is_truncated = truncate_to_slice_limits(&mut desired, &template);
+        reconcile_slices(&state.slices, desired, &template)
+            .push_optional(is_truncated.then(|| truncation_warning(&**endpoints)))
     }
 }
 
 fn is_mirrored(endpoints: &Endpoints) -> bool {
     let meta = &endpoints.metadata;
-    let skipped = meta.labels.as_ref().and_then(|l| l.get(SKIP)).is_some_and(|s| s == "true");
-    let lock = meta.annotations.as_ref().is_some_and(|a| a.contains_key(LEADER));
+    let skipped =
+        meta.labels.as_ref().and_then(|l| l.get(SKIP_MIRROR_LABEL)).is_some_and(|s| s == "true");
+    let lock = meta.annotations.as_ref().is_some_and(|a| a.contains_key(LEADER_ANNOTATION));
     !skipped && !lock && meta.deletion_timestamp.is_none()
 }
 
@@ -118,20 +125,23 @@ fn port(port: &k8s_openapi::api::core::v1::EndpointPort) -> EndpointPort {
     }
 }
 
-/// What all slices of Endpoints have in common.
-fn form(endpoints: &Endpoints) -> EndpointSlice {
+/// Returns the metadata that all mirrored slices of an Endpoints object share.
+fn slice_template(endpoints: &Endpoints) -> EndpointSlice {
     let name = endpoints.metadata.name.clone().unwrap_or_default();
     let mut labels = endpoints.metadata.labels.clone().unwrap_or_default();
     labels.insert(SERVICE_NAME.into(), name.clone());
     labels.insert(MANAGED_BY.into(), MANAGER.into());
+
     let mut annotations = endpoints.metadata.annotations.clone().unwrap_or_default();
-    annotations.remove(TRIGGER_TIME);
+    annotations.remove(TRIGGER_TIME_ANNOTATION);
     annotations.remove("kubectl.kubernetes.io/last-applied-configuration");
-    let mut form = EndpointSlice::default();
-    form.metadata.generate_name = Some(format!("{name}-"));
-    form.metadata.namespace.clone_from(&endpoints.metadata.namespace);
-    form.metadata.labels = Some(labels);
-    form.metadata.annotations = Some(annotations).filter(|a| !a.is_empty());
-    form.metadata.owner_references = Some(vec![controlled_by(endpoints)]);
-    form
+
+    let mut template = EndpointSlice::default();
+    template.metadata.generate_name = Some(format!("{name}-"));
+    template.metadata.namespace.clone_from(&endpoints.metadata.namespace);
+    template.metadata.labels = Some(labels);
+    template.metadata.annotations = Some(annotations).filter(|a| !a.is_empty());
+    template.metadata.owner_references = Some(vec![controller_ref(endpoints)]);
+
+    template
 }

@@ -1,57 +1,59 @@
-//! Whether an owner is there: asked of the API server, since watches of two kinds keep no order between them.
+//! Checks with the API server whether an owner exists, because watches of different resources are
+//! not ordered.
 
 use client::{Client, Key, Kind};
 use k8s_openapi::api::core::v1::ObjectReference;
 use parking_lot::Mutex;
 use wire::apiserver as pb;
 
-use super::Owner;
+use super::OwnerRef;
 
-/// Why nothing could be done.
+/// The reason that a garbage collection action could not be completed.
 #[derive(Debug)]
-pub(super) enum Unsettled {
-    /// The server's answer.
-    Refused(client::Error),
-    /// Nobody knows where to look for an owner: its kind may be served later, so it counts as there.
+pub(super) enum GcError {
+    /// An API request failed.
+    Api(client::Error),
+    /// The owner's kind is not in discovery. It may be served later, so the owner is assumed to
+    /// exist.
     UnknownKind,
 }
 
-impl From<client::Error> for Unsettled {
+impl From<client::Error> for GcError {
     fn from(error: client::Error) -> Self {
-        Self::Refused(error)
+        Self::Api(error)
     }
 }
 
 #[derive(Debug)]
-struct Place {
+struct RestMapping {
     kind_name: String,
     kind: Kind,
     namespaced: bool,
 }
 
-/// Where objects of each kind are found.
+/// Maps kinds to API resources.
 #[derive(Debug, Default)]
-pub(super) struct Kinds(Mutex<Vec<Place>>);
+pub(super) struct OwnerResolver(Mutex<Vec<RestMapping>>);
 
-impl Kinds {
+impl OwnerResolver {
     pub(super) fn set(&self, kinds: &[pb::ResourceKind]) {
-        let place = |k: &pb::ResourceKind| {
+        let mapping = |k: &pb::ResourceKind| {
             let r = k.resource.clone()?;
             let kind = Kind { group: r.group, version: r.version, resource: r.resource };
-            Some(Place { kind_name: k.kind.clone(), kind, namespaced: k.namespaced })
+            Some(RestMapping { kind_name: k.kind.clone(), kind, namespaced: k.namespaced })
         };
-        *self.0.lock() = kinds.iter().filter_map(place).collect();
+        *self.0.lock() = kinds.iter().filter_map(mapping).collect();
     }
 
-    /// The kind of an owner in any version, and whether it has namespaces.
-    fn find(&self, owner: &Owner) -> Option<(Kind, bool)> {
+    /// Returns the owner's resource in any version, and whether it is namespaced.
+    fn find(&self, owner: &OwnerRef) -> Option<(Kind, bool)> {
         let group = owner.api_version.split_once('/').map_or("", |(group, _)| group);
-        let places = self.0.lock();
-        let found = places.iter().find(|p| p.kind.group == group && p.kind_name == owner.kind)?;
+        let mappings = self.0.lock();
+        let found = mappings.iter().find(|p| p.kind.group == group && p.kind_name == owner.kind)?;
         Some((found.kind.clone(), found.namespaced))
     }
 
-    /// An object as events name it.
+    /// Builds the object reference for an event.
     pub(super) fn reference(&self, kind: &Kind, key: &Key, uid: &str) -> ObjectReference {
         let api_version = format!("{}/{}", kind.group, kind.version);
         ObjectReference {
@@ -64,18 +66,20 @@ impl Kinds {
         }
     }
 
-    /// Whether the owner of an object in `namespace` is there.
-    pub(super) async fn is_there(
+    /// Returns whether the owner of an object in `namespace` exists.
+    pub(super) async fn owner_exists(
         &self,
         client: &Client,
-        owner: &Owner,
+        owner: &OwnerRef,
         namespace: &str,
-    ) -> Result<bool, Unsettled> {
-        let (kind, namespaced) = self.find(owner).ok_or(Unsettled::UnknownKind)?;
+    ) -> Result<bool, GcError> {
+        let (kind, namespaced) = self.find(owner).ok_or(GcError::UnknownKind)?;
         if namespaced && namespace.is_empty() {
-            // What belongs to the cluster cannot be owned from within a namespace: nobody can say by whom, so it stays.
+            // A cluster-scoped object cannot have a namespaced owner. The reference is
+            // unresolvable, so keep the object.
             return Ok(true);
         }
+
         let namespace = if namespaced { namespace } else { "" };
         match client.get_raw(&kind, namespace, &owner.name).await {
             Ok(found) => Ok(found.uid == owner.uid),

@@ -103,6 +103,7 @@ mod tests {
             set.insert_range(*first..=first + length);
             plain.extend(*first..=first + length);
         }
+
         (set, plain)
     }
 

@@ -1,109 +1,117 @@
-//! Pods whose Job is gone: the finalizer that kept them to be counted goes too, or they could never be deleted.
+//! Removes the Job tracking finalizer from pods that no Job will count, so that they can be
+//! deleted.
 
 use std::sync::Arc;
 
-use client::{Action, Cache, Controller, Key, Plan, Wake};
+use client::{Action, Cache, Controller, Key, Plan, Trigger};
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
 
-use super::{TRACKING, elsewhere, is_finished};
+use super::{JOB_TRACKING_FINALIZER, is_externally_managed, is_finished};
 
-/// What takes finalizers away in a strategic patch.
-const UNFINALIZE: &str = "$deleteFromPrimitiveList/finalizers";
+/// Strategic merge patch directive that removes finalizers.
+const DELETE_FINALIZERS: &str = "$deleteFromPrimitiveList/finalizers";
 
-/// The controller.
+/// Removes the tracking finalizer from orphaned Job pods.
 #[derive(Debug)]
-pub struct StrayPods;
+pub struct OrphanedJobPodController;
 
-impl Controller for StrayPods {
+impl Controller for OrphanedJobPodController {
     const NAME: &'static str = "job-stray-pods";
-    /// A pod that is tracked, and whether a Job will yet count it.
-    type Seen = (Arc<Pod>, bool);
-    const WAKES: &'static [Wake] = &[
-        Wake::own_if("Pod", |changed| changed.any_as().is_some_and(tracked)),
-        Wake::keys("Job", |cache, changed| {
-            // A Job that is there looks after its pods itself.
+
+    /// A pod with the tracking finalizer, and whether a controller will still count it.
+    type State = (Arc<Pod>, bool);
+    const TRIGGERS: &'static [Trigger] = &[
+        Trigger::own_if("Pod", |changed| changed.latest_as().is_some_and(is_tracked)),
+        Trigger::keys("Job", |cache, changed| {
+            // Only Job deletions matter: an existing Job removes its own finalizers.
             let Some(job) = changed.old_as::<Job>().filter(|_| changed.new.is_none()) else {
                 return Vec::new();
             };
-            let pods = cache.find::<Pod>("owner", job.metadata.uid.as_deref().unwrap_or_default());
-            pods.iter().map(|pod| Key::of(&pod.metadata)).collect()
+
+            let pods =
+                cache.by_index::<Pod>("owner", job.metadata.uid.as_deref().unwrap_or_default());
+            pods.iter().map(|pod| Key::from_meta(&pod.metadata)).collect()
         }),
     ];
 
-    fn observe(cache: &Cache, key: &Key) -> Option<Self::Seen> {
-        let pod = cache.at::<Pod>(key).filter(|pod| tracked(pod))?;
+    fn observe(cache: &Cache, key: &Key) -> Option<Self::State> {
+        let pod = cache.get_by_key::<Pod>(key).filter(|pod| is_tracked(pod))?;
         let mut owners = pod.metadata.owner_references.iter().flatten();
         let Some(owner) = owners.find(|owner| owner.controller == Some(true)) else {
             return Some((pod, false));
         };
+
         if owner.kind != "Job" || owner.api_version != "batch/v1" {
-            // Whoever took it over may use the finalizer as a Job does.
+            // Another controller may use the finalizer in the same way.
             return Some((pod, true));
         }
+
         let job = cache.get::<Job>(&key.namespace, &owner.name);
         let job = job.filter(|job| job.metadata.uid.as_deref() == Some(&owner.uid));
-        let counted = job.is_some_and(|job| elsewhere(&job) || !is_finished(&job));
+        let counted = job.is_some_and(|job| is_externally_managed(&job) || !is_finished(&job));
         Some((pod, counted))
     }
 
-    fn reconcile((pod, counted): &Self::Seen, _: Timestamp) -> Plan {
-        // A Job may be adopting it just now, and needs the finalizer then.
+    fn reconcile((pod, counted): &Self::State, _: Timestamp) -> Plan {
+        // Require the resource version, because a Job may be adopting the pod concurrently.
         let version = &pod.metadata.resource_version;
-        let free = || {
+        let release = || {
             Action::strategic(
                 &**pod,
-                json!({"metadata": {"resourceVersion": version, UNFINALIZE: [TRACKING]}}),
+                json!({"metadata": {"resourceVersion": version, DELETE_FINALIZERS: [JOB_TRACKING_FINALIZER]}}),
             )
         };
-        Plan::new().maybe((!*counted).then(free))
+        Plan::new().push_optional((!*counted).then(release))
     }
 }
 
-pub(super) fn tracked(pod: &Pod) -> bool {
-    pod.metadata.finalizers.iter().flatten().any(|f| f == TRACKING)
+pub(super) fn is_tracked(pod: &Pod) -> bool {
+    pod.metadata.finalizers.iter().flatten().any(|f| f == JOB_TRACKING_FINALIZER)
 }
 
-/// The pods that a plan adopts are kept until their Job has counted them.
-pub(super) fn tracking(mut plan: Plan) -> Plan {
+/// Adds the tracking finalizer to the adoption patches in `plan`.
+pub(super) fn track_adopted_pods(mut plan: Plan) -> Plan {
     for action in &mut plan.actions {
         if let client::plan::Op::Patch { patch: client::Patch::Strategic(change), .. } =
             &mut action.op
             && change["metadata"]["ownerReferences"][0]["controller"] == true
         {
-            change["metadata"]["finalizers"] = json!([TRACKING]);
+            change["metadata"]["finalizers"] = json!([JOB_TRACKING_FINALIZER]);
         }
     }
+
     plan
 }
 
-/// Takes the finalizer away.
+/// Returns the patch that removes the tracking finalizer.
 pub(super) fn untrack(pod: &Pod) -> Action {
-    let gone = json!({"metadata": {UNFINALIZE: [TRACKING]}});
+    let gone = json!({"metadata": {DELETE_FINALIZERS: [JOB_TRACKING_FINALIZER]}});
     Action::strategic(pod, gone)
 }
 
 #[cfg(test)]
 mod tests {
-    use client::Select;
+    use client::InformerSpec;
     use client::informer::owner_uids;
     use serde_json::{Value, json};
 
     use super::*;
 
-    /// What is done about a tracked pod that `owner` controls, when `jobs` are there.
+    /// Reconciles a tracked pod controlled by `owner`, given the existing `jobs`.
     fn plan(owner: Option<Value>, jobs: Vec<Value>) -> Vec<String> {
         let pod = json!({"metadata": {"name": "p", "namespace": "ns", "uid": "p",
-            "finalizers": [crate::controllers::job::TRACKING], "ownerReferences": owner.map(|o| vec![o])}});
+            "finalizers": [crate::controllers::job::JOB_TRACKING_FINALIZER], "ownerReferences": owner.map(|o| vec![o])}});
         let jobs = jobs.into_iter().map(|job| serde_json::from_value::<Job>(job).unwrap());
         let pods = vec![serde_json::from_value::<Pod>(pod).unwrap()];
-        let cache = Cache::fixed()
-            .with::<Job>(Select::all(), jobs.collect())
-            .with::<Pod>(Select::all().index("owner", owner_uids), pods);
-        let seen = StrayPods::observe(&cache, &Key::new("ns", "p")).unwrap();
-        let plan = StrayPods::reconcile(&seen, Timestamp::UNIX_EPOCH);
+        let cache = Cache::fake()
+            .with_objects::<Job>(InformerSpec::all(), jobs.collect())
+            .with_objects::<Pod>(InformerSpec::all().index("owner", owner_uids), pods);
+        let state = OrphanedJobPodController::observe(&cache, &Key::new("ns", "p")).unwrap();
+        let plan = OrphanedJobPodController::reconcile(&state, Timestamp::UNIX_EPOCH);
+
         plan.actions.iter().map(ToString::to_string).collect()
     }
 
@@ -119,23 +127,23 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_is_let_go_once_no_job_will_count_it() {
-        let free = ["patch pods ns/p"];
+    fn finalizer_is_removed_when_no_job_counts_pod() {
+        let release = ["patch pods ns/p"];
         let ours = || owner("Job", "batch/v1");
-        let over = json!({"conditions": [{"type": "Failed", "status": "True"}]});
-        assert_eq!(plan(None, vec![]), free);
-        assert_eq!(plan(ours(), vec![]), free);
-        assert_eq!(plan(ours(), vec![job("another", &json!({}))]), free);
-        assert_eq!(plan(ours(), vec![job("j", &json!({"status": over}))]), free);
+        let finished = json!({"conditions": [{"type": "Failed", "status": "True"}]});
+        assert_eq!(plan(None, vec![]), release);
+        assert_eq!(plan(ours(), vec![]), release);
+        assert_eq!(plan(ours(), vec![job("another", &json!({}))]), release);
+        assert_eq!(plan(ours(), vec![job("j", &json!({"status": finished}))]), release);
     }
 
     #[test]
-    fn a_pod_that_somebody_will_count_is_left_alone() {
+    fn finalizer_is_kept_while_a_controller_counts_pod() {
         let none: [&str; 0] = [];
-        let over = json!({"conditions": [{"type": "Complete", "status": "True"}]});
-        let theirs = json!({"managedBy": "example.com/queue", "status": over});
+        let finished = json!({"conditions": [{"type": "Complete", "status": "True"}]});
+        let external = json!({"managedBy": "example.com/queue", "status": finished});
         assert_eq!(plan(owner("Job", "batch/v1"), vec![job("j", &json!({}))]), none);
-        assert_eq!(plan(owner("Job", "batch/v1"), vec![job("j", &theirs)]), none);
+        assert_eq!(plan(owner("Job", "batch/v1"), vec![job("j", &external)]), none);
         assert_eq!(plan(owner("Queue", "example.com/v1"), vec![]), none);
     }
 }

@@ -1,6 +1,4 @@
-//! What a Job's policies say of pods that failed, and of indexes that succeeded. Pure.
-//!
-//! Specified by `spec.podFailurePolicy` and `spec.successPolicy` of the API reference (KEP-3329, KEP-3998).
+//! Evaluates a Job's `podFailurePolicy` (KEP-3329) and `successPolicy` (KEP-3998).
 
 use k8s_openapi::api::batch::v1::{JobSpec, PodFailurePolicyRule};
 use k8s_openapi::api::core::v1::Pod;
@@ -8,51 +6,58 @@ use k8s_openapi::api::core::v1::Pod;
 use super::index_set::IndexSet;
 use super::indexes;
 
-/// What becomes of a failed pod.
+/// The action that the pod failure policy takes for a failed pod.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Verdict {
-    /// It counts.
+pub(super) enum FailureAction {
+    /// Count the failure towards the backoff limit.
     Count,
-    /// It is as if it had not been.
+    /// Do not count the failure.
     Ignore,
-    /// Its index has failed for good.
+    /// Mark the pod's index as failed without retrying.
     FailIndex,
-    /// The Job has failed, for this reason.
+    /// Fail the Job with this message.
     FailJob(String),
 }
 
-/// The first rule that means the pod.
-pub(super) fn verdict(spec: &JobSpec, pod: &Pod) -> Verdict {
+/// Returns the action of the first rule that matches the pod, or `Count` if none does.
+pub(super) fn match_failure_policy(spec: &JobSpec, pod: &Pod) -> FailureAction {
     let rules = spec.pod_failure_policy.iter().flat_map(|p| &p.rules).enumerate();
-    for (at, rule) in rules {
-        let Some(what) = by_exit_code(rule, pod).or_else(|| by_condition(rule, pod)) else {
+    for (index, rule) in rules {
+        let Some(cause) = match_exit_codes(rule, pod).or_else(|| match_pod_conditions(rule, pod))
+        else {
             continue;
         };
+
         return match rule.action.as_str() {
-            "Ignore" => Verdict::Ignore,
-            "FailIndex" => Verdict::FailIndex,
-            "FailJob" => Verdict::FailJob(format!("{what} matching FailJob rule at index {at}")),
-            _ => Verdict::Count,
+            "Ignore" => FailureAction::Ignore,
+            "FailIndex" => FailureAction::FailIndex,
+            "FailJob" => {
+                FailureAction::FailJob(format!("{cause} matching FailJob rule at index {index}"))
+            }
+            _ => FailureAction::Count,
         };
     }
-    Verdict::Count
+
+    FailureAction::Count
 }
 
 fn key(pod: &Pod) -> String {
-    client::Key::of(&pod.metadata).to_string()
+    client::Key::from_meta(&pod.metadata).to_string()
 }
 
-fn by_exit_code(rule: &PodFailurePolicyRule, pod: &Pod) -> Option<String> {
+fn match_exit_codes(rule: &PodFailurePolicyRule, pod: &Pod) -> Option<String> {
     let wanted = rule.on_exit_codes.as_ref()?;
     let status = pod.status.as_ref()?;
     let inits = status.init_container_statuses.iter().flatten();
     let all = status.container_statuses.iter().flatten().chain(inits);
     let named = |name: &str| wanted.container_name.as_deref().is_none_or(|n| n == name);
+
     all.filter(|c| named(&c.name)).find_map(|container| {
         let code = container.state.as_ref()?.terminated.as_ref()?.exit_code;
         let listed = wanted.values.contains(&code);
-        let meant = code != 0 && (listed == (wanted.operator == "In"));
-        meant.then(|| {
+        let matches = code != 0 && (listed == (wanted.operator == "In"));
+
+        matches.then(|| {
             format!(
                 "Container {} for pod {} failed with exit code {code}",
                 container.name,
@@ -62,7 +67,7 @@ fn by_exit_code(rule: &PodFailurePolicyRule, pod: &Pod) -> Option<String> {
     })
 }
 
-fn by_condition(rule: &PodFailurePolicyRule, pod: &Pod) -> Option<String> {
+fn match_pod_conditions(rule: &PodFailurePolicyRule, pod: &Pod) -> Option<String> {
     let patterns = rule.on_pod_conditions.as_ref()?;
     patterns.iter().find_map(|pattern| {
         let condition = crate::pod_control::condition(pod, &pattern.type_)?;
@@ -72,21 +77,23 @@ fn by_condition(rule: &PodFailurePolicyRule, pod: &Pod) -> Option<String> {
     })
 }
 
-/// The message of the first rule by which these indexes are success enough.
-pub(super) fn success(spec: &JobSpec, succeeded: &IndexSet) -> Option<String> {
+/// Returns the condition message for the first success policy rule that `succeeded` satisfies.
+pub(super) fn match_success_policy(spec: &JobSpec, succeeded: &IndexSet) -> Option<String> {
     let rules = spec.success_policy.as_ref()?.rules.iter().enumerate();
-    for (at, rule) in rules {
+    for (index, rule) in rules {
         let wanted = rule.succeeded_indexes.as_deref();
         let named = wanted.map(|text| indexes::parse(Some(text), spec.completions.unwrap_or(0)));
         let count = match &named {
             Some(named) => named.intersection_len(succeeded),
             None => succeeded.len(),
         };
+
         let needed = rule.succeeded_count.and_then(|n| usize::try_from(n).ok());
         let needed = needed.or_else(|| named.map(|n| n.len())).unwrap_or(usize::MAX);
         if count >= needed {
-            return Some(format!("Matched rules at index {at}"));
+            return Some(format!("Matched rules at index {index}"));
         }
     }
+
     None
 }

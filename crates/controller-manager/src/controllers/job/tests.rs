@@ -1,4 +1,4 @@
-//! A Job step by step, against pods that run and end as the test says.
+//! Tests the Job controller against simulated pods.
 
 use super::*;
 use client::plan::Op;
@@ -8,7 +8,7 @@ struct Cluster {
     job: Job,
     pods: Vec<Arc<Pod>>,
     now: i64,
-    made: usize,
+    created: usize,
     events: Vec<String>,
 }
 
@@ -24,50 +24,54 @@ fn cluster(more: Value) -> Cluster {
             }
         }
     });
+
     for (key, value) in more.as_object().into_iter().flatten() {
         job["spec"][key] = value.clone();
     }
+
     let job = serde_json::from_value(job).unwrap();
-    Cluster { job, pods: Vec::new(), now: 1000, made: 0, events: Vec::new() }
+    Cluster { job, pods: Vec::new(), now: 1000, created: 0, events: Vec::new() }
 }
 
 impl Cluster {
     fn plan(&self) -> Plan {
-        let seen = Seen {
+        let state = JobState {
             job: Arc::new(self.job.clone()),
-            own: self.pods.clone(),
+            owned: self.pods.clone(),
             orphans: Vec::new(),
-            is_doomed: false,
+            namespace_terminating: false,
         };
-        Jobs::reconcile(&seen, Timestamp::from_second(self.now).unwrap())
+        JobController::reconcile(&state, Timestamp::from_second(self.now).unwrap())
     }
 
-    /// Decides and carries out the first `most` actions; how many there were.
-    fn step(&mut self, most: usize) -> usize {
+    /// Reconciles and applies at most `limit` actions. Returns the number of planned actions.
+    fn step(&mut self, limit: usize) -> usize {
         let plan = self.plan();
         let count = plan.actions.len();
-        plan.actions.into_iter().take(most).for_each(|action| self.carry_out(action.op));
+        plan.actions.into_iter().take(limit).for_each(|action| self.apply(action.op));
         count
     }
 
-    /// Steps until nothing is to be done.
-    fn settle(&mut self) {
+    /// Reconciles until the plan is empty.
+    fn converge(&mut self) {
         for _ in 0..20 {
             if self.step(usize::MAX) == 0 {
                 return;
             }
         }
-        panic!("does not settle: {:?}", self.plan());
+
+        panic!("did not converge: {:?}", self.plan());
     }
 
-    fn carry_out(&mut self, op: Op) {
+    fn apply(&mut self, op: Op) {
         let named = |pod: &Arc<Pod>, key: &Key| pod.metadata.name.as_deref() == Some(&key.name);
         match op {
             Op::Create { body, .. } => {
                 let mut pod: Pod = serde_json::from_value(body.as_ref().clone()).unwrap();
-                self.made += 1;
-                pod.metadata.name = Some(format!("p{}", self.made));
+                self.created += 1;
+                pod.metadata.name = Some(format!("p{}", self.created));
                 pod.metadata.uid.clone_from(&pod.metadata.name);
+
                 let at = Timestamp::from_second(self.now).unwrap();
                 pod.metadata.creation_timestamp =
                     Some(k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(at));
@@ -82,7 +86,7 @@ impl Cluster {
                 for pod in self.pods.iter_mut().filter(|p| named(p, &key)) {
                     Arc::make_mut(pod).metadata.finalizers = None;
                 }
-                self.bury();
+                self.remove_deleted_pods();
             }
             Op::Delete { kind, key, .. } if kind.resource == "pods" => {
                 let at = Timestamp::from_second(self.now).unwrap();
@@ -90,7 +94,8 @@ impl Cluster {
                     Arc::make_mut(pod).metadata.deletion_timestamp =
                         Some(k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(at));
                 }
-                self.bury();
+
+                self.remove_deleted_pods();
             }
             Op::Status { patch, .. } => {
                 let mut status = json!(self.job.status);
@@ -104,9 +109,9 @@ impl Cluster {
         }
     }
 
-    /// Deleted pods without finalizers are gone.
-    fn bury(&mut self) {
-        self.pods.retain(|p| p.metadata.deletion_timestamp.is_none() || tracked(p));
+    /// Removes deleted pods that have no finalizers.
+    fn remove_deleted_pods(&mut self) {
+        self.pods.retain(|p| p.metadata.deletion_timestamp.is_none() || is_tracked(p));
     }
 
     fn running(&self) -> Vec<String> {
@@ -114,7 +119,7 @@ impl Cluster {
         running.map(|p| p.metadata.name.clone().unwrap()).collect()
     }
 
-    fn end(&mut self, name: &str, code: i32) {
+    fn exit_pod(&mut self, name: &str, code: i32) {
         let phase = if code == 0 { "Succeeded" } else { "Failed" };
         let at = Timestamp::from_second(self.now).unwrap().to_string();
         for pod in self.pods.iter_mut().filter(|p| p.metadata.name.as_deref() == Some(name)) {
@@ -127,8 +132,8 @@ impl Cluster {
         }
     }
 
-    fn end_all(&mut self, code: i32) {
-        self.running().into_iter().for_each(|name| self.end(&name, code));
+    fn exit_all_pods(&mut self, code: i32) {
+        self.running().into_iter().for_each(|name| self.exit_pod(&name, code));
     }
 
     fn status(&self) -> JobStatus {
@@ -141,7 +146,7 @@ impl Cluster {
         (n(status.active), n(status.succeeded), n(status.failed))
     }
 
-    /// The reason of a condition that holds.
+    /// Returns the reason of a true condition.
     fn reason(&self, kind: &str) -> Option<String> {
         let conditions = self.status().conditions.unwrap_or_default();
         conditions.into_iter().find(|c| c.type_ == kind && c.status == "True")?.reason
@@ -149,15 +154,15 @@ impl Cluster {
 }
 
 #[test]
-fn as_many_run_as_may_until_enough_have_succeeded() {
+fn runs_up_to_parallelism_until_completions() {
     let mut cluster = cluster(json!({"parallelism": 2, "completions": 3}));
-    cluster.settle();
+    cluster.converge();
     assert_eq!(cluster.counts(), (2, 0, 0));
-    cluster.end_all(0);
-    cluster.settle();
+    cluster.exit_all_pods(0);
+    cluster.converge();
     assert_eq!(cluster.counts(), (1, 2, 0));
-    cluster.end_all(0);
-    cluster.settle();
+    cluster.exit_all_pods(0);
+    cluster.converge();
     assert_eq!(cluster.counts(), (0, 3, 0));
     assert_eq!(cluster.reason("Complete").as_deref(), Some("CompletionsReached"));
     assert_eq!(cluster.events, ["Completed"]);
@@ -165,32 +170,34 @@ fn as_many_run_as_may_until_enough_have_succeeded() {
 }
 
 #[test]
-fn failures_are_tried_again_later_and_not_for_ever() {
+fn failures_back_off_until_backoff_limit() {
     let mut cluster = cluster(json!({"backoffLimit": 1}));
-    cluster.settle();
-    cluster.end_all(1);
-    cluster.settle();
+    cluster.converge();
+    cluster.exit_all_pods(1);
+    cluster.converge();
+
     assert_eq!(
         (cluster.counts(), cluster.plan().requeue_after),
         ((0, 0, 1), Some(Duration::from_secs(10)))
     );
+
     cluster.now += 10;
-    cluster.settle();
+    cluster.converge();
     assert_eq!(cluster.counts(), (1, 0, 1));
-    cluster.end_all(1);
-    cluster.settle();
+    cluster.exit_all_pods(1);
+    cluster.converge();
     assert_eq!(cluster.counts(), (0, 0, 2));
     assert_eq!(cluster.reason("Failed").as_deref(), Some("BackoffLimitExceeded"));
 }
 
 #[test]
-fn the_back_off_outlasts_deleted_pods_and_ends_with_a_success() {
+fn backoff_survives_pod_deletion_and_resets_on_success() {
     let mut cluster = cluster(json!({"completions": 2}));
     for (code, wait_s) in [(1, 10), (1, 20), (1, 40), (0, 0), (1, 10)] {
-        cluster.settle();
-        cluster.end_all(code);
-        cluster.settle();
-        cluster.pods.retain(|pod| !is_ended(pod));
+        cluster.converge();
+        cluster.exit_all_pods(code);
+        cluster.converge();
+        cluster.pods.retain(|pod| !is_terminal(pod));
         assert_eq!(cluster.plan().requeue_after.unwrap_or_default().as_secs(), wait_s);
         cluster.now += 100;
     }
@@ -200,35 +207,36 @@ fn the_back_off_outlasts_deleted_pods_and_ends_with_a_success() {
 fn each_index_succeeds_once() {
     let mut cluster =
         cluster(json!({"parallelism": 2, "completions": 3, "completionMode": "Indexed"}));
-    cluster.settle();
+    cluster.converge();
+
     let pod = &cluster.pods[1];
     let spec = pod.spec.as_ref().unwrap();
     assert_eq!(spec.hostname.as_deref(), Some("j-1"));
     assert_eq!(spec.containers[0].env.as_ref().unwrap()[0].name, "JOB_COMPLETION_INDEX");
-    cluster.end("p2", 0);
-    cluster.settle();
+    cluster.exit_pod("p2", 0);
+    cluster.converge();
     assert_eq!(cluster.status().completed_indexes.as_deref(), Some("1"));
-    cluster.end_all(0);
-    cluster.settle();
+    cluster.exit_all_pods(0);
+    cluster.converge();
     assert_eq!(cluster.status().completed_indexes.as_deref(), Some("0-2"));
     assert_eq!(cluster.reason("Complete").as_deref(), Some("CompletionsReached"));
-    assert_eq!(cluster.made, 3);
+    assert_eq!(cluster.created, 3);
 }
 
 #[test]
-fn an_index_that_fails_too_often_does_not_hold_up_the_others() {
+fn failed_index_does_not_block_others() {
     let mut cluster =
         cluster(json!({"parallelism": 2, "completions": 2, "completionMode": "Indexed",
         "backoffLimitPerIndex": 1, "backoffLimit": 100}));
-    cluster.settle();
-    cluster.end("p1", 1);
-    cluster.end("p2", 0);
-    cluster.settle();
+    cluster.converge();
+    cluster.exit_pod("p1", 1);
+    cluster.exit_pod("p2", 0);
+    cluster.converge();
     cluster.now += 10;
-    cluster.settle();
+    cluster.converge();
     assert_eq!(indexes::failures_before(cluster.pods.last().unwrap()), 1);
-    cluster.end_all(1);
-    cluster.settle();
+    cluster.exit_all_pods(1);
+    cluster.converge();
     assert_eq!(cluster.status().failed_indexes.as_deref(), Some("0"));
     assert_eq!(cluster.reason("Failed").as_deref(), Some("FailedIndexes"));
     assert_eq!(cluster.counts(), (0, 1, 2));
@@ -237,34 +245,36 @@ fn an_index_that_fails_too_often_does_not_hold_up_the_others() {
 #[test]
 fn a_suspended_job_has_no_pods_and_counts_none() {
     let mut cluster = cluster(json!({}));
-    cluster.settle();
+    cluster.converge();
     cluster.job.spec.as_mut().unwrap().suspend = Some(true);
-    cluster.settle();
+    cluster.converge();
     assert_eq!((cluster.counts(), cluster.pods.len()), ((0, 0, 0), 0));
     assert_eq!(cluster.reason("Suspended").as_deref(), Some("JobSuspended"));
     assert!(cluster.status().start_time.is_none());
     cluster.job.spec.as_mut().unwrap().suspend = Some(false);
-    cluster.settle();
+    cluster.converge();
     assert_eq!(cluster.counts(), (1, 0, 0));
     assert_eq!(cluster.events, ["Suspended", "Resumed"]);
 }
 
 #[test]
-fn the_failure_policy_decides() {
+fn pod_failure_policy_ignores_or_fails_job() {
     let rule = |action: &str, code: i32| json!({"action": action, "onExitCodes": {"operator": "In", "values": [code]}});
     let policy = json!({"podFailurePolicy": {"rules": [rule("Ignore", 3), rule("FailJob", 42)]}});
     let mut cluster = cluster(policy);
-    cluster.settle();
-    cluster.end_all(3);
-    cluster.settle();
-    // It does not count, but the next one has to wait all the same.
+    cluster.converge();
+    cluster.exit_all_pods(3);
+    cluster.converge();
+
+    // An ignored failure is not counted, but still causes backoff.
     assert_eq!(cluster.plan().requeue_after, Some(Duration::from_secs(10)));
     cluster.now += 10;
-    cluster.settle();
+    cluster.converge();
     assert_eq!(cluster.counts(), (1, 0, 0));
-    cluster.end_all(42);
-    cluster.settle();
+    cluster.exit_all_pods(42);
+    cluster.converge();
     assert_eq!(cluster.reason("Failed").as_deref(), Some("PodFailurePolicy"));
+
     let conditions = cluster.status().conditions.unwrap();
     let message = conditions[0].message.as_deref();
     assert_eq!(
@@ -274,23 +284,23 @@ fn the_failure_policy_decides() {
 }
 
 #[test]
-fn the_success_policy_ends_the_others() {
+fn success_policy_terminates_remaining_pods() {
     let mut cluster =
         cluster(json!({"parallelism": 3, "completions": 3, "completionMode": "Indexed",
         "successPolicy": {"rules": [{"succeededIndexes": "0"}]}}));
-    cluster.settle();
-    cluster.end("p1", 0);
-    cluster.settle();
+    cluster.converge();
+    cluster.exit_pod("p1", 0);
+    cluster.converge();
     assert_eq!(cluster.reason("Complete").as_deref(), Some("SuccessPolicy"));
     assert_eq!(cluster.running().len(), 0);
 }
 
 #[test]
-fn a_deadline_ends_it_and_after_a_while_it_is_deleted() {
+fn active_deadline_fails_job_and_ttl_deletes_it() {
     let mut cluster = cluster(json!({"activeDeadlineSeconds": 5, "ttlSecondsAfterFinished": 60}));
-    cluster.settle();
+    cluster.converge();
     cluster.now += 5;
-    cluster.settle();
+    cluster.converge();
     assert_eq!(cluster.reason("Failed").as_deref(), Some("DeadlineExceeded"));
     assert_eq!(cluster.counts(), (0, 0, 1));
     assert_eq!(cluster.plan().requeue_after, Some(Duration::from_secs(60)));
@@ -300,18 +310,20 @@ fn a_deadline_ends_it_and_after_a_while_it_is_deleted() {
 }
 
 #[test]
-fn an_index_carries_its_ignored_failures_on() {
+fn ignored_failures_carry_over_per_index() {
     let mut cluster = cluster(json!({"completionMode": "Indexed", "backoffLimitPerIndex": 1,
         "podFailurePolicy": {"rules": [
             {"action": "Ignore", "onExitCodes": {"operator": "In", "values": [3]}}]}}));
-    cluster.settle();
+    cluster.converge();
+
     for wait in [10, 20, 40] {
-        cluster.end_all(3);
-        cluster.settle();
+        cluster.exit_all_pods(3);
+        cluster.converge();
         assert_eq!(cluster.plan().requeue_after, Some(Duration::from_secs(wait)));
         cluster.now += i64::try_from(wait).unwrap();
-        cluster.settle();
+        cluster.converge();
     }
+
     let last = cluster.pods.last().unwrap();
     assert_eq!((indexes::failures_before(last), indexes::ignored_before(last)), (0, 3));
     assert_eq!(cluster.counts(), (1, 0, 0));
@@ -320,26 +332,26 @@ fn an_index_carries_its_ignored_failures_on() {
 #[test]
 fn pods_beyond_the_completions_are_removed_and_not_counted() {
     let mut cluster = cluster(json!({"parallelism": 3, "completions": 3}));
-    cluster.settle();
-    cluster.end("p1", 0);
+    cluster.converge();
+    cluster.exit_pod("p1", 0);
     cluster.job.spec.as_mut().unwrap().completions = Some(1);
-    cluster.settle();
+    cluster.converge();
     assert_eq!((cluster.counts(), cluster.pods.len()), ((0, 1, 0), 1));
     assert_eq!(cluster.events, ["Completed"]);
 }
 
 #[test]
-fn more_successes_than_wanted_are_told() {
+fn excess_successes_emit_warning() {
     let mut cluster = cluster(json!({"parallelism": 2, "completions": 2}));
-    cluster.settle();
-    cluster.end_all(0);
+    cluster.converge();
+    cluster.exit_all_pods(0);
     cluster.job.spec.as_mut().unwrap().completions = Some(1);
-    cluster.settle();
+    cluster.converge();
     assert_eq!(cluster.events, ["TooManySucceededPods", "Completed"]);
 }
 
 #[test]
-fn another_s_job_is_left_alone_until_its_time_after_the_end_is_over() {
+fn externally_managed_job_only_gets_ttl_cleanup() {
     let mut cluster =
         cluster(json!({"managedBy": "example.com/queue", "ttlSecondsAfterFinished": 5}));
     assert!(cluster.plan().is_empty());
@@ -353,7 +365,7 @@ fn another_s_job_is_left_alone_until_its_time_after_the_end_is_over() {
 }
 
 proptest! {
-    /// Whatever part of each plan is carried out, and whenever pods end: each is counted once.
+    /// Each pod is counted exactly once, even if plans are only partly applied.
     #[test]
     fn every_pod_is_counted_once(
         steps in prop::collection::vec((0..6_usize, 0..4_u8), 1..80),
@@ -361,18 +373,18 @@ proptest! {
     ) {
         let mode = if indexed { "Indexed" } else { "NonIndexed" };
         let mut cluster = cluster(json!({"parallelism": 3, "completions": 5, "completionMode": mode, "backoffLimit": 1000}));
-        let (mut well, mut badly) = (0, 0);
-        for (most, what) in steps {
-            cluster.step(most);
+        let (mut successes, mut failures) = (0, 0);
+        for (limit, outcome) in steps {
+            cluster.step(limit);
             if let Some(name) = cluster.running().first().cloned() {
-                match what {
+                match outcome {
                     0 => {
-                        cluster.end(&name, 0);
-                        well += 1;
+                        cluster.exit_pod(&name, 0);
+                        successes += 1;
                     }
                     1 => {
-                        cluster.end(&name, 1);
-                        badly += 1;
+                        cluster.exit_pod(&name, 1);
+                        failures += 1;
                     }
                     _ => {}
                 }
@@ -384,7 +396,7 @@ proptest! {
             cluster.now += 700;
         }
         let (_, succeeded, failed) = cluster.counts();
-        prop_assert_eq!((succeeded, failed), (well, badly));
+        prop_assert_eq!((succeeded, failed), (successes, failures));
         prop_assert!(succeeded <= 5);
         prop_assert_eq!(cluster.reason("Complete").is_some(), succeeded == 5);
     }

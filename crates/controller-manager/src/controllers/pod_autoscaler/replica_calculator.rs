@@ -1,7 +1,9 @@
-//! How many replicas a metric asks for: pure (upstream's replica calculator).
+//! The HPA replica calculator: turns metric values into a proposed replica count.
 //!
-//! Pods whose use is not known yet count in whatever way makes the step smaller: as idle when scaling up, as using all that
-//! they asked for when scaling down.
+//! Pods without metrics dampen the change: they count as idle on scale-up and as fully used on
+//! scale-down.
+//!
+//! Upstream: `pkg/controller/podautoscaler/replica_calculator.go`.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,41 +14,43 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 
 use crate::pod_control::{condition, is_ready, phase};
 
-/// For so long after a pod has started its processor use counts only once it is ready.
+/// For this long after a pod starts, its CPU samples count only if taken after it became ready.
 const CPU_INITIALIZATION: SignedDuration = SignedDuration::from_secs(300);
-/// A pod that was not ready for the first time within this was never ready.
+
+/// An unready pod whose readiness last changed within this time of its start counts as never ready.
 const INITIAL_READINESS: SignedDuration = SignedDuration::from_secs(30);
 
-/// What a pod uses of one resource.
+/// One pod's usage of one resource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Sample {
-    /// Thousandths.
+pub(super) struct PodMetric {
+    /// Usage in milli-units.
     pub(super) milli: i64,
-    pub(super) at: Timestamp,
+    pub(super) timestamp: Timestamp,
     pub(super) window: SignedDuration,
 }
 
-/// What is measured of which pods.
+/// The samples of one metric and the pods they apply to.
 #[derive(Debug)]
-pub(super) struct Measured<'a> {
+pub(super) struct PodMetrics<'a> {
     pub(super) resource: &'a str,
-    /// One container of each pod, or all together.
+    /// The container to measure, or `None` for the whole pod.
     pub(super) container: Option<&'a str>,
-    /// By pod name.
-    pub(super) samples: HashMap<String, Sample>,
+    /// Samples keyed by pod name.
+    pub(super) samples: HashMap<String, PodMetric>,
     pub(super) pods: &'a [Arc<Pod>],
 }
 
-/// What a metric is to be.
+/// The target value of a per-pod metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Goal {
-    /// Percent of what pods request.
+pub(super) enum UsageTarget {
+    /// A percentage of the pods' requests.
     Utilization(i64),
-    /// Thousandths for each pod.
+    /// An average per pod, in milli-units.
     Average(i64),
 }
 
-/// By how much a metric may miss its goal, in each direction.
+/// The fraction by which a metric may exceed (`up`) or fall short of (`down`) its target without
+/// scaling.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Tolerance {
     pub(super) up: f64,
@@ -54,26 +58,27 @@ pub(super) struct Tolerance {
 }
 
 impl Tolerance {
-    fn covers(self, ratio: f64) -> bool {
+    fn is_within(self, ratio: f64) -> bool {
         (1.0 - self.down..=1.0 + self.up).contains(&ratio)
     }
 }
 
-/// What a metric asks for, and what it is now.
+/// A proposed replica count and the metric's current value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Asked {
+pub(super) struct ReplicaProposal {
     pub(super) replicas: i64,
-    /// Percent of requests, where that is the goal.
+    /// Usage as a percentage of requests. Set only for utilization targets.
     pub(super) utilization: Option<i64>,
-    /// Thousandths.
+    /// Average usage per pod, in milli-units.
     pub(super) average_milli: i64,
 }
 
-/// What a single value for the whole asks for, `ratio` times its goal.
+/// Computes replicas for a `Value` target, given the ratio of current to target value.
 ///
 /// # Errors
-/// When there are no pods to go by.
-pub(super) fn by_ratio(
+///
+/// Fails if scaling is needed and `pods` is empty.
+pub(super) fn replicas_for_usage_ratio(
     ratio: f64,
     current: i64,
     pods: &[Arc<Pod>],
@@ -82,195 +87,241 @@ pub(super) fn by_ratio(
     if current == 0 {
         return Ok(ratio.ceil() as i64);
     }
-    if tolerance.covers(ratio) {
+    if tolerance.is_within(ratio) {
         return Ok(current);
     }
+
     if pods.is_empty() {
         let why = "no pods returned by selector while calculating replica count";
         return Err(format!("unable to calculate ready pods: {why}"));
     }
+
     let ready = pods.iter().filter(|pod| phase(pod) == "Running" && is_ready(pod)).count();
     Ok((ratio * ready as f64).ceil() as i64)
 }
 
-/// What a value asks for that is to be shared by `running` pods, `goal` each; and what each has now.
-pub(super) fn by_share(value: i64, goal: i64, running: i64, tolerance: Tolerance) -> (i64, i64) {
-    let ratio = value as f64 / (goal as f64 * running as f64);
-    let asked =
-        if tolerance.covers(ratio) { running } else { (value as f64 / goal as f64).ceil() as i64 };
-    (asked, (value as f64 / running.max(1) as f64).ceil() as i64)
+/// Computes replicas for an `AverageValue` target. Returns the count and the current value per pod.
+pub(super) fn replicas_for_average_value(
+    value: i64,
+    target: i64,
+    running: i64,
+    tolerance: Tolerance,
+) -> (i64, i64) {
+    let ratio = value as f64 / (target as f64 * running as f64);
+    let replicas = if tolerance.is_within(ratio) {
+        running
+    } else {
+        (value as f64 / target as f64).ceil() as i64
+    };
+    (replicas, (value as f64 / running.max(1) as f64).ceil() as i64)
 }
 
-/// Pods by what may be made of their use.
+/// Pods grouped by how their metrics are treated.
 #[derive(Default)]
-struct Sorted<'a> {
+struct PodGroups<'a> {
     ready: usize,
     unready: Vec<&'a str>,
     missing: Vec<&'a str>,
     ignored: Vec<&'a str>,
 }
 
-fn name(pod: &Pod) -> &str {
+fn pod_name(pod: &Pod) -> &str {
     pod.metadata.name.as_deref().unwrap_or_default()
 }
 
-fn sort<'a>(of: &'a Measured<'_>, now: Timestamp) -> Sorted<'a> {
-    let mut sorted = Sorted::default();
-    for pod in of.pods {
-        let name = name(pod);
+fn group_pods<'a>(metrics: &'a PodMetrics<'_>, now: Timestamp) -> PodGroups<'a> {
+    let mut groups = PodGroups::default();
+    for pod in metrics.pods {
+        let name = pod_name(pod);
         if pod.metadata.deletion_timestamp.is_some() || phase(pod) == "Failed" {
-            sorted.ignored.push(name);
+            groups.ignored.push(name);
             continue;
         }
+
         if phase(pod) == "Pending" {
-            sorted.unready.push(name);
+            groups.unready.push(name);
             continue;
         }
-        let Some(sample) = of.samples.get(name) else {
-            sorted.missing.push(name);
+
+        let Some(sample) = metrics.samples.get(name) else {
+            groups.missing.push(name);
             continue;
         };
-        if of.resource == "cpu" && unready(pod, sample, now) {
-            sorted.unready.push(name);
+
+        if metrics.resource == "cpu" && is_cpu_initializing(pod, sample, now) {
+            groups.unready.push(name);
             continue;
         }
-        sorted.ready += 1;
+
+        groups.ready += 1;
     }
-    sorted
+
+    groups
 }
 
-/// Whether the processor use of a pod says nothing yet.
-fn unready(pod: &Pod, sample: &Sample, now: Timestamp) -> bool {
+/// Returns whether the pod's CPU sample must be ignored because the pod is still initializing.
+fn is_cpu_initializing(pod: &Pod, sample: &PodMetric, now: Timestamp) -> bool {
     let started = pod.status.as_ref().and_then(|s| s.start_time.as_ref()).map(|t| t.0);
     let (Some(ready), Some(started)) = (condition(pod, "Ready"), started) else { return true };
-    let not = ready.status == "False";
+    let not_ready = ready.status == "False";
     let since = ready.last_transition_time.as_ref().map_or(started, |t| t.0);
+
     if started + CPU_INITIALIZATION > now {
-        return not || sample.at < since + sample.window;
+        return not_ready || sample.timestamp < since + sample.window;
     }
-    not && started + INITIAL_READINESS > since
+
+    not_ready && started + INITIAL_READINESS > since
 }
 
-/// What the measured containers of a pod request, in thousandths.
-fn request(of: &Measured<'_>, pod: &Pod) -> Result<i64, String> {
+/// Returns the total request of the measured containers, in milli-units.
+fn pod_request(metrics: &PodMetrics<'_>, pod: &Pod) -> Result<i64, String> {
     let spec = pod.spec.as_ref();
-    // What the whole pod requests goes before the sum (KEP-2837).
-    let whole = spec.and_then(|s| s.resources.as_ref()?.requests.as_ref()?.get(of.resource));
-    if let (Some(Ok(whole)), None) = (whole.map(|text| Quantity::parse(&text.0)), of.container) {
-        return Ok(whole.milli_value());
+
+    // Pod-level requests take precedence over the container sum (KEP-2837).
+    let pod_level =
+        spec.and_then(|s| s.resources.as_ref()?.requests.as_ref()?.get(metrics.resource));
+    if let (Some(Ok(pod_level)), None) =
+        (pod_level.map(|text| Quantity::parse(&text.0)), metrics.container)
+    {
+        return Ok(pod_level.milli_value());
     }
+
     let containers = spec.map(|s| s.containers.as_slice()).unwrap_or_default();
     let sidecar = |c: &&Container| c.restart_policy.as_deref() == Some("Always");
     let sidecars = spec.iter().flat_map(|s| s.init_containers.iter().flatten()).filter(sidecar);
+
     let measured = containers
         .iter()
         .chain(sidecars)
-        .filter(|c| of.container.is_none_or(|wanted| c.name == wanted));
+        .filter(|c| metrics.container.is_none_or(|wanted| c.name == wanted));
+
     let mut sum = 0;
     let mut found = false;
     for container in measured {
         found = true;
         let requests = container.resources.as_ref().and_then(|r| r.requests.as_ref());
-        let request = requests.and_then(|r| r.get(of.resource));
+        let request = requests.and_then(|r| r.get(metrics.resource));
         let quantity = request.and_then(|text| Quantity::parse(&text.0).ok());
+
         sum += quantity.map(Quantity::milli_value).ok_or_else(|| {
-            let (container, pod) = (&container.name, name(pod));
-            format!("missing request for {} in container {container} of Pod {pod}", of.resource)
+            let container = &container.name;
+            let pod = pod_name(pod);
+            format!(
+                "missing request for {} in container {container} of Pod {pod}",
+                metrics.resource
+            )
         })?;
     }
-    match of.container {
+
+    match metrics.container {
         Some(wanted) if !found => {
-            Err(format!("container {wanted} not present in pod {}", name(pod)))
+            Err(format!("container {wanted} not present in pod {}", pod_name(pod)))
         }
         _ => Ok(sum),
     }
 }
 
-/// How far what is used is from the goal.
-fn ratio(
-    uses: &HashMap<&str, i64>,
+/// Returns the ratio of usage to target, the utilization percentage and the average usage.
+fn usage_ratio(
+    usage: &HashMap<&str, i64>,
     requests: &HashMap<&str, i64>,
-    goal: Goal,
+    target: UsageTarget,
 ) -> Result<(f64, Option<i64>, i64), String> {
-    let used: i64 = uses.values().sum();
-    let count = uses.len().max(1) as i64;
-    match goal {
-        Goal::Average(wanted) => {
+    let used: i64 = usage.values().sum();
+    let count = usage.len().max(1) as i64;
+    match target {
+        UsageTarget::Average(wanted) => {
             Ok((used as f64 / count as f64 / wanted as f64, None, used / count))
         }
-        Goal::Utilization(wanted) => {
-            let requested: i64 = uses.keys().filter_map(|pod| requests.get(pod)).sum();
+        UsageTarget::Utilization(wanted) => {
+            let requested: i64 = usage.keys().filter_map(|pod| requests.get(pod)).sum();
             if requested == 0 {
                 return Err("no metrics returned matched known pods".to_owned());
             }
+
             let utilization = used * 100 / requested;
             Ok((utilization as f64 / wanted as f64, Some(utilization), used / count))
         }
     }
 }
 
-/// How many replicas the goal asks for.
+/// Computes the replica count for a per-pod metric.
 ///
 /// # Errors
-/// Why that cannot be said.
-pub(super) fn asked(
-    of: &Measured<'_>,
-    goal: Goal,
+///
+/// Fails if there are no pods, no usable samples, or a required request is missing.
+pub(super) fn calculate_replicas(
+    metrics: &PodMetrics<'_>,
+    target: UsageTarget,
     current: i64,
     tolerance: Tolerance,
     now: Timestamp,
-) -> Result<Asked, String> {
-    if of.pods.is_empty() {
+) -> Result<ReplicaProposal, String> {
+    if metrics.pods.is_empty() {
         return Err("no pods returned by selector while calculating replica count".to_owned());
     }
-    let sorted = sort(of, now);
+
+    let groups = group_pods(metrics, now);
     let left_out: Vec<&str> =
-        [&sorted.unready, &sorted.ignored].into_iter().flatten().copied().collect();
-    let mut uses: HashMap<&str, i64> = of
+        [&groups.unready, &groups.ignored].into_iter().flatten().copied().collect();
+
+    let mut usage: HashMap<&str, i64> = metrics
         .pods
         .iter()
-        .map(|pod| name(pod))
+        .map(|pod| pod_name(pod))
         .filter(|name| !left_out.contains(name))
-        .filter_map(|name| Some((name, of.samples.get(name)?.milli)))
+        .filter_map(|name| Some((name, metrics.samples.get(name)?.milli)))
         .collect();
-    if uses.is_empty() {
+
+    if usage.is_empty() {
         return Err("did not receive metrics for targeted pods (pods might be unready)".to_owned());
     }
+
     let mut requests = HashMap::new();
-    if matches!(goal, Goal::Utilization(_)) {
-        for pod in of.pods {
-            requests.insert(name(pod), request(of, pod)?);
+    if matches!(target, UsageTarget::Utilization(_)) {
+        for pod in metrics.pods {
+            requests.insert(pod_name(pod), pod_request(metrics, pod)?);
         }
     }
-    let (before, utilization, average_milli) = ratio(&uses, &requests, goal)?;
-    let answer = |replicas: i64| Ok(Asked { replicas, utilization, average_milli });
-    let counts_unready = !sorted.unready.is_empty() && before > 1.0;
-    if !counts_unready && sorted.missing.is_empty() {
-        if tolerance.covers(before) {
-            return answer(current);
+
+    let (initial_ratio, utilization, average_milli) = usage_ratio(&usage, &requests, target)?;
+    let propose = |replicas: i64| Ok(ReplicaProposal { replicas, utilization, average_milli });
+    let counts_unready = !groups.unready.is_empty() && initial_ratio > 1.0;
+
+    if !counts_unready && groups.missing.is_empty() {
+        if tolerance.is_within(initial_ratio) {
+            return propose(current);
         }
-        return answer((before * sorted.ready as f64).ceil() as i64);
+        return propose((initial_ratio * groups.ready as f64).ceil() as i64);
     }
-    for pod in &sorted.missing {
-        let all = match goal {
-            Goal::Average(wanted) => wanted,
-            Goal::Utilization(wanted) => {
+
+    // Recompute the ratio with conservative values for pods that have no usable sample.
+    for pod in &groups.missing {
+        let full_usage = match target {
+            UsageTarget::Average(wanted) => wanted,
+            UsageTarget::Utilization(wanted) => {
                 requests.get(pod).copied().unwrap_or(0) * wanted.max(100) / 100
             }
         };
-        uses.insert(pod, if before < 1.0 { all } else { 0 });
+        usage.insert(pod, if initial_ratio < 1.0 { full_usage } else { 0 });
     }
+
     if counts_unready {
-        uses.extend(sorted.unready.iter().map(|pod| (*pod, 0)));
+        usage.extend(groups.unready.iter().map(|pod| (*pod, 0)));
     }
-    let (after, _, _) = ratio(&uses, &requests, goal)?;
-    let turned = (before < 1.0 && after > 1.0) || (before > 1.0 && after < 1.0);
-    if tolerance.covers(after) || turned {
-        return answer(current);
+
+    let (adjusted_ratio, _, _) = usage_ratio(&usage, &requests, target)?;
+    let direction_flipped = (initial_ratio < 1.0 && adjusted_ratio > 1.0)
+        || (initial_ratio > 1.0 && adjusted_ratio < 1.0);
+
+    if tolerance.is_within(adjusted_ratio) || direction_flipped {
+        return propose(current);
     }
-    let replicas = (after * uses.len() as f64).ceil() as i64;
-    let against = (after < 1.0 && replicas > current) || (after > 1.0 && replicas < current);
-    answer(if against { current } else { replicas })
+
+    let replicas = (adjusted_ratio * usage.len() as f64).ceil() as i64;
+    let wrong_direction = (adjusted_ratio < 1.0 && replicas > current)
+        || (adjusted_ratio > 1.0 && replicas < current);
+    propose(if wrong_direction { current } else { replicas })
 }
 
 #[cfg(test)]
@@ -280,13 +331,14 @@ mod tests {
     use super::*;
 
     const NOW: i64 = 10_000;
-    const TENTH: Tolerance = Tolerance { up: 0.1, down: 0.1 };
+    const TOLERANCE: Tolerance = Tolerance { up: 0.1, down: 0.1 };
 
-    /// Pods that request a processor each: use in thousandths (none: not measured), phase, ready.
-    fn replicas(pods: &[(Option<i64>, &str, bool)], goal: Goal) -> Result<i64, String> {
+    /// Computes replicas for pods that request one CPU each, given as (millicores used, phase,
+    /// ready).
+    fn replicas(pods: &[(Option<i64>, &str, bool)], target: UsageTarget) -> Result<i64, String> {
         let at = |s| Timestamp::from_second(s).unwrap();
         let pod = |nth: usize, phase: &str, ready: bool| -> Arc<Pod> {
-            // One that is not ready never was.
+            // An unready pod has never been ready.
             let since = if ready { 5000 } else { 1000 };
             let pod = json!({
                 "metadata": {"name": format!("p{nth}")},
@@ -298,76 +350,99 @@ mod tests {
             });
             Arc::new(serde_json::from_value(pod).unwrap())
         };
+
         let window = SignedDuration::from_secs(10);
         let samples = pods.iter().enumerate().filter_map(|(nth, (milli, _, _))| {
-            Some((format!("p{nth}"), Sample { milli: (*milli)?, at: at(NOW), window }))
+            Some((format!("p{nth}"), PodMetric { milli: (*milli)?, timestamp: at(NOW), window }))
         });
+
         let all: Vec<Arc<Pod>> = pods
             .iter()
             .enumerate()
             .map(|(nth, (_, phase, ready))| pod(nth, phase, *ready))
             .collect();
-        let of =
-            Measured { resource: "cpu", container: None, samples: samples.collect(), pods: &all };
-        asked(&of, goal, pods.len() as i64, TENTH, at(NOW)).map(|a| a.replicas)
+
+        let metrics =
+            PodMetrics { resource: "cpu", container: None, samples: samples.collect(), pods: &all };
+        calculate_replicas(&metrics, target, pods.len() as i64, TOLERANCE, at(NOW))
+            .map(|a| a.replicas)
     }
 
-    const RUNS: &str = "Running";
+    const RUNNING: &str = "Running";
 
     #[test]
     fn replicas_follow_the_ratio() {
-        let half = Goal::Utilization(50);
-        assert_eq!(replicas(&[(Some(500), RUNS, true); 3], half), Ok(3));
-        assert_eq!(replicas(&[(Some(540), RUNS, true); 3], half), Ok(3), "within a tenth");
-        assert_eq!(replicas(&[(Some(1000), RUNS, true); 3], half), Ok(6));
-        assert_eq!(replicas(&[(Some(100), RUNS, true); 3], half), Ok(1));
-        assert_eq!(replicas(&[(Some(300), RUNS, true); 2], Goal::Average(100)), Ok(6));
+        let half = UsageTarget::Utilization(50);
+        assert_eq!(replicas(&[(Some(500), RUNNING, true); 3], half), Ok(3));
+        assert_eq!(replicas(&[(Some(540), RUNNING, true); 3], half), Ok(3), "within tolerance");
+        assert_eq!(replicas(&[(Some(1000), RUNNING, true); 3], half), Ok(6));
+        assert_eq!(replicas(&[(Some(100), RUNNING, true); 3], half), Ok(1));
+        assert_eq!(replicas(&[(Some(300), RUNNING, true); 2], UsageTarget::Average(100)), Ok(6));
     }
 
     #[test]
-    fn pods_that_are_not_ready_make_a_step_up_smaller() {
-        let pods = [(Some(1000), RUNS, true), (Some(1000), RUNS, true), (None, "Pending", false)];
-        // Two at 200 %, one idle: four in place of six.
-        assert_eq!(replicas(&pods, Goal::Utilization(50)), Ok(4));
-        // Down they do not count.
-        let pods = [(Some(100), RUNS, true), (Some(100), RUNS, true), (Some(900), RUNS, false)];
-        assert_eq!(replicas(&pods, Goal::Utilization(50)), Ok(1));
+    fn unready_pods_dampen_scale_up() {
+        let pods =
+            [(Some(1000), RUNNING, true), (Some(1000), RUNNING, true), (None, "Pending", false)];
+
+        // Two pods at 200% and one idle give four replicas instead of six.
+        assert_eq!(replicas(&pods, UsageTarget::Utilization(50)), Ok(4));
+
+        // Unready pods are ignored on scale-down.
+        let pods =
+            [(Some(100), RUNNING, true), (Some(100), RUNNING, true), (Some(900), RUNNING, false)];
+        assert_eq!(replicas(&pods, UsageTarget::Utilization(50)), Ok(1));
     }
 
     #[test]
-    fn pods_without_metrics_count_against_the_step() {
-        let down = [(Some(100), RUNS, true), (Some(100), RUNS, true), (None, RUNS, true)];
+    fn missing_metrics_dampen_scaling() {
+        let down = [(Some(100), RUNNING, true), (Some(100), RUNNING, true), (None, RUNNING, true)];
         assert_eq!(
-            replicas(&down, Goal::Utilization(50)),
+            replicas(&down, UsageTarget::Utilization(50)),
             Ok(3),
-            "the third may use all it asked for"
+            "the third pod counts as using its full request"
         );
-        let up = [(Some(1000), RUNS, true), (None, RUNS, true)];
-        assert_eq!(replicas(&up, Goal::Utilization(50)), Ok(2), "the second may be idle");
+
+        let up = [(Some(1000), RUNNING, true), (None, RUNNING, true)];
+        assert_eq!(
+            replicas(&up, UsageTarget::Utilization(50)),
+            Ok(2),
+            "the second pod counts as idle"
+        );
     }
 
     #[test]
-    fn nothing_is_said_without_use_or_requests() {
-        let unready = replicas(&[(None, "Pending", false)], Goal::Utilization(50));
+    fn no_pods_or_samples_is_an_error() {
+        let unready = replicas(&[(None, "Pending", false)], UsageTarget::Utilization(50));
         assert!(unready.unwrap_err().contains("did not receive metrics"));
-        assert!(replicas(&[], Goal::Utilization(50)).unwrap_err().contains("no pods returned"));
+        assert!(
+            replicas(&[], UsageTarget::Utilization(50)).unwrap_err().contains("no pods returned")
+        );
     }
 
     #[test]
-    fn one_value_for_all_is_met_by_ready_pods() {
+    fn value_targets_scale_by_ready_pods() {
         let pod = |phase: &str| -> Arc<Pod> {
             let status =
                 json!({"phase": phase, "conditions": [{"type": "Ready", "status": "True"}]});
             Arc::new(serde_json::from_value(json!({"metadata": {}, "status": status})).unwrap())
         };
-        let pods = [pod(RUNS), pod(RUNS), pod("Pending")];
-        assert_eq!(by_ratio(1.05, 3, &pods, TENTH), Ok(3));
-        assert_eq!(by_ratio(2.0, 3, &pods, TENTH), Ok(4));
-        assert_eq!(by_ratio(1.2, 0, &[], TENTH), Ok(2), "from nothing it needs no pods");
-        assert!(by_ratio(2.0, 3, &[], TENTH).is_err());
-        // 60 for 2 pods, 20 each.
-        assert_eq!(by_share(60, 20, 2, TENTH), (3, 30));
-        assert_eq!(by_share(42, 20, 2, TENTH), (2, 21));
-        assert_eq!(by_share(50, 20, 0, TENTH), (3, 50));
+
+        let pods = [pod(RUNNING), pod(RUNNING), pod("Pending")];
+        assert_eq!(replicas_for_usage_ratio(1.05, 3, &pods, TOLERANCE), Ok(3));
+        assert_eq!(replicas_for_usage_ratio(2.0, 3, &pods, TOLERANCE), Ok(4));
+
+        assert_eq!(
+            replicas_for_usage_ratio(1.2, 0, &[], TOLERANCE),
+            Ok(2),
+            "scaling from zero needs no pods"
+        );
+
+        assert!(replicas_for_usage_ratio(2.0, 3, &[], TOLERANCE).is_err());
+
+        // A total of 60 on 2 pods, with a target of 20 per pod.
+        assert_eq!(replicas_for_average_value(60, 20, 2, TOLERANCE), (3, 30));
+        assert_eq!(replicas_for_average_value(42, 20, 2, TOLERANCE), (2, 21));
+        assert_eq!(replicas_for_average_value(50, 20, 0, TOLERANCE), (3, 50));
     }
 }

@@ -1,7 +1,7 @@
-//! A pod's claims from its beginning to its end.
+//! Tests the lifecycle of a pod's ResourceClaims.
 
-use client::Select;
-use client::informer::{namespace_of, owner_uids};
+use client::InformerSpec;
+use client::informer::{namespace_index, owner_uids};
 use client::plan::Op;
 
 use super::*;
@@ -9,13 +9,13 @@ use super::*;
 struct Cluster {
     pod: Pod,
     claims: Vec<ResourceClaim>,
-    there: bool,
+    pod_exists: bool,
 }
 
 fn cluster() -> Cluster {
     let pod = json!({"metadata": {"name": "p", "namespace": "ns", "uid": "p"}, "spec": {"containers": [],
         "resourceClaims": [{"name": "gpu", "resourceClaimTemplateName": "t"}]}});
-    Cluster { pod: serde_json::from_value(pod).unwrap(), claims: Vec::new(), there: true }
+    Cluster { pod: serde_json::from_value(pod).unwrap(), claims: Vec::new(), pod_exists: true }
 }
 
 impl Cluster {
@@ -23,33 +23,44 @@ impl Cluster {
         let template = json!({"metadata": {"name": "t", "namespace": "ns"}, "spec": {"metadata": {"labels": {"a": "b"}},
             "spec": {"devices": {"requests": [{"name": "r"}]}}}});
         let template: ResourceClaimTemplate = serde_json::from_value(template).unwrap();
-        let pods = if self.there { vec![self.pod.clone()] } else { Vec::new() };
-        Cache::fixed()
-            .with(
-                Select::all().index("namespace", namespace_of).index("resource-claim", used_by),
+        let pods = if self.pod_exists { vec![self.pod.clone()] } else { Vec::new() };
+
+        Cache::fake()
+            .with_objects(
+                InformerSpec::all()
+                    .index("namespace", namespace_index)
+                    .index("resource-claim", index_by_resource_claim),
                 pods,
             )
-            .with(Select::all().index("owner", owner_uids), self.claims.clone())
-            .with(Select::all(), vec![template])
+            .with_objects(InformerSpec::all().index("owner", owner_uids), self.claims.clone())
+            .with_objects(InformerSpec::all(), vec![template])
     }
 
-    /// Both controllers look once; what they do.
+    /// Runs both controllers once, applies their plans and returns the actions.
     fn step(&mut self) -> Vec<String> {
         let cache = self.cache();
-        let (pod, now) = (Key::new("ns", "p"), Timestamp::UNIX_EPOCH);
+        let pod = Key::new("ns", "p");
+        let now = Timestamp::UNIX_EPOCH;
         let mut plans = Vec::new();
-        plans.extend(PodClaims::observe(&cache, &pod).map(|s| PodClaims::reconcile(&s, now)));
+
+        plans.extend(
+            ResourceClaimController::observe(&cache, &pod)
+                .map(|s| ResourceClaimController::reconcile(&s, now)),
+        );
+
         for claim in &self.claims {
-            let seen = ClaimRelease::observe(&cache, &Key::of(&claim.metadata));
-            plans.extend(seen.map(|seen| ClaimRelease::reconcile(&seen, now)));
+            let state =
+                ResourceClaimReleaseController::observe(&cache, &Key::from_meta(&claim.metadata));
+            plans.extend(state.map(|state| ResourceClaimReleaseController::reconcile(&state, now)));
         }
+
         let actions: Vec<Action> = plans.into_iter().flat_map(|plan| plan.actions).collect();
         let lines = actions.iter().map(|a| a.to_string().replace(".resource.k8s.io", "")).collect();
-        actions.into_iter().for_each(|action| self.carry_out(action.op));
+        actions.into_iter().for_each(|action| self.apply(action.op));
         lines
     }
 
-    fn carry_out(&mut self, op: Op) {
+    fn apply(&mut self, op: Op) {
         match op {
             Op::Create { body, .. } => {
                 let mut claim: ResourceClaim =
@@ -86,17 +97,19 @@ impl Cluster {
 const NONE: [&str; 0] = [];
 
 #[test]
-fn a_claim_is_made_from_the_template_and_goes_with_its_pod() {
+fn generated_claim_is_created_and_deleted_with_pod() {
     let mut cluster = cluster();
     assert_eq!(cluster.step(), ["create resourceclaims ns/p-gpu-*"]);
+
     let meta = &cluster.claims[0].metadata;
-    assert_eq!(meta.annotations.as_ref().unwrap()[POD_CLAIM], "gpu");
+    assert_eq!(meta.annotations.as_ref().unwrap()[POD_CLAIM_NAME_ANNOTATION], "gpu");
     assert_eq!(meta.labels.as_ref().unwrap()["a"], "b");
     assert_eq!(cluster.step(), ["patch pods/status ns/p"]);
     assert_eq!(cluster.step(), NONE);
     cluster.allocate();
     assert_eq!(cluster.step(), NONE);
     cluster.pod.status.as_mut().unwrap().phase = Some("Succeeded".into());
+
     assert_eq!(
         cluster.step(),
         [
@@ -105,26 +118,28 @@ fn a_claim_is_made_from_the_template_and_goes_with_its_pod() {
             "delete resourceclaims ns/p-gpu-x"
         ]
     );
+
     assert_eq!(cluster.step(), NONE);
 }
 
 #[test]
-fn a_claim_that_is_shared_is_free_again_after_its_last_pod() {
+fn shared_claim_is_deallocated_after_last_pod() {
     let mut cluster = cluster();
     let named = json!([{"name": "gpu", "resourceClaimName": "c"}]);
     cluster.pod.spec.as_mut().unwrap().resource_claims = serde_json::from_value(named).unwrap();
+
     let claim = json!({"metadata": {"name": "c", "namespace": "ns"}, "spec": {}});
     cluster.claims.push(serde_json::from_value(claim).unwrap());
     assert_eq!(cluster.step(), NONE);
     cluster.allocate();
-    cluster.there = false;
+    cluster.pod_exists = false;
     assert_eq!(cluster.step(), ["status resourceclaims ns/c", "patch resourceclaims ns/c"]);
     assert!(cluster.claims[0].status.as_ref().unwrap().allocation.is_none());
     assert_eq!(cluster.step(), NONE);
 }
 
 #[test]
-fn a_pod_that_was_placed_by_hand_has_its_claim_reserved() {
+fn claim_is_reserved_for_manually_bound_pod() {
     let mut cluster = cluster();
     cluster.step();
     cluster.step();
@@ -137,11 +152,12 @@ fn a_pod_that_was_placed_by_hand_has_its_claim_reserved() {
 }
 
 #[test]
-fn both_names_stay_in_a_long_one() {
+fn long_generate_name_keeps_both_parts() {
     let mut cluster = cluster();
     cluster.pod.metadata.name = Some("p".repeat(60));
+
     let template = ResourceClaimTemplate::default();
-    let claim = claim_of(&cluster.pod, &claims(&cluster.pod)[0], &template);
+    let claim = claim_from_template(&cluster.pod, &pod_resource_claims(&cluster.pod)[0], &template);
     let prefix = claim.metadata.generate_name.unwrap();
     assert!(prefix.len() <= PREFIX_BYTES_MAX && prefix.ends_with("pp-gp"), "{prefix}");
 }
@@ -154,13 +170,13 @@ fn pod_cannot_copy_a_large_template_into_thousands_of_claims() {
         json!({"metadata": {"name": "p"}, "spec": {"containers": [], "resourceClaims": claims}});
     let metadata = json!({"annotations": {"a": "x".repeat(250_000)}});
     let template = json!({"metadata": {"name": "t"}, "spec": {"metadata": metadata, "spec": {}}});
-    let seen = SeenPod {
+    let state = PodClaimsState {
         pod: serde_json::from_value(pod).unwrap(),
         claims: Vec::new(),
         templates: vec![serde_json::from_value(template).unwrap(); 200],
     };
 
-    let plan = PodClaims::reconcile(&seen, Timestamp::UNIX_EPOCH);
+    let plan = ResourceClaimController::reconcile(&state, Timestamp::UNIX_EPOCH);
 
     let actions: Vec<String> = plan.actions.iter().map(ToString::to_string).collect();
     assert_eq!(actions, ["event p FailedResourceClaimCreation"]);

@@ -1,24 +1,27 @@
-//! Generic ephemeral volumes: a claim for each, owned by its pod (KEP-1698).
+//! The ephemeral volume controller (KEP-1698): creates a pod-owned PVC for each generic ephemeral
+//! volume.
+//!
+//! Upstream: `pkg/controller/volume/ephemeral`.
 
 use std::sync::Arc;
 
-use client::plan::controlled_by;
-use client::{Action, Cache, Controller, Key, Plan, Wake};
+use client::plan::controller_ref;
+use client::{Action, Cache, Controller, Key, Plan, Trigger};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 
-/// A pod, and the claims that are there under the names of its volumes.
+/// A pod and the existing PVCs that have the names of its ephemeral volumes.
 #[derive(Debug)]
-pub struct Seen {
+pub struct EphemeralVolumeState {
     pod: Arc<Pod>,
     claims: Vec<Arc<PersistentVolumeClaim>>,
 }
 
-/// Makes the claims of ephemeral volumes.
+/// Creates the PVCs of generic ephemeral volumes.
 #[derive(Debug)]
-pub struct EphemeralVolumes;
+pub struct EphemeralVolumeController;
 
-fn volumes(pod: &Pod) -> impl Iterator<Item = &k8s_openapi::api::core::v1::Volume> {
+fn ephemeral_volumes(pod: &Pod) -> impl Iterator<Item = &k8s_openapi::api::core::v1::Volume> {
     let volumes = pod.spec.iter().flat_map(|s| s.volumes.iter().flatten());
     volumes.filter(|volume| volume.ephemeral.is_some())
 }
@@ -27,57 +30,65 @@ fn claim_name(pod: &Pod, volume: &str) -> String {
     format!("{}-{volume}", pod.metadata.name.as_deref().unwrap_or_default())
 }
 
-impl Controller for EphemeralVolumes {
+impl Controller for EphemeralVolumeController {
     const NAME: &'static str = "ephemeral-volume";
-    type Seen = Seen;
-    const WAKES: &'static [Wake] = &[
-        Wake::own_if("Pod", |changed| {
-            changed.any_as().is_some_and(|pod| volumes(pod).next().is_some())
+    type State = EphemeralVolumeState;
+    const TRIGGERS: &'static [Trigger] = &[
+        Trigger::own_if("Pod", |changed| {
+            changed.latest_as().is_some_and(|pod| ephemeral_volumes(pod).next().is_some())
         }),
-        Wake::owner_of("PersistentVolumeClaim"),
+        Trigger::owner_of("PersistentVolumeClaim"),
     ];
 
-    fn observe(cache: &Cache, key: &Key) -> Option<Seen> {
-        let pod = cache.at::<Pod>(key)?;
-        let names = volumes(&pod).map(|volume| claim_name(&pod, &volume.name));
+    fn observe(cache: &Cache, key: &Key) -> Option<EphemeralVolumeState> {
+        let pod = cache.get_by_key::<Pod>(key)?;
+        let names = ephemeral_volumes(&pod).map(|volume| claim_name(&pod, &volume.name));
         let names: Vec<String> = names.collect();
+
         if names.is_empty() || pod.metadata.deletion_timestamp.is_some() {
             return None;
         }
+
         let claim = |name: &String| cache.get::<PersistentVolumeClaim>(&key.namespace, name);
-        Some(Seen { claims: names.iter().filter_map(claim).collect(), pod })
+        Some(EphemeralVolumeState { claims: names.iter().filter_map(claim).collect(), pod })
     }
 
-    fn reconcile(seen: &Seen, _: Timestamp) -> Plan {
-        let pod = &*seen.pod;
+    fn reconcile(state: &EphemeralVolumeState, _: Timestamp) -> Plan {
+        let pod = &*state.pod;
         let mut plan = Plan::new();
-        for volume in volumes(pod) {
+        for volume in ephemeral_volumes(pod) {
             let name = claim_name(pod, &volume.name);
-            match seen.claims.iter().find(|c| c.metadata.name.as_ref() == Some(&name)) {
-                Some(claim) if !owned(claim, pod) => {
+            match state.claims.iter().find(|c| c.metadata.name.as_ref() == Some(&name)) {
+                Some(claim) if !is_owned_by(claim, pod) => {
                     let message = format!(
                         "PVC {}/{name} was not created for pod {}/{} (pod is not owner)",
                         pod.metadata.namespace.as_deref().unwrap_or_default(),
                         pod.metadata.namespace.as_deref().unwrap_or_default(),
                         pod.metadata.name.as_deref().unwrap_or_default(),
                     );
+
                     let reason = "EphemeralVolumeCreationFailed";
                     plan = plan.push(Action::event(pod, "Warning", reason, message));
                 }
                 Some(_) => {}
-                None => plan = plan.maybe(claim(pod, volume, name).map(|c| Action::create(&c))),
+                None => {
+                    plan = plan.push_optional(
+                        claim_from_template(pod, volume, name).map(|c| Action::create(&c)),
+                    )
+                }
             }
         }
+
         plan
     }
 }
 
-fn owned(claim: &PersistentVolumeClaim, pod: &Pod) -> bool {
+fn is_owned_by(claim: &PersistentVolumeClaim, pod: &Pod) -> bool {
     let mut owners = claim.metadata.owner_references.iter().flatten();
     owners.any(|owner| Some(&owner.uid) == pod.metadata.uid.as_ref())
 }
 
-fn claim(
+fn claim_from_template(
     pod: &Pod,
     volume: &k8s_openapi::api::core::v1::Volume,
     name: String,
@@ -90,7 +101,8 @@ fn claim(
     };
     claim.metadata.name = Some(name);
     claim.metadata.namespace.clone_from(&pod.metadata.namespace);
-    claim.metadata.owner_references = Some(vec![controlled_by(pod)]);
+    claim.metadata.owner_references = Some(vec![controller_ref(pod)]);
+
     Some(claim)
 }
 
@@ -110,21 +122,25 @@ mod tests {
 
     #[test]
     fn each_ephemeral_volume_has_a_claim_of_its_own() {
-        let plan = EphemeralVolumes::reconcile(
-            &Seen { pod: pod(), claims: vec![] },
+        let plan = EphemeralVolumeController::reconcile(
+            &EphemeralVolumeState { pod: pod(), claims: vec![] },
             Timestamp::UNIX_EPOCH,
         );
+
         let client::plan::Op::Create { body, .. } = &plan.actions[0].op else { panic!("{plan:?}") };
         assert_eq!(body["metadata"]["name"], "p-v");
         assert_eq!(body["metadata"]["ownerReferences"][0]["uid"], "u");
-        let made: Arc<PersistentVolumeClaim> =
+
+        let created: Arc<PersistentVolumeClaim> =
             serde_json::from_value(body.as_ref().clone()).unwrap();
-        let again = Seen { pod: pod(), claims: vec![made.clone()] };
-        assert!(EphemeralVolumes::reconcile(&again, Timestamp::UNIX_EPOCH).is_empty());
-        let mut foreign = (*made).clone();
+        let again = EphemeralVolumeState { pod: pod(), claims: vec![created.clone()] };
+        assert!(EphemeralVolumeController::reconcile(&again, Timestamp::UNIX_EPOCH).is_empty());
+
+        let mut foreign = (*created).clone();
         foreign.metadata.owner_references = None;
-        let taken = Seen { pod: pod(), claims: vec![Arc::new(foreign)] };
-        let plan = EphemeralVolumes::reconcile(&taken, Timestamp::UNIX_EPOCH);
+
+        let conflicting = EphemeralVolumeState { pod: pod(), claims: vec![Arc::new(foreign)] };
+        let plan = EphemeralVolumeController::reconcile(&conflicting, Timestamp::UNIX_EPOCH);
         assert_eq!(plan.actions[0].to_string(), "event p EphemeralVolumeCreationFailed");
     }
 }

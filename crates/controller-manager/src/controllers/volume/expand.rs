@@ -1,58 +1,70 @@
-//! Claims that have grown: a directory has no size, so that one of ours grows by being said to have; other volumes are their
-//! driver's to enlarge.
+//! The volume expand controller. A local-path volume has no real size, so only its PV capacity is
+//! updated. Other volumes are left to an external resizer.
+//!
+//! Upstream: `pkg/controller/volume/expand`.
 
 use std::sync::Arc;
 
 use apimachinery::quantity::Quantity;
-use client::{Action, Cache, Controller, Key, Plan, Wake};
+use client::{Action, Cache, Controller, Key, Plan, Trigger};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use serde_json::json;
 
 use super::persistent_volume::{PROVISIONED_BY, PROVISIONER};
 
-/// The controller.
+/// Handles PVCs that request more storage than they have.
 #[derive(Debug)]
-pub struct VolumeExpander;
+pub struct ExpandController;
 
-impl Controller for VolumeExpander {
+impl Controller for ExpandController {
     const NAME: &'static str = "persistentvolume-expander";
-    type Seen = (Arc<PersistentVolumeClaim>, Arc<PersistentVolume>);
-    const WAKES: &'static [Wake] = &[Wake::own("PersistentVolumeClaim")];
+    type State = (Arc<PersistentVolumeClaim>, Arc<PersistentVolume>);
+    const TRIGGERS: &'static [Trigger] = &[Trigger::own("PersistentVolumeClaim")];
 
-    fn observe(cache: &Cache, key: &Key) -> Option<Self::Seen> {
-        let claim = cache.at::<PersistentVolumeClaim>(key)?;
+    fn observe(cache: &Cache, key: &Key) -> Option<Self::State> {
+        let claim = cache.get_by_key::<PersistentVolumeClaim>(key)?;
         let volume = claim.spec.as_ref()?.volume_name.as_deref()?;
         let volume = cache.get::<PersistentVolume>("", volume)?;
         Some((claim, volume))
     }
 
-    fn reconcile((claim, volume): &Self::Seen, _: Timestamp) -> Plan {
-        let has = claim.status.as_ref().and_then(|s| s.capacity.as_ref()?.get("storage"));
-        let wants = claim.spec.as_ref().and_then(|s| s.resources.as_ref()?.requests.as_ref());
-        let wants = wants.and_then(|requests| requests.get("storage"));
+    fn reconcile((claim, volume): &Self::State, _: Timestamp) -> Plan {
+        let capacity = claim.status.as_ref().and_then(|s| s.capacity.as_ref()?.get("storage"));
+        let requested = claim.spec.as_ref().and_then(|s| s.resources.as_ref()?.requests.as_ref());
+        let requested = requested.and_then(|requests| requests.get("storage"));
         let size = |text: Option<&k8s_openapi::apimachinery::pkg::api::resource::Quantity>| {
             text.and_then(|text| Quantity::parse(&text.0).ok())
         };
-        let (Some(has), Some(wants)) = (size(has), wants.filter(|w| size(Some(w)).is_some()))
+        let (Some(capacity), Some(requested)) =
+            (size(capacity), requested.filter(|w| size(Some(w)).is_some()))
         else {
             return Plan::new();
         };
-        let grown = |of: Option<Quantity>| of.is_none_or(|of| size(Some(wants)) > Some(of));
-        if !grown(Some(has)) {
+
+        let needs_growth = |current: Option<Quantity>| {
+            current.is_none_or(|current| size(Some(requested)) > Some(current))
+        };
+
+        if !needs_growth(Some(capacity)) {
             return Plan::new();
         }
+
         let annotations = volume.metadata.annotations.as_ref();
         if annotations.and_then(|a| a.get(PROVISIONED_BY)).is_none_or(|by| by != PROVISIONER) {
             let text = "waiting for an external controller to expand this PVC";
             return Plan::new().push(Action::event(&**claim, "Normal", "ExternalExpanding", text));
         }
-        let held = volume.spec.as_ref().and_then(|s| s.capacity.as_ref()?.get("storage"));
-        // The claim's status follows its volume.
-        let change = json!({"spec": {"capacity": {"storage": wants}}});
-        Plan::new().maybe(grown(size(held)).then(|| {
-            let text = format!("ExpandVolume succeeded for volume {}", Key::of(&claim.metadata));
-            Action::merge(&**volume, change).announce(&**claim, "VolumeResizeSuccessful", text)
+
+        let volume_capacity =
+            volume.spec.as_ref().and_then(|s| s.capacity.as_ref()?.get("storage"));
+
+        // The binder copies the new capacity to the claim's status.
+        let change = json!({"spec": {"capacity": {"storage": requested}}});
+        Plan::new().push_optional(needs_growth(size(volume_capacity)).then(|| {
+            let text =
+                format!("ExpandVolume succeeded for volume {}", Key::from_meta(&claim.metadata));
+            Action::merge(&**volume, change).with_event(&**claim, "VolumeResizeSuccessful", text)
         }))
     }
 }
@@ -61,26 +73,28 @@ impl Controller for VolumeExpander {
 mod tests {
     use super::*;
 
-    fn plan(provisioner: &str, wants: &str, has: &str) -> Vec<String> {
+    fn plan(provisioner: &str, requested: &str, capacity: &str) -> Vec<String> {
         let claim = json!({"metadata": {"name": "c", "namespace": "ns"},
-            "spec": {"volumeName": "v", "resources": {"requests": {"storage": wants}}},
+            "spec": {"volumeName": "v", "resources": {"requests": {"storage": requested}}},
             "status": {"capacity": {"storage": "1Gi"}}});
         let volume = json!({"metadata": {"name": "v", "annotations": {PROVISIONED_BY: provisioner}},
-            "spec": {"capacity": {"storage": has}}});
-        let seen = (
+            "spec": {"capacity": {"storage": capacity}}});
+
+        let state = (
             Arc::new(serde_json::from_value(claim).unwrap()),
             Arc::new(serde_json::from_value(volume).unwrap()),
         );
-        let plan = VolumeExpander::reconcile(&seen, Timestamp::UNIX_EPOCH);
+
+        let plan = ExpandController::reconcile(&state, Timestamp::UNIX_EPOCH);
         plan.actions.iter().map(ToString::to_string).collect()
     }
 
     #[test]
-    fn a_directory_grows_at_once_and_others_are_waited_for() {
+    fn local_path_expands_immediately_and_others_externally() {
         let none: [&str; 0] = [];
         assert_eq!(plan(PROVISIONER, "1Gi", "1Gi"), none);
         assert_eq!(plan(PROVISIONER, "2Gi", "1Gi"), ["patch persistentvolumes v"]);
-        assert_eq!(plan(PROVISIONER, "2Gi", "2Gi"), none, "its status follows");
+        assert_eq!(plan(PROVISIONER, "2Gi", "2Gi"), none, "the binder updates the claim's status");
         assert_eq!(plan("d.example.com", "2Gi", "1Gi"), ["event c ExternalExpanding"]);
     }
 }

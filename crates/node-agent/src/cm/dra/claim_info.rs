@@ -1,7 +1,10 @@
-//! The ResourceClaims of a pod: which it has, whether it may use them, and which of their devices each container gets.
+//! Pure DRA bookkeeping: which ResourceClaims a pod has, whether it may use them, and which devices
+//! each container gets.
 //!
-//! [`Book`] is what the node remembers of claims, across restarts as well: who uses each, and what drivers said when they
-//! prepared it.
+//! `ClaimInfoCache` is checkpointed. It records the pods that use each claim and the devices that
+//! drivers prepared.
+//!
+//! Upstream: `claiminfo.go` in `pkg/kubelet/cm/dra`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,175 +16,219 @@ use serde::{Deserialize, Serialize};
 
 use crate::pod::{name, namespace, uid};
 
-/// What a driver has prepared.
+/// A device that a driver has prepared.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Device {
-    /// The requests of the claim that it is for; none for all.
+pub struct PreparedDevice {
+    /// The requests in the claim that the device is for. Empty means all.
     pub requests: Vec<String>,
-    /// What containers need to use it, as `vendor.com/class=name`.
+    /// The CDI device IDs, as `vendor.com/class=name`.
     pub cdi: Vec<String>,
 }
 
-/// A claim that pods of this node use.
+/// The state of a ResourceClaim that pods on this node use.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Claim {
-    /// Its uid.
+pub struct ClaimInfo {
+    /// The UID of the ResourceClaim.
     pub uid: String,
-    /// Uids of the pods.
+    /// The UIDs of the pods that use it.
     pub pods: BTreeSet<String>,
-    /// Its devices, by driver.
-    pub drivers: BTreeMap<String, Vec<Device>>,
-    /// Whether the drivers have prepared it. Not kept: after a restart, perhaps of the machine, new pods have them look again.
+    /// The prepared devices, by driver name.
+    pub drivers: BTreeMap<String, Vec<PreparedDevice>>,
+    /// Whether the drivers have prepared the claim. This is not checkpointed, so a new pod prepares
+    /// the claim again after a restart, which may have been a reboot.
     #[serde(skip)]
     pub prepared: bool,
 }
 
-/// The claims that pods of this node use, by `namespace/name`.
-pub type Book = BTreeMap<String, Claim>;
+/// The claims that pods on this node use, by `namespace/name`.
+pub type ClaimInfoCache = BTreeMap<String, ClaimInfo>;
 
-/// Claims by the driver that is to do something about them, each as its key and uid.
-pub type Work = BTreeMap<String, Vec<(String, String)>>;
+/// The claims to send to each driver, as cache key and UID.
+pub type ClaimsByDriver = BTreeMap<String, Vec<(String, String)>>;
 
-/// How a claim of a pod's namespace is called in the [`Book`].
+/// Returns the `ClaimInfoCache` key of a claim in the pod's namespace.
 #[must_use]
-pub fn key(pod: &Pod, claim: &str) -> String {
+pub fn cache_key(pod: &Pod, claim: &str) -> String {
     format!("{}/{claim}", namespace(pod))
 }
 
-/// The name of the ResourceClaim behind an entry of the pod's, and whether it was made for this pod. None where it needs none.
-fn named(pod: &Pod, entry: &PodResourceClaim) -> Result<Option<(String, bool)>, String> {
+/// Resolves an entry of `spec.resourceClaims` to a claim name and whether the pod must own that
+/// claim. Returns `None` if no claim is needed.
+fn resolve_claim_name(
+    pod: &Pod,
+    entry: &PodResourceClaim,
+) -> Result<Option<(String, bool)>, String> {
     if let Some(name) = &entry.resource_claim_name {
         return Ok(Some((name.clone(), false)));
     }
-    let made = pod.status.iter().flat_map(|status| status.resource_claim_statuses.iter().flatten());
-    match made.into_iter().find(|made| made.name == entry.name) {
-        Some(made) => Ok(made.resource_claim_name.clone().map(|name| (name, true))),
+
+    let generated =
+        pod.status.iter().flat_map(|status| status.resource_claim_statuses.iter().flatten());
+    match generated.into_iter().find(|generated| generated.name == entry.name) {
+        Some(generated) => Ok(generated.resource_claim_name.clone().map(|name| (name, true))),
         None => {
             Err(format!("pod \"{}/{}\": ResourceClaim not created yet", namespace(pod), name(pod)))
         }
     }
 }
 
-fn entries(pod: &Pod) -> impl Iterator<Item = &PodResourceClaim> {
+fn pod_claims(pod: &Pod) -> impl Iterator<Item = &PodResourceClaim> {
     pod.spec.iter().flat_map(|spec| spec.resource_claims.iter().flatten())
 }
 
-/// The claim that the scheduler has made for the pod's extended resources.
-fn extended(pod: &Pod) -> Option<&PodExtendedResourceClaimStatus> {
+/// Returns the claim that the scheduler created for the pod's extended resources.
+fn extended_resource_claim(pod: &Pod) -> Option<&PodExtendedResourceClaimStatus> {
     pod.status.as_ref()?.extended_resource_claim_status.as_ref()
 }
 
-/// The names of the claims that a pod has, and whether each was made for this pod.
+/// Returns the names of the pod's claims, each with whether the pod must own it.
 ///
 /// # Errors
-/// When one has yet to be made.
-pub fn names(pod: &Pod) -> Result<BTreeMap<String, bool>, String> {
-    let extended = extended(pod).map(|made| Ok((made.resource_claim_name.clone(), true)));
-    entries(pod).filter_map(|entry| named(pod, entry).transpose()).chain(extended).collect()
+/// If a claim has not been created from its template yet.
+pub fn claim_names(pod: &Pod) -> Result<BTreeMap<String, bool>, String> {
+    let extended = extended_resource_claim(pod)
+        .map(|generated| Ok((generated.resource_claim_name.clone(), true)));
+    pod_claims(pod)
+        .filter_map(|entry| resolve_claim_name(pod, entry).transpose())
+        .chain(extended)
+        .collect()
 }
 
-/// A claim as the [`Book`] has it before drivers have done anything, if the pod may use it.
+/// Checks that the pod may use a claim, and returns its unprepared `ClaimInfo`.
 ///
 /// # Errors
-/// Why it may not.
-pub fn usable(pod: &Pod, claim: &ResourceClaim, own: bool) -> Result<Claim, String> {
+/// If the claim is not allocated, not reserved for the pod, or not owned by it when it must be.
+pub fn validate_claim(
+    pod: &Pod,
+    claim: &ResourceClaim,
+    pod_uid: bool,
+) -> Result<ClaimInfo, String> {
     let meta = &claim.metadata;
-    let (called, id) =
-        (meta.name.as_deref().unwrap_or_default(), meta.uid.as_deref().unwrap_or_default());
+    let claim_name = meta.name.as_deref().unwrap_or_default();
+    let id = meta.uid.as_deref().unwrap_or_default();
     let mut owners = meta.owner_references.iter().flatten();
-    if own && !owners.any(|owner| owner.controller == Some(true) && owner.uid == uid(pod)) {
-        let (space, name) = (namespace(pod), name(pod));
+
+    if pod_uid && !owners.any(|owner| owner.controller == Some(true) && owner.uid == uid(pod)) {
+        let pod_namespace = namespace(pod);
+        let name = name(pod);
         return Err(format!(
-            "ResourceClaim {space}/{called} was not created for pod {space}/{name} (pod is not owner)"
+            "ResourceClaim {pod_namespace}/{claim_name} was not created for pod {pod_namespace}/{name} (pod is not owner)"
         ));
     }
+
     let status = claim.status.clone().unwrap_or_default();
     if !status.reserved_for.iter().flatten().any(|user| user.uid == uid(pod)) {
-        let (name, own) = (name(pod), uid(pod));
+        let name = name(pod);
+        let pod_uid = uid(pod);
         return Err(format!(
-            "pod {name} ({own}) is not allowed to use ResourceClaim {called} ({id})"
+            "pod {name} ({pod_uid}) is not allowed to use ResourceClaim {claim_name} ({id})"
         ));
     }
+
     let allocation =
-        status.allocation.ok_or_else(|| format!("ResourceClaim {called}: not allocated"))?;
+        status.allocation.ok_or_else(|| format!("ResourceClaim {claim_name}: not allocated"))?;
     let devices = allocation.devices.into_iter().flat_map(|devices| devices.results);
     let drivers = devices.flatten().map(|device| (device.driver, Vec::new())).collect();
-    Ok(Claim { uid: id.to_owned(), drivers, ..Claim::default() })
+
+    Ok(ClaimInfo { uid: id.to_owned(), drivers, ..ClaimInfo::default() })
 }
 
-/// Notes that a pod uses claims; returns those that drivers have yet to prepare.
+/// Records that a pod uses the given claims, and returns those that still need to be prepared.
 ///
 /// # Errors
-/// When another claim of the same name has not been let go of.
-pub fn begin(book: &mut Book, pod: &str, wanted: Book) -> Result<Work, String> {
-    let mut work = Work::new();
-    for (key, claim) in wanted {
-        let known = book.entry(key.clone()).or_insert_with(|| claim.clone());
-        if known.uid != claim.uid {
-            let (name, uid) = (key.rsplit('/').next().unwrap_or_default(), &known.uid);
+/// If an older claim with the same name is still in the cache.
+pub fn add_pod(
+    cache: &mut ClaimInfoCache,
+    pod: &str,
+    claims: ClaimInfoCache,
+) -> Result<ClaimsByDriver, String> {
+    let mut by_driver = ClaimsByDriver::new();
+    for (key, claim) in claims {
+        let cached = cache.entry(key.clone()).or_insert_with(|| claim.clone());
+        if cached.uid != claim.uid {
+            let name = key.rsplit('/').next().unwrap_or_default();
+            let uid = &cached.uid;
             return Err(format!(
                 "old ResourceClaim with same name {name} and different UID {uid} still exists \
                  (previous pod force-deleted?!)"
             ));
         }
-        known.pods.insert(pod.to_owned());
-        if !known.prepared {
-            for driver in known.drivers.keys() {
-                work.entry(driver.clone()).or_default().push((key.clone(), claim.uid.clone()));
+
+        cached.pods.insert(pod.to_owned());
+        if !cached.prepared {
+            for driver in cached.drivers.keys() {
+                by_driver.entry(driver.clone()).or_default().push((key.clone(), claim.uid.clone()));
             }
         }
     }
-    Ok(work)
+
+    Ok(by_driver)
 }
 
-/// The claims that only this pod uses.
+/// Returns the claims that only this pod uses.
 #[must_use]
-pub fn last(book: &Book, pod: &str) -> Work {
-    let mut work = Work::new();
-    for (key, claim) in book.iter().filter(|(_, claim)| claim.pods.contains(pod)) {
+pub fn claims_to_unprepare(cache: &ClaimInfoCache, pod: &str) -> ClaimsByDriver {
+    let mut by_driver = ClaimsByDriver::new();
+    for (key, claim) in cache.iter().filter(|(_, claim)| claim.pods.contains(pod)) {
         for driver in claim.drivers.keys().filter(|_| claim.pods.len() == 1) {
-            work.entry(driver.clone()).or_default().push((key.clone(), claim.uid.clone()));
+            by_driver.entry(driver.clone()).or_default().push((key.clone(), claim.uid.clone()));
         }
     }
-    work
+
+    by_driver
 }
 
-/// Forgets a pod, and the claims that only it used.
-pub fn leave(book: &mut Book, pod: &str) {
-    book.retain(|_, claim| !claim.pods.remove(pod) || !claim.pods.is_empty());
+/// Removes a pod from the cache, along with the claims that only it used.
+pub fn remove_pod(cache: &mut ClaimInfoCache, pod: &str) {
+    cache.retain(|_, claim| !claim.pods.remove(pod) || !claim.pods.is_empty());
 }
 
-/// What a container needs to use the devices of those requests that it names.
+/// Returns the CDI device IDs for the claims and requests that a container references.
 ///
 /// # Errors
-/// When a claim is not prepared.
-pub fn devices(book: &Book, pod: &Pod, container: &Container) -> Result<Vec<String>, String> {
-    let mut found: Vec<String> = Vec::new();
+/// If a claim is not prepared.
+pub fn container_cdi_devices(
+    cache: &ClaimInfoCache,
+    pod: &Pod,
+    container: &Container,
+) -> Result<Vec<String>, String> {
+    let mut device_ids: Vec<String> = Vec::new();
     let uses = container.resources.iter().flat_map(|resources| resources.claims.iter().flatten());
-    let mut asked = Vec::new();
+    let mut requested = Vec::new();
+
     for used in uses {
-        let Some(entry) = entries(pod).find(|entry| entry.name == used.name) else { continue };
-        asked.extend(named(pod, entry)?.map(|(name, _)| (name, used.request.as_ref())));
+        let Some(entry) = pod_claims(pod).find(|entry| entry.name == used.name) else { continue };
+        requested
+            .extend(resolve_claim_name(pod, entry)?.map(|(name, _)| (name, used.request.as_ref())));
     }
-    if let Some(made) = extended(pod) {
-        let own = made.request_mappings.iter().filter(|m| m.container_name == container.name);
-        asked.extend(own.map(|m| (made.resource_claim_name.clone(), Some(&m.request_name))));
+
+    if let Some(generated) = extended_resource_claim(pod) {
+        let mappings =
+            generated.request_mappings.iter().filter(|m| m.container_name == container.name);
+        requested.extend(
+            mappings.map(|m| (generated.resource_claim_name.clone(), Some(&m.request_name))),
+        );
     }
-    for (name, request) in asked {
-        let claim = book.get(&key(pod, &name)).filter(|claim| claim.pods.contains(uid(pod)));
+
+    for (name, request) in requested {
+        let claim = cache.get(&cache_key(pod, &name)).filter(|claim| claim.pods.contains(uid(pod)));
         let claim = claim.ok_or_else(|| format!("ResourceClaim {name} is not prepared"))?;
-        let wanted = |device: &&Device| {
+        let is_requested = |device: &&PreparedDevice| {
             let all = request.is_none_or(String::is_empty);
             let requests = &device.requests;
             all || requests.is_empty() || requests.iter().any(|of| Some(of) == request)
         };
-        for id in claim.drivers.values().flatten().filter(wanted).flat_map(|device| &device.cdi) {
-            if !found.contains(id) {
-                found.push(id.clone());
+
+        for id in
+            claim.drivers.values().flatten().filter(is_requested).flat_map(|device| &device.cdi)
+        {
+            if !device_ids.contains(id) {
+                device_ids.push(id.clone());
             }
         }
     }
-    Ok(found)
+
+    Ok(device_ids)
 }
 
 #[cfg(test)]
@@ -190,11 +237,12 @@ mod tests {
 
     use super::*;
 
-    fn pod(uid: &str, made: Value) -> Pod {
+    fn pod(uid: &str, generated: Value) -> Pod {
         let spec = json!({"containers": [], "resourceClaims": [
             {"name": "shared", "resourceClaimName": "toys"}, {"name": "own", "resourceClaimTemplateName": "t"}]});
         let metadata = json!({"name": "p", "namespace": "ns", "uid": uid});
-        let status = json!({"resourceClaimStatuses": made});
+        let status = json!({"resourceClaimStatuses": generated});
+
         serde_json::from_value(json!({"metadata": metadata, "spec": spec, "status": status}))
             .unwrap()
     }
@@ -212,92 +260,138 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_has_claims_that_were_made_and_kept_for_it() {
+    fn claims_must_be_created_owned_and_reserved() {
         let text = "pod \"ns/p\": ResourceClaim not created yet";
-        assert_eq!(names(&pod("u", json!([]))).unwrap_err(), text);
-        let own = pod("u", json!([{"name": "own", "resourceClaimName": "p-own"}]));
-        let wanted = [("p-own".to_owned(), true), ("toys".to_owned(), false)];
-        assert_eq!(names(&own).unwrap(), wanted.into());
-        assert_eq!(names(&pod("u", json!([{"name": "own"}]))).unwrap().len(), 1, "it needs none");
-        assert_eq!(usable(&own, &claim("u", "u"), true).unwrap().drivers.len(), 1);
-        let refused = |owner, user| usable(&own, &claim(owner, user), true).unwrap_err();
-        assert!(refused("v", "u").ends_with("(pod is not owner)"));
-        assert_eq!(refused("u", "v"), "pod p (u) is not allowed to use ResourceClaim c (c1)");
-        let mut early = claim("u", "u");
-        early.status.as_mut().unwrap().allocation = None;
-        assert_eq!(usable(&own, &early, true).unwrap_err(), "ResourceClaim c: not allocated");
+        assert_eq!(claim_names(&pod("u", json!([]))).unwrap_err(), text);
+
+        let owner_pod = pod("u", json!([{"name": "own", "resourceClaimName": "p-own"}]));
+        let expected = [("p-own".to_owned(), true), ("toys".to_owned(), false)];
+        assert_eq!(claim_names(&owner_pod).unwrap(), expected.into());
+
+        assert_eq!(
+            claim_names(&pod(
+                "u",
+                json!([{"name": "an entry without a claim name needs no claim"}])
+            ))
+            .unwrap()
+            .len(),
+            1,
+            "own"
+        );
+
+        assert_eq!(validate_claim(&owner_pod, &claim("u", "u"), true).unwrap().drivers.len(), 1);
+        let error_for =
+            |owner, user| validate_claim(&owner_pod, &claim(owner, user), true).unwrap_err();
+        assert!(error_for("v", "u").ends_with("(pod is not owner)"));
+        assert_eq!(error_for("u", "v"), "pod p (u) is not allowed to use ResourceClaim c (c1)");
+
+        let mut unallocated = claim("u", "u");
+        unallocated.status.as_mut().unwrap().allocation = None;
+        assert_eq!(
+            validate_claim(&owner_pod, &unallocated, true).unwrap_err(),
+            "ResourceClaim c: not allocated"
+        );
     }
 
     #[test]
-    fn claims_are_prepared_for_the_first_pod_and_let_go_of_after_the_last() {
-        let mut book = Book::new();
-        let wanted = |uid: &str| {
+    fn claim_is_prepared_for_first_pod_and_unprepared_after_last() {
+        let mut cache = ClaimInfoCache::new();
+        let claims = |uid: &str| {
             let drivers = [("d".to_owned(), Vec::new())].into();
-            Book::from([(
+            ClaimInfoCache::from([(
                 "ns/c".to_owned(),
-                Claim { uid: uid.into(), drivers, ..Claim::default() },
+                ClaimInfo { uid: uid.into(), drivers, ..ClaimInfo::default() },
             )])
         };
-        let work = Work::from([("d".to_owned(), vec![("ns/c".to_owned(), "c1".to_owned())])]);
-        assert_eq!(begin(&mut book, "one", wanted("c1")).unwrap(), work);
-        assert_eq!(begin(&mut book, "one", wanted("c1")).unwrap(), work, "it was not done");
-        book.get_mut("ns/c").unwrap().prepared = true;
-        assert_eq!(begin(&mut book, "two", wanted("c1")).unwrap(), Work::new());
-        assert!(begin(&mut book, "two", wanted("c2")).unwrap_err().contains("different UID c1"));
-        assert_eq!(last(&book, "one"), Work::new(), "the other pod has it still");
-        leave(&mut book, "one");
-        assert_eq!(last(&book, "two"), work);
-        leave(&mut book, "two");
-        assert_eq!(book, Book::new());
+
+        let by_driver =
+            ClaimsByDriver::from([("d".to_owned(), vec![("ns/c".to_owned(), "c1".to_owned())])]);
+        assert_eq!(add_pod(&mut cache, "one", claims("c1")).unwrap(), by_driver);
+
+        assert_eq!(
+            add_pod(&mut cache, "one", claims("c1")).unwrap(),
+            by_driver,
+            "an unprepared claim should be retried"
+        );
+
+        cache.get_mut("ns/c").unwrap().prepared = true;
+        assert_eq!(add_pod(&mut cache, "two", claims("c1")).unwrap(), ClaimsByDriver::new());
+        assert!(add_pod(&mut cache, "two", claims("c2")).unwrap_err().contains("different UID c1"));
+
+        assert_eq!(
+            claims_to_unprepare(&cache, "one"),
+            ClaimsByDriver::new(),
+            "the other pod still uses the claim"
+        );
+
+        remove_pod(&mut cache, "one");
+        assert_eq!(claims_to_unprepare(&cache, "two"), by_driver);
+        remove_pod(&mut cache, "two");
+        assert_eq!(cache, ClaimInfoCache::new());
     }
 
     #[test]
-    fn containers_get_the_requests_that_they_name() {
+    fn container_gets_devices_of_referenced_requests() {
         let pod = pod("u", json!([{"name": "own"}]));
-        let device = |request: &str, cdi: &str| Device {
+        let device = |request: &str, cdi: &str| PreparedDevice {
             requests: if request.is_empty() { Vec::new() } else { vec![request.to_owned()] },
             cdi: vec![cdi.to_owned()],
         };
+
         let devices_ = vec![device("", "all"), device("a", "a"), device("b", "b")];
-        let toys = Claim {
+        let shared_claim = ClaimInfo {
             pods: ["u".to_owned()].into(),
             drivers: [("d".to_owned(), devices_)].into(),
-            ..Claim::default()
+            ..ClaimInfo::default()
         };
-        let book = Book::from([("ns/toys".to_owned(), toys)]);
-        let given = |claims: Value| {
+
+        let cache = ClaimInfoCache::from([("ns/toys".to_owned(), shared_claim)]);
+        let devices_for = |claims: Value| {
             let container = json!({"name": "c", "resources": {"claims": claims}});
             let container: Container = serde_json::from_value(container).unwrap();
-            devices(&book, &pod, &container).map(|found| found.join(" "))
+            container_cdi_devices(&cache, &pod, &container).map(|device_ids| device_ids.join(" "))
         };
-        assert_eq!(given(json!([])).unwrap(), "");
-        assert_eq!(given(json!([{"name": "shared"}, {"name": "own"}])).unwrap(), "all a b");
-        assert_eq!(given(json!([{"name": "shared", "request": "b"}])).unwrap(), "all b");
-        let book = Book::new();
+        assert_eq!(devices_for(json!([])).unwrap(), "");
+        assert_eq!(devices_for(json!([{"name": "shared"}, {"name": "own"}])).unwrap(), "all a b");
+        assert_eq!(devices_for(json!([{"name": "shared", "request": "b"}])).unwrap(), "all b");
+
+        let cache = ClaimInfoCache::new();
         let container = json!({"name": "c", "resources": {"claims": [{"name": "shared"}]}});
         let container: Container = serde_json::from_value(container).unwrap();
-        assert!(devices(&book, &pod, &container).unwrap_err().ends_with("is not prepared"));
+
+        assert!(
+            container_cdi_devices(&cache, &pod, &container)
+                .unwrap_err()
+                .ends_with("is not prepared")
+        );
     }
 
     #[test]
-    fn a_container_gets_the_devices_of_its_extended_resources() {
+    fn container_gets_devices_of_extended_resources() {
         let mappings =
             json!([{"containerName": "a", "resourceName": "x.io/gpu", "requestName": "r"}]);
         let status = json!({"extendedResourceClaimStatus": {"resourceClaimName": "c", "requestMappings": mappings}});
+
         let pod = Pod {
             spec: None,
             status: serde_json::from_value(status).unwrap(),
             ..pod("u", json!([]))
         };
-        assert_eq!(names(&pod).unwrap(), [("c".to_owned(), true)].into());
+        assert_eq!(claim_names(&pod).unwrap(), [("c".to_owned(), true)].into());
+
         let prepared = ["r", "s"].map(|request| json!({"requests": [request], "cdi": [request]}));
-        let book = serde_json::from_value(
+        let cache = serde_json::from_value(
             json!({"ns/c": {"uid": "c", "pods": ["u"], "drivers": {"d": prepared}}}),
         )
         .unwrap();
-        let of = |name: &str| {
-            devices(&book, &pod, &Container { name: name.into(), ..Container::default() })
+
+        let devices_of = |name: &str| {
+            container_cdi_devices(
+                &cache,
+                &pod,
+                &Container { name: name.into(), ..Container::default() },
+            )
         };
-        assert_eq!((of("a"), of("b")), (Ok(vec!["r".to_owned()]), Ok(vec![])));
+        assert_eq!((devices_of("a"), devices_of("b")), (Ok(vec!["r".to_owned()]), Ok(vec![])));
     }
 }

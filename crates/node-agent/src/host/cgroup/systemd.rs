@@ -1,45 +1,50 @@
-//! Cgroups as slices of systemd, for runtimes that have it make theirs (the `systemd` cgroup driver).
+//! The `systemd` cgroup driver: manages cgroups as systemd slices.
 //!
-//! systemd undoes what it did not write itself whenever a slice gets a member, so it is told each limit.
+//! Whenever a slice gains a member, systemd reverts the settings that it did not write itself, so
+//! all limits are set through systemd.
 
 use std::process::Command;
 use std::{fs, io};
 
-use super::{Limits, weight};
+use super::{CgroupLimits, shares_to_weight};
 
 const SUFFIX: &str = ".slice";
-/// Where systemd keeps what `set-property --runtime` says.
+
+/// Where systemd stores the drop-ins written by `set-property --runtime`.
 const SETTINGS_DIR: &str = "/run/systemd/system.control";
 
-/// The slice that stands for the cgroup `name`. A dash would name a parent.
+/// Returns the slice name for the cgroup `name`. Dashes are replaced because they denote nesting in
+/// slice names.
 #[must_use]
-pub fn named(name: &str) -> String {
+pub fn slice_name(name: &str) -> String {
     name.trim_matches('/').replace(['-', '/'], "_") + SUFFIX
 }
 
-/// The name of the slice at `path` without its ending, if that is one.
+/// Returns the last component of `path` without `.slice`, or `None` if it is not a slice.
 pub(super) fn stem(path: &str) -> Option<&str> {
     path.rsplit('/').next()?.strip_suffix(SUFFIX)
 }
 
-/// Limits as systemd takes them.
-pub(super) fn properties(limits: &Limits, unified: bool) -> Vec<String> {
-    let all = [
-        ("CPUWeight", limits.cpu_shares.filter(|_| unified).map(weight), ""),
+/// Converts limits to systemd unit properties.
+pub(super) fn properties(limits: &CgroupLimits, unified: bool) -> Vec<String> {
+    let candidates = [
+        ("CPUWeight", limits.cpu_shares.filter(|_| unified).map(shares_to_weight), ""),
         ("CPUShares", limits.cpu_shares.filter(|_| !unified), ""),
-        // It keeps whole percents; a pod must not get less than its containers.
+        // systemd keeps whole percents. Round up so that a pod never gets less than its containers.
         ("CPUQuota", limits.cpu_milli.map(|milli| (milli + 9) / 10), "%"),
         ("MemoryMax", limits.memory_bytes, ""),
         ("MemoryMin", limits.memory_min, ""),
         ("MemoryLow", limits.memory_low, ""),
         ("TasksMax", limits.pids, ""),
     ];
-    all.into_iter()
+
+    candidates
+        .into_iter()
         .filter_map(|(name, value, unit)| Some(format!("{name}={}{unit}", value?)))
         .collect()
 }
 
-/// Has a slice with these properties, beside those that it has.
+/// Sets `properties` on a slice, keeping its other properties, and starts it.
 pub(super) fn start(stem: &str, properties: &[String]) -> io::Result<()> {
     if !properties.is_empty() {
         systemctl("set-property", stem, properties)?;
@@ -47,30 +52,33 @@ pub(super) fn start(stem: &str, properties: &[String]) -> io::Result<()> {
     systemctl("start", stem, &[])
 }
 
-/// Ends a slice and those below it, and forgets their properties.
+/// Stops a slice and its descendants and removes their properties.
 pub(super) fn stop(stem: &str) -> io::Result<()> {
     let is_ours = |entry: &fs::DirEntry| {
         let name = entry.file_name();
         name.to_string_lossy().strip_prefix(stem).is_some_and(|rest| rest.starts_with(['-', '.']))
     };
-    let all = fs::read_dir(SETTINGS_DIR).into_iter().flatten().flatten();
-    let settings: Vec<_> = all.filter(is_ours).collect();
+
+    let entries = fs::read_dir(SETTINGS_DIR).into_iter().flatten().flatten();
+    let settings: Vec<_> = entries.filter(is_ours).collect();
     if !settings.is_empty() {
         systemctl("stop", stem, &[])?;
     }
-    // `systemctl revert` would have systemd read all its units anew.
+
+    // Delete the drop-ins directly, because `systemctl revert` reloads all units.
     settings.iter().try_for_each(|entry| fs::remove_dir_all(entry.path()))
 }
 
-fn systemctl(verb: &str, stem: &str, more: &[String]) -> io::Result<()> {
+fn systemctl(verb: &str, stem: &str, args: &[String]) -> io::Result<()> {
     let unit = format!("{stem}{SUFFIX}");
-    let ran = Command::new("systemctl").args(["--runtime", verb, &unit]).args(more).output()?;
-    if ran.status.success() {
+    let output = Command::new("systemctl").args(["--runtime", verb, &unit]).args(args).output()?;
+    if output.status.success() {
         return Ok(());
     }
+
     Err(io::Error::other(format!(
         "systemctl {verb} {unit}: {}",
-        String::from_utf8_lossy(&ran.stderr).trim()
+        String::from_utf8_lossy(&output.stderr).trim()
     )))
 }
 
@@ -79,9 +87,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slices_are_named_as_the_kubelet_names_them() {
-        let [guaranteed, burstable, _] = crate::host::cgroup::of_pod(&named("kubepods"), "a-b");
+    fn slice_names_match_kubelet() {
+        let [guaranteed, burstable, _] =
+            crate::host::cgroup::pod_cgroup_paths(&slice_name("kubepods"), "a-b");
         assert_eq!(guaranteed, "/kubepods.slice/kubepods-poda_b.slice");
+
         assert_eq!(
             burstable,
             "/kubepods.slice/kubepods-burstable.slice/kubepods-burstable-poda_b.slice"
@@ -89,12 +99,12 @@ mod tests {
     }
 
     #[test]
-    fn systemd_is_told_the_limits_there_are() {
-        let limits = Limits {
+    fn only_set_limits_become_properties() {
+        let limits = CgroupLimits {
             cpu_shares: Some(1024),
             cpu_milli: Some(15),
             pids: Some(9),
-            ..Limits::default()
+            ..CgroupLimits::default()
         };
         assert_eq!(properties(&limits, true), ["CPUWeight=39", "CPUQuota=2%", "TasksMax=9"]);
         assert_eq!(properties(&limits, false)[0], "CPUShares=1024");

@@ -1,119 +1,152 @@
-//! A pod's conditions, each with its reason and when it changed.
+//! Computes the pod conditions that the kubelet owns.
+//!
+//! Upstream: `pkg/kubelet/status/generate.go`.
 
 use k8s_openapi::api::core::v1::{
     Container as ContainerSpec, ContainerStatus, PodCondition, PodStatus,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use super::Look;
-use crate::pod::{Role, State, containers, host_network};
+use super::StatusBuilder;
+use crate::pod::{ContainerType, RuntimeState, containers, host_network};
 
-/// The conditions of every pod that a node has taken.
-pub(super) const USUAL: [&str; 5] =
+/// The conditions that every admitted pod has.
+pub(super) const KUBELET_CONDITIONS: [&str; 5] =
     ["PodScheduled", "PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady"];
-/// The conditions of a pod that asks for other resources than it has.
-pub(super) const RESIZE: [&str; 2] = ["PodResizePending", "PodResizeInProgress"];
 
-impl Look<'_> {
+/// The conditions that report an in-place resize.
+pub(super) const RESIZE_CONDITIONS: [&str; 2] = ["PodResizePending", "PodResizeInProgress"];
+
+impl StatusBuilder<'_> {
     pub(super) fn conditions(
         &self,
         old: &PodStatus,
         phase: &str,
-        init: &[(Role, ContainerStatus)],
-        app: &[(Role, ContainerStatus)],
+        init: &[(ContainerType, ContainerStatus)],
+        app: &[(ContainerType, ContainerStatus)],
     ) -> Vec<PodCondition> {
-        let sandbox = self.seen.sandboxes.first();
-        let network = host_network(self.pod);
-        let has_network = sandbox.is_some_and(|s| s.ready && (network || !s.ips.is_empty()));
-        let mut own = vec![("PodReadyToStartContainers", Verdict::plain(has_network))];
-        own.push(("Initialized", self.is_initialized(phase)));
-        let containers_ready = containers_ready(phase, init, app);
-        own.push(("Ready", self.is_ready(&containers_ready, old)));
-        own.push(("ContainersReady", containers_ready));
-        own.push(("PodScheduled", Verdict::plain(true)));
-        own.extend(self.resize_conditions());
-        if crate::pod::restart::may_begin_anew(self.spec) {
-            let holds = self.anew.in_the_way(self.seen).next().is_some();
-            let reason = holds.then_some("RestartAllContainersStarted");
-            let message = holds.then(|| "container exited with restart policy rule".to_owned());
-            own.push(("AllContainersRestarting", Verdict { holds, reason, message }));
+        let sandbox = self.runtime_pod.sandboxes.first();
+        let uses_host_network = host_network(self.pod);
+        let has_network =
+            sandbox.is_some_and(|s| s.ready && (uses_host_network || !s.ips.is_empty()));
+        let mut computed =
+            vec![("PodReadyToStartContainers", ConditionState::from_status(has_network))];
+
+        computed.push(("Initialized", self.initialized_condition(phase)));
+        let containers_ready = containers_ready_condition(phase, init, app);
+        computed.push(("Ready", self.ready_condition(&containers_ready, old)));
+        computed.push(("ContainersReady", containers_ready));
+        computed.push(("PodScheduled", ConditionState::from_status(true)));
+        computed.extend(self.resize_conditions());
+
+        if crate::pod::restart::has_restart_all_rule(self.spec) {
+            let is_true = self.pod_restart.stale_running(self.runtime_pod).next().is_some();
+            let reason = is_true.then_some("RestartAllContainersStarted");
+            let message = is_true.then(|| "container exited with restart policy rule".to_owned());
+            computed.push(("AllContainersRestarting", ConditionState { is_true, reason, message }));
         }
-        if self.local.disrupted {
-            let (_, message) = self.local.evicted.clone().unwrap_or_default();
+
+        if self.pod_state.disrupted {
+            let (_, message) = self.pod_state.evicted.clone().unwrap_or_default();
             let reason = Some("TerminationByKubelet");
-            own.push(("DisruptionTarget", Verdict { holds: true, reason, message: Some(message) }));
+            computed.push((
+                "DisruptionTarget",
+                ConditionState { is_true: true, reason, message: Some(message) },
+            ));
         }
+
         let mut conditions = old.conditions.clone().unwrap_or_default();
-        // These two are there only while there is something to say.
-        let over = |kind: &str| RESIZE.contains(&kind) && own.iter().all(|(own, _)| *own != kind);
-        conditions.retain(|condition| !over(&condition.type_));
-        for (kind, verdict) in own {
-            self.put(&mut conditions, kind, verdict);
+
+        // Resize conditions are removed when they no longer apply.
+        let is_stale = |kind: &str| {
+            RESIZE_CONDITIONS.contains(&kind)
+                && computed.iter().all(|(computed, _)| *computed != kind)
+        };
+        conditions.retain(|condition| !is_stale(&condition.type_));
+
+        for (kind, state) in computed {
+            self.set_condition(&mut conditions, kind, state);
         }
+
         conditions
     }
 
-    fn resize_conditions(&self) -> Vec<(&'static str, Verdict)> {
-        let mut found = Vec::new();
-        if let Some((reason, message)) = &self.local.resize_refused {
+    fn resize_conditions(&self) -> Vec<(&'static str, ConditionState)> {
+        let mut conditions = Vec::new();
+        if let Some((reason, message)) = &self.pod_state.resize_rejection {
             let reason = if reason == "Infeasible" { "Infeasible" } else { "Deferred" };
             let message = Some(message.clone());
-            found.push((RESIZE[0], Verdict { holds: true, reason: Some(reason), message }));
+            conditions.push((
+                RESIZE_CONDITIONS[0],
+                ConditionState { is_true: true, reason: Some(reason), message },
+            ));
         }
+
         let resizes = |c: &ContainerSpec| {
-            let run = self.seen.latest(&c.name).filter(|run| run.state == State::Running);
-            run.is_some_and(|run| self.resizes(c, run))
+            let instance = self
+                .runtime_pod
+                .latest(&c.name)
+                .filter(|instance| instance.state == RuntimeState::Running);
+            instance.is_some_and(|instance| self.is_resize_in_progress(c, instance))
         };
+
         if containers(self.spec).any(|(_, c)| resizes(c)) {
-            let message = self.local.resize_error.clone();
+            let message = self.pod_state.resize_error.clone();
             let reason = message.as_ref().map(|_| "Error");
-            found.push((RESIZE[1], Verdict { holds: true, reason, message }));
+            conditions
+                .push((RESIZE_CONDITIONS[1], ConditionState { is_true: true, reason, message }));
         }
-        found
+
+        conditions
     }
 
-    fn put(&self, conditions: &mut Vec<PodCondition>, kind: &str, verdict: Verdict) {
-        let status = if verdict.holds { "True" } else { "False" };
-        let present = conditions.iter().position(|c| c.type_ == kind);
-        let same = present.map(|at| &conditions[at]).filter(|c| c.status == status);
+    /// Adds or replaces a condition, keeping `lastTransitionTime` if its status is unchanged.
+    fn set_condition(&self, conditions: &mut Vec<PodCondition>, kind: &str, state: ConditionState) {
+        let status = if state.is_true { "True" } else { "False" };
+        let index = conditions.iter().position(|c| c.type_ == kind);
+        let unchanged = index.map(|i| &conditions[i]).filter(|c| c.status == status);
+
         let condition = PodCondition {
             type_: kind.to_owned(),
             status: status.to_owned(),
-            reason: verdict.reason.map(str::to_owned),
-            message: verdict.message,
-            last_transition_time: same
+            reason: state.reason.map(str::to_owned),
+            message: state.message,
+            last_transition_time: unchanged
                 .and_then(|c| c.last_transition_time.clone())
                 .or(Some(Time(self.now))),
             last_probe_time: None,
             observed_generation: self.pod.metadata.generation,
         };
-        match present {
-            Some(at) => conditions[at] = condition,
+
+        match index {
+            Some(i) => conditions[i] = condition,
             None => conditions.push(condition),
         }
     }
 
-    fn is_initialized(&self, phase: &str) -> Verdict {
-        let undone = self.uninitialized();
+    fn initialized_condition(&self, phase: &str) -> ConditionState {
+        let incomplete = self.incomplete_init_containers();
         if phase == "Succeeded" {
-            return Verdict { holds: true, reason: Some("PodCompleted"), message: None };
+            return ConditionState { is_true: true, reason: Some("PodCompleted"), message: None };
         }
-        if undone.is_empty() {
-            return Verdict::plain(true);
+        if incomplete.is_empty() {
+            return ConditionState::from_status(true);
         }
-        let message = format!("containers with incomplete status: [{}]", undone.join(" "));
-        Verdict::not("ContainersNotInitialized", Some(message))
+
+        let message = format!("containers with incomplete status: [{}]", incomplete.join(" "));
+        ConditionState::false_with_reason("ContainersNotInitialized", Some(message))
     }
 
-    fn is_ready(&self, containers: &Verdict, old: &PodStatus) -> Verdict {
-        if !containers.holds {
+    fn ready_condition(&self, containers: &ConditionState, old: &PodStatus) -> ConditionState {
+        if !containers.is_true {
             return containers.clone();
         }
+
         let mut messages = Vec::new();
         for gate in self.spec.readiness_gates.iter().flatten() {
             let kind = &gate.condition_type;
-            let held = old.conditions.iter().flatten().find(|c| c.type_ == *kind);
-            match held.map(|c| c.status.as_str()) {
+            let gate_condition = old.conditions.iter().flatten().find(|c| c.type_ == *kind);
+            match gate_condition.map(|c| c.status.as_str()) {
                 Some("True") => {}
                 Some(status) => messages.push(format!(
                     "the status of pod readiness gate \"{kind}\" is not \"True\", but {status}"
@@ -123,47 +156,52 @@ impl Look<'_> {
                 )),
             }
         }
+
         if messages.is_empty() {
-            return Verdict::plain(true);
+            return ConditionState::from_status(true);
         }
-        Verdict::not("ReadinessGatesNotReady", Some(messages.join(", ")))
+
+        ConditionState::false_with_reason("ReadinessGatesNotReady", Some(messages.join(", ")))
     }
 }
 
-/// A condition's content.
+/// The status, reason and message of a condition.
 #[derive(Clone, Debug)]
-struct Verdict {
-    holds: bool,
+struct ConditionState {
+    is_true: bool,
     reason: Option<&'static str>,
     message: Option<String>,
 }
 
-impl Verdict {
-    fn plain(holds: bool) -> Self {
-        Self { holds, reason: None, message: None }
+impl ConditionState {
+    fn from_status(is_true: bool) -> Self {
+        Self { is_true, reason: None, message: None }
     }
 
-    fn not(reason: &'static str, message: Option<String>) -> Self {
-        Self { holds: false, reason: Some(reason), message }
+    fn false_with_reason(reason: &'static str, message: Option<String>) -> Self {
+        Self { is_true: false, reason: Some(reason), message }
     }
 }
 
-fn containers_ready(
+fn containers_ready_condition(
     phase: &str,
-    init: &[(Role, ContainerStatus)],
-    app: &[(Role, ContainerStatus)],
-) -> Verdict {
+    init: &[(ContainerType, ContainerStatus)],
+    app: &[(ContainerType, ContainerStatus)],
+) -> ConditionState {
     match phase {
-        "Succeeded" => return Verdict::not("PodCompleted", None),
-        "Failed" => return Verdict::not("PodFailed", None),
+        "Succeeded" => return ConditionState::false_with_reason("PodCompleted", None),
+        "Failed" => return ConditionState::false_with_reason("PodFailed", None),
         _ => {}
     }
-    let sidecars = init.iter().filter(|(role, _)| *role == Role::Sidecar);
+
+    let sidecars = init.iter().filter(|(role, _)| *role == ContainerType::Sidecar);
     let unready: Vec<&str> =
         sidecars.chain(app).filter(|(_, s)| !s.ready).map(|(_, s)| s.name.as_str()).collect();
+
     if unready.is_empty() {
-        return Verdict::plain(true);
+        return ConditionState::from_status(true);
     }
+
     let message = format!("containers with unready status: [{}]", unready.join(" "));
-    Verdict::not("ContainersNotReady", Some(message))
+    ConditionState::false_with_reason("ContainersNotReady", Some(message))
 }

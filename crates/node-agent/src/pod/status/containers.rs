@@ -1,4 +1,5 @@
-//! What is said of each container: its state, the one before, whether it has started and is ready.
+//! Computes each container's status: its state, last state, and whether it has started and is
+//! ready.
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
@@ -7,192 +8,251 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use super::{Look, restarts};
-use crate::pod::resources::limits;
-use crate::pod::runtime_config::{NodeFacts, recursive, stop_signal};
-use crate::pod::sync::Why;
-use crate::pod::{Container, Role, State, name, namespace, uid};
+use super::{StatusBuilder, should_restart};
+use crate::pod::resources::container_limits;
+use crate::pod::runtime_config::{NodeInfo, resolve_recursive_read_only, stop_signal};
+use crate::pod::sync::KillReason;
+use crate::pod::{ContainerType, RuntimeContainer, RuntimeState, name, namespace, uid};
 
-impl Look<'_> {
-    pub(super) fn container(&self, role: Role, container: &ContainerSpec) -> ContainerStatus {
-        let latest = self.seen.latest(&container.name);
-        let previous = self.seen.previous(&container.name).map(|run| terminated(run, self.node));
-        let (state, last_state) = self.state(role, container, latest, previous);
-        let running = latest.filter(|c| c.state == State::Running && state.running.is_some());
-        let started = running.is_some_and(|run| self.started(container, run));
-        let ready = match (role, running) {
-            (Role::Ephemeral, _) => false,
-            (Role::Init, _) => state.terminated.as_ref().is_some_and(|end| end.exit_code == 0),
-            (_, Some(run)) => started && self.ready(container, run),
+impl StatusBuilder<'_> {
+    pub(super) fn container_status(
+        &self,
+        container_type: ContainerType,
+        container: &ContainerSpec,
+    ) -> ContainerStatus {
+        let latest = self.runtime_pod.latest(&container.name);
+        let previous = self
+            .runtime_pod
+            .previous(&container.name)
+            .map(|instance| to_terminated_state(instance, self.node));
+
+        let (state, last_state) = self.container_state(container_type, container, latest, previous);
+        let running =
+            latest.filter(|c| c.state == RuntimeState::Running && state.running.is_some());
+        let started = running.is_some_and(|instance| self.has_started(container, instance));
+
+        let ready = match (container_type, running) {
+            (ContainerType::Ephemeral, _) => false,
+            (ContainerType::Init, _) => state
+                .terminated
+                .as_ref()
+                .is_some_and(|terminated_state| terminated_state.exit_code == 0),
+            (_, Some(instance)) => started && self.is_ready(container, instance),
             (_, None) => false,
         };
+
         let image = container.image.clone().unwrap_or_default();
         ContainerStatus {
             name: container.name.clone(),
-            container_id: latest.map(|run| container_id(run, self.node)),
-            image: latest.map_or(image, |run| run.image.clone()),
-            image_id: latest.map(|run| run.image_id.clone()).unwrap_or_default(),
-            restart_count: latest.map_or(0, |run| i32::try_from(run.attempt).unwrap_or(i32::MAX)),
+            container_id: latest.map(|instance| container_id(instance, self.node)),
+            image: latest.map_or(image, |instance| instance.image.clone()),
+            image_id: latest.map(|instance| instance.image_id.clone()).unwrap_or_default(),
+            restart_count: latest
+                .map_or(0, |instance| i32::try_from(instance.attempt).unwrap_or(i32::MAX)),
             ready,
             started: Some(started),
             state: Some(state),
             last_state: Some(last_state.unwrap_or_default()),
-            resources: match running.filter(|run| self.resizes(container, run)) {
-                Some(run) => self.told(run).and_then(|told| told.resources.clone()),
+            resources: match running
+                .filter(|instance| self.is_resize_in_progress(container, instance))
+            {
+                Some(instance) => self
+                    .previous_status(instance)
+                    .and_then(|previous_status| previous_status.resources.clone()),
                 None => container.resources.clone(),
             },
             allocated_resources: container.resources.as_ref().and_then(|r| r.requests.clone()),
-            allocated_resources_status: self.local.health.get(&container.name).cloned(),
-            volume_mounts: mounts(container, self.node),
+            allocated_resources_status: self.pod_state.device_health.get(&container.name).cloned(),
+            volume_mounts: volume_mount_statuses(container, self.node),
             stop_signal: Some(stop_signal(container).to_owned()).filter(|name| !name.is_empty()),
             user: latest
-                .and_then(|run| run.user.clone())
+                .and_then(|instance| instance.user.clone())
                 .map(|user| ContainerUser { linux: Some(user) }),
         }
     }
 
-    fn state(
+    /// Returns a container's `state` and `lastState`.
+    fn container_state(
         &self,
-        role: Role,
+        container_type: ContainerType,
         container: &ContainerSpec,
-        latest: Option<&Container>,
+        latest: Option<&RuntimeContainer>,
         previous: Option<ContainerState>,
     ) -> (ContainerState, Option<ContainerState>) {
-        let Some(run) = latest else {
-            return (self.waiting(container), None);
+        let Some(instance) = latest else {
+            return (self.initial_waiting_state(container), None);
         };
-        match run.state {
-            State::Running => {
-                let started_at = run.started_at.map(Time);
+
+        match instance.state {
+            RuntimeState::Running => {
+                let started_at = instance.started_at.map(Time);
                 let running = Some(ContainerStateRunning { started_at });
                 (ContainerState { running, ..Default::default() }, previous)
             }
-            State::Created => (self.waiting(container), previous),
-            State::Unknown => {
+            RuntimeState::Created => (self.initial_waiting_state(container), previous),
+            RuntimeState::Unknown => {
                 let unknown = "the container's state is not known to the runtime";
-                (waiting("ContainerStatusUnknown", unknown), previous)
+                (waiting_state("ContainerStatusUnknown", unknown), previous)
             }
-            State::Exited => {
-                let end = terminated(run, self.node);
-                if !self.comes_back(role, container, run) {
-                    return (end, previous);
+            RuntimeState::Exited => {
+                let terminated_state = to_terminated_state(instance, self.node);
+                if !self.will_restart(container_type, container, instance) {
+                    return (terminated_state, previous);
                 }
-                // What kept it from starting the last time gives way to what keeps it from being tried again.
-                if let Some(state) = self.crash_loop(container, run) {
-                    return (state, Some(end));
+
+                // `CrashLoopBackOff` takes precedence over the error from the last start attempt.
+                if let Some(state) = self.crash_loop_state(container, instance) {
+                    return (state, Some(terminated_state));
                 }
-                match self.local.waiting.get(&container.name) {
-                    Some(held) => (waiting(&held.reason, &held.message), Some(end)),
-                    None if !self.anew.counts(run) => {
-                        (waiting("RestartingAllContainers", ""), Some(end))
+
+                match self.pod_state.waiting.get(&container.name) {
+                    Some(waiting_reason) => (
+                        waiting_state(&waiting_reason.reason, &waiting_reason.message),
+                        Some(terminated_state),
+                    ),
+                    None if !self.pod_restart.is_current(instance) => {
+                        (waiting_state("RestartingAllContainers", ""), Some(terminated_state))
                     }
-                    // The API server takes an end for final where the restart policy alone would make it so.
-                    None if run.stopped_for.is_some() => (self.waiting(container), Some(end)),
-                    None => (end, previous),
+                    // Report it as waiting, because the API server treats a termination as final if
+                    // the restart policy alone would not restart it.
+                    None if instance.stop_reason.is_some() => {
+                        (self.initial_waiting_state(container), Some(terminated_state))
+                    }
+                    None => (terminated_state, previous),
                 }
             }
         }
     }
 
-    fn comes_back(&self, role: Role, container: &ContainerSpec, run: &Container) -> bool {
-        let leaving =
-            self.pod.metadata.deletion_timestamp.is_some() || self.local.evicted.is_some();
-        let ended = self.phase_is_final() || run.stopped_for == Some(Why::Ending);
-        !leaving && !ended && (!self.anew.counts(run) || restarts(self.spec, role, container, run))
+    /// Returns whether an exited container will be restarted.
+    fn will_restart(
+        &self,
+        container_type: ContainerType,
+        container: &ContainerSpec,
+        instance: &RuntimeContainer,
+    ) -> bool {
+        let terminating =
+            self.pod.metadata.deletion_timestamp.is_some() || self.pod_state.evicted.is_some();
+        let ended = self.is_terminal() || instance.stop_reason == Some(KillReason::Ending);
+
+        !terminating
+            && !ended
+            && (!self.pod_restart.is_current(instance)
+                || should_restart(self.spec, container_type, container, instance))
     }
 
-    fn crash_loop(&self, container: &ContainerSpec, run: &Container) -> Option<ContainerState> {
-        let backoff = self.local.backoff.get(&container.name)?;
-        backoff.left(run.finished_at?, self.now)?;
+    fn crash_loop_state(
+        &self,
+        container: &ContainerSpec,
+        instance: &RuntimeContainer,
+    ) -> Option<ContainerState> {
+        let backoff = self.pod_state.backoff.get(&container.name)?;
+        backoff.remaining(instance.finished_at?, self.now)?;
+
         let message = format!(
             "back-off {} restarting failed container={} pod={}_{}({})",
-            backoff.text(),
+            backoff.format_delay(),
             container.name,
             name(self.pod),
             namespace(self.pod),
             uid(self.pod)
         );
-        Some(waiting("CrashLoopBackOff", &message))
+        Some(waiting_state("CrashLoopBackOff", &message))
     }
 
-    /// A container that has not run yet.
-    fn waiting(&self, container: &ContainerSpec) -> ContainerState {
-        if let Some(held) = self.local.waiting.get(&container.name) {
-            return waiting(&held.reason, &held.message);
+    /// Returns the waiting state of a container that has not started.
+    fn initial_waiting_state(&self, container: &ContainerSpec) -> ContainerState {
+        if let Some(waiting_reason) = self.pod_state.waiting.get(&container.name) {
+            return waiting_state(&waiting_reason.reason, &waiting_reason.message);
         }
-        if self.local.exceeded_limit.is_some() {
-            return waiting(crate::pod::limits::POD_TOO_LARGE, "");
+        if self.pod_state.exceeded_limit.is_some() {
+            return waiting_state(crate::pod::limits::POD_TOO_LARGE, "");
         }
+
         let has_init = self.spec.init_containers.as_ref().is_some_and(|list| !list.is_empty());
-        waiting(if has_init { "PodInitializing" } else { "ContainerCreating" }, "")
+        waiting_state(if has_init { "PodInitializing" } else { "ContainerCreating" }, "")
     }
 
-    /// Whether a running container has yet to get the resources that it is given now.
-    pub(super) fn resizes(&self, container: &ContainerSpec, run: &Container) -> bool {
-        !run.limits.is_empty() && run.limits != limits(self.spec, container, 0).text()
+    /// Returns whether a running container has yet to be resized to its allocated resources.
+    pub(super) fn is_resize_in_progress(
+        &self,
+        container: &ContainerSpec,
+        instance: &RuntimeContainer,
+    ) -> bool {
+        !instance.limits.is_empty()
+            && instance.limits != container_limits(self.spec, container, 0).resize_key()
     }
 
-    pub(super) fn started(&self, container: &ContainerSpec, run: &Container) -> bool {
-        let verdict = self.local.probes.get(&run.id).and_then(|v| v.started);
-        let told = || self.told(run).is_some_and(|status| status.started == Some(true));
-        container.startup_probe.is_none() || verdict.unwrap_or_else(told)
+    pub(super) fn has_started(
+        &self,
+        container: &ContainerSpec,
+        instance: &RuntimeContainer,
+    ) -> bool {
+        let probe_result = self.pod_state.probes.get(&instance.id).and_then(|v| v.started);
+        let previous_status =
+            || self.previous_status(instance).is_some_and(|status| status.started == Some(true));
+        container.startup_probe.is_none() || probe_result.unwrap_or_else(previous_status)
     }
 
-    fn ready(&self, container: &ContainerSpec, run: &Container) -> bool {
-        let verdict = self.local.probes.get(&run.id).and_then(|v| v.ready);
-        let told = || self.told(run).is_some_and(|status| status.ready);
-        container.readiness_probe.is_none() || verdict.unwrap_or_else(told)
+    fn is_ready(&self, container: &ContainerSpec, instance: &RuntimeContainer) -> bool {
+        let probe_result = self.pod_state.probes.get(&instance.id).and_then(|v| v.ready);
+        let previous_status = || self.previous_status(instance).is_some_and(|status| status.ready);
+        container.readiness_probe.is_none() || probe_result.unwrap_or_else(previous_status)
     }
 
-    /// What was told of this very container. It stands until a probe says more: an agent that starts anew must not take
-    /// pods out of their Services.
-    fn told(&self, run: &Container) -> Option<&ContainerStatus> {
+    /// Returns the stored status of this container instance. It applies until a probe has a result,
+    /// so that an agent restart does not remove pods from Service endpoints.
+    fn previous_status(&self, instance: &RuntimeContainer) -> Option<&ContainerStatus> {
         let status = self.pod.status.as_ref()?;
         let lists = [&status.container_statuses, &status.init_container_statuses];
-        // An older agent may have had another name for the runtime.
-        let end = format!("://{}", run.id);
+
+        // Match only the ID, because an older agent may have used another runtime name.
+        let id_suffix = format!("://{}", instance.id);
         lists
             .into_iter()
             .flatten()
             .flatten()
-            .find(|s| s.container_id.as_ref().is_some_and(|id| id.ends_with(&end)))
+            .find(|s| s.container_id.as_ref().is_some_and(|id| id.ends_with(&id_suffix)))
     }
 }
 
-fn waiting(reason: &str, message: &str) -> ContainerState {
+fn waiting_state(reason: &str, message: &str) -> ContainerState {
     let message = (!message.is_empty()).then(|| message.to_owned());
     let waiting = ContainerStateWaiting { reason: Some(reason.to_owned()), message };
     ContainerState { waiting: Some(waiting), ..Default::default() }
 }
 
-fn container_id(run: &Container, node: &NodeFacts) -> String {
-    format!("{}://{}", node.runtime, run.id)
+fn container_id(instance: &RuntimeContainer, node: &NodeInfo) -> String {
+    format!("{}://{}", node.runtime, instance.id)
 }
 
-fn terminated(run: &Container, node: &NodeFacts) -> ContainerState {
-    let usual = if run.exit_code == 0 { "Completed" } else { "Error" };
-    let reason = if run.reason.is_empty() { usual } else { &run.reason };
+fn to_terminated_state(instance: &RuntimeContainer, node: &NodeInfo) -> ContainerState {
+    let default_reason = if instance.exit_code == 0 { "Completed" } else { "Error" };
+    let reason = if instance.reason.is_empty() { default_reason } else { &instance.reason };
     let terminated = ContainerStateTerminated {
-        container_id: Some(container_id(run, node)),
-        exit_code: run.exit_code,
+        container_id: Some(container_id(instance, node)),
+        exit_code: instance.exit_code,
         reason: Some(reason.to_owned()),
-        message: (!run.message.is_empty()).then(|| run.message.clone()),
-        // What has never begun did so when time did: the runtimes' zero, as the kubelet passes it on.
-        started_at: Some(Time(run.started_at.unwrap_or(Timestamp::UNIX_EPOCH))),
-        finished_at: Some(Time(run.finished_at.unwrap_or(Timestamp::UNIX_EPOCH))),
+        message: (!instance.message.is_empty()).then(|| instance.message.clone()),
+        // A container that never started reports the Unix epoch, as with the kubelet.
+        started_at: Some(Time(instance.started_at.unwrap_or(Timestamp::UNIX_EPOCH))),
+        finished_at: Some(Time(instance.finished_at.unwrap_or(Timestamp::UNIX_EPOCH))),
         signal: None,
     };
     ContainerState { terminated: Some(terminated), ..Default::default() }
 }
 
-fn mounts(container: &ContainerSpec, node: &NodeFacts) -> Option<Vec<VolumeMountStatus>> {
+fn volume_mount_statuses(
+    container: &ContainerSpec,
+    node: &NodeInfo,
+) -> Option<Vec<VolumeMountStatus>> {
     let mounts = container.volume_mounts.as_ref()?;
     let status = mounts.iter().map(|mount| VolumeMountStatus {
         name: mount.name.clone(),
         mount_path: mount.mount_path.clone(),
         read_only: mount.read_only.filter(|read_only| *read_only),
         recursive_read_only: (mount.read_only == Some(true)).then(|| {
-            let recursive = recursive(mount, node) == Ok(true);
+            let recursive = resolve_recursive_read_only(mount, node) == Ok(true);
             if recursive { "Enabled" } else { "Disabled" }.to_owned()
         }),
         ..Default::default()

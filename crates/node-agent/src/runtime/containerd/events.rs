@@ -1,4 +1,5 @@
-//! Containers as processes, by containerd's own services: their ends and signals, of which CRI says too little.
+//! Container exit and OOM events and custom stop signals, through containerd's native API. CRI does
+//! not offer these.
 
 use std::time::Duration;
 
@@ -10,109 +11,127 @@ use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use prost::Message;
 
-use crate::images::import::ours;
-use crate::pod::End;
-use crate::runtime::{CALL_TIMEOUT, Result, Runtime, gone_is_fine};
+use crate::images::import::with_namespace;
+use crate::pod::ContainerExit;
+use crate::runtime::{CALL_TIMEOUT, Result, Runtime, ignore_not_found};
 
-/// Something that happened in the runtime.
+/// An event from the container runtime.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Event {
-    /// A container's main process has ended.
+pub enum RuntimeEvent {
+    /// A container's main process exited.
     Exit {
-        /// Its id.
+        /// The container ID.
         container: String,
-        /// How it has.
-        end: End,
+        /// The exit code and time.
+        exit_info: ContainerExit,
     },
-    /// The kernel killed something of a container for want of memory.
+    /// The OOM killer killed a process in a container.
     Oom {
-        /// Its id.
+        /// The container ID.
         container: String,
     },
 }
 
 impl Runtime {
-    /// The runtime behind `channel`, whichever it is.
+    /// Connects to the runtime behind `channel` and detects whether it is containerd.
     ///
     /// # Errors
-    /// When it does not answer.
-    pub async fn open(channel: tonic::transport::Channel) -> Result<Self> {
+    /// If the runtime does not respond.
+    pub async fn connect(channel: tonic::transport::Channel) -> Result<Self> {
         let is_containerd = match VersionClient::new(channel.clone())
-            .version(crate::runtime::soon(()))
+            .version(crate::runtime::with_default_timeout(()))
             .await
         {
             Err(status) if status.code() != tonic::Code::Unimplemented => return Err(status.into()),
-            answer => answer.is_ok(),
+            response => response.is_ok(),
         };
         Ok(Self { is_containerd, ..Self::new(channel) })
     }
 
-    /// Whether it has containerd's own services beside CRI.
+    /// Returns whether containerd's native API is available in addition to CRI.
     #[must_use]
     pub fn is_containerd(&self) -> bool {
         self.is_containerd
     }
 
-    /// Ends a container as [`Runtime::stop_container`] does, but with a signal of the container's own, which CRI does not know before containerd 2.1.
+    /// Like `Runtime::stop_container`, but with a custom stop signal, which containerd's CRI
+    /// supports only from version 2.1.
     ///
     /// # Errors
-    /// When the runtime fails; not when the container is gone.
-    pub async fn stop_by(&self, id: &str, signal: u32, grace: Duration) -> Result<()> {
+    /// If the runtime fails. A missing container is not an error.
+    pub async fn stop_container_with_signal(
+        &self,
+        id: &str,
+        signal: u32,
+        grace: Duration,
+    ) -> Result<()> {
         if !self.is_containerd {
             return self.stop_container(id, grace).await;
         }
+
         let mut tasks = TasksClient::new(self.channel.clone());
-        let (container_id, exec_id) = (id.to_owned(), String::new());
-        let of = (container_id.clone(), exec_id.clone());
+        let container_id = id.to_owned();
+        let exec_id = String::new();
+        let ids = (container_id.clone(), exec_id.clone());
         let kill = KillRequest { container_id, exec_id, signal, all: false };
-        let (container_id, exec_id) = of;
+        let (container_id, exec_id) = ids;
+
         if !grace.is_zero() {
-            let mut kill = ours(kill, None);
+            let mut kill = with_namespace(kill, None);
             kill.set_timeout(CALL_TIMEOUT);
-            gone_is_fine(tasks.kill(kill).await)?;
-            let end = tasks.wait(ours(WaitRequest { container_id, exec_id }, None));
-            // Whether it has ended or its time is over: now it is killed, if it is still there.
-            let _ended = tokio::time::timeout(grace, end).await;
+            ignore_not_found(tasks.kill(kill).await)?;
+
+            let wait = tasks.wait(with_namespace(WaitRequest { container_id, exec_id }, None));
+
+            // Whether it exited or timed out, the forced stop below kills whatever is left.
+            let _result = tokio::time::timeout(grace, wait).await;
         }
+
         self.stop_container(id, Duration::ZERO).await
     }
 
-    /// What happens in the runtime from the time the stream is first polled. containerd answers
-    /// a subscription only with its first event, so there is nothing to await here.
-    pub fn events(&self) -> BoxStream<'static, Result<Event>> {
+    /// Returns the runtime's events, starting when the stream is first polled. This is not `async`,
+    /// because containerd responds to a subscription only with its first event.
+    pub fn events(&self) -> BoxStream<'static, Result<RuntimeEvent>> {
         if !self.is_containerd {
-            return self.clone().listed_ends();
+            return self.clone().poll_exit_events();
         }
+
         let filters = ["exit", "oom"].map(|topic| format!("topic==\"/tasks/{topic}\""));
         let mut client = EventsClient::new(self.channel.clone());
         let subscribe = async move {
-            let request = ours(SubscribeRequest { filters: filters.to_vec() }, None);
+            let request = with_namespace(SubscribeRequest { filters: filters.to_vec() }, None);
             client.subscribe(request).await.map(tonic::Response::into_inner)
         };
+
         let stream = futures::stream::once(subscribe).try_flatten();
         Box::pin(stream.filter_map(|envelope| async move {
             match envelope {
-                Ok(envelope) => event(&envelope).map(Ok),
+                Ok(envelope) => decode_event(&envelope).map(Ok),
                 Err(status) => Some(Err(status.into())),
             }
         }))
     }
 }
 
-fn event(envelope: &containerd_client::types::Envelope) -> Option<Event> {
+fn decode_event(envelope: &containerd_client::types::Envelope) -> Option<RuntimeEvent> {
     let any = envelope.event.as_ref()?;
     match envelope.topic.as_str() {
         "/tasks/exit" => {
             let exit = containerd_client::events::TaskExit::decode(any.value.as_slice()).ok()?;
-            // The end of an exec carries the exec's id.
-            let main = exit.id == exit.container_id;
+
+            // The exit of an exec process carries the exec ID instead.
+            let is_main_process = exit.id == exit.container_id;
             let at = exit.exited_at.and_then(|at| jiff::Timestamp::new(at.seconds, at.nanos).ok());
-            let end = End { exit_code: exit.exit_status.cast_signed(), at };
-            main.then_some(Event::Exit { container: exit.container_id, end })
+            let exit_info =
+                ContainerExit { exit_code: exit.exit_status.cast_signed(), finished_at: at };
+
+            is_main_process
+                .then_some(RuntimeEvent::Exit { container: exit.container_id, exit_info })
         }
         "/tasks/oom" => {
             let oom = containerd_client::events::TaskOom::decode(any.value.as_slice()).ok()?;
-            Some(Event::Oom { container: oom.container_id })
+            Some(RuntimeEvent::Oom { container: oom.container_id })
         }
         _ => None,
     }

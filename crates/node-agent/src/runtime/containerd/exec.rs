@@ -1,7 +1,6 @@
-//! Commands run beside a container's main process, by containerd's own services.
+//! Exec and OCI spec edits through containerd's native API.
 //!
-//! A command is a second process of the
-//! container's task, with FIFOs for its streams.
+//! An exec is an additional process in the container's task, with FIFOs for its standard streams.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -22,86 +21,93 @@ use serde_json::Value;
 use tokio::net::unix::pipe;
 use tonic::transport::Channel;
 
-use crate::images::import::ours;
+use crate::images::import::with_namespace;
 
-/// A command starts within its container's limit, which may be a hundredth of a core.
+/// Generous, because an exec starts under its container's CPU limit, which may be 10 millicores.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 const SIGKILL: u32 = 9;
 
 /// A command to run in a container.
 #[derive(Clone, Debug)]
-pub struct Command {
-    /// The container.
+pub struct ExecCommand {
+    /// The container ID.
     pub container: String,
-    /// The command.
+    /// The command and its arguments.
     pub args: Vec<String>,
-    /// Whether it gets input.
+    /// Whether to attach stdin.
     pub stdin: bool,
-    /// Whether it gets a terminal.
+    /// Whether to allocate a TTY.
     pub tty: bool,
 }
 
-/// A command that runs. Ended and cleaned up by [`Process::finish`].
+/// A running exec process. Call `ExecProcess::finish` to kill it and clean up.
 #[derive(Debug)]
-pub struct Process {
+pub struct ExecProcess {
     channel: Channel,
     container: String,
-    exec: String,
-    /// As containerd sees it; 0 until it runs.
+    exec_id: String,
+    /// The PID in containerd's PID namespace, or 0 until the process has started.
     pid: u32,
     dir: PathBuf,
-    /// Where its input is written; dropped and then [`Process::close_stdin`] to end it.
+    /// The process's stdin. Use `ExecProcess::close_stdin` to close it.
     pub stdin: Option<pipe::Sender>,
-    /// Its output.
+    /// The process's stdout.
     pub stdout: Option<pipe::Receiver>,
-    /// Its error output; none with a terminal.
+    /// The process's stderr. `None` with a TTY.
     pub stderr: Option<pipe::Receiver>,
 }
 
-impl Process {
-    /// Starts a command. `id` is unique on this node, `dir` a directory for its FIFOs.
+impl ExecProcess {
+    /// Starts a command. `id` must be unique on this node, and `dir` holds the FIFOs.
     ///
     /// # Errors
-    /// When the container does not run, or the command cannot be started.
+    /// If the container is not running or the command cannot be started.
     pub async fn start(
         channel: &Channel,
-        command: &Command,
+        command: &ExecCommand,
         id: &str,
         dir: &Path,
     ) -> anyhow::Result<Self> {
         let spec = exec_spec(channel, command).await?;
         let dir = dir.join(id);
-        std::fs::create_dir_all(&dir).context("make the directory of streams")?;
-        let fifo = |name: &str, wanted: bool| -> anyhow::Result<String> {
-            if !wanted {
+        std::fs::create_dir_all(&dir).context("create the FIFO directory")?;
+
+        let fifo = |name: &str, needed: bool| -> anyhow::Result<String> {
+            if !needed {
                 return Ok(String::new());
             }
+
             let path = dir.join(name);
-            nix::unistd::mkfifo(&path, Mode::S_IRUSR | Mode::S_IWUSR).context("make a FIFO")?;
+            nix::unistd::mkfifo(&path, Mode::S_IRUSR | Mode::S_IWUSR).context("create a FIFO")?;
             Ok(path.to_string_lossy().into_owned())
         };
+
         let stdin = fifo("in", command.stdin)?;
         let stdout = fifo("out", true)?;
         let stderr = fifo("err", !command.tty)?;
         let reader = |path: &str| pipe::OpenOptions::new().open_receiver(path);
+
         let mut process = Self {
             channel: channel.clone(),
             container: command.container.clone(),
-            exec: id.to_owned(),
+            exec_id: id.to_owned(),
             pid: 0,
             dir: dir.clone(),
             stdin: None,
             stdout: Some(reader(&stdout).context("open output")?),
             stderr: None,
         };
+
         if !command.tty {
             process.stderr = Some(reader(&stderr).context("open error output")?);
         }
+
         if command.stdin {
-            // Read-write, since opening to write alone fails while nobody reads yet.
+            // Open read-write, because a write-only open fails while the FIFO has no reader.
             let open = pipe::OpenOptions::new().read_write(true).open_sender(&stdin);
             process.stdin = Some(open.context("open input")?);
         }
+
         let request = ExecProcessRequest {
             container_id: command.container.clone(),
             stdin,
@@ -111,6 +117,7 @@ impl Process {
             spec: Some(spec),
             exec_id: id.to_owned(),
         };
+
         match process.launch(request).await {
             Ok(()) => Ok(process),
             Err(error) => {
@@ -122,122 +129,155 @@ impl Process {
 
     async fn launch(&mut self, request: ExecProcessRequest) -> anyhow::Result<()> {
         let mut tasks = TasksClient::new(self.channel.clone());
-        let call = tasks.exec(ours(request, None));
-        tokio::time::timeout(CALL_TIMEOUT, call).await.context("no answer in time")??;
-        let (container_id, exec_id) = (self.container.clone(), self.exec.clone());
-        let call = tasks.start(ours(StartRequest { container_id, exec_id }, None));
-        let started =
-            tokio::time::timeout(CALL_TIMEOUT, call).await.context("no answer in time")?;
+        let call = tasks.exec(with_namespace(request, None));
+        tokio::time::timeout(CALL_TIMEOUT, call)
+            .await
+            .context("containerd request timed out")??;
+
+        let container_id = self.container.clone();
+        let exec_id = self.exec_id.clone();
+        let call = tasks.start(with_namespace(StartRequest { container_id, exec_id }, None));
+        let started = tokio::time::timeout(CALL_TIMEOUT, call)
+            .await
+            .context("containerd request timed out")?;
+
         self.pid = started?.into_inner().pid;
         Ok(())
     }
 
-    /// Waits for its end; returns the exit code.
+    /// Waits for the process to exit and returns its exit code.
     ///
     /// # Errors
-    /// When containerd goes away.
+    /// If the connection to containerd is lost.
     pub async fn wait(&self) -> anyhow::Result<i32> {
-        self.waiter().await
+        self.wait_owned().await
     }
 
-    /// Waits for its end; resolves to the exit code, or an error when containerd goes away. Borrows
-    /// nothing, so that input can be handed to it meanwhile.
-    pub fn waiter(&self) -> impl Future<Output = anyhow::Result<i32>> + Send + use<> {
-        let (container_id, exec_id) = (self.container.clone(), self.exec.clone());
+    /// Like `wait`, but does not borrow `self`, so that input can be written in the meantime.
+    pub fn wait_owned(&self) -> impl Future<Output = anyhow::Result<i32>> + Send + use<> {
+        let container_id = self.container.clone();
+        let exec_id = self.exec_id.clone();
         let mut tasks = TasksClient::new(self.channel.clone());
+
         async move {
             let request = WaitRequest { container_id, exec_id };
-            let reply = tasks.wait(ours(request, None)).await?.into_inner();
+            let reply = tasks.wait(with_namespace(request, None)).await?.into_inner();
             Ok(i32::try_from(reply.exit_status).unwrap_or(-1))
         }
     }
 
-    /// Ends its input.
+    /// Closes the process's stdin.
     ///
     /// # Errors
-    /// When containerd refuses.
+    /// If containerd returns an error.
     pub async fn close_stdin(&mut self) -> anyhow::Result<()> {
         self.stdin = None;
-        let (container_id, exec_id) = (self.container.clone(), self.exec.clone());
+        let container_id = self.container.clone();
+        let exec_id = self.exec_id.clone();
         let mut tasks = TasksClient::new(self.channel.clone());
         let request = CloseIoRequest { container_id, exec_id, stdin: true };
-        let call = tasks.close_io(ours(request, None));
-        tokio::time::timeout(CALL_TIMEOUT, call).await.context("no answer in time")??;
+        let call = tasks.close_io(with_namespace(request, None));
+
+        tokio::time::timeout(CALL_TIMEOUT, call)
+            .await
+            .context("containerd request timed out")??;
         Ok(())
     }
 
-    /// Tells its terminal a new size.
+    /// Resizes the process's terminal.
     ///
     /// # Errors
-    /// When containerd refuses.
+    /// If containerd returns an error.
     pub async fn resize(&self, width: u32, height: u32) -> anyhow::Result<()> {
-        let (container_id, exec_id) = (self.container.clone(), self.exec.clone());
+        let container_id = self.container.clone();
+        let exec_id = self.exec_id.clone();
         let mut tasks = TasksClient::new(self.channel.clone());
         let request = ResizePtyRequest { container_id, exec_id, width, height };
-        let call = tasks.resize_pty(ours(request, None));
-        tokio::time::timeout(CALL_TIMEOUT, call).await.context("no answer in time")??;
+        let call = tasks.resize_pty(with_namespace(request, None));
+
+        tokio::time::timeout(CALL_TIMEOUT, call)
+            .await
+            .context("containerd request timed out")??;
         Ok(())
     }
 
-    /// Kills it with the children that have not left its process group: containerd kills it alone.
+    /// Kills the process group. containerd would kill only the process itself.
     pub fn kill_group(&self) {
-        // The number is another's if it has ended, or if containerd counts in another namespace.
-        let groups = std::fs::read_to_string(format!("/proc/{}/cgroup", self.pid));
-        if groups.is_ok_and(|groups| groups.contains(&self.container))
+        // Check the cgroup first: the PID may have been reused, or may belong to another PID
+        // namespace.
+        let cgroups = std::fs::read_to_string(format!("/proc/{}/cgroup", self.pid));
+        if cgroups.is_ok_and(|cgroups| cgroups.contains(&self.container))
             && let Err(error) = killpg(Pid::from_raw(self.pid.cast_signed()), Signal::SIGKILL)
         {
-            tracing::debug!(%error, "children of a command not killed");
+            tracing::debug!(%error, "failed to kill exec process group");
         }
     }
 
-    /// Kills it if it still runs, and removes what it left.
+    /// Kills the process if it is still running, and removes its state and FIFOs.
     pub async fn finish(self) {
         let mut tasks = TasksClient::new(self.channel.clone());
-        let (container_id, exec_id) = (self.container.clone(), self.exec.clone());
-        let (id, exec) = (container_id.clone(), exec_id.clone());
+        let container_id = self.container.clone();
+        let exec_id = self.exec_id.clone();
+        let id = container_id.clone();
+        let exec = exec_id.clone();
         let kill = KillRequest { container_id: id, exec_id: exec, signal: SIGKILL, all: false };
-        let ended = async {
-            if tasks.kill(ours(kill, None)).await.is_ok()
+
+        let cleanup = async {
+            if tasks.kill(with_namespace(kill, None)).await.is_ok()
                 && let Err(error) = self.wait().await
             {
-                tracing::debug!(%error, "killed command");
+                tracing::debug!(%error, "failed to wait for killed exec process");
             }
-            tasks.delete_process(ours(DeleteProcessRequest { container_id, exec_id }, None)).await
+
+            tasks
+                .delete_process(with_namespace(
+                    DeleteProcessRequest { container_id, exec_id },
+                    None,
+                ))
+                .await
         };
-        if let Ok(Err(status)) = tokio::time::timeout(CALL_TIMEOUT, ended).await
+
+        if let Ok(Err(status)) = tokio::time::timeout(CALL_TIMEOUT, cleanup).await
             && status.code() != tonic::Code::NotFound
         {
-            tracing::debug!(%status, "command not cleaned up");
+            tracing::debug!(%status, "failed to delete exec process");
         }
+
         if let Err(error) = std::fs::remove_dir_all(&self.dir) {
-            tracing::debug!(%error, dir = %self.dir.display(), "streams not removed");
+            tracing::debug!(%error, dir = %self.dir.display(), "failed to remove exec FIFOs");
         }
     }
 }
 
-/// All containers that containerd has, each with where its network is.
+/// Returns the network namespace path of every container in containerd, by ID.
 ///
 /// # Errors
-/// When it does not answer.
-pub(crate) async fn known(channel: &Channel) -> anyhow::Result<BTreeMap<String, PathBuf>> {
+/// If containerd does not respond.
+pub(crate) async fn list_network_namespaces(
+    channel: &Channel,
+) -> anyhow::Result<BTreeMap<String, PathBuf>> {
     let mut containers = ContainersClient::new(channel.clone());
-    let call = containers.list(ours(ListContainersRequest::default(), None));
-    let reply = tokio::time::timeout(CALL_TIMEOUT, call).await.context("no answer in time")??;
+    let call = containers.list(with_namespace(ListContainersRequest::default(), None));
+    let reply = tokio::time::timeout(CALL_TIMEOUT, call)
+        .await
+        .context("containerd request timed out")??;
+
     let network = |container: &Container| -> Option<PathBuf> {
         let spec: Value = serde_json::from_slice(&container.spec.as_ref()?.value).ok()?;
-        let mut spaces = spec["linux"]["namespaces"].as_array()?.iter();
-        Some(spaces.find(|space| space["type"] == "network")?["path"].as_str()?.into())
+        let mut namespaces = spec["linux"]["namespaces"].as_array()?.iter();
+        Some(namespaces.find(|namespace| namespace["type"] == "network")?["path"].as_str()?.into())
     };
-    let all = reply.into_inner().containers.into_iter();
-    Ok(all.map(|c| (c.id.clone(), network(&c).unwrap_or_default())).collect())
+
+    let listed = reply.into_inner().containers.into_iter();
+    Ok(listed.map(|c| (c.id.clone(), network(&c).unwrap_or_default())).collect())
 }
 
-/// Kills and forgets the task of a container of which CRI says that it does not run. containerd 1.6 leaves such a task when the
-/// call that starts it is given up, and from then on refuses to remove the container.
+/// Kills and deletes the task of a container that CRI reports as not running. containerd 1.6 leaks
+/// such a task if the start call is cancelled, and then refuses to remove the container.
 ///
 /// # Errors
-/// When containerd does not answer in time, or the task stays.
-pub(crate) async fn discard(channel: &Channel, id: &str) -> anyhow::Result<()> {
+/// If containerd times out or the task cannot be deleted.
+pub(crate) async fn delete_leaked_task(channel: &Channel, id: &str) -> anyhow::Result<()> {
     let mut tasks = TasksClient::new(channel.clone());
     let calls = async {
         let kill = KillRequest {
@@ -246,64 +286,78 @@ pub(crate) async fn discard(channel: &Channel, id: &str) -> anyhow::Result<()> {
             all: true,
             ..Default::default()
         };
-        tasks.kill(ours(kill, None)).await?;
+        tasks.kill(with_namespace(kill, None)).await?;
+
         tasks
-            .wait(ours(WaitRequest { container_id: id.into(), ..Default::default() }, None))
+            .wait(with_namespace(
+                WaitRequest { container_id: id.into(), ..Default::default() },
+                None,
+            ))
             .await?;
-        tasks.delete(ours(DeleteTaskRequest { container_id: id.into() }, None)).await
+
+        tasks.delete(with_namespace(DeleteTaskRequest { container_id: id.into() }, None)).await
     };
-    match tokio::time::timeout(CALL_TIMEOUT, calls).await.context("no answer in time")? {
+
+    match tokio::time::timeout(CALL_TIMEOUT, calls).await.context("containerd request timed out")? {
         Err(status) if status.code() != tonic::Code::NotFound => Err(status.into()),
         _ => Ok(()),
     }
 }
 
-/// A container as containerd has it, and its OCI specification.
-async fn container(channel: &Channel, id: &str) -> anyhow::Result<(Container, Value)> {
+/// Returns containerd's record of a container and its OCI spec.
+async fn get_container(channel: &Channel, id: &str) -> anyhow::Result<(Container, Value)> {
     let request = GetContainerRequest { id: id.to_owned() };
     let mut containers = ContainersClient::new(channel.clone());
-    let call = containers.get(ours(request, None));
-    let reply = tokio::time::timeout(CALL_TIMEOUT, call).await.context("no answer in time")??;
-    let container = reply.into_inner().container.context("no container")?;
-    let spec = container.spec.as_ref().context("a container without spec")?;
+    let call = containers.get(with_namespace(request, None));
+    let reply = tokio::time::timeout(CALL_TIMEOUT, call)
+        .await
+        .context("containerd request timed out")??;
+    let container = reply.into_inner().container.context("containerd returned no container")?;
+    let spec = container.spec.as_ref().context("the container has no OCI spec")?;
     let spec: Value = serde_json::from_slice(&spec.value).context("read the container's spec")?;
+
     Ok((container, spec))
 }
 
-/// Changes the OCI specification of a container that has yet to be started.
+/// Edits the OCI spec of a container that has not started yet.
 ///
 /// # Errors
-/// When `change` fails, or containerd refuses.
-pub(crate) async fn edit(
+/// If `change` fails or containerd returns an error.
+pub(crate) async fn edit_oci_spec(
     channel: &Channel,
     id: &str,
     change: impl FnOnce(&mut Value) -> Result<(), String>,
 ) -> anyhow::Result<()> {
-    let (mut container, mut spec) = container(channel, id).await?;
+    let (mut container, mut spec) = get_container(channel, id).await?;
     change(&mut spec).map_err(anyhow::Error::msg)?;
+
     if let Some(old) = &mut container.spec {
         old.value = spec.to_string().into_bytes();
     }
+
     let update_mask = Some(prost_types::FieldMask { paths: vec!["spec".to_owned()] });
     let request = UpdateContainerRequest { container: Some(container), update_mask };
     let mut containers = ContainersClient::new(channel.clone());
-    let call = containers.update(ours(request, None));
-    tokio::time::timeout(CALL_TIMEOUT, call).await.context("no answer in time")??;
+    let call = containers.update(with_namespace(request, None));
+    tokio::time::timeout(CALL_TIMEOUT, call).await.context("containerd request timed out")??;
+
     Ok(())
 }
 
-/// The process part of the container's OCI spec, with our command in it.
-async fn exec_spec(channel: &Channel, command: &Command) -> anyhow::Result<prost_types::Any> {
-    let (_, spec) = container(channel, &command.container).await?;
+/// Returns the container's OCI process spec with the exec command substituted.
+async fn exec_spec(channel: &Channel, command: &ExecCommand) -> anyhow::Result<prost_types::Any> {
+    let (_, spec) = get_container(channel, &command.container).await?;
     let mut process = spec["process"].clone();
     process["args"] = Value::from(command.args.clone());
     process["terminal"] = Value::from(command.tty);
+
     if command.tty
         && let Some(env) = process["env"].as_array_mut()
     {
         env.retain(|v| !v.as_str().is_some_and(|v| v.starts_with("TERM=")));
         env.push(Value::from("TERM=xterm"));
     }
+
     Ok(prost_types::Any {
         type_url: "types.containerd.io/opencontainers/runtime-spec/1/Process".to_owned(),
         value: process.to_string().into_bytes(),

@@ -1,8 +1,8 @@
-//! A private containerd, run as a child that outlives us.
+//! The embedded containerd: a child process that outlives the agent.
 //!
-//! It lives in its own process group with its log in a file, and is found again by its socket, so a
-//! killed agent leaves running containers alone and adopts them at its next start. Only
-//! [`Containerd::stop`] ends it.
+//! It runs in its own process group, logs to a file and is rediscovered through its socket.
+//! Containers therefore keep running if the agent is killed, and are adopted when it restarts. Only
+//! `EmbeddedContainerd::stop` terminates it.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -24,60 +24,67 @@ use tonic::transport::Channel;
 use crate::host::cni;
 use crate::images::import;
 
-const CONFIG: &str = "config.toml";
-/// Drives every runtime that has the command line of runc.
-const SHIM: &str = "io.containerd.runc.v2";
+const CONFIG_FILE: &str = "config.toml";
+
+/// The shim for all runtimes with a runc-compatible command line.
+const RUNC_SHIM: &str = "io.containerd.runc.v2";
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often it is seen to that containerd runs.
-const WATCH_PERIOD: Duration = Duration::from_secs(1);
-/// After so many of these since it was started, and then every so many, what is left behind is looked for.
-const STRAY: [u32; 3] = [3, 10, 30];
-const STRAY_EVERY: u32 = 60;
-/// By then containerd knows of each pod that was given a network, or has given it up.
-const KNOWN_AFTER: Duration = Duration::from_secs(150);
-const POLL: Duration = Duration::from_millis(20);
 
-/// Where a private containerd lives.
+/// How often the agent checks that containerd is running.
+const HEALTH_CHECK_PERIOD: Duration = Duration::from_secs(1);
+
+/// The checks, counted from containerd's start, at which leaked shims and networks are cleaned up.
+/// After that, cleanup runs every `CLEANUP_EVERY_TICKS` checks.
+const EARLY_CLEANUP_TICKS: [u32; 3] = [3, 10, 30];
+const CLEANUP_EVERY_TICKS: u32 = 60;
+
+/// After this long, containerd has either recorded or abandoned a sandbox whose network was set up.
+const LEAKED_NETWORK_MIN_AGE: Duration = Duration::from_secs(150);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The paths and settings of an embedded containerd.
 #[derive(Debug, Clone)]
-pub struct Containerd {
-    /// Everything of it is below here.
+pub struct EmbeddedContainerd {
+    /// The directory that holds all of containerd's files.
     pub dir: PathBuf,
-    /// Where the CNI plugins are.
+    /// The directory of the CNI plugin binaries.
     pub cni_bin_dir: PathBuf,
-    /// Where their configuration is read from.
+    /// The directory of the CNI configuration.
     pub cni_dir: PathBuf,
-    /// The `containerd` program.
-    pub program: String,
-    /// The program or the shim behind each handler of RuntimeClasses.
+    /// The name or path of the `containerd` binary.
+    pub binary: String,
+    /// The OCI runtime binary or shim for each RuntimeClass handler.
     pub handlers: BTreeMap<String, String>,
-    /// Where it finds mirrors and certificates of registries.
+    /// The directory of registry mirror and certificate settings.
     pub registries_dir: Option<PathBuf>,
 }
 
-impl Containerd {
-    /// A containerd whose files are below `dir`.
+impl EmbeddedContainerd {
+    /// Describes a containerd that keeps its files below `dir`.
     #[must_use]
-    pub fn new(dir: &Path, program: &str, cni_bin_dir: &Path) -> Self {
-        let (dir, cni_bin_dir) = (dir.to_owned(), cni_bin_dir.to_owned());
+    pub fn new(dir: &Path, binary: &str, cni_bin_dir: &Path) -> Self {
+        let dir = dir.to_owned();
+        let cni_bin_dir = cni_bin_dir.to_owned();
         let handlers = ["runc", "crun"].map(|name| (name.to_owned(), name.to_owned())).into();
+
         Self {
             cni_dir: dir.join("cni/net.d"),
             dir,
             cni_bin_dir,
-            program: program.to_owned(),
+            binary: binary.to_owned(),
             handlers,
             registries_dir: None,
         }
     }
 
-    /// Its socket.
+    /// Returns the path of containerd's socket.
     #[must_use]
     pub fn socket(&self) -> PathBuf {
         self.dir.join("containerd.sock")
     }
 
-    /// Where the CNI plugins keep what they handed out.
+    /// Returns the directory in which the CNI plugins record IP allocations.
     #[must_use]
     pub fn cni_state_dir(&self) -> PathBuf {
         self.dir.join("cni/state")
@@ -87,9 +94,10 @@ impl Containerd {
         self.dir.join("containerd.pid")
     }
 
-    fn config(&self) -> String {
+    fn render_config(&self) -> String {
         let path = |p: PathBuf| format!("{:?}", p.display().to_string());
         let mut text = String::new();
+
         // Writing to a String cannot fail.
         let _infallible = write!(
             text,
@@ -137,6 +145,7 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
             bin = path(self.cni_bin_dir.clone()),
             conf = path(self.cni_dir.clone()),
         );
+
         for (name, runtime) in &self.handlers {
             let table =
                 format!(r#"plugins."io.containerd.grpc.v1.cri".containerd.runtimes.{name:?}"#);
@@ -144,121 +153,158 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
                 true => writeln!(text, "[{table}]\nruntime_type = {runtime:?}"),
                 false => writeln!(
                     text,
-                    "[{table}]\nruntime_type = {SHIM:?}\n[{table}.options]\nBinaryName = {runtime:?}"
+                    "[{table}]\nruntime_type = {RUNC_SHIM:?}\n[{table}.options]\nBinaryName = {runtime:?}"
                 ),
             };
         }
+
         text
     }
 
-    /// Adopts the containerd behind the socket, or starts one, and waits until it answers.
+    /// Adopts a running containerd or starts one, and waits until it responds.
     ///
     /// # Errors
-    /// When it cannot be started or does not answer in time.
-    #[allow(clippy::zombie_processes)] // it outlives us; `stop` waits for it
+    /// If containerd cannot be started or does not respond in time.
+    #[allow(clippy::zombie_processes)] // The process outlives the agent. `stop` reaps it.
     pub async fn start(&self) -> anyhow::Result<Channel> {
-        if std::fs::read_to_string(self.dir.join(CONFIG)).is_ok_and(|had| had != self.config()) {
-            // It reads its settings once. Containers go on without it.
-            self.end_process().await?;
+        if std::fs::read_to_string(self.dir.join(CONFIG_FILE))
+            .is_ok_and(|previous| previous != self.render_config())
+        {
+            // containerd reads its configuration only at startup. Containers survive the restart.
+            self.terminate().await?;
         }
-        let channel = crate::runtime::channel(&self.socket());
-        if crate::runtime::answers(&channel).await {
+
+        let channel = crate::runtime::unix_channel(&self.socket());
+        if crate::runtime::is_responding(&channel).await {
             tracing::info!(socket = %self.socket().display(), "containerd adopted");
             return Ok(channel);
         }
+
         if let Some(pid) = self.pid() {
             reap(pid);
         }
         for dir in [self.dir.clone(), self.cni_dir.clone(), self.cni_state_dir()] {
             std::fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
         }
-        cni::forget_torn(Path::new(cni::RESULTS));
-        let given = self.given(Duration::ZERO);
-        let config = self.dir.join(CONFIG);
-        std::fs::write(&config, self.config()).context("write containerd's configuration")?;
+
+        cni::remove_corrupt_results(Path::new(cni::RESULTS_CACHE_DIR));
+        let network_files = self.list_network_files(Duration::ZERO);
+        let config = self.dir.join(CONFIG_FILE);
+        std::fs::write(&config, self.render_config())
+            .context("write containerd's configuration")?;
+
         let log = std::fs::File::options()
             .create(true)
             .append(true)
             .open(self.dir.join("containerd.log"))
             .context("open containerd's log")?;
-        let mut child = std::process::Command::new(&self.program)
+
+        let mut child = std::process::Command::new(&self.binary)
             .arg("--config")
             .arg(&config)
             .stdin(std::process::Stdio::null())
             .stdout(log.try_clone().context("open containerd's log")?)
             .stderr(log)
-            // It would tell systemd of itself as if it were us.
+            // Otherwise containerd would send systemd notifications on our behalf.
             .env_remove("NOTIFY_SOCKET")
             .process_group(0)
             .spawn()
-            .with_context(|| format!("start {}", self.program))?;
+            .with_context(|| format!("start {}", self.binary))?;
         std::fs::write(self.pid_file(), child.id().to_string()).context("write containerd.pid")?;
-        // It gives no container a lower score than its own, and Guaranteed pods are to be killed last.
+
+        // Containers cannot get a lower OOM score than containerd's, and Guaranteed pods must be
+        // killed last.
         if let Err(error) = std::fs::write(format!("/proc/{}/oom_score_adj", child.id()), "-999") {
-            tracing::info!(%error, "the OOM killer cannot be told to spare Guaranteed pods");
+            tracing::info!(%error, "failed to lower containerd's oom_score_adj, Guaranteed pods are not protected \
+                 from the OOM killer");
         }
+
         let mut waited = Duration::ZERO;
-        while !crate::runtime::answers(&channel).await {
+        while !crate::runtime::is_responding(&channel).await {
             if let Some(status) = child.try_wait().context("wait for containerd")? {
-                bail!("containerd ended ({status}); see {}/containerd.log", self.dir.display());
+                bail!("containerd exited ({status}); see {}/containerd.log", self.dir.display());
             }
+
             if waited > START_TIMEOUT {
-                bail!("containerd does not answer; see {}/containerd.log", self.dir.display());
+                bail!(
+                    "containerd did not become ready in time; see {}/containerd.log",
+                    self.dir.display()
+                );
             }
-            tokio::time::sleep(POLL).await;
-            waited += POLL;
+
+            tokio::time::sleep(POLL_INTERVAL).await;
+            waited += POLL_INTERVAL;
         }
+
         tracing::info!(pid = child.id(), "containerd started");
-        if !given.is_empty()
-            && let Err(error) = self.clean_up(&BTreeMap::new(), &given).await
+        if !network_files.is_empty()
+            && let Err(error) = self.clean_up_leaks(&BTreeMap::new(), &network_files).await
         {
-            tracing::warn!(error = format!("{error:#}"), "networks of lost pods are left");
+            tracing::warn!(error = format!("{error:#}"), "failed to clean up leaked pod networks");
         }
+
         Ok(channel)
     }
 
-    /// What pods have had of the network for `age` or longer: their namespaces, and files named by their addresses.
-    fn given(&self, age: Duration) -> Vec<PathBuf> {
+    /// Returns the pod network namespaces and IP allocation files that are at least `age` old.
+    fn list_network_files(&self, age: Duration) -> Vec<PathBuf> {
         let dirs = [
             self.dir.join("state/io.containerd.grpc.v1.cri/netns"),
-            self.cni_state_dir().join(cni::NETWORK),
+            self.cni_state_dir().join(cni::NETWORK_NAME),
         ];
-        let old = |path: &PathBuf| {
-            let since = path.metadata().and_then(|metadata| metadata.modified());
-            since.is_ok_and(|since| since.elapsed().unwrap_or_default() >= age)
+
+        let is_old_enough = |path: &PathBuf| {
+            let modified = path.metadata().and_then(|metadata| metadata.modified());
+            modified.is_ok_and(|modified| modified.elapsed().unwrap_or_default() >= age)
         };
+
         let entries = dirs.iter().flat_map(std::fs::read_dir).flatten().flatten();
-        entries.map(|entry| entry.path()).filter(old).collect()
+        entries.map(|entry| entry.path()).filter(is_old_enough).collect()
     }
 
-    /// Starts containerd again whenever it is gone, until shutdown.
+    /// Restarts containerd whenever it exits and cleans up leaked resources, until shutdown.
     ///
     /// # Errors
-    /// Never before shutdown; the form is that of a part.
-    pub async fn keep(self, ctx: Context) -> anyhow::Result<()> {
+    /// Never. The `Result` is required by the task supervisor.
+    pub async fn supervise(self, ctx: Context) -> anyhow::Result<()> {
         let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
-        let mut rounds = 0;
+        let mut ticks = 0;
         loop {
-            if STRAY.contains(&rounds) || (rounds > 0 && rounds % STRAY_EVERY == 0) {
-                // Whoever is started meanwhile is not among them.
-                let cleaned = self.clean_up(&self.shims(), &self.given(KNOWN_AFTER)).await;
+            if EARLY_CLEANUP_TICKS.contains(&ticks)
+                || (ticks > 0 && ticks % CLEANUP_EVERY_TICKS == 0)
+            {
+                // Collect the candidates before asking containerd, so that newly started pods are
+                // not mistaken for leaks.
+                let cleaned = self
+                    .clean_up_leaks(&self.shims(), &self.list_network_files(LEAKED_NETWORK_MIN_AGE))
+                    .await;
+
                 if let Err(error) = cleaned {
-                    tracing::info!(error = format!("{error:#}"), "something may be left behind");
+                    tracing::info!(
+                        error = format!("{error:#}"),
+                        "failed to clean up leaked shims and networks"
+                    );
                 }
             }
-            rounds += 1;
-            let gone = self.pid().is_none_or(|pid| !self.is_ours(pid));
-            let wait = if gone {
-                rounds = 0;
+
+            ticks += 1;
+            let has_exited = self.pid().is_none_or(|pid| !self.is_our_process(pid));
+            let wait = if has_exited {
+                ticks = 0;
                 let started = self.start().await;
                 match started {
-                    Ok(_) => tracing::warn!("containerd was gone and is started again"),
-                    Err(error) => tracing::error!(error = format!("{error:#}"), "no containerd"),
+                    Ok(_) => tracing::warn!("restarted containerd after it exited"),
+                    Err(error) => tracing::error!(
+                        error = format!("{error:#}"),
+                        "failed to restart containerd"
+                    ),
                 }
+
                 backoff.delay()
             } else {
-                WATCH_PERIOD
+                HEALTH_CHECK_PERIOD
             };
+
             tokio::select! {
                 () = ctx.shutdown.cancelled() => return Ok(()),
                 () = tokio::time::sleep(wait) => {}
@@ -276,7 +322,7 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
     /// Fails if containerd cannot be stopped, or a mount or file cannot be removed.
     pub async fn stop(&self, purge: bool) -> anyhow::Result<()> {
         if !purge {
-            return self.end_process().await;
+            return self.terminate().await;
         }
 
         self.remove_pods_and_stop().await?;
@@ -288,137 +334,156 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
     /// Removes every pod with its shims, mounts and network namespace, and stops containerd.
     /// Images and other files are kept.
     pub(crate) async fn remove_pods_and_stop(&self) -> anyhow::Result<()> {
-        // A containerd that was killed is started once more: only it knows all that its pods have.
-        if self.dir.join(CONFIG).exists() {
+        // Restart containerd if it was killed, because only it knows all the resources of its pods.
+        if self.dir.join(CONFIG_FILE).exists() {
             let removed = match self.start().await {
                 Ok(channel) => {
                     let runtime = crate::runtime::Runtime::new(channel);
-                    runtime.remove_everything(Path::new("")).await.map_err(anyhow::Error::from)
+                    runtime.remove_all_pods(Path::new("")).await.map_err(anyhow::Error::from)
                 }
                 Err(error) => Err(error),
             };
+
             if let Err(error) = removed {
                 let error = format!("{error:#}");
-                tracing::warn!(error, "pods could not all be removed in good order");
+                tracing::warn!(error, "failed to remove all pods cleanly");
             }
         }
 
-        self.end_process().await?;
+        self.terminate().await?;
         kill_shims(&self.shims()).await;
 
         unmount_inside(&self.dir.join("state"))?;
         unmount_inside(&self.dir.join("root/tmpmounts"))
     }
 
-    async fn end_process(&self) -> anyhow::Result<()> {
-        let Some(pid) = self.pid().filter(|pid| self.is_ours(*pid)) else { return Ok(()) };
+    async fn terminate(&self) -> anyhow::Result<()> {
+        let Some(pid) = self.pid().filter(|pid| self.is_our_process(*pid)) else { return Ok(()) };
         for signal in [Signal::SIGTERM, Signal::SIGKILL] {
             if kill(Pid::from_raw(pid), signal).is_err() {
                 break;
             }
+
             let mut waited = Duration::ZERO;
-            while self.is_ours(pid) && waited < STOP_TIMEOUT {
+            while self.is_our_process(pid) && waited < STOP_TIMEOUT {
                 reap(pid);
-                tokio::time::sleep(POLL).await;
-                waited += POLL;
+                tokio::time::sleep(POLL_INTERVAL).await;
+                waited += POLL_INTERVAL;
             }
-            if !self.is_ours(pid) {
+
+            if !self.is_our_process(pid) {
                 break;
             }
         }
+
         std::fs::remove_file(self.pid_file()).context("remove containerd.pid")
     }
 
-    /// Whether process `pid` is our containerd: the number may have been given to another since.
-    fn is_ours(&self, pid: i32) -> bool {
-        let config = self.dir.join(CONFIG).display().to_string();
+    /// Returns whether `pid` is our containerd. The PID may have been reused.
+    fn is_our_process(&self, pid: i32) -> bool {
+        let config = self.dir.join(CONFIG_FILE).display().to_string();
         command_line(pid).contains(&config)
     }
 
-    /// Kills those of `shims`, and takes back what was `given` to pods, of which containerd knows nothing: it was killed while
-    /// it started or ended them, or could not end them well.
-    async fn clean_up(
+    /// Kills the `shims` and releases the `network_files` that containerd does not know about. They
+    /// leak if containerd is killed while starting or stopping a pod, or if teardown fails.
+    async fn clean_up_leaks(
         &self,
         shims: &BTreeMap<String, i32>,
-        given: &[PathBuf],
+        network_files: &[PathBuf],
     ) -> anyhow::Result<()> {
-        let known =
-            crate::runtime::containerd::exec::known(&crate::runtime::channel(&self.socket()))
-                .await?;
-        let strays = shims.iter().filter(|(id, _)| !known.contains_key(*id));
-        kill_shims(&strays.map(|(id, pid)| (id.clone(), *pid)).collect()).await;
-        take_back(given, &known)
+        let known = crate::runtime::containerd::exec::list_network_namespaces(
+            &crate::runtime::unix_channel(&self.socket()),
+        )
+        .await?;
+
+        let leaked = shims.iter().filter(|(id, _)| !known.contains_key(*id));
+        kill_shims(&leaked.map(|(id, pid)| (id.clone(), *pid)).collect()).await;
+        release_leaked_networks(network_files, &known)
     }
 
-    /// The shims that serve our containerd, by what they watch over.
+    /// Returns the PIDs of our containerd's shims, by sandbox or container ID.
     fn shims(&self) -> BTreeMap<String, i32> {
         let socket = self.socket().display().to_string();
         let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
         let pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
+
         let shim = |pid: i32| {
-            let words = command_line(pid);
-            let id = words.iter().skip_while(|word| *word != "-id").nth(1)?.clone();
-            let ours = words[0].contains("containerd-shim") && words.contains(&socket);
-            ours.then_some((id, pid))
+            let args = command_line(pid);
+            let id = args.iter().skip_while(|arg| *arg != "-id").nth(1)?.clone();
+            let is_our_shim = args[0].contains("containerd-shim") && args.contains(&socket);
+            is_our_shim.then_some((id, pid))
         };
         pids.filter_map(shim).collect()
     }
 }
 
-/// Takes back what was `given` to pods that are not among the `known`, whose networks these are by id.
-fn take_back(given: &[PathBuf], known: &BTreeMap<String, PathBuf>) -> anyhow::Result<()> {
-    for path in given {
+/// Releases the network namespaces and IP addresses of unknown sandboxes. `known` maps IDs to
+/// network namespace paths.
+fn release_leaked_networks(
+    network_files: &[PathBuf],
+    known: &BTreeMap<String, PathBuf>,
+) -> anyhow::Result<()> {
+    for path in network_files {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        let lost = if name.parse::<IpAddr>().is_ok() {
-            // The plugin that gave the address away wrote down to whom, on the first line, unless the power went before.
-            let is_lost =
+        let leaked = if name.parse::<IpAddr>().is_ok() {
+            // host-local writes the sandbox ID on the first line. The file may be empty after a
+            // power failure.
+            let is_leaked =
                 |text: String| text.lines().next().is_none_or(|id| !known.contains_key(id.trim()));
-            std::fs::read_to_string(path).is_ok_and(is_lost)
+            std::fs::read_to_string(path).is_ok_and(is_leaked)
         } else {
-            // A runtime that makes the network of a pod with its own users only after its container does not say so there.
-            let named = known.values().any(|network| network == path);
-            name.starts_with("cni-") && !named && !lived_in(path)
+            // With user namespaces, the runtime creates the network after the sandbox and does not
+            // record the path, so also check for processes.
+            let is_recorded = known.values().any(|network| network == path);
+            name.starts_with("cni-") && !is_recorded && !netns_has_processes(path)
         };
-        if lost {
+
+        if leaked {
             unmount_below(path)?;
             std::fs::remove_file(path).with_context(|| format!("remove {}", path.display()))?;
         }
     }
+
     Ok(())
 }
 
-/// Whether a process is in the network mounted at `path`.
-fn lived_in(path: &Path) -> bool {
-    let number = |path: PathBuf| path.metadata().ok().map(|metadata| metadata.ino());
-    let Some(network) = number(path.to_owned()) else { return false };
+/// Returns whether any process is in the network namespace mounted at `path`.
+fn netns_has_processes(path: &Path) -> bool {
+    let inode = |path: PathBuf| path.metadata().ok().map(|metadata| metadata.ino());
+    let Some(network) = inode(path.to_owned()) else { return false };
     let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    processes.filter_map(|entry| number(entry.path().join("ns/net"))).any(|of| of == network)
+    processes
+        .filter_map(|entry| inode(entry.path().join("ns/net")))
+        .any(|netns_inode| netns_inode == network)
 }
 
 async fn kill_shims(shims: &BTreeMap<String, i32>) {
     for pid in shims.values() {
-        tracing::warn!(pid, "shim left behind is killed");
-        // It may have ended in the meantime, which is as good.
+        tracing::warn!(pid, "killing leaked shim");
+        // The process may have exited already.
         let _gone = kill(Pid::from_raw(*pid), Signal::SIGKILL);
     }
+
     if !shims.is_empty() {
-        tokio::time::sleep(POLL * 5).await;
+        tokio::time::sleep(POLL_INTERVAL * 5).await;
     }
 }
 
-/// Collects a process that has ended, where it is our own child.
+/// Reaps `pid` if it is our child and has exited.
 fn reap(pid: i32) {
-    // It may be another's child, or still run: both are no concern here.
+    // It does not matter if the process is still running or is not our child.
     let _other = waitpid(Pid::from_raw(pid), Some(WaitPidFlag::WNOHANG));
 }
 
 fn command_line(pid: i32) -> Vec<String> {
     let text = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-    let words = text.split(|byte| *byte == 0).filter(|word| !word.is_empty());
-    words.map(|word| String::from_utf8_lossy(word).into_owned()).collect()
+    let args = text.split(|byte| *byte == 0).filter(|arg| !arg.is_empty());
+    args.map(|arg| String::from_utf8_lossy(arg).into_owned()).collect()
 }
 
-/// Parts the bind mount at `point`, if there is one, from its source: else what is unmounted below it is unmounted there too.
+/// Makes the mount at `point` private, if there is one, so that unmounts below it do not propagate
+/// to its source.
 pub(crate) fn make_private(point: &Path) -> nix::Result<()> {
     let none = None::<&str>;
     match nix::mount::mount(none, point, none, MsFlags::MS_PRIVATE | MsFlags::MS_REC, none) {
@@ -434,28 +499,34 @@ pub(crate) fn unmount_inside(dir: &Path) -> anyhow::Result<()> {
     paths.try_for_each(|path| unmount_below(&path))
 }
 
-/// Unmounts whatever is mounted below `dir`, innermost first.
+/// Unmounts everything at or below `dir`, innermost first.
 ///
 /// # Errors
-/// When a mount cannot be removed.
+/// If a mount cannot be removed.
 pub fn unmount_below(dir: &Path) -> anyhow::Result<()> {
     let dir = match dir.canonicalize() {
         Ok(dir) => dir,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(error).with_context(|| format!("resolve {}", dir.display())),
     };
+
     let mounts = daemon::mounts::MountTable::read().context("read mounts")?;
     let mut points: Vec<&Path> = mounts.at_or_below(&dir).collect();
     for point in &points {
-        if point.ancestors().nth(2).is_some_and(|above| above.ends_with(crate::volumes::SUB_PATHS))
+        if point
+            .ancestors()
+            .nth(2)
+            .is_some_and(|above| above.ends_with(crate::volumes::SUB_PATHS_DIR))
         {
             make_private(point).with_context(|| format!("make {} private", point.display()))?;
         }
     }
+
     points.reverse();
     for point in points {
         nix::mount::umount2(point, nix::mount::MntFlags::MNT_DETACH)
             .with_context(|| format!("unmount {}", point.display()))?;
     }
+
     Ok(())
 }

@@ -1,6 +1,8 @@
-//! Storage drivers (CSI) that have registered with this node, and what the cluster is told of them, in the node's CSINode.
+//! The registry of CSI drivers on this node, and the CSINode object that publishes them.
 //!
-//! How they register is in `plugins`, what they do for pods in `volumes::csi`.
+//! Registration is handled by `plugin_manager`, and volume operations by `volumes::csi`.
+//!
+//! Upstream: `pkg/volume/csi/nodeinfomanager`.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::os::unix::fs::symlink;
@@ -21,239 +23,285 @@ use wire::csi as pb;
 use wire::csi::node_client::NodeClient;
 use wire::registration::PluginInfo;
 
-use crate::plugin_manager::{ANSWER_TIMEOUT, Door};
+use crate::plugin_manager::{PluginSocket, REGISTRATION_TIMEOUT};
 use crate::runtime;
 
-/// Where everybody looks for the kubelet's directory.
+/// The kubelet root directory that driver manifests expect.
 const KUBELET_DIR: &str = "/var/lib/kubelet";
-/// As long as upstream waits for a driver.
+
+/// The timeout for driver calls, as upstream.
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A driver that has registered.
+/// A registered CSI driver.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Driver {
+pub(crate) struct CsiDriver {
     socket: PathBuf,
-    abilities: BTreeSet<i32>,
+    capabilities: BTreeSet<i32>,
     info: pb::NodeGetInfoResponse,
 }
 
-impl Driver {
-    /// Calls to its part of the node.
-    pub(crate) fn node(&self) -> NodeClient<tonic::transport::Channel> {
-        NodeClient::new(crate::runtime::channel(&self.socket))
+impl CsiDriver {
+    /// Returns a client for the driver's Node service.
+    pub(crate) fn node_client(&self) -> NodeClient<tonic::transport::Channel> {
+        NodeClient::new(crate::runtime::unix_channel(&self.socket))
     }
 
-    /// Whether it can do something.
-    pub(crate) fn can(&self, ability: pb::node_service_capability::rpc::Type) -> bool {
-        self.abilities.contains(&ability.into())
+    /// Returns whether the driver has a node capability.
+    pub(crate) fn has_capability(
+        &self,
+        capability: pb::node_service_capability::rpc::Type,
+    ) -> bool {
+        self.capabilities.contains(&capability.into())
     }
 }
 
-/// The storage drivers of this node.
+/// The CSI drivers registered on this node.
 #[derive(Debug, Default)]
-pub struct Drivers {
-    /// The kubelet's directory.
-    own: PathBuf,
-    /// What drivers call it.
-    told: PathBuf,
-    /// By name.
-    known: Mutex<BTreeMap<String, (Door, Driver)>>,
-    /// Held while the cluster is told: an older list must not be written after a newer one.
-    telling: tokio::sync::Mutex<()>,
-    /// Who is at work on a volume; by the volume's name.
-    turns: Turns,
-    /// Other volumes are in use than before.
-    pub(crate) changed: Notify,
-    /// A plugin has joined, for volumes or devices.
-    pub(crate) joined: Notify,
+pub struct CsiDriverRegistry {
+    /// The agent's data directory.
+    data_dir: PathBuf,
+    /// The same directory as drivers see it, normally `/var/lib/kubelet`.
+    kubelet_dir: PathBuf,
+    /// The drivers by name.
+    drivers_by_name: Mutex<BTreeMap<String, (PluginSocket, CsiDriver)>>,
+    /// Held while updating the CSINode, so that an older list cannot overwrite a newer one.
+    publish_lock: tokio::sync::Mutex<()>,
+    /// Serializes operations on each volume, by volume name.
+    volume_locks: KeyedMutex,
+    /// Signals that the set of volumes in use changed.
+    pub(crate) volumes_changed: Notify,
+    /// Signals that a CSI or DRA plugin has registered.
+    pub(crate) plugin_registered: Notify,
 }
 
-/// Who is at work on something, by its name.
+/// A set of async mutexes, one per name. Upstream: `k8s.io/utils/keymutex`.
 #[derive(Debug, Default)]
-pub(crate) struct Turns(Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>);
+pub(crate) struct KeyedMutex(Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>);
 
-impl Turns {
-    /// Waits until nobody else is at work on it.
-    pub(crate) async fn take(&self, name: &str) -> OwnedMutexGuard<()> {
-        let turn = {
-            let mut turns = self.0.lock();
-            turns.retain(|_, turn| Arc::strong_count(turn) > 1);
-            turns.entry(name.to_owned()).or_default().clone()
+impl KeyedMutex {
+    /// Locks the mutex for `name`.
+    pub(crate) async fn lock(&self, name: &str) -> OwnedMutexGuard<()> {
+        let mutex = {
+            let mut locks = self.0.lock();
+            locks.retain(|_, mutex| Arc::strong_count(mutex) > 1);
+            locks.entry(name.to_owned()).or_default().clone()
         };
-        turn.lock_owned().await
+        mutex.lock_owned().await
     }
 }
 
-/// A call to a driver that does not wait for ever.
-pub(crate) fn timed<T>(message: T) -> Request<T> {
-    runtime::timed(message, CALL_TIMEOUT)
+/// Wraps a message in a request with the CSI call timeout.
+pub(crate) fn with_csi_timeout<T>(message: T) -> Request<T> {
+    runtime::with_timeout(message, CALL_TIMEOUT)
 }
 
-impl Drivers {
-    /// Drivers that register below `dir`, which becomes the machine's `/var/lib/kubelet` unless there is another.
+impl CsiDriverRegistry {
+    /// Creates a registry for the data directory `dir`, and links `/var/lib/kubelet` to it unless
+    /// that path exists.
     #[must_use]
     pub fn new(dir: &Path) -> Self {
-        Self { own: dir.to_owned(), told: known_as(dir), ..Self::default() }
+        Self { data_dir: dir.to_owned(), kubelet_dir: link_kubelet_dir(dir), ..Self::default() }
     }
 
-    /// A path of ours as drivers see it.
-    pub(crate) fn told(&self, path: &Path) -> String {
-        let rest = path.strip_prefix(&self.own);
-        rest.map_or_else(|_| path.to_owned(), |rest| self.told.join(rest)).display().to_string()
+    /// Translates a path in the data directory to the path that drivers use.
+    pub(crate) fn driver_path(&self, path: &Path) -> String {
+        let rest = path.strip_prefix(&self.data_dir);
+        rest.map_or_else(|_| path.to_owned(), |rest| self.kubelet_dir.join(rest))
+            .display()
+            .to_string()
     }
 
-    /// Where a volume is kept for all pods of the node.
-    pub(crate) fn staging(&self, driver: &str, digest: &str) -> PathBuf {
-        self.own.join("plugins/kubernetes.io/csi").join(driver).join(digest).join("globalmount")
+    /// Returns the staging path of a volume, which all pods on the node share.
+    pub(crate) fn staging_path(&self, driver: &str, digest: &str) -> PathBuf {
+        self.data_dir
+            .join("plugins/kubernetes.io/csi")
+            .join(driver)
+            .join(digest)
+            .join("globalmount")
     }
 
-    /// Below which volumes are kept that are devices.
-    pub(crate) fn devices(&self) -> PathBuf {
-        self.own.join("plugins/kubernetes.io/csi/volumeDevices")
+    /// Returns the directory for raw block volumes.
+    pub(crate) fn block_devices_dir(&self) -> PathBuf {
+        self.data_dir.join("plugins/kubernetes.io/csi/volumeDevices")
     }
 
-    /// The driver called `name`.
-    pub(crate) fn get(&self, name: &str) -> Result<Driver, String> {
-        let known = self.known.lock().get(name).map(|(_, driver)| driver.clone());
-        known.ok_or_else(|| {
+    /// Returns the driver named `name`.
+    pub(crate) fn get(&self, name: &str) -> Result<CsiDriver, String> {
+        let drivers_by_name =
+            self.drivers_by_name.lock().get(name).map(|(_, driver)| driver.clone());
+        drivers_by_name.ok_or_else(|| {
             format!("driver name {name} not found in the list of registered CSI drivers")
         })
     }
 
-    /// Waits until nobody else is at work on a volume.
-    pub(crate) async fn turn(&self, volume: &str) -> OwnedMutexGuard<()> {
-        self.turns.take(volume).await
+    /// Locks a volume against concurrent operations.
+    pub(crate) async fn lock_volume(&self, volume: &str) -> OwnedMutexGuard<()> {
+        self.volume_locks.lock(volume).await
     }
 
-    /// Asks a driver that registers what it is, and remembers it.
-    pub(crate) async fn join(&self, door: &Door, info: &PluginInfo) -> Result<(), String> {
-        let driver = describe(info).await.map_err(|status| status.message().to_owned())?;
-        self.known.lock().insert(info.name.clone(), (door.clone(), driver));
+    /// Registers a driver after querying its node information and capabilities.
+    pub(crate) async fn register(
+        &self,
+        registration: &PluginSocket,
+        info: &PluginInfo,
+    ) -> Result<(), String> {
+        let driver = query_driver(info).await.map_err(|status| status.message().to_owned())?;
+        self.drivers_by_name.lock().insert(info.name.clone(), (registration.clone(), driver));
         Ok(())
     }
 
-    /// Forgets the driver that registered at a door; whether there was one.
-    pub(crate) fn leave(&self, door: &Door) -> bool {
-        let mut known = self.known.lock();
-        let before = known.len();
-        known.retain(|_, (own, _)| own != door);
-        known.len() < before
+    /// Removes the driver that registered through this socket. Returns whether there was one.
+    pub(crate) fn deregister(&self, registration: &PluginSocket) -> bool {
+        let mut drivers_by_name = self.drivers_by_name.lock();
+        let before = drivers_by_name.len();
+        drivers_by_name.retain(|_, (registered, _)| registered != registration);
+        drivers_by_name.len() < before
     }
 
-    /// Tells the cluster which drivers there are, and where the node is in their eyes.
+    /// Publishes the drivers in the CSINode, and their topology as node labels.
     pub(crate) async fn publish(&self, client: &Client, node: &str) -> Result<(), Error> {
-        let _turn = self.telling.lock().await;
-        let known: Vec<(String, pb::NodeGetInfoResponse)> = {
-            let known = self.known.lock();
-            known.iter().map(|(name, (_, driver))| (name.clone(), driver.info.clone())).collect()
+        let _guard = self.publish_lock.lock().await;
+        let drivers_by_name: Vec<(String, pb::NodeGetInfoResponse)> = {
+            let drivers_by_name = self.drivers_by_name.lock();
+            drivers_by_name
+                .iter()
+                .map(|(name, (_, driver))| (name.clone(), driver.info.clone()))
+                .collect()
         };
-        let places = known.iter().filter_map(|(_, info)| info.accessible_topology.as_ref());
-        let labels: BTreeMap<&String, &String> = places.flat_map(|place| &place.segments).collect();
+
+        let topologies =
+            drivers_by_name.iter().filter_map(|(_, info)| info.accessible_topology.as_ref());
+        let labels: BTreeMap<&String, &String> =
+            topologies.flat_map(|topology| &topology.segments).collect();
+
         if !labels.is_empty() {
             let change = json!({"metadata": {"labels": labels}});
             client.patch::<Node>("", node, "", Patch::Merge(change)).await?;
         }
-        let drivers: Vec<Value> = known.iter().map(|(name, info)| entry(name, info)).collect();
+
+        let drivers: Vec<Value> =
+            drivers_by_name.iter().map(|(name, info)| csi_node_entry(name, info)).collect();
         let spec = json!({"drivers": drivers});
         let change = Patch::Merge(json!({"spec": spec}));
+
         match client.patch::<CSINode>("", node, "", change).await {
             Err(error) if error.is_not_found() => {}
             other => return other.map(drop),
         }
+
         let owner = client.get::<Node>("", node).await?;
         let owner = json!({
             "apiVersion": "v1", "kind": "Node", "name": node, "uid": owner.metadata.uid,
         });
-        let own = json!({"metadata": {"name": node, "ownerReferences": [owner]}, "spec": spec});
-        let own: CSINode =
-            serde_json::from_value(own).map_err(|error| Error::Codec(error.to_string()))?;
-        client.create(&own).await.map(drop)
+        let csi_node =
+            json!({"metadata": {"name": node, "ownerReferences": [owner]}, "spec": spec});
+        let csi_node: CSINode =
+            serde_json::from_value(csi_node).map_err(|error| Error::Codec(error.to_string()))?;
+
+        client.create(&csi_node).await.map(drop)
     }
 }
 
-/// A driver as a CSINode lists it.
-fn entry(name: &str, info: &pb::NodeGetInfoResponse) -> Value {
-    let segments = info.accessible_topology.iter().flat_map(|place| place.segments.keys());
+/// Returns the CSINode entry for a driver.
+fn csi_node_entry(name: &str, info: &pb::NodeGetInfoResponse) -> Value {
+    let segments = info.accessible_topology.iter().flat_map(|topology| topology.segments.keys());
     let keys: BTreeSet<&String> = segments.collect();
     let mut entry = json!({"name": name, "nodeID": info.node_id, "topologyKeys": keys});
+
     if info.max_volumes_per_node > 0 {
         entry["allocatable"] = json!({"count": info.max_volumes_per_node});
     }
+
     entry
 }
 
-/// What drivers call our directory: they are told to look below `/var/lib/kubelet`, which leads here where nothing else is.
-fn known_as(own: &Path) -> PathBuf {
-    let usual = Path::new(KUBELET_DIR);
-    match fs::read_link(usual) {
-        Ok(to) if to == own => return usual.to_owned(),
-        // What a cluster has left that is no more.
-        Ok(to) if !to.exists() => drop(fs::remove_file(usual)),
+/// Returns the path by which drivers know the data directory. They expect `/var/lib/kubelet`, so
+/// that is symlinked to it if the path is free.
+fn link_kubelet_dir(data_dir: &Path) -> PathBuf {
+    let kubelet_dir = Path::new(KUBELET_DIR);
+    match fs::read_link(kubelet_dir) {
+        Ok(target) if target == data_dir => return kubelet_dir.to_owned(),
+        // Remove a dangling link left by a deleted cluster.
+        Ok(target) if !target.exists() => drop(fs::remove_file(kubelet_dir)),
         _ => {}
     }
-    if symlink(own, usual).is_ok() { usual.to_owned() } else { own.to_owned() }
+
+    if symlink(data_dir, kubelet_dir).is_ok() {
+        kubelet_dir.to_owned()
+    } else {
+        data_dir.to_owned()
+    }
 }
 
-/// Puts our directory on a shared mount, as the kubelet does: only so do the mounts of a driver's container reach other pods. systemd
-/// has done that for the whole machine; other inits have not.
-pub(crate) fn share(own: &Path) -> io::Result<()> {
-    let own = own.canonicalize()?;
+/// Makes the data directory a shared mount, as the kubelet does, so that mounts made in a driver's
+/// container propagate to other pods. systemd does this for the whole host, but other init systems
+/// do not.
+pub(crate) fn make_shared(data_dir: &Path) -> io::Result<()> {
+    let data_dir = data_dir.canonicalize()?;
     let table = fs::read_to_string("/proc/self/mountinfo")?;
     let mounts = table.lines().filter_map(|line| {
         let point = line.split(' ').nth(4)?.replace("\\040", " ");
         Some((PathBuf::from(point), line.contains(" shared:")))
     });
-    let above = mounts.clone().filter(|(point, _)| own.starts_with(point));
+
+    let above = mounts.clone().filter(|(point, _)| data_dir.starts_with(point));
     let Some((point, false)) = above.max_by_key(|(point, _)| point.as_os_str().len()) else {
         return Ok(());
     };
+
     let none = None::<&str>;
-    if point != own {
-        if mounts.clone().any(|(point, _)| point.starts_with(&own)) {
-            return Err(io::Error::other("it would hide the mounts of running pods"));
+    if point != data_dir {
+        if mounts.clone().any(|(point, _)| point.starts_with(&data_dir)) {
+            return Err(io::Error::other("a bind mount would hide the mounts of running pods"));
         }
-        mount(Some(&own), &own, none, MsFlags::MS_BIND, none)?;
+        mount(Some(&data_dir), &data_dir, none, MsFlags::MS_BIND, none)?;
     }
-    Ok(mount(none, &own, none, MsFlags::MS_SHARED, none)?)
+
+    Ok(mount(none, &data_dir, none, MsFlags::MS_SHARED, none)?)
 }
 
-/// Removes the bind mount that [`share`] created, if there is one and nothing is mounted inside it.
-pub(crate) fn unshare(own: &Path) -> io::Result<()> {
-    let Ok(own) = own.canonicalize() else {
+/// Removes the bind mount that `make_shared` created, if there is one and nothing is mounted inside
+/// it.
+pub(crate) fn remove_shared_mount(data_dir: &Path) -> io::Result<()> {
+    let Ok(data_dir) = data_dir.canonicalize() else {
         return Ok(());
     };
 
     let mounts = daemon::mounts::MountTable::read()?;
-    if mounts.is_bound_to_itself(&own) && mounts.at_or_below(&own).all(|point| point == own) {
-        nix::mount::umount2(&own, nix::mount::MntFlags::MNT_DETACH)?;
+    if mounts.is_bound_to_itself(&data_dir)
+        && mounts.at_or_below(&data_dir).all(|point| point == data_dir)
+    {
+        nix::mount::umount2(&data_dir, nix::mount::MntFlags::MNT_DETACH)?;
     }
     Ok(())
 }
 
-/// Undoes what [`Drivers::new`] did outside of our directory.
+/// Removes the `/var/lib/kubelet` symlink if it points to the data directory.
 ///
 /// # Errors
-/// When the link cannot be removed.
-pub(crate) fn purge(own: &Path) -> io::Result<()> {
-    if fs::read_link(KUBELET_DIR).is_ok_and(|to| to == own) {
+/// If the link cannot be removed.
+pub(crate) fn remove_kubelet_dir_link(data_dir: &Path) -> io::Result<()> {
+    if fs::read_link(KUBELET_DIR).is_ok_and(|target| target == data_dir) {
         fs::remove_file(KUBELET_DIR)
     } else {
         Ok(())
     }
 }
 
-async fn describe(info: &PluginInfo) -> Result<Driver, Status> {
-    let mut driver = Driver { socket: PathBuf::from(&info.endpoint), ..Driver::default() };
-    let mut node = driver.node();
+async fn query_driver(info: &PluginInfo) -> Result<CsiDriver, Status> {
+    let mut driver = CsiDriver { socket: PathBuf::from(&info.endpoint), ..CsiDriver::default() };
+    let mut node = driver.node_client();
     driver.info = node
-        .node_get_info(runtime::timed(pb::NodeGetInfoRequest {}, ANSWER_TIMEOUT))
+        .node_get_info(runtime::with_timeout(pb::NodeGetInfoRequest {}, REGISTRATION_TIMEOUT))
         .await?
         .into_inner();
-    let asked = runtime::timed(pb::NodeGetCapabilitiesRequest {}, ANSWER_TIMEOUT);
-    let abilities = node.node_get_capabilities(asked).await?.into_inner().capabilities;
-    let kinds = abilities.into_iter().filter_map(|ability| ability.r#type);
-    driver.abilities =
-        kinds.map(|pb::node_service_capability::Type::Rpc(ability)| ability.r#type).collect();
+
+    let request = runtime::with_timeout(pb::NodeGetCapabilitiesRequest {}, REGISTRATION_TIMEOUT);
+    let capabilities = node.node_get_capabilities(request).await?.into_inner().capabilities;
+    let kinds = capabilities.into_iter().filter_map(|capability| capability.r#type);
+    driver.capabilities =
+        kinds.map(|pb::node_service_capability::Type::Rpc(capability)| capability.r#type).collect();
+
     Ok(driver)
 }
 
@@ -262,33 +310,39 @@ mod tests {
     use super::*;
 
     #[test]
-    fn drivers_are_listed_with_their_places_and_limits() {
+    fn csi_node_entry_has_topology_keys_and_volume_limit() {
         let segments = HashMap::from([("z/zone".to_owned(), "a".to_owned())]);
         let info = pb::NodeGetInfoResponse {
             node_id: "id".into(),
             max_volumes_per_node: 0,
             accessible_topology: Some(pb::Topology { segments }),
         };
-        let plain = json!({"name": "d", "nodeID": "id", "topologyKeys": ["z/zone"]});
-        assert_eq!(entry("d", &info), plain);
-        let few = pb::NodeGetInfoResponse { max_volumes_per_node: 5, ..info };
-        assert_eq!(entry("d", &few)["allocatable"]["count"], 5);
+
+        let expected = json!({"name": "d", "nodeID": "id", "topologyKeys": ["z/zone"]});
+        assert_eq!(csi_node_entry("d", &info), expected);
+
+        let limited = pb::NodeGetInfoResponse { max_volumes_per_node: 5, ..info };
+        assert_eq!(csi_node_entry("d", &limited)["allocatable"]["count"], 5);
     }
 
     #[test]
-    fn drivers_see_our_paths_below_their_own_directory() {
-        let drivers =
-            Drivers { own: "/data/node".into(), told: KUBELET_DIR.into(), ..Drivers::default() };
-        assert_eq!(drivers.told(Path::new("/data/node/pods/u")), "/var/lib/kubelet/pods/u");
-        assert_eq!(drivers.told(Path::new("/elsewhere")), "/elsewhere");
+    fn paths_are_translated_to_kubelet_dir() {
+        let drivers = CsiDriverRegistry {
+            data_dir: "/data/node".into(),
+            kubelet_dir: KUBELET_DIR.into(),
+            ..CsiDriverRegistry::default()
+        };
+        assert_eq!(drivers.driver_path(Path::new("/data/node/pods/u")), "/var/lib/kubelet/pods/u");
+        assert_eq!(drivers.driver_path(Path::new("/elsewhere")), "/elsewhere");
     }
 
     #[tokio::test]
-    async fn one_at_a_time_works_on_a_volume() {
-        let drivers = Drivers::default();
-        let first = drivers.turn("v").await;
-        drop(drivers.turn("w").await);
-        let second = drivers.turn("v");
+    async fn volume_lock_is_exclusive_per_volume() {
+        let drivers = CsiDriverRegistry::default();
+        let first = drivers.lock_volume("v").await;
+        drop(drivers.lock_volume("w").await);
+
+        let second = drivers.lock_volume("v");
         tokio::pin!(second);
         assert!(futures::poll!(second.as_mut()).is_pending());
         drop(first);

@@ -1,4 +1,4 @@
-//! ARP: where an IPv4 address is (RFC 826, RFC 5227).
+//! ARP for IPv4 LoadBalancer IPs (RFC 826, RFC 5227).
 
 use std::net::Ipv4Addr;
 use std::os::fd::AsRawFd as _;
@@ -8,55 +8,60 @@ use nix::sys::socket::{LinkAddr, MsgFlags, SockaddrStorage, recvfrom, sendto};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, eth, socket_with};
 use tokio::net::UdpSocket;
 
-use super::{Heard, Mac, Speech, Word};
+use super::{Mac, NeighborMessage, NeighborProtocol, ReceivedMessage};
 use crate::model::Cidr;
 
 const REQUEST: u8 = 1;
 const REPLY: u8 = 2;
-const EVERYBODY: Mac = [0xFF; 6];
-const NOBODY: Mac = [0; 6];
-/// Ethernet's type of ARP; then Ethernet and IPv4, with the lengths of their addresses.
-const ARP: [u8; 9] = [0x08, 0x06, 0, 1, 0x08, 0, 6, 4, 0];
+const BROADCAST_MAC: Mac = [0xFF; 6];
+const ZERO_MAC: Mac = [0; 6];
+
+/// The ARP EtherType, then the hardware and protocol types, their address lengths, and the high
+/// byte of the opcode.
+const ARP_HEADER: [u8; 9] = [0x08, 0x06, 0, 1, 0x08, 0, 6, 4, 0];
 const FRAME_BYTES: usize = 42;
 
-/// A host, by both its addresses.
+/// A host's MAC and IP addresses.
 type Host = (Mac, Ipv4Addr);
 
-/// What says `word` of `address`, which is ours at `own`.
-fn write(address: Ipv4Addr, own: Mac, word: Word<Host>) -> Vec<u8> {
-    let (kind, sender, to) = match word {
-        // Who asks for his own address says where it is; who asks in nobody's name, that it is free.
-        Word::Here => (REQUEST, address, (NOBODY, address)),
-        Word::Free => (REQUEST, Ipv4Addr::UNSPECIFIED, (NOBODY, address)),
-        Word::Asked(asker) => (REPLY, address, asker),
+/// Builds the Ethernet frame for a message about `address`.
+fn encode_frame(address: Ipv4Addr, local_mac: Mac, message: NeighborMessage<Host>) -> Vec<u8> {
+    let (kind, sender, to) = match message {
+        // A gratuitous ARP announces the IP. A probe with an unspecified sender releases it.
+        NeighborMessage::Announce => (REQUEST, address, (ZERO_MAC, address)),
+        NeighborMessage::Release => (REQUEST, Ipv4Addr::UNSPECIFIED, (ZERO_MAC, address)),
+        NeighborMessage::Request(requester) => (REPLY, address, requester),
     };
-    let receiver = if kind == REPLY { to.0 } else { EVERYBODY };
-    let mut frame = [&receiver[..], &own, &ARP, &[kind]].concat();
-    for (mac, address) in [(own, sender), to] {
+
+    let receiver = if kind == REPLY { to.0 } else { BROADCAST_MAC };
+    let mut frame = [&receiver[..], &local_mac, &ARP_HEADER, &[kind]].concat();
+    for (mac, address) in [(local_mac, sender), to] {
         frame.extend(mac);
         frame.extend(address.octets());
     }
+
     frame
 }
 
-fn read(frame: &[u8], interface: usize) -> Option<Heard<Ipv4Addr>> {
+fn parse_frame(frame: &[u8], interface: usize) -> Option<ReceivedMessage<Ipv4Addr>> {
     let frame: &[u8; FRAME_BYTES] = frame.first_chunk()?;
     let mac = |at: usize| -> Option<Mac> { frame.get(at..at + 6)?.try_into().ok() };
     let ip = |at: usize| -> Option<[u8; 4]> { frame.get(at..at + 4)?.try_into().ok() };
-    (frame[12..21] == ARP).then_some(())?;
+    (frame[12..21] == ARP_HEADER).then_some(())?;
+
     let (from, sender): Host = (mac(22)?, ip(28)?.into());
-    let (asked, address): Host = (mac(32)?, ip(38)?.into());
-    let word = match frame[21] {
-        _ if sender == address => Word::Here,
-        REQUEST if sender.is_unspecified() && asked == NOBODY => Word::Free,
-        REQUEST => Word::Asked((from, sender)),
+    let (target_mac, address): Host = (mac(32)?, ip(38)?.into());
+    let message = match frame[21] {
+        _ if sender == address => NeighborMessage::Announce,
+        REQUEST if sender.is_unspecified() && target_mac == ZERO_MAC => NeighborMessage::Release,
+        REQUEST => NeighborMessage::Request((from, sender)),
         _ => return None,
     };
-    Some(Heard { address, from, word, interface })
+    Some(ReceivedMessage { address, from, message, interface })
 }
 
-impl Speech for Ipv4Addr {
-    type Asker = Host;
+impl NeighborProtocol for Ipv4Addr {
+    type Requester = Host;
 
     fn open() -> anyhow::Result<std::net::UdpSocket> {
         let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
@@ -65,25 +70,31 @@ impl Speech for Ipv4Addr {
     }
 
     fn network(address: &SockaddrStorage, mask: &SockaddrStorage) -> Option<Cidr<Self>> {
-        let (base, mask) = (address.as_sockaddr_in()?.ip(), mask.as_sockaddr_in()?.ip());
+        let base = address.as_sockaddr_in()?.ip();
+        let mask = mask.as_sockaddr_in()?.ip();
         Some(Cidr { base, prefix: u8::try_from(mask.to_bits().leading_ones()).ok()? })
     }
 
-    fn say(
+    fn send(
         self,
         socket: &UdpSocket,
         link: &LinkAddr,
-        own: Mac,
-        word: Word<Host>,
+        local_mac: Mac,
+        message: NeighborMessage<Host>,
     ) -> nix::Result<usize> {
-        sendto(socket.as_raw_fd(), &write(self, own, word), link, MsgFlags::MSG_DONTWAIT)
+        sendto(
+            socket.as_raw_fd(),
+            &encode_frame(self, local_mac, message),
+            link,
+            MsgFlags::MSG_DONTWAIT,
+        )
     }
 
-    fn hear(socket: &UdpSocket) -> nix::Result<Option<Heard<Self>>> {
+    fn recv(socket: &UdpSocket) -> nix::Result<Option<ReceivedMessage<Self>>> {
         let mut buffer = [0; FRAME_BYTES];
         let (length, from) = recvfrom::<LinkAddr>(socket.as_raw_fd(), &mut buffer)?;
         let interface = from.map_or(0, |from| from.ifindex());
-        Ok(buffer.get(..length).and_then(|frame| read(frame, interface)))
+        Ok(buffer.get(..length).and_then(|frame| parse_frame(frame, interface)))
     }
 }
 
@@ -92,16 +103,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_are_read_as_they_are_written() {
-        let (address, own) = (Ipv4Addr::new(192, 0, 2, 7), [2, 0, 0, 0, 0, 1]);
-        for word in [Word::Here, Word::Free] {
-            let frame = write(address, own, word);
+    fn arp_messages_round_trip() {
+        let address = Ipv4Addr::new(192, 0, 2, 7);
+        let local_mac = [2, 0, 0, 0, 0, 1];
+        for message in [NeighborMessage::Announce, NeighborMessage::Release] {
+            let frame = encode_frame(address, local_mac, message);
             assert_eq!(frame.len(), FRAME_BYTES);
-            assert_eq!(read(&frame, 3), Some(Heard { address, from: own, word, interface: 3 }));
+            assert_eq!(
+                parse_frame(&frame, 3),
+                Some(ReceivedMessage { address, from: local_mac, message, interface: 3 })
+            );
         }
-        let asker = ([2, 0, 0, 0, 0, 9], Ipv4Addr::new(192, 0, 2, 9));
-        assert_eq!(write(address, own, Word::Asked(asker))[..6], asker.0);
-        assert_eq!(read(&[0; FRAME_BYTES], 3), None);
-        assert_eq!(read(&[0; 9], 3), None);
+
+        let requester = ([2, 0, 0, 0, 0, 9], Ipv4Addr::new(192, 0, 2, 9));
+        assert_eq!(
+            encode_frame(address, local_mac, NeighborMessage::Request(requester))[..6],
+            requester.0
+        );
+
+        assert_eq!(parse_frame(&[0; FRAME_BYTES], 3), None);
+        assert_eq!(parse_frame(&[0; 9], 3), None);
     }
 }

@@ -1,4 +1,4 @@
-//! Neighbour Discovery: where an IPv6 address is (RFC 4861).
+//! Neighbor Discovery (NDP) for IPv6 LoadBalancer IPs (RFC 4861).
 
 use std::net::{Ipv6Addr, SocketAddrV6};
 use std::os::fd::AsRawFd as _;
@@ -8,104 +8,125 @@ use nix::sys::socket::{LinkAddr, MsgFlags, SockaddrIn6, SockaddrStorage, recvfro
 use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto, socket_with, sockopt};
 use tokio::net::UdpSocket;
 
-use super::{Heard, Mac, Speech, Word};
+use super::{Mac, NeighborMessage, NeighborProtocol, ReceivedMessage};
 use crate::model::Cidr;
 
 const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u8 = 136;
-/// Of an advertisement: that it was asked for, and that it replaces what was known.
+
+/// The Solicited and Override flags of a Neighbor Advertisement.
 const SOLICITED: u8 = 0x40;
 const OVERRIDE: u8 = 0x20;
-/// The option that says where the address is: its type, and its length in units of eight bytes.
-const IS_AT: [u8; 2] = [2, 1];
+
+/// Header of the Target Link-Layer Address option: its type, and its length in units of 8 bytes.
+const TARGET_MAC_OPTION: [u8; 2] = [2, 1];
 const ADVERTISEMENT_BYTES: usize = 32;
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xFF02, 0, 0, 0, 0, 0, 0, 1);
-/// Less than this means that a router passed it on, which none may.
-const HOPS: u8 = 255;
 
-/// Where questions for an address go (RFC 4291, 2.7.1).
-fn group(address: Ipv6Addr) -> Ipv6Addr {
+/// The required hop limit. A lower one shows that a router forwarded the packet.
+const HOP_LIMIT: u8 = 255;
+
+/// Returns the solicited-node multicast address (RFC 4291, section 2.7.1).
+fn solicited_node_group(address: Ipv6Addr) -> Ipv6Addr {
     let [.., last_but_one, last] = address.segments();
     Ipv6Addr::new(0xFF02, 0, 0, 0, 0, 1, 0xFF00 | last_but_one, last)
 }
 
-/// An advertisement; the kernel adds the checksum.
-fn write(address: Ipv6Addr, own: Mac, flags: u8) -> Vec<u8> {
-    [&[ADVERTISEMENT, 0, 0, 0, flags, 0, 0, 0], &address.octets()[..], &IS_AT, &own].concat()
+/// Builds a Neighbor Advertisement. The kernel adds the checksum.
+fn encode_advertisement(address: Ipv6Addr, local_mac: Mac, flags: u8) -> Vec<u8> {
+    [
+        &[ADVERTISEMENT, 0, 0, 0, flags, 0, 0, 0],
+        &address.octets()[..],
+        &TARGET_MAC_OPTION,
+        &local_mac,
+    ]
+    .concat()
 }
 
-fn read(message: &[u8], from: &SockaddrIn6) -> Option<Heard<Ipv6Addr>> {
+fn parse_message(message: &[u8], from: &SockaddrIn6) -> Option<ReceivedMessage<Ipv6Addr>> {
     let target: [u8; 16] = message.get(8..24)?.try_into().ok()?;
-    let (address, sender) = (Ipv6Addr::from(target), from.ip());
+    let address = Ipv6Addr::from(target);
+    let sender = from.ip();
     let interface = usize::try_from(from.scope_id()).ok()?;
-    let (word, from) = match message[0] {
-        // Who has no address yet wants to know whether he may have this one.
-        SOLICITATION if sender.is_unspecified() => (Word::Free, Mac::default()),
-        SOLICITATION => (Word::Asked(sender), Mac::default()),
-        // From an address of another kind it may have come from anywhere.
+
+    let (kind, from) = match message[0] {
+        // An unspecified source means duplicate address detection.
+        SOLICITATION if sender.is_unspecified() => (NeighborMessage::Release, Mac::default()),
+        SOLICITATION => (NeighborMessage::Request(sender), Mac::default()),
+        // Only a link-local source proves that the sender is on this link.
         ADVERTISEMENT if sender.is_unicast_link_local() => {
             let option = message.get(24..ADVERTISEMENT_BYTES)?;
             let replaces = message[4] & OVERRIDE != 0;
-            let word = if replaces { Word::Here } else { Word::Free };
-            (word, option.strip_prefix(&IS_AT)?.try_into().ok()?)
+            let kind = if replaces { NeighborMessage::Announce } else { NeighborMessage::Release };
+            (kind, option.strip_prefix(&TARGET_MAC_OPTION)?.try_into().ok()?)
         }
         _ => return None,
     };
-    Some(Heard { address, from, word, interface })
+
+    Some(ReceivedMessage { address, from, message: kind, interface })
 }
 
-impl Speech for Ipv6Addr {
-    type Asker = Self;
+impl NeighborProtocol for Ipv6Addr {
+    type Requester = Self;
 
     fn open() -> anyhow::Result<std::net::UdpSocket> {
         let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
         let protocol = Some(ipproto::ICMPV6);
         let socket = socket_with(AddressFamily::INET6, SocketType::RAW, flags, protocol)
             .context("open a socket for Neighbour Discovery")?;
-        sockopt::set_ipv6_multicast_hops(&socket, HOPS.into())?;
-        sockopt::set_ipv6_unicast_hops(&socket, Some(HOPS))?;
+        sockopt::set_ipv6_multicast_hops(&socket, HOP_LIMIT.into())?;
+        sockopt::set_ipv6_unicast_hops(&socket, Some(HOP_LIMIT))?;
+
         Ok(socket.into())
     }
 
     fn network(address: &SockaddrStorage, mask: &SockaddrStorage) -> Option<Cidr<Self>> {
-        let (base, mask) = (address.as_sockaddr_in6()?.ip(), mask.as_sockaddr_in6()?.ip());
+        let base = address.as_sockaddr_in6()?.ip();
+        let mask = mask.as_sockaddr_in6()?.ip();
         Some(Cidr { base, prefix: u8::try_from(mask.to_bits().leading_ones()).ok()? })
     }
 
-    fn listen(self, socket: &UdpSocket, link: &LinkAddr, begin: bool) {
+    fn set_membership(self, socket: &UdpSocket, link: &LinkAddr, begin: bool) {
         let change = if begin {
             sockopt::set_ipv6_add_membership
         } else {
             sockopt::set_ipv6_drop_membership
         };
+
         let interface = u32::try_from(link.ifindex()).unwrap_or(0);
-        if let Err(error) = change(socket, &group(self), interface) {
-            // Two addresses can have the same group, and interfaces go away.
-            tracing::debug!(%error, address = %self, begin, "group of an address");
+        if let Err(error) = change(socket, &solicited_node_group(self), interface) {
+            // Two IPs can share a group, and interfaces can disappear.
+            tracing::debug!(%error, address = %self, begin, "failed to change solicited-node group membership");
         }
     }
 
-    fn say(
+    fn send(
         self,
         socket: &UdpSocket,
         link: &LinkAddr,
-        own: Mac,
-        word: Word<Self>,
+        local_mac: Mac,
+        kind: NeighborMessage<Self>,
     ) -> nix::Result<usize> {
-        let (flags, to) = match word {
-            Word::Here => (OVERRIDE, ALL_NODES),
-            Word::Free => (0, ALL_NODES),
-            Word::Asked(asker) => (SOLICITED | OVERRIDE, asker),
+        let (flags, to) = match kind {
+            NeighborMessage::Announce => (OVERRIDE, ALL_NODES),
+            NeighborMessage::Release => (0, ALL_NODES),
+            NeighborMessage::Request(requester) => (SOLICITED | OVERRIDE, requester),
         };
+
         let interface = u32::try_from(link.ifindex()).unwrap_or(0);
         let to = SockaddrIn6::from(SocketAddrV6::new(to, 0, 0, interface));
-        sendto(socket.as_raw_fd(), &write(self, own, flags), &to, MsgFlags::MSG_DONTWAIT)
+        sendto(
+            socket.as_raw_fd(),
+            &encode_advertisement(self, local_mac, flags),
+            &to,
+            MsgFlags::MSG_DONTWAIT,
+        )
     }
 
-    fn hear(socket: &UdpSocket) -> nix::Result<Option<Heard<Self>>> {
+    fn recv(socket: &UdpSocket) -> nix::Result<Option<ReceivedMessage<Self>>> {
         let mut buffer = [0; ADVERTISEMENT_BYTES];
         let (length, from) = recvfrom::<SockaddrIn6>(socket.as_raw_fd(), &mut buffer)?;
-        Ok(buffer.get(..length).zip(from).and_then(|(message, from)| read(message, &from)))
+        Ok(buffer.get(..length).zip(from).and_then(|(message, from)| parse_message(message, &from)))
     }
 }
 
@@ -114,21 +135,36 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_are_read_as_they_are_written() {
-        let (address, own) = ("fd00:77::12:3456".parse().unwrap(), [2, 0, 0, 0, 0, 1]);
+    fn ndp_messages_round_trip() {
+        let address = "fd00:77::12:3456".parse().unwrap();
+        let local_mac = [2, 0, 0, 0, 0, 1];
         let from = |ip: &str| SockaddrIn6::from(SocketAddrV6::new(ip.parse().unwrap(), 0, 0, 3));
-        let near = from("fe80::1");
-        for (flags, word) in [(OVERRIDE, Word::Here), (0, Word::Free)] {
-            let heard = Heard { address, from: own, word, interface: 3 };
-            assert_eq!(read(&write(address, own, flags), &near), Some(heard));
+        let on_link = from("fe80::1");
+
+        for (flags, kind) in [(OVERRIDE, NeighborMessage::Announce), (0, NeighborMessage::Release)]
+        {
+            let received =
+                ReceivedMessage { address, from: local_mac, message: kind, interface: 3 };
+            assert_eq!(
+                parse_message(&encode_advertisement(address, local_mac, flags), &on_link),
+                Some(received)
+            );
         }
-        // Somebody far away cannot take an address.
-        assert_eq!(read(&write(address, own, OVERRIDE), &from("2001:db8::1")), None);
-        let asks = [&[SOLICITATION, 0, 0, 0, 0, 0, 0, 0], &address.octets()[..]].concat();
-        let word = |ip: &str| read(&asks, &from(ip)).unwrap().word;
-        assert_eq!(word("2001:db8::9"), Word::Asked("2001:db8::9".parse().unwrap()));
-        assert_eq!(word("::"), Word::Free);
-        assert_eq!(read(&[SOLICITATION; 9], &near), None);
-        assert_eq!(group(address).to_string(), "ff02::1:ff12:3456");
+
+        // An off-link sender cannot claim an IP.
+        assert_eq!(
+            parse_message(
+                &encode_advertisement(address, local_mac, OVERRIDE),
+                &from("2001:db8::1")
+            ),
+            None
+        );
+
+        let solicitation = [&[SOLICITATION, 0, 0, 0, 0, 0, 0, 0], &address.octets()[..]].concat();
+        let kind = |ip: &str| parse_message(&solicitation, &from(ip)).unwrap().message;
+        assert_eq!(kind("2001:db8::9"), NeighborMessage::Request("2001:db8::9".parse().unwrap()));
+        assert_eq!(kind("::"), NeighborMessage::Release);
+        assert_eq!(parse_message(&[SOLICITATION; 9], &on_link), None);
+        assert_eq!(solicited_node_group(address).to_string(), "ff02::1:ff12:3456");
     }
 }

@@ -1,39 +1,41 @@
-//! The chains by which packets enter a table, and how all behind them is replaced while they do. Knows nothing of the rules.
+//! nftables base chains, and replacing a table's contents without disturbing packets in flight.
 //!
-//! A transaction is atomic for each chain and each lookup, not for a packet. One that is on its way may know only the hooks from
-//! before the transaction, and find their chains and maps empty. So hooks stay, and where a miss would last, there are two.
+//! A transaction is atomic per chain and per lookup, but not per packet. A packet in flight may see
+//! the old base chains with empty rules and maps. Base chains are therefore never deleted, and are
+//! doubled where a miss would persist.
 
 use std::collections::BTreeSet;
 use std::ffi::{CStr, CString};
 
 use super::expr::jump;
 use super::{
-    Batch, Chain, ChainType, Family, Hook, MsgType, NUMBER, Part, Policy, Rule, Set, SetMessage,
-    Table, add_rule, send,
+    Batch, Chain, ChainType, Hook, IpFamily, MsgType, NUMBER, Policy, Rule, Set, SetMessage, SetOp,
+    Table, add_rule, commit_batch,
 };
 use crate::linux::netlink;
 
-/// How the names of chains at hooks begin.
-const HOOKED: &str = "hook.";
+/// Name prefix of base chains.
+const BASE_CHAIN_PREFIX: &str = "hook.";
 
-/// Adds the chain that packets pass at `hook`; lower priorities come first.
-pub(crate) fn once<'a>(
+/// Adds a base chain. Lower priorities run first.
+pub(crate) fn add_base_chain<'a>(
     batch: &mut Batch,
     table: &'a Table,
     (kind, hook, priority): (ChainType, Hook, i32),
 ) -> Chain<'a> {
-    let name = format!("{HOOKED}{hook:?}.{priority}").to_lowercase();
+    let name = format!("{BASE_CHAIN_PREFIX}{hook:?}.{priority}").to_lowercase();
     let mut chain = Chain::new(CString::new(name).unwrap_or_default(), table);
     chain.set_type(kind);
     chain.set_hook(hook, priority);
     chain.set_policy(Policy::Accept);
     batch.add(&chain, MsgType::Add);
+
     chain
 }
 
-/// Adds a chain that packets pass twice, unless they are dropped or have an address replaced the first time. A transaction that
-/// falls into one turn leaves the other whole.
-pub(crate) fn twice<'a>(
+/// Adds a chain that two consecutive base chains jump to. If a transaction disturbs one pass, the
+/// other is intact. Dropped and NATed packets skip the second.
+pub(crate) fn add_double_pass_chain<'a>(
     batch: &mut Batch,
     table: &'a Table,
     name: &CStr,
@@ -41,15 +43,17 @@ pub(crate) fn twice<'a>(
 ) -> Chain<'a> {
     let rules = Chain::new(name, table);
     batch.add(&rules, MsgType::Add);
+
     for priority in [priority, priority + 1] {
-        let turn = once(batch, table, (kind, hook, priority));
-        add_rule(batch, &turn, [jump(name)]);
+        let base_chain = add_base_chain(batch, table, (kind, hook, priority));
+        add_rule(batch, &base_chain, [jump(name)]);
     }
+
     rules
 }
 
-/// Replaces all that a table has by what `fill` adds, in one transaction.
-pub(crate) fn replace<A: Family>(
+/// Replaces a table's contents with what `fill` adds, in one transaction.
+pub(crate) fn replace_table<A: IpFamily>(
     name: &'static CStr,
     fill: impl Fn(&mut Batch, &Table) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
@@ -57,52 +61,70 @@ pub(crate) fn replace<A: Family>(
     let write = |keep_hooks: bool| {
         let mut batch = Batch::new();
         batch.add(&table, MsgType::Add);
+
         if keep_hooks {
             clear::<A>(&mut batch, &table, name)?;
         } else {
             batch.add(&table, MsgType::Del);
             batch.add(&table, MsgType::Add);
         }
+
         fill(&mut batch, &table)?;
-        send(&batch.finalize())
+        commit_batch(&batch.finalize())
     };
-    // Somebody may have put things there that `clear` does not know.
+
+    // Another program may have added objects that `clear` does not handle.
     write(true).or_else(|error| {
         write(false)?;
         let error = format!("{error:#}");
-        tracing::warn!(error, table = ?name, "the table could not be emptied, and was made anew");
+        tracing::warn!(error, table = ?name, "failed to flush the nftables table, so it was recreated");
         Ok(())
     })
 }
 
-/// Removes the table's rules, then its sets, then the chains that are not at a hook: nothing may go while it is used.
-fn clear<A: Family>(batch: &mut Batch, table: &Table, name: &'static CStr) -> anyhow::Result<()> {
-    // The request for a list, and the attribute that has an item's name.
+/// Deletes the rules, then the sets, then the regular chains, because referenced objects cannot be
+/// deleted.
+fn clear<A: IpFamily>(batch: &mut Batch, table: &Table, name: &'static CStr) -> anyhow::Result<()> {
+    // The dump request type, and the attribute that holds an object's name.
     const CHAINS: (u16, u16) = (4, 3);
     const SETS: (u16, u16) = (10, 2);
-    let chains = names::<A>(name, CHAINS)?;
+
+    let chains = list_names::<A>(name, CHAINS)?;
     for chain in &chains {
         batch.add(&Rule::new(&Chain::new(chain, table)), MsgType::Del);
     }
-    for set in names::<A>(name, SETS)? {
-        let set = Set { table: name, ..Set::fixed::<A>(&set, 0, NUMBER, None) };
-        batch.add(&SetMessage(&set, Part::Remove), MsgType::Add);
+
+    for set in list_names::<A>(name, SETS)? {
+        let set = Set { table: name, ..Set::named::<A>(&set, 0, NUMBER, None) };
+        batch.add(&SetMessage(&set, SetOp::Delete), MsgType::Add);
     }
-    for chain in chains.iter().filter(|chain| !chain.as_bytes().starts_with(HOOKED.as_bytes())) {
+
+    for chain in
+        chains.iter().filter(|chain| !chain.as_bytes().starts_with(BASE_CHAIN_PREFIX.as_bytes()))
+    {
         batch.add(&Chain::new(chain, table), MsgType::Del);
     }
+
     Ok(())
 }
 
-/// Asks the kernel what a table has of one sort.
-fn names<A: Family>(table: &CStr, (get, name): (u16, u16)) -> anyhow::Result<BTreeSet<CString>> {
+/// Lists the names of a table's chains or sets.
+fn list_names<A: IpFamily>(
+    table: &CStr,
+    (get, name): (u16, u16),
+) -> anyhow::Result<BTreeSet<CString>> {
     const NFTABLES: u16 = 10 << 8;
     const TABLE: u16 = 1;
+
     let request =
-        netlink::message(NFTABLES | get, netlink::DUMP, [A::PROTOCOL as u8, 0, 0, 0], &[]);
-    let names = netlink::list(&netlink::ask(netlink::NETLINK_NETFILTER, &request, 1)?, |item| {
-        let text = |kind| CStr::from_bytes_until_nul(netlink::attribute(item, kind)?.1).ok();
-        text(name).filter(|_| text(TABLE) == Some(table)).map(CStr::to_owned)
-    })?;
+        netlink::build_message(NFTABLES | get, netlink::DUMP, [A::PROTOCOL as u8, 0, 0, 0], &[]);
+    let names = netlink::read_dump(
+        &netlink::send_request(netlink::NETLINK_NETFILTER, &request, 1)?,
+        |item| {
+            let text =
+                |kind| CStr::from_bytes_until_nul(netlink::find_attribute(item, kind)?.1).ok();
+            text(name).filter(|_| text(TABLE) == Some(table)).map(CStr::to_owned)
+        },
+    )?;
     Ok(names.into_iter().collect())
 }

@@ -1,8 +1,8 @@
-//! What rules are made of: loads, comparisons, look-ups and verdicts, by the names and attributes that the kernel has for them.
+//! Constructors for nftables expressions: loads, comparisons, lookups and verdicts.
 
 use std::ffi::CStr;
 
-use super::{Expr, Family, R0, Set, after, sys};
+use super::{Expr, IpFamily, R0, Set, register_after_address, sys};
 
 pub(crate) fn expr(name: &'static CStr, numbers: &[(u32, u32)]) -> Expr {
     Expr { name, numbers: numbers.to_vec(), bytes: Vec::new(), text: None, wide: None }
@@ -24,12 +24,12 @@ pub(super) fn payload(base: u32, offset: u32, length: u32, register: u32) -> Exp
 pub(super) const NETWORK: u32 = 1;
 pub(super) const TRANSPORT: u32 = 2;
 
-pub(crate) fn source<A: Family>(register: u32) -> Expr {
+pub(crate) fn source<A: IpFamily>(register: u32) -> Expr {
     payload(NETWORK, A::SOURCE, A::TYPE.1, register)
 }
 
-pub(crate) fn destination<A: Family>(register: u32) -> Expr {
-    // Behind the source in both families.
+pub(crate) fn destination<A: IpFamily>(register: u32) -> Expr {
+    // The destination follows the source in both IP families.
     payload(NETWORK, A::SOURCE + A::TYPE.1, A::TYPE.1, register)
 }
 
@@ -56,12 +56,12 @@ pub(super) fn immediate(bytes: &[u8], register: u32) -> Expr {
     }
 }
 
-/// Passes when the register holds these bytes (or, with `not`, others).
+/// Matches if the register equals `bytes`, or differs if `not` is set.
 pub(crate) fn compare(register: u32, bytes: &[u8], not: bool) -> Expr {
     compare_by(register, bytes, u32::from(not))
 }
 
-/// The same by one of the kernel's relations: 0 is equal, 1 is not, 3 is at most, 5 is at least.
+/// Compares with an `nft_cmp_ops` operator: 0 is `==`, 1 is `!=`, 3 is `<=` and 5 is `>=`.
 pub(crate) fn compare_by(register: u32, bytes: &[u8], relation: u32) -> Expr {
     let numbers = [(sys::NFTNL_EXPR_CMP_SREG, register), (sys::NFTNL_EXPR_CMP_OP, relation)];
     Expr { bytes: vec![(sys::NFTNL_EXPR_CMP_DATA, bytes.to_vec())], ..expr(c"cmp", &numbers) }
@@ -72,8 +72,8 @@ pub(super) fn add_mark(bits: u32) -> [Expr; 3] {
     [mark(R0, false), bitwise(R0, &(!bits).to_ne_bytes(), &bits.to_ne_bytes()), mark(R0, true)]
 }
 
-/// Whether a packet is from the side that has begun its connection.
-pub(super) fn from_client() -> [Expr; 2] {
+/// Matches packets in a connection's original direction.
+pub(super) fn is_original_direction() -> [Expr; 2] {
     const DIRECTION: u32 = 1;
     const ORIGINAL: u8 = 0;
     let load = [(sys::NFTNL_EXPR_CT_KEY, DIRECTION), (sys::NFTNL_EXPR_CT_DREG, R0)];
@@ -84,7 +84,7 @@ pub(crate) fn mask(register: u32, bits: &[u8]) -> Expr {
     bitwise(register, bits, &vec![0; bits.len()])
 }
 
-/// Keeps only `bits` of a register, and then flips some.
+/// Computes `(register & bits) ^ flipped`.
 pub(super) fn bitwise(register: u32, bits: &[u8], flipped: &[u8]) -> Expr {
     let length = u32::try_from(bits.len()).unwrap_or(0);
     Expr {
@@ -103,36 +103,37 @@ pub(super) fn bitwise(register: u32, bits: &[u8], flipped: &[u8]) -> Expr {
     }
 }
 
-/// Looks up the key in the registers from `register` on; passes when it is in the set. A map's value goes to `to`.
-pub(crate) fn look_up(set: &Set, register: u32, to: Option<u32>) -> Expr {
+/// Matches if the key starting at `register` is in the set. For a map, stores the value in `to`.
+pub(crate) fn lookup(set: &Set, register: u32, to: Option<u32>) -> Expr {
     let mut numbers =
         vec![(sys::NFTNL_EXPR_LOOKUP_SREG, register), (sys::NFTNL_EXPR_LOOKUP_SET_ID, set.id)];
     numbers.extend(to.map(|to| (sys::NFTNL_EXPR_LOOKUP_DREG, to)));
     Expr { text: Some((sys::NFTNL_EXPR_LOOKUP_SET, set.name.clone())), ..expr(c"lookup", &numbers) }
 }
 
-/// Goes through another chain, and on behind this rule if nothing is decided there.
+/// Jumps to a chain, continuing here if it returns without a verdict.
 pub(super) fn jump(chain: &CStr) -> Expr {
     let text = Some((sys::NFTNL_EXPR_IMM_CHAIN, chain.to_owned()));
     Expr { text, ..crate::proxier::nftables::network_policy::verdict(super::JUMP.cast_unsigned()) }
 }
 
-/// Passes when the key is not in the set.
-pub(crate) fn look_up_not(set: &Set, register: u32) -> Expr {
+/// Matches if the key is not in the set.
+pub(crate) fn lookup_inverted(set: &Set, register: u32) -> Expr {
     const INVERTED: u32 = 1;
-    let mut found = look_up(set, register, None);
+    let mut found = lookup(set, register, None);
     found.numbers.push((sys::NFTNL_EXPR_LOOKUP_FLAGS, INVERTED));
     found
 }
 
-/// Remembers the client in a set, from now on for its time.
-pub(super) fn remember(set: &Set, register: u32) -> Expr {
+/// Adds the key to a dynamic set, or refreshes its timeout.
+pub(super) fn update_dynset(set: &Set, register: u32) -> Expr {
     const UPDATE: u32 = 1;
     let numbers = [
         (sys::NFTNL_EXPR_DYNSET_SREG_KEY, register),
         (sys::NFTNL_EXPR_DYNSET_OP, UPDATE),
         (sys::NFTNL_EXPR_DYNSET_SET_ID, set.id),
     ];
+
     Expr {
         text: Some((sys::NFTNL_EXPR_DYNSET_SET_NAME, set.name.clone())),
         wide: Some((sys::NFTNL_EXPR_DYNSET_TIMEOUT, u64::from(set.timeout_s) * 1000)),
@@ -153,23 +154,24 @@ pub(super) fn random(modulus: u32, register: u32) -> Expr {
     )
 }
 
-/// Which end of a packet the kernel is to look up.
+/// `fib` flags that select the address to look up.
 pub(crate) const SOURCE: u32 = 1;
 pub(super) const DESTINATION: u32 = 2;
 
-/// Whether an end of the packet is one of the machine's own addresses.
-pub(crate) fn of_this_machine(end: u32) -> [Expr; 2] {
-    is_local(end, false)
+/// Matches if the selected address belongs to this host.
+pub(crate) fn is_local_address(end: u32) -> [Expr; 2] {
+    match_fib_local(end, false)
 }
 
-/// Whether it is not.
-pub(super) fn of_another(end: u32) -> [Expr; 2] {
-    is_local(end, true)
+/// Matches if the selected address does not belong to this host.
+pub(super) fn is_remote_address(end: u32) -> [Expr; 2] {
+    match_fib_local(end, true)
 }
 
-fn is_local(end: u32, not: bool) -> [Expr; 2] {
+fn match_fib_local(end: u32, not: bool) -> [Expr; 2] {
     const ADDRESS_TYPE: u32 = 3;
     const LOCAL: u32 = 2;
+
     let fib = expr(
         c"fib",
         &[
@@ -181,41 +183,43 @@ fn is_local(end: u32, not: bool) -> [Expr; 2] {
     [fib, compare(R0, &LOCAL.to_ne_bytes(), not)]
 }
 
-/// Whether a packet came by another interface than the loopback, which is the first everywhere.
-pub(super) fn from_elsewhere() -> [Expr; 2] {
+/// Matches packets that did not arrive on the loopback interface, which always has index 1.
+pub(super) fn not_from_loopback() -> [Expr; 2] {
     const INPUT_INTERFACE: u32 = 4;
     const LOOPBACK: u32 = 1;
     let load = [(sys::NFTNL_EXPR_META_KEY, INPUT_INTERFACE), (sys::NFTNL_EXPR_META_DREG, R0)];
     [expr(c"meta", &load), compare(R0, &LOOPBACK.to_ne_bytes(), true)]
 }
 
-/// Whether a packet comes from a pod with a source that is not the pod's: an answer would not go back the same way.
-pub(crate) fn forged() -> [Expr; 4] {
+/// Matches packets from a pod's veth that fail the reverse path check.
+pub(crate) fn is_spoofed() -> [Expr; 4] {
     const INPUT_INTERFACE_NAME: u32 = 6;
-    const WAY_OUT: u32 = 1;
+    const OUTPUT_INTERFACE_RESULT: u32 = 1;
     const BY_INPUT_INTERFACE: u32 = 8;
+
     let name = [(sys::NFTNL_EXPR_META_KEY, INPUT_INTERFACE_NAME), (sys::NFTNL_EXPR_META_DREG, R0)];
-    let back = [
-        (sys::NFTNL_EXPR_FIB_RESULT, WAY_OUT),
+    let reverse_path = [
+        (sys::NFTNL_EXPR_FIB_RESULT, OUTPUT_INTERFACE_RESULT),
         (sys::NFTNL_EXPR_FIB_DREG, R0),
         (sys::NFTNL_EXPR_FIB_FLAGS, SOURCE | BY_INPUT_INTERFACE),
     ];
+
     [
         expr(c"meta", &name),
         compare(R0, b"veth", false),
-        expr(c"fib", &back),
+        expr(c"fib", &reverse_path),
         compare(R0, &[0; 4], false),
     ]
 }
 
-/// Whether a packet leaves by an interface whose name begins with `name`.
-pub(super) fn leaves_by(name: &str) -> [Expr; 2] {
+/// Matches packets whose output interface name starts with `name`.
+pub(super) fn match_oifname(name: &str) -> [Expr; 2] {
     const OUTPUT_INTERFACE: u32 = 7;
     let load = [(sys::NFTNL_EXPR_META_KEY, OUTPUT_INTERFACE), (sys::NFTNL_EXPR_META_DREG, R0)];
     [expr(c"meta", &load), compare(R0, name.as_bytes(), false)]
 }
 
-pub(super) fn new_destination<A: Family>() -> Expr {
+pub(super) fn dnat<A: IpFamily>() -> Expr {
     const DNAT: u32 = 1;
     expr(
         c"nat",
@@ -223,15 +227,16 @@ pub(super) fn new_destination<A: Family>() -> Expr {
             (sys::NFTNL_EXPR_NAT_TYPE, DNAT),
             (sys::NFTNL_EXPR_NAT_FAMILY, A::PROTOCOL as u32),
             (sys::NFTNL_EXPR_NAT_REG_ADDR_MIN, R0),
-            (sys::NFTNL_EXPR_NAT_REG_PROTO_MIN, after::<A>()),
+            (sys::NFTNL_EXPR_NAT_REG_PROTO_MIN, register_after_address::<A>()),
         ],
     )
 }
 
-/// Answers that nobody listens: a reset for TCP, an ICMP message for the rest.
-pub(super) fn refuse<A: Family>(tcp: bool) -> Expr {
+/// Rejects with a TCP reset, or with ICMP port unreachable.
+pub(super) fn reject<A: IpFamily>(tcp: bool) -> Expr {
     const UNREACHABLE: u32 = 0;
     const RESET: u32 = 1;
+
     let kind = if tcp { RESET } else { UNREACHABLE };
     expr(
         c"reject",

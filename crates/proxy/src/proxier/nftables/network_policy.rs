@@ -1,36 +1,40 @@
-//! The rules of NetworkPolicies, in a table of their own behind that of Services: packets have their last destination here.
+//! The nftables rules for NetworkPolicies. Their table runs after Service DNAT, so it sees final
+//! destinations.
 
 use std::ffi::{CStr, CString};
 
 use anyhow::Context as _;
 
 use crate::model::Cidr;
-use crate::network_policy::{self, KNOWN, Op, Pass, Peers, Policies, Way};
-use crate::proxier::Mode;
+use crate::network_policy::{
+    self, AllowRule, CompiledPolicies, Direction, LOCAL_PODS_SET, Peers, PolicyOp,
+};
+use crate::proxier::ProxyMode;
 use crate::proxier::nftables::expr::{
-    SOURCE, compare, compare_by, destination, destination_port, expr, forged, look_up, look_up_not,
-    mask, of_this_machine, protocol, source,
+    SOURCE, compare, compare_by, destination, destination_port, expr, is_local_address, is_spoofed,
+    lookup, lookup_inverted, mask, protocol, source,
 };
 use crate::proxier::nftables::{
-    Batch, Chain, ChainType, Expr, Family, Hook, MsgType, Part, R0, R1, Rule, Set, SetMessage,
-    Table, VERDICT, VERDICTS, Value, add_rule, base_chains, change, send, sys, within,
+    Batch, Chain, ChainType, Expr, Hook, IpFamily, MsgType, R0, R1, Rule, Set, SetMessage, SetOp,
+    Table, VERDICT, VERDICTS, Value, add_rule, base_chains, commit_batch, match_cidr, sys,
+    update_elements,
 };
 
 pub(crate) const TABLE: &CStr = c"ironclad-policies";
 
-// Verdicts of the kernel.
+// Verdict codes.
 pub(crate) const DROP: u32 = 0;
 pub(crate) const ACCEPT: u32 = 1;
 pub(crate) const RETURN: i32 = -5;
 
-/// Ends the way of a packet through the rules, or through a chain.
+/// Builds a verdict expression.
 pub(crate) fn verdict(code: u32) -> Expr {
     let numbers = [(sys::NFTNL_EXPR_IMM_DREG, VERDICT), (sys::NFTNL_EXPR_IMM_VERDICT, code)];
     expr(c"immediate", &numbers)
 }
 
-/// Passes for packets of connections that have begun, and for errors that belong to one.
-pub(crate) fn goes_on() -> [Expr; 3] {
+/// Matches `ct state established,related`.
+pub(crate) fn is_established() -> [Expr; 3] {
     const STATE: u32 = 0;
     const ESTABLISHED_OR_RELATED: u32 = 2 | 4;
     let state = [(sys::NFTNL_EXPR_CT_KEY, STATE), (sys::NFTNL_EXPR_CT_DREG, R0)];
@@ -38,161 +42,209 @@ pub(crate) fn goes_on() -> [Expr; 3] {
     [expr(c"ct", &state), mask(R0, &bits), compare(R0, &0_u32.to_ne_bytes(), true)]
 }
 
-fn set<A: Family>(name: &str) -> anyhow::Result<Set> {
+fn pod_set<A: IpFamily>(name: &str) -> anyhow::Result<Set> {
     let name = CString::new(name).context("name of a set")?;
-    Ok(Set { table: TABLE, ..Set::fixed::<A>(&name, 0, A::TYPE, None) })
+    Ok(Set { table: TABLE, ..Set::named::<A>(&name, 0, A::TYPE, None) })
 }
 
-fn isolated<A: Family>(way: Way) -> Set {
-    let name = if way == Way::In { c"isolated-in" } else { c"isolated-out" };
-    Set { table: TABLE, ..Set::fixed::<A>(name, 0, A::TYPE, Some(VERDICTS)) }
+fn isolation_map<A: IpFamily>(direction: Direction) -> Set {
+    let name = if direction == Direction::Ingress { c"isolated-in" } else { c"isolated-out" };
+    Set { table: TABLE, ..Set::named::<A>(name, 0, A::TYPE, Some(VERDICTS)) }
 }
 
 /// Loads an address of a packet.
 type Load = fn(u32) -> Expr;
 
-/// The address of the pod whose packets go this way, and the other one.
-fn ends<A: Family>(way: Way) -> (Load, Load) {
-    let (source, destination): (Load, Load) = (source::<A>, destination::<A>);
-    if way == Way::In { (destination, source) } else { (source, destination) }
+/// Returns loaders for the local pod's address and the peer's address in this direction.
+fn address_loaders<A: IpFamily>(direction: Direction) -> (Load, Load) {
+    let source: Load = source::<A>;
+    let destination: Load = destination::<A>;
+    if direction == Direction::Ingress { (destination, source) } else { (source, destination) }
 }
 
-/// Replaces all rules of a family by those of `policies`, in one transaction. Pods in the range `own` that are not known pass nothing.
+/// Replaces all policy rules of a family in one transaction. Traffic of unknown pods in `node_cidr`
+/// is dropped.
 ///
-/// What IPVS sends on is not forwarded as the kernel sees it, so there packets are judged as they leave.
+/// IPVS traffic bypasses the forward hook, so IPVS mode filters at postrouting.
 ///
 /// # Errors
-/// When the kernel refuses, with the errno it gave.
-pub fn rebuild<A: Family>(
-    policies: &Policies<A>,
-    own: Option<Cidr<A>>,
-    mode: Mode,
+/// Fails with the errno if the kernel rejects the transaction.
+pub fn rebuild<A: IpFamily>(
+    policies: &CompiledPolicies<A>,
+    node_cidr: Option<Cidr<A>>,
+    mode: ProxyMode,
 ) -> anyhow::Result<()> {
-    base_chains::replace::<A>(TABLE, |batch, table| {
-        add_fixed(batch, table, own, mode)?;
-        let ops = network_policy::diff(&Policies::default(), policies);
+    base_chains::replace_table::<A>(TABLE, |batch, table| {
+        add_static_rules(batch, table, node_cidr, mode)?;
+        let ops = network_policy::diff(&CompiledPolicies::default(), policies);
         ops.iter().try_for_each(|op| write(batch, table, op))
     })
 }
 
-/// Adds what is the same whatever policies there are.
-fn add_fixed<A: Family>(
+/// Adds the static rules.
+fn add_static_rules<A: IpFamily>(
     batch: &mut Batch,
     table: &Table,
-    own: Option<Cidr<A>>,
-    mode: Mode,
+    node_cidr: Option<Cidr<A>>,
+    mode: ProxyMode,
 ) -> anyhow::Result<()> {
     const BEFORE_CONNTRACK: i32 = -300;
     const BEHIND_SERVICES: i32 = 10;
-    let known = set::<A>(KNOWN)?;
-    for set in [&isolated::<A>(Way::In), &isolated::<A>(Way::Out), &known] {
-        batch.add(&SetMessage(set, Part::New), MsgType::Add);
+
+    let known = pod_set::<A>(LOCAL_PODS_SET)?;
+    for set in
+        [&isolation_map::<A>(Direction::Ingress), &isolation_map::<A>(Direction::Egress), &known]
+    {
+        batch.add(&SetMessage(set, SetOp::Create), MsgType::Add);
     }
-    // Policies know pods by their addresses.
-    let sources =
-        base_chains::once(batch, table, (ChainType::Filter, Hook::PreRouting, BEFORE_CONNTRACK));
-    add_rule(batch, &sources, forged().into_iter().chain([verdict(DROP)]));
-    let hook = if mode == Mode::Ipvs { Hook::PostRouting } else { Hook::Forward };
-    let chain =
-        base_chains::twice(batch, table, c"forward", (ChainType::Filter, hook, BEHIND_SERVICES));
-    if mode == Mode::Ipvs {
-        // What the node itself says passes, as it does where only what is forwarded is judged.
-        add_rule(batch, &chain, of_this_machine(SOURCE).into_iter().chain([verdict(ACCEPT)]));
+
+    // Policies identify pods by IP address, so drop spoofed packets.
+    let sources = base_chains::add_base_chain(
+        batch,
+        table,
+        (ChainType::Filter, Hook::PreRouting, BEFORE_CONNTRACK),
+    );
+    add_rule(batch, &sources, is_spoofed().into_iter().chain([verdict(DROP)]));
+
+    let hook = if mode == ProxyMode::Ipvs { Hook::PostRouting } else { Hook::Forward };
+    let chain = base_chains::add_double_pass_chain(
+        batch,
+        table,
+        c"forward",
+        (ChainType::Filter, hook, BEHIND_SERVICES),
+    );
+
+    if mode == ProxyMode::Ipvs {
+        // Allow traffic from the node itself, which the forward hook never sees in the other modes.
+        add_rule(batch, &chain, is_local_address(SOURCE).into_iter().chain([verdict(ACCEPT)]));
     }
-    add_rule(batch, &chain, goes_on().into_iter().chain([verdict(ACCEPT)]));
-    for way in [Way::Out, Way::In] {
-        let (pod, _) = ends::<A>(way);
-        if let Some(own) = own {
-            let ours = within(pod, own, false);
-            let strange = [pod(R0), look_up_not(&known, R0), verdict(DROP)];
-            add_rule(batch, &chain, ours.into_iter().chain(strange));
+
+    add_rule(batch, &chain, is_established().into_iter().chain([verdict(ACCEPT)]));
+    for direction in [Direction::Egress, Direction::Ingress] {
+        let (pod, _) = address_loaders::<A>(direction);
+        if let Some(node_cidr) = node_cidr {
+            let is_local_pod = match_cidr(pod, node_cidr, false);
+            let unknown_pod = [pod(R0), lookup_inverted(&known, R0), verdict(DROP)];
+            add_rule(batch, &chain, is_local_pod.into_iter().chain(unknown_pod));
         }
-        add_rule(batch, &chain, [pod(R0), look_up(&isolated::<A>(way), R0, Some(VERDICT))]);
+
+        add_rule(
+            batch,
+            &chain,
+            [pod(R0), lookup(&isolation_map::<A>(direction), R0, Some(VERDICT))],
+        );
     }
+
     Ok(())
 }
 
-/// Removes all of a family.
+/// Deletes the policy table of a family.
 ///
 /// # Errors
-/// When the kernel refuses.
-pub fn remove<A: Family>() -> anyhow::Result<()> {
+/// Fails if the kernel rejects the transaction.
+pub fn remove<A: IpFamily>() -> anyhow::Result<()> {
     let table = Table::new(TABLE, A::PROTOCOL);
     let mut batch = Batch::new();
     batch.add(&table, MsgType::Add);
     batch.add(&table, MsgType::Del);
-    send(&batch.finalize())
+    commit_batch(&batch.finalize())
 }
 
-/// Changes the rules, in one transaction.
+/// Applies changes in one transaction.
 ///
 /// # Errors
-/// When the kernel refuses, with the errno it gave; nothing is changed then.
-pub fn apply<A: Family>(ops: &[Op<A>]) -> anyhow::Result<()> {
+/// Fails with the errno if the kernel rejects the transaction, in which case nothing changes.
+pub fn apply<A: IpFamily>(ops: &[PolicyOp<A>]) -> anyhow::Result<()> {
     if ops.is_empty() {
         return Ok(());
     }
+
     let table = Table::new(TABLE, A::PROTOCOL);
     let mut batch = Batch::new();
     for op in ops {
         write(&mut batch, &table, op)?;
     }
-    send(&batch.finalize())
+
+    commit_batch(&batch.finalize())
 }
 
-fn write<A: Family>(batch: &mut Batch, table: &Table, op: &Op<A>) -> anyhow::Result<()> {
+fn write<A: IpFamily>(batch: &mut Batch, table: &Table, op: &PolicyOp<A>) -> anyhow::Result<()> {
     let named = |name: &str| CString::new(name).context("name of a chain");
     match op {
-        Op::AddSet(name) => batch.add(&SetMessage(&set::<A>(name)?, Part::New), MsgType::Add),
-        Op::RemoveSet(name) => batch.add(&SetMessage(&set::<A>(name)?, Part::Remove), MsgType::Add),
-        Op::Put(name, pods) | Op::Take(name, pods) => {
-            let elements: Vec<_> = pods.iter().map(|pod| (pod.bytes(), Value::None)).collect();
-            change(batch, &set::<A>(name)?, matches!(op, Op::Put(..)), &elements);
+        PolicyOp::AddSet(name) => {
+            batch.add(&SetMessage(&pod_set::<A>(name)?, SetOp::Create), MsgType::Add)
         }
-        Op::AddChain(name, passes) => {
+        PolicyOp::RemoveSet(name) => {
+            batch.add(&SetMessage(&pod_set::<A>(name)?, SetOp::Delete), MsgType::Add)
+        }
+        PolicyOp::AddElements(name, pods) | PolicyOp::RemoveElements(name, pods) => {
+            let elements: Vec<_> = pods.iter().map(|pod| (pod.bytes(), Value::None)).collect();
+            update_elements(
+                batch,
+                &pod_set::<A>(name)?,
+                matches!(op, PolicyOp::AddElements(..)),
+                &elements,
+            );
+        }
+        PolicyOp::AddChain(name, allow_rules) => {
             let chain = Chain::new(named(name)?.as_c_str(), table);
             batch.add(&chain, MsgType::Add);
-            let way = if name.starts_with("in-") { Way::In } else { Way::Out };
-            for pass in passes {
-                let rule = matches(pass, way)?;
-                let passed = verdict(RETURN.cast_unsigned());
-                add_rule(batch, &chain, rule.into_iter().chain([passed]));
+
+            let direction =
+                if name.starts_with("in-") { Direction::Ingress } else { Direction::Egress };
+            for allow_rule in allow_rules {
+                let rule = match_allow_rule(allow_rule, direction)?;
+                let allowed = verdict(RETURN.cast_unsigned());
+                add_rule(batch, &chain, rule.into_iter().chain([allowed]));
             }
+
             add_rule(batch, &chain, [verdict(DROP)]);
         }
-        Op::RemoveChain(name) => {
+        PolicyOp::RemoveChain(name) => {
             let chain = Chain::new(named(name)?.as_c_str(), table);
-            // Deleting a rule without saying which means all of the chain.
+            // Deleting a rule without a handle flushes the chain.
             batch.add(&Rule::new(&chain), MsgType::Del);
             batch.add(&chain, MsgType::Del);
         }
-        Op::Isolate(way, pod, chain) => {
+        PolicyOp::Isolate(direction, pod, chain) => {
             let element = [(pod.bytes(), Value::Jump(named(chain)?))];
-            batch.add(&SetMessage(&isolated::<A>(*way), Part::Put(&element)), MsgType::Add);
+            batch.add(
+                &SetMessage(&isolation_map::<A>(*direction), SetOp::AddElements(&element)),
+                MsgType::Add,
+            );
         }
-        Op::Free(way, pod) => {
+        PolicyOp::Unisolate(direction, pod) => {
             let element = [(pod.bytes(), Value::None)];
-            batch.add(&SetMessage(&isolated::<A>(*way), Part::Take(&element)), MsgType::Add);
+            batch.add(
+                &SetMessage(&isolation_map::<A>(*direction), SetOp::DeleteElements(&element)),
+                MsgType::Add,
+            );
         }
     }
+
     Ok(())
 }
 
-/// What a packet has to be like to pass.
-fn matches<A: Family>(pass: &Pass<A>, way: Way) -> anyhow::Result<Vec<Expr>> {
+/// Builds the match expressions of an allow rule.
+fn match_allow_rule<A: IpFamily>(
+    allow_rule: &AllowRule<A>,
+    direction: Direction,
+) -> anyhow::Result<Vec<Expr>> {
     const NOT_BELOW: u32 = 5;
     const NOT_ABOVE: u32 = 3;
-    let (_, peer) = ends::<A>(way);
+
+    let (_, peer) = address_loaders::<A>(direction);
     let mut rule = Vec::new();
-    match &pass.peers {
+    match &allow_rule.peers {
         Peers::All => {}
-        Peers::Set(name) => rule.extend([peer(R0), look_up(&set::<A>(name)?, R0, None)]),
-        Peers::Block(range, except) => {
-            rule.extend(within(peer, *range, false));
-            rule.extend(except.iter().flat_map(|range| within(peer, *range, true)));
+        Peers::Set(name) => rule.extend([peer(R0), lookup(&pod_set::<A>(name)?, R0, None)]),
+        Peers::Block(cidr, except) => {
+            rule.extend(match_cidr(peer, *cidr, false));
+            rule.extend(except.iter().flat_map(|cidr| match_cidr(peer, *cidr, true)));
         }
     }
-    if let Some((transport, first, last)) = pass.ports {
+
+    if let Some((transport, first, last)) = allow_rule.ports {
         rule.extend([protocol(R0), compare(R0, &[transport.number()], false)]);
         if (first, last) != (0, u16::MAX) {
             rule.push(destination_port(R1));
@@ -200,5 +252,6 @@ fn matches<A: Family>(pass: &Pass<A>, way: Way) -> anyhow::Result<Vec<Expr>> {
             rule.push(compare_by(R1, &last.to_be_bytes(), NOT_ABOVE));
         }
     }
+
     Ok(rule)
 }

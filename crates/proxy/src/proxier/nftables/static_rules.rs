@@ -1,35 +1,42 @@
-//! The rules that are the same whatever Services there are: they look packets up in sets and maps.
+//! The static nftables rules, which are independent of Services and work by set and map lookups.
 
 use super::expr::{
     DESTINATION, NETWORK, SOURCE, add_mark, compare, destination, destination_port, expr,
-    from_client, from_elsewhere, immediate, jump, leaves_by, look_up, look_up_not, mark, mask,
-    of_another, of_this_machine, payload, protocol, refuse, source,
+    immediate, is_local_address, is_original_direction, is_remote_address, jump, lookup,
+    lookup_inverted, mark, mask, match_oifname, not_from_loopback, payload, protocol, reject,
+    source,
 };
 use super::{
-    Batch, Chain, ChainType, Expr, Family, Hook, MsgType, Networks, R0, R1, REFUSE, ROOM, Set,
-    Table, Targets, VERDICT, Value, add_rule, after, base_chains, change, draw, syn_retry, within,
+    Batch, Chain, ChainType, ClusterCidrs, EndpointMap, Expr, Hook, IpFamily, MsgType, R0, R1,
+    REJECT_CHAIN, Set, Table, USERSPACE_VETH, VERDICT, Value, add_rule, base_chains, dnat_random,
+    match_cidr, register_after_address, syn_retry, update_elements,
 };
-use crate::model::ruleset::{DRAWN_TARGETS_MAX, List};
+use crate::model::ruleset::{FrontendSet, STATIC_RULE_ENDPOINTS_MAX};
 use crate::model::{Cidr, Protocol};
-use crate::pod_network::{FROM_POD, TUNNEL};
+use crate::pod_network::{FROM_POD_MARK, VXLAN_INTERFACE};
 use crate::proxier::nftables::network_policy;
 
-/// Set on packets whose source is to become the node's.
-const MARK: u32 = 0x4000;
-/// The priority of chains that see destinations as they have been replaced.
-const FILTER: i32 = 0;
+/// The packet mark that requests masquerading, as in kube-proxy.
+const MASQUERADE_MARK: u32 = 0x4000;
 
-/// Adds all of them to a table that has its sets.
-pub(super) fn add<A: Family>(batch: &mut Batch, table: &Table, networks: Networks<A>) {
-    let Networks { pods, services } = networks;
-    add_hooks(batch, table, networks);
+/// The priority of filter chains, which run after DNAT.
+const FILTER_PRIORITY: i32 = 0;
+
+/// Adds the static rules to a table whose sets exist.
+pub(super) fn add_static_rules<A: IpFamily>(
+    batch: &mut Batch,
+    table: &Table,
+    networks: ClusterCidrs<A>,
+) {
+    let ClusterCidrs { pods, services } = networks;
+    add_nat_base_chains(batch, table, networks);
     add_routing_mark(batch, table, pods);
     add_masquerade(batch, table, pods);
-    add_refusals(batch, table, services);
+    add_reject_rules(batch, table, services);
 }
 
-/// The chain that sends clients to pods, at addresses or at ports of the node.
-fn add_fronts<'a, A: Family>(
+/// Adds the DNAT chain for Service IPs, or for node ports.
+fn add_dnat_chain<'a, A: IpFamily>(
     batch: &mut Batch,
     table: &'a Table,
     pods: Cidr<A>,
@@ -37,162 +44,237 @@ fn add_fronts<'a, A: Family>(
 ) -> Chain<'a> {
     let names =
         if addresses { [c"at-address", c"draw-at-address"] } else { [c"at-port", c"draw-at-port"] };
-    let [chain, lots] = names.map(|name| Chain::new(name, table));
+    let [chain, random_chain] = names.map(|name| Chain::new(name, table));
     batch.add(&chain, MsgType::Add);
-    batch.add(&lots, MsgType::Add);
-    let front = || {
-        // Ports of nodes are listed under an address of zeros.
+    batch.add(&random_chain, MsgType::Add);
+
+    let frontend_key = || {
+        // Node ports are keyed by the zero address.
         let zeros = (!addresses).then(|| mask(R0, &vec![0; A::TYPE.1 as usize]));
-        let rest = [protocol(after::<A>()), destination_port(after::<A>() + 1)];
+        let rest = [
+            protocol(register_after_address::<A>()),
+            destination_port(register_after_address::<A>() + 1),
+        ];
         [destination::<A>(R0)].into_iter().chain(zeros).chain(rest)
     };
-    for count in 1..=DRAWN_TARGETS_MAX {
-        add_rule(batch, &lots, front().chain(draw::<A>(count, Targets::Among(count))));
+
+    for count in 1..=STATIC_RULE_ENDPOINTS_MAX {
+        add_rule(
+            batch,
+            &random_chain,
+            frontend_key().chain(dnat_random::<A>(count, EndpointMap::ByCount(count))),
+        );
     }
-    let on = |list| front().chain([look_up(&Set::list::<A>(list), R0, None)]);
-    let set_mark = || [immediate(&MARK.to_ne_bytes(), R0), mark(R0, true)];
-    let outsider = || within(source::<A>, pods, true);
-    let [back, unheard] = [network_policy::RETURN.cast_unsigned(), network_policy::DROP]
-        .map(|code| [network_policy::verdict(code)]);
-    add_rule(batch, &chain, on(List::IfOwn).chain(of_another(DESTINATION)).chain(back));
+
+    let in_set = |list| frontend_key().chain([lookup(&Set::frontend_set::<A>(list), R0, None)]);
+    let set_mark = || [immediate(&MASQUERADE_MARK.to_ne_bytes(), R0), mark(R0, true)];
+    let is_external = || match_cidr(source::<A>, pods, true);
+    let [return_packet, drop_packet] =
+        [network_policy::RETURN.cast_unsigned(), network_policy::DROP]
+            .map(|code| [network_policy::verdict(code)]);
+
     add_rule(
         batch,
         &chain,
-        on(List::InsidersOnly).chain(outsider()).chain(of_another(SOURCE)).chain(unheard),
+        in_set(FrontendSet::HostPort).chain(is_remote_address(DESTINATION)).chain(return_packet),
     );
-    // The loopback address has host ports but no node ports: no answer would come from a pod, and the client would wait.
-    let loopback = within(destination::<A>, A::LOOPBACK, false).into_iter();
-    let back = [network_policy::verdict(network_policy::RETURN.cast_unsigned())];
-    let no_host_port = front().chain([look_up_not(&Set::list::<A>(List::IfOwn), R0)]);
-    add_rule(batch, &chain, loopback.chain(no_host_port).chain(back));
-    add_rule(batch, &chain, on(List::Marked).chain(set_mark()));
-    add_rule(batch, &chain, on(List::MarkedOutsiders).chain(outsider()).chain(set_mark()));
-    add_rule(batch, &chain, verdict_of::<A>(addresses, true));
-    add_rule(batch, &chain, on(List::Drawn).chain([jump(lots.get_name())]));
+
+    add_rule(
+        batch,
+        &chain,
+        in_set(FrontendSet::InternalOnly)
+            .chain(is_external())
+            .chain(is_remote_address(SOURCE))
+            .chain(drop_packet),
+    );
+
+    // Loopback addresses serve host ports but not node ports, because a remote pod could not reply.
+    let loopback = match_cidr(destination::<A>, A::LOOPBACK, false).into_iter();
+    let return_packet = [network_policy::verdict(network_policy::RETURN.cast_unsigned())];
+    let no_host_port =
+        frontend_key().chain([lookup_inverted(&Set::frontend_set::<A>(FrontendSet::HostPort), R0)]);
+    add_rule(batch, &chain, loopback.chain(no_host_port).chain(return_packet));
+    add_rule(batch, &chain, in_set(FrontendSet::MasqueradeAll).chain(set_mark()));
+
+    add_rule(
+        batch,
+        &chain,
+        in_set(FrontendSet::MasqueradeExternal).chain(is_external()).chain(set_mark()),
+    );
+
+    add_rule(batch, &chain, verdict_lookup::<A>(addresses, true));
+    add_rule(
+        batch,
+        &chain,
+        in_set(FrontendSet::RandomEndpoint).chain([jump(random_chain.get_name())]),
+    );
+
     chain
 }
 
-/// Where packets meet the maps: on arrival, and when this machine itself sends them.
-fn add_hooks<A: Family>(batch: &mut Batch, table: &Table, networks: Networks<A>) {
+/// Adds the NAT base chains for incoming and locally generated packets.
+fn add_nat_base_chains<A: IpFamily>(batch: &mut Batch, table: &Table, networks: ClusterCidrs<A>) {
     const DESTINATION_NAT: i32 = -100;
-    let Networks { pods, services } = networks;
+    let ClusterCidrs { pods, services } = networks;
     let [addresses, ports] =
-        [true, false].map(|addresses| add_fronts(batch, table, pods, addresses));
+        [true, false].map(|addresses| add_dnat_chain(batch, table, pods, addresses));
+
     for (name, hook) in [(c"prerouting", Hook::PreRouting), (c"output", Hook::Out)] {
-        // Also because a front that loses a pod moves to a map that a packet may just have passed.
-        let chain = base_chains::twice(batch, table, name, (ChainType::Nat, hook, DESTINATION_NAT));
+        // Two passes also cover a frontend that moves to another endpoint map mid-lookup.
+        let chain = base_chains::add_double_pass_chain(
+            batch,
+            table,
+            name,
+            (ChainType::Nat, hook, DESTINATION_NAT),
+        );
         if matches!(hook, Hook::PreRouting) {
-            // Host ports of the loopback address are for this machine, not for pods and neighbours.
-            let strangers = from_elsewhere().into_iter();
-            let loopback = within(destination::<A>, A::LOOPBACK, false);
+            // Host ports on loopback addresses must not be reachable from pods or other hosts.
+            let not_local = not_from_loopback().into_iter();
+            let loopback = match_cidr(destination::<A>, A::LOOPBACK, false);
             add_rule(
                 batch,
                 &chain,
-                strangers.chain(loopback).chain([network_policy::verdict(network_policy::DROP)]),
+                not_local.chain(loopback).chain([network_policy::verdict(network_policy::DROP)]),
             );
         }
         add_rule(batch, &chain, [jump(addresses.get_name())]);
 
         // The address of the node-local DNS server, and with IPVS every cluster IP, is an address
         // of this host. A host port must not capture traffic for those.
-        let is_no_cluster_ip = within(destination::<A>, services, true);
-        let is_node_address = of_this_machine(DESTINATION).into_iter().chain(is_no_cluster_ip);
+        let is_no_cluster_ip = match_cidr(destination::<A>, services, true);
+        let is_node_address = is_local_address(DESTINATION).into_iter().chain(is_no_cluster_ip);
         add_rule(batch, &chain, is_node_address.chain([jump(ports.get_name())]));
     }
 }
 
-/// Does what a map of verdicts says of a packet's destination, as an address or as a port of this machine.
-fn verdict_of<A: Family>(addresses: bool, served: bool) -> Vec<Expr> {
-    let verdict = look_up(&Set::fronts::<A>(addresses, served), R0, Some(VERDICT));
-    let next = after::<A>();
+/// Looks up the packet's destination in a verdict map, as a Service IP or as a node port.
+fn verdict_lookup<A: IpFamily>(addresses: bool, served: bool) -> Vec<Expr> {
+    let verdict = lookup(&Set::verdict_map::<A>(addresses, served), R0, Some(VERDICT));
+    let next = register_after_address::<A>();
     match addresses {
         true => vec![destination::<A>(R0), protocol(next), destination_port(next + 1), verdict],
         false => vec![protocol(R0), destination_port(R1), verdict],
     }
 }
 
-/// Gives the node's address to marked packets, and to those that pods send out of the cluster.
-fn add_masquerade<A: Family>(batch: &mut Batch, table: &Table, pods: Cidr<A>) {
+/// Masquerades marked packets, hairpin traffic and pod traffic that leaves the cluster.
+fn add_masquerade<A: IpFamily>(batch: &mut Batch, table: &Table, pods: Cidr<A>) {
     const SOURCE_NAT: i32 = 100;
-    let chain = base_chains::once(batch, table, (ChainType::Nat, Hook::PostRouting, SOURCE_NAT));
+    let chain =
+        base_chains::add_base_chain(batch, table, (ChainType::Nat, Hook::PostRouting, SOURCE_NAT));
+
     add_rule(
         batch,
         &chain,
-        leaves_by(ROOM).into_iter().chain([network_policy::verdict(network_policy::ACCEPT)]),
+        match_oifname(USERSPACE_VETH)
+            .into_iter()
+            .chain([network_policy::verdict(network_policy::ACCEPT)]),
     );
+
     let masquerade = || expr(c"masq", &[]);
     let marked = [
         mark(R0, false),
-        mask(R0, &MARK.to_ne_bytes()),
+        mask(R0, &MASQUERADE_MARK.to_ne_bytes()),
         compare(R0, &0_u32.to_ne_bytes(), true),
         masquerade(),
     ];
     add_rule(batch, &chain, marked);
-    // A pod that reaches itself through its Service must see the answer come from there.
-    let twins = Set::twins::<A>();
+
+    // Hairpin: a pod that reaches itself through its Service needs the reply to pass through the
+    // node.
+    let hairpin_bytes = Set::hairpin_bytes::<A>();
     let all: Vec<_> = (0..=u8::MAX).map(|byte| ([byte, 0, 0, 0].repeat(2), Value::None)).collect();
-    change(batch, &twins, true, &all);
-    // From the last byte, in which most addresses differ.
-    let to_itself = (A::SOURCE..A::SOURCE + A::TYPE.1).rev().flat_map(|at| {
-        let (from, to) = (payload(NETWORK, at, 1, R0), payload(NETWORK, at + A::TYPE.1, 1, R1));
-        [from, to, look_up(&twins, R0, None)]
+    update_elements(batch, &hairpin_bytes, true, &all);
+
+    // Start with the last byte, where addresses usually differ.
+    let is_hairpin = (A::SOURCE..A::SOURCE + A::TYPE.1).rev().flat_map(|at| {
+        let from = payload(NETWORK, at, 1, R0);
+        let to = payload(NETWORK, at + A::TYPE.1, 1, R1);
+        [from, to, lookup(&hairpin_bytes, R0, None)]
     });
-    add_rule(batch, &chain, to_itself.chain(of_another(SOURCE)).chain([masquerade()]));
-    // A pod cannot answer to the loopback address, from which this machine may ask at a host port.
-    let mut local: Vec<Expr> = within(source::<A>, A::LOOPBACK, false).into();
-    local.extend(within(destination::<A>, pods, false));
+    add_rule(batch, &chain, is_hairpin.chain(is_remote_address(SOURCE)).chain([masquerade()]));
+
+    // A pod cannot reply to a loopback source, which local clients of a host port may use.
+    let mut local: Vec<Expr> = match_cidr(source::<A>, A::LOOPBACK, false).into();
+    local.extend(match_cidr(destination::<A>, pods, false));
     local.push(masquerade());
     add_rule(batch, &chain, local);
-    // Other nodes are not outside, whether behind a tunnel or on our link.
+
+    // Traffic to other nodes, tunneled or on-link, keeps the pod's address.
     add_rule(
         batch,
         &chain,
-        leaves_by(TUNNEL).into_iter().chain([network_policy::verdict(network_policy::ACCEPT)]),
+        match_oifname(VXLAN_INTERFACE)
+            .into_iter()
+            .chain([network_policy::verdict(network_policy::ACCEPT)]),
     );
-    let outside = [destination::<A>(R0), look_up_not(&Set::neighbours::<A>(), R0), masquerade()];
-    add_rule(batch, &chain, leaving(pods).chain(outside));
+
+    let outside =
+        [destination::<A>(R0), lookup_inverted(&Set::neighbor_nodes::<A>(), R0), masquerade()];
+    add_rule(batch, &chain, is_pod_egress(pods).chain(outside));
 }
 
-/// Sets [`FROM_POD`], when a Service's address has been replaced and no route is chosen yet.
-fn add_routing_mark<A: Family>(batch: &mut Batch, table: &Table, pods: Cidr<A>) {
-    let chain = base_chains::once(batch, table, (ChainType::Filter, Hook::PreRouting, FILTER));
-    // A server of UDP would answer from its tunnel's address, which no client takes for the one that it has asked.
+/// Sets `FROM_POD_MARK` after DNAT and before the routing decision.
+fn add_routing_mark<A: IpFamily>(batch: &mut Batch, table: &Table, pods: Cidr<A>) {
+    let chain = base_chains::add_base_chain(
+        batch,
+        table,
+        (ChainType::Filter, Hook::PreRouting, FILTER_PRIORITY),
+    );
+
+    // Skip UDP: the server would reply from its tunnel address, which the client does not expect.
     let no_udp = [protocol(R0), compare(R0, &[Protocol::Udp.number()], true)];
-    let asks = leaving(pods).chain(no_udp).chain(from_client());
-    add_rule(batch, &chain, asks.chain(add_mark(FROM_POD)));
+    let pod_requests = is_pod_egress(pods).chain(no_udp).chain(is_original_direction());
+    add_rule(batch, &chain, pod_requests.chain(add_mark(FROM_POD_MARK)));
 }
 
-/// Whether a packet is from a pod to something else.
-fn leaving<A: Family>(pods: Cidr<A>) -> impl Iterator<Item = Expr> {
-    within(source::<A>, pods, false).into_iter().chain(within(destination::<A>, pods, true))
+/// Matches packets from a pod to a non-pod address.
+fn is_pod_egress<A: IpFamily>(pods: Cidr<A>) -> impl Iterator<Item = Expr> {
+    match_cidr(source::<A>, pods, false).into_iter().chain(match_cidr(destination::<A>, pods, true))
 }
 
-/// Refuses connections to Services that nobody serves, and keeps the first refusal of a pod from its client.
-fn add_refusals<A: Family>(batch: &mut Batch, table: &Table, services: Cidr<A>) {
-    let refusals = Chain::new(REFUSE, table);
-    batch.add(&refusals, MsgType::Add);
-    let tcp = [protocol(R0), compare(R0, &[Protocol::Tcp.number()], false), refuse::<A>(true)];
-    add_rule(batch, &refusals, tcp);
-    add_rule(batch, &refusals, [refuse::<A>(false)]);
-    let try_again = syn_retry::add::<A>(batch, table);
+/// Rejects connections to Services without endpoints, and installs the SYN retry rule.
+fn add_reject_rules<A: IpFamily>(batch: &mut Batch, table: &Table, services: Cidr<A>) {
+    let reject_chain = Chain::new(REJECT_CHAIN, table);
+    batch.add(&reject_chain, MsgType::Add);
+
+    let tcp = [protocol(R0), compare(R0, &[Protocol::Tcp.number()], false), reject::<A>(true)];
+    add_rule(batch, &reject_chain, tcp);
+    add_rule(batch, &reject_chain, [reject::<A>(false)]);
+
+    let retry_rule = syn_retry::add_retry_chain::<A>(batch, table);
     for hook in [Hook::Forward, Hook::Out, Hook::In] {
-        let chain = base_chains::once(batch, table, (ChainType::Filter, hook, FILTER));
-        add_rule(batch, &chain, try_again());
+        let chain =
+            base_chains::add_base_chain(batch, table, (ChainType::Filter, hook, FILTER_PRIORITY));
+        add_rule(batch, &chain, retry_rule());
+
         add_rule(
             batch,
             &chain,
-            network_policy::goes_on()
+            network_policy::is_established()
                 .into_iter()
                 .chain([network_policy::verdict(network_policy::ACCEPT)]),
         );
-        add_rule(batch, &chain, verdict_of::<A>(true, false));
-        let port = verdict_of::<A>(false, false);
-        add_rule(batch, &chain, of_this_machine(DESTINATION).into_iter().chain(port));
-        // A Service that is not known here yet. If its flow were remembered, the client's repetitions would miss the pods too.
-        let known = leaves_by(ROOM).into_iter();
-        add_rule(batch, &chain, known.chain([network_policy::verdict(network_policy::ACCEPT)]));
-        let early = within(destination::<A>, services, false).into_iter();
-        let early = early.chain(of_another(DESTINATION));
-        add_rule(batch, &chain, early.chain([network_policy::verdict(network_policy::DROP)]));
+
+        add_rule(batch, &chain, verdict_lookup::<A>(true, false));
+        let port = verdict_lookup::<A>(false, false);
+        add_rule(batch, &chain, is_local_address(DESTINATION).into_iter().chain(port));
+
+        // Drop packets to a cluster IP that is not programmed yet. A conntrack entry would make
+        // retransmissions miss the DNAT too.
+        let to_userspace = match_oifname(USERSPACE_VETH).into_iter();
+        add_rule(
+            batch,
+            &chain,
+            to_userspace.chain([network_policy::verdict(network_policy::ACCEPT)]),
+        );
+
+        let unprogrammed = match_cidr(destination::<A>, services, false).into_iter();
+        let unprogrammed = unprogrammed.chain(is_remote_address(DESTINATION));
+        add_rule(
+            batch,
+            &chain,
+            unprogrammed.chain([network_policy::verdict(network_policy::DROP)]),
+        );
     }
 }

@@ -1,23 +1,25 @@
-//! A second try for a TCP connection that a pod refuses, where its Service has other pods.
+//! Retries a TCP connection that an endpoint refuses, if the Service has other endpoints.
 //!
-//! A pod that has just died is in its Service for some milliseconds more, and its kernel or its node turns clients away. The first
-//! such answer to a client is dropped: it repeats its SYN after a second (RFC 6298, 2.1), and that is sent by lot anew, since a reset
-//! makes the kernel forget the flow. The second answer passes, so a Service whose pods all refuse still says so.
+//! A pod that just died stays in its Service for a few milliseconds, during which connections are
+//! rejected. The first rejection is dropped, so the client retransmits its SYN after a second (RFC
+//! 6298, section 2.1). The reset has deleted the conntrack entry, so the SYN is balanced again. A
+//! second rejection passes through.
 
-use super::expr::{bitwise, compare, expr, jump, look_up, mask, payload, protocol, remember};
+use super::expr::{bitwise, compare, expr, jump, lookup, mask, payload, protocol, update_dynset};
 use super::{
-    Batch, Chain, DYNAMIC, Expr, Family, MsgType, PORT, Part, R0, Set, SetMessage, TIMEOUT, Table,
-    Type, add_rule, expr, sys,
+    Batch, Chain, DYNAMIC, DataType, Expr, IpFamily, MsgType, PORT, R0, Set, SetMessage, SetOp,
+    TIMEOUT, Table, add_rule, expr, sys,
 };
 use crate::model::Protocol;
 use crate::proxier::nftables::network_policy::{DROP, RETURN, verdict};
 
-/// In the mark of a flow whose pod was one of several.
-const HAS_CHOICE: u32 = 0x4000;
-/// How long a client has had its second try: longer than it pauses between its first five SYNs.
-const TRIED_S: u32 = 30;
+/// Conntrack mark bit for connections whose Service has several endpoints.
+const RETRYABLE_MARK: u32 = 0x4000;
 
-// What can be asked of a flow; see nftables' `enum nft_ct_keys`.
+/// How long a retry is remembered, in seconds. Exceeds the gaps between a client's first five SYNs.
+const RETRY_MEMORY_S: u32 = 30;
+
+// Conntrack keys, from nftables' `enum nft_ct_keys`.
 const DIRECTION: u32 = 1;
 const STATUS: u32 = 2;
 const MARK: u32 = 3;
@@ -25,47 +27,60 @@ const PROTOCOL: u32 = 10;
 const SOURCE_PORT: u32 = 11;
 const ORIGINAL: u8 = 0;
 
-/// Notes that the flow could have gone to another pod. Overwrites `register`.
-pub(super) fn allow(register: u32) -> [Expr; 3] {
+/// Marks the connection as eligible for a retry. Overwrites `register`.
+pub(super) fn mark_retryable(register: u32) -> [Expr; 3] {
     let set = [(sys::NFTNL_EXPR_CT_KEY, MARK), (sys::NFTNL_EXPR_CT_SREG, register)];
-    let (others, ours) = ((!HAS_CHOICE).to_ne_bytes(), HAS_CHOICE.to_ne_bytes());
-    [flow(MARK, register), bitwise(register, &others, &ours), expr(c"ct", &set)]
+    let others = (!RETRYABLE_MARK).to_ne_bytes();
+    let ours = RETRYABLE_MARK.to_ne_bytes();
+    [load_ct(MARK, register), bitwise(register, &others, &ours), expr(c"ct", &set)]
 }
 
-/// Adds the chain that drops first refusals, and returns the rule that leads there.
-pub(super) fn add<A: Family>(batch: &mut Batch, table: &Table) -> impl Fn() -> Vec<Expr> + use<A> {
+/// Adds the chain that drops first rejections, and returns a builder for the rule that jumps to it.
+pub(super) fn add_retry_chain<A: IpFamily>(
+    batch: &mut Batch,
+    table: &Table,
+) -> impl Fn() -> Vec<Expr> + use<A> {
     const NAME: &std::ffi::CStr = c"try-again";
     const TCP_FLAGS: u32 = 13;
     const RESET: u8 = 4;
     const HANDSHAKE_DONE: u32 = 4;
-    // By the client's port alone, which bounds the set. Two that share one at such a time share their second try.
-    let ports = Set::fixed::<A>(c"tried-again", 14, Type(PORT.0, 2), None);
-    let tried = Set { flags: TIMEOUT | DYNAMIC, timeout_s: TRIED_S, ..ports };
-    batch.add(&SetMessage(&tried, Part::New), MsgType::Add);
+
+    // Keying by client port alone bounds the set. Clients that share a port also share their retry.
+    let ports = Set::named::<A>(c"tried-again", 14, DataType(PORT.0, 2), None);
+    let retried = Set { flags: TIMEOUT | DYNAMIC, timeout_s: RETRY_MEMORY_S, ..ports };
+    batch.add(&SetMessage(&retried, SetOp::Create), MsgType::Add);
+
     let chain = Chain::new(NAME, table);
     batch.add(&chain, MsgType::Add);
-    let port =
-        || Expr { bytes: vec![(sys::NFTNL_EXPR_CT_DIR, vec![ORIGINAL])], ..flow(SOURCE_PORT, R0) };
+
+    let port = || Expr {
+        bytes: vec![(sys::NFTNL_EXPR_CT_DIR, vec![ORIGINAL])],
+        ..load_ct(SOURCE_PORT, R0)
+    };
+
     let tcp = || compare(R0, &[Protocol::Tcp.number()], false);
-    let passes = || verdict(RETURN.cast_unsigned());
-    // What is not TCP here is an ICMP error.
+    let accept = || verdict(RETURN.cast_unsigned());
+
+    // Any non-TCP packet here is an ICMP error.
     let flags = payload(expr::TRANSPORT, TCP_FLAGS, 1, R0);
     let no_reset = [flags, mask(R0, &[RESET]), compare(R0, &[0], false)];
-    add_rule(batch, &chain, [protocol(R0), tcp()].into_iter().chain(no_reset).chain([passes()]));
-    add_rule(batch, &chain, [port(), look_up(&tried, R0, None), passes()]);
-    add_rule(batch, &chain, [port(), remember(&tried, R0), verdict(DROP)]);
+    add_rule(batch, &chain, [protocol(R0), tcp()].into_iter().chain(no_reset).chain([accept()]));
+    add_rule(batch, &chain, [port(), lookup(&retried, R0, None), accept()]);
+    add_rule(batch, &chain, [port(), update_dynset(&retried, R0), verdict(DROP)]);
+
     move || {
         let has = |key, bit: u32, is| {
-            [flow(key, R0), mask(R0, &bit.to_ne_bytes()), compare(R0, &[0; 4], is)]
+            [load_ct(key, R0), mask(R0, &bit.to_ne_bytes()), compare(R0, &[0; 4], is)]
         };
-        let answers = [flow(DIRECTION, R0), compare(R0, &[ORIGINAL], true)];
-        let rest = answers.into_iter().chain([flow(PROTOCOL, R0), tcp(), jump(NAME)]);
-        let young = has(STATUS, HANDSHAKE_DONE, false).into_iter();
-        young.chain(has(MARK, HAS_CHOICE, true)).chain(rest).collect()
+        let is_reply = [load_ct(DIRECTION, R0), compare(R0, &[ORIGINAL], true)];
+        let rest = is_reply.into_iter().chain([load_ct(PROTOCOL, R0), tcp(), jump(NAME)]);
+        let in_handshake = has(STATUS, HANDSHAKE_DONE, false).into_iter();
+
+        in_handshake.chain(has(MARK, RETRYABLE_MARK, true)).chain(rest).collect()
     }
 }
 
-/// Loads something of a packet's flow.
-fn flow(key: u32, register: u32) -> Expr {
+/// Loads a conntrack key.
+fn load_ct(key: u32, register: u32) -> Expr {
     expr(c"ct", &[(sys::NFTNL_EXPR_CT_KEY, key), (sys::NFTNL_EXPR_CT_DREG, register)])
 }

@@ -1,7 +1,8 @@
-//! A network of our own in which Services' addresses are this machine's: a namespace with a cable to the node's network.
+//! A private network namespace that owns the Service IPs in userspace mode, linked to the host by a
+//! veth pair.
 //!
-//! In the node's own network a Service's port 80 would be in the way of an Ingress, and its port 22 of sshd. The room is a
-//! thread's, so it goes with the process, however that ends, and takes all its routes with it.
+//! In the host namespace, a Service's port 80 or 22 would conflict with the ingress or sshd. The
+//! namespace belongs to a thread, so it and its routes disappear however the process exits.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -14,73 +15,94 @@ use rtnetlink::packet_route::route::{RouteMessage, RouteScope, RouteType};
 use rtnetlink::{Handle, LinkUnspec, LinkVeth, RouteMessageBuilder};
 use tokio::sync::oneshot;
 
-use crate::linux::routes::{link, netlink, range_of, switch, whole};
+use crate::linux::routes::{
+    connect_rtnetlink, host_prefix_len, link_index, to_ip_cidr, write_sysctl,
+};
 use crate::model::Cidr;
-use crate::proxier::nftables::{Family, ROOM};
+use crate::proxier::nftables::{IpFamily, USERSPACE_VETH};
 
-/// The room's end of the cable. The node's end is called [`ROOM`], with a 6 behind it for the room of IPv6.
-const INSIDE: &str = "ironclad.in";
+/// The namespace's end of the veth pair. The host's end is `USERSPACE_VETH`, with the suffix `6`
+/// for IPv6.
+const NETNS_VETH: &str = "ironclad.in";
 const LOCAL_TABLE: u32 = 255;
 
 type Job = Box<dyn FnOnce() + Send>;
 
-pub(super) struct Room<A> {
+pub(super) struct ServiceNetns<A> {
     jobs: Sender<Job>,
     node: Handle,
     inside: Handle,
     loopback: u32,
-    /// The node's end of the cable, and the address at the other.
-    way: (u32, IpAddr),
+    /// The index of the host's veth interface, and the namespace's address on it.
+    gateway: (u32, IpAddr),
     source: Option<A>,
-    held: BTreeSet<A>,
+    extra_ips: BTreeSet<A>,
 }
 
-impl<A: Family> Room<A> {
-    /// A room that has all addresses of `services`. The node speaks to them from `source`.
+impl<A: IpFamily> ServiceNetns<A> {
+    /// Creates a namespace that owns all of `services`. The host reaches it from `source`.
     pub(super) async fn new(
         services: Cidr<A>,
         source: Option<A>,
         ctx: &Context,
     ) -> anyhow::Result<Self> {
-        let node = netlink(ctx)?;
-        let six = services.base.into().is_ipv6();
-        let outside = if six { format!("{ROOM}6") } else { ROOM.to_owned() };
-        let (jobs, todo) = channel::<Job>();
+        let node = connect_rtnetlink(ctx)?;
+        let is_ipv6 = services.base.into().is_ipv6();
+        let outside =
+            if is_ipv6 { format!("{USERSPACE_VETH}6") } else { USERSPACE_VETH.to_owned() };
+        let (jobs, pending_jobs) = channel::<Job>();
         let thread = std::thread::Builder::new().name("services".into());
-        thread.spawn(move || todo.into_iter().for_each(|job| job())).context("start a thread")?;
-        let (runtime, inner) = (tokio::runtime::Handle::current(), ctx.clone());
+
+        thread
+            .spawn(move || pending_jobs.into_iter().for_each(|job| job()))
+            .context("start a thread")?;
+
+        let runtime = tokio::runtime::Handle::current();
+        let inner = ctx.clone();
         let enter = move || -> anyhow::Result<_> {
-            unshare(CloneFlags::CLONE_NEWNET).context("make a network namespace")?;
-            if six {
+            unshare(CloneFlags::CLONE_NEWNET).context("create a network namespace")?;
+            if is_ipv6 {
                 // With IPv6 a local route is not enough to bind to an address.
-                switch("net/ipv6/ip_nonlocal_bind", "1")?;
-                switch("net/ipv6/conf/default/accept_dad", "0")?;
+                write_sysctl("net/ipv6/ip_nonlocal_bind", "1")?;
+                write_sysctl("net/ipv6/conf/default/accept_dad", "0")?;
             }
+
             let _runtime = runtime.enter();
-            Ok((nix::unistd::gettid(), netlink(&inner)?))
+            Ok((nix::unistd::gettid(), connect_rtnetlink(&inner)?))
         };
+
         let (thread, inside) = run(&jobs, enter).await??;
         let thread = u32::try_from(thread.as_raw()).context("id of a thread")?;
-        let cable = LinkVeth::new(&outside, INSIDE).build();
-        node.link().add(cable).execute().await.context("make a cable")?;
-        let end = link(&node, INSIDE).await.context("the cable is gone")?;
+        let veth = LinkVeth::new(&outside, NETNS_VETH).build();
+        node.link().add(veth).execute().await.context("create a veth pair")?;
+
+        let end = link_index(&node, NETNS_VETH).await.context("the veth interface disappeared")?;
         let moved = LinkUnspec::new_with_index(end).setns_by_pid(thread).build();
-        node.link().set(moved).execute().await.context("lead the cable into the room")?;
-        let (near, node_address) = plug(&node, &outside, six, 1).await?;
-        let (far, room_address) = plug(&inside, INSIDE, six, 2).await?;
-        let loopback = link(&inside, "lo").await.context("there is no lo")?;
+        node.link()
+            .set(moved)
+            .execute()
+            .await
+            .context("move the veth interface into the namespace")?;
+
+        let (host_index, node_address) = configure_veth(&node, &outside, is_ipv6, 1).await?;
+        let (netns_index, netns_address) = configure_veth(&inside, NETNS_VETH, is_ipv6, 2).await?;
+        let loopback = link_index(&inside, "lo").await.context("there is no lo")?;
         let up = LinkUnspec::new_with_index(loopback).up().build();
         inside.link().set(up).execute().await.context("bring lo up")?;
+
         let out = RouteMessageBuilder::<IpAddr>::new().destination_prefix(A::ANY.into(), 0)?;
-        let out = out.gateway(node_address)?.output_interface(far).build();
-        inside.route().add(out).execute().await.context("lead out of the room")?;
-        let way = (near, room_address);
-        let room = Self { jobs, node, inside, loopback, way, source, held: BTreeSet::new() };
-        room.take(services).await?;
-        Ok(room)
+        let out = out.gateway(node_address)?.output_interface(netns_index).build();
+        inside.route().add(out).execute().await.context("add the namespace's default route")?;
+
+        let gateway = (host_index, netns_address);
+        let netns =
+            Self { jobs, node, inside, loopback, gateway, source, extra_ips: BTreeSet::new() };
+        netns.claim_cidr(services).await?;
+
+        Ok(netns)
     }
 
-    /// Does something in the room.
+    /// Runs `job` inside the namespace.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         job: impl FnOnce() -> T + Send + 'static,
@@ -88,62 +110,74 @@ impl<A: Family> Room<A> {
         run(&self.jobs, job).await
     }
 
-    /// Has exactly these addresses as well.
-    pub(super) async fn hold(&mut self, addresses: BTreeSet<A>) -> anyhow::Result<()> {
-        let prefix = whole(A::ANY.into());
-        for address in self.held.difference(&addresses) {
-            let (way, own) = self.routes(Cidr { base: *address, prefix })?;
-            for (handle, route) in [(&self.node, way), (&self.inside, own)] {
+    /// Sets the addresses that the namespace owns in addition to the Service CIDR.
+    pub(super) async fn sync_addresses(&mut self, addresses: BTreeSet<A>) -> anyhow::Result<()> {
+        let prefix = host_prefix_len(A::ANY.into());
+        for address in self.extra_ips.difference(&addresses) {
+            let (host_route, local_route) = self.routes(Cidr { base: *address, prefix })?;
+            for (handle, route) in [(&self.node, host_route), (&self.inside, local_route)] {
                 match handle.route().del(route).execute().await {
-                    // Somebody else has removed it.
+                    // The route is already gone.
                     Err(rtnetlink::Error::NetlinkError(error))
                         if -error.raw_code() == nix::libc::ESRCH => {}
-                    removed => removed.context("let an address go")?,
+                    removed => removed.context("remove a Service IP route")?,
                 }
             }
         }
-        self.held.retain(|address| addresses.contains(address));
+
+        self.extra_ips.retain(|address| addresses.contains(address));
         for address in addresses {
-            if !self.held.contains(&address) {
-                self.take(Cidr { base: address, prefix }).await?;
-                self.held.insert(address);
+            if !self.extra_ips.contains(&address) {
+                self.claim_cidr(Cidr { base: address, prefix }).await?;
+                self.extra_ips.insert(address);
             }
         }
+
         Ok(())
     }
 
-    async fn take(&self, range: Cidr<A>) -> anyhow::Result<()> {
-        let (way, own) = self.routes(range)?;
-        let set = self.inside.route().add(own).replace().execute().await;
-        set.with_context(|| format!("make {range:?} local"))?;
-        let set = self.node.route().add(way).replace().execute().await;
-        set.with_context(|| format!("route {range:?}"))
+    async fn claim_cidr(&self, cidr: Cidr<A>) -> anyhow::Result<()> {
+        let (host_route, local_route) = self.routes(cidr)?;
+        let set = self.inside.route().add(local_route).replace().execute().await;
+        set.with_context(|| format!("make {cidr:?} local"))?;
+        let set = self.node.route().add(host_route).replace().execute().await;
+        set.with_context(|| format!("route {cidr:?}"))
     }
 
-    /// The node's route to a range, and the room's that makes it its own.
-    fn routes(&self, range: Cidr<A>) -> anyhow::Result<(RouteMessage, RouteMessage)> {
-        let (base, prefix) = range_of(range);
+    /// Builds the host's route to a CIDR and the namespace's local route for it.
+    fn routes(&self, cidr: Cidr<A>) -> anyhow::Result<(RouteMessage, RouteMessage)> {
+        let (base, prefix) = to_ip_cidr(cidr);
         let to = || RouteMessageBuilder::<IpAddr>::new().destination_prefix(base, prefix);
-        let mut way = to()?.output_interface(self.way.0).gateway(self.way.1)?;
+        let mut host_route = to()?.output_interface(self.gateway.0).gateway(self.gateway.1)?;
+
         if let Some(source) = self.source {
-            way = way.pref_source(source.into())?;
+            host_route = host_route.pref_source(source.into())?;
         }
-        let own = to()?.kind(RouteType::Local).scope(RouteScope::Host).table_id(LOCAL_TABLE);
-        Ok((way.build(), own.output_interface(self.loopback).build()))
+
+        let local_route =
+            to()?.kind(RouteType::Local).scope(RouteScope::Host).table_id(LOCAL_TABLE);
+        Ok((host_route.build(), local_route.output_interface(self.loopback).build()))
     }
 }
 
-/// Brings an end of the cable up with a link-local address that ends in `last`. Returns its index and that address.
-async fn plug(handle: &Handle, name: &str, six: bool, last: u8) -> anyhow::Result<(u32, IpAddr)> {
-    let (address, prefix) = match six {
+/// Brings a veth end up with a link-local address ending in `last`. Returns its index and address.
+async fn configure_veth(
+    handle: &Handle,
+    name: &str,
+    is_ipv6: bool,
+    last: u8,
+) -> anyhow::Result<(u32, IpAddr)> {
+    let (address, prefix) = match is_ipv6 {
         true => (Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, last.into()).into(), 64),
         false => (Ipv4Addr::new(169, 254, 96, last).into(), 30),
     };
-    let index = link(handle, name).await.context("the cable is gone")?;
+
+    let index = link_index(handle, name).await.context("the veth interface disappeared")?;
     let added = handle.address().add(index, address, prefix).execute().await;
-    added.context("give the cable an address")?;
+    added.context("add an address to the veth interface")?;
+
     let up = LinkUnspec::new_with_index(index).up().build();
-    handle.link().set(up).execute().await.context("bring the cable up")?;
+    handle.link().set(up).execute().await.context("bring the veth interface up")?;
     Ok((index, address))
 }
 
@@ -151,22 +185,23 @@ async fn run<T: Send + 'static>(
     jobs: &Sender<Job>,
     job: impl FnOnce() -> T + Send + 'static,
 ) -> anyhow::Result<T> {
-    let gone = || anyhow!("the thread that has the Services' addresses is gone");
-    let (tell, told) = oneshot::channel();
-    // Who no longer waits for the answer has no use for it.
-    jobs.send(Box::new(move || drop(tell.send(job())))).map_err(|_| gone())?;
-    told.await.map_err(|_| gone())
+    let thread_exited = || anyhow!("the network namespace thread has exited");
+    let (sender, receiver) = oneshot::channel();
+    // The caller may have stopped waiting.
+    jobs.send(Box::new(move || drop(sender.send(job())))).map_err(|_| thread_exited())?;
+    receiver.await.map_err(|_| thread_exited())
 }
 
-/// Cuts the cables of an earlier life, which are there for a moment longer than its process.
+/// Deletes the veth pairs of a previous run, which briefly outlive its process.
 pub(crate) async fn remove(node: &Handle) -> anyhow::Result<()> {
-    for name in [ROOM.to_owned(), format!("{ROOM}6")] {
-        let Some(index) = link(node, &name).await else { continue };
+    for name in [USERSPACE_VETH.to_owned(), format!("{USERSPACE_VETH}6")] {
+        let Some(index) = link_index(node, &name).await else { continue };
         match node.link().del(index).execute().await {
-            // The kernel was quicker.
-            Err(_) if link(node, &name).await != Some(index) => {}
-            cut => cut.context("remove an old cable")?,
+            // The kernel removed it first.
+            Err(_) if link_index(node, &name).await != Some(index) => {}
+            result => result.context("remove a stale veth interface")?,
         }
     }
+
     Ok(())
 }

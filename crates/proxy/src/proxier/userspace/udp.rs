@@ -1,4 +1,5 @@
-//! UDP: a client's datagrams go to one pod by a socket of their own, by which the answers are known.
+//! UDP proxying in userspace mode. Each client gets its own upstream socket, which identifies the
+//! replies.
 
 use std::collections::BTreeMap;
 use std::io::{IoSlice, IoSliceMut};
@@ -17,120 +18,151 @@ use tokio::io::Interest;
 use tokio::net::UdpSocket;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::Shared;
+use super::ProxyState;
 use crate::linux::routes::socket_address;
-use crate::model::{Front, Target};
-use crate::proxier::nftables::Family;
+use crate::model::{Frontend, ServiceEndpoint};
+use crate::proxier::nftables::IpFamily;
 
 const DATAGRAM_BYTES_MAX: usize = 65_536;
-/// A flow ends when nobody has said anything for so long.
-const SILENCE: Duration = Duration::from_secs(60);
 
-/// A client, and the address it speaks to: a node port is at all of the machine's.
-type Ends = (SocketAddr, IpAddr);
-type Flows<A> = Arc<Mutex<BTreeMap<Ends, Flow<A>>>>;
+/// Idle time after which a session ends.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-struct Flow<A> {
-    target: Target<A>,
+/// The client's address and the local IP that it sent to. A node port listens on all local IPs.
+type SessionKey = (SocketAddr, IpAddr);
+type Sessions<A> = Arc<Mutex<BTreeMap<SessionKey, UdpSession<A>>>>;
+
+struct UdpSession<A> {
+    target: ServiceEndpoint<A>,
     pod: Arc<UdpSocket>,
-    /// Whether the client said something since this was last looked at.
-    spoke: Arc<AtomicBool>,
-    _answers: AbortOnDropHandle<()>,
+    /// Whether the client has sent a datagram since the last idle check.
+    client_active: Arc<AtomicBool>,
+    _reply_task: AbortOnDropHandle<()>,
 }
 
-pub(super) async fn serve<A: Family>(shared: Arc<Shared<A>>, front: Front<A>, socket: UdpSocket) {
-    let (socket, flows) = (Arc::new(socket), Flows::<A>::default());
+pub(super) async fn serve<A: IpFamily>(
+    shared: Arc<ProxyState<A>>,
+    frontend: Frontend<A>,
+    socket: UdpSocket,
+) {
+    let socket = Arc::new(socket);
+    let sessions = Sessions::<A>::default();
     let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
+
     loop {
         let received = socket.async_io(Interest::READABLE, || receive(&socket, &mut buffer)).await;
-        let (length, ends) = match received {
+        let (length, key) = match received {
             Ok(received) => received,
-            // An answer that found nobody is reported here, and is nobody's concern.
+            // An ICMP error for an earlier reply surfaces here and can be ignored.
             Err(error) => {
-                tracing::debug!(%error, ?front, "no datagram");
+                tracing::debug!(%error, ?frontend, "failed to receive a datagram");
                 continue;
             }
         };
-        let known = flows.lock().get(&ends).map(|flow| {
-            flow.spoke.store(true, Ordering::Relaxed);
-            (flow.target.clone(), flow.pod.clone())
+
+        let known = sessions.lock().get(&key).map(|session| {
+            session.client_active.store(true, Ordering::Relaxed);
+            (session.target.clone(), session.pod.clone())
         });
-        // A client that never pauses would else stay with a pod that is gone.
-        let pod = match known.filter(|(target, _)| shared.has(&front, target)) {
+
+        // Recheck the endpoint, or a client that never pauses would stay with a removed one.
+        let pod = match known.filter(|(target, _)| shared.has_endpoint(&frontend, target)) {
             Some((_, pod)) => Ok(pod),
-            None => begin(&shared, front, ends, &socket, &flows).await,
+            None => start_session(&shared, frontend, key, &socket, &sessions).await,
         };
-        // What cannot be sent is lost, as datagrams are.
+
+        // UDP allows dropping the datagram.
         if let Err(error) = pod.and_then(|pod| pod.try_send(&buffer[..length])) {
-            tracing::debug!(%error, ?front, "datagram lost");
+            tracing::debug!(%error, ?frontend, "datagram lost");
         }
     }
 }
 
-/// Gives a client a pod, and sees to it that the answers come back.
-async fn begin<A: Family>(
-    shared: &Arc<Shared<A>>,
-    front: Front<A>,
-    ends: Ends,
+/// Picks an endpoint for a client and starts forwarding its replies.
+async fn start_session<A: IpFamily>(
+    shared: &Arc<ProxyState<A>>,
+    frontend: Frontend<A>,
+    key: SessionKey,
     socket: &Arc<UdpSocket>,
-    flows: &Flows<A>,
+    sessions: &Sessions<A>,
 ) -> std::io::Result<Arc<UdpSocket>> {
-    let lost = |what: &'static str| std::io::Error::other(what);
-    let place = shared.flows.clone().try_acquire_owned();
-    let place = place.map_err(|_| lost("too many connections"))?;
-    let client = A::of(ends.0.ip()).ok_or_else(|| lost("a client of the other family"))?;
-    let target = shared.choose(&front, client).into_iter().next();
-    let target = target.ok_or_else(|| lost("no pod for this client"))?;
+    let io_error = |what: &'static str| std::io::Error::other(what);
+    let permit = shared.udp_sessions.clone().try_acquire_owned();
+    let permit = permit.map_err(|_| io_error("too many connections"))?;
+    let client = A::from_ip(key.0.ip()).ok_or_else(|| io_error("a client of the other family"))?;
+    let target = shared.choose(&frontend, client).into_iter().next();
+    let target = target.ok_or_else(|| io_error("no pod for this client"))?;
     let pod = Arc::new(UdpSocket::bind(SocketAddr::new(A::ANY.into(), 0)).await?);
+
     pod.connect(SocketAddr::new(target.address.into(), target.port)).await?;
-    // Until the runtime knows that it is, nothing is even tried.
+
+    // `try_send` fails until Tokio has seen the socket become writable.
     pod.writable().await?;
-    shared.remember(&front, client, &target);
-    let spoke = Arc::new(AtomicBool::new(false));
-    // The socket is closed, and its flows end, when the front is gone.
-    let (to, all) = (Arc::downgrade(socket), Arc::downgrade(flows));
-    let (from, heard) = (pod.clone(), spoke.clone());
-    let answers = shared.ctx.tasks.job(async move {
-        answer(&from, &to, ends, &heard).await;
-        if let Some(flows) = all.upgrade() {
-            flows.lock().remove(&ends);
+    shared.record_affinity(&frontend, client, &target);
+
+    let client_active = Arc::new(AtomicBool::new(false));
+
+    // Hold weak references, so that removing the frontend closes its socket and sessions.
+    let to = Arc::downgrade(socket);
+    let all = Arc::downgrade(sessions);
+    let from = pod.clone();
+    let active = client_active.clone();
+
+    let reply_task = shared.ctx.tasks.spawn(async move {
+        forward_replies(&from, &to, key, &active).await;
+        if let Some(sessions) = all.upgrade() {
+            sessions.lock().remove(&key);
         }
-        drop(place);
+        drop(permit);
     });
-    let answers = AbortOnDropHandle::new(answers);
-    flows.lock().insert(ends, Flow { target, pod: pod.clone(), spoke, _answers: answers });
+
+    let reply_task = AbortOnDropHandle::new(reply_task);
+    sessions.lock().insert(
+        key,
+        UdpSession { target, pod: pod.clone(), client_active, _reply_task: reply_task },
+    );
+
     Ok(pod)
 }
 
-/// Copies a pod's answers until both sides are silent.
-async fn answer(pod: &UdpSocket, socket: &Weak<UdpSocket>, ends: Ends, spoke: &AtomicBool) {
+/// Forwards an endpoint's replies until the session is idle.
+async fn forward_replies(
+    pod: &UdpSocket,
+    socket: &Weak<UdpSocket>,
+    key: SessionKey,
+    client_active: &AtomicBool,
+) {
     loop {
-        match tokio::time::timeout(SILENCE, pod.readable()).await {
+        match tokio::time::timeout(IDLE_TIMEOUT, pod.readable()).await {
             Ok(Ok(())) => {}
-            Err(_) if spoke.swap(false, Ordering::Relaxed) => continue,
+            Err(_) if client_active.swap(false, Ordering::Relaxed) => continue,
             _ => return,
         }
+
         let Some(socket) = socket.upgrade() else { return };
-        // Made when it is needed: thousands of flows wait, and few speak at a time.
-        let mut answer = Vec::with_capacity(DATAGRAM_BYTES_MAX);
-        let sent = match pod.try_recv_buf(&mut answer) {
-            Ok(_) => socket.async_io(Interest::WRITABLE, || send(&socket, &answer, ends)).await,
-            // The pod refuses, or there was nothing after all.
+
+        // Allocate per reply, because thousands of sessions may be idle.
+        let mut reply = Vec::with_capacity(DATAGRAM_BYTES_MAX);
+        let sent = match pod.try_recv_buf(&mut reply) {
+            Ok(_) => socket.async_io(Interest::WRITABLE, || send(&socket, &reply, key)).await,
+            // The endpoint rejected the datagram, or the wakeup was spurious.
             Err(error) => Err(error),
         };
+
         if let Err(error) = sent {
-            tracing::trace!(%error, "no answer");
+            tracing::trace!(%error, "failed to forward a reply");
         }
     }
 }
 
-/// Reads a datagram, who sent it and to which address.
-fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> std::io::Result<(usize, Ends)> {
+/// Receives a datagram with its source and destination addresses.
+fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> std::io::Result<(usize, SessionKey)> {
     let mut control = nix::cmsg_space!(in6_pktinfo);
     let mut parts = [IoSliceMut::new(buffer)];
     let flags = MsgFlags::MSG_DONTWAIT;
     let got =
         recvmsg::<SockaddrStorage>(socket.as_raw_fd(), &mut parts, Some(&mut control), flags)?;
+
     let to = got.cmsgs()?.find_map(|message| match message {
         ControlMessageOwned::Ipv4PacketInfo(info) => {
             Some(info.ipi_addr.s_addr.to_ne_bytes().into())
@@ -138,26 +170,35 @@ fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> std::io::Result<(usize, End
         ControlMessageOwned::Ipv6PacketInfo(info) => Some(info.ipi6_addr.s6_addr.into()),
         _ => None,
     });
-    let ends = got.address.as_ref().and_then(socket_address).zip(to);
-    Ok((got.bytes, ends.ok_or_else(|| std::io::Error::other("a datagram from nowhere"))?))
+
+    let key = got.address.as_ref().and_then(socket_address).zip(to);
+    Ok((
+        got.bytes,
+        key.ok_or_else(|| std::io::Error::other("datagram has no source or destination address"))?,
+    ))
 }
 
-/// Answers from the address that was spoken to.
-fn send(socket: &UdpSocket, answer: &[u8], (client, own): Ends) -> std::io::Result<()> {
-    let (four, six);
-    let source = match own {
-        IpAddr::V4(own) => {
-            let ipi_spec_dst = in_addr { s_addr: u32::from_ne_bytes(own.octets()) };
-            four = in_pktinfo { ipi_ifindex: 0, ipi_spec_dst, ipi_addr: in_addr { s_addr: 0 } };
-            ControlMessage::Ipv4PacketInfo(&four)
+/// Sends a reply from the address that the client sent to.
+fn send(socket: &UdpSocket, reply: &[u8], (client, local_ip): SessionKey) -> std::io::Result<()> {
+    let (info_v4, info_v6);
+    let source = match local_ip {
+        IpAddr::V4(local_ip) => {
+            let ipi_spec_dst = in_addr { s_addr: u32::from_ne_bytes(local_ip.octets()) };
+            info_v4 = in_pktinfo { ipi_ifindex: 0, ipi_spec_dst, ipi_addr: in_addr { s_addr: 0 } };
+            ControlMessage::Ipv4PacketInfo(&info_v4)
         }
-        IpAddr::V6(own) => {
-            six = in6_pktinfo { ipi6_ifindex: 0, ipi6_addr: in6_addr { s6_addr: own.octets() } };
-            ControlMessage::Ipv6PacketInfo(&six)
+        IpAddr::V6(local_ip) => {
+            info_v6 =
+                in6_pktinfo { ipi6_ifindex: 0, ipi6_addr: in6_addr { s6_addr: local_ip.octets() } };
+            ControlMessage::Ipv6PacketInfo(&info_v6)
         }
     };
-    let (parts, control) = ([IoSlice::new(answer)], [source]);
-    let (to, flags) = (SockaddrStorage::from(client), MsgFlags::MSG_DONTWAIT);
+
+    let parts = [IoSlice::new(reply)];
+    let control = [source];
+    let to = SockaddrStorage::from(client);
+    let flags = MsgFlags::MSG_DONTWAIT;
     sendmsg(socket.as_raw_fd(), &parts, &control, flags, Some(&to))?;
+
     Ok(())
 }

@@ -1,22 +1,25 @@
-//! Files as people write them, and what is said of wrong ones.
+//! Tests for parsing and validating `KubeSchedulerConfiguration` files.
 
 use super::*;
-use crate::framework::profile::{Shortlist, Strategy};
+use crate::framework::profile::{DefaultPreemptionArgs, ScoringStrategy};
 
 const HEAD: &str = "apiVersion: kubescheduler.config.k8s.io/v1\nkind: KubeSchedulerConfiguration\n";
 
-fn parse(rest: &str) -> Result<Configuration, Unusable> {
-    Configuration::parse(format!("{HEAD}{rest}").as_bytes())
+fn parse(rest: &str) -> Result<SchedulerConfiguration, ConfigError> {
+    SchedulerConfiguration::parse(format!("{HEAD}{rest}").as_bytes())
 }
 
 fn profile(rest: &str) -> Profile {
     Profile::clone(parse(rest).unwrap().profiles.first())
 }
 
-/// The file is refused, and this is said among other things.
-fn refused(rest: &str, wanted: &str) {
-    let wrong = parse(rest).expect_err(wanted);
-    assert!(wrong.0.iter().any(|text| text.contains(wanted)), "{wanted:?} is not in {wrong:#?}");
+/// Asserts that the file is rejected with an error that contains `expected`.
+fn assert_rejected(rest: &str, expected: &str) {
+    let errors = parse(rest).expect_err(expected);
+    assert!(
+        errors.0.iter().any(|text| text.contains(expected)),
+        "{expected:?} is not in {errors:#?}"
+    );
 }
 
 fn filters(profile: &Profile) -> Vec<&'static str> {
@@ -24,18 +27,19 @@ fn filters(profile: &Profile) -> Vec<&'static str> {
 }
 
 fn weight(profile: &Profile, name: &str) -> i64 {
-    profile.weights[SCORERS.iter().position(|s| s.name == name).unwrap()]
+    profile.weights[SCORE_PLUGINS.iter().position(|s| s.name == name).unwrap()]
 }
 
 #[test]
-fn an_empty_file_is_the_default() {
-    let (ours, default) = (profile(""), Profile::default());
-    assert_eq!(format!("{ours:?}"), format!("{default:?}"));
+fn empty_configuration_equals_default() {
+    let parsed = profile("");
+    let default = Profile::default();
+    assert_eq!(format!("{parsed:?}"), format!("{default:?}"));
     assert_eq!(parse("").unwrap().backoff, Backoff::default());
 }
 
 #[test]
-fn what_clusters_have_in_their_files_is_read() {
+fn typical_configuration_is_parsed() {
     let text = "
 clientConnection: {kubeconfig: /etc/kubernetes/scheduler.conf, qps: 50}
 leaderElection: {leaderElect: true, leaseDuration: 15s, resourceLock: leases}
@@ -64,23 +68,26 @@ profiles:
         requestedToCapacityRatio:
           shape: [{utilization: 0, score: 0}, {utilization: 100, score: 10}]
 ";
-    let read = parse(text).unwrap();
-    assert_eq!((read.backoff.first.as_secs(), read.backoff.most.as_secs()), (2, 20));
-    assert_eq!(read.profiles.of(None).unwrap().enough_percent, 30);
-    let packing = read.profiles.of(Some("bin-packing")).unwrap();
-    assert_eq!((packing.enough_percent, packing.preemption), (70, None));
+
+    let config = parse(text).unwrap();
+    assert_eq!((config.backoff.initial.as_secs(), config.backoff.max.as_secs()), (2, 20));
+    assert_eq!(config.profiles.get(None).unwrap().percentage_of_nodes_to_score, 30);
+
+    let packing = config.profiles.get(Some("bin-packing")).unwrap();
+    assert_eq!((packing.percentage_of_nodes_to_score, packing.preemption), (70, None));
     assert_eq!(weight(packing, "NodeResourcesFit"), 10);
     assert_eq!(weight(packing, "NodeResourcesBalancedAllocation"), 0);
     assert_eq!(weight(packing, "TaintToleration"), 3);
     assert_eq!(packing.fit.resources, [("cpu".to_owned(), 3), ("example.com/gpu".to_owned(), 1)]);
-    let line = Strategy::RequestedToCapacityRatio(vec![(0, 0), (100, 100)]);
-    assert_eq!(packing.fit.strategy, line);
+
+    let strategy = ScoringStrategy::RequestedToCapacityRatio(vec![(0, 0), (100, 100)]);
+    assert_eq!(packing.fit.strategy, strategy);
     assert!(packing.fit.ignores("example.com/fpga") && !packing.fit.ignores("cpu"));
-    assert!(read.profiles.of(Some("other")).is_none());
+    assert!(config.profiles.get(Some("other")).is_none());
 }
 
 #[test]
-fn arguments_reach_their_plugins() {
+fn plugin_args_are_applied_to_profile() {
     let profile = profile(
         "
 profiles:
@@ -99,16 +106,28 @@ profiles:
           nodeSelectorTerms: [{matchExpressions: [{key: pool, operator: Exists}]}]
 ",
     );
-    assert_eq!(profile.preemption, Some(Shortlist { percent: 5, least: 100 }));
-    assert_eq!((profile.near.hard_weight, profile.near.ignore_others), (7, true));
-    assert_eq!(profile.balanced, ["cpu", "example.com/gpu"]);
-    assert_eq!(profile.spread.unwrap()[0].topology_key, "rack");
-    assert!(profile.node_required.is_some());
+
+    assert_eq!(
+        profile.preemption,
+        Some(DefaultPreemptionArgs { min_candidates_percentage: 5, min_candidates_absolute: 100 })
+    );
+
+    assert_eq!(
+        (
+            profile.inter_pod_affinity.hard_pod_affinity_weight,
+            profile.inter_pod_affinity.ignore_existing_preferred_terms
+        ),
+        (7, true)
+    );
+
+    assert_eq!(profile.balanced_resources, ["cpu", "example.com/gpu"]);
+    assert_eq!(profile.default_spread_constraints.unwrap()[0].topology_key, "rack");
+    assert!(profile.added_required_affinity.is_some());
 }
 
 #[test]
-fn a_plugin_s_own_list_goes_before_multi_point_and_that_before_the_defaults() {
-    let few = profile(
+fn extension_point_overrides_multi_point_which_overrides_defaults() {
+    let minimal = profile(
         "
 profiles:
 - plugins:
@@ -121,12 +140,15 @@ profiles:
       disabled: [{name: TaintToleration}]
 ",
     );
-    assert_eq!(filters(&few), ["TaintToleration", "NodeResourcesFit", "NodeName"]);
-    assert_eq!((weight(&few, "TaintToleration"), weight(&few, "NodeResourcesFit")), (0, 1));
-    assert_eq!(few.weights.iter().filter(|w| **w > 0).count(), 1);
+
+    assert_eq!(filters(&minimal), ["TaintToleration", "NodeResourcesFit", "NodeName"]);
+    assert_eq!((weight(&minimal, "TaintToleration"), weight(&minimal, "NodeResourcesFit")), (0, 1));
+    assert_eq!(minimal.weights.iter().filter(|w| **w > 0).count(), 1);
+
     let heavy = profile(
         "profiles: [{plugins: {multiPoint: {enabled: [{name: ImageLocality, weight: 8}]}}}]",
     );
+
     assert_eq!(
         (weight(&heavy, "ImageLocality"), filters(&heavy).len()),
         (8, Plugin::FILTERS.len())
@@ -134,9 +156,9 @@ profiles:
 }
 
 #[test]
-fn whatever_is_wrong_is_said_with_its_place() {
-    let of = |text: &str| format!("profiles: [{{{text}}}]");
-    for (text, wanted) in [
+fn validation_errors_include_field_path() {
+    let with_profile = |text: &str| format!("profiles: [{{{text}}}]");
+    for (text, expected) in [
         ("podMaxBackoffSeconds: 0", "podMaxBackoffSeconds: Invalid value: 0: must be greater"),
         ("percentageOfNodesToScore: 101", "percentageOfNodesToScore: Invalid value: 101: not in"),
         ("profile: []", "unknown field \"profile\""),
@@ -146,48 +168,62 @@ fn whatever_is_wrong_is_said_with_its_place() {
         ),
         ("profiles: [{schedulerName: a}, {}]", "profiles[1].schedulerName: Required value"),
         (
-            &of("plugins: {filter: {enable: []}}"),
+            &with_profile("plugins: {filter: {enable: []}}"),
             "unknown field \"profiles[0].plugins.filter.enable\"",
         ),
         (
-            &of("plugins: {filter: {enabled: [{name: Foo}]}}"),
+            &with_profile("plugins: {filter: {enabled: [{name: Foo}]}}"),
             "profiles[0].plugins.filter.enabled[0].name: Invalid value: \"Foo\": FilterPlugin \"Foo\" does not exist",
         ),
         (
-            &of("plugins: {filter: {enabled: [{name: ImageLocality}]}}"),
+            &with_profile("plugins: {filter: {enabled: [{name: ImageLocality}]}}"),
             "plugin \"ImageLocality\" does not extend Filter plugin",
         ),
-        (&of("plugins: {bind: {disabled: [{name: '*'}]}}"), "at least one bind plugin is needed"),
         (
-            &of("pluginConfig: [{name: Foo}]"),
+            &with_profile("plugins: {bind: {disabled: [{name: '*'}]}}"),
+            "at least one bind plugin is needed",
+        ),
+        (
+            &with_profile("pluginConfig: [{name: Foo}]"),
             "profiles[0].pluginConfig[0].name: Invalid value: \"Foo\"",
         ),
         (
-            &of("pluginConfig: [{name: NodeResourcesFit, args: {scoring: 1}}]"),
+            &with_profile("pluginConfig: [{name: NodeResourcesFit, args: {scoring: 1}}]"),
             "strict decoding error: unknown field \"scoring\"",
         ),
         (
-            &of("pluginConfig: [{name: NodeResourcesFit, args: {scoringStrategy: {type: Best}}}]"),
+            &with_profile(
+                "pluginConfig: [{name: NodeResourcesFit, args: {scoringStrategy: {type: Best}}}]",
+            ),
             "profiles[0].pluginConfig[0].args.scoringStrategy.type: Unsupported value: \"Best\"",
         ),
         (
-            &of("pluginConfig: [{name: InterPodAffinity, args: {hardPodAffinityWeight: 101}}]"),
+            &with_profile(
+                "pluginConfig: [{name: InterPodAffinity, args: {hardPodAffinityWeight: 101}}]",
+            ),
             "args.hardPodAffinityWeight: Invalid value: 101: not in valid range [0, 100]",
         ),
         (
-            &of("pluginConfig: [{name: PodTopologySpread, args: {defaultConstraints: [{}]}}]"),
+            &with_profile(
+                "pluginConfig: [{name: PodTopologySpread, args: {defaultConstraints: [{}]}}]",
+            ),
             "when .defaultConstraints are not empty",
         ),
-        (&of("pluginConfig: [{name: ImageLocality, args: {a: 1}}]"), "takes no arguments"),
+        (
+            &with_profile("pluginConfig: [{name: ImageLocality, args: {a: 1}}]"),
+            "takes no arguments",
+        ),
     ] {
-        refused(text, wanted);
+        assert_rejected(text, expected);
     }
-    let other = Configuration::parse(b"apiVersion: v1\nkind: Pod").unwrap_err().to_string();
+
+    let other =
+        SchedulerConfiguration::parse(b"apiVersion: v1\nkind: Pod").unwrap_err().to_string();
     assert!(other.starts_with("no kind \"Pod\" is registered for version \"v1\""), "{other}");
 }
 
 #[test]
-fn the_plugin_of_declared_features_may_be_named() {
+fn node_declared_features_plugin_can_be_enabled() {
     let text = "profiles: [{plugins: {multiPoint: {enabled: [{name: NodeDeclaredFeatures}]}}}]";
     assert_eq!(filters(&profile(text)), filters(&Profile::default()));
 }

@@ -1,5 +1,7 @@
-//! Devices that have to be made ready for a node before the pod goes there, as those of a fabric are: whoever does that says so
-//! in the claim's status. Pure. Specified by KEP-5007.
+//! DynamicResources plugin: device binding conditions (KEP-5007).
+//!
+//! Some devices, such as fabric-attached ones, must be prepared before the pod is bound. An
+//! external controller reports progress in the claim's status.
 
 use client::Key;
 use jiff::Timestamp;
@@ -7,77 +9,84 @@ use k8s_openapi::api::resource::v1::{
     AllocationResult, DeviceRequestAllocationResult, ResourceClaim,
 };
 
-use super::{Devices, Wish, allocation, held, status};
-use crate::framework::pod_info::Ask;
+use super::{DynamicResources, PodClaim, allocation, consumed_devices, status};
+use crate::framework::pod_info::PodInfo;
 
-/// How long it may take, as upstream's default has it.
-const TIMEOUT_S: i64 = 600;
+/// How long to wait for binding conditions, in seconds. Matches upstream's default.
+const BINDING_TIMEOUT_SECONDS: i64 = 600;
 
-/// How far the devices of a pod are.
+/// The state of the binding conditions of a pod's devices.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Readiness {
+pub enum BindingStatus {
     /// The pod can be bound.
     Ready,
-    /// Some are still made ready.
-    Waits,
-    /// Those of this claim can't be had, or it takes too long.
+    /// Some binding conditions are not yet true.
+    Pending,
+    /// A device of this claim reported a failure condition or timed out.
     Failed(Key),
 }
 
-impl Devices {
-    /// Whether the devices that a pod was given are ready for it.
+impl DynamicResources {
+    /// Checks the binding conditions of all devices allocated to the pod.
     #[must_use]
-    pub fn readiness(&self, ask: &Ask, now: Timestamp) -> Readiness {
-        let mut readiness = Readiness::Ready;
-        for wish in &ask.devices {
-            let Wish::Claim { name, .. } = wish else { continue };
-            let key = Key::new(ask.key.namespace.as_str(), name.as_str());
+    pub fn binding_status(&self, pod_info: &PodInfo, now: Timestamp) -> BindingStatus {
+        let mut overall = BindingStatus::Ready;
+        for pod_claim in &pod_info.resource_claims {
+            let PodClaim::Named { name, .. } = pod_claim else { continue };
+            let key = Key::new(pod_info.key.namespace.as_str(), name.as_str());
             let Some(claim) = self.claims.get(&key) else { continue };
-            for device in held(claim) {
-                match state(claim, device, now) {
+
+            for device in consumed_devices(claim) {
+                match device_binding_state(claim, device, now) {
                     Some(true) => {}
-                    None => readiness = Readiness::Waits,
-                    Some(false) => return Readiness::Failed(key),
+                    None => overall = BindingStatus::Pending,
+                    Some(false) => return BindingStatus::Failed(key),
                 }
             }
         }
-        readiness
+
+        overall
     }
 }
 
-/// Whether some of these devices have to be made ready.
+/// Returns whether any allocated device has binding conditions.
 #[must_use]
-pub fn has_conditions(allocation: &AllocationResult) -> bool {
+pub fn has_binding_conditions(allocation: &AllocationResult) -> bool {
     let devices = allocation.devices.iter().flat_map(|d| d.results.iter().flatten());
     devices
         .into_iter()
         .any(|device| device.binding_conditions.as_ref().is_some_and(|c| !c.is_empty()))
 }
 
-/// Whether a device is ready, or never will be.
-fn state(
+/// Returns `Some(true)` if the device is ready, `Some(false)` if it failed or timed out, and `None`
+/// while it is pending.
+fn device_binding_state(
     claim: &ResourceClaim,
     device: &DeviceRequestAllocationResult,
     now: Timestamp,
 ) -> Option<bool> {
-    let wanted = device.binding_conditions.as_deref().unwrap_or_default();
-    if wanted.is_empty() {
+    let required = device.binding_conditions.as_deref().unwrap_or_default();
+    if required.is_empty() {
         return Some(true);
     }
-    let told = status(claim).into_iter().flat_map(|status| status.devices.iter().flatten());
-    let mut told = told.filter(|d| {
+
+    let statuses = status(claim).into_iter().flat_map(|status| status.devices.iter().flatten());
+    let mut statuses = statuses.filter(|d| {
         (&d.driver, &d.pool, &d.device) == (&device.driver, &device.pool, &device.device)
             && d.share_id == device.share_id
     });
-    let conditions = told.next().and_then(|d| d.conditions.as_deref()).unwrap_or_default();
-    let holds = |name: &String| conditions.iter().any(|c| c.type_ == *name && c.status == "True");
-    if device.binding_failure_conditions.iter().flatten().any(holds) {
+
+    let conditions = statuses.next().and_then(|d| d.conditions.as_deref()).unwrap_or_default();
+    let is_true = |name: &String| conditions.iter().any(|c| c.type_ == *name && c.status == "True");
+    if device.binding_failure_conditions.iter().flatten().any(is_true) {
         return Some(false);
     }
-    if wanted.iter().all(holds) {
+    if required.iter().all(is_true) {
         return Some(true);
     }
+
     let since = allocation(claim).and_then(|a| a.allocation_timestamp.as_ref());
-    let late = since.is_some_and(|since| now.as_second() - since.0.as_second() > TIMEOUT_S);
-    late.then_some(false)
+    let timed_out =
+        since.is_some_and(|since| now.as_second() - since.0.as_second() > BINDING_TIMEOUT_SECONDS);
+    timed_out.then_some(false)
 }

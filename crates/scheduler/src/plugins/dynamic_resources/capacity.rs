@@ -1,7 +1,5 @@
-//! Devices that several can have at once: those whose capacity is shared out, and those that are parts of one larger device and
-//! take from the same counters. Pure.
-//!
-//! Specified by KEP-5075 (consumable capacity) and KEP-4815 (partitionable devices).
+//! DynamicResources plugin: accounting for consumable capacity (KEP-5075), where several claims
+//! share one device, and partitionable devices (KEP-4815), which draw on shared counters.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -14,186 +12,224 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
 
 use super::DeviceId;
 
-/// Amounts by the name of a capacity.
-pub(super) type Amounts = BTreeMap<String, Quantity>;
+/// Quantities by capacity name.
+pub(super) type ConsumedCapacity = BTreeMap<String, Quantity>;
 
-/// What claims have of a device.
+/// The current allocations of one device.
 #[derive(Debug, Default)]
-pub(super) struct Taken {
-    /// How many have all of it.
-    whole: usize,
-    /// How many have a share.
+pub(super) struct DeviceUsage {
+    /// The number of exclusive allocations.
+    exclusive: usize,
+    /// The number of shared allocations.
     shares: usize,
-    /// What the shares amount to.
-    amounts: Amounts,
+    /// The total capacity that the shared allocations consume.
+    consumed: ConsumedCapacity,
 }
 
-/// What is taken of all devices.
+/// The current allocations of all devices.
 #[derive(Debug, Default)]
-pub(super) struct AllTaken(HashMap<DeviceId, Taken>);
+pub(super) struct AllocatedDevices(HashMap<DeviceId, DeviceUsage>);
 
-impl AllTaken {
-    /// Somebody has this, or (`back`) no longer.
-    pub(super) fn shift(&mut self, result: &DeviceRequestAllocationResult, back: bool) {
+impl AllocatedDevices {
+    /// Adds an allocation, or removes it if `release` is set.
+    pub(super) fn update(&mut self, result: &DeviceRequestAllocationResult, release: bool) {
         let id = (result.driver.clone(), result.pool.clone(), result.device.clone());
-        let taken = self.0.entry(id.clone()).or_default();
+        let usage = self.0.entry(id.clone()).or_default();
         let shared = result.share_id.is_some();
-        let holders = if shared { &mut taken.shares } else { &mut taken.whole };
-        *holders = if back { holders.saturating_sub(1) } else { *holders + 1 };
+        let holders = if shared { &mut usage.shares } else { &mut usage.exclusive };
+        *holders = if release { holders.saturating_sub(1) } else { *holders + 1 };
+
         for (name, amount) in result.consumed_capacity.iter().flatten() {
-            let sum = taken.amounts.entry(name.clone()).or_insert(Quantity::ZERO);
-            let amount = read(amount);
-            *sum = if back { sum.minus(amount) } else { sum.plus(amount) };
+            let sum = usage.consumed.entry(name.clone()).or_insert(Quantity::ZERO);
+            let amount = parse_quantity(amount);
+            *sum = if release { sum.minus(amount) } else { sum.plus(amount) };
         }
-        if taken.whole + taken.shares == 0 {
+
+        if usage.exclusive + usage.shares == 0 {
             self.0.remove(&id);
         }
     }
 
-    /// Whether somebody has at least a part of a device.
-    pub(super) fn any(&self, id: &DeviceId) -> bool {
+    /// Returns whether the device is at least partly allocated.
+    pub(super) fn is_allocated(&self, id: &DeviceId) -> bool {
         self.0.contains_key(id)
     }
 
-    /// Whether this much more can be had of a device, beside what was `picked` of it.
-    pub(super) fn leaves<'a>(
+    /// Returns whether the device can provide `wanted` in addition to its existing allocations and
+    /// those `picked` in this search.
+    pub(super) fn has_capacity<'a>(
         &self,
         (id, device): (&DeviceId, &Device),
-        wanted: &'a Amounts,
-        picked: impl Iterator<Item = &'a Amounts>,
+        wanted: &'a ConsumedCapacity,
+        picked: impl Iterator<Item = &'a ConsumedCapacity>,
     ) -> bool {
-        let taken = self.0.get(id);
+        let usage = self.0.get(id);
         if !is_shared(device) {
-            return taken.is_none() && picked.count() == 0;
+            return usage.is_none() && picked.count() == 0;
         }
-        if taken.is_some_and(|taken| taken.whole > 0) {
+        if usage.is_some_and(|usage| usage.exclusive > 0) {
             return false;
         }
-        let mut sum = taken.map(|taken| taken.amounts.clone()).unwrap_or_default();
+
+        let mut sum = usage.map(|usage| usage.consumed.clone()).unwrap_or_default();
         for (name, amount) in picked.chain([wanted]).flatten() {
             let sum = sum.entry(name.clone()).or_insert(Quantity::ZERO);
             *sum = sum.plus(*amount);
         }
+
         let fits = |(name, capacity): (&String, &DeviceCapacity)| {
-            sum.get(name).is_none_or(|sum| *sum <= read(&capacity.value))
+            sum.get(name).is_none_or(|sum| *sum <= parse_quantity(&capacity.value))
         };
         device.capacity.iter().flatten().all(fits)
     }
 }
 
-fn read(text: &Text) -> Quantity {
-    // The API server checks them.
+fn parse_quantity(text: &Text) -> Quantity {
+    // The API server has already validated the quantity.
     Quantity::parse(&text.0).unwrap_or(Quantity::ZERO)
 }
 
-/// Amounts as a claim has them.
-pub(super) fn written(share: &Amounts) -> BTreeMap<String, Text> {
+/// Converts consumed capacity to its API representation.
+pub(super) fn to_api_quantities(share: &ConsumedCapacity) -> BTreeMap<String, Text> {
     share.iter().map(|(name, amount)| (name.clone(), Text(amount.to_string()))).collect()
 }
 
-/// The id of a claim's share, as a UUID: no other claim has its uid, and it has no other share of this number.
+/// Derives a share's UUID from the claim's UID and the share's index in the claim, which together
+/// are unique.
 pub(super) fn share_id(claim: &str, number: usize) -> String {
     let half = |salt: u8| {
         let mut hasher = DefaultHasher::new();
         (salt, claim, number).hash(&mut hasher);
         hasher.finish()
     };
-    // Version 8: made in a way of our own; and the variant of RFC 9562.
-    let (high, low) = (half(0) & !0xf000 | 0x8000, half(1) & !(0b11 << 62) | 0b10 << 62);
-    let (a, b, c) = (high >> 32, high >> 16 & 0xffff, high & 0xffff);
+
+    // Set the version (8, custom) and variant bits of RFC 9562.
+    let high = half(0) & !0xf000 | 0x8000;
+    let low = half(1) & !(0b11 << 62) | 0b10 << 62;
+    let a = high >> 32;
+    let b = high >> 16 & 0xffff;
+    let c = high & 0xffff;
+
     format!("{a:08x}-{b:04x}-{c:04x}-{:04x}-{:012x}", low >> 48, low & 0xffff_ffff_ffff)
 }
 
-/// Whether more than one can have a device.
+/// Returns whether the device allows multiple allocations.
 pub(super) fn is_shared(device: &Device) -> bool {
     device.allow_multiple_allocations == Some(true)
 }
 
-/// What a request takes of a device's capacity; `None` if the device does not have it, or does not give it so.
-pub(super) fn share(device: &Device, asked: Option<&CapacityRequirements>) -> Option<Amounts> {
-    let asked = asked.and_then(|capacity| capacity.requests.as_ref());
-    if asked.is_none() && !is_shared(device) {
-        return Some(Amounts::new());
+/// Returns the capacity that a request consumes, or `None` if the device lacks it or its request
+/// policy forbids the amount.
+pub(super) fn consumed_capacity(
+    device: &Device,
+    requested: Option<&CapacityRequirements>,
+) -> Option<ConsumedCapacity> {
+    let requested = requested.and_then(|capacity| capacity.requests.as_ref());
+    if requested.is_none() && !is_shared(device) {
+        return Some(ConsumedCapacity::new());
     }
+
     let has = |name: &String| device.capacity.as_ref().is_some_and(|all| all.contains_key(name));
-    if !asked.into_iter().flatten().all(|(name, _)| has(name)) {
+    if !requested.into_iter().flatten().all(|(name, _)| has(name)) {
         return None;
     }
-    let mut share = Amounts::new();
+
+    let mut share = ConsumedCapacity::new();
     for (name, capacity) in device.capacity.iter().flatten() {
-        let amount = portion(capacity, asked.and_then(|asked| asked.get(name)).map(read))?;
-        if amount > read(&capacity.value) {
+        let amount = apply_request_policy(
+            capacity,
+            requested.and_then(|requested| requested.get(name)).map(parse_quantity),
+        )?;
+
+        if amount > parse_quantity(&capacity.value) {
             return None;
         }
         share.insert(name.clone(), amount);
     }
+
     Some(share)
 }
 
-/// As much of a capacity as is given to whom asks for so much.
-fn portion(capacity: &DeviceCapacity, asked: Option<Quantity>) -> Option<Quantity> {
+/// Applies the capacity's request policy: defaults a missing amount and rounds up to a valid one.
+/// Returns `None` if there is no valid amount.
+fn apply_request_policy(
+    capacity: &DeviceCapacity,
+    requested: Option<Quantity>,
+) -> Option<Quantity> {
     let policy = capacity.request_policy.as_ref();
-    let Some(asked) = asked else {
-        let usual = policy.and_then(|policy| policy.default.as_ref());
-        return Some(read(usual.unwrap_or(&capacity.value)));
+    let Some(requested) = requested else {
+        let default_amount = policy.and_then(|policy| policy.default.as_ref());
+        return Some(parse_quantity(default_amount.unwrap_or(&capacity.value)));
     };
-    let Some(policy) = policy else { return Some(asked) };
+
+    let Some(policy) = policy else { return Some(requested) };
     if let Some(values) = policy.valid_values.as_ref().filter(|values| !values.is_empty()) {
-        return values.iter().map(read).filter(|value| *value >= asked).min();
+        return values.iter().map(parse_quantity).filter(|value| *value >= requested).min();
     }
-    let Some(range) = &policy.valid_range else { return Some(asked) };
-    let mut amount = asked.max(read(&range.min));
-    if let Some(step) = range.step.as_ref().map(read).filter(|step| step.milli_value() > 0) {
-        let over = amount.minus(read(&range.min)).milli_value().unsigned_abs();
+
+    let Some(range) = &policy.valid_range else { return Some(requested) };
+    let mut amount = requested.max(parse_quantity(&range.min));
+    if let Some(step) =
+        range.step.as_ref().map(parse_quantity).filter(|step| step.milli_value() > 0)
+    {
+        let over = amount.minus(parse_quantity(&range.min)).milli_value().unsigned_abs();
         let step = step.milli_value().unsigned_abs();
         let over = i64::try_from(over.div_ceil(step).saturating_mul(step)).unwrap_or(i64::MAX);
-        amount = read(&range.min).plus(Quantity::of_milli(over));
+        amount = parse_quantity(&range.min).plus(Quantity::from_milli(over));
     }
-    let fits = range.max.as_ref().is_none_or(|max| amount <= read(max));
+
+    let fits = range.max.as_ref().is_none_or(|max| amount <= parse_quantity(max));
     fits.then_some(amount)
 }
 
-/// What is left of the counters of pools, by driver, pool, set and counter.
+/// The remaining value of each shared counter, keyed by driver, pool, counter set and counter name.
 #[derive(Debug, Default)]
-pub(super) struct Counters(HashMap<[String; 4], Quantity>);
+pub(super) struct SharedCounters(HashMap<[String; 4], Quantity>);
 
-/// What a device takes of the counters of its pool.
-fn uses<'d>(
+/// Returns the shared counters that a device consumes.
+fn consumed_counters<'d>(
     (driver, pool): (&'d str, &'d str),
     device: &'d Device,
 ) -> impl Iterator<Item = ([String; 4], Quantity)> + 'd {
     device.consumes_counters.iter().flatten().flat_map(move |set| {
         set.counters.iter().map(move |(name, counter)| {
             let key = [driver, pool, &set.counter_set, name].map(str::to_owned);
-            (key, read(&counter.value))
+            (key, parse_quantity(&counter.value))
         })
     })
 }
 
-impl Counters {
-    /// Reads the counters of a pool, less what devices take that somebody has.
-    pub(super) fn add(&mut self, pool: (&str, &str), slices: &[&ResourceSlice], taken: &AllTaken) {
+impl SharedCounters {
+    /// Adds a pool's counters, minus what its allocated devices consume.
+    pub(super) fn add_pool(
+        &mut self,
+        pool: (&str, &str),
+        slices: &[&ResourceSlice],
+        usage: &AllocatedDevices,
+    ) {
         for set in slices.iter().flat_map(|slice| slice.spec.shared_counters.iter().flatten()) {
             for (name, counter) in &set.counters {
                 let key = [pool.0, pool.1, &set.name, name].map(str::to_owned);
-                self.0.insert(key, read(&counter.value));
+                self.0.insert(key, parse_quantity(&counter.value));
             }
         }
+
         if self.0.is_empty() {
             return;
         }
+
         for device in slices.iter().flat_map(|slice| slice.spec.devices.iter().flatten()) {
             let id = (pool.0.to_owned(), pool.1.to_owned(), device.name.clone());
-            if taken.any(&id) {
-                for (key, amount) in uses(pool, device) {
+            if usage.is_allocated(&id) {
+                for (key, amount) in consumed_counters(pool, device) {
                     self.0.entry(key).and_modify(|left| *left = left.minus(amount));
                 }
             }
         }
     }
 
-    /// Whether there is enough for a device beside those that were `picked`.
-    pub(super) fn leave<'a>(
+    /// Returns whether the counters can cover this device in addition to those already `picked`.
+    pub(super) fn can_consume<'a>(
         &self,
         (id, device): (&'a DeviceId, &'a Device),
         picked: impl Iterator<Item = (&'a DeviceId, &'a Device)>,
@@ -201,15 +237,17 @@ impl Counters {
         if device.consumes_counters.iter().flatten().next().is_none() {
             return true;
         }
+
         let mut spent: HashMap<[String; 4], Quantity> = HashMap::new();
         let picked = picked.filter(|(other, _)| *other != id);
         for (id, device) in picked.chain([(id, device)]) {
-            for (key, amount) in uses((&id.0, &id.1), device) {
+            for (key, amount) in consumed_counters((&id.0, &id.1), device) {
                 let sum = spent.entry(key).or_insert(Quantity::ZERO);
                 *sum = sum.plus(amount);
             }
         }
-        uses((&id.0, &id.1), device)
+
+        consumed_counters((&id.0, &id.1), device)
             .all(|(key, _)| self.0.get(&key).is_some_and(|left| spent[&key] <= *left))
     }
 }

@@ -1,4 +1,4 @@
-//! Several members in one thread, on real logs, over a network that loses nothing.
+//! Tests of several replicas in one thread, with real WALs and a lossless network.
 
 mod golden;
 
@@ -8,78 +8,94 @@ use std::path::Path;
 use wire::etcdserverpb::Member;
 
 use super::*;
-use crate::raft::node::{Seats, Start};
-use crate::storage::wal::Sizes;
+use crate::raft::node::{RaftConfiguration, RaftStartState};
+use crate::storage::wal::WalSizes;
 
-const FIRST: Mark = Mark { index: 1, term: 1 };
+const FIRST: EntryId = EntryId { index: 1, term: 1 };
 
-struct One {
+struct TestMember {
     replica: Replica,
-    said: Vec<Committed>,
+    committed: Vec<CommittedEntry>,
     reads: Vec<u64>,
-    lost: Vec<(u64, Refusal)>,
+    failed: Vec<(u64, RequestError)>,
     wants_snapshot: bool,
 }
 
-struct Group {
+struct TestCluster {
     dir: tempfile::TempDir,
-    all: BTreeMap<u64, One>,
-    network: VecDeque<Outgoing>,
+    members: BTreeMap<u64, TestMember>,
+    network: VecDeque<OutgoingMessage>,
 }
 
-fn open(dir: &Path, id: u64, members: &Members, first: Mark) -> Replica {
-    let sizes = Sizes::default();
-    let (log, recovered) = Log::open(&SystemDisk, &dir.join(id.to_string()), sizes).unwrap();
-    let start = Start {
+fn open(dir: &Path, id: u64, members: &Membership, first: EntryId) -> Replica {
+    let sizes = WalSizes::default();
+    let (log, recovered) = Wal::open(&SystemDisk, &dir.join(id.to_string()), sizes).unwrap();
+    let start = RaftStartState {
         id,
-        seats: members.seats(),
-        vote: recovered.vote,
-        before: first,
+        conf: members.raft_config(),
+        hard_state: recovered.hard_state,
+        log_start: first,
         entries: recovered.entries,
         applied: first.index,
         seed: id,
     };
-    Replica::new((id, id << 32), Node::new(start).unwrap(), log, members.clone(), first.index)
+    Replica::new((id, id << 32), RaftNode::new(start).unwrap(), log, members.clone(), first.index)
 }
 
-fn one(replica: Replica) -> One {
-    One { replica, said: Vec::new(), reads: Vec::new(), lost: Vec::new(), wants_snapshot: false }
+fn test_member(replica: Replica) -> TestMember {
+    TestMember {
+        replica,
+        committed: Vec::new(),
+        reads: Vec::new(),
+        failed: Vec::new(),
+        wants_snapshot: false,
+    }
 }
 
 fn member(id: u64, is_learner: bool) -> Member {
-    let (name, peer_ur_ls) = (format!("m{id}"), vec![format!("http://m{id}")]);
+    let name = format!("m{id}");
+    let peer_ur_ls = vec![format!("http://m{id}")];
     Member { id, name, is_learner, peer_ur_ls, ..Member::default() }
 }
 
-impl Group {
+impl TestCluster {
     fn new(count: u64) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let members = Members::new((1..=count).map(|id| member(id, false)).collect());
-        let all = (1..=count).map(|id| (id, one(open(dir.path(), id, &members, FIRST)))).collect();
-        Self { dir, all, network: VecDeque::new() }
+        let members = Membership::new((1..=count).map(|id| member(id, false)).collect());
+        let all = (1..=count)
+            .map(|id| (id, test_member(open(dir.path(), id, &members, FIRST))))
+            .collect();
+
+        Self { dir, members: all, network: VecDeque::new() }
     }
 
-    fn step(&mut self, id: u64, input: Input) {
-        let Some(one) = self.all.get_mut(&id) else { return };
+    fn step(&mut self, id: u64, input: ReplicaInput) {
+        let Some(one) = self.members.get_mut(&id) else { return };
         let network = &mut self.network;
         let output = one.replica.step([input], &mut |message| network.push_back(message)).unwrap();
+
         for work in output.work {
             match work {
-                Work::Apply(committed) => one.said.extend(committed),
-                Work::Install(_) => one.said.clear(),
+                ApplyTask::Apply(committed) => one.committed.extend(committed),
+                ApplyTask::Install(_) => one.committed.clear(),
             }
         }
+
         one.reads.extend(output.reads);
-        one.lost.extend(output.lost);
+        one.failed.extend(output.failed);
         one.wants_snapshot |= output.wants_snapshot;
     }
 
     fn settle(&mut self) {
-        while let Some(Outgoing { to, bytes, snapshot }) = self.network.pop_front() {
+        while let Some(OutgoingMessage { to, bytes, snapshot }) = self.network.pop_front() {
             let input = match snapshot {
-                // Of the first member's making, as it knows the members then.
-                Some(mark) => Input::Arrived(mark, self.all[&1].replica.members().clone(), bytes),
-                None => Input::Message(bytes),
+                // Assume that member 1 took the snapshot with its current membership.
+                Some(mark) => ReplicaInput::SnapshotReceived(
+                    mark,
+                    self.members[&1].replica.members().clone(),
+                    bytes,
+                ),
+                None => ReplicaInput::Message(bytes),
             };
             self.step(to, input);
         }
@@ -87,9 +103,9 @@ impl Group {
 
     fn ticks(&mut self, count: u64) {
         for _ in 0..count {
-            let ids: Vec<u64> = self.all.keys().copied().collect();
+            let ids: Vec<u64> = self.members.keys().copied().collect();
             for id in ids {
-                self.step(id, Input::Tick);
+                self.step(id, ReplicaInput::Tick);
             }
             self.settle();
         }
@@ -98,146 +114,167 @@ impl Group {
     fn leader(&mut self) -> u64 {
         for _ in 0..100 {
             self.ticks(1);
-            if let Some((id, _)) = self.all.iter().find(|(_, one)| one.replica.node().leads()) {
+            if let Some((id, _)) =
+                self.members.iter().find(|(_, one)| one.replica.node().is_leader())
+            {
                 return *id;
             }
         }
-        panic!("nobody leads");
+
+        panic!("no leader was elected");
     }
 
-    /// What was committed on a member, and by which of its tickets.
-    fn said(&self, id: u64) -> Vec<(Option<u64>, Bytes)> {
-        let operation = |committed: &Committed| match &committed.what {
-            Said::Operation(data) => Some((committed.ticket, data.clone())),
+    /// Returns the operations committed on a member, with their local request IDs.
+    fn committed_ops(&self, id: u64) -> Vec<(Option<u64>, Bytes)> {
+        let operation = |committed: &CommittedEntry| match &committed.payload {
+            EntryPayload::Operation(data) => Some((committed.request_id, data.clone())),
             _ => None,
         };
-        self.all[&id].said.iter().filter_map(operation).collect()
+        self.members[&id].committed.iter().filter_map(operation).collect()
     }
 }
 
 #[test]
-fn a_followers_proposal_is_committed_everywhere_and_answered_by_the_follower() {
-    let mut group = Group::new(3);
-    let leader = group.leader();
+fn follower_proposal_commits_and_completes_locally() {
+    let mut cluster = TestCluster::new(3);
+    let leader = cluster.leader();
     let follower = 1 + leader % 3;
-    group.step(follower, Input::Propose(7, b"x".to_vec()));
-    group.settle();
-    group.ticks(2);
+    cluster.step(follower, ReplicaInput::Propose(7, b"x".to_vec()));
+    cluster.settle();
+    cluster.ticks(2);
+
     for id in 1..=3 {
-        let ticket = (id == follower).then_some(7);
-        assert_eq!(group.said(id), [(ticket, Bytes::from_static(b"x"))], "member {id}");
+        let request_id = (id == follower).then_some(7);
+        assert_eq!(
+            cluster.committed_ops(id),
+            [(request_id, Bytes::from_static(b"x"))],
+            "member {id}"
+        );
     }
 }
 
 #[test]
-fn a_read_waits_for_a_quorum_and_a_proposal_for_a_leader() {
-    let mut group = Group::new(3);
-    group.step(1, Input::Propose(5, b"early".to_vec()));
-    let leader = group.leader();
-    group.settle();
-    group.ticks(2);
-    assert_eq!(group.said(1), [(Some(5), Bytes::from_static(b"early"))]);
+fn reads_need_quorum_and_proposals_wait_for_leader() {
+    let mut cluster = TestCluster::new(3);
+    cluster.step(1, ReplicaInput::Propose(5, b"early".to_vec()));
+
+    let leader = cluster.leader();
+    cluster.settle();
+    cluster.ticks(2);
+    assert_eq!(cluster.committed_ops(1), [(Some(5), Bytes::from_static(b"early"))]);
+
     for id in 1..=3 {
-        group.step(id, Input::Read(9));
-        group.settle();
-        assert_eq!(group.all[&id].reads, [9], "member {id}");
+        cluster.step(id, ReplicaInput::Read(9));
+        cluster.settle();
+        assert_eq!(cluster.members[&id].reads, [9], "member {id}");
     }
-    // Alone of three, nobody can tell what the others acknowledged.
+
+    // One member of three cannot confirm a read or commit a write.
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
     for id in others {
-        group.all.remove(&id);
+        cluster.members.remove(&id);
     }
-    group.step(leader, Input::Read(10));
-    group.step(leader, Input::Propose(11, b"late".to_vec()));
-    group.ticks(PATIENCE_TICKS + 1);
-    let lone = &group.all[&leader];
+
+    cluster.step(leader, ReplicaInput::Read(10));
+    cluster.step(leader, ReplicaInput::Propose(11, b"late".to_vec()));
+    cluster.ticks(REQUEST_TIMEOUT_TICKS + 1);
+
+    let lone = &cluster.members[&leader];
     assert_eq!(lone.reads, [9]);
-    assert_eq!(lone.lost, [(10, Refusal::Timeout), (11, Refusal::Timeout)]);
+    assert_eq!(lone.failed, [(10, RequestError::Timeout), (11, RequestError::Timeout)]);
 }
 
 #[test]
-fn what_went_down_with_a_leader_is_given_up_when_the_next_one_begins() {
-    let mut group = Group::new(3);
-    let leader = group.leader();
+fn lost_proposal_fails_when_new_leader_commits() {
+    let mut cluster = TestCluster::new(3);
+    let leader = cluster.leader();
     let follower = 1 + leader % 3;
-    group.all.remove(&leader);
-    group.step(follower, Input::Propose(7, b"lost".to_vec()));
-    let began = group.all[&follower].replica.ticks;
-    group.leader();
-    group.ticks(2);
-    let one = &group.all[&follower];
-    assert_eq!(one.lost, [(7, Refusal::LeaderLost)]);
-    assert!(one.replica.ticks - began < PATIENCE_TICKS, "that is no sooner than in the end");
-    group.step(follower, Input::Propose(8, b"next".to_vec()));
-    group.settle();
-    group.ticks(2);
-    assert_eq!(group.said(follower), [(Some(8), Bytes::from_static(b"next"))]);
+    cluster.members.remove(&leader);
+    cluster.step(follower, ReplicaInput::Propose(7, b"lost".to_vec()));
+
+    let began = cluster.members[&follower].replica.ticks;
+    cluster.leader();
+    cluster.ticks(2);
+
+    let one = &cluster.members[&follower];
+    assert_eq!(one.failed, [(7, RequestError::LeaderLost)]);
+    assert!(
+        one.replica.ticks - began < REQUEST_TIMEOUT_TICKS,
+        "the request failed no earlier than its timeout"
+    );
+
+    cluster.step(follower, ReplicaInput::Propose(8, b"next".to_vec()));
+    cluster.settle();
+    cluster.ticks(2);
+    assert_eq!(cluster.committed_ops(follower), [(Some(8), Bytes::from_static(b"next"))]);
 }
 
 #[test]
-fn what_a_leader_decided_in_an_earlier_term_is_not_proposed_in_a_later_one() {
-    let mut group = Group::new(3);
-    let leader = group.leader();
-    let term = group.all[&leader].replica.node().term();
-    group.step(leader, Input::Lead(7, term, b"now".to_vec()));
-    group.step(leader, Input::Lead(8, term - 1, b"then".to_vec()));
-    group.settle();
-    group.ticks(2);
-    assert_eq!(group.said(leader), [(Some(7), Bytes::from_static(b"now"))]);
-    assert_eq!(group.all[&leader].lost, [(8, Refusal::NotLeader)]);
+fn leader_only_proposal_is_rejected_in_later_term() {
+    let mut cluster = TestCluster::new(3);
+    let leader = cluster.leader();
+    let term = cluster.members[&leader].replica.node().term();
+    cluster.step(leader, ReplicaInput::ProposeAsLeader(7, term, b"now".to_vec()));
+    cluster.step(leader, ReplicaInput::ProposeAsLeader(8, term - 1, b"then".to_vec()));
+    cluster.settle();
+    cluster.ticks(2);
+    assert_eq!(cluster.committed_ops(leader), [(Some(7), Bytes::from_static(b"now"))]);
+    assert_eq!(cluster.members[&leader].failed, [(8, RequestError::NotLeader)]);
 }
 
 #[test]
-fn a_new_member_begins_with_a_snapshot_and_is_promoted_when_it_has_caught_up() {
-    let mut group = Group::new(1);
-    let add = |id, is_learner| Change::of([What::Add(member(id, is_learner))]);
-    let promote = Change::of([What::Promote(2)]);
-    assert_eq!(group.leader(), 1);
-    for ticket in 0..5 {
-        group.step(1, Input::Propose(ticket, vec![b'a']));
+fn learner_catches_up_by_snapshot_and_is_promoted() {
+    let mut cluster = TestCluster::new(1);
+    let add = |id, is_learner| MembershipChange::from_ops([MemberOp::Add(member(id, is_learner))]);
+    let promote = MembershipChange::from_ops([MemberOp::Promote(2)]);
+    assert_eq!(cluster.leader(), 1);
+    for request_id in 0..5 {
+        cluster.step(1, ReplicaInput::Propose(request_id, vec![b'a']));
     }
-    group.step(1, Input::Change(10, add(2, true)));
-    group.step(1, Input::Change(11, promote.clone()));
-    let lost = &group.all[&1].lost;
-    assert_eq!(*lost, [(11, MemberError::LearnerNotReady.into())]);
+    cluster.step(1, ReplicaInput::Change(10, add(2, true)));
+    cluster.step(1, ReplicaInput::Change(11, promote.clone()));
+    let failed = &cluster.members[&1].failed;
+    assert_eq!(*failed, [(11, MemberError::LearnerNotReady.into())]);
 
-    let joining = open(group.dir.path(), 2, &Members::default(), Mark::default());
-    group.all.insert(2, one(joining));
-    group.ticks(3);
-    assert!(group.all[&1].wants_snapshot);
-    let last = group.all[&1].said.last().map(|committed| committed.mark).unwrap();
-    group.step(1, Input::Snapshot(last));
-    group.ticks(3);
-    group.step(1, Input::SnapshotSent(2, true));
-    group.ticks(3);
-    group.step(1, Input::Propose(12, b"b".to_vec()));
-    group.ticks(3);
-    assert_eq!(group.said(2), [(None, Bytes::from_static(b"b"))]);
+    let joining = open(cluster.dir.path(), 2, &Membership::default(), EntryId::default());
+    cluster.members.insert(2, test_member(joining));
+    cluster.ticks(3);
+    assert!(cluster.members[&1].wants_snapshot);
+    let last = cluster.members[&1].committed.last().map(|committed| committed.entry_id).unwrap();
+    cluster.step(1, ReplicaInput::Snapshot(last));
+    cluster.ticks(3);
+    cluster.step(1, ReplicaInput::SnapshotSent(2, true));
+    cluster.ticks(3);
+    cluster.step(1, ReplicaInput::Propose(12, b"b".to_vec()));
+    cluster.ticks(3);
+    assert_eq!(cluster.committed_ops(2), [(None, Bytes::from_static(b"b"))]);
 
-    group.step(1, Input::Change(13, promote));
-    group.ticks(3);
-    assert_eq!(group.all[&1].replica.members().voters(), [1, 2]);
-    group.step(1, Input::Transfer(2));
-    group.ticks(3);
-    assert!(group.all[&2].replica.node().leads());
+    cluster.step(1, ReplicaInput::Change(13, promote));
+    cluster.ticks(3);
+    assert_eq!(cluster.members[&1].replica.members().voters(), [1, 2]);
+    cluster.step(1, ReplicaInput::Transfer(2));
+    cluster.ticks(3);
+    assert!(cluster.members[&2].replica.node().is_leader());
 }
 
 #[test]
-fn what_a_snapshot_took_the_place_of_does_not_come_back() {
+fn entries_replaced_by_snapshot_are_not_recovered() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut log, _) = Log::open(&SystemDisk, dir.path(), Sizes::default()).unwrap();
+    let (mut log, _) = Wal::open(&SystemDisk, dir.path(), WalSizes::default()).unwrap();
     let entry = |index, term| Entry {
         term,
         index,
         kind: EntryKind::Operation,
         data: Bytes::from_static(b"x"),
     };
-    (2..=9).for_each(|index| log.entry(&entry(index, 1)));
-    let begin = Mark { index: 7, term: 3 };
-    log.begin_again(begin);
-    log.entry(&entry(8, 3));
+    (2..=9).for_each(|index| log.append(&entry(index, 1)));
+
+    let begin = EntryId { index: 7, term: 3 };
+    log.save_snapshot(begin);
+    log.append(&entry(8, 3));
     log.sync().unwrap();
-    let (_, recovered) = Log::open(&SystemDisk, dir.path(), Sizes::default()).unwrap();
-    assert_eq!(recovered.begin, begin);
+
+    let (_, recovered) = Wal::open(&SystemDisk, dir.path(), WalSizes::default()).unwrap();
+    assert_eq!(recovered.snapshot, begin);
     assert_eq!(recovered.entries, [entry(8, 3)]);
 }

@@ -1,4 +1,4 @@
-//! What goes between members, counted under etcd's names.
+//! Peer network metrics, under etcd's names.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 
 use super::hex;
 
-/// The member at the other end, whose label etcd writes with a capital.
+/// The recipient label, capitalized as in etcd.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 #[allow(non_snake_case)]
 struct To {
@@ -23,35 +23,39 @@ struct From {
     From: String,
 }
 
-/// Counters for every member that was ever reached or heard.
+/// Per-peer network metrics.
 #[derive(Debug)]
-pub(super) struct Traffic {
+pub(super) struct PeerMetrics {
     sent: Family<To, Counter>,
     failed: Family<To, Counter>,
     received: Family<From, Counter>,
     round_trips: Family<To, Histogram, fn() -> Histogram>,
 }
 
-impl Traffic {
+impl PeerMetrics {
     pub(super) fn new(registry: &Metrics) -> Self {
-        // From a tenth of a millisecond to three seconds, as in etcd.
+        // Buckets from 0.1 ms to about 3 s, as in etcd.
         let seconds: fn() -> Histogram = || Histogram::new(exponential_buckets(0.0001, 2.0, 16));
-        let traffic = Self {
+        let metrics = Self {
             sent: Family::default(),
             failed: Family::default(),
             received: Family::default(),
             round_trips: Family::new_with_constructor(seconds),
         };
-        let help = "Bytes of messages that were sent to a member";
-        registry.register("etcd_network_peer_sent_bytes", help, traffic.sent.clone());
-        let help = "Streams to a member that failed";
-        registry.register("etcd_network_peer_sent_failures", help, traffic.failed.clone());
-        let help = "Bytes of messages that a member sent here";
-        registry.register("etcd_network_peer_received_bytes", help, traffic.received.clone());
-        let help = "Seconds that a member took to answer a probe";
-        let trips = traffic.round_trips.clone();
+
+        let help = "Bytes sent to a peer";
+        registry.register("etcd_network_peer_sent_bytes", help, metrics.sent.clone());
+
+        let help = "Number of failed streams to a peer";
+        registry.register("etcd_network_peer_sent_failures", help, metrics.failed.clone());
+
+        let help = "Bytes received from a peer";
+        registry.register("etcd_network_peer_received_bytes", help, metrics.received.clone());
+
+        let help = "Round-trip time to a peer in seconds";
+        let trips = metrics.round_trips.clone();
         registry.register("etcd_network_peer_round_trip_time_seconds", help, trips);
-        traffic
+        metrics
     }
 
     pub(super) fn sent(&self, to: u64) -> Counter {
@@ -66,7 +70,7 @@ impl Traffic {
         self.received.get_or_create(&From { From: hex(from) }).clone()
     }
 
-    pub(super) fn round_trip(&self, to: u64, took: Duration) {
-        self.round_trips.get_or_create(&To { To: hex(to) }).observe(took.as_secs_f64());
+    pub(super) fn round_trip(&self, to: u64, elapsed: Duration) {
+        self.round_trips.get_or_create(&To { To: hex(to) }).observe(elapsed.as_secs_f64());
     }
 }

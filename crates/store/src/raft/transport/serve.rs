@@ -1,4 +1,4 @@
-//! The listening side.
+//! The receiving side of the peer transport.
 
 use std::collections::BTreeSet;
 use std::pin::Pin;
@@ -12,146 +12,183 @@ use wire::store::peer_server::{Peer, PeerServer};
 use wire::store::{Batch, Chunk, Ended, Head, Nothing, Received};
 
 use super::{
-    CHUNKS_MAX, CLUSTER, FROM, MESSAGE_BYTES_MAX, Peers, REMOVED, Shared, TO, bytes, hex, id,
+    CHUNKS_MAX, CLUSTER_HEADER, FROM_HEADER, MESSAGE_BYTES_MAX, REMOVED_MESSAGE, TO_HEADER,
+    Transport, TransportInner, hex, parse_id_header, total_bytes,
 };
-use crate::raft::replica::Input;
-use crate::storage::snapshot::{self, Mark};
+use crate::raft::replica::ReplicaInput;
+use crate::storage::snapshot::{self, EntryId};
 
-/// Callers of other clusters that are told of, each once.
-const STRANGERS_MAX: usize = 64;
+/// Maximum number of callers from other clusters that are logged, each once.
+const FOREIGN_CALLERS_MAX: usize = 64;
 
-type Ends = Pin<Box<dyn Stream<Item = Result<Ended, Status>> + Send>>;
+type EndStream = Pin<Box<dyn Stream<Item = Result<Ended, Status>> + Send>>;
 
-/// Hears other members.
+/// The gRPC service that receives Raft messages and snapshots.
 #[derive(Clone)]
-pub struct Listener {
-    shared: Arc<Shared>,
-    /// Members of other clusters that were told of.
-    strangers: Arc<Mutex<BTreeSet<(u64, u64)>>>,
-    /// One snapshot arrives at a time.
-    arriving: Arc<tokio::sync::Mutex<()>>,
+pub struct PeerService {
+    shared: Arc<TransportInner>,
+    /// Callers from other clusters that were already logged, as (cluster ID, member ID).
+    foreign_callers: Arc<Mutex<BTreeSet<(u64, u64)>>>,
+    /// Allows only one incoming snapshot at a time.
+    snapshot_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
-impl Peers {
-    /// The service for other members.
+impl Transport {
+    /// Returns the gRPC service for peers.
     #[must_use]
-    pub fn listener(&self) -> PeerServer<Listener> {
-        let listener = Listener {
+    pub fn listener(&self) -> PeerServer<PeerService> {
+        let listener = PeerService {
             shared: self.shared.clone(),
-            strangers: Arc::default(),
-            arriving: Arc::default(),
+            foreign_callers: Arc::default(),
+            snapshot_lock: Arc::default(),
         };
         PeerServer::new(listener).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 }
 
-impl Listener {
-    /// Who calls, if it means us and belongs to our cluster. A member that we do not know is heard: it may have joined, and
-    /// even lead, while we were away, and only its messages tell us so.
-    fn caller(&self, metadata: &MetadataMap) -> Result<u64, Status> {
+impl PeerService {
+    /// Verifies the cluster and recipient IDs and returns the sender's ID. Unknown senders are
+    /// accepted: one may have joined, and even become leader, while this member was offline.
+    fn verify_sender(&self, metadata: &MetadataMap) -> Result<u64, Status> {
         let ours = self.shared.identity;
-        let ids = (id(metadata, CLUSTER), id(metadata, FROM), id(metadata, TO));
+        let ids = (
+            parse_id_header(metadata, CLUSTER_HEADER),
+            parse_id_header(metadata, FROM_HEADER),
+            parse_id_header(metadata, TO_HEADER),
+        );
+
         let (Some(cluster), Some(from), Some(to)) = ids else {
-            return Err(Status::invalid_argument("no ids in the metadata"));
+            return Err(Status::invalid_argument(
+                "request metadata lacks the cluster and member IDs",
+            ));
         };
+
         if cluster != ours.cluster {
-            let (theirs, ours) = (hex(cluster), hex(ours.cluster));
-            if self.is_new_stranger(cluster, from) {
-                tracing::warn!(from = hex(from), theirs, ours, "a member of another cluster calls");
+            let theirs = hex(cluster);
+            let ours = hex(ours.cluster);
+            if self.is_new_foreign_caller(cluster, from) {
+                tracing::warn!(
+                    from = hex(from),
+                    theirs,
+                    ours,
+                    "rejected request from a member of another cluster"
+                );
             }
-            let words = format!("cluster ID mismatch: this is {ours}, not {theirs}");
-            return Err(Status::failed_precondition(words));
+
+            let message = format!("cluster ID mismatch: this is {ours}, not {theirs}");
+            return Err(Status::failed_precondition(message));
         }
-        if self.shared.known.read().removed.contains(&from) {
-            return Err(Status::failed_precondition(REMOVED));
+
+        if self.shared.peer_table.read().removed.contains(&from) {
+            return Err(Status::failed_precondition(REMOVED_MESSAGE));
         }
+
         if to != ours.member {
-            let words =
+            let message =
                 format!("member ID mismatch: this is {}, not {}", hex(ours.member), hex(to));
-            return Err(Status::failed_precondition(words));
+            return Err(Status::failed_precondition(message));
         }
+
         Ok(from)
     }
 
-    /// Whether a caller of another cluster is worth a line: it calls again and again.
-    fn is_new_stranger(&self, cluster: u64, from: u64) -> bool {
-        let mut strangers = self.strangers.lock();
-        strangers.len() < STRANGERS_MAX && strangers.insert((cluster, from))
+    /// Returns whether to log this caller from another cluster, which will keep retrying.
+    fn is_new_foreign_caller(&self, cluster: u64, from: u64) -> bool {
+        let mut foreign_callers = self.foreign_callers.lock();
+        foreign_callers.len() < FOREIGN_CALLERS_MAX && foreign_callers.insert((cluster, from))
     }
 
-    async fn hear(self, from: u64, mut batches: Streaming<Batch>) -> Result<Ended, Status> {
-        let received = self.shared.traffic.received(from);
+    async fn receive_messages(
+        self,
+        from: u64,
+        mut batches: Streaming<Batch>,
+    ) -> Result<Ended, Status> {
+        let received = self.shared.metrics.received(from);
         while let Some(batch) = batches.message().await? {
-            received.inc_by(bytes(&batch.messages));
+            received.inc_by(total_bytes(&batch.messages));
             for message in batch.messages {
-                self.shared.tell(Input::Message(message)).await;
+                self.shared.deliver(ReplicaInput::Message(message)).await;
             }
         }
+
         Ok(Ended {})
     }
 
-    async fn take(&self, from: u64, mut chunks: Streaming<Chunk>) -> Result<(), Status> {
+    async fn receive_snapshot(
+        &self,
+        from: u64,
+        mut chunks: Streaming<Chunk>,
+    ) -> Result<(), Status> {
         let first = chunks.message().await?;
         let (head, data) = first.map(|first| (first.head, first.data)).unwrap_or_default();
-        let Head { index, term, message } = head.ok_or_else(no_head)?;
-        let mark = Mark { index, term };
+        let Head { index, term, message } = head.ok_or_else(missing_header)?;
+        let entry_id = EntryId { index, term };
         let (pieces, mut ready) = tokio::sync::mpsc::channel(CHUNKS_MAX);
         let dir = self.shared.snapshots.clone();
-        let writing = self.shared.ctx.tasks.blocking(move || {
+
+        let writing = self.shared.ctx.tasks.spawn_blocking(move || {
             let pieces = std::iter::from_fn(|| ready.blocking_recv());
-            snapshot::receive(&daemon::SystemDisk, &dir, mark, pieces)
+            snapshot::receive(&daemon::SystemDisk, &dir, entry_id, pieces)
         });
+
         let mut next = Some(data);
         while let Some(data) = next {
             if pieces.send(data).await.is_err() {
-                break; // the disk refused: it says below why
+                break; // The writer failed. Its error is reported below.
             }
             next = chunks.message().await?.map(|chunk| chunk.data);
         }
+
         drop(pieces);
         let members = writing.await.map_err(|error| Status::internal(error.to_string()))?;
         let members = members.map_err(|error| {
-            tracing::warn!(from = hex(from), index, %error, "a snapshot cannot be used");
+            tracing::warn!(from = hex(from), index, %error, "failed to store received snapshot");
             Status::internal(error.to_string())
         })?;
-        tracing::info!(from = hex(from), index, "a snapshot has arrived");
-        self.shared.tell(Input::Arrived(mark, members, message)).await;
+        tracing::info!(from = hex(from), index, "received snapshot");
+        self.shared.deliver(ReplicaInput::SnapshotReceived(entry_id, members, message)).await;
+
         Ok(())
     }
 }
 
-fn no_head() -> Status {
-    Status::invalid_argument("the first chunk has no head")
+fn missing_header() -> Status {
+    Status::invalid_argument("the first chunk has no header")
 }
 
 #[tonic::async_trait]
-impl Peer for Listener {
-    type MessagesStream = Ends;
+impl Peer for PeerService {
+    type MessagesStream = EndStream;
 
-    async fn messages(&self, request: Request<Streaming<Batch>>) -> Result<Response<Ends>, Status> {
-        let from = self.caller(request.metadata())?;
-        let ended = self.shared.ctx.shutdown.clone().cancelled_owned();
-        let heard = futures::stream::once(self.clone().hear(from, request.into_inner()));
-        Ok(Response::new(Box::pin(heard.take_until(ended))))
+    async fn messages(
+        &self,
+        request: Request<Streaming<Batch>>,
+    ) -> Result<Response<EndStream>, Status> {
+        let from = self.verify_sender(request.metadata())?;
+        let shutdown = self.shared.ctx.shutdown.clone().cancelled_owned();
+        let receiving =
+            futures::stream::once(self.clone().receive_messages(from, request.into_inner()));
+        Ok(Response::new(Box::pin(receiving.take_until(shutdown))))
     }
 
     async fn snapshot(
         &self,
         request: Request<Streaming<Chunk>>,
     ) -> Result<Response<Received>, Status> {
-        let from = self.caller(request.metadata())?;
-        let _one = self.arriving.lock().await;
-        let ended = self.shared.ctx.shutdown.clone();
+        let from = self.verify_sender(request.metadata())?;
+        let _guard = self.snapshot_lock.lock().await;
+        let shutdown = self.shared.ctx.shutdown.clone();
+
         tokio::select! {
-            () = ended.cancelled() => Err(Status::unavailable("going down")),
-            taken = self.take(from, request.into_inner()) => {
-                taken.map(|()| Response::new(Received {}))
+            () = shutdown.cancelled() => Err(Status::unavailable("shutting down")),
+            received = self.receive_snapshot(from, request.into_inner()) => {
+                received.map(|()| Response::new(Received {}))
             }
         }
     }
 
     async fn probe(&self, request: Request<Nothing>) -> Result<Response<Nothing>, Status> {
-        self.caller(request.metadata())?;
+        self.verify_sender(request.metadata())?;
         Ok(Response::new(Nothing {}))
     }
 }

@@ -1,4 +1,4 @@
-//! Two members that talk over real sockets.
+//! Tests of the peer transport between two members over real sockets.
 
 use std::net::SocketAddr;
 use std::sync::mpsc::{Receiver, sync_channel};
@@ -6,19 +6,19 @@ use std::sync::mpsc::{Receiver, sync_channel};
 use wire::etcdserverpb::Member;
 
 use super::*;
-use crate::storage::snapshot::{Mark, Writer};
+use crate::storage::snapshot::{EntryId, SnapshotWriter};
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-struct Side {
-    peers: Peers,
-    asked: Arc<Mutex<Receiver<Ask>>>,
+struct TestPeer {
+    peers: Transport,
+    raft_requests: Arc<Mutex<Receiver<RaftRequest>>>,
     dir: tempfile::TempDir,
     address: SocketAddr,
     ctx: Context,
 }
 
-impl Side {
+impl TestPeer {
     async fn new(cluster: u64, member: u64) -> Self {
         let listener = daemon::net::server::bind("127.0.0.1:0", false).await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -26,10 +26,15 @@ impl Side {
         let dir = tempfile::tempdir().unwrap();
         let (asks, asked) = sync_channel(64);
         let identity = Identity { cluster, member };
-        let peers = Peers::new(identity, None, asks, dir.path().to_owned(), ctx.clone());
+        let peers = Transport::new(identity, None, asks, dir.path().to_owned(), ctx.clone());
         let routes = tonic::service::Routes::new(peers.listener()).prepare();
-        ctx.tasks.part("peers", daemon::net::server::serve(listener, None, routes, ctx.clone()));
-        Self { peers, asked: Arc::new(Mutex::new(asked)), dir, address, ctx }
+
+        ctx.tasks.spawn_critical(
+            "peers",
+            daemon::net::server::serve(listener, None, routes, ctx.clone()),
+        );
+
+        Self { peers, raft_requests: Arc::new(Mutex::new(asked)), dir, address, ctx }
     }
 
     fn member(&self) -> Member {
@@ -40,50 +45,54 @@ impl Side {
         }
     }
 
-    /// The next news that `choose` takes.
-    async fn news<T: Send + 'static>(
+    /// Waits for the next Raft input that `choose` accepts.
+    async fn next_input<T: Send + 'static>(
         &self,
-        choose: impl Fn(Input) -> Option<T> + Send + 'static,
+        choose: impl Fn(ReplicaInput) -> Option<T> + Send + 'static,
     ) -> T {
-        let asked = self.asked.clone();
-        let waiting = self.ctx.tasks.blocking(move || {
+        let asked = self.raft_requests.clone();
+        let waiting = self.ctx.tasks.spawn_blocking(move || {
             let asked = asked.lock();
-            while let Ok(Ask::Tell(input)) = asked.recv_timeout(PATIENCE) {
+            while let Ok(RaftRequest::Step(input)) = asked.recv_timeout(TIMEOUT) {
                 if let Some(chosen) = choose(input) {
                     return chosen;
                 }
             }
-            panic!("no news in time");
+
+            panic!("timed out waiting for a Raft input");
         });
         waiting.await.unwrap()
     }
 }
 
-fn plain(to: u64, text: &'static str) -> Outgoing {
-    Outgoing { to, bytes: Bytes::from_static(text.as_bytes()), snapshot: None }
+fn plain(to: u64, text: &'static str) -> OutgoingMessage {
+    OutgoingMessage { to, bytes: Bytes::from_static(text.as_bytes()), snapshot: None }
 }
 
-fn message(input: Input) -> Option<Bytes> {
+fn message(input: ReplicaInput) -> Option<Bytes> {
     match input {
-        Input::Message(bytes) => Some(bytes),
+        ReplicaInput::Message(bytes) => Some(bytes),
         _ => None,
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn messages_come_in_order_and_a_snapshot_comes_whole() {
-    let (a, b) = (Side::new(7, 1).await, Side::new(7, 2).await);
+async fn transport_delivers_ordered_messages_and_snapshots() {
+    let a = TestPeer::new(7, 1).await;
+    let b = TestPeer::new(7, 2).await;
     let mut known = b.member();
-    // Nobody listens at the first address, and so the second is taken for everything.
+
+    // The first URL is unreachable, so all traffic must fall back to the second.
     known.peer_ur_ls.insert(0, "http://127.0.0.1:1".to_owned());
-    a.peers.set(&Members::new(vec![a.member(), known])).unwrap();
-    // What is sent before the other side listens may be lost, so the first is said until it is heard.
-    let heard = b.news(message);
-    tokio::pin!(heard);
+    a.peers.update_peers(&Membership::new(vec![a.member(), known])).unwrap();
+
+    // Messages sent before the stream is up may be dropped, so resend the first until it arrives.
+    let received = b.next_input(message);
+    tokio::pin!(received);
     let first = loop {
         a.peers.send(plain(2, "first"));
         tokio::select! {
-            heard = &mut heard => break heard,
+            received = &mut received => break received,
             () = tokio::time::sleep(Duration::from_millis(20)) => {}
         }
     };
@@ -91,89 +100,103 @@ async fn messages_come_in_order_and_a_snapshot_comes_whole() {
     a.peers.send(plain(2, "second"));
     a.peers.send(plain(2, "third"));
     for expected in ["second", "third"] {
-        let heard = b.news(move |input| message(input).filter(|m| m != "first")).await;
-        assert_eq!(heard, expected);
+        let received = b.next_input(move |input| message(input).filter(|m| m != "first")).await;
+        assert_eq!(received, expected);
     }
 
-    let mark = Mark { index: 9, term: 3 };
-    let mut writer = Writer::create(&daemon::SystemDisk, a.dir.path(), mark).unwrap();
-    writer.block(b"summary").unwrap();
-    writer.block(&prost::Message::encode_to_vec(&Members::new(vec![a.member()]))).unwrap();
-    writer.block(&vec![5; 3 * CHUNK_BYTES]).unwrap();
+    let mark = EntryId { index: 9, term: 3 };
+    let mut writer = SnapshotWriter::create(&daemon::SystemDisk, a.dir.path(), mark).unwrap();
+    writer.write_block(b"summary").unwrap();
+    writer.write_block(&prost::Message::encode_to_vec(&Membership::new(vec![a.member()]))).unwrap();
+    writer.write_block(&vec![5; 3 * CHUNK_BYTES]).unwrap();
     writer.finish().unwrap();
     let bytes = Bytes::from_static(b"begin here");
-    a.peers.send(Outgoing { to: 2, bytes: bytes.clone(), snapshot: Some(mark) });
-    let arrived = b.news(|input| match input {
-        Input::Arrived(mark, members, message) => Some((mark, members, message)),
+    a.peers.send(OutgoingMessage { to: 2, bytes: bytes.clone(), snapshot: Some(mark) });
+    let arrived = b.next_input(|input| match input {
+        ReplicaInput::SnapshotReceived(mark, members, message) => Some((mark, members, message)),
         _ => None,
     });
-    assert_eq!(arrived.await, (mark, Members::new(vec![a.member()]), bytes));
+    assert_eq!(arrived.await, (mark, Membership::new(vec![a.member()]), bytes));
     let name = snapshot::file_name(mark);
-    let read = |side: &Side| std::fs::read(side.dir.path().join(&name)).unwrap();
+    let read = |side: &TestPeer| std::fs::read(side.dir.path().join(&name)).unwrap();
     assert_eq!(read(&a), read(&b));
-    let sent = a.news(|input| match input {
-        Input::SnapshotSent(to, arrived) => Some((to, arrived)),
+    let sent = a.next_input(|input| match input {
+        ReplicaInput::SnapshotSent(to, arrived) => Some((to, arrived)),
         _ => None,
     });
     assert_eq!(sent.await, (2, true));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn another_cluster_another_member_and_a_removed_one_are_refused() {
-    let b = Side::new(7, 2).await;
-    let asked = async |identity: Identity, to: u64| {
+async fn transport_rejects_mismatched_ids_and_removed_members() {
+    let b = TestPeer::new(7, 2).await;
+    let connect = async |identity: Identity, to: u64| {
         let channel =
             daemon::net::channel::connect(&format!("http://{}", b.address), None).unwrap();
         let mut request = Request::new(futures::stream::pending());
-        sign(request.metadata_mut(), identity, to);
+        set_peer_headers(request.metadata_mut(), identity, to);
+
         PeerClient::new(channel).messages(request).await.map(drop).map_err(|status| {
             assert_eq!(status.code(), tonic::Code::FailedPrecondition);
             status.message().to_owned()
         })
     };
-    let refused = |words: &str| Err(words.to_owned());
+
+    let rejected = |text: &str| Err(text.to_owned());
     let known = Identity { cluster: 7, member: 1 };
-    assert_eq!(asked(known, 2).await, Ok(()));
-    let stranger = Identity { cluster: 8, member: 1 };
-    assert_eq!(asked(stranger, 2).await, refused("cluster ID mismatch: this is 7, not 8"));
-    assert_eq!(asked(known, 3).await, refused("member ID mismatch: this is 2, not 3"));
-    // One that b does not know may have joined while b was away.
-    let only = |removed: u64| Members {
-        all: vec![b.member()],
+    assert_eq!(connect(known, 2).await, Ok(()));
+
+    let foreign = Identity { cluster: 8, member: 1 };
+    assert_eq!(connect(foreign, 2).await, rejected("cluster ID mismatch: this is 7, not 8"));
+    assert_eq!(connect(known, 3).await, rejected("member ID mismatch: this is 2, not 3"));
+
+    // A member unknown to b may have joined while b was offline.
+    let only = |removed: u64| Membership {
+        members: vec![b.member()],
         removed: vec![removed],
-        ..Members::default()
+        ..Membership::default()
     };
-    b.peers.set(&only(3)).unwrap();
-    assert_eq!(asked(known, 2).await, Ok(()));
-    b.peers.set(&only(1)).unwrap();
-    assert_eq!(asked(known, 2).await, refused(REMOVED));
+    b.peers.update_peers(&only(3)).unwrap();
+    assert_eq!(connect(known, 2).await, Ok(()));
+    b.peers.update_peers(&only(1)).unwrap();
+    assert_eq!(connect(known, 2).await, rejected(REMOVED_MESSAGE));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_removed_member_hears_of_it() {
-    let (a, b) = (Side::new(7, 1).await, Side::new(7, 2).await);
+async fn removed_member_learns_of_removal() {
+    let a = TestPeer::new(7, 1).await;
+    let b = TestPeer::new(7, 2).await;
     b.peers
-        .set(&Members { all: vec![b.member()], removed: vec![1], ..Members::default() })
+        .update_peers(&Membership {
+            members: vec![b.member()],
+            removed: vec![1],
+            ..Membership::default()
+        })
         .unwrap();
-    a.peers.set(&Members::new(vec![a.member(), b.member()])).unwrap();
-    tokio::time::timeout(PATIENCE, a.peers.removed()).await.unwrap();
+
+    a.peers.update_peers(&Membership::new(vec![a.member(), b.member()])).unwrap();
+    tokio::time::timeout(TIMEOUT, a.peers.removed()).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_there_is_unreachable_and_a_full_queue_loses() {
-    let a = Side::new(7, 1).await;
-    let nobody =
+async fn offline_peer_is_reported_and_full_queue_drops() {
+    let a = TestPeer::new(7, 1).await;
+    let offline =
         Member { id: 3, peer_ur_ls: vec!["http://127.0.0.1:1".to_owned()], ..Member::default() };
-    a.peers.set(&Members::new(vec![a.member(), nobody])).unwrap();
-    let unreachable = |input| matches!(input, Input::Unreachable(3)).then_some(());
-    a.news(unreachable).await;
-    let queue = Queue::default();
+    a.peers.update_peers(&Membership::new(vec![a.member(), offline])).unwrap();
+
+    let unreachable = |input| matches!(input, ReplicaInput::Unreachable(3)).then_some(());
+    a.next_input(unreachable).await;
+
+    let queue = PeerQueue::default();
     let half = Bytes::from(vec![0; QUEUE_BYTES_MAX / 2]);
     assert!(queue.push(half.clone()) && queue.push(half.clone()) && !queue.push(half));
-    let old = queue.begin();
+
+    let old = queue.start_stream();
     assert!(queue.push(Bytes::from_static(b"x")));
     assert_eq!(queue.next(old).await.unwrap(), ["x"]);
-    let new = queue.begin();
+
+    let new = queue.start_stream();
     assert!(queue.next(old).await.is_none());
     assert!(queue.push(Bytes::from_static(b"y")));
     assert_eq!(queue.next(new).await.unwrap(), ["y"]);

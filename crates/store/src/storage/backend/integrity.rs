@@ -14,14 +14,16 @@ use std::time::Duration;
 
 use daemon::{Disk as _, SystemDisk};
 
-use super::StateError;
+use super::BackendError;
 
 /// The mark after a clean shutdown, followed by the checksum. Older versions wrote no checksum.
 const CLEAN: &str = "clean";
+
 /// The mark while the state is in use.
 const OPEN: &str = "open";
 const READ_BUFFER_BYTES: usize = 256 << 10;
 const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Consecutive checks without progress after which a read counts as stalled.
 const STALLED_CHECKS: u32 = 15;
 
@@ -106,12 +108,12 @@ fn hash_directory(dir: &Path, hasher: &mut crc32fast::Hasher, buffer: &mut [u8])
 ///
 /// # Errors
 /// If another process holds the lock.
-pub(super) fn lock(path: &Path) -> Result<Option<File>, StateError> {
+pub(super) fn lock(path: &Path) -> Result<Option<File>, BackendError> {
     let Ok(file) = File::open(path) else { return Ok(None) };
 
     match file.try_lock() {
         Ok(()) => Ok(Some(file)),
-        Err(TryLockError::WouldBlock) => Err(StateError::InUse(path.to_owned())),
+        Err(TryLockError::WouldBlock) => Err(BackendError::InUse(path.to_owned())),
         Err(TryLockError::Error(_)) => Ok(None),
     }
 }
@@ -123,8 +125,8 @@ pub(super) fn lock(path: &Path) -> Result<Option<File>, StateError> {
 /// What `read` returns, [`StateError::Panicked`], or [`StateError::Stalled`]. A stalled thread cannot
 /// be stopped, so the process must exit then.
 pub(super) fn supervise_read<T: Send + 'static>(
-    read: impl FnOnce(&AtomicU64) -> Result<T, StateError> + Send + 'static,
-) -> Result<T, StateError> {
+    read: impl FnOnce(&AtomicU64) -> Result<T, BackendError> + Send + 'static,
+) -> Result<T, BackendError> {
     let progress = Arc::new(AtomicU64::new(0));
     let (sender, receiver) = sync_channel(1);
     let counter = progress.clone();
@@ -137,11 +139,12 @@ pub(super) fn supervise_read<T: Send + 'static>(
     while idle_checks < STALLED_CHECKS {
         match receiver.recv_timeout(PROGRESS_CHECK_INTERVAL) {
             Ok(result) => return result,
-            Err(RecvTimeoutError::Disconnected) => return Err(StateError::Panicked),
+            Err(RecvTimeoutError::Disconnected) => return Err(BackendError::Panicked),
             Err(RecvTimeoutError::Timeout) => {}
         }
+
         idle_checks = if progress.swap(0, Ordering::Relaxed) > 0 { 0 } else { idle_checks + 1 };
     }
 
-    Err(StateError::Stalled)
+    Err(BackendError::Stalled)
 }

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use daemon::{Disk, DiskFile as _};
 
-use super::{LogError, io_error, is_full, long, word};
+use super::{WalError, io_error, is_full, read_u32, read_u64};
 
 /// Size of the marker without its checksum. The file fits one sector, so a write is atomic.
 const BODY_BYTES: usize = 32;
@@ -42,7 +42,7 @@ impl WalEnd {
     ///
     /// # Errors
     /// When the disk fails.
-    pub fn read<D: Disk>(disk: &D, wal_dir: &Path) -> Result<Option<Self>, LogError> {
+    pub fn read<D: Disk>(disk: &D, wal_dir: &Path) -> Result<Option<Self>, WalError> {
         let path = Self::path(wal_dir);
         let bytes = match disk.read(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -66,16 +66,16 @@ impl WalEnd {
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
-        if word(bytes, BODY_BYTES)? != crc32fast::hash(&bytes[..BODY_BYTES]) {
+        if read_u32(bytes, BODY_BYTES)? != crc32fast::hash(&bytes[..BODY_BYTES]) {
             return None;
         }
 
         Some(Self {
-            sequence: word(bytes, 0)?,
-            has_peers: word(bytes, 4)? != 0,
-            offset: long(bytes, 8)?,
-            last_write_offset: long(bytes, 16)?,
-            last_index: long(bytes, 24)?,
+            sequence: read_u32(bytes, 0)?,
+            has_peers: read_u32(bytes, 4)? != 0,
+            offset: read_u64(bytes, 8)?,
+            last_write_offset: read_u64(bytes, 16)?,
+            last_index: read_u64(bytes, 24)?,
         })
     }
 }
@@ -90,11 +90,11 @@ pub(super) struct EndMarker<D: Disk> {
 
 impl<D: Disk> EndMarker<D> {
     /// Opens or creates the marker of the WAL in `wal_dir` and durably sets it to `end`.
-    pub(super) fn open(disk: &D, wal_dir: &Path, end: WalEnd) -> Result<Self, LogError> {
+    pub(super) fn open(disk: &D, wal_dir: &Path, end: WalEnd) -> Result<Self, WalError> {
         let path = WalEnd::path(wal_dir);
-        let file = match disk.edit(&path) {
+        let file = match disk.open_read_write(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                disk.replace(&path, &end.encode()).and_then(|()| disk.edit(&path))
+                disk.replace(&path, &end.encode()).and_then(|()| disk.open_read_write(&path))
             }
             opened => opened,
         };
@@ -111,7 +111,7 @@ impl<D: Disk> EndMarker<D> {
         sequence: u32,
         written: std::ops::Range<usize>,
         last_index: u64,
-    ) -> Result<(), LogError> {
+    ) -> Result<(), WalError> {
         let is_new_segment = sequence != self.current.sequence;
         self.current = WalEnd {
             sequence,
@@ -124,7 +124,7 @@ impl<D: Disk> EndMarker<D> {
         self.write(if is_new_segment { Durability::Synced } else { Durability::PageCache })
     }
 
-    pub(super) fn set_has_peers(&mut self, has_peers: bool) -> Result<(), LogError> {
+    pub(super) fn set_has_peers(&mut self, has_peers: bool) -> Result<(), WalError> {
         if self.current.has_peers == has_peers {
             return Ok(());
         }
@@ -134,12 +134,12 @@ impl<D: Disk> EndMarker<D> {
     }
 
     /// Records a clean stop: no write can be torn.
-    pub(super) fn close(&mut self) -> Result<(), LogError> {
+    pub(super) fn close(&mut self) -> Result<(), WalError> {
         self.current.last_write_offset = self.current.offset;
         self.write(Durability::Synced)
     }
 
-    fn write(&self, durability: Durability) -> Result<(), LogError> {
+    fn write(&self, durability: Durability) -> Result<(), WalError> {
         let mut result = self.file.write_at(&self.current.encode(), 0);
         if durability == Durability::Synced {
             result = result.and_then(|()| self.file.sync());

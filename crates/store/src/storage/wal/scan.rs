@@ -7,10 +7,11 @@ use std::path::{Path, PathBuf};
 
 use daemon::{Disk, DiskFile as _};
 
-use super::compression::Packer;
+use super::compression::Compressor;
 use super::{
-    BLOCK_BYTES, FORMAT, HEADER_BYTES, Log, LogError, RECORD_BYTES, Recovered, Segment, Sizes,
-    WalEnd, create, header, io_error, name, read_segment, seal, segment_path, segments, skipped,
+    BLOCK_BYTES, FORMAT, HEADER_BYTES, RECORD_HEADER_BYTES, RecoveredWal, Segment, Wal, WalEnd,
+    WalError, WalSizes, create_segment, io_error, list_segments, publish_segment, read_segment,
+    seal, segment_header, segment_path, skippable_segments,
 };
 
 /// Where the valid records of a segment end.
@@ -31,7 +32,9 @@ pub(super) struct Tail {
 
 impl Tail {
     fn is_appendable(&self) -> bool {
-        !self.is_sealed && self.format == FORMAT && self.offset + RECORD_BYTES <= self.file_bytes
+        !self.is_sealed
+            && self.format == FORMAT
+            && self.offset + RECORD_HEADER_BYTES <= self.file_bytes
     }
 }
 
@@ -43,8 +46,8 @@ pub(super) fn partial_block(segment: &[u8], offset: usize) -> Vec<u8> {
 /// The result of reading a WAL directory.
 #[derive(Debug, Default)]
 pub struct Scan {
-    /// The entries and the vote that were read.
-    pub recovered: Recovered,
+    /// The entries and the hard state that were read.
+    pub recovered: RecoveredWal,
     segments: VecDeque<Segment>,
     /// The end of the last segment; `None` if there are no segments.
     tail: Option<Tail>,
@@ -55,10 +58,10 @@ impl Scan {
     ///
     /// # Errors
     /// When the disk fails, or a segment is damaged or missing between two others.
-    pub fn read<D: Disk>(disk: &D, dir: &Path, needed: u64) -> Result<Self, LogError> {
-        let names = segments(disk, dir)?;
+    pub fn read<D: Disk>(disk: &D, dir: &Path, needed: u64) -> Result<Self, WalError> {
+        let names = list_segments(disk, dir)?;
         if let Some(pair) = names.windows(2).find(|pair| pair[0].0 + 1 != pair[1].0) {
-            return Err(LogError::SegmentMissing { path: segment_path(dir, pair[0].0 + 1) });
+            return Err(WalError::SegmentMissing { path: segment_path(dir, pair[0].0 + 1) });
         }
 
         let mut scan = Self::default();
@@ -74,9 +77,9 @@ impl Scan {
         disk: &D,
         dir: &Path,
         needed: u64,
-    ) -> Result<Recovered, LogError> {
+    ) -> Result<RecoveredWal, WalError> {
         let mut scan = Self::default();
-        match scan.read_segments(disk, segments(disk, dir)?, needed) {
+        match scan.read_segments(disk, list_segments(disk, dir)?, needed) {
             Err(error) if !error.is_data_loss() => Err(error),
             _ => Ok(scan.recovered),
         }
@@ -87,9 +90,9 @@ impl Scan {
         disk: &D,
         names: Vec<(u32, PathBuf)>,
         needed: u64,
-    ) -> Result<(), LogError> {
+    ) -> Result<(), WalError> {
         let count = names.len();
-        let skipped = skipped(disk, &names, needed)?;
+        let skipped = skippable_segments(disk, &names, needed)?;
 
         for (position, (sequence, path)) in names.into_iter().enumerate() {
             let last_index = match skipped.get(position) {
@@ -110,7 +113,7 @@ impl Scan {
     /// The index of the last entry, or of the snapshot that replaced all entries.
     #[must_use]
     pub fn last_index(&self) -> u64 {
-        self.recovered.entries.last().map_or(self.recovered.begin.index, |entry| entry.index)
+        self.recovered.entries.last().map_or(self.recovered.snapshot.index, |entry| entry.index)
     }
 
     /// The file that should have held entries after [`Scan::last_index`].
@@ -127,7 +130,7 @@ impl Scan {
     ///
     /// # Errors
     /// When the last segment is sealed and its successor is missing, or the disk fails.
-    pub fn verify_successor<D: Disk>(&self, disk: &D, dir: &Path) -> Result<(), LogError> {
+    pub fn verify_successor<D: Disk>(&self, disk: &D, dir: &Path) -> Result<(), WalError> {
         if !self.tail.as_ref().is_some_and(|tail| tail.is_sealed) {
             return Ok(());
         }
@@ -138,16 +141,16 @@ impl Scan {
         if files.contains(&path.with_extension("unfinished")) {
             return Ok(());
         }
-        Err(LogError::SegmentMissing { path })
+        Err(WalError::SegmentMissing { path })
     }
 
     /// Checks that the WAL reaches as far as its end marker says.
     ///
     /// # Errors
     /// When synced records are missing.
-    pub fn verify_end(&self, dir: &Path, end: WalEnd) -> Result<(), LogError> {
+    pub fn verify_end(&self, dir: &Path, end: WalEnd) -> Result<(), WalError> {
         let Some(tail) = self.tail.as_ref().filter(|tail| tail.sequence >= end.sequence) else {
-            return Err(LogError::SegmentMissing { path: segment_path(dir, end.sequence) });
+            return Err(WalError::SegmentMissing { path: segment_path(dir, end.sequence) });
         };
         let offset = tail.offset as u64;
         if tail.sequence > end.sequence || offset >= end.offset {
@@ -163,7 +166,7 @@ impl Scan {
             return Ok(());
         }
 
-        Err(LogError::Truncated { path: tail.path.clone(), found: offset, synced: end.offset })
+        Err(WalError::Truncated { path: tail.path.clone(), found: offset, synced: end.offset })
     }
 
     /// Removes a torn tail and opens the WAL for appending.
@@ -176,8 +179,8 @@ impl Scan {
         mut self,
         disk: &D,
         dir: &Path,
-        sizes: Sizes,
-    ) -> Result<(Log<D>, Recovered), LogError> {
+        sizes: WalSizes,
+    ) -> Result<(Wal<D>, RecoveredWal), WalError> {
         disk.create_dir(dir).map_err(io_error("create", dir))?;
 
         let (file, active) = match self.tail.take() {
@@ -188,38 +191,38 @@ impl Scan {
             previous => start_segment(disk, dir, previous, sizes)?,
         };
 
-        let mut log = Log {
+        let mut log = Wal {
             disk: disk.clone(),
             dir: dir.to_owned(),
             sizes,
             last_index: self.last_index(),
-            old: self.segments,
+            sealed: self.segments,
             file,
             path: active.path,
             sequence: active.sequence,
             offset: active.offset,
             synced: active.offset,
-            zeroed: active.file_bytes,
+            preallocated: active.file_bytes,
             full: false,
-            vote: self.recovered.vote,
+            hard_state: self.recovered.hard_state,
             buffer: Vec::new(),
-            begun: active.partial_block,
-            packer: Packer::resume(active.entry_bytes),
+            partial_block: active.partial_block,
+            compressor: Compressor::resume(active.entry_bytes),
             timer: None,
             end_marker: None,
         };
 
-        // The active segment must hold the vote, because all older ones may be released.
-        log.vote(log.vote);
+        // The active segment must hold the hard state, because all older ones may be released.
+        log.save_hard_state(log.hard_state);
         log.sync()?;
         Ok((log, self.recovered))
     }
 }
 
 /// Opens the last segment for appending, after erasing `torn_bytes` of an incomplete write.
-fn reopen<D: Disk>(disk: &D, tail: &Tail, torn_bytes: usize) -> Result<D::File, LogError> {
+fn reopen<D: Disk>(disk: &D, tail: &Tail, torn_bytes: usize) -> Result<D::File, WalError> {
     let path = &tail.path;
-    let file = disk.edit(path).map_err(io_error("open", path))?;
+    let file = disk.open_read_write(path).map_err(io_error("open", path))?;
     if torn_bytes > 0 {
         file.write_at(&vec![0; torn_bytes], tail.offset as u64).map_err(io_error("write", path))?;
     }
@@ -236,24 +239,24 @@ fn start_segment<D: Disk>(
     disk: &D,
     dir: &Path,
     previous: Option<Tail>,
-    sizes: Sizes,
-) -> Result<(D::File, Tail), LogError> {
+    sizes: WalSizes,
+) -> Result<(D::File, Tail), WalError> {
     let sequence = previous.as_ref().map_or(0, |tail| tail.sequence) + 1;
-    let (file, unnamed) = create(disk, dir, sequence, sizes)?;
+    let (file, temp_path) = create_segment(disk, dir, sequence, sizes)?;
     if let Some(tail) = previous.filter(|tail| !tail.is_sealed) {
         disk.sync_dir(dir).map_err(io_error("sync", dir))?;
         seal(disk, &tail.path, tail.sequence, tail.offset, tail.file_bytes)?;
     }
 
     let tail = Tail {
-        path: name(disk, &unnamed)?,
+        path: publish_segment(disk, &temp_path)?,
         sequence,
         format: FORMAT,
         is_sealed: false,
         offset: HEADER_BYTES,
-        file_bytes: sizes.ahead_bytes,
+        file_bytes: sizes.preallocate_bytes,
         entry_bytes: 0,
-        partial_block: header(sequence),
+        partial_block: segment_header(sequence),
     };
     Ok((file, tail))
 }

@@ -1,9 +1,9 @@
-//! The log under torn writes, lost tails and many writers.
+//! Tests of WAL recovery from torn writes and corruption, and of segment rotation.
 
 use super::*;
 
-fn open(dir: &Path) -> Result<(Log, Recovered), LogError> {
-    Log::open(&SystemDisk, dir, Sizes::default())
+fn open(dir: &Path) -> Result<(Wal, RecoveredWal), WalError> {
+    Wal::open(&SystemDisk, dir, WalSizes::default())
 }
 
 fn entry(index: u64) -> Entry {
@@ -11,14 +11,16 @@ fn entry(index: u64) -> Entry {
     Entry { term: 1, index, kind: EntryKind::Operation, data }
 }
 
-/// A segment with so many entries, and where each begins.
-fn written(dir: &Path, count: u64) -> (PathBuf, Vec<usize>) {
-    let ((mut log, _), mut starts) = (open(dir).unwrap(), Vec::new());
+/// Writes `count` entries. Returns the segment path and the offset of each entry.
+fn write_entries(dir: &Path, count: u64) -> (PathBuf, Vec<usize>) {
+    let (mut log, _) = open(dir).unwrap();
+    let mut starts = Vec::new();
     for index in 1..=count {
         starts.push(log.offset);
-        log.entry(&entry(index));
+        log.append(&entry(index));
         log.sync().unwrap();
     }
+
     (log.path.clone(), starts)
 }
 
@@ -28,27 +30,30 @@ fn indices(dir: &Path) -> Vec<u64> {
 }
 
 #[test]
-fn what_was_synced_is_there_again() {
+fn synced_records_survive_reopen() {
     let dir = tempfile::tempdir().unwrap();
-    written(dir.path(), 5);
+    write_entries(dir.path(), 5);
+
     let (mut log, recovered) = open(dir.path()).unwrap();
     assert_eq!(recovered.entries, (1..=5).map(entry).collect::<Vec<_>>());
-    log.entry(&entry(6));
-    log.vote(Vote { term: 3, vote: 1, commit: 6 });
+    log.append(&entry(6));
+    log.save_hard_state(RaftHardState { term: 3, vote: 1, commit: 6 });
     log.sync().unwrap();
     drop(log);
+
     let (_, recovered) = open(dir.path()).unwrap();
     assert_eq!(recovered.entries.len(), 6);
-    assert_eq!(recovered.vote, Vote { term: 3, vote: 1, commit: 6 });
+    assert_eq!(recovered.hard_state, RaftHardState { term: 3, vote: 1, commit: 6 });
 }
 
 #[test]
-fn a_torn_tail_is_cut_off_wherever_it_tears() {
+fn torn_tail_is_truncated_at_any_offset() {
     let whole = tempfile::tempdir().unwrap();
-    let (path, starts) = written(whole.path(), 5);
+    let (path, starts) = write_entries(whole.path(), 5);
     let bytes = std::fs::read(&path).unwrap();
     let end = bytes.iter().rposition(|b| *b != 0).unwrap() + 1;
-    assert!(end > starts[4] + RECORD_BYTES);
+    assert!(end > starts[4] + RECORD_HEADER_BYTES);
+
     for cut in (starts[4]..end).step_by(3) {
         let dir = tempfile::tempdir().unwrap();
         let mut torn = bytes.clone();
@@ -60,26 +65,29 @@ fn a_torn_tail_is_cut_off_wherever_it_tears() {
 }
 
 #[test]
-fn a_corrupt_middle_is_refused_with_its_place() {
+fn corruption_is_reported_with_its_offset() {
     let dir = tempfile::tempdir().unwrap();
-    let (path, starts) = written(dir.path(), 5);
+    let (path, starts) = write_entries(dir.path(), 5);
     let mut bytes = std::fs::read(&path).unwrap();
     bytes[starts[1] + 50] ^= 1;
     std::fs::write(&path, bytes).unwrap();
+
     let error = open(dir.path()).unwrap_err();
-    assert!(matches!(error, LogError::Corrupt { offset, .. } if offset == starts[1]), "{error}");
+    assert!(matches!(error, WalError::Corrupt { offset, .. } if offset == starts[1]), "{error}");
 }
 
 #[test]
-fn later_entries_of_one_unsynced_batch_do_not_make_its_torn_start_corrupt() {
+fn torn_batch_is_not_mistaken_for_corruption() {
     let dir = tempfile::tempdir().unwrap();
     let (mut log, _) = open(dir.path()).unwrap();
-    log.entry(&entry(1));
+    log.append(&entry(1));
     log.sync().unwrap();
+
     let torn_at = log.offset;
-    log.entry(&entry(2));
-    log.entry(&entry(3));
+    log.append(&entry(2));
+    log.append(&entry(3));
     log.sync().unwrap();
+
     let mut bytes = std::fs::read(&log.path).unwrap();
     bytes[torn_at + 20] ^= 1;
     std::fs::write(&log.path, bytes).unwrap();
@@ -87,94 +95,108 @@ fn later_entries_of_one_unsynced_batch_do_not_make_its_torn_start_corrupt() {
 }
 
 #[test]
-fn another_format_is_refused_by_name() {
+fn unknown_format_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
-    let (path, _) = written(dir.path(), 1);
+    let (path, _) = write_entries(dir.path(), 1);
     let mut bytes = std::fs::read(&path).unwrap();
     bytes[6] = 9;
     std::fs::write(&path, bytes).unwrap();
+
     let error = open(dir.path()).unwrap_err().to_string();
     assert!(error.contains("log format 9"), "{error}");
 }
 
 #[test]
-fn segments_roll_and_go_when_a_snapshot_covers_them() {
+fn segments_rotate_and_are_released_after_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let (mut log, _) = open(dir.path()).unwrap();
     let data = Bytes::from(vec![7; 1 << 20]);
+
     for index in 1..=140 {
-        log.entry(&Entry { data: data.clone(), ..entry(index) });
+        log.append(&Entry { data: data.clone(), ..entry(index) });
         if index % 10 == 0 {
             log.sync().unwrap();
         }
     }
-    assert_eq!(log.old_segments(), 3);
+
+    assert_eq!(log.sealed_segment_count(), 3);
     log.release(70).unwrap();
-    assert_eq!(log.old_segments(), 2);
+    assert_eq!(log.sealed_segment_count(), 2);
     drop(log);
+
     let (_, recovered) = open(dir.path()).unwrap();
     let kept: Vec<u64> = recovered.entries.iter().map(|e| e.index).collect();
     assert_eq!(kept, (41..=140).collect::<Vec<_>>());
 }
 
 #[test]
-fn a_new_leaders_entries_replace_old_ones() {
+fn new_leader_entries_overwrite_conflicts() {
     let dir = tempfile::tempdir().unwrap();
     let (mut log, _) = open(dir.path()).unwrap();
     for index in 1..=4 {
-        log.entry(&entry(index));
+        log.append(&entry(index));
     }
-    log.entry(&Entry { term: 2, ..entry(3) });
+
+    log.append(&Entry { term: 2, ..entry(3) });
     log.sync().unwrap();
     drop(log);
+
     let (_, recovered) = open(dir.path()).unwrap();
     let terms: Vec<(u64, u64)> = recovered.entries.iter().map(|e| (e.index, e.term)).collect();
     assert_eq!(terms, vec![(1, 1), (2, 1), (3, 2)]);
 }
 
 #[test]
-fn segments_that_nobody_needs_are_not_read() {
+fn unneeded_segments_are_skipped() {
     let dir = tempfile::tempdir().unwrap();
-    let small = Sizes { segment_bytes: 1000, ahead_bytes: 4096 };
-    let opened = |needed| Log::open_behind(&SystemDisk, dir.path(), small, needed);
+    let small = WalSizes { segment_bytes: 1000, preallocate_bytes: 4096 };
+    let opened = |needed| Wal::open_from(&SystemDisk, dir.path(), small, needed);
     let (mut log, _) = opened(0).unwrap();
+
     // Later segments replace the last entries of earlier ones.
     for (index, term) in (1..=60).zip(1..).chain((50..=90).zip(100..)) {
-        log.entry(&Entry { data: vec![7; 100].into(), term, ..entry(index) });
+        log.append(&Entry { data: vec![7; 100].into(), term, ..entry(index) });
         log.sync().unwrap();
     }
+
     drop(log);
     let indices = |needed| -> Vec<u64> {
         opened(needed).unwrap().1.entries.iter().map(|e| e.index).collect()
     };
+
     for needed in 0..=95 {
         let found = indices(needed);
         assert_eq!(found, (found[0]..=90).collect::<Vec<_>>());
         assert!(found[0] <= needed.max(1), "{needed}: from {}", found[0]);
         assert!(found.len() < 101 - usize::try_from(needed).unwrap() || needed < 10, "{needed}");
     }
-    let first = segments(&SystemDisk, dir.path()).unwrap().remove(0).1;
+
+    let first = list_segments(&SystemDisk, dir.path()).unwrap().remove(0).1;
     let mut bytes = std::fs::read(&first).unwrap();
     bytes[100] ^= 1;
     std::fs::write(&first, bytes).unwrap();
-    assert!(matches!(opened(0).unwrap_err(), LogError::Corrupt { .. }));
+    assert!(matches!(opened(0).unwrap_err(), WalError::Corrupt { .. }));
+
     let (mut log, recovered) = opened(80).unwrap();
-    assert_eq!(recovered.vote, log.vote);
-    let before = log.old_segments();
+    assert_eq!(recovered.hard_state, log.hard_state);
+
+    let before = log.sealed_segment_count();
     log.release(10).unwrap();
-    assert!(log.old_segments() < before && !first.exists());
+    assert!(log.sealed_segment_count() < before && !first.exists());
     assert_eq!(indices(0).last(), Some(&90));
 }
 
 #[test]
 fn wal_works_when_preallocation_is_not_a_multiple_of_the_block_size() {
     let dir = tempfile::tempdir().unwrap();
-    let odd = Sizes { segment_bytes: 1 << 20, ahead_bytes: 1001 };
-    let (mut log, _) = Log::open(&SystemDisk, dir.path(), odd).unwrap();
+    let odd = WalSizes { segment_bytes: 1 << 20, preallocate_bytes: 1001 };
+    let (mut log, _) = Wal::open(&SystemDisk, dir.path(), odd).unwrap();
+
     for index in 1..=200 {
-        log.entry(&entry(index));
+        log.append(&entry(index));
         log.sync().unwrap();
     }
+
     drop(log);
     assert_eq!(open(dir.path()).unwrap().1.entries, (1..=200).map(entry).collect::<Vec<_>>());
 }

@@ -1,4 +1,4 @@
-//! Which volume fits a claim: pure.
+//! Matches PersistentVolumes to PersistentVolumeClaims.
 
 use std::sync::Arc;
 
@@ -9,10 +9,10 @@ use k8s_openapi::api::core::v1::{
     PersistentVolumeSpec,
 };
 
-use crate::pod_control::selects;
+use crate::pod_control::selector_matches;
 
-/// What a claim asks for, in bytes.
-pub(super) fn asked_bytes(spec: &PersistentVolumeClaimSpec) -> i64 {
+/// Returns the claim's storage request in bytes.
+pub(super) fn requested_bytes(spec: &PersistentVolumeClaimSpec) -> i64 {
     let requests = spec.resources.as_ref().and_then(|r| r.requests.as_ref());
     let storage = requests.and_then(|r| r.get("storage"));
     storage.and_then(|q| Quantity::parse(&q.0).ok()).map_or(0, Quantity::value)
@@ -23,8 +23,8 @@ fn capacity_bytes(spec: &PersistentVolumeSpec) -> i64 {
     storage.and_then(|q| Quantity::parse(&q.0).ok()).map_or(0, Quantity::value)
 }
 
-/// Whether a reference means this claim; without a uid it is meant for whoever has the name.
-pub(super) fn refers(reference: &ObjectReference, claim: &PersistentVolumeClaim) -> bool {
+/// Returns whether `reference` points to this claim. A reference without a UID matches by name.
+pub(super) fn refers_to(reference: &ObjectReference, claim: &PersistentVolumeClaim) -> bool {
     reference.name == claim.metadata.name
         && reference.namespace == claim.metadata.namespace
         && reference
@@ -33,21 +33,22 @@ pub(super) fn refers(reference: &ObjectReference, claim: &PersistentVolumeClaim)
             .is_none_or(|uid| uid.is_empty() || Some(uid) == claim.metadata.uid.as_ref())
 }
 
-/// The claim that a volume is for.
+/// Returns the key of the volume's `claimRef`.
 pub(super) fn claim_key(volume: &PersistentVolume) -> Option<Key> {
     let reference = volume.spec.as_ref()?.claim_ref.as_ref()?;
     let part = |text: &Option<String>| text.clone().unwrap_or_default();
     Some(Key::new(part(&reference.namespace), part(&reference.name)))
 }
 
-/// Why a volume is not what the claim asks for; none if it is. One that is reserved may be of any class.
-pub(super) fn mismatch(
+/// Returns why a volume does not satisfy a claim, or `None` if it does. A pre-bound volume may have
+/// any class.
+pub(super) fn mismatch_reason(
     volume: &PersistentVolumeSpec,
     claim: &PersistentVolumeClaimSpec,
 ) -> Option<&'static str> {
     let mode = |mode: &Option<String>| mode.clone().unwrap_or_else(|| "Filesystem".to_owned());
     let modes = volume.access_modes.as_deref().unwrap_or_default();
-    if capacity_bytes(volume) < asked_bytes(claim) {
+    if capacity_bytes(volume) < requested_bytes(claim) {
         Some("requested PV is too small")
     } else if volume.claim_ref.is_none()
         && volume.storage_class_name.clone().unwrap_or_default()
@@ -63,8 +64,8 @@ pub(super) fn mismatch(
     }
 }
 
-/// The volume that fits best: one that waits for this very claim, else the smallest.
-pub(super) fn best<'a>(
+/// Returns a matching volume that is pre-bound to the claim, or else the smallest available one.
+pub(super) fn find_best_match<'a>(
     volumes: &'a [Arc<PersistentVolume>],
     claim: &PersistentVolumeClaim,
     reserved_only: bool,
@@ -72,24 +73,28 @@ pub(super) fn best<'a>(
     let wanted = claim.spec.as_ref()?;
     let fits = |volume: &&Arc<PersistentVolume>| {
         let Some(spec) = &volume.spec else { return false };
-        volume.metadata.deletion_timestamp.is_none() && mismatch(spec, wanted).is_none()
+        volume.metadata.deletion_timestamp.is_none() && mismatch_reason(spec, wanted).is_none()
     };
+
     let reserved = |volume: &&Arc<PersistentVolume>| {
         let reference = volume.spec.as_ref().and_then(|s| s.claim_ref.as_ref());
-        reference.is_some_and(|reference| refers(reference, claim))
+        reference.is_some_and(|reference| refers_to(reference, claim))
     };
+
     if let Some(own) = volumes.iter().filter(fits).find(reserved) {
         return Some(own);
     }
     if reserved_only {
         return None;
     }
+
     let free = |volume: &&Arc<PersistentVolume>| {
         volume.spec.as_ref().is_some_and(|s| s.claim_ref.is_none())
             && volume.status.as_ref().and_then(|s| s.phase.as_deref()) == Some("Available")
             && (wanted.selector.is_none()
-                || selects(wanted.selector.as_ref(), volume.metadata.labels.as_ref()))
+                || selector_matches(wanted.selector.as_ref(), volume.metadata.labels.as_ref()))
     };
+
     let size = |volume: &&Arc<PersistentVolume>| {
         (volume.spec.as_ref().map_or(0, capacity_bytes), volume.metadata.name.clone())
     };

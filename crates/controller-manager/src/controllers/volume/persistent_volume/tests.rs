@@ -1,10 +1,10 @@
-//! Claims and volumes, bound and let go.
+//! Tests binding, provisioning and reclaiming of PersistentVolumes.
 
 use serde_json::Value;
 
 use super::*;
 
-/// What a plan does, for tests.
+/// Returns a plan's actions as text.
 fn lines(plan: &Plan) -> Vec<String> {
     plan.actions.iter().map(ToString::to_string).collect()
 }
@@ -28,6 +28,7 @@ fn claim(more: &Value) -> Arc<PersistentVolumeClaim> {
         "status": {"phase": "Pending"},
     });
     overlay(&mut claim, more);
+
     Arc::new(serde_json::from_value(claim).unwrap())
 }
 
@@ -39,6 +40,7 @@ fn volume(name: &str, size: &str, more: &Value) -> Arc<PersistentVolume> {
         "status": {"phase": "Available"},
     });
     overlay(&mut volume, more);
+
     Arc::new(serde_json::from_value(volume).unwrap())
 }
 
@@ -58,18 +60,18 @@ fn class(provisioner: &str, mode: &str) -> Option<Arc<StorageClass>> {
     Some(Arc::new(serde_json::from_value(class).unwrap()))
 }
 
-fn seen(
+fn claim_state(
     claim: Arc<PersistentVolumeClaim>,
     volumes: Vec<Arc<PersistentVolume>>,
     class: Option<Arc<StorageClass>>,
-) -> SeenClaim {
+) -> ClaimBindingState {
     let name = claim.spec.as_ref().and_then(|s| s.volume_name.clone());
     let named = volumes.iter().find(|v| name.is_some() && v.metadata.name == name).cloned();
-    SeenClaim { claim, named, volumes, class, default_class: None, base: "/base".into() }
+    ClaimBindingState { claim, named, volumes, class, default_class: None, base: "/base".into() }
 }
 
-fn binding(seen: &SeenClaim) -> Plan {
-    VolumeBinder::reconcile(seen, T.parse().unwrap())
+fn reconcile_claim(state: &ClaimBindingState) -> Plan {
+    PersistentVolumeBinder::reconcile(state, T.parse().unwrap())
 }
 
 #[test]
@@ -85,109 +87,130 @@ fn the_smallest_volume_that_is_large_enough_is_bound() {
             &json!({"spec": {"claimRef": {"name": "x", "namespace": "ns", "uid": "y"}}}),
         ),
     ];
-    let plan = binding(&seen(claim(&json!({})), volumes, None));
+
+    let plan = reconcile_claim(&claim_state(claim(&json!({})), volumes, None));
     assert_eq!(
         lines(&plan),
         ["patch persistentvolumes right", "patch persistentvolumeclaims ns/c"]
     );
+
     assert_eq!(body(&plan, 0)["spec"]["claimRef"]["uid"], "u");
     assert_eq!(body(&plan, 1)["spec"]["volumeName"], "right");
 }
 
 #[test]
-fn a_volume_reserved_for_the_claim_goes_first() {
+fn pre_bound_volume_is_preferred() {
     let own = json!({"spec": {"claimRef": {"name": "c", "namespace": "ns"}}});
     let volumes = vec![volume("right", "2Gi", &json!({})), volume("own", "5Gi", &own)];
-    let plan = binding(&seen(claim(&json!({})), volumes, class("x/y", "WaitForFirstConsumer")));
+    let plan = reconcile_claim(&claim_state(
+        claim(&json!({})),
+        volumes,
+        class("x/y", "WaitForFirstConsumer"),
+    ));
     assert_eq!(lines(&plan)[0], "patch persistentvolumes own");
 }
 
 #[test]
-fn a_bound_claim_says_so_and_is_lost_with_its_volume() {
-    let bound =
-        claim(&json!({"metadata": {"annotations": {BOUND: "yes"}}, "spec": {"volumeName": "v"}}));
-    let held = volume(
+fn claim_is_bound_then_lost_with_volume() {
+    let bound = claim(
+        &json!({"metadata": {"annotations": {BIND_COMPLETED: "yes"}}, "spec": {"volumeName": "v"}}),
+    );
+
+    let bound_volume = volume(
         "v",
         "3Gi",
         &json!({"spec": {"claimRef": {"name": "c", "namespace": "ns", "uid": "u"}}}),
     );
-    let plan = binding(&seen(bound.clone(), vec![held], None));
+
+    let plan = reconcile_claim(&claim_state(bound.clone(), vec![bound_volume], None));
     assert_eq!(lines(&plan), ["status persistentvolumeclaims ns/c"]);
     assert_eq!(body(&plan, 0)["status"]["capacity"]["storage"], "3Gi");
-    let plan = binding(&seen(bound, vec![], None));
+
+    let plan = reconcile_claim(&claim_state(bound, vec![], None));
     assert_eq!(lines(&plan), ["status persistentvolumeclaims ns/c", "event c ClaimLost"]);
 }
 
 #[test]
-fn our_volumes_are_made_on_the_node_that_was_chosen() {
-    let ours = || class(PROVISIONER, "WaitForFirstConsumer");
+fn local_path_volume_is_provisioned_on_selected_node() {
+    let local_class = || class(PROVISIONER, "WaitForFirstConsumer");
     assert_eq!(
-        lines(&binding(&seen(claim(&json!({})), vec![], ours()))),
+        lines(&reconcile_claim(&claim_state(claim(&json!({})), vec![], local_class()))),
         ["event c WaitForFirstConsumer"]
     );
+
     let chosen = claim(&json!({"metadata": {"annotations": {SELECTED_NODE: "n1"}}}));
-    let plan = binding(&seen(chosen.clone(), vec![], ours()));
-    let made: Arc<PersistentVolume> = serde_json::from_value(body(&plan, 0)).unwrap();
-    assert_eq!(made.metadata.name.as_deref(), Some("pvc-u"));
+    let plan = reconcile_claim(&claim_state(chosen.clone(), vec![], local_class()));
+    let created: Arc<PersistentVolume> = serde_json::from_value(body(&plan, 0)).unwrap();
+    assert_eq!(created.metadata.name.as_deref(), Some("pvc-u"));
     assert_eq!(body(&plan, 0)["spec"]["local"]["path"], "/base/pvc-u");
-    // Then the two are bound.
-    let plan = binding(&seen(chosen, vec![made], ours()));
+
+    // The next reconcile binds the claim to the new volume.
+    let plan = reconcile_claim(&claim_state(chosen, vec![created], local_class()));
     assert_eq!(lines(&plan), ["patch persistentvolumeclaims ns/c"]);
 }
 
 #[test]
-fn others_provision_their_own() {
-    let plan = binding(&seen(claim(&json!({})), vec![], class("csi.example", "Immediate")));
+fn external_provisioner_is_signalled() {
+    let plan =
+        reconcile_claim(&claim_state(claim(&json!({})), vec![], class("csi.example", "Immediate")));
     assert_eq!(lines(&plan), ["patch persistentvolumeclaims ns/c", "event c ExternalProvisioning"]);
+
     let none = claim(&json!({"spec": {"storageClassName": ""}}));
-    assert_eq!(lines(&binding(&seen(none, vec![], None))), ["event c FailedBinding"]);
     assert_eq!(
-        lines(&binding(&seen(claim(&json!({})), vec![], None))),
+        lines(&reconcile_claim(&claim_state(none, vec![], None))),
+        ["event c FailedBinding"]
+    );
+
+    assert_eq!(
+        lines(&reconcile_claim(&claim_state(claim(&json!({})), vec![], None))),
         ["event c ProvisioningFailed"]
     );
 }
 
 #[test]
 fn a_claim_without_a_class_gets_the_default_one() {
-    let mut seen = seen(claim(&json!({"spec": {"storageClassName": null}})), vec![], None);
-    seen.default_class = Some("local-path".into());
-    assert_eq!(body(&binding(&seen), 0)["spec"]["storageClassName"], "local-path");
+    let mut state = claim_state(claim(&json!({"spec": {"storageClassName": null}})), vec![], None);
+    state.default_class = Some("local-path".into());
+    assert_eq!(body(&reconcile_claim(&state), 0)["spec"]["storageClassName"], "local-path");
 }
 
 fn reclaim(
     volume: &Arc<PersistentVolume>,
     claim: Option<Arc<PersistentVolumeClaim>>,
 ) -> Vec<String> {
-    let seen = SeenVolume { volume: volume.clone(), claim };
-    lines(&VolumeReclaim::reconcile(&seen, T.parse().unwrap()))
+    let state = VolumeReclaimState { volume: volume.clone(), claim };
+    lines(&PersistentVolumeReclaimer::reconcile(&state, T.parse().unwrap()))
 }
 
 #[test]
-fn volumes_say_how_they_are() {
+fn volume_phase_follows_claim() {
     let fresh = volume("v", "1Gi", &json!({"status": {"phase": "Pending"}}));
     assert_eq!(reclaim(&fresh, None), ["status persistentvolumes v"]);
+
     let reserved = json!({"spec": {"claimRef": {"name": "c", "namespace": "ns", "uid": "u"}}});
-    let held = volume("v", "1Gi", &reserved);
-    assert_eq!(reclaim(&held, Some(claim(&json!({})))), ["status persistentvolumes v"]);
+    let bound_volume = volume("v", "1Gi", &reserved);
+    assert_eq!(reclaim(&bound_volume, Some(claim(&json!({})))), ["status persistentvolumes v"]);
+
     let elsewhere = claim(&json!({"spec": {"volumeName": "w"}}));
-    assert_eq!(reclaim(&held, Some(elsewhere)), ["patch persistentvolumes v"]);
+    assert_eq!(reclaim(&bound_volume, Some(elsewhere)), ["patch persistentvolumes v"]);
 }
 
 #[test]
-fn a_volume_provisioned_in_vain_is_released() {
+fn unneeded_external_volume_is_released() {
     let more = json!({
         "metadata": {"annotations": {PROVISIONED_BY: "example.com"}},
         "spec": {"claimRef": {"name": "c", "namespace": "ns", "uid": "u"}, "persistentVolumeReclaimPolicy": "Delete"},
     });
+
     let elsewhere = claim(&json!({"spec": {"volumeName": "w"}}));
-    let seen = SeenVolume { volume: volume("v", "1Gi", &more), claim: Some(elsewhere) };
-    let plan = VolumeReclaim::reconcile(&seen, T.parse().unwrap());
+    let state = VolumeReclaimState { volume: volume("v", "1Gi", &more), claim: Some(elsewhere) };
+    let plan = PersistentVolumeReclaimer::reconcile(&state, T.parse().unwrap());
     assert_eq!(body(&plan, 0)["status"]["phase"], "Released");
 }
 
 #[test]
-fn our_released_volumes_are_deleted() {
-    let of = |phase: &str, policy: &str| {
+fn released_local_path_volume_is_deleted() {
+    let released_volume = |phase: &str, policy: &str| {
         let more = json!({
             "metadata": {"annotations": {PROVISIONED_BY: PROVISIONER}},
             "spec": {"claimRef": {"name": "c", "namespace": "ns", "uid": "u"}, "persistentVolumeReclaimPolicy": policy},
@@ -195,22 +218,32 @@ fn our_released_volumes_are_deleted() {
         });
         volume("v", "1Gi", &more)
     };
-    assert_eq!(reclaim(&of("Bound", "Delete"), None), ["status persistentvolumes v"]);
-    assert_eq!(reclaim(&of("Released", "Delete"), None), ["delete persistentvolumes v"]);
+    assert_eq!(reclaim(&released_volume("Bound", "Delete"), None), ["status persistentvolumes v"]);
+
+    assert_eq!(
+        reclaim(&released_volume("Released", "Delete"), None),
+        ["delete persistentvolumes v"]
+    );
+
     for phase in ["Bound", "Released"] {
-        let seen = SeenVolume { volume: of(phase, "Delete"), claim: None };
-        assert!(VolumeReclaim::reconcile(&seen, T.parse().unwrap()).if_current, "{phase}");
+        let state = VolumeReclaimState { volume: released_volume(phase, "Delete"), claim: None };
+        assert!(
+            PersistentVolumeReclaimer::reconcile(&state, T.parse().unwrap()).needs_fresh_cache,
+            "{phase}"
+        );
     }
-    assert!(reclaim(&of("Released", "Retain"), None).is_empty());
+
+    assert!(reclaim(&released_volume("Released", "Retain"), None).is_empty());
 }
 
 #[test]
-fn our_volume_provisioned_in_vain_is_deleted_once() {
+fn unneeded_local_path_volume_is_deleted_once() {
     for (deleted, actions) in [(None, 1), (Some(T), 0)] {
         let more = json!({
             "metadata": {"annotations": {PROVISIONED_BY: PROVISIONER}, "deletionTimestamp": deleted},
             "spec": {"claimRef": {"name": "c", "namespace": "ns", "uid": "u"}},
         });
+
         let elsewhere = claim(&json!({"spec": {"volumeName": "w"}}));
         assert_eq!(reclaim(&volume("v", "1Gi", &more), Some(elsewhere)).len(), actions);
     }
