@@ -16,7 +16,7 @@ POST clusterroles {metadata: {name: author}, rules: [$pods,
   {$rbac, resources: [roles, rolebindings, clusterroles], verbs: [create, patch]}]}
 POST clusterroles {metadata: {name: secrets}, rules: [$secrets]}
 
-## A role grants only what its author holds, unless the author may escalate
+## RBAC prevents privilege escalation through a Role unless the user has the escalate verb
 $author
 soon as eve POST roles {metadata: {name: a}, rules: [$pods]}
 as eve POST roles {metadata: {name: b}, rules: [$secrets]} -> $unheld
@@ -26,13 +26,13 @@ POST roles {metadata: {name: up}, rules: [{$rbac, resources: [roles], verbs: [es
 POST rolebindings {metadata: {name: up}, $eve, roleRef: {kind: Role, name: up}}
 soon as eve PATCH roles/a {rules: [$secrets]}
 
-## A refusal names only the permissions that are lacking
+## An RBAC escalation error lists only the missing permissions
 $author
 soon as eve GET pods
 as eve POST roles {metadata: {name: a}, rules: [{apiGroups: [""], resources: [pods], verbs: [list, delete]}]}
   -> 403 {message: '~Resources:["pods"], Verbs:["delete"]'}
 
-## A role is bound by who holds it or may bind it, and only within the namespace
+## Creating a RoleBinding requires the role's permissions or the bind verb, and grants access in its namespace only
 $author
 soon as eve GET pods
 let binding {metadata: {name: s}, $eve, roleRef: {kind: ClusterRole, name: secrets}}
@@ -48,13 +48,13 @@ PATCH rolebindings/s {roleRef: {name: view}} -> 422
 DELETE rolebindings/s
 soon as eve GET secrets/x -> 403
 
-## Labelling a role, which may aggregate it, takes its permissions
+## Adding an aggregation rule or label to a ClusterRole is checked for escalation
 POST clusterrolebindings {metadata: {name: $ns}, subjects: [{kind: User, name: mal}], roleRef: {kind: ClusterRole, name: author}}
 soon as mal GET pods
 as mal POST clusterroles {metadata: {name: $ns}, aggregationRule: {clusterRoleSelectors: [{matchLabels: {a: b}}]}} -> 403
 as mal PATCH clusterroles/secrets {metadata: {labels: {rbac.authorization.k8s.io/aggregate-to-view: "true"}}} -> $unheld
 
-## Finalizers of roles and bindings change without their permissions
+## Finalizer updates on Roles and RoleBindings skip the escalation check
 $author
 POST roles {metadata: {name: s}, rules: [$secrets]}
 POST rolebindings {metadata: {name: s}, roleRef: {kind: ClusterRole, name: secrets}}
@@ -62,7 +62,7 @@ soon as eve PATCH roles/s {metadata: {finalizers: [a.io/b]}}
 as eve PATCH rolebindings/s {$eve} -> $unheld
 as eve PATCH rolebindings/s {metadata: {finalizers: [a.io/b]}}
 
-## What is aggregated to view reaches admin, and leaves again
+## ClusterRole aggregation propagates added and removed rules from view to admin
 POST clusterroles {metadata: {name: $ns, labels: {rbac.authorization.k8s.io/aggregate-to-view: "true"}},
   rules: [{apiGroups: [a.io], resources: [kites], verbs: [fly]}]}
 POST rolebindings {metadata: {name: a}, $eve, roleRef: {kind: ClusterRole, name: admin}}
@@ -71,7 +71,7 @@ soon $ask -> 201 {status: {allowed: true}}
 DELETE clusterroles/$ns
 soon $ask -> 201 {status: {allowed: false}}
 
-## A rule with names allows a list only of one of them
+## A rule with resourceNames allows a list only with a matching metadata.name field selector
 POST roles {metadata: {name: a}, rules: [{apiGroups: [""], resources: [secrets, "*/status"], verbs: ["*"], resourceNames: [a]}]}
 POST rolebindings {metadata: {name: a}, $eve, roleRef: {kind: Role, name: a}}
 soon as eve GET secrets?fieldSelector=metadata.name=a
@@ -81,14 +81,14 @@ as eve POST secrets {metadata: {name: a}} -> 403
 as eve GET pods/a/status -> 404
 as eve GET pods/a -> 403
 
-## Creating by update or apply takes the right to create
+## Create-on-update and server-side apply require the create verb
 POST roles {metadata: {name: a}, rules: [{apiGroups: ["*"], resources: [endpoints], verbs: [list, update, patch]}]}
 POST rolebindings {metadata: {name: a}, $eve, roleRef: {kind: Role, name: a}}
 soon as eve GET endpoints
 as eve PUT endpoints/a {metadata: {name: a}} -> 403
 as eve APPLY endpoints/a?fieldManager=m {apiVersion: v1, kind: Endpoints, metadata: {name: a}} -> 403
 
-## Who is impersonated gets the groups that go with the name
+## Impersonation adds the implicit groups of the impersonated user
 let who POST selfsubjectreviews {}
 as eve,x $who -> 201 {status: {userInfo: {username: eve, groups: [x, "system:authenticated"]}}}
 as system:serviceaccount:a:b $who
@@ -97,10 +97,10 @@ as system:serviceaccount:a:b,x $who -> 201 {status: {userInfo: {groups: [x, "sys
 as system:anonymous $who -> 403
 as system:anonymous GET /version
 
-## Who is impersonated as unauthenticated stays so
+## Impersonating system:unauthenticated does not add system:authenticated
 as eve,system:unauthenticated POST selfsubjectreviews {} -> 403
 
-## A token holds for its audiences alone, and ends with its account
+## A ServiceAccount token is valid only for its audiences and until the ServiceAccount is deleted
 $token {spec: {expirationSeconds: 599}} -> 422
 $token {spec: {audiences: [a, b]}} -> $issued
 POST tokenreviews {spec: {token: $jwt}} -> $void
@@ -110,7 +110,7 @@ DELETE serviceaccounts/default
 soon GET serviceaccounts/default
 soon $review -> $void
 
-## A pod's token names it, outlasts its stated hour, and is void for a namesake
+## A pod-bound token carries the pod UID, has an extended expiry, and is invalid for a recreated pod
 POST pods {metadata: {name: a}, spec: {$pod}} -> 201 {metadata: {uid: "=>uid"}}
 let bound boundObjectRef: {apiVersion: v1, kind: Pod, name
 $token {spec: {$bound: b}}} -> 404
@@ -125,7 +125,7 @@ DELETE pods/a
 POST pods {metadata: {name: a}, spec: {$pod}}
 soon POST tokenreviews {spec: {token: $jwt}} -> $void
 
-## A token holds a while longer when a finalizer keeps its secret
+## A Secret-bound token stays valid while a finalizer delays deletion of the Secret
 POST secrets {metadata: {name: a, finalizers: [a.io/b]}}
 $token {spec: {boundObjectRef: {apiVersion: v1, kind: Secret, name: a}}} -> $issued
 DELETE secrets/a
@@ -133,24 +133,24 @@ still POST tokenreviews {spec: {token: $jwt}} -> $valid
 PATCH secrets/a {metadata: {finalizers: null}}
 soon POST tokenreviews {spec: {token: $jwt}} -> $void
 
-## A token ends with the node it is bound to
+## A node-bound token is invalidated when the Node is deleted
 POST nodes {metadata: {name: $ns}}
 $token {spec: {boundObjectRef: {apiVersion: v1, kind: Node, name: $ns}}} -> $issued
 POST tokenreviews {spec: {token: $jwt}} -> 201 {status: {user: {extra: {authentication.kubernetes.io/node-name: [$ns]}}}}
 DELETE nodes/$ns
 soon POST tokenreviews {spec: {token: $jwt}} -> $void
 
-## Nobody asks for a client certificate of the masters
+## Admission rejects a client CSR for system:masters
 RUN $request /O=system:masters/CN=eve | base64 -w0 -> 0 "=>pem"
 POST $csrs {metadata: {name: $ns}, spec: {request: $pem, signerName: kubernetes.io/kube-apiserver-client, usages: [client auth]}} -> 403
 
-## A node asks for certificates in its own name only
+## A node can create CSRs only for its own name
 RUN $request /O=system:nodes/CN=system:node:a | base64 -w0 -> 0 "=>pem"
 let ask POST $csrs {metadata: {generateName: a}, spec: {request: $pem, signerName: kubernetes.io/kubelet-serving, usages: [server auth]}}
 as system:node:a,system:nodes $ask
 as system:node:b,system:nodes $ask -> 403
 
-## Approving and signing are rights per signer, and approval is dated and final
+## CSR approval and signing are authorized per signer, and approval is timestamped and final
 RUN $request /CN=x | base64 -w0 -> 0 "=>pem"
 let write {$certificates, resources: [$csrs, $csrs/approval, $csrs/status], verbs: ["*"]}
 let approved {type: Approved, status: "True"}
@@ -167,7 +167,7 @@ let add as ca JSONPATCH $csrs/a/status [{op: add, path: /status/conditions/-, va
 $add: Failed}}] -> 403 {message: "~not permitted to sign"}
 $add: Queued}}] -> 403
 
-## One can ask what one may do in a namespace, and what another may
+## SelfSubjectRulesReview and LocalSubjectAccessReview report permissions in a namespace
 let reviews /apis/authorization.k8s.io/v1
 let may POST $reviews/namespaces/$ns/localsubjectaccessreviews {spec: {user: eve, resourceAttributes: {namespace: $ns, resource: pods, verb
 $author

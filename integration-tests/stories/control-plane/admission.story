@@ -10,7 +10,7 @@ let used GET resourcequotas/a -> 200 {status: {used
 let over 403 {message: "~exceeded quota: a"}
 let enforce pod-security.kubernetes.io/enforce
 
-## A limit range fills in and bounds containers, pods and claims
+## LimitRanger applies defaults and enforces limits on containers, pods and PVCs
 POST limitranges {$a, spec: {limits: [{type: Container, min: {cpu: 100m}, max: {cpu: "1"}, defaultRequest: {cpu: 200m}},
   {type: Pod, max: {cpu: 1500m}}, {type: PersistentVolumeClaim, max: {storage: 1Gi}}]}}
 soon $try: {$pod}} -> 201 {spec: {containers: [{resources: {requests: {cpu: 200m}, limits: {cpu: "1"}}}]}, status: {qosClass: Burstable}}
@@ -21,19 +21,19 @@ $try: {$pod, initContainers: [{name: d, image: i}]}}
 $try: {$pod, initContainers: [{name: d, image: i, restartPolicy: Always}]}} -> 403 {message: "~maximum cpu usage per Pod"}
 POST $pvcs {$a, spec: {$claim}} -> 403
 
-## A limit range bounds a resize
+## LimitRanger enforces limits on a pod resize
 POST limitranges {$a, spec: {limits: [{type: Container, max: {cpu: "1"}}]}}
 soon $try: {$pod}} -> 201 {status: {qosClass: Burstable}}
 POST pods {$a, spec: {$pod}}
 $resize: {limits: {cpu: "2"}}}]}} -> 403 {message: "~maximum cpu usage"}
 
-## A pod is resized to no more than its node has
+## A pod resize cannot exceed the node's allocatable resources
 POST nodes {metadata: {name: $ns}, status: {allocatable: {cpu: "2", memory: 1Gi}}}
 POST pods {$a, spec: {nodeName: $ns, $small}}
 soon $resize: {requests: {cpu: "2"}}}]}} -> 200 {metadata: {generation: 2}}
 $resize: {requests: {cpu: "3"}}}]}} -> 403 {message: "~cpu, requested: 3000, allocatable: 2000"}
 
-## A quota counts what was there before, what is resized, and not what has ended
+## ResourceQuota counts existing and resized pods, and releases the resources of terminal pods
 POST pods {$a, spec: {$small}}
 POST resourcequotas {$a, spec: {hard: {cpu: 250m, pods: "5", count/pods: "5"}}}
 soon $used: {cpu: 100m, pods: "1"}}}
@@ -47,7 +47,7 @@ soon $used: {cpu: "0", pods: "0", count/pods: "1"}}}
 DELETE pods/a
 soon $used: {count/pods: "0"}}}
 
-## A quota holds for pods in all of its scopes
+## A scoped ResourceQuota applies only to pods that match all its scopes
 POST resourcequotas {$a, spec: {hard: {cpu: "0"}, scopes: [BestEffort]}} -> 422
 POST resourcequotas {$a, spec: {hard: {pods: "0"}, scopes: [BestEffort, Terminating]}}
 soon $try: {$pod, activeDeadlineSeconds: 9}} -> $over
@@ -55,7 +55,7 @@ $try: {$small, activeDeadlineSeconds: 9}}
 POST pods {$a, spec: {$pod}}
 PATCH pods/a {spec: {activeDeadlineSeconds: 9}} -> $over
 
-## A priority class gives its value at once, and has its own quota
+## Priority admission resolves a new PriorityClass immediately, and a quota can be scoped to it
 $try: {$pod, priorityClassName: $ns}} -> 403
 POST priorityclasses {metadata: {name: $ns}, value: 7, preemptionPolicy: Never}
 $try: {$pod, priorityClassName: $ns}} -> 201 {spec: {priority: 7, preemptionPolicy: Never}}
@@ -65,7 +65,7 @@ POST resourcequotas {$a, spec: {hard: {pods: "0"},
 soon $try: {$pod, priorityClassName: $ns}} -> $over
 $try: {$pod}}
 
-## A quota counts node ports, storage by class, and any kind
+## ResourceQuota counts node ports, storage per StorageClass and objects of any resource
 POST resourcequotas {$a, spec: {hard: {services.nodeports: "1", gold.storageclass.storage.k8s.io/requests.storage: 1Gi,
   count/leases.coordination.k8s.io: "1"}}}
 soon POST $pvcs?dryRun=All {$a, spec: {$claim, storageClassName: gold}} -> $over
@@ -78,7 +78,7 @@ soon POST leases?dryRun=All {metadata: {name: b}} -> $over
 DELETE leases/a
 soon POST leases {metadata: {name: b}}
 
-## Pod security refuses pods, new images and debuggers, but neither labels nor templates
+## PodSecurity checks pod creation, image changes and ephemeral containers, but allows label updates and templates
 POST pods {$a, spec: {$pod, hostPID: true}}
 POST pods {metadata: {name: b}, spec: {$pod}}
 PATCH namespaces/$ns {metadata: {labels: {$enforce: strict}}} -> 422
@@ -90,7 +90,7 @@ STRATEGIC pods/a {spec: {containers: [{name: c, image: j}]}} -> 403
 PATCH pods/b/ephemeralcontainers {spec: {ephemeralContainers: [{name: e, image: i, securityContext: {privileged: true}}]}} -> 403
 POST podtemplates {$a, template: {spec: {$pod, hostPID: true}}}
 
-## The restricted level asks what its version asked
+## PodSecurity enforces the restricted level at the pinned policy version
 let modest runAsNonRoot: true, allowPrivilegeEscalation: false
 PATCH namespaces/$ns {metadata: {labels: {$enforce: restricted}}}
 soon $try: {containers: [{$c, securityContext: {$modest}}]}} -> 403 {message: ["~seccompProfile", "~unrestricted capabilities", "..."]}
@@ -98,7 +98,7 @@ $try: {containers: [{$c, securityContext: {$modest, capabilities: {drop: [ALL]},
 PATCH namespaces/$ns {metadata: {labels: {$enforce-version: v1.18}}}
 soon $try: {containers: [{$c, securityContext: {$modest}}]}}
 
-## A runtime class adds its overhead and placement at once
+## RuntimeClass admission applies overhead and scheduling constraints immediately
 $try: {$pod, runtimeClassName: a}} -> 403
 POST runtimeclasses {$a, handler: h, overhead: {podFixed: {cpu: "1"}}, scheduling: {nodeSelector: {a: b}, tolerations: [{key: k}]}}
 $try: {$pod, runtimeClassName: a}} -> 201 {spec: {overhead: {cpu: "1"}, nodeSelector: {a: b}, tolerations: [{key: k}, "..."]}}
@@ -106,7 +106,7 @@ $try: {$pod, runtimeClassName: a, overhead: {cpu: 1000m}}}
 $try: {$pod, runtimeClassName: a, nodeSelector: {a: c}}} -> 403
 $try: {$pod, overhead: {cpu: "1"}}} -> 403
 
-## Claims and ingresses without a class get the default one
+## PVCs and Ingresses without a class get the default class
 POST storageclasses {metadata: {name: a, annotations: {storageclass.kubernetes.io/is-default-class: "true"}}, provisioner: a.io/b}
 soon POST $pvcs?dryRun=All {$a, spec: {$claim}} -> 201 {spec: {storageClassName: a}}
 POST $pvcs {$a, spec: {$claim, storageClassName: ""}} -> 201 {spec: {storageClassName: ""}, metadata: {finalizers: ["~pvc-protection"]}}
@@ -115,7 +115,7 @@ let spec spec: {defaultBackend: {service: {name: a, port: {number: 1}}}}
 soon POST ingresses?dryRun=All {$a, $spec} -> 201 {spec: {ingressClassName: a}}
 POST ingresses {metadata: {name: a, annotations: {kubernetes.io/ingress.class: b}}, $spec} -> 201 {spec: {ingressClassName: null}}
 
-## A bound claim grows if its class allows, and does not shrink
+## A bound PVC can be expanded if its StorageClass allows it, but cannot shrink below its capacity
 POST storageclasses {metadata: {name: $ns}, provisioner: a.io/b}
 POST persistentvolumes {$a, spec: {storageClassName: $ns, accessModes: [ReadWriteOnce], capacity: {storage: 2Gi}, hostPath: {path: /a}}}
 POST $pvcs {$a, spec: {$claim, storageClassName: $ns}}
@@ -127,18 +127,18 @@ soon $size: 4Gi}}}}
 $size: 3Gi}}}}
 $size: 1Gi}}}} -> 422
 
-## An account gives its pods pull secrets and, if wanted, a token
+## ServiceAccount admission adds imagePullSecrets and honors automountServiceAccountToken
 $try: {$pod, serviceAccountName: a}} -> 403
 POST serviceaccounts {$a, automountServiceAccountToken: false, imagePullSecrets: [{name: s}]}
 $try: {$pod, serviceAccount: a}} -> 201 {spec: {serviceAccountName: a, volumes: [], imagePullSecrets: [{name: s}]}}
 $try: {$pod, serviceAccountName: a, automountServiceAccountToken: true}} -> 201 {spec: {volumes: [{name: "~kube-api-access-"}]}}
 
-## An account may limit the secrets that its pods mount
+## ServiceAccount admission enforces mountable secrets when annotated
 POST serviceaccounts {metadata: {name: a, annotations: {kubernetes.io/enforce-mountable-secrets: "true"}}, secrets: [{name: s}]}
 $try: {$pod, serviceAccountName: a, volumes: [{name: v, secret: {secretName: s}}]}}
 $try: {$pod, serviceAccountName: a, volumes: [{name: v, secret: {secretName: t}}]}} -> 403
 
-## A pod is resized as a whole only on a node that declares it
+## A pod-level resize requires the node to declare the feature
 # Since Kubernetes 1.36.
 let whole PATCH pods/a/resize {spec: {resources: {requests: {cpu: 200m}}}}
 POST nodes {metadata: {name: $ns}, status: {allocatable: {cpu: 2}}}
@@ -147,7 +147,7 @@ soon $whole -> 403 {message: "~requires features InPlacePodLevelResourcesVertica
 PATCH nodes/$ns/status {status: {declaredFeatures: [InPlacePodLevelResourcesVerticalScaling]}}
 soon $whole
 
-## A pod is labelled with its node's zone, whether it comes with the node or is bound to it
+## A pod gets its node's zone label on creation with nodeName and on binding
 # Since Kubernetes 1.35.
 let zoned {metadata: {labels: {topology.kubernetes.io/zone: z}}}
 POST nodes {metadata: {name: $ns, labels: {topology.kubernetes.io/zone: z}}}
@@ -156,24 +156,24 @@ POST pods {$a, spec: {schedulerName: none, $pod}}
 POST pods/a/binding {apiVersion: v1, kind: Binding, $a, target: {name: $ns}}
 GET pods/a -> 200 $zoned
 
-## One priority class is the default
+## Only one PriorityClass can be the global default
 POST priorityclasses {metadata: {name: $ns}, value: 0, globalDefault: true}
 soon $try: {$pod}} -> 201 {spec: {priorityClassName: $ns}}
 POST priorityclasses {$a, value: 1, globalDefault: true} -> 403 {message: "~Only one default can exist"}
 
-## A claim that is older than a limit range can be deleted
+## LimitRanger does not block deletion of a PVC that predates the LimitRange
 POST $pvcs {$a, spec: {$claim}}
 POST limitranges {$a, spec: {limits: [{type: PersistentVolumeClaim, max: {storage: 1Gi}}]}}
 soon POST $pvcs?dryRun=All {metadata: {name: b}, spec: {$claim}} -> 403
 DELETE $pvcs/a
 soon GET $pvcs/a -> 404
 
-## A name is made up after what may change or refuse the object
+## generateName is resolved after mutating admission
 POST pods {metadata: {generateName: web-}, spec: {serviceAccountName: none, $pod}} -> 403 {message: '~pods "web-" is forbidden'}
 POST namespaces?dryRun=All {metadata: {generateName: n-}} -> 201 {metadata: {name: "=>made"}}
 POST namespaces?dryRun=All {metadata: {generateName: n-}} -> 201 {metadata: {labels: {kubernetes.io/metadata.name: "~n-"}}}
 
-## A pod with limits of its own asks for what its containers ask for
+## Pod-level requests default to the sum of container requests when pod-level limits are set
 let asks image: i, resources: {requests: {cpu: 100m, memory: 1Mi}}
 $try: {resources: {limits: {cpu: 2}}, containers: [{name: c, $asks}], initContainers: [{name: s, restartPolicy: Always, $asks}]}}
   -> 201 {spec: {resources: {requests: {cpu: 200m, memory: 2Mi}}}}

@@ -19,72 +19,72 @@ POST $crd {metadata: {name: kites.a.io}, spec: {group: a.io, scope: Namespaced, 
   map: {type: object, additionalProperties: {type: integer, x-kubernetes-validations: [{rule: self > 0}]}}}}}}]}}
 soon GET /apis/a.io/v1/kites
 
-## Null stays only where it may
+## Null is preserved only in nullable fields
 POST $in/$ns/kites {$a, void: null, filled: null, text: null} -> 201 [{void: null, filled: d}, '~"void":null', '!~"text"', "..."]
 
-## A field without a type takes anything
+## An untyped field accepts any value
 APPLY $in/$ns/kites/a?fieldManager=m {$a, any: [1]} -> 201 {any: [1]}
 APPLY $in/$ns/kites/a?fieldManager=m {$a, any: a} -> 200 {any: a}
 APPLY $in/$ns/kites/a?fieldManager=m {$a, any: {a: b}} -> 200 {any: {a: b}}
 
-## An embedded object says what it is
+## An embedded resource requires apiVersion and kind, and its metadata is pruned
 POST $in/$ns/kites {$a, inner: {a: b}} -> 422 {details: {causes: [{field: inner.apiVersion}, {field: inner.kind}, "..."]}}
 POST $in/$ns/kites {$a, inner: {apiVersion: v1, kind: A, metadata: {odd: 1}}} -> 201 {inner: {metadata: {odd: null}}}
 
-## Rules see kind and name of an embedded object
+## CEL rules can read the kind and name of an embedded resource
 POST $in/$ns/kites {$a, pod: {apiVersion: v1, kind: Pod, metadata: {name: p}}}
 
-## A multiple of a fraction need not be exact in binary
+## multipleOf tolerates floating-point rounding
 POST $in/$ns/kites {$a, tenth: 0.35} -> 422
 POST $in/$ns/kites {$a, tenth: 0.3}
 
-## Texts are held to their formats
+## String formats are validated
 POST $in/$ns/kites {$a, cidr: 10.0.0.0/33} -> 422
 POST $in/$ns/kites {$a, day: "2026-02-30"} -> 422
 POST $in/$ns/kites {$a, bytes: "!"} -> 422
 POST $in/$ns/kites {$a, cidr: 10.0.0.1/8, day: "2026-02-28", bytes: YQ==}
 
-## A rule about change holds for what stays the same
+## A transition rule is evaluated even when the field is unchanged
 POST $in/$ns/kites {$a, rising: 1}
 PATCH $in/$ns/kites/a {text: a} -> 422
 PATCH $in/$ns/kites/a {rising: 2}
 
-## A number out of bounds does not keep rules from being checked
+## CEL rules still run after a maximum violation
 POST $in/$ns/kites {$a, low: 2, even: 1} -> 422 {details: {causes: [{field: low}, {field: even}]}}
 
-## A rule names the key of a map in brackets
+## CEL errors show map keys in brackets in the field path
 POST $in/$ns/kites {$a, map: {a: 0}} -> 422 {details: {causes: [{field: "map[a]"}]}}
 
-## What is scaled is a count
+## The field at specReplicasPath must be a non-negative integer
 POST $in/$ns/kites {$a, spec: {size: -1}} -> 422
 POST $in/$ns/kites {$a, spec: {size: a}} -> 422
 
-## An applied null is refused where another would be pruned
+## Server-side apply rejects null in a non-nullable field without a default
 APPLY $in/$ns/kites/a?fieldManager=m {$a, text: null}
   -> 422 {details: {causes: [{field: text, reason: FieldValueTypeInvalid}, "..."]}}
 APPLY $in/$ns/kites/a?fieldManager=m {$a, map: {a: null}} -> 422
 APPLY $in/$ns/kites/a?fieldManager=m {$a, void: null, filled: null, any: null, spec: {a: null}} -> 201 {filled: d}
 
-## Type and metadata of an embedded object are validated
+## The apiVersion, kind and metadata of an embedded resource are validated
 POST $in/$ns/kites {$a, inner: {apiVersion: a/b/c, kind: a b, metadata: {name: a/b, labels: {a b: c}}}} -> 422 {details: {causes: [
   {field: inner.apiVersion}, {field: inner.kind}, {field: inner.metadata.name}, {field: inner.metadata.labels}, "..."]}}
 
-## Another kind is an invalid field
+## A mismatched kind is reported as an invalid field
 POST $in/$ns/kites {apiVersion: a.io/v1, kind: B, metadata: {name: a}} -> 422 {details: {kind: B, causes: [{field: kind}, "..."]}}
 POST $in/$ns/kites {$a}
 PATCH $in/$ns/kites/a {kind: B} -> 422 {message: "~must be Kite"}
 
-## A scale's errors name the object's own field
+## Scale subresource errors name the custom resource's field
 POST $in/$ns/kites {$a}
 GET $in/$ns/kites/a/scale -> 500 {message: "~does not exist"}
 PATCH $in/$ns/kites/a/scale {spec: {replicas: -1}} -> 422 {details: {causes: [{field: .spec.size}]}}
 
-## What a custom kind does not serve
+## Custom resources reject undeclared subresources and strategic merge patches
 POST $in/$ns/kites {$a}
 GET $in/$ns/kites/a/status -> 404 {details: {name: a, kind: kites}}
 STRATEGIC $in/$ns/kites/a {} -> 415 {message: "~application/merge-patch+json", details: null}
 
-## A version is dropped only when nothing is stored in it
+## A CRD version cannot be removed while it is in storedVersions
 POST $crd {metadata: {name: bs.b.io}, spec: {group: b.io, scope: Cluster, names: {plural: bs, kind: B}, versions: [{$v1, $any}]}}
 soon POST /apis/b.io/v1/bs {apiVersion: b.io/v1, kind: B, metadata: {name: a}}
 let v2 {name: v2, served: true, storage: true, $any}
@@ -96,8 +96,8 @@ PATCH $crd/bs.b.io/status {status: {storedVersions: [v2]}}
 PATCH $crd/bs.b.io {spec: {versions: [$v2]}}
 GET /apis/b.io/v2/bs/a -> 200 {apiVersion: b.io/v2}
 
-## A migration stores all objects in the new version, so that the old one can be dropped
-# Kubernetes needs its gate StorageVersionMigrator in place of this file.
+## A StorageVersionMigration rewrites all objects so that the old version can be removed
+# Upstream needs the StorageVersionMigrator feature gate instead of this manifest.
 RUN ironclad apply -f "$(printenv CARGO_MANIFEST_DIR)/../docs/examples/storage-version-migrations.yaml"
 POST $crd {metadata: {name: ms.m.io}, spec: {group: m.io, scope: Namespaced, names: {plural: ms, kind: M}, versions: [{$v1, $any}]}}
 soon POST /apis/m.io/v1/namespaces/$ns/ms {apiVersion: m.io/v1, kind: M, metadata: {name: a}} -> 201 {metadata: {resourceVersion: "=>old"}}
@@ -112,7 +112,7 @@ PATCH /apis/m.io/v2/namespaces/$ns/ms/a {metadata: {resourceVersion: "$old"}} ->
 PATCH $crd/ms.m.io {spec: {versions: [$v2]}} -> 200 {status: {storedVersions: [v2]}}
 soon GET $svms/b -> 200 {status: {conditions: [{type: Failed, status: "True"}, "..."]}}
 
-## A field that the schema has lost is gone from its objects
+## A field removed from the schema is pruned from existing objects
 POST $crd {metadata: {name: cs.c.io}, spec: {group: c.io, scope: Cluster, names: {plural: cs, kind: C}, versions: [{$v1, $any}]}}
 soon POST /apis/c.io/v1/cs {apiVersion: c.io/v1, kind: C, metadata: {name: a}, old: 1}
 JSONPATCH $crd/cs.c.io [{op: add, path: $schema, value: {type: object}}]
@@ -120,7 +120,7 @@ soon POST /apis/c.io/v1/cs?dryRun=All {apiVersion: c.io/v1, kind: C, metadata: {
 GET /apis/c.io/v1/cs/a -> 200 {old: null}
 PATCH /apis/c.io/v1/cs/a?fieldValidation=Strict {metadata: {labels: {a: b}}} -> 200 {metadata: {generation: 1}}
 
-## A stricter schema spares what is not changed
+## Validation ratcheting allows unchanged values under a stricter schema
 POST $crd {metadata: {name: ds.d.io}, spec: {group: d.io, scope: Cluster, names: {plural: ds, kind: D}, versions: [{$v1, $any}]}}
 soon POST /apis/d.io/v1/ds {apiVersion: d.io/v1, kind: D, metadata: {name: a}, a: 5, b: [5]}
 JSONPATCH $crd/ds.d.io [{op: add, path: $schema/properties,
@@ -129,7 +129,7 @@ soon PATCH /apis/d.io/v1/ds/a?dryRun=All {a: 4} -> 422
 PATCH /apis/d.io/v1/ds/a {c: 1}
 PATCH /apis/d.io/v1/ds/a {b: [5, 0]} -> 422
 
-## A kind that is taken is granted when it is free
+## A CRD with conflicting names is accepted once the conflict is removed
 POST $crd {metadata: {name: es.e.io}, spec: {group: e.io, scope: Cluster, names: {plural: es, kind: E}, versions: [{$v1, $any}]}}
 soon GET /apis/e.io/v1/es
 POST $crd {metadata: {name: fs.e.io}, spec: {group: e.io, scope: Cluster, names: {plural: fs, kind: E}, versions: [{$v1, $any}]}}
@@ -137,7 +137,7 @@ soon GET $crd/fs.e.io -> 200 {status: {conditions: [{type: NamesAccepted, status
 DELETE $crd/es.e.io
 soon GET /apis/e.io/v1/fs
 
-## Clients of OpenAPI v2 are told nothing of what may be null or have any field
+## OpenAPI v2 omits the structure of nullable and preserve-unknown-fields schemas
 let known type: object, properties: {a: {type: string}}
 POST customresourcedefinitions {metadata: {name: looses.v2.io}, spec: {group: v2.io, scope: Cluster, names: {plural: looses, kind: Loose},
   versions: [{name: v1, served: true, storage: true, schema: {openAPIV3Schema: {type: object, required: [void, open], properties: {
@@ -145,7 +145,7 @@ POST customresourcedefinitions {metadata: {name: looses.v2.io}, spec: {group: v2
 soon GET /openapi/v2 -> 200 {definitions: {io.v2.v1.Loose: {required: [open], properties: {
   void: {type: null, properties: null}, open: {type: null, properties: null}, other: {type: string, not: null}}}}}
 
-## Lists keep unknown fields, null is not there, and a field may be called kind
+## Arrays preserve unknown fields, CEL treats null as absent, and a property can be named kind
 POST $crd {metadata: {name: gs.g.io}, spec: {group: g.io, scope: Cluster, names: {plural: gs, kind: G}, versions: [{$v1, schema: {openAPIV3Schema:
   {type: object, properties: {spec: {type: object, x-kubernetes-validations: [{rule: "!has(self.void)"}], properties: {
   void: {type: string, nullable: true}, kind: {type: array, items: {type: string, nullable: true}},
@@ -154,7 +154,7 @@ soon POST /apis/g.io/v1/gs {apiVersion: g.io/v1, kind: G, metadata: {name: a}, s
   -> 201 {spec: {kind: [null], open: [{a: 1}]}}
 POST /apis/g.io/v1/gs {apiVersion: g.io/v1, kind: G, metadata: {name: b}, spec: {void: a}} -> 422
 
-## Rules work with optional values
+## CEL rules support optional values
 POST $crd {metadata: {name: hs.h.io}, spec: {group: h.io, scope: Cluster, names: {plural: hs, kind: H}, versions: [{$v1, schema: {openAPIV3Schema:
   {type: object, properties: {ns: {type: array, maxItems: 9, items: {type: integer}}, o: {type: object, properties: {a: {type: string}}}},
   x-kubernetes-validations: [{rule: "self.?ns.optMap(ns, ns[0] < ns[1]).orValue(true) && !has(self.?o.a)"},

@@ -11,7 +11,7 @@ let k node.kubernetes.io
 POST nodes {metadata: {name: n1, labels: {pool: a, first: a}}, $up}
 POST nodes {metadata: {name: n2, labels: {pool: a}}, $up}
 
-## Daemons follow the labels of nodes, cordoned or not
+## DaemonSet pods follow node labels, including on cordoned nodes
 POST nodes {metadata: {name: $ns}, spec: {unschedulable: true}, $up}
 $set, nodeSelector: {pool: $ns}}}}}
 soon GET daemonsets/x -> 200 {status: {observedGeneration: 1, desiredNumberScheduled: 0}}
@@ -20,18 +20,18 @@ soon GET pods -> 200 {items: [{spec: {nodeName: $ns}}]}
 PATCH nodes/$ns {metadata: {labels: null}}
 soon GET pods -> 200 {items: [$leaving]}
 
-## NoSchedule leaves a daemon where it is, NoExecute does not
+## A NoSchedule taint keeps a DaemonSet pod, and a NoExecute taint removes it
 POST nodes {metadata: {name: $ns, labels: {pool: $ns}}, $up}
 $set, nodeSelector: {pool: $ns}}}}}
 soon GET pods -> 200 {items: [{spec: {nodeName: $ns}}]}
 PATCH nodes/$ns {spec: {taints: [{key: t, effect: NoSchedule}]}}
-# Kubernetes comes to the same counts, but only when something else makes it look at the DaemonSet.
+# Upstream reaches the same counts, but only after another event triggers a sync of the DaemonSet.
 soon GET daemonsets/x -> 200 {status: {numberMisscheduled: 1, desiredNumberScheduled: 0}}
 GET pods -> 200 {items: [$staying]}
 PATCH nodes/$ns {spec: {taints: [{key: t, effect: NoExecute}]}}
 soon GET pods -> 200 {items: [$leaving]}
 
-## With a surge the old daemon goes when the new one is ready, node by node
+## With maxSurge, each old DaemonSet pod is deleted once its replacement is ready
 $set, nodeSelector: {pool: a}}}, updateStrategy: {rollingUpdate: {maxSurge: 1, maxUnavailable: 0}}}}
 soon GET pods?fieldSelector=spec.nodeName!= -> 200 {items: [$p, $q]}
 PATCH pods/$p/status $running
@@ -44,7 +44,7 @@ PATCH pods/$p/status $running
 soon GET pods?labelSelector=v -> 200 {items: [{}, {}]}
 soon GET pods?labelSelector=!v -> 200 {items: [$leaving, $staying, "..."]}
 
-## A DaemonSet made anew takes over its pods without a restart
+## A recreated DaemonSet adopts orphaned pods without restarting them
 $set, nodeSelector: {first: a}}}}}
 soon GET pods?fieldSelector=spec.nodeName=n1 -> 200 {items: [$p]}
 PATCH pods/$p/status $running
@@ -53,26 +53,26 @@ soon $set, nodeSelector: {first: a}}}}}
 soon GET daemonsets/x -> 200 {status: {numberReady: 1}}
 still GET pods -> 200 {items: [$staying]}
 
-## A daemon stays on a lost node for ever, whatever its template says
+## DaemonSet pods tolerate an unreachable node indefinitely, overriding the template
 $set, nodeSelector: {first: a}, tolerations: [{key: $k/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 9}]}}}}
 soon GET pods -> 200 {items: [$p]}
 GET pods/$p -> 200 {spec: {tolerations: "!~tolerationSeconds"}}
 
-## Pressure taints come and go with their conditions
+## Node pressure taints are added and removed with their conditions
 POST nodes {metadata: {name: $ns}, $up}
 STRATEGIC nodes/$ns/status {status: {conditions: [{type: DiskPressure, status: "True"}, {type: PIDPressure, status: "True"}]}}
 soon GET nodes/$ns -> 200 {spec: {taints: [{key: $k/disk-pressure, effect: NoSchedule}, {key: $k/pid-pressure}, "..."]}}
 PATCH nodes/$ns/status {$up}
 soon GET nodes/$ns -> 200 {spec: {taints: []}}
 
-## Pods put up with a node that is not ready, until it is out of service
+## Pods tolerate a NotReady node until it is tainted out-of-service
 POST nodes {metadata: {name: $ns}, $up}
 POST pods {metadata: {name: a}, spec: {nodeName: $ns, $c}}
 PATCH pods/a/status $running
 PATCH nodes/$ns/status {status: {conditions: [{type: Ready, status: "False"}]}}
 soon GET nodes/$ns -> 200 {spec: {taints: [{key: $k/not-ready, effect: NoExecute}, "..."]}}
 still GET pods/a -> 200 $staying
-# Or the pod collector may have it gone before we look.
+# The finalizer stops the pod garbage collector from removing the pod before the check.
 PATCH pods/a {metadata: {finalizers: [a.b/c]}}
 PATCH nodes/$ns {spec: {taints: [{key: $k/out-of-service, effect: NoExecute}]}}
 soon GET pods/a -> 200 $leaving

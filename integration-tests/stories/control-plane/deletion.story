@@ -8,7 +8,7 @@ let defined group: a.io, versions: [{name: v1, served: true, storage: true, sche
 POST customresourcedefinitions {metadata: {name: kites.a.io}, spec: {$defined, scope: Namespaced, names: {plural: kites, kind: Kite}}}
 soon GET /apis/a.io/v1/kites
 
-## A namespace takes nothing new while it goes, and says what it waits for
+## A terminating namespace rejects new objects and reports remaining content in its conditions
 let kites /apis/a.io/v1/namespaces/$ns/kites
 POST $kites {$kite, metadata: {name: a, $held}}
 POST secrets {metadata: {name: a}}
@@ -20,7 +20,7 @@ soon GET namespaces/$ns -> 200 {status: {conditions: [{type: NamespaceContentRem
 PATCH $kites/a $free
 soon GET namespaces/$ns -> 404
 
-## The pods of a namespace go before all else
+## Namespace deletion removes pods before other resources
 POST pods {metadata: {name: a, $held}, spec: {containers: [{name: c, image: i}]}}
 POST secrets {metadata: {name: a}}
 DELETE namespaces/$ns
@@ -30,7 +30,7 @@ soon GET namespaces/$ns -> 200 {status: {conditions: [{type: NamespaceDeletionCo
 PATCH pods/a $free
 soon GET namespaces/$ns -> 404
 
-## A namespace waits for both kinds of its finalizers
+## Namespace deletion waits for both spec and metadata finalizers
 DELETE namespaces/default -> 403
 POST namespaces {metadata: {name: a, $held}, spec: {$held}} -> 201 {spec: {finalizers: [a.io/b, kubernetes]}}
 DELETE namespaces/a
@@ -41,7 +41,7 @@ GET namespaces/a -> $going
 PATCH namespaces/a $free
 soon GET namespaces/a -> 404
 
-## In the foreground an owner waits for those that block it, at any depth
+## Foreground deletion waits for blocking dependents at any depth
 let kites /apis/a.io/v1/namespaces/$ns/kites
 POST $kites {$kite, metadata: {name: a}} -> $made
 POST secrets {metadata: {name: loose, $held, ownerReferences: [{$kite, name: a, uid: $uid}]}}
@@ -55,7 +55,7 @@ PATCH $kites/c $free
 soon GET $kites/a -> 404
 soon GET secrets/loose -> $going
 
-## Orphans stay, without their reference
+## Orphan deletion keeps dependents and removes their ownerReferences
 let kites /apis/a.io/v1/namespaces/$ns/kites
 POST $kites {$kite, metadata: {name: a}} -> $made
 POST $kites {$kite, metadata: {name: b, ownerReferences: [{$kite, name: a, uid: $uid}]}}
@@ -63,7 +63,7 @@ DELETE $kites/a?propagationPolicy=Orphan
 soon GET $kites/a -> 404
 still GET $kites/b -> 200 {metadata: {ownerReferences: []}}
 
-## A dependent goes with the last of its owners
+## The garbage collector deletes a dependent only after its last owner
 POST configmaps {metadata: {name: a}} -> 201 {metadata: {uid: "=>first"}}
 POST configmaps {metadata: {name: b}} -> $made
 POST secrets {metadata: {name: c, ownerReferences: [{$map, name: a, uid: $first, blockOwnerDeletion: true}, {$map, name: b, uid: $uid}]}}
@@ -73,7 +73,7 @@ soon GET secrets/c -> 200 {metadata: {ownerReferences: [{name: b}]}}
 DELETE configmaps/b
 soon GET secrets/c -> 404
 
-## A deletion of one version may take the last finalizer away
+## A background delete with a resourceVersion precondition removes the foregroundDeletion finalizer
 POST configmaps {metadata: {name: a}} -> $made
 POST secrets {metadata: {name: b, finalizers: [a.io/b], ownerReferences: [{$map, name: a, uid: $uid, blockOwnerDeletion: true}]}}
 still GET secrets/b
@@ -81,7 +81,7 @@ DELETE configmaps/a {propagationPolicy: Foreground} -> 200 {metadata: {resourceV
 DELETE configmaps/a {propagationPolicy: Background, preconditions: {resourceVersion: "$version"}}
 GET configmaps/a -> 404
 
-## A circle of owners does not block itself
+## An ownership cycle does not block foreground deletion
 POST configmaps {metadata: {name: a}} -> $made
 POST configmaps {metadata: {name: b, ownerReferences: [{$map, name: a, uid: $uid, blockOwnerDeletion: true}]}} -> $made
 PATCH configmaps/a {metadata: {ownerReferences: [{$map, name: b, uid: $uid, blockOwnerDeletion: true}]}}
@@ -89,7 +89,7 @@ DELETE configmaps/a {propagationPolicy: Foreground}
 soon GET configmaps/a -> 404
 soon GET configmaps/b -> 404
 
-## An owner in another namespace is none; one that cannot be looked up is left in doubt
+## The garbage collector treats a cross-namespace owner as absent and keeps objects with unresolvable owners
 POST /api/v1/namespaces/default/configmaps {metadata: {name: a}} -> $made
 POST secrets {metadata: {name: b, ownerReferences: [{apiVersion: b.io/v1, kind: Unknown, name: a, uid: u}]}}
 POST clusterroles {metadata: {name: $ns, ownerReferences: [{$map, name: none, uid: v}]}}
@@ -98,8 +98,8 @@ soon GET secrets/a -> 404
 still GET secrets/b
 GET clusterroles/$ns
 
-## A definition goes after its objects, and their dependents with them
-# Kubernetes passes this only when the kind is 30 s old: its collector looks for new kinds no more often.
+## Deleting a CRD deletes its custom resources and their dependents
+# Upstream passes only once the CRD is 30 s old, the discovery interval of its garbage collector.
 let owl apiVersion: a.io/v1, kind: Owl
 POST customresourcedefinitions {metadata: {name: owls.a.io}, spec: {$defined, scope: Cluster, names: {plural: owls, kind: Owl}}}
 soon POST /apis/a.io/v1/owls {$owl, metadata: {name: a, $held}} -> $made
@@ -111,7 +111,7 @@ PATCH /apis/a.io/v1/owls/a $free
 soon GET customresourcedefinitions/owls.a.io -> 404
 soon GET secrets/a -> 404
 
-## Deletion heeds preconditions, and what is going takes no new finalizer
+## Delete checks preconditions, and a terminating object rejects new finalizers
 POST secrets {metadata: {name: a, $held}} -> $made
 DELETE secrets/a {preconditions: {uid: other}} -> 409
 DELETE secrets/a {preconditions: {resourceVersion: "1"}} -> 409
@@ -120,14 +120,14 @@ DELETE secrets/a {preconditions: {uid: $uid}} -> $going
 PATCH secrets/a {metadata: {finalizers: [a.io/b, a.io/c]}} -> 422
 PATCH secrets/a {metadata: {deletionTimestamp: null}} -> $going
 
-## A dependent with the finalizer orphan leaves its own dependents
+## A dependent with the orphan finalizer orphans its own dependents
 POST secrets {metadata: {name: a}} -> $made
 POST secrets {metadata: {name: b, finalizers: [orphan], ownerReferences: [{apiVersion: v1, kind: Secret, name: a, uid: $uid}]}} -> $made
 POST secrets {metadata: {name: c, ownerReferences: [{apiVersion: v1, kind: Secret, name: b, uid: $uid}]}}
 DELETE secrets/a
 soon GET secrets -> 200 {items: [{metadata: {name: c, ownerReferences: null}}]}
 
-## Python's True orphans, too
+## orphanDependents accepts True as the Python client spells it
 POST secrets {metadata: {name: a}} -> $made
 POST configmaps {metadata: {name: b, ownerReferences: [{apiVersion: v1, kind: Secret, name: a, uid: $uid}]}}
 DELETE secrets/a?orphanDependents=True

@@ -7,7 +7,7 @@ let q {metadata: {name: "=>q"}}
 let cost controller.kubernetes.io/pod-deletion-cost
 let revision deployment.kubernetes.io/revision
 
-## A ReplicaSet sheds the unready first, then the cheapest
+## A ReplicaSet scales down unready pods first, then by pod-deletion-cost
 POST replicasets {metadata: {name: x}, spec: {replicas: 3, $x}}
 soon GET pods -> 200 {items: [$p, $q, {}]}
 PATCH pods/$p {metadata: {annotations: {$cost: "-1"}}}
@@ -18,14 +18,14 @@ soon GET replicasets/x -> 200 {status: {readyReplicas: 2}}
 PATCH replicasets/x/scale {spec: {replicas: 1}}
 soon GET pods -> 200 {items: [{metadata: {name: $p}}]}
 
-## A ReplicationController adopts what it selects and releases what it no longer does
+## A ReplicationController adopts matching pods and releases pods that stop matching
 POST replicationcontrollers {metadata: {name: x}, spec: {template: {metadata: {labels: {app: x}}, spec: {$c}}}}
 POST pods {metadata: {name: a, labels: {app: x}}, spec: {nodeName: n1, $c}}
 soon GET pods -> 200 {items: [{metadata: {name: a, ownerReferences: [{name: x, controller: true}]}}]}
 PATCH pods/a {metadata: {labels: {app: z}}}
 soon GET pods -> 200 {items: [{metadata: {ownerReferences: []}}, {metadata: {generateName: x-}}]}
 
-## Recreate waits for terminating pods, which are counted apart
+## The Recreate strategy waits for terminating pods and reports them in terminatingReplicas
 POST deployments {metadata: {name: x}, spec: {strategy: {type: Recreate}, $x}}
 soon GET pods -> 200 {items: [$p]}
 POST pods/$p/binding {apiVersion: v1, kind: Binding, metadata: {name: $p}, target: {name: n1}}
@@ -35,7 +35,7 @@ still GET replicasets -> 200 {items: [{status: {terminatingReplicas: 1}}]}
 DELETE pods/$p?gracePeriodSeconds=0
 soon GET deployments/x -> 200 {status: {updatedReplicas: 1, terminatingReplicas: 0}}
 
-## A paused Deployment scales but does not roll
+## A paused Deployment scales but does not roll out
 POST deployments {metadata: {name: x}, spec: {$x}}
 soon GET pods -> 200 {items: [{}]}
 PATCH deployments/x {spec: {paused: true, replicas: 2}}
@@ -45,7 +45,7 @@ GET replicasets -> 200 {items: [{}]}
 PATCH deployments/x {spec: {paused: false}}
 soon GET deployments/x -> 200 {status: {replicas: 3, updatedReplicas: 1}}
 
-## Scaling in the middle of a roll is shared out in proportion
+## A Deployment scales proportionally during a rollout
 POST deployments {metadata: {name: x}, spec: {replicas: 4, strategy: {rollingUpdate: {maxSurge: 2, maxUnavailable: 0}}, $x}}
 soon GET deployments/x -> 200 {status: {replicas: 4}}
 PATCH deployments/x $next
@@ -53,14 +53,14 @@ soon GET deployments/x -> 200 {status: {replicas: 6, updatedReplicas: 2}}
 PATCH deployments/x/scale {spec: {replicas: 10}}
 soon GET deployments/x -> 200 {status: {replicas: 12, updatedReplicas: 4}}
 
-## A missed progress deadline is reported until there is progress
+## A Deployment reports ProgressDeadlineExceeded until it makes progress
 POST deployments {metadata: {name: x}, spec: {progressDeadlineSeconds: 1, $x}}
 soon GET deployments/x -> 200 {status: {conditions: [{status: "False", reason: ProgressDeadlineExceeded}, "..."]}}
 soon GET pods -> 200 {items: [$p]}
 PATCH pods/$p/status $running
 soon GET deployments/x -> 200 {status: {conditions: [{reason: NewReplicaSetAvailable}, {type: Available, status: "True"}, "..."]}}
 
-## An old template gets its ReplicaSet back under a new number
+## A rollback reuses the old ReplicaSet with a new revision
 POST deployments {metadata: {name: x}, spec: {$x}}
 soon GET replicasets -> 200 {items: [$p]}
 PATCH deployments/x $next
@@ -68,7 +68,7 @@ soon GET replicasets -> 200 {items: [{}, {}]}
 PATCH deployments/x {spec: {$x}}
 soon GET replicasets/$p -> 200 {metadata: {annotations: {$revision: "3", $revision-history: "1"}}}
 
-## History is trimmed while paused too
+## revisionHistoryLimit is enforced while a Deployment is paused
 POST deployments {metadata: {name: x}, spec: {replicas: 0, $x}}
 soon GET replicasets -> 200 {items: [$p]}
 PATCH deployments/x $next
@@ -76,7 +76,7 @@ soon GET replicasets -> 200 {items: [{}, {}]}
 PATCH deployments/x {spec: {paused: true, revisionHistoryLimit: 0}}
 soon GET replicasets/$p -> 404
 
-## A Deployment made anew takes over what the old one left
+## A recreated Deployment adopts the orphaned ReplicaSet and its pods
 POST deployments {metadata: {name: x}, spec: {$x}}
 soon GET pods -> 200 {items: [$p]}
 DELETE deployments/x?propagationPolicy=Orphan
@@ -84,12 +84,12 @@ soon POST deployments {metadata: {name: x}, spec: {$x}}
 soon GET deployments/x -> 200 {status: {updatedReplicas: 1}}
 GET pods -> 200 {items: [{metadata: {name: $p}}]}
 
-## A long name is cut to leave room for the hash
+## A long Deployment name is truncated to fit the template hash
 let l aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa
 POST deployments {metadata: {name: $l$l$l$l$l}, spec: {$x}}
 soon GET pods -> 200 {items: [{}]}
 
-## An update whose first pod is refused misses its deadline
+## A rollout whose first pod is rejected exceeds its progress deadline
 POST deployments {metadata: {name: x}, spec: {progressDeadlineSeconds: 2, $x}}
 soon GET pods -> 200 {items: [$p]}
 PATCH pods/$p/status $running

@@ -5,7 +5,7 @@ let service POST services {metadata: {name: x}, spec: {selector: {app: x}, ports
 let slices GET endpointslices -> 200
 POST nodes {metadata: {name: n1, labels: {topology.kubernetes.io/zone: z}}, $up}
 
-## A terminating pod serves but is not ready
+## A terminating pod's endpoint is serving but not ready
 $service}}
 $pod, nodeName: n1}}
 $ready
@@ -16,7 +16,7 @@ soon GET endpoints/x -> 200 {subsets: []}
 PATCH pods/a/status {status: {phase: Failed}}
 soon $slices {items: [{endpoints: []}]}
 
-## publishNotReadyAddresses calls every pod ready
+## publishNotReadyAddresses marks unready pods as ready endpoints
 $service, clusterIP: None}}
 $pod, nodeName: n1, hostname: h, subdomain: x}}
 PATCH pods/a/status {status: {podIP: 10.1.0.1}}
@@ -25,7 +25,7 @@ PATCH services/x {spec: {publishNotReadyAddresses: true}}
 soon $slices {items: [{endpoints: [{hostname: h, conditions: {ready: true, serving: false}}]}]}
 soon GET endpoints/x -> 200 {subsets: [{addresses: [{hostname: h}]}]}
 
-## Hints follow the traffic distribution
+## EndpointSlice hints follow trafficDistribution
 $service, trafficDistribution: PreferSameNode}}
 $pod, nodeName: n1}}
 $ready
@@ -33,20 +33,20 @@ soon $slices {items: [{endpoints: [{hints: {forZones: [{name: z}], forNodes: [{n
 PATCH services/x {spec: {trafficDistribution: null}}
 soon $slices {items: [{endpoints: [{hints: null}]}]}
 
-## Endpoints are mirrored by family while their Service has no selector
+## Endpoints of a Service without a selector are mirrored to one EndpointSlice per IP family
 POST services {metadata: {name: x}, spec: {ports: [{port: 80}]}}
 POST endpoints {metadata: {name: x}, subsets: [{addresses: [{ip: 10.1.0.1}], notReadyAddresses: [{ip: "fd00::1"}], ports: [{port: 1}]}]}
 soon $slices {items: [{addressType: IPv4}, {addressType: IPv6, endpoints: [{conditions: {ready: false}}]}, "..."]}
 PATCH services/x {spec: {selector: {app: x}}}
 soon $slices {items: [{metadata: {ownerReferences: [{kind: Service}]}}]}
 
-## A deleted slice is made again
+## A deleted EndpointSlice is recreated
 $service}}
 soon $slices {items: [{metadata: {name: "=>name"}}]}
 DELETE endpointslices/$name
 soon $slices {items: [{}]}
 
-## A pod whose node is gone is no endpoint
+## A pod on a deleted node is removed from EndpointSlices
 POST nodes {metadata: {name: $ns}, $up}
 $service}}
 $pod, nodeName: $ns}}

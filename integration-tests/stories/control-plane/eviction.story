@@ -3,7 +3,7 @@ let running {status: {phase: Running, conditions: [{type: Ready, status: "True"}
 let eviction apiVersion: policy/v1, kind: Eviction
 POST nodes {metadata: {name: n1}}
 
-## A budget lets as many pods be evicted as it can spare
+## The Eviction API allows only as many disruptions as the PDB permits
 POST pods {metadata: {name: a, labels: {app: x}}, spec: $pod}
 POST pods {metadata: {name: b, labels: {app: x}}, spec: $pod}
 PATCH pods/a/status $running
@@ -16,7 +16,7 @@ GET pods/a -> 200 {metadata: {deletionTimestamp: "=>at"}, status: {conditions: [
 still POST pods/b/eviction {$eviction, metadata: {name: b}} -> 429 {details: {causes: [{reason: DisruptionBudget}]}}
 GET pods/b -> 200 {metadata: {deletionTimestamp: null}}
 
-## A pod that is not ready leaves a broken budget only if its policy says so
+## Evicting an unready pod under a violated PDB requires unhealthyPodEvictionPolicy AlwaysAllow
 POST pods {metadata: {name: a}, spec: $pod}
 PATCH pods/a/status {status: {phase: Running}}
 POST poddisruptionbudgets {metadata: {name: x}, spec: {minAvailable: 1, selector: {}}}
@@ -25,7 +25,7 @@ POST pods/a/eviction {$eviction, metadata: {name: a}} -> 429
 PATCH poddisruptionbudgets/x {spec: {unhealthyPodEvictionPolicy: AlwaysAllow}}
 soon POST pods/a/eviction {apiVersion: policy/v1beta1, kind: Eviction, metadata: {name: a}}
 
-## A pending pod is evicted whatever its budget, and is told why
+## A pending pod is evicted regardless of its PDB and gets a disruption condition
 POST pods {metadata: {name: a}, spec: $pod}
 POST poddisruptionbudgets {metadata: {name: x}, spec: {minAvailable: 1, selector: {}}}
 POST pods/a/eviction {$eviction, metadata: {name: a}, deleteOptions: {preconditions: {uid: other}}} -> 409

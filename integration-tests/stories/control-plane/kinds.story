@@ -14,7 +14,7 @@ POST customresourcedefinitions {metadata: {name: kites.a.io}, spec: {group: a.io
   properties: {size: {type: integer, default: 2, maximum: 5}, namespace: {type: string}, part: {type: number}}}}}}}]}}
 soon GET /apis/a.io/v1/kites
 
-## Sets and controllers are scaled by every way of writing
+## The scale subresource supports update, patch and apply on built-in workloads
 POST replicasets {$a, spec: {$set}}
 POST statefulsets {$a, spec: {$set}}
 POST replicationcontrollers {$a, spec: {replicas: 0, $template}}
@@ -28,7 +28,7 @@ PUT replicasets/a/scale {$scale, metadata: {name: a, resourceVersion: "1"}} -> 4
 PUT replicasets/a/scale {$scale, $a}
 GET replicasets/a -> 200 {spec: {replicas: 0}}
 
-## A custom object is defaulted, pruned, printed and scaled, and its status is apart
+## Custom resources support defaulting, pruning, printer columns, and the scale and status subresources
 let kites /apis/a.io/v1/namespaces/$ns/kites
 POST $kites {$kite, $a, odd: 1, status: {size: 1}} -> 201 {spec: {size: 2}, odd: null, status: null}
 TABLE $kites/a -> 200 {columnDefinitions: [{name: Name}, {name: Size}, {priority: 1}], rows: [{cells: [a, 2, null]}]}
@@ -44,7 +44,7 @@ STRATEGIC $kites/a {} -> 415
 PATCH $kites/a {spec: {namespace: x, part: 1}} -> 422
 PATCH $kites/a {spec: {namespace: x, part: 2}}
 
-## New defaults and selectable fields hold for objects from before
+## New CRD defaults and selectableFields apply to existing objects
 let kites /apis/a.io/v1/namespaces/$ns/kites
 let add JSONPATCH customresourcedefinitions/kites.a.io [{op: add, path: /spec/versions/0
 POST $kites {$kite, $a}
@@ -60,7 +60,7 @@ $add/selectableFields/-, value: {jsonPath: .tail}}]
 soon GET $kites?fieldSelector=tail=long
 GET $kites?fieldSelector=tail=long -> 200 {items: [{}, {}]}
 
-## An update creates only some kinds
+## Only some resources allow create-on-update
 PUT configmaps/a {$a} -> 404
 PUT endpoints/a {$a} -> 201
 PUT roles/a {$a} -> 201
@@ -69,11 +69,11 @@ PUT events/a {$a, involvedObject: {namespace: $ns}} -> 201
 PUT services/a {$a, spec: {ports: [{port: 1}]}} -> 201 {spec: {clusterIP: "=>ip"}}
 PATCH leases/b {} -> 404
 
-## An update that creates needs no version
+## Create-on-update does not require a resourceVersion
 PUT leases/a {$a} -> 201
 PUT runtimeclasses/b {metadata: {name: b}, handler: h} -> 201
 
-## Some kinds are updated only with a version
+## Some resources require a resourceVersion on update
 let refused 422 {details: {causes: [{field: metadata.resourceVersion}]}}
 POST runtimeclasses {$a, handler: h}
 PUT runtimeclasses/a {$a, handler: h} -> $refused
@@ -86,16 +86,16 @@ PUT poddisruptionbudgets/a {$a} -> $refused
 POST leases {$a}
 PUT leases/a {$a} -> $refused
 
-## The labels of an endpoint slice count as a generation
+## Changing EndpointSlice labels increments the generation
 POST endpointslices {$a, addressType: IPv4}
 PATCH endpointslices/a {metadata: {annotations: {a: b}}} -> 200 {metadata: {generation: 1}}
 PATCH endpointslices/a {metadata: {labels: {a: b}}} -> 200 {metadata: {generation: 2}}
 
-## A stateful set gets a partition unless it names only the type of its strategy
+## A StatefulSet's partition is defaulted unless updateStrategy sets only the type
 POST statefulsets?dryRun=All {$a, spec: {$set}} -> 201 {spec: {updateStrategy: {rollingUpdate: {partition: 0}}}}
 POST statefulsets {$a, spec: {$set, updateStrategy: {type: RollingUpdate}}} -> 201 {spec: {updateStrategy: {rollingUpdate: null}}}
 
-## Events of either group are selected and changed in both
+## Events can be selected and updated through both core/v1 and events.k8s.io/v1
 let new /apis/events.k8s.io/v1/namespaces/$ns/events
 POST events {$a, involvedObject: {namespace: $ns, name: p}, message: m, source: {component: old}}
 POST $new {metadata: {name: b}, $timed, regarding: {namespace: elsewhere, name: q}, note: o}
@@ -110,7 +110,7 @@ POST $new {metadata: {name: c}, $timed, regarding: {kind: Node}} -> 422
 POST /apis/events.k8s.io/v1/namespaces/kube-system/events {$a, $timed, regarding: {kind: Node}}
 GET events?fieldSelector=source=a.io/b -> 200 {items: [{message: o}]}
 
-## A condition that is false outweighs one that fails, which alone forbids
+## A false matchCondition skips the webhook even if another errors, and an error alone denies the request
 POST validatingwebhookconfigurations {metadata: {name: $ns}, webhooks: [{name: a.b.io, sideEffects: None, admissionReviewVersions: [v1],
   clientConfig: {url: "https://127.0.0.1:1"}, rules: [{apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [secrets]}],
   objectSelector: {matchLabels: {a: b}},
@@ -119,7 +119,7 @@ soon POST secrets?dryRun=All {metadata: {name: a, labels: {a: b}}, data: {x: ""}
 POST secrets {metadata: {name: b, labels: {a: b}}}
 POST secrets {metadata: {name: a, labels: {a: b}}} -> 403
 
-## Admission sees a patch as the creation or update that it is
+## Admission receives CreateOptions or UpdateOptions for a patch
 POST validatingadmissionpolicies {$a, spec: {validations: [{expression: "request.options.kind == 'CreateOptions'",
   messageExpression: "string(request.options.kind)"}],
   matchConstraints: {resourceRules: [{apiGroups: ["*"], apiVersions: [v1], operations: ["*"], resources: [networkpolicies]}]}}}

@@ -17,7 +17,7 @@ POST nodes {metadata: {name: n2, labels: {zone: b}}, $up}
 soon GET nodes -> 200 "!~not-ready"
 soon POST pods?dryRun=All {metadata: {name: a}, spec: {priorityClassName: high, $c}}
 
-## A volume released by an earlier claim of the same name is passed over
+## Volume binding skips a PV released by an earlier PVC of the same name
 POST storageclasses {metadata: {name: $ns}, $static}
 POST persistentvolumes {metadata: {name: $ns-old}, spec: {$disk, storageClassName: $ns, claimRef: {namespace: $ns, name: d, uid: u}}}
 POST persistentvolumes {metadata: {name: $ns}, spec: {$disk, storageClassName: $ns}}
@@ -25,20 +25,20 @@ POST persistentvolumeclaims {metadata: {name: d}, spec: {$gig, storageClassName:
 POST pods {metadata: {name: a}, spec: {$uses}}
 soon GET pods/a -> 200 $placed
 
-## A claim that names a missing volume takes no other
+## A PVC whose volumeName does not exist binds to no other PV
 POST storageclasses {metadata: {name: $ns}, $static}
 POST persistentvolumes {metadata: {name: $ns}, spec: {$disk, storageClassName: $ns}}
 POST persistentvolumeclaims {metadata: {name: d}, spec: {$gig, storageClassName: $ns, volumeName: missing}}
 POST pods {metadata: {name: a}, spec: {$uses}}
 soon GET pods/a -> 200 {status: "~unbound immediate"}
 
-## A class named by the old annotation waits for its consumer too
+## WaitForFirstConsumer applies to a class set by the beta annotation
 POST storageclasses {metadata: {name: $ns}, provisioner: a.io, $waits}
 POST persistentvolumeclaims {metadata: {name: d, annotations: {volume.beta.kubernetes.io/storage-class: $ns}}, spec: {$gig}}
 POST pods {metadata: {name: a}, spec: {$uses}}
 soon GET persistentvolumeclaims/d -> 200 {metadata: {annotations: {$selected: "=>node"}}}
 
-## A provisioner that turns a node down has the pod placed anew
+## The pod is rescheduled when the provisioner removes the selected-node annotation
 POST storageclasses {metadata: {name: $ns}, provisioner: a.io, $waits}
 POST persistentvolumeclaims {metadata: {name: d}, spec: {$gig, storageClassName: $ns}}
 POST pods {metadata: {name: a}, spec: {$uses}}
@@ -46,7 +46,7 @@ soon GET persistentvolumeclaims/d -> 200 {metadata: {annotations: {$selected: "=
 PATCH persistentvolumeclaims/d {metadata: {annotations: {$selected: null}}}
 soon GET persistentvolumeclaims/d -> 200 {metadata: {annotations: {$selected: "=>node"}}}
 
-## A pod is not bound where the volume that it got cannot be reached
+## A pod is not bound to a node that violates the provisioned PV's node affinity
 POST storageclasses {metadata: {name: $ns}, provisioner: a.io, $waits}
 POST persistentvolumeclaims {metadata: {name: d}, spec: {$gig, storageClassName: $ns}} -> 201 {metadata: {uid: "=>uid"}}
 POST pods {metadata: {name: a}, spec: {nodeSelector: {zone: a}, $uses}}
@@ -54,7 +54,7 @@ soon GET persistentvolumeclaims/d -> 200 {metadata: {annotations: {$selected: n1
 POST persistentvolumes {metadata: {name: $ns}, spec: {$disk, $there, storageClassName: $ns, claimRef: {namespace: $ns, name: d, uid: $uid}}}
 soon GET pods/a -> 200 {spec: {nodeName: null}, status: "~node affinity"}
 
-## A device goes to the next pod when the first has ended
+## A DRA device is reallocated when the pod using it terminates
 POST deviceclasses {metadata: {name: a}, spec: {selectors: [{cel: {expression: 'device.driver == "a.io"'}}]}}
 POST resourceslices {metadata: {name: a}, spec: {driver: a.io, $slice}}
 POST resourceclaimtemplates {metadata: {name: t}, spec: {spec: {devices: {requests: [{name: r, exactly: {deviceClassName: a}}]}}}}
@@ -66,7 +66,7 @@ soon GET pods/b -> 200 {status: "~cannot allocate all claims"}
 PATCH pods/a/status {status: {phase: Succeeded}}
 soon GET resourceclaims -> 200 {items: [{status: {reservedFor: [{name: b}]}}]}
 
-## Pods share a claim, which is given back after the last
+## Pods share a ResourceClaim, which is deallocated after the last one is deleted
 POST deviceclasses {metadata: {name: b}, spec: {selectors: [{cel: {expression: 'device.driver == "b.io"'}}]}}
 POST resourceslices {metadata: {name: b}, spec: {driver: b.io, $slice}}
 let wants $c, resourceClaims: [{name: r, resourceClaimName: r}]
@@ -78,12 +78,12 @@ soon GET resourceclaims/r -> 200 {status: {reservedFor: [{}, {}]}}
 DELETE pods?gracePeriodSeconds=0
 soon GET resourceclaims/r -> 200 {metadata: {finalizers: []}, status: {allocation: null}}
 
-## A pod preempts one that it shuns
+## A pod preempts a pod that violates its anti-affinity
 POST pods {metadata: {name: a}, spec: {nodeName: n1, terminationGracePeriodSeconds: 0, $c}}
 POST pods {metadata: {name: b}, spec: {nodeSelector: {zone: a}, priorityClassName: high, $c, $shuns}}
 soon GET pods -> 200 {items: [{metadata: {name: b}, spec: {nodeName: n1}}]}
 
-## A preemptor looks elsewhere when its nominated node is closed to it
+## A preemptor is nominated for another node when its nominated node stops matching
 let one containers: [{name: c, image: i, resources: {limits: {r.io/a: 1}}}]
 PATCH nodes/n1 {metadata: {labels: {open: a}}}
 POST pods {metadata: {name: a}, spec: {nodeName: n1, $one}}
@@ -94,15 +94,15 @@ PATCH nodes/n1 {metadata: {labels: {open: null}}}
 PATCH nodes/n2 {metadata: {labels: {open: a}}}
 soon GET pods/c -> 200 {status: {nominatedNodeName: n2}}
 
-## A quota counts the most devices that a claim may get
+## ResourceQuota counts the maximum number of devices a ResourceClaim can allocate
 POST resourcequotas {metadata: {name: x}, spec: {hard: {g.deviceclass.resource.k8s.io/devices: 40}}}
 soon GET resourcequotas/x -> 200 {status: {used: {}}}
 POST resourceclaims {metadata: {name: a}, spec: {devices: {requests: [{name: a, exactly: {deviceClassName: g, allocationMode: All}},
   {name: b, firstAvailable: [{name: a, deviceClassName: g, count: 3}, {name: b, deviceClassName: g}]}]}}}
 still GET resourcequotas/x -> 200 {status: {used: {g.deviceclass.resource.k8s.io/devices: "35"}}}
 
-## A device class stands for an extended resource, and an init container passes its device on
-# On by default since Kubernetes 1.36.
+## A DeviceClass backs an extended resource, and containers reuse an init container's device
+# Enabled by default since Kubernetes 1.36.
 let gpu image: i, resources: {limits: {c.io/gpu: 1}}
 POST resourceslices {metadata: {name: c}, spec: {driver: c.io, $slice}}
 POST pods {metadata: {name: a}, spec: {initContainers: [{name: i, $gpu}], containers: [{name: c, $gpu}]}}
@@ -113,7 +113,7 @@ soon GET pods/b -> 200 {status: "~cannot allocate all claims"}
 PATCH pods/a/status {status: {phase: Succeeded}}
 soon GET resourceclaims -> 200 {items: [{status: {reservedFor: [{name: b}]}}, "..."]}
 
-## Pods that wait for their volumes keep apart
+## Anti-affinity accounts for pods that are waiting for volume provisioning
 POST storageclasses {metadata: {name: $ns}, provisioner: a.io/slow, $waits}
 POST persistentvolumeclaims {metadata: {name: d}, spec: {$gig, storageClassName: $ns}}
 POST persistentvolumeclaims {metadata: {name: e}, spec: {$gig, storageClassName: $ns}}

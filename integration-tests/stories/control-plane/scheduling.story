@@ -1,6 +1,6 @@
 let c containers: [{name: c, image: i}]
 let running {status: {phase: Running, conditions: [{type: Ready, status: "True"}]}}
-# Chapters that fill nodes have a resource each.
+# Each scenario that fills nodes uses its own extended resource.
 let up status: {allocatable: {cpu: 4, pods: 99, r.io/a: 1, r.io/b: 1}, conditions: [{type: Ready, status: "True"}]}
 let takes containers: [{name: c, image: i, resources: {limits:
 let placed {spec: {nodeName: "=>node"}}
@@ -16,25 +16,25 @@ POST nodes {metadata: {name: n3, labels: {zone: c}}, spec: {taints: [{key: gpu, 
 soon GET nodes -> 200 "!~not-ready"
 soon POST pods?dryRun=All {metadata: {name: a}, spec: {priorityClassName: polite, $c}}
 
-## A pod that fits nowhere is told why, and what would help
+## An unschedulable pod gets a condition, an event and hints from `ironclad why`
 POST pods {metadata: {name: a}, spec: {$takes {cpu: 5}}}]}}
 let why "~0/3 nodes are available: 1 node(s) had untolerated taint(s), 2 Insufficient cpu."
 soon GET pods/a -> 200 {status: {conditions: [{type: PodScheduled, reason: Unschedulable, message: $why}]}}
 soon GET events -> 200 {items: [{reason: FailedScheduling, message: $why}, "..."]}
 RUN ironclad why pod/a -> 0 ["~is unschedulable", "~taint {gpu", "~reduce the cpu request by 1", "..."]
 
-## A gated pod waits until its gates are gone
+## A pod is not scheduled until its scheduling gates are removed
 POST pods {metadata: {name: a}, spec: {$c, schedulingGates: [{name: g}]}}
 still GET pods/a -> 200 {spec: {nodeName: null}, status: {conditions: [{reason: SchedulingGated}]}}
 PATCH pods/a {spec: {schedulingGates: null, nodeSelector: {zone: b}}}
 soon GET pods/a -> 200 {spec: {nodeName: n2}}
 soon RUN ironclad why pod/a -> 0 "~runs on n2"
 
-## `why` names the gate that holds a pod
+## `ironclad why` names the scheduling gate that blocks a pod
 POST pods {metadata: {name: a}, spec: {$c, schedulingGates: [{name: a.io/wait}]}}
 RUN ironclad why pod/a -> 0 "~a.io/wait"
 
-## Preemption spares a pod with a budget, and waits for its victim
+## Preemption avoids PDB violations and waits for the victim to terminate
 let one $takes {r.io/a: 1}}}]
 POST poddisruptionbudgets {metadata: {name: x}, spec: {minAvailable: 1, selector: {matchLabels: {app: x}}}}
 POST pods {metadata: {name: a, $x}, spec: {nodeName: n1, $one}}
@@ -50,7 +50,7 @@ DELETE pods/b?gracePeriodSeconds=0
 soon GET pods/d -> 200 {spec: {nodeName: n2}}
 GET pods/a -> 200 {metadata: {deletionTimestamp: null}}
 
-## A gang is placed whole or not at all
+## Gang scheduling binds all pods of a group or none
 let gang labels: {pod-group.scheduling.sigs.k8s.io/name: g, pod-group.scheduling.sigs.k8s.io/min-available: "2"}
 let one $takes {r.io/b: 1}}}]
 POST pods {metadata: {name: other}, spec: {nodeName: n1, $one}}
@@ -60,7 +60,7 @@ still GET pods?fieldSelector=spec.nodeName= -> 200 {items: [{}, {}]}
 DELETE pods/other?gracePeriodSeconds=0
 soon GET pods -> 200 {items: [$placed, $placed]}
 
-## A tainted zone counts for the skew unless taints are honoured; minDomains asks for more zones
+## Topology spread honors nodeTaintsPolicy and minDomains
 POST pods {metadata: {name: a, $x}, spec: {nodeName: n1, $c}}
 POST pods {metadata: {name: b, $x}, spec: {nodeName: n2, $c}}
 POST pods {metadata: {name: c, $x}, spec: {$spread}]}}
@@ -68,7 +68,7 @@ POST pods {metadata: {name: d, $x}, spec: {$spread, nodeTaintsPolicy: Honor, min
 POST pods {metadata: {name: e, $x}, spec: {$spread, nodeTaintsPolicy: Honor}]}}
 soon GET pods -> 200 {items: [{}, {}, $skewed, $skewed, $placed]}
 
-## Only selected zones count unless affinity is ignored, and only pods alike in matchLabelKeys
+## Topology spread honors nodeAffinityPolicy and matchLabelKeys
 let spread nodeSelector: {zone: a}, $spread
 POST pods {metadata: {name: a, $x}, spec: {nodeName: n1, $c}}
 POST pods {metadata: {name: b, $x}, spec: {$spread}]}}
@@ -76,14 +76,14 @@ POST pods {metadata: {name: c, $x}, spec: {$spread, nodeAffinityPolicy: Ignore}]
 POST pods {metadata: {name: d, labels: {app: x, v: b}}, spec: {$spread, nodeAffinityPolicy: Ignore, matchLabelKeys: [v]}]}}
 soon GET pods -> 200 {items: [{}, $placed, $skewed, $placed]}
 
-## A pod follows the one it wants to be near as soon as that has the label
+## A pod with required pod affinity is scheduled once another pod gets the matching label
 POST pods {metadata: {name: a}, spec: {nodeName: n2, $c}}
 POST pods {metadata: {name: b}, spec: {$c, affinity: {podAffinity: {requiredDuringSchedulingIgnoredDuringExecution: [{$zones}]}}}}
 soon GET pods/b -> 200 {status: "~2 node(s) didn't match pod affinity rules"}
 PATCH pods/a {metadata: {$x}}
 soon GET pods/b -> 200 {spec: {nodeName: n2}}
 
-## A pod that has ended frees its host port
+## A terminal pod releases its host port
 let port nodeSelector: {zone: a}, containers: [{name: c, image: i, ports: [{containerPort: 1, hostPort: 1}]}]
 POST pods {metadata: {name: a}, spec: {nodeName: n1, $port}}
 POST pods {metadata: {name: b}, spec: {$port}}
@@ -91,7 +91,7 @@ soon GET pods/b -> 200 {status: "~1 node(s) didn't have free ports"}
 PATCH pods/a/status {status: {phase: Succeeded}}
 soon GET pods/b -> 200 $placed
 
-## A pod that shrinks takes its old size until the node has shrunk it
+## The scheduler counts a downsized pod's old requests until the node reports the resize
 POST pods {metadata: {name: a}, spec: {nodeName: n2, $takes {cpu: 1}}}]}}
 PATCH pods/a/status {status: {containerStatuses: [{name: c, resources: {requests: {cpu: 4}}}]}}
 POST pods {metadata: {name: b}, spec: {nodeSelector: {zone: b}, $takes {cpu: 1}}}]}}
@@ -99,7 +99,7 @@ soon GET pods/b -> 200 {status: "~1 Insufficient cpu"}
 PATCH pods/a/status {status: {containerStatuses: [{name: c, resources: {requests: {cpu: 1}}}]}}
 soon GET pods/b -> 200 $placed
 
-## A pod waits for a node that declares the feature it needs
+## A pod stays pending until a node declares the feature it requires
 # Since Kubernetes 1.36.
 POST pods {metadata: {name: a}, spec: {containers: [{name: c, image: i, restartPolicy: Never,
   restartPolicyRules: [{action: RestartAllContainers, exitCodes: {operator: In, values: [1]}}]}]}}

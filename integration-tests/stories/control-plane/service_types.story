@@ -1,9 +1,9 @@
 let a metadata: {name: a}
 let b metadata: {name: b}
 let port ports: [{port: 1}]
-# Ports that are asked for by number are from the low band, which is drawn from last.
+# Explicit node ports come from the static band, which dynamic allocation uses last.
 
-## A service gives up its node port and address with the type that needs them
+## Changing the Service type releases the node port and cluster IP that it no longer needs
 POST services {$a, spec: {type: NodePort, ports: [{port: 1, nodePort: 30001}]}} -> 201 {spec: {clusterIP: "=>ip"}}
 let rival POST services {$b, spec: {type: NodePort, ports: [{port: 1, nodePort: 30001}]}}
 $rival -> 422 {message: "~already allocated"}
@@ -14,7 +14,7 @@ PATCH services/a {spec: {type: ExternalName, externalName: a.io}} -> 200 {spec: 
 GET ipaddresses -> 200 '!~"name":"a","namespace":"$ns"'
 PATCH services/a {spec: {type: NodePort, externalName: null}} -> 200 {spec: {clusterIP: "=>ip", ports: [{nodePort: "=>node"}]}}
 
-## An update that leaves out what was allocated keeps it
+## An update that omits the allocated IP and ports keeps them
 let local {$a, spec: {type: LoadBalancer, externalTrafficPolicy: Local, $port}}
 POST services $local -> 201 {spec: {clusterIP: "=>ip", healthCheckNodePort: "=>health", ports: [{nodePort: "=>node"}]}}
 PUT services/a $local -> 200 {spec: {clusterIP: $ip, healthCheckNodePort: $health, ports: [{nodePort: $node}]}}
@@ -22,7 +22,7 @@ PATCH services/a {spec: {clusterIP: None}} -> 422
 PATCH services/a {spec: {healthCheckNodePort: 30009}} -> 422
 POST services {$b, spec: {clusterIP: $ip, $port}} -> 422
 
-## What only a load balancer has goes with that type
+## Changing the type from LoadBalancer clears load balancer fields
 POST services {$a, spec: {type: LoadBalancer, loadBalancerClass: a.io/b, externalTrafficPolicy: Local, healthCheckNodePort: 30002, $port}}
 PATCH services/a/status {status: {loadBalancer: {ingress: [{ip: 192.0.2.1}]}}} -> 200 {status: {loadBalancer: {ingress: [{ipMode: VIP}]}}}
 let rival POST services {$b, spec: {type: NodePort, ports: [{port: 1, nodePort: 30002}]}}
@@ -31,7 +31,7 @@ PATCH services/a {spec: {type: NodePort}} -> 200
   {status: {loadBalancer: {ingress: []}}, spec: {healthCheckNodePort: null, loadBalancerClass: null, allocateLoadBalancerNodePorts: null}}
 $rival
 
-## A port is taken by no dry run or failure, and is held until the last finalizer goes
+## Dry runs and failed creates allocate no node port, and a port is held until finalizers are removed
 let spec spec: {type: NodePort, ports: [{port: 1, nodePort: 30003}]}
 POST services?dryRun=All {$a, $spec}
 POST services {$a, spec: {type: NodePort, ports: [{name: a, port: 1, nodePort: 30003}, {name: b, port: 2, nodePort: 1}]}} -> 422
@@ -43,29 +43,29 @@ POST services {$b, $spec}
 DELETE services
 POST services {$a, $spec}
 
-## The protocols of one port share a node port
+## TCP and UDP ports with the same number share a node port
 POST services {$a, spec: {type: NodePort, ports: [{name: a, port: 1}, {name: b, port: 1, protocol: UDP}]}}
   -> 201 {spec: {ports: [{nodePort: "=>node"}, {}]}}
 GET services/a -> 200 {spec: {ports: [{}, {nodePort: $node}]}}
 
-## A headless service stays so
+## A headless Service cannot become a NodePort Service
 POST services {$a, spec: {clusterIP: None, $port}} -> 201 {spec: {clusterIPs: [None], ipFamilyPolicy: RequireDualStack}}
 PATCH services/a {spec: {type: NodePort}} -> 422
 
-## Type and ports change together, and a name has no traffic policy
+## Type and ports can change in one patch, and ExternalName clears internalTrafficPolicy
 POST services {$a, spec: {type: NodePort, ports: [{name: a, port: 1}, {name: b, port: 2}]}}
 STRATEGIC services/a {spec: {type: ClusterIP, ports: [{name: c, port: 3}]}} -> 200 "!~nodePort"
 PATCH services/a {spec: {type: ExternalName, externalName: a.io}} -> 200 {spec: {internalTrafficPolicy: null}}
 
-## Two protocols keep the node port that they share
+## An update keeps a node port shared by two protocols
 let pair {$a, spec: {type: NodePort, ports: [{name: t, port: 53}, {name: u, port: 53, protocol: UDP}]}}
 POST services $pair -> 201 {spec: {ports: [{nodePort: "=>at"}, {}]}}
 PUT services/a $pair -> 200 {spec: {ports: [{nodePort: $at}, {nodePort: $at}]}}
 
-## A balancer that needs no node ports gives them up
+## Disabling allocateLoadBalancerNodePorts releases node ports omitted from the update
 POST services {$a, spec: {type: LoadBalancer, $port}}
 PATCH services/a {spec: {allocateLoadBalancerNodePorts: false, $port}} -> 200 {spec: {ports: [{nodePort: null}]}}
 
-## Two families need a policy, but not where others give the addresses
+## Two IP families require an ipFamilyPolicy, except for a headless Service without a selector
 POST services {$a, spec: {ipFamilies: [IPv4, IPv6], $port}} -> 422 {details: {causes: [{message: "~when multiple IP families"}]}}
 POST services {$a, spec: {clusterIP: None, ipFamilies: [IPv4]}} -> 201 {spec: {ipFamilyPolicy: RequireDualStack, ipFamilies: [IPv4, IPv6]}}

@@ -7,7 +7,7 @@ let claims volumeClaimTemplates: [{metadata: {name: d}, spec: {accessModes: [Rea
 let a {metadata: {labels: {v: a}}}
 let b {metadata: {labels: {v: b}}}
 
-## Pods come one after the other from the start ordinal
+## A StatefulSet creates pods in order from the start ordinal
 $set, replicas: 2, ordinals: {start: 5}}}
 soon GET pods/x-5 -> 200 {metadata: {labels: {apps.kubernetes.io/pod-index: "5"}}, spec: {hostname: x-5, subdomain: s}}
 still GET pods -> 200 {items: [{}]}
@@ -17,7 +17,7 @@ PATCH statefulsets/x {spec: {ordinals: {start: 6}}}
 soon PATCH pods/x-7/status $running
 soon GET pods/x-5 -> 404
 
-## Below the partition even a new pod has the old template
+## A pod recreated below the partition uses the old template
 $set, replicas: 2, updateStrategy: {type: RollingUpdate, rollingUpdate: {partition: 1}}}}
 soon PATCH pods/x-0/status $running
 soon PATCH pods/x-1/status $running
@@ -27,7 +27,7 @@ DELETE pods/x-0
 soon GET pods -> 200 {items: [$a, $b]}
 soon GET statefulsets/x -> 200 {status: {currentReplicas: 1, updatedReplicas: 1}}
 
-## maxUnavailable pods are replaced at once, a percentage rounded down
+## A rolling update replaces maxUnavailable pods at once, rounding a percentage down
 $set, replicas: 3, podManagementPolicy: Parallel, updateStrategy: {type: RollingUpdate, rollingUpdate: {maxUnavailable: 70%}}}}
 soon PATCH pods/x-2/status $running
 soon PATCH pods/x-1/status $running
@@ -37,7 +37,7 @@ PATCH statefulsets/x $next
 soon GET pods -> 200 {items: [{}, $b, $b]}
 still GET pods/x-0 -> 200 $a
 
-## OnDelete updates only a pod that has to be made anyway
+## OnDelete updates a pod only when it is recreated
 $set, updateStrategy: {type: OnDelete}}}
 soon PATCH pods/x-0/status $running
 PATCH statefulsets/x $next
@@ -46,7 +46,7 @@ still GET pods/x-0 -> 200 $a
 PATCH pods/x-0/status {status: {phase: Failed}}
 soon GET pods/x-0 -> 200 $b
 
-## whenScaled deletes the claims of pods that are scaled away, and no others
+## whenScaled Delete removes only the PVCs of scaled-down pods
 $set, replicas: 2, $claims, persistentVolumeClaimRetentionPolicy: {whenScaled: Delete}}}
 soon PATCH pods/x-0/status $running
 soon GET pods/x-1 -> 200 {spec: {volumes: [{persistentVolumeClaim: {claimName: d-x-1}}, "..."]}}
@@ -55,14 +55,14 @@ soon GET persistentvolumeclaims/d-x-1 -> 404
 DELETE statefulsets/x
 still GET persistentvolumeclaims/d-x-0 -> 200 {metadata: {deletionTimestamp: null}}
 
-## whenDeleted makes the set the controller of its claims
+## whenDeleted Delete makes the StatefulSet the controller of its PVCs
 $set, $claims, persistentVolumeClaimRetentionPolicy: {whenDeleted: Delete}}}
 soon GET persistentvolumeclaims/d-x-0 -> 200 {metadata: {ownerReferences: [{kind: StatefulSet}]}}
 GET persistentvolumeclaims/d-x-0 -> 200 {metadata: {ownerReferences: [{controller: true, blockOwnerDeletion: true}]}}
 DELETE statefulsets/x
 soon GET persistentvolumeclaims/d-x-0 -> 404
 
-## A claim that a quota refused is made later
+## The StatefulSet controller retries a PVC rejected by a quota
 POST resourcequotas {metadata: {name: q}, spec: {hard: {persistentvolumeclaims: 0}}}
 soon GET resourcequotas/q -> 200 {status: {used: {persistentvolumeclaims: "0"}}}
 $set, $claims}}
@@ -71,7 +71,7 @@ DELETE resourcequotas/q
 soon GET persistentvolumeclaims/d-x-0
 soon GET pods/x-0
 
-## A pending pod gets a missing claim back
+## The StatefulSet controller recreates a pending pod's missing PVC
 $set, $claims}}
 soon GET pods/x-0
 soon DELETE persistentvolumeclaims/d-x-0 -> 200 {metadata: {uid: "=>uid"}}
@@ -79,13 +79,13 @@ soon GET persistentvolumeclaims -> 200 "!~$uid"
 PATCH pods/x-0 {metadata: {labels: {look: again}}}
 soon GET persistentvolumeclaims/d-x-0
 
-## A pod gets its name label back
+## The StatefulSet controller restores the pod-name label
 $set}}
 soon PATCH pods/x-0/status $running
 PATCH pods/x-0 {metadata: {labels: {statefulset.kubernetes.io/pod-name: null}}}
 soon GET pods/x-0 -> 200 {metadata: {labels: {statefulset.kubernetes.io/pod-name: x-0}}}
 
-## A set made anew takes over pods and history without a restart
+## A recreated StatefulSet adopts pods and ControllerRevisions without a restart
 $set}}
 soon PATCH pods/x-0/status $running -> 200 {metadata: {uid: "=>uid"}}
 DELETE statefulsets/x?propagationPolicy=Orphan

@@ -8,11 +8,11 @@ POST pods {metadata: {name: a, labels: {app: a}}, spec: {terminationGracePeriodS
 POST services {metadata: {name: a}, spec: {selector: {app: a}, ports: [{name: web, port: 80, targetPort: 8080}]}}
 RUN kubectl wait --for condition=Ready pod/a
 
-## Top shows what nodes and pods use
+## kubectl top shows node and pod usage
 soon RUN kubectl top node -> 0 ["~n1 ", "~Mi ", "..."]
 soon RUN kubectl top pod -A --containers -l app=a -> 0 ["~default ", "~ c ", "~Mi", "..."]
 
-## The node's pages are shown to who may see them
+## The node proxy serves kubelet endpoints to authorized users
 $page/healthz -> 200 ok
 $page/pods/ -> 200 {kind: PodList, items: [{metadata: {name: a}}, "..."]}
 $page/configz -> 200 {kubeletconfig: {clusterDomain: cluster.local}}
@@ -25,11 +25,11 @@ GET nodes/n1:$port/proxy/metrics -> 200 "~# TYPE"
 $page/none -> 404
 as eve $page/pods -> 403
 
-## The summary tells of disks and traffic
+## stats/summary reports filesystem, volume and network usage
 soon $page/stats/summary -> 200 {node: {fs: {}, runtime: {imageFs: {}}},
   pods: [{cpu: {}, memory: {}, network: {}, volume: [{name: v}, "..."]}, "..."]}
 
-## Pods and Services answer through the API server, and that through kubectl
+## The pod and Service proxies, kubectl proxy and port-forward reach a pod
 GET $home/pods/a/proxy/ -> 200 hi
 GET $home/pods/http:a:8080/proxy/none -> 404
 soon GET $home/services/a:web/proxy/ -> 200 hi
@@ -40,23 +40,23 @@ let address $(until grep -som1 '127.0.0.1:[0-9]*' $said || ! kill -0 $!; do slee
 RUN said=$dir/proxy.out; $behind proxy -p 0 >$said & busybox wget -Y off -qO- $address$home/pods/a/log; kill $! -> 0 hi
 RUN said=$dir/forward.out; $behind port-forward svc/a :web >$said & busybox wget -Y off -qO- $address; kill $! -> 0 hi
 
-## Input and exit codes pass through exec and attach
+## exec and attach forward stdin and exit codes
 let cat -- /sh -c 'tr a-z A-Z; exit 3'
 RUN echo in | kubectl exec -n default -i a $cat -> 3 "~IN"
 RUN export KUBECTL_REMOTE_COMMAND_WEBSOCKETS=false; echo in | kubectl exec -n default -i a $cat -> 3 "~IN"
 RUN echo in | kubectl run b -i --rm --restart Never --image sh:1 --command -- /sh -c 'read l; exit ${#l}' -> 2
 
-## A command may say more than it hears, however much that is
+## exec streams large input and larger output without deadlock
 let much head -c 30000000 /dev/zero | kubectl exec -n default -i a -- /sh -c base64 | wc -c
 RUN $much -> 0 "40526316"
 RUN export KUBECTL_REMOTE_COMMAND_WEBSOCKETS=false; $much -> 0 "40526316"
 
-## A terminal has the client's size, and a command that ends before that is known does not fail
+## exec sets the terminal size, and a command that exits before the resize succeeds
 let terminal kubectl --kubeconfig $dir/admin.kubeconfig --cache-dir $dir/cache exec -it a -- /sh -c
 RUN script -qec "stty rows 11 cols 22; $terminal 'until stty size | grep 11; do sleep 0.1; done'" /dev/null -> 0 "~11 22"
 RUN for n in $(seq 20); do script -qec "stty rows 11 cols 22; $terminal 'echo x'" /dev/null | grep -q x || exit 1; done
 
-## Draining a node evicts its pods as far as their budget allows
+## kubectl drain respects PDBs
 let drain kubectl drain far --force --timeout 3s
 POST nodes {metadata: {name: far}, spec: {unschedulable: true}}
 POST pods {metadata: {name: d, labels: {a: d}}, spec: {nodeName: far, terminationGracePeriodSeconds: 0, containers: [{name: c, image: i}]}}
@@ -67,8 +67,8 @@ DELETE poddisruptionbudgets/d
 RUN $drain -> 0 "~pod/d evicted"
 DELETE nodes/far
 
-## A hundred sessions are open at once
-# In a pod of their own, since containerd starts the commands of one in turn.
+## A pod supports 100 concurrent exec sessions
+# Use a separate pod, because containerd starts a pod's exec processes serially.
 let session $program exec --data-dir $dir -n $ns e -- /sh -c "sleep 999; echo $n"
 POST pods {metadata: {name: e}, spec: {terminationGracePeriodSeconds: 0, containers: [{name: c, image: "sh:1", args: [-c, tail -f /dev/null], $share}]}}
 RUN kubectl wait --for condition=Ready pod/e

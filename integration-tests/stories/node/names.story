@@ -6,29 +6,29 @@ let files containers: [{name: c, $sh, args: [-c, "echo is $(hostname).; cat /etc
 let web $quick, containers: [{name: c, $sh, ports: [{name: web, containerPort: 8080}], workingDir: /dev/shm,
   args: [-c, "hostname >index.html; httpd -p 8082; httpd -p 8081; httpd -fp 8080"]}]
 
-## Aliases are in a pod's hosts, and its resolver is the cluster's with what it adds
+## hostAliases are added to /etc/hosts, and dnsConfig is merged with cluster DNS settings
 POST pods {$a, spec: {$quick, $files, hostAliases: [{ip: 10.1.2.3, hostnames: [db, db2]}],
   dnsConfig: {searches: [x.test], options: [{name: ndots, value: "2"}]}}}
 soon GET pods/a/log -> 200 ["~is a.", "~# Kubernetes-managed hosts file.\n", "~10.1.2.3\tdb\tdb2", "~ndots:2", "!~ndots:5", "~ x.test",
   "~search $ns.svc.cluster.local svc.cluster.local cluster.local", "..."]
 
-## Without a policy a pod has only its own resolver; an empty value of an option is none
+## dnsPolicy None uses only dnsConfig, and an empty option value is omitted
 POST pods {$a, spec: {$quick, $files, dnsPolicy: None, dnsConfig: {nameservers: [192.0.2.1], options: [{name: rotate, value: ""}]}}}
 soon GET pods/a/log -> 200 ["~nameserver 192.0.2.1", "~options rotate", "!~search", "!~ndots", "..."]
 GET pods/a/log -> 200 "!~rotate:"
 
-## A pod has three name servers at most
+## resolv.conf is limited to three nameservers
 POST pods {$a, spec: {$quick, $files, hostNetwork: true, dnsPolicy: ClusterFirstWithHostNet,
   dnsConfig: {nameservers: [192.0.2.1, 192.0.2.2, 192.0.2.3]}}}
 soon GET pods/a/log -> 200 ["~hosts file (host network).", "~search $ns.svc", "~nameserver 192.0.2.2", "..."]
 GET pods/a/log -> 200 "!~nameserver 192.0.2.3"
 
-## A pod that goes by its full name still knows its short one
+## setHostnameAsFQDN keeps the short hostname in /etc/hosts
 POST pods {$a, spec: {$quick, $files, subdomain: sub, setHostnameAsFQDN: true}}
 soon GET pods/a/log -> 200 ["~is a.sub.$ns.svc.cluster.local.", "~nameserver", "..."]
 GET pods/a/log -> 200 "~.cluster.local\ta\n"
 
-## Services and the pods of headless ones have names, both ways
+## Cluster DNS serves forward and reverse records for Services and headless Service pods
 let zone $ns.svc.cluster.local
 POST services {metadata: {name: sub}, spec: {clusterIP: None, selector: {app: a}, ports: [{name: web, port: 80, targetPort: web}]}}
 POST services {metadata: {name: my-db}, spec: {selector: {app: a}, ports: [{name: a-b, port: 80, targetPort: web}]}}
@@ -47,7 +47,7 @@ $in 'nslookup -type=a none.$zone' -> 1 "~NXDOMAIN"
 PATCH services/my-db {spec: {type: ExternalName, externalName: db.test}}
 soon $in 'nslookup -type=cname my-db.$zone' -> 0 "~canonical name = db.test"
 
-## A client stays with one pod while the Service says so; policies count ranges of ports and exceptions
+## ClientIP session affinity pins a client, and NetworkPolicy honors endPort and ipBlock exceptions
 POST services {$a, spec: {selector: {app: a}, ports: [{port: 80, targetPort: web}]}} -> 201 {spec: {clusterIP: "=>vip"}}
 POST pods {metadata: {name: a, labels: {app: a}}, spec: {$web, enableServiceLinks: false}}
 POST pods {metadata: {name: b, labels: {app: a}}, spec: {$web}}

@@ -6,7 +6,7 @@ let in RUN ironclad exec a -c c -- /sh -c
 let ready {status: {conditions: [{type: Ready, status: "True"}, "..."]}}
 let status $sh, args: [-c, "id; cat /proc/self/status; touch /f && echo wrote; ip link set lo mtu 999 && echo set; sleep 999"]
 
-## A container's settings go before the pod's
+## A container's securityContext overrides the pod's
 POST pods {$a, spec: {$quick,
   securityContext: {runAsUser: 7, runAsGroup: 8, fsGroup: 9, supplementalGroups: [10], seccompProfile: {type: RuntimeDefault}},
   containers: [{name: c, $status, securityContext: {allowPrivilegeEscalation: false}},
@@ -17,7 +17,7 @@ soon GET pods/a/log?container=d -> 200 ["~(root) gid=5", "~NoNewPrivs:\t0", "~Ef
 soon GET pods/a/log?container=e -> 200 ["~CapEff:\t0000000000001000", "~Read-only file system", "~\nset", "..."]
 $in 'id; grep NoNew /proc/self/status; grep " /proc/sys " /proc/mounts' -> 0 ["~uid=7 gid=8", "~NoNewPrivs:\t1", "~proc ro,", "..."]
 
-## Containers may share their processes; root and a missing profile are refused
+## shareProcessNamespace shares PIDs, and runAsNonRoot violations and missing seccomp profiles block containers
 POST pods {$a, spec: {$quick, shareProcessNamespace: true, automountServiceAccountToken: false, securityContext: {runAsNonRoot: true},
   containers: [{name: c, $idle, securityContext: {runAsGroup: 8}}, {name: d, $sh, args: [-c, sleep 777]},
   {name: e, $idle, securityContext: {runAsUser: 0}},
@@ -26,17 +26,17 @@ soon GET pods/a -> 200 {status: {phase: Pending, containerStatuses: [{ready: tru
   {state: {waiting: {reason: CreateContainerConfigError, message: "~non-root"}}}, {state: {waiting: {reason: CreateContainerError}}}]}}
 $in 'id; ps; test ! -e /var/run/secrets' -> 0 ["~(nobody) gid=8", "~sleep 777", "..."]
 
-## Safe kernel settings are made, whether named with dots or slashes
+## Safe sysctls are applied with dot or slash separators
 POST pods {$a, spec: {$quick, containers: [{name: c, $idle}],
   securityContext: {sysctls: [{name: kernel/shm_rmid_forced, value: "1"}, {name: net.ipv4.ip_local_port_range, value: 2000 3000}]}}}
 soon GET pods/a -> 200 $ready
 $in 'echo $(sysctl -n kernel.shm_rmid_forced net.ipv4.ip_local_port_range)' -> 0 1 2000 3000
 
-## A pod with an unsafe kernel setting is refused
+## A pod with an unsafe sysctl is rejected
 POST pods {$a, spec: {$quick, containers: [{name: c, $idle}], securityContext: {sysctls: [{name: kernel.msgmax, value: "9999"}]}}}
 soon GET pods/a -> 200 {status: {phase: Failed, reason: SysctlForbidden}}
 
-## Processes are a container's own, but for a visitor that names it
+## An ephemeral container sees another container's processes only with targetContainerName
 POST pods {$a, spec: {$quick, containers: [{name: c, $idle}]}}
 soon GET pods/a -> 200 $ready
 let ps $sh, args: [-c, "ps | cat"]
@@ -44,12 +44,12 @@ PATCH pods/a/ephemeralcontainers {spec: {ephemeralContainers: [{name: d, $ps}, {
 soon GET pods/a/log?container=d -> 200 ["~PID", "!~sleep", "..."]
 soon GET pods/a/log?container=e -> 200 "~sleep 999"
 
-## A pod may share the node's processes and IPC
+## hostPID and hostIPC use the host's namespaces
 POST pods {$a, spec: {$quick, hostPID: true, hostIPC: true, containers: [{name: c, $idle}]}}
 RUN echo $(readlink /proc/self/ns/pid /proc/self/ns/ipc) -> 0 "=>node"
 soon $in 'echo $(readlink /proc/self/ns/pid; readlink /proc/self/ns/ipc)' -> 0 "$node"
 
-## A profile of the node's own forbids what it names
+## A Localhost seccomp profile blocks the listed syscalls
 RUN mkdir -p $dir/node/seccomp && echo '{"defaultAction": "SCMP_ACT_ALLOW",
   "syscalls": [{"names": ["mkdir", "mkdirat"], "action": "SCMP_ACT_ERRNO"}]}' >$dir/node/seccomp/no-mkdir.json
 POST pods {$a, spec: {$quick, containers: [{name: c, $sh, args: [-c, "mkdir /d; touch /f && echo wrote; sleep 999"],

@@ -1,4 +1,4 @@
-# What takes other settings of the node agent. What concerns the whole node comes first, one thing after the other.
+# Scenarios that need non-default node agent settings. Node-wide checks run first, sequentially.
 let quick terminationGracePeriodSeconds: 0, nodeName: n1
 let a metadata: {name: a}
 let sh image: "sh:1", workingDir: /v, volumeMounts: [{name: v, mountPath: /v}]
@@ -11,7 +11,7 @@ let restart ; pid=$(cat ironclad.pid); kill -9 $pid; while test -e /proc/$pid/ex
   PATH=$dir/bin:$PATH $program up --detach --data-dir $dir
 let polite trap 'sleep 1.5; exit 0' TERM; echo up; sleep 999 & wait
 
-# Who has most of what is short is evicted: at once for a hard threshold, with its grace period for a soft one.
+# Eviction picks the top consumer: immediately for a hard threshold, with a grace period for a soft one.
 soon POST pods {metadata: {name: files}, spec: {$quick, $volume, containers: [{name: c, $sh, args: [-c, "touch $(seq 500); $polite"]}]}}
 POST pods {metadata: {name: forks}, spec: {$volume, containers: [{name: c, $sh, args: [-c, "for n in $(seq 20); do sleep 999 & done; $polite"]}]}}
 POST pods {metadata: {name: plain}, spec: {$volume, containers: [{name: c, $sh, args: [-c, "$polite"]}]}}
@@ -27,7 +27,7 @@ reconnect
 soon GET nodes/n1 -> 200 {status: {conditions: [{type: PIDPressure, status: "True"}, "..."]}}
 soon GET pods/forks -> 200 {status: {phase: Failed, reason: Evicted, message: "~low on resource: pids", $well}}
 
-# Scripts stand in for systemd's programs: the lock is a file, and logind's signals are lines of another.
+# Stub systemd-inhibit and busctl: the inhibitor lock is a file, and logind signals are lines in another file.
 RUN mkdir $dir/bin; cd $dir/bin; touch ../signals;
   printf '#!/bin/sh\n%s\n' 'touch $dir/inhibited; exec flock -F $dir/inhibited cat' >systemd-inhibit;
   printf '#!/bin/sh\n%s\n' 'case $* in get-property*) echo t 60000000;; *sender=*) exec tail --pid $PPID -f $dir/signals; esac' >busctl;
@@ -35,10 +35,10 @@ RUN mkdir $dir/bin; cd $dir/bin; touch ../signals;
 $with shutdown_grace_period_s=60 shutdown_grace_period_critical_pods_s=30 'allowed_unsafe_sysctls = ["kernel.msg*"]'
   container_log_max_size_mib=1 container_log_max_files=3 streaming_connection_idle_timeout_s=4 max_parallel_image_pulls=2 $restart
 reconnect
-# However often it starts, the agent mounts its directory once at most.
+# The node agent mounts its directory at most once across restarts.
 RUN test $(grep -c " $dir/node " /proc/mounts) -le 1
 
-# A shutdown waits for the pods, of which critical ones end last; it can be called off.
+# Graceful node shutdown waits for pods, stops critical pods last, and can be canceled.
 let signal RUN printf >>$dir/signals '{"member": "PrepareForShutdown", "payload": {"data": [%s]}}\n'
 soon RUN flock -n $dir/inhibited true -> 1
 $signal true
@@ -50,18 +50,18 @@ soon GET pods/late -> 200 {status: {phase: Failed, reason: NodeShutdown}}
 $signal false
 soon RUN flock -n $dir/inhibited true -> 1
 
-## An unsafe kernel setting is made where the node allows it
+## An unsafe sysctl is applied if the node allows it
 POST pods {$a, spec: {$quick, $volume, securityContext: {sysctls: [{name: kernel.msgmax, value: "9999"}]},
   containers: [{name: c, $sh, args: [-c, sysctl kernel.msgmax; sleep 999]}]}}
 soon GET pods/a/log -> 200 "~= 9999"
 
-## A stream that is idle ends, and its processes with it
+## An idle exec stream times out and its processes are killed
 POST pods {$a, spec: {$quick, $idle}}
 soon GET pods/a -> 200 $ready
 $in 'sleep 777 | cat' -> 1 "~idle"
 soon $in ps -> 0 "!~sleep 777"
 
-## A large log is begun anew, and the oldest of its files go
+## Container logs are rotated and the oldest files are deleted
 POST pods {$a, spec: {$quick, $idle}}
 soon GET pods/a -> 200 $ready
 let logs RUN cd $dir/node/logs/$ns*/c;
@@ -71,8 +71,8 @@ soon $logs echo * -> 0 "~0.log 0.log.1991 0.log.2"
 soon $in 'echo anew >/proc/1/fd/1'
 soon GET pods/a/log?tailLines=1 -> 200 anew
 
-## Only so many images are pulled at once
-# A registry that never answers, for as long as the cluster is there.
+## max_parallel_image_pulls limits concurrent image pulls
+# Start a registry that never responds and exits with the cluster.
 RUN /usr/bin/python3 -c 'import os, socket, time; s = socket.create_server(("127.0.0.1", 5000)); os.fork() and exit();
   [time.sleep(0.2) for _ in range(300) if os.path.exists("$dir/ironclad.pid")]' >/dev/null 2>&1
 POST pods {$a, spec: {$quick, containers: [{name: c, image: "127.0.0.1:5000/a"}]}}

@@ -1,4 +1,4 @@
-# The pods a and b answer every path at the ports 8081 and 8082 with their name and the port's last digit.
+# Pods a and b serve every path on ports 8081 and 8082, returning their name and the port's last digit.
 let web name: c, image: "sh:1", workingDir: /dev/shm,
   args: [-c, "for n in 1 2; do echo $(hostname)$n >$n; echo E404:$n >c$n; httpd -c $PWD/c$n -p 808$n; done; sleep 999"]
 let quick terminationGracePeriodSeconds: 0
@@ -20,7 +20,7 @@ let edge $get --connect-to ::$node:
 let ask RUN ask() { for url; do $edge $url; done | xargs; }; ask
 let certify RUN cd $dir; openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout tls.key -out tls.crt -subj
 
-## The closest host and path of an Ingress win, and its default backend has the rest
+## Ingress routes by the most specific host and path, and falls back to the default backend
 POST services {$a, spec: {$ports}}
 $slice
 POST ingresses {$a, spec: {rules: [{host: "*.shop", $all}, {host: my.shop, http: {paths: [{path: /, pathType: Prefix, backend: $two},
@@ -33,7 +33,7 @@ PATCH ingresses/a {spec: {defaultBackend: $two}}
 soon $ask shop a.b.shop other.shop -> 0 a2 a2 a1
 RUN $get -H 'Host: other.shop.' $node -> 0 a1
 
-## A slash at the end does not make a newer Ingress's prefix the longer one
+## A trailing slash does not give a newer Ingress's prefix precedence
 POST services {$a, spec: {$ports}}
 $slice
 POST ingresses {$a, spec: {rules: [{host: slash, http: {paths: [{path: /x, pathType: Prefix, backend: $one}]}}]}}
@@ -42,13 +42,13 @@ POST ingresses {metadata: {name: b},
 soon $ask slash -> 0 a1
 $ask slash/x slash/x/y -> 0 a1 a1
 
-## A backend's port number means the one of TCP
+## An Ingress backend port number selects the TCP port
 POST services {$a, spec: {ports: [{name: quic, port: 81, protocol: UDP}, {name: one, port: 81}]}}
 $slice
 POST ingresses {$a, spec: {rules: [{host: tcp, $all}]}}
 soon $ask tcp -> 0 a1
 
-## A backend may be an ExternalName, but not one of the machine's loopback
+## An Ingress backend can be an ExternalName Service unless it resolves to loopback
 POST services {$a, spec: {$ports}}
 $slice
 POST services {metadata: {name: b}, spec: {type: ExternalName, externalName: a.$ns.svc.cluster.local}}
@@ -58,7 +58,7 @@ soon $ask external -> 0 a1
 PATCH services/b {spec: {externalName: localhost}}
 soon $ask external -> 0 "~no usable address"
 
-## An Ingress is served once its class is ours, also if an annotation repeats the name
+## An Ingress is served only while its IngressClass names this controller, also with the legacy annotation
 POST services {$a, spec: {$ports}}
 $slice
 POST ingresses {$a, spec: {ingressClassName: a, rules: [{host: class, $all}]}}
@@ -71,7 +71,7 @@ DELETE ingressclasses/a
 soon $ask class -> 0 "!~a1"
 soon GET ingresses/a -> 200 {status: {loadBalancer: {ingress: []}}}
 
-## A host shows what its Secret has now; a certificate without hosts is for all others
+## Ingress TLS reloads updated Secrets, and a certificate without hosts is the default
 POST services {$a, spec: {$ports}}
 $slice
 let read RUN cd $dir; echo "{tls.crt: $(base64 -w0 tls.crt), tls.key: $(base64 -w0 tls.key)}" -> 0 "=>data"
@@ -89,12 +89,12 @@ soon RUN $edge -kv https://my.safe -> 0 "~CN=second"
 soon RUN $edge -kv https://other -> 0 "~CN=first"
 RUN $get -k -H 'Host: my.safe' https://$node -> 0 a1
 
-## A named target port is each pod's own, and a pod reaches itself
+## A named targetPort resolves per pod, and hairpin traffic works
 let ns default
 POST services {$a, spec: {selector: {app: a}, ports: [{port: 80, targetPort: web}]}} -> 201 {spec: {clusterIP: "=>vip"}}
 soon $in 'for i in $(seq 8); do printf "GET / HTTP/1.0\r\n\r\n" | nc -w 1 $vip 80 | tail -1; done | sort -u | xargs' -> 0 a1 b2
 
-## A Service refuses without endpoints, and is at its outer addresses while it has them and no other proxy
+## A Service rejects connections without endpoints, and its node port and external IPs follow its type and proxy label
 POST services {$a, spec: {type: NodePort, externalIPs: [$node], ports: [{name: one, port: 81}]}}
   -> 201 {spec: {clusterIP: "=>vip", ports: [{nodePort: "=>port"}]}}
 soon $in 'nc -w 1 $vip 81' -> 1 "~refused"
@@ -111,7 +111,7 @@ soon RUN $get $node:81 -> 7
 PATCH services/a {metadata: {labels: null}}
 soon RUN $get $node:81 -> 0 a1
 
-## An endpoint that ends is the last resort, unless it says that it does not serve
+## The proxy falls back to terminating endpoints unless serving is false
 POST services {$a, spec: {$ports}} -> 201 {spec: {clusterIP: "=>vip"}}
 $slice
 soon RUN $get $vip:81 -> 0 a1
@@ -120,7 +120,7 @@ still RUN $get $vip:81 -> 0 a1
 PATCH endpointslices/a {endpoints: [{addresses: [$pod], conditions: {ready: false, terminating: true, serving: false}}]}
 soon RUN $get $vip:81 -> 7
 
-## A headless Service's name, in any case, has the addresses and ports of ready endpoints
+## DNS for a headless Service is case-insensitive and returns A and SRV records of ready endpoints
 let name a.$ns.svc.cluster.local
 POST services {$a, spec: {clusterIP: None, $ports}}
 $slice
@@ -130,7 +130,7 @@ $in 'nslookup -type=srv $name' -> 0 ["~ 8081 h.$name", "~ 8082 h.$name", "..."]
 PATCH endpointslices/a {endpoints: [{addresses: [$pod], conditions: {ready: false}}]}
 soon $in 'nslookup -type=a $name' -> 1 "~NXDOMAIN"
 
-## A Service with an address has its ports under its name too, and its endpoints' host names below it
+## DNS for a ClusterIP Service returns SRV records and resolves endpoint hostnames
 let name a.$ns.svc.cluster.local
 POST services {$a, spec: {$ports}}
 $slice

@@ -9,7 +9,7 @@ let w {name: w, mountPath: /w}
 let x {name: x, mountPath: /x}
 let map POST configmaps {$a, data: {k: one, l: two}, binaryData: {b: /wA=}}
 
-## Files have the modes and paths asked for, cannot be written, and follow their sources unless mounted alone
+## ConfigMap, Secret and projected volumes honor modes and paths, are read-only, and update except through subPath
 $map
 POST configmaps {metadata: {name: b}, data: {gone: soon}}
 POST pods {metadata: {name: a, labels: {p: q, b: c}, annotations: {note: "x\ny"}}, spec: {$quick,
@@ -33,11 +33,11 @@ POST secrets {$a, stringData: {s: hush}}
 PATCH pods/a {metadata: {labels: {b: null}}}
 soon $in 'echo $(ls /v; grep -h . /v/k /x/d/k /etc/hosts /w/d/s /x/labels; stat -c %a /w/d/s)' -> 0 b k new new one hush p="q" 500
 soon $in 'ls /x' -> 0 "!~gone"
-# Sooner than the node would look by itself.
+# The update must arrive before the periodic resync.
 PATCH configmaps/a {data: {k: newer}}
 $in 'for i in $(seq 80); do grep newer /v/k && break; sleep 0.1; done' -> 0 newer
 
-## The pod's group owns its volumes, but not the node's paths
+## fsGroup applies to pod volumes but not to hostPath
 POST secrets {$a, stringData: {s: hush}}
 POST pods {$a, spec: {$quick, securityContext: {runAsUser: 7, fsGroup: 9},
   containers: [{name: c, $idle, volumeMounts: [$v, $w, $x, {name: w, mountPath: /sub, subPath: p/q}, {name: f, mountPath: /f}]}],
@@ -47,7 +47,7 @@ soon GET pods/a -> 200 $ready
 $in 'touch /sub/f; echo $(stat -Lc %a:%u:%g /v/s /w /sub /w/p/q/f /x /f /var/run/secrets/*/*/token)'
   -> 0 440:0:9 2777:0:9 2777:0:9 644:7:9 755:0:0 644:0:0 640:7:9
 
-## A pod waits for a key and for a path of the right type; volumes may lie in each other
+## A pod waits for a missing ConfigMap key or a wrong hostPath type, and mounts can be nested
 $map
 POST pods {$a, spec: {$quick, containers: [{name: c, $idle, volumeMounts: [{name: x, mountPath: /v/in}, $v, $w]}],
   volumes: [{name: v, configMap: {name: a, items: [{key: late, path: k}]}}, {name: x, emptyDir: {medium: Memory, sizeLimit: 1Mi}},
@@ -59,11 +59,11 @@ soon GET pods/a -> 200 {status: {phase: Pending, containerStatuses: [{state: {wa
 PATCH configmaps/a {data: {late: here}}
 soon $in 'cat /v/k; df -k /v/in; touch /v/in/f' -> 0 ["~here", "~ 1024 ", "..."]
 
-## A volume that no container mounts holds nothing up
+## A volume that no container mounts does not block pod startup
 POST pods {$a, spec: {$quick, containers: [{name: c, $idle}], volumes: [{name: v, secret: {secretName: none}}]}}
 soon GET pods/a -> 200 $ready
 
-## A subpath stays within its volume, and one made of variables can be put right
+## A subPath cannot escape its volume, and an invalid subPathExpr is retried
 POST pods {metadata: {name: a, annotations: {p: /abs}}, spec: {$quick, volumes: [{name: v, emptyDir: {}}],
   initContainers: [{name: i, $sh, args: [-c, "cd /v; ln -s /etc out; mkdir d; echo hi >d/f; ln -s d link"], volumeMounts: [$v]}],
   containers: [{name: c, $idle, env: [{name: P, valueFrom: {fieldRef: {fieldPath: "metadata.annotations['p']"}}}],
@@ -74,7 +74,7 @@ soon GET pods/a -> 200 {status: {containerStatuses: [$held, $held]}}
 PATCH pods/a {metadata: {annotations: {p: link}}}
 soon $in 'cat /v/f' -> 0 hi
 
-## A pod whose files cannot be written says so, and goes on when they can
+## The node agent reports a read-only pod directory and recovers when it is writable
 POST pods {$a, spec: {$quick, automountServiceAccountToken: false, containers: [{name: c, $idle}]}} -> 201 {metadata: {uid: "=>uid"}}
 soon GET pods/a -> 200 $ready
 RUN mount -o bind,ro $dir/node/pods/$uid $dir/node/pods/$uid
@@ -83,7 +83,7 @@ soon GET events -> 200 "~Read-only file system"
 RUN umount -l $dir/node/pods/$uid
 soon GET pods/a -> 200 {status: {containerStatuses: [{restartCount: 1, ready: true}]}}
 
-## Mounts pass from a privileged container to those that ask for them
+## Bidirectional mounts propagate only to HostToContainer mounts
 POST pods {$a, spec: {$quick, securityContext: {runAsUser: 0}, volumes: [{name: v, emptyDir: {}}], containers: [
   {name: c, $idle, volumeMounts: [{name: v, mountPath: /v, mountPropagation: HostToContainer}, {name: v, mountPath: /w}]},
   {name: d, $idle, securityContext: {privileged: true}, volumeMounts: [{name: v, mountPath: /v, mountPropagation: Bidirectional}]}]}}
@@ -91,13 +91,13 @@ soon GET pods/a -> 200 $ready
 RUN ironclad exec a -c d -- /sh -c 'mkdir /v/m && mount -t tmpfs none /v/m && touch /v/m/f'
 $in 'echo /[vw]/m/*' -> 0 /v/m/f
 
-## A pod may have any host name, and variables from a file that an init container wrote
+## hostnameOverride sets the hostname, and fileKeyRef reads a file written by an init container
 POST pods {$a, spec: {$quick, hostnameOverride: other.example, volumes: [{name: v, emptyDir: {}}],
   initContainers: [{name: i, $sh, args: [-c, "echo \"K='one two'\" >/v/env"], volumeMounts: [$v]}],
   containers: [{name: c, $idle, env: [{name: E, valueFrom: {fileKeyRef: {volumeName: v, path: env, key: K}}}]}]}}
 soon $in 'echo $(hostname; env | grep ^E=)' -> 0 other.example E=one two
 
-## With OnRootMismatch a volume that is the group's already is left as it is
+## fsGroupChangePolicy OnRootMismatch skips a volume whose root already matches
 POST persistentvolumes {metadata: {name: $ns}, spec: {capacity: {storage: 1Mi}, accessModes: [ReadWriteOnce], storageClassName: $ns,
   local: {path: $dir/$ns}, nodeAffinity: {required: {nodeSelectorTerms: [{matchExpressions: [{key: kubernetes.io/os, operator: Exists}]}]}}}}
 POST persistentvolumeclaims {$a, spec: {accessModes: [ReadWriteOnce], storageClassName: $ns, resources: {requests: {storage: 1Mi}}}}
@@ -109,7 +109,7 @@ soon GET pods/a/log -> 200 "0"
 POST pods {metadata: {name: b}, spec: {$looks, securityContext: {fsGroup: 9, fsGroupChangePolicy: Always}}}
 soon GET pods/b/log -> 200 "9"
 
-## Immutable sources are mounted, and a new pod sees a new one of the same name
+## Immutable ConfigMaps and Secrets are mounted, and a new pod sees a recreated ConfigMap
 POST configmaps {$a, immutable: true, data: {k: one}}
 POST secrets {$a, immutable: true, stringData: {k: two}}
 let reads $quick, volumes: [{name: v, configMap: {name: a}}, {name: w, secret: {secretName: a}}],
@@ -121,7 +121,7 @@ POST configmaps {$a, immutable: true, data: {k: new}}
 POST pods {metadata: {name: b}, spec: {$reads}}
 soon RUN ironclad exec b -- /sh -c 'cat /v/k' -> 0 new
 
-## What the node mounts below a subpath stays when the pod goes
+## Pod cleanup keeps host mounts below a subPath
 let host $dir/node/$ns
 RUN mkdir -p $host/part/disk
 POST pods {$a, spec: {$quick, volumes: [{name: v, hostPath: {path: $host}}],
