@@ -1,8 +1,10 @@
 #!/bin/sh
-# deploy/lab-compose.sh up IRONCLAD [MACHINE...] | down: a cluster whose machines are containers of Docker, all six of
-# deploy/compose/docker-compose.yaml or some. docs/lab.md is a tour of it.
+# Usage: deploy/lab-compose.sh up IRONCLAD [NODE...] | down
+#
+# Runs a cluster whose nodes are Docker containers: all six in deploy/compose/docker-compose.yaml, or those
+# named. See docs/lab.md.
 set -eu
-usage="usage: deploy/lab-compose.sh up IRONCLAD [MACHINE...] | down"
+usage="usage: deploy/lab-compose.sh up IRONCLAD [NODE...] | down"
 here=$(dirname "$(readlink -f "$0")")
 
 compose() {
@@ -18,12 +20,12 @@ up() {
     shift
     compose up -d "$@"
     wanted=$(compose ps -q | wc -l)
-    echo "waiting for $wanted machines …"
+    echo "waiting for $wanted nodes …"
     tries=0
     until [ "$(docker exec control1 ironclad get nodes 2>/dev/null | grep -cw Ready)" = "$wanted" ]; do
         tries=$((tries + 1))
         if [ "$tries" -gt 240 ]; then
-            echo "not ready after two minutes: docker logs control1" >&2
+            echo "nodes are not ready after two minutes. Check 'docker logs control1'." >&2
             exit 1
         fi
         sleep 0.5
@@ -31,9 +33,9 @@ up() {
     docker exec control1 ironclad get nodes
     cat <<END
 
-Look around, with docs/lab.md as a guide:
+Open a shell on a node (see docs/lab.md):
   docker exec -it control1 bash
-Remove all of it: just lab-compose down
+Remove the lab: just lab-compose down
 END
 }
 

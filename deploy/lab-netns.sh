@@ -1,7 +1,8 @@
 #!/bin/sh
-# deploy/lab-netns.sh up|down 2|3 IRONCLAD: a cluster of two machines, or three, as network namespaces of this one. `one` and `two`
-# share a link, `three` is behind a router. Nothing leaves them. Needs root.
-# Their data is in the directory ironclad-lab below $IRONCLAD_LAB, or below /var/lib.
+# Usage: deploy/lab-netns.sh up|down 2|3 IRONCLAD
+#
+# Runs a cluster of two or three nodes in isolated network namespaces. `one` and `two` share a link; `three` is
+# behind a router. Requires root. Data is stored in $IRONCLAD_LAB/ironclad-lab (default /var/lib/ironclad-lab).
 set -eu
 usage="usage: deploy/lab-netns.sh up|down 2|3 IRONCLAD"
 ironclad=$(readlink -f "${3:?$usage}")
@@ -9,7 +10,7 @@ lab=${IRONCLAD_LAB:-/var/lib}/ironclad-lab
 joining=two
 [ "$2" = 2 ] || joining="two three"
 
-machine() { # NAME ADDRESS GATEWAY
+add_node() { # NAME ADDRESS GATEWAY
     ip netns add "lab-$1"
     ip link add eth0 netns "lab-$1" type veth peer name "$1" netns lab-net
     ip -n lab-net link set "$1" master switch up
@@ -19,7 +20,7 @@ machine() { # NAME ADDRESS GATEWAY
     ip -n "lab-$1" route add default via "$3"
 }
 
-on() { # NAME COMMAND...: not `ip netns exec`, which hides cgroups from containers
+on() { # NAME COMMAND... Avoids `ip netns exec`, which hides cgroups from containers.
     name=$1
     shift
     nsenter --net="/run/netns/lab-$name" "$@"
@@ -32,24 +33,24 @@ up() {
     ip -n lab-net addr add 10.77.1.254/24 dev switch
     ip -n lab-net addr add 10.77.2.254/24 dev switch
     on net sysctl -qw net.ipv4.ip_forward=1 net.ipv4.conf.all.send_redirects=0 net.ipv4.conf.switch.send_redirects=0
-    machine one 10.77.1.1 10.77.1.254
-    machine two 10.77.1.2 10.77.1.254
-    [ "$2" = 2 ] || machine three 10.77.2.3 10.77.2.254
+    add_node one 10.77.1.1 10.77.1.254
+    add_node two 10.77.1.2 10.77.1.254
+    [ "$2" = 2 ] || add_node three 10.77.2.3 10.77.2.254
     on one "$ironclad" up --detach --data-dir "$lab/one" --node-name one
     join=$(on one "$ironclad" token create --data-dir "$lab/one")
     for name in $joining; do
-        # The command that was printed, with this build's program.
+        # Run the printed join command with this build's binary.
         # shellcheck disable=SC2086
         on "$name" "$ironclad" ${join#ironclad } --detach --data-dir "$lab/$name" --node-name "$name"
     done
     cat <<END
 
-The machines are the network namespaces lab-one, lab-two, … Look around:
+The nodes are the network namespaces lab-one, lab-two, … Try:
   nsenter --net=/run/netns/lab-one kubectl --kubeconfig $lab/one/admin.kubeconfig get nodes -o wide
-  nsenter --net=/run/netns/lab-two ip route          # to the others' pods
-  kill -9 \$(cat $lab/two/ironclad.pid)               # a machine that fails; its pods run on
+  nsenter --net=/run/netns/lab-two ip route          # routes to other nodes' pods
+  kill -9 \$(cat $lab/two/ironclad.pid)               # simulate a node failure; pods keep running
   nsenter --net=/run/netns/lab-two $ironclad join --detach --data-dir $lab/two
-Remove them: just lab-netns down
+Remove the lab: just lab-netns down
 END
 }
 

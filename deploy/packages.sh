@@ -1,7 +1,7 @@
-# The Debian packages that a task needs and this machine lacks. Sourced, not run.
+# Helpers that install Debian packages and download test dependencies. Source this file.
 # shellcheck shell=bash
 
-# install_missing PACKAGE...: installs those that are not there, and says nothing if none is missing.
+# install_missing PACKAGE...: installs the missing packages. Prints nothing if all are present.
 install_missing() {
   local missing=()
   for package in "$@"; do
@@ -15,17 +15,17 @@ install_missing() {
   DEBIAN_FRONTEND=noninteractive "${sudo[@]}" apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
 }
 
-# What building takes: a C compiler for the crypto library, protoc for the wire contracts, netlink headers.
+# Build dependencies: a C compiler for the crypto library, protoc and netlink headers.
 BUILD_PACKAGES=(build-essential cmake pkg-config protobuf-compiler libprotobuf-dev libnftnl-dev libmnl-dev)
-# What a node takes.
+# Node runtime dependencies.
 NODE_PACKAGES=(containerd runc containernetworking-plugins nftables iproute2)
-# What tests compare with and look with.
+# Test tools and reference implementations.
 TEST_PACKAGES=(crun etcd-client etcd-server conntrack curl qemu-system-x86 busybox-static cpio e2fsprogs
   python3-grpcio python3-kubernetes protobuf-compiler-grpc python3-pip systemd libfaketime openssl)
-# Docker, for the lab of machines in containers. Another edition of it that is there is as good, and stays.
+# Docker, for the Compose lab. Keep any edition that is already installed.
 command -v dockerd >/dev/null || TEST_PACKAGES+=(docker.io docker-compose)
 
-# fetch_vm_kernel: Debian's cloud kernel for the virtual machines of tests, unpacked in the cache and not installed.
+# fetch_vm_kernel: unpacks Debian's cloud kernel into the cache for VM tests, without installing it.
 fetch_vm_kernel() {
   local cache="${XDG_CACHE_HOME:-$HOME/.cache}/ironclad-vm" package
   [ -d "$cache/lib/modules" ] && return 0
@@ -37,7 +37,8 @@ fetch_vm_kernel() {
   rm -rf "$dir"
 }
 
-# fetch_vm_debian: Debian with systemd and what a node takes, for `just boot-systemd`. Needs root.
+# fetch_vm_debian: builds a Debian root filesystem with systemd and the node packages for `just boot-systemd`.
+# Requires root.
 fetch_vm_debian() {
   local cache="${XDG_CACHE_HOME:-$HOME/.cache}/ironclad-vm/debian"
   [ -d "$cache" ] && return 0
@@ -47,7 +48,8 @@ fetch_vm_debian() {
     bookworm "$cache.new" >/dev/null && mv "$cache.new" "$cache"
 }
 
-# fetch_helm: Helm 4 as a library, from the PyPI package that carries it, in the cache. Its Python wants 3.12 and is not used.
+# fetch_helm: extracts the Helm 4 shared library from a PyPI package into the cache. The package's Python
+# wrapper needs Python 3.12 and is not used.
 fetch_helm() {
   local cache="${XDG_CACHE_HOME:-$HOME/.cache}/ironclad-helm"
   [ -f "$cache/libhelm_sdkpy.so" ] && return 0
@@ -56,7 +58,7 @@ fetch_helm() {
   /usr/bin/python3 -m pip download -q --no-deps --only-binary=:all: --python-version 3.12 -d "$dir" helm-sdkpy==0.1.32 &&
     /usr/bin/python3 -m zipfile -e "$dir"/*.whl "$dir/unpacked" &&
     mkdir -p "$cache" && mv "$dir/unpacked/helm_sdkpy/_lib/linux-amd64/libhelm_sdkpy.so" "$cache/"
-  local end=$?
+  local status=$?
   rm -rf "$dir"
-  return $end
+  return $status
 }

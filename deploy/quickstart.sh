@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
-# From a checkout to a running web site: installs what is missing, builds, starts a one-node cluster, applies
-# docs/examples/hello.yaml and fetches the page through both Services. Harmless to run again.
-#   --no-install     the machine has all it needs
-#   --data-dir DIR   where the cluster lives (default /var/lib/ironclad)
+# Installs dependencies, builds Ironclad, starts a single-node cluster, applies docs/examples/hello.yaml and
+# fetches the page through both Services. Safe to rerun.
+#
+# --no-install     Skip package installation
+# --data-dir DIR   Set the data directory (default /var/lib/ironclad)
 set -euo pipefail
 cd "$(dirname "$0")/.."
 source deploy/packages.sh
@@ -16,14 +17,14 @@ while [ $# -gt 0 ]; do
   esac
   shift
 done
-[ "$(id -u)" -eq 0 ] || { echo "quickstart: a node needs root (containers, packet rules): sudo $0" >&2; exit 1; }
+[ "$(id -u)" -eq 0 ] || { echo "quickstart: root is required to run containers and set nftables rules. Run: sudo $0" >&2; exit 1; }
 
-say() { printf '\n\033[1m%s\033[0m\n' "$*"; }
-[ "$install" -eq 0 ] || { say "System packages"; install_missing "${BUILD_PACKAGES[@]}" "${NODE_PACKAGES[@]}" curl; echo ok; }
+heading() { printf '\n\033[1m%s\033[0m\n' "$*"; }
+[ "$install" -eq 0 ] || { heading "System packages"; install_missing "${BUILD_PACKAGES[@]}" "${NODE_PACKAGES[@]}" curl; echo ok; }
 
 target="${CARGO_TARGET_DIR:-target}"
 triple="$(uname -m)-unknown-linux-gnu"
-say "Building (the first time takes some minutes)"
+heading "Building (the first time takes a few minutes)"
 cargo build --profile quick --locked --bin ironclad
 RUSTFLAGS="-C target-feature=+crt-static" \
   cargo build --profile quick --locked --target "$triple" -p ironclad-pause -p ironclad-demo
@@ -31,23 +32,23 @@ mkdir -p "$target/quick/images"
 cp "$target/$triple/quick/ironclad-pause" "$target/$triple/quick/ironclad-demo" "$target/quick/images/"
 ironclad="$target/quick/ironclad"
 
-say "Starting the cluster"
+heading "Starting the cluster"
 "$ironclad" up --data-dir "$data_dir" --detach
 
-say "Applying docs/examples/hello.yaml"
+heading "Applying docs/examples/hello.yaml"
 "$ironclad" apply --data-dir "$data_dir" -f docs/examples/hello.yaml
 "$ironclad" rollout status --data-dir "$data_dir" -n hello deployment/hello
 
-say "Pods"
+heading "Pods"
 "$ironclad" get --data-dir "$data_dir" -n hello pods
 cluster_ip=$("$ironclad" get --data-dir "$data_dir" -n hello service hello -o "jsonpath={.spec.clusterIP}")
-say "The page through the Service's cluster IP, http://$cluster_ip"
+heading "Fetching the page through the Service's cluster IP, http://$cluster_ip"
 curl -sf --max-time 5 "http://$cluster_ip"
 node_ip=$("$ironclad" get --data-dir "$data_dir" nodes -o "jsonpath={.items[0].status.addresses[?(@.type==\"InternalIP\")].address}")
-say "The page through the NodePort, http://$node_ip:30080"
+heading "Fetching the page through the NodePort, http://$node_ip:30080"
 curl -sf --max-time 5 "http://$node_ip:30080"
 
-say "Next"
+heading "Next steps"
 cat <<MSG
   export KUBECONFIG=$data_dir/admin.kubeconfig && kubectl get pods -A
   kubectl -n hello scale deployment hello --replicas=5

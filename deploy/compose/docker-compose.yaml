@@ -1,11 +1,11 @@
-# Six machines on one network: three of the control plane, three workers. `just lab-compose` packs their image and starts them;
-# docs/lab.md shows what to do with them.
+# Three control plane nodes and three workers on one network. `just lab-compose` builds the image and starts
+# them. See docs/lab.md.
 x-machine: &machine
   image: ironclad-lab
   pull_policy: never
   init: true
   restart: unless-stopped
-  # Not `privileged`, which also gives devices and whatever else the machine has. What each is for: docs/lab.md.
+  # Avoid `privileged`, which also exposes host devices. docs/lab.md explains each capability.
   cap_drop: [ALL]
   cap_add:
     - SYS_ADMIN
@@ -25,7 +25,7 @@ x-machine: &machine
     - SETPCAP
     - SETUID
     - SYS_CHROOT
-  # Docker's filter refuses pivot_root and keyctl, with which containers are made.
+  # Docker's default seccomp profile blocks pivot_root and keyctl, which the container runtime needs.
   security_opt: [seccomp=unconfined, apparmor=unconfined]
   stop_grace_period: 20s
 

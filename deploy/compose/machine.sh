@@ -1,10 +1,10 @@
 #!/bin/sh
-# The first program of a machine of the lab: makes of a container what an installed system is by the time its services start, and
-# becomes ironclad. `first` starts a cluster; `control-plane` and `node` join it by what the first has left in /join.
+# Entrypoint of a lab node. Sets up cgroups and mounts as an init system would, then execs ironclad. The role
+# `first` creates the cluster; `control-plane` and `node` run the join commands that it writes to /join.
 set -eu
 role=$1
 if [ $# -eq 1 ]; then
-    # Cgroups whose root is the machine's, whatever Docker shows it.
+    # Enter a cgroup namespace rooted at this container, regardless of Docker's settings.
     exec unshare --cgroup "$0" "$role" inside
 fi
 
@@ -12,10 +12,10 @@ cgroups() {
     if [ -e /sys/fs/cgroup/cgroup.controllers ]; then
         umount -l /sys/fs/cgroup
         mount -t cgroup2 cgroup /sys/fs/cgroup
-        # Only a cgroup without processes of its own hands limits down.
+        # A cgroup can delegate controllers only if it contains no processes.
         mkdir -p /sys/fs/cgroup/system
         for pid in $(cat /sys/fs/cgroup/cgroup.procs); do
-            echo "$pid" >/sys/fs/cgroup/system/cgroup.procs || true # ended meanwhile
+            echo "$pid" >/sys/fs/cgroup/system/cgroup.procs || true # the process may have exited
         done
         return
     fi
@@ -31,8 +31,8 @@ cgroups() {
     done
 }
 
-# Writes down how others join, once that is known.
-invite() { # ROLE OPTION...
+# Writes the join command for a role once the cluster can issue tokens.
+write_join_command() { # ROLE OPTION...
     role=$1
     shift
     until ironclad token create "$@" >"/join/$role.new" 2>/dev/null; do sleep 0.2; done
@@ -44,7 +44,7 @@ mount --make-rshared /
 mount -o remount,rw,bind /proc/sys
 mount -t tmpfs run /run
 if [ "$role" = first ]; then
-    (invite node && invite control-plane --control-plane) &
+    (write_join_command node && write_join_command control-plane --control-plane) &
     exec ironclad up
 fi
 until [ -e "/join/$role" ]; do sleep 0.2; done

@@ -1,5 +1,5 @@
-# ClusterTrustBundles (KEP-3257): certificates that pods trust, for the volume source of the same name. As in Kubernetes they are
-# not there until somebody wants them: kubectl apply -f this file.
+# Enables ClusterTrustBundles (KEP-3257), which provide trust anchors to pods through the clusterTrustBundle
+# volume source. As upstream, the API is off by default. Enable it with `kubectl apply -f` on this file.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
@@ -31,7 +31,7 @@ spec:
             - rule: "!has(self.spec.signerName) || self.spec.signerName == '' ? !self.metadata.name.contains(':') : self.metadata.name.startsWith(self.spec.signerName.replace('/', ':') + ':')"
               message: the name must begin with the signer's, as example.com:signer:, or have no colon without one
 ---
-# Who mounts them for pods may read them.
+# Nodes need read access to mount the bundles.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata: {name: cluster-trust-bundle-reader}

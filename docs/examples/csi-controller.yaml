@@ -1,7 +1,8 @@
-# The account of `ironclad csi-controller`. Give it to the pod of the driver's controller (`serviceAccountName`), and add there:
+# ServiceAccount for `ironclad csi-controller`. Set it as the `serviceAccountName` of the driver's controller pod,
+# and add this container:
 #
 #   - name: csi-controller
-#     image: ...                # any image that has the program `ironclad`
+#     image: ...                # any image that contains the `ironclad` binary
 #     command: [ironclad, csi-controller, --csi-address, /csi/csi.sock]
 #     volumeMounts: [{name: socket-dir, mountPath: /csi}]
 apiVersion: v1
@@ -29,7 +30,7 @@ metadata: {name: csi-controller}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: csi-controller}
 subjects: [{kind: ServiceAccount, name: csi-controller, namespace: csi}]
 ---
-# Its lease, and the Secrets that storage classes name.
+# Access to the leader election Lease and to Secrets referenced by StorageClasses.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata: {name: csi-controller, namespace: csi}

@@ -1,4 +1,4 @@
-# A small web site: three pods of the demo server behind a Service, with a greeting from a ConfigMap.
+# A small website: three demo server pods behind a Service, with a greeting from a ConfigMap.
 apiVersion: v1
 kind: Namespace
 metadata:

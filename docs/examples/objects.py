@@ -1,8 +1,8 @@
-"""The API server over gRPC: objects.py SERVER CA CERT KEY, for example
+"""Example gRPC client for the API server. Usage: objects.py SERVER CA CERT KEY
 
     python3 objects.py 127.0.0.1:6443 pki/ca.crt pki/admin.crt pki/admin.key
 
-docs/grpc.md tells how objects_pb2 and objects_pb2_grpc are made. crates/client/examples/objects.rs does the same in Rust.
+docs/grpc.md explains how to generate objects_pb2 and objects_pb2_grpc. crates/client/examples/objects.rs does the same in Rust.
 """
 
 import json
@@ -19,7 +19,7 @@ def read(path):
 
 
 def key(resource, namespace="", name=""):
-    """A core kind as paths name it, and which object or objects of it."""
+    """Returns the key of an object or collection in the core API group."""
     kind = pb.Resource(version="v1", resource=resource)
     return pb.Key(resource=kind, namespace=namespace, name=name)
 
@@ -32,12 +32,12 @@ def main(server, ca, cert, private):
     credentials = grpc.ssl_channel_credentials(read(ca), read(private), read(cert))
     objects = rpc.ObjectsStub(grpc.secure_channel(server, credentials))
 
-    # A list comes in chunks, all at one revision.
+    # List streams chunks from a single revision.
     for chunk in objects.List(pb.ListRequest(key=key("namespaces"))):
         for item in chunk.items:
             print("namespace", item.name)
 
-    # Server-side apply: we own the fields we name, and make the object if there is none.
+    # Server-side apply takes ownership of the given fields and creates the object if needed.
     greeting = key("configmaps", "default", "greeting")
 
     def apply(words):
@@ -54,7 +54,7 @@ def main(server, ca, cert, private):
     first = apply("hello")
     print("applied", text(first))
 
-    # A watch from that revision on sees what comes after it.
+    # Watch for changes after that revision.
     events = objects.Watch(
         pb.WatchRequest(
             key=key("configmaps", "default"),
@@ -72,7 +72,7 @@ def main(server, ca, cert, private):
             print("changed to", text(event.object))
     events.cancel()
 
-    # What goes wrong carries the Kubernetes Status as JSON.
+    # Errors carry a JSON-encoded Kubernetes Status in the trailing metadata.
     try:
         objects.Get(pb.GetRequest(key=greeting))
     except grpc.RpcError as error:

@@ -1,5 +1,5 @@
-# StorageVersionMigrations (KEP-4192): each has all objects of a resource stored anew. As in Kubernetes they are not there until
-# somebody wants them: kubectl apply -f this file.
+# Enables StorageVersionMigrations (KEP-4192), which rewrite all stored objects of a resource. As upstream, the
+# API is off by default. Enable it with `kubectl apply -f` on this file.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:

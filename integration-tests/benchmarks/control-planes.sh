@@ -1,27 +1,28 @@
 #!/bin/sh
-# Measures whole control planes, as the figures that we quote were taken: `ironclad up --no-node`, and etcd with Kubernetes' API server,
-# scheduler and controller manager, which are in KUBERNETES_BIN. A shared machine is quicker in one minute than in the next, so they take
-# turns, and who does not have the turn is stopped.
+# Benchmarks complete control planes, matching the setup of the quoted results: `ironclad up --no-node` against
+# etcd, kube-apiserver, kube-scheduler and kube-controller-manager from KUBERNETES_BIN. The speed of a shared
+# host varies, so the two alternate and the idle one is paused.
 # usage: control-planes.sh DIRECTORY_OF_RELEASE_BINARIES [TURNS]
-# Prints for each load the median rates, how many times the rate of Kubernetes ours is in the same turn (median, least and most), and
-# how many times the quoted rate the goal is. The data lies below TMPDIR: point that at a real disk.
+#
+# For each load, prints the median throughputs, the per-turn ratio of Ironclad to Kubernetes (median, minimum,
+# maximum) and the ratio of goal to quoted result. Data is written under TMPDIR, which should be on a real disk.
 set -eu
-bin=$1 turns=${2:-7} port=${PORT:-27443} who=kubernetes
-: "${KUBERNETES_BIN:?names the directory of etcd, kube-apiserver, kube-scheduler and kube-controller-manager}"
+bin=$1 turns=${2:-7} port=${PORT:-27443} target=kubernetes
+: "${KUBERNETES_BIN:?must be the directory that contains etcd, kube-apiserver, kube-scheduler and kube-controller-manager}"
 data=$(mktemp -d)
 pki=$data/pki
 . "$(dirname "$0")/servers.sh"
 ours='' others=''
-trap 'end; rm -rf "$data"' EXIT
+trap 'kill_all; rm -rf "$data"' EXIT
 trap 'exit 1' INT TERM
 
-end() {
+kill_all() {
     # shellcheck disable=SC2086
     kill -KILL $ours $others $server $store 2>/dev/null || true
     wait 2>/dev/null
 }
 
-# load WHO OPERATION SETTING…
+# load TARGET OPERATION SETTING…
 # shellcheck disable=SC2086
 load() {
     case $1 in
@@ -35,8 +36,8 @@ load() {
     "$bin/examples/load_api" "$address" "$keys" "$@"
 }
 
-afresh() {
-    end
+reset_cluster() {
+    kill_all
     rm -rf "$data/store" "$data/up"
     "$bin/ironclad" up --no-node --data-dir "$data/up" --api-listen "127.0.0.1:$((port + 3))" >>"$data/up.log" 2>&1 &
     ours=$! others=''
@@ -48,18 +49,18 @@ afresh() {
     others=$!
     "$KUBERNETES_BIN/kube-controller-manager" "$@" --root-ca-file "$pki/ca.crt" >>"$data/others.log" 2>&1 &
     others="$others $!"
-    # Until its controllers have filled their caches.
+    # Wait for the controllers' caches to sync.
     sleep 5
 }
 
-# row LABEL GOAL QUOTED OPERATION SETTING…; a `@` in a setting stands for the turn.
+# row LABEL GOAL QUOTED OPERATION SETTING…: `@` in a setting is replaced by the turn number.
 row() {
     label=$1 goal=$2 quoted=$3
     shift 3
     for turn in $(seq "$turns"); do
-        for whose in ours kubernetes; do
+        for side in ours kubernetes; do
             # shellcheck disable=SC2046
-            load $whose $(echo "$@" | sed "s/@/$turn/") >"$data/$whose.row"
+            load $side $(echo "$@" | sed "s/@/$turn/") >"$data/$side.row"
         done
         cat "$data/ours.row" "$data/kubernetes.row" | awk -F '|' '{ rate[NR] = $3 + 0 } END { print rate[1], rate[2], rate[1] / rate[2] }'
     done >"$data/turns"
@@ -67,7 +68,7 @@ row() {
         "$(nth 3 $middle)" "$(nth 3 1)" "$(nth 3 "$turns")" "$(awk "BEGIN { printf \"%.1f\", $goal / $quoted }")"
 }
 
-# nth COLUMN N: the figure of the turns that is the Nth from below.
+# nth COLUMN N: prints the Nth smallest value in the column.
 nth() {
     cut -d ' ' -f "$1" "$data/turns" | sort -g | sed -n "$2p"
 }
@@ -79,17 +80,17 @@ cat >"$data/kubeconfig" <<END
  clusters: [{name: it, cluster: {server: "https://127.0.0.1:$port", certificate-authority: "$pki/ca.crt"}}],
  users: [{name: it, user: {client-certificate: "$pki/admin.crt", client-key: "$pki/admin.key"}}]}
 END
-printf '| load | ironclad | %s | times its rate | goal |\n' "$("$KUBERNETES_BIN/kube-apiserver" --version)"
-afresh
+printf '| load | ironclad | %s | throughput ratio | goal |\n' "$("$KUBERNETES_BIN/kube-apiserver" --version)"
+reset_cluster
 row 'create pod, 1 client' 1000 121 create kind=pod clients=1 from=@000000 seconds=1
 row 'create ConfigMap, 1 client' 1000 336 create kind=configmap clients=1 from=@000000 seconds=1
-afresh
+reset_cluster
 row 'create pod, 64 clients' 5000 478 create kind=pod from=@000000 seconds=1
-afresh
+reset_cluster
 row 'create ConfigMap, 64 clients' 8000 815 create kind=configmap from=@000000 seconds=1
-afresh
-for whose in ours kubernetes; do
-    for turn in $(seq "$turns"); do load $whose create kind=pod count=1000 from="${turn}000000" >/dev/null; done
+reset_cluster
+for side in ours kubernetes; do
+    for turn in $(seq "$turns"); do load $side create kind=pod count=1000 from="${turn}000000" >/dev/null; done
 done
 row 'get pod, 16 clients' 25000 2644 get kind=pod clients=16 from=1000000 seconds=1
 row 'patch a label of a pod, 16 clients' 4000 260 patch kind=pod clients=16 from=@000000 seconds=1

@@ -1,7 +1,9 @@
 #!/bin/sh
-# Measures our DNS server beside Debian's dnsmasq and BIND: the same names, each on one core, dnsperf on another.
+# Benchmarks ironclad-dns against Debian's dnsmasq and BIND with the same records. The server runs on one core
+# and dnsperf on another.
 # usage: dns.sh DIRECTORY_OF_RELEASE_BINARIES [SECONDS_EACH] [SERVICES]
-# Prints the rows of a table: server; questions answered a second; lost; mean time to the answer; processor time each.
+#
+# Columns: server, queries per second, lost queries, mean latency, CPU time per query.
 set -eu
 bin=$1 seconds=${2:-10} services=${3:-10000} port=25353
 data=$(mktemp -d)
@@ -14,8 +16,7 @@ stop() {
     pid=''
 }
 
-# Of ten questions seven are for a Service's address, one for an IPv6 address that it lacks, and two, as resolvers ask with
-# their search paths, for names that are not there.
+# Query mix: 70% Service A records, 10% AAAA with no data, 20% NXDOMAIN as caused by search path expansion.
 awk -v n="$services" 'BEGIN {
     for (i = 0; i < n; i++) {
         name = "s" i ".ns.svc.cluster.local"
@@ -26,7 +27,7 @@ awk -v n="$services" 'BEGIN {
         print ip, "s" i ".ns.svc.cluster.local" > "'"$data"'/hosts"
         print "s" i ".ns.svc IN A", ip > "'"$data"'/records"
     }
-}' >"$data/questions"
+}' >"$data/queries"
 printf '$TTL 5\n@ IN SOA ns.dns hostmaster 1 7200 1800 86400 5\n@ IN NS ns.dns\nns.dns IN A 10.96.0.10\n' |
     cat - "$data/records" >"$data/zone"
 cat >"$data/named.conf" <<END
@@ -46,14 +47,14 @@ measure() {
         [ $tries -lt 30 ] || { cat "$data/log"; exit 1; }
     done
     ticks=$(awk '{print $14 + $15}' "/proc/$pid/stat")
-    taskset -c 1 dnsperf -s 127.0.0.1 -p $port -d "$data/questions" -l "$seconds" -c 16 -q 256 >"$data/said"
+    taskset -c 1 dnsperf -s 127.0.0.1 -p $port -d "$data/queries" -l "$seconds" -c 16 -q 256 >"$data/output"
     ticks=$(($(awk '{print $14 + $15}' "/proc/$pid/stat") - ticks))
     awk -v name="$name" -v ticks="$ticks" -v hz="$(getconf CLK_TCK)" '
         /Queries completed/ { done = $3 }
         /Queries lost/ { lost = $3 }
         /Queries per second/ { rate = $4 }
         /Average Latency/ { mean = $4 }
-        END { printf "| %s | %d | %d | %.2f ms | %.1f us |\n", name, rate, lost, mean * 1000, ticks / hz / done * 1e6 }' "$data/said"
+        END { printf "| %s | %d | %d | %.2f ms | %.1f us |\n", name, rate, lost, mean * 1000, ticks / hz / done * 1e6 }' "$data/output"
     stop
 }
 

@@ -1,8 +1,10 @@
 #!/bin/sh
-# Measures the Ingress controller beside Debian's nginx as a reverse proxy: in turns, in front of the same pod, on all cores.
+# Benchmarks the Ingress controller against Debian's nginx. They alternate, proxy to the same backend and use
+# all cores.
 # usage: ingress.sh DIRECTORY_OF_RELEASE_BINARIES [SECONDS_EACH] [ROUNDS]
-# Prints the rows of a table: server; load; requests a second; median and p99; processor time of the proxy for one request.
-# Each is the median of the rounds: the pace of a machine changes more from second to second than the two differ.
+#
+# Columns: server, load, requests per second, p50, p99, proxy CPU time per request. Each value is the median
+# across rounds, because host noise exceeds the difference between the two.
 set -eu
 bin=$1 seconds=${2:-2} rounds=${3:-9} port=26080
 here=$(cd "$(dirname "$0")/../../crates/ingress" && pwd)
@@ -26,13 +28,13 @@ http {
     server {
         listen 127.0.0.1:$((port + 1));
         listen 127.0.0.1:$((port + 2)) ssl;
-        ssl_protocols TLSv1.3; # as ours
+        ssl_protocols TLSv1.3; # matches ironclad-ingress
         ssl_certificate $cert; ssl_certificate_key $key;
         location / {
             proxy_pass http://pods; proxy_http_version 1.1; proxy_set_header Connection "";
             proxy_set_header Host \$host; proxy_set_header X-Real-IP \$remote_addr;
             proxy_set_header X-Forwarded-For \$remote_addr; proxy_set_header X-Forwarded-Proto \$scheme;
-            proxy_set_header X-Forwarded-Host \$http_host; # as ours
+            proxy_set_header X-Forwarded-Host \$http_host; # matches ironclad-ingress
         }
     }
 }
@@ -53,22 +55,22 @@ for n in 1 2 3 4; do
     done
 done
 
-# Processor time of a server and its workers so far, in ticks.
+# Prints the cumulative CPU time of a server and its workers, in clock ticks.
 ticks() {
-    # shellcheck disable=SC2046 # one word for each
+    # shellcheck disable=SC2046 # word splitting is intended
     cat "/proc/$1/stat" $(pgrep -P "$1" | sed 's|.*|/proc/&/stat|') | awk '{ sum += $14 + $15 } END { print sum }'
 }
 
 measure() {
     name=$1 pid=$2 url=$3
     before=$(ticks "$pid")
-    wrk --latency -t 1 -c "$connections" -d "$seconds" "$url" >"$data/said"
+    wrk --latency -t 1 -c "$connections" -d "$seconds" "$url" >"$data/output"
     after=$(ticks "$pid")
-    if grep -E 'Non-2xx|Socket errors' "$data/said"; then exit 1; fi
+    if grep -E 'Non-2xx|Socket errors' "$data/output"; then exit 1; fi
     awk -v ticks=$((after - before)) -v hz="$(getconf CLK_TCK)" '
         function ms(time) { return time * (time ~ /us/ ? 0.001 : time ~ /ms/ ? 1 : 1000) }
-        / 50% / { half = ms($2) } / 99% / { most = ms($2) } /requests in/ { done = $1 } /Requests\/sec/ { rate = $2 }
-        END { printf "%d %.2f %.2f %.1f\n", rate, half, most, ticks / hz / done * 1e6 }' "$data/said" >>"$data/$name.rounds"
+        / 50% / { p50 = ms($2) } / 99% / { p99 = ms($2) } /requests in/ { done = $1 } /Requests\/sec/ { rate = $2 }
+        END { printf "%d %.2f %.2f %.1f\n", rate, p50, p99, ticks / hz / done * 1e6 }' "$data/output" >>"$data/$name.rounds"
 }
 
 # median SERVER COLUMN

@@ -1,10 +1,11 @@
 # shellcheck shell=sh disable=SC2154
-# Starts and stops a store and an API server for the benchmarks: those in $bin if $who is `ours`, else those in $KUBERNETES_BIN.
-# They listen on $port and the two after it, keep all in $data, and have the certificates in $pki.
+# Starts and stops a store and an API server for benchmarks. Uses the binaries in $bin if $target is `ours`,
+# otherwise those in $KUBERNETES_BIN. They listen on $port and the next two ports, store data in $data and read
+# certificates from $pki.
 server='' store=''
 
 start_store() {
-    case $who in
+    case $target in
     ours)
         "$bin/ironclad-store" --set data_dir="$data/store" --set client.listen="127.0.0.1:$((port + 1))" \
             --set initial_cluster="bench=http://127.0.0.1:$((port + 2))" --set name=bench \
@@ -20,7 +21,7 @@ start_store() {
 }
 
 start_server() {
-    case $who in
+    case $target in
     ours)
         "$bin/ironclad-apiserver" --set listen="127.0.0.1:$port" --set store.endpoints="http://127.0.0.1:$((port + 1))" \
             --set tls.ca="$pki/ca.crt" --set tls.cert="$pki/apiserver.crt" --set tls.key="$pki/apiserver.key" \

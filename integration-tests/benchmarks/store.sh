@@ -1,14 +1,15 @@
 #!/bin/sh
-# Measures ironclad-store beside the machine's etcd: same client, same disk, taking turns, one and three members.
+# Benchmarks ironclad-store against the host's etcd with the same client and disk, with one and three members.
 # usage: store.sh DIRECTORY_OF_RELEASE_BINARIES [SECONDS_EACH]
-# Prints table rows, one per server and load. The data lies below TMPDIR: point that at a real disk.
+#
+# Prints one row per server and load. Data is written under TMPDIR, which should be on a real disk.
 set -eu
 bin=$1 seconds=${2:-5}
 data=$(mktemp -d)
 pids=
 trap 'stop; rm -rf "$data"' EXIT
 
-# start SERVER MEMBERS: begins or goes on with a cluster of its own; sets urls and pids.
+# start SERVER MEMBERS: starts or resumes that cluster, and sets urls and pids.
 start() {
     server=$1 members=$2 pids= urls= cluster=
     case $server in etcd) port=24700 ;; *) port=24800 ;; esac
@@ -47,7 +48,7 @@ row() {
     "$bin/examples/load" "$urls" "$@" pids="$pids"
 }
 
-# both MEMBERS OPERATION…: the same against each, on a cluster that is there before and after.
+# both MEMBERS OPERATION…: runs the load against each server. Data persists between calls.
 both() {
     members=$1
     shift

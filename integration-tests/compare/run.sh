@@ -1,7 +1,8 @@
 #!/bin/sh
-# Compares our API server with Kubernetes', field by field: see fields.py. Both run on their own, on loopback.
+# Compares ironclad-apiserver with kube-apiserver field by field (see fields.py). Both run standalone on
+# loopback.
 # usage: KUBERNETES_BIN=DIRECTORY run.sh IRONCLAD [KIND...]
-# KUBERNETES_BIN has kube-apiserver and etcd, of any version near to 1.36.
+# KUBERNETES_BIN must contain etcd and a kube-apiserver close to version 1.36.
 set -eu
 ironclad=$1 port=${PORT:-28443}
 shift

@@ -1,9 +1,11 @@
 #!/usr/bin/env bash
-# stories.sh BUILD [NAME]: tells the stories of a control plane to Kubernetes' own, which is in KUBERNETES_BIN, to see that they ask
-# for the right thing. BUILD is cargo's directory `debug`. What is only ours, or newer than that Kubernetes, fails. Needs root.
+# Usage: stories.sh BUILD [NAME]
+#
+# Runs the control plane scenarios against upstream Kubernetes in KUBERNETES_BIN to validate their expectations.
+# BUILD is cargo's `debug` directory. Scenarios for Ironclad-only or newer features fail. Requires root.
 set -euo pipefail
 
-# The test starts and ends its cluster with `ironclad up|down ... --data-dir DIR`: this file is that program too.
+# The test manages its cluster with `ironclad up|down ... --data-dir DIR`. This script also acts as that binary.
 up() {
     local port=${*: -3:1} pki=${*: -1}/pki
     cd "${*: -1}"
@@ -22,13 +24,13 @@ users: [{name: c, user: {client-certificate: $pki/admin.crt, client-key: $pki/ad
 contexts: [{name: c, context: {cluster: c, user: c}}]
 current-context: c
 END
-    ask() { curl -fs --retry 90 --retry-delay 1 --retry-all-errors --cacert pki/ca.crt -E pki/admin.crt --key pki/admin.key "https://$port$1"; }
-    ask /readyz
+    api_get() { curl -fs --retry 90 --retry-delay 1 --retry-all-errors --cacert pki/ca.crt -E pki/admin.crt --key pki/admin.key "https://$port$1"; }
+    api_get /readyz
     local client=(--kubeconfig admin.kubeconfig --leader-elect=false --secure-port 0)
     start kube-scheduler "${client[@]}"
     start kube-controller-manager "${client[@]}" --root-ca-file pki/ca.crt --service-account-private-key-file pki/sa.key \
         --cluster-signing-cert-file pki/ca.crt --cluster-signing-key-file pki/ca.key --node-monitor-grace-period 10m
-    ask /api/v1/namespaces/default/serviceaccounts/default
+    api_get /api/v1/namespaces/default/serviceaccounts/default
 }
 
 case ${0##*/}:$1 in

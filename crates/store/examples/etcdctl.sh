@@ -1,12 +1,12 @@
 #!/bin/sh
-# Says the same things with etcdctl to two empty etcd v3 servers and shows where the answers differ.
+# Runs the same etcdctl commands against two empty etcd v3 servers and prints the differences.
 # usage: etcdctl.sh REFERENCE_ENDPOINT OUR_ENDPOINT
 set -u
 export ETCDCTL_API=3
 reference=$1 ours=$2 differences=0
 
-# Answers without what may differ: members, terms and lease ids chosen by the server.
-ask() {
+# Runs etcdctl and masks server-chosen values: member details, terms and lease IDs.
+run_etcdctl() {
     endpoint=$1
     shift
     timeout 10 etcdctl --endpoints="$endpoint" --command-timeout=5s "$@" 2>&1 |
@@ -14,14 +14,14 @@ ask() {
                 s/"(ts|target)":"[^"]*"/"\1":""/g
                 s/"(ClusterID|MemberID|RaftTerm|ID)" : [0-9]+/"\1" : N/
                 s/"(Name|ClientURL)" : .*/"\1" : S/
-                /"PeerURL"/d # a store that stays alone has none
+                /"PeerURL"/d # a standalone store has no peer URL
                 s#(http://)?127\.0\.0\.1:[0-9]+#SERVER#g
                 s/took = [^ ]*/took = T/'
 }
 
 both() {
-    left=$(ask "$reference" "$@")
-    right=$(ask "$ours" "$@")
+    left=$(run_etcdctl "$reference" "$@")
+    right=$(run_etcdctl "$ours" "$@")
     if [ "$left" = "$right" ]; then
         echo "same: etcdctl $*"
     else
@@ -30,10 +30,10 @@ both() {
     fi
 }
 
-# Transactions and watches are read from standard input, or run until stopped.
+# txn and watch need their own helpers: one reads stdin, and the other runs until stopped.
 txn() {
-    left=$(printf '%b' "$1" | ask "$reference" txn)
-    right=$(printf '%b' "$1" | ask "$ours" txn)
+    left=$(printf '%b' "$1" | run_etcdctl "$reference" txn)
+    right=$(printf '%b' "$1" | run_etcdctl "$ours" txn)
     [ "$left" = "$right" ] && echo "same: txn" && return
     differences=$((differences + 1))
     printf 'DIFFERS: txn %s\n--- reference\n%s\n--- ours\n%s\n' "$1" "$left" "$right"

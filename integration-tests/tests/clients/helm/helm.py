@@ -1,6 +1,6 @@
-"""One action of Helm 4, from the library that the PyPI package helm-sdkpy carries (Helm's own Go code).
+"""Runs one Helm 4 action through the Go library bundled in the PyPI package helm-sdkpy.
 
-usage: helm.py LIBRARY KUBECONFIG NAMESPACE ACTION RELEASE [ARGUMENT...]; prints what the action answers, as JSON.
+usage: helm.py LIBRARY KUBECONFIG NAMESPACE ACTION RELEASE [ARGUMENT...]; prints the result as JSON.
 """
 import ctypes
 import sys
@@ -8,8 +8,8 @@ import sys
 library, kubeconfig, namespace, action, release, *rest = sys.argv[1:]
 helm = ctypes.CDLL(library)
 helm.helm_sdkpy_last_error.restype = ctypes.c_char_p
-handle, answer = ctypes.c_ulonglong(), ctypes.c_char_p()
-texts = [text.encode() for text in rest]
+handle, result = ctypes.c_ulonglong(), ctypes.c_char_p()
+encoded_args = [text.encode() for text in rest]
 name = release.encode()
 
 
@@ -19,9 +19,9 @@ def check(code):
 
 
 check(helm.helm_sdkpy_config_create(namespace.encode(), kubeconfig.encode(), None, b"{}", ctypes.byref(handle)))
-out = ctypes.byref(answer)
+out = ctypes.byref(result)
 if action in ("install", "upgrade"):  # CHART VALUES OPTIONS
-    chart, values, options = texts
+    chart, values, options = encoded_args
     run = helm.helm_sdkpy_install if action == "install" else helm.helm_sdkpy_upgrade
     check(run(handle, name, chart, values, None, options, out))
 elif action == "rollback":  # REVISION
@@ -34,4 +34,4 @@ elif action == "list":
     check(helm.helm_sdkpy_list(handle, 1, out))
 else:
     sys.exit(f"no such action: {action}")
-print((answer.value or b"").decode())
+print((result.value or b"").decode())

@@ -1,5 +1,5 @@
-"""What people do with the Python client of Kubernetes: its generated APIs, utils.create_from_yaml, watches, and the dynamic
-client, with a kind of their own. KUBECONFIG says where; the argument is a manifest."""
+"""Tests the Kubernetes Python client: generated APIs, utils.create_from_yaml, watches, and the dynamic client with a
+custom resource. KUBECONFIG selects the cluster. The argument is the path of a manifest."""
 
 import json
 import sys
@@ -11,49 +11,49 @@ from kubernetes.client.rest import ApiException
 GROUP = "example.org"
 
 
-def check(holds, what):
-    if not holds:
-        raise SystemExit(f"not so: {what}")
-    print("ok:", what)
+def check(condition, description):
+    if not condition:
+        raise SystemExit(f"check failed: {what}")
+    print("ok:", description)
 
 
-def refused(call, status, reason):
+def expect_error(call, status, reason):
     try:
         call()
     except ApiException as error:
         body = error.body if isinstance(error.body, str) else error.body.decode()
-        check(error.status == status and f'"reason":"{reason}"' in body, f"refused with {reason}")
+        check(error.status == status and f'"reason":"{reason}"' in body, f"rejected with {reason}")
         return
-    raise SystemExit(f"not refused with {reason}")
+    raise SystemExit(f"not rejected with {reason}")
 
 
-def typed(core, apps):
+def test_typed_client(core, apps):
     check("default" in [n.metadata.name for n in core.list_namespace().items], "namespaces are listed")
     body = client.V1ConfigMap(metadata=client.V1ObjectMeta(name="typed"), data={"a": "1"})
-    made = core.create_namespaced_config_map("default", body)
-    check(made.metadata.creation_timestamp.tzinfo is not None, "times are parsed")
-    refused(lambda: core.create_namespaced_config_map("default", body), 409, "AlreadyExists")
-    made.data["b"] = "2"
-    changed = core.replace_namespaced_config_map("typed", "default", made)
-    refused(lambda: core.replace_namespaced_config_map("typed", "default", made), 409, "Conflict")
+    created = core.create_namespaced_config_map("default", body)
+    check(created.metadata.creation_timestamp.tzinfo is not None, "times are parsed")
+    expect_error(lambda: core.create_namespaced_config_map("default", body), 409, "AlreadyExists")
+    created.data["b"] = "2"
+    changed = core.replace_namespaced_config_map("typed", "default", created)
+    expect_error(lambda: core.replace_namespaced_config_map("typed", "default", created), 409, "Conflict")
     patch = {"data": {"a": None}}
     changed = core.patch_namespaced_config_map("typed", "default", patch)
     check(changed.data == {"b": "2"}, "a merge patch removes a key")
     page = core.list_namespaced_config_map("default", limit=1)
-    check(len(page.items) == 1 and page.metadata._continue, "a list has pages")
+    check(len(page.items) == 1 and page.metadata._continue, "a list is paginated")
     rest = core.list_namespaced_config_map("default", _continue=page.metadata._continue)
-    check(rest.items, "and goes on")
+    check(rest.items, "the continue token returns the next page")
     deleted = core.delete_namespaced_config_map("typed", "default")
-    # Newer releases leave it as it came.
+    # Newer client releases return a plain dict.
     status = deleted["status"] if isinstance(deleted, dict) else deleted.status
-    check(status == "Success", "a deletion says so")
-    refused(lambda: core.read_namespaced_config_map("typed", "default"), 404, "NotFound")
+    check(status == "Success", "delete returns Success")
+    expect_error(lambda: core.read_namespaced_config_map("typed", "default"), 404, "NotFound")
     scale = apps.patch_namespaced_deployment_scale("hello", "hello", {"spec": {"replicas": 2}})
     check(scale.spec.replicas == 2, "a deployment is scaled")
-    check(apps.read_namespaced_deployment("hello", "hello").spec.replicas == 2, "and has it")
+    check(apps.read_namespaced_deployment("hello", "hello").spec.replicas == 2, "the deployment has the new replica count")
 
 
-def watched(core):
+def test_watch(core):
     seen = []
 
     def write():
@@ -78,11 +78,11 @@ def watched(core):
             events.stop()
     writing.join()
     added = [("ADDED", f"watched-{number}") for number in range(3)]
-    check(seen == added + [("DELETED", "watched-1")], "a watch tells all, in order")
+    check(seen == added + [("DELETED", "watched-1")], "a watch delivers all events in order")
 
 
-def dynamically(api):
-    definition = {
+def test_dynamic_client(api):
+    crd = {
         "apiVersion": "apiextensions.k8s.io/v1",
         "kind": "CustomResourceDefinition",
         "metadata": {"name": f"crons.{GROUP}"},
@@ -111,11 +111,11 @@ def dynamically(api):
         },
     }
     resources = dynamic.DynamicClient(api)
-    definitions = resources.resources.get(
+    crds = resources.resources.get(
         api_version="apiextensions.k8s.io/v1", kind="CustomResourceDefinition"
     )
-    definitions.create(body=definition)
-    for event in definitions.watch(name=f"crons.{GROUP}", timeout=30):
+    crds.create(body=crd)
+    for event in crds.watch(name=f"crons.{GROUP}", timeout=30):
         conditions = (event["object"].status or {}).get("conditions") or []
         if any(c["type"] == "Established" and c["status"] == "True" for c in conditions):
             break
@@ -127,16 +127,16 @@ def dynamically(api):
         "metadata": {"name": "mine"},
         "spec": {"text": "short"},
     }
-    made = crons.create(body=body, namespace="default")
-    check(made.spec.text == "short", "a kind of our own is created")
+    created = crons.create(body=body, namespace="default")
+    check(created.spec.text == "short", "a custom resource is created")
     body["spec"]["text"] = "much too long"
     try:
         crons.patch(body=body, namespace="default", content_type="application/merge-patch+json")
-        raise SystemExit("too long, and taken")
+        raise SystemExit("a value over maxLength was accepted")
     except dynamic.exceptions.UnprocessibleEntityError:
-        print("ok: its schema is kept")
+        print("ok: the CRD schema is enforced")
     body["spec"]["text"] = "applied"
-    # As text: releases before 24 send an object of this content type not at all.
+    # Serialize the body: releases before 24 cannot send a dict with this content type.
     applied = crons.server_side_apply(
         name="mine",
         body=json.dumps(body),
@@ -145,10 +145,10 @@ def dynamically(api):
         force_conflicts=True,
     )
     managers = [m.manager for m in applied.metadata.managedFields]
-    check(applied.spec.text == "applied" and "py" in managers, "it is applied by the server")
-    check([c.metadata.name for c in crons.get(namespace="default").items] == ["mine"], "and listed")
+    check(applied.spec.text == "applied" and "py" in managers, "server-side apply updates the custom resource")
+    check([c.metadata.name for c in crons.get(namespace="default").items] == ["mine"], "the custom resource is listed")
     crons.delete(name="mine", namespace="default")
-    definitions.delete(name=f"crons.{GROUP}")
+    crds.delete(name=f"crons.{GROUP}")
 
 
 def main(manifest):
@@ -161,12 +161,12 @@ def main(manifest):
         utils.create_from_yaml(api, manifest)
         raise SystemExit("created twice")
     except utils.FailToCreateError as error:
-        # A node port that is taken is refused before anybody looks whether the service is there.
+        # Node port allocation fails (422) before the API server checks whether the Service exists.
         codes = sorted({e.status for e in error.api_exceptions})
-        check(codes == [409, 422], "and not twice")
-    typed(core, apps)
-    watched(core)
-    dynamically(api)
+        check(codes == [409, 422], "creating the manifest again fails")
+    test_typed_client(core, apps)
+    test_watch(core)
+    test_dynamic_client(api)
 
 
 if __name__ == "__main__":

@@ -1,9 +1,9 @@
 #!/bin/bash
-# Runs in the virtual machine of install.rs: looks at the services, and upgrades each while pods run.
+# Runs in the VM started by install.rs. Checks the services, then upgrades them while pods are running.
 cd / || exit 1
 run() { echo "# $*" && "$@"; }
 
-look() (
+check_install() (
     set -e
     until ironclad get nodes | grep -w Ready >/dev/null; do sleep 1; done
     run ironclad get nodes
@@ -13,7 +13,7 @@ look() (
     ip=$(ironclad get -n hello service hello -o 'jsonpath={.spec.clusterIP}')
     until curl -sS --max-time 5 "$ip"; do sleep 1; done
 
-    # Another build: the same programs, and a byte more.
+    # Simulate a new build by appending a byte to each binary.
     mkdir /new
     for program in /usr/bin/ironclad*; do
         cp "$program" /new/
@@ -25,7 +25,7 @@ look() (
     echo "containers before: $before"
     echo "containers after:  $after"
     [ "$before" = "$after" ]
-    # An emulated API server is away for so long that its nodes count as lost: requests are counted in apart.rs.
+    # Retry: under emulation the API server is down long enough for nodes to be marked unreachable.
     until curl -sS --max-time 5 "$ip"; do sleep 1; done
     run ironclad get -n hello pods
     run systemd-analyze --no-pager security ironclad-store ironclad-proxy | tail -1
@@ -37,8 +37,8 @@ containers() {
     pgrep -x demo | sort -n | tr '\n' ' '
 }
 
-look
-ended=$?
-[ $ended = 0 ] || journalctl --no-pager -u 'ironclad*' | tail -150
-echo "VERDICT$ended"
+check_install
+status=$?
+[ $status = 0 ] || journalctl --no-pager -u 'ironclad*' | tail -150
+echo "VERDICT$status"
 poweroff -f
