@@ -175,8 +175,8 @@ def paths(server):
         root = "/api/v1" if version == "v1" else "/apis/" + version
         for resource in server.request("GET", root)[1].get("resources", []):
             if "/" not in resource["name"] and "create" in resource["verbs"]:
-                position = f"/namespaces/{NAMESPACE}" if resource["namespaced"] else ""
-                yield (version, resource["kind"]), f"{root}{position}/{resource['name']}"
+                scope = f"/namespaces/{NAMESPACE}" if resource["namespaced"] else ""
+                yield (version, resource["kind"]), f"{root}{scope}/{resource['name']}"
 
 
 def main(theirs, ours, token, *kinds):

@@ -13,7 +13,7 @@ GROUP = "example.org"
 
 def check(condition, description):
     if not condition:
-        raise SystemExit(f"check failed: {what}")
+        raise SystemExit(f"check failed: {description}")
     print("ok:", description)
 
 
