@@ -6,8 +6,9 @@
 
 use std::sync::LazyLock;
 
-use api::catalog::{Catalog, Resource};
+use api::catalog::Catalog;
 use api::field_selector::FieldSelector;
+use api::resource::Resource;
 use apimachinery::codec::{json, protobuf, yaml};
 use apimachinery::patch;
 use apimachinery::quantity::Quantity;
@@ -205,7 +206,12 @@ pub fn definition(data: &[u8]) {
 
         // An invalid CRD is never served.
         if is_valid {
-            api::apiextensions::validate_custom_resource(&resource, &object, None, &mut errors);
+            api::validation::custom_resource::validate_custom_resource(
+                &resource,
+                &object,
+                None,
+                &mut errors,
+            );
         }
 
         let _row =
@@ -261,7 +267,7 @@ pub fn json_path(data: &[u8]) {
 pub fn json_text(data: &[u8]) {
     // The raw scanner must also tolerate invalid JSON.
     let members: Vec<&[u8]> =
-        apimachinery::codec::raw_json::members(data).map(|(_, at)| &data[at]).collect();
+        apimachinery::raw_json::members(data).map(|(_, at)| &data[at]).collect();
     if let Ok(value) = json::parse(data) {
         assert!(value.as_object().is_none() || members.iter().all(|v| json::parse(v).is_ok()));
         let written = value.to_bytes();

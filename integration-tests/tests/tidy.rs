@@ -24,8 +24,25 @@ const CRATES: &[(&str, &[&str])] = &[
     ("proxy", &["apimachinery", "client", "daemon"]),
     ("dns", &["client", "daemon"]),
     ("ingress", &["client", "daemon"]),
+    ("csi-controller", &["apimachinery", "client", "daemon", "wire"]),
+    ("simulator", &["apimachinery", "client", "daemon", "wire"]),
     (
         "cli",
+        &[
+            "apimachinery",
+            "auth",
+            "client",
+            "cluster",
+            "csi-controller",
+            "daemon",
+            "node-agent",
+            "proxy",
+            "simulator",
+            "wire",
+        ],
+    ),
+    (
+        "cluster",
         &[
             "apimachinery",
             "wire",
@@ -50,17 +67,10 @@ const CRATES: &[(&str, &[&str])] = &[
 /// This list may only shrink. Do not add a module to it: move the shared item instead.
 const REMAINING_CYCLES: &[(&str, &str)] = &[
     (
-        "crates/api",
-        "apiextensions catalog conversion defaults printers quota strategy validation warnings",
-    ),
-    ("crates/apimachinery", "codec error schema value"),
-    (
         "crates/apiserver",
         "admission authentication authorization config controllers egress endpoints metrics registry request",
     ),
-    ("crates/cel", "eval functions lexer library parser"),
     ("crates/client", "batch client"),
-    ("crates/daemon", "context health net"),
     (
         "crates/node-agent",
         "cm config eviction host images logs node_shutdown node_status plugin_manager pod pod_workers prober runtime server static_pods stats status_manager volumes",
@@ -68,7 +78,6 @@ const REMAINING_CYCLES: &[(&str, &str)] = &[
     ("crates/proxy", "config linux network_policy pod_network proxier"),
     ("crates/scheduler", "explain schedule_one"),
     ("crates/scheduler", "framework plugins"),
-    ("crates/store", "api apply cmd config membership metrics raft server storage"),
 ];
 
 /// Third-party types, and the only files that may use them.

@@ -3,7 +3,7 @@
 //! The canonical form is what a Go server would serialize. Empty `omitempty` fields are dropped
 //! unless they are pointers, and the other fields are always present.
 
-use crate::catalog::Resource;
+use crate::resource::Resource;
 use apimachinery::schema::{Field, FieldCursor, Shape, Type};
 use apimachinery::value::{Map, Value};
 

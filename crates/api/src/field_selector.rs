@@ -2,7 +2,7 @@
 //!
 //! Each resource declares which fields can be selected. Upstream: `k8s.io/apimachinery/pkg/fields`.
 
-use crate::catalog::Resource;
+use crate::resource::Resource;
 use apimachinery::error::{ApiError, Result};
 use apimachinery::selector::MAX_SELECTOR_BYTES;
 use apimachinery::value::Value;

@@ -16,16 +16,21 @@ pub mod catalog;
 mod conversion;
 pub mod defaults;
 pub mod field_selector;
+mod go_format;
 pub mod managedfields;
 pub mod openapi;
 pub mod pod_security;
 pub mod printers;
+pub mod qos;
 pub mod quota;
+pub mod resource;
+mod service_type;
 pub mod strategy;
 pub mod validation;
 pub mod warnings;
 
-pub use catalog::{Catalog, Resource};
+pub use catalog::Catalog;
+pub use resource::Resource;
 
 #[cfg(test)]
 mod tests;

@@ -16,7 +16,7 @@ use std::borrow::Cow;
 use fieldpath::{FieldSet, covers, disjoint};
 use typed::{Comparison, MergeKind};
 
-use crate::catalog::Resource;
+use crate::resource::Resource;
 use apimachinery::error::{ApiError, ApplyConflict, Result};
 use apimachinery::time::{self, Timestamp};
 use apimachinery::value::Value;
@@ -139,7 +139,7 @@ fn fields_v1_mut(v: &mut Value) -> impl Iterator<Item = &mut Value> {
 /// text.
 fn fields_v1_to_raw(v: &mut Value) {
     for fields in fields_v1_mut(v).filter(|fields| matches!(fields, Value::Object(_))) {
-        *fields = Value::from_raw_json(fields.to_string());
+        *fields = apimachinery::codec::json::parse_lazily(fields.to_string());
     }
 }
 

@@ -4,7 +4,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::catalog::{Catalog, Resource};
+use crate::catalog::Catalog;
+use crate::resource::Resource;
 use apimachinery::json;
 use apimachinery::schema::{self, Field, ListType, Shape, Type};
 use apimachinery::value::{Map, Value};

@@ -5,9 +5,7 @@
 //!
 //! Upstream: `pkg/printers/internalversion`.
 
-use crate::catalog::Resource;
-use apimachinery::jsonpath::JsonPath;
-use apimachinery::schema::Str;
+use crate::resource::{Column, Resource};
 use apimachinery::time::{self, Timestamp};
 use apimachinery::value::{Map, Value};
 use apimachinery::{json, meta};
@@ -15,26 +13,6 @@ use apimachinery::{json, meta};
 pub mod core;
 pub mod other_groups;
 pub mod workloads;
-
-/// Computes the cells of an object at the given time, one per column.
-pub type CellsFn = fn(&Value, Timestamp) -> Vec<Value>;
-
-/// A `TableColumnDefinition`.
-#[derive(Clone, Debug)]
-pub struct Column {
-    /// The column heading.
-    pub name: Str,
-    /// The OpenAPI type, such as `string`, `integer` or `date`.
-    pub kind: Str,
-    /// `name` for the name column.
-    pub format: Str,
-    /// A human-readable description.
-    pub description: Str,
-    /// 0 is always shown. Higher values appear only in wide output.
-    pub priority: i64,
-    /// The JSONPath of a custom resource's column.
-    pub path: Option<JsonPath>,
-}
 
 /// Parses a column list such as `Name, Ready, Desired:integer, IP*`. A trailing `*` marks a wide
 /// column, and `!` gives a column the `name` format.

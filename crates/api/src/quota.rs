@@ -225,7 +225,7 @@ pub fn matches_scopes(quota: &Value, plural: &str, object: &Value) -> bool {
 fn in_scope(scope: &str, plural: &str, object: &Value, selector: &Value) -> bool {
     let spec = &object["spec"];
     let pod = plural == "pods";
-    let best_effort = || crate::validation::core::pod::qos_class(spec) == "BestEffort";
+    let best_effort = || crate::qos::qos_class(spec) == "BestEffort";
     let deadline = spec["activeDeadlineSeconds"].as_int().is_some_and(|s| s >= 0);
 
     match scope {

@@ -6,7 +6,7 @@
 
 use std::collections::HashSet;
 
-use crate::catalog::{Generation, Resource};
+use crate::resource::{Generation, Resource};
 use apimachinery::meta;
 use apimachinery::quantity::Quantity;
 use apimachinery::schema::Shape;
@@ -333,7 +333,7 @@ pub(crate) mod kinds {
             merge_match_label_keys(obj);
         }
 
-        let class = crate::validation::core::pod::qos_class(&obj["spec"]);
+        let class = crate::qos::qos_class(&obj["spec"]);
         obj.set("status", apimachinery::json!({"phase": "Pending", "qosClass": class}));
 
         if !obj["spec"]["schedulingGates"].is_empty() {

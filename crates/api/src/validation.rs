@@ -12,6 +12,7 @@ pub mod autoscaling;
 pub mod batch;
 pub mod certificates;
 pub mod core;
+pub mod custom_resource;
 pub mod events;
 pub mod flowcontrol;
 mod ip;
@@ -27,7 +28,7 @@ pub use core::affinity::validate_node_affinity;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use crate::catalog::Resource;
+use crate::resource::Resource;
 use apimachinery::error::FieldErrors;
 use apimachinery::value::Value;
 
@@ -46,7 +47,7 @@ pub fn validate_create(resource: &Resource, new: &Value) -> FieldErrors {
         f(new, None, &mut errs);
     }
     if resource.custom {
-        crate::apiextensions::validate_custom_resource(resource, new, None, &mut errs);
+        custom_resource::validate_custom_resource(resource, new, None, &mut errs);
     }
 
     errs
@@ -71,7 +72,7 @@ pub fn validate_update(resource: &Resource, new: &Value, old: &Value) -> FieldEr
         f(new, Some(old), &mut errs);
     }
     if resource.custom {
-        crate::apiextensions::validate_custom_resource(resource, new, Some(old), &mut errs);
+        custom_resource::validate_custom_resource(resource, new, Some(old), &mut errs);
     }
 
     errs
@@ -89,7 +90,7 @@ pub fn validate_status_update(resource: &Resource, new: &Value, old: &Value) -> 
         f(new, Some(old), &mut errs);
     }
     if resource.custom {
-        crate::apiextensions::validate_custom_resource(resource, new, Some(old), &mut errs);
+        custom_resource::validate_custom_resource(resource, new, Some(old), &mut errs);
     }
 
     errs
@@ -118,23 +119,6 @@ fn validate_immutable_fields(
         if a != b {
             errs.invalid(path.as_ref(), a.cloned().unwrap_or_default(), FIELD_IMMUTABLE);
         }
-    }
-}
-
-/// Capitalizes field names, because upstream's messages print internal Go structs.
-pub(crate) fn to_go_field_names(v: &Value) -> Value {
-    match v.parsed() {
-        Value::Array(items) => Value::Array(items.iter().map(to_go_field_names).collect()),
-        Value::Object(map) => {
-            let mut out = apimachinery::value::Map::with_capacity(map.len());
-            for (key, value) in map.iter() {
-                let (first, rest) = key.split_at(key.chars().next().map_or(0, char::len_utf8));
-                out.insert(format!("{}{rest}", first.to_uppercase()), to_go_field_names(value));
-            }
-
-            Value::Object(out)
-        }
-        other => other.clone(),
     }
 }
 
@@ -395,6 +379,7 @@ pub(crate) fn validate_max_100_percent(path: FieldPath<'_>, v: &Value, errs: &mu
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::go_format::to_go_field_names;
 
     #[test]
     fn go_field_names_are_capitalized() {

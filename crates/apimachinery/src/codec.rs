@@ -5,7 +5,6 @@
 pub mod json;
 mod normalize;
 pub mod protobuf;
-pub mod raw_json;
 pub mod yaml;
 
 pub use normalize::{normalize, normalize_patched};

@@ -19,6 +19,7 @@ pub mod names;
 pub mod node_features;
 pub mod patch;
 pub mod quantity;
+pub mod raw_json;
 pub mod schema;
 pub mod selector;
 pub mod time;

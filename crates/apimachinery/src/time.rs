@@ -1,5 +1,6 @@
 //! API timestamps (RFC 3339 in UTC, with seconds or microseconds) and human-readable ages.
 
+use jiff::SignedDuration;
 pub use jiff::Timestamp;
 use jiff::fmt::temporal::DateTimePrinter;
 
@@ -24,6 +25,49 @@ pub fn parse(s: &str) -> Option<Timestamp> {
         return None;
     }
     s.parse().ok()
+}
+
+/// Parses a duration in Go syntax: `1h30m`, `-1.5s`, `300ms`.
+///
+/// Returns `None` if the syntax is invalid or the value exceeds about 292 years. Upstream:
+/// `time.ParseDuration`.
+pub fn parse_duration(text: &str) -> Option<SignedDuration> {
+    const UNITS: [(&str, f64); 8] = [
+        ("ns", 1.0),
+        ("us", 1e3),
+        ("µs", 1e3),
+        ("μs", 1e3),
+        ("ms", 1e6),
+        ("s", 1e9),
+        ("m", 6e10),
+        ("h", 3.6e12),
+    ];
+
+    let (negative, mut rest) = match text.strip_prefix('-') {
+        Some(rest) => (true, rest),
+        None => (false, text.strip_prefix('+').unwrap_or(text)),
+    };
+
+    match rest {
+        "" => return None,
+        "0" => return Some(SignedDuration::ZERO),
+        _ => {}
+    }
+
+    let mut nanos = 0.0;
+    while !rest.is_empty() {
+        let end = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
+        let number: f64 = rest[..end].parse().ok()?;
+        rest = &rest[end..];
+
+        let end = rest.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(rest.len());
+        nanos += number * UNITS.iter().find(|(unit, _)| *unit == &rest[..end])?.1;
+        rest = &rest[end..];
+    }
+
+    #[allow(clippy::cast_possible_truncation)] // bounds are checked
+    let nanos = (nanos < 9.2e18).then_some(nanos as i64)?;
+    Some(SignedDuration::from_nanos(if negative { -nanos } else { nanos }))
 }
 
 /// Formats a duration as kubectl shows ages: `5s`, `3m2s`, `4h`, `2d3h`, `400d`, `3y10d`.
@@ -64,6 +108,17 @@ pub fn age(then: Option<&str>, now: Timestamp) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn durations_follow_go_syntax() {
+        for (text, millis) in [("0", 0), ("1h30m", 5_400_000), ("-1.5s", -1500), ("+300ms", 300)] {
+            assert_eq!(parse_duration(text), Some(SignedDuration::from_millis(millis)), "{text}");
+        }
+
+        for invalid in ["", "-", "+", "5", "s", "1m3", "1d", "--1s", "1.2.3s", "9999999h"] {
+            assert_eq!(parse_duration(invalid), None, "{invalid}");
+        }
+    }
 
     #[test]
     fn timestamps_and_ages_format_like_kubectl() {

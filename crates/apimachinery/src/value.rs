@@ -45,13 +45,14 @@ pub enum Value {
 #[derive(Debug)]
 pub struct RawJson {
     text: Box<str>,
+    /// Parses `text`. The codec supplies it, so that this module does not depend on the codec.
+    parse: fn(&str) -> Value,
     tree: OnceLock<Value>,
 }
 
 impl RawJson {
     fn tree(&self) -> &Value {
-        self.tree
-            .get_or_init(|| crate::codec::json::parse(self.text.as_bytes()).unwrap_or_default())
+        self.tree.get_or_init(|| (self.parse)(&self.text))
     }
 
     /// Looks up a string by scanning the text. The outer `None` means that the caller must use the
@@ -64,7 +65,7 @@ impl RawJson {
 
         let mut text = &*self.text;
         for key in path {
-            let mut members = crate::codec::raw_json::members(text.as_bytes());
+            let mut members = crate::raw_json::members(text.as_bytes());
             let Some((_, value)) = members.find(|(name, _)| *name == key.as_bytes()) else {
                 return Some(None);
             };
@@ -84,7 +85,7 @@ impl RawJson {
         // point.
         let mut from = 1;
         let mut to = 1;
-        for (name, range) in crate::codec::raw_json::members(text) {
+        for (name, range) in crate::raw_json::members(text) {
             if name.contains(&b'\\') {
                 return None;
             }
@@ -143,9 +144,9 @@ impl Value {
         Self::Object(Map::new())
     }
 
-    /// Wraps the canonical JSON of an object without parsing it.
-    pub fn from_raw_json(text: impl Into<Box<str>>) -> Self {
-        Self::Raw(Arc::new(RawJson { text: text.into(), tree: OnceLock::new() }))
+    /// Wraps the canonical JSON of an object. `parse` runs when its fields are first read.
+    pub(crate) fn from_raw_json(text: Box<str>, parse: fn(&str) -> Self) -> Self {
+        Self::Raw(Arc::new(RawJson { text, parse, tree: OnceLock::new() }))
     }
 
     /// Returns the raw JSON of an object that has not been modified since it was read.
@@ -377,14 +378,12 @@ impl Value {
     /// `key` must not need escaping.
     pub fn set_without_parsing(&mut self, key: &str, value: impl Into<Value>) {
         let value = value.into();
-        let text = match self {
-            Self::Raw(text) => text.with_member(key, &value),
-            _ => None,
-        };
-
-        match text {
-            Some(text) => *self = Self::from_raw_json(text),
-            None => self.set(key, value),
+        if let Self::Raw(raw) = self
+            && let Some(text) = raw.with_member(key, &value)
+        {
+            *self = Self::from_raw_json(text.into(), raw.parse);
+        } else {
+            self.set(key, value);
         }
     }
 
@@ -728,7 +727,7 @@ mod tests {
         ) {
             let mut tree = Value::object();
             names.iter().for_each(|(name, value)| tree.set(name, value.as_str()));
-            let mut text = Value::from_raw_json(tree.to_string());
+            let mut text = crate::codec::json::parse_lazily(tree.to_string());
             text.set_without_parsing(&key, 7_i64);
             tree.set(&key, 7_i64);
             proptest::prop_assert_eq!(text.to_string(), tree.to_string());
@@ -739,7 +738,7 @@ mod tests {
     #[test]
     fn raw_json_is_parsed_only_on_demand() {
         let tree = json!({"a": {"b": "x", "c": "\n", "n": 1}, "l": [1]});
-        let mut v = Value::from_raw_json(tree.to_string());
+        let mut v = crate::codec::json::parse_lazily(tree.to_string());
         let Value::Raw(text) = v.clone() else { panic!("expected raw JSON") };
 
         for (path, want) in [(&["a", "b"][..], Some("x")), (&["a", "z"], None), (&["z"], None)] {
@@ -748,7 +747,10 @@ mod tests {
 
         assert_eq!((v.is_empty(), v.clone() == v, v == Value::Null), (false, true, false));
         assert!(text.tree.get().is_none());
-        assert_eq!(Value::from_raw_json(json!({"<": "x"}).to_string()).str_at(&["<"]), Some("x"));
+        assert_eq!(
+            crate::codec::json::parse_lazily(json!({"<": "x"}).to_string()).str_at(&["<"]),
+            Some("x")
+        );
         assert_eq!((v.str_at(&["a", "c"]), v.str_at(&["a", "n"])), (Some("\n"), None));
         assert!(text.tree.get().is_some());
         assert_eq!((&v, &v["a"]), (&tree, &tree["a"]));

@@ -4,7 +4,7 @@
 //!
 //! Upstream: `k8s.io/apiserver/pkg/admission` and `plugin/pkg/admission`.
 
-use api::catalog::Resource;
+use api::resource::Resource;
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 

@@ -6,7 +6,8 @@
 
 use std::sync::Arc;
 
-use api::catalog::{Catalog, Resource};
+use api::catalog::Catalog;
+use api::resource::Resource;
 use apimachinery::error::ApiError;
 use arc_swap::ArcSwap;
 use auth::User;

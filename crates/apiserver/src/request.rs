@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::catalog::Resource;
+use api::resource::Resource;
 use apimachinery::value::Value;
 use auth::User;
 use bytes::Bytes;

@@ -1,7 +1,7 @@
 //! Static analysis of CEL expressions: variable references and comprehension nesting.
 
 use crate::Program;
-use crate::parser::{ComprehensionKind, Expr, Member};
+use crate::ast::{ComprehensionKind, Expr, Member};
 
 impl Program {
     /// Returns whether the expression references `variable`.

@@ -7,8 +7,9 @@
 use std::borrow::Cow;
 use std::fmt;
 
+use crate::ast::{Comprehension, ComprehensionKind, Expr, Member, Op};
 use crate::escaping::escape_field_name;
-use crate::parser::{Comprehension, ComprehensionKind, Expr, Member, Op, error_at};
+use crate::lexer::error_at;
 use crate::{Program, Result, Val};
 use apimachinery::schema::{self, Shape};
 use apimachinery::value::Value;
@@ -296,7 +297,7 @@ impl<'a, 's> Checker<'a, 's> {
                             "found no matching overload for '{name}' applied to '{ty}.({})'",
                             args.join(", ")
                         );
-                        crate::parser::error_at(self.text, *at, &message)
+                        crate::lexer::error_at(self.text, *at, &message)
                     }
                     Some((_, result)) => Ok(result.clone()),
                     None if **name == *"size" => Ok(INT),

@@ -3,110 +3,12 @@
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-use crate::parser::{Comprehension, ComprehensionKind, Expr, Member, Op};
-use crate::{Error, MapKey, MapValue, Result, Val, fail, functions, library};
-
-/// The runtime cost limit. Each node costs 1, and so does every `ELEMENTS_PER_COST_UNIT` bytes or
-/// items processed.
-const COST_LIMIT: usize = 200_000;
-
-/// Bytes or items processed per unit of cost.
-const ELEMENTS_PER_COST_UNIT: usize = 10;
+use crate::ast::{Comprehension, ComprehensionKind, Expr, Member, Op};
+use crate::cost::{COST_LIMIT, CostBudget};
+use crate::{Error, MapKey, MapValue, Result, Val, fail, functions, library, no_overload};
 
 /// Maximum depth of the syntax tree, which is evaluated recursively.
 const MAX_DEPTH: usize = 500;
-
-/// The cost of compiling a regular expression.
-const REGEX_COMPILE_COST: usize = 1000;
-
-/// Number of recently used regular expressions that are not charged for again.
-const RECENT_REGEX_COUNT: usize = 8;
-
-/// The remaining cost budget, and the regular expressions whose compilation was already charged.
-pub(super) struct CostBudget(usize, Vec<Arc<str>>);
-
-impl CostBudget {
-    /// Charges for compiling `pattern`, unless it was used recently.
-    pub(super) fn charge_regex(&mut self, pattern: &Arc<str>) -> Result<()> {
-        if self.1.contains(pattern) {
-            return Ok(());
-        }
-
-        self.1.insert(0, pattern.clone());
-        self.1.truncate(RECENT_REGEX_COUNT);
-        self.charge(REGEX_COMPILE_COST)
-    }
-
-    /// Deducts `n` from the budget. Fails once the budget is exhausted.
-    pub(super) fn charge(&mut self, n: usize) -> Result<()> {
-        self.0 = self.0.saturating_sub(n);
-        if self.0 == 0 {
-            return fail("operation cancelled: actual cost limit exceeded");
-        }
-        Ok(())
-    }
-
-    /// Charges for processing `size` bytes or items.
-    pub(super) fn charge_size(&mut self, size: usize) -> Result<()> {
-        self.charge(size / ELEMENTS_PER_COST_UNIT)
-    }
-
-    /// Tests two values for equality. This is metered because values with shared subtrees can be
-    /// exponentially large.
-    pub(super) fn equal(&mut self, a: &Val, b: &Val) -> Result<bool> {
-        self.charge(1)?;
-        self.charge_size(a.size().min(b.size()))?;
-
-        match (a, b) {
-            (Val::List(a), Val::List(b)) if a.unordered && a.len() == b.len() => {
-                for (item, other) in a.iter().zip(b.iter()) {
-                    if !self.equal(item, other)? && self.position(b, item, false)?.is_none() {
-                        return Ok(false);
-                    }
-                }
-
-                Ok(true)
-            }
-            (Val::List(a), Val::List(b)) if a.len() == b.len() => {
-                self.all_equal(a.iter().zip(b.iter()))
-            }
-            (Val::Map(a), Val::Map(b)) if a.entries.keys().eq(b.entries.keys()) => {
-                self.all_equal(a.entries.values().zip(b.entries.values()))
-            }
-            (Val::Optional(Some(a)), Val::Optional(Some(b))) => self.equal(a, b),
-            (Val::Null, Val::Null) | (Val::Optional(None), Val::Optional(None)) => Ok(true),
-            _ => Ok(a.compare(b) == Some(Ordering::Equal)),
-        }
-    }
-
-    fn all_equal<'a>(&mut self, pairs: impl Iterator<Item = (&'a Val, &'a Val)>) -> Result<bool> {
-        for (a, b) in pairs {
-            if !self.equal(a, b)? {
-                return Ok(false);
-            }
-        }
-
-        Ok(true)
-    }
-
-    /// Returns the index of the first occurrence of `val` in `list`, or of the last if `last` is
-    /// set.
-    pub(super) fn position(
-        &mut self,
-        list: &[Val],
-        val: &Val,
-        last: bool,
-    ) -> Result<Option<usize>> {
-        for n in 0..list.len() {
-            let n = if last { list.len() - 1 - n } else { n };
-            if self.equal(&list[n], val)? {
-                return Ok(Some(n));
-            }
-        }
-
-        Ok(None)
-    }
-}
 
 struct Evaluator<'a> {
     bindings: Vec<(&'a str, Val)>,
@@ -115,17 +17,13 @@ struct Evaluator<'a> {
 }
 
 pub(super) fn evaluate(expr: &Expr, variables: &[(&str, Val)]) -> Result<Val> {
-    Evaluator { bindings: variables.to_vec(), budget: CostBudget(COST_LIMIT, Vec::new()), depth: 0 }
+    Evaluator { bindings: variables.to_vec(), budget: CostBudget::new(COST_LIMIT), depth: 0 }
         .eval(expr)
 }
 
 /// Tests two values for equality without a cost limit.
 pub(super) fn values_equal(a: &Val, b: &Val) -> bool {
-    CostBudget(usize::MAX, Vec::new()).equal(a, b) == Ok(true)
-}
-
-pub(super) fn no_overload<T>() -> Result<T> {
-    fail("no such overload")
+    CostBudget::new(usize::MAX).equal(a, b) == Ok(true)
 }
 
 fn expect_bool(val: &Val) -> Result<bool> {

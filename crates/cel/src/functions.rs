@@ -7,9 +7,9 @@ use std::sync::Arc;
 use regex::Regex;
 use semver::Version;
 
-use crate::eval::{CostBudget, no_overload};
+use crate::cost::CostBudget;
 use crate::library::{self, authz};
-use crate::{Error, Result, Val, fail};
+use crate::{Error, Result, Val, fail, no_overload};
 use apimachinery::quantity::Quantity;
 
 /// Function signatures as (name, is a member function, minimum arguments, maximum arguments).

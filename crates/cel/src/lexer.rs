@@ -1,7 +1,6 @@
 //! The CEL lexer.
 
-use crate::parser::error_at;
-use crate::{Result, Val};
+use crate::{Result, Val, fail};
 
 /// A literal, an identifier or a punctuation token.
 #[derive(Debug, Clone, PartialEq)]
@@ -217,4 +216,16 @@ impl Lexer<'_> {
         self.pos += 1 + skip + digits;
         Ok(())
     }
+}
+
+/// Returns an error in cel-go's format: the position, such as `<input>:1:5`, then the source line
+/// with a caret.
+pub(crate) fn error_at<T>(text: &str, offset: usize, message: &str) -> Result<T> {
+    let before = &text[..offset.min(text.len())];
+    let line = before.matches('\n').count() + 1;
+    let column = before.rsplit('\n').next().unwrap_or_default().chars().count() + 1;
+    let source_line = text.lines().nth(line - 1).unwrap_or_default();
+    let dots = ".".repeat(column - 1);
+
+    fail(format!("ERROR: <input>:{line}:{column}: {message}\n | {source_line}\n | {dots}^"))
 }

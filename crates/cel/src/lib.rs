@@ -29,7 +29,9 @@ use apimachinery::quantity::Quantity;
 use apimachinery::value::Value;
 
 mod analysis;
+mod ast;
 mod checker;
+mod cost;
 pub mod escaping;
 mod eval;
 mod functions;
@@ -148,7 +150,7 @@ fn fail<T>(message: impl Into<String>) -> Result<T> {
 
 /// A compiled expression.
 #[derive(Debug)]
-pub struct Program(parser::Expr);
+pub struct Program(ast::Expr);
 
 /// A shared compilation result from the program cache.
 pub type CachedProgram = Arc<Result<Program>>;
@@ -217,7 +219,7 @@ impl Val {
         let parsed = match format {
             "date-time" => apimachinery::time::parse(text).map(Self::Timestamp),
             "date" => apimachinery::time::parse(&format!("{text}T00:00:00Z")).map(Self::Timestamp),
-            "duration" => library::parse_duration(text).map(Self::Duration),
+            "duration" => apimachinery::time::parse_duration(text).map(Self::Duration),
             _ => None,
         };
         parsed.unwrap_or_else(|| Self::text(text))
@@ -423,3 +425,7 @@ impl fmt::Display for MapKey {
 
 #[cfg(test)]
 mod tests;
+
+pub(crate) fn no_overload<T>() -> Result<T> {
+    fail("no such overload")
+}

@@ -8,12 +8,12 @@ pub mod authz;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use jiff::Timestamp;
 use jiff::tz::{Offset, TimeZone};
-use jiff::{SignedDuration, Timestamp};
 
-use crate::eval::{CostBudget, no_overload};
-use crate::parser::Op;
-use crate::{Error, Result, Val, fail};
+use crate::ast::Op;
+use crate::cost::CostBudget;
+use crate::{Error, Result, Val, fail, no_overload};
 use apimachinery::{names, time};
 
 /// Function signatures as (name, is a member function, minimum arguments, maximum arguments).
@@ -161,44 +161,6 @@ impl Url {
     }
 }
 
-/// Parses a duration in Go syntax: `1h30m`, `-1.5s`, `300ms`.
-pub(super) fn parse_duration(text: &str) -> Option<SignedDuration> {
-    const UNITS: [(&str, f64); 8] = [
-        ("ns", 1.0),
-        ("us", 1e3),
-        ("µs", 1e3),
-        ("μs", 1e3),
-        ("ms", 1e6),
-        ("s", 1e9),
-        ("m", 6e10),
-        ("h", 3.6e12),
-    ];
-
-    let (negative, mut rest) = match text.strip_prefix('-') {
-        Some(rest) => (true, rest),
-        None => (false, text.strip_prefix('+').unwrap_or(text)),
-    };
-
-    if rest == "0" {
-        return Some(SignedDuration::ZERO);
-    }
-
-    let mut nanos = 0.0;
-    while !rest.is_empty() {
-        let end = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
-        let number: f64 = rest[..end].parse().ok()?;
-        rest = &rest[end..];
-
-        let end = rest.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(rest.len());
-        nanos += number * UNITS.iter().find(|(unit, _)| *unit == &rest[..end])?.1;
-        rest = &rest[end..];
-    }
-
-    #[allow(clippy::cast_possible_truncation)] // bounds are checked
-    let nanos = (!text.is_empty() && nanos < 9.2e18).then_some(nanos as i64)?;
-    Some(SignedDuration::from_nanos(if negative { -nanos } else { nanos }))
-}
-
 /// Parses a CIDR such as `10.0.0.0/8` into its address and prefix length.
 fn parse_cidr(text: &str) -> Option<(IpAddr, u8)> {
     let (address, length) = text.split_once('/')?;
@@ -244,7 +206,7 @@ pub(super) fn call_global(
         ("duration", Val::Duration(_), _) | ("timestamp", Val::Timestamp(_), _) => {
             Ok(first.clone())
         }
-        ("duration", Val::String(text), _) => parse_duration(text)
+        ("duration", Val::String(text), _) => apimachinery::time::parse_duration(text)
             .map_or_else(|| invalid_arg("invalid duration"), |d| Ok(Val::Duration(d))),
         ("timestamp", Val::String(text), _) => time::parse(text)
             .map_or_else(|| invalid_arg("invalid timestamp"), |t| Ok(Val::Timestamp(t))),

@@ -1,109 +1,12 @@
 //! The CEL parser. It expands macros (`has`, `all`, `map` and so on) into their own nodes, and
 //! resolves variable and function names.
 
-use crate::lexer::{self, Token};
+use crate::ast::{Comprehension, ComprehensionKind, Expr, Member, Op};
+use crate::lexer::{self, Token, error_at};
 use crate::{Result, Val, fail, functions};
 
 /// Maximum nesting depth, the same as in cel-go's parser.
 const MAX_DEPTH: usize = 250;
-
-/// A node of the syntax tree. Chains (`a && b && c`, `a + b - c`, `a.b[c].d()`) are flat lists, so
-/// that a long chain does not make a deep tree.
-#[derive(Debug)]
-pub(super) enum Expr {
-    Literal(Box<Val>),
-    Ident(Box<str>),
-    /// An operand followed by a chain of selections, indexes and calls.
-    Member(Box<Expr>, Vec<Member>),
-    /// `has(operand.name)`.
-    Has {
-        operand: Box<Expr>,
-        name: Box<str>,
-        offset: usize,
-    },
-    Call {
-        name: Box<str>,
-        args: Vec<Expr>,
-    },
-    Unary(char, Box<Expr>),
-    /// `a || b || c` if the flag is `true`, otherwise `a && b && c`.
-    Logical(bool, Vec<Expr>),
-    /// Left-associative binary operations: the first operand, then (operator offset, operator,
-    /// right operand).
-    BinaryChain(Box<Expr>, Vec<(usize, Op, Expr)>),
-    /// Chained conditionals: the `[condition, result]` pairs, then the final else branch.
-    Conditional(Vec<[Expr; 2]>, Box<Expr>),
-    List(Vec<Expr>),
-    Map(Vec<(Expr, Expr)>),
-    /// `cel.bind(name, value, body)`.
-    Bind {
-        name: Box<str>,
-        value: Box<Expr>,
-        body: Box<Expr>,
-    },
-}
-
-/// A postfix operation.
-#[derive(Debug)]
-pub(super) enum Member {
-    /// `.name` or `.?name`, with its source offset.
-    Field { name: Box<str>, optional: bool, offset: usize },
-    /// `[key]`, or `[?key]`.
-    Index { key: Expr, optional: bool },
-    /// `.name(args)`, with the source offset of the opening parenthesis.
-    Call { name: Box<str>, args: Vec<Expr>, offset: usize },
-    /// A comprehension macro, such as `.all(name, …)`.
-    Comprehension(Comprehension),
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Op {
-    Or,
-    And,
-    Less,
-    LessOrEqual,
-    Greater,
-    GreaterOrEqual,
-    Equal,
-    NotEqual,
-    In,
-    Add,
-    Subtract,
-    Multiply,
-    Divide,
-    Modulo,
-}
-
-/// A comprehension macro: `.kind(name, …)`.
-#[derive(Debug)]
-pub(super) struct Comprehension {
-    pub(super) kind: ComprehensionKind,
-    pub(super) name: Box<str>,
-    /// The second iteration variable. If it is present, the first holds the index or key and this
-    /// one the value.
-    pub(super) value_var: Option<Box<str>>,
-    /// The filter predicate. `None` selects every item.
-    pub(super) predicate: Option<Expr>,
-    /// The transformation applied to each item, as in `map`.
-    pub(super) transform: Option<Expr>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ComprehensionKind {
-    All,
-    Exists,
-    ExistsOne,
-    /// `map`, `filter` and `transformList`.
-    TransformList,
-    /// `transformMap`: transforms the values and keeps the keys.
-    TransformMap,
-    /// `transformMapEntry`: merges the resulting maps.
-    TransformMapEntry,
-    /// `sortBy`: sorts the items by the transformed value.
-    SortBy,
-    /// `optMap`, or `optFlatMap` if `true`.
-    OptMap(bool),
-}
 
 /// Type identifiers, for comparison with the result of `type()`.
 const TYPE_NAMES: [&str; 9] =
@@ -143,18 +46,6 @@ pub(super) fn parse(text: &str, variables: &[&str]) -> Result<Expr> {
         None => Ok(expr),
         Some((offset, token)) => parser.unexpected(offset, Some(&token)),
     }
-}
-
-/// Returns an error in cel-go's format: the position, such as `<input>:1:5`, then the source line
-/// with a caret.
-pub(super) fn error_at<T>(text: &str, offset: usize, message: &str) -> Result<T> {
-    let before = &text[..offset.min(text.len())];
-    let line = before.matches('\n').count() + 1;
-    let column = before.rsplit('\n').next().unwrap_or_default().chars().count() + 1;
-    let source_line = text.lines().nth(line - 1).unwrap_or_default();
-    let dots = ".".repeat(column - 1);
-
-    fail(format!("ERROR: <input>:{line}:{column}: {message}\n | {source_line}\n | {dots}^"))
 }
 
 /// The comprehension macros and their number of iteration variables. 0 means either one or two.

@@ -1,57 +1,23 @@
 //! The `ironclad` command: runs a cluster in one process, and is a kubectl-like client for it.
 
-use std::io::Write as _;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use clap::{Parser, Subcommand};
+use cluster::supervisor;
+use cmd::{
+    apply, cluster_status, csi_controller, describe, down, exec, get, image, install, join, logs,
+    node, rollout, simulate, status, token, up, why,
+};
 
 /// The same allocator as the standalone API server, which is the busiest component.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Prints a line through `print_stdout`.
-macro_rules! say {
-    ($($arg:tt)*) => { $crate::print_stdout(&format!("{}\n", format_args!($($arg)*))) };
-}
-
-use say;
-
-mod address;
-mod board;
-mod cluster;
-mod csi;
-mod describe;
-mod down;
-mod exec;
-mod get;
-mod identity;
-mod image;
-mod install;
-mod join;
-mod kubeconfig;
-mod layout;
-mod leave;
-mod logs;
-mod manifests;
-mod member;
-mod members;
-mod node;
-mod nodes;
-mod overview;
-mod ownership;
-mod process;
-mod purge;
-mod rejoin;
-mod rollout;
-mod servers;
-mod simulate;
-mod status;
-mod table;
-mod target;
-mod token;
-mod up;
-mod why;
+mod cmd;
+mod context;
+mod printers;
 
 /// Run and manage an Ironclad Kubernetes cluster
 #[derive(Debug, Parser)]
@@ -80,10 +46,10 @@ enum Command {
     Uninstall(install::UninstallArgs),
     /// Show control plane status
     #[command(subcommand)]
-    Cluster(overview::ClusterCommand),
+    Cluster(cluster_status::ClusterCommand),
     /// Cordon, drain, uncordon or remove nodes
     #[command(subcommand)]
-    Node(nodes::NodeCommand),
+    Node(node::NodeCommand),
     /// Create, list or delete join tokens
     #[command(subcommand)]
     Token(token::TokenCommand),
@@ -92,13 +58,13 @@ enum Command {
     /// Show cluster status
     Status(status::Args),
     /// Apply manifests from files
-    Apply(manifests::ApplyArgs),
+    Apply(apply::ApplyArgs),
     /// List or print resources
     Get(get::Args),
     /// Show details and events of resources
     Describe(describe::Args),
     /// Delete resources by name, label or file
-    Delete(manifests::DeleteArgs),
+    Delete(apply::DeleteArgs),
     /// Explain why a pod is on its node, or why it cannot be scheduled
     Why(why::Args),
     /// Print container logs
@@ -118,56 +84,21 @@ enum Command {
     #[command(subcommand)]
     Image(image::ImageCommand),
     /// Run the provisioner, attacher and resizer for a CSI driver
-    CsiController(csi::Args),
+    CsiController(csi_controller::Args),
     /// Add simulated nodes for load testing
     #[command(subcommand)]
     Simulate(simulate::SimulateCommand),
 }
 
 /// Parses a Go-style duration such as `90s`, `1m30s` or `2h`. A bare number means seconds.
-fn parse_duration(text: &str) -> Result<Duration, String> {
+fn parse_duration(text: &str) -> anyhow::Result<Duration> {
     if let Ok(seconds) = text.parse() {
         return Ok(Duration::from_secs(seconds));
     }
 
-    let bad = || format!("invalid duration {text:?}: use a form such as 90s, 1m30s or 2h");
-    let mut total = Duration::ZERO;
-    let mut number = String::new();
-    let mut chars = text.chars().peekable();
-
-    while let Some(c) = chars.next() {
-        if c.is_ascii_digit() || c == '.' {
-            number.push(c);
-            continue;
-        }
-
-        let unit = match (c, chars.peek()) {
-            ('m', Some('s')) => {
-                chars.next();
-                0.001
-            }
-            ('s', _) => 1.0,
-            ('m', _) => 60.0,
-            ('h', _) => 3600.0,
-            _ => return Err(bad()),
-        };
-
-        let count: f64 = number.parse().map_err(|_| bad())?;
-        total += Duration::try_from_secs_f64(count * unit).map_err(|_| bad())?;
-        number.clear();
-    }
-
-    if number.is_empty() && !text.is_empty() { Ok(total) } else { Err(bad()) }
-}
-
-/// Writes to standard output. Exits the process on failure, with code 0 if the reader closed the
-/// pipe.
-fn print_stdout(text: &str) {
-    let mut out = std::io::stdout().lock();
-    if let Err(error) = out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
-        let reader_closed = error.kind() == std::io::ErrorKind::BrokenPipe;
-        std::process::exit(i32::from(!reader_closed));
-    }
+    apimachinery::time::parse_duration(text)
+        .and_then(|duration| Duration::try_from(duration).ok())
+        .with_context(|| format!("invalid duration {text:?}: use a form such as 90s, 1m30s or 2h"))
 }
 
 /// Prints an error. API errors use kubectl's format.
@@ -196,24 +127,24 @@ fn print_error(error: &anyhow::Error) {
 
 fn main() -> ExitCode {
     daemon::private_files::tighten_umask();
-    process::restore_name();
+    supervisor::restore_name();
 
     let exit_success = |result: anyhow::Result<()>| result.map(|()| ExitCode::SUCCESS);
     let result = match Cli::parse().command {
         Command::Up(args) => exit_success(up::main(args)),
-        Command::Join(args) => exit_success(join::main(&args)),
-        Command::Install(args) => exit_success(install::install(&args)),
-        Command::Uninstall(args) => exit_success(install::uninstall(&args)),
-        Command::Cluster(command) => exit_success(overview::main(&command)),
-        Command::Node(command) => exit_success(nodes::main(&command)),
+        Command::Join(args) => exit_success(join::main(args)),
+        Command::Install(args) => exit_success(install::install(args)),
+        Command::Uninstall(args) => exit_success(install::uninstall(args)),
+        Command::Cluster(command) => exit_success(cluster_status::main(&command)),
+        Command::Node(command) => exit_success(node::main(&command)),
         Command::Token(command) => exit_success(token::main(&command)),
         Command::Down(args) => exit_success(down::main(&args)),
         Command::Status(args) => exit_success(status::main(&args)),
-        Command::Apply(args) => exit_success(manifests::apply(&args)),
+        Command::Apply(args) => exit_success(apply::apply(&args)),
         Command::Get(args) => exit_success(get::main(&args)),
         Command::Describe(args) => exit_success(describe::main(&args)),
         Command::Why(args) => exit_success(why::main(&args)),
-        Command::Delete(args) => exit_success(manifests::delete(&args)),
+        Command::Delete(args) => exit_success(apply::delete(&args)),
         Command::Logs(args) => exit_success(logs::main(&args)),
         Command::Exec(args) => exec::exec(&args),
         Command::Attach(args) => exec::attach(&args),
@@ -221,8 +152,8 @@ fn main() -> ExitCode {
         Command::Rollout(command) => exit_success(rollout::rollout(&command)),
         Command::Wait(args) => exit_success(rollout::wait(&args)),
         Command::Image(command) => exit_success(image::main(&command)),
-        Command::CsiController(args) => exit_success(csi::main(&args)),
-        Command::Simulate(command) => exit_success(simulate::main(&command)),
+        Command::CsiController(args) => exit_success(csi_controller::main(args)),
+        Command::Simulate(command) => exit_success(simulate::main(command)),
     };
     result.unwrap_or_else(|error| {
         print_error(&error);
@@ -242,10 +173,10 @@ mod tests {
     #[test]
     fn go_durations_are_parsed() {
         for (text, ms) in [("90s", 90_000), ("1m30s", 90_000), ("1.5h", 5_400_000), ("5", 5000)] {
-            assert_eq!(parse_duration(text), Ok(Duration::from_millis(ms)), "{text}");
+            assert_eq!(parse_duration(text).unwrap(), Duration::from_millis(ms), "{text}");
         }
 
-        assert_eq!(parse_duration("250ms"), Ok(Duration::from_millis(250)));
+        assert_eq!(parse_duration("250ms").unwrap(), Duration::from_millis(250));
         for bad in ["", "s", "5x", "1m3", "-5s"] {
             assert!(parse_duration(bad).is_err(), "{bad}");
         }

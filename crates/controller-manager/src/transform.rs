@@ -112,7 +112,7 @@ mod tests {
                 "ready": true, "restartCount": 3, "state": {"terminated": {"exitCode": 2}}}]},
         });
 
-        let mut keep = apimachinery::codec::raw_json::FieldFilter::default();
+        let mut keep = apimachinery::raw_json::FieldFilter::default();
         POD_FIELDS.iter().for_each(|path| keep.set(&path.split('.').collect::<Vec<_>>(), true));
 
         let mut pod: Pod =

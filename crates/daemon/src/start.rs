@@ -89,7 +89,7 @@ where
     ctx.health.starting();
     ctx.tasks.spawn(crate::systemd::run_notifier(ctx.clone()));
     if !config.health.listen.is_empty() {
-        crate::health::start(&config.health.listen, &ctx).await?;
+        crate::net::health_endpoints::start(&config.health.listen, &ctx).await?;
     }
     let stop = ctx.shutdown.clone();
     ctx.tasks.spawn(async move {
@@ -136,4 +136,19 @@ fn print_help(name: &str) {
              environment\n(IRONCLAD_{env}__KEY, with __ between levels) and --set. Unknown keys \
              are errors."
     );
+}
+
+/// Runs a command's future on a new single-threaded runtime.
+///
+/// # Errors
+///
+/// Returns the future's error, or an error if the runtime cannot be created.
+pub fn block_on<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let work: std::pin::Pin<Box<dyn Future<Output = anyhow::Result<T>> + '_>> = Box::pin(work);
+    let result = runtime.block_on(work);
+
+    // Do not wait for blocking tasks, because a read of standard input may never return.
+    runtime.shutdown_background();
+    result
 }

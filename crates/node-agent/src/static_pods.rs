@@ -11,7 +11,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::catalog::{Catalog, Resource};
+use api::catalog::Catalog;
+use api::resource::Resource;
 use apimachinery::codec::yaml;
 use client::client::{Client, DeleteOptions};
 use jiff::Timestamp;

@@ -43,8 +43,6 @@ use crate::mvcc::validate::REQUEST_BYTES_MAX;
 use crate::raft::transport::Transport;
 use crate::server::Server;
 
-pub use watch::WatchSink;
-
 /// The etcd version that the store reports. Clients use it to detect features.
 pub const VERSION: &str = "3.6.0";
 

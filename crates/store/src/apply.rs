@@ -3,16 +3,28 @@
 //!
 //! Upstream: etcd's `server/etcdserver/apply`.
 
-use crate::auth::{AuthChange, AuthStore, TokenEffect};
+use crate::auth::{AuthStore, TokenEffect};
+use crate::entry::{CommittedEntry, EntryId, EntryPayload};
+use crate::error::RequestError;
 use crate::membership::Membership;
 use crate::mvcc::{Backend, Error, MvccStore, Op, Reply, Revision, RevisionEvents};
-use crate::raft::replica::{CommittedEntry, EntryPayload, ReplicaError, RequestError};
-use crate::storage::snapshot::EntryId;
+use crate::proposal::AuthChange;
 
 /// A batch with this many operation bytes, or `LARGE_CHANGES` changes, is flushed to the backend
 /// immediately.
 const LARGE_BYTES: usize = 1 << 20;
 const LARGE_CHANGES: usize = 2048;
+
+/// A failure to apply a committed entry. The member must stop.
+#[derive(Debug, thiserror::Error)]
+pub enum ApplyError {
+    /// The entry at this index cannot be decoded.
+    #[error("entry {0} cannot be read")]
+    Entry(u64),
+    /// A committed entry needs a value that the backend cannot read.
+    #[error("the backend lost a value that entry {0} needs; restart the member to rebuild it")]
+    Backend(u64),
+}
 
 /// The complete replicated state as of one log entry.
 #[derive(Debug, Clone, Default)]
@@ -66,7 +78,7 @@ impl StateMachine {
         committed: &CommittedEntry,
         backend: &dyn Backend,
         batch: &mut ApplyBatch,
-    ) -> Result<Option<Result<Reply, RequestError>>, ReplicaError> {
+    ) -> Result<Option<Result<Reply, RequestError>>, ApplyError> {
         assert!(committed.entry_id.index == self.entry_id.index + 1);
         self.entry_id = committed.entry_id;
 
@@ -81,8 +93,7 @@ impl StateMachine {
             EntryPayload::Operation(data) => {
                 batch.bytes += data.len();
                 let op = Op::decode_with_proposer(data.clone());
-                let (proposer, op) =
-                    op.map_err(|_| ReplicaError::Entry(committed.entry_id.index))?;
+                let (proposer, op) = op.map_err(|_| ApplyError::Entry(committed.entry_id.index))?;
                 let allowed = self.auth.authorize(&proposer, &op, self.mvcc.leases());
 
                 Some(match (allowed, &op) {
@@ -95,7 +106,7 @@ impl StateMachine {
 
         if matches!(reply, Some(Err(RequestError::Mvcc(Error::Corrupt)))) {
             // Other members can read the value, so continuing would make this member diverge.
-            return Err(ReplicaError::Backend(committed.entry_id.index));
+            return Err(ApplyError::Backend(committed.entry_id.index));
         }
 
         batch.entry_id = self.entry_id;

@@ -17,13 +17,11 @@ use wire::authpb::Permission;
 use wire::authpb::permission::Type;
 use wire::etcdserverpb::request_op::Request;
 use wire::etcdserverpb::{
-    AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest,
-    AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest, AuthUserAddRequest,
-    AuthUserChangePasswordRequest, AuthUserDeleteRequest, AuthUserGrantRoleRequest,
-    AuthUserRevokeRoleRequest, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest,
+    AuthUserAddRequest, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest,
 };
 
 use crate::mvcc::{KeyRange, Leases, Op};
+use crate::proposal::{AuthChange, AuthInfo, AuthOp, Proposer, Session};
 
 /// Name of the superuser and of the role that grants every permission.
 pub const ROOT: &str = "root";
@@ -64,87 +62,6 @@ pub struct Role {
     /// The granted key ranges, sorted by start key.
     #[prost(message, repeated, tag = "1")]
     pub permissions: Vec<Permission>,
-}
-
-/// The originator of an operation, used for authorization.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Proposer {
-    /// The store itself, for example when a lease expires. Always authorized.
-    Store,
-    /// An API client.
-    Client(AuthInfo),
-}
-
-/// The authenticated identity of a client.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct AuthInfo {
-    /// The user name. Empty for an anonymous client.
-    pub user: String,
-    /// The auth revision at which the client was authenticated, or 0 if anonymous.
-    pub revision: u64,
-}
-
-/// A replicated change to users or roles, or a token issuance.
-#[derive(Clone, PartialEq, Message)]
-pub struct AuthChange {
-    /// The operation to apply.
-    #[prost(oneof = "AuthOp", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12")]
-    pub op: Option<AuthOp>,
-}
-
-/// An operation on the auth store.
-#[derive(Clone, PartialEq, prost::Oneof)]
-pub enum AuthOp {
-    /// Enables authentication.
-    #[prost(message, tag = "1")]
-    Enable(AuthEnableRequest),
-    /// Disables authentication.
-    #[prost(message, tag = "2")]
-    Disable(AuthDisableRequest),
-    /// Adds a user. The password is already hashed.
-    #[prost(message, tag = "3")]
-    UserAdd(AuthUserAddRequest),
-    /// Deletes a user.
-    #[prost(message, tag = "4")]
-    UserDelete(AuthUserDeleteRequest),
-    /// Changes a user's password.
-    #[prost(message, tag = "5")]
-    UserChangePassword(AuthUserChangePasswordRequest),
-    /// Grants a role to a user.
-    #[prost(message, tag = "6")]
-    UserGrant(AuthUserGrantRoleRequest),
-    /// Revokes a role from a user.
-    #[prost(message, tag = "7")]
-    UserRevoke(AuthUserRevokeRoleRequest),
-    /// Adds a role.
-    #[prost(message, tag = "8")]
-    RoleAdd(AuthRoleAddRequest),
-    /// Deletes a role.
-    #[prost(message, tag = "9")]
-    RoleDelete(AuthRoleDeleteRequest),
-    /// Grants a permission to a role.
-    #[prost(message, tag = "10")]
-    RoleGrant(AuthRoleGrantPermissionRequest),
-    /// Revokes a permission from a role.
-    #[prost(message, tag = "11")]
-    RoleRevoke(AuthRoleRevokePermissionRequest),
-    /// Issues a token to a user whose password was verified.
-    #[prost(message, tag = "12")]
-    Authenticate(Session),
-}
-
-/// A login whose password the proposing member has verified.
-#[derive(Clone, PartialEq, Message)]
-pub struct Session {
-    /// The user name.
-    #[prost(string, tag = "1")]
-    pub user: String,
-    /// The secret part of the token.
-    #[prost(string, tag = "2")]
-    pub secret: String,
-    /// The auth revision at which the password was verified.
-    #[prost(uint64, tag = "3")]
-    pub revision: u64,
 }
 
 /// The effect of an auth change on tokens, which are not part of the persisted state.
@@ -200,14 +117,6 @@ pub enum AuthError {
     InvalidManagement,
     #[error("etcdserver: revision of auth store is old")]
     OldRevision,
-}
-
-impl Proposer {
-    /// Returns an unauthenticated client.
-    #[must_use]
-    pub fn anonymous() -> Self {
-        Self::Client(AuthInfo::default())
-    }
 }
 
 impl AuthStore {

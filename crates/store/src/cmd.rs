@@ -2,5 +2,4 @@
 
 pub mod import;
 pub mod member_replace;
-pub(crate) mod salvage;
 pub mod snapshot;

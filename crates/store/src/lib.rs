@@ -11,10 +11,13 @@ pub mod auth;
 pub mod cmd;
 pub mod compactor;
 pub mod config;
+pub mod entry;
+pub mod error;
 pub mod lessor;
+pub mod member;
 pub mod membership;
-pub mod metrics;
 pub mod mvcc;
+pub mod proposal;
 pub mod raft;
 pub mod server;
 pub mod storage;
@@ -23,7 +26,8 @@ pub mod watch;
 use daemon::net::server::InvalidAuthority;
 
 pub use config::Config;
-pub use server::bootstrap::{Store, open};
+pub use member::{Store, open};
+use server::metrics;
 pub use storage::data_dir::has_data;
 
 /// Response header of `Maintenance.Status` that carries the Ironclad release. The `version` field

@@ -10,8 +10,6 @@ use std::collections::BTreeSet;
 use prost::Message;
 use wire::etcdserverpb::Member;
 
-use crate::raft::node::{RaftConfiguration, RoleChange};
-
 /// Maximum number of learners when they are added one at a time, as in etcd.
 const LEARNERS_MAX: usize = 1;
 
@@ -291,6 +289,39 @@ impl Membership {
             change(member);
         }
     }
+}
+
+/// The Raft configuration: voters and learners. Mirrors `ConfState`.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RaftConfiguration {
+    /// The voters of the cluster.
+    pub voters: Vec<u64>,
+    /// The voters of the old configuration during joint consensus.
+    pub outgoing: Vec<u64>,
+    /// The non-voting members.
+    pub learners: Vec<u64>,
+    /// The outgoing voters that become learners when joint consensus ends.
+    pub learners_next: Vec<u64>,
+}
+
+/// A change to one member's role in the Raft configuration.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RoleChange {
+    /// Makes the member a voter.
+    Voter(u64),
+    /// Makes the member a learner.
+    Learner(u64),
+    /// Removes the member.
+    Removed(u64),
+}
+
+/// The IDs of this member and its cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Identity {
+    /// The cluster ID.
+    pub cluster: u64,
+    /// The member ID.
+    pub member: u64,
 }
 
 #[cfg(test)]

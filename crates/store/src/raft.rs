@@ -2,4 +2,5 @@
 
 pub mod node;
 pub mod replica;
+pub mod request;
 pub mod transport;

@@ -3,11 +3,13 @@
 //!
 //! The Raft and apply loops run on their own threads behind it. Upstream: etcd's `EtcdServer`.
 
-pub mod bootstrap;
 pub mod join;
+pub mod metrics;
 pub mod pipeline;
 pub mod recovery;
+pub(crate) mod salvage;
 pub(crate) mod startup;
+pub mod watch_sink;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -24,58 +26,27 @@ use wire::etcdserverpb::{
     TxnRequest, TxnResponse,
 };
 
-use crate::api::WatchSink;
 use crate::apply::StateMachine;
-use crate::auth::Proposer;
 use crate::auth::tokens::TokenStore;
 use crate::compactor::{Compactor, Retention};
+use crate::error::RequestError;
 use crate::lessor::Lessor;
-use crate::membership::{Membership, MembershipChange};
-use crate::metrics::ServerMetrics;
+use crate::membership::{Identity, Membership, MembershipChange};
 use crate::mvcc::{
     Backend as _, Error, MvccStore, Op, RangeResult, Reply, Revision, RevisionEvents, validate,
 };
-use crate::raft::replica::{ReplicaInput, RequestError};
+use crate::proposal::Proposer;
+use crate::raft::request::RaftRequest;
 use crate::storage::backend::DiskBackend;
 use crate::watch::WatcherRegistry;
+use metrics::ServerMetrics;
+use watch_sink::WatchSink;
 
 /// Capacity of the Raft thread's queue of requests and messages.
 pub const RAFT_QUEUE_CAPACITY: usize = 16 << 10;
 
 /// Interval between checks for expired leases.
 const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-
-/// Delivers the result of a proposal.
-pub type ReplySender = oneshot::Sender<Result<Reply, RequestError>>;
-
-/// Signals that a linearizable read may proceed.
-pub type ReadIndexSender = oneshot::Sender<Result<(), RequestError>>;
-
-/// A request to the Raft thread.
-#[derive(Debug)]
-pub enum RaftRequest {
-    /// Proposes operations, each as its own entry.
-    Propose(Vec<(Vec<u8>, ReplySender)>),
-    /// Proposes an operation only if this member is still the leader in the given term.
-    ProposeAsLeader(u64, Vec<u8>, ReplySender),
-    /// Proposes a membership change. Only the leader accepts it.
-    ConfChange(MembershipChange, ReplySender),
-    /// Requests a `ReadIndex` for a linearizable read.
-    ReadIndex(ReadIndexSender),
-    /// Delivers a peer message or snapshot event.
-    Step(ReplicaInput),
-    /// Stops the thread.
-    Stop,
-}
-
-/// The IDs of this member and its cluster.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Identity {
-    /// The cluster ID.
-    pub cluster: u64,
-    /// The member ID.
-    pub member: u64,
-}
 
 /// The reason that watch history is unavailable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

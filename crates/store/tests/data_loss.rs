@@ -5,9 +5,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use rand::RngCore as _;
-use store::auth::Proposer;
 use store::membership::{MemberOp, MembershipChange};
 use store::mvcc::Op;
+use store::proposal::Proposer;
 use store::{Config, Store};
 use tempfile::TempDir;
 use tokio_util::sync::CancellationToken;

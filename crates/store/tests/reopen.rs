@@ -1,8 +1,8 @@
 //! Restart tests: acknowledged writes survive both clean shutdowns and crashes.
 #![allow(clippy::unwrap_used)] // Clippy does not recognize test helpers as test code.
 
-use store::auth::Proposer;
 use store::mvcc::{Error, Op, Reply};
+use store::proposal::Proposer;
 use store::server::Server;
 use store::{Config, Store};
 use tokio_util::sync::CancellationToken;

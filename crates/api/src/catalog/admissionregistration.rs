@@ -1,8 +1,9 @@
 //! Resource definitions for `admissionregistration.k8s.io`.
 
-use super::{Generation, READ_WRITE_VERBS, ResourceDef};
+use super::{READ_WRITE_VERBS, ResourceDef};
 use crate::defaults::kinds;
 use crate::printers;
+use crate::resource::Generation;
 
 pub(super) const RESOURCES: &[ResourceDef] = &[
     ResourceDef::cluster(

@@ -1,7 +1,8 @@
 //! Resource definition for `apiextensions.k8s.io` (CustomResourceDefinition).
 
-use super::{Generation, READ_WRITE_VERBS, ResourceDef};
+use super::{READ_WRITE_VERBS, ResourceDef};
 use crate::defaults::kinds;
+use crate::resource::Generation;
 use crate::strategy::kinds as strategy;
 
 pub(super) const RESOURCES: &[ResourceDef] = &[ResourceDef::cluster(

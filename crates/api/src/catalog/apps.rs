@@ -1,7 +1,8 @@
 //! Resource definitions for the `apps` group.
 
-use super::{Generation, READ_WRITE_VERBS, ResourceDef};
+use super::{READ_WRITE_VERBS, ResourceDef};
 use crate::defaults::kinds;
+use crate::resource::Generation;
 use crate::strategy::kinds as strategy;
 use crate::{printers, validation};
 

@@ -1,7 +1,8 @@
 //! Resource definitions for the core (`v1`) group.
 
-use super::{Generation, NameRule, READ_WRITE_VERBS, ResourceDef};
+use super::{READ_WRITE_VERBS, ResourceDef};
 use crate::defaults::{kinds, pod};
+use crate::resource::{Generation, NameRule};
 use crate::strategy::{kinds as strategy, service};
 use crate::{printers, validation};
 

@@ -1,8 +1,9 @@
 //! Resource definitions for the `networking`, `discovery`, `certificates` and `apiregistration`
 //! groups.
 
-use super::{Generation, NameRule, READ_WRITE_VERBS, ResourceDef};
+use super::{READ_WRITE_VERBS, ResourceDef};
 use crate::defaults::kinds;
+use crate::resource::{Generation, NameRule};
 use crate::strategy::kinds as strategy;
 use crate::{printers, validation};
 

@@ -1,9 +1,10 @@
 //! Resource definitions for the `policy`, `events`, `scheduling`, `coordination`, `node` and
 //! `flowcontrol` groups.
 
-use super::{Generation, NameRule, READ_WRITE_VERBS, ResourceDef};
+use super::{READ_WRITE_VERBS, ResourceDef};
 use crate::conversion::events;
 use crate::defaults::kinds;
+use crate::resource::{Generation, NameRule};
 use crate::{printers, validation};
 
 pub(super) const EVENTS: &[ResourceDef] = &[ResourceDef::namespaced(

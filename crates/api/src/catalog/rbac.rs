@@ -1,7 +1,8 @@
 //! Resource definitions for `rbac.authorization.k8s.io`.
 
-use super::{NameRule, ResourceDef};
+use super::ResourceDef;
 use crate::defaults::kinds;
+use crate::resource::NameRule;
 use crate::{printers, validation};
 
 pub(super) const RESOURCES: &[ResourceDef] = &[

@@ -1,7 +1,8 @@
 //! Resource definitions for Dynamic Resource Allocation (`resource.k8s.io`).
 
-use super::{Generation, READ_WRITE_VERBS, ResourceDef};
+use super::{READ_WRITE_VERBS, ResourceDef};
 use crate::defaults::kinds;
+use crate::resource::Generation;
 use crate::{printers, validation};
 
 pub(super) const RESOURCES: &[ResourceDef] = &[

@@ -5,7 +5,7 @@
 //! Upstream: `pkg/apis/autoscaling/v1/conversion.go`.
 
 use crate::defaults::kinds;
-use crate::validation::{meta, to_go_field_names};
+use crate::go_format::to_go_field_names;
 use apimachinery::codec::json::parse;
 use apimachinery::json;
 use apimachinery::value::{Map, Value};
@@ -180,7 +180,7 @@ pub(crate) fn from_v2(hpa: &mut Value) {
         (BEHAVIOR_ANNOTATION, behavior),
     ] {
         if let Some(value) = value.filter(|value| !value.is_empty()) {
-            let text = meta::format_json_in_order(&value, &ANNOTATION_FIELD_ORDER);
+            let text = crate::go_format::format_json_in_order(&value, &ANNOTATION_FIELD_ORDER);
             hpa.set_at(&["metadata", "annotations", key], text);
         }
     }

@@ -206,7 +206,7 @@ pub fn default_service(obj: &mut Value) {
         }
     }
 
-    if crate::strategy::service::is_externally_accessible(spec) {
+    if crate::service_type::is_externally_accessible(spec) {
         default_string(spec, "externalTrafficPolicy", "Cluster");
     }
 

@@ -6,7 +6,7 @@
 
 use compact_str::CompactString;
 
-use apimachinery::codec::raw_json::members;
+use apimachinery::raw_json::members;
 use apimachinery::value::{Map, Value, write_string};
 
 /// The initial buffer size, which fits most `fieldsV1` values.
@@ -147,7 +147,7 @@ impl FieldSet {
         self.write_to(&mut out);
 
         match String::from_utf8(out) {
-            Ok(text) => Value::from_raw_json(text),
+            Ok(text) => apimachinery::codec::json::parse_lazily(text),
             Err(_) => unreachable!("the buffer holds only UTF-8 strings"),
         }
     }

@@ -6,7 +6,7 @@
 
 use super::UNOWNED_METADATA;
 use super::typed::{MergeKind, is_leaf, keyed_items, merge_kind_of};
-use crate::catalog::Resource;
+use crate::resource::Resource;
 use apimachinery::schema::{FieldCursor, ListType};
 use apimachinery::value::{Value, write_string};
 
@@ -28,7 +28,7 @@ pub(crate) fn fields_for_create(resource: &Resource, blank: &Value, new: &Value)
     )?;
 
     writer.0.push(b'}');
-    Some(Value::from_raw_json(String::from_utf8(writer.0).ok()?))
+    Some(apimachinery::codec::json::parse_lazily(String::from_utf8(writer.0).ok()?))
 }
 
 /// The position in the object, which decides which fields are unowned.

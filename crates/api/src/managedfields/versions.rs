@@ -5,7 +5,8 @@
 
 use std::sync::LazyLock;
 
-use crate::catalog::{Catalog, Resource};
+use crate::catalog::Catalog;
+use crate::resource::Resource;
 use apimachinery::meta::split_api_version;
 
 /// Returns the built-in resource for the same kind in `api_version`, or `None` if no conversion is

@@ -3,6 +3,10 @@
 //!
 //! Upstream: `patchAllocatedValues` and `dropTypeDependentFields` in `pkg/registry/core/service`.
 
+use crate::service_type::{
+    is_externally_accessible, needs_cluster_ip, needs_health_check_node_port, needs_node_port,
+    service_type,
+};
 use apimachinery::value::Value;
 
 /// Carries over allocated values from the old Service if the new type still needs them.
@@ -23,30 +27,6 @@ pub(crate) fn prepare_service_create(service: &mut Value) {
     if !cluster_ip.is_empty() && service["spec"]["clusterIPs"].is_empty() {
         service.set_at(&["spec", "clusterIPs"], vec![cluster_ip]);
     }
-}
-
-fn service_type(spec: &Value) -> &str {
-    spec["type"].text()
-}
-
-fn needs_cluster_ip(spec: &Value) -> bool {
-    service_type(spec) != "ExternalName"
-}
-
-fn needs_node_port(spec: &Value) -> bool {
-    // A load balancer that stops allocating node ports keeps those it has.
-    matches!(service_type(spec), "NodePort" | "LoadBalancer")
-}
-
-/// Returns whether the Service needs a `healthCheckNodePort`.
-pub(crate) fn needs_health_check_node_port(spec: &Value) -> bool {
-    service_type(spec) == "LoadBalancer" && spec["externalTrafficPolicy"].text() == "Local"
-}
-
-/// Returns whether the Service is accessible from outside the cluster.
-pub(crate) fn is_externally_accessible(spec: &Value) -> bool {
-    matches!(service_type(spec), "LoadBalancer" | "NodePort")
-        || (service_type(spec) == "ClusterIP" && !spec["externalIPs"].is_empty())
 }
 
 fn patch_allocated_values(new_spec: &mut Value, old_spec: &Value) {

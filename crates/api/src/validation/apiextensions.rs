@@ -6,8 +6,9 @@ pub(crate) mod structural;
 
 use std::collections::BTreeSet;
 
-use super::{FIELD_IMMUTABLE, FieldPath, to_go_field_names, validate_required_enum};
+use super::{FIELD_IMMUTABLE, FieldPath, validate_required_enum};
 use crate::apiextensions::naming;
+use crate::go_format::to_go_field_names;
 use apimachinery::error::FieldErrors;
 use apimachinery::value::Value;
 use apimachinery::{meta, names};

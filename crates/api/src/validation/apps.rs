@@ -5,10 +5,11 @@
 
 use super::core::pod;
 use super::{
-    FIELD_IMMUTABLE, FieldPath, add_invalid, is_empty_selector, selector_matches,
-    to_go_field_names, validate_enum, validate_int_or_percent, validate_label_selector,
-    validate_labels, validate_max_100_percent, validate_non_negative, validate_optional_enum,
+    FIELD_IMMUTABLE, FieldPath, add_invalid, is_empty_selector, selector_matches, validate_enum,
+    validate_int_or_percent, validate_label_selector, validate_labels, validate_max_100_percent,
+    validate_non_negative, validate_optional_enum,
 };
+use crate::go_format::to_go_field_names;
 use apimachinery::error::FieldErrors;
 use apimachinery::intstr::{int_or_zero, parse_percent};
 use apimachinery::names;

@@ -2,7 +2,7 @@
 //!
 //! Upstream: `pkg/apis/authorization/validation`.
 
-use super::to_go_field_names;
+use crate::go_format::to_go_field_names;
 use apimachinery::error::{FieldErrors, FieldReason};
 use apimachinery::value::Value;
 

@@ -9,9 +9,10 @@ use std::collections::BTreeSet;
 
 use super::apps::{SELECTOR_MISMATCH, validate_pod_template_spec};
 use super::{
-    FIELD_IMMUTABLE, FieldPath, add_invalid, selector_matches, to_go_field_names,
-    validate_label_selector, validate_non_negative, validate_optional_enum, validate_required_enum,
+    FIELD_IMMUTABLE, FieldPath, add_invalid, selector_matches, validate_label_selector,
+    validate_non_negative, validate_optional_enum, validate_required_enum,
 };
+use crate::go_format::to_go_field_names;
 use apimachinery::error::FieldErrors;
 use apimachinery::names;
 use apimachinery::value::Value;

@@ -198,7 +198,10 @@ pub fn validate_node_update(new: &Value, old: Option<&Value>, errs: &mut FieldEr
     let mut addresses = BTreeSet::new();
     for (i, address) in new["status"]["addresses"].items().iter().enumerate() {
         if !addresses.insert((address["type"].text(), address["address"].text())) {
-            errs.duplicate(format!("status.addresses[{i}]"), super::to_go_field_names(address));
+            errs.duplicate(
+                format!("status.addresses[{i}]"),
+                crate::go_format::to_go_field_names(address),
+            );
         }
     }
 
@@ -270,7 +273,10 @@ fn validate_taints(path: FieldPath<'_>, v: &Value, errs: &mut FieldErrors) {
 
         if !pairs.insert((key, taint["effect"].text())) {
             let text = "taints must be unique by key and effect pair".to_owned();
-            errs.push(field_path, FieldReason::Duplicate(super::to_go_field_names(taint), text));
+            errs.push(
+                field_path,
+                FieldReason::Duplicate(crate::go_format::to_go_field_names(taint), text),
+            );
         }
     }
 }
@@ -706,7 +712,11 @@ fn validate_pv_update(new: &Value, old: &Value, errs: &mut FieldErrors) {
 
     if old_spec.has("nodeAffinity") && new_spec["nodeAffinity"] != old_spec["nodeAffinity"] {
         let text = format!("{FIELD_IMMUTABLE}, except for updating from beta label to GA");
-        errs.invalid("nodeAffinity", super::to_go_field_names(&new_spec["nodeAffinity"]), text);
+        errs.invalid(
+            "nodeAffinity",
+            crate::go_format::to_go_field_names(&new_spec["nodeAffinity"]),
+            text,
+        );
     }
 
     if old_spec.has("volumeAttributesClassName") && !new_spec.has("volumeAttributesClassName") {

@@ -5,7 +5,8 @@
 use std::collections::BTreeSet;
 
 use super::admissionregistration::webhook::validate_wildcard_alone;
-use super::{FieldPath, add_invalid, to_go_field_names};
+use super::{FieldPath, add_invalid};
+use crate::go_format::to_go_field_names;
 use apimachinery::error::{FieldErrors, FieldReason};
 use apimachinery::value::Value;
 use apimachinery::{meta, names};

@@ -5,7 +5,8 @@
 use std::collections::{BTreeSet, HashSet};
 
 use super::{FIELD_IMMUTABLE, FieldPath, add_invalid, validate_labels};
-use crate::catalog::{NameRule, Resource};
+use crate::go_format::format_json_in_order;
+use crate::resource::{NameRule, Resource};
 use apimachinery::error::{FieldErrors, FieldReason};
 use apimachinery::meta::split_api_version;
 use apimachinery::value::Value;
@@ -269,33 +270,6 @@ const METADATA_FIELD_ORDER: &[&str] = &[
 /// Formats a part of the metadata as upstream's messages do: as JSON in struct field order.
 pub(crate) fn format_metadata(v: &Value) -> String {
     format_json_in_order(v, METADATA_FIELD_ORDER)
-}
-
-/// Formats JSON with the members in `order` first.
-pub(crate) fn format_json_in_order(v: &Value, order: &[&str]) -> String {
-    match v.parsed() {
-        Value::Array(items) => {
-            format!(
-                "[{}]",
-                items
-                    .iter()
-                    .map(|item| format_json_in_order(item, order))
-                    .collect::<Vec<_>>()
-                    .join(",")
-            )
-        }
-        Value::Object(map) => {
-            let mut fields: Vec<(&str, &Value)> = map.iter().collect();
-            let rank = |key: &str| order.iter().position(|k| *k == key).unwrap_or(order.len());
-            fields.sort_by_key(|(key, _)| rank(key));
-
-            let members = fields.iter().map(|(key, value)| {
-                format!("{}:{}", Value::from(*key), format_json_in_order(value, order))
-            });
-            format!("{{{}}}", members.collect::<Vec<_>>().join(","))
-        }
-        other => other.to_string(),
-    }
 }
 
 /// Validates a finalizer name, which must be standard or domain-qualified. Upstream reports one

@@ -33,7 +33,7 @@ pub fn validate_pdb(new: &Value, _: Option<&Value>, errs: &mut FieldErrors) {
     if spec.has("minAvailable") && spec.has("maxUnavailable") {
         errs.invalid(
             "spec",
-            super::to_go_field_names(spec),
+            crate::go_format::to_go_field_names(spec),
             "minAvailable and maxUnavailable cannot be both set",
         );
     }
@@ -377,7 +377,10 @@ pub fn validate_runtime_class(new: &Value, old: Option<&Value>, errs: &mut Field
     let mut seen = BTreeSet::new();
     for (i, t) in tolerations.items().iter().enumerate() {
         if !seen.insert(["key", "operator", "value", "effect"].map(|key| t[key].text())) {
-            errs.duplicate(format!("scheduling.tolerations[{i}]"), super::to_go_field_names(t));
+            errs.duplicate(
+                format!("scheduling.tolerations[{i}]"),
+                crate::go_format::to_go_field_names(t),
+            );
         }
     }
 }
@@ -396,7 +399,7 @@ pub fn validate_service_cidr(new: &Value, old: Option<&Value>, errs: &mut FieldE
     if cidrs.len() > 2 {
         errs.invalid(
             "spec.cidrs",
-            super::to_go_field_names(&new["spec"]),
+            crate::go_format::to_go_field_names(&new["spec"]),
             "may only hold up to 2 values",
         );
 
@@ -447,8 +450,13 @@ pub fn validate_ip_address(new: &Value, old: Option<&Value>, errs: &mut FieldErr
     let parent = &new["spec"]["parentRef"];
     if let Some(old) = old {
         if *parent != old["spec"]["parentRef"] {
-            errs.invalid("spec.parentRef", super::to_go_field_names(parent), FIELD_IMMUTABLE);
+            errs.invalid(
+                "spec.parentRef",
+                crate::go_format::to_go_field_names(parent),
+                FIELD_IMMUTABLE,
+            );
         }
+
         return;
     }
 

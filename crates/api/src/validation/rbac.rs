@@ -122,7 +122,7 @@ fn validate_binding(new: &Value, old: Option<&Value>, namespaced: bool, errs: &m
     if let Some(old) = old
         && old["roleRef"] != *role
     {
-        errs.invalid("roleRef", super::to_go_field_names(role), "cannot change roleRef");
+        errs.invalid("roleRef", crate::go_format::to_go_field_names(role), "cannot change roleRef");
     }
 }
 

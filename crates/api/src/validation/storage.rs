@@ -239,7 +239,11 @@ pub fn validate_csi_node(new: &Value, old: Option<&Value>, errs: &mut FieldError
         // Only the allocatable count may change. The node ID and topology keys are immutable.
         let identity = |driver: &Value| [driver["nodeID"].clone(), driver["topologyKeys"].clone()];
         if old_drivers.get(n).is_some_and(|old_drivers| identity(old_drivers) != identity(driver)) {
-            errs.invalid("spec.drivers", super::to_go_field_names(driver), FIELD_IMMUTABLE);
+            errs.invalid(
+                "spec.drivers",
+                crate::go_format::to_go_field_names(driver),
+                FIELD_IMMUTABLE,
+            );
         }
     }
 }
@@ -314,7 +318,7 @@ pub fn validate_volume_attachment(new: &Value, old: Option<&Value>, errs: &mut F
     }
 
     if old.is_some_and(|old| new["spec"] != old["spec"]) {
-        errs.invalid("spec", super::to_go_field_names(spec), FIELD_IMMUTABLE);
+        errs.invalid("spec", crate::go_format::to_go_field_names(spec), FIELD_IMMUTABLE);
     }
 }
 

@@ -9,10 +9,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use compact_str::CompactString;
 
-use super::raw_json::{unescaped_prefix_len, value_end};
 use super::{DecodeError, Decoded, MAX_DEPTH};
 use crate::error::{ApiError, Result};
 use crate::quantity::{self, Quantity};
+use crate::raw_json::{unescaped_prefix_len, value_end};
 use crate::schema::{FieldCursor, Shape, Type};
 use crate::time;
 use crate::value::{Map, Value, key_less_than};
@@ -23,6 +23,13 @@ pub fn parse(bytes: &[u8]) -> Result<Value> {
         Ok(decoded) => Ok(decoded.value),
         Err(e) => Err(ApiError::BadRequest(e.message())),
     }
+}
+
+/// Wraps the canonical JSON of an object, and parses it only when its fields are first read.
+///
+/// `text` must come from our own encoder or parser. Invalid JSON reads as null.
+pub fn parse_lazily(text: impl Into<Box<str>>) -> Value {
+    Value::from_raw_json(text.into(), |text| parse(text.as_bytes()).unwrap_or_default())
 }
 
 /// Parses a stored object lazily. Top-level objects other than `metadata`, and each `fieldsV1` in
@@ -268,7 +275,7 @@ impl<'a> Parser<'a> {
         let start = self.pos;
         let Some(end) = value_end(self.text.as_bytes(), start) else { return self.parse_value() };
         self.pos = end;
-        Ok(Value::from_raw_json(&self.text[start..end]))
+        Ok(parse_lazily(&self.text[start..end]))
     }
 
     /// Parses an object. `member` receives the decoded key and its source text, and returns `None`

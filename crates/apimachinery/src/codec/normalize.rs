@@ -128,7 +128,7 @@ mod tests {
     fn raw_json_is_checked_against_the_schema() {
         let pod_schema = crate::schema::find_type("io.k8s.api.core.v1.Pod").unwrap();
         let mut pod = Value::object();
-        pod.set("spec", Value::from_raw_json(r#"{"containers":7}"#));
+        pod.set("spec", crate::codec::json::parse_lazily(r#"{"containers":7}"#));
 
         assert!(normalize(pod, pod_schema).is_err());
     }

@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use api::catalog::Resource;
+use api::resource::Resource;
 use api::validation::admissionregistration::policy::{MUTATION_VARIABLES, VALIDATION_VARIABLES};
 use apimachinery::error::ApiError;
 use apimachinery::json;

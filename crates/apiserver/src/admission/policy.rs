@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use api::catalog::Resource;
+use api::resource::Resource;
 use apimachinery::error::ApiError;
 use apimachinery::selector::LabelSelector;
 use apimachinery::value::Value;

@@ -5,7 +5,7 @@
 
 use std::sync::{Arc, LazyLock};
 
-use apimachinery::codec::raw_json::FieldFilter;
+use apimachinery::raw_json::FieldFilter;
 use apimachinery::value::Value;
 use auth::User;
 use auth::node_component::{

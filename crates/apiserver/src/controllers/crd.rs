@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::apiextensions::naming;
-use api::catalog::Resource;
+use api::resource::Resource;
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 use daemon::Context;

@@ -12,7 +12,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use api::catalog::{Catalog, Resource, api_version};
+use api::catalog::Catalog;
+use api::resource::{Resource, api_version};
 use apimachinery::error::ApiError;
 use apimachinery::json;
 use apimachinery::value::Value;

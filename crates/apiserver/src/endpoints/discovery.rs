@@ -5,7 +5,8 @@ pub(crate) mod cache;
 
 use std::sync::Arc;
 
-use api::catalog::{Group, Resource};
+use api::catalog::Group;
+use api::resource::Resource;
 use apimachinery::error::ApiError;
 use apimachinery::value::{Map, Value};
 use base64::Engine as _;
@@ -113,7 +114,7 @@ pub(crate) fn serve_discovery(
             list.sort_by(|a, b| a.str_at(&["name"]).cmp(&b.str_at(&["name"])));
             let mut value = object(&[
                 ("kind", "APIResourceList".into()),
-                ("groupVersion", api::catalog::api_version(group, version).into()),
+                ("groupVersion", api::resource::api_version(group, version).into()),
                 ("resources", Value::Array(list)),
             ]);
 
@@ -156,7 +157,7 @@ fn legacy_versions() -> Value {
 fn api_group(group: &Group) -> Value {
     let version = |version: &str| {
         object(&[
-            ("groupVersion", api::catalog::api_version(&group.name, version).into()),
+            ("groupVersion", api::resource::api_version(&group.name, version).into()),
             ("version", version.into()),
         ])
     };

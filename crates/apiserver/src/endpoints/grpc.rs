@@ -4,9 +4,9 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
-use api::catalog::Resource;
-use apimachinery::codec::raw_json::{FieldFilter, members};
+use api::resource::Resource;
 use apimachinery::error::{ApiError, ResourceName};
+use apimachinery::raw_json::{FieldFilter, members};
 use apimachinery::value::Value;
 use auth::User;
 use bytes::Bytes;
@@ -693,7 +693,7 @@ impl Objects for GrpcService {
     }
 }
 
-fn column(column: &api::printers::Column) -> pb::Column {
+fn column(column: &api::resource::Column) -> pb::Column {
     pb::Column { name: column.name.to_string(), wide: column.priority > 0 }
 }
 

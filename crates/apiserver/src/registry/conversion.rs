@@ -9,7 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::catalog::{CustomConversion, Resource, api_version};
+use api::resource::{CustomConversion, Resource, api_version};
 use apimachinery::error::ApiError;
 use apimachinery::json;
 use apimachinery::value::Value;

@@ -1,7 +1,7 @@
 //! The `create` verb.
 
-use api::catalog::Resource;
 use api::managedfields::FieldManager;
+use api::resource::Resource;
 use api::strategy::{self, CreateContext};
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;

@@ -1,6 +1,6 @@
 //! Decodes request bodies into objects of the expected kind.
 
-use api::catalog::Resource;
+use api::resource::Resource;
 use apimachinery::codec::{Decoded, json, protobuf, strict_error, yaml};
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use api::catalog::Resource;
+use api::resource::Resource;
 use apimachinery::error::{ApiError, FieldErrors, ResourceName};
 use apimachinery::value::{Map, Value};
 use futures::{StreamExt as _, TryStreamExt as _};

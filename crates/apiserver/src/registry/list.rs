@@ -3,10 +3,10 @@
 
 use std::sync::Arc;
 
-use api::catalog::Resource;
 use api::field_selector::{FieldSelector, field_value};
-use apimachinery::codec::raw_json::FieldFilter;
+use api::resource::Resource;
 use apimachinery::error::{ApiError, FieldErrors};
+use apimachinery::raw_json::FieldFilter;
 use apimachinery::selector::LabelSelector;
 use apimachinery::value::Value;
 use base64::Engine as _;

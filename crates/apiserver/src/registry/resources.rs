@@ -4,7 +4,7 @@
 //! `STRATEGIES` lists them by group and resource. All other behaviour is data in the catalog.
 //! Upstream: the `strategy.go` files in `pkg/registry`.
 
-use api::catalog::Resource;
+use api::resource::Resource;
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 

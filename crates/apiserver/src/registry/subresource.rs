@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use api::catalog::Resource;
 use api::managedfields::FieldManager;
+use api::resource::Resource;
 use apimachinery::error::ApiError;
 use apimachinery::value::{Map, Value};
 
@@ -327,7 +327,7 @@ impl ScaleChange {
     fn requested_scale(
         &self,
         old: &Value,
-        paths: &api::catalog::ScalePaths,
+        paths: &api::resource::ScalePaths,
     ) -> Result<Value, ApiError> {
         let mut scale = to_scale(old, paths);
         match self {
@@ -357,7 +357,7 @@ impl ScaleChange {
     fn apply_to(
         &self,
         old: &Value,
-        paths: &api::catalog::ScalePaths,
+        paths: &api::resource::ScalePaths,
         request: &Request,
         writer: FieldManager<'_>,
     ) -> Result<UpdatedObject, ApiError> {
@@ -420,7 +420,7 @@ fn split_path(path: &str) -> Vec<&str> {
 }
 
 /// Builds an object's `Scale`.
-fn to_scale(object: &Value, paths: &api::catalog::ScalePaths) -> Value {
+fn to_scale(object: &Value, paths: &api::resource::ScalePaths) -> Value {
     let mut scale = Value::Object(Map::default());
     scale.set("apiVersion", "autoscaling/v1");
     scale.set("kind", "Scale");

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use api::catalog::Resource;
+use api::resource::Resource;
 use api::strategy;
 use apimachinery::codec::Decoded;
 use apimachinery::error::ApiError;
@@ -653,8 +653,11 @@ fn type_mismatch_message(found: &str, wanted: &str) -> String {
 fn conform_applied(merged: Value, patch: &Value, request: &Request) -> Result<Value, ApiError> {
     let resource = &request.resource;
     if resource.custom {
-        let errors =
-            api::apiextensions::validate_applied_nulls(resource, &merged, &request.subresource);
+        let errors = api::validation::custom_resource::validate_applied_nulls(
+            resource,
+            &merged,
+            &request.subresource,
+        );
         if errors.is_empty() {
             return Ok(merged);
         }

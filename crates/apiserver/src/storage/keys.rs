@@ -1,6 +1,6 @@
 //! The storage key layout, identical to upstream's: `/registry/<resource>/<namespace>/<name>`.
 
-use api::catalog::Resource;
+use api::resource::Resource;
 use bytes::Bytes;
 
 /// The prefix of all Kubernetes keys.

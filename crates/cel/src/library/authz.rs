@@ -6,8 +6,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use crate::eval::no_overload;
-use crate::{Result, Val, fail};
+use crate::{Result, Val, fail, no_overload};
 use apimachinery::names;
 
 /// Function signatures as (name, is a member function, minimum arguments, maximum arguments).

@@ -7,7 +7,8 @@
 
 use std::sync::{Arc, LazyLock};
 
-use api::catalog::{Catalog, Resource};
+use api::catalog::Catalog;
+use api::resource::Resource;
 use api::validation::admissionregistration::policy::VALIDATION_VARIABLES;
 use cel::Type;
 use client::{Cache, Controller, Key, Plan, Trigger};

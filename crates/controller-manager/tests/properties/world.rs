@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use api::catalog::{Catalog, Resource};
+use api::catalog::Catalog;
+use api::resource::Resource;
 use api::{strategy, validation};
 use apimachinery::patch;
 use apimachinery::value::Value as Tree;

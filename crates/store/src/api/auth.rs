@@ -13,9 +13,10 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use super::Services;
 use super::errors::unexpected_reply;
-use crate::auth::{AuthChange, AuthError, AuthInfo, AuthOp, Proposer, ROOT, Session, password};
+use crate::auth::{AuthError, ROOT, password};
+use crate::error::RequestError;
 use crate::mvcc::{Op, Reply};
-use crate::raft::replica::RequestError;
+use crate::proposal::{AuthChange, AuthInfo, AuthOp, Proposer, Session};
 
 /// Length of a token's secret. Twenty letters carry more than 110 bits.
 const SECRET_LETTERS: usize = 20;

@@ -3,9 +3,9 @@
 use tonic::{Code, Status};
 
 use crate::auth::AuthError;
+use crate::error::RequestError;
 use crate::membership::MemberError;
 use crate::mvcc::Error;
-use crate::raft::replica::RequestError;
 
 /// Converts an MVCC error to a gRPC status.
 #[must_use]

@@ -13,8 +13,8 @@ use wire::store::{TxnOutcome, TxnsRequest, TxnsResponse};
 
 use super::Services;
 use super::errors::{mvcc_status, unexpected_reply};
+use crate::error::RequestError;
 use crate::mvcc::{Error, Op, Reply, validate};
-use crate::raft::replica::RequestError;
 
 /// Maximum number of transactions in a batch.
 const BATCH_TXNS_MAX: usize = 128;

@@ -15,8 +15,8 @@ use wire::etcdserverpb::{
 
 use super::Services;
 use super::errors::{no_leader, unexpected_reply};
+use crate::error::RequestError;
 use crate::mvcc::{Op, Reply};
-use crate::raft::replica::RequestError;
 
 impl Services {
     /// Resets a lease to its full TTL, forwarding to the leader, which tracks deadlines.

@@ -22,9 +22,10 @@ use wire::etcdserverpb::{
 
 use super::errors::{mvcc_status, no_leader, not_leader, unexpected_reply};
 use super::{LEADER_POLL_INTERVAL, LEADER_TIMEOUT, Services, VERSION};
+use crate::error::RequestError;
 use crate::mvcc::{self, Error, Op, Reply};
-use crate::raft::replica::{ReplicaInput, RequestError};
-use crate::server::RaftRequest;
+use crate::raft::replica::ReplicaInput;
+use crate::raft::request::RaftRequest;
 use crate::storage::backup;
 
 /// The only valid downgrade target for `VERSION`.

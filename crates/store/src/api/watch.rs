@@ -6,15 +6,11 @@
 use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
-use parking_lot::Mutex;
-use prost::Message;
-use tokio::sync::Notify;
-use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status, Streaming};
 use wire::etcdserverpb::watch_request::RequestUnion;
@@ -25,12 +21,10 @@ use wire::mvccpb::Event;
 use super::Services;
 use super::auth::Credentials;
 use super::errors::format_like_go;
-use crate::raft::replica::RequestError;
+use crate::error::RequestError;
 use crate::server::HistoryError;
+use crate::server::watch_sink::WatchSink;
 use crate::watch::{WatchSpec, WatcherHandle};
-
-/// Maximum bytes of events queued per stream. Watchers on a full stream become unsynced.
-const QUEUE_BYTES_MAX: usize = 8 << 20;
 
 /// Bytes of history that an unsynced watcher reads at a time.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -43,71 +37,6 @@ const NO_WATCH: i64 = -1;
 const PROGRESS_HEADER: (&str, &str) = ("ironclad-progress", "linearizable");
 
 type Responses = Pin<Box<dyn Stream<Item = Result<WatchResponse, Status>> + Send>>;
-
-/// A queued response and its encoded size in bytes.
-type Queued = (Result<WatchResponse, Status>, usize);
-
-/// The outgoing queue of one watch stream, bounded in bytes.
-#[derive(Debug)]
-pub struct WatchSink {
-    queue: UnboundedSender<Queued>,
-    queued: AtomicUsize,
-    unsynced: Mutex<Vec<(WatchSpec, i64)>>,
-    wake: Notify,
-}
-
-impl WatchSink {
-    fn new() -> (Arc<Self>, UnboundedReceiver<Queued>) {
-        let (queue, receiver) = unbounded_channel();
-        let sink = Self {
-            queue,
-            queued: AtomicUsize::new(0),
-            unsynced: Mutex::default(),
-            wake: Notify::new(),
-        };
-        (Arc::new(sink), receiver)
-    }
-
-    /// Queues all fragments of a response. Returns `false`, queuing nothing, if the queue is full.
-    pub fn try_send(&self, responses: Vec<WatchResponse>) -> bool {
-        if self.queued.load(Ordering::Relaxed) > QUEUE_BYTES_MAX {
-            return false;
-        }
-        responses.into_iter().for_each(|response| self.send_unbounded(response));
-        true
-    }
-
-    /// Marks a watcher that missed a response as unsynced. It must replay history from revision
-    /// `next`.
-    pub fn mark_unsynced(&self, watch: WatchSpec, next: i64) {
-        self.unsynced.lock().push((watch, next));
-        self.wake.notify_one();
-    }
-
-    /// Queues a response regardless of the size limit.
-    fn send_unbounded(&self, response: WatchResponse) {
-        let bytes = response.encoded_len();
-        self.queued.fetch_add(bytes, Ordering::Relaxed);
-        // The queue is closed if the client disconnected, which the stream task detects itself.
-        drop(self.queue.send((Ok(response), bytes)));
-    }
-
-    /// Ends the stream with an error, so that the client reconnects.
-    fn close_with_error(&self, error: RequestError) {
-        drop(self.queue.send((Err(error.into()), 0)));
-    }
-
-    fn has_room(&self) -> bool {
-        self.queued.load(Ordering::Relaxed) < QUEUE_BYTES_MAX / 2
-    }
-
-    fn on_dequeued(&self, bytes: usize) {
-        let before = self.queued.fetch_sub(bytes, Ordering::Relaxed);
-        if before >= QUEUE_BYTES_MAX / 2 {
-            self.wake.notify_one();
-        }
-    }
-}
 
 #[tonic::async_trait]
 impl WatchService for Services {

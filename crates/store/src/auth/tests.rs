@@ -1,6 +1,11 @@
 //! Tests that the auth store follows etcd's rules for users and roles.
 
 use super::*;
+use wire::etcdserverpb::{
+    AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest,
+    AuthRoleGrantPermissionRequest, AuthUserDeleteRequest, AuthUserGrantRoleRequest,
+    AuthUserRevokeRoleRequest,
+};
 
 fn apply_op(auth: &mut AuthStore, op: AuthOp) -> Result<TokenEffect, AuthError> {
     auth.apply(&AuthChange { op: Some(op) })

@@ -30,13 +30,14 @@ use wire::mvccpb::{Event, KeyValue};
 
 use crate::apply::StateMachine;
 use crate::auth::password::{self, SALT_BYTES};
-use crate::auth::{AuthChange, AuthOp, AuthStore, ROOT};
+use crate::auth::{AuthStore, ROOT};
 use crate::cmd::snapshot;
+use crate::entry::EntryId;
 use crate::membership::bootstrap;
 use crate::mvcc::lease::TTL_S_MIN;
 use crate::mvcc::record::MvccMetadata;
 use crate::mvcc::{MvccStore, Revision};
-use crate::storage::snapshot::EntryId;
+use crate::proposal::{AuthChange, AuthOp};
 
 /// Default revision bump. With 1, an up-to-date watcher resumes without a gap, and any other gets a
 /// compaction error.

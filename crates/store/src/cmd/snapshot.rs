@@ -14,13 +14,11 @@ use wire::etcdserverpb::maintenance_client::MaintenanceClient;
 use crate::api::VERSION;
 use crate::apply::StateMachine;
 use crate::config::Config;
+use crate::entry::EntryId;
 use crate::server::join;
-use crate::storage::backup;
-use crate::storage::snapshot::{self, EntryId};
+use crate::server::join::RESTORE_REVISION_BUMP;
+use crate::storage::{backup, snapshot};
 
-/// Default revision bump on restore, beyond any revision that clients of the old store may have
-/// seen.
-pub(crate) const RESTORE_REVISION_BUMP: i64 = 1_000_000_000;
 const HELP: &str = "usage: ironclad-store snapshot save FILE [SETTINGS]      Back up the running member at \
      client.listen\n       ironclad-store snapshot verify FILE               Check a backup's \
      integrity and summarize it\n       ironclad-store snapshot status FILE [-o \

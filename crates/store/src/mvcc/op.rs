@@ -7,7 +7,7 @@ use wire::etcdserverpb::{
     PutRequest, TxnRequest,
 };
 
-use crate::auth::{AuthChange, AuthInfo, Proposer};
+use crate::proposal::{AuthChange, AuthInfo, Proposer};
 
 const PUT: u8 = 1;
 const DELETE: u8 = 2;

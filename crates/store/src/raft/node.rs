@@ -17,7 +17,8 @@ use raft::{
     StorageError,
 };
 
-use crate::storage::snapshot::EntryId;
+use crate::entry::EntryId;
+use crate::membership::{RaftConfiguration, RoleChange};
 use crate::storage::wal::{Entry, EntryKind, RaftHardState};
 
 /// Base election timeout in ticks, before randomization.
@@ -53,30 +54,6 @@ pub struct RaftStartState {
     pub applied: u64,
     /// Seed for election timeouts, so that simulations are reproducible.
     pub seed: u64,
-}
-
-/// The Raft configuration: voters and learners. Mirrors `ConfState`.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct RaftConfiguration {
-    /// The voters of the cluster.
-    pub voters: Vec<u64>,
-    /// The voters of the old configuration during joint consensus.
-    pub outgoing: Vec<u64>,
-    /// The non-voting members.
-    pub learners: Vec<u64>,
-    /// The outgoing voters that become learners when joint consensus ends.
-    pub learners_next: Vec<u64>,
-}
-
-/// A change to one member's role in the Raft configuration.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RoleChange {
-    /// Makes the member a voter.
-    Voter(u64),
-    /// Makes the member a learner.
-    Learner(u64),
-    /// Removes the member.
-    Removed(u64),
 }
 
 /// A Raft message to another member.

@@ -12,13 +12,13 @@ use bytes::{Buf as _, Bytes};
 use daemon::{Disk, SystemDisk};
 use prost::Message as _;
 
-use crate::auth::AuthError;
-use crate::membership::{MemberError, MemberOp, Membership, MembershipChange, MembershipStep};
-use crate::mvcc::Error;
-use crate::raft::node::{
-    self, ELECTION_TICKS, OutgoingMessage, RaftNode, RaftNodeError, RoleChange,
+use crate::apply::ApplyError;
+use crate::entry::{CommittedEntry, EntryId, EntryPayload};
+use crate::error::RequestError;
+use crate::membership::{
+    MemberError, MemberOp, Membership, MembershipChange, MembershipStep, RoleChange,
 };
-use crate::storage::snapshot::EntryId;
+use crate::raft::node::{self, ELECTION_TICKS, OutgoingMessage, RaftNode, RaftNodeError};
 use crate::storage::wal::{Entry, EntryKind, Wal, WalError};
 
 /// Duration of a Raft tick in milliseconds.
@@ -82,66 +82,6 @@ pub enum ReplicaInput {
     Release(EntryId),
 }
 
-/// The reason that a request failed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum RequestError {
-    /// The MVCC store rejected it.
-    #[error(transparent)]
-    Mvcc(#[from] Error),
-    /// The membership change is invalid.
-    #[error(transparent)]
-    Members(#[from] MemberError),
-    /// The caller is unauthorized, or the auth change is invalid.
-    #[error(transparent)]
-    Auth(#[from] AuthError),
-    /// It was not committed in time; it may still be.
-    #[error("etcdserver: request timed out")]
-    Timeout,
-    /// The leader changed, and the new leader's first entry committed without the proposal. It may
-    /// still commit if it is in flight.
-    #[error("etcdserver: request timed out, possibly due to previous leader failure")]
-    LeaderLost,
-    /// Too many requests are queued.
-    #[error("etcdserver: too many requests")]
-    TooMany,
-    /// Only the leader accepts this request.
-    #[error("etcdserver: not leader")]
-    NotLeader,
-    /// The member is shutting down.
-    #[error("etcdserver: server stopped")]
-    Stopped,
-}
-
-impl RequestError {
-    /// Returns whether the state machine decided the outcome, as opposed to a replication failure.
-    #[must_use]
-    pub fn is_decided(&self) -> bool {
-        matches!(self, Self::Mvcc(_) | Self::Members(_) | Self::Auth(_))
-    }
-}
-
-/// A committed entry.
-#[derive(Debug, Clone)]
-pub struct CommittedEntry {
-    /// The entry's index and term.
-    pub entry_id: EntryId,
-    /// The ID of the local request waiting for this entry, if any.
-    pub request_id: Option<u64>,
-    /// The decoded payload.
-    pub payload: EntryPayload,
-}
-
-/// The decoded payload of a committed entry.
-#[derive(Debug, Clone)]
-pub enum EntryPayload {
-    /// A no-op, such as a new leader's first entry.
-    Noop,
-    /// An encoded state machine operation.
-    Operation(Bytes),
-    /// The new membership, or the reason that the change was rejected.
-    Members(Result<Membership, MemberError>),
-}
-
 /// A task for the apply loop.
 #[derive(Debug)]
 pub enum ApplyTask {
@@ -178,9 +118,9 @@ pub enum ReplicaError {
     /// A committed entry cannot be read.
     #[error("entry {0} cannot be read")]
     Entry(u64),
-    /// A committed entry needs a value that the backend cannot read.
-    #[error("the backend lost a value that entry {0} needs; restart the member to rebuild it")]
-    Backend(u64),
+    /// The state machine failed to apply an entry.
+    #[error(transparent)]
+    Apply(#[from] ApplyError),
     /// Raft asked to install a snapshot that was not received.
     #[error("no snapshot of entry {0} has arrived")]
     NoSnapshot(u64),

@@ -30,10 +30,10 @@ use tonic::{Request, Status};
 use wire::store::peer_client::PeerClient;
 use wire::store::{Batch, Chunk, Head, Nothing};
 
-use crate::membership::Membership;
+use crate::membership::{Identity, Membership};
 use crate::raft::node::OutgoingMessage;
 use crate::raft::replica::ReplicaInput;
-use crate::server::{Identity, RaftRequest};
+use crate::raft::request::RaftRequest;
 use crate::storage::snapshot;
 
 use metrics::PeerMetrics;

@@ -12,12 +12,12 @@ use wire::etcdserverpb::{Member, MemberListRequest};
 
 use crate::apply::StateMachine;
 use crate::config::Config;
-use crate::membership::Membership;
+use crate::entry::EntryId;
 use crate::membership::bootstrap::{cluster_id, member_id};
-use crate::server::Identity;
+use crate::membership::{Identity, Membership};
 use crate::server::startup::DataDir;
 use crate::storage::backend::DiskBackend;
-use crate::storage::snapshot::{self, EntryId};
+use crate::storage::snapshot;
 use crate::storage::wal::{self, WalEnd};
 
 /// Marker file that exists while a restore or import is in progress.
@@ -328,3 +328,7 @@ pub(crate) fn write_member_file(path: &Path, new: Identity, stage: Stage) -> any
     let text = format!("1 {:016x} {:016x} {stage}\n", new.cluster, new.member);
     Ok(SystemDisk.replace(path, text.as_bytes())?)
 }
+
+/// Default revision bump on restore, beyond any revision that clients of the old store may have
+/// seen.
+pub(crate) const RESTORE_REVISION_BUMP: i64 = 1_000_000_000;

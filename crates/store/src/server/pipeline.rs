@@ -20,16 +20,15 @@ use parking_lot::Mutex;
 
 use crate::apply::{ApplyBatch, StateMachine};
 use crate::auth::TokenEffect;
+use crate::entry::{CommittedEntry, EntryId, EntryPayload};
+use crate::error::RequestError;
 use crate::lessor::Lessor;
 use crate::mvcc::RevisionEvents;
 use crate::raft::node::OutgoingMessage;
-use crate::raft::replica::{
-    ApplyTask, CommittedEntry, EntryPayload, Replica, ReplicaInput, ReplicaOutput, RequestError,
-    TICK_MS,
-};
-use crate::server::{RaftRequest, ReadIndexSender, ReplySender, Server};
-use crate::storage::snapshot::{self, EntryId};
-use crate::storage::wal;
+use crate::raft::replica::{ApplyTask, Replica, ReplicaInput, ReplicaOutput, TICK_MS};
+use crate::raft::request::{RaftRequest, ReadIndexSender, ReplySender};
+use crate::server::Server;
+use crate::storage::{snapshot, wal};
 use crate::watch::UnsyncedWatcher;
 
 /// Capacity of the queues between threads, in batches.

@@ -6,9 +6,10 @@ use std::path::{Path, PathBuf};
 use daemon::{Disk, SystemDisk};
 
 use crate::apply::StateMachine;
+use crate::entry::EntryId;
 use crate::raft::replica::CATCH_UP_ENTRIES;
 use crate::storage::backend::BackendError;
-use crate::storage::snapshot::{self, EntryId};
+use crate::storage::snapshot;
 use crate::storage::wal::{
     Entry, RaftHardState, RecoveredWal, Scan, Wal, WalEnd, WalError, WalSizes,
 };

@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use daemon::{Disk as _, PermanentError, SystemDisk};
 
-use crate::cmd::salvage;
 use crate::config::Config;
-use crate::server::Identity;
+use crate::membership::Identity;
 use crate::server::join::{self, MEMBER_FILE, Stage};
 use crate::server::recovery::{Recovery, RecoveryError, recover, recover_at_least};
+use crate::server::salvage;
 use crate::storage::backend::DiskBackend;
 use crate::storage::snapshot;
 use crate::storage::wal::{self, WalEnd, WalSizes};

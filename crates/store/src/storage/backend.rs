@@ -24,11 +24,11 @@ use wire::mvccpb::Event;
 
 use crate::apply::{ApplyBatch, StateMachine};
 use crate::auth::AuthStore;
+use crate::entry::EntryId;
 use crate::membership::Membership;
 use crate::mvcc::record::{self, MvccMetadata, REVISION_BYTES};
 use crate::mvcc::{self, Backend, LARGE_BYTES, MvccStore, Revision, RevisionEvents};
 use crate::storage::block::{self, Block, BlockBuilder};
-use crate::storage::snapshot::EntryId;
 use integrity::Integrity;
 
 const BLOCK: u8 = b'b';

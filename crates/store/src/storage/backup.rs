@@ -121,8 +121,8 @@ impl<S: FnMut(BackupChunk) -> io::Result<()>> Write for ChunkWriter<S> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::entry::EntryId;
     use crate::mvcc::Op;
-    use crate::storage::snapshot::EntryId;
 
     fn sample() -> StateMachine {
         let mut applied =

@@ -10,6 +10,7 @@ use prost::Message as _;
 
 use crate::apply::StateMachine;
 use crate::auth::AuthStore;
+use crate::entry::EntryId;
 use crate::membership::Membership;
 use crate::mvcc::record::{self, MvccMetadata, REVISION_BYTES};
 use crate::mvcc::{Backend, MvccStore};
@@ -28,15 +29,6 @@ const BUFFER_BYTES: usize = 256 << 10;
 
 /// How many snapshots are kept.
 const RETAINED_SNAPSHOTS: usize = 2;
-
-/// Identifies a Raft entry, such as the last one in a snapshot.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct EntryId {
-    /// The log index.
-    pub index: u64,
-    /// The term.
-    pub term: u64,
-}
 
 /// Writes one snapshot, block by block.
 #[derive(Debug)]

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use daemon::{Clock, Disk, DiskFile as _, SystemDisk};
 use prometheus_client::metrics::histogram::Histogram;
 
-use crate::storage::snapshot::EntryId;
+use crate::entry::EntryId;
 use compression::{Compressor, Decompressor};
 use end::EndMarker;
 pub use end::WalEnd;

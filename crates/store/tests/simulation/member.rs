@@ -12,15 +12,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use daemon::Disk as _;
 use store::apply::{ApplyBatch, StateMachine};
+use store::entry::{CommittedEntry, EntryId, EntryPayload};
+use store::error::RequestError;
 use store::lessor::Lessor;
 use store::membership::{Membership, MembershipChange};
 use store::mvcc::{Error, Op, Reply, Revision, RevisionEvents};
 use store::raft::node::{OutgoingMessage, RaftNode, RaftStartState};
-use store::raft::replica::{
-    ApplyTask, CommittedEntry, EntryPayload, Replica, ReplicaInput, RequestError,
-};
+use store::raft::replica::{ApplyTask, Replica, ReplicaInput};
 use store::server::recovery::{Recovery, recover};
-use store::storage::snapshot::{self, EntryId};
+use store::storage::snapshot;
 use store::storage::wal::{self, WalSizes};
 use store::watch::{WatchSpec, WatcherRegistry};
 use testkit::sim::{PowerLoss, Rng, SimDisk};

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::apiextensions::cel::rule_compile_error;
+use crate::validation::custom_resource::cel::rule_compile_error;
 use crate::validation::{FieldPath, validate_optional_enum};
 use apimachinery::error::{FieldError, FieldErrors};
 use apimachinery::value::Value;
@@ -107,7 +107,7 @@ fn validate_root_with_status(field_path: FieldPath<'_>, root: &Value, errs: &mut
         let text = format!(
             "only [{ALLOWED_AT_ROOT}] fields are allowed at the root of the schema if the status subresource is enabled"
         );
-        errs.invalid(field_path, crate::validation::to_go_field_names(root), text);
+        errs.invalid(field_path, crate::go_format::to_go_field_names(root), text);
     }
 }
 
@@ -348,7 +348,13 @@ fn validate_defaults(field_path: FieldPath<'_>, schema: &Value, errs: &mut Field
         }
 
         let mut found = FieldErrors::new();
-        crate::apiextensions::validate_value("", schema, (value, None), &mut found, 0);
+        crate::validation::custom_resource::validate_value(
+            "",
+            schema,
+            (value, None),
+            &mut found,
+            0,
+        );
 
         for FieldError { field, reason } in found.iter() {
             let dot = if field.is_empty() { "" } else { "." };

@@ -52,7 +52,7 @@ pub(crate) fn validate_schedule(text: &str) -> Result<(), String> {
 
 fn validate_descriptor(text: &str) -> Result<(), String> {
     match text.strip_prefix("@every ") {
-        Some(every) if is_duration(every) => Ok(()),
+        Some(every) if apimachinery::time::parse_duration(every).is_some() => Ok(()),
         Some(every) => Err(format!(
             "failed to parse duration {text}: time: invalid duration {}",
             Value::from(every)
@@ -60,27 +60,6 @@ fn validate_descriptor(text: &str) -> Result<(), String> {
         None if DESCRIPTORS.contains(&text) => Ok(()),
         None => Err(format!("unrecognized descriptor: {text}")),
     }
-}
-
-/// Returns whether `text` is a Go duration, such as `1h30m`.
-fn is_duration(text: &str) -> bool {
-    let mut rest = text.trim_start_matches(['+', '-']);
-    if rest == "0" {
-        return true;
-    }
-
-    let non_empty = !rest.is_empty();
-    while !rest.is_empty() {
-        let unit = rest.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.');
-        let units = ["ns", "us", "µs", "ms", "s", "m", "h"];
-
-        // Take the longest match, because `m` is a prefix of `ms`.
-        let found = units.iter().filter(|u| unit.starts_with(**u)).max_by_key(|u| u.len());
-        let Some(found) = found.filter(|_| unit.len() < rest.len()) else { return false };
-        rest = &unit[found.len()..];
-    }
-
-    non_empty
 }
 
 fn validate_range(part: &str, (min, max, names): (i64, i64, &[&str])) -> Result<(), String> {

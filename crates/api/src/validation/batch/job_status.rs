@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::{count_indexes, parse_intervals};
-use crate::validation::{FIELD_IMMUTABLE, to_go_field_names, validate_non_negative};
+use crate::go_format::to_go_field_names;
+use crate::validation::{FIELD_IMMUTABLE, validate_non_negative};
 use apimachinery::error::{FieldErrors, FieldReason};
 use apimachinery::meta;
 use apimachinery::time::parse;

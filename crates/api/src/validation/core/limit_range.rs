@@ -228,7 +228,7 @@ fn validate_scopes(spec: &Value, errs: &mut FieldErrors) {
         }
 
         for _ in 0..unsupported_count(scope) {
-            let shown = crate::validation::to_go_field_names(&spec["scopeSelector"]);
+            let shown = crate::go_format::to_go_field_names(&spec["scopeSelector"]);
             errs.invalid(field_path, shown, "unsupported scope applied to resource");
         }
 

@@ -234,7 +234,7 @@ fn validate_ips(prefix: &str, status: &Value, errs: &mut FieldErrors) {
         families.extend(ip.map(|ip| ip.is_ipv4()));
     }
 
-    let shown = || crate::validation::to_go_field_names(&status[plural.as_str()]);
+    let shown = || crate::go_format::to_go_field_names(&status[plural.as_str()]);
     if list.len() > 2 || (families.len() == 2 && families[0] == families[1]) {
         errs.invalid(field_path, shown(), "may specify no more than one IP for each IP family");
     }

@@ -154,7 +154,7 @@ fn validate_gated_pod_scheduling_update(
     if new.items().len() != old.items().len() {
         let text = "no additions/deletions to non-empty NodeSelectorTerms list are allowed";
         let field = format_args!("{field_path}.{required}.nodeSelectorTerms");
-        errs.invalid(field, crate::validation::to_go_field_names(&new), text);
+        errs.invalid(field, crate::go_format::to_go_field_names(&new), text);
         return;
     }
 
@@ -170,7 +170,7 @@ fn validate_gated_pod_scheduling_update(
         if loosened || (old.is_empty() && !new.is_empty()) {
             let text = "only additions are allowed (no mutations or deletions)";
             let field = format_args!("{field_path}.{required}.nodeSelectorTerms[{i}]");
-            errs.invalid(field, crate::validation::to_go_field_names(new), text);
+            errs.invalid(field, crate::go_format::to_go_field_names(new), text);
         }
     }
 }
@@ -253,7 +253,7 @@ pub fn validate_pod_resize(new: &Value, old: &Value, errs: &mut FieldErrors) {
     }
 
     super::pod::validate_pod_metadata_and_spec(new, errs);
-    if super::pod::qos_class(new_spec) != super::pod::qos_class(old_spec) {
+    if crate::qos::qos_class(new_spec) != crate::qos::qos_class(old_spec) {
         let class = new["status"]["qosClass"].text();
         errs.invalid("spec", class, "Pod QOS Class may not change as a result of resizing");
     }

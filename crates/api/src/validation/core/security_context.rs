@@ -300,7 +300,7 @@ pub(crate) fn validate_security_context(
     if context["allowPrivilegeEscalation"].as_bool() == Some(false) {
         let reject = |with: &str, errs: &mut FieldErrors| {
             let text = format!("cannot set `allowPrivilegeEscalation` to false and {with}");
-            errs.invalid(field_path, crate::validation::to_go_field_names(context), text);
+            errs.invalid(field_path, crate::go_format::to_go_field_names(context), text);
         };
 
         if context["privileged"].as_bool() == Some(true) {
@@ -359,7 +359,7 @@ fn validate_profile(
         if !file.is_null() && (shown == "seccomp" || known.contains(&kind)) {
             let text = format!("can only be set when {shown} type is Localhost");
             let value = if shown == "seccomp" {
-                crate::validation::to_go_field_names(profile)
+                crate::go_format::to_go_field_names(profile)
             } else {
                 file.clone()
             };

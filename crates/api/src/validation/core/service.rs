@@ -237,7 +237,7 @@ fn validate_service_ports(ports: &[Value], kind: &str, errs: &mut FieldErrors) {
         let protocol = p["protocol"].text();
         if !numbers.insert((protocol, p["port"].as_int())) {
             let shown = apimachinery::json!({"port": p["port"].as_int(), "protocol": protocol});
-            errs.duplicate(field_path, crate::validation::to_go_field_names(&shown));
+            errs.duplicate(field_path, crate::go_format::to_go_field_names(&shown));
         }
 
         if node_port != 0 && !node_ports.insert((protocol, node_port)) {
@@ -391,7 +391,7 @@ fn validate_traffic_fields(spec: &Value, kind: &str, errs: &mut FieldErrors) {
 
     let external = &spec["externalTrafficPolicy"];
     if !external.text().is_empty() {
-        if crate::strategy::service::is_externally_accessible(spec) {
+        if crate::service_type::is_externally_accessible(spec) {
             validate_required_enum(
                 format_args!("spec.externalTrafficPolicy"),
                 external,
@@ -408,7 +408,7 @@ fn validate_traffic_fields(spec: &Value, kind: &str, errs: &mut FieldErrors) {
     }
 
     let health = spec["healthCheckNodePort"].as_int().unwrap_or(0);
-    if health != 0 && crate::strategy::service::needs_health_check_node_port(spec) {
+    if health != 0 && crate::service_type::needs_health_check_node_port(spec) {
         validate_port_number(
             format_args!("spec.healthCheckNodePort"),
             &spec["healthCheckNodePort"],
@@ -440,7 +440,7 @@ fn validate_service_update(new: &Value, old: &Value, errs: &mut FieldErrors) {
         );
     }
 
-    let health = crate::strategy::service::needs_health_check_node_port;
+    let health = crate::service_type::needs_health_check_node_port;
     if health(new_spec)
         && health(old_spec)
         && new_spec["healthCheckNodePort"] != old_spec["healthCheckNodePort"]

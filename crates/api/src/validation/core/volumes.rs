@@ -643,7 +643,7 @@ fn validate_trust_bundle_projection(
     match (bundle.get("name"), bundle.get("signerName")) {
         (Some(_), Some(_)) => {
             let text = "only one of name and signerName may be used";
-            errs.invalid(field_path, crate::validation::to_go_field_names(bundle), text);
+            errs.invalid(field_path, crate::go_format::to_go_field_names(bundle), text);
         }
         (Some(n), None) => {
             if n.text().is_empty() {
@@ -652,7 +652,7 @@ fn validate_trust_bundle_projection(
 
             if bundle.has("labelSelector") {
                 let text = "labelSelector must be unset if name is specified";
-                let shown = crate::validation::to_go_field_names(&bundle["labelSelector"]);
+                let shown = crate::go_format::to_go_field_names(&bundle["labelSelector"]);
                 errs.invalid(format!("{field_path}.labelSelector"), shown, text);
             }
         }

@@ -4,7 +4,7 @@
 //!
 //! Upstream: `k8s.io/apiserver/pkg/admission/plugin/namespace/lifecycle`.
 
-use api::catalog::Resource;
+use api::resource::Resource;
 use apimachinery::error::ApiError;
 
 use crate::admission::AdmissionAttributes;

@@ -3,9 +3,9 @@
 //!
 //! Upstream: `k8s.io/apiserver/pkg/admission/plugin/resourcequota`.
 
-use api::catalog::Resource;
 use api::managedfields::FieldManager;
 use api::quota::{Usage, matches_scopes, missing_requirements, object_usage};
+use api::resource::Resource;
 use apimachinery::error::ApiError;
 use apimachinery::quantity::Quantity;
 use apimachinery::value::Value;

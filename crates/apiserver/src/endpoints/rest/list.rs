@@ -6,7 +6,7 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use api::catalog::Resource;
+use api::resource::Resource;
 use apimachinery::codec::{json, protobuf, yaml};
 use apimachinery::error::ApiError;
 use apimachinery::time::Timestamp;

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use api::catalog::Resource;
 use api::printers;
+use api::resource::Resource;
 use apimachinery::codec::{json, protobuf, yaml};
 use apimachinery::error::ApiError;
 use apimachinery::value::{Map, Value};

@@ -1,7 +1,7 @@
 //! The Namespace strategy: `spec.finalizers` blocks removal until the namespace controller has
 //! deleted the contents.
 
-use api::catalog::Resource;
+use api::resource::Resource;
 use apimachinery::value::Value;
 
 use crate::registry::Api;

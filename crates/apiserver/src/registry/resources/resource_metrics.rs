@@ -9,7 +9,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::catalog::Resource;
+use api::resource::Resource;
 use apimachinery::error::ApiError;
 use apimachinery::value::{Map, Value};
 use futures::StreamExt as _;

@@ -213,7 +213,7 @@ fn effective_audiences(api: &Api, token_request: &Value) -> Vec<String> {
 }
 
 /// Returns the resource that describes the TokenRequest kind.
-fn token_request_resource(api: &Api) -> std::sync::Arc<api::catalog::Resource> {
+fn token_request_resource(api: &Api) -> std::sync::Arc<api::resource::Resource> {
     crate::registry::subresource::resource_for_kind(
         api,
         "authentication.k8s.io",

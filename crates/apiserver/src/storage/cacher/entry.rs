@@ -3,7 +3,7 @@
 use std::borrow::Borrow;
 use std::sync::{Arc, OnceLock};
 
-use apimachinery::codec::raw_json::{FieldFilter, string_end};
+use apimachinery::raw_json::{FieldFilter, string_end};
 use apimachinery::value::Value;
 use bytes::Bytes;
 use parking_lot::Mutex;

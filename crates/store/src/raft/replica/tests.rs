@@ -8,7 +8,8 @@ use std::path::Path;
 use wire::etcdserverpb::Member;
 
 use super::*;
-use crate::raft::node::{RaftConfiguration, RaftStartState};
+use crate::membership::RaftConfiguration;
+use crate::raft::node::RaftStartState;
 use crate::storage::wal::WalSizes;
 
 const FIRST: EntryId = EntryId { index: 1, term: 1 };

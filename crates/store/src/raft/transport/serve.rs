@@ -15,8 +15,9 @@ use super::{
     CHUNKS_MAX, CLUSTER_HEADER, FROM_HEADER, MESSAGE_BYTES_MAX, REMOVED_MESSAGE, TO_HEADER,
     Transport, TransportInner, hex, parse_id_header, total_bytes,
 };
+use crate::entry::EntryId;
 use crate::raft::replica::ReplicaInput;
-use crate::storage::snapshot::{self, EntryId};
+use crate::storage::snapshot;
 
 /// Maximum number of callers from other clusters that are logged, each once.
 const FOREIGN_CALLERS_MAX: usize = 64;

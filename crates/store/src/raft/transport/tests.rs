@@ -6,7 +6,8 @@ use std::sync::mpsc::{Receiver, sync_channel};
 use wire::etcdserverpb::Member;
 
 use super::*;
-use crate::storage::snapshot::{EntryId, SnapshotWriter};
+use crate::entry::EntryId;
+use crate::storage::snapshot::SnapshotWriter;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 

@@ -1,0 +1,119 @@
+//! `ironclad down`: stops the cluster on this host, and with `--purge` deletes its data.
+
+use daemon::outln;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail, ensure};
+use nix::errno::Errno;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use cluster::data_dir::DataDir;
+use cluster::data_dir::ownership::{MARKER_FILE, Marker};
+use cluster::{install, leave, purge};
+
+/// How long the process may take to exit after SIGTERM.
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Arguments of `down`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// Data directory of the cluster [default: /var/lib/ironclad for root]
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// Also leave the control plane, stop all pods, and delete the cluster's data, mounts,
+    /// interfaces and nftables rules
+    #[arg(long)]
+    purge: bool,
+    #[command(flatten)]
+    purge_options: PurgeFlags,
+}
+
+/// Flags that modify `--purge`.
+#[derive(Debug, Clone, Copy, Default, clap::Args)]
+pub(crate) struct PurgeFlags {
+    /// With --purge, also delete local-path volumes that hold data
+    #[arg(long, requires = "purge")]
+    delete_volumes: bool,
+    /// With --purge, continue even if this host cannot leave the control plane first
+    #[arg(long, requires = "purge")]
+    force: bool,
+}
+
+impl From<PurgeFlags> for purge::PurgeOptions {
+    fn from(args: PurgeFlags) -> Self {
+        Self { delete_volumes: args.delete_volumes, force: args.force }
+    }
+}
+
+/// Runs the command.
+pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
+    let data_dir = DataDir::new(args.data_dir.as_deref());
+    if args.purge {
+        return stop_and_purge(&data_dir, args.purge_options.into());
+    }
+
+    match data_dir.running_pid() {
+        Some(pid) => stop(&data_dir, pid)?,
+        None => outln!("No cluster is running in {}.", data_dir.dir().display()),
+    }
+    Ok(())
+}
+
+fn stop_and_purge(data_dir: &DataDir, options: purge::PurgeOptions) -> anyhow::Result<()> {
+    let dir = data_dir.dir().display();
+
+    let Some(marker) = Marker::find(data_dir.dir())? else {
+        let is_empty = match data_dir.dir().read_dir() {
+            Ok(mut entries) => entries.next().is_none(),
+            Err(_) => !data_dir.dir().exists(),
+        };
+
+        ensure!(
+            is_empty,
+            "{dir} is not an Ironclad data directory: it has no {MARKER_FILE} file. Nothing was \
+             deleted. Check --data-dir."
+        );
+
+        outln!("Nothing to purge in {dir}.");
+        return Ok(());
+    };
+
+    ensure!(
+        !install::is_managed_by_systemd(data_dir),
+        "the cluster in {dir} runs as systemd services, which would restart it. Use 'ironclad \
+         uninstall --purge' instead."
+    );
+
+    // Leave while still running: the removal may need this member's vote.
+    leave::leave_control_plane(data_dir, options.force)?;
+    if let Some(pid) = data_dir.running_pid() {
+        stop(data_dir, pid)?;
+    }
+
+    purge::run(data_dir, &marker, options)
+}
+
+/// Sends SIGTERM to the cluster's process and waits until it has exited.
+fn stop(data_dir: &DataDir, pid: Pid) -> anyhow::Result<()> {
+    match kill(pid, Signal::SIGTERM) {
+        // A member that has just left the control plane exits by itself.
+        Ok(()) | Err(Errno::ESRCH) => {}
+        Err(error) => return Err(error).context(format!("cannot stop process {pid}")),
+    }
+
+    for _ in 0..STOP_TIMEOUT.as_millis() / POLL_INTERVAL.as_millis() {
+        std::thread::sleep(POLL_INTERVAL);
+        if data_dir.running_pid().is_none() {
+            outln!("Stopped the cluster (process {pid}).");
+            return Ok(());
+        }
+    }
+
+    bail!(
+        "process {pid} did not exit within {STOP_TIMEOUT:?}. See {}",
+        data_dir.log_file().display()
+    )
+}

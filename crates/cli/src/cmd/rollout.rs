@@ -1,0 +1,595 @@
+//! `ironclad scale`, `ironclad rollout` and `ironclad wait`.
+
+use daemon::outln;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail};
+use apimachinery::value::Value;
+use client::client::Scope;
+use client::{Key, Patch};
+use serde_json::json;
+use wire::apiserver::ResourceKind;
+
+use crate::cmd::apply::wait_for_deletion;
+use crate::context::{
+    ClusterFlags, Session, items, kind_of, parse_object, pod_selector, qualified_singular,
+};
+use crate::printers::{Table, render_jsonpath};
+use daemon::block_on;
+
+const REVISION_ANNOTATION: &str = "deployment.kubernetes.io/revision";
+const CHANGE_CAUSE_ANNOTATION: &str = "kubernetes.io/change-cause";
+const POD_TEMPLATE_HASH_LABEL: &str = "pod-template-hash";
+
+/// Arguments of `scale`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example:\n  ironclad scale deploy/web --replicas=5")]
+pub(crate) struct ScaleArgs {
+    #[command(flatten)]
+    target: ClusterFlags,
+    /// A resource type and name, or TYPE/NAME pairs
+    #[arg(required = true, value_name = "KIND NAME | KIND/NAME…")]
+    objects: Vec<String>,
+    /// The desired number of replicas
+    #[arg(long)]
+    replicas: u32,
+}
+
+/// Arguments of the `rollout` commands.
+#[derive(Debug, clap::Args)]
+pub(crate) struct WorkloadArgs {
+    #[command(flatten)]
+    target: ClusterFlags,
+    /// A Deployment, DaemonSet or StatefulSet
+    #[arg(required = true, value_name = "KIND NAME | KIND/NAME")]
+    object: Vec<String>,
+}
+
+/// The `rollout` commands.
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum RolloutCommand {
+    /// Show the status of a rollout and wait for it to finish
+    Status {
+        #[command(flatten)]
+        named: WorkloadArgs,
+        /// Maximum time to wait [default: no limit]
+        #[arg(long, value_name = "DURATION", value_parser = crate::parse_duration)]
+        timeout: Option<Duration>,
+        /// Print the current status without waiting
+        #[arg(long)]
+        no_watch: bool,
+    },
+    /// Restart all pods with a rolling update
+    Restart(WorkloadArgs),
+    /// Roll back to a previous revision
+    Undo {
+        #[command(flatten)]
+        named: WorkloadArgs,
+        /// The revision to roll back to; 0 means the previous one
+        #[arg(long, default_value_t = 0)]
+        to_revision: i64,
+    },
+    /// List previous revisions
+    History(WorkloadArgs),
+}
+
+/// Arguments of `wait`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  ironclad wait --for=condition=Ready pod/web-0
+  ironclad wait --for=condition=Available=true deploy/web --timeout 60s
+  ironclad wait --for=jsonpath='{.status.phase}'=Running pod/web-0
+  ironclad wait --for=delete pod/web-0")]
+pub(crate) struct WaitArgs {
+    #[command(flatten)]
+    target: ClusterFlags,
+    /// A resource type followed by names, or TYPE/NAME pairs
+    #[arg(required = true, value_name = "KIND NAME… | KIND/NAME…")]
+    objects: Vec<String>,
+    /// The condition to wait for: create, delete, condition=NAME[=VALUE] or
+    /// jsonpath='{PATH}'[=VALUE]
+    #[arg(long = "for", value_name = "WHAT")]
+    until: String,
+    /// Maximum time to wait for each object
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = crate::parse_duration)]
+    timeout: Duration,
+}
+
+/// Runs `scale`.
+pub(crate) fn scale(args: &ScaleArgs) -> anyhow::Result<()> {
+    block_on(async {
+        let session = Session::open(&args.target)?;
+        for (resource, name) in session.resolve_args(&args.objects).await? {
+            let name = name.context("resource(s) were provided, but no name was specified")?;
+            let patch = Patch::Merge(json!({"spec": {"replicas": args.replicas}}));
+            let key = Key::new(session.scope(&resource, false).namespace, name);
+            session.client.patch_raw(&kind_of(&resource), &key, "scale", patch).await?;
+            outln!("{}/{} scaled", qualified_singular(&resource), key.name);
+        }
+
+        Ok(())
+    })
+}
+
+/// Runs `rollout`.
+pub(crate) fn rollout(command: &RolloutCommand) -> anyhow::Result<()> {
+    let (RolloutCommand::Status { named, .. }
+    | RolloutCommand::Restart(named)
+    | RolloutCommand::Undo { named, .. }
+    | RolloutCommand::History(named)) = command;
+
+    block_on(async {
+        let session = Session::open(&named.target)?;
+        let (resource, name) = session.resolve_one(&named.object, "").await?;
+        if !matches!(resource.kind.as_str(), "Deployment" | "DaemonSet" | "StatefulSet") {
+            bail!(
+                "cannot roll out a {}: only deployments, daemonsets and statefulsets are supported",
+                resource.singular
+            );
+        }
+
+        match command {
+            RolloutCommand::Status { timeout, no_watch, .. } => {
+                let wait = watch_rollout_status(&session, &resource, &name, *no_watch);
+                match timeout {
+                    None => wait.await,
+                    Some(timeout) => tokio::time::timeout(*timeout, wait)
+                        .await
+                        .unwrap_or_else(|_| bail!("timed out waiting for the condition")),
+                }
+            }
+            RolloutCommand::Restart(_) => {
+                let now = apimachinery::time::format(daemon::Clock::system().now());
+                let annotations = json!({"kubectl.kubernetes.io/restartedAt": now});
+                let template = json!({"metadata": {"annotations": annotations}});
+                patch_workload(&session, &resource, &name, json!({"spec": {"template": template}}))
+                    .await?;
+                outln!("{}/{name} restarted", qualified_singular(&resource));
+
+                Ok(())
+            }
+            RolloutCommand::Undo { to_revision, .. } => {
+                undo(&session, &resource, &name, *to_revision).await
+            }
+            RolloutCommand::History(_) => {
+                let object = session.get(&resource, &name).await?;
+                let mut lines = vec![vec!["REVISION".to_owned(), "CHANGE-CAUSE".to_owned()]];
+                for entry in list_revisions(&session, &resource, &object).await? {
+                    let cause = entry.cause.unwrap_or_else(|| "<none>".to_owned());
+                    lines.push(vec![entry.revision.to_string(), cause]);
+                }
+
+                daemon::print_stdout(&format!(
+                    "{}/{name}\n{}",
+                    qualified_singular(&resource),
+                    Table::default().format_rows(&lines)
+                ));
+
+                Ok(())
+            }
+        }
+    })
+}
+
+async fn patch_workload(
+    session: &Session,
+    resource: &ResourceKind,
+    name: &str,
+    patch: serde_json::Value,
+) -> anyhow::Result<()> {
+    let key = Key::new(session.scope(resource, false).namespace, name);
+    session.client.patch_raw(&kind_of(resource), &key, "", Patch::Strategic(patch)).await?;
+    Ok(())
+}
+
+/// Watches one object and calls `check` with its state (`None` if it does not exist) until that
+/// returns a result.
+pub(crate) async fn watch_until<T>(
+    session: &Session,
+    resource: &ResourceKind,
+    name: &str,
+    mut check: impl FnMut(Option<&Value>) -> anyhow::Result<Option<T>>,
+) -> anyhow::Result<T> {
+    let fields = format!("metadata.name={name}");
+    let scope = Scope { fields, ..session.scope(resource, false) };
+    let mut revision = 0;
+    let mut exists = false;
+
+    loop {
+        let mut events = session.client.watch_raw(&kind_of(resource), &scope, revision).await?;
+        while let Some(event) = events.message().await.map_err(client::Error::from)? {
+            use wire::apiserver::watch_event::Type;
+            let kind = event.r#type();
+            let done = event.initial_done;
+            let object = event.object.unwrap_or_default();
+            revision = revision.max(object.revision);
+
+            let result = match kind {
+                Type::Added | Type::Modified => {
+                    exists = true;
+                    check(Some(&parse_object(&object)?))?
+                }
+                Type::Deleted => check(None)?,
+                Type::Bookmark if done && !exists => check(None)?,
+                Type::Bookmark => None,
+            };
+
+            if let Some(result) = result {
+                return Ok(result);
+            }
+        }
+    }
+}
+
+async fn watch_rollout_status(
+    session: &Session,
+    resource: &ResourceKind,
+    name: &str,
+    once: bool,
+) -> anyhow::Result<()> {
+    let mut last_line = String::new();
+    watch_until(session, resource, name, |object| {
+        let Some(object) = object else {
+            bail!("object has been deleted");
+        };
+
+        let (line, done) = rollout_status(object)?;
+        if line != last_line {
+            outln!("{line}");
+            last_line = line;
+        }
+
+        Ok((done || once).then_some(()))
+    })
+    .await
+    .or_else(|error| {
+        // If the object never existed, report NotFound as a GET would.
+        if last_line.is_empty() && error.to_string() == "object has been deleted" {
+            bail!(client::Error::Api {
+                code: 404,
+                reason: "NotFound".to_owned(),
+                message: format!("{} {name:?} not found", kind_of(resource)),
+                retry_after: None,
+            });
+        }
+
+        Err(error)
+    })
+}
+
+/// Returns a workload's rollout status in kubectl's format, and whether the rollout is complete.
+fn rollout_status(object: &Value) -> anyhow::Result<(String, bool)> {
+    let observed =
+        status_count(object, "observedGeneration") >= apimachinery::meta::generation(object);
+    let waiting = |detail: &str| Ok((format!("Waiting for {detail}"), false));
+
+    match (apimachinery::meta::type_meta(object).1, observed) {
+        ("DaemonSet", false) => waiting("daemon set spec update to be observed..."),
+        ("DaemonSet", true) => Ok(daemon_set_status(object)),
+        ("StatefulSet", false) => waiting("statefulset spec update to be observed..."),
+        ("StatefulSet", true) => stateful_set_status(object),
+        (_, false) => waiting("deployment spec update to be observed..."),
+        (_, true) => deployment_status(object),
+    }
+}
+
+fn status_count(object: &Value, field: &str) -> i64 {
+    object.int_at(&["status", field]).unwrap_or(0)
+}
+
+fn daemon_set_status(object: &Value) -> (String, bool) {
+    let name = apimachinery::meta::name(object);
+    let count = |field| status_count(object, field);
+    let wanted = count("desiredNumberScheduled");
+    let updated = count("updatedNumberScheduled");
+    let available = count("numberAvailable");
+
+    let detail = if updated < wanted {
+        format!("{updated} out of {wanted} new pods have been updated...")
+    } else if available < wanted {
+        format!("{available} of {wanted} updated pods are available...")
+    } else {
+        return (format!("daemon set {name:?} successfully rolled out"), true);
+    };
+    (format!("Waiting for daemon set {name:?} rollout to finish: {detail}"), false)
+}
+
+fn stateful_set_status(object: &Value) -> anyhow::Result<(String, bool)> {
+    let strategy = |path: &[&str]| object.at(&["spec", "updateStrategy"]).and_then(|s| s.at(path));
+    if strategy(&["type"]).and_then(Value::as_str) == Some("OnDelete") {
+        bail!("rollout status is only available for RollingUpdate strategy type");
+    }
+
+    let wanted = object.int_at(&["spec", "replicas"]).unwrap_or(1);
+    let partition = strategy(&["rollingUpdate", "partition"]).and_then(Value::as_int).unwrap_or(0);
+    let ready = status_count(object, "readyReplicas");
+    let updated = status_count(object, "updatedReplicas");
+    let revision = object.str_at(&["status", "updateRevision"]).unwrap_or_default();
+    let detail = format!("{updated} pods at revision {revision}...");
+
+    Ok(if ready < wanted {
+        (format!("Waiting for {} pods to be ready...", wanted - ready), false)
+    } else if updated < wanted - partition {
+        (format!("waiting for statefulset rolling update to complete {detail}"), false)
+    } else if partition > 0 {
+        let line = "new pods have been updated...";
+        (format!("partitioned roll out complete: {updated} {line}"), true)
+    } else {
+        (format!("statefulset rolling update complete {detail}"), true)
+    })
+}
+
+fn deployment_status(object: &Value) -> anyhow::Result<(String, bool)> {
+    let name = apimachinery::meta::name(object);
+    let count = |field| status_count(object, field);
+    let wanted = object.int_at(&["spec", "replicas"]).unwrap_or(1);
+    let updated = count("updatedReplicas");
+    let all = count("replicas");
+    let available = count("availableReplicas");
+    let failed = apimachinery::meta::condition(object, "Progressing")
+        .is_some_and(|c| c.str_at(&["reason"]) == Some("ProgressDeadlineExceeded"));
+
+    let detail = if failed {
+        bail!("deployment {name:?} exceeded its progress deadline")
+    } else if updated < wanted {
+        format!("{updated} out of {wanted} new replicas have been updated...")
+    } else if all > updated {
+        format!("{} old replicas are pending termination...", all - updated)
+    } else if available < updated {
+        format!("{available} of {updated} updated replicas are available...")
+    } else {
+        return Ok((format!("deployment {name:?} successfully rolled out"), true));
+    };
+    Ok((format!("Waiting for deployment {name:?} rollout to finish: {detail}"), false))
+}
+
+/// One revision of a workload.
+struct Revision {
+    revision: i64,
+    cause: Option<String>,
+    /// The strategic merge patch that restores the revision.
+    patch: serde_json::Value,
+}
+
+/// Returns the revisions of a workload, oldest first.
+async fn list_revisions(
+    session: &Session,
+    resource: &ResourceKind,
+    object: &Value,
+) -> anyhow::Result<Vec<Revision>> {
+    let labels = pod_selector(object).unwrap_or_default();
+    let scope = Scope { labels, ..session.scope(resource, false) };
+    let is_deployment = resource.kind == "Deployment";
+    let history_resource = if is_deployment { "replicasets" } else { "controllerrevisions" };
+
+    let owned = session.list(history_resource, &scope).await?.into_iter().filter(|entry| {
+        apimachinery::meta::controller(entry).and_then(|c| c.str_at(&["uid"]))
+            == Some(apimachinery::meta::uid(object))
+    });
+
+    let mut found: Vec<Revision> = owned
+        .filter_map(|entry| {
+            let cause =
+                apimachinery::meta::annotation(&entry, CHANGE_CAUSE_ANNOTATION).map(str::to_owned);
+            if !is_deployment {
+                let patch = serde_json::Value::from(entry.get("data")?);
+                return Some(Revision { revision: entry.int_at(&["revision"])?, cause, patch });
+            }
+
+            let revision =
+                apimachinery::meta::annotation(&entry, REVISION_ANNOTATION)?.parse().ok()?;
+            let mut template = serde_json::Value::from(entry.at(&["spec", "template"])?);
+            template["metadata"]["labels"].as_object_mut()?.remove(POD_TEMPLATE_HASH_LABEL);
+            template["$patch"] = "replace".into();
+
+            Some(Revision { revision, cause, patch: json!({"spec": {"template": template}}) })
+        })
+        .collect();
+
+    found.sort_by_key(|entry| entry.revision);
+    Ok(found)
+}
+
+async fn undo(
+    session: &Session,
+    resource: &ResourceKind,
+    name: &str,
+    to: i64,
+) -> anyhow::Result<()> {
+    let object = session.get(resource, name).await?;
+    let revisions = list_revisions(session, resource, &object).await?;
+    let newest = revisions.last().map_or(0, |p| p.revision);
+
+    let target = match to {
+        0 => revisions.iter().rev().nth(1).with_context(|| {
+            format!("no rollout history found for {} {name:?}", resource.singular)
+        })?,
+        to => revisions
+            .iter()
+            .find(|p| p.revision == to)
+            .with_context(|| format!("unable to find specified revision {to} in history"))?,
+    };
+
+    if target.revision == newest {
+        outln!(
+            "{}/{name} skipped rollback (current template already matches revision {newest})",
+            qualified_singular(resource)
+        );
+        return Ok(());
+    }
+
+    patch_workload(session, resource, name, target.patch.clone()).await?;
+    outln!("{}/{name} rolled back", qualified_singular(resource));
+    Ok(())
+}
+
+/// The condition that `wait` waits for.
+#[derive(Debug, PartialEq)]
+enum WaitCondition {
+    Created,
+    Deleted,
+    Condition(String, String),
+    Path(String, Option<String>),
+}
+
+fn parse_wait_condition(text: &str) -> anyhow::Result<WaitCondition> {
+    if let Some(condition) = text.strip_prefix("condition=") {
+        let (name, value) = condition.split_once('=').unwrap_or((condition, "True"));
+        return Ok(WaitCondition::Condition(name.to_owned(), value.to_owned()));
+    }
+
+    if let Some(path) = text.strip_prefix("jsonpath=") {
+        let (path, value) = match path.rfind("}=") {
+            Some(at) => (&path[..=at], Some(path[at + 2..].to_owned())),
+            None => (path, None),
+        };
+        return Ok(WaitCondition::Path(path.to_owned(), value));
+    }
+
+    match text {
+        "create" => Ok(WaitCondition::Created),
+        "delete" => Ok(WaitCondition::Deleted),
+        _ => bail!("unrecognized condition: {text:?}"),
+    }
+}
+
+impl WaitCondition {
+    fn is_met(&self, object: &Value) -> anyhow::Result<bool> {
+        Ok(match self {
+            Self::Created => true,
+            Self::Deleted => false,
+            Self::Condition(name, wanted) => {
+                let found = items(object, &["status", "conditions"])
+                    .iter()
+                    .find(|c| c.str_at(&["type"]).is_some_and(|t| t.eq_ignore_ascii_case(name)));
+                found
+                    .and_then(|c| c.str_at(&["status"]))
+                    .is_some_and(|status| status.eq_ignore_ascii_case(wanted))
+            }
+            Self::Path(path, wanted) => {
+                let found = render_jsonpath(path, object)?;
+                wanted.as_ref().map_or(!found.is_empty(), |wanted| found == *wanted)
+            }
+        })
+    }
+}
+
+/// Runs `wait`.
+pub(crate) fn wait(args: &WaitArgs) -> anyhow::Result<()> {
+    let until = parse_wait_condition(&args.until)?;
+    block_on(async {
+        let session = Session::open(&args.target)?;
+        for (resource, name) in session.resolve_args(&args.objects).await? {
+            let name = name.context("resource(s) were provided, but no name was specified")?;
+            let timeout_error = || {
+                anyhow::anyhow!(
+                    "timed out waiting for the condition on {}/{name}",
+                    kind_of(&resource).resource
+                )
+            };
+
+            if until == WaitCondition::Deleted {
+                let key = Key::new(session.scope(&resource, false).namespace, name.clone());
+                wait_for_deletion(&session, &kind_of(&resource), &key, "", Some(args.timeout))
+                    .await?;
+            } else {
+                if until != WaitCondition::Created {
+                    session.get(&resource, &name).await?;
+                }
+
+                let waiting = watch_until(&session, &resource, &name, |object| {
+                    object.map_or(Ok(None), |o| Ok(until.is_met(o)?.then_some(())))
+                });
+                tokio::time::timeout(args.timeout, waiting)
+                    .await
+                    .map_err(|_| timeout_error())??;
+            }
+
+            outln!("{}/{name} condition met", qualified_singular(&resource));
+        }
+
+        Ok(())
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn line(text: &str) -> String {
+        let object = apimachinery::codec::json::parse(text.as_bytes()).unwrap();
+        match rollout_status(&object) {
+            Ok((line, done)) => format!("{line} {done}"),
+            Err(error) => format!("error: {error}"),
+        }
+    }
+
+    #[test]
+    fn deployment_rollout_status_matches_kubectl() {
+        let with = |status: &str| {
+            format!(
+                r#"{{"kind":"Deployment","metadata":{{"name":"w","generation":2}},
+                "spec":{{"replicas":3}},"status":{status}}}"#
+            )
+        };
+
+        for (status, want) in [
+            (
+                r#"{"observedGeneration":1}"#,
+                "Waiting for deployment spec update to be observed... false",
+            ),
+            (
+                r#"{"observedGeneration":2,"updatedReplicas":1,"replicas":3}"#,
+                "Waiting for deployment \"w\" rollout to finish: 1 out of 3 new replicas have been updated... false",
+            ),
+            (
+                r#"{"observedGeneration":2,"updatedReplicas":3,"replicas":4}"#,
+                "Waiting for deployment \"w\" rollout to finish: 1 old replicas are pending termination... false",
+            ),
+            (
+                r#"{"observedGeneration":2,"updatedReplicas":3,"replicas":3,"availableReplicas":3}"#,
+                "deployment \"w\" successfully rolled out true",
+            ),
+            (
+                r#"{"observedGeneration":2,"conditions":[{"type":"Progressing","reason":"ProgressDeadlineExceeded"}]}"#,
+                "error: deployment \"w\" exceeded its progress deadline",
+            ),
+        ] {
+            assert_eq!(line(&with(status)), want);
+        }
+    }
+
+    #[test]
+    fn wait_conditions_are_parsed_and_evaluated() {
+        assert_eq!(
+            parse_wait_condition("condition=Ready").unwrap(),
+            WaitCondition::Condition("Ready".into(), "True".into())
+        );
+
+        assert_eq!(
+            parse_wait_condition("jsonpath={.a}=b").unwrap(),
+            WaitCondition::Path("{.a}".into(), Some("b".into()))
+        );
+
+        assert!(parse_wait_condition("ready").is_err());
+        let object = apimachinery::codec::json::parse(
+            br#"{"status":{"phase":"Running","conditions":[{"type":"Ready","status":"True"}]}}"#,
+        )
+        .unwrap();
+
+        for (text, want) in [
+            ("condition=ready", true),
+            ("condition=Ready=false", false),
+            ("jsonpath={.status.phase}=Running", true),
+            ("jsonpath={.status.phase}", true),
+            ("jsonpath={.status.none}", false),
+            ("create", true),
+        ] {
+            assert_eq!(
+                parse_wait_condition(text).unwrap().is_met(&object).unwrap(),
+                want,
+                "{text}"
+            );
+        }
+    }
+}

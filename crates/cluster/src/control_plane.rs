@@ -1,0 +1,391 @@
+//! Runs the control plane, and optionally a node, in one process with in-memory connections.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use apiserver::{LocalAgents, Server};
+use auth::User;
+use auth::cert_dir::{API_HOSTS, CertDir};
+use auth::pki::Subject;
+use client::{Client, Patch};
+use daemon::net::tls::ServerTls;
+use daemon::{Backoff, Channel, Context};
+use k8s_openapi::api::core::v1::ConfigMap;
+use serde_json::json;
+
+use crate::data_dir::DataDir;
+use crate::identity::{self, EmptyStore};
+use crate::node_components::{self, ApiServerHandle, InProcessApiServer, NodeConfig};
+use crate::options::ControlPlaneOptions;
+use crate::progress::Progress;
+use crate::supervisor::supervise;
+use crate::{apiserver_endpoints, host_address, kubeconfig, store_membership};
+
+/// Long waits recheck the wall clock at this interval, because it may be adjusted or the host
+/// suspended.
+const CLOCK_RECHECK_INTERVAL: Duration = Duration::from_secs(600);
+const PUBLISH_INITIAL_BACKOFF: Duration = Duration::from_millis(100);
+const PUBLISH_MAX_BACKOFF: Duration = Duration::from_secs(10);
+
+/// Runs the cluster until shutdown. `initial` lists the store members when this host joins an
+/// existing control plane.
+pub(crate) async fn run(
+    args: &ControlPlaneOptions,
+    initial: Option<&str>,
+    data_dir: &DataDir,
+    progress: &Progress,
+    ctx: Context,
+) -> anyhow::Result<()> {
+    let pki = identity::open_pki(&data_dir.pki(), &ctx)?;
+    pki.ensure_component_credentials()?;
+    let want_node = !args.no_node && !args.api_only;
+    let mut local = host_address::host_addresses(&args.service_cidr);
+
+    // A host that listens on all addresses may be joined by other hosts.
+    let advertise_address =
+        local.first().copied().filter(|_| args.api_listen.ip().is_unspecified());
+    if local.is_empty() && want_node {
+        local = node_components::assign_fallback_addresses(&args.pod_cidr, data_dir, &ctx).await?;
+    }
+    let mut hosts: Vec<String> = API_HOSTS.iter().map(ToString::to_string).collect();
+    hosts.extend(local.iter().map(ToString::to_string));
+    hosts.push(args.api_listen.ip().to_string());
+    hosts.push(
+        node_components::service_address(&args.service_cidr, node_components::API_OFFSET)?
+            .to_string(),
+    );
+    pki.ensure_certificate(
+        "apiserver",
+        &Subject::client("kube-apiserver", None).serving(hosts),
+        true,
+    )?;
+    let config = api_config(args, data_dir, &local);
+    let listener = daemon::net::server::bind(&config.listen, true).await?;
+
+    let empty_store = if args.accept_data_loss {
+        identity::check_data_loss_is_acceptable(data_dir)?;
+        EmptyStore::Accept
+    } else {
+        EmptyStore::Reject
+    };
+
+    progress.starting("store");
+    let store = open_store(args, advertise_address, initial, data_dir, &ctx).await?;
+    identity::verify(data_dir, store.clone(), empty_store, &ctx).await?;
+    progress.running("store");
+    progress.starting("API server");
+    let agents = LocalAgents::default();
+    let server = apiserver::open(&config, store, &agents, &ctx).await?;
+    ctx.tasks.spawn_critical("API server", {
+        let server = server.clone();
+        let config = config.clone();
+        async move { server.serve(&config, listener).await }
+    });
+    let admin =
+        pki.ensure_certificate("admin", &Subject::client("kubernetes-admin", None), false)?;
+    let mut local_endpoint = args.api_listen;
+    if local_endpoint.ip().is_unspecified() {
+        local_endpoint.set_ip(Ipv4Addr::LOCALHOST.into());
+    }
+    let url = format!("https://{local_endpoint}");
+    kubeconfig::write(&data_dir.kubeconfig(), &url, pki.ca(), &admin)?;
+    progress.running("API server");
+    if !args.api_only {
+        start_scheduler_and_controllers(
+            args,
+            advertise_address,
+            data_dir,
+            pki.ca(),
+            &server,
+            progress,
+            &ctx,
+        );
+    }
+    let host = local.first().copied().unwrap_or(args.api_listen.ip());
+    let external_url = format!("https://{}", SocketAddr::new(host, args.api_listen.port()));
+    let pods = &args.pod_cidr;
+    let services = &args.service_cidr;
+    let pools = &args.load_balancer_pools;
+    let info = cluster_info_config_map(&external_url, pki.ca(), pods, services, pools)?;
+    ctx.tasks.spawn(publish_cluster_info(info, server.channel(admin_user()), ctx.clone()));
+    if advertise_address.is_some() {
+        remember_servers(&server, data_dir.clone(), &ctx);
+    }
+    if want_node {
+        let containerd = args.containerd_address.as_deref().map(path_text);
+        let local = NodeConfig {
+            name: data_dir.node_name(args.node_name.as_deref())?,
+            server: external_url,
+            addresses: local,
+            pod_cidr: args.pod_cidr.clone(),
+            service_cidr: args.service_cidr.clone(),
+            containerd: containerd.unwrap_or_default(),
+            proxy_mode: args.proxy_mode,
+        };
+
+        let serving = advertise_address
+            .map(|_| node_serving_tls(&pki, &local.name, &local.addresses))
+            .transpose()?;
+        start_ingress(&server, data_dir.settings("ingress")?, &local.addresses, progress, &ctx);
+
+        let hub = ApiServerHandle::InProcess(InProcessApiServer {
+            server: server.clone(),
+            agents,
+            serving,
+        });
+        node_components::start(&local, &hub, data_dir, progress, &ctx).await?;
+    }
+    ctx.health.started();
+    tracing::info!(url, kubeconfig = %data_dir.kubeconfig().display(), "cluster started");
+    run_until_cert_renewal(&pki, &ctx).await
+}
+
+/// Records the URLs of all API servers for CLI commands on this host.
+fn remember_servers(server: &Server, data_dir: DataDir, ctx: &Context) {
+    let remember = move |urls: Vec<String>| {
+        apiserver_endpoints::save_urls(&data_dir, &urls);
+        Ok(())
+    };
+
+    ctx.tasks.spawn_critical(
+        "servers",
+        apiserver_endpoints::watch_urls(server.channel(admin_user()), ctx.clone(), remember),
+    );
+}
+
+/// Waits for shutdown. Fails if a certificate needs renewal first, so that the process restarts.
+/// Pods keep running.
+async fn run_until_cert_renewal(pki: &CertDir, ctx: &Context) -> anyhow::Result<()> {
+    let due = pki.next_renewal().unwrap_or(i64::MAX);
+    let waited = ctx.shutdown.run_until_cancelled(async {
+        while let Ok(left_s @ 1..) = u64::try_from(due - ctx.clock.now().as_second()) {
+            tokio::time::sleep(Duration::from_secs(left_s).min(CLOCK_RECHECK_INTERVAL)).await;
+        }
+    });
+
+    let is_due = waited.await.is_some();
+    ctx.shutdown.cancel();
+    ctx.tasks.join().await?;
+    anyhow::ensure!(!is_due, "certificates are due for renewal, which happens at the next start");
+
+    Ok(())
+}
+
+/// The namespace of `cluster-info`, the public ConfigMap that joining nodes read. It has kubeadm's
+/// format plus the cluster's CIDRs.
+pub const CLUSTER_INFO_NAMESPACE: &str = "kube-public";
+/// The name of that ConfigMap.
+pub const CLUSTER_INFO: &str = "cluster-info";
+pub(crate) const POD_CIDR: &str = "podCIDR";
+pub(crate) const SERVICE_CIDR: &str = "serviceCIDR";
+pub(crate) const LOAD_BALANCER_POOLS: &str = "loadBalancerPools";
+
+pub(crate) fn cluster_info_config_map(
+    server: &str,
+    ca: &str,
+    pod_cidr: &str,
+    service_cidr: &str,
+    pools: &[String],
+) -> anyhow::Result<ConfigMap> {
+    let kubeconfig = kubeconfig::without_credentials(server, ca).to_string();
+    Ok(serde_json::from_value(json!({
+        "metadata": {"namespace": CLUSTER_INFO_NAMESPACE, "name": CLUSTER_INFO},
+        "data": {
+            "kubeconfig": kubeconfig, POD_CIDR: pod_cidr, SERVICE_CIDR: service_cidr,
+            LOAD_BALANCER_POOLS: pools.join(","),
+        },
+    }))?)
+}
+
+/// Applies the `cluster-info` ConfigMap, retrying until it succeeds.
+pub(crate) async fn publish_cluster_info(info: ConfigMap, cluster: Channel, ctx: Context) {
+    let client = Client::new(cluster, "ironclad");
+    let body = json!(info);
+    let mut backoff = Backoff::new(PUBLISH_INITIAL_BACKOFF, PUBLISH_MAX_BACKOFF);
+
+    while !ctx.shutdown.is_cancelled() {
+        let patch = Patch::Apply { body: body.clone(), force: true };
+        match client.patch::<ConfigMap>(CLUSTER_INFO_NAMESPACE, CLUSTER_INFO, "", patch).await {
+            Ok(_) => return,
+            Err(error) => tracing::info!(%error, "failed to publish cluster-info, will retry"),
+        }
+
+        tokio::time::sleep(backoff.delay()).await;
+    }
+}
+
+fn admin_user() -> User {
+    User::authenticated("kubernetes-admin", &[auth::identity::MASTERS])
+}
+
+fn api_config(
+    args: &ControlPlaneOptions,
+    data_dir: &DataDir,
+    local: &[IpAddr],
+) -> apiserver::Config {
+    let file = |name: &str| data_dir.pki().join(name).display().to_string();
+    let tls = |name: &str| daemon::net::tls::TlsFiles {
+        ca: file("ca.crt"),
+        cert: file(&format!("{name}.crt")),
+        key: file(&format!("{name}.key")),
+    };
+
+    let listens_on_all = args.api_listen.ip().is_unspecified();
+    let advertise = local.first().filter(|_| listens_on_all).map(ToString::to_string);
+    let wildcard = node_components::wildcard_address(local, args.api_listen.port());
+
+    apiserver::Config {
+        listen: if listens_on_all { wildcard } else { args.api_listen }.to_string(),
+        advertise: advertise.unwrap_or_default(),
+        tls: tls("apiserver"),
+        node: tls("apiserver"),
+        service_cidr: args.service_cidr.clone(),
+        // Without nodes there are no resource metrics.
+        metrics_api: !args.api_only,
+        tokens: apiserver::TokenConfig {
+            key: file("sa.key"),
+            file: args.token_file.as_deref().map(path_text).unwrap_or_default(),
+            ..apiserver::TokenConfig::default()
+        },
+        ..apiserver::Config::default()
+    }
+}
+
+fn path_text(path: &Path) -> String {
+    path.display().to_string()
+}
+
+/// Starts the Ingress controller. It runs on control-plane hosts because it reads TLS private keys.
+fn start_ingress(
+    server: &Server,
+    mut config: ingress::Config,
+    local: &[IpAddr],
+    progress: &Progress,
+    ctx: &Context,
+) {
+    for (listen, port) in [(&mut config.http, 80), (&mut config.https, 443)] {
+        // The default means all addresses, including IPv6.
+        if *listen == format!("0.0.0.0:{port}") {
+            *listen = node_components::wildcard_address(local, port).to_string();
+        }
+    }
+
+    let account = ["system:serviceaccounts", "system:serviceaccounts:kube-system"];
+    let user = User::authenticated("system:serviceaccount:kube-system:ingress", &account);
+    let channel = server.channel(user);
+
+    supervise("ingress", progress, ctx, move |inner| {
+        let channel = channel.clone();
+        let config = config.clone();
+        async move { ingress::start(&config, channel, inner).await }
+    });
+}
+
+/// Issues the node agent's serving certificate, which API servers on other hosts verify.
+fn node_serving_tls(pki: &CertDir, node: &str, local: &[IpAddr]) -> anyhow::Result<ServerTls> {
+    let subject = crate::credentials::node_subject(node).serving([node]);
+    let subject = subject.serving(local.iter().map(ToString::to_string));
+    let pair = pki.ensure_certificate("node-serving", &subject, true)?;
+    let client_ca = Some(pki.ca().to_owned());
+    Ok(ServerTls { cert: pair.cert, key: pair.key, client_ca, client_required: true })
+}
+
+/// Opens the embedded store, or connects to `--store-endpoints`. `advertise_address` is where other
+/// hosts reach it.
+async fn open_store(
+    args: &ControlPlaneOptions,
+    advertise_address: Option<IpAddr>,
+    initial: Option<&str>,
+    data_dir: &DataDir,
+    ctx: &Context,
+) -> anyhow::Result<Channel> {
+    if let Some(endpoints) = &args.store_endpoints {
+        return daemon::net::channel::connect(endpoints, None);
+    }
+
+    let mut config = match advertise_address {
+        Some(local) => store_membership::store_config(data_dir, local, initial, ctx)?,
+        None => ::store::Config {
+            data_dir: data_dir.store().display().to_string(),
+            ..::store::Config::default()
+        },
+    };
+    config.accept_data_loss = args.accept_data_loss;
+
+    let store = ::store::open(&config, ctx).await.context("open the store")?;
+    let channel = daemon::net::channel::in_memory(store.routes(), ());
+    if let Some(local) = advertise_address {
+        ctx.tasks.spawn(crate::leave::record_members(store.clone(), data_dir.clone(), ctx.clone()));
+        ::store::serve(&store, &config.client, ctx)
+            .await
+            .context("serve the store to other hosts")?;
+
+        if initial.is_some() {
+            store_membership::wait_until_promoted(channel.clone(), data_dir, local, ctx).await?;
+        }
+
+        ctx.tasks.spawn(store_membership::sync_peer_url(channel.clone(), local, ctx.clone()));
+    }
+
+    Ok(channel)
+}
+
+/// Starts the scheduler and controller manager under supervision, each with its own identity.
+fn start_scheduler_and_controllers(
+    args: &ControlPlaneOptions,
+    advertise_address: Option<IpAddr>,
+    data_dir: &DataDir,
+    ca: &str,
+    server: &Server,
+    progress: &Progress,
+    ctx: &Context,
+) {
+    let user = |name: &str| User::authenticated(name, &[]);
+    let channel = server.channel(user("system:kube-scheduler"));
+
+    // Use leader election if other hosts may join. A stable identity lets this host resume its
+    // lease after a restart.
+    let elect = advertise_address.is_some();
+    let identity = advertise_address.map(|a| a.to_string()).unwrap_or_default();
+    let profiles = args.scheduler_profiles.as_deref().map(path_text).unwrap_or_default();
+    let name = identity.clone();
+
+    supervise("scheduler", progress, ctx, move |inner| {
+        let config = scheduler::Config {
+            leader_elect: elect,
+            identity: name.clone(),
+            profiles: profiles.clone(),
+            ..scheduler::Config::default()
+        };
+
+        let channel = channel.clone();
+        async move { scheduler::start(&config, channel, inner).await }
+    });
+
+    let channel = server.channel(user("system:kube-controller-manager"));
+    let ca = ca.to_owned();
+    let pod_cidr = args.pod_cidr.clone();
+    let pools = args.load_balancer_pools.clone();
+    let file = |name: &str| data_dir.pki().join(name).display().to_string();
+    let local_path =
+        data_dir.dir().join(crate::data_dir::LOCAL_PATH_DIRECTORY).display().to_string();
+    let signing = controller_manager::SigningConfig { cert: file("ca.crt"), key: file("ca.key") };
+
+    supervise("controller-manager", progress, ctx, move |inner| {
+        let config = controller_manager::Config {
+            pod_cidr: pod_cidr.clone(),
+            load_balancer_pools: pools.clone(),
+            leader_elect: elect,
+            identity: identity.clone(),
+            signing: signing.clone(),
+            local_path: local_path.clone(),
+            ..controller_manager::Config::default()
+        };
+
+        let channel = channel.clone();
+        let ca = ca.clone();
+        async move { controller_manager::start(&config, channel, &ca, inner).await }
+    });
+}

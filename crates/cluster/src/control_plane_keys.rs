@@ -1,0 +1,93 @@
+//! The CA and ServiceAccount keys that all control-plane hosts share.
+//!
+//! A joining host downloads them from a Secret, encrypted with a key that is part of its join
+//! token. kubeadm does the same with `--upload-certs`.
+
+use crate::data_dir::DataDir;
+use anyhow::Context as _;
+use auth::bootstrap::{seal, unseal};
+use auth::cert_dir::write_file;
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::Secret;
+use serde_json::{Value, json};
+
+/// Splits a printed token into the bearer token `ID.SECRET` and, for a control-plane token, the
+/// decryption key. The key is never sent to the cluster.
+pub(crate) fn split_token(printed: &str) -> (&str, Option<&str>) {
+    match printed.rsplit_once('.') {
+        Some((token, key)) if token.contains('.') => (token, Some(key)),
+        _ => (printed, None),
+    }
+}
+
+/// Name prefix of the Secret with the encrypted control-plane keys. The token ID follows it.
+pub const KEYS_PREFIX: &str = "ironclad-keys-";
+
+pub(crate) const KEYS_NAMESPACE: &str = "kube-system";
+
+/// The keys that control-plane hosts share, by path relative to the PKI directory.
+#[derive(Debug)]
+pub struct ControlPlaneKeys(Vec<(&'static str, String)>);
+
+/// The cluster CA key, the service account signing key and the store's CA, in the order they are
+/// written.
+const SHARED_KEY_FILES: [&str; 4] = ["ca.key", "sa.key", "store/ca.crt", "store/ca.key"];
+
+impl ControlPlaneKeys {
+    /// Reads the keys from the PKI of a control-plane host.
+    pub fn open(data_dir: &DataDir) -> anyhow::Result<Self> {
+        let read = |file: &'static str| {
+            let text = std::fs::read_to_string(data_dir.pki().join(file));
+            Ok((
+                file,
+                text.with_context(|| {
+                    format!(
+                        "cannot read {file}. Control-plane hosts can join only a cluster that is \
+                 reachable from other hosts"
+                    )
+                })?,
+            ))
+        };
+
+        SHARED_KEY_FILES.into_iter().map(read).collect::<anyhow::Result<_>>().map(Self)
+    }
+
+    /// Encrypts the keys as Secret data, because components that read all Secrets, such as Ingress
+    /// controllers, must not get them.
+    pub fn seal(&self, key: &str) -> anyhow::Result<Value> {
+        let mut data = json!({});
+        for (file, text) in &self.0 {
+            data[file.replace('/', "-")] = json!(ByteString(seal(text, key)?));
+        }
+        Ok(data)
+    }
+
+    pub(crate) fn unseal(secret: &Secret, key: &str) -> anyhow::Result<Self> {
+        let data = secret.data.clone().unwrap_or_default();
+        let read = |file: &'static str| {
+            let bytes = data
+                .get(&file.replace('/', "-"))
+                .with_context(|| format!("the Secret has no {file}"))?;
+
+            Ok((
+                file,
+                unseal(&bytes.0, key).context("decrypt the control-plane keys with the token")?,
+            ))
+        };
+        SHARED_KEY_FILES.into_iter().map(read).collect::<anyhow::Result<_>>().map(Self)
+    }
+
+    /// Writes the keys and the CA certificate to the PKI directory.
+    pub(crate) fn write(&self, data_dir: &DataDir, ca: &str) -> anyhow::Result<()> {
+        for dir in [data_dir.pki(), data_dir.store_pki()] {
+            daemon::private_files::create_dir(&dir)
+                .with_context(|| format!("cannot create {}", dir.display()))?;
+        }
+
+        let ca = ("ca.crt", ca.to_owned());
+        for (file, text) in std::iter::once(&ca).chain(&self.0) {
+            write_file(&data_dir.pki().join(file), text)?;
+        }
+        Ok(())
+    }
+}

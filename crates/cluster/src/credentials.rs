@@ -1,0 +1,451 @@
+//! The credentials of a joined node: requests its certificates through the CSR API and renews them.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail, ensure};
+use auth::cert_dir::{read_pair, write_file, write_pair};
+use auth::pki::{CertKeyPair, Subject};
+use auth::previous_certificate::key_matches;
+use auth::{User, node_component, previous_certificate};
+use client::{Cache, Client, InformerSpec};
+use daemon::net::channel::ServerList;
+use daemon::net::tls::{ClientTls, ServerTls};
+use daemon::{Channel, Context};
+use k8s_openapi::ByteString;
+use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
+use k8s_openapi::api::core::v1::Node;
+use serde_json::json;
+
+use crate::data_dir::DataDir;
+use crate::data_dir::join_config::JoinConfig;
+
+/// File name of the node's client certificate.
+pub(crate) const NODE_CERT: &str = "node";
+
+/// File name of the node's serving certificate.
+pub(crate) const SERVING_CERT: &str = "node-serving";
+
+/// How long to wait for a CSR. Only manual approval takes longer.
+const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Interval between checks for expiring certificates.
+const RENEW_PERIOD: Duration = Duration::from_secs(3600);
+
+/// The fraction of its validity after which a certificate is renewed.
+const RENEW_AT: f64 = 0.7;
+
+/// Longest wait before a rejected or unbound certificate is requested again.
+const RETRY_PERIOD: Duration = Duration::from_secs(60);
+
+/// How long `join --detach` waits for the serving certificate once the node is ready.
+const SERVING_TIMEOUT: Duration = Duration::from_secs(5);
+const SERVING_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How long the proxy and DNS wait for the node agent to register the Node.
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(10);
+const REGISTRATION_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const SERVING_FAILED: &str = "failed to obtain a serving certificate";
+
+/// A joined node's configuration and credentials.
+#[derive(Debug)]
+pub struct NodeCredentials {
+    /// The cluster that this host has joined.
+    pub config: JoinConfig,
+    pki: PathBuf,
+    /// The current list of API servers.
+    pub(crate) servers: ServerList,
+    /// Held while the serving certificate is read or replaced, which takes two files.
+    serving_lock: tokio::sync::Mutex<()>,
+}
+
+/// Returns the certificate subject of a node.
+pub(crate) fn node_subject(node: &str) -> Subject {
+    Subject::client(&format!("system:node:{node}"), Some("system:nodes"))
+}
+
+impl NodeCredentials {
+    fn new(data_dir: &DataDir, config: JoinConfig) -> Self {
+        let servers = ServerList::new(config.servers.clone());
+        Self { config, pki: data_dir.pki(), servers, serving_lock: tokio::sync::Mutex::default() }
+    }
+
+    /// Loads the state of an earlier `join`, or returns `None` if the host has not joined.
+    pub fn open(data_dir: &DataDir) -> anyhow::Result<Option<Self>> {
+        let text = match std::fs::read_to_string(data_dir.member()) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+            text => text.with_context(|| format!("read {}", data_dir.member().display()))?,
+        };
+
+        let config: JoinConfig = serde_json::from_str(&text)
+            .with_context(|| format!("read {}", data_dir.member().display()))?;
+        Ok(Some(Self::new(data_dir, config)))
+    }
+
+    /// Obtains the node's certificates over `bootstrap_channel`, which authenticates with a join
+    /// token. `member.json` is written last, so a failed join does not look complete.
+    pub(crate) async fn enroll(
+        data_dir: &DataDir,
+        config: JoinConfig,
+        ca: &str,
+        bootstrap_channel: Channel,
+        ctx: &Context,
+    ) -> anyhow::Result<()> {
+        let member = Self::new(data_dir, config);
+        daemon::private_files::create_dir(&member.pki)
+            .with_context(|| format!("create {}", member.pki.display()))?;
+
+        if data_dir.member().exists()
+            && let Ok(known_ca) = member.ca()
+        {
+            ensure!(
+                auth::pubkey_pin::fingerprint(&known_ca)? == auth::pubkey_pin::fingerprint(ca)?,
+                "{} belongs to another cluster. Run 'ironclad down --purge' first",
+                data_dir.dir().display()
+            );
+        }
+
+        let name = &member.config.node;
+        let signer = "kubernetes.io/kube-apiserver-client-kubelet";
+        let client = Client::new(bootstrap_channel, "ironclad-join");
+        let previous = read_pair(&member.pki, NODE_CERT)?;
+        let pair =
+            request_certificate(&client, signer, &node_subject(name), previous.as_ref(), ctx)
+                .await?;
+
+        write_file(&member.pki.join("ca.crt"), ca)?;
+        write_pair(&member.pki, NODE_CERT, &pair)?;
+        member.renew_client_certificates(ctx).await?;
+        member.config.write(data_dir)
+    }
+
+    /// Returns a channel to the API server that authenticates with the named certificate.
+    pub(crate) fn channel(&self, file: &str) -> anyhow::Result<Channel> {
+        let pair = self.pair(file)?;
+        let tls =
+            ClientTls { ca: self.ca()?, identity: Some((pair.cert, pair.key)), server_name: None };
+        daemon::net::channel::connect_any(&self.servers, Some(&tls))
+    }
+
+    /// Returns a client that authenticates as this node.
+    pub(crate) fn client(&self) -> anyhow::Result<Client> {
+        Ok(Client::new(self.channel(NODE_CERT)?, "ironclad-join"))
+    }
+
+    fn ca(&self) -> anyhow::Result<String> {
+        let path = self.pki.join("ca.crt");
+        std::fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))
+    }
+
+    fn pair(&self, file: &str) -> anyhow::Result<CertKeyPair> {
+        read_pair(&self.pki, file)?.with_context(|| format!("the {file} certificate is missing"))
+    }
+
+    /// Waits a short while for the Node to exist. Any other error is left to the caller's retries.
+    pub(crate) async fn wait_for_registration(&self) {
+        let Ok(client) = self.client() else { return };
+        let registered = async {
+            while client.get::<Node>("", &self.config.node).await.is_err_and(|e| e.is_not_found()) {
+                tokio::time::sleep(REGISTRATION_POLL_INTERVAL).await;
+            }
+        };
+
+        if tokio::time::timeout(REGISTRATION_TIMEOUT, registered).await.is_err() {
+            tracing::info!(node = self.config.node, "the Node is not registered yet");
+        }
+    }
+
+    /// Checks that the node's client certificate can still authenticate it.
+    pub(crate) fn check_node_certificate(&self) -> anyhow::Result<()> {
+        let problem = match read_pair(&self.pki, NODE_CERT)? {
+            None => "is missing",
+            Some(pair) if !key_matches(&pair) => "is damaged",
+            Some(pair) if is_expired(&pair, &daemon::Clock::system()) => "has expired",
+            Some(_) => return Ok(()),
+        };
+
+        bail!(
+            "the client certificate of node {:?} {problem}. Run 'ironclad token create' on a \
+             control-plane host, then run the command that it prints on this host",
+            self.config.node
+        )
+    }
+
+    /// Returns the node's serving certificate, requesting one if it is missing or due for renewal.
+    /// The Node must be registered.
+    pub(crate) async fn ensure_serving_certificate(
+        &self,
+        addresses: &str,
+        ctx: &Context,
+    ) -> anyhow::Result<ServerTls> {
+        let _lock = self.serving_lock.lock().await;
+        let previous = read_pair(&self.pki, SERVING_CERT)?.filter(key_matches);
+        if let Some(pair) = previous.as_ref().filter(|pair| !needs_renewal(pair, ctx)) {
+            return self.server_tls(pair.clone());
+        }
+
+        let client = self.client()?;
+        let signer = "kubernetes.io/kubelet-serving";
+        let name = &self.config.node;
+        let by_address = node_subject(name).serving(addresses.split(','));
+        let by_name = by_address.clone().serving(name.parse::<IpAddr>().is_err().then_some(name));
+
+        // The API server connects by address, so a node with a reserved name can do without it.
+        let pair = match request_certificate(&client, signer, &by_name, previous.as_ref(), ctx)
+            .await
+        {
+            Err(error) if error.is::<RequestRejected>() => {
+                tracing::info!(%error, "requesting a serving certificate without the node name");
+                request_certificate(&client, signer, &by_address, previous.as_ref(), ctx).await?
+            }
+            other => other?,
+        };
+        write_pair(&self.pki, SERVING_CERT, &pair)?;
+        self.server_tls(pair)
+    }
+
+    /// Waits until the node has a valid serving certificate. Returns `None` on shutdown.
+    ///
+    /// Pods run without one, so a rejected request must not stop the node agent.
+    pub(crate) async fn wait_for_serving(
+        &self,
+        addresses: &str,
+        ctx: &Context,
+    ) -> Option<ServerTls> {
+        let obtain = async {
+            let mut backoff = daemon::Backoff::new(Duration::from_secs(1), RETRY_PERIOD);
+            loop {
+                let result = match self.valid_serving_pair(ctx) {
+                    Some(pair) => self.server_tls(pair),
+                    None => self.ensure_serving_certificate(addresses, ctx).await,
+                };
+
+                match result {
+                    Ok(tls) => return tls,
+                    Err(error) => tracing::warn!(error = format!("{error:#}"), "{SERVING_FAILED}"),
+                }
+                tokio::time::sleep(backoff.delay()).await;
+            }
+        };
+
+        ctx.shutdown.run_until_cancelled(obtain).await
+    }
+
+    /// Tells the user if the node is ready but has not obtained a serving certificate.
+    pub(crate) async fn warn_if_not_serving(&self, data_dir: &DataDir) {
+        let obtained = async {
+            while !self.pki.join(format!("{SERVING_CERT}.crt")).exists() {
+                tokio::time::sleep(SERVING_POLL_INTERVAL).await;
+            }
+        };
+        if tokio::time::timeout(SERVING_TIMEOUT, obtained).await.is_ok() {
+            return;
+        }
+
+        let log = std::fs::read_to_string(data_dir.log_file()).unwrap_or_default();
+        let cause = log.lines().rfind(|line| line.contains(SERVING_FAILED));
+        eprintln!(
+            "warning: this node has no serving certificate yet, so 'kubectl logs' and 'kubectl \
+             exec' fail for its pods.\n{}",
+            cause.unwrap_or("Look for a pending request with 'kubectl get csr'.")
+        );
+    }
+
+    fn valid_serving_pair(&self, ctx: &Context) -> Option<CertKeyPair> {
+        let pair = read_pair(&self.pki, SERVING_CERT).ok().flatten();
+        pair.filter(|pair| key_matches(pair) && !is_expired(pair, &ctx.clock))
+    }
+
+    fn server_tls(&self, pair: CertKeyPair) -> anyhow::Result<ServerTls> {
+        let client_ca = Some(self.ca()?);
+        Ok(ServerTls { cert: pair.cert, key: pair.key, client_ca, client_required: true })
+    }
+
+    /// Renews client certificates that are missing or due. Returns whether any was replaced.
+    pub(crate) async fn renew_client_certificates(&self, ctx: &Context) -> anyhow::Result<bool> {
+        self.check_node_certificate()?;
+
+        let client = self.client()?;
+        let mut renewed = false;
+        let own = node_subject(&self.config.node);
+        let client_signer = "kubernetes.io/kube-apiserver-client";
+        let wanted = [
+            (NODE_CERT, "kubernetes.io/kube-apiserver-client-kubelet", own),
+            (PROXY.file, client_signer, Subject::client(PROXY.user, None)),
+            (DNS.file, client_signer, Subject::client(DNS.user, None)),
+        ];
+        for (file, signer, subject) in wanted {
+            let current = read_pair(&self.pki, file)?;
+            let current = current.filter(|pair| key_matches(pair) && !needs_renewal(pair, ctx));
+            if current.as_ref().is_some_and(|pair| !self.lacks_binding(pair)) {
+                continue;
+            }
+
+            let pair = request_certificate(&client, signer, &subject, None, ctx).await?;
+
+            // A control plane of an earlier release adds no binding, so nothing would be gained.
+            if current.is_none() || !self.lacks_binding(&pair) {
+                write_pair(&self.pki, file, &pair)?;
+                renewed = true;
+            }
+        }
+        Ok(renewed)
+    }
+
+    /// Returns whether `pair` is a proxy or DNS certificate that is not bound to this node.
+    fn lacks_binding(&self, pair: &CertKeyPair) -> bool {
+        let user = auth::pki::der(&pair.cert).ok().and_then(|der| User::from_certificate(&der));
+
+        user.is_some_and(|user| {
+            node_component::is_node_component(&user.name)
+                && node_component::bound_node(&user) != Some(&self.config.node)
+        })
+    }
+
+    /// Checks certificates periodically and returns after a renewal. The caller must then restart
+    /// the components that use them.
+    pub(crate) async fn wait_for_renewal(&self, addresses: &[IpAddr], ctx: &Context) {
+        // The first tick is immediate, because a host that was off may be close to expiry.
+        let mut period = tokio::time::interval(RENEW_PERIOD);
+        let mut backoff = daemon::Backoff::new(Duration::from_secs(1), RENEW_PERIOD);
+        loop {
+            period.tick().await;
+            match self.renew_all(addresses, ctx).await {
+                Ok(true) => return,
+                Ok(false) => {}
+                Err(error) => {
+                    tracing::warn!(
+                        error = format!("{error:#}"),
+                        "failed to renew certificates, will retry"
+                    );
+                    period.reset_after(backoff.delay());
+                }
+            }
+
+            // Legacy certificates stop working as soon as the whole cluster has been upgraded.
+            let is_legacy = |file| self.pair(file).is_ok_and(|pair| self.lacks_binding(&pair));
+            if is_legacy(PROXY.file) || is_legacy(DNS.file) {
+                period.reset_after(backoff.delay().min(RETRY_PERIOD));
+            }
+        }
+    }
+
+    /// Renews the client certificates or else the serving certificate. Returns whether any was due.
+    async fn renew_all(&self, addresses: &[IpAddr], ctx: &Context) -> anyhow::Result<bool> {
+        if self.renew_client_certificates(ctx).await? {
+            return Ok(true);
+        }
+
+        let is_serving_due =
+            read_pair(&self.pki, SERVING_CERT)?.is_some_and(|pair| needs_renewal(&pair, ctx));
+        if is_serving_due {
+            self.ensure_serving_certificate(&crate::host_address::join_addresses(addresses), ctx)
+                .await?;
+        }
+        Ok(is_serving_due)
+    }
+}
+
+/// The cluster denied a CertificateSigningRequest or failed to sign it.
+#[derive(Debug, thiserror::Error)]
+#[error("the cluster rejected the certificate request for {user}: {message}")]
+struct RequestRejected {
+    user: String,
+    message: String,
+}
+
+fn is_expired(pair: &CertKeyPair, clock: &daemon::Clock) -> bool {
+    auth::pki::validity_period(&pair.cert).is_ok_and(|(_, until)| until <= clock.now().as_second())
+}
+
+fn needs_renewal(pair: &CertKeyPair, ctx: &Context) -> bool {
+    let now = ctx.clock.now().as_second();
+
+    // A certificate that cannot be parsed is never reported as due.
+    auth::pki::validity_period(&pair.cert).is_ok_and(|(from, until)| {
+        #[allow(clippy::cast_precision_loss)] // Certificate lifetimes in seconds fit in an `f64`.
+        let elapsed_fraction = (now - from) as f64 / (until - from).max(1) as f64;
+        elapsed_fraction >= RENEW_AT
+    })
+}
+
+/// Creates a CSR and waits until it is signed. The request proves possession of `previous`, if that
+/// is usable.
+async fn request_certificate(
+    client: &Client,
+    signer: &str,
+    subject: &Subject,
+    previous: Option<&CertKeyPair>,
+    ctx: &Context,
+) -> anyhow::Result<CertKeyPair> {
+    let (key, request) = auth::csr::generate_csr(subject)?;
+    let proof =
+        previous.and_then(|pair| previous_certificate::prove(pair, request.as_bytes()).ok());
+    let role = if subject.hosts.is_empty() { "client auth" } else { "server auth" };
+
+    let request: CertificateSigningRequest = serde_json::from_value(json!({
+        "metadata": {"generateName": "ironclad-", "annotations": proof},
+        "spec": {
+            "request": ByteString(request.into_bytes()), "signerName": signer,
+            "usages": ["digital signature", role],
+        },
+    }))?;
+
+    let request = client.create(&request).await.context("create a CertificateSigningRequest")?;
+    let name = request.metadata.name.unwrap_or_default();
+    let watch_ctx = ctx.child();
+    let only = InformerSpec::all().fields(&format!("metadata.name={name}"));
+    let cache = Cache::builder(client.clone()).kind::<CertificateSigningRequest>(only);
+    let cache = cache.start(&watch_ctx);
+    let mut changes = cache.changes();
+
+    let signed = async {
+        loop {
+            let status = cache.get::<CertificateSigningRequest>("", &name);
+            let status = status.and_then(|request| request.status.clone()).unwrap_or_default();
+            if let Some(certificate) = status.certificate {
+                return Ok(String::from_utf8(certificate.0)?);
+            }
+
+            for condition in status.conditions.unwrap_or_default() {
+                if condition.type_ != "Approved" {
+                    let message = condition.message.unwrap_or_default();
+                    bail!(RequestRejected { user: subject.name.clone(), message });
+                }
+            }
+
+            changes.changed().await?;
+        }
+    };
+
+    let signed = tokio::time::timeout(CERTIFICATE_TIMEOUT, signed).await;
+    watch_ctx.shutdown.cancel();
+
+    let Ok(cert) = signed else {
+        bail!(
+            "CertificateSigningRequest {name} was not approved within \
+                 {CERTIFICATE_TIMEOUT:?}. Approve it with 'kubectl certificate approve {name}'"
+        );
+    };
+
+    Ok(CertKeyPair { cert: cert?, key })
+}
+
+/// The API identity of a node component.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ComponentIdentity {
+    /// File name of its certificate.
+    pub(crate) file: &'static str,
+    pub(crate) user: &'static str,
+    pub(crate) groups: &'static [&'static str],
+}
+
+pub(crate) const PROXY: ComponentIdentity =
+    ComponentIdentity { file: "proxy", user: "system:kube-proxy", groups: &[] };
+
+pub(crate) const DNS: ComponentIdentity = ComponentIdentity {
+    file: "dns",
+    user: "system:serviceaccount:kube-system:dns",
+    groups: &["system:serviceaccounts", "system:serviceaccounts:kube-system"],
+};

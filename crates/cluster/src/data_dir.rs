@@ -1,0 +1,202 @@
+//! The layout of a cluster's data directory.
+
+pub(crate) mod join_config;
+pub mod ownership;
+
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+
+use crate::host_address;
+use ownership::Marker;
+
+/// The directory, inside the data directory, that holds local-path volumes.
+pub(crate) const LOCAL_PATH_DIRECTORY: &str = "local-path";
+
+/// A cluster's data directory.
+#[derive(Debug, Clone)]
+pub struct DataDir(PathBuf);
+
+impl DataDir {
+    /// Uses the given directory, or the default: `/var/lib/ironclad` for root and
+    /// `~/.local/share/ironclad` otherwise.
+    pub fn new(given: Option<&Path>) -> Self {
+        let dir = match given {
+            // The daemons and containerd need absolute paths.
+            Some(given) => std::path::absolute(given).unwrap_or_else(|_| given.to_owned()),
+            None if nix::unistd::geteuid().is_root() => "/var/lib/ironclad".into(),
+            None => {
+                let home = std::env::home_dir().unwrap_or_else(|| "/tmp".into());
+                home.join(".local/share/ironclad")
+            }
+        };
+
+        // Prefer the path that the cluster was created with, if it still leads to this directory.
+        let original = Marker::read(&dir).ok().flatten().map(|marker| marker.path);
+        let is_same = |original: &PathBuf| original.canonicalize().ok() == dir.canonicalize().ok();
+        Self(original.filter(is_same).unwrap_or(dir))
+    }
+
+    /// Creates and marks the data directory, and makes existing credentials and logs private.
+    pub(crate) fn prepare(&self) -> anyhow::Result<()> {
+        ownership::claim(&self.0)?;
+
+        for path in [self.pki(), self.kubeconfig(), self.member(), self.log_file()] {
+            daemon::private_files::restrict_tree(&path)
+                .with_context(|| format!("cannot restrict the mode of {}", path.display()))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the path of the data directory.
+    pub fn dir(&self) -> &Path {
+        &self.0
+    }
+
+    /// Returns the directory of certificates and keys.
+    pub fn pki(&self) -> PathBuf {
+        self.installed_pki().unwrap_or_else(|| self.0.join("pki"))
+    }
+
+    /// Returns `/etc/ironclad/pki` of this host or image, if the daemons are installed as separate
+    /// services.
+    pub(crate) fn installed_pki(&self) -> Option<PathBuf> {
+        let root = self.0.ancestors().nth(3).filter(|_| self.0.ends_with("var/lib/ironclad"))?;
+        Some(root.join("etc/ironclad/pki"))
+            .filter(|dir| dir.exists() && !self.0.join("pki").exists())
+    }
+
+    /// Returns the directory of the store's WAL and data.
+    pub(crate) fn store(&self) -> PathBuf {
+        self.0.join("store")
+    }
+
+    /// Returns the directory of the store members' certificates and keys.
+    pub fn store_pki(&self) -> PathBuf {
+        self.pki().join("store")
+    }
+
+    /// The file beside the PKI that holds the cluster's ID.
+    pub(crate) fn cluster_id(&self) -> PathBuf {
+        self.pki().join("cluster-id")
+    }
+
+    /// The addresses of the store's members, one per line. Empty if this host is the only member.
+    pub(crate) fn store_members(&self) -> PathBuf {
+        self.0.join("store-members")
+    }
+
+    /// Returns the directory of the node agent and its containerd.
+    pub(crate) fn node(&self) -> PathBuf {
+        self.0.join("node")
+    }
+
+    /// Loads a daemon's configuration, including the optional `NAME.toml` in the data directory.
+    pub(crate) fn settings<C: daemon::Config>(&self, name: &str) -> anyhow::Result<C> {
+        let file = Some(self.0.join(format!("{name}.toml"))).filter(|file| file.exists());
+        Ok(daemon::config::load(name, &daemon::config::Args { file, ..Default::default() })?.daemon)
+    }
+
+    /// Returns the pod cgroup root: `kubepods` for the default directory, and a per-directory name
+    /// otherwise, so that several clusters can share a host.
+    pub(crate) fn cgroup_root(&self) -> String {
+        const DEFAULT_DIR: &str = "/var/lib/ironclad";
+        let name = self.0.display().to_string();
+        if name == DEFAULT_DIR {
+            return "kubepods".to_owned();
+        }
+
+        format!("kubepods-{}", name.trim_matches('/').replace('/', "-"))
+    }
+
+    /// Returns the path of the admin kubeconfig.
+    pub fn kubeconfig(&self) -> PathBuf {
+        self.0.join("admin.kubeconfig")
+    }
+
+    /// Returns the file that lists API server URLs, one per line.
+    pub(crate) fn servers(&self) -> PathBuf {
+        self.0.join("servers")
+    }
+
+    /// Returns the file that records the CIDRs of the last start.
+    pub(crate) fn cidrs_file(&self) -> PathBuf {
+        self.0.join("ranges.json")
+    }
+
+    /// Returns the file that describes the cluster that this host has joined.
+    pub(crate) fn member(&self) -> PathBuf {
+        self.0.join("member.json")
+    }
+
+    /// Returns and saves the node name: the given one, the saved one, or the hostname.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the name cannot be saved.
+    pub(crate) fn node_name(&self, given: Option<&str>) -> std::io::Result<String> {
+        let file = self.0.join("node-name");
+        let known = given.map(ToOwned::to_owned).or_else(|| std::fs::read_to_string(&file).ok());
+        let name = known.unwrap_or_else(host_address::default_node_name);
+        std::fs::write(file, &name)?;
+        Ok(name)
+    }
+
+    /// Returns the path of the PID file.
+    pub(crate) fn pid_file(&self) -> PathBuf {
+        self.0.join("ironclad.pid")
+    }
+
+    /// Returns the log file of a process started with `--detach`.
+    pub fn log_file(&self) -> PathBuf {
+        self.0.join("ironclad.log")
+    }
+
+    /// Returns the PID of the running cluster process, which holds a lock on the PID file.
+    pub fn running_pid(&self) -> Option<nix::unistd::Pid> {
+        let file = std::fs::File::open(self.pid_file()).ok()?;
+        let pid: i32 = std::io::read_to_string(&file).ok()?.trim().parse().ok()?;
+
+        // A killed process no longer has an executable link.
+        if std::fs::read_link(format!("/proc/{pid}/exe")).is_err() {
+            wait_for_threads(pid);
+            return None;
+        }
+
+        // The PID alone proves nothing, because PIDs are reused after a reboot.
+        let lock = file.try_lock_shared();
+        matches!(lock, Err(std::fs::TryLockError::WouldBlock))
+            .then_some(nix::unistd::Pid::from_raw(pid))
+    }
+}
+
+/// Waits up to ten seconds for the threads of a killed process, which hold its ports and locks
+/// while blocked on disk I/O.
+fn wait_for_threads(pid: i32) {
+    let is_dying = || {
+        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+        status.starts_with("Name:\tironclad")
+            && !(status.contains("State:\tZ") && status.contains("Threads:\t1\n"))
+    };
+
+    for _ in (0..1000).take_while(|_| is_dying()) {
+        std::thread::sleep(std::time::Duration::from_millis(10));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stale_pid_file_without_lock_is_not_running() {
+        let dir = tempfile::tempdir().unwrap();
+        let data_dir = DataDir::new(Some(dir.path()));
+        std::fs::write(data_dir.pid_file(), std::process::id().to_string()).unwrap();
+        assert_eq!(data_dir.running_pid(), None);
+
+        let file = std::fs::File::open(data_dir.pid_file()).unwrap();
+        file.lock().unwrap();
+        assert_eq!(data_dir.running_pid(), Some(nix::unistd::getpid()));
+    }
+}

@@ -1,0 +1,243 @@
+//! Enrolls this host in an existing cluster: verifies the cluster's CA and obtains credentials with
+//! a bootstrap token.
+//!
+//! A worker whose client certificate has expired can enroll again. It keeps its name, pods and
+//! data, and its old key proves that it is the same node.
+
+use crate::control_plane::{
+    CLUSTER_INFO, CLUSTER_INFO_NAMESPACE, LOAD_BALANCER_POOLS, POD_CIDR, SERVICE_CIDR,
+};
+use crate::control_plane_keys::{ControlPlaneKeys, KEYS_NAMESPACE, KEYS_PREFIX};
+use crate::credentials::NodeCredentials;
+use crate::data_dir::DataDir;
+use crate::data_dir::join_config::JoinConfig;
+use crate::host_address::{self, API_PORT};
+use crate::{store_membership, supervisor};
+use anyhow::{Context as _, bail, ensure};
+use client::Client;
+use daemon::net::tls::ClientTls;
+use daemon::{Context, outln};
+use k8s_openapi::api::core::v1::{ConfigMap, Secret};
+use std::net::IpAddr;
+use std::os::unix::process::CommandExt as _;
+use std::path::PathBuf;
+use tokio_util::sync::CancellationToken;
+
+/// The environment variable that may hold the join token.
+const TOKEN_VARIABLE: &str = "IRONCLAD_TOKEN";
+
+/// The parameters for joining a cluster, as `ironclad token create` prints them.
+#[derive(Debug, Clone)]
+pub struct Invitation {
+    /// Address of one of the cluster's API servers.
+    pub server: Option<String>,
+    /// Join token. Other local users can see it until the host has joined; prefer --token-file or
+    /// the IRONCLAD_TOKEN environment variable.
+    pub token: Option<String>,
+    /// Read the join token from this file.
+    pub token_file: Option<PathBuf>,
+    /// Fingerprint of the cluster CA's public key.
+    pub ca_hash: Option<String>,
+    /// Join as a control-plane node, which also runs the store, API server, scheduler and
+    /// controllers.
+    pub control_plane: bool,
+    /// Name of this node. Default: the hostname.
+    pub node_name: Option<String>,
+}
+
+impl Invitation {
+    /// Returns the join token from `--token`, `--token-file` or the environment, in that order.
+    fn token(&self) -> anyhow::Result<String> {
+        let token = match (&self.token, &self.token_file) {
+            (Some(token), _) => token.clone(),
+            (None, Some(path)) => std::fs::read_to_string(path)
+                .with_context(|| format!("cannot read the join token from {}", path.display()))?,
+            (None, None) => std::env::var(TOKEN_VARIABLE).unwrap_or_default(),
+        };
+
+        let token = token.trim();
+        if token.is_empty() {
+            bail!(
+                "no join token was given. Pass --token or --token-file, or set {TOKEN_VARIABLE}. \
+                 'ironclad token create' on a control-plane host prints one."
+            );
+        }
+        Ok(token.to_owned())
+    }
+
+    /// Replaces this process with one that has no token in its command line or environment.
+    ///
+    /// Any local user can read a command line, and containerd would inherit the environment. Returns
+    /// `Ok` only if there was nothing to remove.
+    pub(crate) fn restart_without_token(&self) -> anyhow::Result<()> {
+        let has_token = self.token.is_some()
+            || self.token_file.is_some()
+            || std::env::var_os(TOKEN_VARIABLE).is_some();
+        if !has_token {
+            return Ok(());
+        }
+
+        let options = ["--token", "--token-file", "--server", "--ca-hash"];
+        let mut arguments = supervisor::without_options(std::env::args_os().skip(1), &options);
+        arguments.retain(|argument| argument != "--control-plane");
+
+        let error = supervisor::self_command().args(arguments).env_remove(TOKEN_VARIABLE).exec();
+        Err(error).context("cannot restart without the join token")
+    }
+}
+
+/// Parses a server given as `host`, `host:port` or a URL.
+pub(crate) fn parse_server(text: &str) -> anyhow::Result<(String, u16)> {
+    let authority = text.strip_prefix("https://").unwrap_or(text).trim_end_matches('/');
+    let (host, port) = match authority.rsplit_once(':') {
+        Some((host, port)) if !authority.ends_with(']') && authority.parse::<IpAddr>().is_err() => {
+            (host, port.parse().ok())
+        }
+        _ => (authority, Some(API_PORT)),
+    };
+
+    let host = host.trim_start_matches('[').trim_end_matches(']');
+    match port {
+        Some(port) if !host.is_empty() && !host.contains('/') => Ok((host.to_owned(), port)),
+        _ => bail!("invalid --server {text:?}: expected HOST:PORT, such as 192.0.2.7:6443"),
+    }
+}
+
+/// Verifies the cluster's CA and obtains this host's credentials with the join token.
+pub(crate) fn enroll(args: &Invitation, data_dir: &DataDir) -> anyhow::Result<()> {
+    let (Some(given), Some(hash)) = (&args.server, &args.ca_hash) else {
+        bail!(
+            "{} has not joined a cluster. Run 'ironclad token create' on a control-plane \
+                 host to get the join command",
+            data_dir.dir().display()
+        );
+    };
+
+    // Do not check for keys, which a failed control-plane join also leaves behind.
+    if data_dir.kubeconfig().exists() || store::has_data(&data_dir.store()) {
+        bail!("{} already contains a cluster. Use another --data-dir", data_dir.dir().display());
+    }
+
+    let token = args.token()?;
+    let (token, key) = crate::control_plane_keys::split_token(&token);
+    let (host, port) = parse_server(given)?;
+    let ca = auth::pubkey_pin::fetch_pinned_ca(&host, port, hash)
+        .with_context(|| format!("cannot verify the cluster at {host}:{port} with --ca-hash"))?;
+    let url = format!("https://{}:{port}", host_address::url_host(&host));
+    let previous_name = NodeCredentials::open(data_dir)?.map(|member| member.config.node);
+    let node =
+        args.node_name.clone().or(previous_name).unwrap_or_else(host_address::default_node_name);
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+
+    runtime.block_on(async {
+        let ctx = Context::new(CancellationToken::new());
+        let tls = ClientTls { ca: ca.clone(), identity: None, server_name: None };
+        let channel = daemon::net::channel::connect(&url, Some(&tls))?;
+        let channel = daemon::net::channel::with_bearer_token(channel, token)?;
+        let client = Client::new(channel.clone(), "ironclad-join");
+        let info = client.get::<ConfigMap>(CLUSTER_INFO_NAMESPACE, CLUSTER_INFO).await;
+        let info = info.map_err(|error| match error.code() {
+            401 => anyhow::anyhow!(
+                "the join token is invalid or has expired. Create a new one with 'ironclad \
+                     token create'"
+            ),
+            _ => anyhow::Error::from(error).context("read the cluster-info ConfigMap"),
+        })?;
+        let data = info.data.unwrap_or_default();
+        let known = |key: &str| {
+            data.get(key)
+                .cloned()
+                .with_context(|| format!("the {CLUSTER_INFO} ConfigMap has no {key}"))
+        };
+        let pools = data
+            .get(LOAD_BALANCER_POOLS)
+            .into_iter()
+            .flat_map(|pools| pools.split(','))
+            .filter(|p| !p.is_empty());
+        let mut config = JoinConfig {
+            servers: vec![url.clone()],
+            node: node.clone(),
+            pod_cidr: known(POD_CIDR)?,
+            service_cidr: known(SERVICE_CIDR)?,
+            load_balancer_pools: pools.map(ToOwned::to_owned).collect(),
+            initial_cluster: None,
+        };
+
+        data_dir.prepare()?;
+        if !args.control_plane {
+            return NodeCredentials::enroll(data_dir, config, &ca, channel, &ctx).await;
+        }
+        let keys = shared_keys(&client, token, key).await?;
+        keys.write(data_dir, &ca)?;
+        let local = source_address(&host, port)?;
+        config.initial_cluster =
+            Some(store_membership::register_learner(data_dir, local, &host, &ctx).await?);
+        config.write(data_dir)
+    })?;
+
+    outln!("This host has joined the cluster at {url} as node {node}.");
+    Ok(())
+}
+
+/// Downloads and decrypts the keys that control-plane hosts share.
+async fn shared_keys(
+    client: &Client,
+    token: &str,
+    key: Option<&str>,
+) -> anyhow::Result<ControlPlaneKeys> {
+    let id = token.split('.').next().unwrap_or_default();
+    let name = format!("{KEYS_PREFIX}{id}");
+    let key = key.context(
+        "this token can join only workers, or is from an older release. Create one with \
+             'ironclad token create --control-plane'",
+    )?;
+
+    let secret = client.get::<Secret>(KEYS_NAMESPACE, &name).await;
+    ControlPlaneKeys::unseal(&secret.context("download the control-plane keys")?, key)
+}
+
+/// Returns this host's source address towards the API server, which other nodes use to reach it.
+fn source_address(host: &str, port: u16) -> anyhow::Result<IpAddr> {
+    let local = host_address::source_address_for((host, port));
+    local.with_context(|| format!("this host has no route to {host}"))
+}
+
+/// Returns the source address towards the API server, plus one of the other family in a dual-stack
+/// cluster.
+pub(crate) fn node_addresses(url: &str, service_cidr: &str) -> anyhow::Result<Vec<IpAddr>> {
+    let (host, port) = parse_server(url)?;
+    let source = source_address(&host, port)?;
+    let mut local = host_address::host_addresses(service_cidr);
+
+    match local.iter_mut().find(|local| local.is_ipv4() == source.is_ipv4()) {
+        Some(same) => *same = source,
+        None => local.push(source),
+    }
+
+    Ok(local)
+}
+
+/// Enrolls the worker again if it needs that and `invitation` has a token. Returns whether it did.
+pub(crate) fn rejoin_if_expired(
+    invitation: &Invitation,
+    data_dir: &DataDir,
+) -> anyhow::Result<bool> {
+    // Control-plane hosts have the CA's key and issue their own certificates.
+    let worker =
+        NodeCredentials::open(data_dir)?.filter(|member| member.config.initial_cluster.is_none());
+    let Some(worker) = worker else { return Ok(false) };
+    if invitation.server.is_none() || worker.check_node_certificate().is_ok() {
+        return Ok(false);
+    }
+
+    let name = &worker.config.node;
+    ensure!(
+        !invitation.control_plane && invitation.node_name.as_ref().is_none_or(|new| new == name),
+        "{} belongs to the worker {name:?}. To change its name or role, run 'ironclad down \
+         --purge' first",
+        data_dir.dir().display()
+    );
+
+    enroll(invitation, data_dir)?;
+    Ok(true)
+}

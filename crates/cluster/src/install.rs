@@ -1,0 +1,713 @@
+//! `ironclad install` and `ironclad uninstall`: runs the daemons as systemd services.
+//!
+//! Installing again upgrades the host. It replaces the files that changed and restarts services one
+//! at a time, waiting for each to become ready.
+
+mod control_plane;
+mod host;
+mod worker;
+
+use daemon::outln;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, bail, ensure};
+
+use crate::credentials::NodeCredentials;
+use crate::data_dir::DataDir;
+use crate::data_dir::ownership::Marker;
+use crate::enrollment::{Invitation, rejoin_if_expired};
+use crate::identity::{self, StoreLocation};
+use crate::node_components::{self, INSTALLED_IMAGES_DIR};
+use crate::{host_address, leave, purge};
+
+const BIN_DIR: &str = "/usr/bin";
+const CONFIG_DIR: &str = "/etc/ironclad";
+const UNIT_DIR: &str = "/etc/systemd/system";
+const DATA_DIR: &str = "/var/lib/ironclad";
+const LOG_DIR: &str = "/var/log/ironclad";
+
+/// The environment file with host-specific settings for all services.
+const ENVIRONMENT_FILE: &str = "/etc/ironclad/environment";
+
+/// Marker file that exists until all services have restarted after a change to shared files.
+const RESTART_PENDING_FILE: &str = "/etc/ironclad/restart-owed";
+const DISCOVER_TIMER: &str = "discover-ironclad.timer";
+const TIMERS: [&str; 2] = ["renew-ironclad.timer", DISCOVER_TIMER];
+const NODE_NAME: &str = "IRONCLAD_NODE_AGENT__NODE_NAME";
+const NODE_IP: &str = "IRONCLAD_NODE_AGENT__NODE_IP";
+const IMAGE_BINARIES: [&str; 2] = ["ironclad-pause", "ironclad-demo"];
+
+/// The settings of `ironclad install`.
+#[derive(Debug, Clone)]
+pub struct InstallOptions {
+    /// Install only these daemons, such as `scheduler`.
+    pub only: Vec<String>,
+    /// How to join an existing cluster. Without a server, a new cluster is created.
+    pub invitation: Invitation,
+    /// Run all daemons in a single `ironclad` service; also converts a cluster created by
+    /// `ironclad up`.
+    pub one_process: bool,
+    /// Only renew expiring certificates and restart the affected daemons (a timer does this
+    /// daily).
+    pub certificates: bool,
+    /// Only refresh the list of API servers and renew a worker's certificates (a timer does this
+    /// every minute).
+    pub discover: bool,
+    /// IP address of this host, or one per IP family. Default: detected.
+    pub address: Vec<IpAddr>,
+    /// Service CIDR of a new cluster: IPv4, IPv6, or both separated by a comma. Default:
+    /// 10.96.0.0/16.
+    pub service_cidr: Option<String>,
+    /// Pod CIDR of a new cluster, of the same IP families. Default: 10.244.0.0/16.
+    pub pod_cidr: Option<String>,
+    /// Where to install.
+    pub place: InstallTarget,
+}
+
+/// The settings of `ironclad uninstall`.
+#[derive(Debug, Clone)]
+pub struct UninstallOptions {
+    /// Also leave the control plane, stop all pods, and delete configuration, certificates and
+    /// data.
+    pub purge: bool,
+    /// The options of the purge.
+    pub purge_options: purge::PurgeOptions,
+    /// Where to uninstall from.
+    pub place: InstallTarget,
+}
+
+/// The host or disk image to install to.
+#[derive(Debug, Clone)]
+pub struct InstallTarget {
+    /// Operate on the offline disk image mounted at this directory instead of this host.
+    pub root: Option<PathBuf>,
+    /// Print what would be done without changing anything.
+    pub dry_run: bool,
+}
+
+/// A daemon with its default configuration file and systemd unit.
+struct DaemonSpec {
+    name: &'static str,
+    settings: &'static str,
+    unit: &'static str,
+}
+
+macro_rules! daemon {
+    ($name:literal) => {
+        DaemonSpec {
+            name: $name,
+            settings: include_str!(concat!("../../../deploy/config/", $name, ".toml")),
+            unit: include_str!(concat!("../../../deploy/systemd/ironclad-", $name, ".service")),
+        }
+    };
+}
+
+/// All daemons, in dependency order.
+const DAEMONS: [DaemonSpec; 8] = [
+    daemon!("store"),
+    daemon!("apiserver"),
+    daemon!("scheduler"),
+    daemon!("controller-manager"),
+    daemon!("proxy"),
+    daemon!("dns"),
+    daemon!("node-agent"),
+    daemon!("ingress"),
+];
+
+macro_rules! drop_in {
+    ($name:literal) => {
+        ($name, include_str!(concat!("../../../deploy/systemd/", $name)))
+    };
+}
+
+/// The shared systemd drop-ins, and the timer units.
+const DROP_INS: [(&str, &str); 7] = [
+    drop_in!("discover-ironclad.service"),
+    drop_in!("discover-ironclad.timer"),
+    drop_in!("renew-ironclad.service"),
+    drop_in!("renew-ironclad.timer"),
+    drop_in!("ironclad-.service.d/service.conf"),
+    drop_in!("ironclad-.service.d/sandbox.conf"),
+    drop_in!("ironclad-node-agent.service.d/sandbox.conf"),
+];
+
+/// The unit of a host that runs all daemons in one process.
+const SINGLE_SERVICE_UNIT: &str = include_str!("../../../deploy/systemd/ironclad.service");
+const EXEC_START_JOIN: &str = "ExecStart=/usr/bin/ironclad join";
+const EXEC_START_UP: &str = "ExecStart=/usr/bin/ironclad up";
+
+/// A file to install.
+struct InstalledFile {
+    to: String,
+    from: FileSource,
+}
+
+enum FileSource {
+    /// An executable: a daemon next to this binary, or the binary of a built-in image.
+    Binary(PathBuf),
+    Text(String),
+    /// A configuration file, which is never overwritten.
+    Config(String),
+}
+
+impl InstalledFile {
+    fn binary(name: &str) -> anyhow::Result<Self> {
+        let current_exe = std::env::current_exe().context("find the path of this executable")?;
+        let from = current_exe.with_file_name(name);
+        ensure!(
+            from.exists(),
+            "{} is missing. Build all binaries with 'cargo build --bins'",
+            from.display()
+        );
+
+        Ok(Self { to: format!("{BIN_DIR}/{name}"), from: FileSource::Binary(from) })
+    }
+
+    fn text(to: String, text: &str) -> Self {
+        Self { to, from: FileSource::Text(text.to_owned()) }
+    }
+}
+
+impl DaemonSpec {
+    fn service(&self) -> String {
+        format!("ironclad-{}", self.name)
+    }
+
+    fn files(&self, cluster: &proxy::Config) -> anyhow::Result<[InstalledFile; 3]> {
+        Ok([
+            InstalledFile {
+                to: self.settings_file(),
+                from: FileSource::Config(self.render_config(cluster)?),
+            },
+            InstalledFile::binary(&self.service())?,
+            InstalledFile::text(unit_path(&self.service()), self.unit),
+        ])
+    }
+
+    fn settings_file(&self) -> String {
+        format!("{CONFIG_DIR}/{}.toml", self.name)
+    }
+
+    /// Renders the daemon's default configuration for the cluster's CIDRs.
+    fn render_config(&self, cluster: &proxy::Config) -> anyhow::Result<String> {
+        let dns =
+            node_components::service_address(&cluster.service_cidr, node_components::DNS_OFFSET)?;
+        let any = cluster.service_cidr.contains(':').then_some(IpAddr::V6(Ipv6Addr::UNSPECIFIED));
+        let listen = if self.name == "dns" { Some(dns) } else { any };
+
+        let value = |key: &str, old: &str| match key {
+            "pod_cidr" => cluster.pod_cidr.clone(),
+            "service_cidr" => cluster.service_cidr.clone(),
+            "dns_address" | "cluster_dns" => dns.to_string(),
+            "listen" => match (listen, old.parse::<SocketAddr>()) {
+                (Some(ip), Ok(old)) if !old.ip().is_loopback() => {
+                    SocketAddr::new(ip, old.port()).to_string()
+                }
+                _ => old.to_owned(),
+            },
+            _ => old.to_owned(),
+        };
+
+        let line = |line: &str| {
+            let parts = line
+                .split_once(" = \"")
+                .and_then(|(key, rest)| rest.split_once('"').map(|(old, rest)| (key, old, rest)));
+
+            match parts {
+                Some((key, old, rest)) => format!("{key} = \"{}\"{rest}\n", value(key, old)),
+                None => format!("{line}\n"),
+            }
+        };
+        Ok(self.settings.lines().map(line).collect())
+    }
+}
+
+/// Returns the names of the daemons, in dependency order.
+#[must_use]
+pub fn daemon_names() -> [&'static str; 8] {
+    DAEMONS.map(|daemon| daemon.name)
+}
+
+fn unit_path(service: &str) -> String {
+    format!("{UNIT_DIR}/{service}.service")
+}
+
+/// Returns whether the daemons of this data directory are installed as separate services.
+pub fn is_installed(data_dir: &DataDir) -> bool {
+    data_dir.dir() == Path::new(DATA_DIR) && Path::new(&unit_path("ironclad-node-agent")).exists()
+}
+
+/// Returns whether systemd runs this data directory, as one service or as one for each daemon.
+pub fn is_managed_by_systemd(data_dir: &DataDir) -> bool {
+    let has_single_unit =
+        data_dir.dir() == Path::new(DATA_DIR) && Path::new(&unit_path("ironclad")).exists();
+    has_single_unit || is_installed(data_dir)
+}
+
+/// Returns the binaries that all services use.
+fn shared_binaries() -> anyhow::Result<Vec<InstalledFile>> {
+    let images = PathBuf::from(node_components::images_dir());
+    let mut files = vec![InstalledFile::binary("ironclad")?];
+    for name in IMAGE_BINARIES {
+        let from = images.join(name);
+        ensure!(from.exists(), "{name} is not built: see docs/operations/install.md");
+        files.push(InstalledFile {
+            to: format!("{INSTALLED_IMAGES_DIR}/{name}"),
+            from: FileSource::Binary(from),
+        });
+    }
+
+    Ok(files)
+}
+
+/// Runs `install`.
+pub fn install(args: &InstallOptions) -> anyhow::Result<()> {
+    let place = &args.place;
+    let data_dir = place.data_dir();
+    daemon::net::tls::install_provider();
+
+    if worker::is_installed_worker(place)? || worker::is_joining(args) {
+        return worker::install(args, &data_dir);
+    }
+    if args.discover {
+        return daemon::block_on(control_plane::remember_servers(&data_dir));
+    }
+
+    place.check_prerequisites()?;
+    let has_units = match NodeCredentials::open(&data_dir)? {
+        Some(member) => {
+            member.config.initial_cluster.is_some()
+                && data_dir.installed_pki().is_some()
+                && !place.resolve(&unit_path("ironclad")).exists()
+        }
+        None if args.invitation.control_plane => {
+            ensure!(
+                place.root.is_none(),
+                "--control-plane cannot be used with --root, because joining the control \
+                     plane needs the host's address"
+            );
+
+            if !args.one_process && !place.dry_run {
+                enroll(args, &data_dir)?;
+            }
+            !args.one_process
+        }
+        None => args.invitation.server.is_none(),
+    };
+
+    if !has_units {
+        ensure!(
+            args.only.is_empty(),
+            "cannot select daemons: this host runs all of them in a single service"
+        );
+        return install_joined_service(args, &data_dir);
+    }
+
+    // Ignore a unit that is left over from joining another cluster.
+    let service = std::fs::read_to_string(place.resolve(&unit_path("ironclad"))).ok();
+    let service = service.filter(|unit| unit.contains(EXEC_START_UP));
+    if args.one_process || service.is_some() {
+        ensure!(
+            args.only.is_empty(),
+            "cannot select daemons: this host runs all of them in a single service"
+        );
+        return install_single_service(args, &data_dir, service.as_deref());
+    }
+
+    if !args.only.is_empty() {
+        let chosen = DAEMONS.iter().filter(|daemon| args.only.iter().any(|n| n == daemon.name));
+        let cluster = place.networks()?;
+        return chosen
+            .into_iter()
+            .try_for_each(|daemon| place.upgrade_daemon(daemon, &cluster, false));
+    }
+
+    if data_dir.pki().exists() && data_dir.installed_pki().is_none() {
+        bail!(
+            "{} contains a cluster created by 'ironclad up'. Pass --one-process to run it \
+                 as a service, or delete it with 'ironclad down --purge'",
+            data_dir.dir().display()
+        );
+    }
+
+    install_separate_services(args, &data_dir)
+}
+
+/// Joins a cluster and stores the credentials where the services expect them.
+fn enroll(args: &InstallOptions, data_dir: &DataDir) -> anyhow::Result<()> {
+    ensure!(
+        !data_dir.kubeconfig().exists(),
+        "{DATA_DIR} already contains a cluster. Delete it with 'ironclad down --purge' before \
+         joining another"
+    );
+
+    let pki = args.place.resolve(CONFIG_DIR).join("pki");
+    for dir in [data_dir.dir(), pki.as_path()] {
+        std::fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
+    }
+
+    // Remove the empty directory on failure, or the host would look installed.
+    crate::enrollment::enroll(&args.invitation, data_dir)
+        .inspect_err(|_| drop(std::fs::remove_dir(&pki)))
+}
+
+/// Installs the shared binaries and drop-ins. Returns whether the services must restart.
+fn install_shared_files(place: &InstallTarget) -> anyhow::Result<bool> {
+    place.install_files(&shared_binaries()?)?;
+    place.install_files(
+        &DROP_INS.map(|(name, text)| InstalledFile::text(format!("{UNIT_DIR}/{name}"), text)),
+    )
+}
+
+/// Installs one service per daemon.
+fn install_separate_services(args: &InstallOptions, data_dir: &DataDir) -> anyhow::Result<()> {
+    let place = &args.place;
+    let cluster = args.networks()?;
+    let before = std::fs::read_to_string(place.resolve(ENVIRONMENT_FILE)).unwrap_or_default();
+    let known = |key: &str| environment_value(&before, key);
+    let node = args.invitation.node_name.clone().or(known(NODE_NAME).map(str::to_owned));
+    let node = node.or(NodeCredentials::open(data_dir)?.map(|member| member.config.node));
+    let node = node.unwrap_or_else(host_address::default_node_name);
+    let mut addresses = args.address.clone();
+    if addresses.is_empty() {
+        let known = known(NODE_IP).into_iter().flat_map(|addresses| addresses.split(','));
+        addresses = known.filter_map(|addresses| addresses.parse().ok()).collect();
+
+        // The host's address changed. The timer does not act on this, because the address may be
+        // gone only briefly.
+        if place.root.is_none()
+            && !args.certificates
+            && !addresses.iter().copied().all(host_address::is_local_address)
+        {
+            addresses.clear();
+        }
+    }
+
+    // An image will boot on a host with other addresses.
+    if addresses.is_empty() && place.root.is_none() {
+        addresses = host_address::host_addresses(&cluster.service_cidr);
+    }
+    let first =
+        *addresses.first().context("cannot determine this host's IP address. Pass --address")?;
+
+    // Leave the networking of an older or hand-written store configuration unchanged.
+    let manages_store_network = known(control_plane::PEER_LISTEN).is_some()
+        || data_dir.member().exists()
+        || !place.resolve(&DAEMONS[0].settings_file()).exists();
+
+    if !place.dry_run {
+        // The store's configuration file may name another directory, which the store checks itself.
+        let has_default_store = place
+            .settings::<store::Config>("store")
+            .is_ok_and(|store| Path::new(&store.data_dir) == Path::new(DATA_DIR).join("store"));
+
+        let location = if manages_store_network && has_default_store {
+            StoreLocation::Local
+        } else {
+            StoreLocation::External
+        };
+        identity::check_local_state(data_dir, location)?;
+        data_dir.prepare()?;
+    }
+
+    let mut more = Vec::new();
+    if manages_store_network && !place.dry_run {
+        daemon::private_files::create_dir(&place.resolve(CONFIG_DIR).join("pki"))
+            .context("create the PKI directory")?;
+        more = control_plane::store_environment(data_dir, first)?;
+    }
+    if args.certificates {
+        let renewed = place.ensure_certificates(&node, &addresses, &cluster, false)?;
+        return place.for_each_daemon(renewed, |daemon, restart_pending| {
+            match restart_pending && place.root.is_none() {
+                true => place.systemctl(&["try-restart", &daemon.service()]),
+                false => Ok(()),
+            }
+        });
+    }
+    let mut changed = install_shared_files(place)?;
+    let environment_changed = place.install_file(&InstalledFile::text(
+        ENVIRONMENT_FILE.to_owned(),
+        &render_environment(&before, &node, &addresses, &more),
+    ))?;
+    changed |= place.ensure_certificates(&node, &addresses, &cluster, environment_changed)?;
+    place.for_each_daemon(changed || environment_changed, |daemon, restart_pending| {
+        place.upgrade_daemon(daemon, &cluster, restart_pending)?;
+        if daemon.name == "store" && manages_store_network && place.is_live() {
+            daemon::block_on(control_plane::wait_until_voting(data_dir, first))?;
+        }
+        Ok(())
+    })?;
+    TIMERS.iter().try_for_each(|timer| place.start_service(timer, false))?;
+    if !place.is_live() {
+        return Ok(());
+    }
+    daemon::block_on(crate::readiness::wait_until_ready(data_dir, Some(&node)))?;
+    daemon::block_on(control_plane::publish_cluster_info(place, first))?;
+    outln!("The cluster is ready. Try:\n  export KUBECONFIG={}", data_dir.kubeconfig().display());
+    outln!("  kubectl get nodes");
+    Ok(())
+}
+
+impl InstallOptions {
+    /// Returns the cluster's CIDRs. Fails if the flags would change those of an existing cluster.
+    fn networks(&self) -> anyhow::Result<proxy::Config> {
+        let before = self.place.networks()?;
+        let mut wanted = before.clone();
+        if let Some(cidr) = &self.pod_cidr {
+            wanted.pod_cidr.clone_from(cidr);
+        }
+        if let Some(cidr) = &self.service_cidr {
+            wanted.service_cidr.clone_from(cidr);
+        }
+
+        daemon::Config::validate(&mut wanted)?;
+        let same =
+            (&wanted.pod_cidr, &wanted.service_cidr) == (&before.pod_cidr, &before.service_cidr);
+        let is_configured = self.place.resolve(&format!("{CONFIG_DIR}/proxy.toml")).exists();
+
+        ensure!(
+            same || !is_configured,
+            "cannot change the pod or Service CIDR of an existing cluster. The current values \
+             are in {CONFIG_DIR}"
+        );
+
+        Ok(wanted)
+    }
+}
+
+/// Installs the single service of a cluster's first host. `before` is its existing unit.
+fn install_single_service(
+    args: &InstallOptions,
+    data_dir: &DataDir,
+    before: Option<&str>,
+) -> anyhow::Result<()> {
+    let place = &args.place;
+    let has_separate_services = place.resolve(&unit_path(&DAEMONS[0].service())).exists();
+    ensure!(
+        !has_separate_services,
+        "cannot use --one-process: this cluster runs one service per daemon. Delete it \
+             first with 'ironclad uninstall --purge'"
+    );
+
+    args.networks()?;
+    let given = [
+        ("--service-cidr", &args.service_cidr),
+        ("--pod-cidr", &args.pod_cidr),
+        ("--node-name", &args.invitation.node_name),
+    ];
+
+    let flags =
+        given.iter().filter_map(|(name, value)| Some(format!(" {name} {}", value.as_ref()?)));
+    let flags: String = flags.collect();
+    let plain = |c: char| c.is_ascii_alphanumeric() || " -.:/,".contains(c);
+    let split = given.iter().filter_map(|(_, value)| value.as_ref()).any(|v| v.contains(' '));
+
+    ensure!(
+        flags.chars().all(plain) && !split,
+        "node names and CIDRs must not contain spaces or special characters:{flags}"
+    );
+
+    let known = before.and_then(|unit| unit.lines().find(|line| line.starts_with(EXEC_START_UP)));
+    ensure!(
+        known.is_none() || flags.is_empty(),
+        "cannot change the CIDRs or node name of an existing cluster"
+    );
+
+    let start = known.map_or_else(|| format!("{EXEC_START_UP}{flags}"), str::to_owned);
+    place.start_single_service(&SINGLE_SERVICE_UNIT.replace(EXEC_START_JOIN, &start))?;
+
+    if !place.is_live() {
+        return Ok(());
+    }
+
+    let node = args.invitation.node_name.as_deref().unwrap_or_default();
+    daemon::block_on(crate::readiness::wait_until_ready(data_dir, Some(node)))?;
+    outln!(
+        "The cluster is ready. To add control-plane hosts, run 'ironclad token create \
+         --control-plane'."
+    );
+
+    Ok(())
+}
+
+/// Installs the single service of a joined host, joining first if needed.
+fn install_joined_service(args: &InstallOptions, data_dir: &DataDir) -> anyhow::Result<()> {
+    let place = &args.place;
+    if !data_dir.member().exists() && !place.dry_run {
+        crate::enrollment::enroll(&args.invitation, data_dir)?;
+    }
+    if !place.dry_run && rejoin_if_expired(&args.invitation, data_dir)? && place.is_live() {
+        place.systemctl(&["try-restart", "ironclad"])?;
+    }
+
+    place.start_single_service(SINGLE_SERVICE_UNIT)
+}
+
+/// Returns the value of a variable in an environment file.
+fn environment_value<'a>(environment: &'a str, key: &str) -> Option<&'a str> {
+    environment.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('='))
+}
+
+/// Renders the environment file: user-defined lines from `before`, then `more`, then this host's
+/// identity.
+fn render_environment(
+    before: &str,
+    node: &str,
+    addresses: &[IpAddr],
+    more: &[(String, String)],
+) -> String {
+    let first = addresses.first().map(ToString::to_string).unwrap_or_default();
+    let addresses = crate::host_address::join_addresses(addresses);
+    let managed = [
+        (NODE_NAME, node),
+        (NODE_IP, &addresses),
+        ("IRONCLAD_PROXY__NODE_NAME", node),
+        ("IRONCLAD_PROXY__NODE_IP", &addresses),
+        ("IRONCLAD_APISERVER__ADVERTISE", &first),
+    ];
+
+    let more = more.iter().map(|(key, value)| (key.as_str(), value.as_str()));
+    let managed: Vec<_> = more.chain(managed).collect();
+    let other = |line: &&str| !managed.iter().any(|(key, _)| line.split('=').next() == Some(key));
+    let kept = before.lines().filter(other).map(str::to_owned);
+    let lines = kept.chain(managed.iter().map(|(key, value)| format!("{key}={value}")));
+
+    lines.map(|line| line + "\n").collect()
+}
+
+/// Runs `uninstall`.
+pub fn uninstall(args: &UninstallOptions) -> anyhow::Result<()> {
+    let place = &args.place;
+    let data_dir = place.data_dir();
+
+    // Leave while the store is still running: the removal may need its vote.
+    if args.purge && place.is_live() {
+        leave::leave_control_plane(&data_dir, args.purge_options.force)?;
+    }
+
+    let names = DAEMONS.iter().map(DaemonSpec::service).chain(["ironclad".to_owned()]);
+    let mut files =
+        vec![format!("{UNIT_DIR}/ironclad-.service.d"), INSTALLED_IMAGES_DIR.to_owned()];
+    files.push(format!("{UNIT_DIR}/ironclad-node-agent.service.d"));
+    files.extend(DROP_INS.map(|(name, _)| format!("{UNIT_DIR}/{name}")));
+    let now = if place.root.is_none() { &["--now"][..] } else { &[] };
+    for timer in TIMERS.into_iter().filter(|timer| place.resolve(UNIT_DIR).join(timer).exists()) {
+        place.systemctl(&[&["disable", "--quiet"], now, &[timer]].concat())?;
+    }
+
+    // Stop services in reverse dependency order.
+    for name in names.rev() {
+        if place.resolve(&unit_path(&name)).exists() {
+            place.systemctl(&[&["disable", "--quiet"], now, &[&name]].concat())?;
+            files.push(unit_path(&name));
+        }
+        files.push(format!("{BIN_DIR}/{name}"));
+    }
+
+    if args.purge {
+        purge_data(place, &data_dir, args.purge_options)?;
+
+        files.extend(DAEMONS.iter().map(DaemonSpec::settings_file));
+        files.extend([ENVIRONMENT_FILE, RESTART_PENDING_FILE, LOG_DIR].map(str::to_owned));
+        files.push(format!("{CONFIG_DIR}/pki"));
+    }
+
+    for file in files.iter().map(|file| place.resolve(file)).filter(|file| file.exists()) {
+        if place.dry_run {
+            outln!("would remove {}", file.display());
+            continue;
+        }
+
+        let mount_points = daemon::mounts::remove_tree(&file)
+            .with_context(|| format!("cannot delete {}", file.display()))?;
+        for mount_point in mount_points {
+            outln!("Kept {} (mount point).", mount_point.display());
+        }
+    }
+
+    let settings = place.resolve(CONFIG_DIR);
+    if args.purge && !place.dry_run {
+        purge::remove_if_empty(&settings).with_context(|| format!("cannot delete {CONFIG_DIR}"))?;
+        if settings.exists() {
+            outln!("Kept {}, which has files that Ironclad did not create.", settings.display());
+        }
+    }
+
+    if place.root.is_none() {
+        place.systemctl(&["daemon-reload"])?;
+    }
+    if !args.purge {
+        outln!("Kept {CONFIG_DIR}, {DATA_DIR} and containers. Use --purge to delete them.");
+    }
+    Ok(())
+}
+
+/// Purges the data directory of an installation, if it has one.
+fn purge_data(
+    place: &InstallTarget,
+    data_dir: &DataDir,
+    options: purge::PurgeOptions,
+) -> anyhow::Result<()> {
+    let Some(marker) = Marker::find(data_dir.dir())? else {
+        return Ok(());
+    };
+
+    if place.dry_run {
+        outln!("would delete the cluster's data in {}", data_dir.dir().display());
+        Ok(())
+    } else if place.is_live() {
+        purge::run(data_dir, &marker, options)
+    } else {
+        purge::delete_files(data_dir, &marker, options)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn daemon_configs_use_cluster_cidrs() {
+        let defaults = proxy::Config::default();
+        for daemon in &DAEMONS {
+            assert_eq!(
+                daemon.render_config(&defaults).unwrap(),
+                daemon.settings,
+                "{}",
+                daemon.name
+            );
+        }
+
+        let pod_cidr = "fd00:244::/56,10.1.0.0/16".to_owned();
+        let service_cidr = "fd00:96::/112,10.2.0.0/16".to_owned();
+        let dual_stack = proxy::Config { pod_cidr, service_cidr, ..defaults };
+
+        let has = |name: &str, line: &str| {
+            let daemon = DAEMONS.iter().find(|daemon| daemon.name == name).unwrap();
+            let settings = daemon.render_config(&dual_stack).unwrap();
+            assert!(settings.contains(line), "{name}: {settings}");
+        };
+        has("controller-manager", "pod_cidr = \"fd00:244::/56,10.1.0.0/16\"\n");
+        has("proxy", "dns_address = \"fd00:96::a\" # which");
+        has("dns", "listen = \"[fd00:96::a]:53\"\n");
+        has("apiserver", "listen = \"[::]:6443\"\n");
+        has("node-agent", "listen = \"[::]:10250\"\n");
+        has("store", "listen = \"127.0.0.1:2379\"");
+    }
+
+    #[test]
+    fn address_change_preserves_user_variables() {
+        let here = [[192, 0, 2, 1].into()];
+        let there = [[192, 0, 2, 9].into()];
+        let first = render_environment("", "a", &here, &[]);
+        assert_eq!(render_environment(&first, "a", &here, &[]), first);
+
+        let more = format!("{first}IRONCLAD_DNS__LOG__FILTER=debug\n");
+        let moved = render_environment(&more, "a", &there, &[]);
+        assert!(moved.starts_with("IRONCLAD_DNS__LOG__FILTER=debug\n"), "{moved}");
+        assert!(moved.contains("ADVERTISE=192.0.2.9\n") && !moved.contains("192.0.2.1"), "{moved}");
+        assert_eq!(moved.lines().count(), 6);
+    }
+}

@@ -1,0 +1,290 @@
+//! Operations on the target host or disk image: files, certificates and systemd.
+
+use daemon::outln;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context as _, bail, ensure};
+use auth::cert_dir::{API_HOSTS, CertDir, read_pair};
+use auth::pki::Subject;
+
+use super::{
+    CONFIG_DIR, DAEMONS, DATA_DIR, DaemonSpec, FileSource, InstallTarget, InstalledFile,
+    RESTART_PENDING_FILE, shared_binaries, unit_path,
+};
+use crate::credentials::NodeCredentials;
+use crate::data_dir::DataDir;
+use crate::host_address::API_PORT;
+use crate::{credentials, kubeconfig, node_components};
+
+impl InstallTarget {
+    /// Checks for root, systemd and the container runtime.
+    pub(super) fn check_prerequisites(&self) -> anyhow::Result<()> {
+        if !self.is_live() {
+            return Ok(());
+        }
+
+        ensure!(
+            nix::unistd::geteuid().is_root(),
+            "installing services requires root. Run this command with sudo"
+        );
+
+        ensure!(
+            Path::new("/run/systemd/system").exists(),
+            "this host does not run systemd. Use 'ironclad up --detach' instead"
+        );
+
+        let paths = std::env::var_os("PATH").unwrap_or_default();
+        let has = |name: &str| std::env::split_paths(&paths).any(|dir| dir.join(name).exists());
+        if !has("containerd") || !has("runc") || !Path::new("/usr/lib/cni/ptp").exists() {
+            bail!(
+                "containerd, runc and containernetworking-plugins are required. Install them first"
+            );
+        }
+
+        Ok(())
+    }
+
+    /// Returns whether services are actually started, which excludes images and dry runs.
+    pub(super) fn is_live(&self) -> bool {
+        self.root.is_none() && !self.dry_run
+    }
+
+    pub(super) fn resolve(&self, path: &str) -> PathBuf {
+        let root = self.root.as_deref().unwrap_or(Path::new("/"));
+        root.join(path.trim_start_matches('/'))
+    }
+
+    pub(super) fn data_dir(&self) -> DataDir {
+        DataDir::new(Some(&self.resolve(DATA_DIR)))
+    }
+
+    /// Returns the cluster's CIDRs, from the join configuration or else the proxy's configuration.
+    pub(super) fn networks(&self) -> anyhow::Result<proxy::Config> {
+        let mut networks: proxy::Config = self.settings("proxy")?;
+        if let Some(NodeCredentials { config: place, .. }) =
+            NodeCredentials::open(&self.data_dir())?
+        {
+            (networks.pod_cidr, networks.service_cidr) = (place.pod_cidr, place.service_cidr);
+        }
+
+        Ok(networks)
+    }
+
+    /// Loads a daemon's installed configuration file.
+    pub(super) fn settings<C: daemon::Config>(&self, name: &str) -> anyhow::Result<C> {
+        DataDir::new(Some(&self.resolve(CONFIG_DIR))).settings(name)
+    }
+
+    pub(super) fn install_files(&self, files: &[InstalledFile]) -> anyhow::Result<bool> {
+        files.iter().try_fold(false, |changed, file| Ok(self.install_file(file)? || changed))
+    }
+
+    /// Installs a file atomically. Returns whether it changed.
+    pub(super) fn install_file(&self, file: &InstalledFile) -> anyhow::Result<bool> {
+        let to = self.resolve(&file.to);
+        let old = std::fs::read(&to).ok();
+        let (new, mode) = match &file.from {
+            FileSource::Binary(from) => {
+                (std::fs::read(from).with_context(|| format!("read {}", from.display()))?, 0o755)
+            }
+            FileSource::Text(text) => (text.clone().into_bytes(), 0o644),
+            FileSource::Config(text) => (text.as_bytes().to_owned(), 0o644),
+        };
+
+        if old.as_ref() == Some(&new) {
+            return Ok(false);
+        }
+
+        if old.is_some() && matches!(file.from, FileSource::Config(_)) {
+            outln!("Kept the existing {}", to.display());
+            return Ok(false);
+        }
+
+        if self.dry_run {
+            outln!("would write {}", to.display());
+            return Ok(true);
+        }
+
+        write_atomically(&to, &new, mode).with_context(|| format!("write {}", to.display()))?;
+        Ok(true)
+    }
+
+    /// Calls `each` for every daemon in order. Its flag is set if a restart is needed, because of
+    /// `changed` or an interrupted earlier run.
+    pub(super) fn for_each_daemon(
+        &self,
+        changed: bool,
+        each: impl Fn(&DaemonSpec, bool) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        let marker = self.resolve(RESTART_PENDING_FILE);
+        let restart_pending = changed || marker.exists();
+        if !restart_pending || self.dry_run {
+            return DAEMONS.iter().try_for_each(|daemon| each(daemon, restart_pending));
+        }
+
+        write_atomically(&marker, b"", 0o644)
+            .with_context(|| format!("write {RESTART_PENDING_FILE}"))?;
+        DAEMONS.iter().try_for_each(|daemon| each(daemon, true))?;
+        std::fs::remove_file(marker).with_context(|| format!("remove {RESTART_PENDING_FILE}"))
+    }
+
+    /// Updates a daemon's files and starts or restarts its service.
+    pub(super) fn upgrade_daemon(
+        &self,
+        daemon: &DaemonSpec,
+        cluster: &proxy::Config,
+        changed: bool,
+    ) -> anyhow::Result<()> {
+        let [mut settings, binary, unit] = daemon.files(cluster)?;
+
+        // Every controller manager must allocate from the same pools.
+        if let ("controller-manager", FileSource::Config(text)) = (daemon.name, &mut settings.from)
+            && let Some(member) = NodeCredentials::open(&self.data_dir())?
+        {
+            let pools = serde_json::to_string(&member.config.load_balancer_pools)?;
+            *text = text.replacen('\n', &format!("\nload_balancer_pools = {pools}\n"), 1);
+        }
+
+        let mut changed = self.install_file(&settings)? || changed;
+        if let FileSource::Binary(new) = &binary.from
+            && !self.dry_run
+        {
+            // Validate the configuration with the new binary before replacing the old one.
+            let file = self.resolve(&settings.to);
+            run_command(Command::new(new).arg("--config").arg(&file).arg("--check")).with_context(
+                || format!("the new binary rejects the configuration in {}", file.display()),
+            )?;
+        }
+
+        changed |= self.install_files(&[binary, unit])?;
+        self.start_service(&daemon.service(), changed)
+    }
+
+    /// Installs and starts the single service that runs all daemons.
+    pub(super) fn start_single_service(&self, unit: &str) -> anyhow::Result<()> {
+        let is_new = self.root.is_none() && !self.resolve(&self::unit_path("ironclad")).exists();
+        if is_new && self.data_dir().running_pid().is_some() {
+            bail!(
+                "the cluster is already running outside systemd. Stop it with 'ironclad down' \
+                 first; its pods are restored afterwards"
+            );
+        }
+
+        let changed = self.install_files(&shared_binaries()?)?;
+        let changed =
+            self.install_file(&InstalledFile::text(self::unit_path("ironclad"), unit))? || changed;
+        self.start_service("ironclad", changed)
+    }
+
+    /// Enables and starts a service, restarting it if `changed`, and waits until it is ready.
+    pub(super) fn start_service(&self, service: &str, changed: bool) -> anyhow::Result<()> {
+        self.systemctl(&["enable", "--quiet", service])?;
+        if self.root.is_some() {
+            return Ok(());
+        }
+        if changed {
+            self.systemctl(&["daemon-reload"])?;
+        }
+
+        let verb = if changed { "restart" } else { "start" };
+        self.systemctl(&[verb, service]).with_context(|| {
+            format!("{service} did not become ready. See 'journalctl -u {service}'")
+        })?;
+
+        if !self.dry_run {
+            outln!("{service} {}", if changed { "is ready" } else { "is up to date" });
+        }
+
+        Ok(())
+    }
+
+    pub(super) fn systemctl(&self, arguments: &[&str]) -> anyhow::Result<()> {
+        if self.dry_run {
+            outln!("would run systemctl {}", arguments.join(" "));
+            return Ok(());
+        }
+
+        let mut command = Command::new("systemctl");
+        if let Some(root) = &self.root {
+            command.arg("--root").arg(root);
+        }
+
+        run_command(command.args(arguments))
+    }
+
+    /// Issues missing or expiring certificates, and new serving certificates if `address_changed`.
+    /// Returns whether any file changed.
+    pub(super) fn ensure_certificates(
+        &self,
+        node: &str,
+        addresses: &[IpAddr],
+        cluster: &proxy::Config,
+        address_changed: bool,
+    ) -> anyhow::Result<bool> {
+        let dir = self.resolve(&format!("{CONFIG_DIR}/pki"));
+        if self.dry_run {
+            outln!(
+                "would issue certificates for {node} ({}) in {}",
+                crate::host_address::join_addresses(addresses),
+                dir.display()
+            );
+
+            return Ok(false);
+        }
+
+        let all = || {
+            let files = std::fs::read_dir(&dir).into_iter().flatten().flatten();
+            files
+                .flat_map(|file| std::fs::read(file.path()))
+                .collect::<std::collections::BTreeSet<_>>()
+        };
+
+        let before = all();
+        let pki = CertDir::open(&dir, daemon::Clock::system().now().as_second())?;
+        pki.ensure_component_credentials()?;
+
+        let services = &cluster.service_cidr;
+        let mut hosts: Vec<String> = API_HOSTS.iter().map(ToString::to_string).collect();
+        hosts.extend(addresses.iter().map(ToString::to_string));
+        hosts.push(
+            node_components::service_address(services, node_components::API_OFFSET)?.to_string(),
+        );
+
+        let subject = Subject::client("kube-apiserver", None).serving(hosts);
+        pki.ensure_certificate("apiserver", &subject, address_changed)?;
+
+        let subject = credentials::node_subject(node).serving([node]);
+        let subject = subject.serving(addresses.iter().map(ToString::to_string));
+        pki.ensure_certificate("node", &subject, address_changed)?;
+
+        let data_dir = self.data_dir();
+        node_components::record_service_network(&data_dir, services)?;
+
+        let admin = read_pair(&dir, "admin")?.context("the admin certificate is missing")?;
+        let server = format!("https://127.0.0.1:{API_PORT}");
+        kubeconfig::write(&data_dir.kubeconfig(), &server, pki.ca(), &admin)?;
+        Ok(before != all())
+    }
+}
+
+fn write_atomically(to: &Path, bytes: &[u8], mode: u32) -> std::io::Result<()> {
+    use std::os::unix::fs::PermissionsExt as _;
+    if let Some(dir) = to.parent() {
+        std::fs::create_dir_all(dir)?;
+    }
+
+    // A running executable cannot be overwritten, but it can be replaced by a rename.
+    let temporary = to.with_extension("new");
+    std::fs::write(&temporary, bytes)?;
+    std::fs::set_permissions(&temporary, std::fs::Permissions::from_mode(mode))?;
+    std::fs::rename(&temporary, to)
+}
+
+fn run_command(command: &mut Command) -> anyhow::Result<()> {
+    let name = command.get_program().to_string_lossy().into_owned();
+    let output = command.output().with_context(|| format!("run {name}"))?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
+    Ok(())
+}

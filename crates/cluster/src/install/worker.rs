@@ -1,0 +1,233 @@
+//! Installs a worker with one service per daemon.
+//!
+//! A timer renews certificates through the API and writes the list of API servers to the
+//! environment file. Each daemon fails over among them.
+
+use std::net::IpAddr;
+
+use anyhow::{Context as _, ensure};
+use auth::cert_dir::read_pair;
+use client::Client;
+use client::client::Scope;
+use daemon::Context;
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    CONFIG_DIR, DAEMONS, DISCOVER_TIMER, ENVIRONMENT_FILE, InstallOptions, InstallTarget,
+    InstalledFile, NODE_IP, enroll, environment_value, install_shared_files, render_environment,
+    unit_path,
+};
+use crate::credentials::{NODE_CERT, NodeCredentials, SERVING_CERT};
+use crate::data_dir::DataDir;
+use crate::enrollment::rejoin_if_expired;
+use crate::{apiserver_endpoints, host_address, node_components};
+
+const AGENT: &str = "node-agent";
+
+/// The daemons that a worker runs.
+const WORKER_DAEMONS: [&str; 3] = ["proxy", "dns", AGENT];
+
+/// Returns whether this host is a worker with one service per daemon.
+pub(super) fn is_installed_worker(host: &InstallTarget) -> anyhow::Result<bool> {
+    let data_dir = host.data_dir();
+    Ok(NodeCredentials::open(&data_dir)?
+        .is_some_and(|member| member.config.initial_cluster.is_none())
+        && data_dir.installed_pki().is_some()
+        && !host.resolve(&unit_path("ironclad")).exists())
+}
+
+/// Returns whether this run joins as such a worker. An image without `--address` gets the single
+/// service, which detects its address at boot.
+pub(super) fn is_joining(args: &InstallOptions) -> bool {
+    args.invitation.server.is_some()
+        && !args.invitation.control_plane
+        && !args.one_process
+        && !args.place.data_dir().member().exists()
+        && (args.place.root.is_none() || !args.address.is_empty())
+}
+
+/// Runs `install` on a worker, interactively or from the timer.
+pub(super) fn install(args: &InstallOptions, data_dir: &DataDir) -> anyhow::Result<()> {
+    let host = &args.place;
+    host.check_prerequisites()?;
+    ensure!(!args.one_process, "cannot use --one-process: this worker runs one service per daemon");
+    let only: Vec<&str> = args.only.iter().map(String::as_str).collect();
+    ensure!(
+        only.iter().all(|name| WORKER_DAEMONS.contains(name)),
+        "a worker runs only these daemons: {}",
+        WORKER_DAEMONS.join(", ")
+    );
+    if host.dry_run || !only.is_empty() {
+        let names = if only.is_empty() { WORKER_DAEMONS.to_vec() } else { only };
+        let cluster = host.networks()?;
+        let mut chosen = DAEMONS.iter().filter(|daemon| names.contains(&daemon.name));
+        return chosen.try_for_each(|daemon| host.upgrade_daemon(daemon, &cluster, false));
+    }
+    if is_joining(args) {
+        let has_leftovers =
+            data_dir.dir().join("pki").exists() || host.resolve(&unit_path("ironclad")).exists();
+        ensure!(
+            !has_leftovers,
+            "this host has files from another cluster. Delete them with 'ironclad \
+                 uninstall --purge'"
+        );
+
+        enroll(args, data_dir)?;
+    }
+    data_dir.prepare()?;
+
+    // Serialize upgrades and timer runs.
+    let lock = std::fs::File::open(host.resolve(CONFIG_DIR))
+        .context("open the configuration directory")?;
+    lock.lock().context("lock the configuration directory")?;
+    let rejoined = rejoin_if_expired(&args.invitation, data_dir)?;
+    let mut member =
+        NodeCredentials::open(data_dir)?.context("this host has not joined a cluster")?;
+    let ctx = Context::new(CancellationToken::new());
+
+    // Discovery uses the proxy's certificate, which may have expired, so report its error only
+    // after renewal.
+    let discovered = daemon::block_on(discover_api_servers(&mut member, data_dir));
+    let local = worker_addresses(args, &member)?;
+    let changed = write_environment(host, &member, &local)? || rejoined;
+    if args.discover || args.certificates {
+        // Restart even if renewal fails, because the next run would not see the environment change.
+        let renewed = daemon::block_on(member.renew_client_certificates(&ctx));
+        restart(host, &WORKER_DAEMONS, changed || matches!(renewed, Ok(true)))?;
+        renewed?;
+        discovered?;
+    } else {
+        // An upgrade replaces legacy certificates before the new node agent reports that it has.
+        let changed = daemon::block_on(member.renew_client_certificates(&ctx))? || changed;
+        discovered?;
+
+        let cluster = host.networks()?;
+        node_components::record_service_network(data_dir, &cluster.service_cidr)?;
+        host.for_each_daemon(install_shared_files(host)? || changed, |daemon, restart_pending| {
+            if daemon.name != AGENT {
+                return Ok(());
+            }
+
+            // The proxy and DNS become ready only after the agent has registered the Node.
+            host.upgrade_daemon(daemon, &cluster, restart_pending)?;
+            let mut others =
+                DAEMONS.iter().filter(|d| d.name != AGENT && WORKER_DAEMONS.contains(&d.name));
+            others.try_for_each(|other| host.upgrade_daemon(other, &cluster, restart_pending))
+        })?;
+
+        host.start_service(DISCOVER_TIMER, false)?;
+        if !host.is_live() {
+            return Ok(());
+        }
+    }
+
+    // This comes last, because only a registered node gets a serving certificate. Until then the
+    // agent presents one that no client accepts.
+    let before = read_pair(&data_dir.pki(), SERVING_CERT)?.map(|pair| pair.cert);
+    let serving = daemon::block_on(
+        member.ensure_serving_certificate(&crate::host_address::join_addresses(&local), &ctx),
+    )?;
+    let changed = write_environment(host, &member, &local)?;
+    restart(host, &[AGENT], changed || before != Some(serving.cert))
+}
+
+/// Updates the list of API servers when a new one appears. A removal alone is ignored, so that
+/// losing a server does not restart every worker.
+async fn discover_api_servers(
+    member: &mut NodeCredentials,
+    data_dir: &DataDir,
+) -> anyhow::Result<()> {
+    let mut known = member.config.servers.clone();
+    apiserver_endpoints::reachable_first(&mut known);
+    member.servers.set(known.clone());
+
+    let client = Client::new(member.channel(crate::credentials::PROXY.file)?, "ironclad");
+
+    // The proxy may list EndpointSlices but not get them.
+    let only = Scope {
+        namespace: "default".into(),
+        fields: "metadata.name=kubernetes".into(),
+        ..Scope::default()
+    };
+
+    let (slices, _) = client.list::<EndpointSlice>(&only).await.context("list the API servers")?;
+    let urls: Vec<String> = slices.iter().flat_map(apiserver_endpoints::urls_from_slice).collect();
+    if urls.iter().all(|url| known.contains(url)) {
+        return Ok(());
+    }
+
+    member.config.servers = urls;
+    member.config.write(data_dir)
+}
+
+/// Returns this host's addresses: from the flags, from the last run, or detected. Deletes the
+/// serving certificate if they changed.
+fn worker_addresses(
+    args: &InstallOptions,
+    member: &NodeCredentials,
+) -> anyhow::Result<Vec<IpAddr>> {
+    let host = &args.place;
+    let before = std::fs::read_to_string(host.resolve(ENVIRONMENT_FILE)).unwrap_or_default();
+    let known = environment_value(&before, NODE_IP).into_iter().flat_map(|local| local.split(','));
+    let known: Vec<IpAddr> = known.filter_map(|local| local.parse().ok()).collect();
+
+    let local = if !args.address.is_empty() {
+        args.address.clone()
+    } else if known
+        .first()
+        .is_some_and(|local| host.root.is_some() || host_address::is_local_address(*local))
+    {
+        known.clone()
+    } else {
+        let url = member.config.servers.first().context("no API server is known")?;
+        crate::enrollment::node_addresses(url, &member.config.service_cidr)?
+    };
+
+    let serving = host.data_dir().pki().join(format!("{SERVING_CERT}.crt"));
+    if local != known && serving.exists() {
+        std::fs::remove_file(serving)
+            .context("remove the serving certificate of the old address")?;
+    }
+
+    Ok(local)
+}
+
+/// Writes the environment file. Returns whether it changed.
+fn write_environment(
+    host: &InstallTarget,
+    member: &NodeCredentials,
+    local: &[IpAddr],
+) -> anyhow::Result<bool> {
+    let mut more = Vec::new();
+    for daemon in ["PROXY", "DNS", "NODE_AGENT"] {
+        more.push((format!("IRONCLAD_{daemon}__SERVER"), member.config.servers.join(",")));
+    }
+
+    let name = if read_pair(&host.data_dir().pki(), SERVING_CERT)?.is_some() {
+        SERVING_CERT
+    } else {
+        NODE_CERT
+    };
+
+    for (key, extension) in [("CERT", "crt"), ("KEY", "key")] {
+        more.push((
+            format!("IRONCLAD_NODE_AGENT__SERVING__{key}"),
+            format!("{CONFIG_DIR}/pki/{name}.{extension}"),
+        ));
+    }
+
+    let before = std::fs::read_to_string(host.resolve(ENVIRONMENT_FILE)).unwrap_or_default();
+    let text = render_environment(&before, &member.config.node, local, &more);
+    host.install_file(&InstalledFile::text(ENVIRONMENT_FILE.to_owned(), &text))
+}
+
+/// Restarts the named daemons if they are running and a restart is needed.
+fn restart(host: &InstallTarget, names: &[&str], changed: bool) -> anyhow::Result<()> {
+    host.for_each_daemon(changed, |daemon, restart_pending| {
+        match restart_pending && host.is_live() && names.contains(&daemon.name) {
+            true => host.systemctl(&["try-restart", &daemon.service()]),
+            false => Ok(()),
+        }
+    })
+}

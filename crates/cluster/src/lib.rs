@@ -1,0 +1,35 @@
+//! The lifecycle of a cluster on one host: start, join, install and purge.
+//!
+//! - [`up`] and [`join`] run a host's daemons in one process. `control_plane` and
+//!   `node_components` wire the daemons together, and `supervisor` restarts them.
+//! - [`install`] runs them as systemd services instead.
+//! - [`enrollment`] and [`credentials`] obtain and renew a joined host's certificates.
+//! - [`data_dir`] is the layout on disk, and `identity` stops a host that has lost state from
+//!   becoming a new cluster.
+//! - [`leave`] and [`purge`] remove a host.
+//!
+//! This crate does for Ironclad what kubeadm does for Kubernetes. The `ironclad` binary only parses
+//! flags and calls it.
+
+pub mod apiserver_endpoints;
+pub mod connection;
+pub mod control_plane;
+pub mod control_plane_keys;
+pub mod credentials;
+pub mod data_dir;
+pub mod enrollment;
+mod host_address;
+mod identity;
+pub mod install;
+pub mod join;
+pub mod kubeconfig;
+pub mod leave;
+pub mod node_components;
+pub mod options;
+pub mod progress;
+pub mod purge;
+mod readiness;
+pub mod recorded_members;
+pub mod store_membership;
+pub mod supervisor;
+pub mod up;

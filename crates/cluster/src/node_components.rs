@@ -1,0 +1,325 @@
+//! Runs the node components (proxy, DNS server and node agent) in this process, and cleans up their
+//! host state.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use apiserver::{LocalAgents, Server};
+use auth::User;
+use daemon::net::tls::ServerTls;
+use daemon::{Channel, Context};
+
+use crate::credentials::{ComponentIdentity, DNS, NodeCredentials, PROXY};
+use crate::data_dir::DataDir;
+use crate::host_address::join_addresses;
+use crate::progress::Progress;
+use crate::supervisor::supervise;
+
+/// The progress name of the node agent, the only component that is slow to start.
+const AGENT: &str = "node agent";
+
+/// Offsets in the Service CIDR: the API server has the first address and the DNS server the tenth.
+pub(crate) const API_OFFSET: u8 = 1;
+pub(crate) const DNS_OFFSET: u8 = 10;
+
+const DNS_PORT: u16 = 53;
+const AGENT_PORT: u16 = 10250;
+
+/// How the node components reach the API server.
+#[derive(Debug, Clone)]
+pub(crate) enum ApiServerHandle {
+    /// The API server runs in this process.
+    InProcess(InProcessApiServer),
+    /// The API servers run on other hosts.
+    Remote(Arc<NodeCredentials>),
+}
+
+/// An in-process API server.
+#[derive(Debug, Clone)]
+pub(crate) struct InProcessApiServer {
+    pub(crate) server: Server,
+    /// The registry through which it reaches the local node agent.
+    pub(crate) agents: LocalAgents,
+    /// The agent's serving certificate, for API servers on other hosts.
+    pub(crate) serving: Option<ServerTls>,
+}
+
+impl ApiServerHandle {
+    fn channel(&self, identity: ComponentIdentity) -> anyhow::Result<Channel> {
+        match self {
+            Self::InProcess(local) => {
+                Ok(local.server.channel(User::authenticated(identity.user, identity.groups)))
+            }
+            Self::Remote(member) => member.channel(identity.file),
+        }
+    }
+
+    /// A worker's proxy and DNS certificates work only after its Node is registered.
+    async fn wait_for_registration(&self, ctx: &Context) {
+        if let Self::Remote(member) = self {
+            ctx.shutdown.run_until_cancelled(member.wait_for_registration()).await;
+        }
+    }
+
+    fn node_channel(&self, name: &str) -> anyhow::Result<Channel> {
+        match self {
+            Self::InProcess(local) => {
+                let user = User::authenticated(&format!("system:node:{name}"), &["system:nodes"]);
+                Ok(local.server.channel(user))
+            }
+            Self::Remote(member) => member.channel(crate::credentials::NODE_CERT),
+        }
+    }
+}
+
+/// The configuration of the local node.
+#[derive(Debug, Clone)]
+pub(crate) struct NodeConfig {
+    pub(crate) name: String,
+    /// URL of an API server.
+    pub(crate) server: String,
+    /// The node's IP addresses, at most one per family.
+    pub(crate) addresses: Vec<IpAddr>,
+    pub(crate) pod_cidr: String,
+    pub(crate) service_cidr: String,
+    /// Socket of an existing containerd, or empty to start one.
+    pub(crate) containerd: String,
+    pub(crate) proxy_mode: proxy::ProxyMode,
+}
+
+/// Returns the address at `offset` in the primary Service CIDR.
+pub(crate) fn service_address(service_cidr: &str, offset: u8) -> anyhow::Result<IpAddr> {
+    proxy::linux::routes::address_at(service_cidr, offset).context("invalid Service CIDR")
+}
+
+/// Gives a host with only loopback the first address of each pod CIDR, on `lo`. Pods reach it as
+/// their gateway.
+pub(crate) async fn assign_fallback_addresses(
+    pod_cidr: &str,
+    data_dir: &DataDir,
+    ctx: &Context,
+) -> anyhow::Result<Vec<IpAddr>> {
+    let first = |range| proxy::linux::routes::address_at(range, 1).context("--pod-cidr");
+    let addresses = pod_cidr.split(',').map(first).collect::<Result<Vec<_>, _>>()?;
+    record_network_state(data_dir, "address", &join_addresses(&addresses))?;
+
+    for address in &addresses {
+        proxy::linux::routes::add_loopback_address(*address, ctx).await?;
+        tracing::info!(%address, "this host has no IP address, assigned one from the pod CIDR");
+    }
+
+    Ok(addresses)
+}
+
+/// Returns the wildcard listen address for a host with these addresses.
+pub(crate) fn wildcard_address(addresses: &[IpAddr], port: u16) -> SocketAddr {
+    // The IPv6 wildcard accepts both families.
+    let has_ipv6 = addresses.iter().any(IpAddr::is_ipv6);
+    let any = if has_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
+    SocketAddr::new(any, port)
+}
+
+/// Records a change to the host's network, for `down --purge` to undo.
+pub(crate) fn record_network_state(
+    data_dir: &DataDir,
+    key: &str,
+    value: &str,
+) -> anyhow::Result<()> {
+    let dir = data_dir.node().join("network");
+    std::fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
+    std::fs::write(dir.join(key), value)
+        .with_context(|| format!("record {key} in the data directory"))
+}
+
+/// Records the Service route and DNS address that the proxy adds.
+pub(crate) fn record_service_network(data_dir: &DataDir, service_cidr: &str) -> anyhow::Result<()> {
+    record_network_state(data_dir, "services", service_cidr)?;
+    record_network_state(data_dir, "dns", &service_address(service_cidr, DNS_OFFSET)?.to_string())
+}
+
+/// Undoes the changes recorded by `record_network_state`.
+async fn remove_network_state(data_dir: &DataDir, ctx: &Context) -> anyhow::Result<()> {
+    let read = |key: &str| std::fs::read_to_string(data_dir.node().join("network").join(key)).ok();
+    proxy::pod_network::remove(ctx).await?;
+
+    if let Some(cidr) = read("services") {
+        proxy::linux::routes::remove_service_routes(&cidr, ctx).await?;
+    }
+
+    for address in read("address").iter().flat_map(|addresses| addresses.split(',')) {
+        proxy::linux::routes::remove_loopback_address(address.parse().context("address")?, ctx)
+            .await?;
+    }
+
+    if let Some(address) = read("dns") {
+        proxy::linux::routes::remove_loopback_address(address.parse().context("DNS address")?, ctx)
+            .await?;
+    }
+
+    Ok(())
+}
+
+/// Starts the proxy, DNS server and node agent.
+pub(crate) async fn start(
+    node: &NodeConfig,
+    api: &ApiServerHandle,
+    data_dir: &DataDir,
+    progress: &Progress,
+    ctx: &Context,
+) -> anyhow::Result<()> {
+    let dns_address = service_address(&node.service_cidr, DNS_OFFSET)?;
+    record_service_network(data_dir, &node.service_cidr)?;
+    record_network_state(data_dir, "containerd", &node.containerd)?;
+
+    // Add the address before the DNS server binds to it.
+    proxy::linux::routes::add_loopback_address(dns_address, ctx).await?;
+    let node_ip = join_addresses(&node.addresses);
+    let agent_config: node_agent::Config = data_dir.settings("node-agent")?;
+    let proxy_config: proxy::Config = data_dir.settings("proxy")?;
+
+    let config = proxy::Config {
+        pod_routes: proxy_config.pod_routes
+            && agent_config.cni == node_agent::host::cni::CniProvider::Ironclad,
+        server: node.server.clone(),
+        node_name: node.name.clone(),
+        pod_cidr: node.pod_cidr.clone(),
+        service_cidr: node.service_cidr.clone(),
+        node_ip: node_ip.clone(),
+        dns_address: dns_address.to_string(),
+        mode: node.proxy_mode,
+        ..proxy_config
+    };
+
+    let handle = api.clone();
+    supervise("proxy", progress, ctx, move |inner| {
+        let config = config.clone();
+        let channel = handle.channel(PROXY);
+        let handle = handle.clone();
+
+        async move {
+            handle.wait_for_registration(&inner).await;
+            proxy::start(&config, channel?, inner).await
+        }
+    });
+
+    let config = dns::Config {
+        listen: SocketAddr::new(dns_address, DNS_PORT).to_string(),
+        ..data_dir.settings("dns")?
+    };
+
+    let handle = api.clone();
+    supervise("DNS", progress, ctx, move |inner| {
+        let config = config.clone();
+        let channel = handle.channel(DNS);
+        let handle = handle.clone();
+
+        async move {
+            handle.wait_for_registration(&inner).await;
+            dns::start(&config, channel?, inner).await
+        }
+    });
+
+    let config = node_agent::Config {
+        node_name: node.name.clone(),
+        node_ip,
+        listen: wildcard_address(&node.addresses, AGENT_PORT).to_string(),
+        cluster_dns: dns_address.to_string(),
+        data_dir: data_dir.node(),
+        static_pods_dir: data_dir.node().join("static-pods").display().to_string(),
+        cgroup_root: data_dir.cgroup_root(),
+        images_dir: images_dir(),
+        containerd_address: node.containerd.clone(),
+        ..agent_config
+    };
+
+    let handle = api.clone();
+    let agent_progress = progress.clone();
+    supervise(AGENT, progress, ctx, move |inner| {
+        let config = config.clone();
+        let handle = handle.clone();
+        let progress = agent_progress.clone();
+        async move { run_node_agent(&config, &handle, &progress, inner).await }
+    });
+
+    Ok(())
+}
+
+async fn run_node_agent(
+    config: &node_agent::Config,
+    api: &ApiServerHandle,
+    progress: &Progress,
+    ctx: Context,
+) -> anyhow::Result<()> {
+    progress.starting(AGENT);
+    let channel = api.node_channel(&config.node_name)?;
+    let service = node_agent::start(config, channel, &ctx).await?;
+    progress.running(AGENT);
+
+    match api {
+        ApiServerHandle::InProcess(local) => {
+            let routes = tonic::service::Routes::new(service.clone().server());
+            let routes = routes.add_service(service.images().server()).prepare();
+            local.agents.insert(&config.node_name, daemon::net::channel::in_memory(routes, ()));
+
+            if let Some(serving) = &local.serving {
+                return node_agent::serve(&config.listen, serving, service, ctx).await;
+            }
+
+            ctx.shutdown.cancelled().await;
+            Ok(())
+        }
+        ApiServerHandle::Remote(member) => {
+            let serving = member.wait_for_serving(&config.node_ip, &ctx).await;
+            let Some(serving) = serving else { return Ok(()) };
+            node_agent::serve(&config.listen, &serving, service, ctx).await
+        }
+    }
+}
+
+/// Where `ironclad install` puts the binaries of the built-in images.
+pub(crate) const INSTALLED_IMAGES_DIR: &str = "/usr/lib/ironclad/images";
+
+/// Finds the binaries of the built-in images: next to this executable, in cargo's target directory,
+/// or installed.
+pub(crate) fn images_dir() -> String {
+    let current_exe = std::env::current_exe().unwrap_or_default();
+    let beside = current_exe.parent().map(|dir| dir.join("images"));
+    let triple = format!("{}-unknown-linux-gnu/release", std::env::consts::ARCH);
+    let built = current_exe.parent().and_then(Path::parent).map(|dir| dir.join(triple));
+    let candidates = [beside, built, Some(INSTALLED_IMAGES_DIR.into())].into_iter().flatten();
+    let found = candidates.into_iter().find(|dir| dir.join("ironclad-pause").exists());
+
+    found.map(|dir| dir.display().to_string()).unwrap_or_default()
+}
+
+/// Reconstructs the node agent's configuration for commands that do not run it.
+pub fn agent_config_for(data_dir: &DataDir) -> node_agent::Config {
+    let containerd = std::fs::read_to_string(data_dir.node().join("network/containerd"));
+    node_agent::Config {
+        data_dir: data_dir.node(),
+        // The file is missing if the node never started.
+        containerd_address: containerd.unwrap_or_default(),
+        cgroup_root: data_dir.cgroup_root(),
+        // An invalid configuration file must not block a purge.
+        ..data_dir.settings("node-agent").unwrap_or_default()
+    }
+}
+
+/// Removes what a stopped node left on the host: containers, mounts, nftables rules and routes.
+pub(crate) fn release_host(data_dir: &DataDir) -> anyhow::Result<()> {
+    // The rules may be another cluster's if no node ever ran from this directory.
+    if !["network", "containerd", "pods"].iter().any(|name| data_dir.node().join(name).exists()) {
+        return Ok(());
+    }
+
+    daemon::block_on(async {
+        let ctx = Context::new(tokio_util::sync::CancellationToken::new());
+        proxy::proxier::cleanup(&ctx).await.context("cannot remove the proxy's rules")?;
+        remove_network_state(data_dir, &ctx).await.context("cannot remove routes and addresses")?;
+        node_agent::release_host(&agent_config_for(data_dir))
+            .await
+            .context("cannot remove the node's pods")
+    })
+}

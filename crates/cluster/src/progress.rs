@@ -1,0 +1,395 @@
+//! Progress output of `ironclad up`: one line per component during startup, then a one-line cluster
+//! summary.
+
+use std::io::{IsTerminal as _, Write as _};
+use std::sync::Arc;
+use std::time::Duration;
+
+use client::{Cache, Client, InformerSpec};
+use daemon::{Clock, Context};
+use k8s_openapi::api::core::v1::{Node, Pod};
+use tokio::sync::watch;
+
+use crate::connection::local_admin_channel;
+use crate::data_dir::DataDir;
+
+/// Redraw interval during startup.
+const STARTUP_REDRAW_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Redraw interval once the cluster is ready.
+const READY_REDRAW_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Maximum number of restarted pods named in the summary.
+const MAX_NAMED_PODS: usize = 3;
+
+/// A component that runs in this process.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Component {
+    name: &'static str,
+    state: ComponentState,
+    restarts: u32,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum ComponentState {
+    /// Starting since this monotonic time.
+    Starting(Duration),
+    /// Running. Holds the startup duration.
+    Running(Duration),
+    /// Exited with this error, and will be restarted.
+    Exited(String),
+}
+
+/// The state of all components. Clones share it.
+#[derive(Debug, Clone)]
+pub(crate) struct Progress {
+    components: Arc<watch::Sender<Vec<Component>>>,
+    clock: Clock,
+}
+
+impl Progress {
+    pub(crate) fn new(clock: &Clock) -> Self {
+        Self { components: Arc::new(watch::Sender::new(Vec::new())), clock: clock.clone() }
+    }
+
+    fn update(&self, name: &'static str, change: impl FnOnce(&mut Component)) {
+        let began = ComponentState::Starting(self.clock.monotonic());
+        self.components.send_modify(|components| {
+            let at = components.iter().position(|p| p.name == name).unwrap_or_else(|| {
+                components.push(Component { name, state: began, restarts: 0 });
+                components.len() - 1
+            });
+            change(&mut components[at]);
+        });
+    }
+
+    pub(crate) fn starting(&self, name: &'static str) {
+        let now = self.clock.monotonic();
+        self.update(name, |component| component.state = ComponentState::Starting(now));
+    }
+
+    pub(crate) fn running(&self, name: &'static str) {
+        let now = self.clock.monotonic();
+        self.update(name, |component| {
+            let took = match component.state {
+                ComponentState::Starting(since) => now.saturating_sub(since),
+                _ => Duration::ZERO,
+            };
+            component.state = ComponentState::Running(took);
+        });
+    }
+
+    pub(crate) fn exited(&self, name: &'static str, error: &str) {
+        let error = error.to_owned();
+        self.update(name, |component| {
+            component.state = ComponentState::Exited(error);
+            component.restarts += 1;
+        });
+    }
+
+    /// Prints progress until shutdown: redrawn in place on a terminal, and line by line otherwise.
+    ///
+    /// Only a terminal gets the live summary, because watching all pods adds about 10% to the cost
+    /// of pod writes.
+    pub(crate) async fn show(self, data_dir: DataDir, wants_node: bool, ctx: Context) {
+        let terminal = std::io::stdout().is_terminal();
+        let mut screen = Screen::default();
+        let mut log = PlainOutput::default();
+        let mut components = self.components.subscribe();
+        let mut cluster = None;
+        let watch_ctx = ctx.child();
+        let mut ready = false;
+
+        while !ctx.shutdown.is_cancelled() {
+            let snapshot = components.borrow_and_update().clone();
+            let api = snapshot.iter().any(|p| p.name == "API server" && is_running(p));
+            if cluster.is_none() && api && !watch_ctx.shutdown.is_cancelled() {
+                cluster = watch_cluster(&data_dir, terminal, &watch_ctx);
+            }
+
+            let (nodes, pods) = cluster.as_ref().map(cluster_summary).unwrap_or_default();
+            let up = snapshot.iter().all(is_running) && !snapshot.is_empty();
+            let up = up && (!wants_node || nodes.iter().any(|n| n.ready));
+            let now = self.clock.monotonic();
+
+            if terminal {
+                if !ready {
+                    screen.draw(&component_lines(&snapshot, now));
+                }
+                if up && !ready {
+                    screen.commit(&[ready_message(now, &data_dir)]);
+                }
+                if up || ready {
+                    screen.draw(&[status_line(&nodes, &pods, &snapshot)]);
+                }
+            } else {
+                log.print_changes(&snapshot);
+                if up && !ready {
+                    print(&format!("{}\n", ready_message(now, &data_dir)));
+                    watch_ctx.shutdown.cancel();
+                    cluster = None;
+                }
+            }
+
+            ready |= up;
+            let pause = if ready { READY_REDRAW_INTERVAL } else { STARTUP_REDRAW_INTERVAL };
+            tokio::select! {
+                () = ctx.shutdown.cancelled() => {}
+                changed = components.changed() => if changed.is_err() { return },
+                () = tokio::time::sleep(pause), if terminal || !ready => {}
+            }
+        }
+    }
+}
+
+fn is_running(component: &Component) -> bool {
+    matches!(component.state, ComponentState::Running(_))
+}
+
+fn ready_message(took: Duration, data_dir: &DataDir) -> String {
+    let seconds = took.as_secs_f64();
+    format!(
+        "The cluster is ready after {seconds:.1}s. In another terminal:\n  \
+         export KUBECONFIG={}",
+        data_dir.kubeconfig().display()
+    )
+}
+
+/// Renders one status line per component.
+fn component_lines(components: &[Component], now: Duration) -> Vec<String> {
+    let width = components.iter().map(|p| p.name.len()).max().unwrap_or(0);
+    let line = |component: &Component| {
+        let (mark, text) = match &component.state {
+            ComponentState::Starting(since) => {
+                ("…", format!("{:.1}s", now.saturating_sub(*since).as_secs_f64()))
+            }
+            ComponentState::Running(took) => ("✓", format!("{:.1}s", took.as_secs_f64())),
+            ComponentState::Exited(error) => ("✗", error.clone()),
+        };
+        format!("{mark} {:<width$}  {text}", component.name)
+    };
+    components.iter().map(line).collect()
+}
+
+/// The summary of a node.
+#[derive(Debug, Default)]
+pub struct NodeSummary {
+    pub(crate) name: String,
+    pub(crate) ready: bool,
+}
+
+/// The summary of a pod.
+#[derive(Debug, Default)]
+pub struct PodSummary {
+    name: String,
+    phase: String,
+    restarts: i32,
+}
+
+impl From<&Node> for NodeSummary {
+    fn from(node: &Node) -> Self {
+        let conditions = node.status.iter().flat_map(|s| s.conditions.iter().flatten());
+        let ready = conditions.into_iter().any(|c| c.type_ == "Ready" && c.status == "True");
+        Self { name: node.metadata.name.clone().unwrap_or_default(), ready }
+    }
+}
+
+impl From<&Pod> for PodSummary {
+    fn from(pod: &Pod) -> Self {
+        let status = pod.status.clone().unwrap_or_default();
+        let containers = status.container_statuses.unwrap_or_default();
+        Self {
+            name: pod.metadata.name.clone().unwrap_or_default(),
+            phase: status.phase.unwrap_or_default(),
+            restarts: containers.iter().map(|c| c.restart_count).sum(),
+        }
+    }
+}
+
+fn watch_cluster(data_dir: &DataDir, with_pods: bool, ctx: &Context) -> Option<Cache> {
+    // The kubeconfig is written just after the server starts listening. The caller retries until
+    // then.
+    let client = Client::new(local_admin_channel(data_dir).ok()?, "ironclad");
+    let pods = InformerSpec::<Pod>::all().project(&["status.phase", "status.containerStatuses"]);
+    let nodes = InformerSpec::<Node>::all().project(&["status.conditions"]);
+    let cache = Cache::builder(client).kind(nodes);
+
+    Some(if with_pods { cache.kind(pods) } else { cache }.start(ctx))
+}
+
+fn cluster_summary(cache: &Cache) -> (Vec<NodeSummary>, Vec<PodSummary>) {
+    let nodes = cache.list::<Node>().iter().map(|n| NodeSummary::from(n.as_ref())).collect();
+    let pods = if cache.has_kind("Pod") { cache.list::<Pod>() } else { Vec::new() };
+    (nodes, pods.iter().map(|p| PodSummary::from(p.as_ref())).collect())
+}
+
+/// Renders the one-line cluster summary.
+fn status_line(nodes: &[NodeSummary], pods: &[PodSummary], components: &[Component]) -> String {
+    let mut segments = vec![nodes_line(nodes), pods_line(pods)];
+    segments.extend(restarts_line(pods));
+
+    for component in components {
+        match (&component.state, component.restarts) {
+            (ComponentState::Exited(error), _) => {
+                segments.push(format!("{} exited: {error}", component.name))
+            }
+            (_, 0) => {}
+            (_, times) => segments.push(format!("{} restarted ×{times}", component.name)),
+        }
+    }
+
+    segments.join(" · ")
+}
+
+/// Formats how many nodes are Ready.
+pub fn nodes_line(nodes: &[NodeSummary]) -> String {
+    match nodes {
+        [] => "no nodes".to_owned(),
+        [only] => format!("node {} {}", only.name, if only.ready { "Ready" } else { "NotReady" }),
+        several => {
+            let ready = several.iter().filter(|n| n.ready).count();
+            format!("{ready} of {} nodes Ready", several.len())
+        }
+    }
+}
+
+/// Formats the number of pods in each state.
+pub fn pods_line(pods: &[PodSummary]) -> String {
+    let mut counts = Vec::new();
+    for phase in ["Running", "Pending", "Failed", "Unknown", "Succeeded"] {
+        let count = pods.iter().filter(|p| p.phase == phase).count();
+        if count > 0 || phase == "Running" {
+            counts.push(format!("{count} {}", phase.to_lowercase()));
+        }
+    }
+
+    format!("pods {}", counts.join(", "))
+}
+
+/// Names the pods with the most container restarts.
+pub fn restarts_line(pods: &[PodSummary]) -> Option<String> {
+    let mut restarted: Vec<&PodSummary> = pods.iter().filter(|p| p.restarts > 0).collect();
+    restarted.sort_by_key(|p| (std::cmp::Reverse(p.restarts), &p.name));
+
+    let named: Vec<String> = restarted
+        .iter()
+        .take(MAX_NAMED_PODS)
+        .map(|p| format!("{} ×{}", p.name, p.restarts))
+        .collect();
+
+    let more = restarted.len().saturating_sub(MAX_NAMED_PODS);
+    let more = if more > 0 { format!(" and {more} more") } else { String::new() };
+    (!named.is_empty()).then(|| format!("restarted {}{more}", named.join(", ")))
+}
+
+/// Writes to standard output, ignoring errors: a closed terminal or full disk must not stop the
+/// cluster.
+fn print(text: &str) {
+    let mut out = std::io::stdout().lock();
+    let _ignored = out.write_all(text.as_bytes()).and_then(|()| out.flush());
+}
+
+/// Terminal lines that are redrawn in place.
+#[derive(Debug, Default)]
+struct Screen {
+    drawn: usize,
+    last: Vec<String>,
+}
+
+impl Screen {
+    fn draw(&mut self, lines: &[String]) {
+        if self.drawn > 0 && self.last == lines {
+            return;
+        }
+
+        self.last = lines.to_vec();
+        let mut text = String::new();
+        if self.drawn > 0 {
+            text = format!("\x1b[{}A", self.drawn);
+        }
+
+        for line in lines {
+            // Disable wrapping and clear the line, so that the next redraw covers it.
+            text.push_str("\x1b[?7l\x1b[2K");
+            text.push_str(line);
+            text.push_str("\x1b[?7h\n");
+        }
+
+        self.drawn = lines.len().max(self.drawn);
+        print(&text);
+    }
+
+    /// Appends `lines` and makes everything drawn so far permanent.
+    fn commit(&mut self, lines: &[String]) {
+        self.drawn = 0;
+        self.draw(lines);
+        self.drawn = 0;
+    }
+}
+
+/// Prints state changes line by line when the output is not a terminal.
+#[derive(Debug, Default)]
+struct PlainOutput {
+    components: Vec<Component>,
+}
+
+impl PlainOutput {
+    fn print_changes(&mut self, components: &[Component]) {
+        for component in components.iter().filter(|p| !self.components.contains(p)) {
+            match &component.state {
+                ComponentState::Starting(_) => {}
+                ComponentState::Running(took) => {
+                    print(&format!("{} started in {:.1}s\n", component.name, took.as_secs_f64()));
+                }
+                ComponentState::Exited(error) => {
+                    print(&format!("{} exited: {error}\n", component.name))
+                }
+            }
+        }
+
+        self.components = components.to_vec();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pod(name: &str, phase: &str, restarts: i32) -> PodSummary {
+        PodSummary { name: name.into(), phase: phase.into(), restarts }
+    }
+
+    #[test]
+    fn components_show_startup_times() {
+        let clock = Clock::manual(jiff::Timestamp::UNIX_EPOCH);
+        let progress = Progress::new(&clock);
+        progress.starting("store");
+        clock.advance(Duration::from_millis(400));
+        progress.running("store");
+        progress.starting("API server");
+        clock.advance(Duration::from_millis(200));
+
+        let components = progress.components.borrow().clone();
+        let lines = component_lines(&components, clock.monotonic());
+        assert_eq!(lines, ["✓ store       0.4s", "… API server  0.2s"]);
+    }
+
+    #[test]
+    fn status_line_summarises_cluster() {
+        let progress = Progress::new(&Clock::manual(jiff::Timestamp::UNIX_EPOCH));
+        let line = |nodes: &[NodeSummary], pods: &[PodSummary]| {
+            status_line(nodes, pods, &progress.components.borrow().clone())
+        };
+        assert_eq!(line(&[], &[]), "no nodes · pods 0 running");
+
+        let node = NodeSummary { name: "n".into(), ready: true };
+        let pods = [pod("a", "Running", 0), pod("b", "Pending", 2)];
+        let want = "node n Ready · pods 1 running, 1 pending · restarted b ×2";
+        assert_eq!(line(std::slice::from_ref(&node), &pods), want);
+        progress.running("proxy");
+        progress.exited("proxy", "no nft");
+        assert!(line(&[], &[]).ends_with("proxy exited: no nft"));
+        progress.running("proxy");
+        assert!(line(&[], &[]).ends_with("proxy restarted ×1"));
+    }
+}

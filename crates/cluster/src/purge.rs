@@ -1,0 +1,246 @@
+//! Deletes a stopped cluster's files, for `down --purge` and `uninstall --purge`.
+//!
+//! Only entries that Ironclad created are deleted (see the `ownership` module). Symlinks and mount
+//! points inside the data directory are never followed, and whatever remains is listed.
+
+use daemon::outln;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::{fmt, fs};
+
+use anyhow::Context as _;
+use daemon::mounts::{MountTable, remove_tree};
+
+use crate::data_dir::DataDir;
+use crate::data_dir::ownership::{MARKER_FILE, Marker, OWN_DIRECTORIES, OWN_FILES};
+
+/// The local-path provisioner names each volume's directory `pvc-<uid of the PVC>`.
+const VOLUME_PREFIX: &str = "pvc-";
+
+/// What a purge may do beyond its defaults.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct PurgeOptions {
+    /// Also delete local-path volumes that hold data.
+    pub delete_volumes: bool,
+    /// Continue even if this host cannot leave the control plane first.
+    pub force: bool,
+}
+
+/// Why a purge kept a path.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Reason {
+    Volume,
+    MountPoint,
+    Symlink,
+    NotOurs,
+}
+
+impl fmt::Display for Reason {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(match self {
+            Self::Volume => "local-path volume with data",
+            Self::MountPoint => "mount point; its contents were not deleted",
+            Self::Symlink => "symlink; its target was not deleted",
+            Self::NotOurs => "not created by Ironclad",
+        })
+    }
+}
+
+/// A path that a purge did not delete.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Kept {
+    reason: Reason,
+    path: PathBuf,
+}
+
+/// Removes the containers, network configuration and files of a stopped cluster, and prints what
+/// was kept. It is safe to repeat after an interruption.
+pub fn run(data_dir: &DataDir, marker: &Marker, options: PurgeOptions) -> anyhow::Result<()> {
+    // The files that identify an unmarked cluster are about to be deleted, so an interrupted purge
+    // needs the marker. A full disk must not prevent the purge.
+    let _best_effort = marker.write(data_dir.dir());
+
+    crate::node_components::release_host(data_dir)?;
+    delete_files(data_dir, marker, options)
+}
+
+/// Like [`run`], but only deletes files. This suits an image, where nothing is running.
+pub(crate) fn delete_files(
+    data_dir: &DataDir,
+    marker: &Marker,
+    options: PurgeOptions,
+) -> anyhow::Result<()> {
+    let dir = data_dir.dir().display();
+    let kept = Purge::run(data_dir.dir(), marker, options)
+        .with_context(|| format!("cannot delete the cluster's files in {dir}"))?;
+
+    if kept.is_empty() {
+        outln!("Deleted the cluster's data in {dir}.");
+        return Ok(());
+    }
+
+    outln!("Deleted the cluster's data in {dir}, but kept:");
+    for Kept { reason, path } in &kept {
+        outln!("  {} ({reason})", path.display());
+    }
+    if store::has_data(&data_dir.store()) {
+        outln!(
+            "Empty {} yourself before you start a new cluster here.",
+            data_dir.store().display()
+        );
+    }
+    if kept.iter().any(|kept| kept.reason == Reason::Volume) {
+        outln!(
+            "To delete the volumes too: ironclad down --purge --delete-volumes --data-dir {dir}"
+        );
+    }
+    Ok(())
+}
+
+/// One pass over a data directory.
+struct Purge<'a> {
+    /// The canonical path of the data directory, which is how the mount table names it.
+    dir: PathBuf,
+    marker: &'a Marker,
+    mounts: MountTable,
+    kept: Vec<Kept>,
+}
+
+impl<'a> Purge<'a> {
+    fn run(dir: &Path, marker: &'a Marker, options: PurgeOptions) -> io::Result<Vec<Kept>> {
+        let mut purge = Self {
+            dir: dir.canonicalize()?,
+            marker,
+            mounts: MountTable::read()?,
+            kept: Vec::new(),
+        };
+
+        for name in OWN_DIRECTORIES {
+            purge.delete_own_directory(name)?;
+        }
+        for name in OWN_FILES {
+            purge.delete_own_file(name)?;
+        }
+        purge.delete_volumes(options)?;
+
+        // The marker stays with the volumes, so that a later --delete-volumes accepts the directory.
+        if !purge.kept.iter().any(|kept| kept.reason == Reason::Volume) {
+            purge.delete_own_file(MARKER_FILE)?;
+        }
+        purge.list_remaining_entries()?;
+
+        // The operator prepared a directory that is a mount point or a symlink's target: keep it.
+        if !dir.is_symlink() && !purge.is_mount_point(&purge.dir) {
+            remove_if_empty(&purge.dir)?;
+        }
+
+        purge.kept.sort();
+        Ok(purge.kept)
+    }
+
+    fn delete_own_directory(&mut self, name: &str) -> io::Result<()> {
+        let path = self.dir.join(name);
+
+        for entry in self.enter(&path)? {
+            let relative = entry.strip_prefix(&self.dir).unwrap_or(&entry);
+            if self.marker.preexisting.contains(relative) {
+                self.keep(entry, Reason::NotOurs);
+            } else {
+                self.delete_tree(&entry)?;
+            }
+        }
+
+        remove_if_empty(&path)
+    }
+
+    fn delete_own_file(&mut self, name: &str) -> io::Result<()> {
+        if self.marker.preexisting.contains(Path::new(name)) {
+            return Ok(());
+        }
+
+        let path = self.dir.join(name);
+        for file in [path.with_extension("new"), path] {
+            if file.is_file() {
+                self.delete_tree(&file)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn delete_volumes(&mut self, options: PurgeOptions) -> io::Result<()> {
+        let root = self.dir.join(crate::data_dir::LOCAL_PATH_DIRECTORY);
+
+        for entry in self.enter(&root)? {
+            let name = entry.file_name().unwrap_or_default().to_string_lossy();
+            if !name.starts_with(VOLUME_PREFIX) || entry.is_symlink() || !entry.is_dir() {
+                self.keep(entry, Reason::NotOurs);
+            } else if options.delete_volumes || fs::read_dir(&entry)?.next().is_none() {
+                self.delete_tree(&entry)?;
+            } else {
+                self.keep(entry, Reason::Volume);
+            }
+        }
+
+        remove_if_empty(&root)
+    }
+
+    /// Reports the top-level entries that no earlier step deleted or explained.
+    fn list_remaining_entries(&mut self) -> io::Result<()> {
+        for entry in fs::read_dir(&self.dir)? {
+            let path = entry?.path();
+            let is_explained = self.kept.iter().any(|kept| kept.path.starts_with(&path));
+            if !is_explained && !path.ends_with(MARKER_FILE) {
+                self.keep(path, Reason::NotOurs);
+            }
+        }
+
+        Ok(())
+    }
+
+    /// Lists a directory, unless that would follow a symlink or cross a mount point.
+    ///
+    /// The node agent binds its directory onto itself, which leads nowhere else.
+    fn enter(&mut self, dir: &Path) -> io::Result<Vec<PathBuf>> {
+        if dir.is_symlink() {
+            self.keep(dir.to_owned(), Reason::Symlink);
+        } else if self.is_mount_point(dir) && !self.mounts.is_bound_to_itself(dir) {
+            self.keep(dir.to_owned(), Reason::MountPoint);
+        } else if dir.is_dir() {
+            return fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect();
+        }
+
+        Ok(Vec::new())
+    }
+
+    fn delete_tree(&mut self, path: &Path) -> io::Result<()> {
+        for mount_point in remove_tree(path)? {
+            self.keep(mount_point, Reason::MountPoint);
+        }
+        Ok(())
+    }
+
+    fn is_mount_point(&self, path: &Path) -> bool {
+        self.mounts.at_or_below(path).any(|mount_point| mount_point == path)
+    }
+
+    fn keep(&mut self, path: PathBuf, reason: Reason) {
+        self.kept.push(Kept { reason, path });
+    }
+}
+
+/// Removes `dir` if it is an empty directory and not a mount point.
+pub(crate) fn remove_if_empty(dir: &Path) -> io::Result<()> {
+    use ErrorKind::{DirectoryNotEmpty, NotADirectory, NotFound, ResourceBusy};
+
+    match fs::remove_dir(dir) {
+        Err(error)
+            if matches!(
+                error.kind(),
+                DirectoryNotEmpty | NotADirectory | NotFound | ResourceBusy
+            ) =>
+        {
+            Ok(())
+        }
+        result => result,
+    }
+}

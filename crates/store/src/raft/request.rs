@@ -1,0 +1,30 @@
+//! The requests that other threads send to the Raft thread.
+
+use crate::error::RequestError;
+use crate::membership::MembershipChange;
+use crate::mvcc::Reply;
+use crate::raft::replica::ReplicaInput;
+use tokio::sync::oneshot;
+
+/// Delivers the result of a proposal.
+pub type ReplySender = oneshot::Sender<Result<Reply, RequestError>>;
+
+/// Signals that a linearizable read may proceed.
+pub type ReadIndexSender = oneshot::Sender<Result<(), RequestError>>;
+
+/// A request to the Raft thread.
+#[derive(Debug)]
+pub enum RaftRequest {
+    /// Proposes operations, each as its own entry.
+    Propose(Vec<(Vec<u8>, ReplySender)>),
+    /// Proposes an operation only if this member is still the leader in the given term.
+    ProposeAsLeader(u64, Vec<u8>, ReplySender),
+    /// Proposes a membership change. Only the leader accepts it.
+    ConfChange(MembershipChange, ReplySender),
+    /// Requests a `ReadIndex` for a linearizable read.
+    ReadIndex(ReadIndexSender),
+    /// Delivers a peer message or snapshot event.
+    Step(ReplicaInput),
+    /// Stops the thread.
+    Stop,
+}
