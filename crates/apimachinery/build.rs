@@ -96,7 +96,9 @@ fn qualify(ty: &str, package: &str) -> String {
 fn write_type(out: &mut String, name: &str, entry: &TypeEntry, index: &BTreeMap<String, usize>) {
     let gvk = match &entry.kind {
         Some([g, v, k]) => {
-            format!("Some((Cow::Borrowed({g:?}), Cow::Borrowed({v:?}), Cow::Borrowed({k:?})))")
+            format!(
+                "Some(GroupVersionKind {{ group: Cow::Borrowed({g:?}), version: Cow::Borrowed({v:?}), kind: Cow::Borrowed({k:?}) }})"
+            )
         }
         None => "None".to_owned(),
     };

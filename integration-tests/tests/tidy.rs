@@ -37,6 +37,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "daemon",
             "node-agent",
             "proxy",
+            "scheduler",
             "simulator",
             "wire",
         ],

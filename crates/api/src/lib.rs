@@ -1,9 +1,11 @@
 //! The Kubernetes API model: built-in resources, defaulting, validation and update strategies.
 //!
-//! - `catalog` lists the served resources with their schema, table columns and validators.
+//! - `resource` describes a resource, and `catalog` lists the built-in ones with their schema,
+//!   table columns and validators.
 //! - `defaults` applies defaults to decoded objects, and `conversion` converts between versions.
 //! - `validation` checks objects, and `strategy` decides which fields a write may change.
-//! - `openapi` generates the OpenAPI documents, and `crd` handles CustomResourceDefinition schemas.
+//! - `openapi` generates the OpenAPI documents, and `apiextensions` turns CRDs into resources.
+//! - `managedfields` implements server-side apply, and `printers` the tables of `kubectl get`.
 //! - `pod_security` and `quota` evaluate the Pod Security Standards and ResourceQuota usage.
 //!
 //! The object tree, codecs, patches and selectors are in the `apimachinery` crate, and the

@@ -326,7 +326,7 @@ pub fn type_schema(ty: &Type, on_reference: &mut dyn FnMut(&str)) -> Value {
     if ty.atomic {
         out.set("x-kubernetes-map-type", "atomic");
     }
-    if let Some((group, version, kind)) = &ty.gvk {
+    if let Some(apimachinery::schema::GroupVersionKind { group, version, kind }) = &ty.gvk {
         out.set("x-kubernetes-group-version-kind", vec![gvk(group, version, kind)]);
     }
 

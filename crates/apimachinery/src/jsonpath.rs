@@ -31,11 +31,16 @@ enum Compare {
     Exists,
 }
 
+/// The text is not a JSONPath that this module supports.
+#[derive(Debug, thiserror::Error)]
+#[error("unrecognized JSONPath {0:?}")]
+pub struct SyntaxError(String);
+
 impl JsonPath {
     /// Parses a path such as `.spec.replicas`, `.status.conditions[?(@.type=="Ready")].status`,
     /// `.a['b.c'][0]` or `.list[*].x`. Enclosing braces are optional.
-    pub fn parse(text: &str) -> Result<Self, String> {
-        let syntax_error = || format!("unrecognized JSONPath {text:?}");
+    pub fn parse(text: &str) -> Result<Self, SyntaxError> {
+        let syntax_error = || SyntaxError(text.to_owned());
         let inner = text.strip_prefix('{').and_then(|t| t.strip_suffix('}')).unwrap_or(text);
         let mut rest = inner.strip_prefix('$').unwrap_or(inner);
         let mut steps = Vec::new();

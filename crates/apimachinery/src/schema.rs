@@ -271,6 +271,17 @@ impl Deref for Fields {
     }
 }
 
+/// Identifies a kind in one API version.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GroupVersionKind {
+    /// The API group. Empty for the core group.
+    pub group: Str,
+    /// The API version, such as `v1`.
+    pub version: Str,
+    /// The kind, such as `Pod`.
+    pub kind: Str,
+}
+
 /// An object type.
 #[derive(Clone, Debug)]
 pub struct Type {
@@ -286,7 +297,7 @@ pub struct Type {
     /// Whether the object is owned and replaced as a whole.
     pub atomic: bool,
     /// The group, version and kind of a top-level type. The first one, if it has several.
-    pub gvk: Option<(Str, Str, Str)>,
+    pub gvk: Option<GroupVersionKind>,
     /// Whether the type comes from a CRD. Its values are then type-checked by
     /// `validate_custom_resource` instead of during decoding.
     pub custom: bool,
@@ -320,7 +331,8 @@ pub fn builtin_types() -> &'static [Type] {
 
 /// Looks up the built-in type of a kind.
 pub fn type_for_kind(group: &str, version: &str, kind: &str) -> Option<&'static Type> {
-    let same = |gvk: &(Str, Str, Str)| (&*gvk.0, &*gvk.1, &*gvk.2) == (group, version, kind);
+    let same =
+        |gvk: &GroupVersionKind| gvk.group == group && gvk.version == version && gvk.kind == kind;
     TYPES.iter().find(|ty| ty.gvk.as_ref().is_some_and(same))
 }
 

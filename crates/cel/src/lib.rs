@@ -22,6 +22,7 @@ use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use ipnet::IpNet;
 use jiff::{SignedDuration, Timestamp};
 use semver::Version;
 
@@ -42,6 +43,7 @@ pub mod re2;
 
 pub use checker::Type;
 pub use library::authz::{AuthorizeFn, Authorizer, AuthzCheck};
+pub use library::parse_cidr;
 
 /// A CEL runtime value. Corresponds to `ref.Val` in cel-go.
 #[derive(Clone, Debug)]
@@ -77,7 +79,7 @@ pub enum Val {
     /// An IP address.
     Ip(IpAddr),
     /// A CIDR: the address and the prefix length.
-    Cidr(IpAddr, u8),
+    Cidr(IpNet),
     /// A URL.
     Url(Arc<library::Url>),
     /// A named string format, such as `dns1123Label`.
@@ -307,7 +309,7 @@ impl Val {
             Self::Timestamp(_) => "google.protobuf.Timestamp",
             Self::Duration(_) => "google.protobuf.Duration",
             Self::Ip(_) => "net.IP",
-            Self::Cidr(..) => "net.CIDR",
+            Self::Cidr(_) => "net.CIDR",
             Self::Url(_) => "kubernetes.URL",
             Self::Format(_) => "kubernetes.NamedFormat",
             Self::Type(_) => "type",
@@ -327,7 +329,7 @@ impl Val {
             (Self::Timestamp(a), Self::Timestamp(b)) => a.cmp(b),
             (Self::Duration(a), Self::Duration(b)) => a.cmp(b),
             (Self::Ip(a), Self::Ip(b)) => a.cmp(b),
-            (Self::Cidr(a, n), Self::Cidr(b, m)) => (a, n).cmp(&(b, m)),
+            (Self::Cidr(a), Self::Cidr(b)) => a.cmp(b),
             (Self::Type(a), Self::Type(b)) | (Self::Format(a), Self::Format(b)) => a.cmp(b),
             (Self::Url(a), Self::Url(b)) => return (a == b).then_some(Ordering::Equal),
             (Self::Double(_), _) | (_, Self::Double(_)) => {

@@ -8,6 +8,7 @@ pub mod authz;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use ipnet::IpNet;
 use jiff::Timestamp;
 use jiff::tz::{Offset, TimeZone};
 
@@ -161,33 +162,11 @@ impl Url {
     }
 }
 
-/// Parses a CIDR such as `10.0.0.0/8` into its address and prefix length.
-fn parse_cidr(text: &str) -> Option<(IpAddr, u8)> {
+/// Parses a CIDR such as `10.0.0.0/8`. Unlike `IpNet`'s own parser, rejects leading zeros in the
+/// address.
+pub fn parse_cidr(text: &str) -> Option<IpNet> {
     let (address, length) = text.split_once('/')?;
-    let address: IpAddr = address.parse().ok()?;
-    let length = length.parse().ok().filter(|n| *n <= if address.is_ipv4() { 32 } else { 128 })?;
-    Some((address, length))
-}
-
-/// Returns the address left-aligned in 128 bits, so that one mask works for both IP families.
-fn address_bits(address: IpAddr) -> u128 {
-    match address {
-        IpAddr::V4(v4) => u128::from(v4.to_bits()) << 96,
-        IpAddr::V6(v6) => v6.to_bits(),
-    }
-}
-
-fn mask_address((address, length): (IpAddr, u8)) -> IpAddr {
-    let mask = u128::MAX.checked_shl(128 - u32::from(length)).unwrap_or(0);
-    let bits = address_bits(address) & mask;
-    match address {
-        IpAddr::V4(_) => IpAddr::V4(u32::try_from(bits >> 96).unwrap_or_default().into()),
-        IpAddr::V6(_) => IpAddr::V6(bits.into()),
-    }
-}
-
-fn cidr_contains(cidr: (IpAddr, u8), address: IpAddr) -> bool {
-    cidr.0.is_ipv4() == address.is_ipv4() && mask_address((address, cidr.1)) == mask_address(cidr)
+    IpNet::new(address.parse().ok()?, length.parse().ok()?).ok()
 }
 
 /// Calls a global function. Returns `None` if this library does not define it.
@@ -215,7 +194,7 @@ pub(super) fn call_global(
             Err(_) => invalid_arg("invalid timestamp"),
         },
         ("int", Val::Timestamp(time), _) => Ok(Val::Int(time.as_second())),
-        ("string", Val::Duration(_) | Val::Timestamp(_) | Val::Ip(_) | Val::Cidr(..), _) => {
+        ("string", Val::Duration(_) | Val::Timestamp(_) | Val::Ip(_) | Val::Cidr(_), _) => {
             Ok(Val::text(&format_value(first)))
         }
         ("ip", Val::String(text), _) => {
@@ -226,10 +205,8 @@ pub(super) fn call_global(
             Ok(ip) => Ok(Val::Bool(ip.to_string() == **text)),
             Err(_) => invalid_arg("IP Address is invalid"),
         },
-        ("cidr", Val::String(text), _) => parse_cidr(text).map_or_else(
-            || invalid_arg("network address parse error"),
-            |(ip, n)| Ok(Val::Cidr(ip, n)),
-        ),
+        ("cidr", Val::String(text), _) => parse_cidr(text)
+            .map_or_else(|| invalid_arg("network address parse error"), |cidr| Ok(Val::Cidr(cidr))),
         ("isCIDR", Val::String(text), _) => Ok(Val::Bool(parse_cidr(text).is_some())),
         ("url", Val::String(text), _) => parse_url(text)
             .map_or_else(|| invalid_arg("URL parse error"), |url| Ok(Val::Url(Arc::new(url)))),
@@ -285,7 +262,7 @@ pub(super) fn call_member(name: &str, receiver: &Val, args: &[Val]) -> Option<Re
             i64::try_from(parts).map(Val::Int).or_else(|_| fail("integer overflow"))
         }
         (Val::Ip(ip), []) => call_ip_method(name, *ip)?,
-        (Val::Cidr(ip, length), _) => call_cidr_method(name, (*ip, *length), args)?,
+        (Val::Cidr(cidr), _) => call_cidr_method(name, *cidr, args)?,
         (Val::Url(url), []) => Ok(Val::text(match name {
             "getScheme" => &url.scheme,
             "getHost" => &url.host,
@@ -384,19 +361,19 @@ fn call_ip_method(name: &str, ip: IpAddr) -> Option<Result<Val>> {
     })))
 }
 
-fn call_cidr_method(name: &str, cidr: (IpAddr, u8), args: &[Val]) -> Option<Result<Val>> {
+fn call_cidr_method(name: &str, cidr: IpNet, args: &[Val]) -> Option<Result<Val>> {
     Some(Ok(match (name, args) {
-        ("ip", []) => Val::Ip(cidr.0),
-        ("masked", []) => Val::Cidr(mask_address(cidr), cidr.1),
-        ("prefixLength", []) => Val::Int(cidr.1.into()),
-        ("containsIP", [Val::Ip(ip)]) => Val::Bool(cidr_contains(cidr, *ip)),
-        ("containsIP", [Val::String(text)]) => match text.parse() {
-            Ok(ip) => Val::Bool(cidr_contains(cidr, ip)),
+        ("ip", []) => Val::Ip(cidr.addr()),
+        ("masked", []) => Val::Cidr(cidr.trunc()),
+        ("prefixLength", []) => Val::Int(cidr.prefix_len().into()),
+        ("containsIP", [Val::Ip(ip)]) => Val::Bool(cidr.contains(ip)),
+        ("containsIP", [Val::String(text)]) => match text.parse::<IpAddr>() {
+            Ok(ip) => Val::Bool(cidr.contains(&ip)),
             Err(_) => return Some(fail(format!("IP Address is invalid: {text}"))),
         },
-        ("containsCIDR", [Val::Cidr(ip, n)]) => Val::Bool(*n >= cidr.1 && cidr_contains(cidr, *ip)),
+        ("containsCIDR", [Val::Cidr(other)]) => Val::Bool(cidr.contains(other)),
         ("containsCIDR", [Val::String(text)]) => match parse_cidr(text) {
-            Some((ip, n)) => Val::Bool(n >= cidr.1 && cidr_contains(cidr, ip)),
+            Some(other) => Val::Bool(cidr.contains(&other)),
             None => return Some(fail(format!("network address parse error: {text}"))),
         },
         _ => return None,
@@ -447,7 +424,7 @@ pub(super) fn format_value(val: &Val) -> String {
         Val::Duration(duration) => format!("{}s", duration.as_secs_f64()),
         Val::Timestamp(time) => time.to_string(),
         Val::Ip(ip) => ip.to_string(),
-        Val::Cidr(ip, length) => format!("{ip}/{length}"),
+        Val::Cidr(cidr) => cidr.to_string(),
         Val::Type(name) | Val::Format(name) => (*name).to_owned(),
         Val::Authorizer(_) => val.type_name().to_owned(),
         Val::Decision(allowed, _) => allowed.to_string(),

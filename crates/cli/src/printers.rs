@@ -118,7 +118,7 @@ fn find<'a>(path: &str, value: &'a Value) -> anyhow::Result<Vec<&'a Value>> {
         return Ok(vec![value]);
     }
 
-    let parsed = JsonPath::parse(path).map_err(|error| anyhow::anyhow!("{error}"))?;
+    let parsed = JsonPath::parse(path)?;
     Ok(parsed.find(value))
 }
 

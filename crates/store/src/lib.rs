@@ -1,6 +1,6 @@
 //! A Raft-replicated key-value store that implements the etcd v3 API.
 //!
-//! A write arrives at a gRPC service in `etcd` and is proposed to the `Server` as an `mvcc::Op`.
+//! A write arrives at a gRPC service in `api` and is proposed to the `Server` as an `mvcc::Op`.
 //! Raft replicates it and the WAL makes it durable. The apply loop then applies it to the MVCC
 //! store, notifies watchers and responds. The backend and snapshots hold what memory and the WAL no
 //! longer do. MVCC, watch, Raft, membership, apply and lease logic do no I/O.

@@ -159,7 +159,7 @@ async fn preempts_lower_priority_pod() -> anyhow::Result<()> {
     let why = |pod: &str| cluster.run_cli(&["why", pod]);
     let text = why("pod/waits")?;
     ensure!(text.contains("none of 1 node can run it"), "{text}");
-    ensure!(text.contains("not enough cpu left"), "{text}");
+    ensure!(text.contains("insufficient free cpu"), "{text}");
 
     watcher.create::<Pod>(pod("important", json!({"priorityClassName": "high"}))).await?;
     let important = watcher.wait_for_ready_pods("important", 1).await?;

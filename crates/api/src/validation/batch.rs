@@ -488,15 +488,31 @@ fn validate_success_policy(path: FieldPath<'_>, spec: &Value, errs: &mut FieldEr
     }
 }
 
+/// A syntax error in a list of Job completion indexes.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum IndexListError {
+    #[error("cannot convert string to integer for index: {0:?}")]
+    NotANumber(String),
+    #[error("too large index: {0:?}")]
+    TooLarge(String),
+    #[error(
+        "the fragment {0:?} violates the requirement that an index interval can have at most two \
+         parts separated by '-'"
+    )]
+    TooManyParts(String),
+    #[error("non-increasing order, previous: {previous}, current: {current}")]
+    NotIncreasing { previous: i64, current: i64 },
+}
+
 /// Counts the indexes in a list such as `1,3-5`. Fails if it is malformed or not in increasing
 /// order.
-pub(super) fn count_indexes(text: &str, completions: i64) -> Result<i64, String> {
+pub(super) fn count_indexes(text: &str, completions: i64) -> Result<i64, IndexListError> {
     let mut count = 0;
     let mut last = -1;
     for interval in parse_intervals(text, completions) {
         let (first, end) = interval?;
         if first <= last {
-            return Err(format!("non-increasing order, previous: {last}, current: {first}"));
+            return Err(IndexListError::NotIncreasing { previous: last, current: first });
         }
 
         count += end - first + 1;
@@ -510,10 +526,10 @@ pub(super) fn count_indexes(text: &str, completions: i64) -> Result<i64, String>
 pub(super) fn parse_intervals(
     text: &str,
     completions: i64,
-) -> impl Iterator<Item = Result<(i64, i64), String>> {
+) -> impl Iterator<Item = Result<(i64, i64), IndexListError>> {
     let number = move |text: &str| match text.parse::<i64>() {
-        Err(_) => Err(format!("cannot convert string to integer for index: {text:?}")),
-        Ok(n) if n >= completions => Err(format!("too large index: {text:?}")),
+        Err(_) => Err(IndexListError::NotANumber(text.to_owned())),
+        Ok(n) if n >= completions => Err(IndexListError::TooLarge(text.to_owned())),
         Ok(n) => Ok(n),
     };
 
@@ -521,17 +537,12 @@ pub(super) fn parse_intervals(
     parts.map(move |part| {
         let Some((from, to)) = part.split_once('-') else { return number(part).map(|n| (n, n)) };
         if to.contains('-') {
-            return Err(format!(
-                "the fragment {part:?} violates the requirement that an index interval can have at most two parts \
-                 separated by '-'"
-            ));
+            return Err(IndexListError::TooManyParts(part.to_owned()));
         }
 
         match (number(from)?, number(to)?) {
             (first, end) if first < end => Ok((first, end)),
-            (first, end) => {
-                Err(format!("non-increasing order, previous: {first}, current: {end}"))
-            }
+            (first, end) => Err(IndexListError::NotIncreasing { previous: first, current: end }),
         }
     })
 }
@@ -557,7 +568,7 @@ pub fn validate_cron_job(new: &Value, old: Option<&Value>, errs: &mut FieldError
     if text.is_empty() {
         errs.required("spec.schedule", "");
     } else if let Err(e) = cron::validate_schedule(text) {
-        errs.invalid("spec.schedule", text, e);
+        errs.invalid("spec.schedule", text, e.to_string());
     }
 
     // A schedule that already had `TZ` or `CRON_TZ` stays valid on update.

@@ -4,6 +4,7 @@ use super::FieldPath;
 use std::net::IpAddr;
 
 use apimachinery::error::FieldErrors;
+use ipnet::IpNet;
 
 const INVALID_IP: &str = "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)";
 const INVALID_INTERFACE_ADDRESS: &str =
@@ -28,34 +29,33 @@ pub(super) fn validate_ip(
 }
 
 /// Parses `address/prefix` leniently.
-fn parse_cidr_sloppy(text: &str) -> Option<(IpAddr, u32)> {
+fn parse_cidr_sloppy(text: &str) -> Option<IpNet> {
     let (ip, bits) = text.split_once('/')?;
-    let all_digits = bits.bytes().all(|b| b.is_ascii_digit()) && !bits.is_empty();
-    let prefix_len = bits.parse::<u32>().ok().filter(|_| all_digits)?;
-    let ip = parse_ip_sloppy(ip)?;
-    (prefix_len <= if ip.is_ipv4() { 32 } else { 128 }).then_some((ip, prefix_len))
+    let all_digits = bits.bytes().all(|b| b.is_ascii_digit());
+    let prefix_len = bits.parse().ok().filter(|_| all_digits)?;
+    IpNet::new(parse_ip_sloppy(ip)?, prefix_len).ok()
 }
 
-/// Validates a CIDR and returns its network address and prefix length if it is valid.
+/// Validates a CIDR and returns it if it is valid.
 pub(super) fn validate_cidr(
     path: FieldPath<'_>,
     text: &str,
     errs: &mut FieldErrors,
-) -> Option<(IpAddr, u32)> {
-    let Some((ip, prefix_len)) = parse_cidr_sloppy(text) else {
+) -> Option<IpNet> {
+    let Some(cidr) = parse_cidr_sloppy(text) else {
         errs.invalid(path, text, INVALID_CIDR);
         return None;
     };
 
     let (address, bits) = text.split_once('/').unwrap_or_default();
-    let message = if address.parse::<IpAddr>().is_err() || bits != prefix_len.to_string() {
+    let message = if address.parse::<IpAddr>().is_err() || bits != cidr.prefix_len().to_string() {
         "must not have leading 0s in IP or prefix length"
-    } else if is_ipv4_mapped(ip) {
+    } else if is_ipv4_mapped(cidr.addr()) {
         "must not have an IPv4-mapped IPv6 address"
-    } else if network_address(ip, prefix_len) != ip {
+    } else if cidr.network() != cidr.addr() {
         "must not have bits set beyond the prefix length"
     } else {
-        return Some((ip, prefix_len));
+        return Some(cidr);
     };
     errs.invalid(path, text, message);
 
@@ -64,10 +64,12 @@ pub(super) fn validate_cidr(
 
 /// Validates an interface address, which is an IP with a prefix length in canonical form.
 pub(super) fn validate_interface_address(path: FieldPath<'_>, text: &str, errs: &mut FieldErrors) {
-    let Some((ip, prefix_len)) = parse_cidr_sloppy(text) else {
+    let Some(cidr) = parse_cidr_sloppy(text) else {
         return errs.invalid(path, text, INVALID_INTERFACE_ADDRESS);
     };
 
+    let ip = cidr.addr();
+    let prefix_len = cidr.prefix_len();
     let (canonical_form, prefix_len) = match ip {
         IpAddr::V6(v6) if v6.to_ipv4_mapped().is_some() => {
             (ip.to_canonical(), prefix_len.saturating_sub(96))
@@ -90,10 +92,8 @@ pub(super) fn validate_canonical(
 }
 
 /// Returns whether `inner` is a strict subset of `outer`.
-pub(super) fn is_strict_subset(inner: (IpAddr, u32), outer: (IpAddr, u32)) -> bool {
-    inner.0.is_ipv4() == outer.0.is_ipv4()
-        && inner.1 > outer.1
-        && network_address(inner.0, outer.1) == network_address(outer.0, outer.1)
+pub(super) fn is_strict_subset(inner: IpNet, outer: IpNet) -> bool {
+    inner.prefix_len() > outer.prefix_len() && outer.contains(&inner)
 }
 
 /// Rejects addresses that cannot be endpoints: unspecified, loopback and link-local.
@@ -128,18 +128,6 @@ pub(super) fn parse_ip_sloppy(text: &str) -> Option<IpAddr> {
         if digits.is_empty() && !part.is_empty() { "0" } else { digits }
     });
     text.parse().ok().or_else(|| parts.collect::<Vec<_>>().join(".").parse().ok())
-}
-
-/// Returns the network address of `ip` for a prefix length.
-fn network_address(ip: IpAddr, bits: u32) -> IpAddr {
-    match ip {
-        IpAddr::V4(v4) => IpAddr::from(
-            (v4.to_bits() & u32::MAX.checked_shl(32 - bits).unwrap_or(0)).to_be_bytes(),
-        ),
-        IpAddr::V6(v6) => IpAddr::from(
-            (v6.to_bits() & u128::MAX.checked_shl(128 - bits).unwrap_or(0)).to_be_bytes(),
-        ),
-    }
 }
 
 #[cfg(test)]

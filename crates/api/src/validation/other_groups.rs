@@ -408,8 +408,8 @@ pub fn validate_service_cidr(new: &Value, old: Option<&Value>, errs: &mut FieldE
 
     for (i, c) in cidrs.iter().enumerate() {
         let field_path = format_args!("spec.cidrs[{i}]");
-        if let Some((ip, bits)) = ip::validate_cidr(field_path, c.text(), errs) {
-            ip::validate_canonical(field_path, c.text(), format!("{ip}/{bits}"), errs);
+        if let Some(cidr) = ip::validate_cidr(field_path, c.text(), errs) {
+            ip::validate_canonical(field_path, c.text(), cidr.to_string(), errs);
         }
     }
 

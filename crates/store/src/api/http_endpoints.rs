@@ -170,29 +170,42 @@ impl HealthQuery {
     }
 }
 
+/// Why a health check failed. The messages are etcd's.
+#[derive(Clone, Debug, thiserror::Error)]
+enum CheckError {
+    #[error("RAFT NO LEADER")]
+    NoLeader,
+    #[error("RANGE ERROR:{0}")]
+    Read(crate::error::RequestError),
+    #[error("alarm activated: CORRUPT")]
+    Corrupt,
+    #[error("ALARM {}", .0.as_str_name())]
+    Alarm(AlarmType),
+}
+
 fn alarms(server: &Server) -> Vec<AlarmType> {
     server.applied.read().mvcc.alarms().map(|(_, alarm)| alarm).collect()
 }
 
 /// Checks that a read can be served. Serializable reads always can.
-async fn check_read(server: &Server, query: &HealthQuery) -> Result<(), String> {
+async fn check_read(server: &Server, query: &HealthQuery) -> Result<(), CheckError> {
     if query.serializable {
         return Ok(());
     }
     if server.leader.load(Ordering::Relaxed) == 0 {
-        return Err("RAFT NO LEADER".to_owned());
+        return Err(CheckError::NoLeader);
     }
 
-    server.linearizable_read().await.map_err(|error| format!("RANGE ERROR:{error}"))
+    server.linearizable_read().await.map_err(CheckError::Read)
 }
 
 async fn readiness(
     server: &Server,
     query: &HealthQuery,
     only: Option<&str>,
-) -> [(&'static str, Result<(), String>); 3] {
+) -> [(&'static str, Result<(), CheckError>); 3] {
     let corrupt = alarms(server).contains(&AlarmType::Corrupt);
-    let corruption = if corrupt { Err("alarm activated: CORRUPT".to_owned()) } else { Ok(()) };
+    let corruption = if corrupt { Err(CheckError::Corrupt) } else { Ok(()) };
 
     // Skip the slow linearizable check unless it is requested.
     let [.., last] = READYZ_CHECKS;
@@ -208,15 +221,16 @@ async fn readiness(
 fn health_response(
     query: &HealthQuery,
     alarms: &[AlarmType],
-    read: Result<(), String>,
+    read: Result<(), CheckError>,
 ) -> Response<Body> {
     let alarm = alarms.iter().find(|alarm| !query.excludes(alarm.as_str_name()));
-    let alarm = alarm.map_or(Ok(()), |alarm| Err(format!("ALARM {}", alarm.as_str_name())));
+    let alarm = alarm.map_or(Ok(()), |alarm| Err(CheckError::Alarm(*alarm)));
 
     // Reasons are our own messages, for which Rust's debug quoting is valid JSON.
     match alarm.and(read) {
         Ok(()) => text_response(StatusCode::OK, "{\"health\":\"true\",\"reason\":\"\"}"),
-        Err(reason) => {
+        Err(error) => {
+            let reason = error.to_string();
             let text = format!("{{\"health\":\"false\",\"reason\":{reason:?}}}\n");
             text_response(StatusCode::SERVICE_UNAVAILABLE, &text)
         }
@@ -227,7 +241,7 @@ fn health_response(
 /// selects a single check.
 fn checks_response(
     query: &HealthQuery,
-    checks: &[(&str, Result<(), String>)],
+    checks: &[(&str, Result<(), CheckError>)],
     only: Option<&str>,
 ) -> Response<Body> {
     let mut text = String::new();
@@ -267,16 +281,16 @@ mod tests {
     fn excluded_checks_are_ignored() {
         let full = [AlarmType::Nospace];
         let fine = Ok(());
-        let code = |query: &str, read: &Result<(), String>| {
+        let code = |query: &str, read: &Result<(), CheckError>| {
             health_response(&HealthQuery::parse(Some(query)), &full, read.clone()).status().as_u16()
         };
 
         assert_eq!(code("", &fine), 503);
         assert_eq!(code("exclude=NOSPACE", &fine), 200);
         assert_eq!(code("exclude=CORRUPT&verbose", &fine), 503);
-        assert_eq!(code("exclude=NOSPACE", &Err("RAFT NO LEADER".into())), 503);
+        assert_eq!(code("exclude=NOSPACE", &Err(CheckError::NoLeader)), 503);
 
-        let failed = [("a", Ok(())), ("b", Err("why".to_owned()))];
+        let failed = [("a", Ok(())), ("b", Err(CheckError::Corrupt))];
         let code = |query, only| {
             checks_response(&HealthQuery::parse(query), &failed, only).status().as_u16()
         };

@@ -125,7 +125,7 @@ impl Maintenance for Services {
     async fn hash(&self, request: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
         self.ensure_voter()?;
         self.require_admin(request).await?;
-        let (hash, revision, _) = compute_hash(self, 0).await?;
+        let HistoryHash { hash, revision, .. } = compute_hash(self, 0).await?;
         let header = Some(self.server.header(revision));
         Ok(Response::new(HashResponse { header, hash }))
     }
@@ -136,7 +136,8 @@ impl Maintenance for Services {
     ) -> Result<Response<HashKvResponse>, Status> {
         self.ensure_voter()?;
         let requested = self.require_admin(request).await?.revision;
-        let (hash, revision, compact_revision) = compute_hash(self, requested).await?;
+        let HistoryHash { hash, revision, compact_revision } =
+            compute_hash(self, requested).await?;
 
         Ok(Response::new(HashKvResponse {
             header: Some(self.server.header(revision)),
@@ -301,9 +302,17 @@ fn chunk_stream(
     })
 }
 
+/// A hash of the key-value history, and the state that it was computed on.
+struct HistoryHash {
+    hash: u32,
+    /// The current revision.
+    revision: i64,
+    compact_revision: i64,
+}
+
 /// Hashes the store up to `requested` (0 for the current revision). Returns the hash, the current
 /// revision and the compaction revision.
-async fn compute_hash(services: &Services, requested: i64) -> Result<(u32, i64, i64), Status> {
+async fn compute_hash(services: &Services, requested: i64) -> Result<HistoryHash, Status> {
     let state = services.server.applied.read().mvcc.clone();
     let revision = state.revision();
     let compacted = state.compacted();
@@ -321,7 +330,7 @@ async fn compute_hash(services: &Services, requested: i64) -> Result<(u32, i64, 
         services.ctx.tasks.spawn_blocking(move || mvcc::hash(&state, &*server.backend, at)).await;
     let hash = hashed.map_err(|error| Status::internal(error.to_string()))?.map_err(mvcc_status)?;
 
-    Ok((hash, revision, compacted))
+    Ok(HistoryHash { hash, revision, compact_revision: compacted })
 }
 
 #[cfg(test)]

@@ -705,13 +705,26 @@ fn validate_cel_rule(
     }
 }
 
+/// Why a field path does not resolve in a CRD's schema.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SchemaPathError {
+    #[error("array notation is not allowed")]
+    ArrayNotation,
+    #[error("expected [ or . but got: {0}")]
+    UnexpectedText(String),
+    #[error("unexpected end of JSON path")]
+    UnexpectedEnd,
+    #[error("does not refer to a valid field")]
+    UnknownField,
+}
+
 /// Resolves a path such as `.spec.color` to its schema node. `['color']` is accepted only if
 /// `brackets` is set.
 pub(crate) fn resolve_schema_path<'a>(
     root: &'a Value,
     path: &str,
     brackets: bool,
-) -> Result<&'a Value, String> {
+) -> Result<&'a Value, SchemaPathError> {
     let mut node = root;
     let mut rest = path;
     while !rest.is_empty() {
@@ -720,23 +733,23 @@ pub(crate) fn resolve_schema_path<'a>(
             rest = &after[end..];
             &after[..end]
         } else if rest.starts_with('[') && !brackets {
-            return Err("array notation is not allowed".to_owned());
+            return Err(SchemaPathError::ArrayNotation);
         } else if let Some((name, after)) = rest.strip_prefix("['").and_then(|r| r.split_once("']"))
         {
             rest = after;
             name
         } else {
-            return Err(format!("expected [ or . but got: {rest}"));
+            return Err(SchemaPathError::UnexpectedText(rest.to_owned()));
         };
 
         if name.is_empty() {
-            return Err("unexpected end of JSON path".to_owned());
+            return Err(SchemaPathError::UnexpectedEnd);
         }
 
         let other =
             node.get("additionalProperties").filter(|v| v.as_object().is_some() && brackets);
         let found = node["properties"].get(name).or(other);
-        node = found.ok_or("does not refer to a valid field")?;
+        node = found.ok_or(SchemaPathError::UnknownField)?;
     }
 
     Ok(node)

@@ -11,14 +11,58 @@ const MONTHS: &[&str] =
     &["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
 const DAYS: &[&str] = &["sun", "mon", "tue", "wed", "thu", "fri", "sat"];
 
-/// The minimum and maximum of each cron field, and the names of its values starting at the minimum.
-const FIELDS: [(i64, i64, &[&str]); 5] =
-    [(0, 59, &[]), (0, 23, &[]), (1, 31, &[]), (1, 12, MONTHS), (0, 6, DAYS)];
+/// The allowed values of one cron field.
+#[derive(Clone, Copy)]
+struct FieldBounds {
+    min: i64,
+    max: i64,
+    /// Names for the values, starting at `min`.
+    names: &'static [&'static str],
+}
+
+/// Minute, hour, day of month, month and day of week.
+const FIELDS: [FieldBounds; 5] = [
+    FieldBounds { min: 0, max: 59, names: &[] },
+    FieldBounds { min: 0, max: 23, names: &[] },
+    FieldBounds { min: 1, max: 31, names: &[] },
+    FieldBounds { min: 1, max: 12, names: MONTHS },
+    FieldBounds { min: 0, max: 6, names: DAYS },
+];
+
 const DESCRIPTORS: [&str; 7] =
     ["@yearly", "@annually", "@monthly", "@weekly", "@daily", "@midnight", "@hourly"];
 
-/// Validates a schedule and returns the parser's error message.
-pub(crate) fn validate_schedule(text: &str) -> Result<(), String> {
+/// A syntax error in a cron schedule.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ScheduleError {
+    #[error("provided bad location {0}: unknown time zone {0}")]
+    UnknownZone(String),
+    #[error("expected exactly 5 fields, found {}: [{}]", .0.len(), .0.join(" "))]
+    FieldCount(Vec<String>),
+    #[error("failed to parse duration @every {0}: time: invalid duration {quoted}", quoted = Value::from(.0.as_str()))]
+    InvalidDuration(String),
+    #[error("unrecognized descriptor: {0}")]
+    UnknownDescriptor(String),
+    #[error("too many hyphens: {0}")]
+    TooManyHyphens(String),
+    #[error("too many slashes: {0}")]
+    TooManySlashes(String),
+    #[error("beginning of range ({start}) below minimum ({min}): {range}")]
+    BelowMinimum { start: i64, min: i64, range: String },
+    #[error("end of range ({end}) above maximum ({max}): {range}")]
+    AboveMaximum { end: i64, max: i64, range: String },
+    #[error("beginning of range ({start}) beyond end of range ({end}): {range}")]
+    Reversed { start: i64, end: i64, range: String },
+    #[error("step of range should be a positive number: {0}")]
+    ZeroStep(String),
+    #[error("negative number ({number}) not allowed: {text}")]
+    Negative { number: i64, text: String },
+    #[error("failed to parse int from {0}: strconv.Atoi: parsing {quoted}: invalid syntax", quoted = Value::from(.0.as_str()))]
+    NotANumber(String),
+}
+
+/// Validates a schedule.
+pub(crate) fn validate_schedule(text: &str) -> Result<(), ScheduleError> {
     let mut text = text;
     if let Some((zone, rest)) = ["TZ=", "CRON_TZ="]
         .iter()
@@ -26,7 +70,7 @@ pub(crate) fn validate_schedule(text: &str) -> Result<(), String> {
         .and_then(|rest| rest.split_once(' '))
     {
         if !is_known_zone(zone) {
-            return Err(format!("provided bad location {zone}: unknown time zone {zone}"));
+            return Err(ScheduleError::UnknownZone(zone.to_owned()));
         }
         text = rest.trim();
     }
@@ -37,8 +81,7 @@ pub(crate) fn validate_schedule(text: &str) -> Result<(), String> {
 
     let fields: Vec<&str> = text.split_whitespace().collect();
     if fields.len() != FIELDS.len() {
-        let shown = fields.join(" ");
-        return Err(format!("expected exactly 5 fields, found {}: [{shown}]", fields.len()));
+        return Err(ScheduleError::FieldCount(fields.into_iter().map(str::to_owned).collect()));
     }
 
     let mut all = fields.iter().zip(FIELDS);
@@ -50,19 +93,17 @@ pub(crate) fn validate_schedule(text: &str) -> Result<(), String> {
     })
 }
 
-fn validate_descriptor(text: &str) -> Result<(), String> {
+fn validate_descriptor(text: &str) -> Result<(), ScheduleError> {
     match text.strip_prefix("@every ") {
         Some(every) if apimachinery::time::parse_duration(every).is_some() => Ok(()),
-        Some(every) => Err(format!(
-            "failed to parse duration {text}: time: invalid duration {}",
-            Value::from(every)
-        )),
+        Some(every) => Err(ScheduleError::InvalidDuration(every.to_owned())),
         None if DESCRIPTORS.contains(&text) => Ok(()),
-        None => Err(format!("unrecognized descriptor: {text}")),
+        None => Err(ScheduleError::UnknownDescriptor(text.to_owned())),
     }
 }
 
-fn validate_range(part: &str, (min, max, names): (i64, i64, &[&str])) -> Result<(), String> {
+fn validate_range(part: &str, bounds: FieldBounds) -> Result<(), ScheduleError> {
+    let FieldBounds { min, max, names } = bounds;
     let (ends, step) = part.split_once('/').map_or((part, None), |(e, s)| (e, Some(s)));
     let (first, last) = ends.split_once('-').map_or((ends, None), |(f, l)| (f, Some(l)));
     let number = |text: &str| {
@@ -77,7 +118,7 @@ fn validate_range(part: &str, (min, max, names): (i64, i64, &[&str])) -> Result<
         ("*" | "?", _) => (min, max),
         (_, Some(last)) if last.contains('-') => {
             number(first)?;
-            return Err(format!("too many hyphens: {part}"));
+            return Err(ScheduleError::TooManyHyphens(part.to_owned()));
         }
         (_, last) => {
             let start = number(first)?;
@@ -86,7 +127,9 @@ fn validate_range(part: &str, (min, max, names): (i64, i64, &[&str])) -> Result<
     };
 
     let every = match step {
-        Some(step) if step.contains('/') => return Err(format!("too many slashes: {part}")),
+        Some(step) if step.contains('/') => {
+            return Err(ScheduleError::TooManySlashes(part.to_owned()));
+        }
         Some(step) => parse_non_negative(step)?,
         None => 1,
     };
@@ -96,26 +139,23 @@ fn validate_range(part: &str, (min, max, names): (i64, i64, &[&str])) -> Result<
     }
 
     if start < min {
-        Err(format!("beginning of range ({start}) below minimum ({min}): {part}"))
+        Err(ScheduleError::BelowMinimum { start, min, range: part.to_owned() })
     } else if end > max {
-        Err(format!("end of range ({end}) above maximum ({max}): {part}"))
+        Err(ScheduleError::AboveMaximum { end, max, range: part.to_owned() })
     } else if start > end {
-        Err(format!("beginning of range ({start}) beyond end of range ({end}): {part}"))
+        Err(ScheduleError::Reversed { start, end, range: part.to_owned() })
     } else if every == 0 {
-        Err(format!("step of range should be a positive number: {part}"))
+        Err(ScheduleError::ZeroStep(part.to_owned()))
     } else {
         Ok(())
     }
 }
 
-fn parse_non_negative(text: &str) -> Result<i64, String> {
+fn parse_non_negative(text: &str) -> Result<i64, ScheduleError> {
     match text.parse::<i64>() {
-        Ok(n) if n < 0 => Err(format!("negative number ({n}) not allowed: {text}")),
+        Ok(n) if n < 0 => Err(ScheduleError::Negative { number: n, text: text.to_owned() }),
         Ok(n) => Ok(n),
-        Err(_) => Err(format!(
-            "failed to parse int from {text}: strconv.Atoi: parsing {}: invalid syntax",
-            Value::from(text)
-        )),
+        Err(_) => Err(ScheduleError::NotANumber(text.to_owned())),
     }
 }
 
@@ -177,7 +217,11 @@ mod tests {
         ];
 
         for (text, expected) in cases {
-            assert_eq!(validate_schedule(text).err().unwrap_or_default(), expected, "{text}");
+            assert_eq!(
+                validate_schedule(text).err().map(|error| error.to_string()).unwrap_or_default(),
+                expected,
+                "{text}"
+            );
         }
     }
 

@@ -1,6 +1,6 @@
 //! Validation of the OpenAPI string `format` in CRD schemas.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{Ipv4Addr, Ipv6Addr};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -29,10 +29,7 @@ pub(crate) fn matches_format(format: &str, text: &str) -> bool {
             r"(?i)^[-+]?0$|\d\.?\s*(([nuµm]?s|[mhdw]|hr|wk)([^a-z]|$)|nano|micro|milli|sec|min|hour|day|week)",
         ),
         "byte" => STANDARD.decode(text).is_ok(),
-        "cidr" => text.split_once('/').is_some_and(|(ip, bits)| {
-            let max_prefix_len = if ip.contains(':') { 128 } else { 32 };
-            ip.parse::<IpAddr>().is_ok() && bits.parse::<u8>().is_ok_and(|n| n <= max_prefix_len)
-        }),
+        "cidr" => cel::parse_cidr(text).is_some(),
         "ipv4" => text.parse::<Ipv4Addr>().is_ok(),
         "ipv6" => text.parse::<Ipv6Addr>().is_ok(),
         "mac" => matches_regex(
