@@ -1,4 +1,4 @@
-//! Feeds `instant` from libFuzzer.
+//! The libFuzzer entry point of the `instant` target.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| ironclad_fuzz::instant(data));

@@ -1,4 +1,4 @@
-//! Feeds `json_text` from libFuzzer.
+//! The libFuzzer entry point of the `json_text` target.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| ironclad_fuzz::json_text(data));

@@ -1,4 +1,4 @@
-//! Feeds `object` from libFuzzer.
+//! The libFuzzer entry point of the `object` target.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| ironclad_fuzz::object(data));

@@ -1,4 +1,4 @@
-//! Feeds `peer_message` from libFuzzer.
+//! The libFuzzer entry point of the `peer_message` target.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| ironclad_fuzz::peer_message(data));

@@ -1,4 +1,4 @@
-//! Feeds `protobuf` from libFuzzer.
+//! The libFuzzer entry point of the `protobuf` target.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| ironclad_fuzz::protobuf(data));

@@ -1,4 +1,4 @@
-//! Feeds `request` from libFuzzer.
+//! The libFuzzer entry point of the `request` target.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| ironclad_fuzz::request(data));

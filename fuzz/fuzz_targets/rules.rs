@@ -1,4 +1,4 @@
-//! Feeds `rules` from libFuzzer.
+//! The libFuzzer entry point of the `rules` target.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| ironclad_fuzz::rules(data));

@@ -1,4 +1,4 @@
-//! Feeds `spdy` from libFuzzer.
+//! The libFuzzer entry point of the `spdy` target.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| ironclad_fuzz::spdy(data));

@@ -1,4 +1,4 @@
-//! Feeds `store_record` from libFuzzer.
+//! The libFuzzer entry point of the `store_record` target.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| ironclad_fuzz::store_record(data));

@@ -62,7 +62,7 @@ pub struct InstallOptions {
     /// Pod CIDR of a new cluster, of the same IP families. Default: 10.244.0.0/16.
     pub pod_cidr: Option<String>,
     /// Where to install.
-    pub place: InstallTarget,
+    pub target: InstallTarget,
 }
 
 /// The settings of `ironclad uninstall`.
@@ -74,7 +74,7 @@ pub struct UninstallOptions {
     /// The options of the purge.
     pub purge_options: purge::PurgeOptions,
     /// Where to uninstall from.
-    pub place: InstallTarget,
+    pub target: InstallTarget,
 }
 
 /// The host or disk image to install to.
@@ -263,32 +263,32 @@ fn shared_binaries() -> anyhow::Result<Vec<InstalledFile>> {
 
 /// Runs `install`.
 pub fn install(args: &InstallOptions) -> anyhow::Result<()> {
-    let place = &args.place;
-    let data_dir = place.data_dir();
+    let target = &args.target;
+    let data_dir = target.data_dir();
     daemon::net::tls::install_provider();
 
-    if worker::is_installed_worker(place)? || worker::is_joining(args) {
+    if worker::is_installed_worker(target)? || worker::is_joining(args) {
         return worker::install(args, &data_dir);
     }
     if args.discover {
         return daemon::block_on(control_plane::remember_servers(&data_dir));
     }
 
-    place.check_prerequisites()?;
+    target.check_prerequisites()?;
     let has_units = match NodeCredentials::open(&data_dir)? {
         Some(member) => {
             member.config.initial_cluster.is_some()
                 && data_dir.installed_pki().is_some()
-                && !place.resolve(&unit_path("ironclad")).exists()
+                && !target.resolve(&unit_path("ironclad")).exists()
         }
         None if args.invitation.control_plane => {
             ensure!(
-                place.root.is_none(),
+                target.root.is_none(),
                 "--control-plane cannot be used with --root, because joining the control \
                      plane needs the host's address"
             );
 
-            if !args.one_process && !place.dry_run {
+            if !args.one_process && !target.dry_run {
                 enroll(args, &data_dir)?;
             }
             !args.one_process
@@ -305,7 +305,7 @@ pub fn install(args: &InstallOptions) -> anyhow::Result<()> {
     }
 
     // Ignore a unit that is left over from joining another cluster.
-    let service = std::fs::read_to_string(place.resolve(&unit_path("ironclad"))).ok();
+    let service = std::fs::read_to_string(target.resolve(&unit_path("ironclad"))).ok();
     let service = service.filter(|unit| unit.contains(EXEC_START_UP));
     if args.one_process || service.is_some() {
         ensure!(
@@ -317,10 +317,10 @@ pub fn install(args: &InstallOptions) -> anyhow::Result<()> {
 
     if !args.only.is_empty() {
         let chosen = DAEMONS.iter().filter(|daemon| args.only.iter().any(|n| n == daemon.name));
-        let cluster = place.networks()?;
+        let cluster = target.networks()?;
         return chosen
             .into_iter()
-            .try_for_each(|daemon| place.upgrade_daemon(daemon, &cluster, false));
+            .try_for_each(|daemon| target.upgrade_daemon(daemon, &cluster, false));
     }
 
     if data_dir.pki().exists() && data_dir.installed_pki().is_none() {
@@ -342,7 +342,7 @@ fn enroll(args: &InstallOptions, data_dir: &DataDir) -> anyhow::Result<()> {
          joining another"
     );
 
-    let pki = args.place.resolve(CONFIG_DIR).join("pki");
+    let pki = args.target.resolve(CONFIG_DIR).join("pki");
     for dir in [data_dir.dir(), pki.as_path()] {
         std::fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
     }
@@ -353,18 +353,18 @@ fn enroll(args: &InstallOptions, data_dir: &DataDir) -> anyhow::Result<()> {
 }
 
 /// Installs the shared binaries and drop-ins. Returns whether the services must restart.
-fn install_shared_files(place: &InstallTarget) -> anyhow::Result<bool> {
-    place.install_files(&shared_binaries()?)?;
-    place.install_files(
+fn install_shared_files(target: &InstallTarget) -> anyhow::Result<bool> {
+    target.install_files(&shared_binaries()?)?;
+    target.install_files(
         &DROP_INS.map(|(name, text)| InstalledFile::text(format!("{UNIT_DIR}/{name}"), text)),
     )
 }
 
 /// Installs one service per daemon.
 fn install_separate_services(args: &InstallOptions, data_dir: &DataDir) -> anyhow::Result<()> {
-    let place = &args.place;
+    let target = &args.target;
     let cluster = args.networks()?;
-    let before = std::fs::read_to_string(place.resolve(ENVIRONMENT_FILE)).unwrap_or_default();
+    let before = std::fs::read_to_string(target.resolve(ENVIRONMENT_FILE)).unwrap_or_default();
     let known = |key: &str| environment_value(&before, key);
     let node = args.invitation.node_name.clone().or(known(NODE_NAME).map(str::to_owned));
     let node = node.or(NodeCredentials::open(data_dir)?.map(|member| member.config.node));
@@ -376,7 +376,7 @@ fn install_separate_services(args: &InstallOptions, data_dir: &DataDir) -> anyho
 
         // The host's address changed. The timer does not act on this, because the address may be
         // gone only briefly.
-        if place.root.is_none()
+        if target.root.is_none()
             && !args.certificates
             && !addresses.iter().copied().all(host_address::is_local_address)
         {
@@ -385,7 +385,7 @@ fn install_separate_services(args: &InstallOptions, data_dir: &DataDir) -> anyho
     }
 
     // An image will boot on a host with other addresses.
-    if addresses.is_empty() && place.root.is_none() {
+    if addresses.is_empty() && target.root.is_none() {
         addresses = host_address::host_addresses(&cluster.service_cidr);
     }
     let first =
@@ -394,11 +394,11 @@ fn install_separate_services(args: &InstallOptions, data_dir: &DataDir) -> anyho
     // Leave the networking of an older or hand-written store configuration unchanged.
     let manages_store_network = known(control_plane::PEER_LISTEN).is_some()
         || data_dir.member().exists()
-        || !place.resolve(&DAEMONS[0].settings_file()).exists();
+        || !target.resolve(&DAEMONS[0].settings_file()).exists();
 
-    if !place.dry_run {
+    if !target.dry_run {
         // The store's configuration file may name another directory, which the store checks itself.
-        let has_default_store = place
+        let has_default_store = target
             .settings::<store::Config>("store")
             .is_ok_and(|store| Path::new(&store.data_dir) == Path::new(DATA_DIR).join("store"));
 
@@ -412,39 +412,39 @@ fn install_separate_services(args: &InstallOptions, data_dir: &DataDir) -> anyho
     }
 
     let mut more = Vec::new();
-    if manages_store_network && !place.dry_run {
-        daemon::private_files::create_dir(&place.resolve(CONFIG_DIR).join("pki"))
+    if manages_store_network && !target.dry_run {
+        daemon::private_files::create_dir(&target.resolve(CONFIG_DIR).join("pki"))
             .context("create the PKI directory")?;
         more = control_plane::store_environment(data_dir, first)?;
     }
     if args.certificates {
-        let renewed = place.ensure_certificates(&node, &addresses, &cluster, false)?;
-        return place.for_each_daemon(renewed, |daemon, restart_pending| {
-            match restart_pending && place.root.is_none() {
-                true => place.systemctl(&["try-restart", &daemon.service()]),
+        let renewed = target.ensure_certificates(&node, &addresses, &cluster, false)?;
+        return target.for_each_daemon(renewed, |daemon, restart_pending| {
+            match restart_pending && target.root.is_none() {
+                true => target.systemctl(&["try-restart", &daemon.service()]),
                 false => Ok(()),
             }
         });
     }
-    let mut changed = install_shared_files(place)?;
-    let environment_changed = place.install_file(&InstalledFile::text(
+    let mut changed = install_shared_files(target)?;
+    let environment_changed = target.install_file(&InstalledFile::text(
         ENVIRONMENT_FILE.to_owned(),
         &render_environment(&before, &node, &addresses, &more),
     ))?;
-    changed |= place.ensure_certificates(&node, &addresses, &cluster, environment_changed)?;
-    place.for_each_daemon(changed || environment_changed, |daemon, restart_pending| {
-        place.upgrade_daemon(daemon, &cluster, restart_pending)?;
-        if daemon.name == "store" && manages_store_network && place.is_live() {
+    changed |= target.ensure_certificates(&node, &addresses, &cluster, environment_changed)?;
+    target.for_each_daemon(changed || environment_changed, |daemon, restart_pending| {
+        target.upgrade_daemon(daemon, &cluster, restart_pending)?;
+        if daemon.name == "store" && manages_store_network && target.is_live() {
             daemon::block_on(control_plane::wait_until_voting(data_dir, first))?;
         }
         Ok(())
     })?;
-    TIMERS.iter().try_for_each(|timer| place.start_service(timer, false))?;
-    if !place.is_live() {
+    TIMERS.iter().try_for_each(|timer| target.start_service(timer, false))?;
+    if !target.is_live() {
         return Ok(());
     }
     daemon::block_on(crate::readiness::wait_until_ready(data_dir, Some(&node)))?;
-    daemon::block_on(control_plane::publish_cluster_info(place, first))?;
+    daemon::block_on(control_plane::publish_cluster_info(target, first))?;
     outln!("The cluster is ready. Try:\n  export KUBECONFIG={}", data_dir.kubeconfig().display());
     outln!("  kubectl get nodes");
     Ok(())
@@ -453,7 +453,7 @@ fn install_separate_services(args: &InstallOptions, data_dir: &DataDir) -> anyho
 impl InstallOptions {
     /// Returns the cluster's CIDRs. Fails if the flags would change those of an existing cluster.
     fn networks(&self) -> anyhow::Result<proxy::Config> {
-        let before = self.place.networks()?;
+        let before = self.target.networks()?;
         let mut wanted = before.clone();
         if let Some(cidr) = &self.pod_cidr {
             wanted.pod_cidr.clone_from(cidr);
@@ -465,7 +465,7 @@ impl InstallOptions {
         daemon::Config::validate(&mut wanted)?;
         let same =
             (&wanted.pod_cidr, &wanted.service_cidr) == (&before.pod_cidr, &before.service_cidr);
-        let is_configured = self.place.resolve(&format!("{CONFIG_DIR}/proxy.toml")).exists();
+        let is_configured = self.target.resolve(&format!("{CONFIG_DIR}/proxy.toml")).exists();
 
         ensure!(
             same || !is_configured,
@@ -483,8 +483,8 @@ fn install_single_service(
     data_dir: &DataDir,
     before: Option<&str>,
 ) -> anyhow::Result<()> {
-    let place = &args.place;
-    let has_separate_services = place.resolve(&unit_path(&DAEMONS[0].service())).exists();
+    let target = &args.target;
+    let has_separate_services = target.resolve(&unit_path(&DAEMONS[0].service())).exists();
     ensure!(
         !has_separate_services,
         "cannot use --one-process: this cluster runs one service per daemon. Delete it \
@@ -516,9 +516,9 @@ fn install_single_service(
     );
 
     let start = known.map_or_else(|| format!("{EXEC_START_UP}{flags}"), str::to_owned);
-    place.start_single_service(&SINGLE_SERVICE_UNIT.replace(EXEC_START_JOIN, &start))?;
+    target.start_single_service(&SINGLE_SERVICE_UNIT.replace(EXEC_START_JOIN, &start))?;
 
-    if !place.is_live() {
+    if !target.is_live() {
         return Ok(());
     }
 
@@ -534,15 +534,15 @@ fn install_single_service(
 
 /// Installs the single service of a joined host, joining first if needed.
 fn install_joined_service(args: &InstallOptions, data_dir: &DataDir) -> anyhow::Result<()> {
-    let place = &args.place;
-    if !data_dir.member().exists() && !place.dry_run {
+    let target = &args.target;
+    if !data_dir.member().exists() && !target.dry_run {
         crate::enrollment::enroll(&args.invitation, data_dir)?;
     }
-    if !place.dry_run && rejoin_if_expired(&args.invitation, data_dir)? && place.is_live() {
-        place.systemctl(&["try-restart", "ironclad"])?;
+    if !target.dry_run && rejoin_if_expired(&args.invitation, data_dir)? && target.is_live() {
+        target.systemctl(&["try-restart", "ironclad"])?;
     }
 
-    place.start_single_service(SINGLE_SERVICE_UNIT)
+    target.start_single_service(SINGLE_SERVICE_UNIT)
 }
 
 /// Returns the value of a variable in an environment file.
@@ -579,11 +579,11 @@ fn render_environment(
 
 /// Runs `uninstall`.
 pub fn uninstall(args: &UninstallOptions) -> anyhow::Result<()> {
-    let place = &args.place;
-    let data_dir = place.data_dir();
+    let target = &args.target;
+    let data_dir = target.data_dir();
 
     // Leave while the store is still running: the removal may need its vote.
-    if args.purge && place.is_live() {
+    if args.purge && target.is_live() {
         leave::leave_control_plane(&data_dir, args.purge_options.force)?;
     }
 
@@ -592,30 +592,30 @@ pub fn uninstall(args: &UninstallOptions) -> anyhow::Result<()> {
         vec![format!("{UNIT_DIR}/ironclad-.service.d"), INSTALLED_IMAGES_DIR.to_owned()];
     files.push(format!("{UNIT_DIR}/ironclad-node-agent.service.d"));
     files.extend(DROP_INS.map(|(name, _)| format!("{UNIT_DIR}/{name}")));
-    let now = if place.root.is_none() { &["--now"][..] } else { &[] };
-    for timer in TIMERS.into_iter().filter(|timer| place.resolve(UNIT_DIR).join(timer).exists()) {
-        place.systemctl(&[&["disable", "--quiet"], now, &[timer]].concat())?;
+    let now = if target.root.is_none() { &["--now"][..] } else { &[] };
+    for timer in TIMERS.into_iter().filter(|timer| target.resolve(UNIT_DIR).join(timer).exists()) {
+        target.systemctl(&[&["disable", "--quiet"], now, &[timer]].concat())?;
     }
 
     // Stop services in reverse dependency order.
     for name in names.rev() {
-        if place.resolve(&unit_path(&name)).exists() {
-            place.systemctl(&[&["disable", "--quiet"], now, &[&name]].concat())?;
+        if target.resolve(&unit_path(&name)).exists() {
+            target.systemctl(&[&["disable", "--quiet"], now, &[&name]].concat())?;
             files.push(unit_path(&name));
         }
         files.push(format!("{BIN_DIR}/{name}"));
     }
 
     if args.purge {
-        purge_data(place, &data_dir, args.purge_options)?;
+        purge_data(target, &data_dir, args.purge_options)?;
 
         files.extend(DAEMONS.iter().map(DaemonSpec::settings_file));
         files.extend([ENVIRONMENT_FILE, RESTART_PENDING_FILE, LOG_DIR].map(str::to_owned));
         files.push(format!("{CONFIG_DIR}/pki"));
     }
 
-    for file in files.iter().map(|file| place.resolve(file)).filter(|file| file.exists()) {
-        if place.dry_run {
+    for file in files.iter().map(|file| target.resolve(file)).filter(|file| file.exists()) {
+        if target.dry_run {
             outln!("would remove {}", file.display());
             continue;
         }
@@ -627,16 +627,16 @@ pub fn uninstall(args: &UninstallOptions) -> anyhow::Result<()> {
         }
     }
 
-    let settings = place.resolve(CONFIG_DIR);
-    if args.purge && !place.dry_run {
+    let settings = target.resolve(CONFIG_DIR);
+    if args.purge && !target.dry_run {
         purge::remove_if_empty(&settings).with_context(|| format!("cannot delete {CONFIG_DIR}"))?;
         if settings.exists() {
             outln!("Kept {}, which has files that Ironclad did not create.", settings.display());
         }
     }
 
-    if place.root.is_none() {
-        place.systemctl(&["daemon-reload"])?;
+    if target.root.is_none() {
+        target.systemctl(&["daemon-reload"])?;
     }
     if !args.purge {
         outln!("Kept {CONFIG_DIR}, {DATA_DIR} and containers. Use --purge to delete them.");
@@ -646,7 +646,7 @@ pub fn uninstall(args: &UninstallOptions) -> anyhow::Result<()> {
 
 /// Purges the data directory of an installation, if it has one.
 fn purge_data(
-    place: &InstallTarget,
+    target: &InstallTarget,
     data_dir: &DataDir,
     options: purge::PurgeOptions,
 ) -> anyhow::Result<()> {
@@ -654,10 +654,10 @@ fn purge_data(
         return Ok(());
     };
 
-    if place.dry_run {
+    if target.dry_run {
         outln!("would delete the cluster's data in {}", data_dir.dir().display());
         Ok(())
-    } else if place.is_live() {
+    } else if target.is_live() {
         purge::run(data_dir, &marker, options)
     } else {
         purge::delete_files(data_dir, &marker, options)

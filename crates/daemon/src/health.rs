@@ -1,4 +1,4 @@
-//! Readiness, and the small HTTP server behind `/healthz`, `/livez`, `/readyz` and `/metrics`.
+//! The readiness state of a process, which `net::health_endpoints` serves.
 
 use std::sync::Arc;
 

@@ -16,7 +16,7 @@ pub enum RequestError {
     /// The caller is unauthorized, or the auth change is invalid.
     #[error(transparent)]
     Auth(#[from] AuthError),
-    /// It was not committed in time; it may still be.
+    /// The proposal was not committed in time. It may still be committed later.
     #[error("etcdserver: request timed out")]
     Timeout,
     /// The leader changed, and the new leader's first entry committed without the proposal. It may

@@ -70,7 +70,7 @@ struct NodeSelection {
 #[derive(Debug, clap::Args)]
 pub(crate) struct ListArgs {
     #[command(flatten)]
-    place: NodeSelection,
+    nodes: NodeSelection,
     /// Show only images whose name contains this text
     #[arg(value_name = "TEXT")]
     name: Option<String>,
@@ -87,7 +87,7 @@ pub(crate) struct ListArgs {
          --node node-a")]
 pub(crate) struct LoadArgs {
     #[command(flatten)]
-    place: NodeSelection,
+    nodes: NodeSelection,
     /// Archives to load, or - for standard input
     #[arg(required = true, value_name = "FILE|-")]
     files: Vec<PathBuf>,
@@ -100,7 +100,7 @@ pub(crate) struct LoadArgs {
   ironclad image pull registry.example/web:1 --username ann --password-stdin < password")]
 pub(crate) struct PullArgs {
     #[command(flatten)]
-    place: NodeSelection,
+    nodes: NodeSelection,
     /// Images to pull
     #[arg(required = true, value_name = "IMAGE")]
     images: Vec<String>,
@@ -119,7 +119,7 @@ pub(crate) struct PullArgs {
 #[derive(Debug, clap::Args)]
 pub(crate) struct RemoveArgs {
     #[command(flatten)]
-    place: NodeSelection,
+    nodes: NodeSelection,
     /// Images to remove, by name or ID prefix
     #[arg(required = true, value_name = "IMAGE")]
     images: Vec<String>,
@@ -193,7 +193,7 @@ async fn local_images_channel(data_dir: &DataDir) -> anyhow::Result<Channel> {
 }
 
 async fn list_images(args: &ListArgs) -> anyhow::Result<()> {
-    let nodes = args.place.open().await?;
+    let nodes = args.nodes.open().await?;
     let mut found = Vec::new();
     let mut errors = Vec::new();
 
@@ -295,7 +295,7 @@ async fn pull(args: &PullArgs) -> anyhow::Result<()> {
 
     let password = password.trim_end_matches(['\r', '\n']);
     let credentials = read_credentials_file(args.authfile.as_deref())?;
-    let nodes = args.place.open().await?;
+    let nodes = args.nodes.open().await?;
 
     for image in &args.images {
         let login = match &args.username {
@@ -369,7 +369,7 @@ async fn pull_on_nodes(
 }
 
 async fn remove_images(args: &RemoveArgs) -> anyhow::Result<()> {
-    let nodes = args.place.open().await?;
+    let nodes = args.nodes.open().await?;
     for image in &args.images {
         let mut found = false;
         for node in &nodes.names {
@@ -396,7 +396,7 @@ async fn remove_images(args: &RemoveArgs) -> anyhow::Result<()> {
 }
 
 async fn load(args: &LoadArgs) -> anyhow::Result<()> {
-    let nodes = args.place.open().await?;
+    let nodes = args.nodes.open().await?;
     for path in &args.files {
         let file = open_archive(path)?;
         for node in &nodes.names {

@@ -43,7 +43,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "CIDR")]
     pod_cidr: Option<String>,
     #[command(flatten)]
-    place: TargetFlags,
+    target: TargetFlags,
 }
 
 impl From<Args> for InstallOptions {
@@ -57,7 +57,7 @@ impl From<Args> for InstallOptions {
             address: args.address,
             service_cidr: args.service_cidr,
             pod_cidr: args.pod_cidr,
-            place: args.place.into(),
+            target: args.target.into(),
         }
     }
 }
@@ -71,7 +71,7 @@ pub(crate) struct UninstallArgs {
     #[command(flatten)]
     purge_options: PurgeFlags,
     #[command(flatten)]
-    place: TargetFlags,
+    target: TargetFlags,
 }
 
 impl From<UninstallArgs> for UninstallOptions {
@@ -79,7 +79,7 @@ impl From<UninstallArgs> for UninstallOptions {
         Self {
             purge: args.purge,
             purge_options: args.purge_options.into(),
-            place: args.place.into(),
+            target: args.target.into(),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `ironclad status`, and waiting for a cluster to become ready.
+//! `ironclad status`: shows the state of the cluster on this host.
 
 use daemon::outln;
 use std::path::PathBuf;

@@ -63,10 +63,10 @@ impl InstallTarget {
     /// Returns the cluster's CIDRs, from the join configuration or else the proxy's configuration.
     pub(super) fn networks(&self) -> anyhow::Result<proxy::Config> {
         let mut networks: proxy::Config = self.settings("proxy")?;
-        if let Some(NodeCredentials { config: place, .. }) =
+        if let Some(NodeCredentials { config: target, .. }) =
             NodeCredentials::open(&self.data_dir())?
         {
-            (networks.pod_cidr, networks.service_cidr) = (place.pod_cidr, place.service_cidr);
+            (networks.pod_cidr, networks.service_cidr) = (target.pod_cidr, target.service_cidr);
         }
 
         Ok(networks)

@@ -43,13 +43,13 @@ pub(super) fn is_joining(args: &InstallOptions) -> bool {
     args.invitation.server.is_some()
         && !args.invitation.control_plane
         && !args.one_process
-        && !args.place.data_dir().member().exists()
-        && (args.place.root.is_none() || !args.address.is_empty())
+        && !args.target.data_dir().member().exists()
+        && (args.target.root.is_none() || !args.address.is_empty())
 }
 
 /// Runs `install` on a worker, interactively or from the timer.
 pub(super) fn install(args: &InstallOptions, data_dir: &DataDir) -> anyhow::Result<()> {
-    let host = &args.place;
+    let host = &args.target;
     host.check_prerequisites()?;
     ensure!(!args.one_process, "cannot use --one-process: this worker runs one service per daemon");
     let only: Vec<&str> = args.only.iter().map(String::as_str).collect();
@@ -167,7 +167,7 @@ fn worker_addresses(
     args: &InstallOptions,
     member: &NodeCredentials,
 ) -> anyhow::Result<Vec<IpAddr>> {
-    let host = &args.place;
+    let host = &args.target;
     let before = std::fs::read_to_string(host.resolve(ENVIRONMENT_FILE)).unwrap_or_default();
     let known = environment_value(&before, NODE_IP).into_iter().flat_map(|local| local.split(','));
     let known: Vec<IpAddr> = known.filter_map(|local| local.parse().ok()).collect();

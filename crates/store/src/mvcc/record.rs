@@ -101,7 +101,7 @@ impl MvccMetadata {
         out
     }
 
-    /// Reads what [`Summary::encode`] wrote.
+    /// Reads what [`MvccMetadata::encode`] wrote.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let mut numbers = bytes.chunks_exact(8).map(|c| c.try_into().map_or(0, i64::from_le_bytes));
