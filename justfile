@@ -159,9 +159,9 @@ compare *kinds:
     integration-tests/compare/run.sh "{{target}}/debug/ironclad" {{kinds}}
 
 # Run the control plane scenarios against the Kubernetes binaries in KUBERNETES_BIN (needs root)
-compare-stories name="":
+compare-scenarios name="":
     cargo build --workspace --bins --tests
-    integration-tests/compare/stories.sh "{{target}}/debug" {{name}}
+    integration-tests/compare/scenarios.sh "{{target}}/debug" {{name}}
 
 # Record the decisions of the kube-scheduler in KUBERNETES_BIN as test data
 record-placements:

@@ -11,7 +11,7 @@ mod controllers;
 mod datastore;
 mod network;
 mod node;
-mod scripts;
+mod scenarios;
 mod volumes;
 
 use std::process::ExitCode;
@@ -38,7 +38,7 @@ fn main() -> ExitCode {
         datastore::trials(),
         network::trials(),
         node::trials(),
-        scripts::trials(),
+        scenarios::trials(),
         volumes::trials(),
     ];
 

@@ -18,16 +18,24 @@ use apimachinery::schema::{self, Ref, Str};
 
 mod admissionregistration;
 mod apiextensions;
+mod apiregistration;
 mod apps;
 mod auth;
 mod autoscaling;
 mod batch;
+mod certificates;
+mod coordination;
 mod core;
+mod discovery;
+mod events;
+mod flowcontrol;
 mod metrics;
 mod networking;
+mod node;
 mod policy;
 mod rbac;
 mod resource;
+mod scheduling;
 mod storage;
 
 /// One API group with its versions, preferred first.
@@ -54,25 +62,25 @@ impl Catalog {
         let mut resources = Vec::with_capacity(96);
         for definitions in [
             core::RESOURCES,
-            networking::API_REGISTRATION,
+            apiregistration::RESOURCES,
             apps::RESOURCES,
-            policy::EVENTS,
+            events::RESOURCES,
             auth::RESOURCES,
             autoscaling::RESOURCES,
             batch::RESOURCES,
-            networking::CERTIFICATES,
+            certificates::RESOURCES,
             networking::RESOURCES,
             policy::RESOURCES,
             rbac::RESOURCES,
             storage::RESOURCES,
             admissionregistration::RESOURCES,
             apiextensions::RESOURCES,
-            policy::SCHEDULING,
-            policy::COORDINATION,
-            policy::NODE,
-            networking::DISCOVERY,
+            scheduling::RESOURCES,
+            coordination::RESOURCES,
+            node::RESOURCES,
+            discovery::RESOURCES,
             resource::RESOURCES,
-            policy::FLOWCONTROL,
+            flowcontrol::RESOURCES,
         ] {
             resources.extend(definitions.iter().map(|row| Arc::new(row.to_resource())));
         }

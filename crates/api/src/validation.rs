@@ -13,14 +13,17 @@ pub mod batch;
 pub mod certificates;
 pub mod core;
 pub mod custom_resource;
+pub mod discovery;
 pub mod events;
 pub mod flowcontrol;
 mod ip;
 pub mod meta;
 pub mod networking;
-pub mod other_groups;
+pub mod node;
+pub mod policy;
 pub mod rbac;
 pub mod resource;
+pub mod scheduling;
 pub mod storage;
 
 pub use core::affinity::validate_node_affinity;
@@ -373,6 +376,21 @@ pub(crate) fn validate_int_or_percent(path: FieldPath<'_>, v: &Value, errs: &mut
 pub(crate) fn validate_max_100_percent(path: FieldPath<'_>, v: &Value, errs: &mut FieldErrors) {
     if apimachinery::intstr::parse_percent(v).is_some_and(|p| p > 100) {
         errs.invalid(path, v.clone(), "must not be greater than 100%");
+    }
+}
+
+/// Validates that an update does not change these top-level fields.
+pub(crate) fn validate_immutable(
+    new: &Value,
+    old: Option<&Value>,
+    fields: &[&str],
+    errs: &mut FieldErrors,
+) {
+    let Some(old) = old else { return };
+    for f in fields {
+        if new[*f] != old[*f] {
+            errs.invalid(*f, new[*f].clone(), FIELD_IMMUTABLE);
+        }
     }
 }
 

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::core::volumes::validate_csi_name;
-use super::other_groups::validate_immutable;
+use super::validate_immutable;
 use super::{
     FIELD_IMMUTABLE, FieldPath, NON_NEGATIVE, add_invalid, validate_enum, validate_label_selector,
     validate_non_negative, validate_optional_enum, validate_required_enum,

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Usage: stories.sh BUILD [NAME]
+# Usage: scenarios.sh BUILD [NAME]
 #
 # Runs the control plane scenarios against upstream Kubernetes in KUBERNETES_BIN to validate their expectations.
 # BUILD is cargo's `debug` directory. Scenarios for Ironclad-only or newer features fail. Requires root.
@@ -42,6 +42,6 @@ ironclad:*) echo "Kubernetes has no such command" && exit 1 ;;
     dir=$(mktemp -d) && trap 'rm -rf "$dir"' EXIT
     install -D "$(find "$BUILD/deps" -name 'daemons*' -executable -exec ls -t {} + | head -n 1)" "$dir/deps/daemons"
     cp "$0" "$dir/ironclad"
-    "$dir/deps/daemons" --include-ignored "root_story_${2:-}"
+    "$dir/deps/daemons" --include-ignored "root_scenario_${2:-}"
     ;;
 esac

@@ -1,4 +1,4 @@
-//! Runs the scripted tests in `stories/` against real clusters. The README there describes the
+//! Runs the scripted tests in `scenarios/` against real clusters. The README there describes the
 //! language.
 
 use std::collections::BTreeMap;
@@ -27,9 +27,9 @@ ironclad() { verb=$1; shift; $program $verb --data-dir $dir -n $ns "$@"; }
 pub(crate) fn trials() -> Vec<Trial> {
     let mut trials = Vec::new();
     let kubectl = host::command_succeeds("kubectl", &["version", "--client"]);
-    for (dir, prefix) in [("control-plane", "root_story"), ("node", "root_node_story")] {
-        let files = repo_path("integration-tests/stories").join(dir).read_dir();
-        for file in files.expect("the stories are there").flatten().map(|file| file.path()) {
+    for (dir, prefix) in [("control-plane", "root_scenario"), ("node", "root_node_scenario")] {
+        let files = repo_path("integration-tests/scenarios").join(dir).read_dir();
+        for file in files.expect("the scenarios are there").flatten().map(|file| file.path()) {
             let name = format!("{prefix}_{}", file.file_stem().unwrap_or_default().display());
             if name.ends_with("_kubectl") && !kubectl {
                 eprintln!("kubectl is not installed, skipping {name}");

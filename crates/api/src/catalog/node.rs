@@ -1,0 +1,12 @@
+//! Resource definitions for the `node.k8s.io` group.
+
+use super::ResourceDef;
+use crate::{printers, validation};
+
+pub(super) const RESOURCES: &[ResourceDef] =
+    &[ResourceDef::cluster(("node.k8s.io", "v1"), "RuntimeClass", "runtimeclasses")
+        .create_on_update()
+        .update_requires_resource_version()
+        .columns("Name, Handler, Age", printers::other_groups::print_runtime_class)
+        .validator(validation::node::validate_runtime_class)
+        .warnings(crate::warnings::runtime_class_warnings)];
