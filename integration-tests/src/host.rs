@@ -113,6 +113,12 @@ pub fn missing_among(needs: &[&str]) -> Vec<&'static str> {
     missing_prerequisites().into_iter().filter(|what| needs.contains(what)).collect()
 }
 
+/// Returns kubectl as a missing prerequisite if it is not installed.
+#[must_use]
+pub fn missing_kubectl() -> Option<&'static str> {
+    (!command_succeeds("kubectl", &["version", "--client"])).then_some("kubectl")
+}
+
 /// Returns the prerequisites for running pods that this host is missing.
 #[must_use]
 pub fn missing_prerequisites() -> Vec<&'static str> {

@@ -1,4 +1,4 @@
-//! Runs the scripted tests in `scenarios/` against real clusters. The README there describes the
+//! Runs the scenarios in `scenarios/` against real clusters. The README there describes the
 //! language.
 
 use std::collections::BTreeMap;
@@ -26,25 +26,24 @@ ironclad() { verb=$1; shift; $program $verb --data-dir $dir -n $ns "$@"; }
 
 pub(crate) fn trials() -> Vec<Trial> {
     let mut trials = Vec::new();
-    let kubectl = host::command_succeeds("kubectl", &["version", "--client"]);
     for (dir, prefix) in [("control-plane", "root_scenario"), ("node", "root_node_scenario")] {
         let files = repo_path("integration-tests/scenarios").join(dir).read_dir();
         for file in files.expect("the scenarios are there").flatten().map(|file| file.path()) {
             let name = format!("{prefix}_{}", file.file_stem().unwrap_or_default().display());
-            if name.ends_with("_kubectl") && !kubectl {
-                eprintln!("kubectl is not installed, skipping {name}");
-                continue;
+            let mut missing = host::missing_prerequisites();
+            if name.ends_with("_kubectl") {
+                missing.extend(host::missing_kubectl());
             }
 
-            let test = move || host::block_on(run_script(&file, dir == "node"));
-            trials.push(host::trial_unless_missing(&host::missing_prerequisites(), name, test));
+            let test = move || host::block_on(run_scenario(&file, dir == "node"));
+            trials.push(host::trial_unless_missing(&missing, name, test));
         }
     }
 
     trials
 }
 
-async fn run_script(file: &Path, node: bool) -> anyhow::Result<()> {
+async fn run_scenario(file: &Path, node: bool) -> anyhow::Result<()> {
     let cluster = if node { Cluster::with_node()? } else { Cluster::new()? };
     std::fs::create_dir_all(cluster.dir())?;
     std::fs::write(cluster.dir().join("ingress.toml"), "external_names = true")?;

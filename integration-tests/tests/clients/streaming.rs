@@ -17,13 +17,11 @@ const READER_PAUSE: Duration = Duration::from_secs(12);
 const POD_OVERRIDES: &str = r#"{"spec":{"hostNetwork":true,"terminationGracePeriodSeconds":1}}"#;
 
 pub(crate) fn trials() -> Vec<Trial> {
-    let mut lacks = host::missing_prerequisites();
-    lacks.extend(
-        (!host::command_succeeds("kubectl", &["version", "--client"])).then_some("kubectl"),
-    );
+    let mut missing = host::missing_prerequisites();
+    missing.extend(host::missing_kubectl());
 
     host::trials_unless_missing(
-        &lacks,
+        &missing,
         vec![
             ("root_node_exec_output_survives_a_paused_reader", exec_survives_paused_reader),
             ("root_node_port_forward_survives_a_connection_reset", port_forward_survives_reset),

@@ -31,13 +31,11 @@ spec:
 ";
 
 pub(crate) fn trials() -> Vec<Trial> {
-    let mut lacks = host::missing_prerequisites();
-    lacks.extend(
-        (!host::command_succeeds("kubectl", &["version", "--client"])).then_some("kubectl"),
-    );
+    let mut missing = host::missing_prerequisites();
+    missing.extend(host::missing_kubectl());
 
     host::trials_unless_missing(
-        &lacks,
+        &missing,
         vec![
             ("root_node_every_subcommand_runs", every_subcommand_runs),
             ("root_cli_uses_a_kubeconfig_that_kubectl_edited", edited_kubeconfig_is_used),

@@ -45,9 +45,7 @@ const LAG_MAX: Duration = Duration::from_secs(5);
 
 pub(crate) fn trials() -> Vec<Trial> {
     let mut missing = host::missing_prerequisites();
-    missing.extend(
-        (!host::command_succeeds("kubectl", &["version", "--client"])).then_some("kubectl"),
-    );
+    missing.extend(host::missing_kubectl());
 
     let mut trials = host::trials(vec![
         ("root_node_hosts_join", || host::block_on(hosts_join())),

@@ -15,9 +15,7 @@ use crate::node::pods::pod;
 
 pub(crate) fn trials() -> Vec<Trial> {
     let mut missing = host::missing_prerequisites();
-    missing.extend(
-        (!host::command_succeeds("kubectl", &["version", "--client"])).then_some("kubectl"),
-    );
+    missing.extend(host::missing_kubectl());
 
     host::trials_each(vec![
         (
