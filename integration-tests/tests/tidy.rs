@@ -61,10 +61,6 @@ const REMAINING_CYCLES: &[(&str, &str)] = &[
     ("crates/cel", "eval functions lexer library parser"),
     ("crates/client", "batch client"),
     ("crates/daemon", "context health net"),
-    (
-        "crates/node-agent",
-        "cm config eviction host images logs node_shutdown node_status plugin_manager pod pod_workers prober runtime server static_pods stats status_manager volumes",
-    ),
     ("crates/proxy", "config linux network_policy pod_network proxier"),
     ("crates/scheduler", "explain schedule_one"),
     ("crates/scheduler", "framework plugins"),

@@ -10,7 +10,7 @@ use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::Taint;
 use serde::{Deserialize, Serialize};
 
-use crate::cm::allocatable::NodeAllocatableConfig;
+use crate::cm::allocatable::{AllocatableSettings, NodeAllocatableConfig};
 use crate::cm::cpu_manager::{self, CpuSet};
 use crate::cm::topology_manager::{ResourceTopology, TopologyPolicy};
 use crate::images::gc::ImageGcPolicy;
@@ -268,7 +268,7 @@ impl daemon::Config for Config {
             bail!("swap_behavior: {:?} is neither NoSwap nor LimitedSwap", self.swap_behavior);
         }
 
-        NodeAllocatableConfig::from_config(self)?;
+        self.allocatable_config()?;
         self.memory_qos()?;
         self.node_ips()?;
 
@@ -333,20 +333,18 @@ impl Config {
     /// Returns the CPU, memory and topology manager settings. The hardware topology is filled in
     /// later.
     pub(crate) fn resource_manager_config(&self) -> anyhow::Result<ResourceTopology> {
-        let parse_choice = |key: &str, value: &str, [first, parse_choice]: [&str; 2]| {
-            ensure!(
-                [first, parse_choice].contains(&value),
-                "{key}: {value:?} is neither {first} nor {parse_choice}"
-            );
-            Ok(value == parse_choice)
+        let parse_choice = |key: &str, value: &str, [off, on]: [&str; 2]| {
+            ensure!([off, on].contains(&value), "{key}: {value:?} is neither {off} nor {on}");
+            Ok(value == on)
         };
 
         let policies = ["none", "static"];
-        let gives_cpus = parse_choice("cpu_manager_policy", &self.cpu_manager_policy, policies)?;
+        let static_cpu_policy =
+            parse_choice("cpu_manager_policy", &self.cpu_manager_policy, policies)?;
         let reserved = self.reserved_cpu_set()?;
 
         ensure!(
-            !gives_cpus || !reserved.is_empty(),
+            !static_cpu_policy || !reserved.is_empty(),
             "reserved_cpus: at least one CPU must be reserved when cpu_manager_policy is \"static\""
         );
 
@@ -354,7 +352,7 @@ impl Config {
         let scope = &self.topology_manager_scope;
         Ok(ResourceTopology {
             reserved,
-            static_cpu_policy: gives_cpus,
+            static_cpu_policy,
             static_memory_policy: parse_choice(
                 "memory_manager_policy",
                 &self.memory_manager_policy,
@@ -394,11 +392,23 @@ impl Config {
         ShutdownGracePeriods { total_seconds: all_s, critical_seconds: critical_s }
     }
 
+    /// Parses the resource reservations and eviction thresholds.
+    pub(crate) fn allocatable_config(&self) -> anyhow::Result<NodeAllocatableConfig> {
+        NodeAllocatableConfig::parse(AllocatableSettings {
+            system_reserved: &self.system_reserved,
+            kube_reserved: &self.kube_reserved,
+            reserved_cpus: &self.reserved_cpu_set()?,
+            eviction_hard: &self.eviction_hard,
+            eviction_soft: &self.eviction_soft,
+            eviction_soft_grace_period_s: &self.eviction_soft_grace_period_s,
+            eviction_max_pod_grace_period_s: self.eviction_max_pod_grace_period_s,
+            eviction_pressure_transition_period_s: self.eviction_pressure_transition_period_s,
+        })
+    }
+
     /// Returns the CPUs reserved for the system.
     pub(crate) fn reserved_cpu_set(&self) -> anyhow::Result<CpuSet> {
-        cpu_manager::parse_cpuset(&self.reserved_cpus)
-            .map_err(anyhow::Error::msg)
-            .context("reserved_cpus")
+        cpu_manager::parse_cpuset(&self.reserved_cpus).context("reserved_cpus")
     }
 
     /// Returns the directory of pod logs.
@@ -460,7 +470,7 @@ impl Config {
             port: self.port()?,
             max_pods: i64::from(self.pods_max),
             swap_allowed: self.swap_behavior == "LimitedSwap",
-            reserve: NodeAllocatableConfig::from_config(self)?,
+            reserve: self.allocatable_config()?,
             memory_qos: self.memory_qos()?,
             pod_pids_limit: Some(i64::from(self.pod_pids_limit)).filter(|limit| *limit > 0),
             unsafe_sysctls: self.allowed_unsafe_sysctls.clone(),

@@ -2,5 +2,7 @@
 
 pub mod cgroup;
 pub mod cni;
+pub(crate) mod disk_usage;
 pub mod machine_info;
+pub mod mounts;
 pub(crate) mod userns;

@@ -12,16 +12,16 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use daemon::{Backoff, Context};
-use k8s_openapi::api::core::v1::Pod;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, ChildStdin, Command};
+use tokio::sync::watch;
 
-use crate::eviction::Eviction;
+use crate::eviction::PodEvictor;
 use crate::pod::admission::is_active;
+use crate::pod::eviction::Eviction;
 use crate::pod::runtime_config::termination_grace_seconds;
 use crate::pod::{eviction, uid};
-use crate::pod_workers::AgentState;
 
 const REASON: &str = "Terminated";
 const MESSAGE: &str = "Pod was terminated in response to imminent node shutdown.";
@@ -41,12 +41,14 @@ pub(crate) struct ShutdownGracePeriods {
     pub(crate) critical_seconds: u32,
 }
 
-/// Waits for a host shutdown and then terminates the pods.
+/// Waits for a host shutdown and then terminates the pods. `shutting_down` publishes whether a
+/// shutdown is in progress.
 ///
 /// # Errors
 /// Never. The `Result` is required by the task supervisor.
 pub(crate) async fn run(
-    agent: Arc<AgentState>,
+    evictor: Arc<dyn PodEvictor>,
+    shutting_down: watch::Sender<bool>,
     grace: ShutdownGracePeriods,
     ctx: Context,
 ) -> anyhow::Result<()> {
@@ -54,7 +56,7 @@ pub(crate) async fn run(
     loop {
         tokio::select! {
             () = ctx.shutdown.cancelled() => return Ok(()),
-            result = watch_for_shutdown(&agent, grace) => {
+            result = watch_for_shutdown(&*evictor, &shutting_down, grace) => {
                 let error = result.err().map_or_else(String::new, |error| format!("{error:#}"));
                 tracing::warn!(error, "failed to set up graceful node shutdown");
             }
@@ -65,7 +67,11 @@ pub(crate) async fn run(
 }
 
 /// Holds the inhibitor lock and handles shutdown signals. Returns only on failure.
-async fn watch_for_shutdown(agent: &AgentState, grace: ShutdownGracePeriods) -> anyhow::Result<()> {
+async fn watch_for_shutdown(
+    evictor: &dyn PodEvictor,
+    shutting_down: &watch::Sender<bool>,
+    grace: ShutdownGracePeriods,
+) -> anyhow::Result<()> {
     ensure_inhibit_delay(grace.total_seconds).await.context("raise logind's InhibitDelayMaxSec")?;
     let mut lock = Some(acquire_inhibitor()?);
 
@@ -90,11 +96,11 @@ async fn watch_for_shutdown(agent: &AgentState, grace: ShutdownGracePeriods) -> 
 
         let Some(line) = line else { bail!("busctl exited unexpectedly") };
         let Some(is_starting) = parse_shutdown_signal(&line) else { continue };
-        agent.shutting_down.send_replace(is_starting);
+        shutting_down.send_replace(is_starting);
 
         if is_starting {
             tracing::info!("node is shutting down, terminating pods");
-            terminate_pods(agent, grace).await;
+            terminate_pods(evictor, grace).await;
             // Releasing the lock lets the shutdown proceed.
             lock = None;
         } else if lock.is_none() {
@@ -114,7 +120,10 @@ fn parse_shutdown_signal(line: &str) -> Option<bool> {
 
 /// The `systemd-inhibit` process and its stdin. The lock is held until stdin closes, which also
 /// happens if the agent dies.
-type InhibitorLock = (Child, ChildStdin);
+struct InhibitorLock {
+    process: Child,
+    _stdin: ChildStdin,
+}
 
 fn acquire_inhibitor() -> anyhow::Result<InhibitorLock> {
     let why = "--why=Terminating pods before shutdown";
@@ -128,13 +137,13 @@ fn acquire_inhibitor() -> anyhow::Result<InhibitorLock> {
         .context("start systemd-inhibit")?;
 
     let input = child.stdin.take().context("no input")?;
-    Ok((child, input))
+    Ok(InhibitorLock { process: child, _stdin: input })
 }
 
 async fn wait_for_lock_loss(lock: &mut Option<InhibitorLock>) {
     match lock {
         // The lock is lost whatever the exit status.
-        Some((child, _)) => drop(child.wait().await),
+        Some(lock) => drop(lock.process.wait().await),
         None => std::future::pending().await,
     }
 }
@@ -180,22 +189,20 @@ async fn run_command(binary: &str, args: &[&str]) -> anyhow::Result<String> {
 }
 
 /// Terminates the regular pods and then the critical pods, each group within its grace period.
-async fn terminate_pods(agent: &AgentState, grace: ShutdownGracePeriods) {
-    let all_pods = || -> Vec<Arc<Pod>> {
-        let inboxes = agent.inboxes.lock();
-        inboxes.values().filter_map(|inbox| inbox.pod.lock().clone()).collect()
-    };
-
+async fn terminate_pods(evictor: &dyn PodEvictor, grace: ShutdownGracePeriods) {
     let groups =
         [(false, grace.total_seconds - grace.critical_seconds), (true, grace.critical_seconds)];
     for (critical, seconds) in groups {
         let remaining = || {
-            all_pods().into_iter().filter(|p| is_active(p) && eviction::is_critical(p) == critical)
+            evictor
+                .pods()
+                .into_iter()
+                .filter(|p| is_active(p) && eviction::is_critical(p) == critical)
         };
 
         for pod in remaining() {
             let pod_grace = pod.spec.as_ref().map_or(0, termination_grace_seconds);
-            agent.evict(Eviction {
+            evictor.evict(Eviction {
                 uid: uid(&pod).to_owned(),
                 reason: REASON,
                 message: MESSAGE.to_owned(),

@@ -437,66 +437,43 @@ pub fn status_patch(stored: &NodeStatus, desired: &NodeStatus, now: Timestamp) -
     (!changed.is_empty()).then(|| json!({ "status": changed }))
 }
 
-/// Registers the node, then maintains its status, Lease and CNI configuration until shutdown.
-/// `cache` must watch this Node.
-///
-/// # Errors
-/// Never. The `Result` is required by the task supervisor.
-pub async fn run(
-    settings: NodeSettings,
-    runtime: Runtime,
-    client: Client,
-    cache: Cache,
-    (devices, volumes, shutting_down, pressure): (
-        Arc<DeviceManager>,
-        VolumeManager,
-        watch::Receiver<bool>,
-        watch::Receiver<Vec<EvictionSignal>>,
-    ),
-    (cni_dir, cni_state_dir): (Option<PathBuf>, PathBuf),
-    ctx: Context,
-) -> anyhow::Result<()> {
-    let updater = NodeStatusUpdater {
-        settings,
-        runtime,
-        client,
-        cache,
-        devices,
-        volumes,
-        shutting_down,
-        pressure,
-        cni_dir,
-        cni_state_dir,
-        ctx,
-    };
-
-    let shutdown = updater.ctx.shutdown.clone();
-    tokio::select! {
-        () = shutdown.cancelled() => {}
-        () = async { tokio::join!(updater.run_status_loop(), updater.run_lease_loop()); } => {}
-    }
-
-    Ok(())
-}
-
-struct NodeStatusUpdater {
-    settings: NodeSettings,
-    runtime: Runtime,
-    client: Client,
-    cache: Cache,
-    devices: Arc<DeviceManager>,
-    volumes: VolumeManager,
+/// Registers the node, updates its status and renews its Lease.
+pub struct NodeStatusUpdater {
+    /// The node's configuration.
+    pub settings: NodeSettings,
+    /// Provides the runtime's health and images.
+    pub runtime: Runtime,
+    /// Writes the Node and its Lease.
+    pub client: Client,
+    /// Must contain this node's Node object.
+    pub cache: Cache,
+    /// Provides the capacity of extended resources.
+    pub devices: Arc<DeviceManager>,
+    /// Provides `status.volumesInUse`.
+    pub volumes: VolumeManager,
     /// Whether a graceful node shutdown is in progress.
-    shutting_down: watch::Receiver<bool>,
+    pub shutting_down: watch::Receiver<bool>,
     /// The resources that are under pressure.
-    pressure: watch::Receiver<Vec<EvictionSignal>>,
-    /// `None` if a third-party CNI provides the pod network.
-    cni_dir: Option<PathBuf>,
-    cni_state_dir: PathBuf,
-    ctx: Context,
+    pub pressure: watch::Receiver<Vec<EvictionSignal>>,
+    /// Where to write the CNI configuration. `None` if a third-party CNI provides the pod network.
+    pub cni_dir: Option<PathBuf>,
+    /// Where the CNI plugins record IP allocations.
+    pub cni_state_dir: PathBuf,
+    /// Provides the clock and the shutdown signal.
+    pub ctx: Context,
 }
 
 impl NodeStatusUpdater {
+    /// Runs the status and Lease loops until shutdown.
+    ///
+    /// # Errors
+    /// Never. The `Result` is required by the task supervisor.
+    pub async fn run(self) -> anyhow::Result<()> {
+        let loops = async { tokio::join!(self.run_status_loop(), self.run_lease_loop()) };
+        self.ctx.shutdown.run_until_cancelled(loops).await;
+        Ok(())
+    }
+
     async fn run_status_loop(&self) {
         let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
         let mut shutting_down = self.shutting_down.clone();
@@ -732,6 +709,7 @@ fn assigned_pod_cidrs(node: &Node) -> Option<Vec<String>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::pod::runtime_config::ImageUser;
 
     fn at(second: i64) -> Timestamp {
         Timestamp::from_second(1_700_000_000 + second).unwrap()
@@ -871,7 +849,7 @@ mod tests {
             id: String::new(),
             names: vec![name.to_owned()],
             bytes,
-            user: Err(String::new()),
+            user: ImageUser::Uid(0),
         };
 
         let listed = status_images(&[image("small", 1), image("large", 9)]);

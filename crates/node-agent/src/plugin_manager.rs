@@ -10,7 +10,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 use std::{fs, io};
 
 use anyhow::{Context as _, anyhow};
@@ -22,7 +22,8 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use wire::registration::registration_client::RegistrationClient;
 use wire::registration::{InfoRequest, RegistrationStatus};
 
-use crate::cm::dra::DraManager;
+use crate::cm::dra::{DraError, DraManager};
+use crate::plugin_registration::{PluginSocket, REGISTRATION_TIMEOUT};
 use crate::volumes::csi::registry::CsiDriverRegistry;
 
 /// The directory of registration sockets, relative to the data directory.
@@ -30,13 +31,19 @@ const REGISTRY_DIR: &str = "plugins_registry";
 const CSI_PLUGIN_TYPE: &str = "CSIPlugin";
 const DRA_PLUGIN_TYPE: &str = "DRAPlugin";
 
-/// The timeout for calls to a plugin during registration.
-pub(crate) const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(10);
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
-/// A registration socket and its modification time, which distinguishes a restarted plugin.
-pub(crate) type PluginSocket = (PathBuf, SystemTime);
+/// Why a plugin was rejected. The plugin receives the message.
+#[derive(Debug, thiserror::Error)]
+enum RegistrationError {
+    #[error("{}", .0.message())]
+    Csi(tonic::Status),
+    #[error(transparent)]
+    Dra(DraError),
+    #[error("unsupported plugin type {0:?}")]
+    UnsupportedType(String),
+}
 
 /// Watches for plugin sockets and passes each plugin to its handler.
 pub(crate) struct PluginManager {
@@ -115,14 +122,14 @@ impl PluginManager {
         tokio::select! {
             () = removed.cancelled() => {}
             () = async {
-                retry_forever(&socket.0, || self.register_plugin(socket)).await;
+                retry_forever(&socket.path, || self.register_plugin(socket)).await;
                 removed.cancelled().await;
             } => {}
         }
 
         self.claims.deregister_plugin(socket);
         if self.drivers.deregister(socket) {
-            retry_forever(&socket.0, || self.publish_csi_node()).await;
+            retry_forever(&socket.path, || self.publish_csi_node()).await;
         }
     }
 
@@ -133,7 +140,7 @@ impl PluginManager {
     /// Performs the registration handshake: `GetInfo`, the handler, then
     /// `NotifyRegistrationStatus`.
     async fn register_plugin(&self, socket: &PluginSocket) -> anyhow::Result<()> {
-        let mut registrar = RegistrationClient::new(crate::runtime::unix_channel(&socket.0));
+        let mut registrar = RegistrationClient::new(crate::runtime::unix_channel(&socket.path));
         let info =
             registrar.get_info(crate::runtime::with_timeout(InfoRequest {}, REGISTRATION_TIMEOUT));
         let info = info.await.context("call GetInfo")?.into_inner();
@@ -141,9 +148,13 @@ impl PluginManager {
         let kind = info.r#type.clone();
 
         let result = match kind.as_str() {
-            CSI_PLUGIN_TYPE => self.drivers.register(socket, &info).await,
-            DRA_PLUGIN_TYPE => self.claims.register_plugin(socket, &info),
-            _ => Err(format!("unsupported plugin type {kind:?}")),
+            CSI_PLUGIN_TYPE => {
+                self.drivers.register(socket, &info).await.map_err(RegistrationError::Csi)
+            }
+            DRA_PLUGIN_TYPE => {
+                self.claims.register_plugin(socket, &info).map_err(RegistrationError::Dra)
+            }
+            _ => Err(RegistrationError::UnsupportedType(kind.clone())),
         };
 
         if kind == CSI_PLUGIN_TYPE && result.is_ok() {
@@ -152,7 +163,7 @@ impl PluginManager {
             self.publish_csi_node().await?;
         }
 
-        let error = result.err().unwrap_or_default();
+        let error = result.err().map(|error| error.to_string()).unwrap_or_default();
         let status =
             RegistrationStatus { plugin_registered: error.is_empty(), error: error.clone() };
         let request = crate::runtime::with_timeout(status, REGISTRATION_TIMEOUT);
@@ -194,7 +205,7 @@ fn list_sockets(registry: &Path) -> BTreeSet<PluginSocket> {
     let entries = fs::read_dir(registry).into_iter().flatten().flatten();
     let sockets = entries.filter_map(|entry| {
         let metadata = entry.metadata().ok().filter(|metadata| metadata.file_type().is_socket())?;
-        Some((entry.path(), metadata.modified().ok()?))
+        Some(PluginSocket { path: entry.path(), modified: metadata.modified().ok()? })
     });
     sockets.collect()
 }

@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
-    Container as ContainerSpec, LinuxContainerUser, Pod, PodSpec, ResourceStatus,
+    Container as ContainerSpec, LinuxContainerUser, Pod, PodSpec, ResourceStatus, Volume,
 };
 
 /// The sandboxes and containers of one pod, as the runtime reports them. Upstream:
@@ -162,6 +162,15 @@ pub struct WaitingReason {
     pub message: String,
 }
 
+/// The reason and message in the status of a pod that the node has failed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PodFailure {
+    /// The reason, such as `Evicted`.
+    pub reason: String,
+    /// The human-readable message.
+    pub message: String,
+}
+
 /// The in-memory state that a pod worker keeps between syncs.
 #[derive(Clone, Debug, Default)]
 pub struct PodState {
@@ -189,8 +198,8 @@ pub struct PodState {
     pub sandbox_error: Option<String>,
     /// The limit that keeps the pod from getting a sandbox.
     pub exceeded_limit: Option<limits::LimitError>,
-    /// The reason and message with which the pod fails, if the node evicted or rejected it.
-    pub evicted: Option<(String, String)>,
+    /// Why the pod fails, if the node evicted or rejected it.
+    pub evicted: Option<PodFailure>,
     /// Whether the pod was rejected at admission.
     pub rejected: bool,
     /// Whether the eviction is a disruption, rather than caused by the pod itself.
@@ -313,6 +322,26 @@ pub fn name(pod: &Pod) -> &str {
 #[must_use]
 pub fn host_network(pod: &Pod) -> bool {
     pod.spec.as_ref().and_then(|spec| spec.host_network).unwrap_or(false)
+}
+
+/// Returns whether a volume's files are projected from API objects. Such volumes are mounted
+/// read-only.
+pub(crate) fn is_projected(volume: &Volume) -> bool {
+    volume.config_map.is_some()
+        || volume.secret.is_some()
+        || volume.projected.is_some()
+        || volume.downward_api.is_some()
+}
+
+/// Returns the type and spec of the container called `name`.
+pub(crate) fn find_container(pod: &Pod, name: &str) -> Option<(ContainerType, ContainerSpec)> {
+    let spec = pod.spec.as_ref()?;
+    let regular = containers(spec)
+        .find(|(_, c)| c.name == name)
+        .map(|(container_type, c)| (container_type, c.clone()));
+    let ephemeral = || ephemeral_containers(spec).into_iter().find(|c| c.name == name);
+
+    regular.or_else(|| Some((ContainerType::Ephemeral, ephemeral()?)))
 }
 
 #[cfg(test)]

@@ -3,12 +3,15 @@
 //!
 //! A worker is woken by pod updates, container exits, probe results and its own timers. Its state
 //! is in memory only (`PodState`); after a restart it starts from what the runtime reports.
-//! Admission and resizing are in `allocation`.
+//!
+//! `dispatcher` starts the workers and sends them updates through `registry`. Each sync runs in a
+//! `sync_pod` span that names the pod and has a random `sync_id`.
 //!
 //! Upstream: `pkg/kubelet/pod_workers.go`.
 
 mod allocation;
 pub(crate) mod dispatcher;
+pub(crate) mod registry;
 mod runtime_status;
 pub mod start;
 mod stop;
@@ -20,26 +23,19 @@ use std::time::Duration;
 
 use client::client::{Client, DeleteOptions};
 use client::events::Recorder;
-use client::plan::object_reference;
 use daemon::{Backoff, Context};
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::{
-    ConfigMap, Container as ContainerSpec, ObjectReference, Pod, PodStatus, Secret,
-};
+use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use parking_lot::Mutex;
-use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
 
-use crate::cm::allocatable::NodeAllocatableConfig;
-use crate::cm::device_manager::DeviceManager;
+use crate::allocation::AllocationManager;
 use crate::cm::dra::DraManager;
-use crate::cm::state::AssignmentState;
-use crate::eviction::Eviction;
-use crate::host::cgroup::CgroupLimits;
-use crate::images::gc::ImageGcManager;
-use crate::pod::eviction::EvictionSignal;
+use crate::cm::pod_cgroups::PodCgroupManager;
+use crate::events::object_ref;
+use crate::pod::eviction::EVICTED_REASON;
 use crate::pod::limits::{POD_TOO_LARGE, SetupError};
-use crate::pod::probe_results::ProbeResults;
 use crate::pod::restart::should_restart;
 use crate::pod::runtime_config::NodeInfo;
 use crate::pod::status::{generate_pod_status, resize_event, status_merge_patch};
@@ -47,17 +43,15 @@ use crate::pod::sync::{
     KillReason, PodAction, PodActions, active_deadline_remaining, compute_orphan_actions,
     compute_pod_actions, is_done,
 };
-use crate::pod::{
-    ContainerExit, ContainerType, PodState, RuntimePod, RuntimeState, containers,
-    ephemeral_containers,
-};
-use crate::prober::manager::{ProbeManager, ProbeMetrics};
+use crate::pod::{PodFailure, PodState, RuntimePod, RuntimeState, containers, find_container};
+use crate::prober::manager::{ProbeManager, Prober};
 use crate::runtime::{Error, Runtime};
 use crate::static_pods::StaticPods;
-use crate::status_manager::StatusManager;
+use crate::status_manager::{RejectionFlag, StatusManager};
 use crate::volumes::VolumeManager;
-use crate::volumes::object_cache::Interner;
-use start::{ContainerPlacement, ContainerStarter};
+use crate::volumes::watch_manager::{StaleFlag, WatchManager};
+use registry::{PodUpdates, WorkerRegistry};
+use start::{ContainerPlacement, ContainerStarter, SandboxFailure, StarterDependencies};
 
 const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
 const MAX_BACKOFF: Duration = Duration::from_secs(20);
@@ -75,76 +69,23 @@ const RESIZE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of consecutive syncs without a pause. Exceeding it indicates a bug.
 const MAX_CONSECUTIVE_SYNCS: u32 = 200;
 
-/// The state and components that the node agent's tasks share.
-pub(crate) struct AgentState {
+/// The components that pod workers call. Only `pod_workers` uses this struct.
+pub(crate) struct WorkerDependencies {
+    pub(crate) node: Arc<NodeInfo>,
     pub(crate) client: Client,
-    pub(crate) cache: client::Cache,
     pub(crate) runtime: Runtime,
     pub(crate) events: Recorder,
-    pub(crate) ctx: Context,
-    pub(crate) node: NodeInfo,
-    pub(crate) volumes: VolumeManager,
-    pub(crate) status_manager: StatusManager,
-    /// The UIDs of the admitted pods.
-    pub(crate) admitted: Mutex<HashSet<String>>,
-    /// The static pods.
-    pub(crate) static_pods: StaticPods,
-    pub(crate) devices: Arc<DeviceManager>,
+    pub(crate) workers: Arc<WorkerRegistry>,
+    pub(crate) static_pods: Arc<StaticPods>,
+    pub(crate) allocation: AllocationManager,
+    pub(crate) cgroups: Arc<PodCgroupManager>,
     pub(crate) dra: Arc<DraManager>,
-    pub(crate) assignments: Arc<AssignmentState>,
-    pub(crate) image_gc: ImageGcManager,
-    pub(crate) puller: crate::images::puller::ImagePuller,
-    pub(crate) probe_metrics: Arc<ProbeMetrics>,
-    /// Whether a graceful node shutdown is in progress.
-    pub(crate) shutting_down: watch::Sender<bool>,
-    /// The eviction signals that are under pressure.
-    pub(crate) pressure: watch::Sender<Vec<EvictionSignal>>,
-    /// The resource reservations and eviction thresholds.
-    pub(crate) allocatable_config: NodeAllocatableConfig,
-    pub(crate) pod_by_container: Mutex<HashMap<String, String>>,
-    /// The inbox of each pod worker, by pod UID.
-    pub(crate) inboxes: Mutex<HashMap<String, Arc<WorkerInbox>>>,
-    /// The watches of the ConfigMaps and Secrets that pods mount.
-    pub(crate) watches: Mutex<volume_refresh::ObjectWatches>,
-    /// The ConfigMaps that pods reference, shared among them.
-    pub(crate) config_maps: Interner<ConfigMap>,
-    /// The Secrets that pods reference, shared among them.
-    pub(crate) secrets: Interner<Secret>,
-    /// When each pod was recently cleaned up. The runtime may still be creating a sandbox that a
-    /// killed agent requested.
-    pub(crate) recently_removed: Mutex<HashMap<String, Duration>>,
-    /// The settings last written to the QoS cgroups, to avoid redundant writes.
-    pub(crate) qos_cgroup_limits: Mutex<Option<[CgroupLimits; 3]>>,
-}
-
-/// The inputs of one pod worker, written by other tasks.
-#[derive(Default)]
-pub(crate) struct WorkerInbox {
-    /// The desired pod, or `None` once it has been removed.
-    pub(crate) pod: Mutex<Option<Arc<Pod>>>,
-    /// The mirror pod, for a static pod.
-    pub(crate) mirror: Mutex<Option<Arc<Pod>>>,
-    /// The namespace and name, for a static pod.
-    pub(crate) static_key: std::sync::OnceLock<client::Key>,
-    /// The exits reported by runtime events, by container ID.
-    pub(crate) exits: Mutex<HashMap<String, ContainerExit>>,
-    /// The IDs of the containers with an OOM event.
-    pub(crate) oom: Mutex<HashSet<String>>,
-    /// The probe results, by container ID.
-    pub(crate) probe_results: Mutex<HashMap<String, ProbeResults>>,
-    /// The IDs of the containers whose stop has finished.
-    stopped: Mutex<Vec<String>>,
-    /// Cancelled when the pod is deleted, to abort slow startup steps.
-    pub(crate) terminating: CancellationToken,
-    /// A pending eviction of the pod.
-    pub(crate) eviction: Mutex<Option<Eviction>>,
-    /// Notified on eviction, to interrupt an image pull or hook.
-    eviction_signal: Notify,
-    /// Set when the full status must be sent again, such as after a failed write.
-    pub(crate) resend_status: std::sync::atomic::AtomicBool,
-    /// Set when the sources of the pod's volumes may have changed.
-    pub(crate) volumes_stale: std::sync::atomic::AtomicBool,
-    pub(crate) wake: Notify,
+    pub(crate) volumes: VolumeManager,
+    pub(crate) watch_manager: Arc<WatchManager>,
+    pub(crate) starter: Arc<StarterDependencies>,
+    pub(crate) prober: Arc<Prober>,
+    pub(crate) status_manager: StatusManager,
+    pub(crate) ctx: Context,
 }
 
 /// What the worker does after a sync.
@@ -155,12 +96,16 @@ enum PodSyncResult {
 }
 
 /// Syncs one pod until it has been removed from the node.
-pub(crate) struct PodWorker {
-    agent: Arc<AgentState>,
+struct PodWorker {
+    deps: Arc<WorkerDependencies>,
     uid: String,
-    inbox: Arc<WorkerInbox>,
+    updates: Arc<PodUpdates>,
     state: PodState,
+    /// The status that was last queued. `None` if the next patch must not rely on it.
     last_status: Option<PodStatus>,
+    status_rejected: RejectionFlag,
+    /// The UID of the mirror pod that `last_status` was queued for.
+    last_mirror_uid: Option<String>,
     /// The pod and its runtime state after the last sync that had nothing to do.
     last_idle: Option<(Arc<Pod>, RuntimePod)>,
     probes: ProbeManager,
@@ -174,10 +119,13 @@ pub(crate) struct PodWorker {
     /// The started `preStop` hooks, by container ID. Each token is cancelled when its hook
     /// finishes.
     pre_stop_hooks: HashMap<String, CancellationToken>,
+    /// The IDs of the containers whose background stop has finished.
+    stopped_containers: Arc<Mutex<Vec<String>>>,
     starter: ContainerStarter,
     deletion_finished: bool,
     /// Whether the pod's volumes have been torn down.
     volumes_released: bool,
+    volumes_stale: StaleFlag,
     /// The UIDs of the pods that are being preempted for this one.
     preemption_victims: HashSet<String>,
     /// When the volumes were last refreshed. `None` for a newly adopted pod.
@@ -188,46 +136,49 @@ pub(crate) struct PodWorker {
 }
 
 impl PodWorker {
-    pub(crate) fn new(agent: Arc<AgentState>, uid: String, inbox: Arc<WorkerInbox>) -> Self {
-        let probes = ProbeManager::new(agent.clone(), inbox.clone());
-        let starter = ContainerStarter::new(agent.clone(), inbox.clone());
-        let state = PodState { start_time: Some(agent.ctx.clock.now()), ..PodState::default() };
-        let last_status = None;
-        let termination_messages = HashMap::new();
-        let volumes_refreshed_at = None;
+    fn new(deps: Arc<WorkerDependencies>, uid: String, updates: Arc<PodUpdates>) -> Self {
+        let volumes_stale = StaleFlag::new(updates.wake.clone());
+        let probes = ProbeManager::new(deps.prober.clone(), updates.wake.clone());
+        let starter = ContainerStarter::new(deps.starter.clone(), volumes_stale.clone());
+        let state = PodState { start_time: Some(deps.ctx.clock.now()), ..PodState::default() };
 
         Self {
-            agent,
+            deps,
             uid,
-            inbox,
+            updates,
             state,
-            last_status,
+            last_status: None,
+            status_rejected: RejectionFlag::default(),
+            last_mirror_uid: None,
             last_idle: None,
             probes,
-            termination_messages,
+            termination_messages: HashMap::new(),
             reported_crashes: HashMap::new(),
             previous_pod: None,
             applied_pod_limits: None,
             pre_stop_hooks: HashMap::new(),
+            stopped_containers: Arc::default(),
             starter,
             deletion_finished: false,
             volumes_released: false,
             preemption_victims: HashSet::new(),
-            volumes_refreshed_at,
+            volumes_stale,
+            volumes_refreshed_at: None,
             resync_soon: false,
         }
     }
 
     /// Runs until the pod has been cleaned up, or until shutdown.
-    pub(crate) async fn run(mut self) {
-        let shutdown = self.agent.ctx.shutdown.clone();
+    async fn run(mut self) {
+        let shutdown = self.deps.ctx.shutdown.clone();
         let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
         let mut consecutive_syncs = 0;
 
         loop {
+            let span = self.new_sync_span();
             let next = tokio::select! {
                 () = shutdown.cancelled() => return,
-                next = self.sync_pod() => next,
+                next = self.sync_pod().instrument(span.clone()) => next,
             };
             consecutive_syncs += 1;
 
@@ -245,47 +196,59 @@ impl PodWorker {
                     wait.unwrap_or(max_wait).min(max_wait)
                 }
                 Err(error) => {
-                    tracing::warn!(pod = self.uid, %error, "failed to sync pod");
+                    tracing::warn!(parent: &span, %error, "failed to sync pod");
                     backoff.delay()
                 }
             };
 
+            drop(span);
             consecutive_syncs = 0;
             tokio::select! {
                 () = shutdown.cancelled() => return,
-                () = self.inbox.wake.notified() => {}
+                () = self.updates.wake.notified() => {}
                 () = tokio::time::sleep(wait) => {}
             }
         }
     }
 
+    /// Returns the span for one sync. `sync_pod` records the `pod` field.
+    fn new_sync_span(&self) -> tracing::Span {
+        tracing::info_span!(
+            "sync_pod",
+            pod = tracing::field::Empty,
+            pod_uid = %self.uid,
+            sync_id = %format_args!("{:016x}", rand::random::<u64>()),
+        )
+    }
+
     /// Runs one sync of the pod. Corresponds to the kubelet's `syncPod`.
     async fn sync_pod(&mut self) -> Result<PodSyncResult, Error> {
+        let known_pod = self.updates.desired_pod();
+        if let Some(pod) = &known_pod {
+            record_pod_in_span(crate::pod::namespace(pod), crate::pod::name(pod));
+        }
+
         // Report exits first, so that endpoints drop the pod before the runtime has cleaned up.
         self.report_early_exits();
         let runtime_pod = self.runtime_status().await?;
-        let now = self.agent.ctx.clock.now();
-        let pod = self.inbox.pod.lock().clone();
-        let Some(pod) = pod else { return self.sync_orphaned_pod(&runtime_pod, now).await };
+        let now = self.deps.ctx.clock.now();
+        let Some(pod) = self.updates.desired_pod() else {
+            if known_pod.is_none() && !runtime_pod.name.is_empty() {
+                record_pod_in_span(&runtime_pod.namespace, &runtime_pod.name);
+            }
+            return self.sync_orphaned_pod(&runtime_pod, now).await;
+        };
 
-        if !self.admit_pod(&pod, &runtime_pod) {
+        self.handle_eviction(&pod);
+        if self.admit_pod(&pod, &runtime_pod).is_pending() {
             return Ok(PodSyncResult::Wait(Some(ADMISSION_POLL_INTERVAL)));
         }
 
         let pod = self.with_admitted_resources(pod);
-        self.state.probes.clone_from(&self.inbox.probe_results.lock());
+        self.state.probes = self.probes.results();
         self.state.observe_deletion(&pod, now);
 
-        let deadline_remaining = active_deadline_remaining(&pod, &self.state, now)
-            .filter(|_| !is_done(&pod, &runtime_pod));
-        if deadline_remaining.is_some_and(|remaining| !remaining.is_positive())
-            && self.state.evicted.is_none()
-        {
-            let message = "Pod was active on the node longer than the specified deadline";
-            self.state.evicted = Some(("DeadlineExceeded".to_owned(), message.to_owned()));
-            self.record_event(&pod, None, "Normal", "DeadlineExceeded", message);
-        }
-
+        self.enforce_active_deadline(&pod, &runtime_pod, now);
         self.handle_pod_update(&pod);
         self.record_backoff_events(&pod, &runtime_pod, now);
 
@@ -326,23 +289,38 @@ impl PodWorker {
 
         if actions.steps.iter().any(|step| matches!(step, PodAction::CreateSandbox { .. })) {
             // Creating the sandbox also sets up the volumes from fresh data.
-            self.volumes_refreshed_at = Some(self.agent.ctx.clock.monotonic());
+            self.volumes_refreshed_at = Some(self.deps.ctx.clock.monotonic());
         }
 
         self.execute_actions(&pod, &runtime_pod, actions, now).await?;
         Ok(PodSyncResult::Again)
     }
 
+    /// Marks the pod as failed if it has run for longer than `activeDeadlineSeconds`.
+    fn enforce_active_deadline(&mut self, pod: &Pod, runtime_pod: &RuntimePod, now: Timestamp) {
+        const REASON: &str = "DeadlineExceeded";
+        const MESSAGE: &str = "Pod was active on the node longer than the specified deadline";
+
+        let remaining = active_deadline_remaining(pod, &self.state, now);
+        let has_expired = remaining.is_some_and(|remaining| !remaining.is_positive());
+        if has_expired && !is_done(pod, runtime_pod) && self.state.evicted.is_none() {
+            self.state.evicted =
+                Some(PodFailure { reason: REASON.to_owned(), message: MESSAGE.to_owned() });
+            self.record_event(pod, None, "Normal", REASON, MESSAGE);
+        }
+    }
+
     /// Tears down the volumes of a terminated pod, because other pods may be waiting for them.
     async fn release_volumes(&mut self, pod: &Pod) -> Result<(), Error> {
-        self.unwatch_volume_sources();
+        self.deps.watch_manager.unregister_pod(&self.uid);
 
         // Wait until the terminal phase is stored, because an agent restart would otherwise revive
         // the pod. Evictions do not wait: a full disk may also block the store.
-        let is_safe = self.state.evicted.as_ref().is_none_or(|(reason, _)| reason == "Evicted");
+        let is_safe =
+            self.state.evicted.as_ref().is_none_or(|failure| failure.reason == EVICTED_REASON);
         if !self.volumes_released && (is_safe || crate::pod::sync::has_terminal_phase(pod)) {
-            let released = self.agent.volumes.tear_down(&self.uid).await;
-            released.map_err(|error| Error { not_found: false, message: error.to_string() })?;
+            let released = self.deps.volumes.tear_down(&self.uid).await;
+            released.map_err(Error::other)?;
             self.volumes_released = true;
         }
 
@@ -351,8 +329,8 @@ impl PodWorker {
 
     /// Releases the pod's exclusive CPUs, memory, devices and ResourceClaims.
     async fn release_resources(&self, pod: &Pod) -> Result<(), Error> {
-        self.agent.assignments.release(&self.uid);
-        self.agent.dra.unprepare_resources(&self.uid).await.map_err(|error| {
+        self.deps.allocation.release_exclusive_resources(&self.uid);
+        self.deps.dra.unprepare_resources(&self.uid).await.map_err(|error| {
             let message = format!("unprepare dynamic resources: {error}");
             self.record_event(
                 pod,
@@ -362,7 +340,7 @@ impl PodWorker {
                 format!("error killing pod: {message}"),
             );
 
-            Error { not_found: false, message }
+            Error::other(message)
         })
     }
 
@@ -374,7 +352,7 @@ impl PodWorker {
         let soonest = waits.into_iter().flatten().min().and_then(|w| Duration::try_from(w).ok());
         let refresh = self.next_refresh(pod);
         let deferred =
-            self.state.resize_rejection.as_ref().filter(|(reason, _)| reason == "Deferred");
+            self.state.resize_rejection.as_ref().filter(|error| error.reason == "Deferred");
 
         [soonest, refresh, deferred.map(|_| RESIZE_POLL_INTERVAL)].into_iter().flatten().min()
     }
@@ -386,7 +364,7 @@ impl PodWorker {
         now: Timestamp,
     ) -> Result<PodSyncResult, Error> {
         self.probes.stop_all();
-        self.unwatch_volume_sources();
+        self.deps.watch_manager.unregister_pod(&self.uid);
 
         let actions = compute_orphan_actions(runtime_pod, &self.state, now);
         if actions.steps.is_empty() {
@@ -395,15 +373,15 @@ impl PodWorker {
 
         for step in actions.steps {
             match step {
-                PodAction::Stop { id, name, grace_seconds: grace_s, .. } => {
-                    let grace = Duration::from_secs(u64::try_from(grace_s).unwrap_or(0));
-                    tracing::info!(pod = self.uid, name, "stopping container of orphaned pod");
+                PodAction::Stop { id, name, grace_seconds, .. } => {
+                    let grace = Duration::from_secs(u64::try_from(grace_seconds).unwrap_or(0));
+                    tracing::info!(name, "stopping container of orphaned pod");
                     self.spawn_stop(runtime_pod, id, grace, None);
                 }
-                PodAction::StopSandbox { id } => self.agent.runtime.stop_sandbox(&id).await?,
-                PodAction::RemoveSandbox { id } => self.agent.runtime.remove_sandbox(&id).await?,
+                PodAction::StopSandbox { id } => self.deps.runtime.stop_sandbox(&id).await?,
+                PodAction::RemoveSandbox { id } => self.deps.runtime.remove_sandbox(&id).await?,
                 PodAction::RemoveContainer { id } => {
-                    self.agent.runtime.remove_container(&id).await?
+                    self.deps.runtime.remove_container(&id).await?
                 }
                 PodAction::ForgetOrphan => {
                     self.clean_up().await;
@@ -422,36 +400,33 @@ impl PodWorker {
     /// Removes the pod's volumes, cgroups, logs and assignments. Failures are retried after the
     /// next relist.
     async fn clean_up(&self) {
-        let agent = &self.agent;
+        let deps = &self.deps;
         if let Err(error) = self.remove_pod_files_and_cgroups().await {
-            tracing::warn!(pod = self.uid, %error, "failed to clean up pod");
+            tracing::warn!(%error, "failed to clean up pod");
         }
 
-        agent.assignments.release(&self.uid);
-        if let Err(error) = agent.dra.unprepare_resources(&self.uid).await {
-            tracing::warn!(pod = self.uid, error, "failed to unprepare pod's ResourceClaims");
+        deps.allocation.release_exclusive_resources(&self.uid);
+        if let Err(error) = deps.dra.unprepare_resources(&self.uid).await {
+            tracing::warn!(%error, "failed to unprepare pod's ResourceClaims");
         }
 
-        agent.pod_by_container.lock().retain(|_, owner| *owner != self.uid);
-        agent.admitted.lock().remove(&self.uid);
-        agent.probe_metrics.remove_pod(&self.uid);
+        deps.workers.unindex_containers(&self.uid);
+        deps.allocation.remove_pod(&self.uid);
+        self.probes.remove_metrics(&self.uid);
     }
 
     async fn remove_pod_files_and_cgroups(&self) -> std::io::Result<()> {
-        let agent = &self.agent;
-        agent.volumes.remove_pod_files(&self.uid).await?;
-        agent.remove_pod_cgroups(&self.uid).await?;
-
-        let now = agent.ctx.clock.monotonic();
-        agent.recently_removed.lock().insert(self.uid.clone(), now);
-        crate::logs::symlinks::remove_pod_logs(&agent.node.log_dir, &self.uid)?;
-        agent.volumes.remove_pod_dir(&self.uid)
+        let deps = &self.deps;
+        deps.volumes.remove_pod_files(&self.uid).await?;
+        deps.cgroups.remove_pod_cgroup(&self.uid).await?;
+        crate::logs::symlinks::remove_pod_logs(&deps.node.log_dir, &self.uid)?;
+        deps.volumes.remove_pod_dir(&self.uid)
     }
 
     /// Reacts to changes in the pod since the previous sync.
     fn handle_pod_update(&mut self, pod: &Arc<Pod>) {
         let Some(previous_pod) = self.previous_pod.replace(pod.clone()) else {
-            return self.watch_volume_sources(pod);
+            return self.deps.watch_manager.register_pod(pod, &self.volumes_stale);
         };
 
         let old = &previous_pod.metadata;
@@ -461,7 +436,7 @@ impl PodWorker {
             || previous_pod.spec != pod.spec
         {
             // Downward API volumes may show these fields.
-            self.inbox.volumes_stale.store(true, std::sync::atomic::Ordering::SeqCst);
+            self.volumes_stale.set();
         }
 
         // A new image or new resources reset the container's backoff.
@@ -527,24 +502,27 @@ impl PodWorker {
 
     /// Computes the pod's status and queues a patch if it has changed.
     fn report_status(&mut self, pod: &Pod, runtime_pod: &RuntimePod, now: Timestamp) {
-        if self.inbox.resend_status.swap(false, std::sync::atomic::Ordering::SeqCst) {
+        // Start afresh after a rejected patch, and for a new mirror pod, which has no status yet.
+        let mirror = self.updates.mirror_pod();
+        let mirror_uid = mirror.as_deref().map(crate::pod::uid);
+        if self.status_rejected.take() || mirror_uid != self.last_mirror_uid.as_deref() {
             self.last_status = None;
+            self.last_mirror_uid = mirror_uid.map(str::to_owned);
         }
 
-        let mirror = self.inbox.mirror.lock().clone();
         let api_pod = mirror.as_deref().unwrap_or(pod);
-        if mirror.is_none() && self.agent.static_pods.contains(&self.uid) {
+        if mirror.is_none() && self.deps.static_pods.contains(&self.uid) {
             return; // The static pod has no mirror pod to update yet.
         }
 
-        let mut desired = generate_pod_status(pod, runtime_pod, &self.state, &self.agent.node, now);
+        let mut desired = generate_pod_status(pod, runtime_pod, &self.state, &self.deps.node, now);
         let last_status = self.last_status.as_ref().or(pod.status.as_ref());
 
         // A terminated pod keeps its IPs, even if it finished before the cache showed them.
         let has_ended = matches!(desired.phase.as_deref(), Some("Succeeded" | "Failed"));
         if let Some(last_status) = last_status.filter(|_| has_ended && desired.pod_ip.is_none()) {
-            (desired.pod_ip, desired.pod_ips) =
-                (last_status.pod_ip.clone(), last_status.pod_ips.clone());
+            desired.pod_ip.clone_from(&last_status.pod_ip);
+            desired.pod_ips.clone_from(&last_status.pod_ips);
         }
 
         if let Some((reason, message)) = resize_event(pod, last_status, &desired) {
@@ -559,8 +537,9 @@ impl PodWorker {
         self.resync_soon |= is_ready(&desired) && !pod.status.as_ref().is_some_and(is_ready);
 
         if let Some(patch) = status_merge_patch(last_status, &desired) {
-            self.agent.status_manager.enqueue(api_pod, patch, self.inbox.clone());
-            (self.last_status, self.resync_soon) = (Some(desired), true);
+            self.deps.status_manager.enqueue(api_pod, patch, self.status_rejected.clone());
+            self.last_status = Some(desired);
+            self.resync_soon = true;
         }
     }
 
@@ -573,46 +552,46 @@ impl PodWorker {
         now: Timestamp,
     ) -> Result<(), Error> {
         for step in actions.steps {
-            tracing::debug!(pod = self.uid, ?step, "executing pod action");
+            tracing::debug!(?step, "executing pod action");
             match step {
                 PodAction::CreateSandbox { attempt } => self.create_sandbox(pod, attempt).await?,
-                PodAction::StopSandbox { id } => self.agent.runtime.stop_sandbox(&id).await?,
-                PodAction::RemoveSandbox { id } => self.agent.runtime.remove_sandbox(&id).await?,
+                PodAction::StopSandbox { id } => self.deps.runtime.stop_sandbox(&id).await?,
+                PodAction::RemoveSandbox { id } => self.deps.runtime.remove_sandbox(&id).await?,
                 PodAction::RemoveContainer { id } => {
                     if let Some(instance) =
                         runtime_pod.containers.iter().find(|instance| instance.id == id)
                         && let Err(error) = crate::logs::symlinks::remove_container_logs(
-                            &self.agent.node.log_dir,
+                            &self.deps.node.log_dir,
                             instance,
                         )
                     {
                         tracing::warn!(%error, container = id, "failed to remove container log");
                     }
 
-                    self.agent.runtime.remove_container(&id).await?;
+                    self.deps.runtime.remove_container(&id).await?;
                 }
-                PodAction::Start { name, attempt, last_exit: crashed, sandbox } => {
-                    if let Some(crashed) = crashed {
+                PodAction::Start { name, attempt, last_exit, sandbox } => {
+                    if let Some(last_exit) = last_exit {
                         let backoff = self.state.backoff.entry(name.clone()).or_default();
-                        backoff.record_restart(crashed, now);
+                        backoff.record_restart(last_exit, now);
                     }
 
                     // The new instance may need a larger pod cgroup. The kernel may reject that
                     // until other containers have shrunk.
-                    let _best_effort = (attempt > 0).then(|| self.ensure_pod_cgroup(pod));
-                    let inbox = self.inbox.clone();
+                    let _best_effort =
+                        (attempt > 0).then(|| self.deps.cgroups.ensure_pod_cgroup(pod));
+                    let updates = self.updates.clone();
                     let remaining = active_deadline_remaining(pod, &self.state, now)
                         .map_or(Duration::MAX, SignedDuration::unsigned_abs);
 
                     tokio::select! {
-                        () = inbox.terminating.cancelled() => return Ok(()),
-                        () = inbox.eviction_signal.notified() => return Ok(()),
+                        () = updates.interrupted() => return Ok(()),
                         () = tokio::time::sleep(remaining) => return Ok(()),
                         () = self.start_container(pod, runtime_pod, &name, attempt, &sandbox) => {}
                     }
                 }
-                PodAction::Stop { id, name, grace_seconds: grace_s, reason } => {
-                    self.kill_container(pod, runtime_pod, id, &name, grace_s, reason);
+                PodAction::Stop { id, name, grace_seconds, reason } => {
+                    self.kill_container(pod, runtime_pod, id, &name, grace_seconds, reason);
                 }
                 PodAction::Resize { id, name } => self.resize_container(pod, &id, &name).await?,
                 PodAction::FinishDeletion => self.finish_deletion(pod).await?,
@@ -629,10 +608,13 @@ impl PodWorker {
             self.record_event(pod, None, "Normal", "SandboxChanged", text);
         }
 
-        if let Err(error) =
-            self.agent.volumes.create_pod_dir(&self.uid).and_then(|()| self.ensure_pod_cgroup(pod))
+        if let Err(error) = self
+            .deps
+            .volumes
+            .create_pod_dir(&self.uid)
+            .and_then(|()| self.deps.cgroups.ensure_pod_cgroup(pod))
         {
-            tracing::warn!(pod = self.uid, %error, "failed to create pod cgroup");
+            tracing::warn!(%error, "failed to create pod cgroup");
         }
 
         self.state.exceeded_limit = None;
@@ -641,7 +623,7 @@ impl PodWorker {
                 self.state.sandbox_error = None;
                 Ok(())
             }
-            Err((mut reason, error)) => {
+            Err(SandboxFailure { mut reason, error }) => {
                 let message = error.to_string();
                 if let SetupError::TooLarge(limit) = error {
                     reason = POD_TOO_LARGE;
@@ -650,7 +632,7 @@ impl PodWorker {
 
                 self.state.sandbox_error = Some(message.clone());
                 self.record_event(pod, None, "Warning", reason, message.clone());
-                Err(Error { not_found: false, message })
+                Err(Error::other(message))
             }
         }
     }
@@ -681,7 +663,7 @@ impl PodWorker {
                 self.state.retry_at.remove(name);
             }
             Err(failure) => {
-                let retry_at = self.agent.ctx.clock.now().checked_add(failure.retry_after);
+                let retry_at = self.deps.ctx.clock.now().checked_add(failure.retry_after);
                 if let Ok(retry_at) = retry_at {
                     self.state.retry_at.insert(name.to_owned(), retry_at);
                 }
@@ -696,11 +678,11 @@ impl PodWorker {
 
     /// Completes the deletion of a terminated pod in the API server.
     async fn finish_deletion(&mut self, pod: &Pod) -> Result<(), Error> {
-        if let Err(error) = self.agent.volumes.remove_pod_files(&self.uid).await {
-            tracing::warn!(pod = self.uid, %error, "failed to remove pod volumes");
+        if let Err(error) = self.deps.volumes.remove_pod_files(&self.uid).await {
+            tracing::warn!(%error, "failed to remove pod volumes");
         }
 
-        self.agent.status_manager.flush(&self.uid).await;
+        self.deps.status_manager.flush(&self.uid).await;
         let options = DeleteOptions {
             uid: self.uid.clone(),
             grace_period_seconds: Some(0),
@@ -709,10 +691,8 @@ impl PodWorker {
 
         let namespace = crate::pod::namespace(pod);
         let name = crate::pod::name(pod);
-        match self.agent.client.delete::<Pod>(namespace, name, options).await {
-            Err(error) if !error.is_not_found() && !error.is_conflict() => {
-                Err(Error { not_found: false, message: error.to_string() })
-            }
+        match self.deps.client.delete::<Pod>(namespace, name, options).await {
+            Err(error) if !error.is_not_found() && !error.is_conflict() => Err(Error::other(error)),
             _ => {
                 self.deletion_finished = true;
                 Ok(())
@@ -728,29 +708,8 @@ impl PodWorker {
         reason: &str,
         message: impl Into<String>,
     ) {
-        self.agent.events.record(object_ref(pod, container), event_type, reason, message);
+        self.deps.events.record(object_ref(pod, container), event_type, reason, message);
     }
-}
-
-async fn run_pre_stop_hook(
-    agent: &AgentState,
-    container: &ContainerSpec,
-    id: &str,
-    ip: &str,
-    grace: Duration,
-    event_ref: ObjectReference,
-) {
-    let Some(hook) = container.lifecycle.as_ref().and_then(|l| l.pre_stop.as_ref()) else { return };
-    let hook = crate::prober::handlers::run_hook(&agent.runtime, id, hook, container, ip);
-    let message = match tokio::time::timeout(grace, hook).await {
-        Ok(Ok(())) => return,
-        Ok(Err(error)) => error,
-        Err(_) => "the hook did not finish within the grace period".to_owned(),
-    };
-
-    // Keep the hook's output out of events, because it may contain secrets.
-    tracing::info!(container = id, error = message, "preStop hook failed");
-    agent.events.record(event_ref, "Warning", "FailedPreStopHook", "PreStopHook failed");
 }
 
 /// Returns the ID of the running container that an ephemeral container targets, if any.
@@ -763,29 +722,7 @@ fn ephemeral_target_id(pod: &Pod, name: &str, runtime_pod: &RuntimePod) -> Optio
         .map(|run| run.id.clone())
 }
 
-/// Returns the type and spec of the container called `name`.
-pub(crate) fn find_container(pod: &Pod, name: &str) -> Option<(ContainerType, ContainerSpec)> {
-    let spec = pod.spec.as_ref()?;
-    let regular = containers(spec)
-        .find(|(_, c)| c.name == name)
-        .map(|(container_type, c)| (container_type, c.clone()));
-    let ephemeral = || ephemeral_containers(spec).into_iter().find(|c| c.name == name);
-
-    regular.or_else(|| Some((ContainerType::Ephemeral, ephemeral()?)))
-}
-
-/// Returns the event reference for a pod or one of its containers.
-pub(crate) fn object_ref(pod: &Pod, container: Option<&str>) -> ObjectReference {
-    let mut event_ref = object_reference(pod);
-    if let Some(name) = container {
-        let container_type = find_container(pod, name).map(|(container_type, _)| container_type);
-        let list = match container_type {
-            Some(ContainerType::App) => "containers",
-            Some(ContainerType::Ephemeral) => "ephemeralContainers",
-            _ => "initContainers",
-        };
-        event_ref.field_path = Some(format!("spec.{list}{{{name}}}"));
-    }
-
-    event_ref
+/// Records `namespace/name` in the current `sync_pod` span.
+fn record_pod_in_span(namespace: &str, name: &str) {
+    tracing::Span::current().record("pod", format_args!("{namespace}/{name}"));
 }

@@ -24,7 +24,7 @@ use wire::cri::image_service_client::ImageServiceClient;
 use wire::cri::runtime_service_client::RuntimeServiceClient;
 
 use crate::pod::resources::LinuxResources;
-use crate::pod::runtime_config::{ContainerRunSpec, SandboxSpec};
+use crate::pod::runtime_config::{ContainerRunSpec, ImageUser, SandboxSpec};
 use crate::pod::{RuntimeContainer, RuntimePod, Sandbox};
 pub use containerd::events::RuntimeEvent;
 use convert::{
@@ -49,6 +49,11 @@ pub struct Error {
 }
 
 impl Error {
+    /// Returns an error that did not come from a CRI call.
+    pub(crate) fn other(message: impl std::fmt::Display) -> Self {
+        Self { not_found: false, message: message.to_string() }
+    }
+
     /// Returns the message without the `rpc error` prefix, as pod statuses and events show it.
     #[must_use]
     pub fn description(&self) -> &str {
@@ -78,8 +83,17 @@ pub struct Image {
     pub names: Vec<String>,
     /// The size in bytes.
     pub bytes: u64,
-    /// The image's default user: `Ok` for a UID, `Err` for a user name.
-    pub user: std::result::Result<i64, String>,
+    /// The user that containers run as by default.
+    pub user: ImageUser,
+}
+
+/// Settings of the runtime's CRI plugin. A field is empty if the runtime does not report it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CriConfig {
+    /// The directory from which the runtime reads CNI configuration.
+    pub cni_conf_dir: String,
+    /// The pause image.
+    pub sandbox_image: String,
 }
 
 /// A resource usage sample of one container.
@@ -605,10 +619,13 @@ impl Runtime {
     ///
     /// # Errors
     /// If the runtime does not respond.
-    pub async fn cni_dir_and_sandbox_image(&self) -> Result<(String, String)> {
+    pub async fn cri_config(&self) -> Result<CriConfig> {
         let config = self.verbose_config().await?;
         let text = |value: &serde_json::Value| value.as_str().unwrap_or_default().to_owned();
-        Ok((text(&config["cni"]["confDir"]), text(&config["sandboxImage"])))
+        Ok(CriConfig {
+            cni_conf_dir: text(&config["cni"]["confDir"]),
+            sandbox_image: text(&config["sandboxImage"]),
+        })
     }
 
     /// Returns the image `name`, if it is on the node.

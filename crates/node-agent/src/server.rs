@@ -32,7 +32,6 @@ use tonic::{Request, Response, Status, Streaming};
 use wire::apiserver as pb;
 use wire::apiserver::node_server::{Node, NodeServer};
 
-use crate::images::import::ImageService;
 use crate::logs::{LogOptions, LogReader};
 use crate::pod::runtime_config::NodeInfo;
 use crate::pod::{RuntimeContainer, RuntimePod, RuntimeState};
@@ -42,6 +41,7 @@ use crate::runtime::{Error, Runtime};
 use crate::stats::{NodeUsage, StatsSample};
 use attach::StreamSession;
 use idle_timeout::{IdleTimeout, MessageStream};
+pub use images::ImageService;
 
 /// How often a followed log is polled.
 const FOLLOW_PERIOD: Duration = Duration::from_millis(100);
@@ -671,7 +671,7 @@ impl Node for NodeService {
         let start = exec_start(first_message(&mut input).await?)?;
         let container = self.running_container(&start).await?;
         let pod = self.cache.get::<Pod>(&start.namespace, &start.pod);
-        let spec = pod.and_then(|pod| crate::pod_workers::find_container(&pod, &container.name));
+        let spec = pod.and_then(|pod| crate::pod::find_container(&pod, &container.name));
         let (_, spec) =
             spec.ok_or_else(|| Status::not_found("the pod no longer exists on this node"))?;
 

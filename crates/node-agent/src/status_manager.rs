@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use client::client::{Client, Key, Kind, status_patch};
@@ -16,15 +16,25 @@ use serde_json::{Map, Value, json};
 use tokio::sync::{Notify, watch};
 
 use crate::pod::{name, namespace, uid};
-use crate::pod_workers::WorkerInbox;
 
 const MAX_BATCH_SIZE: usize = 100;
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Tells the sender of a status patch that the API server rejected it. Clones share the flag.
+#[derive(Clone, Default)]
+pub(crate) struct RejectionFlag(Arc<AtomicBool>);
+
+impl RejectionFlag {
+    /// Returns whether a patch was rejected since the last call.
+    pub(crate) fn take(&self) -> bool {
+        self.0.swap(false, Ordering::SeqCst)
+    }
+}
+
 struct PendingStatus {
     key: Key,
     patch: Value,
-    inbox: Arc<WorkerInbox>,
+    rejected: RejectionFlag,
 }
 
 struct StatusQueue {
@@ -52,13 +62,14 @@ impl StatusManager {
         manager
     }
 
-    /// Queues a status patch, merging it with any unsent patch for the pod.
-    pub(crate) fn enqueue(&self, pod: &Pod, patch: Value, inbox: Arc<WorkerInbox>) {
+    /// Queues a status patch, merging it with any unsent patch for the pod. `rejected` is set if
+    /// the API server rejects the patch.
+    pub(crate) fn enqueue(&self, pod: &Pod, patch: Value, rejected: RejectionFlag) {
         let mut pending = self.0.pending.lock();
         let key = Key::new(namespace(pod), name(pod));
         let combined = match pending.remove(uid(pod)) {
             Some(old) => PendingStatus { patch: merge_patches(old.patch, patch), ..old },
-            None => PendingStatus { key, patch, inbox },
+            None => PendingStatus { key, patch, rejected },
         };
         pending.insert(uid(pod).to_owned(), combined);
         drop(pending);
@@ -168,7 +179,7 @@ fn handle_rejection(pending: &PendingStatus, error: &client::Error) {
     tracing::warn!(pod = %pending.key, %error, "pod status update was rejected");
 
     // The worker sends the full status again on its next sync.
-    pending.inbox.resend_status.store(true, Ordering::SeqCst);
+    pending.rejected.0.store(true, Ordering::SeqCst);
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@
 pub mod atomic_writer;
 mod cluster_trust_bundle;
 pub mod csi;
+mod error;
 mod expand;
 mod image;
 mod nfs;
@@ -18,6 +19,7 @@ pub mod quota;
 pub mod reclaim;
 pub(crate) mod stats;
 mod subpath;
+pub(crate) mod watch_manager;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::os::unix::fs::{DirBuilderExt, FileTypeExt, PermissionsExt, chown};
@@ -37,14 +39,15 @@ use nix::mount::{MsFlags, mount};
 use parking_lot::Mutex;
 use tonic::transport::Channel;
 
+use crate::host::mounts::{SUB_PATHS_DIR, unmount_below};
 use crate::pod::env::{self, EnvSources};
 use crate::pod::limits::SetupError;
 use crate::pod::runtime_config::{
     Device, Mount, NodeInfo, Propagation, resolve_recursive_read_only,
 };
-use crate::pod::{WaitingReason, name, namespace, uid};
-use crate::runtime::containerd::process::unmount_below;
+use crate::pod::{WaitingReason, is_projected, name, namespace, uid};
 use csi::registry::CsiDriverRegistry;
+use error::VolumeError;
 use projected::{FetchedProjections, Medium, VolumeContent, fs_group};
 use quota::ProjectionQuota;
 pub use subpath::read_env_files;
@@ -56,8 +59,6 @@ const IMAGE_VOLUMES_DIR: &str = "volumes/kubernetes.io~image";
 /// directory.
 const FS_GROUP_MARKER_DIR: &str = "given";
 
-/// The directory of subPath mounts (`<container>/<index>`), relative to the pod directory.
-pub(crate) const SUB_PATHS_DIR: &str = "volume-subpaths";
 const DEFAULT_TOKEN_SECONDS: i64 = 3600;
 
 /// A token is refreshed at this age, even if it is valid for much longer.
@@ -100,20 +101,29 @@ pub struct VolumeManager {
     pub(crate) events: Option<Recorder>,
 }
 
+/// The names of ConfigMaps and Secrets in a pod's namespace.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct ObjectReferences {
+    /// The ConfigMap names.
+    pub config_maps: BTreeSet<String>,
+    /// The Secret names.
+    pub secrets: BTreeSet<String>,
+}
+
 /// Returns the names of the ConfigMaps and Secrets that a pod's variables and volumes reference,
 /// including optional ones.
 #[must_use]
-pub fn referenced_objects(pod: &Pod) -> (BTreeSet<String>, BTreeSet<String>) {
-    let (mut config_maps, mut secrets) = volume_references(pod);
+pub fn referenced_objects(pod: &Pod) -> ObjectReferences {
+    let ObjectReferences { mut config_maps, mut secrets } = volume_references(pod);
     let env_references = env::env_references(pod);
     config_maps.extend(env_references.config_maps);
     secrets.extend(env_references.secrets);
-    (config_maps, secrets)
+    ObjectReferences { config_maps, secrets }
 }
 
 /// Returns the names of the ConfigMaps and Secrets that a pod's volumes reference.
 #[must_use]
-pub fn volume_references(pod: &Pod) -> (BTreeSet<String>, BTreeSet<String>) {
+pub fn volume_references(pod: &Pod) -> ObjectReferences {
     let mut config_maps = BTreeSet::new();
     let mut secrets = BTreeSet::new();
     for volume in pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {
@@ -126,7 +136,7 @@ pub fn volume_references(pod: &Pod) -> (BTreeSet<String>, BTreeSet<String>) {
         }
     }
 
-    (config_maps, secrets)
+    ObjectReferences { config_maps, secrets }
 }
 
 /// Returns whether a pod has volumes that must be refreshed when the cluster changes.
@@ -145,15 +155,6 @@ pub fn needs_polling(pod: &Pod) -> bool {
     volumes.into_iter().any(|v| {
         v.csi.is_some() || claims(v) || projected::trust_bundle_projections(v).next().is_some()
     })
-}
-
-/// Returns whether a volume's files are projected from API objects. Such volumes are mounted
-/// read-only.
-pub(crate) fn is_projected(volume: &Volume) -> bool {
-    volume.config_map.is_some()
-        || volume.secret.is_some()
-        || volume.projected.is_some()
-        || volume.downward_api.is_some()
 }
 
 impl VolumeManager {
@@ -297,11 +298,9 @@ impl VolumeManager {
             Ok(VolumeContent::HostPath { path, path_type }) => Ok(self.or_previous_path(
                 pod,
                 volume,
-                check_host_path(&path, &path_type).map_err(|e| e.to_string()),
+                check_host_path(&path, &path_type).map_err(VolumeError::Io),
             )?),
-            Ok(kind) => {
-                Ok(self.set_up_local(pod, volume, kind).map_err(|error| error.to_string())?)
-            }
+            Ok(kind) => Ok(self.set_up_local(pod, volume, kind).map_err(VolumeError::Io)?),
             // A volume that already has contents keeps them.
             Err(error) => {
                 tracing::debug!(pod = uid(pod), volume = volume.name, %error, "failed to compute volume contents");
@@ -327,8 +326,8 @@ impl VolumeManager {
         &self,
         pod: &Pod,
         volume: &Volume,
-        result: Result<PathBuf, String>,
-    ) -> Result<PathBuf, String> {
+        result: Result<PathBuf, VolumeError>,
+    ) -> Result<PathBuf, VolumeError> {
         let mut by_pod = self.mounted.lock();
         let previous = by_pod.entry(uid(pod).to_owned()).or_default();
         let path = result.or_else(|error| {
@@ -349,12 +348,12 @@ impl VolumeManager {
     ///
     /// # Errors
     /// If the image cannot be unpacked or mounted.
-    pub async fn mount_image(
+    pub(crate) async fn mount_image(
         &self,
         pod: &Pod,
         volume: &str,
         image: &str,
-    ) -> Result<PathBuf, String> {
+    ) -> Result<PathBuf, VolumeError> {
         let dir = self.pod_dir(uid(pod)).join(IMAGE_VOLUMES_DIR).join(volume);
         let mount_result = async {
             fs::create_dir_all(&dir)?;
@@ -371,8 +370,7 @@ impl VolumeManager {
             anyhow::Ok(())
         };
 
-        let on_error =
-            |error| format!("MountVolume.SetUp failed for volume {volume:?} : {error:#}");
+        let on_error = |error| VolumeError::ImageMount { volume: volume.to_owned(), error };
         mount_result.await.map_err(on_error)?;
         Ok(dir)
     }
@@ -383,7 +381,7 @@ impl VolumeManager {
         pod: &Pod,
         volume: &Volume,
         claim: &str,
-    ) -> Result<PathBuf, String> {
+    ) -> Result<PathBuf, VolumeError> {
         let existing = self
             .mounted
             .lock()
@@ -398,7 +396,7 @@ impl VolumeManager {
                         tracing::info!(
                             pod = uid(pod),
                             volume = volume.name,
-                            error,
+                            %error,
                             "failed to expand volume"
                         );
 
@@ -422,7 +420,7 @@ impl VolumeManager {
         pod: &Pod,
         volume: &Volume,
         claim: &str,
-    ) -> Result<MountedVolume, String> {
+    ) -> Result<MountedVolume, VolumeError> {
         let (pvc, pv) = pvc::get_bound_volume(&self.client, pod, volume, claim).await?;
         pvc::check_volume_mode(pod, volume, pvc::is_block(&pv))?;
 
@@ -438,7 +436,7 @@ impl VolumeManager {
         let Some(source) = csi::CsiVolume::from_pv(&pv, pvc::is_read_only(volume)) else {
             let kind = pvc::local_source(&pv)?;
             let files = matches!(kind, VolumeContent::Local { .. });
-            let path = self.set_up_local(pod, volume, kind).map_err(|error| error.to_string())?;
+            let path = self.set_up_local(pod, volume, kind)?;
 
             if files {
                 let group = fs_group(pod).filter(|_| !pvc::is_read_only(volume));
@@ -465,7 +463,7 @@ impl VolumeManager {
         volume: &str,
         path: &Path,
         group: Option<u32>,
-    ) -> Result<(), String> {
+    ) -> Result<(), VolumeError> {
         if self.has_fs_group_marker(pod, volume) {
             return Ok(());
         }
@@ -478,18 +476,18 @@ impl VolumeManager {
                 .tasks
                 .spawn_blocking(move || pvc::set_volume_ownership(&path, group, &pod))
                 .await;
-            result.map_err(io::Error::other).flatten().map_err(|error| error.to_string())?;
+            result.map_err(io::Error::other).flatten()?;
         }
 
         let marker = self.pod_dir(uid(pod)).join(FS_GROUP_MARKER_DIR).join(volume);
-        fs::create_dir_all(marker).map_err(|error| error.to_string())
+        Ok(fs::create_dir_all(marker)?)
     }
 
     fn set_up_local(&self, pod: &Pod, volume: &Volume, kind: VolumeContent) -> io::Result<PathBuf> {
         let plugin = match &kind {
             VolumeContent::HostPath { path, path_type } => return check_host_path(path, path_type),
-            VolumeContent::Local { path, is_provisioned: ours } => {
-                return pvc::ensure_local_dir(path, *ours);
+            VolumeContent::Local { path, is_provisioned } => {
+                return pvc::ensure_local_dir(path, *is_provisioned);
             }
             VolumeContent::EmptyDir { .. } => "empty-dir",
             VolumeContent::Files(_) if volume.config_map.is_some() => "configmap",
@@ -570,7 +568,8 @@ impl VolumeManager {
                 container_path: Path::new("/").join(&requested.mount_path).display().to_string(),
                 read_only: forced_read_only || requested.read_only == Some(true),
                 relabel: !image && volume.is_some_and(|v| v.host_path.is_none() && v.nfs.is_none()),
-                recursive: resolve_recursive_read_only(requested, node).map_err(on_error)?,
+                recursive: resolve_recursive_read_only(requested, node)
+                    .map_err(|error| on_error(error.to_string()))?,
                 propagation: match requested.mount_propagation.as_deref() {
                     Some("HostToContainer") => Propagation::HostToContainer,
                     Some("Bidirectional") => Propagation::Bidirectional,
@@ -661,7 +660,7 @@ impl VolumeManager {
         &self,
         pod: &Pod,
         volume: &Volume,
-    ) -> Result<FetchedProjections, String> {
+    ) -> Result<FetchedProjections, VolumeError> {
         let mut tokens = FetchedProjections::new();
         for requested in projected::token_projections(volume) {
             let key = format!("{}/{}", volume.name, requested.path);
@@ -700,7 +699,7 @@ impl VolumeManager {
         pod: &Pod,
         requested: &ServiceAccountTokenProjection,
         now: Timestamp,
-    ) -> Result<CachedToken, String> {
+    ) -> Result<CachedToken, VolumeError> {
         let account = pod.spec.as_ref().and_then(|s| s.service_account_name.as_deref());
         let account = account.filter(|name| !name.is_empty()).unwrap_or("default");
         let seconds = requested.expiration_seconds.unwrap_or(DEFAULT_TOKEN_SECONDS);
@@ -721,15 +720,15 @@ impl VolumeManager {
 
         let key = Key::new(namespace(pod), account);
         let reply = self.client.post::<ServiceAccount, _, TokenRequest>(&key, "token", &request);
-        let reply = reply.await.map_err(|error| format!("failed to fetch token: {error}"))?;
+        let reply = reply.await.map_err(VolumeError::TokenRequest)?;
         let status = reply.status.unwrap_or_default();
         let (Some(text), Some(expires)) = (status.token, status.expiration_timestamp) else {
-            return Err("failed to fetch token: the response contains no token".to_owned());
+            return Err(VolumeError::TokenMissing);
         };
 
         let lifetime = expires.0.duration_since(now);
         let lifetime = (lifetime * 4 / 5).min(MAX_TOKEN_AGE);
-        let refresh_at = now.checked_add(lifetime).map_err(|error| error.to_string())?;
+        let refresh_at = now.checked_add(lifetime).map_err(VolumeError::TokenLifetime)?;
         Ok(CachedToken { text: text.into_bytes(), refresh_at, expires: expires.0 })
     }
 }
@@ -857,7 +856,7 @@ fn resolve_sub_path(
     variables: &[(String, String)],
     read_only: bool,
     mount_point: impl Fn() -> PathBuf,
-) -> Result<PathBuf, String> {
+) -> Result<PathBuf, VolumeError> {
     let sub_path = match (&requested.sub_path_expr, &requested.sub_path) {
         (Some(text), _) if !text.is_empty() => env::expand_sub_path_expr(text, variables)?,
         (_, Some(path)) if !path.is_empty() => path.clone(),
@@ -865,7 +864,7 @@ fn resolve_sub_path(
     };
 
     let opened = subpath::open_sub_path(volume, &sub_path, read_only)?;
-    subpath::bind_mount_sub_path(opened, &mount_point()).map_err(|error| error.to_string())?;
+    subpath::bind_mount_sub_path(opened, &mount_point())?;
     Ok(mount_point())
 }
 

@@ -5,19 +5,21 @@
 //! ignored if any is missing.
 #![allow(clippy::disallowed_methods)] // The test measures real elapsed time.
 
-use std::path::{Path, PathBuf};
+mod common;
+
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use daemon::{Clock, Context};
-use libtest_mimic::{Arguments, Failed, Trial};
 use node_agent::Config;
 use node_agent::images::import;
 use serde_json::{Value, json};
 use testkit::fake_api::FakeApi;
 use tokio_util::sync::CancellationToken;
 
-const CNI_BIN: &str = "/usr/lib/cni";
+use crate::common::{Requires, static_binary_dir};
+
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 const CGROUP_ROOT: &str = "ironclad-agent-test";
 
@@ -26,52 +28,11 @@ const POD_NAMES: [&str; 10] =
     ["web", "second", "crash", "done", "late", "noimage", "noconfig", "asked", "own", "vital"];
 
 fn main() {
-    let mut arguments = Arguments::from_args();
-    arguments.test_threads = Some(1);
-
-    let missing = missing_prerequisites();
-    let trial = Trial::test("root_containerd_agent_runs_pods", || {
-        let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-        runtime.block_on(run_test()).map_err(|error| Failed::from(format!("{error:#}")))
-    });
-
-    if !missing.is_empty() {
-        eprintln!("missing prerequisites: {}", missing.join(", "));
-    }
-
-    libtest_mimic::run(&arguments, vec![trial.with_ignored_flag(!missing.is_empty())]).exit();
-}
-
-/// Returns the directory of the prebuilt static image binaries.
-fn static_binary_dir() -> PathBuf {
-    let exe = std::env::current_exe().unwrap_or_default();
-    let target = exe.ancestors().find(|dir| dir.join("CACHEDIR.TAG").exists());
-    let triple = format!("{}-unknown-linux-gnu/release", std::env::consts::ARCH);
-    target.unwrap_or(Path::new("target")).join(triple)
-}
-
-fn missing_prerequisites() -> Vec<&'static str> {
-    let mut missing = Vec::new();
-    let paths = std::env::var("PATH").unwrap_or_default();
-    let is_on_path = |name: &str| paths.split(':').any(|dir| Path::new(dir).join(name).exists());
-
-    if !nix::unistd::geteuid().is_root() {
-        missing.push("root");
-    }
-    if !is_on_path("containerd") || !is_on_path("runc") {
-        missing.push("containerd and runc");
-    }
-    if !Path::new(CNI_BIN).join("ptp").exists() {
-        missing.push("CNI plugins");
-    }
-
-    if !static_binary_dir().join("ironclad-pause").exists()
-        || !static_binary_dir().join("ironclad-demo").exists()
-    {
-        missing.push("static pause and demo images");
-    }
-
-    missing
+    common::run_root_test(
+        "root_containerd_agent_runs_pods",
+        Requires::ContainerdAndImages,
+        run_test,
+    )
 }
 
 fn config(scratch: &Path) -> Config {

@@ -3,6 +3,8 @@
 //!
 //! Requires root, containerd, runc and the CNI plugins. The test is ignored if any is missing.
 
+mod common;
+
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,52 +13,26 @@ use anyhow::{Context as _, ensure};
 use client::{Cache, Client, InformerSpec};
 use daemon::Context;
 use k8s_openapi::api::core::v1::Node;
-use libtest_mimic::{Arguments, Failed, Trial};
 use node_agent::cm::device_manager::DeviceManager;
-use node_agent::node_status::{self, NodeSettings};
+use node_agent::host::mounts::unmount_below;
+use node_agent::node_status::{NodeSettings, NodeStatusUpdater};
 use node_agent::runtime::Runtime;
-use node_agent::runtime::containerd::process::{EmbeddedContainerd, unmount_below};
+use node_agent::runtime::containerd::process::EmbeddedContainerd;
 use node_agent::volumes::VolumeManager;
 use serde_json::{Value, json};
 use testkit::fake_api::FakeApi;
 use tokio_util::sync::CancellationToken;
 
-const CNI_BIN: &str = "/usr/lib/cni";
+use crate::common::{CNI_BIN, Requires};
+
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn main() {
-    let mut arguments = Arguments::from_args();
-    arguments.test_threads = Some(1);
-
-    let missing = missing_prerequisites();
-    let trial = Trial::test("root_containerd_node_registers_and_becomes_ready", || {
-        let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-        runtime.block_on(run_test()).map_err(|error| Failed::from(format!("{error:#}")))
-    });
-
-    if !missing.is_empty() {
-        eprintln!("missing prerequisites: {}", missing.join(", "));
-    }
-
-    libtest_mimic::run(&arguments, vec![trial.with_ignored_flag(!missing.is_empty())]).exit();
-}
-
-fn missing_prerequisites() -> Vec<&'static str> {
-    let mut missing = Vec::new();
-    let paths = std::env::var("PATH").unwrap_or_default();
-    let is_on_path = |name: &str| paths.split(':').any(|dir| Path::new(dir).join(name).exists());
-
-    if !nix::unistd::geteuid().is_root() {
-        missing.push("root");
-    }
-    if !is_on_path("containerd") || !is_on_path("runc") {
-        missing.push("containerd and runc");
-    }
-    if !Path::new(CNI_BIN).join("ptp").exists() {
-        missing.push("CNI plugins");
-    }
-
-    missing
+    common::run_root_test(
+        "root_containerd_node_registers_and_becomes_ready",
+        Requires::Containerd,
+        run_test,
+    )
 }
 
 async fn run_test() -> anyhow::Result<()> {
@@ -114,17 +90,26 @@ async fn check_node_becomes_ready(
         data_dir: scratch.to_owned(),
         ..NodeSettings::default()
     };
-    let dirs = (Some(containerd.cni_dir.clone()), containerd.cni_state_dir());
+
     let devices = Arc::new(DeviceManager::new(scratch.join("device-plugins")));
     let unused_channel = node_agent::runtime::unix_channel(&scratch.join("nobody"));
     let pods = scratch.join("pods");
     let drivers = Arc::default();
     let volumes = VolumeManager::new(pods, client.clone(), unused_channel, drivers, "n1", ctx);
-    let pressure = tokio::sync::watch::channel(Vec::new()).1;
-    let plugins = (devices, volumes, tokio::sync::watch::channel(false).1, pressure);
-    let status_task =
-        node_status::run(settings, runtime, client, cache, plugins, dirs, ctx.clone());
-    ctx.tasks.spawn_critical("node", status_task);
+    let updater = NodeStatusUpdater {
+        settings,
+        runtime,
+        client,
+        cache,
+        devices,
+        volumes,
+        shutting_down: tokio::sync::watch::channel(false).1,
+        pressure: tokio::sync::watch::channel(Vec::new()).1,
+        cni_dir: Some(containerd.cni_dir.clone()),
+        cni_state_dir: containerd.cni_state_dir(),
+        ctx: ctx.clone(),
+    };
+    ctx.tasks.spawn_critical("node", updater.run());
     let node = wait_for_node(&api, "registers", |node| !node["metadata"]["uid"].is_null()).await?;
     ensure!(condition(&node, "Ready").0 == "False", "{node}");
     ensure!(node["status"]["capacity"]["pods"] == "110", "{node}");

@@ -3,20 +3,22 @@
 //! Requires root, containerd, runc, the CNI plugins and the static image binaries. The test is
 //! ignored if any is missing.
 
-use std::path::{Path, PathBuf};
+mod common;
+
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use client::Cache;
 use daemon::Context;
-use libtest_mimic::{Arguments, Failed, Trial};
+use node_agent::host::mounts::unmount_below;
 use node_agent::host::{cgroup, cni};
 use node_agent::images::import;
 use node_agent::pod::runtime_config::{
     ConfinementProfile, ContainerRunSpec, NodeInfo, SandboxSpec, SecuritySettings,
 };
 use node_agent::runtime::Runtime;
-use node_agent::runtime::containerd::process::{EmbeddedContainerd, unmount_below};
+use node_agent::runtime::containerd::process::EmbeddedContainerd;
 use node_agent::server::NodeService;
 use tokio_stream::StreamExt;
 use tokio_util::sync::CancellationToken;
@@ -25,7 +27,8 @@ use wire::apiserver::exec_input::Input;
 use wire::apiserver::exec_output::Output;
 use wire::apiserver::node_client::NodeClient;
 
-const CNI_BIN: &str = "/usr/lib/cni";
+use crate::common::{CNI_BIN, Requires, static_binary, wait_for};
+
 const CGROUP: &str = "/ironclad-serve-test";
 const UID: &str = "5e7e";
 const TEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -33,50 +36,11 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 type Client = NodeClient<daemon::Channel>;
 
 fn main() {
-    let mut arguments = Arguments::from_args();
-    arguments.test_threads = Some(1);
-
-    let missing = missing_prerequisites();
-    let trial = Trial::test("root_containerd_node_service_serves_a_pod", || {
-        let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-        runtime.block_on(run_test()).map_err(|error| Failed::from(format!("{error:#}")))
-    });
-
-    if !missing.is_empty() {
-        eprintln!("missing prerequisites: {}", missing.join(", "));
-    }
-
-    libtest_mimic::run(&arguments, vec![trial.with_ignored_flag(!missing.is_empty())]).exit();
-}
-
-/// Returns the path of a prebuilt static image binary.
-fn static_binary(name: &str) -> PathBuf {
-    let exe = std::env::current_exe().unwrap_or_default();
-    let target = exe.ancestors().find(|dir| dir.join("CACHEDIR.TAG").exists());
-    let triple = format!("{}-unknown-linux-gnu/release", std::env::consts::ARCH);
-    target.unwrap_or(Path::new("target")).join(triple).join(name)
-}
-
-fn missing_prerequisites() -> Vec<&'static str> {
-    let mut missing = Vec::new();
-    let paths = std::env::var("PATH").unwrap_or_default();
-    let is_on_path = |name: &str| paths.split(':').any(|dir| Path::new(dir).join(name).exists());
-
-    if !nix::unistd::geteuid().is_root() {
-        missing.push("root");
-    }
-    if !is_on_path("containerd") || !is_on_path("runc") {
-        missing.push("containerd and runc");
-    }
-    if !Path::new(CNI_BIN).join("ptp").exists() {
-        missing.push("CNI plugins");
-    }
-
-    if !static_binary("ironclad-pause").exists() || !static_binary("ironclad-demo").exists() {
-        missing.push("static pause and demo images");
-    }
-
-    missing
+    common::run_root_test(
+        "root_containerd_node_service_serves_a_pod",
+        Requires::ContainerdAndImages,
+        run_test,
+    )
 }
 
 async fn run_test() -> anyhow::Result<()> {
@@ -109,7 +73,12 @@ async fn check_node_service(
         &containerd.cni_dir,
         &cni::render_conflist(&cidrs, None, &containerd.cni_state_dir()),
     )?;
-    import::ensure_packed(&channel, import::PAUSE_IMAGE, &static_binary("ironclad-pause")).await?;
+    import::ensure_packed(
+        &channel,
+        node_agent::runtime::containerd::PAUSE_IMAGE,
+        &static_binary("ironclad-pause"),
+    )
+    .await?;
     import::ensure_packed(&channel, import::DEMO_IMAGE, &static_binary("ironclad-demo")).await?;
     let runtime = Runtime::new(channel);
     let demo_image = wait_for(async || Ok(runtime.image(import::DEMO_IMAGE).await?)).await?;
@@ -346,17 +315,4 @@ async fn check_follow_ends_with_container(
     let status = status.context("expected an error for an exited container")?;
     ensure!(status.message().contains("is not running"), "{status}");
     Ok(())
-}
-
-async fn wait_for<T>(
-    mut check: impl AsyncFnMut() -> anyhow::Result<Option<T>>,
-) -> anyhow::Result<T> {
-    for _ in 0..250 {
-        if let Some(found) = check().await? {
-            return Ok(found);
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-
-    anyhow::bail!("timed out waiting for the condition")
 }

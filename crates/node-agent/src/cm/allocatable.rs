@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use apimachinery::quantity::Quantity;
 
-use crate::config::Config;
+use crate::cm::cpu_manager::CpuSet;
 use crate::host::cgroup::CgroupLimits;
 use crate::host::machine_info::MachineInfo;
 use crate::pod::eviction::EvictionSignal;
@@ -68,6 +68,19 @@ impl Threshold {
     }
 }
 
+/// The unparsed reservation and eviction settings. Each field has the name of its config key.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct AllocatableSettings<'a> {
+    pub(crate) system_reserved: &'a BTreeMap<String, String>,
+    pub(crate) kube_reserved: &'a BTreeMap<String, String>,
+    pub(crate) reserved_cpus: &'a CpuSet,
+    pub(crate) eviction_hard: &'a BTreeMap<String, String>,
+    pub(crate) eviction_soft: &'a BTreeMap<String, String>,
+    pub(crate) eviction_soft_grace_period_s: &'a BTreeMap<String, u32>,
+    pub(crate) eviction_max_pod_grace_period_s: u32,
+    pub(crate) eviction_pressure_transition_period_s: u32,
+}
+
 /// The resource reservations and eviction thresholds of a node.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct NodeAllocatableConfig {
@@ -123,10 +136,10 @@ impl NodeAllocatableConfig {
     ///
     /// # Errors
     /// If a setting is invalid. The message names it.
-    pub fn from_config(config: &Config) -> anyhow::Result<Self> {
+    pub(crate) fn parse(config: AllocatableSettings<'_>) -> anyhow::Result<Self> {
         let mut reserved = [0_i64; 4];
         for (key, list) in
-            [("system_reserved", &config.system_reserved), ("kube_reserved", &config.kube_reserved)]
+            [("system_reserved", config.system_reserved), ("kube_reserved", config.kube_reserved)]
         {
             for (name, text) in list {
                 let Some(index) = RESERVABLE_RESOURCES.iter().position(|known| known == name)
@@ -142,15 +155,15 @@ impl NodeAllocatableConfig {
             }
         }
 
-        let cpus = i64::try_from(config.reserved_cpu_set()?.len()).unwrap_or(i64::MAX);
+        let cpus = i64::try_from(config.reserved_cpus.len()).unwrap_or(i64::MAX);
         if cpus > 0 {
             // As upstream, `reserved_cpus` overrides the reserved CPU quantity.
             reserved[0] = cpus * 1000;
         }
 
-        let graces = &config.eviction_soft_grace_period_s;
+        let graces = config.eviction_soft_grace_period_s;
         let mut soft = BTreeMap::new();
-        for (signal, threshold) in parse_thresholds("eviction_soft", &config.eviction_soft)? {
+        for (signal, threshold) in parse_thresholds("eviction_soft", config.eviction_soft)? {
             let name = SIGNALS
                 .iter()
                 .find(|(_, candidate)| *candidate == signal)
@@ -169,7 +182,7 @@ impl NodeAllocatableConfig {
 
         Ok(Self {
             reserved,
-            hard: parse_thresholds("eviction_hard", &config.eviction_hard)?,
+            hard: parse_thresholds("eviction_hard", config.eviction_hard)?,
             soft,
             max_pod_grace_seconds: config.eviction_max_pod_grace_period_s.into(),
             transition_period: Duration::from_secs(
@@ -335,6 +348,7 @@ impl PressureTracker {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::Config;
 
     fn texts(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
         pairs.iter().map(|(name, text)| ((*name).to_owned(), (*text).to_owned())).collect()
@@ -362,17 +376,14 @@ mod tests {
             ..Config::default()
         };
 
-        let allocatable_config = NodeAllocatableConfig::from_config(&config).unwrap();
+        let allocatable_config = config.allocatable_config().unwrap();
         assert_eq!(allocatable_config.allocatable(&machine()), [3500, 4 << 30, 90 << 30]);
 
         let limits = allocatable_config.cgroup_limits(&machine()).unwrap();
         assert_eq!((limits.memory_bytes, limits.pids), (Some(6 << 30), Some(900)));
         config.reserved_cpus = "0".to_owned();
 
-        assert_eq!(
-            NodeAllocatableConfig::from_config(&config).unwrap().allocatable(&machine())[0],
-            3000
-        );
+        assert_eq!(config.allocatable_config().unwrap().allocatable(&machine())[0], 3000);
 
         assert_eq!(
             NodeAllocatableConfig::default().cgroup_limits(&machine()).unwrap().memory_bytes,
@@ -380,11 +391,8 @@ mod tests {
         );
 
         config.kube_reserved = texts(&[("memory", "8Gi")]);
-        let error_text = NodeAllocatableConfig::from_config(&config)
-            .unwrap()
-            .cgroup_limits(&machine())
-            .unwrap_err()
-            .to_string();
+        let error_text =
+            config.allocatable_config().unwrap().cgroup_limits(&machine()).unwrap_err().to_string();
         assert!(error_text.contains("9663676416 of memory are reserved"), "{error_text}");
     }
 
@@ -397,7 +405,7 @@ mod tests {
             ..Config::default()
         };
 
-        let allocatable_config = NodeAllocatableConfig::from_config(&config).unwrap();
+        let allocatable_config = config.allocatable_config().unwrap();
         let mut pressure = PressureTracker::default();
         let mut observe_at = |second: u64, available_bytes: i64| {
             let machine = MachineInfo { available_bytes, ..machine() };
@@ -429,8 +437,7 @@ mod tests {
 
     #[test]
     fn invalid_settings_are_named_in_errors() {
-        let error_text =
-            |config: Config| NodeAllocatableConfig::from_config(&config).unwrap_err().to_string();
+        let error_text = |config: Config| config.allocatable_config().unwrap_err().to_string();
         let hard =
             |name, text| Config { eviction_hard: texts(&[(name, text)]), ..Config::default() };
 
@@ -458,7 +465,7 @@ mod tests {
     fn imagefs_has_separate_thresholds() {
         let config =
             Config { eviction_hard: texts(&[("imagefs.available", "60%")]), ..Config::default() };
-        let allocatable_config = NodeAllocatableConfig::from_config(&config).unwrap();
+        let allocatable_config = config.allocatable_config().unwrap();
 
         let pressure_for = |disk_bytes: i64| {
             let mut pressure = PressureTracker::default();

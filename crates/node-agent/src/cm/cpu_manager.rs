@@ -28,18 +28,23 @@ pub struct Cpu {
     pub core: u32,
 }
 
+/// The text is not a Linux CPU list.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0:?} is not a valid CPU list, such as 0-3,7")]
+pub struct InvalidCpuList(String);
+
 /// Parses a Linux CPU list such as `0-3,7`.
 ///
 /// # Errors
 /// If the list is malformed.
-pub fn parse_cpuset(text: &str) -> Result<CpuSet, String> {
+pub fn parse_cpuset(text: &str) -> Result<CpuSet, InvalidCpuList> {
     let mut set = CpuSet::new();
     for part in text.trim().split(',').filter(|part| !part.is_empty()) {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
         let number = |text: &str| text.trim().parse::<u16>().map(u32::from);
         match (number(first), number(last)) {
             (Ok(first), Ok(last)) if first <= last => set.extend(first..=last),
-            _ => return Err(format!("{text:?} is not a valid CPU list, such as 0-3,7")),
+            _ => return Err(InvalidCpuList(text.to_owned())),
         }
     }
 

@@ -36,6 +36,22 @@ const API_VERSION: &str = "v1beta1";
 const HEALTHY: &str = "Healthy";
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Why a container's devices cannot be allocated.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum AllocateError {
+    #[error("no plugin for {0}")]
+    NoPlugin(String),
+    #[error("{resource}: {}", .status.message())]
+    Plugin { resource: String, status: Status },
+}
+
+/// The container for which devices are allocated.
+#[derive(Clone, Copy)]
+pub(crate) struct ContainerRef<'a> {
+    pub(crate) pod_uid: &'a str,
+    pub(crate) name: &'a str,
+}
+
 #[derive(Default)]
 struct DevicePlugin {
     socket: PathBuf,
@@ -134,7 +150,7 @@ impl DeviceManager {
 
     /// Calls `Allocate` for the container's devices and adds the results to `config`.
     ///
-    /// Before the `first` start, plugins may substitute their preferred devices. Restarts reuse the
+    /// Before the first start, plugins may substitute their preferred devices. Restarts reuse the
     /// same devices.
     ///
     /// # Errors
@@ -142,22 +158,26 @@ impl DeviceManager {
     pub(crate) async fn allocate_for_container(
         &self,
         allocations: &AssignmentState,
-        (uid, container, first): (&str, &str, bool),
+        container: ContainerRef<'_>,
         config: &mut ContainerRunSpec,
-    ) -> Result<(), String> {
-        let assigned = || allocations.for_pod(uid).remove(container).unwrap_or_default().devices;
-        if first {
+    ) -> Result<(), AllocateError> {
+        let assigned = || {
+            allocations
+                .for_pod(container.pod_uid)
+                .remove(container.name)
+                .unwrap_or_default()
+                .devices
+        };
+        if config.attempt == 0 {
             for (resource, ids) in assigned() {
-                self.apply_preferred_allocation(allocations, (uid, container), &resource, &ids)
-                    .await;
+                self.apply_preferred_allocation(allocations, container, &resource, &ids).await;
             }
         }
 
         for (resource, ids) in assigned() {
             let (socket, options) = self.plugin_endpoint(&resource)?;
             let response = call_allocate(&socket, ids, options.pre_start_required).await;
-            let response =
-                response.map_err(|status| format!("{resource}: {}", status.message()))?;
+            let response = response.map_err(|status| AllocateError::Plugin { resource, status })?;
             config.env.extend(response.envs);
             config.cdi_devices.extend(response.cdi_devices.into_iter().map(|device| device.name));
 
@@ -181,9 +201,10 @@ impl DeviceManager {
     fn plugin_endpoint(
         &self,
         resource: &str,
-    ) -> Result<(PathBuf, pb::DevicePluginOptions), String> {
+    ) -> Result<(PathBuf, pb::DevicePluginOptions), AllocateError> {
         let plugins = self.plugins.lock();
-        let plugin = plugins.get(resource).ok_or_else(|| format!("no plugin for {resource}"))?;
+        let plugin =
+            plugins.get(resource).ok_or_else(|| AllocateError::NoPlugin(resource.to_owned()))?;
         Ok((plugin.socket.clone(), plugin.options))
     }
 
@@ -192,7 +213,7 @@ impl DeviceManager {
     async fn apply_preferred_allocation(
         &self,
         allocations: &AssignmentState,
-        container_key: (&str, &str),
+        container: ContainerRef<'_>,
         resource: &str,
         ids: &[String],
     ) {
@@ -232,7 +253,12 @@ impl DeviceManager {
                 let chosen = reply.into_inner().container_responses.pop().unwrap_or_default();
                 let chosen: BTreeSet<String> = chosen.device_i_ds.into_iter().collect();
                 if chosen.len() == ids.len() && chosen.iter().all(|id| available.contains(id)) {
-                    allocations.replace_devices(container_key, resource, &chosen);
+                    allocations.replace_devices(
+                        container.pod_uid,
+                        container.name,
+                        resource,
+                        &chosen,
+                    );
                 }
             }
             Err(status) => tracing::info!(resource, %status, "GetPreferredAllocation failed"),

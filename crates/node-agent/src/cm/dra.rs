@@ -30,11 +30,12 @@ use wire::dra as pb;
 use wire::dra::dra_plugin_client::DraPluginClient;
 use wire::registration::PluginInfo;
 
-use crate::plugin_manager::PluginSocket;
+use crate::cm::checkpoint::{self, CheckpointError};
+use crate::keyed_mutex::KeyedMutex;
+use crate::plugin_registration::PluginSocket;
 use crate::pod::{namespace, uid};
 use crate::runtime::{Error, unix_channel, with_timeout};
-use crate::volumes::csi::registry::KeyedMutex;
-use claim_info::{ClaimInfoCache, ClaimsByDriver, PreparedDevice};
+use claim_info::{ClaimError, ClaimInfoCache, ClaimRef, ClaimsByDriver, PreparedDevice};
 
 const CHECKPOINT_FILE: &str = "resource_claims.json";
 
@@ -54,6 +55,35 @@ const SERVICES: [&str; 2] = ["v1.DRAPlugin", "v1beta1.DRAPlugin"];
 
 type RewriteRequest = fn(http::Request<Body>) -> http::Request<Body>;
 type DriverClient = DraPluginClient<MapRequest<Channel, RewriteRequest>>;
+
+/// Why a DRA plugin or a pod's ResourceClaims cannot be used. The messages match the kubelet's.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum DraError {
+    #[error(
+        "invalid supported gRPC versions of DRA driver plugin {driver} at endpoint \
+         {endpoint}: none of services supported by the plugin ({versions:?}) are supported by \
+         the kubelet ({SERVICES:?})"
+    )]
+    UnsupportedVersions { driver: String, endpoint: String, versions: Vec<String> },
+    #[error("endpoint {endpoint} already registered for DRA driver plugin {driver}")]
+    AlreadyRegistered { driver: String, endpoint: String },
+    #[error("DRA driver {0} is not registered")]
+    NotRegistered(String),
+    #[error("fetch ResourceClaim {name}: {source}")]
+    FetchClaim { name: String, source: client::Error },
+    #[error(transparent)]
+    Claim(#[from] ClaimError),
+    #[error("{call}: {source}")]
+    Call { call: &'static str, source: Error },
+    #[error("{call} returned result for unknown claim UID {uid}")]
+    UnknownClaim { call: &'static str, uid: String },
+    #[error("{call} failed for ResourceClaim {name}: {message}")]
+    ClaimFailed { call: &'static str, name: String, message: String },
+    #[error("{call} skipped {count} ResourceClaims")]
+    ClaimsSkipped { call: &'static str, count: usize },
+    #[error(transparent)]
+    Checkpoint(#[from] CheckpointError),
+}
 
 /// A registered DRA plugin. A driver may have two during a rolling update.
 #[derive(Clone, Debug)]
@@ -116,17 +146,15 @@ impl DraManager {
         &self,
         registration: &PluginSocket,
         info: &PluginInfo,
-    ) -> Result<(), String> {
+    ) -> Result<(), DraError> {
         let driver = &info.name;
         let versions = &info.supported_versions;
         let service = SERVICES.iter().find(|service| versions.iter().any(|v| v == **service));
 
-        let service = *service.ok_or_else(|| {
-            format!(
-                "invalid supported gRPC versions of DRA driver plugin {driver} at endpoint {}: none of services \
-                 supported by the plugin ({versions:?}) are supported by the kubelet ({SERVICES:?})",
-                info.endpoint
-            )
+        let service = *service.ok_or_else(|| DraError::UnsupportedVersions {
+            driver: driver.clone(),
+            endpoint: info.endpoint.clone(),
+            versions: versions.clone(),
         })?;
 
         let socket = PathBuf::from(&info.endpoint);
@@ -134,10 +162,10 @@ impl DraManager {
         plugins.retain(|existing| existing.registration != *registration);
 
         if plugins.iter().any(|existing| existing.driver == *driver && existing.socket == socket) {
-            let endpoint = &info.endpoint;
-            return Err(format!(
-                "endpoint {endpoint} already registered for DRA driver plugin {driver}"
-            ));
+            return Err(DraError::AlreadyRegistered {
+                driver: driver.clone(),
+                endpoint: info.endpoint.clone(),
+            });
         }
 
         let driver = driver.clone();
@@ -152,12 +180,12 @@ impl DraManager {
     }
 
     /// Returns a client for a driver, preferring its most recently registered reachable plugin.
-    fn driver_client(&self, name: &str) -> Result<DriverClient, String> {
+    fn driver_client(&self, name: &str) -> Result<DriverClient, DraError> {
         let plugins = self.plugins.lock();
         let candidates = || plugins.iter().rev().filter(|plugin| plugin.driver == name);
         let plugin =
             candidates().find(|plugin| plugin.is_reachable).or_else(|| candidates().next());
-        let plugin = plugin.ok_or_else(|| format!("DRA driver {name} is not registered"))?;
+        let plugin = plugin.ok_or_else(|| DraError::NotRegistered(name.to_owned()))?;
         let rewrite: RewriteRequest =
             if plugin.service == SERVICES[0] { |request| request } else { rewrite_to_v1beta1 };
 
@@ -168,15 +196,16 @@ impl DraManager {
     ///
     /// # Errors
     /// If a claim or driver is missing, or a driver fails. The caller retries.
-    pub(crate) async fn prepare_resources(&self, pod: &Pod) -> Result<(), String> {
+    pub(crate) async fn prepare_resources(&self, pod: &Pod) -> Result<(), DraError> {
         let mut claim_infos = ClaimInfoCache::new();
 
         // Validate everything before recording anything, so that the pod can be deleted even if its
         // driver never registers.
-        for (name, must_be_owner) in claim_info::claim_names(pod)? {
+        for (name, origin) in claim_info::claim_names(pod)? {
             let claim = self.client.get::<ResourceClaim>(namespace(pod), &name).await;
-            let claim = claim.map_err(|error| format!("fetch ResourceClaim {name}: {error}"))?;
-            let claim = claim_info::validate_claim(pod, &claim, must_be_owner)?;
+            let claim =
+                claim.map_err(|source| DraError::FetchClaim { name: name.clone(), source })?;
+            let claim = claim_info::validate_claim(pod, &claim, origin)?;
             claim.drivers.keys().try_for_each(|driver| self.driver_client(driver).map(drop))?;
             claim_infos.insert(claim_info::cache_key(pod, &name), claim);
         }
@@ -197,7 +226,9 @@ impl DraManager {
             let request = pb::NodePrepareResourcesRequest { claims: to_proto_claims(&requested) };
             let mut plugin = self.driver_client(&driver)?;
             let reply = plugin.node_prepare_resources(with_timeout(request, CALL_TIMEOUT));
-            let reply = reply.await.map_err(|status| format!("{CALL}: {}", Error::from(status)))?;
+            let reply = reply
+                .await
+                .map_err(|status| DraError::Call { call: CALL, source: status.into() })?;
             let mut reply = reply.into_inner().claims;
 
             check_results(
@@ -206,7 +237,7 @@ impl DraManager {
                 reply.iter().map(|(uid, result)| (uid, &result.error)),
             )?;
 
-            for (key, uid) in requested {
+            for ClaimRef { key, uid } in requested {
                 let devices = reply.remove(&uid).unwrap_or_default().devices.into_iter();
                 let devices = devices.map(|device| PreparedDevice {
                     requests: device.request_names,
@@ -240,8 +271,8 @@ impl DraManager {
         &self,
         pod: &Pod,
         container: &Container,
-    ) -> Result<Vec<String>, String> {
-        claim_info::container_cdi_devices(&self.claim_cache.lock(), pod, container)
+    ) -> Result<Vec<String>, DraError> {
+        Ok(claim_info::container_cdi_devices(&self.claim_cache.lock(), pod, container)?)
     }
 
     /// Returns the UIDs of the pods that hold claims.
@@ -253,7 +284,7 @@ impl DraManager {
     ///
     /// # Errors
     /// If a driver is missing or fails. The pod then keeps its claims.
-    pub(crate) async fn unprepare_resources(&self, pod: &str) -> Result<(), String> {
+    pub(crate) async fn unprepare_resources(&self, pod: &str) -> Result<(), DraError> {
         let keys: Vec<String> = {
             let claim_cache = self.claim_cache.lock();
             let pod_claims = claim_cache.iter().filter(|(_, claim)| claim.pods.contains(pod));
@@ -273,7 +304,9 @@ impl DraManager {
             let request = pb::NodeUnprepareResourcesRequest { claims: to_proto_claims(&requested) };
             let mut plugin = self.driver_client(&driver)?;
             let reply = plugin.node_unprepare_resources(with_timeout(request, CALL_TIMEOUT));
-            let reply = reply.await.map_err(|status| format!("{CALL}: {}", Error::from(status)))?;
+            let reply = reply
+                .await
+                .map_err(|status| DraError::Call { call: CALL, source: status.into() })?;
             let reply = reply.into_inner().claims;
 
             check_results(
@@ -301,16 +334,14 @@ impl DraManager {
     /// Applies `change` to the claim cache, writing the checkpoint first.
     fn update_checkpoint<T>(
         &self,
-        change: impl FnOnce(&mut ClaimInfoCache) -> Result<T, String>,
-    ) -> Result<T, String> {
+        change: impl FnOnce(&mut ClaimInfoCache) -> Result<T, ClaimError>,
+    ) -> Result<T, DraError> {
         let mut claim_cache = self.claim_cache.lock();
         let mut new = claim_cache.clone();
         let result = change(&mut new)?;
 
         if new != *claim_cache {
-            let text = serde_json::to_string(&new).map_err(|error| error.to_string())?;
-            auth::cert_dir::write_file(&self.checkpoint_path, &text)
-                .map_err(|error| error.to_string())?;
+            checkpoint::write(&self.checkpoint_path, &new)?;
             *claim_cache = new;
         }
 
@@ -401,8 +432,8 @@ fn rewrite_to_v1beta1(mut request: http::Request<Body>) -> http::Request<Body> {
     request
 }
 
-fn to_proto_claims(requested: &[(String, String)]) -> Vec<pb::Claim> {
-    let claims = requested.iter().map(|(key, uid)| {
+fn to_proto_claims(requested: &[ClaimRef]) -> Vec<pb::Claim> {
+    let claims = requested.iter().map(|ClaimRef { key, uid }| {
         let (namespace, name) = key.split_once('/').unwrap_or_default();
         pb::Claim { namespace: namespace.to_owned(), uid: uid.clone(), name: name.to_owned() }
     });
@@ -411,23 +442,27 @@ fn to_proto_claims(requested: &[(String, String)]) -> Vec<pb::Claim> {
 
 /// Checks that the driver returned a successful result for every requested claim.
 fn check_results<'a>(
-    call: &str,
-    requested: &[(String, String)],
+    call: &'static str,
+    requested: &[ClaimRef],
     results: impl ExactSizeIterator<Item = (&'a String, &'a String)>,
-) -> Result<(), String> {
+) -> Result<(), DraError> {
     let missing = requested.len().saturating_sub(results.len());
     for (uid, error) in results {
-        let Some((key, _)) = requested.iter().find(|(_, requested)| requested == uid) else {
-            return Err(format!("{call} returned result for unknown claim UID {uid}"));
+        let Some(ClaimRef { key, .. }) = requested.iter().find(|claim| claim.uid == *uid) else {
+            return Err(DraError::UnknownClaim { call, uid: uid.clone() });
         };
 
         if !error.is_empty() {
             let name = key.rsplit('/').next().unwrap_or_default();
-            return Err(format!("{call} failed for ResourceClaim {name}: {error}"));
+            return Err(DraError::ClaimFailed {
+                call,
+                name: name.to_owned(),
+                message: error.clone(),
+            });
         }
     }
 
-    if missing > 0 { Err(format!("{call} skipped {missing} ResourceClaims")) } else { Ok(()) }
+    if missing > 0 { Err(DraError::ClaimsSkipped { call, count: missing }) } else { Ok(()) }
 }
 
 #[cfg(test)]
@@ -436,11 +471,13 @@ mod tests {
 
     #[test]
     fn every_claim_needs_successful_result() {
-        let requested = [("ns/a".to_owned(), "1".to_owned()), ("ns/b".to_owned(), "2".to_owned())];
+        let requested = [("ns/a", "1"), ("ns/b", "2")]
+            .map(|(key, uid)| ClaimRef { key: key.to_owned(), uid: uid.to_owned() });
         let check_with = |results: &[(&str, &str)]| {
             let results: Vec<(String, String)> =
                 results.iter().map(|(uid, error)| ((*uid).into(), (*error).into())).collect();
             check_results("Call", &requested, results.iter().map(|(uid, error)| (uid, error)))
+                .map_err(|error| error.to_string())
         };
         assert_eq!(check_with(&[("1", ""), ("2", "")]), Ok(()));
         assert_eq!(check_with(&[("1", "")]).unwrap_err(), "Call skipped 1 ResourceClaims");

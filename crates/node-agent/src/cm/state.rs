@@ -16,6 +16,7 @@ use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use crate::cm::checkpoint::{self, CheckpointError};
 use crate::cm::cpu_manager::{self, Cpu, CpuSet};
 use crate::cm::topology_manager::{
     AmountsByResource, Assignment, Assignments, DevicesByResource, MAX_NUMA_NODES,
@@ -139,13 +140,13 @@ impl AssignmentState {
 
             Ok(())
         });
-        written.map_err(|error| ("UnexpectedAdmissionError".to_owned(), error))?
+        written.map_err(|error| AdmitError::unexpected(error.to_string()))?
     }
 
     /// Releases the resources assigned to a pod.
     pub(crate) fn release(&self, pod: &str) {
         if let Err(error) = self.update_checkpoint(|assignments| drop(assignments.remove(pod))) {
-            tracing::warn!(pod, error, "failed to release exclusive resources");
+            tracing::warn!(pod, %error, "failed to release exclusive resources");
         }
     }
 
@@ -163,7 +164,8 @@ impl AssignmentState {
     /// taken any of them.
     pub(crate) fn replace_devices(
         &self,
-        (pod, name): (&str, &str),
+        pod: &str,
+        name: &str,
         resource: &str,
         ids: &BTreeSet<String>,
     ) {
@@ -181,7 +183,7 @@ impl AssignmentState {
         });
 
         if let Err(error) = swapped {
-            tracing::warn!(pod, error, "failed to record preferred device allocation");
+            tracing::warn!(pod, %error, "failed to record preferred device allocation");
         }
     }
 
@@ -220,15 +222,13 @@ impl AssignmentState {
     fn update_checkpoint<T>(
         &self,
         change: impl FnOnce(&mut Assignments) -> T,
-    ) -> Result<T, String> {
+    ) -> Result<T, CheckpointError> {
         let mut assignments = self.assignments.lock();
         let mut new = assignments.clone();
         let result = change(&mut new);
 
         if *assignments != new {
-            let text = serde_json::to_string(&new).map_err(|error| error.to_string())?;
-            auth::cert_dir::write_file(&self.checkpoint_path, &text)
-                .map_err(|error| error.to_string())?;
+            checkpoint::write(&self.checkpoint_path, &new)?;
             *assignments = new;
             self.changed.notify_one();
         }
@@ -326,12 +326,11 @@ fn discover_memory(
 /// itself a container.
 fn discover_cpus() -> anyhow::Result<Vec<Cpu>> {
     let root = Path::new(SYSFS_CPU_DIR);
-    let mut online =
-        cpu_manager::parse_cpuset(&read(&root.join("online"))?).map_err(anyhow::Error::msg)?;
+    let mut online = cpu_manager::parse_cpuset(&read(&root.join("online"))?)?;
     let root_cpuset = ROOT_CPUSET_FILES.iter().find_map(|path| std::fs::read_to_string(path).ok());
 
     if let Some(root_cpuset) = root_cpuset.filter(|text| !text.trim().is_empty()) {
-        let root_cpuset = cpu_manager::parse_cpuset(&root_cpuset).map_err(anyhow::Error::msg)?;
+        let root_cpuset = cpu_manager::parse_cpuset(&root_cpuset)?;
         online.retain(|cpu| root_cpuset.contains(cpu));
     }
 

@@ -178,7 +178,7 @@ fn merge_hints(
 
 fn unexpected_admission_error(what: impl std::fmt::Display) -> AdmitError {
     let text = format!("Allocate failed due to {what}, which is unexpected");
-    ("UnexpectedAdmissionError".to_owned(), text)
+    AdmitError::unexpected(text)
 }
 
 impl ResourceTopology {
@@ -276,7 +276,7 @@ impl ResourceTopology {
 
         merge_hints(self.policy, all, &provider_hints).ok_or_else(|| {
             let text = "Resources cannot be allocated with Topology locality";
-            ("TopologyAffinityError".to_owned(), text.to_owned())
+            AdmitError::new("TopologyAffinityError", text)
         })
     }
 
@@ -528,7 +528,7 @@ mod tests {
 
         match machine.allocate_pod(pod, devices, assignments) {
             Ok(found) => found.into_iter().map(describe).collect::<Vec<_>>().join(" "),
-            Err((reason, text)) => format!("{reason}: {text}"),
+            Err(error) => error.to_string(),
         }
     }
 

@@ -3,8 +3,6 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use crate::pod::runtime_config::DnsSettings;
-
 /// A snapshot of the host's capacity, usage and identity.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MachineInfo {
@@ -170,6 +168,17 @@ pub fn parse_resolv_conf(text: &str) -> DnsSettings {
 /// Returns whether SELinux is enabled.
 pub(crate) fn has_selinux() -> bool {
     Path::new("/sys/fs/selinux/enforce").exists()
+}
+
+/// Resolver settings.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DnsSettings {
+    /// Name servers.
+    pub servers: Vec<String>,
+    /// Search domains.
+    pub searches: Vec<String>,
+    /// Resolver options, such as `ndots:5`.
+    pub options: Vec<String>,
 }
 
 #[cfg(test)]

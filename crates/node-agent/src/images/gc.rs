@@ -10,13 +10,16 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use client::{Cache, Recorder};
+use daemon::Context;
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::{ObjectReference, Pod};
+use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 
+use crate::events::node_event_ref;
 use crate::host::machine_info::MachineInfo;
 use crate::images::import::normalize_reference;
-use crate::pod_workers::AgentState;
+use crate::pod::runtime_config::NodeInfo;
 use crate::runtime::{Image, Result, Runtime};
 
 const GC_PERIOD: Duration = Duration::from_secs(300);
@@ -55,15 +58,15 @@ struct ImageRecord {
     last_used: Timestamp,
 }
 
-/// Tracks image usage and removes unused images.
-pub(crate) struct ImageGcManager {
+/// Tracks when each image was last used, and selects the images to remove.
+struct ImageUsageTracker {
     policy: ImageGcPolicy,
     /// The records by image ID.
     records: Mutex<BTreeMap<String, ImageRecord>>,
 }
 
-impl ImageGcManager {
-    pub(crate) fn new(policy: ImageGcPolicy) -> Self {
+impl ImageUsageTracker {
+    fn new(policy: ImageGcPolicy) -> Self {
         Self { policy, records: Mutex::default() }
     }
 
@@ -108,19 +111,72 @@ impl ImageGcManager {
 
         unused.into_iter().map(|(_, image)| image).collect()
     }
+}
+
+/// Removes unused images, periodically and when the eviction manager reclaims disk space.
+pub(crate) struct ImageGcManager {
+    usage: ImageUsageTracker,
+    runtime: Runtime,
+    cache: Cache,
+    events: Recorder,
+    node: Arc<NodeInfo>,
+    ctx: Context,
+}
+
+impl ImageGcManager {
+    pub(crate) fn new(
+        policy: ImageGcPolicy,
+        runtime: Runtime,
+        cache: Cache,
+        events: Recorder,
+        node: Arc<NodeInfo>,
+        ctx: Context,
+    ) -> Self {
+        Self { usage: ImageUsageTracker::new(policy), runtime, cache, events, node, ctx }
+    }
+
+    /// Runs image garbage collection periodically.
+    pub(crate) async fn run(self: Arc<Self>) {
+        // Until the pods are known, every image would look unused.
+        self.cache.wait_for_sync().await;
+        loop {
+            let dir = self.node.image_dir.clone();
+            let machine = self.ctx.tasks.spawn_blocking(move || MachineInfo::read(&dir)).await;
+            let excess = self.usage.policy.bytes_to_free(&machine.unwrap_or_default());
+
+            match self.free_space(excess).await {
+                Ok(freed) if freed < excess => {
+                    let message = format!(
+                        "Failed to garbage collect required amount of images. Attempted to free {excess} bytes, \
+                     but only found {freed} bytes eligible to free."
+                    );
+
+                    let node = node_event_ref(&self.node.name);
+                    self.events.record(node, "Warning", "FreeDiskSpaceFailed", message);
+                }
+                Ok(_) => {}
+                Err(error) => tracing::warn!(%error, "image garbage collection failed"),
+            }
+
+            let max_age = self.usage.policy.max_age.unsigned_abs();
+            let period = if max_age.is_zero() { GC_PERIOD } else { GC_PERIOD.min(max_age) };
+            tokio::time::sleep(daemon::jitter(period)).await;
+        }
+    }
 
     /// Removes unused images until `bytes` have been freed. Returns the number of bytes freed.
     ///
     /// # Errors
     /// If the runtime cannot list its containers or images.
-    pub(crate) async fn free_space(&self, agent: &AgentState, bytes: i64) -> Result<i64> {
-        let mut used = images_in_use(&agent.runtime).await?;
-        used.extend(agent.cache.list::<Pod>().iter().flat_map(|pod| pod_images(pod)));
+    pub(crate) async fn free_space(&self, bytes: i64) -> Result<i64> {
+        let mut used = images_in_use(&self.runtime).await?;
+        used.extend(self.cache.list::<Pod>().iter().flat_map(|pod| pod_images(pod)));
 
-        let present = agent.runtime.images().await?;
+        let present = self.runtime.images().await?;
         let mut freed = 0;
-        for image in self.select_images_to_remove(present, &used, bytes, agent.ctx.clock.now()) {
-            match agent.runtime.remove_image(&image.id).await {
+        for image in self.usage.select_images_to_remove(present, &used, bytes, self.ctx.clock.now())
+        {
+            match self.runtime.remove_image(&image.id).await {
                 Ok(()) => {
                     tracing::info!(
                         image = image.names.first(),
@@ -150,7 +206,7 @@ fn image_size(image: &Image) -> i64 {
 /// Returns the images of all containers on the node, including exited ones, and the sandbox image.
 pub(crate) async fn images_in_use(runtime: &Runtime) -> Result<HashSet<String>> {
     let pods = runtime.pods().await?;
-    let (_, pause) = runtime.cni_dir_and_sandbox_image().await?;
+    let pause = runtime.cri_config().await?.sandbox_image;
     let containers = pods.into_values().flat_map(|pod| pod.containers);
 
     Ok(containers
@@ -176,48 +232,10 @@ fn pod_images(pod: &Pod) -> Vec<String> {
     names.map(normalize_reference).collect()
 }
 
-/// Runs image garbage collection periodically.
-pub(crate) async fn run_image_gc(agent: Arc<AgentState>) {
-    // Until the pods are known, every image would look unused.
-    agent.cache.wait_for_sync().await;
-    loop {
-        let dir = agent.node.image_dir.clone();
-        let machine = agent.ctx.tasks.spawn_blocking(move || MachineInfo::read(&dir)).await;
-        let excess = agent.image_gc.policy.bytes_to_free(&machine.unwrap_or_default());
-
-        match agent.image_gc.free_space(&agent, excess).await {
-            Ok(freed) if freed < excess => {
-                let message = format!(
-                    "Failed to garbage collect required amount of images. Attempted to free {excess} bytes, \
-                     but only found {freed} bytes eligible to free."
-                );
-
-                let node = node_event_ref(&agent.node.name);
-                agent.events.record(node, "Warning", "FreeDiskSpaceFailed", message);
-            }
-            Ok(_) => {}
-            Err(error) => tracing::warn!(%error, "image garbage collection failed"),
-        }
-
-        let max_age = agent.image_gc.policy.max_age.unsigned_abs();
-        let period = if max_age.is_zero() { GC_PERIOD } else { GC_PERIOD.min(max_age) };
-        tokio::time::sleep(daemon::jitter(period)).await;
-    }
-}
-
-/// Returns the reference used in events about the node. As upstream, the name doubles as the UID.
-pub(crate) fn node_event_ref(name: &str) -> ObjectReference {
-    ObjectReference {
-        kind: Some("Node".to_owned()),
-        uid: Some(name.to_owned()),
-        name: Some(name.to_owned()),
-        ..Default::default()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::pod::runtime_config::ImageUser;
 
     const POLICY: ImageGcPolicy = ImageGcPolicy {
         high_percent: 85,
@@ -228,7 +246,7 @@ mod tests {
 
     fn image(id: &str, names: &[&str]) -> Image {
         let names = names.iter().map(|&name| name.to_owned()).collect();
-        Image { id: id.to_owned(), names, bytes: 100, user: Ok(0) }
+        Image { id: id.to_owned(), names, bytes: 100, user: ImageUser::Uid(0) }
     }
 
     fn at(second: i64) -> Timestamp {
@@ -256,7 +274,7 @@ mod tests {
 
         let used =
             |names: &[&str]| names.iter().map(|&name| name.to_owned()).collect::<HashSet<_>>();
-        let images = ImageGcManager::new(POLICY);
+        let images = ImageUsageTracker::new(POLICY);
         let ids = |chosen: Vec<Image>| chosen.into_iter().map(|i| i.id).collect::<Vec<_>>();
 
         assert!(
@@ -283,8 +301,10 @@ mod tests {
 
     #[test]
     fn gc_removes_images_past_max_age() {
-        let images =
-            ImageGcManager::new(ImageGcPolicy { max_age: SignedDuration::from_hours(1), ..POLICY });
+        let images = ImageUsageTracker::new(ImageGcPolicy {
+            max_age: SignedDuration::from_hours(1),
+            ..POLICY
+        });
         let present = || vec![image("a", &["r/a@sha256:1"])];
         let none = HashSet::new();
         assert!(images.select_images_to_remove(present(), &none, 0, at(0)).is_empty());

@@ -22,10 +22,8 @@ use sha2::{Digest, Sha256};
 use tonic::transport::Channel;
 use tonic::{Code, Request};
 
-pub use crate::server::images::ImageService;
+use crate::runtime::containerd::with_namespace;
 
-/// containerd's namespace for Kubernetes.
-pub const NAMESPACE: &str = "k8s.io";
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The prefix of the IDs of our containerd leases.
@@ -40,9 +38,6 @@ const CONFIG_TYPE: &str = "application/vnd.oci.image.config.v1+json";
 const LAYER_TYPE: &str = "application/vnd.oci.image.layer.v1.tar";
 const NAME_ANNOTATION: &str = "io.containerd.image.name";
 const SHORT_NAME_ANNOTATION: &str = "org.opencontainers.image.ref.name";
-
-/// The pause image that the embedded containerd is configured with.
-pub const PAUSE_IMAGE: &str = concat!("docker.io/ironclad/pause:", env!("CARGO_PKG_VERSION"));
 
 /// The demo web server's image.
 pub const DEMO_IMAGE: &str = concat!("docker.io/ironclad/demo:", env!("CARGO_PKG_VERSION"));
@@ -479,19 +474,6 @@ impl Archive {
 
         labels
     }
-}
-
-/// Builds a request in containerd's `k8s.io` namespace, under `lease` if given.
-pub(crate) fn with_namespace<T>(message: T, lease: Option<&str>) -> Request<T> {
-    let mut request = Request::new(message);
-    let metadata = request.metadata_mut();
-    metadata.insert("containerd-namespace", tonic::metadata::MetadataValue::from_static(NAMESPACE));
-
-    if let Some(lease) = lease.and_then(|lease| lease.parse().ok()) {
-        metadata.insert("containerd-lease", lease);
-    }
-
-    request
 }
 
 /// Like `with_namespace`, with a timeout.

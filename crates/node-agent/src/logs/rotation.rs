@@ -15,11 +15,19 @@ use crate::runtime::Runtime;
 
 const PERIOD: Duration = Duration::from_secs(10);
 
-/// Rotates the logs below `root` until shutdown, keeping at most `max_files` files of about
-/// `max_bytes` each.
+/// When container logs are rotated. Upstream: `LogRotatePolicy`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LogRotatePolicy {
+    /// The size above which a log file is rotated.
+    pub(crate) max_bytes: u64,
+    /// The number of log files to keep per container.
+    pub(crate) max_files: usize,
+}
+
+/// Rotates the logs below `root` until shutdown.
 pub(crate) async fn run(
     root: PathBuf,
-    (max_bytes, max_files): (u64, usize),
+    LogRotatePolicy { max_bytes, max_files }: LogRotatePolicy,
     runtime: Runtime,
     ctx: Context,
 ) -> anyhow::Result<()> {

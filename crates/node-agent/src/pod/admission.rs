@@ -50,8 +50,27 @@ const SYSCTL_NAMESPACES: &[(&str, &str)] = &[
     ("net.", "Net"),
 ];
 
-/// The reason and message with which a pod or resize is rejected.
-pub type AdmitError = (String, String);
+/// Why a pod or resize is rejected. Upstream: `PodAdmitResult`.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{reason}: {message}")]
+pub struct AdmitError {
+    /// The reason for the pod's status and event, such as `OutOfcpu`.
+    pub reason: String,
+    /// The human-readable message.
+    pub message: String,
+}
+
+impl AdmitError {
+    /// Creates a rejection.
+    pub fn new(reason: impl Into<String>, message: impl Into<String>) -> Self {
+        Self { reason: reason.into(), message: message.into() }
+    }
+
+    /// Creates a rejection with the reason `UnexpectedAdmissionError`.
+    pub fn unexpected(message: impl Into<String>) -> Self {
+        Self::new("UnexpectedAdmissionError", message)
+    }
+}
 
 /// Checks whether a new pod may start while the node is under resource pressure.
 ///
@@ -78,7 +97,7 @@ pub fn admit_under_pressure(pod: &Pod, pressure: &[EvictionSignal]) -> Result<()
     }
 
     let message = format!("The node had condition: [{}]. ", conditions.join(" "));
-    Err(("Evicted".to_owned(), message))
+    Err(AdmitError::new("Evicted", message))
 }
 
 /// Checks whether a new pod can run on the node alongside `others`.
@@ -93,7 +112,7 @@ pub fn admit(
 ) -> Result<(), AdmitError> {
     check_predicates(pod, api_node, node)?;
     if let Some(shortage) = insufficient_resources(pod, others, api_node, node).first() {
-        return Err((format!("OutOf{}", shortage.resource), shortage.to_message()));
+        return Err(AdmitError::new(format!("OutOf{}", shortage.resource), shortage.to_message()));
     }
 
     let active_pods = others.iter().filter(|other| uid(other) != uid(pod) && is_active(other));
@@ -117,7 +136,7 @@ pub fn check_predicates(
     node: &NodeInfo,
 ) -> Result<(), AdmitError> {
     let Some(spec) = &pod.spec else { return Ok(()) };
-    let reject = |reason: &str, message: &str| Err((reason.to_owned(), message.to_owned()));
+    let reject = |reason: &str, message: &str| Err(AdmitError::new(reason, message));
     if spec.os.as_ref().is_some_and(|os| os.name != "linux") {
         let text = "Failed to admit pod as the OS field doesn't match node OS";
         return reject("PodOSNotSupported", text);
@@ -168,7 +187,7 @@ fn requires_apparmor(spec: &PodSpec) -> bool {
 }
 
 fn predicate_error(name: &str, message: &str) -> AdmitError {
-    (name.to_owned(), format!("Predicate {name} failed: {message}"))
+    AdmitError::new(name, format!("Predicate {name} failed: {message}"))
 }
 
 /// Returns the host ports that a pod uses.
@@ -194,7 +213,7 @@ pub fn admit_resize(pod: &Pod, others: &[Arc<Pod>], node: &NodeInfo) -> Result<(
         return Ok(());
     };
     if shortage.requested <= shortage.capacity {
-        return Err(("Deferred".to_owned(), shortage.to_message()));
+        return Err(AdmitError::new("Deferred", shortage.to_message()));
     }
 
     let InsufficientResource { resource, requested, capacity, .. } = shortage;
@@ -202,7 +221,7 @@ pub fn admit_resize(pod: &Pod, others: &[Arc<Pod>], node: &NodeInfo) -> Result<(
         "Node didn't have enough capacity: {resource}, requested: {requested}, capacity: {capacity}"
     );
 
-    Err(("Infeasible".to_owned(), message))
+    Err(AdmitError::new("Infeasible", message))
 }
 
 /// A resource of which the node has too little left for a pod. Upstream:
@@ -411,7 +430,7 @@ mod tests {
         let best_effort = pod("idle", json!({"containers": [{"name": "c"}]}));
         let critical = pod("i", json!({"containers": [], "priority": 2_000_000_000}));
         let message = |pod: &Pod, pressure: &[EvictionSignal]| {
-            admit_under_pressure(pod, pressure).err().map(|(_, message)| message)
+            admit_under_pressure(pod, pressure).err().map(|error| error.message)
         };
 
         assert_eq!(message(&best_effort, &[]), None);
@@ -429,7 +448,7 @@ mod tests {
         let others = [Arc::new(pod_requesting("a", "1500m"))];
         assert_eq!(admit(&pod_requesting("b", "500m"), &others, None, &node()), Ok(()));
 
-        let (reason, message) =
+        let AdmitError { reason, message } =
             admit(&pod_requesting("b", "1"), &others, None, &node()).unwrap_err();
         assert_eq!(reason, "OutOfcpu");
 
@@ -437,8 +456,9 @@ mod tests {
             "Node didn't have enough resource: cpu, requested: 1000, used: 1500, capacity: 2000";
         assert_eq!(message, want);
 
-        let resize =
-            |cpu: &str| admit_resize(&pod_requesting("b", cpu), &others, &node()).unwrap_err().0;
+        let resize = |cpu: &str| {
+            admit_resize(&pod_requesting("b", cpu), &others, &node()).unwrap_err().reason
+        };
         assert_eq!((resize("1").as_str(), resize("3").as_str()), ("Deferred", "Infeasible"));
     }
 
@@ -457,7 +477,7 @@ mod tests {
 
         assert_eq!(
             reason(&with_port("b", "", "TCP"), None),
-            Some(("NodePorts".into(), message.into()))
+            Some(AdmitError::new("NodePorts", message))
         );
 
         assert_eq!(reason(&with_port("b", "127.0.0.1", "TCP"), None), None);
@@ -469,7 +489,7 @@ mod tests {
         };
 
         let tainted = api_node(json!([{"key": "k", "effect": "NoExecute"}]));
-        let name = |found: Option<AdmitError>| found.map(|(reason, _)| reason);
+        let name = |found: Option<AdmitError>| found.map(|error| error.reason);
         assert_eq!(
             name(reason(&pod_requesting("b", "1"), Some(&tainted))).as_deref(),
             Some("TaintToleration")
@@ -516,7 +536,7 @@ mod tests {
         let rejection = |name: &str, host: bool| {
             let sysctls = json!({"sysctls": [{"name": name, "value": "1"}]});
             let spec = json!({"containers": [], "hostNetwork": host, "securityContext": sysctls});
-            admit(&pod("p", spec), &[], None, &node()).err().map(|(_, message)| message)
+            admit(&pod("p", spec), &[], None, &node()).err().map(|error| error.message)
         };
         assert_eq!(rejection("kernel.shm_rmid_forced", false), None);
         assert_eq!(rejection("kernel/msgmax", false), None);

@@ -19,6 +19,62 @@ use super::limits::{self, LimitError, PATH_BYTES_MAX, SetupError};
 use super::runtime_config::NodeInfo;
 use super::{containers, env_file, ephemeral_containers, host_network, name, namespace, uid};
 
+/// Why a variable or a `subPathExpr` has no value. The messages match the kubelet's.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum EnvError {
+    /// A `subPathExpr` references a variable that is unknown or empty.
+    #[error("missing value for {0:?}")]
+    MissingVariable(String),
+    /// A `fieldRef` has an unknown path.
+    #[error("unsupported fieldPath: {0}")]
+    UnsupportedFieldPath(String),
+    /// A `resourceFieldRef` names an unknown resource.
+    #[error("unsupported container resource : {0}")]
+    UnsupportedResource(String),
+    /// A required ConfigMap does not exist.
+    #[error("configmap {0:?} not found")]
+    ConfigMapNotFound(String),
+    /// A required Secret does not exist.
+    #[error("secret {0:?} not found")]
+    SecretNotFound(String),
+    /// A ConfigMap or Secret lacks a required key.
+    #[error("couldn't find key {key} in {kind} {object}")]
+    KeyNotFound {
+        /// The missing key.
+        key: String,
+
+        /// `ConfigMap` or `Secret`.
+        kind: &'static str,
+
+        /// The object's `namespace/name`.
+        object: String,
+    },
+    /// An env file is malformed.
+    #[error("couldn't parse env file: {0}")]
+    EnvFile(#[from] env_file::EnvFileError),
+    /// An env file lacks a required key.
+    #[error("environment variable key {key:?} not found in file {path:?}")]
+    FileKeyNotFound {
+        /// The missing key.
+        key: String,
+
+        /// The file's path in its volume.
+        path: String,
+    },
+    /// The result is too large.
+    #[error(transparent)]
+    TooLarge(#[from] LimitError),
+}
+
+impl From<EnvError> for SetupError {
+    fn from(error: EnvError) -> Self {
+        match error {
+            EnvError::TooLarge(limit) => Self::TooLarge(limit),
+            error => Self::Failed(error.to_string()),
+        }
+    }
+}
+
 /// The objects and files from which a pod's variables are resolved. Missing ones are absent from
 /// the maps.
 #[derive(Clone, Debug, Default)]
@@ -118,21 +174,22 @@ fn env_file_text<'a>(source: &EnvVarSource, sources: &'a EnvSources) -> Option<&
 ///
 /// # Errors
 /// Fails if a referenced variable is unknown or empty, or if the result is too long for a path.
-pub fn expand_sub_path_expr(text: &str, variables: &[(String, String)]) -> Result<String, String> {
+pub fn expand_sub_path_expr(
+    text: &str,
+    variables: &[(String, String)],
+) -> Result<String, EnvError> {
     let mut missing = None;
     let expanded = expansion::expand(text, PATH_BYTES_MAX, |name| {
         let found = expansion::lookup(variables, name).filter(|value| !value.is_empty());
         if found.is_none() {
-            missing = Some(format!("missing value for {name:?}"));
+            missing = Some(EnvError::MissingVariable(name.to_owned()));
         }
         found
     });
 
     match missing {
-        Some(message) => Err(message),
-        None => {
-            expanded.ok_or_else(|| LimitError::size("the subPathExpr", PATH_BYTES_MAX).to_string())
-        }
+        Some(error) => Err(error),
+        None => expanded.ok_or_else(|| LimitError::size("the subPathExpr", PATH_BYTES_MAX).into()),
     }
 }
 
@@ -199,52 +256,60 @@ fn resolve_value_from(
     source: &EnvVarSource,
     node: &NodeInfo,
     sources: &EnvSources,
-) -> Result<Option<String>, String> {
+) -> Result<Option<String>, EnvError> {
     if let Some(r) = &source.field_ref {
-        let unsupported = || format!("unsupported fieldPath: {}", r.field_path);
+        let unsupported = || EnvError::UnsupportedFieldPath(r.field_path.clone());
         return field_ref_value(pod, &r.field_path, node, &sources.pod_ips)
             .map(Some)
             .ok_or_else(unsupported);
     }
 
     if let Some(r) = &source.resource_field_ref {
-        let unsupported = || format!("unsupported container resource : {}", r.resource);
+        let unsupported = || EnvError::UnsupportedResource(r.resource.clone());
         return resource_field_value(pod, container, r, node).map(Some).ok_or_else(unsupported);
     }
 
     let ns = namespace(pod);
     if let Some(r) = &source.config_map_key_ref {
         let Some(map) = sources.config_maps.get(&r.name) else {
-            let missing = format!("configmap {:?} not found", r.name);
+            let missing = EnvError::ConfigMapNotFound(r.name.clone());
             return if r.optional == Some(true) { Ok(None) } else { Err(missing) };
         };
 
         return match map.data.as_ref().and_then(|data| data.get(&r.key)) {
             Some(value) => Ok(Some(value.clone())),
             None if r.optional == Some(true) => Ok(None),
-            None => Err(format!("couldn't find key {} in ConfigMap {ns}/{}", r.key, r.name)),
+            None => Err(EnvError::KeyNotFound {
+                key: r.key.clone(),
+                kind: "ConfigMap",
+                object: format!("{ns}/{}", r.name),
+            }),
         };
     }
 
     if let Some(r) = &source.secret_key_ref {
         let Some(secret) = sources.secrets.get(&r.name) else {
-            let missing = format!("secret {:?} not found", r.name);
+            let missing = EnvError::SecretNotFound(r.name.clone());
             return if r.optional == Some(true) { Ok(None) } else { Err(missing) };
         };
 
         return match secret.data.as_ref().and_then(|data| data.get(&r.key)) {
             Some(value) => Ok(Some(String::from_utf8_lossy(&value.0).into_owned())),
             None if r.optional == Some(true) => Ok(None),
-            None => Err(format!("couldn't find key {} in Secret {ns}/{}", r.key, r.name)),
+            None => Err(EnvError::KeyNotFound {
+                key: r.key.clone(),
+                kind: "Secret",
+                object: format!("{ns}/{}", r.name),
+            }),
         };
     }
 
     if let Some(r) = &source.file_key_ref {
         let text = env_file_text(source, sources);
         let value = text.map_or(Ok(None), |text| env_file::lookup(text, &r.key));
-        return match value.map_err(|error| format!("couldn't parse env file: {error}"))? {
+        return match value? {
             None if r.optional != Some(true) => {
-                Err(format!("environment variable key {:?} not found in file {:?}", r.key, r.path))
+                Err(EnvError::FileKeyNotFound { key: r.key.clone(), path: r.path.clone() })
             }
             value => Ok(value),
         };
@@ -446,7 +511,10 @@ mod tests {
 
         for bad in ["$(EMPTY)", "$(NONE)/$(A)"] {
             assert!(
-                expand_sub_path_expr(bad, &known).unwrap_err().starts_with("missing value for")
+                expand_sub_path_expr(bad, &known)
+                    .unwrap_err()
+                    .to_string()
+                    .starts_with("missing value for")
             );
         }
     }
@@ -651,6 +719,6 @@ mod tests {
 
         let error = expand_sub_path_expr(&"$(A)".repeat(100), &variables).unwrap_err();
 
-        assert_eq!(error, "the subPathExpr would exceed the limit of 4096 bytes");
+        assert_eq!(error.to_string(), "the subPathExpr would exceed the limit of 4096 bytes");
     }
 }

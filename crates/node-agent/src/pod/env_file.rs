@@ -1,14 +1,20 @@
 //! Parses the env files referenced by `fileKeyRef` (KEP-3721). The syntax is a strict subset of the
 //! shell's: `NAME='value'`.
 
+/// A syntax error in an env file.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("invalid environment variable format at line {line}: {problem}")]
+pub struct EnvFileError {
+    line: usize,
+    problem: &'static str,
+}
+
 /// Returns the first value of `key` in an env file, or `None` if it is not defined.
 ///
 /// # Errors
 /// If a line before the match is malformed. The messages match upstream.
-pub fn lookup(text: &str, key: &str) -> Result<Option<String>, String> {
-    let syntax_error = |line: usize, problem: &str| {
-        Err(format!("invalid environment variable format at line {line}: {problem}"))
-    };
+pub fn lookup(text: &str, key: &str) -> Result<Option<String>, EnvFileError> {
+    let syntax_error = |line, problem| Err(EnvFileError { line, problem });
     let mut lines = (1..).zip(text.lines());
 
     while let Some((start_line, line)) = lines.next() {
@@ -96,7 +102,7 @@ mod tests {
             ("A='x'#y", "unexpected content after closing quote"),
             ("A='x", "unclosed single quote"),
         ] {
-            let error = lookup(&format!("Z='1'\n{line}"), "A").unwrap_err();
+            let error = lookup(&format!("Z='1'\n{line}"), "A").unwrap_err().to_string();
             assert_eq!(error, format!("invalid environment variable format at line 2: {problem}"));
         }
     }

@@ -11,6 +11,9 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 use super::resources::quantity;
 use super::{containers, uid};
 
+/// The status reason of a pod that the eviction manager evicted.
+pub(crate) const EVICTED_REASON: &str = "Evicted";
+
 /// The resource usage of a pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PodUsage {
@@ -226,6 +229,18 @@ fn container_request(container: &Container, signal: EvictionSignal) -> Quantity 
 
 fn pod_request(pod: &Pod, signal: EvictionSignal) -> i64 {
     super::admission::pod_request(pod, signal.resource())
+}
+
+/// A decision to evict a pod.
+pub(crate) struct Eviction {
+    pub(crate) uid: String,
+    pub(crate) reason: &'static str,
+    /// The message for the pod's status and event.
+    pub(crate) message: String,
+    /// The grace period in seconds. `None` uses the pod's own.
+    pub(crate) grace_seconds: Option<i64>,
+    /// Whether this is a disruption, rather than caused by the pod itself.
+    pub(crate) disrupted: bool,
 }
 
 #[cfg(test)]

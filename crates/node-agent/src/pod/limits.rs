@@ -162,7 +162,7 @@ pub fn check_spec(spec: &PodSpec) -> Result<(), LimitError> {
 
     let projected_volumes: BTreeSet<&str> = volumes
         .iter()
-        .filter(|volume| crate::volumes::is_projected(volume))
+        .filter(|volume| crate::pod::is_projected(volume))
         .map(|volume| volume.name.as_str())
         .collect();
     let mut sub_paths = 0;

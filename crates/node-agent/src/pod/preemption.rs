@@ -20,6 +20,23 @@ pub const MESSAGE: &str = "Preempted in order to admit critical pod";
 /// The amount of each resource that still has to be freed.
 type AdmissionRequirements = Vec<(String, i64)>;
 
+/// Evicting all eligible pods would not free enough for a critical pod.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "preemption: error finding a set of pods to preempt: no set of running pods found to reclaim \
+     resources: [{}]",
+    format_requirements(.missing)
+)]
+pub struct PreemptionError {
+    missing: AdmissionRequirements,
+}
+
+fn format_requirements(requirements: &AdmissionRequirements) -> String {
+    let entries =
+        requirements.iter().map(|(resource, amount)| format!("(res: {resource}, q: {amount}), "));
+    entries.collect()
+}
+
 /// Returns what is still needed after evicting `pods`.
 fn subtract_requests(needed: &AdmissionRequirements, pods: &[&Arc<Pod>]) -> AdmissionRequirements {
     let remaining = |(resource, amount): &(String, i64)| {
@@ -69,7 +86,7 @@ pub fn select_victims(
     pod: &Pod,
     others: &[Arc<Pod>],
     insufficient: &[InsufficientResource],
-) -> Result<Vec<Arc<Pod>>, String> {
+) -> Result<Vec<Arc<Pod>>, PreemptionError> {
     let needed: AdmissionRequirements =
         insufficient.iter().map(|s| (s.resource.clone(), s.missing())).collect();
     let priority = |pod: &Pod| pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
@@ -80,15 +97,7 @@ pub fn select_victims(
     let missing = subtract_requests(&needed, &pods);
 
     if !missing.is_empty() {
-        let describe = |(pods_in_class, amount): &(String, i64)| {
-            format!("(res: {pods_in_class}, q: {amount}), ")
-        };
-        let missing: String = missing.iter().map(describe).collect();
-
-        return Err(format!(
-            "preemption: error finding a set of pods to preempt: no set of running pods found to reclaim resources: \
-             [{missing}]"
-        ));
+        return Err(PreemptionError { missing });
     }
 
     let pods_in_class = |class: QosClass| -> Vec<&Arc<Pod>> {
@@ -163,7 +172,7 @@ mod tests {
             let insufficient = insufficient_resources(&new, &others, None, &node);
             let found = match select_victims(&new, &others, &insufficient) {
                 Ok(found) => found.iter().map(|pod| uid(pod)).collect::<Vec<_>>().join(" "),
-                Err(error) => error,
+                Err(error) => error.to_string(),
             };
 
             assert!(

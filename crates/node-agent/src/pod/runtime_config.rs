@@ -14,6 +14,7 @@ use sha2::{Digest, Sha256};
 use super::limits::sandbox_metadata;
 use super::resources::{self, LinuxResources, MemoryQos};
 use super::{WaitingReason, host_network, name, namespace, uid};
+use crate::host::machine_info::DnsSettings;
 
 /// The maximum length of a pod's hostname.
 const MAX_HOSTNAME_BYTES: usize = 63;
@@ -116,17 +117,6 @@ pub struct HostPort {
     pub host_port: i32,
     /// The node address to bind, or empty for all.
     pub host_ip: String,
-}
-
-/// Resolver settings.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct DnsSettings {
-    /// Name servers.
-    pub servers: Vec<String>,
-    /// Search domains.
-    pub searches: Vec<String>,
-    /// Resolver options, such as `ndots:5`.
-    pub options: Vec<String>,
 }
 
 /// The configuration of a container. Corresponds to CRI's `ContainerConfig`.
@@ -484,7 +474,7 @@ pub fn container_config(
     container: &Container,
     node: &NodeInfo,
     attempt: u32,
-    image_user: &Result<i64, String>,
+    image_user: &ImageUser,
 ) -> Result<ContainerRunSpec, WaitingReason> {
     let spec = pod.spec.clone().unwrap_or_default();
     Ok(ContainerRunSpec {
@@ -515,34 +505,65 @@ pub fn container_config(
     })
 }
 
+/// The `USER` of an image.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ImageUser {
+    /// A numeric user ID. 0 if the image names no user.
+    Uid(i64),
+    /// A user name, which only the image's `/etc/passwd` can resolve.
+    Name(String),
+}
+
+/// A mount's `recursiveReadOnly` mode cannot be provided.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "failed to resolve recursive read-only mode: volume {volume:?} requested recursive read-only \
+     mode, but {conflict}"
+)]
+pub struct RecursiveReadOnlyError {
+    volume: String,
+    conflict: RecursiveReadOnlyConflict,
+}
+
+/// What prevents a recursive read-only mount.
+#[derive(Debug, thiserror::Error)]
+enum RecursiveReadOnlyConflict {
+    #[error("it is not read-only")]
+    NotReadOnly,
+    #[error("it is not compatible with propagation {0:?}")]
+    Propagation(String),
+    #[error("it is not supported by the runtime")]
+    Unsupported,
+}
+
 /// Resolves a mount's `recursiveReadOnly` mode.
 ///
 /// # Errors
 /// If the requested mode cannot be provided. The message matches the kubelet's.
-pub fn resolve_recursive_read_only(mount: &VolumeMount, node: &NodeInfo) -> Result<bool, String> {
+pub fn resolve_recursive_read_only(
+    mount: &VolumeMount,
+    node: &NodeInfo,
+) -> Result<bool, RecursiveReadOnlyError> {
     let mode = mount.recursive_read_only.as_deref().unwrap_or("Disabled");
     let propagation = mount.mount_propagation.as_deref().unwrap_or("None");
-    let problem = match mode {
+    let conflict = match mode {
         "Disabled" => return Ok(false),
-        _ if mount.read_only != Some(true) => "it is not read-only".to_owned(),
+        _ if mount.read_only != Some(true) => RecursiveReadOnlyConflict::NotReadOnly,
         _ if propagation != "None" => {
-            format!("it is not compatible with propagation {propagation:?}")
+            RecursiveReadOnlyConflict::Propagation(propagation.to_owned())
         }
-        "Enabled" if !node.recursive_read_only => "it is not supported by the runtime".to_owned(),
+        "Enabled" if !node.recursive_read_only => RecursiveReadOnlyConflict::Unsupported,
         _ => return Ok(node.recursive_read_only),
     };
 
-    Err(format!(
-        "failed to resolve recursive read-only mode: volume {:?} requested recursive read-only mode, but {problem}",
-        mount.name
-    ))
+    Err(RecursiveReadOnlyError { volume: mount.name.clone(), conflict })
 }
 
 fn effective_security(
     pod: &Pod,
     spec: &PodSpec,
     container: &Container,
-    image_user: &Result<i64, String>,
+    image_user: &ImageUser,
 ) -> Result<SecuritySettings, WaitingReason> {
     let pod_context = spec.security_context.clone().unwrap_or_default();
     let container_context = container.security_context.clone().unwrap_or_default();
@@ -560,11 +581,14 @@ fn effective_security(
     let paths = |list: &[&str]| {
         if unmasked { Vec::new() } else { list.iter().map(ToString::to_string).collect() }
     };
-    let image_name = image_user.as_ref().err().cloned().unwrap_or_default();
+    let (user, user_name) = match (user, image_user) {
+        (Some(uid), _) | (None, &ImageUser::Uid(uid)) => (Some(uid), String::new()),
+        (None, ImageUser::Name(name)) => (None, name.clone()),
+    };
 
     Ok(SecuritySettings {
-        user: user.or(image_user.as_ref().ok().copied()),
-        user_name: if user.is_none() { image_name } else { String::new() },
+        user,
+        user_name,
         group: container_context.run_as_group.or(pod_context.run_as_group),
         groups: supplemental_groups(&pod_context),
         strict_groups: has_strict_groups_policy(Some(&pod_context)),
@@ -591,7 +615,7 @@ fn verify_run_as_non_root(
     pod: &Pod,
     container: &Container,
     user: Option<i64>,
-    image_user: &Result<i64, String>,
+    image_user: &ImageUser,
 ) -> Result<(), WaitingReason> {
     let location = format!(
         "(pod: \"{}_{}({})\", container: {})",
@@ -605,10 +629,10 @@ fn verify_run_as_non_root(
         (Some(0), _) => {
             format!("container's runAsUser breaks non-root policy {location}")
         }
-        (None, Ok(0)) => {
+        (None, ImageUser::Uid(0)) => {
             format!("container has runAsNonRoot and image will run as root {location}")
         }
-        (None, Err(name)) if !name.is_empty() => format!(
+        (None, ImageUser::Name(name)) if !name.is_empty() => format!(
             "container has runAsNonRoot and image has non-numeric user ({name}), cannot verify user is non-root {location}"
         ),
         _ => return Ok(()),
@@ -735,8 +759,9 @@ mod tests {
         });
 
         let spec: PodSpec = serde_json::from_value(spec).unwrap();
-        let security_at =
-            |at: usize| effective_security(&pod(spec.clone()), &spec, &spec.containers[at], &Ok(0));
+        let security_at = |at: usize| {
+            effective_security(&pod(spec.clone()), &spec, &spec.containers[at], &ImageUser::Uid(0))
+        };
         let plain = security_at(0).unwrap();
         let custom = security_at(1).unwrap();
 
@@ -778,7 +803,7 @@ mod tests {
         let c =
             Container { name: "c".into(), security_context: Some(context), ..Default::default() };
         let pod = pod(PodSpec { containers: vec![c.clone()], ..Default::default() });
-        let error = container_config(&pod, &c, &node(), 0, &Ok(0)).unwrap_err();
+        let error = container_config(&pod, &c, &node(), 0, &ImageUser::Uid(0)).unwrap_err();
 
         assert_eq!(error.reason, "CreateContainerConfigError");
         assert_eq!(
@@ -786,6 +811,6 @@ mod tests {
             "container has runAsNonRoot and image will run as root (pod: \"web_ns(u)\", container: c)"
         );
 
-        assert!(container_config(&pod, &c, &node(), 0, &Ok(1000)).is_ok());
+        assert!(container_config(&pod, &c, &node(), 0, &ImageUser::Uid(1000)).is_ok());
     }
 }

@@ -13,7 +13,6 @@ use k8s_openapi::api::core::v1::{
     PodStatus,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-pub use patch::{resize_event, resize_event_message, status_merge_patch, to_strategic_patch};
 
 use super::resources::{qos_class, status_resources};
 use super::restart::{PodRestart, should_restart};
@@ -22,6 +21,7 @@ use super::{
     ContainerType, PodState, RuntimeContainer, RuntimePod, RuntimeState, containers,
     ephemeral_containers, host_network,
 };
+pub use patch::{resize_event, resize_event_message, status_merge_patch, to_strategic_patch};
 
 const CONTAINER_NOT_FOUND_MESSAGE: &str =
     "The container could not be located when the pod was terminated";
@@ -105,7 +105,7 @@ pub fn generate_pod_status(
     let ips = builder.pod_ips(&old);
     let resources = (!never_admitted).then(|| status_resources(spec, phase == "Running"));
     let (reason, message) = match &pod_state.evicted {
-        Some((reason, message)) => (Some(reason.clone()), Some(message.clone())),
+        Some(failure) => (Some(failure.reason.clone()), Some(failure.message.clone())),
         None if terminal_phase.is_some() => (old.reason.clone(), old.message.clone()),
         None => {
             let limit = pod_state.exceeded_limit.as_ref();
@@ -326,6 +326,7 @@ mod tests {
     use super::super::{Sandbox, WaitingReason};
     use super::conditions::RESIZE_CONDITIONS;
     use super::*;
+    use crate::pod::PodFailure;
     use crate::pod::probe_results::ProbeResults;
 
     fn at(second: i64) -> Timestamp {
@@ -616,7 +617,8 @@ mod tests {
         );
         assert_eq!(status.phase.as_deref(), Some("Failed"));
 
-        let evicted = Some(("Evicted".to_owned(), "low on memory".to_owned()));
+        let evicted =
+            Some(PodFailure { reason: "Evicted".to_owned(), message: "low on memory".to_owned() });
         let pod_state = PodState { evicted, ..PodState::default() };
         let status =
             status_of(&single_container_pod("Always"), &runtime_pod_with(vec![]), &pod_state);
@@ -627,7 +629,10 @@ mod tests {
 
     #[test]
     fn terminal_pod_reports_containers_as_terminated() {
-        let evicted = Some(("DeadlineExceeded".to_owned(), "too long".to_owned()));
+        let evicted = Some(PodFailure {
+            reason: "DeadlineExceeded".to_owned(),
+            message: "too long".to_owned(),
+        });
         let mut pod_state = PodState { evicted, ..PodState::default() };
         let actual = |status: &PodStatus| {
             let lists = [&status.init_container_statuses, &status.container_statuses];

@@ -15,14 +15,14 @@ impl PodWorker {
     /// Returns the pod's runtime state, waiting briefly for it to reflect the exits that events
     /// have reported.
     pub(super) async fn runtime_status(&mut self) -> Result<RuntimePod, Error> {
-        for id in self.inbox.stopped.lock().drain(..) {
+        for id in self.stopped_containers.lock().drain(..) {
             self.state.stopping.remove(&id);
         }
 
         let mut waited = Duration::ZERO;
         let mut runtime_pod = loop {
-            let mut runtime_pod = self.agent.runtime.pod(&self.uid).await?;
-            let mut exits = self.inbox.exits.lock().clone();
+            let mut runtime_pod = self.deps.runtime.pod(&self.uid).await?;
+            let mut exits = self.updates.exits();
             let is_stale = |container: &RuntimeContainer| {
                 container.state == RuntimeState::Running && exits.contains_key(&container.id)
             };
@@ -46,28 +46,15 @@ impl PodWorker {
                 }
 
                 // Keep exits that arrived during this call for the next sync.
-                self.inbox.exits.lock().retain(|id, _| !exits.contains_key(id));
-                break runtime_pod.order_ips(&self.agent.node.ips);
+                self.updates.acknowledge_exits(&exits);
+                break runtime_pod.order_ips(&self.deps.node.ips);
             }
 
             tokio::time::sleep(EXIT_POLL_INTERVAL).await;
             waited += EXIT_POLL_INTERVAL;
         };
 
-        let ids = runtime_pod
-            .containers
-            .iter()
-            .map(|c| &c.id)
-            .chain(runtime_pod.sandboxes.iter().map(|s| &s.id));
-
-        let mut owners = self.agent.pod_by_container.lock();
-        for id in ids {
-            if !owners.contains_key(id) {
-                owners.insert(id.clone(), self.uid.clone());
-            }
-        }
-
-        drop(owners);
+        self.deps.workers.index_containers(&self.uid, &runtime_pod);
         self.state
             .resized
             .retain(|id, _| runtime_pod.containers.iter().any(|container| container.id == *id));
@@ -113,7 +100,7 @@ impl PodWorker {
     /// amended.
     pub(super) fn report_early_exits(&mut self) {
         let Some((pod, mut runtime_pod)) = self.last_idle.take() else { return };
-        let exits = self.inbox.exits.lock().clone();
+        let exits = self.updates.exits();
         let mut any_exited = false;
 
         for container in runtime_pod
@@ -131,9 +118,9 @@ impl PodWorker {
 
         // Skip this if the pod has changed, so that other writers' status updates are not
         // overwritten.
-        let newest = self.inbox.pod.lock().clone();
+        let newest = self.updates.desired_pod();
         let is_unchanged = newest.is_some_and(|newest| newest.metadata == pod.metadata);
-        let now = self.agent.ctx.clock.now();
+        let now = self.deps.ctx.clock.now();
 
         if any_exited
             && is_unchanged
@@ -144,7 +131,7 @@ impl PodWorker {
     }
 
     fn mark_oom_killed(&self, container: &mut RuntimeContainer) {
-        if container.exit_code == 137 && self.inbox.oom.lock().contains(&container.id) {
+        if container.exit_code == 137 && self.updates.had_oom_event(&container.id) {
             container.reason = "OOMKilled".to_owned();
         }
     }

@@ -8,24 +8,33 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use client::{Cache, Client, Recorder};
+use daemon::Clock;
 use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::{ConfigMap, Container as ContainerSpec, Pod, Secret, Service};
 use k8s_openapi::api::node::v1::RuntimeClass;
 use parking_lot::Mutex;
 
+use crate::cm::device_manager::{ContainerRef, DeviceManager};
+use crate::cm::dra::DraManager;
+use crate::cm::state::AssignmentState;
+use crate::events::object_ref;
 use crate::images::credentials::credentials_for_image;
+use crate::images::puller::ImagePuller;
 use crate::pod::env::{EnvSources, build_environment};
 use crate::pod::expansion::ArgumentExpander;
 use crate::pod::limits::{
     self, LimitError, PULL_SECRETS_BYTES_MAX, REFERENCED_BYTES_MAX, REFERENCED_OBJECTS_MAX,
     SetupError,
 };
-use crate::pod::runtime_config::{self, Mount, SandboxSpec};
+use crate::pod::runtime_config::{self, Mount, NodeInfo, SandboxSpec};
 use crate::pod::{ContainerType, WaitingReason, host_network, namespace, uid};
-use crate::pod_workers::{AgentState, WorkerInbox, object_ref};
-use crate::runtime::{Image, cdi};
+use crate::runtime::{Image, Runtime, cdi};
 use crate::volumes::object_cache::{Interner, Referenced};
-use crate::volumes::read_env_files;
+use crate::volumes::watch_manager::StaleFlag;
+use crate::volumes::{ObjectReferences, VolumeManager, read_env_files};
+
+const FAILED_CREATE_SANDBOX: &str = "FailedCreatePodSandBox";
 
 const CONFIG_RETRY: SignedDuration = SignedDuration::from_secs(5);
 
@@ -59,6 +68,10 @@ impl StartFailure {
         }
     }
 
+    fn config_error(error: impl std::fmt::Display) -> Self {
+        Self::new("CreateContainerConfigError", error.to_string())
+    }
+
     fn new(reason: &str, message: impl Into<String>) -> Self {
         let waiting = WaitingReason { reason: reason.to_owned(), message: message.into() };
         Self { waiting, retry_after: CONFIG_RETRY }
@@ -81,6 +94,48 @@ impl From<SetupError> for StartFailure {
     }
 }
 
+/// Why a pod's sandbox cannot be configured or run.
+#[derive(Debug, thiserror::Error)]
+enum SandboxError {
+    #[error(
+        "failed to construct FQDN from pod hostname and cluster domain, FQDN {0} is too long \
+         ({MAX_FQDN_BYTES} characters is the max, {length} characters requested)", length =         .0.len()
+    )]
+    FqdnTooLong(String),
+    #[error("failed to get sandbox runtime: {0}")]
+    RuntimeClass(client::Error),
+    #[error("can't set `spec.hostUsers: false`, runtime does not support user namespaces")]
+    RuntimeLacksUserNamespaces,
+    #[error(
+        "can't set `spec.hostUsers: false`, RuntimeClass handler {0:?} does not support user \
+         namespaces"
+    )]
+    HandlerLacksUserNamespaces(String),
+    #[error("create user namespace: {0}")]
+    UserNamespace(std::io::Error),
+    #[error(transparent)]
+    Runtime(#[from] crate::runtime::Error),
+}
+
+/// Why a pod has no sandbox.
+pub(crate) struct SandboxFailure {
+    /// The reason for the event.
+    pub(crate) reason: &'static str,
+    pub(crate) error: SetupError,
+}
+
+impl SandboxFailure {
+    fn new(reason: &'static str, error: impl Into<SetupError>) -> Self {
+        Self { reason, error: error.into() }
+    }
+}
+
+impl From<SandboxError> for SandboxFailure {
+    fn from(error: SandboxError) -> Self {
+        Self::new(FAILED_CREATE_SANDBOX, format!("Failed to create pod sandbox: {error}"))
+    }
+}
+
 /// The sandbox and namespaces in which a container starts.
 pub(crate) struct ContainerPlacement<'a> {
     pub(crate) sandbox: &'a str,
@@ -90,12 +145,32 @@ pub(crate) struct ContainerPlacement<'a> {
     pub(crate) ips: Vec<String>,
 }
 
+/// The components that starting a container needs. The starters of all pods share them.
+pub(crate) struct StarterDependencies {
+    pub(crate) node: Arc<NodeInfo>,
+    pub(crate) client: Client,
+    /// Provides the Services for environment variables.
+    pub(crate) cache: Cache,
+    pub(crate) runtime: Runtime,
+    pub(crate) puller: ImagePuller,
+    pub(crate) volumes: VolumeManager,
+    pub(crate) devices: Arc<DeviceManager>,
+    pub(crate) dra: Arc<DraManager>,
+    pub(crate) assignments: Arc<AssignmentState>,
+    /// The ConfigMaps that pods reference, shared among them.
+    pub(crate) config_maps: Interner<ConfigMap>,
+    /// The Secrets that pods reference, shared among them.
+    pub(crate) secrets: Interner<Secret>,
+    pub(crate) events: Recorder,
+    pub(crate) clock: Clock,
+}
+
 /// Starts the sandbox and containers of one pod.
 pub(crate) struct ContainerStarter {
     /// The IDs of the images that the pod has already been allowed to use.
     authorized_images: BTreeSet<String>,
-    agent: Arc<AgentState>,
-    inbox: Arc<WorkerInbox>,
+    deps: Arc<StarterDependencies>,
+    volumes_stale: StaleFlag,
     /// Consecutive pull failures, by image.
     pull_failures: BTreeMap<String, u32>,
     config_maps: ReferenceCache<ConfigMap>,
@@ -118,25 +193,16 @@ fn apply_recursive_read_only(spec: &mut serde_json::Value, mounts: &[runtime_con
     }
 }
 
-/// Returns the error message for a runtime handler without user namespace support.
-fn userns_unsupported_message(handler: &str) -> String {
-    let subject = match handler {
-        "" => "runtime".to_owned(),
-        handler => format!("RuntimeClass handler {handler:?}"),
-    };
-    format!("can't set `spec.hostUsers: false`, {subject} does not support user namespaces")
-}
-
 /// The last version read of each referenced object, by name.
 type ReferenceCache<T> = Mutex<BTreeMap<String, Arc<T>>>;
 
 impl ContainerStarter {
-    pub(crate) fn new(agent: Arc<AgentState>, inbox: Arc<WorkerInbox>) -> Self {
+    pub(crate) fn new(deps: Arc<StarterDependencies>, volumes_stale: StaleFlag) -> Self {
         let config_maps = ReferenceCache::default();
         let secrets = ReferenceCache::default();
         Self {
-            agent,
-            inbox,
+            deps,
+            volumes_stale,
             pull_failures: BTreeMap::new(),
             authorized_images: BTreeSet::new(),
             config_maps,
@@ -144,70 +210,71 @@ impl ContainerStarter {
         }
     }
 
-    /// Creates the pod's sandbox and returns its ID. On failure, returns the event reason and the
-    /// error.
+    /// Sets up the pod's volumes and ResourceClaims, creates its sandbox and returns the sandbox ID.
     pub(crate) async fn create_sandbox(
         &self,
         pod: &Arc<Pod>,
         attempt: u32,
-    ) -> Result<String, (&'static str, SetupError)> {
+    ) -> Result<String, SandboxFailure> {
         if let Some(spec) = &pod.spec {
-            limits::check_spec(spec).map_err(|error| ("FailedCreatePodSandBox", error.into()))?;
+            limits::check_spec(spec)
+                .map_err(|error| SandboxFailure::new(FAILED_CREATE_SANDBOX, error))?;
         }
 
-        let sandbox_error = |error: String| {
-            ("FailedCreatePodSandBox", format!("Failed to create pod sandbox: {error}").into())
-        };
-        let mut config = runtime_config::sandbox_config(pod, &self.agent.node, attempt);
-        let name = &config.hostname;
-        let length = config.hostname.len();
-        if length > MAX_FQDN_BYTES && !config.host_network {
-            return Err(sandbox_error(format!(
-                "failed to construct FQDN from pod hostname and cluster domain, FQDN {name} is too long \
-                 ({MAX_FQDN_BYTES} characters is the max, {length} characters requested)"
-            )));
-        }
-        let handler = self.runtime_handler(pod).await;
-        config.runtime_handler = handler
-            .map_err(|error| sandbox_error(format!("failed to get sandbox runtime: {error}")))?;
-        if crate::host::userns::uses_user_namespace(pod) {
-            let health = self.agent.runtime.health().await;
-            let handlers = health.map_err(|error| sandbox_error(error.to_string()))?.handlers;
-            if handlers.get(&config.runtime_handler) != Some(&true) {
-                return Err(sandbox_error(userns_unsupported_message(&config.runtime_handler)));
-            }
-        }
-        config.userns_base = self.userns_base(pod).map_err(sandbox_error)?;
+        let config = self.sandbox_spec(pod, attempt).await?;
         std::fs::create_dir_all(&config.log_dir).map_err(|error| {
-            ("FailedCreatePodSandBox", format!("{}: {error}", config.log_dir).into())
+            SandboxFailure::new(FAILED_CREATE_SANDBOX, format!("{}: {error}", config.log_dir))
         })?;
-        self.prepare_volumes(pod, Vec::new()).await.map_err(|error| ("FailedMount", error))?;
-        self.agent.dra.prepare_resources(pod).await.map_err(|error| {
+
+        self.prepare_volumes(pod, Vec::new())
+            .await
+            .map_err(|error| SandboxFailure::new("FailedMount", error))?;
+        self.deps.dra.prepare_resources(pod).await.map_err(|error| {
             let message =
                 format!("Failed to prepare dynamic resources: prepare dynamic resources: {error}");
-            ("FailedPrepareDynamicResources", message.into())
+            SandboxFailure::new("FailedPrepareDynamicResources", message)
         })?;
-        self.agent
-            .runtime
-            .run_sandbox(&config)
-            .await
-            .map_err(|error| sandbox_error(error.to_string()))
+
+        Ok(self.deps.runtime.run_sandbox(&config).await.map_err(SandboxError::Runtime)?)
+    }
+
+    /// Returns the sandbox configuration, with the runtime handler and user namespace resolved.
+    async fn sandbox_spec(&self, pod: &Pod, attempt: u32) -> Result<SandboxSpec, SandboxError> {
+        let mut config = runtime_config::sandbox_config(pod, &self.deps.node, attempt);
+        if config.hostname.len() > MAX_FQDN_BYTES && !config.host_network {
+            return Err(SandboxError::FqdnTooLong(config.hostname));
+        }
+
+        config.runtime_handler =
+            self.runtime_handler(pod).await.map_err(SandboxError::RuntimeClass)?;
+        if crate::host::userns::uses_user_namespace(pod) {
+            let handlers = self.deps.runtime.health().await?.handlers;
+            if handlers.get(&config.runtime_handler) != Some(&true) {
+                return Err(match config.runtime_handler.as_str() {
+                    "" => SandboxError::RuntimeLacksUserNamespaces,
+                    handler => SandboxError::HandlerLacksUserNamespaces(handler.to_owned()),
+                });
+            }
+        }
+
+        config.userns_base = self.userns_base(pod)?;
+        Ok(config)
     }
 
     /// Returns the first host ID of the pod's user namespace, if it has one.
-    fn userns_base(&self, pod: &Pod) -> Result<Option<u32>, String> {
-        let dir = self.agent.volumes.pod_dir(uid(pod));
+    fn userns_base(&self, pod: &Pod) -> Result<Option<u32>, SandboxError> {
+        let dir = self.deps.volumes.pod_dir(uid(pod));
         let first = crate::host::userns::uses_user_namespace(pod)
             .then(|| crate::host::userns::allocate_id_range(&dir));
-        first.transpose().map_err(|error| format!("create user namespace: {error}"))
+        first.transpose().map_err(SandboxError::UserNamespace)
     }
 
     /// Returns the runtime handler of the pod's RuntimeClass, or an empty string for the default.
-    async fn runtime_handler(&self, pod: &Pod) -> Result<String, String> {
+    async fn runtime_handler(&self, pod: &Pod) -> Result<String, client::Error> {
         let class = pod.spec.as_ref().and_then(|spec| spec.runtime_class_name.as_deref());
         let Some(class) = class.filter(|class| !class.is_empty()) else { return Ok(String::new()) };
-        let class = self.agent.client.get::<RuntimeClass>("", class).await;
-        class.map(|class| class.handler).map_err(|error| error.to_string())
+        let class = self.deps.client.get::<RuntimeClass>("", class).await;
+        class.map(|class| class.handler)
     }
 
     /// Sets up or refreshes the pod's volumes.
@@ -217,7 +284,7 @@ impl ContainerStarter {
         ips: Vec<String>,
     ) -> Result<BTreeMap<String, PathBuf>, SetupError> {
         let sources = self.fetch_sources(pod, ips).await?;
-        self.agent.volumes.prepare(pod, &self.agent.node, &sources).await
+        self.deps.volumes.prepare(pod, &self.deps.node, &sources).await
     }
 
     /// Fetches the ConfigMaps, Secrets and Services that the pod references.
@@ -226,16 +293,16 @@ impl ContainerStarter {
         pod: &Pod,
         pod_ips: Vec<String>,
     ) -> Result<EnvSources, SetupError> {
-        let (config_maps, secrets) = crate::volumes::referenced_objects(pod);
+        let ObjectReferences { config_maps, secrets } = crate::volumes::referenced_objects(pod);
         let namespace = namespace(pod);
-        let agent = &self.agent;
+        let deps = &self.deps;
         let mut sources = EnvSources { pod_ips, ..EnvSources::default() };
 
         let count = config_maps.len() + secrets.len();
         limits::check_count(count, REFERENCED_OBJECTS_MAX, "ConfigMaps and Secrets")?;
         for name in config_maps {
             if let Some(map) = self
-                .fetch_referenced(&self.config_maps, &agent.config_maps, namespace, &name)
+                .fetch_referenced(&self.config_maps, &deps.config_maps, namespace, &name)
                 .await?
             {
                 self.count_referenced(&mut sources, &*map)?;
@@ -244,14 +311,14 @@ impl ContainerStarter {
         }
         for name in secrets {
             if let Some(secret) =
-                self.fetch_referenced(&self.secrets, &agent.secrets, namespace, &name).await?
+                self.fetch_referenced(&self.secrets, &deps.secrets, namespace, &name).await?
             {
                 self.count_referenced(&mut sources, &*secret)?;
                 sources.secrets.insert(name, secret);
             }
         }
 
-        sources.services = agent
+        sources.services = deps
             .cache
             .list::<Service>()
             .into_iter()
@@ -278,8 +345,8 @@ impl ContainerStarter {
 
         self.config_maps.lock().clear();
         self.secrets.lock().clear();
-        let hook_description = "the ConfigMaps and Secrets that the pod references";
-        Err(LimitError::size(hook_description, REFERENCED_BYTES_MAX))
+        let what = "the ConfigMaps and Secrets that the pod references";
+        Err(LimitError::size(what, REFERENCED_BYTES_MAX))
     }
 
     /// Fetches an object, falling back to the cached copy if the API server is unreachable, so that
@@ -290,9 +357,9 @@ impl ContainerStarter {
         interner: &Interner<T>,
         namespace: &str,
         name: &str,
-    ) -> Result<Option<Arc<T>>, String> {
+    ) -> Result<Option<Arc<T>>, SetupError> {
         let old = cached.lock().get(name).cloned();
-        let request = self.agent.client.get::<T>(namespace, name);
+        let request = self.deps.client.get::<T>(namespace, name);
         let limit = if old.is_some() { REREAD_TIMEOUT } else { Duration::MAX };
 
         match tokio::time::timeout(limit, request).await {
@@ -305,9 +372,11 @@ impl ContainerStarter {
                 cached.lock().remove(name);
                 Ok(None)
             }
-            Ok(Err(error)) if error.is_forbidden() || old.is_none() => Err(error.to_string()),
+            Ok(Err(error)) if error.is_forbidden() || old.is_none() => {
+                Err(SetupError::Failed(error.to_string()))
+            }
             Ok(Err(_)) | Err(_) => {
-                self.inbox.volumes_stale.store(true, std::sync::atomic::Ordering::SeqCst);
+                self.volumes_stale.set();
                 Ok(old)
             }
         }
@@ -327,19 +396,18 @@ impl ContainerStarter {
         let image = self
             .ensure_image(pod, container, &name, container.image_pull_policy.as_deref())
             .await?;
-        let config_error =
-            |message: String| StartFailure::new("CreateContainerConfigError", message);
+
         let mut sources = self.fetch_sources(pod, ips.clone()).await?;
-        let agent = self.agent.clone();
-        let mut volumes = agent.volumes.prepare(pod, &agent.node, &sources).await?;
+        let deps = self.deps.clone();
+        let mut volumes = deps.volumes.prepare(pod, &deps.node, &sources).await?;
 
         sources.files = read_env_files(container, &volumes)?;
         self.mount_image_volumes(pod, container, &mut volumes).await?;
 
-        let env = build_environment(pod, container, &agent.node, &sources)?;
+        let env = build_environment(pod, container, &deps.node, &sources)?;
         let mut config =
-            runtime_config::container_config(pod, container, &agent.node, attempt, &image.user)?;
-        agent.assignments.apply_cpuset(uid(pod), &container.name, &mut config.limits);
+            runtime_config::container_config(pod, container, &deps.node, attempt, &image.user)?;
+        deps.assignments.apply_cpuset(uid(pod), &container.name, &mut config.limits);
 
         // On OOM, kill all of the container's processes rather than leave it running without one.
         config
@@ -359,11 +427,11 @@ impl ContainerStarter {
         config.command = expand(container.command.as_deref())?;
         config.args = expand(container.args.as_deref())?;
         config.mounts =
-            agent.volumes.container_mounts(pod, container, &volumes, &env, &agent.node)?;
+            deps.volumes.container_mounts(pod, container, &volumes, &env, &deps.node)?;
         config.devices = crate::volumes::container_devices(pod, container, &volumes)?;
 
-        let mut sandbox_spec = runtime_config::sandbox_config(pod, &agent.node, 0);
-        sandbox_spec.userns_base = self.userns_base(pod).map_err(config_error)?;
+        let mut sandbox_spec = runtime_config::sandbox_config(pod, &deps.node, 0);
+        sandbox_spec.userns_base = self.userns_base(pod).map_err(StartFailure::config_error)?;
         self.add_managed_files(pod, container, &ips, &mut config).map_err(|error| {
             StartFailure::new(
                 "CreateContainerError",
@@ -372,30 +440,30 @@ impl ContainerStarter {
         })?;
 
         config.env = env;
-        let container_key = (uid(pod), container.name.as_str(), attempt == 0);
-        agent
-            .devices
-            .allocate_for_container(&agent.assignments, container_key, &mut config)
+        let container_ref = ContainerRef { pod_uid: uid(pod), name: &container.name };
+        deps.devices
+            .allocate_for_container(&deps.assignments, container_ref, &mut config)
             .await
-            .map_err(config_error)?;
+            .map_err(StartFailure::config_error)?;
 
-        config.cdi_devices.extend(agent.dra.cdi_devices(pod, container).map_err(config_error)?);
+        config
+            .cdi_devices
+            .extend(deps.dra.cdi_devices(pod, container).map_err(StartFailure::config_error)?);
         let id = self.create_container(sandbox, &config, &sandbox_spec).await?;
         if let Err(error) =
-            crate::logs::symlinks::create(&agent.node.log_dir, pod, &container.name, attempt, &id)
+            crate::logs::symlinks::create(&deps.node.log_dir, pod, &container.name, attempt, &id)
         {
             tracing::warn!(%error, container = id, "failed to create container log symlink");
         }
 
         let event_ref = object_ref(pod, Some(&container.name));
-        agent.events.record(event_ref.clone(), "Normal", "Created", "Container created");
-        agent
-            .runtime
+        deps.events.record(event_ref.clone(), "Normal", "Created", "Container created");
+        deps.runtime
             .start_container(&id)
             .await
             .map_err(|error| StartFailure::new("RunContainerError", error.description()))?;
 
-        agent.events.record(event_ref, "Normal", "Started", "Container started");
+        deps.events.record(event_ref, "Normal", "Started", "Container started");
         if container_type != ContainerType::Init {
             self.run_post_start_hook(pod, container, &id, &ips).await?;
         }
@@ -411,8 +479,9 @@ impl ContainerStarter {
         sandbox_spec: &SandboxSpec,
     ) -> Result<String, StartFailure> {
         let failed = |message: String| StartFailure::new("CreateContainerError", message);
-        let edits = cdi::resolve_edits(&config.cdi_devices).map_err(failed)?;
-        let runtime = &self.agent.runtime;
+        let edits =
+            cdi::resolve_edits(&config.cdi_devices).map_err(|error| failed(error.to_string()))?;
+        let runtime = &self.deps.runtime;
         let id = runtime.create_container(sandbox, config, sandbox_spec).await;
         let id = id.map_err(|error| failed(error.description().to_owned()))?;
         let recursive = config.mounts.iter().any(|mount| mount.recursive);
@@ -423,7 +492,7 @@ impl ContainerStarter {
                 let mut edits = edits.iter();
                 let edited =
                     edits.try_for_each(|edits| cdi::apply(spec, edits, cdi::stat_host_device));
-                edited.map_err(|error| format!("CDI device injection failed: {error}"))
+                edited.map_err(|error| anyhow::anyhow!("CDI device injection failed: {error}"))
             };
 
             let edited =
@@ -451,9 +520,8 @@ impl ContainerStarter {
             let reference = source.reference.clone().unwrap_or_default();
             self.ensure_image(pod, container, &reference, source.pull_policy.as_deref()).await?;
 
-            let path = self.agent.volumes.mount_image(pod, &volume.name, &reference).await;
-            let path =
-                path.map_err(|error| StartFailure::new("CreateContainerConfigError", error))?;
+            let path = self.deps.volumes.mount_image(pod, &volume.name, &reference).await;
+            let path = path.map_err(StartFailure::config_error)?;
             volume_paths.insert(volume.name.clone(), path);
         }
 
@@ -470,21 +538,21 @@ impl ContainerStarter {
     ) -> Result<(), StartFailure> {
         let hook = container.lifecycle.as_ref().and_then(|l| l.post_start.as_ref());
         let Some(hook) = hook else { return Ok(()) };
-        let ip = ips.first().or(self.agent.node.ips.first()).map_or("127.0.0.1", String::as_str);
+        let ip = ips.first().or(self.deps.node.ips.first()).map_or("127.0.0.1", String::as_str);
         let result =
-            crate::prober::handlers::run_hook(&self.agent.runtime, id, hook, container, ip).await;
+            crate::prober::handlers::run_hook(&self.deps.runtime, id, hook, container, ip).await;
         let Err(error) = result else { return Ok(()) };
 
         // Keep the hook's output out of events, because it may contain secrets.
-        tracing::info!(container = id, error, "postStart hook failed");
+        tracing::info!(container = id, %error, "postStart hook failed");
         let event_ref = object_ref(pod, Some(&container.name));
-        let events = &self.agent.events;
+        let events = &self.deps.events;
         events.record(event_ref.clone(), "Warning", "FailedPostStartHook", "PostStartHook failed");
         events.record(event_ref, "Normal", "Killing", "FailedPostStartHook");
 
         let grace = pod.spec.as_ref().map_or(0, runtime_config::termination_grace_seconds);
         let grace = Duration::from_secs(u64::try_from(grace).unwrap_or(0));
-        if let Err(error) = self.agent.runtime.stop_container(id, grace).await {
+        if let Err(error) = self.deps.runtime.stop_container(id, grace).await {
             tracing::warn!(container = id, %error, "failed to stop container after postStart hook failure");
         }
 
@@ -520,7 +588,7 @@ impl ContainerStarter {
         ips: &[String],
         config: &mut runtime_config::ContainerRunSpec,
     ) -> std::io::Result<()> {
-        let dir = self.agent.volumes.pod_dir(uid(pod));
+        let dir = self.deps.volumes.pod_dir(uid(pod));
         let messages = dir.join("containers").join(&container.name);
         std::fs::create_dir_all(&messages)?;
 
@@ -563,7 +631,7 @@ impl ContainerStarter {
                 fe00::0\tip6-mcastprefix\nfe00::1\tip6-allnodes\nfe00::2\tip6-allrouters\n"
                 .to_owned();
 
-            let fqdn = runtime_config::fqdn(pod, &self.agent.node);
+            let fqdn = runtime_config::fqdn(pod, &self.deps.node);
             let names =
                 Vec::from_iter(fqdn.into_iter().chain([runtime_config::hostname(pod)])).join("\t");
 
@@ -608,7 +676,7 @@ impl ContainerStarter {
                 break;
             }
 
-            match self.agent.client.get::<Secret>(namespace(pod), &reference.name).await {
+            match self.deps.client.get::<Secret>(namespace(pod), &reference.name).await {
                 Ok(secret) => {
                     bytes += secret.data_bytes();
                     secrets.push(Secret { data: secret.data, ..Secret::default() });
@@ -623,7 +691,7 @@ impl ContainerStarter {
 
                     let event_ref = object_ref(pod, None);
                     let reason = "FailedToRetrieveImagePullSecret";
-                    self.agent.events.record(event_ref, "Warning", reason, message);
+                    self.deps.events.record(event_ref, "Warning", reason, message);
                 }
             }
         }
@@ -641,8 +709,8 @@ impl ContainerStarter {
     ) -> Result<Image, StartFailure> {
         let policy = policy.unwrap_or("IfNotPresent");
         let event_ref = object_ref(pod, Some(&container.name));
-        let runtime = &self.agent.runtime;
-        let events = &self.agent.events;
+        let runtime = &self.deps.runtime;
+        let events = &self.deps.events;
 
         let inspect = |error: crate::runtime::Error| {
             StartFailure::new(
@@ -662,7 +730,7 @@ impl ContainerStarter {
         }
 
         let present = runtime.image(name).await.map_err(inspect)?;
-        let puller = &self.agent.puller;
+        let puller = &self.deps.puller;
         let is_unrestricted =
             present.as_ref().is_some_and(|image| puller.may_use_image(image, &[]));
 
@@ -697,7 +765,7 @@ impl ContainerStarter {
         }
 
         events.record(event_ref.clone(), "Normal", "Pulling", format!("Pulling image {name:?}"));
-        let started = self.agent.ctx.clock.monotonic();
+        let started = self.deps.clock.monotonic();
         if let Err(error) = puller.pull(runtime, name, &credentials).await {
             let error = error.to_string();
             let message = format!("Failed to pull image {name:?}: {error}");
@@ -714,7 +782,7 @@ impl ContainerStarter {
         }
 
         self.pull_failures.remove(name);
-        let took = self.agent.ctx.clock.monotonic().saturating_sub(started);
+        let took = self.deps.clock.monotonic().saturating_sub(started);
         let image = runtime.image(name).await.map_err(inspect)?;
 
         let missing = || {

@@ -5,14 +5,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use client::Recorder;
 use jiff::SignedDuration;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Container as ContainerSpec, ObjectReference, Pod};
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
 
-use super::{PodWorker, find_container, object_ref, run_pre_stop_hook};
+use super::PodWorker;
+use crate::events::object_ref;
 use crate::pod::runtime_config::signal_number;
 use crate::pod::sync::KillReason;
-use crate::pod::{RuntimeContainer, RuntimePod, RuntimeState, restart_policy};
+use crate::pod::{RuntimeContainer, RuntimePod, RuntimeState, find_container, restart_policy};
+use crate::runtime::Runtime;
 
 /// Delays the restart after an image change. Clients, including the conformance tests, expect the
 /// pod to still be ready right after the update.
@@ -92,20 +96,31 @@ impl PodWorker {
     ) {
         let found = find_container(pod, &instance.name).filter(|(_, c)| c.lifecycle.is_some());
         let Some((_, container)) = found else { return };
-        let agent = self.agent.clone();
+        let deps = self.deps.clone();
         let id = instance.id.clone();
         let ip = runtime_pod.sandboxes.first().and_then(|s| s.ips.first());
-        let ip = ip.or(agent.node.ips.first()).cloned().unwrap_or_default();
+        let ip = ip.or(deps.node.ips.first()).cloned().unwrap_or_default();
         let event_ref = object_ref(pod, Some(&instance.name));
         let hook_done = CancellationToken::new();
 
         self.pre_stop_hooks.insert(id.clone(), hook_done.clone());
-        self.agent.ctx.tasks.spawn(async move {
-            let hook = run_pre_stop_hook(&agent, &container, &id, &ip, grace, event_ref);
-            if agent.ctx.shutdown.run_until_cancelled(hook).await.is_some() {
-                hook_done.cancel();
+        self.deps.ctx.tasks.spawn(
+            async move {
+                let hook = run_pre_stop_hook(
+                    &deps.runtime,
+                    &deps.events,
+                    &container,
+                    &id,
+                    &ip,
+                    grace,
+                    event_ref,
+                );
+                if deps.ctx.shutdown.run_until_cancelled(hook).await.is_some() {
+                    hook_done.cancel();
+                }
             }
-        });
+            .in_current_span(),
+        );
     }
 
     /// Stops a container in the background: waits for its hook, then stops its process, all within
@@ -119,39 +134,40 @@ impl PodWorker {
     ) {
         let instance = runtime_pod.containers.iter().find(|instance| instance.id == id);
         let signal = instance.and_then(|instance| signal_number(&instance.stop_signal));
-        let agent = self.agent.clone();
-        let now = agent.ctx.clock.now();
+        let deps = self.deps.clone();
+        let now = deps.ctx.clock.now();
         let deadline =
             SignedDuration::try_from(grace).ok().and_then(|grace| now.checked_add(grace).ok());
 
         self.state.stopping.insert(id.clone(), deadline.unwrap_or(now));
-        let inbox = self.inbox.clone();
-        let tasks = agent.ctx.tasks.clone();
+        let stopped_containers = self.stopped_containers.clone();
+        let wake = self.updates.wake.clone();
+        let tasks = deps.ctx.tasks.clone();
         let is_changed = self.state.stop_reasons.get(&id) == Some(&KillReason::Changed);
 
         // On shutdown the stop is abandoned. The next agent starts it again.
-        let shutdown = agent.ctx.shutdown.clone();
+        let shutdown = deps.ctx.shutdown.clone();
         let stop = async move {
             if is_changed {
                 tokio::time::sleep(IMAGE_CHANGE_DELAY).await;
             }
 
-            let started = agent.ctx.clock.monotonic();
+            let started = deps.ctx.clock.monotonic();
             if let Some(hook_done) = hook {
                 tokio::time::timeout(grace, hook_done.cancelled()).await.unwrap_or(());
             }
 
             let remaining =
-                grace.saturating_sub(agent.ctx.clock.monotonic().saturating_sub(started));
+                grace.saturating_sub(deps.ctx.clock.monotonic().saturating_sub(started));
 
             // The process gets a minimum grace period, however long the hook took.
             let remaining =
                 if grace.is_zero() { remaining } else { remaining.max(Duration::from_secs(2)) };
             let stopped = match signal {
                 Some(signal) => {
-                    agent.runtime.stop_container_with_signal(&id, signal, remaining).await
+                    deps.runtime.stop_container_with_signal(&id, signal, remaining).await
                 }
-                None => agent.runtime.stop_container(&id, remaining).await,
+                None => deps.runtime.stop_container(&id, remaining).await,
             };
 
             if let Err(error) = stopped {
@@ -159,12 +175,37 @@ impl PodWorker {
                 tokio::time::sleep(daemon::jitter(RETRY_DELAY)).await;
             }
 
-            inbox.stopped.lock().push(id);
-            inbox.wake.notify_one();
+            stopped_containers.lock().push(id);
+            wake.notify_one();
         };
 
-        tasks.spawn(async move {
-            shutdown.run_until_cancelled(stop).await.unwrap_or(());
-        });
+        tasks.spawn(
+            async move {
+                shutdown.run_until_cancelled(stop).await.unwrap_or(());
+            }
+            .in_current_span(),
+        );
     }
+}
+
+async fn run_pre_stop_hook(
+    runtime: &Runtime,
+    events: &Recorder,
+    container: &ContainerSpec,
+    id: &str,
+    ip: &str,
+    grace: Duration,
+    event_ref: ObjectReference,
+) {
+    let Some(hook) = container.lifecycle.as_ref().and_then(|l| l.pre_stop.as_ref()) else { return };
+    let hook = crate::prober::handlers::run_hook(runtime, id, hook, container, ip);
+    let message = match tokio::time::timeout(grace, hook).await {
+        Ok(Ok(())) => return,
+        Ok(Err(error)) => error.to_string(),
+        Err(_) => "the hook did not finish within the grace period".to_owned(),
+    };
+
+    // Keep the hook's output out of events, because it may contain secrets.
+    tracing::info!(container = id, error = message, "preStop hook failed");
+    events.record(event_ref, "Warning", "FailedPreStopHook", "PreStopHook failed");
 }

@@ -49,6 +49,104 @@ pub enum ProbeError {
     Unknown(String),
 }
 
+/// Why a probe's or hook's action failed. The messages match the kubelet's.
+#[derive(Debug, thiserror::Error)]
+pub enum HandlerError {
+    /// The hook has no action.
+    #[error("invalid handler")]
+    NoAction,
+    /// The runtime cannot run the command.
+    #[error(transparent)]
+    Runtime(#[from] crate::runtime::Error),
+    /// The command failed.
+    #[error("command '{command}' exited with {code}: , message: {output:?}")]
+    Exit {
+        /// The command line.
+        command: String,
+
+        /// The exit code.
+        code: i32,
+
+        /// The start of the output.
+        output: String,
+    },
+    /// The container has no port with this name.
+    #[error("couldn't find port name {name:?} in container {container}")]
+    UnknownPortName {
+        /// The port name.
+        name: String,
+
+        /// The container name.
+        container: String,
+    },
+    /// The port number is out of range.
+    #[error("invalid port number: {0}")]
+    InvalidPort(i32),
+    /// Nothing listens on this address.
+    #[error("dial tcp {0}: connect: connection refused")]
+    ConnectionRefused(String),
+    /// Connecting to this address timed out.
+    #[error("dial tcp {0}: i/o timeout")]
+    DialTimeout(String),
+    /// Connecting failed for another reason.
+    #[error("dial tcp {address}: {error}")]
+    Dial {
+        /// The host and port.
+        address: String,
+
+        /// The socket error.
+        error: std::io::Error,
+    },
+    /// An HTTP request got no final response.
+    #[error("Get {url:?}: {error}")]
+    Get {
+        /// The URL before any redirects.
+        url: String,
+
+        /// Why the request failed.
+        error: Box<HandlerError>,
+    },
+    /// The HTTP response did not arrive in time.
+    #[error("context deadline exceeded (Client.Timeout exceeded while awaiting headers)")]
+    HttpTimeout,
+    /// The HTTP status does not count as success.
+    #[error("HTTP probe failed with statuscode: {0}")]
+    HttpStatus(u16),
+    /// The server redirected too often.
+    #[error("stopped after {MAX_REDIRECTS} redirects")]
+    TooManyRedirects,
+    /// The server closed the connection before its response was complete.
+    #[error("EOF")]
+    Eof,
+    /// An error from the HTTP, TLS or gRPC library.
+    #[error("{0}")]
+    Protocol(Box<dyn std::error::Error + Send + Sync>),
+    /// The gRPC server cannot be reached.
+    #[error("timeout: failed to connect service {address:?} within {timeout:?}")]
+    GrpcConnect {
+        /// The host and port.
+        address: String,
+
+        /// The probe's timeout.
+        timeout: Duration,
+    },
+    /// The gRPC health check did not complete in time.
+    #[error("timeout: health rpc did not complete within {}s", .0.as_secs())]
+    GrpcTimeout(Duration),
+    /// The gRPC health check returned an error.
+    #[error("error: health rpc probe failed: {0}")]
+    GrpcCall(tonic::Status),
+    /// The gRPC service has a status other than `SERVING`.
+    #[error("service unhealthy (responded with {0:?})")]
+    GrpcNotServing(&'static str),
+}
+
+impl HandlerError {
+    fn protocol(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Self {
+        Self::Protocol(error.into())
+    }
+}
+
 /// Runs one probe attempt against a container with pod IP `ip`. Returns a warning if it succeeded
 /// with one.
 ///
@@ -78,22 +176,21 @@ pub async fn run_probe(
         return exec_probe(runtime, container_id, &command, timeout).await.map(|()| None);
     }
 
+    let failed = |error: HandlerError| ProbeError::Failed(error.to_string());
     if let Some(get) = &probe.http_get {
-        return http_get(get, container, ip, timeout, 200..400).await.map_err(ProbeError::Failed);
+        return http_get(get, container, ip, timeout, 200..400).await.map_err(failed);
     }
 
     if let Some(tcp) = &probe.tcp_socket {
         let host = tcp.host.as_deref().filter(|host| !host.is_empty()).unwrap_or(ip);
-        let port = resolve_port(&tcp.port, container).map_err(ProbeError::Unknown)?;
-        return dial(host, port, timeout).await.map(|_| None).map_err(ProbeError::Failed);
+        let port = resolve_port(&tcp.port, container)
+            .map_err(|error| ProbeError::Unknown(error.to_string()))?;
+        return dial(host, port, timeout).await.map(|_| None).map_err(failed);
     }
 
     if let Some(grpc) = &probe.grpc {
         let service = grpc.service.as_deref().unwrap_or_default();
-        return grpc_probe(ip, grpc.port, service, timeout)
-            .await
-            .map(|()| None)
-            .map_err(ProbeError::Failed);
+        return grpc_probe(ip, grpc.port, service, timeout).await.map(|()| None).map_err(failed);
     }
 
     Err(ProbeError::Unknown("missing probe handler".to_owned()))
@@ -109,15 +206,19 @@ pub async fn run_hook(
     handler: &LifecycleHandler,
     container: &Container,
     ip: &str,
-) -> Result<(), String> {
+) -> Result<(), HandlerError> {
     if let Some(exec) = &handler.exec {
         let command = exec.command.clone().unwrap_or_default();
-        let result = runtime.exec_sync(container_id, &command, HOOK_TIMEOUT).await;
-        let (code, output) = result.map_err(|error| error.message)?;
-        let command = command.join(" ");
-        let output = truncate_output(&output);
-        let text = format!("command '{command}' exited with {code}: , message: {output:?}");
-        return if code == 0 { Ok(()) } else { Err(text) };
+        let (code, output) = runtime.exec_sync(container_id, &command, HOOK_TIMEOUT).await?;
+        if code == 0 {
+            return Ok(());
+        }
+
+        return Err(HandlerError::Exit {
+            command: command.join(" "),
+            code,
+            output: truncate_output(&output),
+        });
     }
 
     if let Some(get) = &handler.http_get {
@@ -131,11 +232,11 @@ pub async fn run_hook(
         return Ok(());
     }
 
-    Err("invalid handler".to_owned())
+    Err(HandlerError::NoAction)
 }
 
 /// Resolves a numeric or named container port.
-fn resolve_port(port: &IntOrString, container: &Container) -> Result<u16, String> {
+fn resolve_port(port: &IntOrString, container: &Container) -> Result<u16, HandlerError> {
     let number = match port {
         IntOrString::Int(number) => *number,
         IntOrString::String(name) => {
@@ -143,8 +244,9 @@ fn resolve_port(port: &IntOrString, container: &Container) -> Result<u16, String
             let named = ports.clone().find(|p| p.name.as_deref() == Some(name));
             match named {
                 Some(port) => port.container_port,
-                None => name.parse().map_err(|_| {
-                    format!("couldn't find port name {name:?} in container {}", container.name)
+                None => name.parse().map_err(|_| HandlerError::UnknownPortName {
+                    name: name.clone(),
+                    container: container.name.clone(),
                 })?,
             }
         }
@@ -152,7 +254,7 @@ fn resolve_port(port: &IntOrString, container: &Container) -> Result<u16, String
 
     match u16::try_from(number) {
         Ok(number) if number > 0 => Ok(number),
-        _ => Err(format!("invalid port number: {number}")),
+        _ => Err(HandlerError::InvalidPort(number)),
     }
 }
 
@@ -184,15 +286,15 @@ fn join_host_port(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
-async fn dial(host: &str, port: u16, timeout: Duration) -> Result<TcpStream, String> {
+async fn dial(host: &str, port: u16, timeout: Duration) -> Result<TcpStream, HandlerError> {
     let address = join_host_port(host, port);
     match tokio::time::timeout(timeout, TcpStream::connect(&address)).await {
         Ok(Ok(stream)) => Ok(stream),
         Ok(Err(error)) if error.kind() == std::io::ErrorKind::ConnectionRefused => {
-            Err(format!("dial tcp {address}: connect: connection refused"))
+            Err(HandlerError::ConnectionRefused(address))
         }
-        Ok(Err(error)) => Err(format!("dial tcp {address}: {error}")),
-        Err(_) => Err(format!("dial tcp {address}: i/o timeout")),
+        Ok(Err(error)) => Err(HandlerError::Dial { address, error }),
+        Err(_) => Err(HandlerError::DialTimeout(address)),
     }
 }
 
@@ -251,7 +353,7 @@ async fn http_get(
     ip: &str,
     timeout: Duration,
     success_codes: std::ops::Range<u16>,
-) -> Result<Option<String>, String> {
+) -> Result<Option<String>, HandlerError> {
     let host = get.host.as_deref().filter(|host| !host.is_empty()).unwrap_or(ip);
     let path = get.path.as_deref().filter(|p| !p.is_empty()).unwrap_or("/");
     let first = Target {
@@ -275,7 +377,7 @@ async fn http_get(
             }
         }
 
-        Err(format!("stopped after {MAX_REDIRECTS} redirects"))
+        Err(HandlerError::TooManyRedirects)
     };
 
     match tokio::time::timeout(timeout, exchange).await {
@@ -283,11 +385,9 @@ async fn http_get(
             Ok(redirect_body
                 .map(|body| format!("Probe terminated redirects, Response body: {body}")))
         }
-        Ok(Ok((code, _))) => Err(format!("HTTP probe failed with statuscode: {code}")),
-        Ok(Err(error)) => Err(format!("Get {url:?}: {error}")),
-        Err(_) => Err(format!(
-            "Get {url:?}: context deadline exceeded (Client.Timeout exceeded while awaiting headers)"
-        )),
+        Ok(Ok((code, _))) => Err(HandlerError::HttpStatus(code)),
+        Ok(Err(error)) => Err(HandlerError::Get { url, error: Box::new(error) }),
+        Err(_) => Err(HandlerError::Get { url, error: Box::new(HandlerError::HttpTimeout) }),
     }
 }
 
@@ -295,23 +395,23 @@ async fn get_once(
     get: &HTTPGetAction,
     target: &Target,
     timeout: Duration,
-) -> Result<ProbeResponse, String> {
+) -> Result<ProbeResponse, HandlerError> {
     let Target { tls, host, port, path } = target;
     let request =
-        build_request(get, path, &join_host_port(host, *port)).map_err(|e| e.to_string())?;
+        build_request(get, path, &join_host_port(host, *port)).map_err(HandlerError::protocol)?;
     let stream = dial(host, *port, timeout).await?;
 
     if !tls {
         return send_request(stream, request).await;
     }
 
-    let name = ServerName::try_from(host.clone()).map_err(|e| e.to_string())?;
+    let name = ServerName::try_from(host.clone()).map_err(HandlerError::protocol)?;
 
     // As upstream, skip certificate verification: a probe only checks that the server responds.
-    let config =
-        http_client::client_tls_config(&ClientTls::default(), true).map_err(|e| e.to_string())?;
+    let config = http_client::client_tls_config(&ClientTls::default(), true)
+        .map_err(HandlerError::protocol)?;
     let connector = TlsConnector::from(Arc::new(config));
-    let stream = connector.connect(name, stream).await.map_err(|e| e.to_string())?;
+    let stream = connector.connect(name, stream).await.map_err(HandlerError::protocol)?;
 
     send_request(stream, request).await
 }
@@ -357,10 +457,10 @@ struct ProbeResponse {
 async fn send_request(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     request: Request,
-) -> Result<ProbeResponse, String> {
-    let describe_error = |error: hyper::Error| match error.is_incomplete_message() {
-        true => "EOF".to_owned(),
-        false => error.to_string(),
+) -> Result<ProbeResponse, HandlerError> {
+    let convert_error = |error: hyper::Error| match error.is_incomplete_message() {
+        true => HandlerError::Eof,
+        false => HandlerError::protocol(error),
     };
 
     let handshake = http1::Builder::new()
@@ -369,10 +469,10 @@ async fn send_request(
         .allow_obsolete_multiline_headers_in_responses(true)
         .handshake(TokioIo::new(stream));
 
-    let (mut sender, connection) = handshake.await.map_err(describe_error)?;
+    let (mut sender, connection) = handshake.await.map_err(convert_error)?;
     let exchange = async {
         let (head, mut body) =
-            sender.send_request(request).await.map_err(describe_error)?.into_parts();
+            sender.send_request(request).await.map_err(convert_error)?.into_parts();
         let mut text = Vec::new();
 
         // Ignore body errors, because many servers do not close the connection cleanly.
@@ -399,23 +499,25 @@ async fn send_request(
     tokio::select! { response = exchange => response, never = drive_connection => never }
 }
 
-async fn grpc_probe(ip: &str, port: i32, service: &str, timeout: Duration) -> Result<(), String> {
-    let port = u16::try_from(port).map_err(|_| format!("invalid port number: {port}"))?;
+async fn grpc_probe(
+    ip: &str,
+    port: i32,
+    service: &str,
+    timeout: Duration,
+) -> Result<(), HandlerError> {
+    let port = u16::try_from(port).map_err(|_| HandlerError::InvalidPort(port))?;
     let address = join_host_port(ip, port);
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
-        .map_err(|e| e.to_string())?
+        .map_err(HandlerError::protocol)?
         .connect_timeout(timeout)
         .timeout(timeout);
 
-    let timeout_message =
-        || format!("timeout: health rpc did not complete within {}s", timeout.as_secs());
     let exchange = async {
-        let failed =
-            |_| format!("timeout: failed to connect service {address:?} within {timeout:?}");
+        let failed = |_| HandlerError::GrpcConnect { address, timeout };
         let channel = endpoint.connect().await.map_err(failed)?;
         let request = HealthCheckRequest { service: service.to_owned() };
         let reply = HealthClient::new(channel).check(request).await;
-        let reply = reply.map_err(|status| format!("error: health rpc probe failed: {status}"))?;
+        let reply = reply.map_err(HandlerError::GrpcCall)?;
 
         Ok(reply.into_inner().status())
     };
@@ -423,11 +525,9 @@ async fn grpc_probe(ip: &str, port: i32, service: &str, timeout: Duration) -> Re
 
     match tokio::time::timeout(timeout, exchange).await {
         Ok(Ok(ServingStatus::Serving)) => Ok(()),
-        Ok(Ok(status)) => {
-            Err(format!("service unhealthy (responded with {:?})", status.as_str_name()))
-        }
+        Ok(Ok(status)) => Err(HandlerError::GrpcNotServing(status.as_str_name())),
         Ok(Err(error)) => Err(error),
-        Err(_) => Err(timeout_message()),
+        Err(_) => Err(HandlerError::GrpcTimeout(timeout)),
     }
 }
 
@@ -506,7 +606,7 @@ mod tests {
             let (sent, got) =
                 tokio::join!(serve, http_get(&get, &container, "127.0.0.1", timeout, 200..400));
 
-            assert_eq!(got, want, "{response}");
+            assert_eq!(got.map_err(|error| error.to_string()), want, "{response}");
             assert!(sent.starts_with("GET /ready HTTP/1.1\r\n"), "{sent}");
             assert!(sent.contains("Host: h\r\n") && !sent.contains("Host: 127"), "{sent}");
             assert!(sent.contains("X-A: bEvil: 1\r\n"), "{sent}");
@@ -550,7 +650,7 @@ mod tests {
         let (sent, got) =
             tokio::join!(serve, http_get(&get, &container, "127.0.0.1", timeout, 200..400));
 
-        assert_eq!(got, Ok(None));
+        assert_eq!(got.unwrap(), None);
         assert!(sent.starts_with("GET /ready HTTP/1.1\r\n"), "{sent}");
     }
 
@@ -561,12 +661,16 @@ mod tests {
         drop(listener);
 
         let timeout = Duration::from_secs(5);
-        let error = dial("127.0.0.1", closed_port, timeout).await.map(drop).unwrap_err();
+        let error =
+            dial("127.0.0.1", closed_port, timeout).await.map(drop).unwrap_err().to_string();
         assert_eq!(error, format!("dial tcp 127.0.0.1:{closed_port}: connect: connection refused"));
 
         let get = get(closed_port);
         let container = container();
-        let error = http_get(&get, &container, "127.0.0.1", timeout, 200..400).await.unwrap_err();
+        let error = http_get(&get, &container, "127.0.0.1", timeout, 200..400)
+            .await
+            .unwrap_err()
+            .to_string();
         let want = "connect: connection refused";
         assert!(error.starts_with("Get \"http://127.0.0.1:") && error.ends_with(want), "{error}");
     }
@@ -584,9 +688,9 @@ mod tests {
     #[test]
     fn named_ports_are_resolved() {
         let container = container();
-        assert_eq!(resolve_port(&IntOrString::String("web".into()), &container), Ok(8080));
-        assert_eq!(resolve_port(&IntOrString::String("81".into()), &container), Ok(81));
-        assert_eq!(resolve_port(&IntOrString::Int(9), &container), Ok(9));
+        assert_eq!(resolve_port(&IntOrString::String("web".into()), &container).unwrap(), 8080);
+        assert_eq!(resolve_port(&IntOrString::String("81".into()), &container).unwrap(), 81);
+        assert_eq!(resolve_port(&IntOrString::Int(9), &container).unwrap(), 9);
         assert!(resolve_port(&IntOrString::String("none".into()), &container).is_err());
         assert!(resolve_port(&IntOrString::Int(70_000), &container).is_err());
     }

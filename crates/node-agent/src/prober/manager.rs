@@ -7,14 +7,19 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use client::Recorder;
+use daemon::Context;
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod, Probe};
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use crate::pod::probe_results::{ProbeType, ThresholdCounter};
+use crate::events::object_ref;
+use crate::pod::probe_results::{ProbeResults, ProbeType, ThresholdCounter};
+use crate::pod::runtime_config::NodeInfo;
 use crate::pod::{self, ContainerType, RuntimePod, RuntimeState, containers};
-use crate::pod_workers::{AgentState, WorkerInbox, object_ref};
 use crate::prober::handlers::ProbeError;
+use crate::runtime::Runtime;
 
 const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -54,10 +59,27 @@ impl ProbeMetrics {
     }
 }
 
+/// What the probes of all pods need to run and to report their outcome.
+pub(crate) struct Prober {
+    pub(crate) runtime: Runtime,
+    pub(crate) node: Arc<NodeInfo>,
+    pub(crate) events: Recorder,
+    pub(crate) metrics: Arc<ProbeMetrics>,
+    pub(crate) ctx: Context,
+}
+
+/// The probe results of one pod. Upstream: `results.Manager`.
+struct ResultCache {
+    by_container_id: Mutex<HashMap<String, ProbeResults>>,
+    /// Notified when a result changes.
+    changed: Arc<Notify>,
+}
+
 /// The probe workers of one pod.
 pub(crate) struct ProbeManager {
-    agent: Arc<AgentState>,
-    inbox: Arc<WorkerInbox>,
+    prober: Arc<Prober>,
+    results: Arc<ResultCache>,
+    /// The workers, by container ID and probe type.
     running: HashMap<(String, ProbeType), CancellationToken>,
 }
 
@@ -68,14 +90,26 @@ impl Drop for ProbeManager {
 }
 
 impl ProbeManager {
-    pub(crate) fn new(agent: Arc<AgentState>, inbox: Arc<WorkerInbox>) -> Self {
-        Self { agent, inbox, running: HashMap::new() }
+    /// Creates a manager that notifies `changed` whenever a result changes.
+    pub(crate) fn new(prober: Arc<Prober>, changed: Arc<Notify>) -> Self {
+        let results = Arc::new(ResultCache { by_container_id: Mutex::default(), changed });
+        Self { prober, results, running: HashMap::new() }
+    }
+
+    /// Returns the latest results, by container ID.
+    pub(crate) fn results(&self) -> HashMap<String, ProbeResults> {
+        self.results.by_container_id.lock().clone()
+    }
+
+    /// Removes the metrics of a pod that has left the node.
+    pub(crate) fn remove_metrics(&self, uid: &str) {
+        self.prober.metrics.remove_pod(uid);
     }
 
     /// Stops all probes and clears their results.
     pub(crate) fn stop_all(&mut self) {
         self.running.drain().for_each(|(_, token)| token.cancel());
-        self.inbox.probe_results.lock().clear();
+        self.results.by_container_id.lock().clear();
     }
 
     /// Starts and stops probe workers to match the running containers. Unless `is_active`, only
@@ -104,9 +138,9 @@ impl ProbeManager {
             keep
         });
 
-        self.inbox.probe_results.lock().retain(|id, _| ids.contains(&id.as_str()));
+        self.results.by_container_id.lock().retain(|id, _| ids.contains(&id.as_str()));
         let ip = runtime_pod.sandboxes.first().and_then(|s| s.ips.first().cloned());
-        let ip = ip.or_else(|| self.agent.node.ips.first().cloned()).unwrap_or_default();
+        let ip = ip.or_else(|| self.prober.node.ips.first().cloned()).unwrap_or_default();
 
         for (role, container) in containers(spec).filter(|(role, _)| *role != ContainerType::Init) {
             let instance = runtime_pod
@@ -130,12 +164,12 @@ impl ProbeManager {
                     continue;
                 }
 
-                let token = self.agent.ctx.shutdown.child_token();
+                let token = self.prober.ctx.shutdown.child_token();
                 self.running.insert(key, token.clone());
 
                 let worker = ProbeWorker {
-                    agent: self.agent.clone(),
-                    inbox: self.inbox.clone(),
+                    prober: self.prober.clone(),
+                    results: self.results.clone(),
                     pod: pod.clone(),
                     container: container.clone(),
                     probe: probe.clone(),
@@ -145,7 +179,7 @@ impl ProbeManager {
                     ip: ip.clone(),
                 };
 
-                self.agent.ctx.tasks.spawn(async move {
+                self.prober.ctx.tasks.spawn(async move {
                     tokio::select! {
                         () = token.cancelled() => {}
                         () = worker.run_loop() => {}
@@ -158,8 +192,8 @@ impl ProbeManager {
 
 /// Runs one probe of one container instance periodically.
 struct ProbeWorker {
-    agent: Arc<AgentState>,
-    inbox: Arc<WorkerInbox>,
+    prober: Arc<Prober>,
+    results: Arc<ResultCache>,
     pod: Arc<Pod>,
     container: ContainerSpec,
     probe: Probe,
@@ -188,14 +222,14 @@ impl ProbeWorker {
 
         let age = self
             .started_at
-            .and_then(|at| self.agent.ctx.clock.now().duration_since(at).try_into().ok());
+            .and_then(|at| self.prober.ctx.clock.now().duration_since(at).try_into().ok());
         let delay = seconds(self.probe.initial_delay_seconds, 0);
         tokio::time::sleep(delay.saturating_sub(age.unwrap_or_default())).await;
 
         let mut counter = ThresholdCounter::default();
         loop {
             let probe = &self.probe;
-            let runtime = &self.agent.runtime;
+            let runtime = &self.prober.runtime;
             let result = crate::prober::handlers::run_probe(
                 runtime,
                 &self.id,
@@ -217,13 +251,13 @@ impl ProbeWorker {
                         "{probe_type} probe errored and resulted in unknown state: {error}"
                     );
                     let of = object_ref(&self.pod, Some(name));
-                    self.agent.events.record(of, "Warning", "Unhealthy", message);
+                    self.prober.events.record(of, "Warning", "Unhealthy", message);
                     tokio::time::sleep(period).await;
                     continue;
                 }
             };
 
-            self.agent.probe_metrics.record(&self.pod, name, self.probe_type, result.is_ok());
+            self.prober.metrics.record(&self.pod, name, self.probe_type, result.is_ok());
             let event = match &result {
                 Err(output) => Some(("Unhealthy", format!("{probe_type} probe failed: {output}"))),
                 Ok(Some(message)) => {
@@ -233,7 +267,7 @@ impl ProbeWorker {
             };
 
             if let Some((reason, message)) = event {
-                self.agent.events.record(
+                self.prober.events.record(
                     object_ref(&self.pod, Some(name)),
                     "Warning",
                     reason,
@@ -270,13 +304,13 @@ impl ProbeWorker {
         })
     }
 
-    fn current_results(&self) -> crate::pod::probe_results::ProbeResults {
-        self.inbox.probe_results.lock().get(&self.id).cloned().unwrap_or_default()
+    fn current_results(&self) -> ProbeResults {
+        self.results.by_container_id.lock().get(&self.id).cloned().unwrap_or_default()
     }
 
     /// Stores a result and wakes the pod worker if it changed.
     fn report_result(&self, succeeded: bool, output: String) {
-        let mut results_by_container = self.inbox.probe_results.lock();
+        let mut results_by_container = self.results.by_container_id.lock();
         let results = results_by_container.entry(self.id.clone()).or_default();
         let slot = match self.probe_type {
             ProbeType::Startup => &mut results.started,
@@ -291,7 +325,7 @@ impl ProbeWorker {
         *slot = Some(succeeded);
         results.output = output;
         drop(results_by_container);
-        self.inbox.wake.notify_one();
+        self.results.changed.notify_one();
     }
 }
 

@@ -88,11 +88,44 @@ struct Hook {
     timeout: Option<i64>,
 }
 
+/// Why CDI devices cannot be added to a container.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CdiError {
+    #[error("unresolvable CDI devices {}{}", .devices.join(", "), format_skipped(.skipped))]
+    Unresolvable { devices: Vec<String>, skipped: Vec<InvalidSpec> },
+    #[error("unknown hook name {0:?}")]
+    UnknownHook(String),
+    #[error("device {path}: {error}")]
+    Stat { path: String, error: std::io::Error },
+    #[error("{0} is not a device")]
+    NotADevice(String),
+}
+
+/// A spec file that cannot be read or parsed.
+#[derive(Debug, thiserror::Error)]
+#[error("{}: {error}", .path.display())]
+pub(crate) struct InvalidSpec {
+    path: PathBuf,
+    error: Box<dyn std::error::Error + Send + Sync>,
+}
+
+fn format_skipped(specs: &[InvalidSpec]) -> String {
+    specs.iter().map(|spec| format!("; {spec}")).collect()
+}
+
+/// A device node on the host.
+pub(crate) struct HostDevice {
+    /// The OCI device type: `b`, `c` or `p`.
+    kind: String,
+    major: i64,
+    minor: i64,
+}
+
 /// Returns the container edits for these fully qualified device names.
 ///
 /// # Errors
 /// If a device has no valid, unambiguous spec.
-pub(crate) fn resolve_edits(devices: &[String]) -> Result<Vec<ContainerEdits>, String> {
+pub(crate) fn resolve_edits(devices: &[String]) -> Result<Vec<ContainerEdits>, CdiError> {
     if devices.is_empty() {
         Ok(Vec::new())
     } else {
@@ -103,7 +136,7 @@ pub(crate) fn resolve_edits(devices: &[String]) -> Result<Vec<ContainerEdits>, S
 fn resolve_edits_in(
     dirs: &[PathBuf],
     device_ids: &[String],
-) -> Result<Vec<ContainerEdits>, String> {
+) -> Result<Vec<ContainerEdits>, CdiError> {
     let mut files = Vec::new();
     let mut problems = Vec::new();
 
@@ -115,7 +148,7 @@ fn resolve_edits_in(
             let file = match read_spec(&path) {
                 Ok(file) => file,
                 Err(problem) => {
-                    problems.push(format!("{}: {problem}", path.display()));
+                    problems.push(problem);
                     continue;
                 }
             };
@@ -137,7 +170,7 @@ fn resolve_edits_in(
 
     for id in device_ids {
         let Some((_, Some(file_index))) = devices_by_id.get(id) else {
-            missing.push(id.as_str());
+            missing.push(id.clone());
             continue;
         };
 
@@ -154,9 +187,7 @@ fn resolve_edits_in(
         return Ok(resolved);
     }
 
-    let mut message = format!("unresolvable CDI devices {}", missing.join(", "));
-    problems.iter().for_each(|problem| message.push_str(&format!("; {problem}")));
-    Err(message)
+    Err(CdiError::Unresolvable { devices: missing, skipped: problems })
 }
 
 fn spec_files(dir: &Path) -> Vec<PathBuf> {
@@ -169,11 +200,13 @@ fn spec_files(dir: &Path) -> Vec<PathBuf> {
     paths
 }
 
-fn read_spec(path: &Path) -> Result<CdiSpec, String> {
-    let bytes = fs::read(path).map_err(|error| error.to_string())?;
+fn read_spec(path: &Path) -> Result<CdiSpec, InvalidSpec> {
+    let invalid = |error| InvalidSpec { path: path.to_owned(), error };
+    let bytes = fs::read(path).map_err(|error| invalid(error.into()))?;
+
     // The YAML parser also accepts JSON.
-    let parsed = apimachinery::codec::yaml::parse(&bytes).map_err(|error| error.to_string())?;
-    serde_json::from_value(Value::from(&parsed.value)).map_err(|error| error.to_string())
+    let parsed = apimachinery::codec::yaml::parse(&bytes).map_err(|error| invalid(error.into()))?;
+    serde_json::from_value(Value::from(&parsed.value)).map_err(|error| invalid(error.into()))
 }
 
 /// Applies `edits` to an OCI spec. `stat_device` returns the type, major and minor number of a host
@@ -184,8 +217,8 @@ fn read_spec(path: &Path) -> Result<CdiSpec, String> {
 pub(crate) fn apply(
     spec: &mut Value,
     edits: &ContainerEdits,
-    stat_device: impl Fn(&str) -> Result<(String, i64, i64), String>,
-) -> Result<(), String> {
+    stat_device: impl Fn(&str) -> Result<HostDevice, CdiError>,
+) -> Result<(), CdiError> {
     for variable in &edits.env {
         let name = variable.split('=').next().unwrap_or_default();
         let same = |old: &Value| old.as_str().and_then(|old| old.split('=').next()) == Some(name);
@@ -216,7 +249,7 @@ pub(crate) fn apply(
 
     for hook in &edits.hooks {
         if !HOOK_NAMES.contains(&hook.hook_name.as_str()) {
-            return Err(format!("unknown hook name {:?}", hook.hook_name));
+            return Err(CdiError::UnknownHook(hook.hook_name.clone()));
         }
 
         let mut entry = json!({"path": hook.path, "args": hook.args, "env": hook.env});
@@ -250,15 +283,15 @@ fn upsert(list: &mut Value, entry: Value, same: impl Fn(&Value) -> bool) {
 fn add_device_node(
     spec: &mut Value,
     node: &DeviceNode,
-    stat_device: impl Fn(&str) -> Result<(String, i64, i64), String>,
-) -> Result<(), String> {
+    stat_device: impl Fn(&str) -> Result<HostDevice, CdiError>,
+) -> Result<(), CdiError> {
     let mut kind = node.r#type.clone();
     let mut major = node.major;
     let mut minor = node.minor;
 
     if kind.is_empty() || (major == 0 && kind != "p") {
         let host = if node.host_path.is_empty() { &node.path } else { &node.host_path };
-        (kind, major, minor) = stat_device(host)?;
+        HostDevice { kind, major, minor } = stat_device(host)?;
     }
 
     let mut entry = json!({"path": node.path, "type": kind, "major": major, "minor": minor});
@@ -299,17 +332,22 @@ fn add_device_node(
 }
 
 /// Returns the OCI type, major and minor number of a host device.
-pub(crate) fn stat_host_device(path: &str) -> Result<(String, i64, i64), String> {
-    let metadata = fs::metadata(path).map_err(|error| format!("device {path}: {error}"))?;
+pub(crate) fn stat_host_device(path: &str) -> Result<HostDevice, CdiError> {
+    let metadata =
+        fs::metadata(path).map_err(|error| CdiError::Stat { path: path.to_owned(), error })?;
     let kind = match metadata.file_type() {
         kind if kind.is_block_device() => "b",
         kind if kind.is_char_device() => "c",
         kind if kind.is_fifo() => "p",
-        _ => return Err(format!("{path} is not a device")),
+        _ => return Err(CdiError::NotADevice(path.to_owned())),
     };
 
     let number = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
-    Ok((kind.to_owned(), number(major(metadata.rdev())), number(minor(metadata.rdev()))))
+    Ok(HostDevice {
+        kind: kind.to_owned(),
+        major: number(major(metadata.rdev())),
+        minor: number(minor(metadata.rdev())),
+    })
 }
 
 #[cfg(test)]
@@ -332,7 +370,7 @@ mod tests {
 
         let env = |ids: &[String]| {
             let found = resolve_edits_in(&dirs, ids)?;
-            Ok::<_, String>(found.into_iter().flat_map(|edits| edits.env).collect::<Vec<_>>())
+            Ok::<_, CdiError>(found.into_iter().flat_map(|edits| edits.env).collect::<Vec<_>>())
         };
         assert_eq!(env(&ids(&["a", "b"])).unwrap(), ["TOYS=yes", "A=1", "B=1"]);
 
@@ -342,7 +380,7 @@ mod tests {
         fs::write(run.path().join("more.yaml"), newer).unwrap();
         fs::write(run.path().join("odd.json"), TEST_SPEC.replace("env", "netDevices")).unwrap();
 
-        let error = env(&ids(&["a", "b"])).unwrap_err();
+        let error = env(&ids(&["a", "b"])).unwrap_err().to_string();
         assert!(error.starts_with("unresolvable CDI devices example.com/toy=a; "), "{error}");
         assert!(error.contains("odd.json: unknown field `netDevices`"), "{error}");
     }
@@ -365,7 +403,7 @@ mod tests {
 
         let stat_device = |path: &str| {
             assert_eq!(path, "/dev/toy7");
-            Ok(("c".to_owned(), 240, 7))
+            Ok(HostDevice { kind: "c".to_owned(), major: 240, minor: 7 })
         };
         apply(&mut spec, &edits, stat_device).unwrap();
 
@@ -390,6 +428,13 @@ mod tests {
             hooks: vec![Hook { hook_name: "x".into(), ..Hook::default() }],
             ..edits
         };
-        assert!(apply(&mut json!({}), &invalid, |_| Ok((String::new(), 0, 0))).is_err());
+        assert!(
+            apply(&mut json!({}), &invalid, |_| Ok(HostDevice {
+                kind: String::new(),
+                major: 0,
+                minor: 0
+            }))
+            .is_err()
+        );
     }
 }

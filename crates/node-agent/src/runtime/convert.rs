@@ -13,7 +13,8 @@ use super::{ContainerStats, Image};
 use crate::host::userns::IDS_PER_POD;
 use crate::pod::resources::LinuxResources;
 use crate::pod::runtime_config::{
-    ConfinementProfile, ContainerRunSpec, Mount, Propagation, SandboxSpec, SecuritySettings,
+    ConfinementProfile, ContainerRunSpec, ImageUser, Mount, Propagation, SandboxSpec,
+    SecuritySettings,
 };
 use crate::pod::{RuntimeContainer, RuntimeState};
 
@@ -84,9 +85,9 @@ pub(super) fn image_from_cri(image: cri::Image) -> Image {
         names: [image.repo_tags, image.repo_digests].concat(),
         bytes: image.size,
         user: match image.uid {
-            Some(uid) => Ok(uid.value),
-            None if image.username.is_empty() => Ok(0),
-            None => Err(image.username),
+            Some(uid) => ImageUser::Uid(uid.value),
+            None if image.username.is_empty() => ImageUser::Uid(0),
+            None => ImageUser::Name(image.username),
         },
     }
 }

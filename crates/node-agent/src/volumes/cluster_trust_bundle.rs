@@ -9,6 +9,8 @@ use client::client::Scope;
 use k8s_openapi::api::certificates::v1beta1::ClusterTrustBundle;
 use k8s_openapi::api::core::v1::ClusterTrustBundleProjection;
 
+use super::error::VolumeError;
+
 const PEM_BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 const PEM_END: &str = "-----END CERTIFICATE-----";
 
@@ -20,7 +22,7 @@ const PEM_END: &str = "-----END CERTIFICATE-----";
 pub(super) async fn fetch_trust_bundle(
     client: &Client,
     projection: &ClusterTrustBundleProjection,
-) -> Result<Option<Vec<u8>>, String> {
+) -> Result<Option<Vec<u8>>, VolumeError> {
     let bundles = match &projection.name {
         Some(name) => client.get::<ClusterTrustBundle>("", name).await.map(|bundle| vec![bundle]),
         None => client.list(&Scope::default()).await.map(|(items, _)| items),
@@ -29,7 +31,7 @@ pub(super) async fn fetch_trust_bundle(
     let bundles = match bundles {
         // Either the bundle or the whole API may be missing.
         Err(error) if error.is_not_found() => Vec::new(),
-        bundles => bundles.map_err(|error| format!("cannot read ClusterTrustBundles: {error}"))?,
+        bundles => bundles.map_err(VolumeError::ReadTrustBundles)?,
     };
 
     let selected = bundles
@@ -40,10 +42,8 @@ pub(super) async fn fetch_trust_bundle(
     match (&projection.name, text.is_empty()) {
         (_, false) => Ok(Some(text.into_bytes())),
         _ if projection.optional == Some(true) => Ok(None),
-        (Some(name), _) => Err(format!("clustertrustbundle {name:?} not found")),
-        (None, _) => Err("combination of signerName and labelSelector matched zero \
-             ClusterTrustBundles"
-            .to_owned()),
+        (Some(name), _) => Err(VolumeError::TrustBundleNotFound(name.clone())),
+        (None, _) => Err(VolumeError::NoMatchingTrustBundles),
     }
 }
 

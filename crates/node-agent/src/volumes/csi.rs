@@ -29,6 +29,7 @@ use wire::csi as pb;
 use wire::csi::node_service_capability::rpc::Type as Ability;
 use wire::csi::volume_capability::access_mode::Mode;
 
+use super::error::VolumeError;
 use super::projected::fs_group;
 use super::{VolumeManager, is_mounted, pvc};
 use crate::pod::{name, namespace, uid};
@@ -208,19 +209,20 @@ impl VolumeManager {
     ///
     /// # Errors
     /// If the driver or attachment is missing, or the driver returns an error.
-    pub(super) async fn publish(&self, pod: &Pod, source: &CsiVolume) -> Result<PathBuf, String> {
+    pub(super) async fn publish(
+        &self,
+        pod: &Pod,
+        source: &CsiVolume,
+    ) -> Result<PathBuf, VolumeError> {
         let driver_spec = match self.client.get::<CSIDriver>("", &source.driver).await {
             Ok(fetched) => fetched.spec,
             Err(error) if error.is_not_found() => CSIDriverSpec::default(),
-            Err(error) => return Err(error.to_string()),
+            Err(error) => return Err(error.into()),
         };
 
         let modes = driver_spec.volume_lifecycle_modes.clone().unwrap_or_default();
         if source.inline && !modes.iter().any(|mode| mode == "Ephemeral") {
-            let driver = &source.driver;
-            return Err(format!(
-                "volume mode \"Ephemeral\" not supported by driver {driver} (only supports {modes:?})"
-            ));
+            return Err(VolumeError::InlineUnsupported { driver: source.driver.clone(), modes });
         }
 
         let record = source.volume_data();
@@ -234,13 +236,12 @@ impl VolumeManager {
         let fs_group_applied = fs_group(pod).is_none() || self.has_fs_group_marker(pod, &marker);
         let must_republish = driver_spec.requires_republish == Some(true) || !fs_group_applied;
 
-        if mounted.map_err(|error| error.to_string())? && !must_republish {
+        if mounted? && !must_republish {
             return Ok(target);
         }
 
         let driver = self.drivers.get(&source.driver)?;
-        write_volume_data(&volume_dir.join(VOLUME_DATA_FILE), &record)
-            .map_err(|error| error.to_string())?;
+        write_volume_data(&volume_dir.join(VOLUME_DATA_FILE), &record)?;
         self.drivers.volumes_changed.notify_one();
 
         let publish_context = if source.inline || driver_spec.attach_required == Some(false) {
@@ -254,7 +255,7 @@ impl VolumeManager {
         if source.is_block {
             // Create only the parent directory. The driver creates the device file.
             let created = target.parent().map_or(Ok(()), fs::create_dir_all);
-            created.map_err(|error| error.to_string())?;
+            created?;
         }
 
         let mut context = source.context.clone();
@@ -262,7 +263,7 @@ impl VolumeManager {
 
         let request = pb::NodePublishVolumeRequest {
             volume_id: source.handle.clone(),
-            publish_context: publish_context,
+            publish_context,
             staging_target_path: staging,
             target_path: self.drivers.driver_path(&target),
             volume_capability: Some(capability),
@@ -272,7 +273,7 @@ impl VolumeManager {
         };
 
         let published = driver.node_client().node_publish_volume(with_csi_timeout(request)).await;
-        published.map_err(|status| status.message().to_owned())?;
+        published.map_err(VolumeError::Driver)?;
 
         let group = source.fs_group_to_apply(&driver, &driver_spec, pod);
         self.apply_fs_group(pod, &marker, &target, group).await?;
@@ -303,12 +304,12 @@ impl VolumeManager {
         dir: &Path,
         capability: &pb::VolumeCapability,
         publish_context: &HashMap<String, String>,
-    ) -> Result<String, String> {
+    ) -> Result<String, VolumeError> {
         if !driver.has_capability(Ability::StageUnstageVolume) || source.inline {
             return Ok(String::new());
         }
 
-        fs::create_dir_all(dir).map_err(|error| error.to_string())?;
+        fs::create_dir_all(dir)?;
         let staging = self.drivers.driver_path(dir);
         let request = pb::NodeStageVolumeRequest {
             volume_id: source.handle.clone(),
@@ -320,7 +321,7 @@ impl VolumeManager {
         };
 
         let staged = driver.node_client().node_stage_volume(with_csi_timeout(request)).await;
-        staged.map_err(|status| format!("MountDevice failed: {}", status.message()))?;
+        staged.map_err(VolumeError::Stage)?;
         Ok(staging)
     }
 
@@ -334,7 +335,8 @@ impl VolumeManager {
         source: &CsiVolume,
         bytes: i64,
     ) -> Result<(), Status> {
-        let driver = self.drivers.get(&source.driver).map_err(Status::unavailable)?;
+        let unavailable = |error: VolumeError| Status::unavailable(error.to_string());
+        let driver = self.drivers.get(&source.driver).map_err(unavailable)?;
         if !driver.has_capability(Ability::ExpandVolume) {
             return Err(Status::unimplemented(format!(
                 "CSI plugin kubernetes.io/csi/{} does not support node expansion",
@@ -358,10 +360,7 @@ impl VolumeManager {
                 String::new()
             },
             volume_capability: Some(source.capability(&driver, fs_group(pod))),
-            secrets: self
-                .fetch_secret(source.expand_secret.as_ref())
-                .await
-                .map_err(Status::unavailable)?,
+            secrets: self.fetch_secret(source.expand_secret.as_ref()).await.map_err(unavailable)?,
         };
 
         driver.node_client().node_expand_volume(with_csi_timeout(request)).await.map(drop)
@@ -374,7 +373,7 @@ impl VolumeManager {
         pod: &Pod,
         source: &CsiVolume,
         driver_spec: &CSIDriverSpec,
-    ) -> Result<HashMap<String, String>, String> {
+    ) -> Result<HashMap<String, String>, VolumeError> {
         let mut context = HashMap::new();
         let mut put = |key: &str, value: &str| {
             context.insert(format!("csi.storage.k8s.io/{key}"), value.to_owned());
@@ -400,7 +399,7 @@ impl VolumeManager {
 
             let token = self.request_token(pod, &projection, self.clock.now()).await?;
             let text = String::from_utf8_lossy(&token.text).into_owned();
-            let expires_at = token.expires.strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
+            let expires_at = apimachinery::time::format(token.expires);
             let token = json!({"token": text, "expirationTimestamp": expires_at});
             tokens.insert(token_request.audience.clone(), token);
         }
@@ -415,14 +414,14 @@ impl VolumeManager {
     async fn fetch_secret(
         &self,
         secret: Option<&SecretReference>,
-    ) -> Result<HashMap<String, String>, String> {
+    ) -> Result<HashMap<String, String>, VolumeError> {
         let Some(SecretReference { name: Some(name), namespace }) = secret else {
             return Ok(HashMap::new());
         };
 
         let fetched =
             self.client.get::<Secret>(namespace.as_deref().unwrap_or_default(), name).await;
-        let data = fetched.map_err(|error| error.to_string())?.data.unwrap_or_default();
+        let data = fetched?.data.unwrap_or_default();
         let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
 
         Ok(data.into_iter().map(|(key, value)| (key, text(value.0))).collect())
@@ -432,7 +431,7 @@ impl VolumeManager {
     ///
     /// # Errors
     /// If a driver is missing or returns an error. The caller retries.
-    pub(super) async fn unpublish(&self, uid: &str) -> Result<(), String> {
+    pub(super) async fn unpublish(&self, uid: &str) -> Result<(), VolumeError> {
         for volume_dir in csi_volume_dirs(&self.pod_dir(uid)) {
             let Ok(record) = read_volume_data(&volume_dir) else { continue };
             let _guard = self.drivers.lock_volume(&record.unique_name()).await;
@@ -446,7 +445,7 @@ impl VolumeManager {
 
             let result =
                 driver.node_client().node_unpublish_volume(with_csi_timeout(request)).await;
-            result.map_err(|status| status.message().to_owned())?;
+            result.map_err(VolumeError::Driver)?;
 
             if record.is_block() {
                 // This fails while other pods have their device files in the directory.
@@ -461,7 +460,7 @@ impl VolumeManager {
 
                 let result =
                     driver.node_client().node_unstage_volume(with_csi_timeout(request)).await;
-                result.map_err(|status| status.message().to_owned())?;
+                result.map_err(VolumeError::Driver)?;
 
                 // Remove only empty directories. If the volume is still mounted, the contents are
                 // its data.
@@ -471,11 +470,10 @@ impl VolumeManager {
                     .chain(volume_root)
                     .filter(|dir| dir.exists())
                     .try_for_each(fs::remove_dir);
-                emptied.map_err(|error| format!("{}: {error}", staging.display()))?;
+                emptied.map_err(|error| VolumeError::RemoveDir { path: staging.clone(), error })?;
             }
 
-            fs::remove_file(volume_dir.join(VOLUME_DATA_FILE))
-                .map_err(|error| error.to_string())?;
+            fs::remove_file(volume_dir.join(VOLUME_DATA_FILE))?;
             self.drivers.volumes_changed.notify_one();
         }
 
@@ -535,7 +533,7 @@ async fn wait_for_attachment(
     client: &Client,
     source: &CsiVolume,
     node: &str,
-) -> Result<HashMap<String, String>, String> {
+) -> Result<HashMap<String, String>, VolumeError> {
     let name = format!("csi-{}", sha256_hex(&format!("{}{}{node}", source.handle, source.driver)));
     let deadline = Instant::now() + ATTACH_TIMEOUT;
     let mut backoff = Backoff::new(INITIAL_ATTACH_BACKOFF, MAX_ATTACH_BACKOFF);
@@ -556,7 +554,7 @@ async fn wait_for_attachment(
         };
 
         if Instant::now() >= deadline {
-            return Err(format!("volume {:?} is not attached: {reason}", source.name));
+            return Err(VolumeError::NotAttached { volume: source.name.clone(), reason });
         }
         tokio::time::sleep(backoff.delay()).await;
     }

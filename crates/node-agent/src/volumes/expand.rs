@@ -16,6 +16,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
+use super::error::VolumeError;
 use super::{VolumeManager, csi, pvc};
 
 /// The PVC conditions that relate to resizing.
@@ -92,16 +93,14 @@ async fn patch_pvc_status(
     client: &Client,
     claim: &PersistentVolumeClaim,
     status: Value,
-) -> Result<PersistentVolumeClaim, String> {
+) -> Result<PersistentVolumeClaim, VolumeError> {
     let meta = &claim.metadata;
     let namespace = meta.namespace.as_deref();
     let name = meta.name.as_deref();
     let patch = json!({"metadata": {"resourceVersion": meta.resource_version}, "status": status});
     let namespace = namespace.unwrap_or_default();
     let name = name.unwrap_or_default();
-    let result = client.patch(namespace, name, "status", Patch::Merge(patch)).await;
-
-    result.map_err(|error| error.to_string())
+    Ok(client.patch(namespace, name, "status", Patch::Merge(patch)).await?)
 }
 
 impl VolumeManager {
@@ -115,7 +114,7 @@ impl VolumeManager {
         pod: &Pod,
         volume: &Volume,
         known_bytes: i64,
-    ) -> Result<Option<i64>, String> {
+    ) -> Result<Option<i64>, VolumeError> {
         let name = pvc::claim_name(pod, volume).unwrap_or_default();
         let (pvc, pv) = pvc::get_bound_volume(&self.client, pod, volume, &name).await?;
         let Some(source) = csi::CsiVolume::from_pv(&pv, pvc::is_read_only(volume)) else {
@@ -133,7 +132,7 @@ impl VolumeManager {
         volume: &PersistentVolume,
         source: &csi::CsiVolume,
         known_bytes: i64,
-    ) -> Result<Option<i64>, String> {
+    ) -> Result<Option<i64>, VolumeError> {
         let action = expansion_action(&pvc, volume, known_bytes);
         let size = pv_size(volume);
         if action == ExpansionAction::Nothing {
@@ -186,9 +185,8 @@ impl VolumeManager {
         pvc: &PersistentVolumeClaim,
         name: &str,
         status: &Status,
-    ) -> Result<Option<i64>, String> {
-        let error =
-            format!("Expander.NodeExpand failed to expand the volume : {}", status.message());
+    ) -> Result<Option<i64>, VolumeError> {
+        let error = VolumeError::Expand(status.clone());
         let message =
             format!("NodeExpandVolume.NodeExpandVolume failed for volume {name:?} : {error}");
         self.record_event(object_reference(pod), "Warning", "VolumeResizeFailed", &message);
@@ -203,8 +201,7 @@ impl VolumeManager {
         );
 
         if !is_transient {
-            let mut state =
-                json!({"conditions": resize_conditions(pvc, Some((&error, self.clock.now())))});
+            let mut state = json!({"conditions": resize_conditions(pvc, Some((&error.to_string(), self.clock.now())))});
             if matches!(status.code(), Code::InvalidArgument | Code::OutOfRange | Code::NotFound) {
                 state["allocatedResourceStatuses"] = json!({"storage": "NodeResizeInfeasible"});
             }

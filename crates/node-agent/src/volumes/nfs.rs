@@ -8,6 +8,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{NFSVolumeSource, Pod};
 use tokio::process::Command;
 
+use super::error::VolumeError;
 use super::{VolumeManager, is_mounted};
 use crate::pod::uid;
 
@@ -28,16 +29,16 @@ impl VolumeManager {
         volume: &str,
         source: &NFSVolumeSource,
         options: &[String],
-    ) -> Result<PathBuf, String> {
+    ) -> Result<PathBuf, VolumeError> {
         let dir = self.pod_dir(uid(pod)).join(PLUGIN_DIR).join(volume);
 
         // Check the mount table before touching the path, which blocks forever if the server is
         // down.
-        if is_mounted(&dir).map_err(|error| error.to_string())? {
+        if is_mounted(&dir)? {
             return Ok(dir);
         }
 
-        fs::create_dir_all(&dir).map_err(|error| error.to_string())?;
+        fs::create_dir_all(&dir)?;
         let args = mount_args(source, options, &dir);
         let mount = Command::new("mount").args(&args).kill_on_drop(true).output();
 
@@ -49,7 +50,7 @@ impl VolumeManager {
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("timed out waiting for {}", source.server),
         };
-        Err(format!("mount {}: {failure}", args.join(" ")))
+        Err(VolumeError::NfsMount { args: args.join(" "), failure })
     }
 }
 

@@ -13,8 +13,9 @@ use k8s_openapi::api::core::v1::{
 };
 
 use super::atomic_writer::{FileProjection, Payload};
+use super::error::VolumeError;
 use super::quota::{ProjectionQuota, file_bytes};
-use crate::pod::env::{EnvSources, field_ref_value, resource_field_value};
+use crate::pod::env::{EnvError, EnvSources, field_ref_value, resource_field_value};
 use crate::pod::limits::SetupError;
 use crate::pod::resources::pod_limits;
 use crate::pod::runtime_config::NodeInfo;
@@ -126,16 +127,24 @@ pub fn resolve_volume<'a>(
     if let Some(v) = &volume.config_map {
         let mode = v.default_mode.unwrap_or(DEFAULT_MODE);
         projector.project_keys(
-            false,
+            SourceKind::ConfigMap,
             &v.name,
             v.items.as_deref(),
-            (mode, v.optional),
+            mode,
+            v.optional,
             &mut files,
         )?;
     } else if let Some(v) = &volume.secret {
         let name = v.secret_name.as_deref().unwrap_or_default();
         let mode = v.default_mode.unwrap_or(DEFAULT_MODE);
-        projector.project_keys(true, name, v.items.as_deref(), (mode, v.optional), &mut files)?;
+        projector.project_keys(
+            SourceKind::Secret,
+            name,
+            v.items.as_deref(),
+            mode,
+            v.optional,
+            &mut files,
+        )?;
     } else if let Some(v) = &volume.downward_api {
         let items = v.items.as_deref().unwrap_or_default();
         projector.project_downward_api(
@@ -189,7 +198,7 @@ impl<'a, 'q> PayloadBuilder<'a, 'q> {
 
 /// Returns the page size for a medium such as `HugePages-2Mi`. The pod must request pages of that
 /// size.
-fn page_size(pod: &Pod, medium: &str) -> Result<String, String> {
+fn page_size(pod: &Pod, medium: &str) -> Result<String, VolumeError> {
     let spec = pod.spec.clone().unwrap_or_default();
     let container_resources = containers(&spec).map(|(_, c)| c.resources.as_ref());
     let lists = container_resources
@@ -205,13 +214,16 @@ fn page_size(pod: &Pod, medium: &str) -> Result<String, String> {
 
     match (fitting.next(), fitting.next()) {
         (Some(size), None) => Ok(size.to_owned()),
-        (None, _) => Err(format!(
-            "medium {medium}: hugePages storage requested, but there is no resource request for huge pages"
-        )),
-        _ => Err(format!(
-            "medium: {medium} can't be used if container requests multiple huge page sizes"
-        )),
+        (None, _) => Err(VolumeError::NoHugePages(medium.to_owned())),
+        _ => Err(VolumeError::AmbiguousHugePages(medium.to_owned())),
     }
+}
+
+/// The kind of object whose keys are projected.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SourceKind {
+    ConfigMap,
+    Secret,
 }
 
 struct Projector<'a, 'p> {
@@ -222,16 +234,17 @@ struct Projector<'a, 'p> {
 }
 
 impl<'a> Projector<'a, '_> {
-    /// Projects the keys of a ConfigMap or, if `secret`, of a Secret.
+    /// Projects the keys of a ConfigMap or a Secret.
     fn project_keys(
         &self,
-        secret: bool,
+        source: SourceKind,
         name: &str,
         items: Option<&[KeyToPath]>,
-        (mode, optional): (i32, Option<bool>),
+        mode: i32,
+        optional: Option<bool>,
         files: &mut PayloadBuilder<'a, '_>,
     ) -> Result<(), SetupError> {
-        let (data, kind, missing_key_message) = if secret {
+        let (data, kind, missing_key_message) = if source == SourceKind::Secret {
             let data = self.sources.secrets.get(name).map(|secret| KeyValueSource::Secret(secret));
             (data, "secret", "references non-existent secret key")
         } else {
@@ -267,12 +280,12 @@ impl<'a> Projector<'a, '_> {
         for item in items {
             let text = if let Some(r) = &item.field_ref {
                 field_ref_value(self.pod, &r.field_path, self.node, &self.sources.pod_ips)
-                    .ok_or_else(|| format!("unsupported fieldPath: {}", r.field_path))?
+                    .ok_or_else(|| EnvError::UnsupportedFieldPath(r.field_path.clone()))?
             } else if let Some(r) = &item.resource_field_ref {
                 let container = self.pod.spec.iter().flat_map(containers).map(|(_, c)| c).next();
                 container
                     .and_then(|container| resource_field_value(self.pod, container, r, self.node))
-                    .ok_or_else(|| format!("unsupported container resource : {}", r.resource))?
+                    .ok_or_else(|| EnvError::UnsupportedResource(r.resource.clone()))?
             } else {
                 String::new()
             };
@@ -291,10 +304,24 @@ impl<'a> Projector<'a, '_> {
         files: &mut PayloadBuilder<'a, '_>,
     ) -> Result<(), SetupError> {
         if let Some(v) = &source.config_map {
-            self.project_keys(false, &v.name, v.items.as_deref(), (mode, v.optional), files)?;
+            self.project_keys(
+                SourceKind::ConfigMap,
+                &v.name,
+                v.items.as_deref(),
+                mode,
+                v.optional,
+                files,
+            )?;
         }
         if let Some(v) = &source.secret {
-            self.project_keys(true, &v.name, v.items.as_deref(), (mode, v.optional), files)?;
+            self.project_keys(
+                SourceKind::Secret,
+                &v.name,
+                v.items.as_deref(),
+                mode,
+                v.optional,
+                files,
+            )?;
         }
         if let Some(v) = &source.downward_api {
             self.project_downward_api(v.items.as_deref().unwrap_or_default(), mode, files)?;
@@ -505,6 +532,7 @@ mod tests {
             let container = json!({"name": "c", "resources": {"requests": requests}});
             let pod = json!({"spec": {"containers": [container]}});
             page_size(&serde_json::from_value(pod).unwrap(), medium)
+                .map_err(|error| error.to_string())
         };
 
         let both = json!({"hugepages-2Mi": "4Mi", "hugepages-1Gi": "1Gi", "memory": "1Gi"});

@@ -5,10 +5,11 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use client::{Client, Error};
+use client::Client;
 use k8s_openapi::api::core::v1::{Container, PersistentVolume, PersistentVolumeClaim, Pod, Volume};
 use nix::fcntl::OFlag;
 
+use super::error::VolumeError;
 use super::projected::VolumeContent;
 use crate::pod::{containers, name, namespace, uid};
 
@@ -38,7 +39,11 @@ pub(super) fn is_block(volume: &PersistentVolume) -> bool {
 ///
 /// # Errors
 /// If a container uses the volume the wrong way.
-pub(super) fn check_volume_mode(pod: &Pod, volume: &Volume, is_block: bool) -> Result<(), String> {
+pub(super) fn check_volume_mode(
+    pod: &Pod,
+    volume: &Volume,
+    is_block: bool,
+) -> Result<(), VolumeError> {
     let mounted = |c: &Container| c.volume_mounts.iter().flatten().any(|m| m.name == volume.name);
     let mapped = |c: &Container| c.volume_devices.iter().flatten().any(|d| d.name == volume.name);
     let mut pod_containers = pod.spec.iter().flat_map(containers).map(|(_, container)| container);
@@ -53,7 +58,7 @@ pub(super) fn check_volume_mode(pod: &Pod, volume: &Volume, is_block: bool) -> R
         return Ok(());
     }
 
-    Err(format!("volume {} has volumeMode {mode}, but is specified in {field}", volume.name))
+    Err(VolumeError::VolumeModeMismatch { volume: volume.name.clone(), mode, field })
 }
 
 /// Fetches a claim and the volume that it is bound to.
@@ -65,18 +70,16 @@ pub(super) async fn get_bound_volume(
     pod: &Pod,
     volume: &Volume,
     claim: &str,
-) -> Result<(PersistentVolumeClaim, PersistentVolume), String> {
-    let to_message = |error: Error| error.to_string();
-    let pvc =
-        client.get::<PersistentVolumeClaim>(namespace(pod), claim).await.map_err(to_message)?;
+) -> Result<(PersistentVolumeClaim, PersistentVolume), VolumeError> {
+    let pvc = client.get::<PersistentVolumeClaim>(namespace(pod), claim).await?;
 
     if volume.ephemeral.is_some() {
         let mut owners = pvc.metadata.owner_references.iter().flatten();
         if !owners.any(|owner| owner.uid == uid(pod)) {
-            return Err(format!(
-                "PVC {claim:?} was not created for pod {:?} (pod is not owner)",
-                name(pod)
-            ));
+            return Err(VolumeError::ClaimNotOwned {
+                claim: claim.to_owned(),
+                pod: name(pod).to_owned(),
+            });
         }
     }
 
@@ -84,10 +87,10 @@ pub(super) async fn get_bound_volume(
     let volume = pvc.spec.as_ref().and_then(|s| s.volume_name.clone());
     let volume = volume.filter(|name| !name.is_empty());
     let (Some("Bound"), Some(volume)) = (phase, volume) else {
-        return Err(format!("PVC {claim:?} is not bound"));
+        return Err(VolumeError::ClaimNotBound(claim.to_owned()));
     };
 
-    let volume = client.get::<PersistentVolume>("", &volume).await.map_err(to_message)?;
+    let volume = client.get::<PersistentVolume>("", &volume).await?;
     Ok((pvc, volume))
 }
 
@@ -95,15 +98,16 @@ pub(super) async fn get_bound_volume(
 ///
 /// # Errors
 /// If the volume has another type.
-pub(super) fn local_source(volume: &PersistentVolume) -> Result<VolumeContent<'static>, String> {
+pub(super) fn local_source(
+    volume: &PersistentVolume,
+) -> Result<VolumeContent<'static>, VolumeError> {
     let annotations = volume.metadata.annotations.as_ref();
     let provisioner = annotations.and_then(|a| a.get(PROVISIONED_BY)).map(String::as_str);
     let spec = volume.spec.as_ref();
 
     if is_block(volume) {
         let local = spec.and_then(|s| s.local.as_ref());
-        let local =
-            local.ok_or("this volume type does not support volumeMode Block on this node")?;
+        let local = local.ok_or(VolumeError::BlockUnsupported)?;
 
         return Ok(VolumeContent::HostPath {
             path: local.path.clone(),
@@ -125,7 +129,7 @@ pub(super) fn local_source(volume: &PersistentVolume) -> Result<VolumeContent<'s
         });
     }
 
-    Err("this persistent volume type is not supported by this node".to_owned())
+    Err(VolumeError::UnsupportedPersistentVolume)
 }
 
 /// Returns the directory of a local volume, creating it if it belongs to the built-in provisioner.
@@ -211,12 +215,15 @@ mod tests {
         };
 
         let local = local_source(&volume(json!({"local": {"path": "/x"}})));
-        assert_eq!(local, Ok(VolumeContent::Local { path: "/x".into(), is_provisioned: true }));
+        assert_eq!(
+            local.unwrap(),
+            VolumeContent::Local { path: "/x".into(), is_provisioned: true }
+        );
 
         let host = local_source(&volume(json!({"hostPath": {"path": "/y"}})));
         assert_eq!(
-            host,
-            Ok(VolumeContent::HostPath { path: "/y".into(), path_type: String::new() })
+            host.unwrap(),
+            VolumeContent::HostPath { path: "/y".into(), path_type: String::new() }
         );
 
         assert!(
@@ -227,8 +234,8 @@ mod tests {
         let disk =
             local_source(&volume(json!({"volumeMode": "Block", "local": {"path": "/dev/x"}})));
         assert_eq!(
-            disk,
-            Ok(VolumeContent::HostPath { path: "/dev/x".into(), path_type: "BlockDevice".into() })
+            disk.unwrap(),
+            VolumeContent::HostPath { path: "/dev/x".into(), path_type: "BlockDevice".into() }
         );
     }
 
@@ -240,13 +247,13 @@ mod tests {
             serde_json::from_value(json!({"spec": {"containers": [container]}})).unwrap();
         let volume = |name: &str| Volume { name: name.to_owned(), ..Volume::default() };
 
-        assert_eq!(check_volume_mode(&pod, &volume("files"), false), Ok(()));
-        assert_eq!(check_volume_mode(&pod, &volume("disk"), true), Ok(()));
+        check_volume_mode(&pod, &volume("files"), false).unwrap();
+        check_volume_mode(&pod, &volume("disk"), true).unwrap();
 
-        let mismatch = check_volume_mode(&pod, &volume("files"), true).unwrap_err();
+        let mismatch = check_volume_mode(&pod, &volume("files"), true).unwrap_err().to_string();
         assert_eq!(mismatch, "volume files has volumeMode Block, but is specified in volumeMounts");
 
-        let mismatch = check_volume_mode(&pod, &volume("disk"), false).unwrap_err();
+        let mismatch = check_volume_mode(&pod, &volume("disk"), false).unwrap_err().to_string();
         assert_eq!(
             mismatch,
             "volume disk has volumeMode Filesystem, but is specified in volumeDevices"

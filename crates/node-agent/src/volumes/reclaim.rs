@@ -100,7 +100,7 @@ async fn reclaim(client: &Client, volume: &PersistentVolume, ctx: &Context) -> R
 }
 
 fn remove_volume_dir(path: &Path) -> io::Result<()> {
-    crate::runtime::containerd::process::unmount_below(path).map_err(io::Error::other)?;
+    crate::host::mounts::unmount_below(path).map_err(io::Error::other)?;
     match std::fs::remove_dir_all(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),

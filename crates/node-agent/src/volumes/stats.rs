@@ -70,7 +70,7 @@ impl VolumeManager {
             stats["pvcRef"] = json!({"name": name, "namespace": namespace(pod)});
         } else if disk == self.root.metadata().ok()?.dev() {
             // The volume shares the node's file system, so measure the directory.
-            let size = crate::eviction::disk_usage(&path, disk);
+            let size = crate::host::disk_usage::disk_usage(&path, disk);
             stats["usedBytes"] = json!(size.bytes);
             stats["inodesUsed"] = json!(size.inodes);
         }

@@ -15,6 +15,7 @@ use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat, openat2};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::stat::{Mode, mkdirat};
 
+use super::error::VolumeError;
 use crate::pod::limits::{ENV_FILES_BYTES_MAX, LimitError, SUB_PATH_DEPTH_MAX, SetupError};
 
 /// The maximum size of an env file.
@@ -92,40 +93,38 @@ pub(super) fn open_sub_path(
     volume: &Path,
     sub_path: &str,
     read_only: bool,
-) -> Result<OwnedFd, String> {
+) -> Result<OwnedFd, VolumeError> {
     if !Path::new(sub_path)
         .components()
         .all(|part| matches!(part, Component::Normal(_) | Component::CurDir))
     {
-        return Err(format!("subPath {sub_path:?} must be a relative path without \"..\""));
+        return Err(VolumeError::SubPathNotRelative(sub_path.to_owned()));
     }
 
     if Path::new(sub_path).components().count() > SUB_PATH_DEPTH_MAX {
-        return Err(format!("subPath has more than {SUB_PATH_DEPTH_MAX} components"));
+        return Err(VolumeError::SubPathTooDeep);
     }
 
-    let describe_error = |error: Errno| match error {
-        Errno::EXDEV => format!("subPath {sub_path:?} leads out of the volume"),
-        Errno::ENOENT => format!("{sub_path:?} is not in the volume"),
-        error => error.desc().to_owned(),
+    let convert_error = |error: Errno| match error {
+        Errno::EXDEV => VolumeError::SubPathEscapes(sub_path.to_owned()),
+        Errno::ENOENT => VolumeError::SubPathNotFound(sub_path.to_owned()),
+        error => VolumeError::OpenSubPath(error),
     };
 
-    let volume = File::open(volume).map_err(|error| error.to_string())?;
-    let mut opened =
-        open_beneath(&volume, Path::new("."), OFlag::O_PATH).map_err(describe_error)?;
+    let volume = File::open(volume)?;
+    let mut opened = open_beneath(&volume, Path::new("."), OFlag::O_PATH).map_err(convert_error)?;
     let mut prefix = PathBuf::new();
 
     for part in Path::new(sub_path).components() {
         prefix.push(part);
         let next = match open_beneath(&volume, &prefix, OFlag::O_PATH) {
             Err(Errno::ENOENT) if !read_only => {
-                create_dir_like_root(&volume, &opened, part.as_ref())
-                    .map_err(|error| error.to_string())?;
+                create_dir_like_root(&volume, &opened, part.as_ref())?;
                 open_beneath(&volume, &prefix, OFlag::O_PATH)
             }
             next => next,
         };
-        opened = next.map_err(describe_error)?;
+        opened = next.map_err(convert_error)?;
     }
 
     Ok(opened)
@@ -146,7 +145,7 @@ fn create_dir_like_root(volume: &File, parent: &OwnedFd, name: &Path) -> io::Res
 /// If the mount fails.
 pub(super) fn bind_mount_sub_path(opened: OwnedFd, mount_point: &Path) -> io::Result<()> {
     // Remove the mount left by a previous instance of this container.
-    crate::runtime::containerd::process::make_private(mount_point)?;
+    crate::host::mounts::make_private(mount_point)?;
     if let Err(error) = umount2(mount_point, MntFlags::MNT_DETACH)
         && ![Errno::ENOENT, Errno::EINVAL].contains(&error)
     {

@@ -43,8 +43,70 @@ pub struct ClaimInfo {
 /// The claims that pods on this node use, by `namespace/name`.
 pub type ClaimInfoCache = BTreeMap<String, ClaimInfo>;
 
-/// The claims to send to each driver, as cache key and UID.
-pub type ClaimsByDriver = BTreeMap<String, Vec<(String, String)>>;
+/// Identifies a ResourceClaim in a call to a driver.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClaimRef {
+    /// The `ClaimInfoCache` key.
+    pub key: String,
+    /// The claim's UID.
+    pub uid: String,
+}
+
+/// The claims to send to each driver.
+pub type ClaimsByDriver = BTreeMap<String, Vec<ClaimRef>>;
+
+/// Where a pod's ResourceClaim comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClaimOrigin {
+    /// The pod names an existing claim, which other pods may share.
+    Named,
+    /// The claim was generated for the pod, which must own it.
+    Generated,
+}
+
+/// Why a pod cannot use a ResourceClaim. The messages match the kubelet's.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ClaimError {
+    /// The claim has not been generated from its template. Holds the pod's `namespace/name`.
+    #[error("pod \"{0}\": ResourceClaim not created yet")]
+    NotCreated(String),
+    /// A generated claim belongs to another pod.
+    #[error("ResourceClaim {claim} was not created for pod {pod} (pod is not owner)")]
+    NotOwner {
+        /// The claim's `namespace/name`.
+        claim: String,
+
+        /// The pod's `namespace/name`.
+        pod: String,
+    },
+    /// The pod is not in the claim's `reservedFor`.
+    #[error("pod {pod} is not allowed to use ResourceClaim {claim}")]
+    NotReserved {
+        /// The pod, as `name (uid)`.
+        pod: String,
+
+        /// The claim, as `name (uid)`.
+        claim: String,
+    },
+    /// The scheduler has not allocated devices for the claim.
+    #[error("ResourceClaim {0}: not allocated")]
+    NotAllocated(String),
+    /// An earlier claim with the same name has not been unprepared.
+    #[error(
+        "old ResourceClaim with same name {name} and different UID {uid} still exists \
+         (previous pod force-deleted?!)"
+    )]
+    Replaced {
+        /// The name of both claims.
+        name: String,
+
+        /// The UID of the earlier claim.
+        uid: String,
+    },
+    /// The claim has not been prepared for the pod.
+    #[error("ResourceClaim {0} is not prepared")]
+    NotPrepared(String),
+}
 
 /// Returns the `ClaimInfoCache` key of a claim in the pod's namespace.
 #[must_use]
@@ -52,23 +114,23 @@ pub fn cache_key(pod: &Pod, claim: &str) -> String {
     format!("{}/{claim}", namespace(pod))
 }
 
-/// Resolves an entry of `spec.resourceClaims` to a claim name and whether the pod must own that
-/// claim. Returns `None` if no claim is needed.
+/// Resolves an entry of `spec.resourceClaims` to a claim name and origin. Returns
+/// `None` if no claim is needed.
 fn resolve_claim_name(
     pod: &Pod,
     entry: &PodResourceClaim,
-) -> Result<Option<(String, bool)>, String> {
+) -> Result<Option<(String, ClaimOrigin)>, ClaimError> {
     if let Some(name) = &entry.resource_claim_name {
-        return Ok(Some((name.clone(), false)));
+        return Ok(Some((name.clone(), ClaimOrigin::Named)));
     }
 
     let generated =
         pod.status.iter().flat_map(|status| status.resource_claim_statuses.iter().flatten());
     match generated.into_iter().find(|generated| generated.name == entry.name) {
-        Some(generated) => Ok(generated.resource_claim_name.clone().map(|name| (name, true))),
-        None => {
-            Err(format!("pod \"{}/{}\": ResourceClaim not created yet", namespace(pod), name(pod)))
+        Some(generated) => {
+            Ok(generated.resource_claim_name.clone().map(|name| (name, ClaimOrigin::Generated)))
         }
+        None => Err(ClaimError::NotCreated(format!("{}/{}", namespace(pod), name(pod)))),
     }
 }
 
@@ -81,13 +143,13 @@ fn extended_resource_claim(pod: &Pod) -> Option<&PodExtendedResourceClaimStatus>
     pod.status.as_ref()?.extended_resource_claim_status.as_ref()
 }
 
-/// Returns the names of the pod's claims, each with whether the pod must own it.
+/// Returns the names of the pod's claims, each with its origin.
 ///
 /// # Errors
 /// If a claim has not been created from its template yet.
-pub fn claim_names(pod: &Pod) -> Result<BTreeMap<String, bool>, String> {
+pub fn claim_names(pod: &Pod) -> Result<BTreeMap<String, ClaimOrigin>, ClaimError> {
     let extended = extended_resource_claim(pod)
-        .map(|generated| Ok((generated.resource_claim_name.clone(), true)));
+        .map(|generated| Ok((generated.resource_claim_name.clone(), ClaimOrigin::Generated)));
     pod_claims(pod)
         .filter_map(|entry| resolve_claim_name(pod, entry).transpose())
         .chain(extended)
@@ -101,32 +163,32 @@ pub fn claim_names(pod: &Pod) -> Result<BTreeMap<String, bool>, String> {
 pub fn validate_claim(
     pod: &Pod,
     claim: &ResourceClaim,
-    pod_uid: bool,
-) -> Result<ClaimInfo, String> {
+    origin: ClaimOrigin,
+) -> Result<ClaimInfo, ClaimError> {
     let meta = &claim.metadata;
     let claim_name = meta.name.as_deref().unwrap_or_default();
     let id = meta.uid.as_deref().unwrap_or_default();
     let mut owners = meta.owner_references.iter().flatten();
 
-    if pod_uid && !owners.any(|owner| owner.controller == Some(true) && owner.uid == uid(pod)) {
-        let pod_namespace = namespace(pod);
-        let name = name(pod);
-        return Err(format!(
-            "ResourceClaim {pod_namespace}/{claim_name} was not created for pod {pod_namespace}/{name} (pod is not owner)"
-        ));
+    if origin == ClaimOrigin::Generated
+        && !owners.any(|owner| owner.controller == Some(true) && owner.uid == uid(pod))
+    {
+        return Err(ClaimError::NotOwner {
+            claim: cache_key(pod, claim_name),
+            pod: format!("{}/{}", namespace(pod), name(pod)),
+        });
     }
 
     let status = claim.status.clone().unwrap_or_default();
     if !status.reserved_for.iter().flatten().any(|user| user.uid == uid(pod)) {
-        let name = name(pod);
-        let pod_uid = uid(pod);
-        return Err(format!(
-            "pod {name} ({pod_uid}) is not allowed to use ResourceClaim {claim_name} ({id})"
-        ));
+        return Err(ClaimError::NotReserved {
+            pod: format!("{} ({})", name(pod), uid(pod)),
+            claim: format!("{claim_name} ({id})"),
+        });
     }
 
     let allocation =
-        status.allocation.ok_or_else(|| format!("ResourceClaim {claim_name}: not allocated"))?;
+        status.allocation.ok_or_else(|| ClaimError::NotAllocated(claim_name.to_owned()))?;
     let devices = allocation.devices.into_iter().flat_map(|devices| devices.results);
     let drivers = devices.flatten().map(|device| (device.driver, Vec::new())).collect();
 
@@ -141,23 +203,22 @@ pub fn add_pod(
     cache: &mut ClaimInfoCache,
     pod: &str,
     claims: ClaimInfoCache,
-) -> Result<ClaimsByDriver, String> {
+) -> Result<ClaimsByDriver, ClaimError> {
     let mut by_driver = ClaimsByDriver::new();
     for (key, claim) in claims {
         let cached = cache.entry(key.clone()).or_insert_with(|| claim.clone());
         if cached.uid != claim.uid {
             let name = key.rsplit('/').next().unwrap_or_default();
-            let uid = &cached.uid;
-            return Err(format!(
-                "old ResourceClaim with same name {name} and different UID {uid} still exists \
-                 (previous pod force-deleted?!)"
-            ));
+            return Err(ClaimError::Replaced { name: name.to_owned(), uid: cached.uid.clone() });
         }
 
         cached.pods.insert(pod.to_owned());
         if !cached.prepared {
             for driver in cached.drivers.keys() {
-                by_driver.entry(driver.clone()).or_default().push((key.clone(), claim.uid.clone()));
+                by_driver
+                    .entry(driver.clone())
+                    .or_default()
+                    .push(ClaimRef { key: key.clone(), uid: claim.uid.clone() });
             }
         }
     }
@@ -171,7 +232,10 @@ pub fn claims_to_unprepare(cache: &ClaimInfoCache, pod: &str) -> ClaimsByDriver 
     let mut by_driver = ClaimsByDriver::new();
     for (key, claim) in cache.iter().filter(|(_, claim)| claim.pods.contains(pod)) {
         for driver in claim.drivers.keys().filter(|_| claim.pods.len() == 1) {
-            by_driver.entry(driver.clone()).or_default().push((key.clone(), claim.uid.clone()));
+            by_driver
+                .entry(driver.clone())
+                .or_default()
+                .push(ClaimRef { key: key.clone(), uid: claim.uid.clone() });
         }
     }
 
@@ -191,7 +255,7 @@ pub fn container_cdi_devices(
     cache: &ClaimInfoCache,
     pod: &Pod,
     container: &Container,
-) -> Result<Vec<String>, String> {
+) -> Result<Vec<String>, ClaimError> {
     let mut device_ids: Vec<String> = Vec::new();
     let uses = container.resources.iter().flat_map(|resources| resources.claims.iter().flatten());
     let mut requested = Vec::new();
@@ -212,7 +276,7 @@ pub fn container_cdi_devices(
 
     for (name, request) in requested {
         let claim = cache.get(&cache_key(pod, &name)).filter(|claim| claim.pods.contains(uid(pod)));
-        let claim = claim.ok_or_else(|| format!("ResourceClaim {name} is not prepared"))?;
+        let claim = claim.ok_or_else(|| ClaimError::NotPrepared(name.clone()))?;
         let is_requested = |device: &&PreparedDevice| {
             let all = request.is_none_or(String::is_empty);
             let requests = &device.requests;
@@ -262,10 +326,11 @@ mod tests {
     #[test]
     fn claims_must_be_created_owned_and_reserved() {
         let text = "pod \"ns/p\": ResourceClaim not created yet";
-        assert_eq!(claim_names(&pod("u", json!([]))).unwrap_err(), text);
+        assert_eq!(claim_names(&pod("u", json!([]))).unwrap_err().to_string(), text);
 
         let owner_pod = pod("u", json!([{"name": "own", "resourceClaimName": "p-own"}]));
-        let expected = [("p-own".to_owned(), true), ("toys".to_owned(), false)];
+        let expected =
+            [("p-own".to_owned(), ClaimOrigin::Generated), ("toys".to_owned(), ClaimOrigin::Named)];
         assert_eq!(claim_names(&owner_pod).unwrap(), expected.into());
 
         assert_eq!(
@@ -279,16 +344,27 @@ mod tests {
             "own"
         );
 
-        assert_eq!(validate_claim(&owner_pod, &claim("u", "u"), true).unwrap().drivers.len(), 1);
-        let error_for =
-            |owner, user| validate_claim(&owner_pod, &claim(owner, user), true).unwrap_err();
+        assert_eq!(
+            validate_claim(&owner_pod, &claim("u", "u"), ClaimOrigin::Generated)
+                .unwrap()
+                .drivers
+                .len(),
+            1
+        );
+        let error_for = |owner, user| {
+            validate_claim(&owner_pod, &claim(owner, user), ClaimOrigin::Generated)
+                .unwrap_err()
+                .to_string()
+        };
         assert!(error_for("v", "u").ends_with("(pod is not owner)"));
         assert_eq!(error_for("u", "v"), "pod p (u) is not allowed to use ResourceClaim c (c1)");
 
         let mut unallocated = claim("u", "u");
         unallocated.status.as_mut().unwrap().allocation = None;
         assert_eq!(
-            validate_claim(&owner_pod, &unallocated, true).unwrap_err(),
+            validate_claim(&owner_pod, &unallocated, ClaimOrigin::Generated)
+                .unwrap_err()
+                .to_string(),
             "ResourceClaim c: not allocated"
         );
     }
@@ -304,8 +380,10 @@ mod tests {
             )])
         };
 
-        let by_driver =
-            ClaimsByDriver::from([("d".to_owned(), vec![("ns/c".to_owned(), "c1".to_owned())])]);
+        let by_driver = ClaimsByDriver::from([(
+            "d".to_owned(),
+            vec![ClaimRef { key: "ns/c".to_owned(), uid: "c1".to_owned() }],
+        )]);
         assert_eq!(add_pod(&mut cache, "one", claims("c1")).unwrap(), by_driver);
 
         assert_eq!(
@@ -316,7 +394,12 @@ mod tests {
 
         cache.get_mut("ns/c").unwrap().prepared = true;
         assert_eq!(add_pod(&mut cache, "two", claims("c1")).unwrap(), ClaimsByDriver::new());
-        assert!(add_pod(&mut cache, "two", claims("c2")).unwrap_err().contains("different UID c1"));
+        assert!(
+            add_pod(&mut cache, "two", claims("c2"))
+                .unwrap_err()
+                .to_string()
+                .contains("different UID c1")
+        );
 
         assert_eq!(
             claims_to_unprepare(&cache, "one"),
@@ -362,6 +445,7 @@ mod tests {
         assert!(
             container_cdi_devices(&cache, &pod, &container)
                 .unwrap_err()
+                .to_string()
                 .ends_with("is not prepared")
         );
     }
@@ -377,7 +461,7 @@ mod tests {
             status: serde_json::from_value(status).unwrap(),
             ..pod("u", json!([]))
         };
-        assert_eq!(claim_names(&pod).unwrap(), [("c".to_owned(), true)].into());
+        assert_eq!(claim_names(&pod).unwrap(), [("c".to_owned(), ClaimOrigin::Generated)].into());
 
         let prepared = ["r", "s"].map(|request| json!({"requests": [request], "cdi": [request]}));
         let cache = serde_json::from_value(

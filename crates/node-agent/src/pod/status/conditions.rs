@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::StatusBuilder;
+use crate::pod::admission::AdmitError;
 use crate::pod::{ContainerType, RuntimeState, containers, host_network};
 
 /// The conditions that every admitted pod has.
@@ -47,7 +48,7 @@ impl StatusBuilder<'_> {
         }
 
         if self.pod_state.disrupted {
-            let (_, message) = self.pod_state.evicted.clone().unwrap_or_default();
+            let message = self.pod_state.evicted.clone().unwrap_or_default().message;
             let reason = Some("TerminationByKubelet");
             computed.push((
                 "DisruptionTarget",
@@ -73,7 +74,7 @@ impl StatusBuilder<'_> {
 
     fn resize_conditions(&self) -> Vec<(&'static str, ConditionState)> {
         let mut conditions = Vec::new();
-        if let Some((reason, message)) = &self.pod_state.resize_rejection {
+        if let Some(AdmitError { reason, message }) = &self.pod_state.resize_rejection {
             let reason = if reason == "Infeasible" { "Infeasible" } else { "Deferred" };
             let message = Some(message.clone());
             conditions.push((

@@ -252,7 +252,7 @@ fn volume_mount_statuses(
         mount_path: mount.mount_path.clone(),
         read_only: mount.read_only.filter(|read_only| *read_only),
         recursive_read_only: (mount.read_only == Some(true)).then(|| {
-            let recursive = resolve_recursive_read_only(mount, node) == Ok(true);
+            let recursive = resolve_recursive_read_only(mount, node).unwrap_or(false);
             if recursive { "Enabled" } else { "Disabled" }.to_owned()
         }),
         ..Default::default()

@@ -11,8 +11,8 @@ use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use prost::Message;
 
-use crate::images::import::with_namespace;
 use crate::pod::ContainerExit;
+use crate::runtime::containerd::with_namespace;
 use crate::runtime::{CALL_TIMEOUT, Result, Runtime, ignore_not_found};
 
 /// An event from the container runtime.

@@ -21,7 +21,7 @@ use serde_json::Value;
 use tokio::net::unix::pipe;
 use tonic::transport::Channel;
 
-use crate::images::import::with_namespace;
+use crate::runtime::containerd::with_namespace;
 
 /// Generous, because an exec starts under its container's CPU limit, which may be 10 millicores.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -326,10 +326,10 @@ async fn get_container(channel: &Channel, id: &str) -> anyhow::Result<(Container
 pub(crate) async fn edit_oci_spec(
     channel: &Channel,
     id: &str,
-    change: impl FnOnce(&mut Value) -> Result<(), String>,
+    change: impl FnOnce(&mut Value) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let (mut container, mut spec) = get_container(channel, id).await?;
-    change(&mut spec).map_err(anyhow::Error::msg)?;
+    change(&mut spec)?;
 
     if let Some(old) = &mut container.spec {
         old.value = spec.to_string().into_bytes();

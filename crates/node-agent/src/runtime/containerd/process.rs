@@ -14,15 +14,13 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use daemon::{Backoff, Context};
-use nix::errno::Errno;
-use nix::mount::MsFlags;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
 use tonic::transport::Channel;
 
 use crate::host::cni;
-use crate::images::import;
+use crate::host::mounts::{unmount_below, unmount_inside};
 
 const CONFIG_FILE: &str = "config.toml";
 
@@ -141,7 +139,7 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
             state = path(self.dir.join("state")),
             socket = path(self.socket()),
             ttrpc = path(self.dir.join("containerd.sock.ttrpc")),
-            pause = import::PAUSE_IMAGE,
+            pause = crate::runtime::containerd::PAUSE_IMAGE,
             bin = path(self.cni_bin_dir.clone()),
             conf = path(self.cni_dir.clone()),
         );
@@ -480,53 +478,4 @@ fn command_line(pid: i32) -> Vec<String> {
     let text = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let args = text.split(|byte| *byte == 0).filter(|arg| !arg.is_empty());
     args.map(|arg| String::from_utf8_lossy(arg).into_owned()).collect()
-}
-
-/// Makes the mount at `point` private, if there is one, so that unmounts below it do not propagate
-/// to its source.
-pub(crate) fn make_private(point: &Path) -> nix::Result<()> {
-    let none = None::<&str>;
-    match nix::mount::mount(none, point, none, MsFlags::MS_PRIVATE | MsFlags::MS_REC, none) {
-        Err(Errno::ENOENT | Errno::EINVAL) => Ok(()),
-        other => other,
-    }
-}
-
-/// Like [`unmount_below`], but keeps a mount at `dir` itself, which belongs to the operator.
-pub(crate) fn unmount_inside(dir: &Path) -> anyhow::Result<()> {
-    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    let mut paths = entries.map(|entry| entry.path()).filter(|path| !path.is_symlink());
-    paths.try_for_each(|path| unmount_below(&path))
-}
-
-/// Unmounts everything at or below `dir`, innermost first.
-///
-/// # Errors
-/// If a mount cannot be removed.
-pub fn unmount_below(dir: &Path) -> anyhow::Result<()> {
-    let dir = match dir.canonicalize() {
-        Ok(dir) => dir,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(error).with_context(|| format!("resolve {}", dir.display())),
-    };
-
-    let mounts = daemon::mounts::MountTable::read().context("read mounts")?;
-    let mut points: Vec<&Path> = mounts.at_or_below(&dir).collect();
-    for point in &points {
-        if point
-            .ancestors()
-            .nth(2)
-            .is_some_and(|above| above.ends_with(crate::volumes::SUB_PATHS_DIR))
-        {
-            make_private(point).with_context(|| format!("make {} private", point.display()))?;
-        }
-    }
-
-    points.reverse();
-    for point in points {
-        nix::mount::umount2(point, nix::mount::MntFlags::MNT_DETACH)
-            .with_context(|| format!("unmount {}", point.display()))?;
-    }
-
-    Ok(())
 }

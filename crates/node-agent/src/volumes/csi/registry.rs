@@ -4,10 +4,9 @@
 //!
 //! Upstream: `pkg/volume/csi/nodeinfomanager`.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
@@ -23,8 +22,10 @@ use wire::csi as pb;
 use wire::csi::node_client::NodeClient;
 use wire::registration::PluginInfo;
 
-use crate::plugin_manager::{PluginSocket, REGISTRATION_TIMEOUT};
+use crate::keyed_mutex::KeyedMutex;
+use crate::plugin_registration::{PluginSocket, REGISTRATION_TIMEOUT};
 use crate::runtime;
+use crate::volumes::error::VolumeError;
 
 /// The kubelet root directory that driver manifests expect.
 const KUBELET_DIR: &str = "/var/lib/kubelet";
@@ -74,22 +75,6 @@ pub struct CsiDriverRegistry {
     pub(crate) plugin_registered: Notify,
 }
 
-/// A set of async mutexes, one per name. Upstream: `k8s.io/utils/keymutex`.
-#[derive(Debug, Default)]
-pub(crate) struct KeyedMutex(Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>);
-
-impl KeyedMutex {
-    /// Locks the mutex for `name`.
-    pub(crate) async fn lock(&self, name: &str) -> OwnedMutexGuard<()> {
-        let mutex = {
-            let mut locks = self.0.lock();
-            locks.retain(|_, mutex| Arc::strong_count(mutex) > 1);
-            locks.entry(name.to_owned()).or_default().clone()
-        };
-        mutex.lock_owned().await
-    }
-}
-
 /// Wraps a message in a request with the CSI call timeout.
 pub(crate) fn with_csi_timeout<T>(message: T) -> Request<T> {
     runtime::with_timeout(message, CALL_TIMEOUT)
@@ -126,12 +111,10 @@ impl CsiDriverRegistry {
     }
 
     /// Returns the driver named `name`.
-    pub(crate) fn get(&self, name: &str) -> Result<CsiDriver, String> {
+    pub(crate) fn get(&self, name: &str) -> Result<CsiDriver, VolumeError> {
         let drivers_by_name =
             self.drivers_by_name.lock().get(name).map(|(_, driver)| driver.clone());
-        drivers_by_name.ok_or_else(|| {
-            format!("driver name {name} not found in the list of registered CSI drivers")
-        })
+        drivers_by_name.ok_or_else(|| VolumeError::DriverNotFound(name.to_owned()))
     }
 
     /// Locks a volume against concurrent operations.
@@ -144,8 +127,8 @@ impl CsiDriverRegistry {
         &self,
         registration: &PluginSocket,
         info: &PluginInfo,
-    ) -> Result<(), String> {
-        let driver = query_driver(info).await.map_err(|status| status.message().to_owned())?;
+    ) -> Result<(), Status> {
+        let driver = query_driver(info).await?;
         self.drivers_by_name.lock().insert(info.name.clone(), (registration.clone(), driver));
         Ok(())
     }
@@ -308,6 +291,7 @@ async fn query_driver(info: &PluginInfo) -> Result<CsiDriver, Status> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::collections::HashMap;
 
     #[test]
     fn csi_node_entry_has_topology_keys_and_volume_limit() {

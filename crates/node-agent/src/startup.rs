@@ -1,0 +1,422 @@
+//! Starts the agent: connects to the runtime, creates the components and spawns their tasks.
+//!
+//! Upstream: `NewMainKubelet` and `Kubelet.Run`.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use client::{Cache, Client, InformerSpec, Recorder};
+use daemon::{Channel, Context};
+use k8s_openapi::api::core::v1::{Node, Pod, Service};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use crate::allocation::AllocationManager;
+use crate::cm::pod_cgroups::PodCgroupManager;
+use crate::cm::{device_manager, dra, state};
+use crate::config::Config;
+use crate::eviction::EvictionManager;
+use crate::host::cni::CniProvider;
+use crate::host::machine_info::MachineInfo;
+use crate::host::{cgroup, cni};
+use crate::images::{gc, import, puller};
+use crate::logs::rotation;
+use crate::node_status::{NodeSettings, NodeStatusUpdater, build_node_info};
+use crate::pod::eviction::EvictionSignal;
+use crate::pod::runtime_config::NodeInfo;
+use crate::pod_workers::WorkerDependencies;
+use crate::pod_workers::dispatcher::PodDispatcher;
+use crate::pod_workers::registry::WorkerRegistry;
+use crate::pod_workers::start::StarterDependencies;
+use crate::prober::manager::{ProbeMetrics, Prober};
+use crate::runtime;
+use crate::runtime::Runtime;
+use crate::server::NodeService;
+use crate::volumes;
+use crate::volumes::csi::registry;
+use crate::volumes::watch_manager::WatchManager;
+use crate::volumes::{VolumeManager, object_cache};
+use crate::{
+    cni_dir, embedded_containerd, events, node_shutdown, plugin_manager, static_pods,
+    status_manager,
+};
+
+/// Starts all components and returns the service that the API server calls.
+pub(crate) async fn start_agent(
+    config: &Config,
+    channel: Channel,
+    ctx: &Context,
+) -> anyhow::Result<NodeService> {
+    std::fs::create_dir_all(&config.data_dir)
+        .with_context(|| format!("create {}", config.data_dir.display()))?;
+
+    let mut settings = config.settings()?;
+    let (runtime, cni) = init_runtime(config).await?;
+    if config.containerd_address.is_empty() {
+        ctx.tasks.spawn_critical("containerd", embedded_containerd(config).supervise(ctx.clone()));
+    }
+
+    let client = Client::new(channel, "kubelet");
+    let name = settings.name.clone();
+    let cache = Cache::builder(client.clone())
+        .kind::<Pod>(InformerSpec::all().fields(&format!("spec.nodeName={name}")))
+        .kind::<Node>(InformerSpec::all().fields(&format!("metadata.name={name}")))
+        .kind::<Service>(InformerSpec::all())
+        .start(ctx);
+
+    let machine = MachineInfo::read(&config.data_dir);
+    let events = Recorder::start(client.clone(), "kubelet", &name, ctx);
+    enforce_node_allocatable(&mut settings, &runtime, &machine, &events).await?;
+
+    let mut node_info = build_node_info(&settings, &machine);
+    node_info.image_dir = runtime.image_dir().await.unwrap_or(node_info.image_dir);
+    node_info.runtime = runtime.health().await?.version.split("://").take(1).collect();
+
+    let csi_drivers = Arc::new(registry::CsiDriverRegistry::new(&config.data_dir));
+    let mut volumes = VolumeManager::new(
+        create_pods_dir(&config.data_dir)?,
+        client.clone(),
+        runtime.channel().clone(),
+        csi_drivers.clone(),
+        &name,
+        ctx,
+    );
+    volumes.events = Some(events.clone());
+
+    let assignments = state::AssignmentState::open(
+        &config.data_dir,
+        config.resource_manager_config()?,
+        settings.reserve.reserved_memory(machine.memory_bytes),
+    )?;
+    let wiring = Wiring {
+        config,
+        ctx,
+        node: Arc::new(node_info),
+        devices: Arc::new(device_manager::DeviceManager::new(config.device_plugins_path())),
+        dra: Arc::new(dra::DraManager::open(&config.data_dir, client.clone(), &name)?),
+        assignments: Arc::new(assignments),
+        client,
+        cache,
+        runtime,
+        events,
+        volumes,
+        workers: Arc::default(),
+        probe_metrics: Arc::default(),
+        pressure: watch::Sender::new(Vec::new()),
+        shutting_down: watch::Sender::new(false),
+    };
+
+    wiring.start_pod_workers();
+    wiring.start_eviction(&settings);
+    wiring.start_plugins(csi_drivers);
+    wiring.start_node_status(settings, cni);
+    wiring.start_housekeeping();
+    Ok(wiring.node_service())
+}
+
+/// Creates the directory that holds the pods' volumes, and returns its path.
+fn create_pods_dir(data_dir: &Path) -> anyhow::Result<PathBuf> {
+    let pods = data_dir.join("pods");
+
+    // Secret files below this directory are readable by any container user, so keep other host
+    // users out.
+    let permissions = std::os::unix::fs::PermissionsExt::from_mode(0o750);
+    std::fs::create_dir_all(&pods)
+        .and_then(|()| std::fs::set_permissions(&pods, permissions))
+        .with_context(|| format!("create {}", pods.display()))?;
+
+    Ok(pods)
+}
+
+/// Creates the root cgroup of all pods with the runtime's cgroup driver, and limits it to node
+/// allocatable.
+async fn enforce_node_allocatable(
+    settings: &mut NodeSettings,
+    runtime: &Runtime,
+    machine: &MachineInfo,
+    events: &Recorder,
+) -> anyhow::Result<()> {
+    if runtime.uses_systemd_cgroups().await? {
+        settings.cgroup_root = cgroup::systemd::slice_name(&settings.cgroup_root);
+    }
+    if let Err(error) = cgroup::set_swap_allowed(&settings.cgroup_root, settings.swap_allowed) {
+        tracing::warn!(%error, "failed to set the swap limit of the pod cgroup");
+    }
+
+    if let Err(error) =
+        cgroup::create_or_update(&settings.cgroup_root, &settings.reserve.cgroup_limits(machine)?)
+    {
+        tracing::warn!(%error, "failed to enforce node allocatable on the pod cgroup");
+    } else {
+        let message = "Updated Node Allocatable limit across pods";
+        events.record(
+            events::node_event_ref(&settings.name),
+            "Normal",
+            "NodeAllocatableEnforced",
+            message,
+        );
+    }
+
+    Ok(())
+}
+
+/// The parts that several components are built from. It exists only during startup.
+struct Wiring<'a> {
+    config: &'a Config,
+    ctx: &'a Context,
+    node: Arc<NodeInfo>,
+    client: Client,
+    cache: Cache,
+    runtime: Runtime,
+    events: Recorder,
+    volumes: VolumeManager,
+    devices: Arc<device_manager::DeviceManager>,
+    dra: Arc<dra::DraManager>,
+    assignments: Arc<state::AssignmentState>,
+    workers: Arc<WorkerRegistry>,
+    probe_metrics: Arc<ProbeMetrics>,
+    pressure: watch::Sender<Vec<EvictionSignal>>,
+    shutting_down: watch::Sender<bool>,
+}
+
+impl Wiring<'_> {
+    /// Starts the pod dispatcher, with the components that its workers call.
+    fn start_pod_workers(&self) {
+        let Self { config, ctx, node, .. } = self;
+        let static_pods = Arc::new(static_pods::StaticPods::new(
+            &config.static_pods_dir,
+            &node.name,
+            ctx.clock.now(),
+        ));
+
+        let cgroups =
+            Arc::new(PodCgroupManager::new(node.clone(), self.cache.clone(), ctx.clock.clone()));
+        ctx.tasks.spawn_loop("QoS cgroups", cgroups.clone().run_qos_update_loop());
+
+        let allocation = AllocationManager {
+            node: node.clone(),
+            cache: self.cache.clone(),
+            static_pods: static_pods.clone(),
+            devices: self.devices.clone(),
+            assignments: self.assignments.clone(),
+            pressure: self.pressure.subscribe(),
+            shutting_down: self.shutting_down.subscribe(),
+            admitted: Mutex::default(),
+        };
+
+        let starter = StarterDependencies {
+            node: node.clone(),
+            client: self.client.clone(),
+            cache: self.cache.clone(),
+            runtime: self.runtime.clone(),
+            puller: puller::ImagePuller::new(&config.data_dir, config.max_parallel_image_pulls),
+            volumes: self.volumes.clone(),
+            devices: self.devices.clone(),
+            dra: self.dra.clone(),
+            assignments: self.assignments.clone(),
+            config_maps: object_cache::Interner::default(),
+            secrets: object_cache::Interner::default(),
+            events: self.events.clone(),
+            clock: ctx.clock.clone(),
+        };
+
+        let prober = Prober {
+            runtime: self.runtime.clone(),
+            node: node.clone(),
+            events: self.events.clone(),
+            metrics: self.probe_metrics.clone(),
+            ctx: self.ctx.clone(),
+        };
+
+        let deps = WorkerDependencies {
+            node: node.clone(),
+            client: self.client.clone(),
+            runtime: self.runtime.clone(),
+            events: self.events.clone(),
+            workers: self.workers.clone(),
+            static_pods,
+            allocation,
+            cgroups,
+            dra: self.dra.clone(),
+            volumes: self.volumes.clone(),
+            watch_manager: Arc::new(WatchManager::new(self.client.clone(), self.ctx.clone())),
+            starter: Arc::new(starter),
+            prober: Arc::new(prober),
+            status_manager: status_manager::StatusManager::start(self.client.clone(), ctx),
+            ctx: self.ctx.clone(),
+        };
+        PodDispatcher::start(self.cache.clone(), deps, ctx);
+    }
+
+    /// Starts image garbage collection, the eviction manager and graceful node shutdown.
+    fn start_eviction(&self, settings: &NodeSettings) {
+        let tasks = &self.ctx.tasks;
+        let image_gc = Arc::new(gc::ImageGcManager::new(
+            self.config.image_gc_policy(),
+            self.runtime.clone(),
+            self.cache.clone(),
+            self.events.clone(),
+            self.node.clone(),
+            self.ctx.clone(),
+        ));
+        tasks.spawn_loop("images", image_gc.clone().run());
+
+        let eviction = EvictionManager {
+            allocatable_config: settings.reserve.clone(),
+            data_dir: self.config.data_dir.clone(),
+            node: self.node.clone(),
+            cache: self.cache.clone(),
+            runtime: self.runtime.clone(),
+            volumes: self.volumes.clone(),
+            image_gc,
+            evictor: self.workers.clone(),
+            pressure: self.pressure.clone(),
+            events: self.events.clone(),
+            ctx: self.ctx.clone(),
+        };
+        tasks.spawn_loop("eviction", eviction.run());
+
+        let grace = self.config.shutdown_grace();
+        if grace.total_seconds > 0 {
+            let shutdown = node_shutdown::run(
+                self.workers.clone(),
+                self.shutting_down.clone(),
+                grace,
+                self.ctx.clone(),
+            );
+            tasks.spawn_critical("shutdown", shutdown);
+        }
+    }
+
+    /// Starts the registration of device, CSI and DRA plugins.
+    fn start_plugins(&self, csi_drivers: Arc<registry::CsiDriverRegistry>) {
+        let tasks = &self.ctx.tasks;
+        tasks.spawn_critical("device plugins", self.devices.clone().run(self.ctx.clone()));
+        tasks.spawn_critical("DRA manager", self.dra.clone().run(self.ctx.clone()));
+
+        let manager = Arc::new(plugin_manager::PluginManager {
+            client: self.client.clone(),
+            node: self.node.name.clone(),
+            drivers: csi_drivers,
+            claims: self.dra.clone(),
+        });
+        tasks
+            .spawn_critical("plugins", manager.run(self.config.data_dir.clone(), self.ctx.clone()));
+    }
+
+    /// Starts node registration, status updates and node events.
+    fn start_node_status(&self, settings: NodeSettings, cni_dir: PathBuf) {
+        events::record_node_events(self.events.clone(), &self.cache, self.node.name.clone());
+
+        let updater = NodeStatusUpdater {
+            settings,
+            runtime: self.runtime.clone(),
+            client: self.client.clone(),
+            cache: self.cache.clone(),
+            devices: self.devices.clone(),
+            volumes: self.volumes.clone(),
+            shutting_down: self.shutting_down.subscribe(),
+            pressure: self.pressure.subscribe(),
+            cni_dir: (self.config.cni == CniProvider::Ironclad).then_some(cni_dir),
+            cni_state_dir: self.config.data_dir.join("containerd/cni/state"),
+            ctx: self.ctx.clone(),
+        };
+        self.ctx.tasks.spawn_critical("node", updater.run());
+    }
+
+    /// Starts cpuset reconciliation, local volume reclamation and log rotation.
+    fn start_housekeeping(&self) {
+        let tasks = &self.ctx.tasks;
+        tasks.spawn_loop(
+            "CPU manager",
+            self.assignments.clone().run_reconcile_loop(self.runtime.clone()),
+        );
+
+        let reclaim =
+            volumes::reclaim::run(self.client.clone(), self.node.name.clone(), self.ctx.clone());
+        tasks.spawn_critical("volumes", reclaim);
+
+        let logs = PathBuf::from(self.config.pod_logs_dir());
+        let policy = rotation::LogRotatePolicy {
+            max_bytes: u64::from(self.config.container_log_max_size_mib) << 20,
+            max_files: self.config.container_log_max_files,
+        };
+        tasks.spawn_critical(
+            "log rotation",
+            rotation::run(logs, policy, self.runtime.clone(), self.ctx.clone()),
+        );
+    }
+
+    /// Returns the service that the API server calls.
+    fn node_service(self) -> NodeService {
+        let mut service = NodeService::new(
+            self.runtime,
+            self.client,
+            self.cache,
+            self.ctx.clone(),
+            self.config.data_dir.join("exec"),
+            NodeInfo::clone(&self.node),
+        );
+
+        let idle_seconds = self.config.streaming_connection_idle_timeout_s;
+        service.idle_timeout = std::time::Duration::from_secs(idle_seconds.into());
+        service.probe_metrics = self.probe_metrics;
+        service.volumes = Some(self.volumes);
+
+        service
+    }
+}
+
+/// Starts or connects to the runtime and imports the built-in images. Returns the runtime and its
+/// CNI configuration directory.
+async fn init_runtime(config: &Config) -> anyhow::Result<(Runtime, PathBuf)> {
+    // This must happen before containerd mounts anything in the directory.
+    if let Err(error) = registry::make_shared(&config.data_dir) {
+        tracing::info!(%error, "failed to make the data directory a shared mount, mount propagation will not work");
+    }
+
+    let containerd = embedded_containerd(config);
+    let configured = Path::new(&config.containerd_address);
+    let channel = if config.containerd_address.is_empty() {
+        cni::install_missing_plugins(&containerd.cni_bin_dir, &config.cni_bin_dir)
+            .context("copy the CNI plugins")?;
+        let channel = containerd.start().await?;
+        import::delete_stale_leases(&channel).await.context("delete stale containerd leases")?;
+        channel
+    } else {
+        runtime::unix_channel(configured)
+    };
+
+    let runtime = Runtime::connect(channel.clone()).await?;
+    if !runtime.is_containerd() {
+        return Ok((runtime.clone(), cni_dir(config, &runtime).await?));
+    }
+
+    for (image, binary) in [
+        (runtime::containerd::PAUSE_IMAGE, "ironclad-pause"),
+        (import::DEMO_IMAGE, "ironclad-demo"),
+    ] {
+        let path = config.bundled_binary(binary);
+        if path.exists() {
+            import::ensure_packed(&channel, image, &path).await?;
+        } else {
+            tracing::warn!(path = %path.display(), image, "binary not found, skipping built-in image");
+        }
+    }
+
+    if config.containerd_address.is_empty() {
+        return Ok((runtime, containerd.cni_dir));
+    }
+
+    // An external containerd has its own sandbox image, which it cannot pull without a registry.
+    // Provide ours under that name.
+    let pause = runtime.cri_config().await?.sandbox_image;
+    let binary = config.bundled_binary("ironclad-pause");
+    if !pause.is_empty() && binary.exists() && runtime.image(&pause).await?.is_none() {
+        import::ensure_packed(&channel, &pause, &binary).await?;
+    }
+
+    let cni = cni_dir(config, &runtime).await?;
+    Ok((runtime, cni))
+}
