@@ -61,7 +61,6 @@ const REMAINING_CYCLES: &[(&str, &str)] = &[
     ("crates/cel", "eval functions lexer library parser"),
     ("crates/client", "batch client"),
     ("crates/daemon", "context health net"),
-    ("crates/proxy", "config linux network_policy pod_network proxier"),
     ("crates/scheduler", "explain schedule_one"),
     ("crates/scheduler", "framework plugins"),
     ("crates/store", "api apply cmd config membership metrics raft server storage"),

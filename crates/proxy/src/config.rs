@@ -10,7 +10,23 @@ use serde::{Deserialize, Serialize};
 use crate::linux::routes::parse_cidr;
 use crate::model::{Address, Cidr};
 use crate::protected_ports::{DEFAULT_PORTS, Port};
-use crate::proxier::{ProxyMode, ipvs};
+
+/// The IPVS schedulers that Linux provides.
+const IPVS_SCHEDULERS: [&str; 14] =
+    ["rr", "wrr", "lc", "wlc", "fo", "ovf", "lblc", "lblcr", "dh", "sh", "mh", "sed", "nq", "twos"];
+
+/// The proxy mode.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ProxyMode {
+    /// DNAT with nftables rules.
+    #[default]
+    Nftables,
+    /// This process copies the traffic.
+    Userspace,
+    /// The kernel's IPVS load balancer.
+    Ipvs,
+}
 
 /// Settings of `ironclad-proxy`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -113,8 +129,9 @@ impl DualStackCidrs {
     pub(crate) fn parse(text: &str) -> anyhow::Result<Self> {
         let mut cidrs = Self::default();
         for cidr in text.split(',') {
-            let (base, prefix) = parse_cidr(cidr)?;
-            let duplicate = match base {
+            let cidr = parse_cidr(cidr)?;
+            let prefix = cidr.prefix_len();
+            let duplicate = match cidr.addr() {
                 IpAddr::V4(base) => cidrs.ipv4.replace(Cidr { base, prefix }).is_some(),
                 IpAddr::V6(base) => cidrs.ipv6.replace(Cidr { base, prefix }).is_some(),
             };
@@ -153,7 +170,7 @@ impl daemon::Config for Config {
         self.protected_addresses()?;
 
         let wanted = self.ipvs_scheduler.as_str();
-        let known = ipvs::SCHEDULERS;
+        let known = IPVS_SCHEDULERS;
         ensure!(known.contains(&wanted), "ipvs_scheduler: {wanted:?} must be one of {known:?}");
         Ok(())
     }

@@ -30,6 +30,7 @@ pub mod linux;
 mod load_balancer;
 pub mod model;
 pub mod network_policy;
+mod network_policy_controller;
 pub mod pod_network;
 mod port_protector;
 mod predicates;
@@ -42,10 +43,10 @@ use linux::routes;
 use load_balancer::l2;
 use model::change_tracker::FrontendMap;
 use model::{Address, LocalNode, ServiceModel, host_ports, service_limits};
-use network_policy::controller;
+
+pub use config::ProxyMode;
 use parking_lot::Mutex;
 use port_protector::{Change, PortProtector};
-pub use proxier::ProxyMode;
 use tokio::sync::watch;
 
 /// Name of the index of EndpointSlices by Service.
@@ -410,14 +411,14 @@ async fn set_up_node(
 
     if config.network_policies {
         let pods = DualStackCidrs::parse(&config.pod_cidr)?;
-        let local_node = controller::PolicyNode {
+        let local_node = network_policy_controller::PolicyNode {
             node: config.node_name.clone(),
             pod_cidrs: pods,
             mode: config.mode,
             events: events.clone(),
         };
 
-        let controller = controller::run(client.clone(), local_node, ctx.clone());
+        let controller = network_policy_controller::run(client.clone(), local_node, ctx.clone());
         ctx.tasks.spawn_critical("network policies", controller);
     }
 

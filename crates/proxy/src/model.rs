@@ -14,6 +14,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 use std::sync::Arc;
 
+use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Service, ServiceSpec};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 
@@ -380,12 +381,23 @@ fn select_endpoints<A: Address>(
     candidates.into_iter().collect()
 }
 
+/// Parses a CIDR of either family, keeping its host bits.
+///
+/// `IpNet::from_str` is not used because it accepts octets with leading zeros, which other programs
+/// read as octal (CVE-2021-29923).
+pub(crate) fn parse_ip_net(text: &str) -> Option<IpNet> {
+    let (address, prefix) = text.trim().split_once('/')?;
+    IpNet::new(address.parse().ok()?, prefix.parse().ok()?).ok()
+}
+
 /// Parses a CIDR. Returns `None` if it is invalid or of the other family.
 pub(crate) fn parse_family_cidr<A: Address>(text: &str) -> Option<Cidr<A>> {
-    let (base, prefix) = text.trim().split_once('/')?;
-    let base: A = base.parse().ok()?;
-    let prefix: u8 = prefix.parse().ok()?;
-    (usize::from(prefix) <= base.bytes().len() * 8).then_some(Cidr { base, prefix })
+    to_family_cidr(parse_ip_net(text)?)
+}
+
+/// Converts a CIDR. Returns `None` if it is of the other family.
+pub(crate) fn to_family_cidr<A: Address>(cidr: IpNet) -> Option<Cidr<A>> {
+    Some(Cidr { base: A::from_ip(cidr.addr())?, prefix: cidr.prefix_len() })
 }
 
 /// Returns the session affinity timeout, which defaults to three hours.

@@ -4,8 +4,6 @@
 //! passes. Selectors become IP sets, so pod churn changes set elements but no rules. Specified by
 //! <https://kubernetes.io/docs/reference/kubernetes-api/policy-resources/network-policy-v1/>.
 
-pub(crate) mod controller;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};

@@ -16,6 +16,7 @@ use anyhow::Context as _;
 use client::{Cache, Client, InformerSpec};
 use daemon::{Backoff, Context};
 use futures::TryStreamExt as _;
+use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use nix::sys::socket::SockaddrStorage;
 use rtnetlink::packet_route::address::AddressHeaderFlags;
@@ -25,8 +26,7 @@ use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute};
 use rtnetlink::{Handle, LinkUnspec, LinkVxlan, RouteMessageBuilder, RuleAddRequest};
 
 use crate::linux::routes::{
-    IpCidr, RESYNC_INTERVAL, connect_rtnetlink, host_prefix_len, link_index, network_address,
-    parse_cidr, write_sysctl,
+    RESYNC_INTERVAL, connect_rtnetlink, host_prefix_len, link_index, parse_cidr, write_sysctl,
 };
 use crate::predicates::{notify_on_change, same_node};
 
@@ -67,9 +67,9 @@ pub enum NextHop {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PodRoutes {
     /// This node's pod CIDRs, once assigned.
-    pub local_cidrs: Vec<IpCidr>,
+    pub local_cidrs: Vec<IpNet>,
     /// The next hop for each other pod CIDR.
-    pub remote_cidrs: BTreeMap<IpCidr, NextHop>,
+    pub remote_cidrs: BTreeMap<IpNet, NextHop>,
     /// The addresses of tunneled nodes, each with its VTEP's IP.
     pub tunneled: BTreeMap<IpAddr, IpAddr>,
 }
@@ -79,7 +79,7 @@ impl PodRoutes {
     /// ignored, because both ends must choose the same path. Tunnels always use the IP family of
     /// the first link.
     #[must_use]
-    pub fn new(nodes: &[Arc<Node>], name: &str, links: &[IpCidr]) -> Self {
+    pub fn new(nodes: &[Arc<Node>], name: &str, links: &[IpNet]) -> Self {
         let mut routing = Self::default();
         for node in nodes {
             let cidrs = pod_cidrs(node);
@@ -94,21 +94,20 @@ impl PodRoutes {
                 internal_ips.filter_map(|a| a.address.parse().ok()).collect();
             let mut tunneled = internal_ips
                 .iter()
-                .filter(|a| links.first().is_none_or(|(own, _)| own.is_ipv4() == a.is_ipv4()));
+                .filter(|a| links.first().is_none_or(|link| link.addr().is_ipv4() == a.is_ipv4()));
             let tunneled = tunneled.next().map(|address| NextHop::Tunnel(*address));
 
             for cidr in cidrs {
                 let on_link = internal_ips.iter().find(|address| {
-                    address.is_ipv4() == cidr.0.is_ipv4()
-                        && links.iter().any(|(own, prefix)| {
-                            network_address(**address, *prefix) == network_address(*own, *prefix)
-                        })
+                    address.is_ipv4() == cidr.addr().is_ipv4()
+                        && links.iter().any(|link| link.contains(*address))
                 });
 
                 let next_hop = on_link.map(|address| NextHop::Direct(*address)).or(tunneled);
                 if let Some(NextHop::Tunnel(_)) = next_hop {
-                    let address = internal_ips.iter().find(|a| a.is_ipv4() == cidr.0.is_ipv4());
-                    routing.tunneled.extend(address.map(|address| (*address, cidr.0)));
+                    let address =
+                        internal_ips.iter().find(|a| a.is_ipv4() == cidr.addr().is_ipv4());
+                    routing.tunneled.extend(address.map(|address| (*address, cidr.addr())));
                 }
 
                 routing.remote_cidrs.extend(next_hop.map(|next_hop| (cidr, next_hop)));
@@ -129,7 +128,7 @@ impl PodRoutes {
 
     fn tunnels(&self) -> BTreeSet<(IpAddr, IpAddr)> {
         let ends = self.remote_cidrs.iter().filter_map(|(cidr, next_hop)| match next_hop {
-            NextHop::Tunnel(node) => Some((cidr.0, *node)),
+            NextHop::Tunnel(node) => Some((cidr.addr(), *node)),
             NextHop::Direct(_) => None,
         });
         ends.collect()
@@ -137,7 +136,7 @@ impl PodRoutes {
 }
 
 /// Returns a node's pod CIDRs.
-pub(crate) fn pod_cidrs(node: &Node) -> Vec<IpCidr> {
+pub(crate) fn pod_cidrs(node: &Node) -> Vec<IpNet> {
     let spec = node.spec.as_ref();
     let one = spec.and_then(|spec| spec.pod_cidr.as_ref());
     let all = spec.and_then(|spec| spec.pod_cidrs.as_ref()).filter(|all| !all.is_empty());
@@ -230,7 +229,7 @@ pub async fn run(
 
 /// Returns each node IP with the prefix length of its subnet. Omits addresses that the host
 /// currently lacks.
-pub(crate) fn local_subnets(own: &[IpAddr]) -> anyhow::Result<Vec<IpCidr>> {
+pub(crate) fn local_subnets(own: &[IpAddr]) -> anyhow::Result<Vec<IpNet>> {
     let ip = |address: Option<SockaddrStorage>| -> Option<IpAddr> {
         let address = address?;
         let ipv4 = address.as_sockaddr_in().map(|ipv4| ipv4.ip().into());
@@ -240,11 +239,7 @@ pub(crate) fn local_subnets(own: &[IpAddr]) -> anyhow::Result<Vec<IpCidr>> {
     let interfaces: Vec<_> = nix::ifaddrs::getifaddrs().context("list addresses")?.collect();
     let link = |own: &IpAddr| {
         let found = interfaces.iter().find(|i| ip(i.address).as_ref() == Some(own))?;
-        let prefix = match ip(found.netmask)? {
-            IpAddr::V4(mask) => u32::from(mask).leading_ones(),
-            IpAddr::V6(mask) => u128::from(mask).leading_ones(),
-        };
-        Some((*own, u8::try_from(prefix).ok()?))
+        IpNet::with_netmask(*own, ip(found.netmask)?).ok()
     };
     Ok(own.iter().filter_map(link).collect())
 }
@@ -276,30 +271,31 @@ async fn apply_routes(
         interface = Some(index);
     }
 
-    let wanted =
-        |to: IpCidr| routing.remote_cidrs.contains_key(&to) || routing.tunneled.contains_key(&to.0);
+    let wanted = |to: IpNet| {
+        routing.remote_cidrs.contains_key(&to) || routing.tunneled.contains_key(&to.addr())
+    };
     for route in list_owned_routes(handle).await? {
         if !destination(&route).is_some_and(wanted) {
             handle.route().del(route).execute().await.context("remove a node's route")?;
         }
     }
 
-    for ((base, prefix), next_hop) in &routing.remote_cidrs {
+    for (cidr, next_hop) in &routing.remote_cidrs {
         let route = RouteMessageBuilder::<IpAddr>::new()
-            .destination_prefix(*base, *prefix)?
+            .destination_prefix(cidr.addr(), cidr.prefix_len())?
             .protocol(ROUTE_PROTOCOL);
 
         let route = match (next_hop, interface) {
             (NextHop::Direct(node), _) => route.gateway(*node)?,
             (NextHop::Tunnel(_), Some(index)) => {
-                route.output_interface(index).gateway(*base)?.onlink()
+                route.output_interface(index).gateway(cidr.addr())?.onlink()
             }
             // The tunnel is created once this node has a pod CIDR, which triggers another sync.
             (NextHop::Tunnel(_), None) => continue,
         };
 
         let result = handle.route().add(route.build()).replace().execute().await;
-        result.with_context(|| format!("route {base}/{prefix}"))?;
+        result.with_context(|| format!("route {cidr}"))?;
     }
 
     if tunnels.is_empty() {
@@ -325,14 +321,14 @@ async fn route_to_nodes(handle: &Handle, routing: &PodRoutes, index: u32) -> any
 
     // Replies arrive here from addresses that the main table routes elsewhere.
     write_sysctl(&format!("net/ipv4/conf/{VXLAN_INTERFACE}/rp_filter"), LOOSE)?;
-    for (base, prefix) in &routing.local_cidrs {
+    for cidr in &routing.local_cidrs {
         // Match the source too, because encapsulated packets inherit the mark.
         let mut rule = pod_rule(handle).fw_mark(FROM_POD_MARK);
         rule.message_mut().attributes.push(RuleAttribute::FwMask(FROM_POD_MARK));
 
-        let added = match *base {
-            IpAddr::V4(base) => rule.v4().source_prefix(base, *prefix).execute().await,
-            IpAddr::V6(base) => rule.v6().source_prefix(base, *prefix).execute().await,
+        let added = match cidr.addr() {
+            IpAddr::V4(base) => rule.v4().source_prefix(base, cidr.prefix_len()).execute().await,
+            IpAddr::V6(base) => rule.v6().source_prefix(base, cidr.prefix_len()).execute().await,
         };
 
         match added {
@@ -378,18 +374,18 @@ async fn list_owned_routes(handle: &Handle) -> anyhow::Result<Vec<RouteMessage>>
     Ok(found)
 }
 
-fn destination(route: &RouteMessage) -> Option<IpCidr> {
+fn destination(route: &RouteMessage) -> Option<IpNet> {
     let base = route.attributes.iter().find_map(|attribute| match attribute {
         RouteAttribute::Destination(RouteAddress::Inet(base)) => Some(IpAddr::V4(*base)),
         RouteAttribute::Destination(RouteAddress::Inet6(base)) => Some(IpAddr::V6(*base)),
         _ => None,
     });
-    base.map(|base| (base, route.header.destination_prefix_length))
+    IpNet::new(base?, route.header.destination_prefix_length).ok()
 }
 
 /// Creates the VXLAN interface if needed and returns its index. It gets the network address of each
 /// local pod CIDR, which no pod uses, so that replies to this node are routable.
-async fn ensure_vxlan(handle: &Handle, own: &[IpCidr], node: IpAddr) -> anyhow::Result<u32> {
+async fn ensure_vxlan(handle: &Handle, own: &[IpNet], node: IpAddr) -> anyhow::Result<u32> {
     let index = match link_index(handle, VXLAN_INTERFACE).await {
         Some(index) => index,
         None => {
@@ -415,8 +411,8 @@ async fn ensure_vxlan(handle: &Handle, own: &[IpCidr], node: IpAddr) -> anyhow::
         }
     };
 
-    for (own, _) in own {
-        let mut address = handle.address().add(index, *own, host_prefix_len(*own)).replace();
+    for own in own.iter().map(IpNet::addr) {
+        let mut address = handle.address().add(index, own, host_prefix_len(own)).replace();
         // The address is unique, so skip duplicate address detection.
         address.message_mut().header.flags |= AddressHeaderFlags::Nodad;
         address.execute().await.with_context(|| format!("add {own} to the VXLAN interface"))?;
@@ -511,18 +507,17 @@ mod tests {
         Arc::new(serde_json::from_value(node).unwrap())
     }
 
-    fn link(text: &str) -> IpCidr {
-        let (own, prefix) = text.split_once('/').unwrap();
-        (own.parse().unwrap(), prefix.parse().unwrap())
+    fn link(text: &str) -> IpNet {
+        text.parse().unwrap()
     }
 
     /// Formats the routes of node `a`.
     fn describe_routes(nodes: &[Arc<Node>], links: &[&str]) -> Vec<String> {
-        let links: Vec<IpCidr> = links.iter().map(|text| link(text)).collect();
+        let links: Vec<IpNet> = links.iter().map(|text| link(text)).collect();
         let routing = PodRoutes::new(nodes, "a", &links);
-        let line = |((base, prefix), next_hop): (&IpCidr, &NextHop)| match next_hop {
-            NextHop::Direct(node) => format!("{base}/{prefix} by {node}"),
-            NextHop::Tunnel(node) => format!("{base}/{prefix} tunnel {node}"),
+        let line = |(cidr, next_hop): (&IpNet, &NextHop)| match next_hop {
+            NextHop::Direct(node) => format!("{cidr} by {node}"),
+            NextHop::Tunnel(node) => format!("{cidr} tunnel {node}"),
         };
         routing.remote_cidrs.iter().map(line).collect()
     }

@@ -9,28 +9,14 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use daemon::Context;
 use rtnetlink::Handle;
-use serde::{Deserialize, Serialize};
 
-use crate::config::{Config, first_of_family};
+use crate::config::{Config, ProxyMode, first_of_family};
 use crate::linux::{conntrack, routes};
 use crate::model::change_tracker::FrontendMap;
 use crate::model::{Cidr, Frontend, ServiceModel, parse_family_cidr, ruleset};
 use ipvs::IpvsProxier;
 use nftables::{ClusterCidrs, IpFamily};
 use userspace::UserspaceProxy;
-
-/// The proxy mode.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum ProxyMode {
-    /// DNAT with nftables rules.
-    #[default]
-    Nftables,
-    /// This process copies the traffic.
-    Userspace,
-    /// The kernel's IPVS load balancer.
-    Ipvs,
-}
 
 /// Programs Services for one IP family.
 pub struct Proxier<A = Ipv4Addr> {
@@ -87,12 +73,12 @@ impl<A: IpFamily> Proxier<A> {
         }
 
         if config.mode != ProxyMode::Userspace {
-            let cidr = routes::to_ip_cidr(services);
+            let cidr = routes::to_ip_net(services)?;
             let source = source.map(A::into);
             routes::add_service_route(&handle, cidr, source).await?;
 
             ctx.tasks.spawn_critical(
-                "route of Services",
+                "Service CIDR route",
                 routes::maintain_service_route(cidr, source, ctx.clone()),
             );
         }

@@ -6,18 +6,22 @@
 //! `pkg/proxy/conntrack`.
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use daemon::Context;
+use netlink_packet_core::{DefaultNla, NLM_F_ACK, NLM_F_DUMP};
+use netlink_packet_netfilter::conntrack::{
+    ConntrackAttribute, ConntrackMessage, IPTuple, ProtoTuple, Status, Tuple,
+};
+use netlink_packet_netfilter::{NetfilterMessage, NetfilterMessageInner};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::linux::netlink::{self, NETLINK_NETFILTER, find_attribute};
+use crate::linux::netlink::{self, NETLINK_NETFILTER};
 use crate::model::{Address, Frontend, Protocol, ServiceModel};
-use crate::proxier::nftables::IpFamily;
 
 /// Minimum interval between TCP cleanups. Each scans the kernel's entire table, which takes
 /// milliseconds of CPU.
@@ -30,8 +34,8 @@ pub struct ConntrackEntry<A = Ipv4Addr> {
     pub original_destination: (A, u16),
     /// The source of the reply, which is the endpoint after DNAT.
     pub reply_source: (A, u16),
-    /// The raw original-tuple attribute, which identifies the entry for deletion.
-    original_tuple: Vec<u8>,
+    /// The original tuple, which identifies the entry for deletion.
+    original_tuple: Vec<Tuple>,
 }
 
 /// Returns the UDP frontends that may have stale entries. If `old` is `None`, returns all of them.
@@ -87,17 +91,11 @@ pub fn is_stale<A: Address>(
     })
 }
 
-const CTNETLINK: u16 = 1 << 8;
-const GET: u16 = 1;
-const DELETE: u16 = 2;
-const TUPLE_ORIGINAL: u16 = 1;
-const TUPLE_REPLY: u16 = 2;
-
 /// Deletes the UDP entries that are stale under `model` and returns their number.
 ///
 /// # Errors
 /// Fails if the conntrack table cannot be read.
-pub fn clear_stale_udp<A: IpFamily>(
+pub fn clear_stale_udp<A: Address>(
     frontends: &[Frontend<A>],
     model: &ServiceModel<A>,
 ) -> anyhow::Result<usize> {
@@ -105,7 +103,7 @@ pub fn clear_stale_udp<A: IpFamily>(
         return Ok(0);
     }
 
-    delete_entries::<A>(&[], |attributes| {
+    delete_entries::<A>(Vec::new(), |attributes| {
         parse_entry(attributes, Protocol::Udp).filter(|entry| is_stale(entry, frontends, model))
     })
 }
@@ -118,7 +116,7 @@ pub(crate) struct TcpCleaner<A> {
     wake: watch::Sender<()>,
 }
 
-impl<A: IpFamily> TcpCleaner<A> {
+impl<A: Address> TcpCleaner<A> {
     pub(crate) fn start(ctx: &Context) -> Self {
         let removed = Arc::<Mutex<BTreeSet<A>>>::default();
         let (wake, mut woken) = watch::channel(());
@@ -174,76 +172,123 @@ pub(crate) fn removed_tcp_endpoints<A: Address>(
 }
 
 /// Deletes the unreplied TCP entries for `pods` and returns their number.
-fn delete_unanswered<A: IpFamily>(pods: &BTreeSet<A>) -> anyhow::Result<usize> {
-    const STATUS: u16 = 3;
-    const STATUS_MASK: u16 = 26;
-    const SEEN_REPLY: u32 = 2;
+fn delete_unanswered<A: Address>(pods: &BTreeSet<A>) -> anyhow::Result<usize> {
+    const CTA_STATUS_MASK: u16 = 26;
 
     // Linux 5.15 and later apply this filter in the kernel.
-    let filter = [(STATUS, 0), (STATUS_MASK, SEEN_REPLY)];
-    let filter =
-        filter.map(|(kind, bits)| netlink::encode_attribute(kind, &bits.to_be_bytes())).concat();
+    let mask = Status::SeenReply.bits().to_be_bytes().to_vec();
+    let filter = vec![
+        ConntrackAttribute::CtaStatus(Status::empty()),
+        ConntrackAttribute::Other(DefaultNla::new(CTA_STATUS_MASK, mask)),
+    ];
 
-    delete_entries::<A>(&filter, |attributes| {
-        let status = u32::from_be_bytes(find_attribute(attributes, STATUS)?.1.try_into().ok()?);
+    delete_entries::<A>(filter, |attributes| {
+        let is_unreplied = attributes.iter().any(|attribute| matches!(attribute, ConntrackAttribute::CtaStatus(status) if !status.contains(Status::SeenReply)));
         let entry = parse_entry::<A>(attributes, Protocol::Tcp)?;
-        (pods.contains(&entry.reply_source.0) && status & SEEN_REPLY == 0).then_some(entry)
+        (is_unreplied && pods.contains(&entry.reply_source.0)).then_some(entry)
     })
 }
 
-/// Dumps the table with the attributes in `filter` and deletes the entries that `pick` returns.
-fn delete_entries<A: IpFamily>(
-    filter: &[u8],
-    pick: impl FnMut(&[u8]) -> Option<ConntrackEntry<A>>,
+/// Dumps the table with the attributes in `filter` and deletes the entries that `select` returns.
+fn delete_entries<A: Address>(
+    filter: Vec<ConntrackAttribute>,
+    mut select: impl FnMut(&[ConntrackAttribute]) -> Option<ConntrackEntry<A>>,
 ) -> anyhow::Result<usize> {
-    // The `nfgenmsg` header, which starts with the address family.
-    let family = [A::PROTOCOL as u8, 0, 0, 0];
-    let request = netlink::build_message(CTNETLINK | GET, netlink::DUMP, family, filter);
-    let stale = netlink::read_dump(&netlink::send_request(NETLINK_NETFILTER, &request, 1)?, pick)
-        .context("list conntrack entries")?;
+    let message =
+        |inner| NetfilterMessage::new::<ConntrackMessage>(netlink::netfilter_header::<A>(), inner);
 
-    for entry in &stale {
-        let request = netlink::build_message(
-            CTNETLINK | DELETE,
-            netlink::ACKNOWLEDGE,
-            family,
-            &entry.original_tuple,
-        );
+    let dump = message(ConntrackMessage::Get(filter));
+    let stale = netlink::query(NETLINK_NETFILTER, dump, NLM_F_DUMP, |item: NetfilterMessage| {
+        match item.inner {
+            NetfilterMessageInner::Conntrack(ConntrackMessage::New(attributes)) => {
+                select(&attributes)
+            }
+            _ => None,
+        }
+    })
+    .context("list conntrack entries")?;
 
+    let count = stale.len();
+    for entry in stale {
+        let key = vec![ConntrackAttribute::CtaTupleOrig(entry.original_tuple)];
+        let request = netlink::encode_request(message(ConntrackMessage::Delete(key)), NLM_F_ACK);
         let socket = netlink::send_request(NETLINK_NETFILTER, &request, 1)?;
 
         // Ignore the result, because the entry may have expired already.
         socket.recv_from_full().context("delete a conntrack entry")?;
     }
 
-    Ok(stale.len())
+    Ok(count)
 }
 
-/// Parses an entry. Returns `None` for another protocol.
-fn parse_entry<A: IpFamily>(attributes: &[u8], protocol: Protocol) -> Option<ConntrackEntry<A>> {
-    const ADDRESSES: u16 = 1;
-    const PORTS: u16 = 2;
-    const NUMBER: u16 = 1;
-    const SOURCE_PORT: u16 = 2;
-    const DESTINATION_PORT: u16 = 3;
+/// Parses an entry. Returns `None` for another protocol or IP family.
+fn parse_entry<A: Address>(
+    attributes: &[ConntrackAttribute],
+    protocol: Protocol,
+) -> Option<ConntrackEntry<A>> {
+    let mut original_tuple = None;
+    let mut reply_tuple = None;
+    for attribute in attributes {
+        match attribute {
+            ConntrackAttribute::CtaTupleOrig(tuple) => original_tuple = Some(tuple),
+            ConntrackAttribute::CtaTupleReply(tuple) => reply_tuple = Some(tuple),
+            _ => {}
+        }
+    }
 
-    let parse_tuple = |tuple: &[u8], address: u16, port: u16| {
-        let (_, addresses) = find_attribute(tuple, ADDRESSES)?;
-        let (_, ports) = find_attribute(tuple, PORTS)?;
-        let (_, number) = find_attribute(ports, NUMBER)?;
-        let address = A::from_bytes(find_attribute(addresses, address)?.1)?;
-        let port: [u8; 2] = find_attribute(ports, port)?.1.try_into().ok()?;
+    let original = FiveTuple::parse(original_tuple?);
+    let reply = FiveTuple::parse(reply_tuple?);
+    if original.protocol? != protocol.number() {
+        return None;
+    }
 
-        (number == [protocol.number()]).then(|| (address, u16::from_be_bytes(port)))
-    };
-
-    let (original_tuple, original) = find_attribute(attributes, TUPLE_ORIGINAL)?;
-    let (_, reply) = find_attribute(attributes, TUPLE_REPLY)?;
     Some(ConntrackEntry {
-        original_destination: parse_tuple(original, A::TUPLE + 1, DESTINATION_PORT)?,
-        reply_source: parse_tuple(reply, A::TUPLE, SOURCE_PORT)?,
-        original_tuple: original_tuple.to_vec(),
+        original_destination: (A::from_ip(original.destination?)?, original.destination_port?),
+        reply_source: (A::from_ip(reply.source?)?, reply.source_port?),
+        original_tuple: original_tuple?.clone(),
     })
+}
+
+/// One direction of a connection. A field is `None` if the kernel did not send it.
+#[derive(Default)]
+struct FiveTuple {
+    protocol: Option<u8>,
+    source: Option<IpAddr>,
+    source_port: Option<u16>,
+    destination: Option<IpAddr>,
+    destination_port: Option<u16>,
+}
+
+impl FiveTuple {
+    fn parse(attributes: &[Tuple]) -> Self {
+        let mut tuple = Self::default();
+        for attribute in attributes {
+            match attribute {
+                Tuple::Ip(fields) => fields.iter().for_each(|field| tuple.set_address(field)),
+                Tuple::Proto(fields) => fields.iter().for_each(|field| tuple.set_transport(field)),
+                _ => {}
+            }
+        }
+
+        tuple
+    }
+
+    fn set_address(&mut self, field: &IPTuple) {
+        match *field {
+            IPTuple::SourceAddress(address) => self.source = Some(address),
+            IPTuple::DestinationAddress(address) => self.destination = Some(address),
+            _ => {}
+        }
+    }
+
+    fn set_transport(&mut self, field: &ProtoTuple) {
+        match *field {
+            ProtoTuple::Protocol(protocol) => self.protocol = Some(protocol.into()),
+            ProtoTuple::SourcePort(port) => self.source_port = Some(port),
+            ProtoTuple::DestinationPort(port) => self.destination_port = Some(port),
+            _ => {}
+        }
+    }
 }
 
 #[cfg(test)]
@@ -285,9 +330,31 @@ mod tests {
     }
 
     #[test]
-    fn malformed_conntrack_messages_are_ignored() {
+    fn incomplete_entries_and_other_protocols_are_ignored() {
+        let tuple = |source: (Ipv4Addr, u16), destination: (Ipv4Addr, u16)| {
+            vec![
+                Tuple::Ip(vec![
+                    IPTuple::SourceAddress(source.0.into()),
+                    IPTuple::DestinationAddress(destination.0.into()),
+                ]),
+                Tuple::Proto(vec![
+                    ProtoTuple::Protocol(Protocol::Udp.number().into()),
+                    ProtoTuple::SourcePort(source.1),
+                    ProtoTuple::DestinationPort(destination.1),
+                ]),
+            ]
+        };
+        let service = (Ipv4Addr::new(10, 96, 0, 10), 53);
+        let attributes = [
+            ConntrackAttribute::CtaTupleOrig(tuple(pod(1), service)),
+            ConntrackAttribute::CtaTupleReply(tuple(pod(5), pod(1))),
+        ];
+
+        let entry = parse_entry::<Ipv4Addr>(&attributes, Protocol::Udp).unwrap();
+        assert_eq!((entry.original_destination, entry.reply_source), (service, pod(5)));
+
+        assert_eq!(parse_entry::<Ipv4Addr>(&attributes, Protocol::Tcp), None);
+        assert_eq!(parse_entry::<Ipv4Addr>(&attributes[..1], Protocol::Udp), None);
         assert_eq!(parse_entry::<Ipv4Addr>(&[], Protocol::Udp), None);
-        assert_eq!(parse_entry::<Ipv4Addr>(&[255, 255, 1, 0, 0], Protocol::Udp), None);
-        assert_eq!(parse_entry::<Ipv4Addr>(&[0, 0, 0, 0], Protocol::Udp), None);
     }
 }

@@ -1,12 +1,24 @@
-//! Protocol-independent netlink helpers: framing, attributes, sockets and acknowledgements.
+//! Blocking netlink requests, dumps and acknowledgements. The `netlink-packet-*` crates encode and
+//! decode the messages.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use netlink_packet_core::{
+    DefaultNla, Emitable as _, ErrorBuffer, NLA_HEADER_SIZE, NLM_F_ACK, NLM_F_REQUEST,
+    NLMSG_ALIGNTO, NLMSG_DONE, NLMSG_ERROR, NetlinkBuffer, NetlinkDeserializable, NetlinkHeader,
+    NetlinkMessage, NetlinkPayload, NetlinkSerializable, NlasIterator, Parseable as _,
+};
+use netlink_packet_generic::GenlMessage;
+use netlink_packet_generic::ctrl::nlas::GenlCtrlAttrs;
+use netlink_packet_generic::ctrl::{GenlCtrl, GenlCtrlCmd};
+use netlink_packet_netfilter::{NetfilterHeader, NetfilterProtoFamily};
 pub(crate) use netlink_sys::protocols::{NETLINK_GENERIC, NETLINK_NETFILTER};
 use netlink_sys::{Socket, SocketAddr};
 use nix::sys::socket::{setsockopt, sockopt};
 use nix::sys::time::TimeVal;
+
+use crate::model::Address;
 
 /// Receive timeout for kernel responses.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -16,68 +28,44 @@ const ACKNOWLEDGEMENT_BYTES: usize = 1024;
 
 /// Socket buffer space for other responses.
 const RESPONSE_BUFFER_BYTES: usize = 1 << 20;
-const HEADER_BYTES: usize = 16;
-const ATTRIBUTE_BYTES: usize = 4;
 
-/// Size of the netfilter or generic netlink header that precedes the attributes.
-pub(crate) const FAMILY_BYTES: usize = 4;
-const REQUEST: u16 = 1;
+/// Serializes a request. `flags` are `NLM_F_*` flags in addition to `NLM_F_REQUEST`.
+pub(crate) fn encode_request<M: NetlinkSerializable>(message: M, flags: u16) -> Vec<u8> {
+    let mut request =
+        NetlinkMessage::new(NetlinkHeader::default(), NetlinkPayload::InnerMessage(message));
+    request.header.flags = NLM_F_REQUEST | flags;
+    request.finalize();
 
-/// `NLM_F_ACK`: requests an acknowledgement.
-pub(crate) const ACKNOWLEDGE: u16 = 4;
-
-/// `NLM_F_DUMP`: requests all objects.
-pub(crate) const DUMP: u16 = 0x300;
-
-/// `NLMSG_ERROR`: an acknowledgement or an error.
-const ERROR: u16 = 2;
-
-/// `NLMSG_DONE`: the end of a dump.
-const DONE: u16 = 3;
-
-/// Builds a request message.
-pub(crate) fn build_message(
-    kind: u16,
-    flags: u16,
-    family: [u8; FAMILY_BYTES],
-    attributes: &[u8],
-) -> Vec<u8> {
-    let length = u32::try_from(HEADER_BYTES + FAMILY_BYTES + attributes.len()).unwrap_or(0);
-    let mut message = length.to_ne_bytes().to_vec();
-    message.extend_from_slice(&kind.to_ne_bytes());
-    message.extend_from_slice(&(REQUEST | flags).to_ne_bytes());
-    message.extend_from_slice(&[0; 8]); // The sequence number and port ID.
-    message.extend_from_slice(&family);
-    message.extend_from_slice(attributes);
-
-    message
+    let mut bytes = vec![0; request.buffer_len()];
+    request.serialize(&mut bytes);
+    bytes
 }
 
-/// Encodes an attribute, with padding.
+/// Returns the header of a netfilter message about addresses of family `A`.
+pub(crate) fn netfilter_header<A: Address>() -> NetfilterHeader {
+    let family = if A::ANY.into().is_ipv4() {
+        NetfilterProtoFamily::IPv4
+    } else {
+        NetfilterProtoFamily::IPv6
+    };
+    NetfilterHeader::new(family, 0, 0)
+}
+
+/// Encodes an attribute that no netlink crate has a type for, with padding.
 pub(crate) fn encode_attribute(kind: u16, value: &[u8]) -> Vec<u8> {
-    let length = u16::try_from(ATTRIBUTE_BYTES + value.len()).unwrap_or(0);
-    let mut attribute = length.to_ne_bytes().to_vec();
-    attribute.extend_from_slice(&kind.to_ne_bytes());
-    attribute.extend_from_slice(value);
-    attribute.resize(attribute.len().next_multiple_of(4), 0);
-
-    attribute
+    let attribute = DefaultNla::new(kind, value.to_vec());
+    let mut bytes = vec![0; attribute.buffer_len()];
+    attribute.emit(&mut bytes);
+    bytes
 }
 
-/// Finds an attribute by type. Returns it both with its header and as payload only.
-pub(crate) fn find_attribute(mut rest: &[u8], wanted: u16) -> Option<(&[u8], &[u8])> {
-    const FLAGS: u16 = 0xc000;
-    while let [a, b, c, d, ..] = rest {
-        let length = usize::from(u16::from_ne_bytes([*a, *b]));
-        let body = rest.get(ATTRIBUTE_BYTES..length)?;
-        if u16::from_ne_bytes([*c, *d]) & !FLAGS == wanted {
-            return Some((&rest[..length], body));
-        }
-
-        rest = rest.get(length.next_multiple_of(4)..)?;
-    }
-
-    None
+/// Returns the value of the first attribute of type `kind`.
+pub(crate) fn find_attribute(attributes: &[u8], kind: u16) -> Option<&[u8]> {
+    let attribute = NlasIterator::new(attributes)
+        .map_while(Result::ok)
+        .find(|attribute| attribute.kind() == kind)?;
+    let length = usize::from(attribute.length());
+    attribute.into_inner().get(NLA_HEADER_SIZE..length)
 }
 
 /// Sends `count` messages on a new socket and returns it for reading the responses.
@@ -114,27 +102,49 @@ pub(crate) fn send_on(socket: Socket, messages: &[u8], count: usize) -> anyhow::
     Ok(socket)
 }
 
-/// Reads a dump to its end and collects what `read` parses from each item's attributes.
+/// Sends one request and collects what `select` returns for each response message.
+///
+/// `flags` must be `NLM_F_DUMP` or `NLM_F_ACK`, so that the response has an end. Messages that
+/// cannot be decoded as `R` are skipped.
 ///
 /// # Errors
 /// Fails on a kernel error or timeout.
-pub(crate) fn read_dump<T>(
-    socket: &Socket,
-    mut read: impl FnMut(&[u8]) -> Option<T>,
+pub(crate) fn query<R: NetlinkDeserializable, T>(
+    protocol: isize,
+    request: impl NetlinkSerializable,
+    flags: u16,
+    mut select: impl FnMut(R) -> Option<T>,
 ) -> anyhow::Result<Vec<T>> {
-    let mut found = Vec::new();
+    let socket = send_request(protocol, &encode_request(request, flags), 1)?;
+    let mut selected = Vec::new();
+
     loop {
-        let (response, _) = socket.recv_from_full().context("receive from netlink")?;
-        let mut rest = response.as_slice();
-        while let Some(message) = next_message(&mut rest) {
-            match message.kind {
-                DONE => return Ok(found),
-                // A non-dump request ends with its acknowledgement.
-                ERROR => return message.check_ack().map(|()| found),
-                _ => found.extend(message.body.get(FAMILY_BYTES..).and_then(&mut read)),
+        let (datagram, _) = socket.recv_from_full().context("receive from netlink")?;
+        for message in split_messages(&datagram) {
+            match message.message_type() {
+                NLMSG_DONE => return Ok(selected),
+                NLMSG_ERROR => return check_ack(&message).map(|()| selected),
+                _ => selected.extend(decode(&message).and_then(&mut select)),
             }
         }
     }
+}
+
+/// Returns the ID of a generic netlink family. This makes the kernel load the family's module.
+///
+/// # Errors
+/// Fails if the kernel has no such family.
+pub(crate) fn resolve_generic_family(name: &str) -> anyhow::Result<u16> {
+    let nlas = vec![GenlCtrlAttrs::FamilyName(name.to_owned())];
+    let request = GenlMessage::from_payload(GenlCtrl { cmd: GenlCtrlCmd::GetFamily, nlas });
+
+    let mut ids = query(NETLINK_GENERIC, request, NLM_F_ACK, |response: GenlMessage<GenlCtrl>| {
+        response.payload.nlas.into_iter().find_map(|attribute| match attribute {
+            GenlCtrlAttrs::FamilyId(id) => Some(id),
+            _ => None,
+        })
+    })?;
+    ids.pop().context("the kernel returned no family ID")
 }
 
 /// Waits for `remaining` acknowledgements.
@@ -143,11 +153,10 @@ pub(crate) fn read_dump<T>(
 /// Fails with the errno and sequence number of the first rejected message.
 pub(crate) fn wait_for_acks(socket: &Socket, mut remaining: usize) -> anyhow::Result<()> {
     while remaining > 0 {
-        let (response, _) = socket.recv_from_full().context("receive from netlink")?;
-        let mut rest = response.as_slice();
-        while let Some(message) = next_message(&mut rest) {
-            if message.kind == ERROR {
-                message.check_ack()?;
+        let (datagram, _) = socket.recv_from_full().context("receive from netlink")?;
+        for message in split_messages(&datagram) {
+            if message.message_type() == NLMSG_ERROR {
+                check_ack(&message)?;
                 remaining = remaining.saturating_sub(1);
             }
         }
@@ -156,39 +165,33 @@ pub(crate) fn wait_for_acks(socket: &Socket, mut remaining: usize) -> anyhow::Re
     Ok(())
 }
 
-/// A received netlink message.
-#[derive(Debug, PartialEq, Eq)]
-struct Message<'a> {
-    /// The message type.
-    kind: u16,
-    sequence: u32,
-    /// What follows the header.
-    body: &'a [u8],
-}
-
-impl Message<'_> {
-    /// Converts an `NLMSG_ERROR` message into a result.
-    fn check_ack(&self) -> anyhow::Result<()> {
-        let code = self.body.first_chunk().map_or(0, |code| i32::from_ne_bytes(*code));
-        if code != 0 {
-            let error = std::io::Error::from_raw_os_error(-code);
-            bail!("the kernel rejected message {}: {error}", self.sequence);
-        }
-
-        Ok(())
+/// Converts an `NLMSG_ERROR` message into a result. Its code is 0 for an acknowledgement.
+fn check_ack(message: &NetlinkBuffer<&[u8]>) -> anyhow::Result<()> {
+    let ack = ErrorBuffer::new_checked(message.payload()).context("decode a netlink error")?;
+    if let Some(code) = ack.code() {
+        let error = std::io::Error::from_raw_os_error(-code.get());
+        bail!("the kernel rejected message {}: {error}", message.sequence_number());
     }
+
+    Ok(())
 }
 
-/// Splits the next message off `rest`.
-fn next_message<'a>(rest: &mut &'a [u8]) -> Option<Message<'a>> {
-    let length = usize::try_from(u32::from_ne_bytes(*rest.first_chunk()?)).ok()?;
-    let message = rest.get(..length)?;
-    let body = message.get(HEADER_BYTES..)?;
-    let kind = u16::from_ne_bytes([message[4], message[5]]);
-    let sequence = u32::from_ne_bytes([message[8], message[9], message[10], message[11]]);
+fn decode<R: NetlinkDeserializable>(message: &NetlinkBuffer<&[u8]>) -> Option<R> {
+    let header = NetlinkHeader::parse(message).ok()?;
+    R::deserialize(&header, message.payload())
+        .inspect_err(|error| tracing::debug!(%error, "failed to decode netlink message"))
+        .ok()
+}
 
-    *rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
-    Some(Message { kind, sequence, body })
+/// Returns the messages in a datagram, up to the first malformed one.
+fn split_messages(mut datagram: &[u8]) -> impl Iterator<Item = NetlinkBuffer<&[u8]>> {
+    std::iter::from_fn(move || {
+        let message = NetlinkBuffer::new_checked(datagram).ok()?;
+        let length = usize::try_from(message.length()).ok()?;
+        datagram =
+            datagram.get(length.next_multiple_of(NLMSG_ALIGNTO.into())..).unwrap_or_default();
+        Some(message)
+    })
 }
 
 #[cfg(test)]
@@ -197,15 +200,28 @@ mod tests {
 
     #[test]
     fn malformed_message_stops_parsing() {
-        for length in [0_u8, 3, 15, 21, 255] {
-            let mut bytes = [0; 20];
-            bytes[0] = length;
-            assert_eq!(next_message(&mut bytes.as_slice()), None, "{length}");
+        let payload_lengths = |length: u32| -> Vec<usize> {
+            let datagram = [length.to_ne_bytes().as_slice(), &[0; 16]].concat();
+            split_messages(&datagram).map(|message| message.payload().len()).collect()
+        };
+
+        for length in [0, 3, 15, 21, 255] {
+            assert!(payload_lengths(length).is_empty(), "{length}");
+        }
+        assert_eq!(payload_lengths(20), [4]);
+        assert_eq!(split_messages(&[0; 3]).count(), 0);
+    }
+
+    #[test]
+    fn root_generic_netlink_family_is_resolved() {
+        const GENL_ID_CTRL: u16 = 0x10;
+
+        // Forcing the socket buffer sizes needs `CAP_NET_ADMIN`.
+        if !nix::unistd::geteuid().is_root() {
+            return;
         }
 
-        assert_eq!(next_message(&mut [0_u8; 3].as_slice()), None);
-        let mut bytes = [0; 20];
-        bytes[0] = 20;
-        assert_eq!(next_message(&mut bytes.as_slice()).map(|m| m.body.len()), Some(4));
+        assert_eq!(resolve_generic_family("nlctrl").unwrap(), GENL_ID_CTRL);
+        assert!(resolve_generic_family("no-such-family").is_err());
     }
 }

@@ -7,56 +7,38 @@ use std::time::Duration;
 use anyhow::Context as _;
 use daemon::Context;
 use futures::TryStreamExt as _;
+use ipnet::IpNet;
 use nix::net::if_::if_indextoname;
 use nix::sys::socket::SockaddrStorage;
 use rtnetlink::packet_route::address::AddressAttribute;
 use rtnetlink::packet_route::route::RouteAttribute;
 use rtnetlink::{Handle, RouteMessageBuilder};
 
-use crate::model::{Address, Cidr};
-use crate::proxier::ipvs::DUMMY_INTERFACE;
+use crate::model::{Address, Cidr, parse_ip_net};
+
+/// The dummy interface that holds Service IPs in IPVS mode. It has kube-proxy's name, which other
+/// tools know to ignore.
+pub(crate) const DUMMY_INTERFACE: &str = "kube-ipvs0";
 
 /// Interval at which routes lost with a link or address are restored.
 pub(crate) const RESYNC_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A CIDR of either family, as (address, prefix length).
-pub type IpCidr = (IpAddr, u8);
-
 /// Parses a CIDR such as `10.96.0.0/16` or `fd00:96::/112` and clears its host bits.
 ///
 /// # Errors
-/// Fails if the text is malformed or the prefix length is out of range.
-pub fn parse_cidr(text: &str) -> anyhow::Result<IpCidr> {
-    let bad = || anyhow::anyhow!("{text:?} is not a CIDR like 10.96.0.0/16 or fd00:96::/112");
-    let (address, prefix) = text.trim().split_once('/').ok_or_else(bad)?;
-    let address: IpAddr = address.parse().map_err(|_| bad())?;
-    let prefix: u8 = prefix.parse().map_err(|_| bad())?;
-    let max_prefix = if address.is_ipv4() { 32 } else { 128 };
+/// Fails if the text is malformed, or the prefix length is 0 or out of range.
+pub fn parse_cidr(text: &str) -> anyhow::Result<IpNet> {
+    let cidr = parse_ip_net(text)
+        .with_context(|| format!("{text:?} is not a CIDR like 10.96.0.0/16 or fd00:96::/112"))?;
+    let max_prefix = cidr.max_prefix_len();
+    anyhow::ensure!(cidr.prefix_len() > 0, "{text:?}: the prefix must be /1 to /{max_prefix}");
 
-    anyhow::ensure!(
-        (1..=max_prefix).contains(&prefix),
-        "{text:?}: the prefix must be /1 to /{max_prefix}"
-    );
-
-    Ok((network_address(address, prefix), prefix))
+    Ok(cidr.trunc())
 }
 
-/// Returns the network address of `address/prefix`.
-pub(crate) fn network_address(address: IpAddr, prefix: u8) -> IpAddr {
-    let bits = |max_prefix: u8| u32::from(max_prefix.saturating_sub(prefix));
-    match address {
-        IpAddr::V4(a) => {
-            Ipv4Addr::from(u32::from(a) & u32::MAX.checked_shl(bits(32)).unwrap_or(0)).into()
-        }
-        IpAddr::V6(a) => {
-            Ipv6Addr::from(u128::from(a) & u128::MAX.checked_shl(bits(128)).unwrap_or(0)).into()
-        }
-    }
-}
-
-/// Converts a CIDR to the form used for routes.
-pub(crate) fn to_ip_cidr<A: Address>(cidr: Cidr<A>) -> IpCidr {
-    (network_address(cidr.base.into(), cidr.prefix), cidr.prefix)
+/// Converts a CIDR to the form used for routes, without host bits.
+pub(crate) fn to_ip_net<A: Address>(cidr: Cidr<A>) -> anyhow::Result<IpNet> {
+    Ok(IpNet::new(cidr.base.into(), cidr.prefix)?.trunc())
 }
 
 /// Returns the address at `offset` in the first of the comma-separated CIDRs.
@@ -64,7 +46,7 @@ pub(crate) fn to_ip_cidr<A: Address>(cidr: Cidr<A>) -> IpCidr {
 /// # Errors
 /// Fails if that CIDR is invalid.
 pub fn address_at(cidrs: &str, offset: u8) -> anyhow::Result<IpAddr> {
-    Ok(match parse_cidr(cidrs.split(',').next().unwrap_or(cidrs))?.0 {
+    Ok(match parse_cidr(cidrs.split(',').next().unwrap_or(cidrs))?.addr() {
         IpAddr::V4(base) => Ipv4Addr::from(u32::from(base) + u32::from(offset)).into(),
         IpAddr::V6(base) => Ipv6Addr::from(u128::from(base) + u128::from(offset)).into(),
     })
@@ -149,12 +131,12 @@ pub(crate) fn write_sysctl(name: &str, value: &str) -> anyhow::Result<()> {
 /// Fails if the route cannot be added.
 pub(crate) async fn add_service_route(
     handle: &Handle,
-    (base, prefix): IpCidr,
+    cidr: IpNet,
     source: Option<IpAddr>,
 ) -> anyhow::Result<()> {
     let index = loopback(handle).await?;
     let mut route = RouteMessageBuilder::<IpAddr>::new()
-        .destination_prefix(base, prefix)?
+        .destination_prefix(cidr.addr(), cidr.prefix_len())?
         .output_interface(index);
 
     if let Some(source) = source {
@@ -170,7 +152,7 @@ pub(crate) async fn add_service_route(
 /// # Errors
 /// Fails if rtnetlink cannot be opened.
 pub(crate) async fn maintain_service_route(
-    cidr: IpCidr,
+    cidr: IpNet,
     source: Option<IpAddr>,
     ctx: Context,
 ) -> anyhow::Result<()> {
@@ -197,8 +179,10 @@ pub(crate) async fn maintain_service_route(
 pub async fn remove_service_routes(cidrs: &str, ctx: &Context) -> anyhow::Result<()> {
     let handle = connect_rtnetlink(ctx)?;
     for cidr in cidrs.split(',') {
-        let (base, prefix) = parse_cidr(cidr)?;
-        let route = RouteMessageBuilder::<IpAddr>::new().destination_prefix(base, prefix)?.build();
+        let cidr = parse_cidr(cidr)?;
+        let route = RouteMessageBuilder::<IpAddr>::new()
+            .destination_prefix(cidr.addr(), cidr.prefix_len())?
+            .build();
         match handle.route().del(route).execute().await {
             Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == -libc::ESRCH => {}
             other => other.context("remove the Service CIDR route")?,
@@ -285,11 +269,12 @@ mod tests {
             ("fd00:96::7/112", "fd00:96::/112"),
             ("fd00:96::7/64", "fd00:96::/64"),
         ] {
-            let (base, prefix) = parse_cidr(text).unwrap();
-            assert_eq!(format!("{base}/{prefix}"), wanted);
+            assert_eq!(parse_cidr(text).unwrap().to_string(), wanted);
         }
 
-        for text in ["10.96.0.0", "10.96.0.0/0", "10.96.0.0/33", "fd00::/129", "fd00::"] {
+        for text in
+            ["10.96.0.0", "010.96.0.0/16", "10.96.0.0/0", "10.96.0.0/33", "fd00::/129", "fd00::"]
+        {
             assert!(parse_cidr(text).is_err(), "{text}");
         }
         assert_eq!(address_at("fd00:96::/112,10.96.0.0/16", 10).unwrap().to_string(), "fd00:96::a");

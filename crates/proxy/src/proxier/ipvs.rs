@@ -13,19 +13,12 @@ use futures::TryStreamExt as _;
 use rtnetlink::packet_route::address::AddressAttribute;
 use rtnetlink::{Handle, LinkDummy};
 
-use crate::linux::routes::{self, connect_rtnetlink, link_index};
+use crate::linux::routes::{self, DUMMY_INTERFACE, connect_rtnetlink, link_index};
 use crate::model::{Frontend, Protocol, ServiceEndpoint, ServiceModel};
 use crate::proxier::nftables::IpFamily;
 
 mod netlink;
 
-/// The dummy interface that holds Service IPs. It has kube-proxy's name, which other tools know to
-/// ignore.
-pub(crate) const DUMMY_INTERFACE: &str = "kube-ipvs0";
-
-/// The IPVS schedulers that Linux provides.
-pub(crate) const SCHEDULERS: [&str; 14] =
-    ["rr", "wrr", "lc", "wlc", "fo", "ovf", "lblc", "lblcr", "dh", "sh", "mh", "sed", "nq", "twos"];
 const WEIGHT: u32 = 1;
 
 /// The sysctls that IPVS mode requires.

@@ -71,10 +71,6 @@ pub trait IpFamily: Address {
     #[doc(hidden)]
     const PORT_UNREACHABLE: u32;
 
-    /// The conntrack tuple attribute of the source address. The destination's is the next number.
-    #[doc(hidden)]
-    const TUPLE: u16;
-
     /// The loopback CIDR.
     #[doc(hidden)]
     const LOOPBACK: Cidr<Self>;
@@ -89,7 +85,6 @@ impl IpFamily for Ipv4Addr {
     const TYPE: DataType = ADDRESS;
     const SOURCE: u32 = 12;
     const PORT_UNREACHABLE: u32 = 3;
-    const TUPLE: u16 = 1;
     const LOOPBACK: Cidr = Cidr { base: Ipv4Addr::LOCALHOST, prefix: 8 };
 
     fn from_bytes(bytes: &[u8]) -> Option<Self> {
@@ -102,7 +97,6 @@ impl IpFamily for Ipv6Addr {
     const TYPE: DataType = DataType(8, 16);
     const SOURCE: u32 = 8;
     const PORT_UNREACHABLE: u32 = 4;
-    const TUPLE: u16 = 3;
     const LOOPBACK: Cidr<Self> = Cidr { base: Ipv6Addr::LOCALHOST, prefix: 128 };
 
     fn from_bytes(bytes: &[u8]) -> Option<Self> {

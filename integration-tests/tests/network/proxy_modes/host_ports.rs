@@ -2,7 +2,7 @@
 
 use std::net::{Ipv4Addr, UdpSocket};
 
-use proxy::proxier::ProxyMode;
+use proxy::config::ProxyMode;
 use serde_json::json;
 use testkit::fake_api::FakeApi;
 

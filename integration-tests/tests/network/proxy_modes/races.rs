@@ -6,8 +6,8 @@ use std::sync::mpsc::{TryRecvError, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use proxy::config::ProxyMode;
 use proxy::model::{Cidr, Frontend, Masquerade, Protocol, ServiceEndpoint, ServiceModel};
-use proxy::proxier::ProxyMode;
 
 use super::netns::{Netns, TIMEOUT, ip, probe};
 use super::{CLIENT, CLUSTER_IP, NODE, TestProxy, model, rules};

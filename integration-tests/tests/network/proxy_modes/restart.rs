@@ -4,8 +4,8 @@ use std::net::{Ipv4Addr, UdpSocket};
 use std::process::Command;
 use std::sync::mpsc::{TrySendError, sync_channel};
 
+use proxy::config::ProxyMode;
 use proxy::model::{Cidr, Masquerade};
-use proxy::proxier::ProxyMode;
 use proxy::proxier::nftables::ClusterCidrs;
 
 use super::netns::{Netns, TIMEOUT, probe};

@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Context as _;
+use netlink_packet_core::{DecodeError, Emitable, NLM_F_ACK, NLM_F_DUMP, ParseableParametrized};
+use netlink_packet_generic::{GenlFamily, GenlHeader, GenlMessage};
 
 use super::{IpvsOp, IpvsTable, VirtualServer, VirtualServerConfig};
 use crate::linux::netlink::{self, NETLINK_GENERIC, encode_attribute, find_attribute};
@@ -49,40 +51,91 @@ const INACTIVE: u16 = 8;
 /// The NAT forwarding method, `IP_VS_CONN_F_MASQ`.
 const MASQUERADE: u32 = 0;
 
+/// The payload of an IPVS message.
+#[derive(Debug)]
+struct IpvsMessage {
+    command: u8,
+    /// The encoded attributes.
+    attributes: Vec<u8>,
+}
+
+impl IpvsMessage {
+    /// Adds the generic netlink header.
+    fn into_generic(self, family_id: u16) -> GenlMessage<Self> {
+        let mut message = GenlMessage::from_payload(self);
+        message.set_resolved_family_id(family_id);
+        message
+    }
+}
+
+impl GenlFamily for IpvsMessage {
+    fn family_name() -> &'static str {
+        "IPVS"
+    }
+
+    fn command(&self) -> u8 {
+        self.command
+    }
+
+    fn version(&self) -> u8 {
+        VERSION
+    }
+}
+
+impl Emitable for IpvsMessage {
+    fn buffer_len(&self) -> usize {
+        self.attributes.len()
+    }
+
+    fn emit(&self, buffer: &mut [u8]) {
+        buffer[..self.attributes.len()].copy_from_slice(&self.attributes);
+    }
+}
+
+impl ParseableParametrized<[u8], GenlHeader> for IpvsMessage {
+    fn parse_with_param(buffer: &[u8], header: GenlHeader) -> Result<Self, DecodeError> {
+        Ok(Self { command: header.cmd, attributes: buffer.to_vec() })
+    }
+}
+
+/// A real server as the kernel reports it.
+#[derive(Debug, PartialEq, Eq)]
+struct RealServer<A> {
+    endpoint: ServiceEndpoint<A>,
+    weight: u32,
+    /// The active and inactive connections.
+    connections: u32,
+}
+
 /// Resolves the generic netlink family ID of IPVS, which makes the kernel load the module.
 pub(super) fn family_id() -> anyhow::Result<u16> {
-    const CONTROL: u16 = 0x10;
-    const GET_FAMILY: u8 = 3;
-    const ID: u16 = 1;
-    const NAME: u16 = 2;
-
-    let name_attribute = encode_attribute(NAME, b"IPVS\0");
-    let head = [GET_FAMILY, VERSION, 0, 0];
-    let message = netlink::build_message(CONTROL, netlink::ACKNOWLEDGE, head, &name_attribute);
-
-    let response =
-        netlink::read_dump(&netlink::send_request(NETLINK_GENERIC, &message, 1)?, |attributes| {
-            Some(u16::from_ne_bytes(find_attribute(attributes, ID)?.1.try_into().ok()?))
-        });
-
-    let id = response.ok().and_then(|mut found| found.pop());
+    let id = netlink::resolve_generic_family(IpvsMessage::family_name()).ok();
     id.context("this kernel has no IPVS: load the module ip_vs, or set `mode` to \"nftables\"")
+}
+
+/// Sends a dump request and collects what `parse` returns for each item's attributes.
+fn dump<T>(
+    family_id: u16,
+    request: IpvsMessage,
+    parse: impl Fn(&[u8]) -> Option<T>,
+) -> anyhow::Result<Vec<T>> {
+    let parse = |item: GenlMessage<IpvsMessage>| parse(&item.payload.attributes);
+    netlink::query(NETLINK_GENERIC, request.into_generic(family_id), NLM_F_DUMP, parse)
 }
 
 /// Lists the virtual servers of one IP family with their real servers.
 pub(super) fn list_table<A: IpFamily>() -> anyhow::Result<IpvsTable<A>> {
-    let message =
-        netlink::build_message(family_id()?, netlink::DUMP, [GET_SERVICE, VERSION, 0, 0], &[]);
-    let socket = netlink::send_request(NETLINK_GENERIC, &message, 1)?;
-
-    let mut table: IpvsTable<A> = netlink::read_dump(&socket, parse_virtual_server)
+    let request = IpvsMessage { command: GET_SERVICE, attributes: Vec::new() };
+    let mut table: IpvsTable<A> = dump(family_id()?, request, parse_virtual_server)
         .context("list virtual servers")?
         .into_iter()
         .collect();
 
     for (server, service) in &mut table {
-        service.real_servers =
-            list_real_servers(server)?.into_iter().map(|(pod, weight, _)| (pod, weight)).collect();
+        service.real_servers = list_real_servers(server)?
+            .into_iter()
+            .map(|real| (real.endpoint, real.weight))
+            .collect();
     }
 
     Ok(table)
@@ -94,28 +147,17 @@ pub(super) fn active_real_servers<'a, A: IpFamily>(
 ) -> anyhow::Result<BTreeSet<(VirtualServer<A>, ServiceEndpoint<A>)>> {
     let mut found = BTreeSet::new();
     for server in servers {
-        let busy =
-            list_real_servers(server)?.into_iter().filter(|(_, _, connections)| *connections > 0);
-        found.extend(busy.map(|(pod, ..)| (*server, pod)));
+        let busy = list_real_servers(server)?.into_iter().filter(|real| real.connections > 0);
+        found.extend(busy.map(|real| (*server, real.endpoint)));
     }
 
     Ok(found)
 }
 
 /// Lists a virtual server's real servers with their weights and connection counts.
-fn list_real_servers<A: IpFamily>(
-    server: &VirtualServer<A>,
-) -> anyhow::Result<Vec<(ServiceEndpoint<A>, u32, u32)>> {
-    let service_attribute = encode_attribute(SERVICE, &encode_server_key(server));
-    let message = netlink::build_message(
-        family_id()?,
-        netlink::DUMP,
-        [GET_DEST, VERSION, 0, 0],
-        &service_attribute,
-    );
-
-    let socket = netlink::send_request(NETLINK_GENERIC, &message, 1)?;
-    netlink::read_dump(&socket, parse_real_server)
+fn list_real_servers<A: IpFamily>(server: &VirtualServer<A>) -> anyhow::Result<Vec<RealServer<A>>> {
+    let attributes = encode_attribute(SERVICE, &encode_server_key(server));
+    dump(family_id()?, IpvsMessage { command: GET_DEST, attributes }, parse_real_server)
         .context("list the real servers of a virtual server")
 }
 
@@ -126,17 +168,14 @@ pub(super) fn apply<A: IpFamily>(ops: &[IpvsOp<A>]) -> anyhow::Result<()> {
     }
 
     let family = family_id()?;
-    let message = |op: &IpvsOp<A>| {
-        let (command, body) = encode_op(op);
-        netlink::build_message(family, netlink::ACKNOWLEDGE, [command, VERSION, 0, 0], &body)
-    };
+    let message = |op| netlink::encode_request(encode_op(op).into_generic(family), NLM_F_ACK);
 
     let messages: Vec<u8> = ops.iter().flat_map(message).collect();
     let socket = netlink::send_request(NETLINK_GENERIC, &messages, ops.len())?;
     netlink::wait_for_acks(&socket, ops.len()).context("change virtual servers")
 }
 
-fn encode_op<A: IpFamily>(op: &IpvsOp<A>) -> (u8, Vec<u8>) {
+fn encode_op<A: IpFamily>(op: &IpvsOp<A>) -> IpvsMessage {
     let number = |kind: u16, value: u32| encode_attribute(kind, &value.to_ne_bytes());
     let encode_service = |server: &VirtualServer<A>, service: &VirtualServerConfig<A>| {
         let persistent = if service.persistence_s > 0 { PERSISTENT } else { 0 };
@@ -173,7 +212,7 @@ fn encode_op<A: IpFamily>(op: &IpvsOp<A>) -> (u8, Vec<u8>) {
         .concat()
     };
 
-    match op {
+    let (command, attributes) = match op {
         IpvsOp::AddServer(server, service) => (NEW_SERVICE, encode_service(server, service)),
         IpvsOp::UpdateServer(server, service) => (SET_SERVICE, encode_service(server, service)),
         IpvsOp::RemoveServer(server) => {
@@ -186,7 +225,9 @@ fn encode_op<A: IpFamily>(op: &IpvsOp<A>) -> (u8, Vec<u8>) {
             (SET_DEST, target(server, pod, Some(*weight)))
         }
         IpvsOp::RemoveRealServer(server, pod) => (DEL_DEST, target(server, pod, None)),
-    }
+    };
+
+    IpvsMessage { command, attributes }
 }
 
 /// Encodes the attributes that identify a virtual server.
@@ -201,19 +242,19 @@ fn encode_server_key<A: IpFamily>(server: &VirtualServer<A>) -> Vec<u8> {
 }
 
 fn read_bytes<const N: usize>(attributes: &[u8], kind: u16) -> Option<[u8; N]> {
-    find_attribute(attributes, kind)?.1.first_chunk().copied()
+    find_attribute(attributes, kind)?.first_chunk().copied()
 }
 
 /// The kernel pads addresses of both families to 16 bytes.
 fn read_address<A: IpFamily>(attributes: &[u8], kind: u16) -> Option<A> {
-    A::from_bytes(find_attribute(attributes, kind)?.1.get(..size_of::<A>())?)
+    A::from_bytes(find_attribute(attributes, kind)?.get(..size_of::<A>())?)
 }
 
 /// Parses a virtual server. Returns `None` for another IP family or a firewall-mark service.
 fn parse_virtual_server<A: IpFamily>(
     message: &[u8],
 ) -> Option<(VirtualServer<A>, VirtualServerConfig<A>)> {
-    let (_, attributes) = find_attribute(message, SERVICE)?;
+    let attributes = find_attribute(message, SERVICE)?;
     if u16::from_ne_bytes(read_bytes(attributes, FAMILY)?) != A::PROTOCOL as u16 {
         return None;
     }
@@ -224,7 +265,7 @@ fn parse_virtual_server<A: IpFamily>(
         port: u16::from_be_bytes(read_bytes(attributes, PORT)?),
     };
 
-    let (_, scheduler) = find_attribute(attributes, SCHEDULER)?;
+    let scheduler = find_attribute(attributes, SCHEDULER)?;
     let scheduler = String::from_utf8_lossy(scheduler).trim_end_matches('\0').to_owned();
     let persistent = u32::from_ne_bytes(read_bytes(attributes, FLAGS)?) & PERSISTENT > 0;
     let timeout_s = u32::from_ne_bytes(read_bytes(attributes, TIMEOUT)?);
@@ -234,14 +275,18 @@ fn parse_virtual_server<A: IpFamily>(
 }
 
 /// Parses a real server with its weight and connection count.
-fn parse_real_server<A: IpFamily>(message: &[u8]) -> Option<(ServiceEndpoint<A>, u32, u32)> {
-    let (_, attributes) = find_attribute(message, DEST)?;
+fn parse_real_server<A: IpFamily>(message: &[u8]) -> Option<RealServer<A>> {
+    let attributes = find_attribute(message, DEST)?;
     let number = |kind: u16| Some(u32::from_ne_bytes(read_bytes(attributes, kind)?));
     let address = read_address(attributes, DEST_ADDRESS)?;
     let port = u16::from_be_bytes(read_bytes(attributes, DEST_PORT)?);
     let connections = number(ACTIVE)?.saturating_add(number(INACTIVE)?);
 
-    Some((ServiceEndpoint { address, port }, number(WEIGHT)?, connections))
+    Some(RealServer {
+        endpoint: ServiceEndpoint { address, port },
+        weight: number(WEIGHT)?,
+        connections,
+    })
 }
 
 #[cfg(test)]
@@ -251,14 +296,32 @@ mod tests {
     use super::*;
 
     #[test]
+    #[cfg(target_endian = "little")]
+    fn request_has_the_layout_of_linux_ip_vs_h() {
+        let server = VirtualServer { address: Ipv4Addr::new(10, 96, 0, 9), protocol: 17, port: 53 };
+        let message = encode_op(&IpvsOp::RemoveServer(server)).into_generic(0x21);
+
+        let expected: [&[u8]; 7] = [
+            &[56, 0, 0, 0, 0x21, 0, 5, 0, 0, 0, 0, 0, 0, 0, 0, 0], // nlmsghdr
+            &[3, 1, 0, 0],                                         // genlmsghdr
+            &[36, 0, 1, 0],                                        // IPVS_CMD_ATTR_SERVICE
+            &[6, 0, 1, 0, 2, 0, 0, 0],                             // AF_INET
+            &[6, 0, 2, 0, 17, 0, 0, 0],                            // UDP
+            &[8, 0, 3, 0, 10, 96, 0, 9],                           // address
+            &[6, 0, 4, 0, 0, 53, 0, 0],                            // port
+        ];
+        assert_eq!(netlink::encode_request(message, NLM_F_ACK), expected.concat());
+    }
+
+    #[test]
     fn virtual_server_round_trips() {
         let server = VirtualServer { address: Ipv4Addr::new(10, 96, 0, 9), protocol: 17, port: 53 };
         for persistence_s in [0, 60] {
             let scheduler = "wlc".to_owned();
             let pods = BTreeMap::new();
             let config = VirtualServerConfig { scheduler, persistence_s, real_servers: pods };
-            let (_, message) = encode_op(&IpvsOp::AddServer(server, config.clone()));
-            assert_eq!(parse_virtual_server(&message), Some((server, config)));
+            let message = encode_op(&IpvsOp::AddServer(server, config.clone()));
+            assert_eq!(parse_virtual_server(&message.attributes), Some((server, config)));
         }
 
         assert_eq!(parse_virtual_server::<Ipv4Addr>(&[]), None);

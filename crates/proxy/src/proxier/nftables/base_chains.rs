@@ -5,7 +5,12 @@
 //! doubled where a miss would persist.
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::ffi::{CStr, CString};
+
+use netlink_packet_core::{NLM_F_DUMP, NetlinkDeserializable, NetlinkHeader};
+use netlink_packet_netfilter::NetfilterMessage;
+use netlink_packet_netfilter::nftables::{self as messages, NfTablesMessage};
 
 use super::expr::jump;
 use super::{
@@ -85,16 +90,12 @@ pub(crate) fn replace_table<A: IpFamily>(
 /// Deletes the rules, then the sets, then the regular chains, because referenced objects cannot be
 /// deleted.
 fn clear<A: IpFamily>(batch: &mut Batch, table: &Table, name: &'static CStr) -> anyhow::Result<()> {
-    // The dump request type, and the attribute that holds an object's name.
-    const CHAINS: (u16, u16) = (4, 3);
-    const SETS: (u16, u16) = (10, 2);
-
-    let chains = list_names::<A>(name, CHAINS)?;
+    let chains = list_names::<A>(name, ObjectKind::Chain)?;
     for chain in &chains {
         batch.add(&Rule::new(&Chain::new(chain, table)), MsgType::Del);
     }
 
-    for set in list_names::<A>(name, SETS)? {
+    for set in list_names::<A>(name, ObjectKind::Set)? {
         let set = Set { table: name, ..Set::named::<A>(&set, 0, NUMBER, None) };
         batch.add(&SetMessage(&set, SetOp::Delete), MsgType::Add);
     }
@@ -108,23 +109,52 @@ fn clear<A: IpFamily>(batch: &mut Batch, table: &Table, name: &'static CStr) -> 
     Ok(())
 }
 
-/// Lists the names of a table's chains or sets.
-fn list_names<A: IpFamily>(
-    table: &CStr,
-    (get, name): (u16, u16),
-) -> anyhow::Result<BTreeSet<CString>> {
-    const NFTABLES: u16 = 10 << 8;
-    const TABLE: u16 = 1;
+#[derive(Clone, Copy)]
+enum ObjectKind {
+    Chain,
+    Set,
+}
 
-    let request =
-        netlink::build_message(NFTABLES | get, netlink::DUMP, [A::PROTOCOL as u8, 0, 0, 0], &[]);
-    let names = netlink::read_dump(
-        &netlink::send_request(netlink::NETLINK_NETFILTER, &request, 1)?,
-        |item| {
-            let text =
-                |kind| CStr::from_bytes_until_nul(netlink::find_attribute(item, kind)?.1).ok();
-            text(name).filter(|_| text(TABLE) == Some(table)).map(CStr::to_owned)
-        },
-    )?;
+/// The undecoded attributes of a chain or set.
+///
+/// `NfTablesMessage` rejects a whole set if it cannot decode one of its expressions. A dump includes
+/// other programs' tables, and we need only the names.
+struct RawAttributes(Vec<u8>);
+
+impl NetlinkDeserializable for RawAttributes {
+    type Error = Infallible;
+
+    fn deserialize(_: &NetlinkHeader, payload: &[u8]) -> Result<Self, Infallible> {
+        const NFGENMSG_BYTES: usize = 4;
+        Ok(Self(payload.get(NFGENMSG_BYTES..).unwrap_or_default().to_vec()))
+    }
+}
+
+/// Lists the names of a table's chains or sets.
+fn list_names<A: IpFamily>(table: &CStr, kind: ObjectKind) -> anyhow::Result<BTreeSet<CString>> {
+    /// `NFTA_CHAIN_TABLE` and `NFTA_SET_TABLE`.
+    const TABLE: u16 = 1;
+    const NFTA_SET_NAME: u16 = 2;
+    const NFTA_CHAIN_NAME: u16 = 3;
+
+    let (get, name) = match kind {
+        ObjectKind::Chain => (
+            NfTablesMessage::GetChain(messages::ChainMessage { attributes: Vec::new() }),
+            NFTA_CHAIN_NAME,
+        ),
+        ObjectKind::Set => (
+            NfTablesMessage::GetSet(messages::SetMessage { attributes: Vec::new() }),
+            NFTA_SET_NAME,
+        ),
+    };
+
+    let request = NetfilterMessage::new(netlink::netfilter_header::<A>(), get);
+    let name_in_table = |RawAttributes(attributes)| {
+        let text =
+            |kind| CStr::from_bytes_until_nul(netlink::find_attribute(&attributes, kind)?).ok();
+        text(name).filter(|_| text(TABLE) == Some(table)).map(CStr::to_owned)
+    };
+
+    let names = netlink::query(netlink::NETLINK_NETFILTER, request, NLM_F_DUMP, name_in_table)?;
     Ok(names.into_iter().collect())
 }

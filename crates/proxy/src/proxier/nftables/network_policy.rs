@@ -5,11 +5,11 @@ use std::ffi::{CStr, CString};
 
 use anyhow::Context as _;
 
+use crate::config::ProxyMode;
 use crate::model::Cidr;
 use crate::network_policy::{
     self, AllowRule, CompiledPolicies, Direction, LOCAL_PODS_SET, Peers, PolicyOp,
 };
-use crate::proxier::ProxyMode;
 use crate::proxier::nftables::expr::{
     SOURCE, compare, compare_by, destination, destination_port, expr, is_local_address, is_spoofed,
     lookup, lookup_inverted, mask, protocol, source,

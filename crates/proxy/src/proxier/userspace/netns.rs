@@ -16,7 +16,7 @@ use rtnetlink::{Handle, LinkUnspec, LinkVeth, RouteMessageBuilder};
 use tokio::sync::oneshot;
 
 use crate::linux::routes::{
-    connect_rtnetlink, host_prefix_len, link_index, to_ip_cidr, write_sysctl,
+    connect_rtnetlink, host_prefix_len, link_index, to_ip_net, write_sysctl,
 };
 use crate::model::Cidr;
 use crate::proxier::nftables::{IpFamily, USERSPACE_VETH};
@@ -146,8 +146,10 @@ impl<A: IpFamily> ServiceNetns<A> {
 
     /// Builds the host's route to a CIDR and the namespace's local route for it.
     fn routes(&self, cidr: Cidr<A>) -> anyhow::Result<(RouteMessage, RouteMessage)> {
-        let (base, prefix) = to_ip_cidr(cidr);
-        let to = || RouteMessageBuilder::<IpAddr>::new().destination_prefix(base, prefix);
+        let cidr = to_ip_net(cidr)?;
+        let to = || {
+            RouteMessageBuilder::<IpAddr>::new().destination_prefix(cidr.addr(), cidr.prefix_len())
+        };
         let mut host_route = to()?.output_interface(self.gateway.0).gateway(self.gateway.1)?;
 
         if let Some(source) = self.source {

@@ -12,12 +12,11 @@ use daemon::{Backoff, Context};
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 
-use crate::config::DualStackCidrs;
-use crate::model::Cidr;
+use crate::config::{DualStackCidrs, ProxyMode};
+use crate::model::{Cidr, to_family_cidr};
 use crate::network_policy::{CompiledPolicies, diff, index_keys_for_node, required_label};
 use crate::pod_network::pod_cidrs;
 use crate::predicates::{notify_on_change, same_node, same_pod};
-use crate::proxier::ProxyMode;
 use crate::proxier::nftables::{self, IpFamily};
 
 /// The index of policies by [`required_label`].
@@ -175,10 +174,9 @@ async fn sync_family<A: IpFamily>(
         }
     }
 
-    let node_cidr = cache.get::<Node>("", node).and_then(|node| {
-        let mut node_cidr = pod_cidrs(&node).into_iter();
-        node_cidr.find_map(|(base, prefix)| A::from_ip(base).map(|base| Cidr { base, prefix }))
-    });
+    let node_cidr = cache
+        .get::<Node>("", node)
+        .and_then(|node| pod_cidrs(&node).into_iter().find_map(to_family_cidr));
 
     let old = applied.take();
     let new = AppliedPolicies { policies, node_cidr };
