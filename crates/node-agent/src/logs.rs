@@ -56,7 +56,7 @@ impl LogFormatter {
     }
 
     fn write_line(&mut self, line: &[u8], out: &mut Vec<u8>) {
-        let Some((time, partial, text)) = parse_cri_line(line) else { return };
+        let Some(CriLine { time, partial, text }) = parse_cri_line(line) else { return };
         if let Some(since) = self.options.since
             && parse_timestamp(time).is_none_or(|t| t < since)
         {
@@ -84,8 +84,17 @@ impl LogFormatter {
     }
 }
 
-/// Splits a CRI log line into timestamp, partial flag and text. Returns `None` if it is malformed.
-fn parse_cri_line(line: &[u8]) -> Option<(&[u8], bool, &[u8])> {
+/// One line of a CRI log file.
+struct CriLine<'a> {
+    /// The RFC 3339 timestamp.
+    time: &'a [u8],
+    /// Whether the container's line continues in the next one.
+    partial: bool,
+    text: &'a [u8],
+}
+
+/// Parses a CRI log line. Returns `None` if it is malformed.
+fn parse_cri_line(line: &[u8]) -> Option<CriLine<'_>> {
     let line = line.strip_suffix(b"\n").unwrap_or(line);
     let mut fields = line.splitn(4, |b| *b == b' ');
     let time = fields.next()?;
@@ -94,7 +103,7 @@ fn parse_cri_line(line: &[u8]) -> Option<(&[u8], bool, &[u8])> {
     let text = fields.next().unwrap_or_default();
     let partial = tags.split(|b| *b == b':').next() == Some(b"P");
 
-    Some((time, partial, text))
+    Some(CriLine { time, partial, text })
 }
 
 fn parse_timestamp(time: &[u8]) -> Option<Timestamp> {

@@ -28,7 +28,7 @@ use serde_json::{Map, Value, json};
 use tokio::sync::{Notify, watch};
 
 use crate::cm::allocatable::NodeAllocatableConfig;
-use crate::cm::device_manager::DeviceManager;
+use crate::cm::device_manager::{DeviceCount, DeviceManager};
 use crate::host::machine_info::MachineInfo;
 use crate::host::{cgroup, cni};
 use crate::pod::eviction::EvictionSignal;
@@ -147,7 +147,7 @@ pub struct ObservedNode {
     /// The images on the node.
     pub images: Vec<Image>,
     /// The total and healthy device counts of each device plugin resource.
-    pub devices: BTreeMap<String, (usize, usize)>,
+    pub devices: BTreeMap<String, DeviceCount>,
     /// The CSI volumes that are in use or about to be.
     pub volumes: Vec<String>,
     /// The resources that are under pressure.
@@ -208,7 +208,7 @@ pub fn build_status(
         }
     }
 
-    for (resource, (total, healthy)) in &observed.devices {
+    for (resource, DeviceCount { total, healthy }) in &observed.devices {
         capacity.insert(resource.clone(), Text(total.to_string()));
         allocatable.insert(resource.clone(), Text(healthy.to_string()));
     }
@@ -837,7 +837,10 @@ mod tests {
         let patch = status_patch(&new, &last, at(9)).unwrap();
         assert_eq!(patch["status"]["allocatable"].get("example.com/toy"), Some(&Value::Null));
 
-        let offered = ObservedNode { devices: [(resource_name(), (3, 2))].into(), ..observed("") };
+        let offered = ObservedNode {
+            devices: [(resource_name(), DeviceCount { total: 3, healthy: 2 })].into(),
+            ..observed("")
+        };
         let offered = build_status(Some(&last), &settings(), &machine(), &offered, at(9));
         assert_eq!(offered.capacity.unwrap()[&resource_name()].0, "3");
         assert_eq!(offered.allocatable.unwrap()[&resource_name()].0, "2");

@@ -87,6 +87,15 @@ pub struct Image {
     pub user: ImageUser,
 }
 
+/// The result of a command that ran in a container.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ExecOutput {
+    /// The exit code.
+    pub exit_code: i32,
+    /// Standard output followed by standard error.
+    pub output: Vec<u8>,
+}
+
 /// Settings of the runtime's CRI plugin. A field is empty if the runtime does not report it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CriConfig {
@@ -558,7 +567,7 @@ impl Runtime {
         id: &str,
         command: &[String],
         timeout: Duration,
-    ) -> Result<(i32, Vec<u8>)> {
+    ) -> Result<ExecOutput> {
         let request = cri::ExecSyncRequest {
             container_id: id.to_owned(),
             cmd: command.to_vec(),
@@ -567,7 +576,7 @@ impl Runtime {
 
         let request = with_timeout(request, timeout + PROBE_TIMEOUT);
         let reply = self.runtime.clone().exec_sync(request).await?.into_inner();
-        Ok((reply.exit_code, [reply.stdout, reply.stderr].concat()))
+        Ok(ExecOutput { exit_code: reply.exit_code, output: [reply.stdout, reply.stderr].concat() })
     }
 
     /// Returns the streaming URL for attaching to a container's stdin and, with `output`, its

@@ -201,7 +201,7 @@ impl NodeService {
         let options = LogOptions { tail_lines: Some(0), ..LogOptions::default() };
         let reader = LogReader::open(&PathBuf::from(&container.log_path), options)
             .map_err(|e| Status::not_found(format!("failed to open the log: {e}")))?;
-        let follow = Some((uid.to_owned(), container.id.clone()));
+        let follow = Some(FollowedContainer { pod_uid: uid.to_owned(), id: container.id.clone() });
         let (tx, rx) = mpsc::channel(STREAM_QUEUE_SIZE);
         let service = self.clone();
 
@@ -302,11 +302,17 @@ fn log_options(request: &pb::LogsRequest, now: Timestamp) -> Result<LogOptions, 
     })
 }
 
+/// The container whose exit ends a followed log.
+struct FollowedContainer {
+    pod_uid: String,
+    id: String,
+}
+
 /// Streams a log to its end or, when following, until the container exits.
 async fn send_log(
     service: NodeService,
     mut reader: LogReader,
-    follow: Option<(String, String)>,
+    follow: Option<FollowedContainer>,
     tx: &Sender<pb::LogChunk>,
 ) -> Result<(), Status> {
     let mut idle_polls = 0;
@@ -329,7 +335,7 @@ async fn send_log(
             continue;
         }
 
-        let Some((uid, id)) = &follow else { return Ok(()) };
+        let Some(FollowedContainer { pod_uid, id }) = &follow else { return Ok(()) };
         if reader.limit_reached() || ended {
             return Ok(());
         }
@@ -337,7 +343,7 @@ async fn send_log(
         idle_polls += 1;
         if idle_polls % POLLS_PER_LIVENESS_CHECK == 0 {
             // Containers survive a runtime restart, so keep following.
-            let Ok(pod) = service.runtime.pod(uid).await else { continue };
+            let Ok(pod) = service.runtime.pod(pod_uid).await else { continue };
 
             // Read to the end once more, because the container may have written just before
             // exiting.
@@ -609,8 +615,8 @@ impl Node for NodeService {
             _ => select_container(&pod, &request.pod, &request.container, request.previous)?,
         };
 
-        let follow =
-            (request.follow && !request.previous).then(|| (pod.uid.clone(), container.id.clone()));
+        let follow = (request.follow && !request.previous)
+            .then(|| FollowedContainer { pod_uid: pod.uid.clone(), id: container.id.clone() });
         let options = log_options(&request, self.ctx.clock.now())?;
         let path = PathBuf::from(&container.log_path);
         let opened = self.ctx.tasks.spawn_blocking(move || LogReader::open(&path, options)).await;

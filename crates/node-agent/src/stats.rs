@@ -71,14 +71,21 @@ fn format_seconds(ns: u64) -> String {
     format!("{}", ns as f64 / NANOS_PER_SECOND)
 }
 
-/// Writes one metric family. `head` is its name, type and help, and `rows` are labels and values.
+/// The `# HELP` and `# TYPE` lines of a metric family.
+struct MetricHeader<'a> {
+    name: &'a str,
+    kind: &'a str,
+    help: &'a str,
+}
+
+/// Writes one metric family. `rows` are labels and values.
 fn write_metric_family(
     output: &mut String,
     at: Timestamp,
-    head: (&str, &str, &str),
+    header: MetricHeader<'_>,
     rows: Vec<(String, String)>,
 ) {
-    let (name, kind, help) = head;
+    let MetricHeader { name, kind, help } = header;
     let at = at.as_millisecond();
 
     // Writing to a String cannot fail.
@@ -111,7 +118,7 @@ pub fn resource_metrics(sample: &StatsSample) -> String {
         write_metric_family(
             &mut output,
             sample.timestamp,
-            (name, kind, &format!("[STABLE] {help}")),
+            MetricHeader { name, kind, help: &format!("[STABLE] {help}") },
             rows,
         );
     };
@@ -263,7 +270,7 @@ pub fn cadvisor_metrics(
         };
 
     let mut write = |name: &str, kind: &str, help: &str, rows: Vec<(String, String)>| {
-        write_metric_family(&mut output, sample.timestamp, (name, kind, help), rows);
+        write_metric_family(&mut output, sample.timestamp, MetricHeader { name, kind, help }, rows);
     };
 
     write(

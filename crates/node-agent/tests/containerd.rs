@@ -19,7 +19,7 @@ use node_agent::pod::runtime_config::{
 };
 use node_agent::runtime::containerd::exec::{ExecCommand, ExecProcess};
 use node_agent::runtime::containerd::process::EmbeddedContainerd;
-use node_agent::runtime::{Runtime, RuntimeEvent};
+use node_agent::runtime::{ExecOutput, Runtime, RuntimeEvent};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::common::{CNI_BIN, Requires, static_binary, wait_for};
@@ -189,7 +189,7 @@ async fn run_pod_lifecycle(containerd: &EmbeddedContainerd, scratch: &Path) -> a
 }
 
 async fn check_exec(runtime: &Runtime, scratch: &Path, id: &str) -> anyhow::Result<()> {
-    let (code, output) = runtime
+    let ExecOutput { exit_code: code, output } = runtime
         .exec_sync(id, &["/demo".into(), "echo".into(), "hi".into()], Duration::from_secs(5))
         .await?;
     ensure!(code == 0 && output == b"hi\n", "{code} {output:?}");

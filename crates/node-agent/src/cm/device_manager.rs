@@ -45,6 +45,15 @@ pub(crate) enum AllocateError {
     Plugin { resource: String, status: Status },
 }
 
+/// The number of devices of one extended resource.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DeviceCount {
+    /// All devices, reported as capacity.
+    pub total: usize,
+    /// The healthy devices, reported as allocatable.
+    pub healthy: usize,
+}
+
 /// The container for which devices are allocated.
 #[derive(Clone, Copy)]
 pub(crate) struct ContainerRef<'a> {
@@ -106,14 +115,16 @@ impl DeviceManager {
     }
 
     /// Returns the total and healthy device counts of each resource.
-    pub(crate) fn device_counts(&self) -> BTreeMap<String, (usize, usize)> {
+    pub(crate) fn device_counts(&self) -> BTreeMap<String, DeviceCount> {
         let healthy_count =
             |plugin: &DevicePlugin| plugin.devices.values().filter(|device| device.healthy).count();
         let plugins = self.plugins.lock();
 
         plugins
             .iter()
-            .map(|(name, p)| (name.clone(), (p.devices.len(), healthy_count(p))))
+            .map(|(name, p)| {
+                (name.clone(), DeviceCount { total: p.devices.len(), healthy: healthy_count(p) })
+            })
             .collect()
     }
 
@@ -425,7 +436,10 @@ mod tests {
         let plugin = DevicePlugin { devices: known.into(), ..DevicePlugin::default() };
 
         devices.plugins.lock().insert("example.com/toy".to_owned(), plugin);
-        assert_eq!(devices.device_counts()["example.com/toy"], (2, 1));
+        assert_eq!(
+            devices.device_counts()["example.com/toy"],
+            DeviceCount { total: 2, healthy: 1 }
+        );
 
         let assigned =
             json!({"c": {"devices": {"example.com/toy": ["a", "lost"]}}, "d": {"cpus": [1]}});

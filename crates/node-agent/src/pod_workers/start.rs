@@ -11,7 +11,9 @@ use std::time::Duration;
 use client::{Cache, Client, Recorder};
 use daemon::Clock;
 use jiff::SignedDuration;
-use k8s_openapi::api::core::v1::{ConfigMap, Container as ContainerSpec, Pod, Secret, Service};
+use k8s_openapi::api::core::v1::{
+    ConfigMap, Container as ContainerSpec, ObjectReference, Pod, Secret, Service,
+};
 use k8s_openapi::api::node::v1::RuntimeClass;
 use parking_lot::Mutex;
 
@@ -19,7 +21,7 @@ use crate::cm::device_manager::{ContainerRef, DeviceManager};
 use crate::cm::dra::DraManager;
 use crate::cm::state::AssignmentState;
 use crate::events::object_ref;
-use crate::images::credentials::credentials_for_image;
+use crate::images::credentials::{RegistryCredentials, credentials_for_image};
 use crate::images::puller::ImagePuller;
 use crate::pod::env::{EnvSources, build_environment};
 use crate::pod::expansion::ArgumentExpander;
@@ -66,6 +68,10 @@ impl StartFailure {
             }
             _ => Some(format!("Error: {message}")),
         }
+    }
+
+    fn inspect_error(image: &str, error: &crate::runtime::Error) -> Self {
+        Self::new("ImageInspectError", format!("Failed to inspect image {image:?}: {error}"))
     }
 
     fn config_error(error: impl std::fmt::Display) -> Self {
@@ -712,13 +718,6 @@ impl ContainerStarter {
         let runtime = &self.deps.runtime;
         let events = &self.deps.events;
 
-        let inspect = |error: crate::runtime::Error| {
-            StartFailure::new(
-                "ImageInspectError",
-                format!("Failed to inspect image {name:?}: {error}"),
-            )
-        };
-
         if !crate::images::import::is_valid_reference(name) {
             let message = format!(
                 "Failed to apply default image tag {name:?}: couldn't parse image name {name:?}: \
@@ -729,7 +728,8 @@ impl ContainerStarter {
             return Err(StartFailure::new("InvalidImageName", message));
         }
 
-        let present = runtime.image(name).await.map_err(inspect)?;
+        let present =
+            runtime.image(name).await.map_err(|error| StartFailure::inspect_error(name, &error))?;
         let puller = &self.deps.puller;
         let is_unrestricted =
             present.as_ref().is_some_and(|image| puller.may_use_image(image, &[]));
@@ -764,9 +764,21 @@ impl ContainerStarter {
             _ => {}
         }
 
+        self.pull_image(name, &credentials, event_ref).await
+    }
+
+    /// Pulls an image and records the events for it. Each consecutive failure doubles the retry delay.
+    async fn pull_image(
+        &mut self,
+        name: &str,
+        credentials: &[RegistryCredentials],
+        event_ref: ObjectReference,
+    ) -> Result<Image, StartFailure> {
+        let StarterDependencies { runtime, puller, events, .. } = &*self.deps;
+
         events.record(event_ref.clone(), "Normal", "Pulling", format!("Pulling image {name:?}"));
         let started = self.deps.clock.monotonic();
-        if let Err(error) = puller.pull(runtime, name, &credentials).await {
+        if let Err(error) = puller.pull(runtime, name, credentials).await {
             let error = error.to_string();
             let message = format!("Failed to pull image {name:?}: {error}");
             events.record(event_ref, "Warning", "Failed", message);
@@ -783,7 +795,8 @@ impl ContainerStarter {
 
         self.pull_failures.remove(name);
         let took = self.deps.clock.monotonic().saturating_sub(started);
-        let image = runtime.image(name).await.map_err(inspect)?;
+        let image =
+            runtime.image(name).await.map_err(|error| StartFailure::inspect_error(name, &error))?;
 
         let missing = || {
             StartFailure::new(

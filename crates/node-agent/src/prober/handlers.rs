@@ -25,7 +25,7 @@ use tonic_health::pb::health_client::HealthClient;
 
 use crate::pod::expansion::ArgumentExpander;
 use crate::pod::limits::PROBE_EXPANSION_BYTES_MAX;
-use crate::runtime::Runtime;
+use crate::runtime::{ExecOutput, Runtime};
 
 /// Maximum command output to report, in bytes.
 const MAX_OUTPUT_BYTES: usize = 10 << 10;
@@ -209,7 +209,8 @@ pub async fn run_hook(
 ) -> Result<(), HandlerError> {
     if let Some(exec) = &handler.exec {
         let command = exec.command.clone().unwrap_or_default();
-        let (code, output) = runtime.exec_sync(container_id, &command, HOOK_TIMEOUT).await?;
+        let ExecOutput { exit_code: code, output } =
+            runtime.exec_sync(container_id, &command, HOOK_TIMEOUT).await?;
         if code == 0 {
             return Ok(());
         }
@@ -271,8 +272,8 @@ async fn exec_probe(
 ) -> Result<(), ProbeError> {
     let timeout_markers = ["DeadlineExceeded", "Timeout expired"];
     match runtime.exec_sync(container_id, command, timeout).await {
-        Ok((0, _)) => Ok(()),
-        Ok((_, output)) => Err(ProbeError::Failed(truncate_output(&output))),
+        Ok(ExecOutput { exit_code: 0, .. }) => Ok(()),
+        Ok(ExecOutput { output, .. }) => Err(ProbeError::Failed(truncate_output(&output))),
         Err(error) if timeout_markers.iter().any(|text| error.message.contains(text)) => {
             let text =
                 format!("command timed out: {command:?} timed out after {}s", timeout.as_secs());

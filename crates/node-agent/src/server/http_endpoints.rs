@@ -167,7 +167,7 @@ pub(crate) async fn handle_request<B>(
 
     let (code, text, content_type) =
         match authorize(&service.client, &service.node.name, &head, path).await {
-            Err((code, text)) => (code, text, TEXT),
+            Err(HttpError { code, text }) => (code, text, TEXT),
             Ok(()) if head.method != Method::GET => {
                 (StatusCode::METHOD_NOT_ALLOWED, "405: Method Not Allowed".to_owned(), TEXT)
             }
@@ -191,7 +191,11 @@ pub(crate) async fn handle_request<B>(
     response
 }
 
-type HttpError = (StatusCode, String);
+/// The response to a request that is not authenticated or not authorized.
+struct HttpError {
+    code: StatusCode,
+    text: String,
+}
 
 /// Authenticates the client and checks its access to this node with a SubjectAccessReview.
 async fn authorize(
@@ -202,7 +206,10 @@ async fn authorize(
 ) -> Result<(), HttpError> {
     let internal_error = |error: client::Error| {
         tracing::warn!(%error, "delegated authentication or authorization failed");
-        (StatusCode::INTERNAL_SERVER_ERROR, "Internal Server Error".to_owned())
+        HttpError {
+            code: StatusCode::INTERNAL_SERVER_ERROR,
+            text: "Internal Server Error".to_owned(),
+        }
     };
 
     let certificate = head.extensions.get::<Peer>().and_then(Peer::certificate);
@@ -211,7 +218,8 @@ async fn authorize(
         None => authenticate_token(client, head).await.map_err(internal_error)?,
     };
 
-    let user = user.ok_or((StatusCode::UNAUTHORIZED, "Unauthorized".to_owned()))?;
+    let user =
+        user.ok_or(HttpError { code: StatusCode::UNAUTHORIZED, text: "Unauthorized".to_owned() })?;
     let verb = match head.method {
         Method::GET | Method::HEAD => "get",
         Method::POST => "create",
@@ -253,7 +261,7 @@ async fn authorize(
         "Forbidden (user={name}, verb={verb}, resource=nodes, subresource(s)=[{subresource_list}])"
     );
 
-    Err((StatusCode::FORBIDDEN, text))
+    Err(HttpError { code: StatusCode::FORBIDDEN, text })
 }
 
 /// Returns the `nodes` subresources that grant access to a path. Any one of them suffices.

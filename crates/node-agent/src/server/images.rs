@@ -102,7 +102,7 @@ impl ImageService {
             let Ok(downloads) = active_downloads(self.runtime.channel()).await else { continue };
             progress.update(downloads);
 
-            let (bytes_done, bytes_total) = progress.totals();
+            let Download { bytes_done, bytes_total } = progress.totals();
             let reply = pb::PullImageReply { bytes_done, bytes_total, id: String::new() };
             if progress_tx.send(Ok(reply)).await.is_err() {
                 return;
@@ -187,32 +187,45 @@ impl Images for ImageService {
     }
 }
 
-/// Returns containerd's active layer downloads as name, bytes received and total bytes.
-async fn active_downloads(channel: &Channel) -> Result<Vec<(String, u64, u64)>, Status> {
+/// The progress of one or more downloads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Download {
+    bytes_done: u64,
+    bytes_total: u64,
+}
+
+/// Returns containerd's active layer downloads, by name.
+async fn active_downloads(channel: &Channel) -> Result<BTreeMap<String, Download>, Status> {
     let params = with_namespace_and_timeout(containerd::ListStatusesRequest::default(), None);
     let reply = ContentClient::new(channel.clone()).list_statuses(params).await?.into_inner();
     let bytes = |number: i64| u64::try_from(number).unwrap_or(0);
-    let statuses = reply.statuses.into_iter().map(|s| (s.r#ref, bytes(s.offset), bytes(s.total)));
-    Ok(statuses.filter(|(name, _, _)| name.starts_with("layer-")).collect())
+    let layers = reply.statuses.into_iter().filter(|status| status.r#ref.starts_with("layer-"));
+    let downloads = layers.map(|layer| {
+        (layer.r#ref, Download { bytes_done: bytes(layer.offset), bytes_total: bytes(layer.total) })
+    });
+    Ok(downloads.collect())
 }
 
 /// The progress of each layer seen since a pull began. Layers of concurrent pulls are included,
 /// because containerd does not say which pull they belong to.
 #[derive(Debug, Default)]
-struct PullProgress(BTreeMap<String, (u64, u64)>);
+struct PullProgress(BTreeMap<String, Download>);
 
 impl PullProgress {
-    fn update(&mut self, downloads: Vec<(String, u64, u64)>) {
+    fn update(&mut self, downloads: BTreeMap<String, Download>) {
         // A layer that is no longer listed has finished downloading.
-        for (done, total) in self.0.values_mut() {
-            *done = *total;
+        for layer in self.0.values_mut() {
+            layer.bytes_done = layer.bytes_total;
         }
-        self.0.extend(downloads.into_iter().map(|(name, done, total)| (name, (done, total))));
+        self.0.extend(downloads);
     }
 
-    /// Returns the bytes received and the total bytes.
-    fn totals(&self) -> (u64, u64) {
-        self.0.values().fold((0, 0), |(done, total), layer| (done + layer.0, total + layer.1))
+    /// Returns the sum over all layers.
+    fn totals(&self) -> Download {
+        Download {
+            bytes_done: self.0.values().map(|layer| layer.bytes_done).sum(),
+            bytes_total: self.0.values().map(|layer| layer.bytes_total).sum(),
+        }
     }
 }
 
@@ -222,12 +235,14 @@ mod tests {
 
     #[test]
     fn unlisted_layer_counts_as_complete() {
+        let download = |bytes_done, bytes_total| Download { bytes_done, bytes_total };
         let mut progress = PullProgress::default();
-        progress.update(vec![("a".into(), 1, 10), ("b".into(), 2, 20)]);
-        assert_eq!(progress.totals(), (3, 30));
-        progress.update(vec![("b".into(), 5, 20), ("c".into(), 0, 5)]);
-        assert_eq!(progress.totals(), (15, 35));
-        progress.update(Vec::new());
-        assert_eq!(progress.totals(), (35, 35));
+
+        progress.update([("a".into(), download(1, 10)), ("b".into(), download(2, 20))].into());
+        assert_eq!(progress.totals(), download(3, 30));
+        progress.update([("b".into(), download(5, 20)), ("c".into(), download(0, 5))].into());
+        assert_eq!(progress.totals(), download(15, 35));
+        progress.update(BTreeMap::new());
+        assert_eq!(progress.totals(), download(35, 35));
     }
 }

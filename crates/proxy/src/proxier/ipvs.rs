@@ -56,9 +56,9 @@ type IpvsTable<A> = BTreeMap<VirtualServer<A>, VirtualServerConfig<A>>;
 /// One IPVS netlink operation.
 #[derive(Debug, PartialEq, Eq)]
 enum IpvsOp<A> {
-    AddServer(VirtualServer<A>, VirtualServerConfig<A>),
-    UpdateServer(VirtualServer<A>, VirtualServerConfig<A>),
-    RemoveServer(VirtualServer<A>),
+    AddService(VirtualServer<A>, VirtualServerConfig<A>),
+    UpdateService(VirtualServer<A>, VirtualServerConfig<A>),
+    RemoveService(VirtualServer<A>),
     AddRealServer(VirtualServer<A>, ServiceEndpoint<A>, u32),
     UpdateRealServer(VirtualServer<A>, ServiceEndpoint<A>, u32),
     RemoveRealServer(VirtualServer<A>, ServiceEndpoint<A>),
@@ -123,7 +123,7 @@ fn has_draining_endpoints<A: IpFamily>(service: &VirtualServerConfig<A>) -> bool
 /// Returns the operations that turn `old` into `new`.
 fn diff<A: IpFamily>(old: &IpvsTable<A>, new: &IpvsTable<A>) -> Vec<IpvsOp<A>> {
     let removed = old.keys().filter(|server| !new.contains_key(*server));
-    let mut ops: Vec<IpvsOp<A>> = removed.map(|server| IpvsOp::RemoveServer(*server)).collect();
+    let mut ops: Vec<IpvsOp<A>> = removed.map(|server| IpvsOp::RemoveService(*server)).collect();
     for (server, service) in new {
         let before = old.get(server);
         let same = |b: &VirtualServerConfig<A>| {
@@ -131,9 +131,9 @@ fn diff<A: IpFamily>(old: &IpvsTable<A>, new: &IpvsTable<A>) -> Vec<IpvsOp<A>> {
         };
 
         match before {
-            None => ops.push(IpvsOp::AddServer(*server, service.clone())),
+            None => ops.push(IpvsOp::AddService(*server, service.clone())),
             Some(before) if !same(before) => {
-                ops.push(IpvsOp::UpdateServer(*server, service.clone()))
+                ops.push(IpvsOp::UpdateService(*server, service.clone()))
             }
             Some(_) => {}
         }

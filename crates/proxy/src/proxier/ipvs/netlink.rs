@@ -213,9 +213,9 @@ fn encode_op<A: IpFamily>(op: &IpvsOp<A>) -> IpvsMessage {
     };
 
     let (command, attributes) = match op {
-        IpvsOp::AddServer(server, service) => (NEW_SERVICE, encode_service(server, service)),
-        IpvsOp::UpdateServer(server, service) => (SET_SERVICE, encode_service(server, service)),
-        IpvsOp::RemoveServer(server) => {
+        IpvsOp::AddService(server, service) => (NEW_SERVICE, encode_service(server, service)),
+        IpvsOp::UpdateService(server, service) => (SET_SERVICE, encode_service(server, service)),
+        IpvsOp::RemoveService(server) => {
             (DEL_SERVICE, encode_attribute(SERVICE, &encode_server_key(server)))
         }
         IpvsOp::AddRealServer(server, pod, weight) => {
@@ -299,7 +299,7 @@ mod tests {
     #[cfg(target_endian = "little")]
     fn request_has_the_layout_of_linux_ip_vs_h() {
         let server = VirtualServer { address: Ipv4Addr::new(10, 96, 0, 9), protocol: 17, port: 53 };
-        let message = encode_op(&IpvsOp::RemoveServer(server)).into_generic(0x21);
+        let message = encode_op(&IpvsOp::RemoveService(server)).into_generic(0x21);
 
         let expected: [&[u8]; 7] = [
             &[56, 0, 0, 0, 0x21, 0, 5, 0, 0, 0, 0, 0, 0, 0, 0, 0], // nlmsghdr
@@ -320,7 +320,7 @@ mod tests {
             let scheduler = "wlc".to_owned();
             let pods = BTreeMap::new();
             let config = VirtualServerConfig { scheduler, persistence_s, real_servers: pods };
-            let message = encode_op(&IpvsOp::AddServer(server, config.clone()));
+            let message = encode_op(&IpvsOp::AddService(server, config.clone()));
             assert_eq!(parse_virtual_server(&message.attributes), Some((server, config)));
         }
 

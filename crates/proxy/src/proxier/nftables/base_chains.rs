@@ -26,7 +26,9 @@ const BASE_CHAIN_PREFIX: &str = "hook.";
 pub(crate) fn add_base_chain<'a>(
     batch: &mut Batch,
     table: &'a Table,
-    (kind, hook, priority): (ChainType, Hook, i32),
+    kind: ChainType,
+    hook: Hook,
+    priority: i32,
 ) -> Chain<'a> {
     let name = format!("{BASE_CHAIN_PREFIX}{hook:?}.{priority}").to_lowercase();
     let mut chain = Chain::new(CString::new(name).unwrap_or_default(), table);
@@ -44,13 +46,15 @@ pub(crate) fn add_double_pass_chain<'a>(
     batch: &mut Batch,
     table: &'a Table,
     name: &CStr,
-    (kind, hook, priority): (ChainType, Hook, i32),
+    kind: ChainType,
+    hook: Hook,
+    priority: i32,
 ) -> Chain<'a> {
     let rules = Chain::new(name, table);
     batch.add(&rules, MsgType::Add);
 
     for priority in [priority, priority + 1] {
-        let base_chain = add_base_chain(batch, table, (kind, hook, priority));
+        let base_chain = add_base_chain(batch, table, kind, hook, priority);
         add_rule(batch, &base_chain, [jump(name)]);
     }
 

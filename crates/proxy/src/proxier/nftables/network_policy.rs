@@ -102,7 +102,9 @@ fn add_static_rules<A: IpFamily>(
     let sources = base_chains::add_base_chain(
         batch,
         table,
-        (ChainType::Filter, Hook::PreRouting, BEFORE_CONNTRACK),
+        ChainType::Filter,
+        Hook::PreRouting,
+        BEFORE_CONNTRACK,
     );
     add_rule(batch, &sources, is_spoofed().into_iter().chain([verdict(DROP)]));
 
@@ -111,7 +113,9 @@ fn add_static_rules<A: IpFamily>(
         batch,
         table,
         c"forward",
-        (ChainType::Filter, hook, BEHIND_SERVICES),
+        ChainType::Filter,
+        hook,
+        BEHIND_SERVICES,
     );
 
     if mode == ProxyMode::Ipvs {

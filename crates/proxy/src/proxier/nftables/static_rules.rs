@@ -125,7 +125,9 @@ fn add_nat_base_chains<A: IpFamily>(batch: &mut Batch, table: &Table, networks: 
             batch,
             table,
             name,
-            (ChainType::Nat, hook, DESTINATION_NAT),
+            ChainType::Nat,
+            hook,
+            DESTINATION_NAT,
         );
         if matches!(hook, Hook::PreRouting) {
             // Host ports on loopback addresses must not be reachable from pods or other hosts.
@@ -161,7 +163,7 @@ fn verdict_lookup<A: IpFamily>(addresses: bool, served: bool) -> Vec<Expr> {
 fn add_masquerade<A: IpFamily>(batch: &mut Batch, table: &Table, pods: Cidr<A>) {
     const SOURCE_NAT: i32 = 100;
     let chain =
-        base_chains::add_base_chain(batch, table, (ChainType::Nat, Hook::PostRouting, SOURCE_NAT));
+        base_chains::add_base_chain(batch, table, ChainType::Nat, Hook::PostRouting, SOURCE_NAT);
 
     add_rule(
         batch,
@@ -219,7 +221,9 @@ fn add_routing_mark<A: IpFamily>(batch: &mut Batch, table: &Table, pods: Cidr<A>
     let chain = base_chains::add_base_chain(
         batch,
         table,
-        (ChainType::Filter, Hook::PreRouting, FILTER_PRIORITY),
+        ChainType::Filter,
+        Hook::PreRouting,
+        FILTER_PRIORITY,
     );
 
     // Skip UDP: the server would reply from its tunnel address, which the client does not expect.
@@ -245,7 +249,7 @@ fn add_reject_rules<A: IpFamily>(batch: &mut Batch, table: &Table, services: Cid
     let retry_rule = syn_retry::add_retry_chain::<A>(batch, table);
     for hook in [Hook::Forward, Hook::Out, Hook::In] {
         let chain =
-            base_chains::add_base_chain(batch, table, (ChainType::Filter, hook, FILTER_PRIORITY));
+            base_chains::add_base_chain(batch, table, ChainType::Filter, hook, FILTER_PRIORITY);
         add_rule(batch, &chain, retry_rule());
 
         add_rule(

@@ -28,8 +28,14 @@ const DATAGRAM_BYTES_MAX: usize = 65_536;
 /// Idle time after which a session ends.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The client's address and the local IP that it sent to. A node port listens on all local IPs.
-type SessionKey = (SocketAddr, IpAddr);
+/// Identifies a UDP session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct SessionKey {
+    client: SocketAddr,
+    /// The IP that the client sent to. A node port listens on all local IPs.
+    local_ip: IpAddr,
+}
+
 type Sessions<A> = Arc<Mutex<BTreeMap<SessionKey, UdpSession<A>>>>;
 
 struct UdpSession<A> {
@@ -89,7 +95,8 @@ async fn start_session<A: IpFamily>(
     let io_error = |what: &'static str| std::io::Error::other(what);
     let permit = shared.udp_sessions.clone().try_acquire_owned();
     let permit = permit.map_err(|_| io_error("too many connections"))?;
-    let client = A::from_ip(key.0.ip()).ok_or_else(|| io_error("a client of the other family"))?;
+    let client =
+        A::from_ip(key.client.ip()).ok_or_else(|| io_error("a client of the other family"))?;
     let target = shared.choose(&frontend, client).into_iter().next();
     let target = target.ok_or_else(|| io_error("no pod for this client"))?;
     let pod = Arc::new(UdpSocket::bind(SocketAddr::new(A::ANY.into(), 0)).await?);
@@ -171,7 +178,12 @@ fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> std::io::Result<(usize, Ses
         _ => None,
     });
 
-    let key = got.address.as_ref().and_then(socket_address).zip(to);
+    let key = got
+        .address
+        .as_ref()
+        .and_then(socket_address)
+        .zip(to)
+        .map(|(client, local_ip)| SessionKey { client, local_ip });
     Ok((
         got.bytes,
         key.ok_or_else(|| std::io::Error::other("datagram has no source or destination address"))?,
@@ -179,7 +191,11 @@ fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> std::io::Result<(usize, Ses
 }
 
 /// Sends a reply from the address that the client sent to.
-fn send(socket: &UdpSocket, reply: &[u8], (client, local_ip): SessionKey) -> std::io::Result<()> {
+fn send(
+    socket: &UdpSocket,
+    reply: &[u8],
+    SessionKey { client, local_ip }: SessionKey,
+) -> std::io::Result<()> {
     let (info_v4, info_v6);
     let source = match local_ip {
         IpAddr::V4(local_ip) => {
