@@ -334,14 +334,9 @@ mod tests {
         assert_eq!(claim_names(&owner_pod).unwrap(), expected.into());
 
         assert_eq!(
-            claim_names(&pod(
-                "u",
-                json!([{"name": "an entry without a claim name needs no claim"}])
-            ))
-            .unwrap()
-            .len(),
+            claim_names(&pod("u", json!([{"name": "own"}]))).unwrap().len(),
             1,
-            "own"
+            "an entry without a claim name needs no claim"
         );
 
         assert_eq!(
