@@ -16,7 +16,7 @@ use client::Key;
 use integration_tests::{host, vm};
 use libtest_mimic::Trial;
 use nix::sched::{CloneFlags, unshare};
-use proxy::config::ProxyMode;
+use proxy::ProxyMode;
 use proxy::model::change_tracker::FrontendMap;
 use proxy::model::{Backend, Cidr, Frontend, Masquerade, Protocol, ServiceEndpoint, ServiceModel};
 use proxy::network_policy::CompiledPolicies;

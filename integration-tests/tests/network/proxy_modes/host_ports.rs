@@ -2,7 +2,7 @@
 
 use std::net::{Ipv4Addr, UdpSocket};
 
-use proxy::config::ProxyMode;
+use proxy::ProxyMode;
 use serde_json::json;
 use testkit::fake_api::FakeApi;
 

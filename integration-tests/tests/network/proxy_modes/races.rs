@@ -6,7 +6,7 @@ use std::sync::mpsc::{TryRecvError, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use proxy::config::ProxyMode;
+use proxy::ProxyMode;
 use proxy::model::{Cidr, Frontend, Masquerade, Protocol, ServiceEndpoint, ServiceModel};
 
 use super::netns::{Netns, TIMEOUT, ip, probe};

@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, UdpSocket};
 use std::process::Command;
 use std::sync::mpsc::{TrySendError, sync_channel};
 
-use proxy::config::ProxyMode;
+use proxy::ProxyMode;
 use proxy::model::{Cidr, Masquerade};
 use proxy::proxier::nftables::ClusterCidrs;
 
