@@ -5,7 +5,7 @@
 //! ignored if any is missing.
 #![allow(clippy::disallowed_methods)] // The test measures real elapsed time.
 
-mod common;
+mod harness;
 
 use std::path::Path;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use testkit::fake_api::FakeApi;
 use tokio_util::sync::CancellationToken;
 
-use crate::common::{Requires, static_binary_dir};
+use crate::harness::{Requires, static_binary_dir};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 const CGROUP_ROOT: &str = "ironclad-agent-test";
@@ -28,7 +28,7 @@ const POD_NAMES: [&str; 10] =
     ["web", "second", "crash", "done", "late", "noimage", "noconfig", "asked", "own", "vital"];
 
 fn main() {
-    common::run_root_test(
+    harness::run_root_test(
         "root_containerd_agent_runs_pods",
         Requires::ContainerdAndImages,
         run_test,

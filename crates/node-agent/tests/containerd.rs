@@ -3,7 +3,7 @@
 //! Requires root, containerd, runc, the CNI plugins and the static image binaries. The test is
 //! ignored if any is missing.
 
-mod common;
+mod harness;
 
 use std::path::Path;
 use std::time::Duration;
@@ -22,10 +22,10 @@ use node_agent::runtime::containerd::process::EmbeddedContainerd;
 use node_agent::runtime::{ExecOutput, Runtime, RuntimeEvent};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::common::{CNI_BIN, Requires, static_binary, wait_for};
+use crate::harness::{CNI_BIN, Requires, static_binary, wait_for};
 
 fn main() {
-    common::run_root_test(
+    harness::run_root_test(
         "root_containerd_runs_a_pod_and_leaves_nothing",
         Requires::ContainerdAndImages,
         run_test,

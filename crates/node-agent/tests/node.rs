@@ -3,7 +3,7 @@
 //!
 //! Requires root, containerd, runc and the CNI plugins. The test is ignored if any is missing.
 
-mod common;
+mod harness;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -23,12 +23,12 @@ use serde_json::{Value, json};
 use testkit::fake_api::FakeApi;
 use tokio_util::sync::CancellationToken;
 
-use crate::common::{CNI_BIN, Requires};
+use crate::harness::{CNI_BIN, Requires};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn main() {
-    common::run_root_test(
+    harness::run_root_test(
         "root_containerd_node_registers_and_becomes_ready",
         Requires::Containerd,
         run_test,

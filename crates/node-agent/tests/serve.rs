@@ -3,7 +3,7 @@
 //! Requires root, containerd, runc, the CNI plugins and the static image binaries. The test is
 //! ignored if any is missing.
 
-mod common;
+mod harness;
 
 use std::path::Path;
 use std::time::Duration;
@@ -27,7 +27,7 @@ use wire::apiserver::exec_input::Input;
 use wire::apiserver::exec_output::Output;
 use wire::apiserver::node_client::NodeClient;
 
-use crate::common::{CNI_BIN, Requires, static_binary, wait_for};
+use crate::harness::{CNI_BIN, Requires, static_binary, wait_for};
 
 const CGROUP: &str = "/ironclad-serve-test";
 const UID: &str = "5e7e";
@@ -36,7 +36,7 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 type Client = NodeClient<daemon::Channel>;
 
 fn main() {
-    common::run_root_test(
+    harness::run_root_test(
         "root_containerd_node_service_serves_a_pod",
         Requires::ContainerdAndImages,
         run_test,
