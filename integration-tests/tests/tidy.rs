@@ -63,24 +63,6 @@ const CRATES: &[(&str, &[&str])] = &[
     ("testkit", &["wire", "daemon", "client"]),
 ];
 
-/// Import cycles between top-level modules that have not been broken up yet, by crate.
-///
-/// This list may only shrink. Do not add a module to it: move the shared item instead.
-const REMAINING_CYCLES: &[(&str, &str)] = &[
-    (
-        "crates/apiserver",
-        "admission authentication authorization config controllers egress endpoints metrics registry request",
-    ),
-    ("crates/client", "batch client"),
-    (
-        "crates/node-agent",
-        "cm config eviction host images logs node_shutdown node_status plugin_manager pod pod_workers prober runtime server static_pods stats status_manager volumes",
-    ),
-    ("crates/proxy", "config linux network_policy pod_network proxier"),
-    ("crates/scheduler", "explain schedule_one"),
-    ("crates/scheduler", "framework plugins"),
-];
-
 /// Third-party types, and the only files that may use them.
 const CONFINED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("raft::", &["crates/store/src/raft/node.rs"]),
@@ -139,7 +121,7 @@ fn crate_dependencies_are_allowed() {
 }
 
 #[test]
-fn top_level_modules_have_no_new_import_cycles() {
+fn top_level_modules_have_no_import_cycles() {
     let sources = sources();
     let mut crates: BTreeMap<&str, Vec<&Source>> = BTreeMap::new();
     for source in sources.iter().filter(|source| source.is_production()) {
@@ -155,14 +137,7 @@ fn top_level_modules_have_no_new_import_cycles() {
         }
     }
 
-    let listed: BTreeSet<String> =
-        REMAINING_CYCLES.iter().map(|(name, modules)| format!("{name}: {modules}")).collect();
-    let new: Vec<&String> = found.difference(&listed).collect();
-    let outdated: Vec<&String> = listed.difference(&found).collect();
-    assert!(
-        new.is_empty() && outdated.is_empty(),
-        "import cycles that are not in REMAINING_CYCLES: {new:#?}\nentries to remove: {outdated:#?}"
-    );
+    assert!(found.is_empty(), "import cycles; move the shared items to a lower module: {found:#?}");
 }
 
 #[test]

@@ -13,19 +13,12 @@ use futures::TryStreamExt as _;
 use rtnetlink::packet_route::address::AddressAttribute;
 use rtnetlink::{Handle, LinkDummy};
 
-use crate::linux::routes::{self, connect_rtnetlink, link_index};
+use crate::linux::routes::{self, DUMMY_INTERFACE, connect_rtnetlink, link_index};
 use crate::model::{Frontend, Protocol, ServiceEndpoint, ServiceModel};
 use crate::proxier::nftables::IpFamily;
 
 mod netlink;
 
-/// The dummy interface that holds Service IPs. It has kube-proxy's name, which other tools know to
-/// ignore.
-pub(crate) const DUMMY_INTERFACE: &str = "kube-ipvs0";
-
-/// The IPVS schedulers that Linux provides.
-pub(crate) const SCHEDULERS: [&str; 14] =
-    ["rr", "wrr", "lc", "wlc", "fo", "ovf", "lblc", "lblcr", "dh", "sh", "mh", "sed", "nq", "twos"];
 const WEIGHT: u32 = 1;
 
 /// The sysctls that IPVS mode requires.
@@ -63,9 +56,9 @@ type IpvsTable<A> = BTreeMap<VirtualServer<A>, VirtualServerConfig<A>>;
 /// One IPVS netlink operation.
 #[derive(Debug, PartialEq, Eq)]
 enum IpvsOp<A> {
-    AddServer(VirtualServer<A>, VirtualServerConfig<A>),
-    UpdateServer(VirtualServer<A>, VirtualServerConfig<A>),
-    RemoveServer(VirtualServer<A>),
+    AddService(VirtualServer<A>, VirtualServerConfig<A>),
+    UpdateService(VirtualServer<A>, VirtualServerConfig<A>),
+    RemoveService(VirtualServer<A>),
     AddRealServer(VirtualServer<A>, ServiceEndpoint<A>, u32),
     UpdateRealServer(VirtualServer<A>, ServiceEndpoint<A>, u32),
     RemoveRealServer(VirtualServer<A>, ServiceEndpoint<A>),
@@ -130,7 +123,7 @@ fn has_draining_endpoints<A: IpFamily>(service: &VirtualServerConfig<A>) -> bool
 /// Returns the operations that turn `old` into `new`.
 fn diff<A: IpFamily>(old: &IpvsTable<A>, new: &IpvsTable<A>) -> Vec<IpvsOp<A>> {
     let removed = old.keys().filter(|server| !new.contains_key(*server));
-    let mut ops: Vec<IpvsOp<A>> = removed.map(|server| IpvsOp::RemoveServer(*server)).collect();
+    let mut ops: Vec<IpvsOp<A>> = removed.map(|server| IpvsOp::RemoveService(*server)).collect();
     for (server, service) in new {
         let before = old.get(server);
         let same = |b: &VirtualServerConfig<A>| {
@@ -138,9 +131,9 @@ fn diff<A: IpFamily>(old: &IpvsTable<A>, new: &IpvsTable<A>) -> Vec<IpvsOp<A>> {
         };
 
         match before {
-            None => ops.push(IpvsOp::AddServer(*server, service.clone())),
+            None => ops.push(IpvsOp::AddService(*server, service.clone())),
             Some(before) if !same(before) => {
-                ops.push(IpvsOp::UpdateServer(*server, service.clone()))
+                ops.push(IpvsOp::UpdateService(*server, service.clone()))
             }
             Some(_) => {}
         }

@@ -5,11 +5,11 @@ use std::ffi::{CStr, CString};
 
 use anyhow::Context as _;
 
+use crate::config::ProxyMode;
 use crate::model::Cidr;
 use crate::network_policy::{
     self, AllowRule, CompiledPolicies, Direction, LOCAL_PODS_SET, Peers, PolicyOp,
 };
-use crate::proxier::ProxyMode;
 use crate::proxier::nftables::expr::{
     SOURCE, compare, compare_by, destination, destination_port, expr, is_local_address, is_spoofed,
     lookup, lookup_inverted, mask, protocol, source,
@@ -102,7 +102,9 @@ fn add_static_rules<A: IpFamily>(
     let sources = base_chains::add_base_chain(
         batch,
         table,
-        (ChainType::Filter, Hook::PreRouting, BEFORE_CONNTRACK),
+        ChainType::Filter,
+        Hook::PreRouting,
+        BEFORE_CONNTRACK,
     );
     add_rule(batch, &sources, is_spoofed().into_iter().chain([verdict(DROP)]));
 
@@ -111,7 +113,9 @@ fn add_static_rules<A: IpFamily>(
         batch,
         table,
         c"forward",
-        (ChainType::Filter, hook, BEHIND_SERVICES),
+        ChainType::Filter,
+        hook,
+        BEHIND_SERVICES,
     );
 
     if mode == ProxyMode::Ipvs {
