@@ -5,6 +5,7 @@
 //! - `validation` checks objects, and `strategy` decides which fields a write may change.
 //! - `openapi` generates the OpenAPI documents, and `crd` handles CustomResourceDefinition schemas.
 //! - `pod_security` and `quota` evaluate the Pod Security Standards and ResourceQuota usage.
+//! - `pod_resources` computes a pod's effective requests and limits.
 //!
 //! The object tree, codecs, patches and selectors are in the `apimachinery` crate, and the
 //! expression language is in `cel`.
@@ -18,6 +19,7 @@ pub mod defaults;
 pub mod field_selector;
 pub mod managedfields;
 pub mod openapi;
+pub mod pod_resources;
 pub mod pod_security;
 pub mod printers;
 pub mod quota;

@@ -9,6 +9,8 @@ use apimachinery::meta;
 use apimachinery::quantity::Quantity;
 use apimachinery::value::Value;
 
+use crate::pod_resources::{ContainerKind, PodTotal};
+
 /// Quantities by quota resource name.
 pub type Usage = BTreeMap<String, Quantity>;
 
@@ -79,50 +81,43 @@ fn add_pod_usage(pod_obj: &Value, used: &mut Usage) {
 /// Returns a pod's effective `requests` or `limits`, as selected by `which`: the container total or
 /// the pod-level value, plus overhead.
 pub fn pod_total(spec: &Value, which: &str) -> Usage {
-    let mut total = containers_total(spec, which);
-    total.extend(parse_resource_list(&spec["resources"][which]));
+    let mut totals = accumulate_containers(spec, which);
+    for (key, amount) in parse_resource_list(&spec["resources"][which]) {
+        totals.entry(key).or_default().set_pod_level(amount);
+    }
 
     for (key, overhead) in parse_resource_list(&spec["overhead"]) {
         // Overhead is added only to limits that are set.
-        if which == "requests" || total.contains_key(&key) {
-            let sum = total.entry(key).or_insert(Quantity::ZERO);
-            *sum = sum.plus(overhead);
+        if which == "requests" || totals.contains_key(&key) {
+            totals.entry(key).or_default().set_overhead(overhead);
         }
     }
 
-    total
+    totals.into_iter().map(|(key, total)| (key, total.total())).collect()
 }
 
 /// Returns the container total: the larger of the sum of all long-running containers and the peak
 /// during initialization (KEP-753).
 pub fn containers_total(spec: &Value, which: &str) -> Usage {
-    let mut total = Usage::new();
-    let mut init_peak = Usage::new();
-    for c in spec["initContainers"].items() {
-        for (key, amount) in parse_resource_list(&c["resources"][which]) {
-            let with_sidecars = total.get(&key).map_or(amount, |sidecars| amount.plus(*sidecars));
-            let peak = init_peak.entry(key.clone()).or_insert(Quantity::ZERO);
-            *peak = with_sidecars.max(*peak);
+    let totals = accumulate_containers(spec, which);
+    totals.into_iter().map(|(key, total)| (key, total.total())).collect()
+}
 
-            if c["restartPolicy"].text() == "Always" {
-                total.insert(key, with_sidecars);
-            }
+fn accumulate_containers(spec: &Value, which: &str) -> BTreeMap<String, PodTotal<Quantity>> {
+    let init_containers = spec["initContainers"].items().iter().map(|container| {
+        (ContainerKind::of_init_container(container["restartPolicy"].as_str()), container)
+    });
+    let app_containers =
+        spec["containers"].items().iter().map(|container| (ContainerKind::App, container));
+
+    let mut totals = BTreeMap::<_, PodTotal<_>>::new();
+    for (kind, container) in init_containers.chain(app_containers) {
+        for (key, amount) in parse_resource_list(&container["resources"][which]) {
+            totals.entry(key).or_default().add_container(kind, amount);
         }
     }
 
-    for (key, amount) in
-        spec["containers"].items().iter().flat_map(|c| parse_resource_list(&c["resources"][which]))
-    {
-        let sum = total.entry(key).or_insert(Quantity::ZERO);
-        *sum = sum.plus(amount);
-    }
-
-    for (key, peak) in init_peak {
-        let sum = total.entry(key).or_insert(Quantity::ZERO);
-        *sum = peak.max(*sum);
-    }
-
-    total
+    totals
 }
 
 fn parse_resource_list(list: &Value) -> impl Iterator<Item = (String, Quantity)> + '_ {

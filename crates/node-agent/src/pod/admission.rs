@@ -15,7 +15,7 @@ use k8s_openapi::api::core::v1::{
 };
 
 use super::eviction::{EvictionSignal, is_critical, is_static};
-use super::resources::{QosClass, ResourceList, effective_amount, qos_class, quantity};
+use super::resources::{QosClass, ResourceList, accumulate_containers, qos_class, quantity};
 use super::runtime_config::{NodeInfo, has_strict_groups_policy};
 use super::{ContainerType, containers, host_network, uid};
 
@@ -297,11 +297,14 @@ pub fn pod_request(pod: &Pod, resource: &str) -> i64 {
     let amounts =
         |r: Option<&ResourceRequirements>| amount_of(r.and_then(|r| r.requests.as_ref()), resource);
 
-    let total = match amounts(spec.resources.as_ref()) {
-        0 => effective_amount(spec, |container| amounts(container.resources.as_ref())),
-        configured => configured,
-    };
-    total.saturating_add(amount_of(spec.overhead.as_ref(), resource))
+    let mut total = accumulate_containers(spec, |container| amounts(container.resources.as_ref()));
+    let pod_level = amounts(spec.resources.as_ref());
+    if pod_level != 0 {
+        total.set_pod_level(pod_level);
+    }
+    total.set_overhead(amount_of(spec.overhead.as_ref(), resource));
+
+    total.total()
 }
 
 fn forbidden_sysctl(pod: &Pod, spec: &PodSpec, node: &NodeInfo) -> Option<String> {

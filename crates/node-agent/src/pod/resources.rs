@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use api::pod_resources::{ContainerKind, PodTotal};
 use apimachinery::quantity::Quantity;
 use k8s_openapi::api::core::v1::{Container, PodSpec, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
@@ -296,23 +297,25 @@ pub fn huge_page_limits(
 /// Returns the peak of a per-container amount over the pod's lifetime. Init containers run one at a
 /// time, alongside the sidecars that precede them.
 pub fn effective_amount(spec: &PodSpec, amount: impl Fn(&Container) -> i64) -> i64 {
-    let mut sidecars = 0_i64;
-    let mut apps = 0_i64;
-    let mut peak = 0;
+    accumulate_containers(spec, amount).total()
+}
 
-    for (role, container) in containers(spec) {
-        let amount = amount(container);
-        match role {
-            ContainerType::App | ContainerType::Ephemeral => apps = apps.saturating_add(amount),
-            ContainerType::Init => peak = sidecars.saturating_add(amount).max(peak),
-            ContainerType::Sidecar => {
-                sidecars = sidecars.saturating_add(amount);
-                peak = sidecars.max(peak);
-            }
-        }
+/// Adds up a per-container amount, without pod-level resources or overhead.
+pub(super) fn accumulate_containers(
+    spec: &PodSpec,
+    amount: impl Fn(&Container) -> i64,
+) -> PodTotal<i64> {
+    let mut total = PodTotal::default();
+    for (container_type, container) in containers(spec) {
+        let kind = match container_type {
+            ContainerType::App | ContainerType::Ephemeral => ContainerKind::App,
+            ContainerType::Init => ContainerKind::Init,
+            ContainerType::Sidecar => ContainerKind::Sidecar,
+        };
+        total.add_container(kind, amount(container));
     }
 
-    peak.max(apps.saturating_add(sidecars))
+    total
 }
 
 /// Returns the resources for the pod status: the pod-level resources or the sum over the
