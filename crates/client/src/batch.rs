@@ -2,7 +2,7 @@
 
 use wire::apiserver::{BatchReply, ItemReply};
 
-use crate::client::{Error, Result, batch_item_result};
+use crate::error::{Error, Result, from_status_json};
 
 /// Size limit of one call. The API server accepts messages of up to 4 MiB.
 const CALL_BYTES_MAX: usize = 3 << 20;
@@ -64,4 +64,13 @@ fn split<T>(items: Vec<T>, payload_bytes: fn(&T) -> usize) -> Vec<Vec<T>> {
 
     chunks.push(chunk);
     chunks
+}
+
+/// Converts an item that carries a failure Status to an error.
+fn batch_item_result(reply: ItemReply) -> Result<ItemReply> {
+    if reply.status.is_empty() {
+        return Ok(reply);
+    }
+    let unreadable = || Error::Codec("malformed Status in batch response".to_owned());
+    Err(from_status_json(&reply.status).unwrap_or_else(unreadable))
 }

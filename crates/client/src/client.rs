@@ -7,10 +7,19 @@
 //! Errors carry the server's Status. Inspect them with `Error::is_not_found`, `Error::is_conflict`
 //! and similar methods.
 //!
-//! ```ignore
-//! let client = Client::new(channel, "scheduler");
+//! ```no_run
+//! use client::{Client, Patch};
+//! use k8s_openapi::api::core::v1::Pod;
+//! use serde_json::json;
+//!
+//! # async fn example(channel: daemon::Channel) -> Result<(), client::Error> {
+//! let client = Client::new(channel, "example-controller");
 //! let pod: Pod = client.get("default", "web").await?;
-//! client.patch::<Pod>("default", "web", "", Patch::Merge(json!({"metadata": {"labels": {"a": "b"}}}))).await?;
+//!
+//! let labels = json!({"metadata": {"labels": {"tier": "frontend"}}});
+//! client.patch::<Pod>("default", "web", "", Patch::Merge(labels)).await?;
+//! # Ok(())
+//! # }
 //! ```
 
 use std::time::Duration;
@@ -20,17 +29,16 @@ use daemon::Channel;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use k8s_openapi::Resource;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Status};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use wire::apiserver as pb;
 use wire::apiserver::objects_client::ObjectsClient;
 
 use crate::batch::send_in_chunks;
+pub use crate::error::{Error, Result, STATUS_KEY};
 pub use crate::object::Object;
 
-/// The metadata key under which a gRPC error carries the Kubernetes Status as JSON.
-pub const STATUS_KEY: &str = "ironclad-status-bin";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum size of a response, in bytes.
@@ -129,129 +137,6 @@ macro_rules! call {
         unary(async move { objects.$method(request).await }).await
     }};
 }
-
-/// An error from an API request.
-#[derive(Debug, Clone, thiserror::Error)]
-pub enum Error {
-    /// The server responded with a failure Status.
-    #[error("{message}")]
-    Api {
-        /// The HTTP status code.
-        code: u16,
-        /// The machine-readable reason, such as `NotFound`.
-        reason: String,
-        /// The human-readable message.
-        message: String,
-        /// How long to wait before retrying, if the server specified it.
-        retry_after: Option<Duration>,
-    },
-    /// The server could not be reached, or the connection broke.
-    #[error("API server: {0}")]
-    Transport(String),
-    /// An object could not be encoded or decoded.
-    #[error("object: {0}")]
-    Codec(String),
-}
-
-impl Error {
-    /// Returns the reason of the Status, or an empty string for other errors.
-    #[must_use]
-    pub fn reason(&self) -> &str {
-        match self {
-            Self::Api { reason, .. } => reason,
-            _ => "",
-        }
-    }
-
-    /// Returns the HTTP code of the Status, or 0 for other errors.
-    #[must_use]
-    pub fn code(&self) -> u16 {
-        match self {
-            Self::Api { code, .. } => *code,
-            _ => 0,
-        }
-    }
-
-    /// Returns whether the object does not exist.
-    #[must_use]
-    pub fn is_not_found(&self) -> bool {
-        self.reason() == "NotFound"
-    }
-
-    /// Returns whether the object changed since it was read, or a precondition failed.
-    #[must_use]
-    pub fn is_conflict(&self) -> bool {
-        self.reason() == "Conflict"
-    }
-
-    /// Returns whether an object with this name already exists.
-    #[must_use]
-    pub fn is_already_exists(&self) -> bool {
-        self.reason() == "AlreadyExists"
-    }
-
-    /// Returns whether the requested revision has expired (410 Gone), so the caller must relist.
-    #[must_use]
-    pub fn is_expired(&self) -> bool {
-        self.code() == 410
-    }
-
-    /// Returns whether the request was forbidden.
-    #[must_use]
-    pub fn is_forbidden(&self) -> bool {
-        self.reason() == "Forbidden"
-    }
-
-    /// Returns whether the request was rejected as invalid. Retrying it unchanged will not help.
-    #[must_use]
-    pub fn is_invalid(&self) -> bool {
-        matches!(self.code(), 400 | 422)
-    }
-
-    /// Returns whether a create was rejected because the namespace is terminating.
-    #[must_use]
-    pub fn is_namespace_terminating(&self) -> bool {
-        self.is_forbidden() && self.to_string().contains("because it is being terminated")
-    }
-}
-
-impl From<tonic::Status> for Error {
-    fn from(status: tonic::Status) -> Self {
-        let attached = status.metadata().get_bin(STATUS_KEY).and_then(|v| v.to_bytes().ok());
-        if let Some(error) = attached.and_then(|json| from_status_json(&json)) {
-            return error;
-        }
-
-        let (code, reason) = match status.code() {
-            tonic::Code::NotFound => (404, "NotFound"),
-            tonic::Code::AlreadyExists => (409, "AlreadyExists"),
-            tonic::Code::Aborted => (409, "Conflict"),
-            tonic::Code::PermissionDenied => (403, "Forbidden"),
-            tonic::Code::Unauthenticated => (401, "Unauthorized"),
-            tonic::Code::InvalidArgument => (400, "BadRequest"),
-            tonic::Code::ResourceExhausted => (429, "TooManyRequests"),
-            tonic::Code::OutOfRange => (410, "Expired"),
-            code => return Self::Transport(format!("{code:?}: {}", status.message())),
-        };
-
-        let message = status.message().to_owned();
-        Self::Api { code, reason: reason.to_owned(), message, retry_after: None }
-    }
-}
-
-fn from_status_json(json: &[u8]) -> Option<Error> {
-    let status: Status = serde_json::from_slice(json).ok()?;
-    let seconds = status.details.as_ref().and_then(|d| d.retry_after_seconds);
-    Some(Error::Api {
-        code: u16::try_from(status.code.unwrap_or(500)).unwrap_or(500),
-        reason: status.reason.unwrap_or_default(),
-        message: status.message.unwrap_or_default(),
-        retry_after: seconds.and_then(|s| u64::try_from(s).ok()).map(Duration::from_secs),
-    })
-}
-
-/// The result of an API request.
-pub type Result<T> = std::result::Result<T, Error>;
 
 /// A patch body and its type.
 #[derive(Clone, Debug, PartialEq)]
@@ -705,14 +590,6 @@ pub fn parse<T: Object>(object: &pb::Object) -> Result<T> {
 
 fn to_json(value: &impl Serialize) -> Result<Bytes> {
     serde_json::to_vec(value).map(Bytes::from).map_err(|e| Error::Codec(e.to_string()))
-}
-
-pub(crate) fn batch_item_result(reply: pb::ItemReply) -> Result<pb::ItemReply> {
-    if reply.status.is_empty() {
-        return Ok(reply);
-    }
-    let unreadable = || Error::Codec("malformed Status in batch response".to_owned());
-    Err(from_status_json(&reply.status).unwrap_or_else(unreadable))
 }
 
 fn with_deadline<T>(message: T) -> tonic::Request<T> {

@@ -7,21 +7,45 @@
 //! A key is not reconciled again until the cache has observed the writes of its last plan, so a
 //! stale cache never causes an action to be repeated.
 //!
+//! Each reconcile, with its writes, runs in a `reconcile` span that has the fields `controller`,
+//! `key` and `reconcile_id`.
+//!
 //! Upstream: `sigs.k8s.io/controller-runtime/pkg/controller`.
 //!
-//! ```ignore
-//! impl Controller for ReplicaSets {
-//!     const NAME: &'static str = "replicaset";
-//!     type Seen = Seen;
-//!     const WAKES: &'static [Wake] = &[Wake::own("ReplicaSet"), Wake::owner_of("Pod")];
-//!     fn observe(cache: &Cache, key: &Key) -> Option<Seen> { … }
-//!     fn reconcile(seen: &Seen, now: Timestamp) -> Plan { … }
+//! ```no_run
+//! use std::sync::Arc;
+//!
+//! use client::controller::{self, DynController};
+//! use client::{Action, Cache, Controller, Key, Plan, Trigger};
+//! use jiff::Timestamp;
+//! use k8s_openapi::api::core::v1::Pod;
+//!
+//! /// Deletes pods that have succeeded.
+//! struct PodCleaner;
+//!
+//! impl Controller for PodCleaner {
+//!     const NAME: &'static str = "pod-cleaner";
+//!     const TRIGGERS: &'static [Trigger] = &[Trigger::own("Pod")];
+//!     type State = Arc<Pod>;
+//!
+//!     fn observe(cache: &Cache, key: &Key) -> Option<Arc<Pod>> {
+//!         cache.get_by_key(key)
+//!     }
+//!
+//!     fn reconcile(pod: &Arc<Pod>, _now: Timestamp) -> Plan {
+//!         let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
+//!         let delete = (phase == Some("Succeeded")).then(|| Action::delete(pod.as_ref()));
+//!         Plan::new().push_optional(delete)
+//!     }
 //! }
 //!
-//! let (cache, executor) = (cache.clone(), executor.clone());
-//! ctx.tasks.job(controller::run(controller::Row::of::<ReplicaSets>(), cache, executor, ctx.clone(), leading.clone()));
+//! # async fn example(cache: Cache, executor: client::Executor, ctx: daemon::Context) {
+//! # let leading = ctx.shutdown.clone();
+//! controller::run(DynController::new::<PodCleaner>(), cache, executor, ctx, leading).await;
+//! # }
 //! ```
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use daemon::{Clock, Context};
@@ -39,6 +63,9 @@ use crate::workqueue::{Lane, Queue};
 /// How long a key waits for the cache to observe its writes. A write whose event never arrives,
 /// because a selector hides the object, must not block the key forever.
 const EXPECTATIONS_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The source of `reconcile_id`, which tells the log lines of concurrent reconciles apart.
+static NEXT_RECONCILE_ID: AtomicU64 = AtomicU64::new(1);
 
 /// A reconciler for one kind of object.
 pub trait Controller: Send + Sync + 'static {
@@ -60,7 +87,7 @@ pub trait Controller: Send + Sync + 'static {
     fn observe(cache: &Cache, key: &Key) -> Option<Self::State>;
 
     /// Computes the actions to apply. Must be pure: no clock and no I/O.
-    fn reconcile(seen: &Self::State, now: Timestamp) -> Plan;
+    fn reconcile(state: &Self::State, now: Timestamp) -> Plan;
 
     /// Computes what to record, such as a condition, after an action of the last plan failed. The
     /// state is read again after the failure. Must be pure.
@@ -250,6 +277,11 @@ fn keys_for_change(mapper: KeyMapper, own: &str, cache: &Cache, change: &Delta<'
 }
 
 /// Reconciles one key, applies the plan, and requeues the key if needed.
+#[tracing::instrument(name = "reconcile", skip_all, fields(
+    controller = controller.name,
+    %key,
+    reconcile_id = NEXT_RECONCILE_ID.fetch_add(1, Ordering::Relaxed),
+))]
 async fn process_key(
     controller: &DynController,
     cache: &Cache,
@@ -275,19 +307,19 @@ async fn process_key(
 
     let requeue_after = plan.requeue_after;
     let result = if plan.is_empty() { PlanResult::default() } else { executor.run(plan).await };
-    wait_for_writes(controller, cache, &key, &result).await;
+    wait_for_writes(cache, &result).await;
 
     match result.error {
         None => queue.forget(&key),
         Some(error) => {
             // Conflicts are routine: the retry sees the newer object.
             if error.is_conflict() || error.is_already_exists() {
-                tracing::debug!(controller = controller.name, %key, %error, "reconcile conflicted, requeuing");
+                tracing::debug!( %error, "reconcile conflicted, requeuing");
             } else {
-                tracing::info!(controller = controller.name, %key, %error, "reconcile failed, requeuing");
+                tracing::info!( %error, "reconcile failed, requeuing");
                 let plan = (controller.reconcile)(cache, &key, Some(&error), clock.now());
                 if let Some(plan) = plan.filter(|plan| !plan.is_empty()) {
-                    wait_for_writes(controller, cache, &key, &executor.run(plan).await).await;
+                    wait_for_writes(cache, &executor.run(plan).await).await;
                 }
             }
 
@@ -310,25 +342,20 @@ async fn catch_up(controller: &DynController, cache: &Cache, executor: &Executor
     let is_current = matches!(result, Ok(Ok(())));
 
     if !is_current {
-        tracing::info!(controller = controller.name, ?result, "cache may be stale, requeuing");
+        tracing::info!(?result, "cache may be stale, requeuing");
     }
 
     is_current
 }
 
 /// Waits until the cache has observed the writes of a plan.
-async fn wait_for_writes(
-    controller: &DynController,
-    cache: &Cache,
-    key: &Key,
-    result: &PlanResult,
-) {
+async fn wait_for_writes(cache: &Cache, result: &PlanResult) {
     if result.expectations.is_empty() {
         return;
     }
 
     let observed = cache.wait_for_expectations(&result.expectations);
     if tokio::time::timeout(EXPECTATIONS_TIMEOUT, observed).await.is_err() {
-        tracing::warn!(controller = controller.name, %key, "timed out waiting for the cache to observe writes");
+        tracing::warn!("timed out waiting for the cache to observe writes");
     }
 }

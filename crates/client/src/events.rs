@@ -7,9 +7,15 @@
 //!
 //! Upstream: `k8s.io/client-go/tools/record`.
 //!
-//! ```ignore
-//! let events = Recorder::start(client, "default-scheduler", &node_name_or_empty, &ctx);
-//! events.record(act::reference(&pod), "Warning", "FailedScheduling", message);
+//! ```no_run
+//! use client::Recorder;
+//! use client::plan::object_reference;
+//! # use k8s_openapi::api::core::v1::Pod;
+//!
+//! # fn example(client: client::Client, ctx: daemon::Context, pod: Pod) {
+//! let recorder = Recorder::start(client, "default-scheduler", "", &ctx);
+//! recorder.record(object_reference(&pod), "Warning", "FailedScheduling", "no nodes available");
+//! # }
 //! ```
 
 use std::collections::HashMap;

@@ -9,16 +9,20 @@
 //!
 //! Upstream: `SharedInformer` and `Reflector` in `k8s.io/client-go/tools/cache`.
 //!
-//! ```ignore
-//! let cache = Cache::builder(client)
-//!     .kind(Select::<Pod>::all().fields("spec.nodeName=n1").index("owner", cache::owner_uids))
-//!     .kind(Select::<ReplicaSet>::all())
-//!     .start(&ctx);
-//! cache.synced().await;                       // every kind has been read once
-//! let pod = cache.get::<Pod>("default", "web");      // Option<Arc<Pod>>
-//! let mine = cache.find::<Pod>("owner", uid);        // by index, in key order
-//! let mut changes = cache.changes();                 // tokio watch: something changed
-//! cache.on_change::<Pod>(|change| …);                // or: told of each change, synchronously
+//! ```no_run
+//! use client::informer::owner_uids;
+//! use client::{Cache, InformerSpec};
+//! use k8s_openapi::api::core::v1::Pod;
+//!
+//! # async fn example(client: client::Client, ctx: daemon::Context, replica_set_uid: &str) {
+//! let pods = InformerSpec::all().fields("spec.nodeName=node-1").index("owner", owner_uids);
+//! let cache = Cache::builder(client).kind::<Pod>(pods).start(&ctx);
+//! cache.on_change::<Pod>(|delta| println!("pod {} changed", delta.key));
+//! cache.wait_for_sync().await;
+//!
+//! let web = cache.get::<Pod>("default", "web");
+//! let replicas = cache.by_index::<Pod>("owner", replica_set_uid);
+//! # }
 //! ```
 
 pub(crate) mod store;

@@ -9,9 +9,17 @@
 //!
 //! Upstream: `k8s.io/client-go/tools/leaderelection`.
 //!
-//! ```ignore
-//! let election = Election::new("kube-system", "ironclad-scheduler", &identity);
-//! lease::lead(&client, &election, &ctx, |leading| async move { … until leading.cancelled() … }).await;
+//! ```no_run
+//! use client::leader_election::{LeaderElectionConfig, run_as_leader};
+//!
+//! # async fn example(client: client::Client, ctx: daemon::Context) {
+//! let election = LeaderElectionConfig::new("kube-system", "example-controller", "replica-1");
+//! run_as_leader(&client, &election, &ctx, |leading| async move {
+//!     // Do the leader's work here, and stop when the lease is lost.
+//!     leading.cancelled().await;
+//! })
+//! .await;
+//! # }
 //! ```
 
 use std::time::Duration;

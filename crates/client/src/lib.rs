@@ -17,6 +17,7 @@
 mod batch;
 pub mod client;
 pub mod controller;
+mod error;
 pub mod events;
 pub mod informer;
 pub mod leader_election;

@@ -8,13 +8,21 @@
 //! ones, and the key is reconciled again. A create that is rejected because its namespace is
 //! terminating does not count as a failure.
 //!
-//! ```ignore
+//! ```no_run
+//! use std::time::Duration;
+//!
+//! use client::{Action, Plan};
+//! use serde_json::json;
+//! # use k8s_openapi::api::{apps::v1::ReplicaSet, core::v1::Pod};
+//!
+//! # fn example(replica_set: &ReplicaSet, surplus_pods: &[Pod]) -> Plan {
 //! Plan::new()
-//!     .each(0..missing, |_| Action::create(seen.pod()).announce(&owner, "SuccessfulCreate", "Created pod: {}"))
-//!     .each(&extra, |pod| Action::delete(pod))
-//!     .push(Action::merge(&rs, json!({"spec": {"replicas": 3}})))
-//!     .status(&rs, json!({"replicas": 3}))
+//!     .push_each(surplus_pods, |pod| {
+//!         Action::delete(pod).with_event(replica_set, "SuccessfulDelete", "Deleted pod: {}")
+//!     })
+//!     .status(replica_set, json!({"replicas": 3}))
 //!     .requeue_after(Duration::from_secs(30))
+//! # }
 //! ```
 
 use std::borrow::Cow;
@@ -53,8 +61,16 @@ pub struct Action {
     /// The operation to perform.
     pub op: Op,
     outcome_events: Option<OutcomeEvents>,
-    /// Kind, key and UID of an owner that must exist and must not be terminating.
-    owner: Option<Box<(Kind, Key, String)>>,
+    /// An owner that must exist and must not be terminating.
+    owner: Option<Box<RequiredOwner>>,
+}
+
+/// Identifies the owner given to `Action::unless_owner_terminating`.
+#[derive(Clone, Debug, PartialEq)]
+struct RequiredOwner {
+    kind: Kind,
+    key: Key,
+    uid: String,
 }
 
 /// The operation that an `Action` performs.
@@ -117,13 +133,19 @@ pub enum Op {
     },
 }
 
-/// The events that report the outcome of an action, each as reason and message. `{}` in a message
-/// is replaced by the object's name or the error.
+/// The events that report the outcome of an action.
 #[derive(Clone, Debug, PartialEq)]
 struct OutcomeEvents {
     involved_object: ObjectReference,
-    on_success: (&'static str, Cow<'static, str>),
-    on_failure: Option<(&'static str, Cow<'static, str>)>,
+    on_success: EventTemplate,
+    on_failure: Option<EventTemplate>,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+struct EventTemplate {
+    reason: &'static str,
+    /// `{}` is replaced by the object's name or the error.
+    message: Cow<'static, str>,
 }
 
 impl Action {
@@ -241,11 +263,11 @@ impl Action {
     #[must_use]
     pub fn unless_owner_terminating<T: Object>(mut self, owner: &T) -> Self {
         let meta = owner.metadata();
-        self.owner = Some(Box::new((
-            Kind::of::<T>(),
-            Key::from_meta(meta),
-            meta.uid.clone().unwrap_or_default(),
-        )));
+        self.owner = Some(Box::new(RequiredOwner {
+            kind: Kind::of::<T>(),
+            key: Key::from_meta(meta),
+            uid: meta.uid.clone().unwrap_or_default(),
+        }));
 
         self
     }
@@ -259,7 +281,7 @@ impl Action {
         reason: &'static str,
         message: impl Into<Cow<'static, str>>,
     ) -> Self {
-        let on_success = (reason, message.into());
+        let on_success = EventTemplate { reason, message: message.into() };
         self.outcome_events = Some(OutcomeEvents {
             involved_object: object_reference(involved_object),
             on_success,
@@ -278,7 +300,7 @@ impl Action {
         message: impl Into<Cow<'static, str>>,
     ) -> Self {
         if let Some(outcome_events) = &mut self.outcome_events {
-            outcome_events.on_failure = Some((reason, message.into()));
+            outcome_events.on_failure = Some(EventTemplate { reason, message: message.into() });
         }
         self
     }
@@ -616,7 +638,7 @@ impl Executor {
     /// Applies one action, including its owner check and its events.
     async fn apply_action(&self, action: Action) -> Result<Option<Expectation>, Error> {
         tracing::debug!(action = %action, "applying action");
-        if let Some((kind, key, uid)) = action.owner.as_deref() {
+        if let Some(RequiredOwner { kind, key, uid }) = action.owner.as_deref() {
             let owner = self.client.get_raw(kind, &key.namespace, &key.name).await?;
             let read = serde_json::from_slice::<Value>(&owner.json);
             if owner.uid != *uid
@@ -699,7 +721,7 @@ impl Executor {
         match result {
             Ok(expect) => {
                 let name = expect.as_ref().map_or("", |e| e.key.name.as_str());
-                let (reason, message) = outcome_events.on_success;
+                let EventTemplate { reason, message } = outcome_events.on_success;
                 self.events.record(
                     outcome_events.involved_object,
                     "Normal",
@@ -709,7 +731,9 @@ impl Executor {
             }
             Err(ActionError { error, .. }) if error.is_namespace_terminating() => {}
             Err(ActionError { error, .. }) => {
-                let Some((reason, message)) = outcome_events.on_failure else { return };
+                let Some(EventTemplate { reason, message }) = outcome_events.on_failure else {
+                    return;
+                };
                 let message = message.replace("{}", &error.to_string());
                 self.events.record(outcome_events.involved_object, "Warning", reason, message);
             }
