@@ -59,15 +59,12 @@ const REMAINING_CYCLES: &[(&str, &str)] = &[
         "admission authentication authorization config controllers egress endpoints metrics registry request",
     ),
     ("crates/cel", "eval functions lexer library parser"),
-    ("crates/client", "batch client"),
     ("crates/daemon", "context health net"),
     (
         "crates/node-agent",
         "cm config eviction host images logs node_shutdown node_status plugin_manager pod pod_workers prober runtime server static_pods stats status_manager volumes",
     ),
     ("crates/proxy", "config linux network_policy pod_network proxier"),
-    ("crates/scheduler", "explain schedule_one"),
-    ("crates/scheduler", "framework plugins"),
     ("crates/store", "api apply cmd config membership metrics raft server storage"),
 ];
 

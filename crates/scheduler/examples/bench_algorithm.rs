@@ -47,10 +47,10 @@ fn pod(name: &str, app: usize, overrides: &Value) -> Pod {
 fn time_scheduling(snapshot: &mut Snapshot, pod: &Pod, next: &mut usize) -> Duration {
     let started = Instant::now();
     let pod_info = snapshot.pod_info(pod);
-    let (result, after) = schedule_pod(&pod_info, snapshot, *next);
-    *next = after;
+    let attempt = schedule_pod(&pod_info, snapshot, *next);
+    *next = attempt.next_start;
 
-    if let ScheduleResult::Node(node) = result {
+    if let ScheduleResult::Node(node) = attempt.result {
         snapshot.add_pod(&pod_info, &node);
     }
 

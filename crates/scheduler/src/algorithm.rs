@@ -3,17 +3,20 @@
 //!
 //! Upstream: `schedulePod` in `pkg/scheduler/schedule_one.go`.
 
-pub mod preemption;
-
 use std::collections::{BTreeMap, HashMap};
 
 use client::Key;
 
+use crate::framework::cycle_state::CycleState;
+use crate::framework::interface::{NodeScore, RejectedNode, Rejection, format_no_nodes_available};
+use crate::framework::plugin_names::{Plugin, PluginSet};
 use crate::framework::pod_info::PodInfo;
 use crate::framework::snapshot::{NodeInfo, Snapshot};
-use crate::plugins::scores::{NodeScore, run_score_plugins};
-use crate::plugins::{CycleState, Plugin, PluginSet, Rejection, required_node_names};
-use preemption::{PreemptionCandidate, find_preemption_candidates};
+use crate::plugins::default_preemption::{PreemptionCandidate, find_preemption_candidates};
+use crate::plugins::dynamic_resources::{self, ClaimState};
+use crate::plugins::node_affinity::required_node_names;
+use crate::plugins::registry::{run_pre_filter_plugins, run_score_plugins};
+use crate::plugins::volume_binding::pod_volume_claims;
 
 /// The minimum number of feasible nodes to find before the search stops. Upstream:
 /// `minFeasibleNodesToFind`.
@@ -26,6 +29,15 @@ pub enum ScheduleResult {
     Node(String),
     /// No node is feasible.
     Unschedulable(FitError),
+}
+
+/// The result of one scheduling cycle, and where the next cycle starts its search.
+#[derive(Debug)]
+pub struct SchedulingAttempt {
+    /// The selected node, or why there is none.
+    pub result: ScheduleResult,
+    /// The node index to pass as `start` for the next pod.
+    pub next_start: usize,
 }
 
 /// Describes why a pod is unschedulable. Upstream: `framework.FitError`.
@@ -45,27 +57,23 @@ pub struct FitError {
 #[derive(Debug, Default)]
 pub(crate) struct FilterResult {
     pub(crate) feasible: Vec<usize>,
-    pub(crate) rejected: Vec<(usize, Rejection)>,
+    pub(crate) rejected: Vec<RejectedNode>,
     /// The number of nodes skipped because the pod's node affinity names other nodes.
     pub(crate) skipped: usize,
     /// The node index at which the next pod's search starts.
     pub(crate) next_start: usize,
 }
 
-/// Filters nodes round-robin from index `start` until `nodes_to_find` are feasible. Upstream:
+/// Filters nodes round-robin from index `start` until enough are feasible. Upstream:
 /// `findNodesThatPassFilters`.
-pub(crate) fn find_feasible_nodes(
-    cycle: &CycleState<'_>,
-    start: usize,
-    nodes_to_find: usize,
-) -> FilterResult {
+pub(crate) fn find_feasible_nodes(cycle: &CycleState<'_>, start: usize) -> FilterResult {
     let snapshot = cycle.snapshot;
     let mut filtered = FilterResult { next_start: start, ..FilterResult::default() };
     let check_node = |id: usize, filtered: &mut FilterResult| {
         let Some(node) = snapshot.node(id) else { return };
-        match cycle.run_filters(id, node) {
+        match cycle.run_filters(node) {
             None => filtered.feasible.push(id),
-            Some(rejection) => filtered.rejected.push((id, rejection)),
+            Some(rejection) => filtered.rejected.push(RejectedNode { node: id, rejection }),
         }
     };
 
@@ -79,6 +87,8 @@ pub(crate) fn find_feasible_nodes(
         return filtered;
     }
 
+    let percentage = cycle.pod_info.profile.percentage_of_nodes_to_score;
+    let nodes_to_find = num_feasible_nodes_to_find(snapshot.node_count(), percentage);
     let slots = snapshot.node_index_bound();
     for i in 0..slots {
         if filtered.feasible.len() >= nodes_to_find {
@@ -105,8 +115,8 @@ fn num_feasible_nodes_to_find(nodes: usize, percent: usize) -> usize {
 pub struct ExtenderResult {
     /// The nodes that the extenders accept, with the score to add to each.
     pub scores: HashMap<String, i64>,
-    /// The rejected nodes, each with the reason and whether preemption could help.
-    pub rejected: HashMap<String, (String, bool)>,
+    /// The nodes that the extenders reject, by name.
+    pub rejected: HashMap<String, Rejection>,
 }
 
 impl ExtenderResult {
@@ -118,24 +128,22 @@ impl ExtenderResult {
         filtered.feasible = kept;
 
         for id in others {
-            let (reason, resolvable) = self.rejected.get(name(id)).cloned().unwrap_or_default();
-            let rejection =
-                Rejection { plugin: Plugin::Extender, reasons: vec![reason.into()], resolvable };
-            filtered.rejected.push((id, rejection));
+            // An extender may drop a node without giving a reason.
+            let rejection = self
+                .rejected
+                .get(name(id))
+                .cloned()
+                .unwrap_or_else(|| Rejection::unresolvable(Plugin::Extender, ""));
+            filtered.rejected.push(RejectedNode { node: id, rejection });
         }
     }
 }
 
-/// Schedules a pod, starting the search at node index `start`. Also returns the start index for the
-/// next pod.
+/// Schedules a pod, starting the search at node index `start`.
 ///
 /// Ties go to the node with the fewest pods, then to the lowest node index.
 #[must_use]
-pub fn schedule_pod(
-    pod_info: &PodInfo,
-    snapshot: &Snapshot,
-    start: usize,
-) -> (ScheduleResult, usize) {
+pub fn schedule_pod(pod_info: &PodInfo, snapshot: &Snapshot, start: usize) -> SchedulingAttempt {
     schedule_pod_with_extenders(pod_info, snapshot, start, None)
 }
 
@@ -147,42 +155,35 @@ pub fn schedule_pod_with_extenders(
     snapshot: &Snapshot,
     start: usize,
     extender_result: Option<&ExtenderResult>,
-) -> (ScheduleResult, usize) {
-    let cycle = CycleState::new(pod_info, snapshot);
+) -> SchedulingAttempt {
+    let cycle = run_pre_filter_plugins(pod_info, snapshot);
 
     // Try the nominated node first: victims were preempted there, or the pod's volumes are being
     // provisioned there.
-    if let Some(id) = snapshot.node_index(&pod_info.nominated_node)
-        && extender_result.is_none_or(|extender_result| {
-            extender_result.scores.contains_key(&pod_info.nominated_node)
-        })
-        && snapshot.node(id).is_some_and(|node| cycle.run_filters(id, node).is_none())
+    if let Some(node) = snapshot.node_by_name(&pod_info.nominated_node)
+        && extender_result.is_none_or(|extenders| extenders.scores.contains_key(node.name()))
+        && cycle.run_filters(node).is_none()
     {
-        return (ScheduleResult::Node(pod_info.nominated_node.clone()), start);
+        let result = ScheduleResult::Node(node.name().to_owned());
+        return SchedulingAttempt { result, next_start: start };
     }
 
-    let mut filtered = find_feasible_nodes(
-        &cycle,
-        start,
-        num_feasible_nodes_to_find(
-            snapshot.node_count(),
-            pod_info.profile.percentage_of_nodes_to_score,
-        ),
-    );
+    let mut filtered = find_feasible_nodes(&cycle, start);
 
-    extender_result
-        .into_iter()
-        .for_each(|extender_result| extender_result.apply(&mut filtered, snapshot));
+    if let Some(extender_result) = extender_result {
+        extender_result.apply(&mut filtered, snapshot);
+    }
 
     let best = match filtered.feasible.as_slice() {
         [] => None,
         [only] => Some(*only),
         several => {
             let mut scores = run_score_plugins(pod_info, snapshot, several);
-            for score in scores.iter_mut().filter(|_| extender_result.is_some()) {
-                let name = snapshot.node(score.node).map_or("", NodeInfo::name);
-                score.total +=
-                    extender_result.and_then(|v| v.scores.get(name)).copied().unwrap_or(0);
+            if let Some(extender_result) = extender_result {
+                for score in &mut scores {
+                    let name = snapshot.node(score.node).map_or("", NodeInfo::name);
+                    score.total += extender_result.scores.get(name).copied().unwrap_or(0);
+                }
             }
 
             select_host(&scores, snapshot)
@@ -191,23 +192,16 @@ pub fn schedule_pod_with_extenders(
 
     let result = match best.and_then(|id| snapshot.node(id)) {
         Some(node) => ScheduleResult::Node(node.name().to_owned()),
-        None => ScheduleResult::Unschedulable(build_fit_error(&cycle, &filtered)),
+        None => ScheduleResult::Unschedulable(build_fit_error(pod_info, snapshot, &filtered)),
     };
-    (result, filtered.next_start)
+    SchedulingAttempt { result, next_start: filtered.next_start }
 }
 
 /// Returns the names of nodes that pass the in-tree filters, to send to extenders.
 #[must_use]
 pub fn feasible_node_names(pod_info: &PodInfo, snapshot: &Snapshot, start: usize) -> Vec<String> {
-    let cycle = CycleState::new(pod_info, snapshot);
-    let filtered = find_feasible_nodes(
-        &cycle,
-        start,
-        num_feasible_nodes_to_find(
-            snapshot.node_count(),
-            pod_info.profile.percentage_of_nodes_to_score,
-        ),
-    );
+    let cycle = run_pre_filter_plugins(pod_info, snapshot);
+    let filtered = find_feasible_nodes(&cycle, start);
     filtered.feasible.iter().filter_map(|id| Some(snapshot.node(*id)?.name().to_owned())).collect()
 }
 
@@ -224,8 +218,8 @@ pub(crate) fn select_host(scores: &[NodeScore], snapshot: &Snapshot) -> Option<u
 }
 
 /// Builds the `FitError` and runs the PostFilter plugins: DynamicResources, then DefaultPreemption.
-fn build_fit_error(cycle: &CycleState<'_>, filtered: &FilterResult) -> FitError {
-    let total = cycle.snapshot.node_count();
+fn build_fit_error(pod_info: &PodInfo, snapshot: &Snapshot, filtered: &FilterResult) -> FitError {
+    let total = snapshot.node_count();
     if total == 0 {
         let message = "no nodes available to schedule pods".to_owned();
         return FitError {
@@ -238,7 +232,7 @@ fn build_fit_error(cycle: &CycleState<'_>, filtered: &FilterResult) -> FitError 
 
     let mut unschedulable_plugins = PluginSet::default();
     let mut reasons: BTreeMap<&str, usize> = BTreeMap::new();
-    for (_, rejection) in &filtered.rejected {
+    for RejectedNode { rejection, .. } in &filtered.rejected {
         unschedulable_plugins.insert(rejection.plugin);
         for reason in rejection.reasons.iter().filter(|reason| !reason.is_empty()) {
             *reasons.entry(reason).or_default() += 1;
@@ -246,7 +240,7 @@ fn build_fit_error(cycle: &CycleState<'_>, filtered: &FilterResult) -> FitError 
     }
 
     // The events that matter to an extender are unknown, so any event requeues the pod.
-    if unschedulable_plugins.intersects(PluginSet::from_slice(&[Plugin::Extender])) {
+    if unschedulable_plugins.contains(Plugin::Extender) {
         unschedulable_plugins = PluginSet::ALL;
     }
 
@@ -256,26 +250,27 @@ fn build_fit_error(cycle: &CycleState<'_>, filtered: &FilterResult) -> FitError 
     }
 
     // A PreFilter failure applies to every node, so it is reported without counts.
-    let blocked =
-        cycle.volumes.unschedulable_reason.as_ref().or(cycle.devices.unschedulable_reason.as_ref());
-    let summary = match blocked {
-        Some(why) => format!("0/{total} nodes are available: {why}"),
+    let resource_claims = ClaimState::new(&snapshot.devices, pod_info);
+    let volume_error = pod_volume_claims(&snapshot.storage, pod_info).error;
+    let pre_filter_error = volume_error
+        .map(|error| error.to_string())
+        .or_else(|| resource_claims.error.as_ref().map(ToString::to_string));
+    let summary = match &pre_filter_error {
+        Some(error) => format!("0/{total} nodes are available: {error}"),
         None => format_no_nodes_available(total, &reasons),
     };
 
-    let claim_to_deallocate = if unschedulable_plugins
-        .intersects(PluginSet::from_slice(&[Plugin::DynamicResources]))
-        && blocked.is_none()
-    {
-        let nodes = cycle.snapshot.nodes().map(|(_, state)| &*state.node);
-        cycle.snapshot.devices.claim_to_deallocate(&cycle.devices, cycle.pod_info, nodes)
-    } else {
-        None
-    };
+    let claim_to_deallocate =
+        if unschedulable_plugins.contains(Plugin::DynamicResources) && pre_filter_error.is_none() {
+            let nodes = snapshot.nodes().map(|node| &*node.node);
+            dynamic_resources::claim_to_deallocate(&resource_claims, pod_info, nodes)
+        } else {
+            None
+        };
 
     let claims = match &claim_to_deallocate {
         Some(_) => "deallocation of ResourceClaim completed",
-        None if cycle.devices.is_empty() => "no new claims to deallocate",
+        None if resource_claims.is_empty() => "no new claims to deallocate",
         None => "still not schedulable",
     };
 
@@ -292,25 +287,18 @@ fn build_fit_error(cycle: &CycleState<'_>, filtered: &FilterResult) -> FitError 
         };
     }
 
-    let (preemptions, preemption_failure) = find_preemption_candidates(cycle, filtered);
-    if let Some(preemption_failure) = preemption_failure {
-        message = format!("{message}, preemption: {preemption_failure}");
-    } else if !preemptions.is_empty() {
+    let preemptions = find_preemption_candidates(pod_info, snapshot, &filtered.rejected)
+        .unwrap_or_else(|error| {
+            message = format!("{message}, preemption: {error}");
+            Vec::new()
+        });
+    if !preemptions.is_empty() {
         // Preemption succeeded, so omit the failure message of the other PostFilter plugin.
         message = summary;
     }
 
     message.push('.');
     FitError { message, unschedulable_plugins, preemptions, claim_to_deallocate }
-}
-
-/// Formats a message such as `0/3 nodes are available: 1 Insufficient cpu, 2 node(s) were
-/// unschedulable`.
-pub(crate) fn format_no_nodes_available(total: usize, rejected: &BTreeMap<&str, usize>) -> String {
-    let mut reasons: Vec<String> =
-        rejected.iter().map(|(reason, count)| format!("{count} {reason}")).collect();
-    reasons.sort();
-    format!("0/{total} nodes are available: {}", reasons.join(", "))
 }
 
 #[cfg(test)]

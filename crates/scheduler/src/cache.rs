@@ -5,7 +5,7 @@
 //! Upstream: `pkg/scheduler/backend/cache` and the plugins' `EventsToRegister`.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use client::Key;
@@ -17,19 +17,22 @@ use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim, ResourceSlice};
 use k8s_openapi::api::storage::v1::{
     CSIDriver, CSINode, CSIStorageCapacity, StorageClass, VolumeAttachment,
 };
+use parking_lot::Mutex;
 
-use crate::algorithm::preemption::{PreemptionCandidate, has_terminating_victims};
 use crate::algorithm::{
-    ExtenderResult, FitError, ScheduleResult, feasible_node_names, schedule_pod_with_extenders,
+    ExtenderResult, FitError, ScheduleResult, SchedulingAttempt, feasible_node_names,
+    schedule_pod_with_extenders,
 };
+use crate::framework::plugin_names::{Plugin, PluginSet};
+use crate::framework::pod_claims::{PodClaim, pod_claims};
 use crate::framework::pod_info::{self, POD_GROUP_LABEL, PodInfo};
 use crate::framework::profile::Profiles;
 use crate::framework::slim_pod::Pod;
 use crate::framework::snapshot::{PdbInfo, Snapshot};
-use crate::plugins::dynamic_resources::{PodClaim, pod_claims};
-use crate::plugins::volume_binding::BindingAction;
-use crate::plugins::{Plugin, PluginSet};
-use crate::queue::{Backoff, PodGroupKey, SchedulingQueue};
+use crate::plugins::default_preemption::{PreemptionCandidate, has_terminating_victims};
+use crate::plugins::dynamic_resources;
+use crate::plugins::volume_binding::{self, BindingAction};
+use crate::queue::{Backoff, SchedulingQueue};
 
 /// The plugins affected when a pod leaves a node.
 const ON_POD_REMOVED: PluginSet = PluginSet::from_slice(&[
@@ -89,7 +92,32 @@ pub struct SchedulerCache {
 }
 
 /// A pod and the result of its scheduling cycle.
-pub type ScheduledPod = (PodInfo, Arc<Pod>, ScheduleResult);
+#[derive(Debug)]
+pub struct ScheduledPod {
+    /// The pod's parsed requirements.
+    pub pod_info: PodInfo,
+    /// The pod.
+    pub pod: Arc<Pod>,
+    /// The selected node, or why there is none.
+    pub result: ScheduleResult,
+}
+
+/// Gives the explain server access to the scheduling loop's cache while this instance is the
+/// leader.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct LeaderCache(Arc<Mutex<Weak<Mutex<SchedulerCache>>>>);
+
+impl LeaderCache {
+    /// Makes `cache` available until the scheduling loop drops it.
+    pub(crate) fn publish(&self, cache: &Arc<Mutex<SchedulerCache>>) {
+        *self.0.lock() = Arc::downgrade(cache);
+    }
+
+    /// Returns the cache, or `None` on a standby instance.
+    pub(crate) fn get(&self) -> Option<Arc<Mutex<SchedulerCache>>> {
+        self.0.lock().upgrade()
+    }
+}
 
 fn node_name(pod: &Pod) -> &str {
     pod.spec.as_ref().and_then(|s| s.node_name.as_deref()).unwrap_or_default()
@@ -104,9 +132,14 @@ fn is_terminal(pod: &Pod) -> bool {
     matches!(phase, Some("Succeeded" | "Failed"))
 }
 
-fn pod_group_key(pod: &Pod) -> Option<PodGroupKey> {
+fn pod_group_key(pod: &Pod) -> Option<Key> {
     let name = pod.metadata.labels.as_ref()?.get(POD_GROUP_LABEL)?;
-    Some((pod.metadata.namespace.clone().unwrap_or_default(), name.clone()))
+    Some(Key::new(pod.metadata.namespace.clone().unwrap_or_default(), name.clone()))
+}
+
+/// Returns the span that one scheduling cycle runs in.
+pub(crate) fn scheduling_cycle_span(pod: &Pod) -> tracing::Span {
+    tracing::info_span!("scheduling_cycle", pod = %Key::from_meta(&pod.metadata))
 }
 
 /// Returns whether the pod belongs to a pod group.
@@ -155,68 +188,77 @@ impl SchedulerCache {
     /// Handles a pod add, update or delete.
     pub fn pod_changed(&mut self, key: &Key, old: Option<&Pod>, new: Option<&Arc<Pod>>) {
         match new {
-            Some(pod) if self.should_schedule(pod) => {
-                match nominated_node_name(pod) {
-                    "" => self.snapshot.clear_nomination(key),
-                    _ if self.snapshot.assigned_pod(key).is_some() => {}
-                    node => {
-                        let pod_info = self.snapshot.pod_info(pod);
-                        self.snapshot.nominate(&pod_info, node);
-                    }
-                }
-
-                if old.is_some_and(|old| {
-                    !["", nominated_node_name(pod)].contains(&nominated_node_name(old))
-                }) {
-                    // The resources reserved by the old nomination are available again.
-                    self.queue.move_on_event(ON_POD_REMOVED);
-                }
-
-                let devices = pod_claims(pod);
-
-                // DynamicResources PreEnqueue: the pod stays out of the queue, without an event,
-                // until its claims are created.
-                if devices.contains(&PodClaim::NotCreated) {
-                    self.queue.remove(key);
-                    return;
-                }
-
-                // A status-only update, such as the scheduler's own `PodScheduled` condition, does
-                // not warrant a retry.
-                if old.is_none_or(|old| {
-                    old.spec != pod.spec
-                        || old.metadata.labels != pod.metadata.labels
-                        || pod_claims(old) != devices
-                }) {
-                    let created = pod.metadata.creation_timestamp.as_ref();
-                    let created_seconds = created.map_or(0, |t| t.0.as_second());
-                    let priority = pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
-                    self.queue.add(key, priority, created_seconds, pod_group_key(pod));
-                }
-            }
+            Some(pod) if self.should_schedule(pod) => self.pending_pod_changed(key, old, pod),
             Some(pod) if !node_name(pod).is_empty() && !is_terminal(pod) => {
-                self.queue.remove(key);
-                if old.is_none_or(|old| needs_snapshot_update(old, pod)) {
-                    let pod_info = self.snapshot.pod_info(pod);
-                    self.snapshot.clear_nomination(&pod_info.key);
-                    self.snapshot.add_pod(&pod_info, node_name(pod));
-                    self.queue.move_on_event(ON_POD_ASSIGNED);
-
-                    // An in-place resize may have lowered the requests.
-                    if old.is_some_and(|old| !node_name(old).is_empty() && old.spec != pod.spec) {
-                        self.queue.move_on_event(ON_RESOURCES_CHANGED);
-                    }
-                }
+                self.assigned_pod_changed(key, old, pod)
             }
-            _ => {
-                self.queue.remove(key);
-                self.snapshot.clear_nomination(key);
+            _ => self.pod_removed(key, old),
+        }
+    }
 
-                let was_assigned = self.snapshot.remove_pod(key).is_some();
-                if was_assigned || old.is_some_and(|old| !nominated_node_name(old).is_empty()) {
-                    self.queue.move_on_event(ON_POD_REMOVED);
-                }
+    fn pending_pod_changed(&mut self, key: &Key, old: Option<&Pod>, pod: &Pod) {
+        match nominated_node_name(pod) {
+            "" => self.snapshot.clear_nomination(key),
+            _ if self.snapshot.assigned_pod(key).is_some() => {}
+            node => {
+                let pod_info = self.snapshot.pod_info(pod);
+                self.snapshot.nominate(&pod_info, node);
             }
+        }
+
+        if old
+            .is_some_and(|old| !["", nominated_node_name(pod)].contains(&nominated_node_name(old)))
+        {
+            // The resources reserved by the old nomination are available again.
+            self.queue.move_on_event(ON_POD_REMOVED);
+        }
+
+        let devices = pod_claims(pod);
+
+        // DynamicResources PreEnqueue: the pod stays out of the queue, without an event,
+        // until its claims are created.
+        if devices.contains(&PodClaim::NotCreated) {
+            self.queue.remove(key);
+            return;
+        }
+
+        // A status-only update, such as the scheduler's own `PodScheduled` condition, does
+        // not warrant a retry.
+        if old.is_none_or(|old| {
+            old.spec != pod.spec
+                || old.metadata.labels != pod.metadata.labels
+                || pod_claims(old) != devices
+        }) {
+            let created = pod.metadata.creation_timestamp.as_ref();
+            let created_seconds = created.map_or(0, |t| t.0.as_second());
+            let priority = pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
+            self.queue.add(key, priority, created_seconds, pod_group_key(pod));
+        }
+    }
+
+    fn assigned_pod_changed(&mut self, key: &Key, old: Option<&Pod>, pod: &Pod) {
+        self.queue.remove(key);
+        if old.is_none_or(|old| needs_snapshot_update(old, pod)) {
+            let pod_info = self.snapshot.pod_info(pod);
+            self.snapshot.clear_nomination(&pod_info.key);
+            self.snapshot.add_pod(&pod_info, node_name(pod));
+            self.queue.move_on_event(ON_POD_ASSIGNED);
+
+            // An in-place resize may have lowered the requests.
+            if old.is_some_and(|old| !node_name(old).is_empty() && old.spec != pod.spec) {
+                self.queue.move_on_event(ON_RESOURCES_CHANGED);
+            }
+        }
+    }
+
+    /// Forgets a pod that was deleted, has terminated, or is not this scheduler's to schedule.
+    fn pod_removed(&mut self, key: &Key, old: Option<&Pod>) {
+        self.queue.remove(key);
+        self.snapshot.clear_nomination(key);
+
+        let was_assigned = self.snapshot.remove_pod(key).is_some();
+        if was_assigned || old.is_some_and(|old| !nominated_node_name(old).is_empty()) {
+            self.queue.move_on_event(ON_POD_REMOVED);
         }
     }
 
@@ -338,13 +380,13 @@ impl SchedulerCache {
 
     /// Handles a CSINode event.
     pub fn csi_node_changed(&mut self, key: &Key, new: Option<&CSINode>) {
-        self.snapshot.attachments.update_csi_node(&key.name, new);
+        self.snapshot.storage.update_csi_node(&key.name, new);
         self.queue.move_on_event(ON_ATTACHMENTS_CHANGED);
     }
 
     /// Handles a VolumeAttachment event.
     pub fn attachment_changed(&mut self, key: &Key, new: Option<&VolumeAttachment>) {
-        self.snapshot.attachments.update_attachment(&key.name, new);
+        self.snapshot.storage.update_attachment(&key.name, new);
         if new.is_none() {
             self.queue.move_on_event(ON_ATTACHMENTS_CHANGED);
         }
@@ -372,7 +414,7 @@ impl SchedulerCache {
     /// Reverts an assumed pod and its assumed device allocations.
     fn unreserve(&mut self, pod_info: &PodInfo) {
         self.snapshot.remove_pod(&pod_info.key);
-        self.snapshot.devices.unreserve(pod_info);
+        dynamic_resources::unreserve(&mut self.snapshot.devices, pod_info);
     }
 
     /// Reverts and requeues a pod whose binding was not confirmed.
@@ -403,10 +445,8 @@ impl SchedulerCache {
     /// Returns the volume binding actions needed before the pod can be bound to its assumed node.
     #[must_use]
     pub fn volume_binding_actions(&self, pod_info: &PodInfo, node: &str) -> Vec<BindingAction> {
-        let state = self.snapshot.node_index(node).and_then(|id| self.snapshot.node(id));
-        state
-            .map(|state| self.snapshot.storage.binding_actions(pod_info, &state.node))
-            .unwrap_or_default()
+        let Some(node) = self.snapshot.node_by_name(node) else { return Vec::new() };
+        volume_binding::binding_actions(&self.snapshot.storage, pod_info, &node.node)
     }
 
     /// Schedules the pods in order. Each result is assumed immediately, so later pods see it.
@@ -414,7 +454,10 @@ impl SchedulerCache {
         let mut results = Vec::with_capacity(pods.len());
         for members in split_by_group(&pods) {
             let first = results.len();
-            results.extend(members.iter().map(|pod| self.schedule_one(pod.clone(), None)));
+            for pod in members {
+                let _span = scheduling_cycle_span(pod).entered();
+                results.push(self.schedule_one(pod.clone(), None));
+            }
             self.enforce_group_minimum(&mut results[first..]);
         }
 
@@ -443,18 +486,18 @@ impl SchedulerCache {
         let previous = self.snapshot.remove_pod(&pod_info.key);
         if let Some(previous) = &previous {
             pod_info.was_assumed = true;
-            if !self.snapshot.storage.has_failed_provisioning(&pod_info) {
+            if !volume_binding::has_failed_provisioning(&self.snapshot.storage, &pod_info) {
                 pod_info.nominated_node.clone_from(&previous.node);
             }
         }
 
-        let (mut result, next) = schedule_pod_with_extenders(
+        let SchedulingAttempt { result, next_start } = schedule_pod_with_extenders(
             &pod_info,
             &self.snapshot,
             self.next_start_index,
             extender_result,
         );
-        self.next_start_index = next;
+        self.next_start_index = next_start;
 
         if previous.is_some_and(
             |previous| !matches!(&result, ScheduleResult::Node(n) if *n == previous.node),
@@ -462,18 +505,22 @@ impl SchedulerCache {
             self.queue.move_on_event(ON_POD_REMOVED);
         }
 
-        match &mut result {
+        match &result {
             ScheduleResult::Node(node) => {
+                tracing::debug!(node, "assumed pod on node");
                 self.snapshot.clear_nomination(&pod_info.key);
                 self.snapshot.add_pod(&pod_info, node);
 
-                if !pod_info.resource_claims.is_empty() {
-                    let id = self.snapshot.node_index(node);
-                    let object = id.and_then(|id| self.snapshot.node(id)).map(|n| n.node.clone());
-                    object.iter().for_each(|node| self.snapshot.devices.reserve(&pod_info, node));
+                if !pod_info.resource_claims.is_empty()
+                    && let Some(node) = self.snapshot.node_by_name(node)
+                {
+                    let node = node.node.clone();
+                    dynamic_resources::reserve(&mut self.snapshot.devices, &pod_info, &node);
                 }
             }
             ScheduleResult::Unschedulable(fit_error) => {
+                tracing::debug!(reason = fit_error.message, "pod is unschedulable");
+
                 // Nominate now, so that later pods in this batch do not take the freed resources.
                 if let Some(preemption) = fit_error.preemptions.first() {
                     self.snapshot.nominate(&pod_info, &preemption.node);
@@ -481,7 +528,7 @@ impl SchedulerCache {
             }
         }
 
-        (pod_info, pod, result)
+        ScheduledPod { pod_info, pod, result }
     }
 
     /// Gang scheduling: reverts the results for one pod group if fewer than its minimum have a
@@ -489,7 +536,8 @@ impl SchedulerCache {
     ///
     /// The members preempt only if doing so would bring the group to its minimum.
     pub fn enforce_group_minimum(&mut self, results: &mut [ScheduledPod]) {
-        let Some((namespace, name)) = results.first().and_then(|(_, pod, _)| pod_group_key(pod))
+        let Some(Key { namespace, name }) =
+            results.first().and_then(|first| pod_group_key(&first.pod))
         else {
             return;
         };
@@ -504,13 +552,13 @@ impl SchedulerCache {
         let assigned: usize =
             classes.flat_map(|c| c.pods_per_node.values()).map(|n| *n as usize).sum();
         let min_available =
-            results.iter().filter_map(|(pod_info, ..)| Some(pod_info.group.as_ref()?.1)).max();
+            results.iter().filter_map(|member| member.pod_info.group_min_available).max();
         let Some(min_available) = min_available.filter(|min_available| assigned < *min_available)
         else {
             return;
         };
 
-        let can_preempt = |(pod_info, _, result): &ScheduledPod| match result {
+        let can_preempt = |ScheduledPod { pod_info, result, .. }: &ScheduledPod| match result {
             ScheduleResult::Node(_) => None,
             ScheduleResult::Unschedulable(fit_error) => Some(
                 !fit_error.preemptions.is_empty()
@@ -524,7 +572,7 @@ impl SchedulerCache {
             >= min_available;
         let pods = assigned + unschedulable.len();
 
-        for (pod_info, _, result) in results {
+        for ScheduledPod { pod_info, result, .. } in results {
             // While other members wait for their victims, a member that has a node keeps it as a
             // nomination.
             let nomination = match result {
@@ -604,7 +652,7 @@ mod tests {
     }
 
     fn count_scheduled(results: &[ScheduledPod]) -> usize {
-        results.iter().filter(|d| matches!(d.2, ScheduleResult::Node(_))).count()
+        results.iter().filter(|pod| matches!(pod.result, ScheduleResult::Node(_))).count()
     }
 
     #[test]
@@ -612,7 +660,7 @@ mod tests {
         let mut two = cache_with_nodes(2);
         let pods = || vec![member("a", "3"), member("b", "3"), member("c", "3")];
         assert_eq!(count_scheduled(&two.schedule_batch(pods())), 0);
-        assert_eq!(two.snapshot.nodes().map(|(_, n)| n.pods.len()).sum::<usize>(), 0);
+        assert_eq!(two.snapshot.nodes().map(|n| n.pods.len()).sum::<usize>(), 0);
         assert_eq!(count_scheduled(&cache_with_nodes(3).schedule_batch(pods())), 3);
     }
 
@@ -667,7 +715,7 @@ mod tests {
 
             let results =
                 cache.schedule_batch(vec![with(member("a", "2"), 1), with(member("b", "2"), 1)]);
-            let victim_keys = results.iter().filter_map(|(.., result)| match result {
+            let victim_keys = results.iter().filter_map(|pod| match &pod.result {
                 ScheduleResult::Unschedulable(fit_error) => {
                     Some(&fit_error.preemptions.first()?.victims[0].key)
                 }
@@ -683,14 +731,17 @@ mod tests {
         let mut single = Arc::unwrap_or_clone(member("single", ""));
         single.metadata.labels = None;
         let results = cache.schedule_batch(vec![member("a", "1"), Arc::new(single)]);
-        assert_eq!((results[0].0.key.name.as_str(), count_scheduled(&results[..1])), ("a", 1));
+        assert_eq!(
+            (results[0].pod_info.key.name.as_str(), count_scheduled(&results[..1])),
+            ("a", 1)
+        );
     }
 
     #[test]
     fn pod_group_waits_for_minimum_members() {
         let mut cache = cache_with_nodes(3);
         let results = cache.schedule_batch(vec![member("a", "2")]);
-        let ScheduleResult::Unschedulable(fit_error) = &results[0].2 else {
+        let ScheduleResult::Unschedulable(fit_error) = &results[0].result else {
             panic!("expected the pod to be unschedulable")
         };
 

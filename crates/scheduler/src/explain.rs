@@ -7,14 +7,16 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-use crate::algorithm::preemption::PreemptionCandidate;
 use crate::algorithm::{ScheduleResult, schedule_pod, select_host};
+use crate::framework::interface::{NodeScore, Rejection};
+use crate::framework::plugin_names::{Plugin, SCORE_PLUGINS};
 use crate::framework::pod_info::PodInfo;
 use crate::framework::profile::Profile;
 use crate::framework::slim_pod::Pod;
 use crate::framework::snapshot::{NodeInfo, Snapshot};
-use crate::plugins::scores::{NodeScore, SCORE_PLUGINS, run_score_plugins};
-use crate::plugins::{CycleState, Plugin, Rejection, find_untolerated_taint};
+use crate::plugins::default_preemption::PreemptionCandidate;
+use crate::plugins::registry::{run_pre_filter_plugins, run_score_plugins};
+use crate::plugins::taint_toleration::find_untolerated_taint;
 
 /// Maximum number of names listed on one line.
 const MAX_NAMES_SHOWN: usize = 3;
@@ -39,12 +41,23 @@ pub struct Explanation {
     pub(crate) feasible: Vec<(String, NodeScore)>,
     /// The names of the rejected nodes, by plugin and reason.
     pub(crate) rejected: BTreeMap<(Plugin, String), Vec<String>>,
-    /// Suggested changes, smallest first, each with a node that it would make feasible.
-    pub(crate) hints: Vec<(String, String)>,
+    /// Suggested changes, smallest first.
+    pub(crate) hints: Vec<Suggestion>,
     /// The best preemption candidate, if preemption would help.
     pub(crate) preemption: Option<PreemptionCandidate>,
     /// The `FailedScheduling` message, or the `pending_reason` if there is one.
     pub(crate) message: String,
+}
+
+/// A single change that would make one node feasible.
+#[derive(Debug)]
+pub(crate) struct Suggestion {
+    /// The change, as an instruction to the user.
+    pub(crate) change: String,
+    /// The node that it would make feasible.
+    pub(crate) node: String,
+    /// Ranks the suggestions. Values above 1 mark intrusive changes.
+    cost: f64,
 }
 
 /// Explains a pod. An assigned pod is evaluated as if it were pending, with all other pods left in
@@ -110,15 +123,15 @@ fn evaluate_nodes(
     // Ignore `spec.nodeName`: once a pod is bound, it is impossible to tell whether the user or the
     // scheduler set it.
     let pod_info = &PodInfo { node_name: String::new(), ..pod_info.clone() };
-    let cycle = CycleState::new(pod_info, snapshot);
+    let cycle = run_pre_filter_plugins(pod_info, snapshot);
     let mut feasible = Vec::new();
     let mut rejected = BTreeMap::<_, Vec<String>>::new();
     let mut suggestions = Vec::new();
 
-    for (id, node) in snapshot.nodes() {
-        let rejections: Vec<Rejection> = cycle.run_all_filters(id, node).collect();
+    for node in snapshot.nodes() {
+        let rejections = cycle.run_all_filters(node);
         if rejections.is_empty() {
-            feasible.push(id);
+            feasible.push(node.index);
         }
 
         for rejection in &rejections {
@@ -133,11 +146,13 @@ fn evaluate_nodes(
     }
 
     // Keep the smallest changes, without duplicates.
-    suggestions.sort_by(|a, b| a.0.total_cmp(&b.0));
-    let mut hints: Vec<(String, String)> = Vec::new();
-    for (_, hint, node) in suggestions {
-        if hints.len() < MAX_HINTS_SHOWN && hints.iter().all(|(known, _)| *known != hint) {
-            hints.push((hint, node));
+    suggestions.sort_by(|a, b| a.cost.total_cmp(&b.cost));
+    let mut hints: Vec<Suggestion> = Vec::new();
+    for suggestion in suggestions {
+        if hints.len() < MAX_HINTS_SHOWN
+            && hints.iter().all(|hint| hint.change != suggestion.change)
+        {
+            hints.push(suggestion);
         }
     }
 
@@ -146,7 +161,7 @@ fn evaluate_nodes(
     scores.sort_by_key(|s| (Some(s.node) != winner, std::cmp::Reverse(s.total), s.node));
 
     let name = |id: usize| snapshot.node(id).map_or("", NodeInfo::name).to_owned();
-    let (message, preemption) = match schedule_pod(pod_info, snapshot, 0).0 {
+    let (message, preemption) = match schedule_pod(pod_info, snapshot, 0).result {
         ScheduleResult::Node(_) => (String::new(), None),
         ScheduleResult::Unschedulable(fit_error) => {
             (fit_error.message, fit_error.preemptions.into_iter().next())
@@ -165,12 +180,6 @@ fn evaluate_nodes(
         preemption,
         message,
     }
-}
-
-/// Returns how much of a resource is missing on the node, and how much is free.
-fn shortfall(pod_info: &PodInfo, node: &NodeInfo, resource: &str) -> (i64, i64) {
-    let free = node.allocatable.get(resource) - node.requested.get(resource);
-    (pod_info.requests.resources.get(resource) - free, free)
 }
 
 /// Rewords a filter reason for one node: drops upstream's `node(s)` prefix and adds the request or
@@ -200,35 +209,35 @@ fn describe_reason(pod_info: &PodInfo, node: &NodeInfo, plugin: Plugin, reason: 
     }
 }
 
-/// Suggests one change that would make the node feasible, as (cost, suggestion, node name). Costs
-/// above 1 mark intrusive changes. Returns `None` unless exactly one plugin rejects the node.
+/// Suggests one change that would make the node feasible. Returns `None` unless exactly
+/// one plugin rejects the node.
 fn suggest_change(
     pod_info: &PodInfo,
     node: &NodeInfo,
     rejections: &[Rejection],
-) -> Option<(f64, String, String)> {
+) -> Option<Suggestion> {
     let [only] = rejections else { return None };
     let name = node.name().to_owned();
     let reason = only.reasons.first()?;
 
-    let (cost, hint) = match only.plugin {
+    let (cost, change) = match only.plugin {
         Plugin::NodeResourcesFit => {
             let [resource] = only.reasons.as_slice() else { return None };
             let Some(resource) = resource.strip_prefix("Insufficient ") else {
-                return Some((0.5, "remove one pod from the node".into(), name));
+                let change = "remove one pod from the node".into();
+                return Some(Suggestion { change, node: name, cost: 0.5 });
             };
 
-            let (missing, free) = shortfall(pod_info, node, resource);
-            let requested = pod_info.requests.resources.get(resource).max(1);
-            let missing = missing;
-            let free = free.max(0);
+            let requested = pod_info.requests.resources.get(resource);
+            let free = node.allocatable.get(resource) - node.requested.get(resource);
+            let missing = requested - free;
 
             #[allow(clippy::cast_precision_loss)] // a ratio
-            let cost = missing as f64 / requested as f64;
+            let cost = missing as f64 / requested.max(1) as f64;
             let text = format!(
                 "reduce the {resource} request by {} ({} is free), or free up that much",
                 format_quantity(resource, missing),
-                format_quantity(resource, free)
+                format_quantity(resource, free.max(0))
             );
             (cost, text)
         }
@@ -254,7 +263,11 @@ fn suggest_change(
         Plugin::NodePorts => (1.2, "remove the host port, or move the pod that uses it".into()),
         Plugin::PodTopologySpread => (1.3, "increase maxSkew".into()),
         Plugin::InterPodAffinity => (1.4, format!("change {}", affinity_rule_name(reason))),
-        Plugin::NodeName | Plugin::Group | Plugin::Extender => return None,
+        Plugin::NodeName
+        | Plugin::Group
+        | Plugin::Extender
+        | Plugin::NodeResourcesBalancedAllocation
+        | Plugin::ImageLocality => return None,
         Plugin::DynamicResources => {
             (1.5, "add devices that satisfy the pod's ResourceClaims".into())
         }
@@ -268,7 +281,7 @@ fn suggest_change(
         }
     };
 
-    Some((cost, hint, name))
+    Some(Suggestion { change, node: name, cost })
 }
 
 fn affinity_rule_name(reason: &str) -> &'static str {
@@ -334,8 +347,8 @@ impl fmt::Display for Explanation {
             }
         }
 
-        if let Some(held) = &self.pending_reason {
-            writeln!(f, "{held}")?;
+        if let Some(reason) = &self.pending_reason {
+            writeln!(f, "{reason}")?;
         }
 
         self.write_scores(f)?;
@@ -383,7 +396,7 @@ impl Explanation {
         writeln!(f)?;
         let plugins = SCORE_PLUGINS.iter().zip(&self.profile.weights).enumerate();
         for (i, (scorer, weight)) in plugins.filter(|(_, (_, weight))| **weight != 0) {
-            write!(f, "  {:<34}", format!("{} x{weight}", scorer.name))?;
+            write!(f, "  {:<34}", format!("{} x{weight}", scorer.plugin.name()))?;
             for (name, score) in &shown {
                 write!(f, "  {:>1$}", score.plugin_scores[i], width(name))?;
             }
@@ -411,8 +424,8 @@ impl Explanation {
             )?;
         }
 
-        for (hint, node) in &self.hints {
-            writeln!(f, "  - {hint}: then {node} can run it")?;
+        for Suggestion { change, node, .. } in &self.hints {
+            writeln!(f, "  - {change}: then {node} can run it")?;
         }
 
         if self.hints.is_empty() && self.preemption.is_none() {

@@ -14,9 +14,11 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::algorithm::ExtenderResult;
-use crate::algorithm::preemption::PreemptionCandidate;
+use crate::framework::interface::Rejection;
+use crate::framework::plugin_names::Plugin;
 use crate::framework::pod_info::PodInfo;
 use crate::framework::slim_pod::{Container, Pod};
+use crate::plugins::default_preemption::PreemptionCandidate;
 
 /// Scales extender scores (0 to 10) to the range of plugin scores (0 to 100).
 const EXTENDER_SCORE_SCALE: i64 = 10;
@@ -47,6 +49,41 @@ pub struct Extender {
     pub managed_resources: Vec<String>,
     /// Whether scheduling continues without the extender when a call fails.
     pub ignorable: bool,
+}
+
+/// Why a call to an extender failed.
+#[derive(Debug, thiserror::Error)]
+pub enum ExtenderError {
+    /// The request could not be sent, or timed out.
+    #[error("{0:#}")]
+    Request(anyhow::Error),
+    /// The response had a status other than 200.
+    #[error("failed {verb} with extender at URL {url}, code {code}")]
+    Status {
+        /// The verb that was called.
+        verb: String,
+        /// The URL that was called.
+        url: String,
+        /// The HTTP status code.
+        code: u16,
+    },
+    /// The response was not the expected JSON.
+    #[error(transparent)]
+    Decode(#[from] serde_json::Error),
+    /// The extender set the `Error` field of its response.
+    #[error("{0}")]
+    Reported(String),
+    /// The filter result names a node that was not in the request.
+    #[error(
+        "extender {extender:?} claims a filtered node {node:?} which is not found in the input \
+         node list"
+    )]
+    UnknownNode {
+        /// The extender's `urlPrefix`.
+        extender: String,
+        /// The node's name.
+        node: String,
+    },
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -117,26 +154,30 @@ impl Extender {
     }
 
     /// Posts `args` to the verb's URL and decodes the JSON response.
-    async fn send<T: DeserializeOwned>(&self, verb: &str, args: &Value) -> Result<T, String> {
+    async fn send<T: DeserializeOwned>(
+        &self,
+        verb: &str,
+        args: &Value,
+    ) -> Result<T, ExtenderError> {
         let url = format!("{}/{verb}", self.url_prefix.trim_end_matches('/'));
         let body = args.to_string().into_bytes();
         let tls = self.tls.as_deref();
 
-        let callee = daemon::net::http_client::HttpEndpoint {
+        let endpoint = daemon::net::http_client::HttpEndpoint {
             url: &url,
             address: None,
             tls,
             insecure_skip_verify: false,
         };
 
-        let response = callee.post(body, self.timeout).await;
-        let (status, body) = response.map_err(|error| format!("{error:#}"))?;
+        let response = endpoint.post(body, self.timeout).await;
+        let (status, body) = response.map_err(ExtenderError::Request)?;
         if status.as_u16() != 200 {
             let code = status.as_u16();
-            return Err(format!("failed {verb} with extender at URL {url}, code {code}"));
+            return Err(ExtenderError::Status { verb: verb.to_owned(), url, code });
         }
 
-        serde_json::from_slice(&body).map_err(|error| error.to_string())
+        Ok(serde_json::from_slice(&body)?)
     }
 
     /// Builds the `ExtenderArgs` for a filter or prioritize call.
@@ -160,7 +201,7 @@ pub async fn filter_and_prioritize(
     pod: &Pod,
     full_pod: &Value,
     mut nodes: Vec<Arc<Node>>,
-) -> Result<ExtenderResult, String> {
+) -> Result<ExtenderResult, ExtenderError> {
     let mut result = ExtenderResult::default();
     let interested: Vec<&Extender> = extenders.iter().filter(|e| e.is_interested(pod)).collect();
     for extender in interested.iter().filter(|e| !e.filter_verb.is_empty()) {
@@ -173,7 +214,7 @@ pub async fn filter_and_prioritize(
             Err(error) if extender.ignorable => {
                 tracing::info!(
                     extender = extender.url_prefix,
-                    error,
+                    %error,
                     "skipping ignorable extender after filter error"
                 );
 
@@ -183,12 +224,11 @@ pub async fn filter_and_prioritize(
         };
 
         let feasible = filtered.feasible_node_names();
-        for (list, resolvable) in
-            [(filtered.failed_nodes, true), (filtered.failed_and_unresolvable_nodes, false)]
-        {
-            for (node, reason) in list.into_iter().flatten() {
-                result.rejected.insert(node, (reason, resolvable));
-            }
+        for (node, reason) in filtered.failed_nodes.into_iter().flatten() {
+            result.rejected.insert(node, Rejection::unschedulable(Plugin::Extender, reason));
+        }
+        for (node, reason) in filtered.failed_and_unresolvable_nodes.into_iter().flatten() {
+            result.rejected.insert(node, Rejection::unresolvable(Plugin::Extender, reason));
         }
 
         nodes.retain(|node| feasible.iter().any(|name| Some(name) == node.metadata.name.as_ref()));
@@ -210,7 +250,7 @@ pub async fn filter_and_prioritize(
             // A failed prioritize call does not fail the scheduling cycle.
             Err(error) => tracing::info!(
                 extender = extender.url_prefix,
-                error,
+                %error,
                 "extender failed to prioritize nodes"
             ),
         }
@@ -234,21 +274,21 @@ impl Extender {
         &self,
         pod: &Value,
         nodes: &[Arc<Node>],
-    ) -> Result<ExtenderFilterResult, String> {
+    ) -> Result<ExtenderFilterResult, ExtenderError> {
         let filtered: ExtenderFilterResult =
             self.send(&self.filter_verb, &self.extender_args(pod, nodes)).await?;
         if !filtered.error.is_empty() {
-            return Err(filtered.error);
+            return Err(ExtenderError::Reported(filtered.error));
         }
 
         let known =
             |name: &String| nodes.iter().any(|node| node.metadata.name.as_ref() == Some(name));
         match filtered.feasible_node_names().iter().find(|name| !known(name)) {
             None => Ok(filtered),
-            Some(name) => Err(format!(
-                "extender {:?} claims a filtered node {name:?} which is not found in the input node list",
-                self.url_prefix
-            )),
+            Some(name) => Err(ExtenderError::UnknownNode {
+                extender: self.url_prefix.clone(),
+                node: name.clone(),
+            }),
         }
     }
 }
@@ -267,7 +307,7 @@ pub async fn process_preemption(
     full_pod: &Value,
     mut preemptions: Vec<PreemptionCandidate>,
     victims: &HashMap<String, Value>,
-) -> Result<Vec<PreemptionCandidate>, String> {
+) -> Result<Vec<PreemptionCandidate>, ExtenderError> {
     for extender in extenders.iter().filter(|e| !e.preempt_verb.is_empty() && e.is_interested(pod))
     {
         if preemptions.is_empty() {
@@ -281,7 +321,7 @@ pub async fn process_preemption(
                 Err(error) if extender.ignorable => {
                     tracing::info!(
                         extender = extender.url_prefix,
-                        error,
+                        %error,
                         "skipping ignorable extender after preemption error"
                     );
 
@@ -347,12 +387,16 @@ impl Extender {
     /// # Errors
     ///
     /// Fails if the call fails or the extender reports an error.
-    pub async fn bind(&self, pod_info: &PodInfo, node: &str) -> Result<(), String> {
+    pub async fn bind(&self, pod_info: &PodInfo, node: &str) -> Result<(), ExtenderError> {
         let args = json!({
             "PodName": pod_info.key.name, "PodNamespace": pod_info.key.namespace, "PodUID": pod_info.uid, "Node": node,
         });
         let response: ExtenderBindingResult = self.send(&self.bind_verb, &args).await?;
-        if response.error.is_empty() { Ok(()) } else { Err(response.error) }
+        if response.error.is_empty() {
+            Ok(())
+        } else {
+            Err(ExtenderError::Reported(response.error))
+        }
     }
 }
 
@@ -361,10 +405,10 @@ mod tests {
     use client::Key;
 
     use super::*;
-    use crate::algorithm::preemption;
+    use crate::plugins::default_preemption::Victim;
 
     fn candidate(node: &str, uids: &[&str], violations: usize) -> PreemptionCandidate {
-        let victims = uids.iter().map(|uid| preemption::Victim::new(Key::new("ns", *uid), uid, 1));
+        let victims = uids.iter().map(|uid| Victim::new(Key::new("ns", *uid), uid, 1));
         PreemptionCandidate {
             node: node.to_owned(),
             victims: victims.collect(),

@@ -5,6 +5,9 @@
 //! are pure functions. Informer events keep the snapshot up to date and requeue the pods that they
 //! may make schedulable.
 //!
+//! `framework` defines the plugin traits and the snapshot, `plugins` has one module per plugin,
+//! `algorithm` runs them for one pod, and `dra` allocates devices.
+//!
 //! `schedule_one` is the I/O loop: it pops pods from the scheduling queue, binds them in batches,
 //! and reports scheduling failures. `explain` tells users why a pod is pending. Profiles are read
 //! from a `KubeSchedulerConfiguration` file.
@@ -18,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 pub mod algorithm;
 pub mod cache;
 pub mod config;
+pub mod dra;
 pub mod event_handlers;
 pub mod explain;
 pub mod extender;
@@ -26,6 +30,7 @@ pub mod plugins;
 pub mod queue;
 mod schedule_one;
 
+use cache::LeaderCache;
 pub use config::Config;
 use config::kube_scheduler::SchedulerConfiguration;
 use explain::server;
@@ -62,20 +67,20 @@ async fn run_with_leader_election(
 ) -> anyhow::Result<()> {
     let client = Client::new(channel.clone(), "kube-scheduler");
     let configuration = config.load_configuration()?;
-    let live_state = server::LiveState::default();
+    let leader_cache = LeaderCache::default();
 
     let explain_server = server::run(
         channel,
         client.clone(),
         configuration.clone(),
-        live_state.clone(),
+        leader_cache.clone(),
         ctx.clone(),
     );
-    ctx.tasks.spawn_critical("answers", explain_server);
+    ctx.tasks.spawn_critical("explain-server", explain_server);
     ctx.health.started();
 
     if !config.leader_elect {
-        run_scheduler(client, configuration, live_state, ctx.clone(), ctx.shutdown.clone()).await;
+        run_scheduler(client, configuration, leader_cache, ctx.clone(), ctx.shutdown.clone()).await;
         return Ok(());
     }
 
@@ -87,7 +92,7 @@ async fn run_with_leader_election(
         run_scheduler(
             leader_client.clone(),
             configuration.clone(),
-            live_state.clone(),
+            leader_cache.clone(),
             leader_ctx.clone(),
             leading,
         )
@@ -101,7 +106,7 @@ async fn run_with_leader_election(
 async fn run_scheduler(
     client: Client,
     configuration: SchedulerConfiguration,
-    live_state: server::LiveState,
+    leader_cache: LeaderCache,
     ctx: Context,
     leading: CancellationToken,
 ) {
@@ -109,5 +114,5 @@ async fn run_scheduler(
     let leader_ctx = ctx.scoped(leading.clone());
     let cache = event_handlers::build_informers(&client, !configuration.extenders.is_empty())
         .start(&leader_ctx);
-    schedule_one::run(client, cache, configuration, live_state, leader_ctx, leading).await;
+    schedule_one::run(client, cache, configuration, leader_cache, leader_ctx, leading).await;
 }

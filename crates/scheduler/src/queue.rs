@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use client::Key;
 
-use crate::plugins::PluginSet;
+use crate::framework::plugin_names::PluginSet;
 
 /// An unschedulable pod is retried after this long even without an event, in case one was missed.
 /// Upstream: `podMaxInUnschedulablePodsDuration`.
@@ -39,14 +39,20 @@ impl Backoff {
 }
 
 /// The PrioritySort plugin's order: higher priority first, then older.
-type SortKey = (std::cmp::Reverse<i32>, i64, Key);
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct SortKey {
+    priority: std::cmp::Reverse<i32>,
+    created_seconds: i64,
+    key: Key,
+}
 
 #[derive(Debug, Clone)]
 struct QueuedPod {
     sort_key: SortKey,
     attempts: u32,
     state: QueueState,
-    group: Option<PodGroupKey>,
+    /// The namespace and name of the pod's group.
+    group: Option<Key>,
 }
 
 /// The sub-queue that a pod is in.
@@ -71,9 +77,6 @@ impl QueueState {
     }
 }
 
-/// Identifies a pod group by namespace and name.
-pub type PodGroupKey = (String, String);
-
 /// The queue of pending pods. Times are readings of the monotonic clock.
 #[derive(Debug, Default)]
 pub struct SchedulingQueue {
@@ -82,7 +85,7 @@ pub struct SchedulingQueue {
     due: BTreeSet<(Duration, Key)>,
     /// The unschedulable pods, keyed by the plugins that rejected them.
     unschedulable: BTreeMap<PluginSet, BTreeSet<Key>>,
-    groups: BTreeMap<PodGroupKey, BTreeSet<Key>>,
+    groups: BTreeMap<Key, BTreeSet<Key>>,
     /// The plugins affected by events since the last pop. An in-flight pod that they reject may
     /// have missed such an event.
     in_flight_events: PluginSet,
@@ -97,14 +100,9 @@ impl SchedulingQueue {
     }
 
     /// Adds a pod to the active queue, or moves it there after an update.
-    pub fn add(
-        &mut self,
-        key: &Key,
-        priority: i32,
-        created_seconds: i64,
-        group: Option<PodGroupKey>,
-    ) {
-        let sort_key = (std::cmp::Reverse(priority), created_seconds, key.clone());
+    pub fn add(&mut self, key: &Key, priority: i32, created_seconds: i64, group: Option<Key>) {
+        let sort_key =
+            SortKey { priority: std::cmp::Reverse(priority), created_seconds, key: key.clone() };
         let attempts = self.pods.get(key).map_or(0, |w| w.attempts);
         self.remove(key);
 
@@ -190,7 +188,7 @@ impl SchedulingQueue {
         self.in_flight_events = PluginSet::default();
         let mut popped = Vec::new();
         while popped.len() < max_pods
-            && let Some((_, _, key)) = self.active.first().cloned()
+            && let Some(SortKey { key, .. }) = self.active.first().cloned()
         {
             let group = self.pods.get(&key).and_then(|w| w.group.as_ref());
             let members = group.and_then(|group| self.groups.get(group)).cloned();
@@ -269,19 +267,12 @@ impl SchedulingQueue {
             Some(Duration::ZERO)
         }
     }
-
-    /// Returns the numbers of active, backing-off and unschedulable pods.
-    #[must_use]
-    pub fn lengths(&self) -> (usize, usize, usize) {
-        let unschedulable = self.unschedulable.values().map(BTreeSet::len).sum();
-        (self.active.len(), self.due.len() - unschedulable, unschedulable)
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plugins::Plugin;
+    use crate::framework::plugin_names::Plugin;
 
     const SECOND: Duration = Duration::from_secs(1);
     const FIT: PluginSet = PluginSet::from_slice(&[Plugin::NodeResourcesFit]);
@@ -351,7 +342,7 @@ mod tests {
     #[test]
     fn pod_group_is_popped_together() {
         let mut queue = SchedulingQueue::default();
-        let group = Some(("ns".to_owned(), "g".to_owned()));
+        let group = Some(key("g"));
         queue.add(&key("a"), 0, 1, group.clone());
         queue.add(&key("b"), 0, 2, None);
         queue.add(&key("c"), 0, 3, group);

@@ -21,22 +21,27 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
 use wire::apiserver as pb;
 
-use crate::algorithm::preemption::{PreemptionCandidate, Victim, has_terminating_victims};
 use crate::algorithm::{FitError, ScheduleResult};
-use crate::cache::{ScheduledPod, SchedulerCache, is_group_member, split_by_group};
+use crate::cache::{
+    LeaderCache, ScheduledPod, SchedulerCache, is_group_member, scheduling_cycle_span,
+    split_by_group,
+};
 use crate::config::kube_scheduler::SchedulerConfiguration;
 use crate::event_handlers::{self, Dispatcher};
-use crate::explain::server::LiveState;
-use crate::extender::{self, Extender};
+use crate::plugins::default_preemption::{PreemptionCandidate, Victim, has_terminating_victims};
+
+use crate::extender::{self, Extender, ExtenderError};
+use crate::framework::plugin_names::{Plugin, PluginSet};
 use crate::framework::pod_info::PodInfo;
 use crate::framework::slim_pod::Pod;
+use crate::framework::storage::SELECTED_NODE_ANNOTATION;
 use crate::plugins::dynamic_resources::{
-    BindingStatus, ClaimReservation, FINALIZER, has_binding_conditions,
+    self, BindingStatus, ClaimReservation, ExtendedClaim, FINALIZER, has_binding_conditions,
 };
-use crate::plugins::volume_binding::{BindingAction, SELECTED_NODE_ANNOTATION};
-use crate::plugins::{Plugin, PluginSet};
+use crate::plugins::volume_binding::BindingAction;
 use crate::queue::SchedulingQueue;
 
 /// Maximum number of pods scheduled and bound per iteration.
@@ -48,9 +53,48 @@ const MAX_IDLE_SLEEP: Duration = Duration::from_secs(60);
 /// The annotation on a ResourceClaim that the scheduler created for extended resources.
 const EXTENDED_RESOURCE_CLAIM_ANNOTATION: &str = "resource.kubernetes.io/extended-resource-claim";
 
+/// A pod that is assumed on a node and not bound yet.
+struct AssumedPod {
+    pod_info: PodInfo,
+    pod: Arc<Pod>,
+    node: String,
+}
+
+/// An assumed pod whose ResourceClaims must be updated before it is bound.
+struct PodWithDevices {
+    assumed: AssumedPod,
+    reservations: Vec<ClaimReservation>,
+}
+
+/// An assumed pod whose volumes must be bound or provisioned first.
+struct PodWithPendingVolumes {
+    assumed: AssumedPod,
+    actions: Vec<BindingAction>,
+}
+
+/// A pod for which no node is feasible.
+struct UnschedulablePod {
+    pod_info: PodInfo,
+    pod: Arc<Pod>,
+    fit_error: FitError,
+}
+
+/// Why a scheduling cycle that involves extenders produced no result.
+#[derive(Debug, thiserror::Error)]
+enum CycleError {
+    #[error(transparent)]
+    GetPod(#[from] client::Error),
+    #[error(transparent)]
+    DecodePod(#[from] serde_json::Error),
+    #[error(transparent)]
+    Extender(#[from] ExtenderError),
+    #[error("the pod was deleted while extenders were being called")]
+    PodDeleted,
+}
+
 /// State shared by the informer event handlers and the scheduling loop.
-pub(crate) struct SchedulerHandle {
-    pub(crate) state: Mutex<SchedulerCache>,
+struct SchedulerHandle {
+    state: Arc<Mutex<SchedulerCache>>,
     wakeup: Notify,
     /// One event recorder per profile, keyed by scheduler name.
     recorders: BTreeMap<String, Recorder>,
@@ -80,20 +124,21 @@ impl SchedulerHandle {
     }
 }
 
-/// Runs the scheduling loop until `leading` is cancelled. Publishes its state through `live_state`
-/// for the explain server.
+/// Runs the scheduling loop until `leading` is cancelled. Publishes its state through
+/// `leader_cache` for the explain server.
 pub(crate) async fn run(
     client: Client,
     cache: Cache,
     configuration: SchedulerConfiguration,
-    live_state: LiveState,
+    leader_cache: LeaderCache,
     ctx: Context,
     leading: CancellationToken,
 ) {
     let names = configuration.profiles.iter().map(|profile| profile.name.clone());
     let recorder = |name: String| (name.clone(), Recorder::start(client.clone(), &name, "", &ctx));
     let recorders = names.map(recorder).collect();
-    let state = Mutex::new(SchedulerCache::new(configuration.profiles, configuration.backoff));
+    let state =
+        Arc::new(Mutex::new(SchedulerCache::new(configuration.profiles, configuration.backoff)));
     let wakeup = Notify::new();
     let extenders = configuration.extenders;
     let shared =
@@ -108,7 +153,7 @@ pub(crate) async fn run(
     }
 
     shared.update_state(|state| event_handlers::replay_informers(&cache, state));
-    *live_state.lock() = Arc::downgrade(&shared);
+    leader_cache.publish(&shared.state);
     tracing::info!("scheduler started");
 
     while !leading.is_cancelled() {
@@ -126,67 +171,93 @@ pub(crate) async fn run(
             continue;
         }
 
-        // Pods that involve no extender are scheduled in one pass under the lock.
-        let (mut results, for_extenders) = {
-            let mut state = shared.state.lock();
-            let pods = keys.iter().filter_map(|key| cache.get_by_key::<Pod>(key));
-            let pods = pods.filter(|pod| state.should_schedule(pod));
-
-            // Members of a pod group stay together, even if extenders are interested in only some
-            // of them.
-            let needs_extender = |pod: &Pod| {
-                shared.extenders.iter().any(|e| e.is_interested(pod) || is_group_member(pod))
-            };
-            let (for_extenders, in_tree) = pods.partition(|pod| needs_extender(pod));
-
-            (state.schedule_batch(in_tree), for_extenders)
-        };
-
-        results.extend(schedule_with_extenders(&client, &cache, &shared, for_extenders).await);
-
-        // Sort the results by what must be written before binding.
-        let mut assumed = Vec::new();
-        let mut unschedulable = Vec::new();
-        let mut with_devices = Vec::new();
-
-        for (pod_info, pod, result) in results {
-            match result {
-                ScheduleResult::Node(node)
-                    if create_extended_resource_claim(&client, &shared, &pod_info, &pod, &node)
-                        .await => {}
-                ScheduleResult::Node(node) if pod_info.resource_claims.is_empty() => {
-                    assumed.push((pod_info, pod, node))
-                }
-                ScheduleResult::Node(node) => {
-                    let claims = shared.state.lock().snapshot.devices.reservations(&pod_info);
-                    with_devices.push(((pod_info, pod, node), claims));
-                }
-                ScheduleResult::Unschedulable(fit_error) => {
-                    unschedulable.push((pod_info, pod, fit_error))
-                }
-            }
-        }
-
-        tokio::join!(
-            bind_with_volumes(&client, &shared, assumed),
-            handle_scheduling_failures(&client, &cache, &shared, &unschedulable),
-            async {
-                let reserved = reserve_devices(&client, &shared, with_devices).await;
-                let ready = check_binding_conditions(&client, &shared, reserved).await;
-                bind_with_volumes(&client, &shared, ready).await;
-            }
-        );
+        let results = schedule_batch(&client, &cache, &shared, &keys).await;
+        run_binding_cycles(&client, &cache, &shared, results).await;
     }
 }
 
+/// Runs the scheduling cycle for each popped pod that is still pending.
+async fn schedule_batch(
+    client: &Client,
+    cache: &Cache,
+    shared: &SchedulerHandle,
+    keys: &[Key],
+) -> Vec<ScheduledPod> {
+    // Members of a pod group stay together, even if extenders are interested in only some of them.
+    let needs_extender = |pod: &Arc<Pod>| {
+        shared.extenders.iter().any(|e| e.is_interested(pod) || is_group_member(pod))
+    };
+
+    // Pods that involve no extender are scheduled in one pass under the lock.
+    let (mut results, for_extenders) = {
+        let mut state = shared.state.lock();
+        let pods = keys.iter().filter_map(|key| cache.get_by_key::<Pod>(key));
+        let pods = pods.filter(|pod| state.should_schedule(pod));
+        let (for_extenders, in_tree) = pods.partition(needs_extender);
+
+        (state.schedule_batch(in_tree), for_extenders)
+    };
+
+    results.extend(schedule_with_extenders(client, cache, shared, for_extenders).await);
+    results
+}
+
+/// Binds the pods that have a node and reports the rest, concurrently.
+#[tracing::instrument(name = "binding_cycle", skip_all, fields(pods = results.len()))]
+async fn run_binding_cycles(
+    client: &Client,
+    cache: &Cache,
+    shared: &SchedulerHandle,
+    results: Vec<ScheduledPod>,
+) {
+    // Sort the results by what must be written before binding.
+    let mut without_devices = Vec::new();
+    let mut with_devices = Vec::new();
+    let mut unschedulable = Vec::new();
+
+    for ScheduledPod { pod_info, pod, result } in results {
+        let assumed = match result {
+            ScheduleResult::Node(node) => AssumedPod { pod_info, pod, node },
+            ScheduleResult::Unschedulable(fit_error) => {
+                unschedulable.push(UnschedulablePod { pod_info, pod, fit_error });
+                continue;
+            }
+        };
+
+        if create_extended_resource_claim(client, shared, &assumed).await {
+            continue;
+        }
+
+        if assumed.pod_info.resource_claims.is_empty() {
+            without_devices.push(assumed);
+        } else {
+            let devices = &shared.state.lock().snapshot.devices;
+            let reservations = dynamic_resources::reservations(devices, &assumed.pod_info);
+            with_devices.push(PodWithDevices { assumed, reservations });
+        }
+    }
+
+    tokio::join!(
+        bind_with_volumes(client, shared, without_devices),
+        handle_scheduling_failures(client, cache, shared, &unschedulable),
+        async {
+            let reserved = reserve_devices(client, shared, with_devices).await;
+            let ready = check_binding_conditions(client, shared, reserved).await;
+            bind_with_volumes(client, shared, ready).await;
+        }
+    );
+}
+
 /// Binds the pods whose volumes are ready, and starts volume binding for the rest.
-async fn bind_with_volumes(client: &Client, shared: &SchedulerHandle, assumed: Vec<AssumedPod>) {
+async fn bind_with_volumes(client: &Client, shared: &SchedulerHandle, pods: Vec<AssumedPod>) {
     let mut ready = Vec::new();
     let mut pending_volumes = Vec::new();
-    for (pod_info, pod, node) in assumed {
-        match shared.state.lock().volume_binding_actions(&pod_info, &node) {
-            steps if steps.is_empty() => ready.push((pod_info, pod, node)),
-            steps => pending_volumes.push((pod_info, node, steps)),
+    for assumed in pods {
+        let actions = shared.state.lock().volume_binding_actions(&assumed.pod_info, &assumed.node);
+        if actions.is_empty() {
+            ready.push(assumed);
+        } else {
+            pending_volumes.push(PodWithPendingVolumes { assumed, actions });
         }
     }
 
@@ -200,16 +271,16 @@ async fn bind_with_volumes(client: &Client, shared: &SchedulerHandle, assumed: V
 async fn create_extended_resource_claim(
     client: &Client,
     shared: &SchedulerHandle,
-    pod_info: &PodInfo,
-    pod: &Pod,
-    node: &str,
+    assumed: &AssumedPod,
 ) -> bool {
+    let AssumedPod { pod_info, pod, node } = assumed;
     let build_claim = || {
         let snapshot = &shared.state.lock().snapshot;
-        snapshot.devices.build_extended_claim(pod_info, snapshot.node(snapshot.node_index(node)?)?)
+        let node = snapshot.node_by_name(node)?;
+        dynamic_resources::build_extended_claim(&snapshot.devices, pod_info, node)
     };
 
-    let Some((mut claim, mappings)) =
+    let Some(ExtendedClaim { mut claim, mappings }) =
         pod_info.extended_resources.may_need_claim().then(build_claim).flatten()
     else {
         return false;
@@ -221,7 +292,7 @@ async fn create_extended_resource_claim(
     meta.namespace = Some(namespace.clone());
     meta.generate_name = Some(format!("{:.38}-extended-resources-", name.replace('.', "-")));
     meta.annotations = Some([(EXTENDED_RESOURCE_CLAIM_ANNOTATION.into(), "true".into())].into());
-    meta.owner_references = Some(vec![controller_ref(pod)]);
+    meta.owner_references = Some(vec![controller_ref(pod.as_ref())]);
 
     let result = async {
         let claim_name = client.create(&claim).await?.metadata.name;
@@ -256,12 +327,14 @@ async fn create_extended_resource_claim(
 async fn bind_volumes(
     client: &Client,
     shared: &SchedulerHandle,
-    pending_volumes: &[(PodInfo, String, Vec<BindingAction>)],
+    pending_volumes: &[PodWithPendingVolumes],
 ) {
-    for (pod_info, node, steps) in pending_volumes {
+    for PodWithPendingVolumes { assumed, actions } in pending_volumes {
+        let AssumedPod { pod_info, node, .. } = assumed;
+
         // A provisioner that fails removes the selected-node annotation from the claim.
         let provisioning_failed = pod_info.was_assumed
-            && steps.iter().any(|step| matches!(step, BindingAction::SelectNode(_)));
+            && actions.iter().any(|action| matches!(action, BindingAction::SelectNode(_)));
         let requeue = if provisioning_failed {
             SchedulingQueue::add_unschedulable
         } else {
@@ -276,8 +349,8 @@ async fn bind_volumes(
             PluginSet::from_slice(&[Plugin::VolumeBinding]),
         );
 
-        for step in steps {
-            let result = match step {
+        for action in actions {
+            let result = match action {
                 BindingAction::Wait => continue,
                 BindingAction::SelectNode(claim) => {
                     let body =
@@ -328,13 +401,20 @@ async fn schedule_with_extenders(
     for group in split_by_group(&pods) {
         let first = results.len();
         for pod in group {
-            match schedule_one_with_extenders(client, cache, shared, pod).await {
+            let cycle = schedule_one_with_extenders(client, cache, shared, pod);
+            match cycle.instrument(scheduling_cycle_span(pod)).await {
                 Ok(item) => results.push(item),
                 Err(error) => {
                     let mut state = shared.state.lock();
                     let pod_info = state.snapshot.pod_info(pod);
                     state.queue.add_backoff(&pod_info.key, shared.ctx.clock.monotonic());
-                    shared.record_event(&pod_info, pod, "Warning", "FailedScheduling", error);
+                    shared.record_event(
+                        &pod_info,
+                        pod,
+                        "Warning",
+                        "FailedScheduling",
+                        error.to_string(),
+                    );
                 }
             }
         }
@@ -347,10 +427,9 @@ async fn schedule_with_extenders(
 
 /// Fetches the complete pod, because the informer cache keeps only the fields that the scheduler
 /// needs.
-async fn get_full_pod(client: &Client, key: &Key) -> Result<Value, String> {
-    let object = client.get_raw(&Kind::of::<Pod>(), &key.namespace, &key.name).await;
-    let object = object.map_err(|error| error.to_string())?;
-    serde_json::from_slice(&object.json).map_err(|error| error.to_string())
+async fn get_full_pod(client: &Client, key: &Key) -> Result<Value, CycleError> {
+    let object = client.get_raw(&Kind::of::<Pod>(), &key.namespace, &key.name).await?;
+    Ok(serde_json::from_slice(&object.json)?)
 }
 
 /// Runs one scheduling cycle, including the extenders' filter, prioritize and preempt calls.
@@ -359,19 +438,19 @@ async fn schedule_one_with_extenders(
     cache: &Cache,
     shared: &SchedulerHandle,
     pod: &Arc<Pod>,
-) -> Result<ScheduledPod, String> {
+) -> Result<ScheduledPod, CycleError> {
     let object = get_full_pod(client, &Key::from_meta(&pod.metadata)).await?;
     let names = shared.state.lock().feasible_nodes(pod);
     let nodes = names.iter().filter_map(|name| cache.get("", name)).collect();
     let extender_result =
         extender::filter_and_prioritize(&shared.extenders, pod, &object, nodes).await?;
 
-    let (pod_info, pod, mut result) = {
+    let ScheduledPod { pod_info, pod, mut result } = {
         let mut state = shared.state.lock();
 
         // If a deleted pod were assumed now, no later event would release its resources.
         if !state.queue.contains(&Key::from_meta(&pod.metadata)) {
-            return Err("the pod was deleted while extenders were being called".to_owned());
+            return Err(CycleError::PodDeleted);
         }
         state.schedule_one(pod.clone(), Some(&extender_result))
     };
@@ -387,7 +466,7 @@ async fn schedule_one_with_extenders(
         fit_error.preemptions = accepted?;
     }
 
-    Ok((pod_info, pod, result))
+    Ok(ScheduledPod { pod_info, pod, result })
 }
 
 /// Returns the preemption candidates that the extenders accept. Upstream: `ProcessPreemption`.
@@ -397,7 +476,7 @@ async fn process_preemption(
     pod: &Pod,
     object: &Value,
     preemptions: Vec<PreemptionCandidate>,
-) -> Result<Vec<PreemptionCandidate>, String> {
+) -> Result<Vec<PreemptionCandidate>, CycleError> {
     let handles_preemption = |e: &&Extender| !e.preempt_verb.is_empty() && e.is_interested(pod);
     let mut victims = HashMap::new();
 
@@ -413,37 +492,30 @@ async fn process_preemption(
         }
     }
 
-    extender::process_preemption(&shared.extenders, pod, object, preemptions, &victims).await
+    Ok(extender::process_preemption(&shared.extenders, pod, object, preemptions, &victims).await?)
 }
-
-/// An assumed pod and the name of its node.
-type AssumedPod = (PodInfo, Arc<Pod>, String);
 
 /// The DynamicResources plugin's PreBind step: writes allocations and reservations to
 /// ResourceClaims. Returns the pods for which all writes succeeded.
 async fn reserve_devices(
     client: &Client,
     shared: &SchedulerHandle,
-    assumed: Vec<(AssumedPod, Vec<ClaimReservation>)>,
+    pods: Vec<PodWithDevices>,
 ) -> Vec<AssumedPod> {
     let mut ready = Vec::new();
 
     // Write sequentially, because a pod may depend on what was written for the previous one.
-    for (pod, claims) in assumed {
-        let mut result = Ok(());
-        for claim in &claims {
-            if result.is_ok() {
-                result = reserve_claim(client, shared, &pod.0, claim).await;
+    'pods: for PodWithDevices { assumed, reservations } in pods {
+        let pod_info = &assumed.pod_info;
+        for reservation in &reservations {
+            if let Err(error) = reserve_claim(client, shared, pod_info, reservation).await {
+                tracing::info!(key = %pod_info.key, %error, "failed to reserve devices, retrying");
+                shared.state.lock().handle_bind_failure(pod_info, shared.ctx.clock.monotonic());
+                continue 'pods;
             }
         }
 
-        match result {
-            Ok(()) => ready.push(pod),
-            Err(error) => {
-                tracing::info!(key = %pod.0.key, %error, "failed to reserve devices, retrying");
-                shared.state.lock().handle_bind_failure(&pod.0, shared.ctx.clock.monotonic());
-            }
-        }
+        ready.push(assumed);
     }
 
     ready
@@ -463,15 +535,15 @@ async fn check_binding_conditions(
 
     for assumed in reserved {
         let mut state = shared.state.lock();
-        match state.snapshot.devices.binding_status(&assumed.0, at) {
+        match dynamic_resources::binding_status(&state.snapshot.devices, &assumed.pod_info, at) {
             BindingStatus::Ready => ready.push(assumed),
             BindingStatus::Pending => state.queue.wait_for_event(
-                &assumed.0.key,
+                &assumed.pod_info.key,
                 now,
                 PluginSet::from_slice(&[Plugin::DynamicResources]),
             ),
             BindingStatus::Failed(claim) => {
-                state.handle_bind_failure(&assumed.0, now);
+                state.handle_bind_failure(&assumed.pod_info, now);
                 failed.push(claim);
             }
         }
@@ -544,7 +616,7 @@ async fn bind_pods(client: &Client, shared: &SchedulerHandle, assumed: &[Assumed
     let mut default_bound = Vec::new();
     let mut extender_bound = Vec::new();
     for item in assumed {
-        let binds = |e: &Extender| !e.bind_verb.is_empty() && e.is_interested(&item.1);
+        let binds = |e: &Extender| !e.bind_verb.is_empty() && e.is_interested(&item.pod);
         match shared.extenders.iter().find(|extender| binds(extender)) {
             None => default_bound.push(item),
             Some(extender) => extender_bound.push((extender, item)),
@@ -552,8 +624,8 @@ async fn bind_pods(client: &Client, shared: &SchedulerHandle, assumed: &[Assumed
     }
 
     for (extender, item) in extender_bound {
-        let error = extender.bind(&item.0, &item.2).await.err();
-        finish_binding(shared, item, error);
+        let result = extender.bind(&item.pod_info, &item.node).await;
+        finish_binding(shared, item, result);
     }
 
     if !default_bound.is_empty() {
@@ -563,49 +635,45 @@ async fn bind_pods(client: &Client, shared: &SchedulerHandle, assumed: &[Assumed
 
 /// The DefaultBinder plugin: binds all the pods in one request.
 async fn bind_batch(client: &Client, shared: &SchedulerHandle, assumed: &[&AssumedPod]) {
-    let item = |(pod_info, _, node): &&AssumedPod| pb::Binding {
+    let item = |AssumedPod { pod_info, node, .. }: &&AssumedPod| pb::Binding {
         namespace: pod_info.key.namespace.clone(),
         name: pod_info.key.name.clone(),
         uid: pod_info.uid.clone(),
         node: node.clone(),
     };
 
-    let results = client.bind(assumed.iter().map(item).collect()).await;
-    let now = shared.ctx.clock.monotonic();
-    let mut errors: Vec<Option<client::Error>> = Vec::with_capacity(assumed.len());
-
-    match results {
-        Ok(results) => errors.extend(results.into_iter().map(Result::err)),
+    match client.bind(assumed.iter().map(item).collect()).await {
+        Ok(results) => {
+            for (assumed, result) in assumed.iter().zip(results) {
+                finish_binding(shared, assumed, result);
+            }
+        }
         Err(error) => {
             tracing::info!(%error, "failed to bind batch of pods, retrying");
+            let now = shared.ctx.clock.monotonic();
             let mut state = shared.state.lock();
-            for (pod_info, _, _) in assumed {
-                state.handle_bind_failure(pod_info, now);
+            for assumed in assumed {
+                state.handle_bind_failure(&assumed.pod_info, now);
             }
-
-            return;
         }
-    }
-
-    for (assumed, error) in assumed.iter().zip(errors) {
-        finish_binding(shared, assumed, error.map(|error| error.to_string()));
     }
 }
 
 /// Records the `Scheduled` event or, if binding failed, forgets the assumed pod and requeues it.
-fn finish_binding(
+fn finish_binding<T>(
     shared: &SchedulerHandle,
-    (pod_info, pod, node): &AssumedPod,
-    error: Option<String>,
+    assumed: &AssumedPod,
+    result: Result<T, impl std::fmt::Display>,
 ) {
+    let AssumedPod { pod_info, pod, node } = assumed;
     let key = &pod_info.key;
-    let Some(error) = error else {
+    let Err(error) = result else {
         let message = format!("Successfully assigned {key} to {node}");
         shared.record_event(pod_info, pod, "Normal", "Scheduled", message);
         return;
     };
 
-    tracing::info!(%key, node, error, "failed to bind pod");
+    tracing::info!(%key, node, %error, "failed to bind pod");
     shared.state.lock().handle_bind_failure(pod_info, shared.ctx.clock.monotonic());
 }
 
@@ -615,13 +683,13 @@ async fn handle_scheduling_failures(
     client: &Client,
     cache: &Cache,
     shared: &SchedulerHandle,
-    unschedulable: &[(PodInfo, Arc<Pod>, FitError)],
+    unschedulable: &[UnschedulablePod],
 ) {
     let now = shared.ctx.clock.monotonic();
-    let timestamp = shared.ctx.clock.now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
+    let timestamp = apimachinery::time::format(shared.ctx.clock.now());
     let mut patches = Vec::new();
 
-    for (pod_info, pod, fit_error) in unschedulable {
+    for UnschedulablePod { pod_info, pod, fit_error } in unschedulable {
         let requeue = if fit_error.preemptions.is_empty() {
             SchedulingQueue::add_unschedulable
         } else {
@@ -665,12 +733,12 @@ async fn handle_scheduling_failures(
         tracing::info!(%error, "failed to update PodScheduled conditions");
     }
 
-    for (pod_info, _, fit_error) in unschedulable {
+    for UnschedulablePod { pod_info, fit_error, .. } in unschedulable {
         if let Some(claim) = &fit_error.claim_to_deallocate {
             deallocate_claim(client, claim).await;
         }
         if let Some(preemption) = fit_error.preemptions.first() {
-            preempt_victims(client, cache, shared, (pod_info, preemption), &timestamp).await;
+            preempt_victims(client, cache, shared, pod_info, preemption, &timestamp).await;
         }
     }
 }
@@ -680,7 +748,8 @@ async fn preempt_victims(
     client: &Client,
     cache: &Cache,
     shared: &SchedulerHandle,
-    (pod_info, preemption): (&PodInfo, &PreemptionCandidate),
+    pod_info: &PodInfo,
+    preemption: &PreemptionCandidate,
     timestamp: &str,
 ) {
     let victims =

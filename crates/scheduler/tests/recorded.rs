@@ -3,24 +3,32 @@
 #![allow(clippy::unwrap_used)] // test code may unwrap
 
 use scheduler::algorithm::{ScheduleResult, schedule_pod};
+use scheduler::framework::interface::NodeScore;
+use scheduler::framework::plugin_names::SCORE_PLUGINS;
 use scheduler::framework::pod_info::PodInfo;
 use scheduler::framework::snapshot::Snapshot;
-use scheduler::plugins::CycleState;
-use scheduler::plugins::scores::{NodeScore, SCORE_PLUGINS, balance, run_score_plugins};
+use scheduler::plugins::node_resources_balanced_allocation::balance_with_pod;
+use scheduler::plugins::registry::{run_pre_filter_plugins, run_score_plugins};
 use serde_json::{Value, from_value, json};
 
 /// Returns the non-zero weighted plugin scores in the format of the recording.
 fn weighted_scores(score: &NodeScore, pod_info: &PodInfo, snapshot: &Snapshot) -> Value {
     let non_zero = SCORE_PLUGINS.iter().zip(score.plugin_scores).filter(|(_, points)| *points != 0);
     let mut all: Value =
-        non_zero.map(|(scorer, points)| (scorer.name, points * scorer.weight)).collect();
+        non_zero.map(|(scorer, points)| (scorer.plugin.name(), points * scorer.weight)).collect();
 
     if let Some(points) = all.get_mut("NodeResourcesBalancedAllocation") {
         // Version 1.34 scores the balance itself, whereas 1.36 scores the change in balance.
-        *points = balance(pod_info, snapshot.node(score.node).unwrap(), true).into();
+        *points = balance_with_pod(pod_info, snapshot.node(score.node).unwrap()).into();
     }
 
     all
+}
+
+fn feasible_nodes(pod_info: &PodInfo, snapshot: &Snapshot) -> Vec<usize> {
+    let cycle = run_pre_filter_plugins(pod_info, snapshot);
+    let feasible = snapshot.nodes().filter(|node| cycle.run_filters(node).is_none());
+    feasible.map(|node| node.index).collect()
 }
 
 #[test]
@@ -36,13 +44,11 @@ fn scheduling_matches_recorded_kube_scheduler() {
         }
 
         let pod_info = snapshot.pod_info(&from_value(line["pod"].clone()).unwrap());
-        let cycle = CycleState::new(&pod_info, &snapshot);
-        let feasible = snapshot.nodes().filter(|(id, node)| cycle.run_filters(*id, node).is_none());
-        let scores =
-            run_score_plugins(&pod_info, &snapshot, &Vec::from_iter(feasible.map(|(id, _)| id)));
+        let feasible = feasible_nodes(&pod_info, &snapshot);
+        let scores = run_score_plugins(&pod_info, &snapshot, &feasible);
         let name = |score: &NodeScore| snapshot.node(score.node).unwrap().name();
 
-        let (actual, expected) = match schedule_pod(&pod_info, &snapshot, 0).0 {
+        let (actual, expected) = match schedule_pod(&pod_info, &snapshot, 0).result {
             ScheduleResult::Unschedulable(fit_error) => {
                 (json!(fit_error.message), &line["message"])
             }

@@ -9,10 +9,11 @@ use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::algorithm::preemption::Victim;
+use crate::framework::plugin_names::SCORE_PLUGINS;
+use crate::framework::profile::{ResourceWeight, ShapePoint};
 use crate::framework::slim_pod::Pod;
 use crate::framework::snapshot::PdbInfo;
-use crate::plugins::scores::SCORE_PLUGINS;
+use crate::plugins::default_preemption::Victim;
 
 fn node(name: &str, overrides: &Value) -> Arc<Node> {
     let mut node = json!({
@@ -52,7 +53,7 @@ fn pod(name: &str, cpu: &str, overrides: &Value) -> Pod {
 /// Schedules and assumes a pod. Returns the node's name, or the failure message.
 fn schedule(snapshot: &mut Snapshot, pod: &Pod) -> Result<String, String> {
     let pod_info = snapshot.pod_info(pod);
-    match schedule_pod(&pod_info, snapshot, 0).0 {
+    match schedule_pod(&pod_info, snapshot, 0).result {
         ScheduleResult::Node(node) => {
             snapshot.add_pod(&pod_info, &node);
             Ok(node)
@@ -249,7 +250,7 @@ fn preemption_selects_fewest_lowest_priority_victims() {
     add_pod(&mut snapshot, &pod("b1", "2", &with_priority(3)), "b");
 
     let pod_info = snapshot.pod_info(&pod("p", "1", &with_priority(10)));
-    let (ScheduleResult::Unschedulable(fit_error), _) = schedule_pod(&pod_info, &snapshot, 0)
+    let ScheduleResult::Unschedulable(fit_error) = schedule_pod(&pod_info, &snapshot, 0).result
     else {
         panic!("expected the pod to be unschedulable")
     };
@@ -286,7 +287,7 @@ fn preemption_avoids_pdb_violations_when_possible() {
     snapshot.pdbs.insert(client::Key::new("ns", "x"), pdb);
 
     let pod_info = snapshot.pod_info(&pod("p", "1", &json!({"spec": {"priority": 10}})));
-    let (ScheduleResult::Unschedulable(fit_error), _) = schedule_pod(&pod_info, &snapshot, 0)
+    let ScheduleResult::Unschedulable(fit_error) = schedule_pod(&pod_info, &snapshot, 0).result
     else {
         panic!("expected the pod to be unschedulable")
     };
@@ -317,7 +318,8 @@ fn read_write_once_pod_claim_is_exclusive() {
     let mut important = uses.clone();
     important["spec"]["priority"] = json!(10);
     let pod_info = snapshot.pod_info(&pod("important", "1", &important));
-    let ScheduleResult::Unschedulable(fit_error) = schedule_pod(&pod_info, &snapshot, 0).0 else {
+    let ScheduleResult::Unschedulable(fit_error) = schedule_pod(&pod_info, &snapshot, 0).result
+    else {
         panic!("expected the pod to be unschedulable")
     };
     let preemption =
@@ -364,16 +366,17 @@ fn image_locality_and_preferred_anti_affinity_affect_selection() {
 fn requested_to_capacity_ratio_interpolates_shape() {
     let mut snapshot = snapshot(&[("a", json!({}))]);
     let mut profile = crate::framework::profile::Profile::default();
-    profile.fit.resources = vec![("cpu".into(), 3)];
+    profile.fit.resources = vec![ResourceWeight::new("cpu", 3)];
 
     profile.fit.strategy =
         crate::framework::profile::ScoringStrategy::RequestedToCapacityRatio(vec![
-            (20, 10),
-            (60, 90),
-            (80, 0),
+            ShapePoint { utilization: 20, score: 10 },
+            ShapePoint { utilization: 60, score: 90 },
+            ShapePoint { utilization: 80, score: 0 },
         ]);
 
-    let fit = SCORE_PLUGINS.iter().position(|scorer| scorer.name == "NodeResourcesFit").unwrap();
+    let fit =
+        SCORE_PLUGINS.iter().position(|scorer| scorer.plugin.name() == "NodeResourcesFit").unwrap();
     for (cpu, wanted) in [("100m", 10), ("800m", 50), ("1200m", 90), ("1400m", 45), ("2", 0)] {
         let pod_info = PodInfo {
             profile: Arc::new(profile.clone()),
@@ -397,7 +400,7 @@ fn balanced_allocation_prefers_the_node_that_the_pod_evens_out() {
     let pod_info = snapshot.pod_info(&pod("p", "1", &json!({})));
     let at = SCORE_PLUGINS
         .iter()
-        .position(|scorer| scorer.name.ends_with("BalancedAllocation"))
+        .position(|scorer| scorer.plugin.name().ends_with("BalancedAllocation"))
         .unwrap();
 
     assert_eq!(
@@ -538,7 +541,7 @@ fn is_feasible(nodes: &[Value], placed: &[(Value, usize)], pod: &Value, at: usiz
 
 /// Returns one plugin's scores for the first two nodes.
 fn plugin_scores(snapshot: &Snapshot, pod_info: &PodInfo, plugin: &str) -> [i64; 2] {
-    let at = SCORE_PLUGINS.iter().position(|scorer| scorer.name == plugin).unwrap();
+    let at = SCORE_PLUGINS.iter().position(|scorer| scorer.plugin.name() == plugin).unwrap();
     let scores = run_score_plugins(pod_info, snapshot, &[0, 1]);
     [scores[0].plugin_scores[at], scores[1].plugin_scores[at]]
 }
@@ -615,7 +618,7 @@ proptest! {
             let mut overrides = overrides.clone();
             overrides["spec"]["priority"] = json!(priority);
             let pod_info = snapshot.pod_info(&pod(&format!("p{i}"), "0", &overrides));
-            match schedule_pod(&pod_info, &snapshot, i).0 {
+            match schedule_pod(&pod_info, &snapshot, i).result {
                 ScheduleResult::Node(node) => snapshot.add_pod(&pod_info, &node),
                 ScheduleResult::Unschedulable(fit_error) => {
                     let Some(preemption) = fit_error.preemptions.first() else { continue };
@@ -626,8 +629,8 @@ proptest! {
                         snapshot.remove_pod(key);
                     }
                     let id = snapshot.node_index(&preemption.node).unwrap();
-                    let cycle = CycleState::new(&pod_info, &snapshot);
-                    let rejection = cycle.run_filters(id, snapshot.node(id).unwrap());
+                    let node = snapshot.node(id).unwrap();
+                    let rejection = run_pre_filter_plugins(&pod_info, &snapshot).run_filters(node);
                     prop_assert_eq!(rejection, None);
                     snapshot.add_pod(&pod_info, &preemption.node);
                 }
@@ -679,11 +682,14 @@ proptest! {
         use crate::framework::profile::ScoringStrategy::{LeastAllocated, MostAllocated, RequestedToCapacityRatio};
         let mut snapshot = snapshot(&[("a", json!({})), ("b", json!({}))]);
         let mut pod_info = snapshot.pod_info(&pod("p", &format!("{}m", percent * 20), &json!({})));
-        let line = RequestedToCapacityRatio(vec![(0, 0), (50, 100)]);
+        let line = RequestedToCapacityRatio(vec![
+            ShapePoint { utilization: 0, score: 0 },
+            ShapePoint { utilization: 50, score: 100 },
+        ]);
         for (strategy, wanted) in [(LeastAllocated, 100 - percent), (MostAllocated, percent), (line, percent.min(50) * 2)] {
             let fit = &mut Arc::make_mut(&mut pod_info.profile).fit;
             fit.strategy = strategy;
-            fit.resources = vec![("cpu".into(), 1)];
+            fit.resources = vec![ResourceWeight::new("cpu", 1)];
             prop_assert_eq!(plugin_scores(&snapshot, &pod_info, "NodeResourcesFit"), [wanted; 2]);
         }
     }
@@ -704,7 +710,7 @@ proptest! {
             add_pod(&mut snapshot, &pod(&i.to_string(), &format!("{size}m"), &json!({})), "a");
         }
         let pod_info = snapshot.pod_info(&pod("p", &format!("{wanted}m"), &json!({"spec": {"priority": 1}})));
-        let ScheduleResult::Unschedulable(fit_error) = schedule_pod(&pod_info, &snapshot, 0).0 else { panic!("expected the pod to be unschedulable") };
+        let ScheduleResult::Unschedulable(fit_error) = schedule_pod(&pod_info, &snapshot, 0).result else { panic!("expected the pod to be unschedulable") };
         let victims = fit_error.preemptions[0].victims.iter();
         let freed: Vec<i32> = victims.map(|victim| sizes[victim.key.name.parse::<usize>().unwrap()]).collect();
         let slack = 2000 - sizes.iter().sum::<i32>() + freed.iter().sum::<i32>() - wanted;

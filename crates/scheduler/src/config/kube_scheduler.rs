@@ -16,9 +16,8 @@ use apimachinery::{FieldErrors, Value, schema};
 
 use crate::config::plugin_args;
 use crate::extender::Extender;
+use crate::framework::plugin_names::{Plugin, SCORE_PLUGINS};
 use crate::framework::profile::{Profile, Profiles};
-use crate::plugins::Plugin;
-use crate::plugins::scores::SCORE_PLUGINS;
 use crate::queue::Backoff;
 
 mod extenders;
@@ -345,7 +344,7 @@ fn apply_plugin_lists(profile: &mut Profile, path: &str, plugins: &Value, errs: 
 
     let scores = plugins_at_extension_point("score", plugins);
     profile.weights = SCORE_PLUGINS.map(|scorer| {
-        let entry = scores.iter().find(|(registered, _)| registered.name == scorer.name);
+        let entry = scores.iter().find(|(registered, _)| registered.name == scorer.plugin.name());
         entry.map_or(0, |(_, weight)| (*weight).max(1))
     });
 

@@ -7,7 +7,9 @@ use k8s_openapi::api::core::v1::{NodeAffinity, TopologySpreadConstraint};
 use serde::de::DeserializeOwned;
 
 use super::kube_scheduler::{PACKAGE, decode_typed, find_plugin};
-use crate::framework::profile::{DefaultPreemptionArgs, Profile, ScoringStrategy};
+use crate::framework::profile::{
+    DefaultPreemptionArgs, Profile, ResourceWeight, ScoringStrategy, ShapePoint,
+};
 
 /// The maximum score of a `RequestedToCapacityRatio` shape point. Upstream:
 /// `MaxCustomPriorityScore`.
@@ -132,7 +134,7 @@ fn deserialize_optional<T: DeserializeOwned>(
     }
 
     match serde_json::from_value(value.into()) {
-        Ok(deserialize_optional) => Some(deserialize_optional),
+        Ok(decoded) => Some(decoded),
         Err(error) => {
             errs.invalid(path, value.clone(), error.to_string());
             None
@@ -175,11 +177,15 @@ fn parse_preemption_args(profile: &mut Profile, path: &str, args: &Value, errs: 
 }
 
 /// Parses resource names and weights. An empty list means CPU and memory, each with weight 1.
-fn parse_resource_weights(list: &Value) -> Vec<(String, i64)> {
+fn parse_resource_weights(list: &Value) -> Vec<ResourceWeight> {
     let weight = |r: &Value| r["weight"].as_int().filter(|w| *w != 0).unwrap_or(1);
-    let weights = list.items().iter().map(|r| (r["name"].text().to_owned(), weight(r)));
+    let weights = list.items().iter().map(|r| ResourceWeight::new(r["name"].text(), weight(r)));
     let weights: Vec<_> = weights.collect();
-    if weights.is_empty() { vec![("cpu".to_owned(), 1), ("memory".to_owned(), 1)] } else { weights }
+    if weights.is_empty() {
+        vec![ResourceWeight::new("cpu", 1), ResourceWeight::new("memory", 1)]
+    } else {
+        weights
+    }
 }
 
 /// Parses `NodeResourcesBalancedAllocationArgs`.
@@ -190,9 +196,9 @@ fn parse_balanced_allocation_args(
     errs: &mut FieldErrors,
 ) {
     let resources = parse_resource_weights(&args["resources"]);
-    for (i, (name, weight)) in resources.iter().enumerate() {
+    for (i, ResourceWeight { name, weight }) in resources.iter().enumerate() {
         let path = format!("{path}.resources[{i}]");
-        if resources[..i].iter().any(|(other, _)| other == name) {
+        if resources[..i].iter().any(|other| other.name == *name) {
             errs.duplicate(format!("{path}.name"), name);
         }
         if *weight != 1 {
@@ -200,7 +206,7 @@ fn parse_balanced_allocation_args(
         }
     }
 
-    profile.balanced_resources = resources.into_iter().map(|(name, _)| name).collect();
+    profile.balanced_resources = resources.into_iter().map(|resource| resource.name).collect();
 }
 
 fn parse_qualified_names(path: &str, list: &Value, errs: &mut FieldErrors) -> Vec<String> {
@@ -237,7 +243,7 @@ fn parse_node_resources_fit_args(
     let strategy = &args["scoringStrategy"];
     fit.resources = parse_resource_weights(&strategy["resources"]);
 
-    for (i, (name, weight)) in fit.resources.iter().enumerate() {
+    for (i, ResourceWeight { name, weight }) in fit.resources.iter().enumerate() {
         if !(1..=100).contains(weight) {
             let text = format!("resource weight of {name} not in valid range (0, 100]");
             errs.invalid(format!("{path}.resources[{i}].weight"), *weight, text);
@@ -270,29 +276,34 @@ fn parse_node_resources_fit_args(
     }
 }
 
-/// Parses `RequestedToCapacityRatio` points as (utilization percentage, score), scaling scores from
-/// 0-10 to 0-100.
-fn parse_shape(path: &str, points: &Value, errs: &mut FieldErrors) -> Vec<(i64, i64)> {
+/// Parses `RequestedToCapacityRatio` points, scaling scores from 0-10 to 0-100.
+fn parse_shape(path: &str, points: &Value, errs: &mut FieldErrors) -> Vec<ShapePoint> {
     let number = |point: &Value, name: &str| point[name].as_int().unwrap_or(0);
-    let points = points.items().iter().map(|p| (number(p, "utilization"), number(p, "score")));
-    let points: Vec<(i64, i64)> = points.collect();
+    let points = points
+        .items()
+        .iter()
+        .map(|p| ShapePoint { utilization: number(p, "utilization"), score: number(p, "score") });
+    let points: Vec<ShapePoint> = points.collect();
 
     if points.is_empty() {
         errs.required(path, "at least one point must be specified");
     }
 
-    if let Some(i) = points.windows(2).position(|pair| pair[0].0 >= pair[1].0) {
+    if let Some(i) = points.windows(2).position(|pair| pair[0].utilization >= pair[1].utilization) {
         let path = format!("{path}[{}].utilization", i + 1);
         let text = "values must be sorted in increasing order";
-        errs.invalid(path, points[i + 1].0, text);
+        errs.invalid(path, points[i + 1].utilization, text);
     }
 
-    for (i, (utilization, score)) in points.iter().enumerate() {
+    for (i, ShapePoint { utilization, score }) in points.iter().enumerate() {
         validate_range(&format!("{path}[{i}].utilization"), *utilization, 100, errs);
         validate_range(&format!("{path}[{i}].score"), *score, MAX_CUSTOM_PRIORITY_SCORE, errs);
     }
 
-    points.into_iter().map(|(x, y)| (x, y * 100 / MAX_CUSTOM_PRIORITY_SCORE)).collect()
+    points
+        .into_iter()
+        .map(|point| ShapePoint { score: point.score * 100 / MAX_CUSTOM_PRIORITY_SCORE, ..point })
+        .collect()
 }
 
 /// Parses `PodTopologySpreadArgs`.

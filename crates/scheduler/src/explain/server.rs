@@ -4,25 +4,22 @@
 //! The leader answers from its own scheduler cache. A standby instance lists the cluster state for
 //! each request.
 
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use anyhow::Context as _;
 use client::{Client, Key};
 use daemon::{Channel, Context};
-use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use wire::apiserver as pb;
 use wire::apiserver::placement_client::PlacementClient;
 
-use crate::cache::SchedulerCache;
+use crate::cache::{LeaderCache, SchedulerCache};
 use crate::config::kube_scheduler::SchedulerConfiguration;
 use crate::event_handlers;
 use crate::explain::{Explanation, explain_pod};
+use crate::framework::plugin_names::SCORE_PLUGINS;
 use crate::framework::slim_pod::Pod;
-use crate::plugins::scores::SCORE_PLUGINS;
-use crate::schedule_one::SchedulerHandle;
 
 /// Delay before reopening the stream after it closes.
 const RECONNECT_DELAY: Duration = Duration::from_secs(5);
@@ -30,20 +27,16 @@ const RECONNECT_DELAY: Duration = Duration::from_secs(5);
 /// Maximum number of nodes named in each list of a reply.
 const MAX_NODES_PER_LIST: usize = 100;
 
-/// A handle to the scheduling loop's state. It can be upgraded only while this instance is the
-/// leader.
-pub(crate) type LiveState = Arc<Mutex<Weak<SchedulerHandle>>>;
-
 /// Serves explain requests until shutdown, reconnecting whenever the stream closes.
 pub(crate) async fn run(
     channel: Channel,
     client: Client,
     configuration: SchedulerConfiguration,
-    live_state: LiveState,
+    leader_cache: LeaderCache,
     ctx: Context,
 ) -> anyhow::Result<()> {
     loop {
-        let serve = serve(channel.clone(), &client, &configuration, &live_state);
+        let serve = serve(channel.clone(), &client, &configuration, &leader_cache);
         let result = tokio::select! {
             () = ctx.shutdown.cancelled() => return Ok(()),
             result = serve => result,
@@ -62,7 +55,7 @@ async fn serve(
     channel: Channel,
     client: &Client,
     configuration: &SchedulerConfiguration,
-    live_state: &LiveState,
+    leader_cache: &LeaderCache,
 ) -> anyhow::Result<()> {
     let (sender, responses) = mpsc::channel(1);
     let mut api = PlacementClient::new(channel);
@@ -70,7 +63,8 @@ async fn serve(
 
     while let Some(request) = requests.message().await? {
         let key = Key::new(request.namespace, request.name);
-        let response = match handle_explain_request(client, configuration, live_state, &key).await {
+        let response = match handle_explain_request(client, configuration, leader_cache, &key).await
+        {
             Ok(explanation) => pb::why_answer::Answer::Reply(to_reply(&explanation)),
             Err(error) => pb::why_answer::Answer::Error(format!("{error:#}")),
         };
@@ -84,21 +78,20 @@ async fn serve(
 async fn handle_explain_request(
     client: &Client,
     configuration: &SchedulerConfiguration,
-    live_state: &LiveState,
+    leader_cache: &LeaderCache,
     key: &Key,
 ) -> anyhow::Result<Explanation> {
     let pod: Pod = client.get(&key.namespace, &key.name).await.context("failed to get the pod")?;
-    let shared = live_state.lock().upgrade();
-    if let Some(shared) = shared {
-        return Ok(explain_pod(&pod, &mut shared.state.lock().snapshot));
+    if let Some(cache) = leader_cache.get() {
+        return Ok(explain_pod(&pod, &mut cache.lock().snapshot));
     }
 
-    let mut world = SchedulerCache::new(configuration.profiles.clone(), configuration.backoff);
-    event_handlers::list_cluster(client, &mut world)
+    let mut cache = SchedulerCache::new(configuration.profiles.clone(), configuration.backoff);
+    event_handlers::list_cluster(client, &mut cache)
         .await
         .context("failed to list the cluster state")?;
 
-    Ok(explain_pod(&pod, &mut world.snapshot))
+    Ok(explain_pod(&pod, &mut cache.snapshot))
 }
 
 fn saturating_u32(n: usize) -> u32 {
@@ -108,10 +101,10 @@ fn saturating_u32(n: usize) -> u32 {
 /// Converts an explanation to the reply that the API server forwards to the client.
 fn to_reply(explanation: &Explanation) -> pb::WhyReply {
     use pb::why_reply::{Candidate, Eviction, Hint, Refusal};
-    let by = |by: &[i64; SCORE_PLUGINS.len()]| {
-        let enabled = SCORE_PLUGINS.iter().zip(by).zip(&explanation.profile.weights);
+    let by_plugin = |scores: &[i64; SCORE_PLUGINS.len()]| {
+        let enabled = SCORE_PLUGINS.iter().zip(scores).zip(&explanation.profile.weights);
         let enabled = enabled.filter(|(_, weight)| **weight != 0);
-        enabled.map(|((scorer, of), _)| (scorer.name.to_owned(), *of)).collect()
+        enabled.map(|((scorer, score), _)| (scorer.plugin.name().to_owned(), *score)).collect()
     };
 
     let candidates = explanation.feasible.iter().take(MAX_NODES_PER_LIST);
@@ -130,14 +123,14 @@ fn to_reply(explanation: &Explanation) -> pb::WhyReply {
             .map(|(node, score)| Candidate {
                 node: node.clone(),
                 score: score.total,
-                plugins: by(&score.plugin_scores),
+                plugins: by_plugin(&score.plugin_scores),
             })
             .collect(),
         refusals: refusals.collect(),
         hints: explanation
             .hints
             .iter()
-            .map(|(change, node)| Hint { change: change.clone(), node: node.clone() })
+            .map(|hint| Hint { change: hint.change.clone(), node: hint.node.clone() })
             .collect(),
         preemption: explanation.preemption.as_ref().map(|p| Eviction {
             node: p.node.clone(),

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, LazyLock};
 
+use api::pod_resources::{ContainerKind, PodTotal};
 use apimachinery::quantity::Quantity;
 use apimachinery::selector::{LabelSelector, Op, Requirement};
 use client::Key;
@@ -14,9 +15,9 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1 as meta;
 
+use crate::framework::pod_claims::{ExtendedResources, PodClaim, pod_claims};
 use crate::framework::profile::Profile;
-use crate::framework::slim_pod::{Container, Pod, PodSpec, Volume};
-use crate::plugins::dynamic_resources::{ExtendedResources, PodClaim, pod_claims};
+use crate::framework::slim_pod::{Container, InlineDisk, Pod, PodSpec, Volume};
 
 /// The topology key whose domains are single nodes.
 pub const LABEL_HOSTNAME: &str = "kubernetes.io/hostname";
@@ -87,71 +88,72 @@ impl Resources {
         all.filter(|(_, amount)| *amount != 0)
     }
 
-    /// Adds `other` if `sign` is 1, or subtracts it if `sign` is -1.
-    pub fn add(&mut self, other: &Self, sign: i64) {
-        self.cpu = self.cpu.saturating_add(other.cpu * sign);
-        self.memory = self.memory.saturating_add(other.memory * sign);
-
-        for (name, amount) in &other.scalar {
-            match self.scalar.get_mut(name) {
-                Some(own) => *own = own.saturating_add(amount * sign),
-                None => drop(self.scalar.insert(name.clone(), amount * sign)),
-            }
+    /// Sets the quantity of one resource.
+    fn set(&mut self, name: &str, amount: i64) {
+        match name {
+            "cpu" => self.cpu = amount,
+            "memory" => self.memory = amount,
+            _ => drop(self.scalar.insert(name.to_owned(), amount)),
         }
+    }
+
+    /// Adds `other`, saturating on overflow.
+    pub fn add(&mut self, other: &Self) {
+        self.combine(other, i64::saturating_add);
+    }
+
+    /// Subtracts `other`, saturating on overflow.
+    pub fn subtract(&mut self, other: &Self) {
+        self.combine(other, i64::saturating_sub);
     }
 
     /// Raises each resource to at least its value in `other`.
     fn set_max(&mut self, other: &Self) {
-        self.cpu = self.cpu.max(other.cpu);
-        self.memory = self.memory.max(other.memory);
+        self.combine(other, i64::max);
+    }
+
+    /// Replaces each quantity with `operation(own, other)`.
+    fn combine(&mut self, other: &Self, operation: impl Fn(i64, i64) -> i64) {
+        self.cpu = operation(self.cpu, other.cpu);
+        self.memory = operation(self.memory, other.memory);
 
         for (name, amount) in &other.scalar {
-            let own = self.scalar.entry(name.clone()).or_default();
-            *own = (*own).max(*amount);
+            match self.scalar.get_mut(name) {
+                Some(own) => *own = operation(*own, *amount),
+                None => drop(self.scalar.insert(name.clone(), operation(0, *amount))),
+            }
         }
     }
 }
 
 /// Computes a pod's effective requests, using `requests_of` for each container.
-///
-/// The result is the larger of (a) the sum of the containers and sidecars and (b) the peak of any
-/// init container plus the sidecars started before it, plus the pod overhead (KEP-753).
 fn effective_requests(pod: &Pod, requests_of: impl Fn(&Container) -> Resources) -> Resources {
     let Some(spec) = &pod.spec else { return Resources::default() };
-    let mut running = Resources::default();
-    for container in &spec.containers {
-        running.add(&requests_of(container), 1);
-    }
+    let init_containers = spec.init_containers.iter().flatten().map(|container| {
+        (ContainerKind::of_init_container(container.restart_policy.as_deref()), container)
+    });
+    let app_containers = spec.containers.iter().map(|container| (ContainerKind::App, container));
 
-    let mut sidecars = Resources::default();
-    let mut init_peak = Resources::default();
-    for container in spec.init_containers.iter().flatten() {
-        let own = requests_of(container);
-        if container.restart_policy.as_deref() == Some("Always") {
-            sidecars.add(&own, 1);
-            init_peak.set_max(&sidecars);
-        } else {
-            let mut needed = own;
-            needed.add(&sidecars, 1);
-            init_peak.set_max(&needed);
+    let mut totals = BTreeMap::<String, PodTotal<i64>>::new();
+    for (kind, container) in init_containers.chain(app_containers) {
+        for (name, amount) in requests_of(container).iter() {
+            totals.entry(name.to_owned()).or_default().add_container(kind, amount);
         }
     }
 
-    running.add(&sidecars, 1);
-    running.set_max(&init_peak);
-
-    // Pod-level requests take precedence over container requests (KEP-2837).
     let pod_level = spec.resources.as_ref().and_then(|r| r.requests.as_ref());
     for (name, amount) in Resources::from_resource_list(pod_level).iter() {
-        match name {
-            "cpu" => running.cpu = amount,
-            "memory" => running.memory = amount,
-            _ => drop(running.scalar.insert(name.to_owned(), amount)),
-        }
+        totals.entry(name.to_owned()).or_default().set_pod_level(amount);
+    }
+    for (name, amount) in Resources::from_resource_list(spec.overhead.as_ref()).iter() {
+        totals.entry(name.to_owned()).or_default().set_overhead(amount);
     }
 
-    running.add(&Resources::from_resource_list(spec.overhead.as_ref()), 1);
-    running
+    let mut requests = Resources::default();
+    for (name, total) in &totals {
+        requests.set(name, total.total());
+    }
+    requests
 }
 
 /// Returns the larger of a container's desired and allocated requests, which differ during an
@@ -160,7 +162,7 @@ fn container_requests(container: &Container) -> Resources {
     let mut resources = Resources::from_resource_list(
         container.resources.as_ref().and_then(|r| r.requests.as_ref()),
     );
-    resources.set_max(&Resources::from_resource_list(container.holds.as_ref()));
+    resources.set_max(&Resources::from_resource_list(container.allocated_requests.as_ref()));
     resources
 }
 
@@ -187,20 +189,68 @@ fn host_ports(pod: &Pod) -> Vec<HostPort> {
     ports.collect()
 }
 
+/// CPU and memory requests for scoring, with defaults for containers that request nothing.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct NonZeroRequests {
+    /// CPU in millicores.
+    pub cpu: i64,
+    /// Memory in bytes.
+    pub memory: i64,
+}
+
+impl NonZeroRequests {
+    fn from_pod(pod: &Pod) -> Self {
+        let or_default = |amount: i64, default: i64| if amount == 0 { default } else { amount };
+        let total = effective_requests(pod, |container| {
+            let requests = container_requests(container);
+            Resources {
+                cpu: or_default(requests.cpu, DEFAULT_MILLI_CPU_REQUEST),
+                memory: or_default(requests.memory, DEFAULT_MEMORY_REQUEST_BYTES),
+                scalar: BTreeMap::new(),
+            }
+        });
+
+        Self { cpu: total.cpu, memory: total.memory }
+    }
+}
+
 /// Everything that a pod occupies on its node.
 #[derive(Debug, Clone, Default)]
 pub struct PodRequests {
     /// The effective resource requests.
     pub resources: Resources,
-    /// CPU (millicores) and memory (bytes) for scoring, with defaults for containers that request
-    /// nothing.
-    pub non_zero: (i64, i64),
+    /// The CPU and memory requests that scoring uses.
+    pub non_zero: NonZeroRequests,
     /// The host ports.
     pub ports: Vec<HostPort>,
     /// The names of the pod's PersistentVolumeClaims.
     pub claims: Box<[String]>,
-    /// The identifiers of the pod's inline disks, each with its read-only flag.
-    pub disks: Box<[(String, bool)]>,
+    /// The pod's inline disks.
+    pub disks: Box<[InlineDisk]>,
+}
+
+impl PodRequests {
+    fn from_pod(pod: &Pod) -> Self {
+        let volumes = || pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+        let claims = volumes().filter_map(|volume| {
+            ephemeral_claim_name(pod, volume)
+                .or_else(|| Some(volume.persistent_volume_claim.as_ref()?.claim_name.clone()))
+        });
+
+        Self {
+            resources: pod_requests(pod),
+            non_zero: NonZeroRequests::from_pod(pod),
+            ports: host_ports(pod),
+            claims: claims.collect(),
+            disks: volumes().flat_map(Volume::disks).collect(),
+        }
+    }
+}
+
+/// Returns the name of the PVC behind a generic ephemeral volume, or `None` for other volumes.
+fn ephemeral_claim_name(pod: &Pod, volume: &Volume) -> Option<String> {
+    volume.ephemeral.as_ref()?;
+    Some(format!("{}-{}", pod.metadata.name.as_ref()?, volume.name))
 }
 
 /// A parsed pod affinity or anti-affinity term. Upstream: `framework.AffinityTerm`.
@@ -278,8 +328,8 @@ pub struct SpreadConstraint {
     /// The maximum difference in matching pods between a domain and the least populated one
     /// (`maxSkew`).
     pub max_skew: i64,
-    /// `true` for `DoNotSchedule`, which filters. `false` for `ScheduleAnyway`, which only scores.
-    pub hard: bool,
+    /// Whether the constraint filters or only scores.
+    pub when_unsatisfiable: WhenUnsatisfiable,
     /// With fewer eligible domains than this, the global minimum is taken as zero (`minDomains`).
     pub min_domains: usize,
     /// Selects the pods to count.
@@ -289,6 +339,15 @@ pub struct SpreadConstraint {
     pub honor_affinity: bool,
     /// Whether only nodes whose taints the pod tolerates are counted (`nodeTaintsPolicy: Honor`).
     pub honor_taints: bool,
+}
+
+/// What happens if a node would violate a topology spread constraint.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WhenUnsatisfiable {
+    /// The filter rejects the node.
+    DoNotSchedule,
+    /// The node gets a lower score.
+    ScheduleAnyway,
 }
 
 /// Selects the pods that a topology spread constraint counts.
@@ -395,8 +454,8 @@ pub struct PodInfo {
     pub spread_constraints: Vec<SpreadConstraint>,
     /// The normalized image names of all containers.
     pub images: Vec<String>,
-    /// The pod group's name and its minimum number of schedulable members.
-    pub group: Option<(String, usize)>,
+    /// How many members of the pod's group must be schedulable, or `None` if it has no group.
+    pub group_min_available: Option<usize>,
     /// `status.nominatedNodeName`, or empty if unset.
     pub nominated_node: String,
     /// Whether the pod was already assumed on a node, where it waited for volumes or devices.
@@ -439,6 +498,11 @@ pub fn convert_selector(object: Option<&meta::LabelSelector>) -> LabelSelector {
 }
 
 impl PodInfo {
+    /// Returns the keys of the pod's PersistentVolumeClaims.
+    pub fn claim_keys(&self) -> impl Iterator<Item = Key> {
+        self.requests.claims.iter().map(|name| Key::new(self.key.namespace.as_str(), name.as_str()))
+    }
+
     /// Parses a pod. `default_selector` selects the pods that default spread constraints count, and
     /// `topology` maps a topology key to its index.
     pub fn from_pod(
@@ -463,37 +527,14 @@ impl PodInfo {
         let start_time = status.and_then(|s| s.start_time.as_ref());
         let start_time = start_time.or(pod.metadata.creation_timestamp.as_ref());
 
-        let group = pod
-            .metadata
-            .labels
-            .as_ref()
-            .and_then(|l| l.get(POD_GROUP_LABEL).zip(l.get(POD_GROUP_MIN_AVAILABLE_LABEL)));
+        let labels = pod.metadata.labels.as_ref();
+        let group_min_available = labels
+            .filter(|labels| labels.contains_key(POD_GROUP_LABEL))
+            .and_then(|labels| labels.get(POD_GROUP_MIN_AVAILABLE_LABEL)?.parse().ok());
 
         let containers = spec.init_containers.iter().flatten().chain(&spec.containers);
         let mut rules = containers.clone().flat_map(|c| c.restart_policy_rules.iter().flatten());
-        let volumes = || spec.volumes.iter().flatten();
-
-        let ephemeral_claim_name = |v: &Volume| {
-            v.ephemeral
-                .as_ref()
-                .and(pod.metadata.name.as_ref())
-                .map(|pod| format!("{pod}-{}", v.name))
-        };
-
-        let claims = volumes().filter_map(|v| {
-            ephemeral_claim_name(v)
-                .or_else(|| Some(v.persistent_volume_claim.as_ref()?.claim_name.clone()))
-        });
-
-        let non_zero = effective_requests(pod, |container| {
-            let ephemeral_claim_name = container_requests(container);
-            let or = |amount: i64, default| if amount == 0 { default } else { amount };
-            Resources {
-                cpu: or(ephemeral_claim_name.cpu, DEFAULT_MILLI_CPU_REQUEST),
-                memory: or(ephemeral_claim_name.memory, DEFAULT_MEMORY_REQUEST_BYTES),
-                scalar: BTreeMap::new(),
-            }
-        });
+        let volumes = spec.volumes.iter().flatten();
 
         Self {
             key: Key::from_meta(&pod.metadata),
@@ -502,14 +543,8 @@ impl PodInfo {
             priority: spec.priority.unwrap_or(0),
             may_preempt: spec.preemption_policy.as_deref() != Some("Never"),
             start_time_seconds: start_time.map_or(0, |t| t.0.as_second()),
-            requests: PodRequests {
-                resources: pod_requests(pod),
-                non_zero: (non_zero.cpu, non_zero.memory),
-                ports: host_ports(pod),
-                claims: claims.collect(),
-                disks: volumes().flat_map(Volume::disks).collect(),
-            },
-            ephemeral_claims: volumes().filter_map(ephemeral_claim_name).collect(),
+            requests: PodRequests::from_pod(pod),
+            ephemeral_claims: volumes.filter_map(|v| ephemeral_claim_name(pod, v)).collect(),
             images: containers
                 .filter_map(|c| c.image.as_deref().map(normalize_image_name))
                 .collect(),
@@ -524,9 +559,7 @@ impl PodInfo {
             tolerations: spec.tolerations.clone().unwrap_or_default(),
             node_name: spec.node_name.clone().unwrap_or_default(),
             node_selector: spec.node_selector.clone().unwrap_or_default(),
-            group: group.and_then(|(name, min_available)| {
-                min_available.parse().ok().map(|min_available| (name.clone(), min_available))
-            }),
+            group_min_available,
             was_assumed: false,
             nominated_node: status.and_then(|s| s.nominated_node_name.clone()).unwrap_or_default(),
             resource_claims: pod_claims(pod),
@@ -576,13 +609,11 @@ fn pod_signature(pod: &Pod, topology: &mut impl FnMut(&str) -> usize) -> PodSign
         .and_then(|a| a.preferred_during_scheduling_ignored_during_execution.as_ref());
     let required = required_affinity.into_iter().flatten().map(|t| term(t, 1)).collect();
     let anti_affinity = required_anti_affinity.into_iter().flatten().map(|t| term(t, 1)).collect();
-    let positive = preferred_affinity.into_iter().flatten().map(|w| (w, 1));
-    let negative = preferred_anti_affinity.into_iter().flatten().map(|w| (w, -1));
-
-    let preferred = positive
-        .chain(negative)
-        .map(|(w, sign)| term(&w.pod_affinity_term, w.weight * sign))
-        .collect();
+    let attracting =
+        preferred_affinity.into_iter().flatten().map(|w| (&w.pod_affinity_term, w.weight));
+    let repelling =
+        preferred_anti_affinity.into_iter().flatten().map(|w| (&w.pod_affinity_term, -w.weight));
+    let preferred = attracting.chain(repelling).map(|(t, weight)| term(t, weight)).collect();
 
     PodSignature {
         controller_uid: controller_uid(pod),
@@ -613,7 +644,10 @@ fn parse_spread_constraints(
         SpreadConstraint {
             topology: topology(&c.topology_key),
             max_skew: i64::from(c.max_skew),
-            hard: c.when_unsatisfiable != "ScheduleAnyway",
+            when_unsatisfiable: match c.when_unsatisfiable.as_str() {
+                "ScheduleAnyway" => WhenUnsatisfiable::ScheduleAnyway,
+                _ => WhenUnsatisfiable::DoNotSchedule,
+            },
             min_domains: c.min_domains.and_then(|n| usize::try_from(n).ok()).unwrap_or(1),
             selector: pod_selector,
             honor_affinity: c.node_affinity_policy.as_deref() != Some("Ignore"),
@@ -651,24 +685,24 @@ mod tests {
 
     #[test]
     fn init_container_counts_only_if_its_request_is_larger() {
-        let ask = pod_info(json!({"spec": {
+        let info = pod_info(json!({"spec": {
             "containers": [{"name": "a", "resources": {"requests": {"cpu": "100m", "memory": "1Mi"}}}],
             "initContainers": [
                 {"name": "s", "restartPolicy": "Always", "resources": {"requests": {"cpu": "50m"}}},
                 {"name": "i", "resources": {"requests": {"cpu": "200m"}}}
             ]
         }}));
-        assert_eq!((ask.requests.resources.cpu, ask.requests.resources.memory), (250, 1 << 20));
-        assert_eq!(ask.requests.non_zero.0, 250);
+        assert_eq!((info.requests.resources.cpu, info.requests.resources.memory), (250, 1 << 20));
+        assert_eq!(info.requests.non_zero.cpu, 250);
     }
 
     #[test]
     fn pod_level_requests_override_container_requests() {
-        let ask = pod_info(json!({"spec": {
+        let info = pod_info(json!({"spec": {
             "resources": {"requests": {"cpu": "2"}},
             "containers": [{"name": "a", "resources": {"requests": {"cpu": "100m", "memory": "1Mi"}}}],
         }}));
-        assert_eq!((ask.requests.resources.cpu, ask.requests.resources.memory), (2000, 1 << 20));
+        assert_eq!((info.requests.resources.cpu, info.requests.resources.memory), (2000, 1 << 20));
     }
 
     #[test]
@@ -682,12 +716,12 @@ mod tests {
     fn resize_uses_larger_request_unless_infeasible() {
         let one = |name, cpu| json!([{"name": name, "restartPolicy": "Always", "resources": {"requests": {"cpu": cpu}}}]);
         for (reason, cpu) in [("Deferred", 11_000), ("Infeasible", 3000)] {
-            let ask = pod_info(json!({
+            let info = pod_info(json!({
                 "spec": {"nodeName": "n", "containers": one("c", "9"), "initContainers": one("s", "1")},
                 "status": {"containerStatuses": one("c", "1"), "initContainerStatuses": one("s", "2"),
                     "conditions": [{"type": "PodResizePending", "status": "True", "reason": reason}]},
             }));
-            assert_eq!(ask.requests.resources.cpu, cpu, "{reason}");
+            assert_eq!(info.requests.resources.cpu, cpu, "{reason}");
         }
     }
 
@@ -697,15 +731,18 @@ mod tests {
         let mut snapshot = crate::framework::snapshot::Snapshot::default();
         snapshot.services.entry("ns".into()).or_default().insert("s".into(), web);
 
-        let [own, other, far] = [("ns", "web"), ("ns", "db"), ("far", "web")].map(|(ns, app)| {
-            let pod = json!({"metadata": {"namespace": ns, "labels": {"app": app}}});
-            snapshot.pod_info(&serde_json::from_value::<Pod>(pod).unwrap())
-        });
-        assert!(other.spread_constraints.is_empty() && far.spread_constraints.is_empty());
+        let [own, other, other_namespace] =
+            [("ns", "web"), ("ns", "db"), ("far", "web")].map(|(ns, app)| {
+                let pod = json!({"metadata": {"namespace": ns, "labels": {"app": app}}});
+                snapshot.pod_info(&serde_json::from_value::<Pod>(pod).unwrap())
+            });
+        assert!(
+            other.spread_constraints.is_empty() && other_namespace.spread_constraints.is_empty()
+        );
 
         let counts =
             |of: &PodInfo| own.spread_constraints[0].counts_pod(&own.signature, &of.signature);
-        assert_eq!([&own, &other, &far].map(counts), [true, false, false]);
+        assert_eq!([&own, &other, &other_namespace].map(counts), [true, false, false]);
     }
 
     #[test]

@@ -6,8 +6,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{NodeSelector, PreferredSchedulingTerm, TopologySpreadConstraint};
 
-use crate::plugins::Plugin;
-use crate::plugins::scores::SCORE_PLUGINS;
+use crate::framework::plugin_names::{Plugin, SCORE_PLUGINS};
 
 /// The scheduler name of pods that do not set one.
 pub const DEFAULT_SCHEDULER: &str = "default-scheduler";
@@ -60,7 +59,33 @@ pub struct NodeResourcesFitArgs {
     /// The scoring strategy.
     pub strategy: ScoringStrategy,
     /// The resources to score, with their weights.
-    pub resources: Vec<(String, i64)>,
+    pub resources: Vec<ResourceWeight>,
+}
+
+/// A resource that counts towards a score. Upstream: `ResourceSpec`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ResourceWeight {
+    /// The resource name.
+    pub name: String,
+    /// The weight relative to the other resources.
+    pub weight: i64,
+}
+
+impl ResourceWeight {
+    /// Creates an entry for the named resource.
+    #[must_use]
+    pub fn new(name: &str, weight: i64) -> Self {
+        Self { name: name.to_owned(), weight }
+    }
+}
+
+/// A point of the `RequestedToCapacityRatio` function. Upstream: `UtilizationShapePoint`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ShapePoint {
+    /// The utilization in percent.
+    pub utilization: i64,
+    /// The score at that utilization, from 0 to 100.
+    pub score: i64,
 }
 
 /// How NodeResourcesFit maps resource utilization to a score.
@@ -70,8 +95,8 @@ pub enum ScoringStrategy {
     LeastAllocated,
     /// Prefers nodes with fewer free resources (bin packing).
     MostAllocated,
-    /// Interpolates linearly between points of (utilization percentage, score from 0 to 100).
-    RequestedToCapacityRatio(Vec<(i64, i64)>),
+    /// Interpolates linearly between points, which are sorted by utilization.
+    RequestedToCapacityRatio(Vec<ShapePoint>),
 }
 
 /// Arguments of InterPodAffinity.
@@ -99,7 +124,7 @@ impl Default for Profile {
                 ignored: Vec::new(),
                 ignored_groups: Vec::new(),
                 strategy: ScoringStrategy::LeastAllocated,
-                resources: cpu_and_memory.clone().map(|name| (name, 1)).to_vec(),
+                resources: cpu_and_memory.iter().map(|name| ResourceWeight::new(name, 1)).collect(),
             },
             balanced_resources: cpu_and_memory.to_vec(),
             inter_pod_affinity: InterPodAffinityArgs {

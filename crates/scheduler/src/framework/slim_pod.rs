@@ -74,7 +74,7 @@ pub const POD_FIELDS: [&str; 44] = [
 
 /// The subset of a Pod that the scheduler reads.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(from = "Read")]
+#[serde(from = "UntrimmedPod")]
 pub struct Pod {
     /// The metadata, without annotations.
     pub metadata: ObjectMeta,
@@ -86,16 +86,16 @@ pub struct Pod {
 
 /// A pod as deserialized, before it is trimmed.
 #[derive(Deserialize)]
-struct Read {
+struct UntrimmedPod {
     #[serde(default)]
     metadata: ObjectMeta,
     spec: Option<PodSpec>,
     status: Option<PodStatus>,
 }
 
-impl From<Read> for Pod {
-    fn from(read: Read) -> Self {
-        let Read { mut metadata, mut spec, mut status } = read;
+impl From<UntrimmedPod> for Pod {
+    fn from(pod: UntrimmedPod) -> Self {
+        let UntrimmedPod { mut metadata, mut spec, mut status } = pod;
         metadata.annotations = None;
 
         if let Some(spec) = spec.as_mut().filter(|spec| spec.node_name.is_some()) {
@@ -133,7 +133,7 @@ fn apply_resize_status(spec: &mut PodSpec, status: &mut PodStatus) {
         } else if actual.requests.as_ref()
             != container.resources.as_ref().and_then(|r| r.requests.as_ref())
         {
-            container.holds = actual.requests;
+            container.allocated_requests = actual.requests;
         }
     }
 }
@@ -191,7 +191,7 @@ pub struct Container {
     pub name: String,
     /// The requests that the node has applied, while they differ from the spec during a resize
     /// (KEP-1287).
-    pub holds: Option<BTreeMap<String, Quantity>>,
+    pub allocated_requests: Option<BTreeMap<String, Quantity>>,
     pub image: Option<String>,
     pub resources: Option<ResourceRequirements>,
     pub ports: Option<Vec<ContainerPort>>,
@@ -234,6 +234,15 @@ pub struct VolumeClaim {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Ephemeral {}
 
+/// A disk that a pod mounts without a claim. Used by the VolumeRestrictions plugin.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct InlineDisk {
+    /// Equal for volumes that refer to the same disk.
+    pub id: String,
+    /// Whether the pod mounts the disk read-only.
+    pub read_only: bool,
+}
+
 impl Volume {
     fn affects_scheduling(&self) -> bool {
         self.persistent_volume_claim.is_some()
@@ -241,19 +250,20 @@ impl Volume {
             || self.disks().next().is_some()
     }
 
-    /// Returns identifiers of the volume's iSCSI or RBD disk, each with its read-only flag, for the
-    /// VolumeRestrictions plugin.
-    pub(crate) fn disks(&self) -> impl Iterator<Item = (String, bool)> {
-        let images = self.rbd.iter().flat_map(|rbd| {
-            rbd.monitors.iter().map(|monitor| {
-                (format!("{monitor} {:?} {}", rbd.pool, rbd.image), rbd.read_only == Some(true))
+    /// Returns the volume's iSCSI or RBD disk. An RBD image yields one entry per monitor.
+    pub(crate) fn disks(&self) -> impl Iterator<Item = InlineDisk> {
+        let iscsi = self.iscsi.iter().map(|iscsi| InlineDisk {
+            id: iscsi.iqn.clone(),
+            read_only: iscsi.read_only == Some(true),
+        });
+        let rbd = self.rbd.iter().flat_map(|rbd| {
+            rbd.monitors.iter().map(|monitor| InlineDisk {
+                id: format!("{monitor} {:?} {}", rbd.pool, rbd.image),
+                read_only: rbd.read_only == Some(true),
             })
         });
 
-        self.iscsi
-            .iter()
-            .map(|iscsi| (iscsi.iqn.clone(), iscsi.read_only == Some(true)))
-            .chain(images)
+        iscsi.chain(rbd)
     }
 }
 

@@ -15,24 +15,26 @@ use client::scheduling_helpers::HostPort;
 use k8s_openapi::api::core::v1::{Node, Taint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
+use crate::dra::DraCache;
 use crate::framework::pod_info::{
-    Namespaces, PodInfo, PodRequests, PodSignature, Resources, Services, SpreadSelector,
+    Namespaces, NonZeroRequests, PodInfo, PodRequests, PodSignature, Resources, Services,
+    SpreadSelector,
 };
 use crate::framework::profile::Profiles;
 use crate::framework::slim_pod::Pod;
-use crate::plugins::dynamic_resources::DynamicResources;
-use crate::plugins::node_volume_limits::NodeVolumeLimits;
-use crate::plugins::volume_binding::VolumeBinder;
+use crate::framework::storage::StorageCache;
 
 /// A node with the aggregated requests of its pods. Upstream: `framework.NodeInfo`.
 #[derive(Debug, Clone)]
 pub struct NodeInfo {
+    /// The node's index in the snapshot.
+    pub index: usize,
     /// The Node object, trimmed to its name, labels and spec.
     pub node: Arc<Node>,
     /// Whether the node is cordoned or tainted. Cached so that filters can skip the common case
     /// cheaply.
     pub cordoned_or_tainted: bool,
-    /// Whether the node declares the `RESTARTS_ALL` feature.
+    /// Whether the node declares the feature that `RestartAllContainers` rules need.
     pub supports_restart_all: bool,
     /// The resources available to pods.
     pub allocatable: Resources,
@@ -41,7 +43,7 @@ pub struct NodeInfo {
     /// The sum of the pods' requests.
     pub requested: Resources,
     /// The sum of the pods' CPU and memory requests with non-zero defaults, for scoring.
-    pub non_zero_requested: (i64, i64),
+    pub non_zero_requested: NonZeroRequests,
     /// The host ports in use, each with the number of pods that use it.
     pub ports: BTreeMap<HostPort, usize>,
     /// The bound and assumed pods.
@@ -96,7 +98,10 @@ impl NodeInfo {
 
     /// Adds a pod and its requests to the node.
     pub fn add(&mut self, pod: Arc<AssignedPod>) {
-        self.update_requested(&pod.requests, 1);
+        self.requested.add(&pod.requests.resources);
+        self.non_zero_requested.cpu += pod.requests.non_zero.cpu;
+        self.non_zero_requested.memory += pod.requests.non_zero.memory;
+
         for port in &pod.requests.ports {
             *self.ports.entry(port.clone()).or_default() += 1;
         }
@@ -107,7 +112,10 @@ impl NodeInfo {
     pub fn remove(&mut self, key: &Key) {
         let Some(at) = self.pods.iter().position(|p| p.key == *key) else { return };
         let pod = self.pods.swap_remove(at);
-        self.update_requested(&pod.requests, -1);
+
+        self.requested.subtract(&pod.requests.resources);
+        self.non_zero_requested.cpu -= pod.requests.non_zero.cpu;
+        self.non_zero_requested.memory -= pod.requests.non_zero.memory;
 
         for port in &pod.requests.ports {
             if let Some(users) = self.ports.get_mut(port) {
@@ -117,12 +125,6 @@ impl NodeInfo {
                 }
             }
         }
-    }
-
-    fn update_requested(&mut self, requests: &PodRequests, sign: i64) {
-        self.requested.add(&requests.resources, sign);
-        self.non_zero_requested.0 += requests.non_zero.0 * sign;
-        self.non_zero_requested.1 += requests.non_zero.1 * sign;
     }
 }
 
@@ -143,6 +145,37 @@ pub struct AssignedPod {
     pub priority: i32,
     /// The start time, or the creation time if the pod has not started, in Unix seconds.
     pub start_time_seconds: i64,
+}
+
+/// A pending pod for which preemption has freed resources on a node.
+#[derive(Debug, Clone)]
+pub struct NominatedPod {
+    /// The pod's priority.
+    pub priority: i32,
+    /// What the pod will occupy on the node.
+    pub requests: PodRequests,
+    /// The attributes that affinity terms and spread constraints match against.
+    pub signature: Arc<PodSignature>,
+}
+
+/// Whether a pod joins or leaves a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PodChange {
+    /// The pod is added to the node.
+    Added,
+    /// The pod is removed from the node.
+    Removed,
+}
+
+impl PodChange {
+    /// Returns the change in the number of pods.
+    #[must_use]
+    pub fn delta(self) -> i64 {
+        match self {
+            Self::Added => 1,
+            Self::Removed => -1,
+        }
+    }
 }
 
 /// The assigned pods that share one signature.
@@ -232,19 +265,17 @@ pub struct Snapshot {
     topologies: Vec<Topology>,
     images: HashMap<String, ImageState>,
     /// Nominated pods, by node name.
-    pub nominated: BTreeMap<String, BTreeMap<Key, (AssignedPod, Arc<PodSignature>)>>,
+    pub nominated: BTreeMap<String, BTreeMap<Key, NominatedPod>>,
     /// Namespace labels, for affinity terms.
     pub namespaces: Namespaces,
     /// Service selectors, for default spread constraints.
     pub services: Services,
     /// PodDisruptionBudgets, for preemption.
     pub pdbs: BTreeMap<Key, PdbInfo>,
-    /// The state of the VolumeBinding plugin.
-    pub storage: VolumeBinder,
-    /// The state of the NodeVolumeLimits plugin.
-    pub attachments: NodeVolumeLimits,
-    /// The state of the DynamicResources plugin.
-    pub devices: DynamicResources,
+    /// Claims, volumes and the other storage objects.
+    pub storage: StorageCache,
+    /// ResourceClaims, DeviceClasses and ResourceSlices.
+    pub devices: DraCache,
     /// The scheduling profiles.
     pub profiles: Profiles,
 }
@@ -278,14 +309,14 @@ impl Snapshot {
         // has behave alike, so the surplus ones share the topology of the empty key.
         let is_surplus = self.topologies.len() >= MAX_TOPOLOGY_KEYS
             && !key.is_empty()
-            && self.nodes().all(|(_, node)| node.label(key).is_none());
+            && self.nodes().all(|node| node.label(key).is_none());
         if is_surplus {
             return self.topology_index("");
         }
 
         let mut topology = Topology { key: key.to_owned(), ..Topology::default() };
-        for (id, state) in self.nodes() {
-            topology.set_domain(id, state.label(key));
+        for node in self.nodes() {
+            topology.set_domain(node.index, node.label(key));
         }
         self.topologies.push(topology);
         self.topologies.len() - 1
@@ -313,13 +344,14 @@ impl Snapshot {
 
         self.update_images(id, Some(&node));
         let state = self.nodes[id].get_or_insert_with(|| NodeInfo {
+            index: id,
             node: node.clone(),
             cordoned_or_tainted: false,
             supports_restart_all: false,
             allocatable: Resources::default(),
             max_pods: 0,
             requested: Resources::default(),
-            non_zero_requested: (0, 0),
+            non_zero_requested: NonZeroRequests::default(),
             ports: BTreeMap::new(),
             pods: Vec::new(),
         });
@@ -330,7 +362,7 @@ impl Snapshot {
             let pods: Vec<_> =
                 self.assigned_pods.values().filter(|p| p.node == name).cloned().collect();
             for assigned in pods {
-                self.update_counts(&assigned, true);
+                self.update_counts(&assigned, PodChange::Added);
             }
         }
     }
@@ -359,8 +391,8 @@ impl Snapshot {
         let mut topologies = std::mem::take(&mut self.topologies);
         for topology in topologies.iter_mut().filter(|t| t.domain_count() > limit) {
             topology.domain_indices.clear();
-            for (id, state) in self.nodes() {
-                topology.set_domain(id, state.label(&topology.key.clone()));
+            for node in self.nodes() {
+                topology.set_domain(node.index, node.label(&topology.key.clone()));
             }
         }
 
@@ -396,7 +428,7 @@ impl Snapshot {
         self.remove_pod(&pod_info.key);
         let class = self.intern_class(&pod_info.signature);
         let assigned = Arc::new(pod_info.to_assigned(node, class));
-        self.update_counts(&assigned, true);
+        self.update_counts(&assigned, PodChange::Added);
 
         if let Some(class) = &mut self.classes[class] {
             class.total += 1;
@@ -433,7 +465,7 @@ impl Snapshot {
     /// Removes a pod and returns its assignment, if it had one.
     pub fn remove_pod(&mut self, key: &Key) -> Option<Arc<AssignedPod>> {
         let assigned = self.assigned_pods.remove(key)?;
-        self.update_counts(&assigned, false);
+        self.update_counts(&assigned, PodChange::Removed);
 
         for claim in &assigned.requests.claims {
             let claim = Key::new(key.namespace.clone(), claim.clone());
@@ -481,10 +513,13 @@ impl Snapshot {
     }
 
     /// Adds the pod to, or removes it from, the totals of its node and class.
-    fn update_counts(&mut self, assigned: &Arc<AssignedPod>, add: bool) {
+    fn update_counts(&mut self, assigned: &Arc<AssignedPod>, change: PodChange) {
         let Some(id) = self.node_indices.get(&assigned.node).copied() else {
             let pods = self.pods_on_missing_nodes.entry(assigned.node.clone()).or_default();
-            *pods = if add { *pods + 1 } else { pods.saturating_sub(1) };
+            *pods = match change {
+                PodChange::Added => *pods + 1,
+                PodChange::Removed => pods.saturating_sub(1),
+            };
 
             if *pods == 0 {
                 self.pods_on_missing_nodes.remove(&assigned.node);
@@ -498,7 +533,7 @@ impl Snapshot {
             return;
         };
 
-        if add {
+        if change == PodChange::Added {
             state.add(assigned.clone());
             *class.pods_per_node.entry(id).or_default() += 1;
         } else {
@@ -524,18 +559,49 @@ impl Snapshot {
     pub fn nominate(&mut self, pod_info: &PodInfo, node: &str) {
         self.clear_nomination(&pod_info.key);
         if !node.is_empty() {
-            // A nominated pod belongs to no class.
-            let assigned = (pod_info.to_assigned(node, usize::MAX), pod_info.signature.clone());
+            let nominated = NominatedPod {
+                priority: pod_info.priority,
+                requests: pod_info.requests.clone(),
+                signature: pod_info.signature.clone(),
+            };
             self.nominated
                 .entry(node.to_owned())
                 .or_default()
-                .insert(pod_info.key.clone(), assigned);
+                .insert(pod_info.key.clone(), nominated);
         }
     }
 
-    /// Iterates over the nodes with their indices.
-    pub fn nodes(&self) -> impl Iterator<Item = (usize, &NodeInfo)> {
-        self.nodes.iter().enumerate().filter_map(|(id, node)| Some((id, node.as_ref()?)))
+    /// Returns the pods nominated to `node` that `pod` must leave room for: the other pods with
+    /// equal or higher priority.
+    pub fn nominated_pods<'a>(
+        &'a self,
+        node: &NodeInfo,
+        pod: &'a PodInfo,
+    ) -> impl Iterator<Item = &'a NominatedPod> + use<'a> {
+        // Filters call this for every node, so skip the name lookup in the common case.
+        let on_node =
+            if self.nominated.is_empty() { None } else { self.nominated.get(node.name()) };
+        on_node
+            .into_iter()
+            .flatten()
+            .filter(|(key, nominated)| nominated.priority >= pod.priority && **key != pod.key)
+            .map(|(_, nominated)| nominated)
+    }
+
+    /// Iterates over the nodes that have nominated pods.
+    pub fn nodes_with_nominations(&self) -> impl Iterator<Item = &NodeInfo> {
+        self.nominated.keys().filter_map(|name| self.node_by_name(name))
+    }
+
+    /// Returns the node with this name.
+    #[must_use]
+    pub fn node_by_name(&self, name: &str) -> Option<&NodeInfo> {
+        self.node(self.node_index(name)?)
+    }
+
+    /// Iterates over the nodes in index order.
+    pub fn nodes(&self) -> impl Iterator<Item = &NodeInfo> {
+        self.nodes.iter().flatten()
     }
 
     /// Returns the number of nodes.
@@ -632,7 +698,7 @@ mod tests {
         snapshot.add_pod(&pod_info, "n");
         snapshot.upsert_node(node(json!({})));
 
-        let used = |s: &Snapshot| s.nodes().map(|(_, n)| n.requested.cpu).sum::<i64>();
+        let used = |s: &Snapshot| s.nodes().map(|n| n.requested.cpu).sum::<i64>();
         assert_eq!((used(&snapshot), snapshot.classes().count()), (1000, 1));
         snapshot.remove_pod(&Key::new("ns", "p"));
 

@@ -5,52 +5,16 @@
 //!
 //! Upstream: `pkg/scheduler/framework/plugins/interpodaffinity`.
 
+use crate::framework::interface::{FilterPlugin, MAX_NODE_SCORE, Rejection, ScorePlugin};
+use crate::framework::plugin_names::Plugin;
 use crate::framework::pod_info::{AffinityTerm, PodInfo, PodSignature};
-use crate::framework::snapshot::{PodClass, Snapshot};
+use crate::framework::snapshot::{NodeInfo, PodChange, Snapshot};
+use crate::plugins::helper::DomainCounts;
 
-/// A counter for each domain (label value) of one topology key.
-#[derive(Debug, Clone)]
-pub struct DomainCounts {
-    topology: usize,
-    counts: Vec<i64>,
-}
-
-impl DomainCounts {
-    /// Creates counters that are all zero.
-    #[must_use]
-    pub fn new(topology: usize, snapshot: &Snapshot) -> Self {
-        Self { topology, counts: vec![0; snapshot.topology(topology).domain_count()] }
-    }
-
-    fn domain(&self, snapshot: &Snapshot, node: usize) -> Option<usize> {
-        let number = (*snapshot.topology(self.topology).domain_by_node.get(node)?)?;
-        usize::try_from(number).ok()
-    }
-
-    /// Returns the count of the node's domain, or `None` if the node lacks the topology label.
-    #[must_use]
-    pub fn count_for_node(&self, snapshot: &Snapshot, node: usize) -> Option<i64> {
-        self.counts.get(self.domain(snapshot, node)?).copied()
-    }
-
-    /// Adds `amount` to the node's domain, if it has one.
-    pub fn add(&mut self, snapshot: &Snapshot, node: usize, amount: i64) {
-        if let Some(count) = self.domain(snapshot, node).and_then(|d| self.counts.get_mut(d)) {
-            *count += amount;
-        }
-    }
-
-    /// Adds `weight` for each pod of the class.
-    fn add_class(&mut self, snapshot: &Snapshot, class: &PodClass, weight: i64) {
-        for (node, count) in &class.pods_per_node {
-            self.add(snapshot, *node, i64::from(*count) * weight);
-        }
-    }
-}
-
-/// The InterPodAffinity plugin's PreFilter state for one incoming pod.
-#[derive(Debug)]
-pub struct PodAffinityState {
+/// Filters by required terms and scores by preferred terms.
+pub struct InterPodAffinity<'a> {
+    signature: &'a PodSignature,
+    snapshot: &'a Snapshot,
     /// For each required affinity term, the pods that match all required affinity terms.
     affinity_counts: Vec<DomainCounts>,
     /// For each required anti-affinity term, the pods that match it.
@@ -84,16 +48,16 @@ fn counts_for_topology<'a>(
     &mut list[index]
 }
 
-impl PodAffinityState {
-    /// The InterPodAffinity PreFilter step: counts the matching pods in each domain.
-    #[must_use]
-    pub fn pre_filter(pod_info: &PodInfo, snapshot: &Snapshot) -> Self {
-        let signature = &pod_info.signature;
+impl<'a> InterPodAffinity<'a> {
+    /// Counts the matching pods in each domain.
+    fn count_assigned_pods(signature: &'a PodSignature, snapshot: &'a Snapshot) -> Self {
         let empty = |terms: &[AffinityTerm]| {
             terms.iter().map(|t| DomainCounts::new(t.topology, snapshot)).collect()
         };
 
         let mut state = Self {
+            signature,
+            snapshot,
             affinity_counts: empty(&signature.affinity),
             anti_affinity_counts: empty(&signature.anti_affinity),
             existing_anti_affinity_counts: Vec::new(),
@@ -130,44 +94,22 @@ impl PodAffinityState {
     }
 
     /// Returns whether no required term affects the pod.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
+    fn is_empty(&self) -> bool {
         self.affinity_counts.is_empty()
             && self.anti_affinity_counts.is_empty()
             && self.existing_anti_affinity_counts.is_empty()
     }
 
-    /// Updates the counts of the incoming pod `own` when pod `other` is added to (`sign` 1) or
-    /// removed from (`sign` -1) a node. Upstream: `AddPod` and `RemovePod`.
-    pub fn update_pod(
-        &mut self,
-        snapshot: &Snapshot,
-        own: &PodSignature,
-        other: &PodSignature,
-        node: usize,
-        sign: i64,
-    ) {
-        if matches_all_terms(&own.affinity, other, snapshot) {
-            self.affinity_counts.iter_mut().for_each(|m| m.add(snapshot, node, sign));
-        }
-        self.update_anti_affinity(snapshot, own, other, node, sign);
-    }
-
     /// Updates only the anti-affinity counts. A nominated pod may never arrive, so it repels other
     /// pods but does not satisfy their affinity.
-    pub fn update_anti_affinity(
-        &mut self,
-        snapshot: &Snapshot,
-        own: &PodSignature,
-        other: &PodSignature,
-        node: usize,
-        sign: i64,
-    ) {
+    fn update_anti_affinity(&mut self, other: &PodSignature, node: usize, change: PodChange) {
+        let Self { signature: own, snapshot, .. } = *self;
+
         for (term, anti_affinity_counts) in
             own.anti_affinity.iter().zip(&mut self.anti_affinity_counts)
         {
             if term.matches(other, &snapshot.namespaces) {
-                anti_affinity_counts.add(snapshot, node, sign);
+                anti_affinity_counts.add(snapshot, node, change.delta());
             }
         }
 
@@ -178,50 +120,95 @@ impl PodAffinityState {
                     term.topology,
                     snapshot,
                 )
-                .add(snapshot, node, sign);
+                .add(snapshot, node, change.delta());
             }
         }
     }
 
-    /// The InterPodAffinity filter: returns the reason for rejecting the node and whether
-    /// preemption could help, or `None` if the node passes.
-    #[must_use]
-    pub fn filter(
-        &self,
-        snapshot: &Snapshot,
-        signature: &PodSignature,
-        node: usize,
-    ) -> Option<(&'static str, bool)> {
-        if !signature.affinity.is_empty() {
-            let counts: Option<Vec<i64>> =
-                self.affinity_counts.iter().map(|m| m.count_for_node(snapshot, node)).collect();
-            let no_matching_pods =
-                || self.affinity_counts.iter().all(|m| m.counts.iter().all(|n| *n == 0));
-            let fits = counts.is_some_and(|counts| {
-                counts.iter().all(|n| *n > 0) || (self.matches_self && no_matching_pods())
-            });
-
-            if !fits {
-                return Some(("node(s) didn't match pod affinity rules", false));
-            }
+    /// Returns whether the node's domains have pods that match the required affinity terms.
+    fn satisfies_affinity(&self, node: &NodeInfo) -> bool {
+        let mut pods_exist = true;
+        for counts in &self.affinity_counts {
+            // The node must have every topology label.
+            let Some(count) = counts.count_for_node(self.snapshot, node.index) else {
+                return false;
+            };
+            pods_exist &= count > 0;
         }
 
-        let has_match = |b: &DomainCounts| b.count_for_node(snapshot, node).is_some_and(|n| n > 0);
-        if self.anti_affinity_counts.iter().any(has_match) {
-            return Some(("node(s) didn't match pod anti-affinity rules", true));
-        }
-        if self.existing_anti_affinity_counts.iter().any(has_match) {
-            return Some(("node(s) didn't satisfy existing pods anti-affinity rules", true));
-        }
-
-        None
+        // The first of a set of pods with affinity to each other may run anywhere.
+        pods_exist
+            || (self.matches_self && self.affinity_counts.iter().all(DomainCounts::is_all_zero))
     }
 }
 
-/// The InterPodAffinity PreScore step: sums the weights of the pod's preferred terms, and of
+impl<'a> FilterPlugin<'a> for InterPodAffinity<'a> {
+    fn pre_filter(pod: &'a PodInfo, snapshot: &'a Snapshot) -> Option<Self> {
+        let mut plugin = Self::count_assigned_pods(&pod.signature, snapshot);
+
+        // Count nominated pods too. Otherwise a victim's replacement would take the freed space and
+        // be preempted in turn.
+        for node in snapshot.nodes_with_nominations() {
+            for nominated in snapshot.nominated_pods(node, pod) {
+                plugin.update_anti_affinity(&nominated.signature, node.index, PodChange::Added);
+            }
+        }
+
+        (!plugin.is_empty()).then_some(plugin)
+    }
+
+    fn filter(&self, node: &NodeInfo) -> Result<(), Rejection> {
+        if !self.satisfies_affinity(node) {
+            let reason = "node(s) didn't match pod affinity rules";
+            return Err(Rejection::unresolvable(Plugin::InterPodAffinity, reason));
+        }
+
+        let has_match = |counts: &DomainCounts| {
+            counts.count_for_node(self.snapshot, node.index).is_some_and(|count| count > 0)
+        };
+        if self.anti_affinity_counts.iter().any(has_match) {
+            let reason = "node(s) didn't match pod anti-affinity rules";
+            return Err(Rejection::unschedulable(Plugin::InterPodAffinity, reason));
+        }
+        if self.existing_anti_affinity_counts.iter().any(has_match) {
+            let reason = "node(s) didn't satisfy existing pods anti-affinity rules";
+            return Err(Rejection::unschedulable(Plugin::InterPodAffinity, reason));
+        }
+
+        Ok(())
+    }
+
+    fn update_pod(&mut self, other: &PodSignature, node: &NodeInfo, change: PodChange) {
+        if matches_all_terms(&self.signature.affinity, other, self.snapshot) {
+            for counts in &mut self.affinity_counts {
+                counts.add(self.snapshot, node.index, change.delta());
+            }
+        }
+
+        self.update_anti_affinity(other, node.index, change);
+    }
+}
+
+impl ScorePlugin for InterPodAffinity<'_> {
+    fn score(pod: &PodInfo, snapshot: &Snapshot, nodes: &[usize]) -> Vec<i64> {
+        let Some(sums) = pre_score(pod, snapshot) else { return Vec::new() };
+        let sum =
+            |id: &usize| sums.iter().filter_map(|s| s.count_for_node(snapshot, *id)).sum::<i64>();
+        let sums: Vec<i64> = nodes.iter().map(sum).collect();
+        let min = sums.iter().copied().min().unwrap_or(0);
+        let max = sums.iter().copied().max().unwrap_or(0);
+
+        // Use floating point to reproduce upstream's rounding.
+        let normalized = |sum: i64| {
+            (MAX_NODE_SCORE as f64 * ((sum - min) as f64 / (max - min).max(1) as f64)) as i64
+        };
+        sums.into_iter().map(normalized).collect()
+    }
+}
+
+/// The PreScore step: sums the weights of the pod's preferred terms, and of
 /// existing pods' terms that match it, per domain. Returns `None` if no term applies.
-#[must_use]
-pub fn pre_score(pod_info: &PodInfo, snapshot: &Snapshot) -> Option<Vec<DomainCounts>> {
+fn pre_score(pod_info: &PodInfo, snapshot: &Snapshot) -> Option<Vec<DomainCounts>> {
     let own = &pod_info.signature;
     let args = pod_info.profile.inter_pod_affinity;
     if args.ignore_existing_preferred_terms && own.preferred.is_empty() {

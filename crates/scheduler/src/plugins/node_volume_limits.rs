@@ -6,85 +6,65 @@
 //!
 //! Upstream: `pkg/scheduler/framework/plugins/nodevolumelimits`.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 
 use client::Key;
-use k8s_openapi::api::storage::v1::{CSINode, VolumeAttachment};
 
-use crate::framework::snapshot::NodeInfo;
-use crate::plugins::volume_binding::{CsiVolumeHandle, VolumeBinder};
+use crate::framework::interface::{FilterPlugin, Rejection};
+use crate::framework::plugin_names::Plugin;
+use crate::framework::pod_info::PodInfo;
+use crate::framework::snapshot::{NodeInfo, Snapshot};
+use crate::framework::storage::{CsiVolumeHandle, StorageCache};
 
-/// The attach limits and current VolumeAttachments of every node.
-#[derive(Debug, Default)]
-pub struct NodeVolumeLimits {
-    /// The maximum volume count, by node and then by CSI driver.
-    limits: HashMap<String, BTreeMap<String, usize>>,
-    /// PersistentVolume names, by node and then by VolumeAttachment name.
-    attached: HashMap<String, BTreeMap<String, String>>,
+/// Rejects nodes where attaching the pod's volumes would exceed a CSI driver's limit.
+pub struct NodeVolumeLimits<'a> {
+    storage: &'a StorageCache,
+    /// The CSI volumes that the pod needs attached.
+    volumes: Vec<CsiVolumeHandle>,
 }
 
-impl NodeVolumeLimits {
-    /// Records a CSINode update, or its deletion if `new` is `None`.
-    pub fn update_csi_node(&mut self, name: &str, new: Option<&CSINode>) {
-        let drivers = new.iter().flat_map(|node| &node.spec.drivers).filter_map(|driver| {
-            let limit = driver.allocatable.as_ref()?.count?;
-            Some((driver.name.clone(), usize::try_from(limit).unwrap_or(0)))
-        });
-
-        let limits: BTreeMap<String, usize> = drivers.collect();
-        if limits.is_empty() {
-            self.limits.remove(name);
-        } else {
-            self.limits.insert(name.to_owned(), limits);
-        }
-    }
-
-    /// Records a VolumeAttachment update, or its deletion if `new` is `None`.
-    pub fn update_attachment(&mut self, name: &str, new: Option<&VolumeAttachment>) {
-        let volume = |new: &VolumeAttachment| new.spec.source.persistent_volume_name.clone();
-        if let Some((new, volume)) = new.and_then(|new| Some((new, volume(new)?))) {
-            let on_node = self.attached.entry(new.spec.node_name.clone()).or_default();
-            on_node.insert(name.to_owned(), volume);
-            return;
-        }
-
-        self.attached.retain(|_, on_node| {
-            on_node.remove(name);
-            !on_node.is_empty()
-        });
-    }
-
-    /// The NodeVolumeLimits filter: returns whether attaching the `wanted` volumes keeps the node
-    /// within its limits.
-    #[must_use]
-    pub fn fits(
-        &self,
-        wanted: &[CsiVolumeHandle],
-        node: &NodeInfo,
-        storage: &VolumeBinder,
-    ) -> bool {
-        let Some(limits) = self.limits.get(node.name()).filter(|_| !wanted.is_empty()) else {
-            return true;
-        };
-
-        let mut in_use: BTreeSet<CsiVolumeHandle> = BTreeSet::new();
+impl NodeVolumeLimits<'_> {
+    /// Returns the volumes that already count towards the node's limits.
+    fn volumes_in_use(&self, node: &NodeInfo) -> BTreeSet<CsiVolumeHandle> {
+        let mut in_use = BTreeSet::new();
         for pod in &node.pods {
             let claims = pod.requests.claims.iter();
             let claims = claims.map(|claim| Key::new(pod.key.namespace.as_str(), claim.as_str()));
-            in_use.extend(claims.filter_map(|claim| storage.handle(&claim)));
+            in_use.extend(claims.filter_map(|claim| self.storage.handle(&claim)));
         }
 
-        let attached = self.attached.get(node.name()).into_iter().flat_map(BTreeMap::values);
-        in_use.extend(attached.filter_map(|volume| storage.handle_of_volume(volume)));
+        let attached =
+            self.storage.attached.get(node.name()).into_iter().flat_map(BTreeMap::values);
+        in_use.extend(attached.filter_map(|volume| self.storage.handle_of_volume(volume)));
 
-        let new: BTreeSet<&CsiVolumeHandle> =
-            wanted.iter().filter(|h| !in_use.contains(h)).collect();
-        new.iter().all(|(driver, _)| {
-            let same_driver = |(other, _): &&CsiVolumeHandle| other == driver;
-            let count = in_use.iter().filter(same_driver).count()
-                + new.iter().copied().filter(same_driver).count();
-            limits.get(driver).is_none_or(|limit| count <= *limit)
-        })
+        in_use
+    }
+}
+
+impl<'a> FilterPlugin<'a> for NodeVolumeLimits<'a> {
+    fn pre_filter(pod: &'a PodInfo, snapshot: &'a Snapshot) -> Option<Self> {
+        let storage = &snapshot.storage;
+        let volumes: Vec<_> = pod.claim_keys().filter_map(|claim| storage.handle(&claim)).collect();
+        (!volumes.is_empty()).then_some(Self { storage, volumes })
+    }
+
+    fn filter(&self, node: &NodeInfo) -> Result<(), Rejection> {
+        let Some(limits) = self.storage.attach_limits.get(node.name()) else { return Ok(()) };
+        let in_use = self.volumes_in_use(node);
+        let new: BTreeSet<_> =
+            self.volumes.iter().filter(|volume| !in_use.contains(volume)).collect();
+
+        // Only drivers that would attach another volume can exceed their limit.
+        for CsiVolumeHandle { driver, .. } in &new {
+            let all = in_use.iter().chain(new.iter().copied());
+            let count = all.filter(|volume| volume.driver == *driver).count();
+            if limits.get(driver).is_some_and(|limit| count > *limit) {
+                let reason = "node(s) exceed max volume count";
+                return Err(Rejection::unschedulable(Plugin::NodeVolumeLimits, reason));
+            }
+        }
+
+        Ok(())
     }
 }
 
@@ -93,6 +73,7 @@ mod tests {
     use std::sync::Arc;
 
     use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+    use k8s_openapi::api::storage::v1::VolumeAttachment;
     use proptest::prelude::*;
     use serde_json::{Value, json};
 
@@ -111,7 +92,7 @@ mod tests {
         let limits = json!({"metadata": {"name": "n"}, "spec": {"drivers": [
             {"name": "d", "nodeID": "n", "allocatable": {"count": limit}}, {"name": "other", "nodeID": "n"}]}});
         let limits = serde_json::from_value(limits).unwrap();
-        snapshot.attachments.update_csi_node("n", Some(&limits));
+        snapshot.storage.update_csi_node("n", Some(&limits));
 
         for i in 0..8 {
             let claim = format!("c{i}");
@@ -141,7 +122,7 @@ mod tests {
 
     fn schedule(snapshot: &mut Snapshot, pod: &Pod) -> Result<(), String> {
         let pod_info = snapshot.pod_info(pod);
-        match schedule_pod(&pod_info, snapshot, 0).0 {
+        match schedule_pod(&pod_info, snapshot, 0).result {
             ScheduleResult::Node(node) => {
                 snapshot.add_pod(&pod_info, &node);
                 Ok(())
@@ -157,7 +138,7 @@ mod tests {
 
         let attachment = json!({"spec": {"attacher": "d", "nodeName": "n", "source": {"persistentVolumeName": "v1"}}});
         let attachment: VolumeAttachment = serde_json::from_value(attachment).unwrap();
-        snapshot.attachments.update_attachment("x", Some(&attachment));
+        snapshot.storage.update_attachment("x", Some(&attachment));
 
         let message = schedule(&mut snapshot, &pod("b", &[2])).unwrap_err();
         assert!(
@@ -168,7 +149,7 @@ mod tests {
         // A volume that is already attached does not count again.
         schedule(&mut snapshot, &pod("c", &[1])).unwrap();
         snapshot.remove_pod(&Key::new("ns", "c"));
-        snapshot.attachments.update_attachment("x", None);
+        snapshot.storage.update_attachment("x", None);
         schedule(&mut snapshot, &pod("b", &[2])).unwrap();
     }
 

@@ -4,16 +4,19 @@
 //! Upstream: `pkg/scheduler/framework/plugins/podtopologyspread` (KEP-895, KEP-3022, KEP-3094,
 //! KEP-3243).
 
+use crate::framework::interface::{FilterPlugin, MAX_NODE_SCORE, Rejection, ScorePlugin};
+use crate::framework::plugin_names::Plugin;
 use crate::framework::pod_info::{
-    LABEL_HOSTNAME, PodInfo, PodSignature, SpreadConstraint, SpreadSelector,
+    LABEL_HOSTNAME, PodInfo, PodSignature, SpreadConstraint, SpreadSelector, WhenUnsatisfiable,
 };
-use crate::framework::snapshot::Snapshot;
-use crate::plugins::inter_pod_affinity::DomainCounts;
-use crate::plugins::{find_untolerated_taint, matches_node_affinity};
+use crate::framework::snapshot::{NodeInfo, PodChange, Snapshot};
+use crate::plugins::helper::DomainCounts;
+use crate::plugins::node_affinity::matches_node_affinity;
+use crate::plugins::taint_toleration::find_untolerated_taint;
 
 /// The match counts for one constraint.
 #[derive(Debug)]
-pub struct ConstraintCounts {
+struct ConstraintCounts {
     constraint: SpreadConstraint,
     /// The matching pods in each domain.
     pods: DomainCounts,
@@ -28,25 +31,28 @@ pub struct ConstraintCounts {
     self_match: i64,
 }
 
-/// The PodTopologySpread plugin's state for either the `DoNotSchedule` or the `ScheduleAnyway`
-/// constraints of a pod.
-#[derive(Debug)]
-pub struct TopologySpreadState {
+/// Filters by a pod's `DoNotSchedule` constraints and scores by its `ScheduleAnyway` constraints.
+pub struct PodTopologySpread<'a> {
+    signature: &'a PodSignature,
+    snapshot: &'a Snapshot,
     constraints: Vec<ConstraintCounts>,
     /// Whether these are the system default constraints. If so, nodes without a zone label are
     /// still spread by hostname.
     system_defaulted: bool,
 }
 
-impl TopologySpreadState {
-    /// The PodTopologySpread PreFilter step if `hard` is set, otherwise its PreScore step: counts
-    /// the matching pods in each domain.
-    #[must_use]
-    pub fn compute(pod_info: &PodInfo, snapshot: &Snapshot, hard: bool) -> Self {
+impl<'a> PodTopologySpread<'a> {
+    /// Counts the matching pods in each domain, for the constraints with this `action`. Returns
+    /// `None` if the pod has no such constraint.
+    fn count_assigned_pods(
+        pod_info: &'a PodInfo,
+        snapshot: &'a Snapshot,
+        action: WhenUnsatisfiable,
+    ) -> Option<Self> {
         let selected_constraints: Vec<&SpreadConstraint> =
-            pod_info.spread_constraints.iter().filter(|c| c.hard == hard).collect();
+            pod_info.spread_constraints.iter().filter(|c| c.when_unsatisfiable == action).collect();
         if selected_constraints.is_empty() {
-            return Self { constraints: Vec::new(), system_defaulted: false };
+            return None;
         }
 
         let defaulted =
@@ -79,7 +85,7 @@ impl TopologySpreadState {
                 }
             }
 
-            let selected_constraints =
+            let self_match =
                 i64::from(constraint.counts_pod(&pod_info.signature, &pod_info.signature));
             let mut counts = ConstraintCounts {
                 constraint: constraint.clone(),
@@ -87,10 +93,10 @@ impl TopologySpreadState {
                 nominated,
                 eligible_nodes: Vec::new(),
                 global_min: 0,
-                self_match: selected_constraints,
+                self_match,
             };
 
-            if hard {
+            if action == WhenUnsatisfiable::DoNotSchedule {
                 counts.eligible_nodes = (0..snapshot.node_index_bound()).map(is_eligible).collect();
                 counts.update_global_min(snapshot);
             }
@@ -98,72 +104,28 @@ impl TopologySpreadState {
             counts
         });
 
-        Self { constraints: constraints.collect(), system_defaulted }
-    }
-
-    /// Updates the counts when pod `other` is added to (`sign` 1) or removed from (`sign` -1) a
-    /// node.
-    pub fn update_pod(
-        &mut self,
-        snapshot: &Snapshot,
-        own: &PodSignature,
-        other: &PodSignature,
-        node: usize,
-        sign: i64,
-    ) {
-        for counts in &mut self.constraints {
-            if counts.eligible_nodes[node] && counts.constraint.counts_pod(own, other) {
-                counts.pods.add(snapshot, node, sign);
-                counts.update_global_min(snapshot);
-            }
-        }
+        Some(Self {
+            signature: &pod_info.signature,
+            snapshot,
+            constraints: constraints.collect(),
+            system_defaulted,
+        })
     }
 
     /// Counts a nominated pod. It may never arrive, so it adds to its domain but does not raise the
     /// global minimum.
-    pub fn add_nominated_pod(
-        &mut self,
-        snapshot: &Snapshot,
-        own: &PodSignature,
-        other: &PodSignature,
-        node: usize,
-    ) {
+    fn add_nominated_pod(&mut self, other: &PodSignature, node: usize) {
         for counts in &mut self.constraints {
-            if counts.eligible_nodes[node] && counts.constraint.counts_pod(own, other) {
-                counts.nominated.add(snapshot, node, 1);
+            if counts.eligible_nodes[node] && counts.constraint.counts_pod(self.signature, other) {
+                counts.nominated.add(self.snapshot, node, 1);
             }
         }
     }
 
-    /// The PodTopologySpread filter: returns the reason for rejecting the node and whether
-    /// preemption could help, or `None` if the node passes.
-    #[must_use]
-    pub fn filter(&self, snapshot: &Snapshot, node: usize) -> Option<(&'static str, bool)> {
-        self.constraints.iter().find_map(|counts| {
-            let Some(pods) = counts.pods.count_for_node(snapshot, node) else {
-                let reason =
-                    "node(s) didn't match pod topology spread constraints (missing required label)";
-                return Some((reason, false));
-            };
-
-            let nominated = counts.nominated.count_for_node(snapshot, node).unwrap_or(0);
-            let skew = pods + nominated + counts.self_match - counts.global_min;
-            (skew > counts.constraint.max_skew)
-                .then_some(("node(s) didn't match pod topology spread constraints", true))
-        })
-    }
-
-    /// The PodTopologySpread Score step: returns each node's weighted count of matching pods, lower
-    /// being better.
-    ///
-    /// An entry is `None` if the node lacks a topology label. The result is `None` if there are no
-    /// constraints.
-    #[must_use]
-    pub fn score_nodes(&self, snapshot: &Snapshot, nodes: &[usize]) -> Option<Vec<Option<i64>>> {
-        let constraints = &self.constraints;
-        if constraints.is_empty() {
-            return None;
-        }
+    /// Returns each node's weighted count of matching pods, lower being better. An entry is `None`
+    /// if the node lacks a topology label.
+    fn raw_scores(&self, nodes: &[usize]) -> Vec<Option<i64>> {
+        let Self { constraints, snapshot, .. } = self;
 
         let has_all_labels = |id: usize| {
             self.system_defaulted
@@ -210,7 +172,74 @@ impl TopologySpreadState {
             })
         };
 
-        Some(nodes.iter().map(score).collect())
+        nodes.iter().map(score).collect()
+    }
+}
+
+impl<'a> FilterPlugin<'a> for PodTopologySpread<'a> {
+    fn pre_filter(pod: &'a PodInfo, snapshot: &'a Snapshot) -> Option<Self> {
+        let mut plugin =
+            Self::count_assigned_pods(pod, snapshot, WhenUnsatisfiable::DoNotSchedule)?;
+
+        for node in snapshot.nodes_with_nominations() {
+            for nominated in snapshot.nominated_pods(node, pod) {
+                plugin.add_nominated_pod(&nominated.signature, node.index);
+            }
+        }
+
+        Some(plugin)
+    }
+
+    fn filter(&self, node: &NodeInfo) -> Result<(), Rejection> {
+        for counts in &self.constraints {
+            let Some(pods) = counts.pods.count_for_node(self.snapshot, node.index) else {
+                let reason =
+                    "node(s) didn't match pod topology spread constraints (missing required label)";
+                return Err(Rejection::unresolvable(Plugin::PodTopologySpread, reason));
+            };
+
+            let nominated = counts.nominated.count_for_node(self.snapshot, node.index).unwrap_or(0);
+            let skew = pods + nominated + counts.self_match - counts.global_min;
+            if skew > counts.constraint.max_skew {
+                let reason = "node(s) didn't match pod topology spread constraints";
+                return Err(Rejection::unschedulable(Plugin::PodTopologySpread, reason));
+            }
+        }
+
+        Ok(())
+    }
+
+    fn update_pod(&mut self, other: &PodSignature, node: &NodeInfo, change: PodChange) {
+        for counts in &mut self.constraints {
+            if counts.eligible_nodes[node.index]
+                && counts.constraint.counts_pod(self.signature, other)
+            {
+                counts.pods.add(self.snapshot, node.index, change.delta());
+                counts.update_global_min(self.snapshot);
+            }
+        }
+    }
+}
+
+impl ScorePlugin for PodTopologySpread<'_> {
+    /// Prefers nodes whose domains have fewer matching pods.
+    fn score(pod: &PodInfo, snapshot: &Snapshot, nodes: &[usize]) -> Vec<i64> {
+        let action = WhenUnsatisfiable::ScheduleAnyway;
+        let Some(plugin) = PodTopologySpread::count_assigned_pods(pod, snapshot, action) else {
+            return Vec::new();
+        };
+        let raw_scores = plugin.raw_scores(nodes);
+
+        let known = || raw_scores.iter().flatten().copied();
+        let min = known().min().unwrap_or(0);
+        let max = known().max().unwrap_or(0);
+
+        let normalized = |pods: Option<i64>| match pods {
+            None => 0,
+            Some(_) if max == 0 => MAX_NODE_SCORE,
+            Some(pods) => MAX_NODE_SCORE * (max + min - pods) / max,
+        };
+        raw_scores.iter().map(|pods| normalized(*pods)).collect()
     }
 }
 

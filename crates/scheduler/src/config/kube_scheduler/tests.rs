@@ -1,7 +1,9 @@
 //! Tests for parsing and validating `KubeSchedulerConfiguration` files.
 
 use super::*;
-use crate::framework::profile::{DefaultPreemptionArgs, ScoringStrategy};
+use crate::framework::profile::{
+    DefaultPreemptionArgs, ResourceWeight, ScoringStrategy, ShapePoint,
+};
 
 const HEAD: &str = "apiVersion: kubescheduler.config.k8s.io/v1\nkind: KubeSchedulerConfiguration\n";
 
@@ -27,7 +29,7 @@ fn filters(profile: &Profile) -> Vec<&'static str> {
 }
 
 fn weight(profile: &Profile, name: &str) -> i64 {
-    profile.weights[SCORE_PLUGINS.iter().position(|s| s.name == name).unwrap()]
+    profile.weights[SCORE_PLUGINS.iter().position(|s| s.plugin.name() == name).unwrap()]
 }
 
 #[test]
@@ -78,9 +80,15 @@ profiles:
     assert_eq!(weight(packing, "NodeResourcesFit"), 10);
     assert_eq!(weight(packing, "NodeResourcesBalancedAllocation"), 0);
     assert_eq!(weight(packing, "TaintToleration"), 3);
-    assert_eq!(packing.fit.resources, [("cpu".to_owned(), 3), ("example.com/gpu".to_owned(), 1)]);
+    assert_eq!(
+        packing.fit.resources,
+        [ResourceWeight::new("cpu", 3), ResourceWeight::new("example.com/gpu", 1)]
+    );
 
-    let strategy = ScoringStrategy::RequestedToCapacityRatio(vec![(0, 0), (100, 100)]);
+    let strategy = ScoringStrategy::RequestedToCapacityRatio(vec![
+        ShapePoint { utilization: 0, score: 0 },
+        ShapePoint { utilization: 100, score: 100 },
+    ]);
     assert_eq!(packing.fit.strategy, strategy);
     assert!(packing.fit.ignores("example.com/fpga") && !packing.fit.ignores("cpu"));
     assert!(config.profiles.get(Some("other")).is_none());

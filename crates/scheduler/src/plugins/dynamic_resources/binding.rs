@@ -9,7 +9,8 @@ use k8s_openapi::api::resource::v1::{
     AllocationResult, DeviceRequestAllocationResult, ResourceClaim,
 };
 
-use super::{DynamicResources, PodClaim, allocation, consumed_devices, status};
+use crate::dra::{DraCache, allocation, consumed_devices, status};
+use crate::framework::pod_claims::PodClaim;
 use crate::framework::pod_info::PodInfo;
 
 /// How long to wait for binding conditions, in seconds. Matches upstream's default.
@@ -26,27 +27,25 @@ pub enum BindingStatus {
     Failed(Key),
 }
 
-impl DynamicResources {
-    /// Checks the binding conditions of all devices allocated to the pod.
-    #[must_use]
-    pub fn binding_status(&self, pod_info: &PodInfo, now: Timestamp) -> BindingStatus {
-        let mut overall = BindingStatus::Ready;
-        for pod_claim in &pod_info.resource_claims {
-            let PodClaim::Named { name, .. } = pod_claim else { continue };
-            let key = Key::new(pod_info.key.namespace.as_str(), name.as_str());
-            let Some(claim) = self.claims.get(&key) else { continue };
+/// Checks the binding conditions of all devices allocated to the pod.
+#[must_use]
+pub fn binding_status(devices: &DraCache, pod_info: &PodInfo, now: Timestamp) -> BindingStatus {
+    let mut overall = BindingStatus::Ready;
+    for pod_claim in &pod_info.resource_claims {
+        let PodClaim::Named { name, .. } = pod_claim else { continue };
+        let key = Key::new(pod_info.key.namespace.as_str(), name.as_str());
+        let Some(claim) = devices.claims.get(&key) else { continue };
 
-            for device in consumed_devices(claim) {
-                match device_binding_state(claim, device, now) {
-                    Some(true) => {}
-                    None => overall = BindingStatus::Pending,
-                    Some(false) => return BindingStatus::Failed(key),
-                }
+        for device in consumed_devices(claim) {
+            match device_binding_state(claim, device, now) {
+                DeviceState::Ready => {}
+                DeviceState::Pending => overall = BindingStatus::Pending,
+                DeviceState::Failed => return BindingStatus::Failed(key),
             }
         }
-
-        overall
     }
+
+    overall
 }
 
 /// Returns whether any allocated device has binding conditions.
@@ -58,16 +57,22 @@ pub fn has_binding_conditions(allocation: &AllocationResult) -> bool {
         .any(|device| device.binding_conditions.as_ref().is_some_and(|c| !c.is_empty()))
 }
 
-/// Returns `Some(true)` if the device is ready, `Some(false)` if it failed or timed out, and `None`
-/// while it is pending.
+/// The state of the binding conditions of one device.
+enum DeviceState {
+    Ready,
+    Pending,
+    Failed,
+}
+
+/// Evaluates the binding conditions of one device. A timeout counts as a failure.
 fn device_binding_state(
     claim: &ResourceClaim,
     device: &DeviceRequestAllocationResult,
     now: Timestamp,
-) -> Option<bool> {
+) -> DeviceState {
     let required = device.binding_conditions.as_deref().unwrap_or_default();
     if required.is_empty() {
-        return Some(true);
+        return DeviceState::Ready;
     }
 
     let statuses = status(claim).into_iter().flat_map(|status| status.devices.iter().flatten());
@@ -79,14 +84,14 @@ fn device_binding_state(
     let conditions = statuses.next().and_then(|d| d.conditions.as_deref()).unwrap_or_default();
     let is_true = |name: &String| conditions.iter().any(|c| c.type_ == *name && c.status == "True");
     if device.binding_failure_conditions.iter().flatten().any(is_true) {
-        return Some(false);
+        return DeviceState::Failed;
     }
     if required.iter().all(is_true) {
-        return Some(true);
+        return DeviceState::Ready;
     }
 
     let since = allocation(claim).and_then(|a| a.allocation_timestamp.as_ref());
     let timed_out =
         since.is_some_and(|since| now.as_second() - since.0.as_second() > BINDING_TIMEOUT_SECONDS);
-    timed_out.then_some(false)
+    if timed_out { DeviceState::Failed } else { DeviceState::Pending }
 }

@@ -6,7 +6,9 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::algorithm::{ScheduleResult, schedule_pod};
-use crate::framework::snapshot::Snapshot;
+use crate::dra::consumed_devices;
+use crate::framework::slim_pod::Pod;
+use std::collections::BTreeSet;
 
 fn from_json<T: serde::de::DeserializeOwned>(value: Value) -> T {
     serde_json::from_value(value).unwrap()
@@ -73,12 +75,12 @@ fn schedule(
     }));
 
     let pod_info = snapshot.pod_info(&pod);
-    match schedule_pod(&pod_info, snapshot, 0).0 {
+    match schedule_pod(&pod_info, snapshot, 0).result {
         ScheduleResult::Node(node) => {
             snapshot.add_pod(&pod_info, &node);
             let id = snapshot.node_index(&node).unwrap();
             let object = snapshot.node(id).unwrap().node.clone();
-            snapshot.devices.reserve(&pod_info, &object);
+            reserve(&mut snapshot.devices, &pod_info, &object);
             Ok((pod_info, node))
         }
         ScheduleResult::Unschedulable(fit_error) => Err(fit_error.message),
@@ -104,7 +106,7 @@ fn claim_is_allocated_a_matching_device_exclusively() {
         (node.as_str(), allocated_devices(&snapshot, "c")),
         ("n1", vec!["r n1/b".to_owned()])
     );
-    let reservation = snapshot.devices.reservations(&pod_info).remove(0);
+    let reservation = reservations(&snapshot.devices, &pod_info).remove(0);
     let allocation = json!(reservation.allocation.unwrap());
     assert_eq!(allocation["devices"]["config"][0]["source"], "FromClass");
     let only = &allocation["nodeSelector"]["nodeSelectorTerms"][0]["matchFields"][0];
@@ -120,7 +122,7 @@ fn claim_is_allocated_a_matching_device_exclusively() {
 
     // Unreserving the first pod frees the device.
     snapshot.remove_pod(&pod_info.key);
-    snapshot.devices.unreserve(&pod_info);
+    unreserve(&mut snapshot.devices, &pod_info);
     assert_eq!(schedule(&mut snapshot, "q", &["d"]).unwrap().1, "n1");
 }
 
@@ -133,8 +135,9 @@ fn shared_claim_is_allocated_by_first_pod_only() {
     let (second, other) = schedule(&mut snapshot, "q", &["c"]).unwrap();
     assert_eq!(node, other);
 
-    let written =
-        |pod_info: &PodInfo| snapshot.devices.reservations(pod_info).remove(0).allocation.is_some();
+    let written = |pod_info: &PodInfo| {
+        reservations(&snapshot.devices, pod_info).remove(0).allocation.is_some()
+    };
     assert!(written(&first) && !written(&second));
 }
 
@@ -146,7 +149,7 @@ fn allocation_mode_all_requires_every_device() {
 
     let (pod_info, _) = schedule(&mut snapshot, "p", &["all"]).unwrap();
     assert_eq!(allocated_devices(&snapshot, "all"), ["r n0/a", "r n0/b"]);
-    snapshot.devices.unreserve(&pod_info);
+    unreserve(&mut snapshot.devices, &pod_info);
     schedule(&mut snapshot, "q", &["one"]).unwrap();
     assert!(schedule(&mut snapshot, "p", &["all"]).is_err());
 }
@@ -206,7 +209,7 @@ fn partitions_consume_shared_counters() {
     schedule(&mut snapshot, "q", &["half"]).unwrap();
     assert!(schedule(&mut snapshot, "r", &["whole"]).is_err());
     assert!(schedule(&mut snapshot, "r", &["rest"]).is_err(), "only 10Gi of 40Gi remain");
-    snapshot.devices.unreserve(&small);
+    unreserve(&mut snapshot.devices, &small);
     schedule(&mut snapshot, "r", &["rest"]).unwrap();
     assert!(schedule(&mut snapshot, "p", &["small"]).is_err());
 }
@@ -250,7 +253,7 @@ fn consumable_capacity_is_shared_between_claims() {
     assert_eq!(amount(&snapshot, "usual"), "1G");
     schedule(&mut snapshot, "r", &["three"]).unwrap();
     assert!(schedule(&mut snapshot, "s", &["more"]).is_err(), "all 10G are allocated");
-    snapshot.devices.unreserve(&much);
+    unreserve(&mut snapshot.devices, &much);
     schedule(&mut snapshot, "s", &["more"]).unwrap();
 }
 
@@ -266,9 +269,9 @@ fn pod_waits_for_binding_conditions() {
 
     let (pod_info, _) = schedule(&mut snapshot, "p", &["c"]).unwrap();
     let at = |second| jiff::Timestamp::from_second(second).unwrap();
-    assert_eq!(snapshot.devices.binding_status(&pod_info, at(0)), BindingStatus::Pending);
+    assert_eq!(binding_status(&snapshot.devices, &pod_info, at(0)), BindingStatus::Pending);
 
-    let allocation = snapshot.devices.reservations(&pod_info).remove(0).allocation.unwrap();
+    let allocation = reservations(&snapshot.devices, &pod_info).remove(0).allocation.unwrap();
     assert!(has_binding_conditions(&allocation));
 
     let mut status_after = |condition: &str, status: &str, now: i64| {
@@ -280,7 +283,7 @@ fn pod_waits_for_binding_conditions() {
         ]}]);
         snapshot.devices.update_claim(&key, Some(&from_json(claim)));
 
-        snapshot.devices.binding_status(&pod_info, at(now))
+        binding_status(&snapshot.devices, &pod_info, at(now))
     };
 
     let failed = BindingStatus::Failed(Key::new("ns", "c"));
@@ -355,7 +358,8 @@ proptest! {
     fn score_prefers_earliest_satisfiable_subrequest(
         nodes in prop::array::uniform2(prop::collection::btree_set(0..4_u8, 1..3)),
     ) {
-        use crate::plugins::scores::{SCORE_PLUGINS, run_score_plugins};
+        use crate::framework::plugin_names::SCORE_PLUGINS;
+        use crate::plugins::registry::run_score_plugins;
         let devices = |models: &BTreeSet<u8>| -> Vec<Value> {
             models.iter().map(|model| device(&format!("d{model}"), &model.to_string(), 1)).collect()
         };
@@ -366,8 +370,8 @@ proptest! {
         });
         add_claim(&mut snapshot, "c", &json!([{"name": "r", "firstAvailable": subrequests}]), &json!([]));
         let (pod_info, _) = schedule(&mut snapshot, "p", &["c"]).unwrap();
-        snapshot.devices.unreserve(&pod_info);
-        let at = SCORE_PLUGINS.iter().position(|scorer| scorer.name == "DynamicResources").unwrap();
+        unreserve(&mut snapshot.devices, &pod_info);
+        let at = SCORE_PLUGINS.iter().position(|scorer| scorer.plugin.name() == "DynamicResources").unwrap();
         let scores = run_score_plugins(&pod_info, &snapshot, &[0, 1]);
         let (first, second) = (scores[0].plugin_scores[at], scores[1].plugin_scores[at]);
         prop_assert_eq!(first.cmp(&second), nodes[1].first().cmp(&nodes[0].first()));

@@ -1,5 +1,4 @@
-//! The DynamicResources plugin's allocator: a backtracking search for devices that satisfy claims
-//! on one node.
+//! The DRA allocator: a backtracking search for devices that satisfy claims on one node.
 //!
 //! The first complete solution wins, and subrequests are tried in order. Upstream:
 //! `k8s.io/dynamic-resource-allocation/structured`.
@@ -22,20 +21,20 @@ use k8s_openapi::api::resource::v1::{
 use super::capacity::{
     ConsumedCapacity, SharedCounters, consumed_capacity, is_shared, share_id, to_api_quantities,
 };
-use super::{DeviceId, DynamicResources};
+use super::{DeviceId, DraCache};
 
 /// Maximum number of devices allocated to one claim. Upstream: `AllocationResultsMaxSize`.
-pub(super) const MAX_DEVICES_PER_CLAIM: usize = 32;
+pub(crate) const MAX_DEVICES_PER_CLAIM: usize = 32;
 
 /// Maximum number of devices tried before the search gives up on a node.
 const MAX_SEARCH_STEPS: usize = 100_000;
 
 /// One way to satisfy a request: its `exactly` form, or one `firstAvailable` subrequest.
-pub(super) struct Alternative<'a> {
+pub(crate) struct Alternative<'a> {
     /// `request`, or `request/subrequest`.
-    pub(super) name: String,
-    pub(super) class: &'a str,
-    pub(super) selectors: &'a [DeviceSelector],
+    pub(crate) name: String,
+    pub(crate) class: &'a str,
+    pub(crate) selectors: &'a [DeviceSelector],
     /// The number of devices, or `None` for allocation mode `All`.
     count: Option<usize>,
     admin_access: bool,
@@ -48,12 +47,12 @@ fn device_count(mode: Option<&str>, count: Option<i64>) -> Option<usize> {
 }
 
 /// Returns the claim's device requests.
-pub(super) fn requests(claim: &ResourceClaim) -> impl Iterator<Item = &DeviceRequest> {
+pub(crate) fn requests(claim: &ResourceClaim) -> impl Iterator<Item = &DeviceRequest> {
     claim.spec.devices.iter().flat_map(|devices| devices.requests.iter().flatten())
 }
 
 /// Returns the ways to satisfy a request, in order of preference.
-pub(super) fn alternatives(request: &DeviceRequest) -> impl Iterator<Item = Alternative<'_>> {
+pub(crate) fn alternatives(request: &DeviceRequest) -> impl Iterator<Item = Alternative<'_>> {
     let exactly = request.exactly.iter().map(|exact| Alternative {
         name: request.name.clone(),
         class: &exact.device_class_name,
@@ -83,28 +82,64 @@ struct Candidate<'a> {
     slice: &'a ResourceSlice,
 }
 
+/// Why the search failed, as opposed to finding no suitable devices.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum AllocationError {
+    #[error("timed out trying to allocate devices")]
+    TooManySteps,
+    #[error("claim {claim}, request {request}: asks for all devices, but {problem}")]
+    UnusablePool { claim: Key, request: String, problem: String },
+    #[error("{selector}: CEL compile error: {message}")]
+    SelectorCompile { selector: String, message: String },
+    #[error("{selector} on device {device}: CEL runtime error: {message}")]
+    SelectorRuntime { selector: String, device: Box<DeviceId>, message: String },
+}
+
+/// The devices that the search can choose from on one node.
+struct NodeDevices<'a> {
+    candidates: Vec<Candidate<'a>>,
+    counters: SharedCounters,
+    /// Describes the first incomplete or invalid pool.
+    pool_problem: Option<String>,
+}
+
+/// A claim that needs an allocation.
+struct PendingClaim<'a> {
+    key: Key,
+    object: &'a ResourceClaim,
+    /// The alternatives of each request.
+    requests: Vec<Vec<Alternative<'a>>>,
+}
+
+/// Locates one alternative of one request among the pending claims. Upstream: `requestIndices`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+struct RequestIndex {
+    claim: usize,
+    request: usize,
+    alternative: usize,
+}
+
 /// A device tentatively allocated to a request of a claim.
 struct PickedDevice {
-    claim: usize,
+    request: RequestIndex,
+    /// The index into the allocator's candidates.
     candidate: usize,
-    /// The indices of the request and of its alternative.
-    request: (usize, usize),
     /// The capacity consumed.
     share: ConsumedCapacity,
 }
 
 /// The state of one backtracking search.
 struct Allocator<'a> {
-    devices: &'a DynamicResources,
+    devices: &'a DraCache,
     node: &'a str,
-    claims: Vec<(Key, &'a ResourceClaim, Vec<Vec<Alternative<'a>>>)>,
+    claims: Vec<PendingClaim<'a>>,
     candidates: Vec<Candidate<'a>>,
     counters: SharedCounters,
     /// Describes an incomplete or invalid pool, which makes allocation mode `All` an error.
     pool_problem: Option<String>,
     picked: Vec<PickedDevice>,
-    /// Cached selector results, keyed by claim, alternative and candidate.
-    selector_cache: HashMap<(usize, (usize, usize), usize), bool>,
+    /// Cached selector results, keyed by request and candidate index.
+    selector_cache: HashMap<(RequestIndex, usize), bool>,
     steps: usize,
 }
 
@@ -113,15 +148,15 @@ struct Allocator<'a> {
 /// # Errors
 ///
 /// Fails if a claim, class or pool is invalid, or the search exceeds `MAX_SEARCH_STEPS`.
-pub(super) fn allocate(
-    devices: &DynamicResources,
+pub(crate) fn allocate(
+    devices: &DraCache,
     claims: &[&Arc<ResourceClaim>],
     node: &Node,
-) -> Result<Option<Vec<AllocationResult>>, String> {
-    let (candidates, counters, pool_problem) = gather_candidates(devices, node);
+) -> Result<Option<Vec<AllocationResult>>, AllocationError> {
+    let NodeDevices { candidates, counters, pool_problem } = gather_candidates(devices, node);
     let claims = claims.iter().map(|claim| {
         let requests = requests(claim).map(|request| alternatives(request).collect()).collect();
-        (Key::from_meta(&claim.metadata), &***claim, requests)
+        PendingClaim { key: Key::from_meta(&claim.metadata), object: claim, requests }
     });
 
     let mut search = Allocator {
@@ -159,10 +194,7 @@ fn is_accessible_from(
 
 /// Returns the node's accessible devices from complete pools, their shared counters, and a
 /// description of the first incomplete or invalid pool.
-fn gather_candidates<'a>(
-    devices: &'a DynamicResources,
-    node: &Node,
-) -> (Vec<Candidate<'a>>, SharedCounters, Option<String>) {
+fn gather_candidates<'a>(devices: &'a DraCache, node: &Node) -> NodeDevices<'a> {
     let name = node.metadata.name.as_deref().unwrap_or_default();
     let names = [name, ""].into_iter().filter_map(|name| devices.slices_by_node.get(name));
     let slices = names.flatten().filter_map(|name| devices.slices.get(name));
@@ -210,7 +242,7 @@ fn gather_candidates<'a>(
             continue;
         }
 
-        counters.add_pool((driver, pool), &slices, &devices.allocated_devices);
+        counters.add_pool(driver, pool, &slices, &devices.allocated_devices);
         for (slice, device) in all() {
             let spec = &slice.spec;
             let selector = device.node_selector.as_ref();
@@ -226,28 +258,28 @@ fn gather_candidates<'a>(
             };
 
             if accessible {
-                let id = (driver.to_owned(), pool.to_owned(), device.name.clone());
+                let id = DeviceId::new(driver, pool, &device.name);
                 found.push(Candidate { id, device, slice });
             }
         }
     }
 
-    (found, counters, pool_problem)
+    NodeDevices { candidates: found, counters, pool_problem }
 }
 
 impl Allocator<'_> {
     /// Tries to satisfy this request and all later ones.
-    fn allocate_request(&mut self, claim: usize, request: usize) -> Result<bool, String> {
-        let Some((_, _, requests)) = self.claims.get(claim) else { return Ok(true) };
+    fn allocate_request(&mut self, claim: usize, request: usize) -> Result<bool, AllocationError> {
+        let Some(PendingClaim { requests, .. }) = self.claims.get(claim) else { return Ok(true) };
         let Some(alternatives) = requests.get(request) else {
             return self.allocate_request(claim + 1, 0);
         };
 
         for alternative in 0..alternatives.len() {
-            let request_index = (request, alternative);
-            let done = match self.alternative(claim, request_index).count {
-                Some(count) => self.allocate_count(claim, request_index, count, 0)?,
-                None => self.allocate_all(claim, request_index)?,
+            let index = RequestIndex { claim, request, alternative };
+            let done = match self.alternative(index).count {
+                Some(count) => self.allocate_count(index, count, 0)?,
+                None => self.allocate_all(index)?,
             };
 
             if done {
@@ -258,27 +290,27 @@ impl Allocator<'_> {
         Ok(false)
     }
 
-    fn alternative(
-        &self,
-        claim: usize,
-        (request, alternative): (usize, usize),
-    ) -> &Alternative<'_> {
-        &self.claims[claim].2[request][alternative]
+    fn alternative(&self, index: RequestIndex) -> &Alternative<'_> {
+        &self.claims[index.claim].requests[index.request][index.alternative]
+    }
+
+    /// Returns the devices picked so far for a claim.
+    fn picked_for(&self, claim: usize) -> impl Iterator<Item = &PickedDevice> {
+        self.picked.iter().filter(move |picked| picked.request.claim == claim)
     }
 
     /// Picks `count` devices starting at index `from`, then continues with the next request.
     fn allocate_count(
         &mut self,
-        claim: usize,
-        request_index: (usize, usize),
+        index: RequestIndex,
         count: usize,
         from: usize,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, AllocationError> {
         if count == 0 {
-            return self.allocate_request(claim, request_index.0 + 1);
+            return self.allocate_request(index.claim, index.request + 1);
         }
 
-        let allocated = self.picked.iter().filter(|picked| picked.claim == claim).count();
+        let allocated = self.picked_for(index.claim).count();
         if allocated.saturating_add(count) > MAX_DEVICES_PER_CLAIM {
             return Ok(false);
         }
@@ -286,18 +318,18 @@ impl Allocator<'_> {
         for candidate in from..self.candidates.len() {
             self.steps += 1;
             if self.steps > MAX_SEARCH_STEPS {
-                return Err("timed out trying to allocate devices".to_owned());
+                return Err(AllocationError::TooManySteps);
             }
-            if !self.matches_selectors(claim, request_index, candidate)? {
+            if !self.matches_selectors(index, candidate)? {
                 continue;
             }
 
-            let Some(share) = self.try_consume(claim, request_index, candidate) else { continue };
-            self.picked.push(PickedDevice { claim, candidate, request: request_index, share });
+            let Some(share) = self.try_consume(index, candidate) else { continue };
+            self.picked.push(PickedDevice { candidate, request: index, share });
 
             // A shareable device may be picked again for the same request.
             let next = candidate + usize::from(!is_shared(self.candidates[candidate].device));
-            if self.allocate_count(claim, request_index, count - 1, next)? {
+            if self.allocate_count(index, count - 1, next)? {
                 return Ok(true);
             }
 
@@ -308,38 +340,33 @@ impl Allocator<'_> {
     }
 
     /// Allocation mode `All`: picks every matching device, and fails if any of them is unavailable.
-    fn allocate_all(
-        &mut self,
-        claim: usize,
-        request_index: (usize, usize),
-    ) -> Result<bool, String> {
-        let key = &self.claims[claim].0;
-        let name = &self.alternative(claim, request_index).name;
+    fn allocate_all(&mut self, index: RequestIndex) -> Result<bool, AllocationError> {
         if let Some(problem) = &self.pool_problem {
-            return Err(format!(
-                "claim {key}, request {name}: asks for all devices, but {problem}"
-            ));
+            return Err(AllocationError::UnusablePool {
+                claim: self.claims[index.claim].key.clone(),
+                request: self.alternative(index).name.clone(),
+                problem: problem.clone(),
+            });
         }
 
         let before = self.picked.len();
         for candidate in 0..self.candidates.len() {
-            if !self.matches_selectors(claim, request_index, candidate)? {
+            if !self.matches_selectors(index, candidate)? {
                 continue;
             }
 
-            let allocated = self.picked.iter().filter(|picked| picked.claim == claim).count();
-            let share = self
-                .try_consume(claim, request_index, candidate)
-                .filter(|_| allocated < MAX_DEVICES_PER_CLAIM);
+            let allocated = self.picked_for(index.claim).count();
+            let share =
+                self.try_consume(index, candidate).filter(|_| allocated < MAX_DEVICES_PER_CLAIM);
             let Some(share) = share else {
                 self.picked.truncate(before);
                 return Ok(false);
             };
 
-            self.picked.push(PickedDevice { claim, candidate, request: request_index, share });
+            self.picked.push(PickedDevice { candidate, request: index, share });
         }
 
-        if self.picked.len() > before && self.allocate_request(claim, request_index.0 + 1)? {
+        if self.picked.len() > before && self.allocate_request(index.claim, index.request + 1)? {
             return Ok(true);
         }
 
@@ -350,15 +377,14 @@ impl Allocator<'_> {
     /// Returns whether the device matches the CEL selectors of both the class and the request.
     fn matches_selectors(
         &mut self,
-        claim: usize,
-        request_index: (usize, usize),
+        index: RequestIndex,
         candidate: usize,
-    ) -> Result<bool, String> {
-        if let Some(known) = self.selector_cache.get(&(claim, request_index, candidate)) {
+    ) -> Result<bool, AllocationError> {
+        if let Some(known) = self.selector_cache.get(&(index, candidate)) {
             return Ok(*known);
         }
 
-        let alternative = self.alternative(claim, request_index);
+        let alternative = self.alternative(index);
         let class = self.devices.classes.get(alternative.class);
         let class_selectors = class.and_then(|c| c.spec.selectors.as_deref()).unwrap_or_default();
         let device = &self.candidates[candidate];
@@ -367,7 +393,7 @@ impl Allocator<'_> {
 
         for (source, selectors) in [
             (format!("class {}", alternative.class), class_selectors),
-            (format!("claim {}", self.claims[claim].0), alternative.selectors),
+            (format!("claim {}", self.claims[index.claim].key), alternative.selectors),
         ] {
             for (i, selector) in selectors.iter().enumerate() {
                 if !matched {
@@ -376,54 +402,53 @@ impl Allocator<'_> {
 
                 let expression = selector.cel.as_ref().map_or("", |cel| cel.expression.as_str());
                 let Some(program) = self.devices.programs.get(expression) else { continue };
-                let program = program
-                    .as_ref()
-                    .map_err(|e| format!("{source}: selector #{i}: CEL compile error: {e}"))?;
-                let values = values.get_or_insert_with(|| cel_device(device));
-                let (driver, pool, name) = &device.id;
-                let at = || format!("{source}: selector #{i} on device {driver}/{pool}/{name}");
+                let selector = || format!("{source}: selector #{i}");
+                let program =
+                    program.as_ref().map_err(|error| AllocationError::SelectorCompile {
+                        selector: selector(),
+                        message: error.to_string(),
+                    })?;
+                let runtime_error = |message: String| AllocationError::SelectorRuntime {
+                    selector: selector(),
+                    device: Box::new(device.id.clone()),
+                    message,
+                };
 
+                let values = values.get_or_insert_with(|| cel_device(device));
                 matched = match program.run(&[("device", values.clone())]) {
                     Ok(Val::Bool(matched)) => matched,
-                    Ok(_) => {
-                        return Err(format!("{}: CEL runtime error: result is not a bool", at()));
-                    }
-                    Err(error) => return Err(format!("{}: CEL runtime error: {error}", at())),
+                    Ok(_) => return Err(runtime_error("result is not a bool".to_owned())),
+                    Err(error) => return Err(runtime_error(error.to_string())),
                 };
             }
         }
 
-        self.selector_cache.insert((claim, request_index, candidate), matched);
+        self.selector_cache.insert((index, candidate), matched);
         Ok(matched)
     }
 
     /// Returns the capacity that the request would consume, or `None` if the device is unavailable,
     /// has an untolerated taint, or violates a constraint.
-    fn try_consume(
-        &self,
-        claim: usize,
-        request_index: (usize, usize),
-        candidate: usize,
-    ) -> Option<ConsumedCapacity> {
-        let alternative = self.alternative(claim, request_index);
+    fn try_consume(&self, index: RequestIndex, candidate: usize) -> Option<ConsumedCapacity> {
+        let alternative = self.alternative(index);
         let Candidate { id, device, .. } = &self.candidates[candidate];
         let share = consumed_capacity(device, alternative.capacity)?;
         let mut same = self.picked.iter().filter(|picked| picked.candidate == candidate);
 
         let free = if alternative.admin_access {
-            same.all(|picked| picked.claim != claim)
+            same.all(|picked| picked.request.claim != index.claim)
         } else {
-            let others =
-                self.picked.iter().filter(|p| !self.alternative(p.claim, p.request).admin_access);
+            let others = self.picked.iter().filter(|p| !self.alternative(p.request).admin_access);
             let others = others.map(|picked| &self.candidates[picked.candidate]);
             let others = others.map(|other| (&other.id, other.device));
 
             self.devices.allocated_devices.has_capacity(
-                (id, device),
+                id,
+                device,
                 &share,
                 same.map(|picked| &picked.share),
             ) && (self.devices.allocated_devices.is_allocated(id)
-                || self.counters.can_consume((id, device), others))
+                || self.counters.can_consume(id, device, others))
         };
 
         let tolerated = |taint: &DeviceTaint| {
@@ -431,11 +456,11 @@ impl Allocator<'_> {
                 || alternative.tolerations.iter().any(|t| tolerates(t, taint))
         };
 
-        let constraints = self.claims[claim].1.spec.devices.iter();
+        let constraints = self.claims[index.claim].object.spec.devices.iter();
         let mut constraints = constraints.flat_map(|d| d.constraints.iter().flatten());
         let fits = free
             && device.taints.iter().flatten().all(tolerated)
-            && constraints.all(|c| self.satisfies_constraint(c, claim, request_index, candidate));
+            && constraints.all(|c| self.satisfies_constraint(c, index, candidate));
 
         fits.then_some(share)
     }
@@ -445,18 +470,17 @@ impl Allocator<'_> {
     fn satisfies_constraint(
         &self,
         constraint: &DeviceConstraint,
-        claim: usize,
-        request_index: (usize, usize),
+        index: RequestIndex,
         candidate: usize,
     ) -> bool {
-        let applies_to = |request_index: (usize, usize)| {
-            let name = &self.alternative(claim, request_index).name;
+        let applies_to = |index: RequestIndex| {
+            let name = &self.alternative(index).name;
             let request = name.split('/').next().unwrap_or_default();
             let names = constraint.requests.as_deref().unwrap_or_default();
             names.is_empty() || names.iter().any(|n| n == name || n == request)
         };
 
-        if !applies_to(request_index) {
+        if !applies_to(index) {
             return true;
         }
 
@@ -465,7 +489,7 @@ impl Allocator<'_> {
         // A constraint of an unknown type cannot be satisfied.
         let Some(name) = constraint.match_attribute.as_ref().or(distinct) else { return false };
         let Some(value) = lookup_attribute(&self.candidates[candidate], name) else { return false };
-        let others = self.picked.iter().filter(|p| p.claim == claim && applies_to(p.request));
+        let others = self.picked_for(index.claim).filter(|p| applies_to(p.request));
         let mut others =
             others.map(|other| lookup_attribute(&self.candidates[other.candidate], name));
 
@@ -478,13 +502,14 @@ impl Allocator<'_> {
 
     /// Builds the claim's `status.allocation`.
     fn build_result(&self, claim: usize) -> AllocationResult {
-        let picks: Vec<&PickedDevice> = self.picked.iter().filter(|p| p.claim == claim).collect();
-        let uid = self.claims[claim].1.metadata.uid.as_deref().unwrap_or_default();
+        let picks: Vec<&PickedDevice> = self.picked_for(claim).collect();
+        let uid = self.claims[claim].object.metadata.uid.as_deref().unwrap_or_default();
         let results = picks.iter().enumerate().map(|(number, picked)| {
             let picked_device = self.candidates[picked.candidate].device;
             let shared = is_shared(picked_device);
-            let alternative = self.alternative(claim, picked.request);
-            let (driver, pool, device) = self.candidates[picked.candidate].id.clone();
+            let alternative = self.alternative(picked.request);
+            let DeviceId { driver, pool, name: device } =
+                self.candidates[picked.candidate].id.clone();
             let tolerations = alternative.tolerations.to_vec();
 
             DeviceRequestAllocationResult {
@@ -507,8 +532,7 @@ impl Allocator<'_> {
         };
 
         let mut chosen = picks.iter().map(|picked| &self.candidates[picked.candidate]);
-        let bound =
-            chosen.clone().any(|request_index| request_index.device.binds_to_node == Some(true));
+        let bound = chosen.clone().any(|candidate| candidate.device.binds_to_node == Some(true));
 
         AllocationResult {
             devices: Some(devices),
@@ -527,20 +551,19 @@ impl Allocator<'_> {
         claim: usize,
         picks: &[&PickedDevice],
     ) -> Vec<DeviceAllocationConfiguration> {
-        let requests: BTreeSet<(usize, usize)> =
-            picks.iter().map(|picked| picked.request).collect();
+        let requests: BTreeSet<RequestIndex> = picks.iter().map(|picked| picked.request).collect();
         let mut by_class: Vec<(&str, Vec<String>)> = Vec::new();
 
-        for request_index in &requests {
-            let alternative = self.alternative(claim, *request_index);
+        for index in &requests {
+            let alternative = self.alternative(*index);
             match by_class.iter_mut().find(|(class, _)| *class == alternative.class) {
                 Some((_, names)) => names.push(alternative.name.clone()),
                 None => by_class.push((alternative.class, vec![alternative.name.clone()])),
             }
         }
 
-        let spec = &self.claims[claim].1.spec.devices;
-        let all = self.claims[claim].2.len();
+        let spec = &self.claims[claim].object.spec.devices;
+        let all = self.claims[claim].requests.len();
 
         // An empty request list means all requests.
         let entry =
@@ -562,8 +585,8 @@ impl Allocator<'_> {
 
         for setting in spec.iter().flat_map(|spec| spec.config.iter().flatten()) {
             let names = setting.requests.clone().unwrap_or_default();
-            let chosen = requests.iter().any(|request_index| {
-                let name = &self.alternative(claim, *request_index).name;
+            let chosen = requests.iter().any(|index| {
+                let name = &self.alternative(*index).name;
                 names.iter().any(|n| n == name || name.split('/').next() == Some(n.as_str()))
             });
 
@@ -597,7 +620,7 @@ fn tolerates(toleration: &DeviceToleration, taint: &DeviceTaint) -> bool {
 /// driver's domain.
 fn lookup_attribute<'a>(candidate: &Candidate<'a>, name: &str) -> Option<&'a DeviceAttribute> {
     let attributes = candidate.device.attributes.as_ref()?;
-    let short = name.split_once('/').filter(|(domain, _)| *domain == candidate.id.0);
+    let short = name.split_once('/').filter(|(domain, _)| *domain == candidate.id.driver);
     attributes.get(name).or_else(|| attributes.get(short?.1))
 }
 
@@ -615,7 +638,7 @@ fn cel_map_by_domain(driver: &str, all: impl Iterator<Item = (String, Val)>) -> 
 
 /// Builds the `device` variable for CEL selectors.
 fn cel_device(candidate: &Candidate<'_>) -> Val {
-    let driver = &candidate.id.0;
+    let driver = &candidate.id.driver;
     let attributes = candidate.device.attributes.iter().flatten();
     let attributes = attributes.map(|(name, attribute)| (name.clone(), cel_attribute(attribute)));
     let capacity = candidate.device.capacity.iter().flatten().filter_map(|(name, capacity)| {

@@ -1,4 +1,4 @@
-//! DynamicResources plugin: accounting for consumable capacity (KEP-5075), where several claims
+//! Accounting for consumable capacity (KEP-5075), where several claims
 //! share one device, and partitionable devices (KEP-4815), which draw on shared counters.
 
 use std::collections::{BTreeMap, HashMap};
@@ -26,23 +26,40 @@ pub(super) struct DeviceUsage {
     consumed: ConsumedCapacity,
 }
 
+impl DeviceUsage {
+    /// Returns the counter, shared or exclusive, that this allocation belongs to.
+    fn holders(&mut self, result: &DeviceRequestAllocationResult) -> &mut usize {
+        if result.share_id.is_some() { &mut self.shares } else { &mut self.exclusive }
+    }
+}
+
 /// The current allocations of all devices.
 #[derive(Debug, Default)]
 pub(super) struct AllocatedDevices(HashMap<DeviceId, DeviceUsage>);
 
 impl AllocatedDevices {
-    /// Adds an allocation, or removes it if `release` is set.
-    pub(super) fn update(&mut self, result: &DeviceRequestAllocationResult, release: bool) {
-        let id = (result.driver.clone(), result.pool.clone(), result.device.clone());
-        let usage = self.0.entry(id.clone()).or_default();
-        let shared = result.share_id.is_some();
-        let holders = if shared { &mut usage.shares } else { &mut usage.exclusive };
-        *holders = if release { holders.saturating_sub(1) } else { *holders + 1 };
+    /// Records an allocation.
+    pub(super) fn add(&mut self, result: &DeviceRequestAllocationResult) {
+        let id = DeviceId::new(&result.driver, &result.pool, &result.device);
+        let usage = self.0.entry(id).or_default();
+        *usage.holders(result) += 1;
 
         for (name, amount) in result.consumed_capacity.iter().flatten() {
             let sum = usage.consumed.entry(name.clone()).or_insert(Quantity::ZERO);
-            let amount = parse_quantity(amount);
-            *sum = if release { sum.minus(amount) } else { sum.plus(amount) };
+            *sum = sum.plus(parse_quantity(amount));
+        }
+    }
+
+    /// Removes an allocation that `add` recorded.
+    pub(super) fn release(&mut self, result: &DeviceRequestAllocationResult) {
+        let id = DeviceId::new(&result.driver, &result.pool, &result.device);
+        let Some(usage) = self.0.get_mut(&id) else { return };
+        let holders = usage.holders(result);
+        *holders = holders.saturating_sub(1);
+
+        for (name, amount) in result.consumed_capacity.iter().flatten() {
+            let sum = usage.consumed.entry(name.clone()).or_insert(Quantity::ZERO);
+            *sum = sum.minus(parse_quantity(amount));
         }
 
         if usage.exclusive + usage.shares == 0 {
@@ -59,7 +76,8 @@ impl AllocatedDevices {
     /// those `picked` in this search.
     pub(super) fn has_capacity<'a>(
         &self,
-        (id, device): (&DeviceId, &Device),
+        id: &DeviceId,
+        device: &Device,
         wanted: &'a ConsumedCapacity,
         picked: impl Iterator<Item = &'a ConsumedCapacity>,
     ) -> bool {
@@ -182,15 +200,19 @@ fn apply_request_policy(
     fits.then_some(amount)
 }
 
-/// The remaining value of each shared counter, keyed by driver, pool, counter set and counter name.
+/// Identifies a shared counter by driver, pool, counter set and counter name.
+type CounterId = [String; 4];
+
+/// The remaining value of each shared counter.
 #[derive(Debug, Default)]
-pub(super) struct SharedCounters(HashMap<[String; 4], Quantity>);
+pub(super) struct SharedCounters(HashMap<CounterId, Quantity>);
 
 /// Returns the shared counters that a device consumes.
 fn consumed_counters<'d>(
-    (driver, pool): (&'d str, &'d str),
+    driver: &'d str,
+    pool: &'d str,
     device: &'d Device,
-) -> impl Iterator<Item = ([String; 4], Quantity)> + 'd {
+) -> impl Iterator<Item = (CounterId, Quantity)> + 'd {
     device.consumes_counters.iter().flatten().flat_map(move |set| {
         set.counters.iter().map(move |(name, counter)| {
             let key = [driver, pool, &set.counter_set, name].map(str::to_owned);
@@ -203,13 +225,14 @@ impl SharedCounters {
     /// Adds a pool's counters, minus what its allocated devices consume.
     pub(super) fn add_pool(
         &mut self,
-        pool: (&str, &str),
+        driver: &str,
+        pool: &str,
         slices: &[&ResourceSlice],
         usage: &AllocatedDevices,
     ) {
         for set in slices.iter().flat_map(|slice| slice.spec.shared_counters.iter().flatten()) {
             for (name, counter) in &set.counters {
-                let key = [pool.0, pool.1, &set.name, name].map(str::to_owned);
+                let key = [driver, pool, &set.name, name].map(str::to_owned);
                 self.0.insert(key, parse_quantity(&counter.value));
             }
         }
@@ -219,9 +242,9 @@ impl SharedCounters {
         }
 
         for device in slices.iter().flat_map(|slice| slice.spec.devices.iter().flatten()) {
-            let id = (pool.0.to_owned(), pool.1.to_owned(), device.name.clone());
+            let id = DeviceId::new(driver, pool, &device.name);
             if usage.is_allocated(&id) {
-                for (key, amount) in consumed_counters(pool, device) {
+                for (key, amount) in consumed_counters(driver, pool, device) {
                     self.0.entry(key).and_modify(|left| *left = left.minus(amount));
                 }
             }
@@ -231,23 +254,24 @@ impl SharedCounters {
     /// Returns whether the counters can cover this device in addition to those already `picked`.
     pub(super) fn can_consume<'a>(
         &self,
-        (id, device): (&'a DeviceId, &'a Device),
+        id: &'a DeviceId,
+        device: &'a Device,
         picked: impl Iterator<Item = (&'a DeviceId, &'a Device)>,
     ) -> bool {
         if device.consumes_counters.iter().flatten().next().is_none() {
             return true;
         }
 
-        let mut spent: HashMap<[String; 4], Quantity> = HashMap::new();
+        let mut spent: HashMap<CounterId, Quantity> = HashMap::new();
         let picked = picked.filter(|(other, _)| *other != id);
         for (id, device) in picked.chain([(id, device)]) {
-            for (key, amount) in consumed_counters((&id.0, &id.1), device) {
+            for (key, amount) in consumed_counters(&id.driver, &id.pool, device) {
                 let sum = spent.entry(key).or_insert(Quantity::ZERO);
                 *sum = sum.plus(amount);
             }
         }
 
-        consumed_counters((&id.0, &id.1), device)
+        consumed_counters(&id.driver, &id.pool, device)
             .all(|(key, _)| self.0.get(&key).is_some_and(|left| spent[&key] <= *left))
     }
 }

@@ -9,10 +9,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::algorithm::{FilterResult, format_no_nodes_available};
+use crate::framework::cycle_state::CycleState;
+use crate::framework::interface::{RejectedNode, format_no_nodes_available};
 use crate::framework::pod_info::{PodInfo, matches_labels};
-use crate::framework::snapshot::{AssignedPod, NodeInfo, Snapshot};
-use crate::plugins::{CycleState, Rejection};
+use crate::framework::snapshot::{AssignedPod, NodeInfo, PodChange, Snapshot};
+use crate::plugins::registry::run_pre_filter_plugins;
 
 /// A node and the victims whose removal makes it feasible. Upstream: `preemption.Candidate`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -59,39 +60,47 @@ impl PreemptionCandidate {
     }
 }
 
-/// The DefaultPreemption PostFilter step: returns the candidates, best first. If there are none,
-/// also returns upstream's message for the reason.
-pub(crate) fn find_preemption_candidates(
-    cycle: &CycleState<'_>,
-    filtered: &FilterResult,
-) -> (Vec<PreemptionCandidate>, Option<String>) {
-    let pod_info = cycle.pod_info;
-    let snapshot = cycle.snapshot;
-    let Some(args) = pod_info.profile.preemption else { return (Vec::new(), None) };
+/// Why preemption cannot help a pod. The messages are upstream's.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PreemptionError {
+    #[error("not eligible due to preemptionPolicy=Never")]
+    PolicyNever,
+    #[error("not eligible due to a terminating pod on the nominated node")]
+    VictimsTerminating,
+    /// No node has suitable victims. Holds the summary of the reasons.
+    #[error("{0}")]
+    NoCandidates(String),
+}
 
+/// The PostFilter step: returns the candidates, best first. The list is empty only if the profile
+/// disables the plugin.
+pub(crate) fn find_preemption_candidates(
+    pod_info: &PodInfo,
+    snapshot: &Snapshot,
+    rejected: &[RejectedNode],
+) -> Result<Vec<PreemptionCandidate>, PreemptionError> {
+    let Some(args) = pod_info.profile.preemption else { return Ok(Vec::new()) };
     if !pod_info.may_preempt {
-        return (Vec::new(), Some("not eligible due to preemptionPolicy=Never".into()));
+        return Err(PreemptionError::PolicyNever);
     }
 
+    // Wait for earlier victims to exit, unless their node has become unsuitable.
     let nominated = snapshot.node_index(&pod_info.nominated_node);
     let nominated_unresolvable =
-        filtered.rejected.iter().any(|(id, r)| Some(*id) == nominated && !r.resolvable);
-
+        rejected.iter().any(|r| Some(r.node) == nominated && !r.rejection.resolvable);
     if !nominated_unresolvable && has_terminating_victims(pod_info, snapshot) {
-        let reason = "not eligible due to a terminating pod on the nominated node";
-        return (Vec::new(), Some(reason.into()));
+        return Err(PreemptionError::VictimsTerminating);
     }
 
-    let is_resolvable = |rejection: &Rejection| rejection.resolvable;
     let potential_nodes: Vec<usize> =
-        filtered.rejected.iter().filter(|(_, r)| is_resolvable(r)).map(|(id, _)| *id).collect();
+        rejected.iter().filter(|r| r.rejection.resolvable).map(|r| r.node).collect();
     let total = snapshot.node_count();
     let max_candidates =
         (total * args.min_candidates_percentage / 100).max(args.min_candidates_absolute);
 
     // The dry run mutates the plugins' counts, so it needs its own cycle state.
     let mut candidates = Vec::new();
-    let mut dry_run = CycleState::new(pod_info, snapshot);
+    let mut dry_run = run_pre_filter_plugins(pod_info, snapshot);
     for id in &potential_nodes {
         if candidates.len() >= max_candidates {
             break;
@@ -101,7 +110,7 @@ pub(crate) fn find_preemption_candidates(
 
     if !candidates.is_empty() {
         candidates.sort_by_cached_key(PreemptionCandidate::cost);
-        return (candidates, None);
+        return Ok(candidates);
     }
 
     let mut reasons = BTreeMap::new();
@@ -113,12 +122,12 @@ pub(crate) fn find_preemption_candidates(
         reasons.insert("No preemption victims found for incoming pod", potential_nodes.len());
     }
 
-    (Vec::new(), Some(format_no_nodes_available(total, &reasons)))
+    Err(PreemptionError::NoCandidates(format_no_nodes_available(total, &reasons)))
 }
 
 /// Returns whether a lower-priority pod is still terminating on the pod's nominated node.
 pub(crate) fn has_terminating_victims(pod_info: &PodInfo, snapshot: &Snapshot) -> bool {
-    let node = snapshot.node_index(&pod_info.nominated_node).and_then(|id| snapshot.node(id));
+    let node = snapshot.node_by_name(&pod_info.nominated_node);
     node.is_some_and(|node| {
         node.pods.iter().any(|pod| {
             pod.priority < pod_info.priority
@@ -140,22 +149,22 @@ fn select_victims_on_node(cycle: &mut CycleState<'_>, id: usize) -> Option<Preem
         return None;
     }
     for pod in &lower_priority {
-        simulate_pod(cycle, &mut node, id, pod, false);
+        simulate_pod(cycle, &mut node, pod, PodChange::Removed);
     }
 
     // Reprieve the highest priority first, and among equals the pod that started earliest.
     lower_priority.sort_by_key(|p| (std::cmp::Reverse(p.priority), p.start_time_seconds));
     let mut victims = Vec::new();
     let mut pdb_violations = 0;
-    let feasible = cycle.run_filters(id, &node).is_none();
+    let feasible = cycle.run_filters(&node).is_none();
 
     if feasible {
-        let (protected, unprotected) = partition_by_pdb_violation(snapshot, &lower_priority);
-        for (pods, violating) in [(protected, true), (unprotected, false)] {
+        let by_pdb = partition_by_pdb_violation(snapshot, &lower_priority);
+        for (pods, violating) in [(by_pdb.violating, true), (by_pdb.non_violating, false)] {
             for pod in pods {
-                simulate_pod(cycle, &mut node, id, &pod, true);
-                if cycle.run_filters(id, &node).is_some() {
-                    simulate_pod(cycle, &mut node, id, &pod, false);
+                simulate_pod(cycle, &mut node, &pod, PodChange::Added);
+                if cycle.run_filters(&node).is_some() {
+                    simulate_pod(cycle, &mut node, &pod, PodChange::Removed);
                     pdb_violations += usize::from(violating);
                     victims.push(pod);
                 }
@@ -166,7 +175,7 @@ fn select_victims_on_node(cycle: &mut CycleState<'_>, id: usize) -> Option<Preem
     // Restore the cycle state for the next node.
     let removed = if feasible { &victims } else { &lower_priority };
     for pod in removed.clone() {
-        simulate_pod(cycle, &mut node, id, &pod, true);
+        simulate_pod(cycle, &mut node, &pod, PodChange::Added);
     }
 
     let victims = victims.iter().map(|pod| Victim {
@@ -184,37 +193,33 @@ fn select_victims_on_node(cycle: &mut CycleState<'_>, id: usize) -> Option<Preem
     (feasible && !result.victims.is_empty()).then_some(result)
 }
 
-/// Removes a pod from the node and the cycle state, or adds it back if `add` is set.
+/// Adds a pod to, or removes it from, the copy of the node and the plugins' state.
 fn simulate_pod(
     cycle: &mut CycleState<'_>,
     node: &mut NodeInfo,
-    id: usize,
     pod: &Arc<AssignedPod>,
-    add: bool,
+    change: PodChange,
 ) {
-    let sign = if add { 1 } else { -1 };
-    if add {
-        node.add(pod.clone());
-    } else {
-        node.remove(&pod.key);
+    match change {
+        PodChange::Added => node.add(pod.clone()),
+        PodChange::Removed => node.remove(&pod.key),
     }
+    cycle.update_pod(pod, node, change);
+}
 
-    let own = &cycle.pod_info.signature;
-    if let Some(signature) = cycle.snapshot.signature(pod) {
-        cycle.affinity.update_pod(cycle.snapshot, own, signature, id, sign);
-        cycle.spread.update_pod(cycle.snapshot, own, signature, id, sign);
-    }
+/// Potential victims, split by whether their removal would violate a PDB.
+struct PdbPartition {
+    violating: Vec<Arc<AssignedPod>>,
+    non_violating: Vec<Arc<AssignedPod>>,
 }
 
 /// Splits the pods into those whose removal, in this order, would violate a PDB and the rest.
 /// Upstream: `filterPodsWithPDBViolation`.
-fn partition_by_pdb_violation(
-    snapshot: &Snapshot,
-    pods: &[Arc<AssignedPod>],
-) -> (Vec<Arc<AssignedPod>>, Vec<Arc<AssignedPod>>) {
+fn partition_by_pdb_violation(snapshot: &Snapshot, pods: &[Arc<AssignedPod>]) -> PdbPartition {
     let mut allowed: BTreeMap<&client::Key, i32> =
         snapshot.pdbs.iter().map(|(key, pdb)| (key, pdb.disruptions_allowed)).collect();
-    pods.iter().cloned().partition(|pod| {
+
+    let (violating, non_violating) = pods.iter().cloned().partition(|pod| {
         let Some(signature) = snapshot.signature(pod).filter(|s| !s.labels.is_empty()) else {
             return false;
         };
@@ -233,5 +238,7 @@ fn partition_by_pdb_violation(
         }
 
         protected
-    })
+    });
+
+    PdbPartition { violating, non_violating }
 }
