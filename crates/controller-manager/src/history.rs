@@ -58,9 +58,17 @@ pub fn pod_revision_hash(pod: &Pod) -> &str {
     pod.metadata.labels.as_ref().and_then(|l| l.get(REVISION_HASH_LABEL)).map_or("", String::as_str)
 }
 
+/// The result of `sync_revisions`.
+#[derive(Debug)]
+pub struct SyncedRevisions {
+    /// The given plan, with the revision's creation or renumbering added.
+    pub plan: Plan,
+    /// `None` if the revision's name is in use. The caller then increments the collision count.
+    pub newest: Option<UpdateRevision>,
+}
+
 /// Makes `pod_template` the newest of the owner's `revisions`, by renumbering a matching revision
-/// or creating one. Returns `None` if the name is in use, in which case the caller increments the
-/// collision count.
+/// or creating one.
 pub fn sync_revisions<T: Object>(
     plan: Plan,
     owner: &T,
@@ -68,7 +76,7 @@ pub fn sync_revisions<T: Object>(
     revisions: &[Arc<ControllerRevision>],
     collisions: Option<i32>,
     is_name_taken: impl Fn(&str) -> bool,
-) -> (Plan, Option<UpdateRevision>) {
+) -> SyncedRevisions {
     let highest = revisions.iter().map(|r| r.revision).max().unwrap_or(0);
     let wanted = template_patch(pod_template);
     let same = |r: &&Arc<ControllerRevision>| r.data.as_ref().is_some_and(|d| d.0 == wanted);
@@ -81,7 +89,8 @@ pub fn sync_revisions<T: Object>(
         };
 
         let name = known.metadata.name.clone().unwrap_or_default();
-        return (plan, Some(UpdateRevision { name, hash: hash(known).to_owned() }));
+        let newest = Some(UpdateRevision { name, hash: hash(known).to_owned() });
+        return SyncedRevisions { plan, newest };
     }
 
     let hash = template_hash(pod_template, collisions);
@@ -91,7 +100,7 @@ pub fn sync_revisions<T: Object>(
     // An owned revision can also have the name, if it was copied by hand.
     let owned_has_name = revisions.iter().any(|r| r.metadata.name.as_ref() == Some(&name));
     if owned_has_name || is_name_taken(&name) {
-        return (plan, None);
+        return SyncedRevisions { plan, newest: None };
     }
 
     let mut revision = ControllerRevision { revision: highest + 1, ..Default::default() };
@@ -110,7 +119,9 @@ pub fn sync_revisions<T: Object>(
     }
 
     revision.metadata.owner_references = Some(vec![controller_ref(owner)]);
-    (plan.push(Action::create(&revision)), Some(UpdateRevision { name, hash }))
+
+    let plan = plan.push(Action::create(&revision));
+    SyncedRevisions { plan, newest: Some(UpdateRevision { name, hash }) }
 }
 
 /// Deletes the oldest revisions beyond `limit` whose hashes are not in `live`.

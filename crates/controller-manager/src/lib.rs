@@ -2,7 +2,10 @@
 //!
 //! Most controllers implement `client::Controller` (`observe`, `reconcile` and a list of triggers)
 //! and are registered in `CONTROLLERS`. The rest, such as the garbage collector and the namespace
-//! controller, run their own loops.
+//! controller, run their own loops, which `run_standalone_controllers` starts.
+//!
+//! `informers` configures the shared cache. `pod_control`, `history` and `creation_limits` hold
+//! what the workload controllers have in common.
 //!
 //! Upstream: `cmd/kube-controller-manager`.
 
@@ -10,121 +13,94 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use client::controller::{self, DynController};
-use client::informer::{CacheBuilder, namespace_index, owner_uids, service_key_index};
+
 use client::leader_election::{LeaderElectionConfig, run_as_leader};
-use client::{Cache, Client, Executor, InformerSpec, Recorder};
+use client::{Cache, Client, Controller, Executor, Recorder};
 use daemon::{Channel, Context, DaemonFuture};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
-use k8s_openapi::api::admissionregistration::v1::ValidatingAdmissionPolicy;
-use k8s_openapi::api::apps::v1::{
-    ControllerRevision, DaemonSet, Deployment, ReplicaSet, StatefulSet,
-};
-use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
-use k8s_openapi::api::batch::v1::{CronJob, Job};
-use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
-use k8s_openapi::api::coordination::v1::Lease;
-use k8s_openapi::api::core::v1::{
-    ConfigMap, Endpoints, Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod,
-    ReplicationController, ResourceQuota, Service, ServiceAccount,
-};
-use k8s_openapi::api::discovery::v1::EndpointSlice;
-use k8s_openapi::api::networking::v1::{IPAddress, ServiceCIDR};
-use k8s_openapi::api::policy::v1::PodDisruptionBudget;
-use k8s_openapi::api::rbac::v1::ClusterRole;
-use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimTemplate, ResourceSlice};
-use k8s_openapi::api::storage::v1::{
-    CSIDriver, StorageClass, VolumeAttachment, VolumeAttributesClass,
-};
-use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
+
 use tokio_util::sync::CancellationToken;
 
 mod config;
 pub mod controllers;
 mod creation_limits;
 pub mod history;
+mod informers;
+mod partial_object;
 pub mod pod_control;
 mod transform;
 
 pub use config::{Config, SigningConfig};
-use pod_control::index_orphans;
-
-use controllers::admission_policy_status::ValidatingAdmissionPolicyStatusController;
-use controllers::clusterrole_aggregation::ClusterRoleAggregationController;
-use controllers::cronjob::CronJobController;
-use controllers::csr::CsrSigningController;
-use controllers::daemonset::DaemonSetController;
-use controllers::deployment::DeploymentController;
-use controllers::device_taint_eviction::DeviceTaintEvictionController;
-use controllers::disruption::DisruptionController;
-use controllers::disruption::stale::StalePodDisruptionController;
-use controllers::endpoints::{EndpointController, EndpointsCleanupController};
-use controllers::endpointslice::mirroring::EndpointSliceMirroringController;
-use controllers::endpointslice::{EndpointSliceController, hints};
-use controllers::job::JobController;
-use controllers::job::orphans::OrphanedJobPodController;
-use controllers::node_ipam::{self, NodeIpamController, index_by_pod_cidr};
-use controllers::node_lifecycle::{NodeHealthTracker, NodeLifecycleController};
-use controllers::replicaset::{ReplicaSetController, ReplicationManager};
-use controllers::resource_claim::{ResourceClaimController, ResourceClaimReleaseController};
-use controllers::resource_quota::DirtyQuotas;
-use controllers::service_lb::{AddressPools, ServiceLbController};
-use controllers::serviceaccount::{RootCaPublisher, ServiceAccountController};
-use controllers::servicecidr::ServiceCidrController;
-use controllers::statefulset::StatefulSetController;
-use controllers::taint_eviction::{TaintEvictionController, index_unhealthy_nodes};
-use controllers::ttl::TtlController;
-use controllers::volume::attach_detach::AttachDetachController;
-use controllers::volume::ephemeral::EphemeralVolumeController;
-use controllers::volume::expand::ExpandController;
-use controllers::volume::persistent_volume::{
-    PersistentVolumeBinder, PersistentVolumeReclaimer, index_by_claim, index_free_by_class,
-    index_unbound_claims,
+use controllers::volume::{attach_detach, ephemeral, expand, persistent_volume, protection};
+use controllers::{
+    admission_policy_status, bootstrap, clusterrole_aggregation, cronjob, csr, daemonset,
+    deployment, device_taint_eviction, disruption, endpoints, endpointslice, garbage_collector,
+    job, namespace, node_ipam, node_lifecycle, pod_autoscaler, podgc, replicaset, resource_claim,
+    resource_quota, service_lb, serviceaccount, servicecidr, statefulset, storage_version_migrator,
+    taint_eviction, ttl,
 };
-use controllers::volume::protection::{
-    PvProtectionController, PvcProtectionController, VacProtectionController, pod_pvc_keys,
-};
+pub use informers::shared_informers;
 
 const COMPONENT: &str = "kube-controller-manager";
 
-/// The controllers that reconcile one object at a time.
-pub const CONTROLLERS: &[DynController] = &[
-    DynController::new::<DeploymentController>(),
-    DynController::new::<ReplicaSetController>(),
-    DynController::new::<ReplicationManager>(),
-    DynController::new::<DaemonSetController>(),
-    DynController::new::<StatefulSetController>(),
-    DynController::new::<JobController>(),
-    DynController::new::<CronJobController>(),
-    DynController::new::<DisruptionController>(),
-    DynController::new::<StalePodDisruptionController>(),
-    DynController::new::<OrphanedJobPodController>(),
-    DynController::new::<EndpointSliceController>(),
-    DynController::new::<EndpointController>(),
-    DynController::new::<EndpointsCleanupController>(),
-    DynController::new::<EndpointSliceMirroringController>(),
-    DynController::new::<ServiceLbController>(),
-    DynController::new::<ServiceAccountController>(),
-    DynController::new::<RootCaPublisher>(),
-    DynController::new::<ServiceCidrController>(),
-    DynController::new::<NodeIpamController>(),
-    DynController::new::<NodeLifecycleController>(),
-    DynController::new::<TtlController>(),
-    DynController::new::<TaintEvictionController>(),
-    DynController::new::<PvcProtectionController>(),
-    DynController::new::<PvProtectionController>(),
-    DynController::new::<VacProtectionController>(),
-    DynController::new::<ClusterRoleAggregationController>(),
-    DynController::new::<CsrSigningController>(),
-    DynController::new::<PersistentVolumeBinder>(),
-    DynController::new::<PersistentVolumeReclaimer>(),
-    DynController::new::<ExpandController>(),
-    DynController::new::<AttachDetachController>(),
-    DynController::new::<EphemeralVolumeController>(),
-    DynController::new::<ResourceClaimController>(),
-    DynController::new::<ResourceClaimReleaseController>(),
-    DynController::new::<DeviceTaintEvictionController>(),
-    DynController::new::<ValidatingAdmissionPolicyStatusController>(),
+/// A controller that reconciles one object at a time. Upstream: `ControllerDescriptor`.
+#[derive(Debug, Clone, Copy)]
+pub struct ControllerDescriptor {
+    /// The controller's triggers and reconcile function.
+    pub controller: DynController,
+    /// The `source.component` of the controller's events.
+    pub event_source: &'static str,
+}
+
+const fn register<C: Controller>(event_source: &'static str) -> ControllerDescriptor {
+    ControllerDescriptor { controller: DynController::new::<C>(), event_source }
+}
+
+/// The controllers that reconcile one object at a time, each with upstream's event source.
+pub const CONTROLLERS: &[ControllerDescriptor] = &[
+    // Workloads.
+    register::<deployment::DeploymentController>("deployment-controller"),
+    register::<replicaset::ReplicaSetController>("replicaset-controller"),
+    register::<replicaset::ReplicationManager>("replication-controller"),
+    register::<daemonset::DaemonSetController>("daemonset-controller"),
+    register::<statefulset::StatefulSetController>("statefulset-controller"),
+    register::<job::JobController>("job-controller"),
+    register::<cronjob::CronJobController>("cronjob-controller"),
+    register::<disruption::DisruptionController>("controllermanager"),
+    register::<disruption::stale::StalePodDisruptionController>(COMPONENT),
+    register::<job::orphans::OrphanedJobPodController>(COMPONENT),
+    // Services.
+    register::<endpointslice::EndpointSliceController>("endpoint-slice-controller"),
+    register::<endpoints::EndpointController>("endpoint-controller"),
+    register::<endpoints::EndpointsCleanupController>(COMPONENT),
+    register::<endpointslice::mirroring::EndpointSliceMirroringController>(COMPONENT),
+    register::<service_lb::ServiceLbController>("service-controller"),
+    register::<servicecidr::ServiceCidrController>(COMPONENT),
+    // Nodes.
+    register::<node_ipam::NodeIpamController>("cidrAllocator"),
+    register::<node_lifecycle::NodeLifecycleController>("node-controller"),
+    register::<ttl::TtlController>(COMPONENT),
+    register::<taint_eviction::TaintEvictionController>("taint-eviction-controller"),
+    // Identity and policy.
+    register::<serviceaccount::ServiceAccountController>(COMPONENT),
+    register::<serviceaccount::RootCaPublisher>(COMPONENT),
+    register::<clusterrole_aggregation::ClusterRoleAggregationController>(COMPONENT),
+    register::<csr::CsrSigningController>(COMPONENT),
+    register::<admission_policy_status::ValidatingAdmissionPolicyStatusController>(COMPONENT),
+    // Storage.
+    register::<protection::PvcProtectionController>(COMPONENT),
+    register::<protection::PvProtectionController>("persistentvolume-controller"),
+    register::<protection::VacProtectionController>(COMPONENT),
+    register::<persistent_volume::PersistentVolumeBinder>("persistentvolume-controller"),
+    register::<persistent_volume::PersistentVolumeReclaimer>("persistentvolume-controller"),
+    register::<expand::ExpandController>("volume_expand"),
+    register::<attach_detach::AttachDetachController>("attachdetach-controller"),
+    register::<ephemeral::EphemeralVolumeController>("ephemeral_volume"),
+    // Dynamic Resource Allocation.
+    register::<resource_claim::ResourceClaimController>("resource_claim"),
+    register::<resource_claim::ResourceClaimReleaseController>(COMPONENT),
+    register::<device_taint_eviction::DeviceTaintEvictionController>(COMPONENT),
 ];
 
 /// Connects to the API server over TLS and runs the controllers until shutdown.
@@ -164,10 +140,10 @@ async fn run_with_leader_election(
     ctx: Context,
 ) -> anyhow::Result<()> {
     node_ipam::set_cluster_cidrs(node_ipam::parse(&config.pod_cidr)?);
-    AddressPools::parse(&config.load_balancer_pools)?.install();
-    controllers::serviceaccount::set_root_ca(ca);
-    controllers::volume::persistent_volume::set_local_path_root(&config.local_path);
-    controllers::csr::set_signing_ca(config.signing.load_ca()?);
+    service_lb::AddressPools::parse(&config.load_balancer_pools)?.install();
+    serviceaccount::set_root_ca(ca);
+    persistent_volume::set_local_path_root(&config.local_path);
+    csr::set_signing_ca(config.signing.load_ca()?);
 
     let client = Client::new(channel, COMPONENT);
     ctx.health.started();
@@ -190,30 +166,6 @@ async fn run_with_leader_election(
     Ok(())
 }
 
-/// Returns the event source component that upstream uses for this controller.
-fn event_source(controller: &str) -> String {
-    match controller {
-        "replicationcontroller" => "replication-controller",
-        "disruption" => "controllermanager",
-        "endpointslice" => "endpoint-slice-controller",
-        "endpoints" => "endpoint-controller",
-        "node-lifecycle" => "node-controller",
-        "node-ipam" => "cidrAllocator",
-        "taint-eviction" => "taint-eviction-controller",
-        "service-lb" => "service-controller",
-        "ephemeral-volume" => "ephemeral_volume",
-        "resourceclaim" => "resource_claim",
-        "persistentvolume-attach-detach" => "attachdetach-controller",
-        "persistentvolume-expander" => "volume_expand",
-        name if name.starts_with("persistentvolume-") => "persistentvolume-controller",
-        "deployment" | "replicaset" | "statefulset" | "daemonset" | "job" | "cronjob" => {
-            return format!("{controller}-controller");
-        }
-        _ => COMPONENT,
-    }
-    .to_owned()
-}
-
 /// Runs all controllers until `leading` is cancelled.
 async fn run_controllers(client: Client, ctx: Context, leading: CancellationToken) {
     // Stop the informers when leadership is lost.
@@ -221,13 +173,21 @@ async fn run_controllers(client: Client, ctx: Context, leading: CancellationToke
     let cache = shared_informers(&client).start(&leader_ctx);
     let executor =
         Executor::new(client.clone(), Recorder::start(client.clone(), COMPONENT, "", &leader_ctx));
-    NodeHealthTracker::start(&cache, &leader_ctx.clock);
-    controllers::daemonset::invalidate_node_eligibility();
+    node_lifecycle::NodeHealthTracker::start(&cache, &leader_ctx.clock);
+    daemonset::invalidate_node_eligibility();
 
-    let controllers = CONTROLLERS.iter().map(|row| {
-        let executor = executor.for_component(&event_source(row.name));
-        controller::run(*row, cache.clone(), executor, leader_ctx.clone(), leading.clone()).boxed()
-    });
+    let controllers =
+        CONTROLLERS.iter().map(|&ControllerDescriptor { controller, event_source }| {
+            let executor = executor.for_component(event_source);
+            controller::run(
+                controller,
+                cache.clone(),
+                executor,
+                leader_ctx.clone(),
+                leading.clone(),
+            )
+            .boxed()
+        });
 
     // Unlike `join!`, `FuturesUnordered` polls only the futures that were woken.
     let all = FuturesUnordered::from_iter(controllers);
@@ -252,15 +212,10 @@ async fn run_standalone_controllers(
     ctx: &Context,
     leading: &CancellationToken,
 ) {
-    use controllers::serviceaccount::tokens;
-    use controllers::volume::persistent_volume;
-    use controllers::{
-        bootstrap, csr, disruption, garbage_collector, namespace, pod_autoscaler, podgc,
-        resource_quota, storage_version_migrator,
-    };
-
+    // The garbage collector watches every resource, and reports changes to these two controllers.
     let migrations: Arc<tokio::sync::Notify> = Arc::default();
-    let dirty_quotas: Arc<DirtyQuotas> = Arc::default();
+    let dirty_quotas: Arc<resource_quota::DirtyQuotas> = Arc::default();
+
     let client = || client.clone();
     let cache = || cache.clone();
     let executor = || executor.clone();
@@ -276,109 +231,11 @@ async fn run_standalone_controllers(
         podgc::run(client(), cache(), executor(), ctx(), leading()),
         disruption::scale::run(client(), leading()),
         bootstrap::run(client(), executor(), ctx(), leading()),
-        tokens::run(client(), cache(), ctx(), leading()),
+        serviceaccount::tokens::run(client(), cache(), ctx(), leading()),
         storage_version_migrator::run(client(), executor(), ctx(), migrations.clone(), leading()),
         garbage_collector::run(client(), ctx(), dirty_quotas, migrations, leading()),
         namespace::run(client(), cache(), ctx(), leading()),
     );
-}
-
-/// Configures the informers and indexes that the controllers share.
-#[must_use]
-pub fn shared_informers(client: &Client) -> CacheBuilder {
-    Cache::builder(client.clone())
-        .kind::<Deployment>(InformerSpec::all().index("namespace", namespace_index))
-        .kind::<ReplicaSet>(
-            InformerSpec::all()
-                .index("owner", owner_uids)
-                .index("namespace", namespace_index)
-                .index("orphans", index_orphans),
-        )
-        .kind::<ReplicationController>(InformerSpec::all().index("namespace", namespace_index))
-        .kind::<DaemonSet>(InformerSpec::all().index("namespace", namespace_index))
-        .kind::<StatefulSet>(InformerSpec::all().index("namespace", namespace_index))
-        .kind::<PodDisruptionBudget>(InformerSpec::all().index("namespace", namespace_index))
-        .kind::<CronJob>(InformerSpec::all())
-        .kind::<Job>(
-            InformerSpec::all().index("owner", owner_uids).index("namespace", namespace_index),
-        )
-        .kind::<ControllerRevision>(
-            InformerSpec::all().index("owner", owner_uids).index("namespace", namespace_index),
-        )
-        .kind::<Pod>(pod_informer())
-        .kind::<Service>(
-            InformerSpec::all()
-                .index("namespace", namespace_index)
-                .index("shares", hints::index_auto_topology),
-        )
-        .kind::<EndpointSlice>(InformerSpec::all().index("service", service_key_index))
-        .kind::<Endpoints>(InformerSpec::all())
-        .kind::<Namespace>(InformerSpec::all())
-        .kind::<ServiceAccount>(InformerSpec::all())
-        .kind::<ConfigMap>(InformerSpec::all().fields("metadata.name=kube-root-ca.crt"))
-        .kind::<Node>(
-            InformerSpec::compact()
-                .project(&transform::NODE_FIELDS)
-                .index("range", index_by_pod_cidr)
-                .index("troubled", index_unhealthy_nodes)
-                .index("weight", hints::index_by_zone_cpu),
-        )
-        .kind::<PersistentVolumeClaim>(
-            InformerSpec::all()
-                .trim(transform::normalize_claim)
-                .index("unbound", index_unbound_claims)
-                .index("namespace", namespace_index),
-        )
-        .kind::<PersistentVolume>(
-            InformerSpec::all()
-                .trim(transform::normalize_volume)
-                .index("claim", index_by_claim)
-                .index("free", index_free_by_class),
-        )
-        .kind::<ServiceCIDR>(InformerSpec::all())
-        .kind::<IPAddress>(InformerSpec::all())
-        .kind::<StorageClass>(InformerSpec::all())
-        .kind::<VolumeAttributesClass>(InformerSpec::all())
-        .kind::<VolumeAttachment>(
-            InformerSpec::all()
-                .index("node", controllers::volume::attach_detach::index_by_node)
-                .index("volume", controllers::volume::attach_detach::index_by_volume),
-        )
-        .kind::<CSIDriver>(InformerSpec::all())
-        .kind::<ResourceClaim>(InformerSpec::all().index("owner", owner_uids))
-        .kind::<ResourceClaimTemplate>(InformerSpec::all())
-        .kind::<ResourceSlice>(
-            InformerSpec::all().index("pool", controllers::device_taint_eviction::index_by_pool),
-        )
-        .kind::<ValidatingAdmissionPolicy>(InformerSpec::all())
-        .kind::<ClusterRole>(InformerSpec::all())
-        .kind::<ResourceQuota>(InformerSpec::all())
-        .kind::<HorizontalPodAutoscaler>(InformerSpec::all())
-        .kind::<APIService>(InformerSpec::all())
-        .kind::<CertificateSigningRequest>(InformerSpec::all())
-        .kind::<Lease>(
-            InformerSpec::compact().namespace("kube-node-lease").project(&["spec.renewTime"]),
-        )
-}
-
-/// Configures the pod informer and its indexes.
-fn pod_informer() -> InformerSpec<Pod> {
-    let node = |pod: &Pod| -> Vec<String> {
-        pod.spec.iter().filter_map(|s| s.node_name.clone()).collect()
-    };
-
-    InformerSpec::compact()
-        .project(&transform::POD_FIELDS)
-        .trim(transform::trim_pod)
-        .index("owner", owner_uids)
-        .index("namespace", namespace_index)
-        .index("orphans", index_orphans)
-        .index("label", pod_control::index_by_label)
-        .index("node", node)
-        .index("stage", controllers::podgc::index_by_gc_stage)
-        .index("claim", pod_pvc_keys)
-        .index("claims-on", controllers::volume::attach_detach::index_pvc_pods_by_node)
-        .index("resource-claim", controllers::resource_claim::index_by_resource_claim)
 }
 
 #[cfg(test)]

@@ -35,7 +35,7 @@ pub fn mark_disruption_target(
     phase: Option<&str>,
     now: Timestamp,
 ) -> Action {
-    let at = now.strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
+    let at = apimachinery::time::format(now);
     let mut status = json!({"conditions": [{
         "type": "DisruptionTarget",
         "status": "True",
@@ -156,22 +156,31 @@ pub fn selector_matches(
     plain && selector.match_expressions.iter().flatten().all(requirement_matches)
 }
 
+/// The result of `claim_objects`.
+#[derive(Debug)]
+pub struct ClaimedObjects<O> {
+    /// The given plan, with the adoptions and releases added.
+    pub plan: Plan,
+    /// The owned objects that still match the selector.
+    pub owned: Vec<Arc<O>>,
+}
+
 /// Plans the adoption of `orphans` and the release of owned objects that no longer match
-/// `selector`. Also returns the owned objects that still match.
+/// `selector`.
 pub fn claim_objects<T: Object, O: Object>(
     plan: Plan,
     owner: &T,
     selector: Option<&LabelSelector>,
     owned: &[Arc<O>],
     orphans: &[Arc<O>],
-) -> (Plan, Vec<Arc<O>>) {
+) -> ClaimedObjects<O> {
     let (kept, released): (Vec<_>, Vec<_>) = owned
         .iter()
         .cloned()
         .partition(|object| selector_matches(selector, object.metadata().labels.as_ref()));
 
     if owner.metadata().deletion_timestamp.is_some() {
-        return (plan, kept);
+        return ClaimedObjects { plan, owned: kept };
     }
 
     let plan = plan.push_each(orphans, |object| {
@@ -183,7 +192,7 @@ pub fn claim_objects<T: Object, O: Object>(
         let owners = json!([{"$patch": "delete", "uid": owner.metadata().uid}]);
         Action::strategic(&*object, json!({"metadata": {"ownerReferences": owners}}))
     });
-    (plan, kept)
+    ClaimedObjects { plan, owned: kept }
 }
 
 /// Returns the `generateName` for an owner's pods: its name and a dash, truncated to 253
@@ -258,6 +267,15 @@ pub(crate) fn candidate_pods<'a>(
         Some(rarest) => cache.by_index("label", &rarest),
         None => cache.by_index("namespace", namespace),
     }
+}
+
+/// The limits of a rolling update, as pod counts.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct RollingUpdateLimits {
+    /// How many pods may exist beyond the desired number.
+    pub(crate) max_surge: i32,
+    /// How many of the desired pods may be unavailable.
+    pub(crate) max_unavailable: i32,
 }
 
 /// Resolves a count, or a percentage of `total` rounded up. Returns `default` if the value is

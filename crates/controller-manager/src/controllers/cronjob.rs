@@ -53,7 +53,7 @@ impl Controller for CronJobController {
 
         let status = cron_job.status.clone().unwrap_or_default();
         let mut plan = cleanup_finished_jobs(Plan::new(), cron_job, spec, &state.jobs);
-        let (mut active, events) = sync_active_list(cron_job, &state.jobs);
+        let ActiveJobs { mut active, events } = sync_active_list(cron_job, &state.jobs);
         plan = plan.push_each(events, |event| event);
 
         let mut last = status.last_schedule_time.as_ref().map(|t| t.0);
@@ -120,7 +120,7 @@ impl Controller for CronJobController {
 }
 
 fn format_time(time: Timestamp) -> String {
-    time.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
+    apimachinery::time::format(time)
 }
 
 /// Returns whether the controller created the Job. Manually created Jobs do not count for the
@@ -136,8 +136,14 @@ fn job_name(job: &Job) -> &str {
     job.metadata.name.as_deref().unwrap_or_default()
 }
 
-/// Returns the new `status.active` list and events about finished, missing or unexpected Jobs.
-fn sync_active_list(cron_job: &CronJob, jobs: &[Arc<Job>]) -> (Vec<ObjectReference>, Vec<Action>) {
+/// The new `status.active` list, with events about finished, missing or unexpected Jobs.
+struct ActiveJobs {
+    active: Vec<ObjectReference>,
+    events: Vec<Action>,
+}
+
+/// Compares `status.active` with the Jobs that exist.
+fn sync_active_list(cron_job: &CronJob, jobs: &[Arc<Job>]) -> ActiveJobs {
     let known = cron_job.status.iter().flat_map(|s| s.active.iter().flatten());
     let mut active = Vec::new();
     let mut events = Vec::new();
@@ -179,7 +185,7 @@ fn sync_active_list(cron_job: &CronJob, jobs: &[Arc<Job>]) -> (Vec<ObjectReferen
         }
     }
 
-    (active, events)
+    ActiveJobs { active, events }
 }
 
 /// The scheduling decision for one reconcile.

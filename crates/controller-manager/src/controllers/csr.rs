@@ -15,9 +15,13 @@ use client::{Action, Cache, Client, Controller, Error, Key, Kind, Patch, Plan, T
 use daemon::Context;
 use jiff::Timestamp;
 use k8s_openapi::ByteString;
+use k8s_openapi::api::authorization::v1::{
+    ResourceAttributes, SubjectAccessReview, SubjectAccessReviewSpec,
+};
 use k8s_openapi::api::certificates::v1::{
     CertificateSigningRequest, CertificateSigningRequestCondition,
 };
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use parking_lot::RwLock;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
@@ -84,10 +88,12 @@ impl Controller for CsrSigningController {
                     let certificate = ByteString(pem.into_bytes());
                     Action::status(request, json!({"certificate": certificate}))
                 }
-                Err(error) => Action::status(
-                    request,
-                    json!({"conditions": with_failure(request, &error, now)}),
-                ),
+                Err(error) => {
+                    let reason = "SignerValidationFailure";
+                    let conditions =
+                        with_condition(request, "Failed", reason, &error.to_string(), now);
+                    Action::status(request, json!({"conditions": conditions}))
+                }
             });
         }
 
@@ -113,16 +119,48 @@ fn condition<'a>(
     request.status.as_ref()?.conditions.as_ref()?.iter().find(|c| c.type_ == kind)
 }
 
-/// Returns the CSR's conditions with a `Failed` condition appended.
-fn with_failure(request: &CertificateSigningRequest, error: &str, now: Timestamp) -> Vec<Value> {
-    let existing = request.status.as_ref().and_then(|s| s.conditions.as_ref());
-    let mut conditions: Vec<Value> = existing.into_iter().flatten().map(|c| json!(c)).collect();
-    let at = now.strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
-    conditions
-        .push(json!({"type": "Failed", "status": "True", "reason": "SignerValidationFailure",
-        "message": error, "lastUpdateTime": at, "lastTransitionTime": at}));
+/// Returns the CSR's conditions with a true condition of this type appended.
+fn with_condition(
+    request: &CertificateSigningRequest,
+    condition_type: &str,
+    reason: &str,
+    message: &str,
+    now: Timestamp,
+) -> Vec<CertificateSigningRequestCondition> {
+    let mut conditions =
+        request.status.as_ref().and_then(|s| s.conditions.clone()).unwrap_or_default();
+    conditions.push(CertificateSigningRequestCondition {
+        type_: condition_type.to_owned(),
+        status: "True".to_owned(),
+        reason: Some(reason.to_owned()),
+        message: Some(message.to_owned()),
+        last_update_time: Some(Time(now)),
+        last_transition_time: Some(Time(now)),
+    });
 
     conditions
+}
+
+/// Why a CSR cannot be signed. The message goes into its `Failed` condition.
+#[derive(Debug, thiserror::Error)]
+enum SigningError {
+    #[error("unable to parse csr {name:?}: {message}")]
+    Parse { name: Option<String>, message: String },
+    #[error("usages did not match {allowed:?}")]
+    Usages { allowed: [&'static str; 3] },
+    #[error("subject organization is not system:nodes")]
+    Organization,
+    #[error("subject common name does not begin with system:node:")]
+    CommonName,
+    #[error("DNS or IP subjectAltName is required")]
+    MissingSan,
+    #[error("email or URI subjectAltNames are not allowed")]
+    EmailOrUriSan,
+    #[error("subjectAltNames are not allowed")]
+    UnexpectedSan,
+    /// The CA failed to issue the certificate.
+    #[error("{0}")]
+    Issue(String),
 }
 
 /// Validates and signs the CSR. Returns the certificate as PEM.
@@ -130,11 +168,12 @@ fn sign(
     request: &CertificateSigningRequest,
     ca: &CertificateAuthority,
     now: Timestamp,
-) -> Result<String, String> {
+) -> Result<String, SigningError> {
     let spec = &request.spec;
     let usages = spec.usages.clone().unwrap_or_default();
-    let mut csr = CertificateRequest::parse(&spec.request.0)
-        .map_err(|error| format!("unable to parse csr {:?}: {error}", request.metadata.name))?;
+    let mut csr = CertificateRequest::parse(&spec.request.0).map_err(|error| {
+        SigningError::Parse { name: request.metadata.name.clone(), message: error.to_string() }
+    })?;
     validate_for_signer(&spec.signer_name, &csr, &usages)?;
 
     // The signer adds the binding, so that it also applies to workers of an earlier release.
@@ -146,7 +185,8 @@ fn sign(
 
     let seconds = spec.expiration_seconds.and_then(|s| u64::try_from(s).ok());
     let duration = seconds.map_or(MAX_CERT_DURATION, Duration::from_secs).min(MAX_CERT_DURATION);
-    ca.sign(&csr, &usages, now.as_second(), duration).map_err(|error| error.to_string())
+    ca.sign(&csr, &usages, now.as_second(), duration)
+        .map_err(|error| SigningError::Issue(error.to_string()))
 }
 
 /// Checks the subject, SANs and usages against the signer's rules.
@@ -154,30 +194,30 @@ fn validate_for_signer(
     signer: &str,
     csr: &CertificateRequest,
     usages: &[String],
-) -> Result<(), String> {
+) -> Result<(), SigningError> {
     let role = if signer == KUBELET_SERVING { "server auth" } else { "client auth" };
     let known = ["key encipherment", "digital signature", role];
     if !usages.iter().any(|usage| usage == role)
         || usages.iter().any(|usage| !known.contains(&usage.as_str()))
     {
-        return Err(format!("usages did not match {known:?}"));
+        return Err(SigningError::Usages { allowed: known });
     }
 
     if signer == APISERVER_CLIENT {
         return Ok(());
     }
     if csr.groups != ["system:nodes"] {
-        return Err("subject organization is not system:nodes".to_owned());
+        return Err(SigningError::Organization);
     }
     if !csr.name.starts_with("system:node:") {
-        return Err("subject common name does not begin with system:node:".to_owned());
+        return Err(SigningError::CommonName);
     }
 
     match (signer, csr.hosts.len(), csr.other_san_count) {
-        (KUBELET_SERVING, 0, _) => Err("DNS or IP subjectAltName is required".to_owned()),
+        (KUBELET_SERVING, 0, _) => Err(SigningError::MissingSan),
         (KUBELET_SERVING, _, 0) | (_, 0, 0) => Ok(()),
-        (KUBELET_SERVING, ..) => Err("email or URI subjectAltNames are not allowed".to_owned()),
-        _ => Err("subjectAltNames are not allowed".to_owned()),
+        (KUBELET_SERVING, ..) => Err(SigningError::EmailOrUriSan),
+        _ => Err(SigningError::UnexpectedSan),
     }
 }
 
@@ -263,8 +303,10 @@ fn approval_rule(request: &CertificateSigningRequest) -> Option<ApprovalRule> {
     if ["Approved", "Denied"].iter().any(|kind| condition(request, kind).is_some()) {
         return None;
     }
+
     let csr = CertificateRequest::parse(&request.spec.request.0).ok()?;
     validate_for_signer(signer, &csr, request.spec.usages.as_deref().unwrap_or_default()).ok()?;
+
     let own = csr.name == requester;
     let node = csr.name.strip_prefix(NODE_USER_PREFIX).unwrap_or_default().to_owned();
     let has_only_a_name = csr.groups.is_empty() && csr.hosts.is_empty() && csr.other_san_count == 0;
@@ -304,21 +346,7 @@ async fn approve_one(
     rule: &ApprovalRule,
     now: Timestamp,
 ) -> Result<bool, Error> {
-    let review = json!({"apiVersion": "authorization.k8s.io/v1", "kind": "SubjectAccessReview", "spec": {
-        "user": request.spec.username, "uid": request.spec.uid, "groups": request.spec.groups,
-        "extra": request.spec.extra,
-        "resourceAttributes": {"group": "certificates.k8s.io", "resource": "certificatesigningrequests",
-            "verb": "create", "subresource": rule.subresource},
-    }});
-    let kind = Kind {
-        group: "authorization.k8s.io".into(),
-        version: "v1".into(),
-        resource: "subjectaccessreviews".into(),
-    };
-    let response = client.create_raw(&kind, "", "", "", review.to_string().into()).await?;
-    let response: Value =
-        serde_json::from_slice(&response.json).map_err(|error| Error::Codec(error.to_string()))?;
-    if response["status"]["allowed"] != true {
+    if !is_authorized(client, request, rule.subresource).await? {
         return Ok(false);
     }
 
@@ -340,6 +368,37 @@ async fn approve_one(
     Ok(true)
 }
 
+/// Asks the API server whether the requester may create this subresource of CSRs.
+async fn is_authorized(
+    client: &Client,
+    request: &CertificateSigningRequest,
+    subresource: &str,
+) -> Result<bool, Error> {
+    let attributes = ResourceAttributes {
+        group: Some("certificates.k8s.io".to_owned()),
+        resource: Some("certificatesigningrequests".to_owned()),
+        subresource: Some(subresource.to_owned()),
+        verb: Some("create".to_owned()),
+        ..ResourceAttributes::default()
+    };
+    let spec = SubjectAccessReviewSpec {
+        user: request.spec.username.clone(),
+        uid: request.spec.uid.clone(),
+        groups: request.spec.groups.clone(),
+        extra: request.spec.extra.clone(),
+        resource_attributes: Some(attributes),
+        non_resource_attributes: None,
+    };
+    let review = json!(SubjectAccessReview { spec, ..SubjectAccessReview::default() });
+
+    let kind = Kind::of::<SubjectAccessReview>();
+    let response = client.create_raw(&kind, "", "", "", review.to_string().into()).await?;
+    let response: SubjectAccessReview =
+        serde_json::from_slice(&response.json).map_err(|error| Error::Codec(error.to_string()))?;
+
+    Ok(response.status.is_some_and(|status| status.allowed))
+}
+
 /// Returns the patch that approves a CSR.
 fn approval_patch(
     request: &CertificateSigningRequest,
@@ -357,11 +416,7 @@ fn condition_patch(
     message: &str,
     now: Timestamp,
 ) -> Value {
-    let at = now.strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
-    let existing = request.status.as_ref().and_then(|s| s.conditions.as_ref());
-    let mut conditions: Vec<Value> = existing.into_iter().flatten().map(|c| json!(c)).collect();
-    conditions.push(json!({"type": condition_type, "status": "True", "reason": reason,
-        "message": message, "lastUpdateTime": at, "lastTransitionTime": at}));
+    let conditions = with_condition(request, condition_type, reason, message, now);
 
     json!({
         "metadata": {"resourceVersion": request.metadata.resource_version},

@@ -13,16 +13,21 @@ use client::scheduling_helpers::{matches_node_selector_and_affinity, tolerates};
 use client::{Action, Cache, Controller, Error, Key, Plan, Trigger};
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet};
-use k8s_openapi::api::core::v1::{Node, Pod, PodSpec, Toleration};
+use k8s_openapi::api::core::v1::{
+    Affinity, Node, NodeSelectorRequirement, NodeSelectorTerm, Pod, PodSpec, Toleration,
+};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use parking_lot::Mutex;
 use serde_json::json;
 
 use crate::creation_limits::CreationBatch;
-use crate::history::{self, REVISION_HASH_LABEL, UpdateRevision, pod_revision_hash};
+use crate::history::{
+    self, REVISION_HASH_LABEL, SyncedRevisions, UpdateRevision, pod_revision_hash,
+};
 use crate::pod_control::{
-    adoptable_pods, claim_objects, is_controlled, is_ready, metadata_from_template, phase,
-    potential_adopters, scaled_int_or_percent, seconds_until_available, selects_object,
+    ClaimedObjects, RollingUpdateLimits, adoptable_pods, claim_objects, is_controlled, is_ready,
+    metadata_from_template, phase, potential_adopters, scaled_int_or_percent,
+    seconds_until_available, selects_object,
 };
 
 /// Maximum number of pods created, and of pods deleted, per reconcile.
@@ -54,7 +59,10 @@ struct NodeEligibility {
 }
 
 /// A DaemonSet and the node eligibility computed for it.
-type CachedEligibility = (Arc<DaemonSet>, Arc<[NodeEligibility]>);
+struct CachedEligibility {
+    set: Arc<DaemonSet>,
+    nodes: Arc<[NodeEligibility]>,
+}
 
 /// Cached node eligibility, keyed by DaemonSet UID. Pods change far more often than the template or
 /// node labels and taints.
@@ -73,13 +81,13 @@ fn cached_node_eligibility(
 ) -> Arc<[NodeEligibility]> {
     // Hold the lock while listing nodes, so that a concurrent node change discards the result.
     let mut cached = ELIGIBILITY_CACHE.lock();
-    if let Some((_, fits)) = cached.get(uid).filter(|(old, _)| old.spec == set.spec) {
-        return fits.clone();
+    if let Some(entry) = cached.get(uid).filter(|entry| entry.set.spec == set.spec) {
+        return entry.nodes.clone();
     }
 
-    let fits = compute_node_eligibility(set, &cache.list::<Node>());
-    cached.insert(uid.to_owned(), (set.clone(), fits.clone()));
-    fits
+    let nodes = compute_node_eligibility(set, &cache.list::<Node>());
+    cached.insert(uid.to_owned(), CachedEligibility { set: set.clone(), nodes: nodes.clone() });
+    nodes
 }
 
 /// A DaemonSet with its pods, ControllerRevisions and node eligibility.
@@ -139,7 +147,7 @@ impl Controller for DaemonSetController {
 
     fn observe(cache: &Cache, key: &Key) -> Option<DaemonSetState> {
         let Some(set) = cache.get_by_key::<DaemonSet>(key) else {
-            ELIGIBILITY_CACHE.lock().retain(|_, (set, _)| Key::from_meta(&set.metadata) != *key);
+            ELIGIBILITY_CACHE.lock().retain(|_, entry| Key::from_meta(&entry.set.metadata) != *key);
             return None;
         };
 
@@ -169,14 +177,14 @@ impl Controller for DaemonSetController {
     fn reconcile(state: &DaemonSetState, now: Timestamp) -> Plan {
         let set = &*state.set;
         let Some(spec) = &set.spec else { return Plan::new() };
-        let (plan, _) =
-            claim_objects(Plan::new(), set, selector(set), &[], &state.orphaned_revisions);
+        let plan =
+            claim_objects(Plan::new(), set, selector(set), &[], &state.orphaned_revisions).plan;
 
         if !plan.is_empty() {
             return plan;
         }
 
-        let (mut plan, owned) =
+        let ClaimedObjects { plan, owned } =
             claim_objects(plan, set, selector(set), &state.owned, &state.orphans);
 
         // Wait until adoption completes, or duplicate pods would be created.
@@ -191,7 +199,7 @@ impl Controller for DaemonSetController {
 
         let collisions = set.status.as_ref().and_then(|s| s.collision_count);
         let is_name_taken = |name: &str| state.other_revision_names.contains(name);
-        let (next, newest) = history::sync_revisions(
+        let SyncedRevisions { mut plan, newest } = history::sync_revisions(
             plan,
             set,
             &spec.template,
@@ -199,7 +207,6 @@ impl Controller for DaemonSetController {
             collisions,
             is_name_taken,
         );
-        plan = next;
 
         let Some(newest) = newest else {
             let count = json!({"collisionCount": collisions.unwrap_or(0) + 1});
@@ -213,7 +220,7 @@ impl Controller for DaemonSetController {
 
         let sync =
             DaemonSetSync { set, hash: &newest.hash, by_node: &by_node, nodes: &state.nodes, now };
-        let (mut create, mut delete, wait) = sync.plan_pod_changes();
+        let PodChanges { mut create, mut delete, requeue_seconds } = sync.plan_pod_changes();
         let strategy = spec.update_strategy.as_ref().and_then(|s| s.type_.as_deref());
 
         if strategy != Some("OnDelete") {
@@ -222,23 +229,7 @@ impl Controller for DaemonSetController {
 
         // Delete first, because a ResourceQuota may reject new pods until these are gone.
         for pod in delete.into_iter().take(BURST_REPLICAS) {
-            let node = target_node(pod).unwrap_or_default();
-            let name = pod.metadata.name.as_deref().unwrap_or_default();
-            let ended = match phase(pod) {
-                "Failed" => Some(("Warning", "FailedDaemonPod", "failed")),
-                "Succeeded" => Some(("Normal", "SucceededDaemonPod", "succeeded")),
-                _ => None,
-            };
-
-            plan = plan.push_optional(ended.map(|(severity, reason, outcome)| {
-                let namespace = set.metadata.namespace.as_deref().unwrap_or_default();
-                let verb = if outcome == "failed" { "kill" } else { "delete" };
-                let text = format!(
-                    "Found {outcome} daemon pod {namespace}/{name} on node {node}, will try to {verb} it"
-                );
-
-                Action::event(set, severity, reason, text)
-            }));
+            plan = plan.push_optional(terminal_pod_event(set, pod));
 
             plan = plan.push(Action::delete(pod).with_event(
                 set,
@@ -254,7 +245,7 @@ impl Controller for DaemonSetController {
         });
         plan.actions.extend(CreationBatch::default().fill(creations));
 
-        if let Some(wait) = wait {
+        if let Some(wait) = requeue_seconds {
             plan = plan.requeue_after(Duration::from_secs(wait.unsigned_abs()));
         }
 
@@ -267,6 +258,20 @@ impl Controller for DaemonSetController {
     fn on_error(state: &DaemonSetState, _: &Error, now: Timestamp) -> Plan {
         Self::reconcile(state, now).retain_status_updates()
     }
+}
+
+/// Returns the event that announces the deletion of a failed or succeeded daemon pod.
+fn terminal_pod_event(set: &DaemonSet, pod: &Pod) -> Option<Action> {
+    let (event_type, reason, outcome, verb) = match phase(pod) {
+        "Failed" => ("Warning", "FailedDaemonPod", "failed", "kill"),
+        "Succeeded" => ("Normal", "SucceededDaemonPod", "succeeded", "delete"),
+        _ => return None,
+    };
+
+    let key = Key::from_meta(&pod.metadata);
+    let node = target_node(pod).unwrap_or_default();
+    let message = format!("Found {outcome} daemon pod {key} on node {node}, will try to {verb} it");
+    Some(Action::event(set, event_type, reason, message))
 }
 
 /// Relabels pods of duplicates of the newest revision with its hash, so that they are not replaced.
@@ -328,7 +333,7 @@ fn compute_node_eligibility(set: &DaemonSet, nodes: &[Arc<Node>]) -> Arc<[NodeEl
     let named = spec.node_name.as_deref().filter(|n| !n.is_empty());
     let tolerations = daemon_tolerations(&spec);
 
-    let fit = |node: &Arc<Node>| {
+    let eligibility = |node: &Arc<Node>| {
         let name = node.metadata.name.as_deref().unwrap_or_default();
         let taints = node.spec.as_ref().and_then(|s| s.taints.as_deref()).unwrap_or_default();
         let has_untolerated_taint =
@@ -344,7 +349,7 @@ fn compute_node_eligibility(set: &DaemonSet, nodes: &[Arc<Node>]) -> Arc<[NodeEl
         }
     };
 
-    nodes.iter().map(fit).collect()
+    nodes.iter().map(eligibility).collect()
 }
 
 fn daemon_tolerations(spec: &PodSpec) -> Vec<Toleration> {
@@ -373,6 +378,15 @@ fn daemon_tolerations(spec: &PodSpec) -> Vec<Toleration> {
     all
 }
 
+/// The daemon pods to create and delete.
+struct PodChanges<'a> {
+    /// The nodes that need a pod.
+    create: Vec<&'a str>,
+    delete: Vec<&'a Pod>,
+    /// When a failed pod's backoff expires or a ready pod becomes available.
+    requeue_seconds: Option<i64>,
+}
+
 /// The inputs for deciding which daemon pods to create and delete.
 struct DaemonSetSync<'a> {
     set: &'a DaemonSet,
@@ -385,9 +399,9 @@ struct DaemonSetSync<'a> {
 
 impl<'a> DaemonSetSync<'a> {
     /// Returns `maxSurge` and `maxUnavailable` as pod counts.
-    fn rolling_update_limits(&self) -> (i32, i32) {
+    fn rolling_update_limits(&self) -> RollingUpdateLimits {
         let spec = self.set.spec.as_ref();
-        let desired = self.nodes.iter().filter(|fit| fit.should_run);
+        let desired = self.nodes.iter().filter(|eligibility| eligibility.should_run);
         let desired = i32::try_from(desired.count()).unwrap_or(i32::MAX);
         let rolling = spec.and_then(|s| s.update_strategy.as_ref());
         let rolling = rolling.and_then(|s| s.rolling_update.as_ref());
@@ -396,7 +410,8 @@ impl<'a> DaemonSetSync<'a> {
             scaled_int_or_percent(rolling.and_then(|r| r.max_unavailable.as_ref()), desired, 1);
 
         // A rollout cannot progress if both are zero.
-        (surge, if surge == 0 { unavailable.max(1) } else { unavailable })
+        let max_unavailable = if surge == 0 { unavailable.max(1) } else { unavailable };
+        RollingUpdateLimits { max_surge: surge, max_unavailable }
     }
 
     fn is_available(&self, pod: &Pod) -> bool {
@@ -408,25 +423,25 @@ impl<'a> DaemonSetSync<'a> {
         pod.metadata.deletion_timestamp.is_some()
     }
 
-    /// Returns the nodes that need a pod, the pods to delete, and the requeue delay in seconds.
-    fn plan_pod_changes(&self) -> (Vec<&'a str>, Vec<&'a Pod>, Option<i64>) {
+    /// Returns the changes that give every eligible node exactly one pod.
+    fn plan_pod_changes(&self) -> PodChanges<'a> {
         let mut create = Vec::new();
         let mut delete = Vec::new();
         let mut wait = None::<i64>;
-        let surging = self.rolling_update_limits().0 > 0;
+        let surging = self.rolling_update_limits().max_surge > 0;
         let mut known = BTreeSet::new();
 
-        for fit in self.nodes {
-            let name = fit.node.as_str();
+        for eligibility in self.nodes {
+            let name = eligibility.node.as_str();
             known.insert(name);
 
             let pods = self.by_node.get(name).map(Vec::as_slice).unwrap_or_default();
-            if !fit.should_continue_running {
+            if !eligibility.should_continue_running {
                 delete.extend(pods.iter().copied().filter(|p| !Self::is_terminating(p)));
                 continue;
             }
 
-            if fit.should_run && pods.is_empty() {
+            if eligibility.should_run && pods.is_empty() {
                 create.push(name);
             }
 
@@ -479,19 +494,19 @@ impl<'a> DaemonSetSync<'a> {
             }
         }
 
-        (create, delete, wait)
+        PodChanges { create, delete, requeue_seconds: wait }
     }
 
     /// Adds the creations and deletions for the next step of a rolling update.
     fn plan_rolling_update(&self, create: &mut Vec<&'a str>, delete: &mut Vec<&'a Pod>) {
-        let (max_surge, max_unavailable) = self.rolling_update_limits();
+        let RollingUpdateLimits { max_surge, max_unavailable } = self.rolling_update_limits();
         let mut surged = 0;
         let mut unavailable = 0;
         let mut unavailable_old = Vec::new();
         let mut available_old = Vec::new();
 
-        for fit in self.nodes.iter().filter(|fit| fit.should_run) {
-            let name = fit.node.as_str();
+        for eligibility in self.nodes.iter().filter(|eligibility| eligibility.should_run) {
+            let name = eligibility.node.as_str();
             let pods = self.by_node.get(name).map(Vec::as_slice).unwrap_or_default();
             let latest_pod = |new: bool| {
                 pods.iter().copied().rev().find(|p| {
@@ -560,20 +575,29 @@ impl<'a> DaemonSetSync<'a> {
         let mut spec = template.spec.unwrap_or_default();
         spec.tolerations = Some(daemon_tolerations(&spec));
 
-        let field = json!([{"key": "metadata.name", "operator": "In", "values": [node]}]);
-        let mut affinity = json!(spec.affinity.unwrap_or_default());
-        let required =
-            &mut affinity["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"];
+        pin_to_node(spec.affinity.get_or_insert_default(), node);
 
-        match required["nodeSelectorTerms"].as_array_mut() {
-            Some(terms) if !terms.is_empty() => {
-                terms.iter_mut().for_each(|term| term["matchFields"] = field.clone());
-            }
-            _ => required["nodeSelectorTerms"] = json!([{"matchFields": field}]),
-        }
-
-        spec.affinity = serde_json::from_value(affinity).ok();
         Pod { metadata, spec: Some(spec), status: None }
+    }
+}
+
+/// Restricts every required node affinity term to one node. Upstream:
+/// `ReplaceDaemonSetPodNodeNameNodeAffinity`.
+fn pin_to_node(affinity: &mut Affinity, node: &str) {
+    let node_affinity = affinity.node_affinity.get_or_insert_default();
+    let required =
+        node_affinity.required_during_scheduling_ignored_during_execution.get_or_insert_default();
+    if required.node_selector_terms.is_empty() {
+        required.node_selector_terms.push(NodeSelectorTerm::default());
+    }
+
+    let by_name = NodeSelectorRequirement {
+        key: "metadata.name".to_owned(),
+        operator: "In".to_owned(),
+        values: Some(vec![node.to_owned()]),
+    };
+    for term in &mut required.node_selector_terms {
+        term.match_fields = Some(vec![by_name.clone()]);
     }
 }
 
@@ -593,9 +617,9 @@ fn update_status(
     let mut available = 0;
     let mut updated = 0;
 
-    for fit in state.nodes.iter() {
-        let pods = by_node.get(fit.node.as_str());
-        if !fit.should_run {
+    for eligibility in state.nodes.iter() {
+        let pods = by_node.get(eligibility.node.as_str());
+        if !eligibility.should_run {
             misscheduled += i32::from(pods.is_some());
             continue;
         }

@@ -18,8 +18,8 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::{Value, json};
 
 use crate::pod_control::{
-    POD_TEMPLATE_HASH_LABEL, claim_objects, is_terminal, potential_adopters, selects_object,
-    template_hash,
+    POD_TEMPLATE_HASH_LABEL, RollingUpdateLimits, claim_objects, is_terminal, potential_adopters,
+    selects_object, template_hash,
 };
 
 mod rollback;
@@ -130,13 +130,14 @@ impl Controller for DeploymentController {
             return status::plan(Plan::new(), state, now);
         }
 
-        let (claimed, _) = claim_objects(
+        let claimed = claim_objects(
             Plan::new(),
             deployment,
             selector(deployment),
             &state.sets,
             &state.orphans,
-        );
+        )
+        .plan;
 
         if !claimed.is_empty() {
             // Finish adoption first: the rollout depends on the full list of owned ReplicaSets.
@@ -270,11 +271,11 @@ fn hash(deployment: &Deployment) -> String {
 }
 
 /// Returns `maxSurge` and `maxUnavailable` as pod counts.
-pub(crate) fn resolve_fenceposts(spec: &DeploymentSpec) -> (i32, i32) {
+pub(crate) fn resolve_fenceposts(spec: &DeploymentSpec) -> RollingUpdateLimits {
     let desired = spec.replicas.unwrap_or(1);
     let strategy = spec.strategy.as_ref();
     if strategy.and_then(|s| s.type_.as_deref()) == Some("Recreate") {
-        return (0, 0);
+        return RollingUpdateLimits::default();
     }
 
     let rolling = strategy.and_then(|s| s.rolling_update.as_ref());
@@ -296,7 +297,7 @@ pub(crate) fn resolve_fenceposts(spec: &DeploymentSpec) -> (i32, i32) {
         unavailable = 1;
     }
 
-    (surge, unavailable.min(desired))
+    RollingUpdateLimits { max_surge: surge, max_unavailable: unavailable.min(desired) }
 }
 
 /// Returns the patch and the event that scale a ReplicaSet to `count`, or `None` if it is up to
@@ -304,7 +305,7 @@ pub(crate) fn resolve_fenceposts(spec: &DeploymentSpec) -> (i32, i32) {
 fn scale_actions(state: &DeploymentState, set: &ReplicaSet, count: i32) -> Option<[Action; 2]> {
     let spec = state.deployment.spec.as_ref()?;
     let desired = spec.replicas.unwrap_or(1);
-    let maximum = desired.saturating_add(resolve_fenceposts(spec).0);
+    let maximum = desired.saturating_add(resolve_fenceposts(spec).max_surge);
     let current = replicas(set);
     let annotations_current = annotation(set, DESIRED_REPLICAS_ANNOTATION) == Some(desired)
         && annotation(set, MAX_REPLICAS_ANNOTATION) == Some(maximum);
@@ -339,7 +340,8 @@ fn scale_replica_set(plan: Plan, state: &DeploymentState, set: &ReplicaSet, coun
 fn rollout(plan: Plan, state: &DeploymentState, spec: &DeploymentSpec) -> Plan {
     let deployment = &*state.deployment;
     let desired = spec.replicas.unwrap_or(1);
-    let (surge, unavailable) = resolve_fenceposts(spec);
+    let RollingUpdateLimits { max_surge: surge, max_unavailable: unavailable } =
+        resolve_fenceposts(spec);
     let total = total_replicas(&state.sets);
     let recreate = spec.strategy.as_ref().and_then(|s| s.type_.as_deref()) == Some("Recreate");
     let Some(new) = find_new_replica_set(deployment, &state.sets) else {
@@ -461,7 +463,8 @@ fn scale_proportionally(plan: Plan, state: &DeploymentState) -> Plan {
             .fold(plan, |plan, set| scale_replica_set(plan, state, set, replicas(set)));
     }
 
-    let allowed = if desired > 0 { desired.saturating_add(resolve_fenceposts(spec).0) } else { 0 };
+    let allowed =
+        if desired > 0 { desired.saturating_add(resolve_fenceposts(spec).max_surge) } else { 0 };
     let delta = allowed - total_replicas(running.iter().copied());
 
     // The largest ReplicaSet absorbs the rounding remainder. On a tie, the newer grows and the
@@ -537,7 +540,7 @@ fn create_replica_set(
 
     annotations.insert(
         MAX_REPLICAS_ANNOTATION.into(),
-        (desired.saturating_add(resolve_fenceposts(spec).0)).to_string(),
+        (desired.saturating_add(resolve_fenceposts(spec).max_surge)).to_string(),
     );
 
     let mut set = ReplicaSet::default();

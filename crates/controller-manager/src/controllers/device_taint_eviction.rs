@@ -17,11 +17,18 @@ use k8s_openapi::api::resource::v1::{
 use super::resource_claim::{index_by_resource_claim, is_reserved};
 use crate::pod_control::{is_terminal, mark_disruption_target};
 
-/// A pod and the taints of its devices, each paired with the tolerations of the allocation.
+/// A taint on an allocated device, with the tolerations of the allocation.
+#[derive(Debug)]
+struct AllocatedTaint {
+    taint: DeviceTaint,
+    tolerations: Vec<DeviceToleration>,
+}
+
+/// A pod and the taints of its devices.
 #[derive(Debug)]
 pub struct DeviceTaintState {
     pod: Arc<Pod>,
-    taints: Vec<(DeviceTaint, Vec<DeviceToleration>)>,
+    taints: Vec<AllocatedTaint>,
 }
 
 /// Evicts pods because of device taints.
@@ -105,7 +112,10 @@ impl Controller for DeviceTaintEvictionController {
                 let device = devices.filter(|device| device.name == result.device);
                 let found = device.flat_map(|device| device.taints.iter().flatten());
                 let tolerations = result.tolerations.clone().unwrap_or_default();
-                taints.extend(found.map(|taint| (taint.clone(), tolerations.clone())));
+                taints.extend(found.map(|taint| AllocatedTaint {
+                    taint: taint.clone(),
+                    tolerations: tolerations.clone(),
+                }));
             }
         }
 
@@ -113,8 +123,9 @@ impl Controller for DeviceTaintEvictionController {
     }
 
     fn reconcile(state: &DeviceTaintState, now: Timestamp) -> Plan {
-        let delays =
-            state.taints.iter().filter_map(|(taint, all)| seconds_until_eviction(taint, all, now));
+        let delays = state.taints.iter().filter_map(|allocated| {
+            seconds_until_eviction(&allocated.taint, &allocated.tolerations, now)
+        });
         match delays.min() {
             None => Plan::new(),
             Some(left) if left > 0 => {

@@ -16,7 +16,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, StatefulSet};
 use k8s_openapi::api::core::v1::{Pod, ReplicationController};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, OwnerReference, Time};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::{Map, Value, json};
 
@@ -115,7 +115,7 @@ impl Controller for DisruptionController {
                 let wait =
                     if known.is_some() { SCALE_REFRESH_INTERVAL } else { INITIAL_SCALE_POLL };
                 poll_after = Some(poll_after.map_or(wait, |soonest: Duration| soonest.min(wait)));
-                known.flatten().map(|count| (owner.uid.clone(), count))
+                known.flatten().map(|count| OwnerScale { uid: owner.uid.clone(), replicas: count })
             };
 
             if found.is_none() {
@@ -123,7 +123,7 @@ impl Controller for DisruptionController {
                 scale_error = Some(text).max(scale_error);
             }
 
-            scales.extend(found);
+            scales.extend(found.map(|scale| (scale.uid, scale.replicas)));
         }
 
         Some(DisruptionState {
@@ -158,7 +158,7 @@ impl Controller for DisruptionController {
             (None, None) => (0, 0),
         };
 
-        let (disrupted, timed_out, recheck) = disrupted_pods(state, now);
+        let DisruptedPods { evicting: disrupted, timed_out, recheck } = disrupted_pods(state, now);
         let healthy = state.pods.iter().filter(|pod| {
             let name = pod.metadata.name.as_deref().unwrap_or_default();
             pod.metadata.deletion_timestamp.is_none() && is_ready(pod) && !disrupted.contains(name)
@@ -180,9 +180,7 @@ impl Controller for DisruptionController {
             .map(|name| (name.clone(), Value::Null))
             .collect();
 
-        let mut plan = Plan::new().push_each(selection_event(state), |(severity, reason, text)| {
-            Action::event(pdb, severity, reason, text)
-        });
+        let mut plan = Plan::new().push_optional(selection_event(state));
 
         plan = plan.push_each(timed_out, |pod| {
             let namespace = pdb.metadata.namespace.as_deref().unwrap_or_default();
@@ -212,9 +210,9 @@ impl Controller for DisruptionController {
 }
 
 /// Returns an event if the PDB selects no pods, or unmanaged pods that it cannot count.
-fn selection_event(state: &DisruptionState) -> Option<(&'static str, &'static str, String)> {
+fn selection_event(state: &DisruptionState) -> Option<Action> {
     if state.pods.is_empty() {
-        return Some(("Normal", "NoPods", "No matching pods found".to_owned()));
+        return Some(Action::event(&*state.pdb, "Normal", "NoPods", "No matching pods found"));
     }
 
     let spec = state.pdb.spec.as_ref()?;
@@ -234,7 +232,7 @@ fn selection_event(state: &DisruptionState) -> Option<(&'static str, &'static st
          please set \".spec.minAvailable\" field of the PDB to an integer value.",
         selector_query(spec.selector.as_ref())
     );
-    Some(("Warning", "UnmanagedPods", text))
+    Some(Action::event(&*state.pdb, "Warning", "UnmanagedPods", text))
 }
 
 /// Returns whether the owner's kind has an informer. The group is checked because custom resources
@@ -247,17 +245,24 @@ fn is_cached(owner: &OwnerReference) -> bool {
     )
 }
 
-/// Returns the UID and replica count of the owner. A ReplicaSet resolves to its Deployment.
-fn cached_scale(cache: &Cache, namespace: &str, owner: &OwnerReference) -> Option<(String, i32)> {
+/// The desired replicas of a pod's controller.
+struct OwnerScale {
+    uid: String,
+    replicas: i32,
+}
+
+/// Returns the scale of the owner. A ReplicaSet resolves to its Deployment.
+fn cached_scale(cache: &Cache, namespace: &str, owner: &OwnerReference) -> Option<OwnerScale> {
     if owner.kind == "StatefulSet" {
         let set = cache.get::<StatefulSet>(namespace, &owner.name)?;
         let replicas = set.spec.as_ref().and_then(|s| s.replicas).unwrap_or(1);
-        return Some((owner.uid.clone(), replicas));
+        return Some(OwnerScale { uid: owner.uid.clone(), replicas });
     }
 
     if owner.kind == "ReplicationController" {
         let rc = cache.get::<ReplicationController>(namespace, &owner.name)?;
-        return Some((owner.uid.clone(), rc.spec.as_ref().and_then(|s| s.replicas).unwrap_or(1)));
+        let replicas = rc.spec.as_ref().and_then(|s| s.replicas).unwrap_or(1);
+        return Some(OwnerScale { uid: owner.uid.clone(), replicas });
     }
 
     let set = cache.get::<ReplicaSet>(namespace, &owner.name)?;
@@ -270,15 +275,20 @@ fn cached_scale(cache: &Cache, namespace: &str, owner: &OwnerReference) -> Optio
     };
 
     let uid = parent.map_or(&owner.uid, |o| &o.uid);
-    Some((uid.clone(), replicas.unwrap_or(1)))
+    Some(OwnerScale { uid: uid.clone(), replicas: replicas.unwrap_or(1) })
 }
 
-/// Returns the pods being evicted, the pods whose eviction timed out, and the time until the next
-/// timeout.
-fn disrupted_pods(
-    state: &DisruptionState,
-    now: Timestamp,
-) -> (BTreeSet<&str>, Vec<&Pod>, Option<Duration>) {
+/// The pods that `status.disruptedPods` lists and that are not being deleted yet.
+struct DisruptedPods<'a> {
+    /// The names of the pods whose deletion is still expected.
+    evicting: BTreeSet<&'a str>,
+    /// The pods whose eviction timed out.
+    timed_out: Vec<&'a Pod>,
+    /// The time until the next timeout.
+    recheck: Option<Duration>,
+}
+
+fn disrupted_pods(state: &DisruptionState, now: Timestamp) -> DisruptedPods<'_> {
     let mut names = BTreeSet::new();
     let mut timed_out = Vec::new();
     let mut recheck = None::<Duration>;
@@ -300,11 +310,11 @@ fn disrupted_pods(
         recheck = Some(recheck.map_or(left, |soonest| soonest.min(left)));
     }
 
-    (names, timed_out, recheck)
+    DisruptedPods { evicting: names, timed_out, recheck }
 }
 
 /// Returns the new conditions, preserving those of other types.
-fn conditions(state: &DisruptionState, allowed: bool, now: Timestamp) -> Vec<Value> {
+fn conditions(state: &DisruptionState, allowed: bool, now: Timestamp) -> Vec<Condition> {
     let pdb = &*state.pdb;
     let (status, reason) = match (allowed, &state.scale_error) {
         (true, _) => ("True", "SufficientPods"),
@@ -314,19 +324,18 @@ fn conditions(state: &DisruptionState, allowed: bool, now: Timestamp) -> Vec<Val
 
     let conditions = pdb.status.iter().flat_map(|s| s.conditions.iter().flatten());
     let old = conditions.clone().find(|c| c.type_ == "DisruptionAllowed");
-    let since = old.filter(|c| c.status == status).map(|c| json!(c.last_transition_time));
+    let since = old.filter(|c| c.status == status).map(|c| c.last_transition_time.clone());
 
-    let own = json!({
-        "type": "DisruptionAllowed",
-        "status": status,
-        "reason": reason,
-        "message": state.scale_error.as_deref().unwrap_or_default(),
-        "observedGeneration": pdb.metadata.generation,
-        "lastTransitionTime":
-            since.unwrap_or_else(|| json!(now.strftime("%Y-%m-%dT%H:%M:%SZ").to_string())),
-    });
+    let own = Condition {
+        type_: "DisruptionAllowed".to_owned(),
+        status: status.to_owned(),
+        reason: reason.to_owned(),
+        message: state.scale_error.clone().unwrap_or_default(),
+        observed_generation: pdb.metadata.generation,
+        last_transition_time: since.unwrap_or(Time(now)),
+    };
 
-    let others = conditions.filter(|c| c.type_ != "DisruptionAllowed").map(|c| json!(c));
+    let others = conditions.filter(|c| c.type_ != "DisruptionAllowed").cloned();
     std::iter::once(own).chain(others).collect()
 }
 
@@ -440,6 +449,6 @@ mod tests {
             scale_error: None,
             poll_after: None,
         };
-        assert_eq!(conditions(&state, true, Timestamp::UNIX_EPOCH)[1..], [other]);
+        assert_eq!(json!(conditions(&state, true, Timestamp::UNIX_EPOCH)[1..]), json!([other]));
     }
 }

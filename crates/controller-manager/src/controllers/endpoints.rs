@@ -166,8 +166,17 @@ fn resolve_target_port(pod: &Pod, port: &ServicePort) -> Option<i32> {
     }
 }
 
-/// Resolved ports as sortable tuples: name, protocol, number and application protocol.
-pub(super) type ResolvedPorts = Vec<(String, String, i32, Option<String>)>;
+/// A Service port with its target port resolved for one pod.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ResolvedPort {
+    pub(super) name: String,
+    pub(super) protocol: String,
+    pub(super) port: i32,
+    pub(super) app_protocol: Option<String>,
+}
+
+/// The ports of one pod. Pods with equal ports share a subset or an EndpointSlice.
+pub(super) type ResolvedPorts = Vec<ResolvedPort>;
 
 pub(super) fn resolve_ports(service: &Service, pod: &Pod) -> ResolvedPorts {
     let spec = service.spec.as_ref();
@@ -177,12 +186,12 @@ pub(super) fn resolve_ports(service: &Service, pod: &Pod) -> ResolvedPorts {
         .filter_map(|port| {
             let number = resolve_target_port(pod, port)?;
             let protocol = port.protocol.clone().unwrap_or_else(|| "TCP".into());
-            Some((
-                port.name.clone().unwrap_or_default(),
+            Some(ResolvedPort {
+                name: port.name.clone().unwrap_or_default(),
                 protocol,
-                number,
-                port.app_protocol.clone(),
-            ))
+                port: number,
+                app_protocol: port.app_protocol.clone(),
+            })
         })
         .collect()
 }
@@ -203,7 +212,7 @@ pub(super) fn last_change_trigger_time<'a>(
     let created = service.metadata.creation_timestamp.as_ref().filter(|_| published.is_none());
     let first = changed_pods.filter_map(transition_time).chain(created.map(|t| t.0)).min()?;
 
-    Some(first.strftime("%Y-%m-%dT%H:%M:%SZ").to_string())
+    Some(apimachinery::time::format(first))
 }
 
 fn published_pods(endpoints: &Endpoints) -> PublishedPods {
@@ -370,7 +379,7 @@ fn build_subsets(state: &EndpointsState) -> (Vec<EndpointSubset>, bool) {
             ports: Some(
                 ports
                     .into_iter()
-                    .map(|(name, protocol, port, app_protocol)| EndpointPort {
+                    .map(|ResolvedPort { name, protocol, port, app_protocol }| EndpointPort {
                         name: Some(name).filter(|n| !n.is_empty()),
                         protocol: Some(protocol),
                         port,

@@ -19,9 +19,9 @@ use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort
 use serde_json::{Value, json};
 
 use super::endpoints::{
-    HEADLESS_LABEL, PublishedPods, ResolvedPorts, TRIGGER_TIME_ANNOTATION, hostname, ip_families,
-    is_headless, pod_ip, pod_reference, published_pods_max, publishes_not_ready, resolve_ports,
-    selected_pods, services_for_pod,
+    HEADLESS_LABEL, PublishedPods, ResolvedPort, ResolvedPorts, TRIGGER_TIME_ANNOTATION, hostname,
+    ip_families, is_headless, pod_ip, pod_reference, published_pods_max, publishes_not_ready,
+    resolve_ports, selected_pods, services_for_pod,
 };
 use crate::creation_limits::json_bytes;
 use crate::pod_control::{is_ready, is_terminal};
@@ -43,11 +43,19 @@ const SLICES_MAX: usize = 2000;
 const REPEATED_BYTES_MAX: usize = 8 << 20;
 const ZONE: &str = "topology.kubernetes.io/zone";
 
+/// A pod that a Service selects.
+#[derive(Debug)]
+struct SelectedPod {
+    pod: Arc<Pod>,
+    /// The node, from which the endpoint takes its zone.
+    node: Option<Arc<Node>>,
+}
+
 /// A Service, the pods it selects with their nodes, and its existing slices.
 #[derive(Debug)]
 pub struct EndpointSliceState {
     service: Arc<Service>,
-    pods: Vec<(Arc<Pod>, Option<Arc<Node>>)>,
+    pods: Vec<SelectedPod>,
     slices: Vec<Arc<EndpointSlice>>,
     /// Allocatable millicores of ready nodes per zone. Empty unless topology-aware hints need it.
     zones: BTreeMap<String, i64>,
@@ -98,7 +106,7 @@ impl Controller for EndpointSliceController {
 
             // Skip pods whose node no longer exists.
             (!matches!(node, Some(None)) || publishes_not_ready(&service))
-                .then(|| (pod, node.flatten()))
+                .then(|| SelectedPod { pod, node: node.flatten() })
         };
 
         let pods = selected_pods(cache, &service)?.into_iter().filter_map(with_node).collect();
@@ -117,18 +125,21 @@ impl Controller for EndpointSliceController {
             return Plan::new();
         }
 
-        let mut pods: Vec<_> = state.pods.iter().filter(|(pod, _)| !is_terminal(pod)).collect();
+        let mut pods: Vec<_> =
+            state.pods.iter().filter(|SelectedPod { pod, .. }| !is_terminal(pod)).collect();
         let pods_max = published_pods_max(service);
         let mut is_truncated = pods.len() > pods_max;
         if is_truncated {
-            pods.sort_by_key(|&(pod, _)| (!counts_as_ready(service, pod), &pod.metadata.name));
+            pods.sort_by_key(|&SelectedPod { pod, .. }| {
+                (!counts_as_ready(service, pod), &pod.metadata.name)
+            });
             pods.truncate(pods_max);
         }
 
         let mut groups: BTreeMap<(String, ResolvedPorts), Vec<Endpoint>> = BTreeMap::new();
         for family in ip_families(service) {
             let mut endpoints = Vec::new();
-            for (pod, node) in &pods {
+            for SelectedPod { pod, node } in &pods {
                 let Some(ip) = pod_ip(pod, &family) else { continue };
                 endpoints.push((
                     resolve_ports(service, pod),
@@ -184,8 +195,9 @@ fn trigger_time(state: &EndpointSliceState) -> Option<String> {
         .collect();
 
     let published = (!state.slices.is_empty()).then_some(&published);
-    let pods = state.pods.iter().filter(|(pod, _)| !is_terminal(pod));
-    let readiness = pods.map(|(pod, _)| (&**pod, counts_as_ready(&state.service, pod)));
+    let pods = state.pods.iter().filter(|SelectedPod { pod, .. }| !is_terminal(pod));
+    let readiness =
+        pods.map(|SelectedPod { pod, .. }| (&**pod, counts_as_ready(&state.service, pod)));
     super::endpoints::last_change_trigger_time(&state.service, published, readiness)
 }
 
@@ -193,9 +205,8 @@ fn counts_as_ready(service: &Service, pod: &Pod) -> bool {
     publishes_not_ready(service) || is_ready(pod) && pod.metadata.deletion_timestamp.is_none()
 }
 
-fn endpoint_port(
-    (name, protocol, port, app_protocol): (String, String, i32, Option<String>),
-) -> EndpointPort {
+fn endpoint_port(resolved: ResolvedPort) -> EndpointPort {
+    let ResolvedPort { name, protocol, port, app_protocol } = resolved;
     EndpointPort { name: Some(name), protocol: Some(protocol), port: Some(port), app_protocol }
 }
 

@@ -18,6 +18,7 @@ use client::client::{DeleteOptions, Scope};
 use client::{Client, Key, Kind, Patch, Recorder};
 use daemon::{Backoff, Context};
 use futures::StreamExt as _;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -27,6 +28,7 @@ use tokio_util::sync::CancellationToken;
 use wire::apiserver as pb;
 
 use super::resource_quota::DirtyQuotas;
+use crate::partial_object::decode_metadata;
 use owners::{GcError, OwnerResolver};
 
 const ORPHAN: &str = "orphan";
@@ -156,9 +158,16 @@ fn hash(uid: &str) -> u64 {
     hasher.finish()
 }
 
+/// The owners of one object.
+struct ClassifiedOwners<'a> {
+    /// The owners that are in the graph.
+    present: Vec<&'a OwnerRef>,
+    missing: Vec<OwnerRef>,
+}
+
 impl DependencyGraph {
     /// Splits a node's owners into those that are in the graph and those that are not.
-    fn classify_owners<'n>(&self, node: &'n GraphNode) -> (Vec<&'n OwnerRef>, Vec<OwnerRef>) {
+    fn classify_owners<'n>(&self, node: &'n GraphNode) -> ClassifiedOwners<'n> {
         let present = |owner: &&OwnerRef| {
             let found = self.nodes.get(&owner.uid).map(|owner| owner.key.namespace.as_str());
             found.is_some_and(|namespace| namespace.is_empty() || *namespace == node.key.namespace)
@@ -166,7 +175,7 @@ impl DependencyGraph {
 
         let (present, missing): (Vec<&OwnerRef>, Vec<&OwnerRef>) =
             node.owners.iter().partition(present);
-        (present, missing.into_iter().cloned().collect())
+        ClassifiedOwners { present, missing: missing.into_iter().cloned().collect() }
     }
 
     /// Returns whether the owner is in another namespace than the object at `key`, which makes the
@@ -292,7 +301,7 @@ impl DependencyGraph {
             return Vec::new();
         }
 
-        let (present, missing) = self.classify_owners(node);
+        let ClassifiedOwners { present, missing } = self.classify_owners(node);
         let unconfirmed = self.unconfirmed_owners(&missing);
         let (waiting, solid): (Vec<&OwnerRef>, Vec<&OwnerRef>) =
             present.into_iter().partition(|o| self.nodes[&o.uid].waits_for(FOREGROUND));
@@ -661,21 +670,28 @@ async fn execute_action(gc: &GarbageCollector, step: &GcAction) -> Result<(), Gc
             }
         }
         GcAction::RemoveFinalizer { kind, key, uid, finalizer } => {
-            edit_metadata_list(client, kind, key, uid, "finalizers", |all| {
-                all.retain(|f| f != finalizer)
+            patch_metadata(client, kind, key, uid, |meta| {
+                let mut finalizers = meta.finalizers.unwrap_or_default();
+                finalizers.retain(|f| f != finalizer);
+                json!({"finalizers": finalizers})
             })
             .await?;
         }
         GcAction::RemoveOwners { kind, key, uid, owners, .. } => {
-            edit_metadata_list(client, kind, key, uid, "ownerReferences", |all| {
-                all.retain(|owner| !owners.iter().any(|uid| owner["uid"] == *uid));
+            patch_metadata(client, kind, key, uid, |meta| {
+                let mut references = meta.owner_references.unwrap_or_default();
+                references.retain(|owner| !owners.contains(&owner.uid));
+                json!({"ownerReferences": references})
             })
             .await?;
         }
         GcAction::Unblock { kind, key, uid } => {
-            let unblock = |owner: &mut Value| owner["blockOwnerDeletion"] = json!(false);
-            edit_metadata_list(client, kind, key, uid, "ownerReferences", |all| {
-                all.iter_mut().for_each(unblock)
+            patch_metadata(client, kind, key, uid, |meta| {
+                let mut references = meta.owner_references.unwrap_or_default();
+                for owner in &mut references {
+                    owner.block_owner_deletion = Some(false);
+                }
+                json!({"ownerReferences": references})
             })
             .await?;
         }
@@ -684,25 +700,22 @@ async fn execute_action(gc: &GarbageCollector, step: &GcAction) -> Result<(), Gc
     Ok(())
 }
 
-/// Edits a list in an object's metadata, with a resource version precondition.
-async fn edit_metadata_list(
+/// Reads an object's metadata and writes the fields that `change` returns, with UID and resource
+/// version preconditions.
+async fn patch_metadata(
     client: &Client,
     kind: &Kind,
     key: &Key,
     uid: &str,
-    list: &str,
-    change: impl FnOnce(&mut Vec<Value>),
+    change: impl FnOnce(ObjectMeta) -> Value,
 ) -> Result<(), client::Error> {
     let object = client.get_raw(kind, &key.namespace, &key.name).await?;
-    let mut value: Value = serde_json::from_slice(&object.json).unwrap_or_default();
-    let mut items = match value["metadata"][list].take() {
-        Value::Array(items) => items,
-        _ => Vec::new(),
-    };
-    change(&mut items);
+    let current = decode_metadata(&object.json)?;
+    let version = current.resource_version.clone();
 
-    let version = &value["metadata"]["resourceVersion"];
-    let metadata = json!({"uid": uid, "resourceVersion": version, list: items});
+    let mut metadata = change(current);
+    metadata["uid"] = json!(uid);
+    metadata["resourceVersion"] = json!(version);
     client.patch_raw(kind, key, "", Patch::Merge(json!({ "metadata": metadata }))).await.map(drop)
 }
 

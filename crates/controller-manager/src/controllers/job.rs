@@ -14,17 +14,17 @@ use client::client::DeleteOptions;
 use client::plan::controller_ref;
 use client::{Action, Cache, Controller, Key, Plan, Trigger};
 use jiff::Timestamp;
-use k8s_openapi::api::batch::v1::{Job, JobSpec, JobStatus};
-use k8s_openapi::api::core::v1::{Namespace, Pod};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
+use k8s_openapi::api::batch::v1::{Job, JobCondition, JobSpec, JobStatus};
+use k8s_openapi::api::core::v1::{EnvVar, EnvVarSource, Namespace, ObjectFieldSelector, Pod};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, Time};
 use serde_json::{Value, json};
 
 use crate::creation_limits::{CreationBatch, PendingPodLimit};
 use crate::pod_control::{
-    adoptable_pods, claim_objects, is_active, is_ready, is_terminal, metadata_from_template, phase,
-    potential_adopters, rank_for_deletion, selects_object,
+    ClaimedObjects, adoptable_pods, claim_objects, is_active, is_ready, is_terminal,
+    metadata_from_template, phase, potential_adopters, rank_for_deletion, selects_object,
 };
-use conditions::JobConditions;
+use conditions::{FinishedCondition, JobResult, new_condition, set_condition};
 use index_set::IndexSet;
 use orphans::{is_tracked, track_adopted_pods, untrack};
 use policy::FailureAction;
@@ -38,6 +38,9 @@ mod policy;
 
 /// Finalizer that keeps a pod until it is counted.
 const JOB_TRACKING_FINALIZER: &str = "batch.kubernetes.io/job-tracking";
+
+/// The environment variable that gives the containers of an Indexed Job their index.
+const COMPLETION_INDEX_ENV_VAR: &str = "JOB_COMPLETION_INDEX";
 
 /// Maximum number of pods created or deleted per reconcile.
 const BURST_PODS: usize = 500;
@@ -131,7 +134,7 @@ impl Controller for JobController {
             return delete_after_ttl(plan, job, spec, now);
         }
 
-        let (plan, owned) =
+        let ClaimedObjects { plan, owned } =
             claim_objects(Plan::new(), job, selector(job), &state.owned, &state.orphans);
         if !plan.is_empty() {
             return track_adopted_pods(plan);
@@ -162,9 +165,6 @@ fn delete_after_ttl(plan: Plan, job: &Job, spec: &JobSpec, now: Timestamp) -> Pl
     let options = DeleteOptions { propagation: "Foreground", ..DeleteOptions::default() };
     plan.push(Action::delete_with(job, options))
 }
-
-/// The type, reason and message of a Job's terminal condition.
-type FinishedCondition = (&'static str, &'static str, String);
 
 /// The inputs of one Job reconcile.
 struct JobSync<'a> {
@@ -388,24 +388,28 @@ impl<'a> JobSync<'a> {
         // An outcome is final once an interim condition records it.
         let conditions = self.status.conditions.iter().flatten();
         let decided = conditions.filter(|c| c.status == "True").find_map(|c| {
-            let kind = match c.type_.as_str() {
-                "FailureTarget" => "Failed",
-                "SuccessCriteriaMet" => "Complete",
+            let result = match c.type_.as_str() {
+                "FailureTarget" => JobResult::Failed,
+                "SuccessCriteriaMet" => JobResult::Complete,
                 _ => return None,
             };
 
             let reason = known_reason(c.reason.as_deref().unwrap_or_default());
-            Some((kind, reason, c.message.clone().unwrap_or_default()))
+            Some(FinishedCondition {
+                result,
+                reason,
+                message: c.message.clone().unwrap_or_default(),
+            })
         });
 
         if decided.is_some() {
             return decided;
         }
         if let Some(message) = &counts.fail_job_message {
-            return Some(("Failed", "PodFailurePolicy", message.clone()));
+            return Some(FinishedCondition::failed("PodFailurePolicy", message));
         }
 
-        let failed = |reason, text: &str| Some(("Failed", reason, text.to_owned()));
+        let failed = |reason, text: &str| Some(FinishedCondition::failed(reason, text));
         let all_failed =
             counts.failed + i32::try_from(counts.uncounted_failed.len()).unwrap_or(i32::MAX);
         let limit = self.spec.backoff_limit.unwrap_or(6);
@@ -434,7 +438,7 @@ impl<'a> JobSync<'a> {
         }
 
         if let Some(message) = policy::match_success_policy(self.spec, &counts.completed) {
-            return Some(("Complete", "SuccessPolicy", message));
+            return Some(FinishedCondition::complete("SuccessPolicy", message));
         }
 
         let all_succeeded =
@@ -447,7 +451,7 @@ impl<'a> JobSync<'a> {
         };
 
         let message = "Reached expected number of succeeded pods";
-        complete.then(|| ("Complete", "CompletionsReached", message.to_owned()))
+        complete.then(|| FinishedCondition::complete("CompletionsReached", message))
     }
 
     /// Returns whether container restarts under `restartPolicy: OnFailure` have reached the backoff
@@ -514,6 +518,8 @@ impl<'a> JobSync<'a> {
             }
         };
         let wanted = usize::try_from(wanted).unwrap_or(0);
+
+        // Surplus pods are those with an invalid or duplicate index, then the lowest ranked.
         let mut extra: Vec<&Pod> = Vec::new();
         if self.is_indexed() {
             let mut seen_indexes = BTreeSet::new();
@@ -522,6 +528,7 @@ impl<'a> JobSync<'a> {
                 index.is_none_or(|i| i >= self.completions() || !seen_indexes.insert(i))
             }));
         }
+
         let mut ranked: Vec<&Pod> = active.to_vec();
         ranked.retain(|p| !extra.iter().any(|e| e.metadata.uid == p.metadata.uid));
         rank_for_deletion(&mut ranked);
@@ -529,6 +536,7 @@ impl<'a> JobSync<'a> {
         if !extra.is_empty() {
             return self.delete_uncounted(plan, extra);
         }
+
         let not_yet_replaceable = if self.replaces_only_failed_pods() { terminating } else { 0 };
         let missing = wanted.saturating_sub(active.len() + not_yet_replaceable).min(BURST_PODS);
         if missing == 0 {
@@ -625,15 +633,12 @@ impl<'a> JobSync<'a> {
             labels.insert(indexes::COMPLETION_INDEX.to_owned(), index.to_string());
             spec.hostname = Some(format!("{name}-{index}"));
 
-            let path = format!("metadata.labels['{}']", indexes::COMPLETION_INDEX);
-            let variable = json!({"name": "JOB_COMPLETION_INDEX",
-                "valueFrom": {"fieldRef": {"apiVersion": "v1", "fieldPath": path}}});
             let inits = spec.init_containers.iter_mut().flatten();
 
             for container in spec.containers.iter_mut().chain(inits) {
                 let env = container.env.get_or_insert_default();
-                if env.iter().all(|e| e.name != "JOB_COMPLETION_INDEX") {
-                    env.extend(serde_json::from_value(variable.clone()));
+                if env.iter().all(|e| e.name != COMPLETION_INDEX_ENV_VAR) {
+                    env.push(completion_index_env_var());
                 }
             }
         }
@@ -669,45 +674,12 @@ impl<'a> JobSync<'a> {
         let null_if_zero = |n: usize| if n == 0 { Value::Null } else { json!(n) };
         let count = |n: i32| if n == 0 { Value::Null } else { json!(n) };
         let list = |uids: &[String]| if uids.is_empty() { Value::Null } else { json!(uids) };
-        let mut conditions = JobConditions::new(self.status, self.now);
-        let mut events = Vec::new();
-        let mut completion = Value::Null;
-
-        if self.is_suspended() && outcome.is_none() {
-            if conditions.set("Suspended", "True", "JobSuspended", "Job suspended") {
-                events.push(("Normal", "Suspended", "Job suspended".to_owned()));
-            }
-        } else if status_has_condition(self.status, "Suspended")
-            && conditions.set("Suspended", "False", "JobResumed", "Job resumed")
-        {
-            events.push(("Normal", "Resumed", "Job resumed".to_owned()));
-        }
-
-        if let Some((kind, reason, message)) = &outcome {
-            let first = if *kind == "Failed" { "FailureTarget" } else { "SuccessCriteriaMet" };
-            let decided = conditions.set(first, "True", reason, message);
-
-            // Add the terminal condition only once the counts can no longer change.
-            if is_settled && !decided {
-                conditions.set(kind, "True", reason, message);
-                if *kind == "Complete" {
-                    if self.spec.completions.is_some_and(|wanted| counts.succeeded > wanted) {
-                        let text = "Too many succeeded pods running after completion count reached";
-                        events.push(("Warning", "TooManySucceededPods", text.to_owned()));
-                    }
-
-                    completion = json!(self.now.strftime("%Y-%m-%dT%H:%M:%SZ").to_string());
-                    events.push(("Normal", "Completed", "Job completed".to_owned()));
-                } else {
-                    events.push(("Warning", reason, message.clone()));
-                }
-            }
-        }
+        let update = self.update_conditions(counts, outcome.as_ref(), is_settled);
 
         let start_time = match &self.status.start_time {
-            _ if self.is_suspended() && outcome.is_none() => Value::Null,
-            Some(time) => json!(time),
-            None => json!(self.now.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()),
+            _ if self.is_suspended() && outcome.is_none() => None,
+            Some(time) => Some(time.clone()),
+            None => Some(Time(self.now)),
         };
 
         let indexed = self.is_indexed();
@@ -721,20 +693,95 @@ impl<'a> JobSync<'a> {
                 "succeeded": count(counts.succeeded),
                 "failed": count(counts.failed),
                 "startTime": start_time,
-                "completionTime": completion,
+                "completionTime": update.completion_time,
                 "completedIndexes": if indexed { indexes_json(&counts.completed) } else { Value::Null },
                 "failedIndexes": if per_index { json!(indexes::format_indexes(&counts.failed_indexes)) } else { Value::Null },
                 "uncountedTerminatedPods": {
                     "succeeded": list(&counts.uncounted_succeeded),
                     "failed": list(&counts.uncounted_failed),
                 },
-                "conditions": conditions.all,
+                "conditions": update.conditions,
             }),
         );
 
-        plan.push_each(events, |(severity, reason, message)| {
-            Action::event(self.job, severity, reason, message)
-        })
+        plan.push_each(update.events, |event| event)
+    }
+
+    /// Computes the new conditions. `is_settled` means that the pod counts can no longer change.
+    fn update_conditions(
+        &self,
+        counts: &PodCounts,
+        outcome: Option<&FinishedCondition>,
+        is_settled: bool,
+    ) -> ConditionUpdate {
+        let mut conditions = self.status.conditions.clone().unwrap_or_default();
+        let mut set = |condition_type: &str, status: &str, reason: &str, message: &str| {
+            set_condition(
+                &mut conditions,
+                new_condition(condition_type, status, reason, message, self.now),
+            )
+        };
+        let mut events = Vec::new();
+        let mut completion_time = None;
+
+        if self.is_suspended() && outcome.is_none() {
+            if set("Suspended", "True", "JobSuspended", "Job suspended") {
+                events.push(Action::event(self.job, "Normal", "Suspended", "Job suspended"));
+            }
+        } else if status_has_condition(self.status, "Suspended")
+            && set("Suspended", "False", "JobResumed", "Job resumed")
+        {
+            events.push(Action::event(self.job, "Normal", "Resumed", "Job resumed"));
+        }
+
+        if let Some(FinishedCondition { result, reason, message }) = outcome {
+            let just_decided = set(result.interim_condition(), "True", reason, message);
+
+            // Add the terminal condition only once the counts can no longer change.
+            if is_settled && !just_decided {
+                set(result.terminal_condition(), "True", reason, message);
+                if *result == JobResult::Complete {
+                    if self.spec.completions.is_some_and(|wanted| counts.succeeded > wanted) {
+                        let text = "Too many succeeded pods running after completion count reached";
+                        events.push(Action::event(
+                            self.job,
+                            "Warning",
+                            "TooManySucceededPods",
+                            text,
+                        ));
+                    }
+
+                    completion_time = Some(Time(self.now));
+                    events.push(Action::event(self.job, "Normal", "Completed", "Job completed"));
+                } else {
+                    events.push(Action::event(self.job, "Warning", reason, message));
+                }
+            }
+        }
+
+        ConditionUpdate { conditions, events, completion_time }
+    }
+}
+
+/// A Job's new conditions, with the events for their transitions.
+struct ConditionUpdate {
+    conditions: Vec<JobCondition>,
+    events: Vec<Action>,
+    /// Set if the Job completes in this reconcile.
+    completion_time: Option<Time>,
+}
+
+/// Returns the variable that exposes the completion index label through the downward API.
+fn completion_index_env_var() -> EnvVar {
+    let field_ref = ObjectFieldSelector {
+        api_version: Some("v1".to_owned()),
+        field_path: format!("metadata.labels['{}']", indexes::COMPLETION_INDEX),
+    };
+
+    EnvVar {
+        name: COMPLETION_INDEX_ENV_VAR.to_owned(),
+        value: None,
+        value_from: Some(EnvVarSource { field_ref: Some(field_ref), ..EnvVarSource::default() }),
     }
 }
 

@@ -16,6 +16,8 @@ use serde_json::json;
 use tokio_util::sync::CancellationToken;
 use wire::apiserver::ResourceKind;
 
+use crate::partial_object::decode_metadata;
+
 const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
@@ -201,11 +203,8 @@ impl RemainingContent {
         client.delete_collection_raw(kind, &scope).await?;
         for object in client.list_raw(kind, &scope).await?.0 {
             *self.objects.entry(format!("{}.{}", kind.resource, kind.group)).or_default() += 1;
-            let object: serde_json::Value =
-                serde_json::from_slice(&object.json).unwrap_or_default();
-
-            for finalizer in object["metadata"]["finalizers"].as_array().into_iter().flatten() {
-                let finalizer = finalizer.as_str().unwrap_or_default().to_owned();
+            let metadata = decode_metadata(&object.json).unwrap_or_default();
+            for finalizer in metadata.finalizers.into_iter().flatten() {
                 *self.by_finalizer.entry(finalizer).or_default() += 1;
             }
         }

@@ -3,11 +3,12 @@
 //! Upstream: `pkg/controller/nodeipam`.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use client::{Action, Cache, Controller, Key, Plan, Trigger};
+use ipnet::IpNet;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 use serde_json::json;
@@ -18,8 +19,7 @@ const EXHAUSTED_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// The cluster CIDR of one IP family and the prefix length of node CIDRs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClusterCidr {
-    base: IpAddr,
-    prefix: u8,
+    cidr: IpNet,
     node_prefix: u8,
 }
 
@@ -34,7 +34,8 @@ static CLUSTER_CIDRS: OnceLock<Vec<ClusterCidr>> = OnceLock::new();
 pub fn parse(cidrs: &str) -> anyhow::Result<Vec<ClusterCidr>> {
     let cluster: Vec<ClusterCidr> =
         cidrs.split(',').map(ClusterCidr::parse).collect::<Result<_, _>>()?;
-    let same_family = matches!(cluster[..], [a, b] if a.base.is_ipv4() == b.base.is_ipv4());
+    let same_family =
+        matches!(cluster[..], [a, b] if a.cidr.addr().is_ipv4() == b.cidr.addr().is_ipv4());
 
     anyhow::ensure!(
         cluster.len() <= 2 && !same_family,
@@ -53,7 +54,7 @@ pub fn set_cluster_cidrs(cluster: Vec<ClusterCidr>) {
 /// Returns the cluster's pod CIDRs, one per IP family.
 pub(crate) fn cluster_cidrs() -> Vec<String> {
     let cluster = CLUSTER_CIDRS.get().into_iter().flatten();
-    cluster.map(|range| format!("{}/{}", range.base, range.prefix)).collect()
+    cluster.map(|cluster| cluster.cidr.to_string()).collect()
 }
 
 impl ClusterCidr {
@@ -61,6 +62,8 @@ impl ClusterCidr {
     fn parse(cidr: &str) -> anyhow::Result<Self> {
         let bad =
             || anyhow::anyhow!("{cidr:?} is not a CIDR such as 10.244.0.0/16 or fd00:244::/56");
+
+        // `IpNet::from_str` would accept octets with leading zeros, which are ambiguous.
         let (base, prefix) = cidr.trim().split_once('/').ok_or_else(bad)?;
         let base: IpAddr = base.parse().map_err(|_| bad())?;
         let prefix: u8 = prefix.parse().map_err(|_| bad())?;
@@ -69,27 +72,16 @@ impl ClusterCidr {
         let fits = (min_prefix..=default_prefix).contains(&prefix);
 
         anyhow::ensure!(fits, "{cidr:?}: the prefix must be /{min_prefix} to /{default_prefix}");
-        Ok(Self { base, prefix, node_prefix: default_prefix.max(prefix + 4) })
+        Ok(Self { cidr: IpNet::new(base, prefix)?, node_prefix: default_prefix.max(prefix + 4) })
     }
 
     fn node_cidr_count(self) -> usize {
-        1 << (self.node_prefix - self.prefix)
+        1 << (self.node_prefix - self.cidr.prefix_len())
     }
 
     fn node_cidrs(self) -> impl Iterator<Item = String> {
-        let subnet = move |subnet: u32| match self.base {
-            IpAddr::V4(base) => {
-                let base = u32::from(base) & (u32::MAX << (32 - self.prefix));
-                IpAddr::from(Ipv4Addr::from(base + (subnet << (32 - self.node_prefix))))
-            }
-            IpAddr::V6(base) => {
-                let base = u128::from(base) & (u128::MAX << (128 - self.prefix));
-                Ipv6Addr::from(base + (u128::from(subnet) << (128 - self.node_prefix))).into()
-            }
-        };
-
-        (0..self.node_cidr_count() as u32)
-            .map(move |n| format!("{}/{}", subnet(n), self.node_prefix))
+        let subnets = self.cidr.subnets(self.node_prefix).into_iter().flatten();
+        subnets.map(|subnet| subnet.to_string())
     }
 }
 
@@ -132,21 +124,21 @@ impl Controller for NodeIpamController {
         }
 
         let allocated =
-            cache.count::<Node>().saturating_sub(cache.count_by_index::<Node>("range", ""));
+            cache.count::<Node>().saturating_sub(cache.count_by_index::<Node>("pod-cidr", ""));
         if cluster.iter().any(|range| allocated >= range.node_cidr_count()) {
             // Thousands of nodes may be waiting, so avoid listing them for each one.
             let in_use = BTreeSet::new();
             return Some(NodeIpamState { cluster, waiting: vec![node], in_use, exhausted: true });
         }
 
-        let mut waiting = cache.by_index::<Node>("range", "");
+        let mut waiting = cache.by_index::<Node>("pod-cidr", "");
         waiting.truncate(MAX_ALLOCATIONS_PER_SYNC);
 
         if !waiting.iter().any(|other| other.metadata.name == node.metadata.name) {
             waiting.push(node);
         }
 
-        let in_use = cache.index_values::<Node>("range").into_iter().collect();
+        let in_use = cache.index_values::<Node>("pod-cidr").into_iter().collect();
         Some(NodeIpamState { cluster, waiting, in_use, exhausted: false })
     }
 
@@ -221,7 +213,7 @@ mod tests {
     #[test]
     fn cluster_cidrs_allow_one_per_family() {
         let families = |text: &str| -> Vec<bool> {
-            parse(text).unwrap().iter().map(|range| range.base.is_ipv6()).collect()
+            parse(text).unwrap().iter().map(|range| range.cidr.addr().is_ipv6()).collect()
         };
         assert_eq!(families("fd00:244::/56, 10.244.0.0/16"), [true, false]);
 

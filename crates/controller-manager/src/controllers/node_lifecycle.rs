@@ -362,27 +362,26 @@ pub(super) fn is_out_of_service(node: &Node) -> bool {
 
 /// Returns the status patch that sets the node agent's conditions to `Unknown`.
 fn unknown_conditions(node: &Node, now: Timestamp) -> Value {
-    let at = now.strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
     let kinds = ["MemoryPressure", "DiskPressure", "PIDPressure", "Ready"];
     let other_conditions = conditions(node).iter().filter(|c| !kinds.contains(&c.type_.as_str()));
-    let mut list: Vec<Value> = other_conditions.map(|condition| json!(condition)).collect();
+    let mut list: Vec<NodeCondition> = other_conditions.cloned().collect();
 
     for kind in kinds {
         let old = conditions(node).iter().find(|c| c.type_ == kind);
-        let heartbeat = old.and_then(|c| c.last_heartbeat_time.as_ref()).map(|t| json!(t));
+        let heartbeat = old.and_then(|c| c.last_heartbeat_time.clone());
         let (reason, message) = match old {
             Some(_) => ("NodeStatusUnknown", "Kubelet stopped posting node status."),
             None => ("NodeStatusNeverUpdated", "Kubelet never posted node status."),
         };
 
-        list.push(json!({
-            "type": kind,
-            "status": "Unknown",
-            "reason": reason,
-            "message": message,
-            "lastHeartbeatTime": heartbeat.unwrap_or_else(|| json!(at)),
-            "lastTransitionTime": at,
-        }));
+        list.push(NodeCondition {
+            type_: kind.to_owned(),
+            status: "Unknown".to_owned(),
+            reason: Some(reason.to_owned()),
+            message: Some(message.to_owned()),
+            last_heartbeat_time: Some(heartbeat.unwrap_or(Time(now))),
+            last_transition_time: Some(Time(now)),
+        });
     }
 
     json!({ "conditions": list })

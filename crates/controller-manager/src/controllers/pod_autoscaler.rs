@@ -17,9 +17,14 @@ use client::{Action, Cache, Client, Executor, Key, Kind, Plan};
 use daemon::{Context, jitter};
 use futures::StreamExt as _;
 use jiff::Timestamp;
-use k8s_openapi::api::autoscaling::v2::{HorizontalPodAutoscaler, HorizontalPodAutoscalerSpec};
+use k8s_openapi::api::autoscaling::v1::Scale as ApiScale;
+use k8s_openapi::api::autoscaling::v2::{
+    HorizontalPodAutoscaler, HorizontalPodAutoscalerCondition, HorizontalPodAutoscalerSpec,
+    MetricStatus,
+};
 use k8s_openapi::api::core::v1::Pod;
-use serde_json::{Value, json};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use serde_json::json;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
@@ -27,7 +32,7 @@ mod behavior;
 mod metrics;
 mod replica_calculator;
 
-use behavior::{ConditionReason, NormalizedReplicas, ScalingHistory};
+use behavior::{ConditionReason, DESIRED_WITHIN_RANGE, NormalizedReplicas, ScalingHistory};
 use metrics::{MetricError, MetricResult, ScaleTarget};
 use replica_calculator::Tolerance;
 
@@ -169,17 +174,52 @@ struct HorizontalController<'a> {
 
 /// The `scale` subresource of a target.
 struct Scale {
+    /// The API resource of the target.
+    kind: Kind,
     spec_replicas: i64,
     status_replicas: i64,
     selector: String,
 }
 
-/// The proposed replica count and the rescale reason. The count is `None` if metrics did not decide
-/// it.
-type ReplicaProposal = (Option<i64>, String);
+/// What an HPA's metrics recommend.
+#[derive(Debug, Default)]
+struct Recommendation {
+    /// The replica count, or `None` if metrics did not decide it.
+    replicas: Option<i64>,
+    /// The reason for the rescale event.
+    reason: String,
+}
+
+/// Why the target's scale cannot be read.
+#[derive(Debug, thiserror::Error)]
+enum GetScaleError {
+    #[error("no matches for kind {kind:?} in group {group:?}")]
+    UnknownKind { kind: String, group: String },
+    #[error(transparent)]
+    Request(#[from] client::Error),
+    #[error(transparent)]
+    Decode(#[from] serde_json::Error),
+}
+
+/// Why an HPA's metrics yield no recommendation. The messages are upstream's.
+#[derive(Debug, thiserror::Error)]
+enum RecommendationError {
+    #[error("selector is required")]
+    SelectorRequired,
+    #[error("couldn't convert selector into a corresponding internal selector object: {0}")]
+    InvalidSelector(String),
+    #[error("pods by selector {selector} are controlled by multiple HPAs: [{}]", hpas.join(" "))]
+    AmbiguousSelector { selector: String, hpas: Vec<String> },
+    #[error("invalid metrics ({invalid} invalid out of {total}), first error is: {first}")]
+    InvalidMetrics { invalid: usize, total: usize, first: String },
+}
 
 impl HorizontalController<'_> {
     /// Rescales the target of one HPA if needed. Returns the events and status update to write.
+    #[tracing::instrument(name = "reconcile", skip_all, fields(
+        controller = "horizontal-pod-autoscaler",
+        key = %Key::from_meta(&hpa.metadata),
+    ))]
     async fn reconcile_autoscaler(
         &self,
         hpa: &HorizontalPodAutoscaler,
@@ -195,14 +235,14 @@ impl HorizontalController<'_> {
             spec.scale_target_ref.name.clone(),
         );
 
-        let (scale, kind) = match self.get_scale(hpa, &target).await {
+        let scale = match self.get_scale(hpa, &target).await {
             Ok(found) => found,
             Err(error) => {
                 let message = format!(
                     "the HPA controller was unable to get the target's current scale: {error}"
                 );
                 report.set_condition("AbleToScale", false, "FailedGetScale", &message);
-                report.warn("FailedGetScale", error);
+                report.warn("FailedGetScale", error.to_string());
                 return report.into_plan();
             }
         };
@@ -212,13 +252,13 @@ impl HorizontalController<'_> {
         report.current = scale.spec_replicas;
         history.selector = Some(scale.selector.clone());
 
-        let (wanted, reason) = match self
+        let Recommendation { replicas: wanted, reason } = match self
             .compute_replicas_for_metrics(spec, &scale, &target.namespace, &mut report)
             .await
         {
             Ok(wanted) => wanted,
-            Err(message) => {
-                report.warn("FailedComputeMetricsReplicas", message);
+            Err(error) => {
+                report.warn("FailedComputeMetricsReplicas", error.to_string());
                 return report.into_plan();
             }
         };
@@ -242,7 +282,7 @@ impl HorizontalController<'_> {
             return report.into_plan();
         }
 
-        let scaled = Plan::new().push(Action::scale(kind, target, desired));
+        let scaled = Plan::new().push(Action::scale(scale.kind, target, desired));
         if let Some(error) = executor.run(scaled).await.error {
             let message =
                 format!("the HPA controller was unable to update the target scale: {error}");
@@ -260,7 +300,8 @@ impl HorizontalController<'_> {
         let message =
             format!("the HPA controller was able to update the target scale to {desired}");
         report.set_condition("AbleToScale", true, "SucceededRescale", &message);
-        (report.last_scale_time, report.desired) = (Some(now), desired);
+        report.last_scale_time = Some(now);
+        report.desired = desired;
 
         let text = format!("New size: {desired}; reason: {reason}");
         report.events.push(Action::event(hpa, "Normal", "SuccessfulRescale", text));
@@ -271,22 +312,24 @@ impl HorizontalController<'_> {
         &self,
         hpa: &HorizontalPodAutoscaler,
         target: &Key,
-    ) -> Result<(Scale, Kind), String> {
+    ) -> Result<Scale, GetScaleError> {
         let named = &hpa.spec.scale_target_ref;
         let version = named.api_version.as_deref().unwrap_or_default();
         let kind = self.mapper.resource_for(version, &named.kind).ok_or_else(|| {
             let group = version.split_once('/').map_or("", |(group, _)| group);
-            format!("no matches for kind {:?} in group {group:?}", named.kind)
+            GetScaleError::UnknownKind { kind: named.kind.clone(), group: group.to_owned() }
         })?;
 
-        let scale = self.client.get_scale(kind, target).await.map_err(|e| e.to_string())?;
-        let scale = apimachinery::codec::json::parse(&scale.json).map_err(|e| e.message())?;
-        let found = Scale {
-            spec_replicas: scale.int_at(&["spec", "replicas"]).unwrap_or(0),
-            status_replicas: scale.int_at(&["status", "replicas"]).unwrap_or(0),
-            selector: scale.str_at(&["status", "selector"]).unwrap_or_default().to_owned(),
-        };
-        Ok((found, kind.clone()))
+        let scale = self.client.get_scale(kind, target).await?;
+        let scale: ApiScale = serde_json::from_slice(&scale.json)?;
+        let status = scale.status.unwrap_or_default();
+
+        Ok(Scale {
+            kind: kind.clone(),
+            spec_replicas: scale.spec.and_then(|spec| spec.replicas).map_or(0, i64::from),
+            status_replicas: status.replicas.into(),
+            selector: status.selector.unwrap_or_default(),
+        })
     }
 
     /// Computes the replica count that the HPA's metrics propose.
@@ -296,17 +339,18 @@ impl HorizontalController<'_> {
         scale: &Scale,
         namespace: &str,
         report: &mut StatusBuilder<'_>,
-    ) -> Result<ReplicaProposal, String> {
+    ) -> Result<Recommendation, RecommendationError> {
         if scale.spec_replicas == 0 && spec.min_replicas != Some(0) {
             let message = "scaling is disabled since the replica count of the target is zero";
             report.set_condition("ScalingActive", false, "ScalingDisabled", message);
-            return Ok((None, String::new()));
+            return Ok(Recommendation::default());
         }
 
         if clamp_if_out_of_bounds(spec, scale.spec_replicas).is_some() {
             let above = scale.spec_replicas > i64::from(spec.max_replicas);
             let reason = if above { "above Spec.MaxReplicas" } else { "below Spec.MinReplicas" };
-            return Ok((None, format!("Current number of replicas {reason}")));
+            let reason = format!("Current number of replicas {reason}");
+            return Ok(Recommendation { replicas: None, reason });
         }
 
         let pods = self.select_pods(scale, namespace, report)?;
@@ -340,24 +384,23 @@ impl HorizontalController<'_> {
         scale: &Scale,
         namespace: &str,
         report: &mut StatusBuilder<'_>,
-    ) -> Result<Vec<Arc<Pod>>, String> {
+    ) -> Result<Vec<Arc<Pod>>, RecommendationError> {
         if scale.selector.is_empty() {
-            let message = "selector is required";
-            report.warn("SelectorRequired", message.to_owned());
+            let error = RecommendationError::SelectorRequired;
+            report.warn("SelectorRequired", error.to_string());
             let missing = "the HPA target's scale is missing a selector";
             report.set_condition("ScalingActive", false, "InvalidSelector", missing);
-            return Err(message.to_owned());
+            return Err(error);
         }
 
-        let mut reject = |reason: &'static str, message: String| {
-            report.warn(reason, message.clone());
-            report.set_condition("ScalingActive", false, reason, &message);
-            message
+        let mut reject = |reason: &'static str, error: RecommendationError| {
+            report.warn(reason, error.to_string());
+            report.set_condition("ScalingActive", false, reason, &error.to_string());
+            error
         };
 
         let selector = LabelSelector::parse(&scale.selector).map_err(|error| {
-            let what = "couldn't convert selector into a corresponding internal selector object";
-            reject("InvalidSelector", format!("{what}: {error}"))
+            reject("InvalidSelector", RecommendationError::InvalidSelector(error.to_string()))
         })?;
 
         let selects = |selector: &LabelSelector, pod: &Pod| {
@@ -380,11 +423,9 @@ impl HorizontalController<'_> {
             others.map(|(key, _)| format!("{{{} {}}}", key.name, key.namespace)).collect();
 
         if others.len() > 1 {
-            let selector = &scale.selector;
-            let all = others.join(" ");
-            let message =
-                format!("pods by selector {selector} are controlled by multiple HPAs: [{all}]");
-            return Err(reject("AmbiguousSelector", message));
+            let selector = scale.selector.clone();
+            let error = RecommendationError::AmbiguousSelector { selector, hpas: others };
+            return Err(reject("AmbiguousSelector", error));
         }
 
         Ok(pods)
@@ -416,10 +457,10 @@ fn tolerance(spec: &HorizontalPodAutoscalerSpec) -> Tolerance {
 struct StatusBuilder<'a> {
     hpa: &'a HorizontalPodAutoscaler,
     now: Timestamp,
-    conditions: Vec<Value>,
+    conditions: Vec<HorizontalPodAutoscalerCondition>,
     current: i64,
     desired: i64,
-    metrics: Vec<Value>,
+    metrics: Vec<MetricStatus>,
     last_scale_time: Option<Timestamp>,
     events: Vec<Action>,
 }
@@ -427,8 +468,7 @@ struct StatusBuilder<'a> {
 impl<'a> StatusBuilder<'a> {
     fn new(hpa: &'a HorizontalPodAutoscaler, now: Timestamp) -> Self {
         let status = hpa.status.as_ref();
-        let conditions = status.and_then(|s| s.conditions.as_ref());
-        let conditions = conditions.into_iter().flatten().map(|c| json!(c)).collect();
+        let conditions = status.and_then(|s| s.conditions.clone()).unwrap_or_default();
         let current = status.and_then(|s| s.current_replicas).map_or(0, i64::from);
         let desired = status.map_or(0, |s| i64::from(s.desired_replicas));
         let metrics = Vec::new();
@@ -443,14 +483,19 @@ impl<'a> StatusBuilder<'a> {
 
     fn set_condition(&mut self, kind: &str, is_true: bool, reason: &str, message: &str) {
         let status = if is_true { "True" } else { "False" };
-        let at = self.conditions.iter().position(|c| c["type"] == kind);
+        let at = self.conditions.iter().position(|c| c.type_ == kind);
         let since = match at.map(|at| &self.conditions[at]) {
-            Some(old) if old["status"] == status => old["lastTransitionTime"].clone(),
-            _ => json!(self.now.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()),
+            Some(old) if old.status == status => old.last_transition_time.clone(),
+            _ => Some(Time(self.now)),
         };
 
-        let condition = json!({"type": kind, "status": status, "reason": reason, "message": message,
-            "lastTransitionTime": since});
+        let condition = HorizontalPodAutoscalerCondition {
+            type_: kind.to_owned(),
+            status: status.to_owned(),
+            reason: Some(reason.to_owned()),
+            message: Some(message.to_owned()),
+            last_transition_time: since,
+        };
         match at {
             Some(at) => self.conditions[at] = condition,
             None => self.conditions.push(condition),
@@ -461,11 +506,11 @@ impl<'a> StatusBuilder<'a> {
     fn combine_metric_results(
         &mut self,
         results: Vec<Result<MetricResult, MetricError>>,
-    ) -> Result<ReplicaProposal, String> {
+    ) -> Result<Recommendation, RecommendationError> {
         let mut max: Option<(i64, String)> = None;
         let mut first: Option<MetricError> = None;
         let mut invalid = 0;
-        let all = results.len();
+        let total = results.len();
 
         for result in results {
             match result {
@@ -477,7 +522,7 @@ impl<'a> StatusBuilder<'a> {
                 }
                 Err(failed) => {
                     // Keep a placeholder, so that status entries line up with `spec.metrics`.
-                    self.metrics.push(json!({"type": ""}));
+                    self.metrics.push(MetricStatus::default());
                     self.warn(failed.reason, failed.message.clone());
                     invalid += 1;
                     first.get_or_insert(failed);
@@ -492,13 +537,14 @@ impl<'a> StatusBuilder<'a> {
                 format!("the HPA was unable to compute the replica count: {}", first.message);
             self.set_condition("ScalingActive", false, first.reason, &message);
 
-            return Err(format!(
-                "invalid metrics ({invalid} invalid out of {all}), first error is: {}",
-                first.full_message
-            ));
+            return Err(RecommendationError::InvalidMetrics {
+                invalid,
+                total,
+                first: first.full_message,
+            });
         }
 
-        let Some((proposed, name)) = max else { return Ok((None, String::new())) };
+        let Some((proposed, name)) = max else { return Ok(Recommendation::default()) };
         let message =
             format!("the HPA was able to successfully calculate a replica count from {name}");
         self.set_condition("ScalingActive", true, "ValidMetricFound", &message);
@@ -506,14 +552,16 @@ impl<'a> StatusBuilder<'a> {
         let above = proposed > self.current;
         let reason =
             if above { format!("{name} above target") } else { "All metrics below target".into() };
-        Ok((Some(proposed), reason))
+        Ok(Recommendation { replicas: Some(proposed), reason })
     }
 
     fn set_behavior_conditions(&mut self, normalized: &NormalizedReplicas) {
         let ConditionReason { reason, message } = normalized.able_to_scale;
         self.set_condition("AbleToScale", true, reason, message);
-        let (limited, ConditionReason { reason, message }) = normalized.limited;
-        self.set_condition("ScalingLimited", limited, reason, message);
+
+        let ConditionReason { reason, message } =
+            normalized.limited_by.unwrap_or(DESIRED_WITHIN_RANGE);
+        self.set_condition("ScalingLimited", normalized.limited_by.is_some(), reason, message);
     }
 
     /// Returns the events, followed by a status update if the status changed.
@@ -529,7 +577,7 @@ impl<'a> StatusBuilder<'a> {
         });
 
         if let Some(scaled) = self.last_scale_time {
-            status["lastScaleTime"] = json!(scaled.strftime("%Y-%m-%dT%H:%M:%SZ").to_string());
+            status["lastScaleTime"] = json!(Time(scaled));
         }
 
         let old_status = json!(self.hpa.status);
@@ -567,7 +615,7 @@ mod tests {
         let behavior = serde_json::from_value(behavior).unwrap();
         let tolerance = tolerance(&HorizontalPodAutoscalerSpec { behavior, ..Default::default() });
         let proposed = [80, 95, 140, 160].map(|value| {
-            replica_calculator::replicas_for_average_value(value, 1, 100, tolerance).0
+            replica_calculator::replicas_for_average_value(value, 1, 100, tolerance).replicas
         });
         assert_eq!(proposed, [80, 100, 100, 160]);
     }
@@ -578,8 +626,8 @@ mod tests {
             let plan = |hpa: &HorizontalPodAutoscaler, second: i64| {
                 let mut report = StatusBuilder::new(hpa, Timestamp::from_second(second).unwrap());
                 report.current = current;
-                let results = all.map(|proposed| Ok(MetricResult { replicas: proposed, name: String::new(), status: json!({"type": "Pods"}) }));
-                assert_eq!(report.combine_metric_results(Vec::from(results)).unwrap().0, all.into_iter().max());
+                let results = all.map(|proposed| Ok(MetricResult { replicas: proposed, name: String::new(), status: MetricStatus::default() }));
+                assert_eq!(report.combine_metric_results(Vec::from(results)).unwrap().replicas, all.into_iter().max());
                 report.into_plan()
             };
             let hpa = HorizontalPodAutoscaler::default();

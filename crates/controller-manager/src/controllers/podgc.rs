@@ -57,7 +57,7 @@ pub async fn run(
         }
 
         let now = ctx.clock.now();
-        let (pods, nodes) = gc_candidates(&cache);
+        let GcCandidates { pods, nodes } = gc_candidates(&cache);
         let mut deleted_nodes = BTreeSet::new();
 
         for name in expired_quarantines(&mut missing, &pods, &nodes, now) {
@@ -91,12 +91,17 @@ pub fn index_by_gc_stage(pod: &Pod) -> Vec<String> {
     terminating.or(is_terminal(pod).then_some(TERMINATED)).into_iter().map(str::to_owned).collect()
 }
 
-/// Returns the pods that may need collecting and their nodes, using indexes to avoid parsing the
-/// rest.
-fn gc_candidates(cache: &Cache) -> (Vec<Arc<Pod>>, Vec<Arc<Node>>) {
-    let mut pods = cache.by_index::<Pod>("stage", TERMINATING);
-    if cache.count_by_index::<Pod>("stage", TERMINATED) > TERMINATED_POD_THRESHOLD {
-        pods.extend(cache.by_index("stage", TERMINATED));
+/// The pods that may need collecting, and their nodes.
+struct GcCandidates {
+    pods: Vec<Arc<Pod>>,
+    nodes: Vec<Arc<Node>>,
+}
+
+/// Finds the candidates through indexes, to avoid parsing all other pods.
+fn gc_candidates(cache: &Cache) -> GcCandidates {
+    let mut pods = cache.by_index::<Pod>("gc-stage", TERMINATING);
+    if cache.count_by_index::<Pod>("gc-stage", TERMINATED) > TERMINATED_POD_THRESHOLD {
+        pods.extend(cache.by_index("gc-stage", TERMINATED));
     }
 
     let existing: BTreeSet<String> = cache.keys("Node").into_iter().map(|key| key.name).collect();
@@ -108,7 +113,7 @@ fn gc_candidates(cache: &Cache) -> (Vec<Arc<Pod>>, Vec<Arc<Node>>) {
     pods.dedup_by(|a, b| a.metadata.uid == b.metadata.uid);
 
     let nodes = pods.iter().filter_map(|pod| cache.get("", node_name_of(pod))).collect();
-    (pods, nodes)
+    GcCandidates { pods, nodes }
 }
 
 /// Returns the nodes whose quarantine has elapsed. `missing` tracks when each was first found

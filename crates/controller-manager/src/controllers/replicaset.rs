@@ -11,15 +11,18 @@ use client::client::Object;
 use client::plan::controller_ref;
 use client::{Action, Cache, Controller, Error, Key, Plan, Trigger};
 use jiff::Timestamp;
-use k8s_openapi::api::apps::v1::ReplicaSet;
-use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec, ReplicationController};
+use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetCondition};
+use k8s_openapi::api::core::v1::{
+    Pod, PodTemplateSpec, ReplicationController, ReplicationControllerCondition,
+};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, Time};
 use serde_json::{Value, json};
 
 use crate::creation_limits::PendingPodLimit;
 use crate::pod_control::{
-    adoptable_pods, claim_objects, is_active, is_ready, is_terminal, metadata_from_template,
-    potential_adopters, rank_for_deletion, seconds_until_available, selects_object,
+    ClaimedObjects, adoptable_pods, claim_objects, is_active, is_ready, is_terminal,
+    metadata_from_template, potential_adopters, rank_for_deletion, seconds_until_available,
+    selects_object,
 };
 
 /// Maximum number of pods created per reconcile, about one second of work. Each reconcile rereads
@@ -90,7 +93,7 @@ impl ReplicaSetState {
             selector: Cow::Borrowed(&spec.selector),
             template: spec.template.as_ref(),
             min_ready_s: spec.min_ready_seconds.unwrap_or(0),
-            conditions: json!(status.and_then(|s| s.conditions.as_ref())),
+            conditions: status.and_then(|s| s.conditions.clone()).unwrap_or_default(),
         })
     }
 }
@@ -147,14 +150,23 @@ impl ReplicationControllerState {
     fn replica_spec(&self) -> Option<ReplicaSpec<'_>> {
         let spec = self.controller.spec.as_ref()?;
         let status = self.controller.status.as_ref();
+        let conditions = status.into_iter().flat_map(|s| s.conditions.iter().flatten());
+
         Some(ReplicaSpec {
             replicas: spec.replicas.unwrap_or(1),
             selector: Cow::Owned(map_selector(&self.controller)?),
             template: spec.template.as_ref(),
             min_ready_s: spec.min_ready_seconds.unwrap_or(0),
-            conditions: json!(status.and_then(|s| s.conditions.as_ref())),
+            conditions: conditions.map(convert_condition).collect(),
         })
     }
+}
+
+/// Converts a ReplicationController's condition to the ReplicaSet type, which has the same fields.
+fn convert_condition(condition: &ReplicationControllerCondition) -> ReplicaSetCondition {
+    let ReplicationControllerCondition { last_transition_time, message, reason, status, type_ } =
+        condition.clone();
+    ReplicaSetCondition { last_transition_time, message, reason, status, type_ }
 }
 
 /// Converts a ReplicationController's label map to a `LabelSelector`.
@@ -174,7 +186,7 @@ struct ReplicaSpec<'a> {
     template: Option<&'a PodTemplateSpec>,
     min_ready_s: i32,
     /// The current `status.conditions`.
-    conditions: Value,
+    conditions: Vec<ReplicaSetCondition>,
 }
 
 impl ReplicaSpec<'_> {
@@ -185,7 +197,7 @@ impl ReplicaSpec<'_> {
         orphans: &[Arc<Pod>],
         now: Timestamp,
     ) -> Plan {
-        let (mut plan, owned) =
+        let ClaimedObjects { mut plan, owned } =
             claim_objects(Plan::new(), owner, Some(&self.selector), owned, orphans);
         let active: Vec<&Pod> = owned.iter().map(|p| &**p).filter(|p| is_active(p)).collect();
         let desired = usize::try_from(self.replicas).unwrap_or(0);
@@ -228,7 +240,7 @@ impl ReplicaSpec<'_> {
         error: &Error,
         now: Timestamp,
     ) -> Plan {
-        let (_, owned) = claim_objects(Plan::new(), owner, Some(&self.selector), owned, &[]);
+        let owned = claim_objects(Plan::new(), owner, Some(&self.selector), owned, &[]).owned;
         let active = owned.iter().filter(|pod| is_active(pod)).count();
         let reason = match active.cmp(&usize::try_from(self.replicas).unwrap_or(0)) {
             Ordering::Less => "FailedCreate",
@@ -243,17 +255,21 @@ impl ReplicaSpec<'_> {
 
     /// Returns the new conditions. Other types are preserved, and an existing failure keeps its
     /// message.
-    fn next_conditions(&self, failure: Option<(&str, &Error)>, now: Timestamp) -> Vec<Value> {
-        let mut all = self.conditions.as_array().cloned().unwrap_or_default();
-        let known = all.iter().position(|c| c["type"] == REPLICA_FAILURE);
+    fn next_conditions(
+        &self,
+        failure: Option<(&str, &Error)>,
+        now: Timestamp,
+    ) -> Vec<ReplicaSetCondition> {
+        let mut all = self.conditions.clone();
+        let known = all.iter().position(|c| c.type_ == REPLICA_FAILURE);
         match (failure, known) {
-            (Some((reason, error)), None) => all.push(json!({
-                "type": REPLICA_FAILURE,
-                "status": "True",
-                "reason": reason,
-                "message": error.to_string(),
-                "lastTransitionTime": Time(now),
-            })),
+            (Some((reason, error)), None) => all.push(ReplicaSetCondition {
+                type_: REPLICA_FAILURE.to_owned(),
+                status: "True".to_owned(),
+                reason: Some(reason.to_owned()),
+                message: Some(error.to_string()),
+                last_transition_time: Some(Time(now)),
+            }),
             (None, Some(at)) => drop(all.remove(at)),
             _ => {}
         }
@@ -266,7 +282,7 @@ impl ReplicaSpec<'_> {
         plan: Plan,
         owner: &T,
         owned: &[Arc<Pod>],
-        conditions: Vec<Value>,
+        conditions: Vec<ReplicaSetCondition>,
         now: Timestamp,
     ) -> Plan {
         let active: Vec<&Pod> = owned.iter().map(|p| &**p).filter(|p| is_active(p)).collect();
@@ -290,7 +306,7 @@ impl ReplicaSpec<'_> {
         let available = waits.iter().filter(|wait| **wait == 0).count();
 
         // The API server omits zero values of optional fields.
-        let null_if_zero = |n: usize| if n == 0 { serde_json::Value::Null } else { json!(n) };
+        let null_if_zero = |n: usize| if n == 0 { Value::Null } else { json!(n) };
         let mut status = json!({
             "replicas": active.len(),
             "fullyLabeledReplicas": null_if_zero(fully_labeled.count()),

@@ -11,6 +11,7 @@ use std::sync::{Arc, OnceLock};
 
 use anyhow::{Context as _, ensure};
 use client::{Action, Cache, Controller, Key, Plan, Trigger};
+use ipnet::IpNet;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, NodeAddress, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -34,7 +35,24 @@ pub struct ServiceLbState {
     service: Arc<Service>,
     addresses: BTreeSet<String>,
     /// The reason that no address could be allocated.
-    allocation_error: Option<String>,
+    allocation_error: Option<AllocationError>,
+}
+
+/// Why a Service gets no address from the pools. The message goes into an event.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum AllocationError {
+    #[error("{0} is in no pool")]
+    NotInPool(String),
+    #[error("another Service has {0}")]
+    InUse(String),
+    #[error("no address is free")]
+    Exhausted,
+    #[error("{0} is not of the Service's families")]
+    WrongFamily(String),
+    #[error("there is no pool of its families")]
+    NoPoolForFamilies,
+    #[error("there are no pools")]
+    NoPools,
 }
 
 /// The address pools for LoadBalancer Services.
@@ -84,7 +102,7 @@ impl AddressPools {
         requested: Option<&str>,
         current: Option<&str>,
         taken: &BTreeSet<String>,
-    ) -> Result<Option<String>, String> {
+    ) -> Result<Option<String>, AllocationError> {
         let ipv4 = family == "IPv4";
         let pools: Vec<_> = self.0.iter().filter(|pool| pool.start().is_ipv4() == ipv4).collect();
         let in_pool = |text: &str| {
@@ -95,10 +113,10 @@ impl AddressPools {
         let is_available = |text: &&str| in_pool(text) && !taken.contains(*text);
         match (requested, current.filter(is_available)) {
             (Some(requested), _) if !in_pool(requested) => {
-                Err(format!("{requested} is in no pool"))
+                Err(AllocationError::NotInPool(requested.to_owned()))
             }
             (Some(requested), _) if taken.contains(requested) => {
-                Err(format!("another Service has {requested}"))
+                Err(AllocationError::InUse(requested.to_owned()))
             }
             (Some(address), _) | (None, Some(address)) => Ok(Some(address.to_owned())),
             (None, None) if pools.is_empty() => Ok(None),
@@ -109,7 +127,7 @@ impl AddressPools {
                 let mut all = numbers.map(|number| address_from_bits(ipv4, number).to_string());
 
                 all.find(|address| !taken.contains(address))
-                    .ok_or("no address is free".into())
+                    .ok_or(AllocationError::Exhausted)
                     .map(Some)
             }
         }
@@ -146,16 +164,15 @@ fn parse_pool(text: &str) -> anyhow::Result<RangeInclusive<IpAddr>> {
     let (base, prefix) = text.split_once('/').context("missing prefix length")?;
     let base: IpAddr = base.trim().parse()?;
     let prefix: u32 = prefix.trim().parse()?;
-    let ipv4 = base.is_ipv4();
     let bits = if base.is_ipv4() { 32 } else { 128 };
-
     ensure!((8..=bits).contains(&prefix), "the prefix must be /8 to /{bits}");
-    let host_mask = (1_u128 << (bits - prefix)) - 1;
-    let first = address_to_bits(base) & !host_mask;
+    let cidr = IpNet::new(base, u8::try_from(prefix)?)?;
 
-    // Skip the network and broadcast addresses.
-    let edge = u128::from(prefix < bits - 1);
-    Ok(address_from_bits(ipv4, first + edge)..=address_from_bits(ipv4, first + host_mask - edge))
+    // Skip the network and broadcast addresses, unless the CIDR has no others.
+    let reserved = u128::from(prefix < bits - 1);
+    let first = address_to_bits(cidr.network()) + reserved;
+    let last = address_to_bits(cidr.broadcast()) - reserved;
+    Ok(address_from_bits(base.is_ipv4(), first)..=address_from_bits(base.is_ipv4(), last))
 }
 
 fn is_managed(service: &Service) -> bool {
@@ -198,13 +215,12 @@ fn has_port_conflict(service: &Service, others: &[Arc<Service>]) -> bool {
         .any(|s| is_managed(s) && precedence(s) < own_precedence && !ports(s).is_disjoint(&own))
 }
 
-/// Allocates one address for each of the Service's IP families that has a pool. The error is the
-/// text for an event.
+/// Allocates one address for each of the Service's IP families that has a pool.
 fn allocate_from_pools(
     service: &Service,
     others: &[Arc<Service>],
     pools: &AddressPools,
-) -> Result<BTreeSet<String>, String> {
+) -> Result<BTreeSet<String>, AllocationError> {
     let own_precedence = precedence(service);
     let older =
         others.iter().filter(|other| is_managed(other) && precedence(other) < own_precedence);
@@ -221,8 +237,8 @@ fn allocate_from_pools(
     }
 
     match requested {
-        Some(requested) => Err(format!("{requested} is not of the Service's families")),
-        None if chosen.is_empty() => Err("there is no pool of its families".into()),
+        Some(requested) => Err(AllocationError::WrongFamily(requested.to_owned())),
+        None if chosen.is_empty() => Err(AllocationError::NoPoolForFamilies),
         None => Ok(chosen),
     }
 }
@@ -333,7 +349,7 @@ impl Controller for ServiceLbController {
                 Ok(found) => addresses = found,
                 Err(reason) => allocation_error = Some(reason),
             },
-            None if class.is_some() => allocation_error = Some("there are no pools".into()),
+            None if class.is_some() => allocation_error = Some(AllocationError::NoPools),
             None if has_port_conflict(&service, &cache.list()) => {}
             None => {
                 let with_pods = is_traffic_policy_local(&service).then(|| {
@@ -464,11 +480,11 @@ mod tests {
         assert_eq!(get(&with("b", json!({}), Some("192.0.2.9"))).as_deref(), Ok("192.0.2.10"));
         let asks = |ip: &str| get(&with("c", json!({"loadBalancerIP": ip}), Some("192.0.2.10")));
         assert_eq!(asks("192.0.2.21").as_deref(), Ok("192.0.2.21"));
-        assert!(asks("192.0.2.9").unwrap_err().contains("another Service"));
-        assert!(asks("192.0.2.8").unwrap_err().contains("no pool"));
+        assert!(asks("192.0.2.9").unwrap_err().to_string().contains("another Service"));
+        assert!(asks("192.0.2.8").unwrap_err().to_string().contains("no pool"));
 
         let full = AddressPools::parse(&text(&["192.0.2.9/32"])).unwrap();
-        assert!(allocate_from_pools(&new, &all, &full).unwrap_err().contains("free"));
+        assert!(allocate_from_pools(&new, &all, &full).unwrap_err().to_string().contains("free"));
 
         for bad in [
             "",
@@ -500,11 +516,13 @@ mod tests {
         assert_eq!(get(&six, &of(&["IPv6"], "")).as_deref(), Ok("fd00:7::1"));
         assert_eq!(get(&both, &of(&["IPv4", "IPv6"], "")).as_deref(), Ok("192.0.2.9 fd00:7::1"));
         assert_eq!(get(&six, &of(&["IPv4", "IPv6"], "")).as_deref(), Ok("fd00:7::1"));
-        assert!(get(&six, &of(&["IPv4"], "")).unwrap_err().contains("no pool"));
+        assert!(get(&six, &of(&["IPv4"], "")).unwrap_err().to_string().contains("no pool"));
 
         let requested = of(&["IPv4", "IPv6"], "fd00:7::77");
         assert_eq!(get(&both, &requested).as_deref(), Ok("192.0.2.9 fd00:7::77"));
-        assert!(get(&both, &of(&["IPv4"], "fd00:7::77")).unwrap_err().contains("families"));
+        assert!(
+            get(&both, &of(&["IPv4"], "fd00:7::77")).unwrap_err().to_string().contains("families")
+        );
     }
 
     #[test]

@@ -8,8 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::{Action, Cache, Controller, Key, Plan, Trigger};
+use ipnet::IpNet;
 use jiff::Timestamp;
 use k8s_openapi::api::networking::v1::{IPAddress, ServiceCIDR};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use serde_json::json;
 
 const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
@@ -50,18 +52,20 @@ impl Controller for ServiceCidrController {
         }
 
         let all = cache.list::<ServiceCIDR>();
-        let others: Vec<Cidr> = all
+        let others: Vec<IpNet> = all
             .iter()
             .filter(|other| other.metadata.deletion_timestamp.is_none())
             .flat_map(|other| parsed_cidrs(other))
             .collect();
 
-        let own: Vec<Cidr> = parsed_cidrs(&cidr).collect();
+        let own: Vec<IpNet> = parsed_cidrs(&cidr).collect();
         let addresses = cache.list::<IPAddress>();
         let in_use = addresses
             .iter()
             .filter_map(|address| address.metadata.name.as_deref()?.parse().ok())
-            .any(|ip| own.iter().any(|r| r.contains(ip)) && !others.iter().any(|r| r.contains(ip)));
+            .any(|ip: IpAddr| {
+                own.iter().any(|r| r.contains(&ip)) && !others.iter().any(|r| r.contains(&ip))
+            });
         Some(ServiceCidrState { cidr, in_use })
     }
 
@@ -126,54 +130,29 @@ fn set_ready_condition(
     message: &str,
     now: Timestamp,
 ) -> Option<Action> {
-    let all = cidr.status.as_ref().and_then(|s| s.conditions.clone()).unwrap_or_default();
-    let present = all.iter().find(|c| c.type_ == READY);
+    let mut conditions =
+        cidr.status.as_ref().and_then(|s| s.conditions.clone()).unwrap_or_default();
+    let present = conditions.iter().find(|c| c.type_ == READY);
     if present.is_some_and(|c| c.status == status) {
         return None;
     }
 
-    let mut conditions: Vec<_> =
-        all.iter().filter(|c| c.type_ != READY).map(|c| json!(c)).collect();
-    conditions.push(json!({
-        "type": READY, "status": status, "reason": reason, "message": message,
-        "lastTransitionTime": apimachinery::time::format(now),
-    }));
+    conditions.retain(|c| c.type_ != READY);
+    conditions.push(Condition {
+        type_: READY.to_owned(),
+        status: status.to_owned(),
+        reason: reason.to_owned(),
+        message: message.to_owned(),
+        last_transition_time: Time(now),
+        observed_generation: None,
+    });
 
     Some(Action::status(cidr, json!({"conditions": conditions})))
 }
 
-/// An IPv4 or IPv6 CIDR.
-#[derive(Debug, PartialEq, Eq)]
-struct Cidr {
-    base: IpAddr,
-    prefix: u32,
-}
-
-impl Cidr {
-    fn parse(text: &str) -> Option<Self> {
-        let (base, prefix) = text.split_once('/')?;
-        Some(Self { base: base.parse().ok()?, prefix: prefix.parse().ok()? })
-    }
-
-    fn contains(&self, ip: IpAddr) -> bool {
-        let (one, other, bits) = match (self.base, ip) {
-            (IpAddr::V4(one), IpAddr::V4(other)) => {
-                (u128::from(u32::from(one)), u128::from(u32::from(other)), 32)
-            }
-            (IpAddr::V6(one), IpAddr::V6(other)) => (u128::from(one), u128::from(other), 128),
-            _ => return false,
-        };
-
-        let host_bits = bits - self.prefix.min(bits);
-
-        // Shifting a `u128` by 128 bits overflows.
-        host_bits == 128 || one >> host_bits == other >> host_bits
-    }
-}
-
-fn parsed_cidrs(cidr: &ServiceCIDR) -> impl Iterator<Item = Cidr> {
+fn parsed_cidrs(cidr: &ServiceCIDR) -> impl Iterator<Item = IpNet> {
     let texts = cidr.spec.iter().flat_map(|spec| spec.cidrs.iter().flatten());
-    texts.filter_map(|text| Cidr::parse(text))
+    texts.filter_map(|text| text.parse().ok())
 }
 
 #[cfg(test)]
@@ -239,8 +218,10 @@ mod tests {
             ("::/0", "fd00::1", true),
             ("10.1.0.0/24", "fd00::1", false),
         ] {
-            let range = Cidr::parse(range).unwrap();
-            assert_eq!(range.contains(ip.parse().unwrap()), wanted, "{range:?} {ip}");
+            let service_cidr = cidr(json!({"spec": {"cidrs": [range]}}));
+            let ip: IpAddr = ip.parse().unwrap();
+            let covered = parsed_cidrs(&service_cidr).any(|cidr| cidr.contains(&ip));
+            assert_eq!(covered, wanted, "{range} {ip}");
         }
     }
 }

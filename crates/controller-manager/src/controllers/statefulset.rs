@@ -4,6 +4,7 @@
 //! Upstream: `pkg/controller/statefulset`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,9 +20,11 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::{Value, json};
 
 use crate::creation_limits::{CreationBatch, PendingPodLimit, slow_start_pods};
-use crate::history::{self, REVISION_HASH_LABEL, UpdateRevision, pod_revision_hash};
+use crate::history::{
+    self, REVISION_HASH_LABEL, SyncedRevisions, UpdateRevision, pod_revision_hash,
+};
 use crate::pod_control::{
-    claim_objects, is_controlled, is_ready, is_terminal, metadata_from_template,
+    ClaimedObjects, claim_objects, is_controlled, is_ready, is_terminal, metadata_from_template,
     potential_adopters, scaled_int_or_percent, seconds_until_available, selects_object,
 };
 
@@ -133,14 +136,15 @@ impl Controller for StatefulSetController {
     fn reconcile(state: &StatefulSetState, now: Timestamp) -> Plan {
         let set = &*state.set;
         let Some(spec) = &set.spec else { return Plan::new() };
-        let (plan, _) =
-            claim_objects(Plan::new(), set, selector(set), &[], &state.orphaned_revisions);
+        let plan =
+            claim_objects(Plan::new(), set, selector(set), &[], &state.orphaned_revisions).plan;
 
         if !plan.is_empty() {
             return plan;
         }
 
-        let (plan, owned) = claim_objects(plan, set, selector(set), &state.owned, &state.orphans);
+        let ClaimedObjects { plan, owned } =
+            claim_objects(plan, set, selector(set), &state.owned, &state.orphans);
 
         // Wait until adoption completes, or the pods would be created again.
         if !plan.is_empty() {
@@ -149,9 +153,10 @@ impl Controller for StatefulSetController {
 
         let status = set.status.clone().unwrap_or_default();
         let is_name_taken = |name: &str| state.other_revision_names.contains(name);
-        let (plan, newest) = if set.metadata.deletion_timestamp.is_some() {
+        let SyncedRevisions { plan, newest } = if set.metadata.deletion_timestamp.is_some() {
             let update = status.update_revision.clone().unwrap_or_default();
-            (plan, Some(UpdateRevision { name: update, hash: String::new() }))
+            let newest = Some(UpdateRevision { name: update, hash: String::new() });
+            SyncedRevisions { plan, newest }
         } else {
             let collisions = status.collision_count;
             history::sync_revisions(
@@ -189,8 +194,8 @@ impl Controller for StatefulSetController {
                 .collect(),
             claims: &state.claims,
             claim_names: state.claims.iter().filter_map(|c| c.metadata.name.as_deref()).collect(),
-            current: (&current, &template),
-            update: (&update.name, &spec.template),
+            current: Revision { name: &current, template: &template },
+            update: Revision { name: &update.name, template: &spec.template },
             now,
         };
 
@@ -222,6 +227,13 @@ fn template_names(set: &StatefulSet) -> BTreeSet<&str> {
     templates(set).map(|(name, _)| name).collect()
 }
 
+/// A ControllerRevision from which pods are created.
+#[derive(Clone, Copy)]
+struct Revision<'a> {
+    name: &'a str,
+    template: &'a PodTemplateSpec,
+}
+
 /// The inputs of one StatefulSet reconcile.
 struct StatefulSetSync<'a> {
     set: &'a StatefulSet,
@@ -230,10 +242,8 @@ struct StatefulSetSync<'a> {
     pods_by_ordinal: BTreeMap<i32, &'a Pod>,
     claims: &'a [Arc<PersistentVolumeClaim>],
     claim_names: BTreeSet<&'a str>,
-    /// Name and template of the current revision.
-    current: (&'a str, &'a PodTemplateSpec),
-    /// Name and template of the update revision.
-    update: (&'a str, &'a PodTemplateSpec),
+    current: Revision<'a>,
+    update: Revision<'a>,
     now: Timestamp,
 }
 
@@ -305,22 +315,28 @@ impl<'a> StatefulSetSync<'a> {
     }
 
     /// Returns the revision for a new pod with this ordinal.
-    fn revision(&self, pod_ordinal: i32) -> (&'a str, &'a PodTemplateSpec) {
+    fn revision(&self, pod_ordinal: i32) -> Revision<'a> {
         let old = self.is_rolling_update() && pod_ordinal < self.partition_ordinal();
         if old { self.current } else { self.update }
     }
 
     /// Plans pod and PVC changes: one step with `OrderedReady`, all possible steps with `Parallel`.
     fn update_pods(&self, plan: Plan) -> Plan {
-        let plan = self.sync_claim_owners(plan);
-        let (mut plan, proceed) = self.ensure_replicas(plan);
-        if !proceed {
-            return plan;
-        }
+        let (ControlFlow::Continue(plan) | ControlFlow::Break(plan)) = self.run_steps(plan);
+        plan
+    }
 
-        let (next, proceed) = self.scale_down(plan);
-        plan = next;
-        if proceed && self.is_rolling_update() { self.rolling_update(plan) } else { plan }
+    /// Runs the steps in order. A step returns `Break` if the later ones must wait for it.
+    fn run_steps(&self, plan: Plan) -> ControlFlow<Plan, Plan> {
+        let plan = self.sync_claim_owners(plan);
+        let plan = self.ensure_replicas(plan)?;
+        let plan = self.scale_down(plan)?;
+
+        ControlFlow::Continue(if self.is_rolling_update() {
+            self.rolling_update(plan)
+        } else {
+            plan
+        })
     }
 
     fn delete_pod(&self, plan: Plan, pod: &Pod) -> Plan {
@@ -333,8 +349,8 @@ impl<'a> StatefulSetSync<'a> {
         )
     }
 
-    /// Creates missing pods and replaces terminal ones. Returns `false` if later steps must wait.
-    fn ensure_replicas(&self, mut plan: Plan) -> (Plan, bool) {
+    /// Creates missing pods and replaces terminal ones. Returns `Break` if later steps must wait.
+    fn ensure_replicas(&self, mut plan: Plan) -> ControlFlow<Plan, Plan> {
         let missing = self.desired_ordinals().filter(|ordinal| self.pod(*ordinal).is_none());
         let mut missing: Vec<i32> = missing.take(slow_start_pods(self.pods.len())).collect();
 
@@ -352,7 +368,7 @@ impl<'a> StatefulSetSync<'a> {
             let Some(pod) = self.pod(pod_ordinal) else {
                 plan = self.create_pod(plan, pod_ordinal, &mut batch);
                 if self.is_ordered() {
-                    return (plan, false);
+                    return ControlFlow::Break(plan);
                 }
                 continue;
             };
@@ -361,7 +377,7 @@ impl<'a> StatefulSetSync<'a> {
             if is_terminal(pod) && !terminating {
                 plan = self.delete_pod(plan, pod);
                 if self.is_ordered() {
-                    return (plan, false);
+                    return ControlFlow::Break(plan);
                 }
                 continue;
             }
@@ -388,22 +404,25 @@ impl<'a> StatefulSetSync<'a> {
             match self.seconds_until_available(pod) {
                 Some(0) => {}
                 Some(wait) => {
-                    return (plan.requeue_after(Duration::from_secs(wait.unsigned_abs())), false);
+                    let wait = Duration::from_secs(wait.unsigned_abs());
+                    return ControlFlow::Break(plan.requeue_after(wait));
                 }
                 None => {
                     // Delete an unready pod of an abandoned revision, which would block a rollback.
                     // An unready pod of the current revision blocks the rollout, as it does
                     // upstream.
                     let stale = self.is_rolling_update()
-                        && pod_revision_hash(pod) != self.current.0
+                        && pod_revision_hash(pod) != self.current.name
                         && !terminating
                         && pod_ordinal >= self.partition_ordinal()
-                        && pod_revision_hash(pod) != self.update.0;
-                    return (if stale { self.delete_pod(plan, pod) } else { plan }, false);
+                        && pod_revision_hash(pod) != self.update.name;
+                    let plan = if stale { self.delete_pod(plan, pod) } else { plan };
+                    return ControlFlow::Break(plan);
                 }
             }
         }
-        (plan, true)
+
+        ControlFlow::Continue(plan)
     }
 
     /// Creates as many of a pod's missing claims as fit into `batch`.
@@ -472,7 +491,7 @@ impl<'a> StatefulSetSync<'a> {
     }
 
     fn new_pod(&self, pod_ordinal: i32) -> Pod {
-        let (revision, template) = self.revision(pod_ordinal);
+        let Revision { name: revision, template } = self.revision(pod_ordinal);
         let template = template.clone();
         let name = format!("{}-{pod_ordinal}", self.name());
         let mut metadata = metadata_from_template(template.metadata);
@@ -511,8 +530,8 @@ impl<'a> StatefulSetSync<'a> {
         Pod { metadata, spec: Some(spec), status: None }
     }
 
-    /// Deletes surplus pods, highest ordinal first. Returns `false` if later steps must wait.
-    fn scale_down(&self, mut plan: Plan) -> (Plan, bool) {
+    /// Deletes surplus pods, highest ordinal first. Returns `Break` if later steps must wait.
+    fn scale_down(&self, mut plan: Plan) -> ControlFlow<Plan, Plan> {
         let desired = self.desired_ordinals();
         let mut extra: Vec<(i32, &Pod)> = self
             .pods
@@ -533,23 +552,23 @@ impl<'a> StatefulSetSync<'a> {
         for (_, pod) in extra {
             if pod.metadata.deletion_timestamp.is_some() {
                 if self.is_ordered() {
-                    return (plan, false);
+                    return ControlFlow::Break(plan);
                 }
                 continue;
             }
 
             let first = first_unhealthy == pod.metadata.uid.as_deref();
             if self.is_ordered() && is_unhealthy(pod) && !first {
-                return (plan, false);
+                return ControlFlow::Break(plan);
             }
 
             plan = self.delete_pod(plan, pod);
             if self.is_ordered() {
-                return (plan, false);
+                return ControlFlow::Break(plan);
             }
         }
 
-        (plan, true)
+        ControlFlow::Continue(plan)
     }
 
     /// Deletes outdated pods, highest ordinal first, within `maxUnavailable`.
@@ -564,7 +583,8 @@ impl<'a> StatefulSetSync<'a> {
         for (_, pod) in
             self.desired_pods().rev().take_while(|(ordinal, _)| *ordinal >= first_updated)
         {
-            if pod_revision_hash(pod) == self.update.0 || pod.metadata.deletion_timestamp.is_some()
+            if pod_revision_hash(pod) == self.update.name
+                || pod.metadata.deletion_timestamp.is_some()
             {
                 continue;
             }

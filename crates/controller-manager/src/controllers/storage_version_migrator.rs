@@ -13,6 +13,9 @@ use client::plan::Op;
 use client::{Action, Client, Error, Executor, Key, Kind, Patch, Plan};
 use daemon::{Backoff, Context};
 use jiff::Timestamp;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta, Time};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -26,13 +29,69 @@ const CRD_PROPAGATION_DELAY: Duration = Duration::from_secs(1);
 const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
+/// The fields of a StorageVersionMigration that the migrator reads. A CRD serves the resource, so
+/// every field is optional.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Migration {
+    metadata: ObjectMeta,
+    spec: MigrationSpec,
+    status: MigrationStatus,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct MigrationSpec {
+    resource: GroupResource,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct GroupResource {
+    group: String,
+    resource: String,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct MigrationStatus {
+    conditions: Vec<MigrationCondition>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct MigrationCondition {
+    #[serde(rename = "type")]
+    type_: String,
+    status: String,
+}
+
+/// The fields of a CustomResourceDefinition that the migrator reads.
+#[derive(Debug, Deserialize)]
+struct Crd {
+    metadata: ObjectMeta,
+    spec: CrdSpec,
+}
+
+#[derive(Debug, Deserialize)]
+struct CrdSpec {
+    versions: Vec<CrdVersion>,
+}
+
+#[derive(Debug, Deserialize)]
+struct CrdVersion {
+    name: String,
+    #[serde(default)]
+    storage: bool,
+}
+
 /// The progress of a migration.
 #[derive(Debug)]
 enum Progress {
     Started,
-    /// All objects were rewritten. Holds the CRD as it was before the first write, or null for a
+    /// All objects were rewritten. Holds the CRD as it was before the first write, or `None` for a
     /// built-in resource.
-    Rewritten(Value),
+    Rewritten(Option<Box<Crd>>),
     /// The migration failed permanently, with this message.
     Failed(String),
 }
@@ -71,14 +130,14 @@ async fn migrate_all(client: &Client, executor: &Executor, ctx: &Context) -> Res
 
     let mut failure = None;
     for object in all {
-        let migration = decode(&object)?;
+        let migration: Migration = decode(&object)?;
         if is_finished(&migration) {
             continue;
         }
 
         let started =
             executor.run(reconcile(&migration, &Progress::Started, ctx.clock.now())).await;
-        let error = match rewrite_objects(client, &migration["spec"]["resource"]).await {
+        let error = match rewrite_objects(client, &migration.spec.resource).await {
             Ok(progress) => {
                 executor.run(reconcile(&migration, &progress, ctx.clock.now())).await.error
             }
@@ -91,12 +150,16 @@ async fn migrate_all(client: &Client, executor: &Executor, ctx: &Context) -> Res
 }
 
 /// Sends an empty patch to each object, serially to limit the load on the cluster.
-async fn rewrite_objects(client: &Client, target: &Value) -> Result<Progress, Error> {
-    let group = text(&target["group"]);
-    let resource = text(&target["resource"]);
+async fn rewrite_objects(client: &Client, target: &GroupResource) -> Result<Progress, Error> {
+    let GroupResource { group, resource } = target;
     let crd = match client.get_raw(&crd_resource(), "", &format!("{resource}.{group}")).await {
-        Err(error) if error.is_not_found() => Value::Null,
-        found => decode(&found?)?,
+        Err(error) if error.is_not_found() => None,
+        found => {
+            let object = found?;
+            let mut crd: Box<Crd> = decode(&object)?;
+            crd.metadata.resource_version = Some(object.revision.to_string());
+            Some(crd)
+        }
     };
     tokio::time::sleep(CRD_PROPAGATION_DELAY).await;
 
@@ -120,7 +183,7 @@ async fn rewrite_objects(client: &Client, target: &Value) -> Result<Progress, Er
 }
 
 /// Plans the status updates for a migration's progress.
-fn reconcile(migration: &Value, progress: &Progress, now: Timestamp) -> Plan {
+fn reconcile(migration: &Migration, progress: &Progress, now: Timestamp) -> Plan {
     let (kind, reason, message) = match progress {
         Progress::Started => ("Running", "StorageVersionMigrationInProgress", ""),
         Progress::Rewritten(_) => ("Succeeded", "StorageVersionMigrationSucceeded", ""),
@@ -131,44 +194,44 @@ fn reconcile(migration: &Value, progress: &Progress, now: Timestamp) -> Plan {
         return Plan::new();
     }
 
-    let at = apimachinery::time::format(now).to_string();
-    let condition = |kind: &str, status: &str| json!({"type": kind, "status": status, "reason": reason, "message": message, "lastTransitionTime": at});
+    let condition = |kind: &str, status: &str| Condition {
+        type_: kind.to_owned(),
+        status: status.to_owned(),
+        reason: reason.to_owned(),
+        message: message.to_owned(),
+        last_transition_time: Time(now),
+        observed_generation: None,
+    };
     let mut conditions = vec![condition(kind, "True")];
     conditions.extend((kind != "Running").then(|| condition("Running", "False")));
 
-    let trimmed =
-        if let Progress::Rewritten(crd) = progress { trim_stored_versions(crd) } else { None };
-    Plan::new().push_optional(trimmed).push(patch_status(
-        migration_resource(),
-        migration,
-        "uid",
-        json!({"conditions": conditions}),
-    ))
+    let trimmed = match progress {
+        Progress::Rewritten(Some(crd)) => trim_stored_versions(crd),
+        _ => None,
+    };
+    let meta = &migration.metadata;
+    let patch = json!({"metadata": {"uid": meta.uid}, "status": {"conditions": conditions}});
+    Plan::new().push_optional(trimmed).push(patch_status(migration_resource(), meta, patch))
 }
 
 /// Reduces the CRD's `storedVersions` to the storage version. If the CRD changed during the
 /// migration, the patch conflicts and the migration restarts.
-fn trim_stored_versions(crd: &Value) -> Option<Action> {
-    let stored = crd["spec"]["versions"].as_array()?.iter().find(|v| v["storage"] == true)?;
-    Some(patch_status(
-        crd_resource(),
-        crd,
-        "resourceVersion",
-        json!({"storedVersions": [stored["name"]]}),
-    ))
+fn trim_stored_versions(crd: &Crd) -> Option<Action> {
+    let stored = crd.spec.versions.iter().find(|version| version.storage)?;
+    let patch = json!({
+        "metadata": {"resourceVersion": crd.metadata.resource_version},
+        "status": {"storedVersions": [stored.name]},
+    });
+    Some(patch_status(crd_resource(), &crd.metadata, patch))
 }
 
-/// Patches the status of `object`, using the metadata field `precondition` as a precondition.
-fn patch_status(kind: Kind, object: &Value, precondition: &str, status: Value) -> Action {
-    let meta = &object["metadata"];
-    let patch =
-        Patch::Merge(json!({"metadata": {precondition: meta[precondition]}, "status": status}));
-
+/// Applies a merge patch to the status subresource of a cluster-scoped object.
+fn patch_status(kind: Kind, meta: &ObjectMeta, patch: Value) -> Action {
     Action::from(Op::Patch {
         kind,
-        key: Key::new("", text(&meta["name"])),
+        key: Key::from_meta(meta),
         subresource: "status".into(),
-        patch,
+        patch: Patch::Merge(patch),
     })
 }
 
@@ -180,24 +243,16 @@ fn find_served_resource(rows: Vec<pb::ResourceKind>, group: &str, resource: &str
     Some(Kind { group: found.group, version: found.version, resource: found.resource })
 }
 
-fn is_finished(migration: &Value) -> bool {
+fn is_finished(migration: &Migration) -> bool {
     has_condition(migration, "Succeeded") || has_condition(migration, "Failed")
 }
 
-fn has_condition(migration: &Value, condition: &str) -> bool {
-    let mut all = migration["status"]["conditions"].as_array().into_iter().flatten();
-    all.any(|c| c["type"] == condition && c["status"] == "True")
+fn has_condition(migration: &Migration, condition: &str) -> bool {
+    migration.status.conditions.iter().any(|c| c.type_ == condition && c.status == "True")
 }
 
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
-}
-
-fn decode(object: &pb::Object) -> Result<Value, Error> {
-    let mut value: Value =
-        serde_json::from_slice(&object.json).map_err(|e| Error::Codec(e.to_string()))?;
-    value["metadata"]["resourceVersion"] = object.revision.to_string().into();
-    Ok(value)
+fn decode<T: DeserializeOwned>(object: &pb::Object) -> Result<T, Error> {
+    serde_json::from_slice(&object.json).map_err(|error| Error::Codec(error.to_string()))
 }
 
 fn migration_resource() -> Kind {
@@ -220,13 +275,17 @@ fn crd_resource() -> Kind {
 mod tests {
     use super::*;
 
+    fn has_condition(migration: &Value, condition: &str) -> bool {
+        super::has_condition(&Migration::deserialize(migration).unwrap(), condition)
+    }
+
     fn patches(migration: &Value, progress: &Progress) -> Vec<Value> {
         let patch = |action: Action| match action.op {
             Op::Patch { patch: Patch::Merge(patch), .. } => patch,
             other => panic!("{other:?}"),
         };
 
-        reconcile(migration, progress, Timestamp::UNIX_EPOCH)
+        reconcile(&Migration::deserialize(migration).unwrap(), progress, Timestamp::UNIX_EPOCH)
             .actions
             .into_iter()
             .map(patch)
@@ -237,7 +296,7 @@ mod tests {
     fn stored_versions_are_trimmed_before_success() {
         let versions = json!([{"name": "v1", "storage": false}, {"name": "v2", "storage": true}]);
         let crd = json!({"metadata": {"resourceVersion": "7"}, "spec": {"versions": versions}});
-        let all = patches(&json!({}), &Progress::Rewritten(crd));
+        let all = patches(&json!({}), &Progress::Rewritten(serde_json::from_value(crd).unwrap()));
 
         assert_eq!(
             all[0],
@@ -258,7 +317,7 @@ mod tests {
     proptest::proptest! {
         #[test]
         fn migration_converges_and_keeps_first_outcome(steps in proptest::array::uniform6(0..3_usize)) {
-            let all = [Progress::Started, Progress::Rewritten(Value::Null), Progress::Failed(String::new())];
+            let all = [Progress::Started, Progress::Rewritten(None), Progress::Failed(String::new())];
             let (mut migration, mut state) = (json!({}), 0);
             for step in steps {
                 migration = patches(&migration, &all[step]).pop().unwrap_or(migration);

@@ -42,7 +42,7 @@ impl Controller for TaintEvictionController {
         Trigger::own_if("Pod", |_| false),
         Trigger::keys("Pod", |cache, changed| {
             let node = changed.new_as::<Pod>().map_or("", node_name_of);
-            let is_unhealthy = cache.count_by_index::<Node>("troubled", node) > 0;
+            let is_unhealthy = cache.count_by_index::<Node>("unhealthy", node) > 0;
             Vec::from_iter(is_unhealthy.then(|| changed.key.clone()))
         }),
         Trigger::keys("Node", |cache, changed| {
@@ -64,7 +64,7 @@ impl Controller for TaintEvictionController {
     fn observe(cache: &Cache, key: &Key) -> Option<TaintEvictionState> {
         let pod = cache.get_by_key::<Pod>(key)?;
         let node =
-            cache.by_index::<Node>("troubled", pod.spec.as_ref()?.node_name.as_deref()?).pop()?;
+            cache.by_index::<Node>("unhealthy", pod.spec.as_ref()?.node_name.as_deref()?).pop()?;
         let taints = timed_no_execute_taints(&node);
         Some(TaintEvictionState { pod, node, taints })
     }
@@ -77,7 +77,7 @@ impl Controller for TaintEvictionController {
         if ready_status(node) == "Unknown"
             && condition(pod, "Ready").is_some_and(|c| c.status == "True")
         {
-            let at = now.strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
+            let at = apimachinery::time::format(now);
             let change = json!({"status": {"conditions": [
                 {"type": "Ready", "status": "False", "lastTransitionTime": at}
             ]}});

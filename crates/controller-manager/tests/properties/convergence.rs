@@ -37,7 +37,7 @@ pub(crate) fn converge(
     work: &WorkItem,
     invariant: fn(&SimulatedCluster),
 ) {
-    let name = CONTROLLERS[work.0].name;
+    let name = CONTROLLERS[work.0].controller.name;
     let key = &work.1;
     let mut states = Vec::<Value>::new();
     let mut rounds = Vec::new();

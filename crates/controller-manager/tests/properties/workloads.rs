@@ -184,7 +184,7 @@ fn job_runs_remaining_completions_and_releases_finalizers() {
     for mode in ["NonIndexed", "Indexed"] {
         let job = json!({"template": job_template(), "manualSelector": true, "completions": 3, "backoffLimit": 2, "completionMode": mode});
         ControllerProperty {
-            controllers: &["job", "job-stray-pods"],
+            controllers: &["job", "job-orphaned-pods"],
             objects: vec![("jobs/x", set(job)), ("pods/stray", stray.clone())],
             changes: specs("jobs/x", json!([{"parallelism": 1}, {"parallelism": 2}, {"suspend": true}, {"suspend": false}])),
             invariant: |world| assert!(active_pods(world).len() <= 2),

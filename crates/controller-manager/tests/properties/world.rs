@@ -11,8 +11,8 @@ use apimachinery::patch;
 use apimachinery::value::Value as Tree;
 use client::plan::Op;
 use client::{Cache, Client, Key, Patch, Plan};
-use controller_manager::CONTROLLERS;
 use controller_manager::controllers::node_lifecycle::NodeHealthTracker;
+use controller_manager::{CONTROLLERS, ControllerDescriptor};
 use daemon::Clock;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -56,7 +56,7 @@ impl SimulatedCluster {
         NodeHealthTracker::start(&cache, &clock);
 
         let queue = Arc::<Mutex<BTreeSet<WorkItem>>>::default();
-        for (number, controller) in CONTROLLERS.iter().enumerate() {
+        for (number, ControllerDescriptor { controller, .. }) in CONTROLLERS.iter().enumerate() {
             let queue = queue.clone();
             controller
                 .add_event_handlers(&cache, move |_, key| queue.lock().extend([(number, key)]));
@@ -196,7 +196,7 @@ impl SimulatedCluster {
     }
 
     pub(crate) fn plan(&self, (number, key): &WorkItem) -> Plan {
-        (CONTROLLERS[*number].reconcile)(&self.cache, key, None, self.clock.now())
+        (CONTROLLERS[*number].controller.reconcile)(&self.cache, key, None, self.clock.now())
             .unwrap_or_default()
     }
 
@@ -214,7 +214,7 @@ impl SimulatedCluster {
 
     /// Executes a plan, simulating a crash after `actions_max` actions.
     pub(crate) fn execute_plan(&mut self, work: &WorkItem, plan: Plan, actions_max: usize) {
-        let controller = &CONTROLLERS[work.0];
+        let controller = &CONTROLLERS[work.0].controller;
         self.delayed
             .extend(plan.requeue_after.map(|wait| (self.clock.monotonic() + wait, work.clone())));
 
@@ -296,7 +296,7 @@ impl SimulatedCluster {
 
     /// Returns the writes that controllers would make if woken. Any entry is a missed wakeup.
     pub(crate) fn pending_writes(&self) -> Vec<(&str, Op)> {
-        let all = CONTROLLERS.iter().flat_map(|controller| {
+        let all = CONTROLLERS.iter().flat_map(|ControllerDescriptor { controller, .. }| {
             let plan = |key| (controller.reconcile)(&self.cache, &key, None, self.clock.now());
             let plans = controller.keys(&self.cache).into_iter().filter_map(plan);
             plans.flat_map(|plan| plan.actions).map(|action| (controller.name, action.op))

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use auth::cert_dir::API_HOSTS;
 use auth::serving_names::{CONFIG_MAP_NAME, CONFIG_MAP_NAMESPACE};
+use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Node, Service};
 
 use super::Verdict;
@@ -228,14 +229,7 @@ fn external_addresses(service: &Service) -> Vec<&String> {
 }
 
 fn cidr_contains(cidr: &str, address: IpAddr) -> bool {
-    let Some((base, prefix_length)) = cidr.split_once('/') else { return false };
-    let common_bits = match (base.parse(), address) {
-        (Ok(IpAddr::V4(a)), IpAddr::V4(b)) => (a.to_bits() ^ b.to_bits()).leading_zeros(),
-        (Ok(IpAddr::V6(a)), IpAddr::V6(b)) => (a.to_bits() ^ b.to_bits()).leading_zeros(),
-        _ => return false,
-    };
-
-    prefix_length.parse().is_ok_and(|length: u32| common_bits >= length)
+    cidr.parse::<IpNet>().is_ok_and(|cidr| cidr.contains(&address))
 }
 
 #[cfg(test)]

@@ -179,12 +179,13 @@ fn set_available_condition(
     available_replicas: i32,
 ) {
     let spec = state.deployment.spec.clone().unwrap_or_default();
-    let (status, reason, has) =
-        if available_replicas >= spec.replicas.unwrap_or(1) - resolve_fenceposts(&spec).1 {
-            ("True", "MinimumReplicasAvailable", "has")
-        } else {
-            ("False", "MinimumReplicasUnavailable", "does not have")
-        };
+    let (status, reason, has) = if available_replicas
+        >= spec.replicas.unwrap_or(1) - resolve_fenceposts(&spec).max_unavailable
+    {
+        ("True", "MinimumReplicasAvailable", "has")
+    } else {
+        ("False", "MinimumReplicasUnavailable", "does not have")
+    };
     conditions.set(AVAILABLE, status, reason, format!("Deployment {has} minimum availability."));
 }
 

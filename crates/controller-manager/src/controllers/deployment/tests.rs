@@ -156,7 +156,7 @@ fn surge_rounds_up_and_unavailable_rounds_down() {
     let rolling = spec.strategy.as_mut().unwrap().rolling_update.as_mut().unwrap();
     rolling.max_surge = Some(IntOrString::String("25%".into()));
     rolling.max_unavailable = Some(IntOrString::String("25%".into()));
-    assert_eq!(resolve_fenceposts(&spec), (3, 2));
+    assert_eq!(resolve_fenceposts(&spec), RollingUpdateLimits { max_surge: 3, max_unavailable: 2 });
 }
 
 #[test]

@@ -6,6 +6,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use client::{Client, Key, Kind};
+use k8s_openapi::api::autoscaling::v1::Scale;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -17,10 +18,18 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of cached scales. The cache is cleared when it is full.
 const MAX_CACHED_SCALES: usize = 10_000;
 
+/// An object whose scale is needed.
+#[derive(Debug)]
+struct ScaleTarget {
+    group: String,
+    kind: String,
+    key: Key,
+}
+
 #[derive(Debug, Default)]
 struct ScaleCache {
-    /// Lookups for the next poll: group, kind and key, by owner UID.
-    pending: Mutex<BTreeMap<String, (String, String, Key)>>,
+    /// Lookups for the next poll, by owner UID.
+    pending: Mutex<BTreeMap<String, ScaleTarget>>,
     /// Replica counts by owner UID. `None` if the owner has no readable scale.
     replicas: Mutex<HashMap<String, Option<i32>>>,
     wakeup: Notify,
@@ -32,7 +41,11 @@ static SCALES: LazyLock<ScaleCache> = LazyLock::new(ScaleCache::default);
 /// refresh.
 pub(super) fn lookup_scale(owner: &OwnerReference, namespace: &str) -> Option<Option<i32>> {
     let group = owner.api_version.split_once('/').map_or("", |(group, _)| group).to_owned();
-    let target = (group, owner.kind.clone(), Key::new(namespace, owner.name.as_str()));
+    let target = ScaleTarget {
+        group,
+        kind: owner.kind.clone(),
+        key: Key::new(namespace, owner.name.as_str()),
+    };
     SCALES.pending.lock().insert(owner.uid.clone(), target);
     SCALES.wakeup.notify_one();
     SCALES.replicas.lock().get(&owner.uid).copied()
@@ -60,7 +73,7 @@ pub async fn run(client: Client, leading: CancellationToken) {
 async fn fetch_pending_scales(client: &Client) -> Result<(), client::Error> {
     let pending = std::mem::take(&mut *SCALES.pending.lock());
     let rows = client.resources().await?;
-    for (uid, (group, kind, key)) in pending {
+    for (uid, ScaleTarget { group, kind, key }) in pending {
         let row = rows.iter().filter(|row| row.kind == kind).filter_map(|row| row.resource.clone());
         let row = row.into_iter().find(|resource| resource.group == group);
         let count = match row {
@@ -68,12 +81,9 @@ async fn fetch_pending_scales(client: &Client) -> Result<(), client::Error> {
             Some(row) => {
                 let kind = Kind { group: row.group, version: row.version, resource: row.resource };
                 match client.get_scale(&kind, &key).await {
-                    Ok(scale) => {
-                        let scale =
-                            apimachinery::codec::json::parse(&scale.json).unwrap_or_default();
-                        let wanted = scale.int_at(&["spec", "replicas"]).unwrap_or(0);
-                        i32::try_from(wanted).ok()
-                    }
+                    Ok(object) => serde_json::from_slice::<Scale>(&object.json)
+                        .ok()
+                        .map(|scale| scale.spec.and_then(|spec| spec.replicas).unwrap_or(0)),
                     Err(client::Error::Api { .. }) => None,
                     Err(error) => return Err(error),
                 }

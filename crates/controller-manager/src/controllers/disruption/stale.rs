@@ -49,7 +49,7 @@ impl Controller for StalePodDisruptionController {
             return Plan::new().requeue_after(STALE_AFTER - since);
         }
 
-        let at = now.strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
+        let at = apimachinery::time::format(now);
         let change = json!({"status": {"conditions": [{
             "type": "DisruptionTarget",
             "status": "False",

@@ -82,11 +82,11 @@ pub(crate) fn index_auto_topology(service: &Service) -> Vec<String> {
 pub(super) fn cpu_by_zone(cache: &Cache, service: &Service) -> BTreeMap<String, i64> {
     let mut zones = BTreeMap::new();
     if hint_mode(service) == HintMode::Auto {
-        for value in cache.index_values::<Node>("weight") {
+        for value in cache.index_values::<Node>("zone-cpu") {
             if let Some((zone, cpu)) = value.rsplit_once('/')
                 && let Ok(cpu) = cpu.parse::<i64>()
             {
-                let nodes = cache.count_by_index::<Node>("weight", &value) as i64;
+                let nodes = cache.count_by_index::<Node>("zone-cpu", &value) as i64;
                 *zones.entry(zone.to_owned()).or_default() += cpu.saturating_mul(nodes);
             }
         }
@@ -110,7 +110,7 @@ pub(super) fn services_for_node(cache: &Cache, changed: &Delta<'_>) -> Vec<Key> 
     }
 
     cache
-        .by_index::<Service>("shares", "")
+        .by_index::<Service>("auto-topology", "")
         .iter()
         .map(|service| Key::from_meta(&service.metadata))
         .collect()
@@ -264,7 +264,7 @@ mod tests {
         });
 
         let cache = Cache::fake().with_objects::<Node>(
-            client::InformerSpec::all().index("weight", index_by_zone_cpu),
+            client::InformerSpec::all().index("zone-cpu", index_by_zone_cpu),
             nodes.collect(),
         );
 

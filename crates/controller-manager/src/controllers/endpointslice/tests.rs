@@ -14,7 +14,7 @@ fn new_state(pods: Value, slices: Vec<EndpointSlice>) -> EndpointSliceState {
 
     EndpointSliceState {
         service: serde_json::from_value(service).unwrap(),
-        pods: pods.into_iter().map(|pod| (pod, Some(node.clone()))).collect(),
+        pods: pods.into_iter().map(|pod| SelectedPod { pod, node: Some(node.clone()) }).collect(),
         slices: slices.into_iter().map(Arc::new).collect(),
         zones: BTreeMap::new(),
     }

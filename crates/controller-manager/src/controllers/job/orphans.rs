@@ -14,15 +14,22 @@ use super::{JOB_TRACKING_FINALIZER, is_externally_managed, is_finished};
 /// Strategic merge patch directive that removes finalizers.
 const DELETE_FINALIZERS: &str = "$deleteFromPrimitiveList/finalizers";
 
+/// A pod with the tracking finalizer.
+#[derive(Debug)]
+pub struct TrackedPod {
+    pod: Arc<Pod>,
+    /// Whether a controller will still count the pod.
+    counted: bool,
+}
+
 /// Removes the tracking finalizer from orphaned Job pods.
 #[derive(Debug)]
 pub struct OrphanedJobPodController;
 
 impl Controller for OrphanedJobPodController {
-    const NAME: &'static str = "job-stray-pods";
+    const NAME: &'static str = "job-orphaned-pods";
 
-    /// A pod with the tracking finalizer, and whether a controller will still count it.
-    type State = (Arc<Pod>, bool);
+    type State = TrackedPod;
     const TRIGGERS: &'static [Trigger] = &[
         Trigger::own_if("Pod", |changed| changed.latest_as().is_some_and(is_tracked)),
         Trigger::keys("Job", |cache, changed| {
@@ -41,21 +48,21 @@ impl Controller for OrphanedJobPodController {
         let pod = cache.get_by_key::<Pod>(key).filter(|pod| is_tracked(pod))?;
         let mut owners = pod.metadata.owner_references.iter().flatten();
         let Some(owner) = owners.find(|owner| owner.controller == Some(true)) else {
-            return Some((pod, false));
+            return Some(TrackedPod { pod, counted: false });
         };
 
         if owner.kind != "Job" || owner.api_version != "batch/v1" {
             // Another controller may use the finalizer in the same way.
-            return Some((pod, true));
+            return Some(TrackedPod { pod, counted: true });
         }
 
         let job = cache.get::<Job>(&key.namespace, &owner.name);
         let job = job.filter(|job| job.metadata.uid.as_deref() == Some(&owner.uid));
         let counted = job.is_some_and(|job| is_externally_managed(&job) || !is_finished(&job));
-        Some((pod, counted))
+        Some(TrackedPod { pod, counted })
     }
 
-    fn reconcile((pod, counted): &Self::State, _: Timestamp) -> Plan {
+    fn reconcile(TrackedPod { pod, counted }: &Self::State, _: Timestamp) -> Plan {
         // Require the resource version, because a Job may be adopting the pod concurrently.
         let version = &pod.metadata.resource_version;
         let release = || {

@@ -17,8 +17,27 @@ const SCALE_UP_LIMIT_MINIMUM: i64 = 4;
 pub(super) struct ScalingHistory {
     /// The last pod selector reported by the target's scale.
     pub(super) selector: Option<String>,
-    recommendations: Vec<(Duration, i64)>,
-    scale_events: Vec<(Duration, i64)>,
+    recommendations: Vec<Recommendation>,
+    scale_events: Vec<ScaleEvent>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Recommendation {
+    at: Duration,
+    replicas: i64,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct ScaleEvent {
+    at: Duration,
+    /// Negative for a scale-down.
+    replica_change: i64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Direction {
+    Up,
+    Down,
 }
 
 /// The reason and message of an HPA condition.
@@ -32,7 +51,7 @@ const fn condition_reason(reason: &'static str, message: &'static str) -> Condit
     ConditionReason { reason, message }
 }
 
-const DESIRED_WITHIN_RANGE: ConditionReason =
+pub(super) const DESIRED_WITHIN_RANGE: ConditionReason =
     condition_reason("DesiredWithinRange", "the desired count is within the acceptable range");
 const UP_LIMIT: ConditionReason = condition_reason(
     "ScaleUpLimit",
@@ -67,8 +86,15 @@ pub(super) struct NormalizedReplicas {
     pub(super) replicas: i64,
     /// The reason for the `AbleToScale` condition.
     pub(super) able_to_scale: ConditionReason,
-    /// The status and reason of the `ScalingLimited` condition.
-    pub(super) limited: (bool, ConditionReason),
+    /// The limit that changed the count, if any. It is the reason for the `ScalingLimited`
+    /// condition.
+    pub(super) limited_by: Option<ConditionReason>,
+}
+
+/// A replica count after the scaling policies and bounds.
+struct LimitedReplicas {
+    replicas: i64,
+    limited_by: Option<ConditionReason>,
 }
 
 fn default_rules(percent: i32, pods: Option<i32>) -> HPAScalingRules {
@@ -80,10 +106,12 @@ fn default_rules(percent: i32, pods: Option<i32>) -> HPAScalingRules {
 }
 
 /// Returns the scale-up or scale-down rules with defaults applied.
-fn effective_rules(spec: &HorizontalPodAutoscalerSpec, up: bool) -> HPAScalingRules {
-    let given = spec.behavior.as_ref();
-    let given = given.and_then(|b| if up { b.scale_up.clone() } else { b.scale_down.clone() });
-    let mut defaults = if up { default_rules(100, Some(4)) } else { default_rules(100, None) };
+fn effective_rules(spec: &HorizontalPodAutoscalerSpec, direction: Direction) -> HPAScalingRules {
+    let behavior = spec.behavior.as_ref();
+    let (given, mut defaults) = match direction {
+        Direction::Up => (behavior.and_then(|b| b.scale_up.clone()), default_rules(100, Some(4))),
+        Direction::Down => (behavior.and_then(|b| b.scale_down.clone()), default_rules(100, None)),
+    };
 
     if let Some(given) = given {
         defaults.policies = given.policies.filter(|p| !p.is_empty()).or(defaults.policies);
@@ -94,9 +122,12 @@ fn effective_rules(spec: &HorizontalPodAutoscalerSpec, up: bool) -> HPAScalingRu
     defaults
 }
 
-fn stabilization_window(spec: &HorizontalPodAutoscalerSpec, up: bool) -> Duration {
-    let given = effective_rules(spec, up).stabilization_window_seconds;
-    let defaults = if up { Duration::ZERO } else { DEFAULT_DOWNSCALE_WINDOW };
+fn stabilization_window(spec: &HorizontalPodAutoscalerSpec, direction: Direction) -> Duration {
+    let given = effective_rules(spec, direction).stabilization_window_seconds;
+    let defaults = match direction {
+        Direction::Up => Duration::ZERO,
+        Direction::Down => DEFAULT_DOWNSCALE_WINDOW,
+    };
     given.map_or(defaults, |s| Duration::from_secs(u64::try_from(s).unwrap_or(0)))
 }
 
@@ -109,23 +140,24 @@ impl ScalingHistory {
         proposed: i64,
         now: Duration,
     ) -> NormalizedReplicas {
-        let up = stabilization_window(spec, true);
-        let down = stabilization_window(spec, false);
+        let up = stabilization_window(spec, Direction::Up);
+        let down = stabilization_window(spec, Direction::Down);
         if self.recommendations.is_empty() {
             // Seed an empty history with the current count, so that a restart does not cause an
             // immediate scale-down.
-            self.recommendations.push((now, current));
+            self.recommendations.push(Recommendation { at: now, replicas: current });
         }
 
-        self.recommendations.push((now, proposed));
-        self.recommendations
-            .retain(|(at, _)| now.saturating_sub(*at) < up.max(down).max(Duration::from_secs(1)));
+        self.recommendations.push(Recommendation { at: now, replicas: proposed });
+        self.recommendations.retain(|entry| {
+            now.saturating_sub(entry.at) < up.max(down).max(Duration::from_secs(1))
+        });
 
         let within = |window: Duration| {
             self.recommendations
                 .iter()
-                .filter(move |(at, _)| now.saturating_sub(*at) < window)
-                .map(|(_, n)| *n)
+                .filter(move |entry| now.saturating_sub(entry.at) < window)
+                .map(|entry| entry.replicas)
         };
 
         let lowest = within(up).fold(proposed, i64::min);
@@ -138,22 +170,23 @@ impl ScalingHistory {
             std::cmp::Ordering::Equal => READY,
         };
 
-        let (replicas, limited) = self.apply_limits(spec, current, stabilized, now);
-        NormalizedReplicas { replicas, able_to_scale, limited }
+        let LimitedReplicas { replicas, limited_by } =
+            self.apply_limits(spec, current, stabilized, now);
+        NormalizedReplicas { replicas, able_to_scale, limited_by }
     }
 
     /// Records a change of the replica count.
     pub(super) fn record_scale_event(&mut self, from: i64, to: i64, now: Duration) {
-        self.scale_events.push((now, to - from));
+        self.scale_events.push(ScaleEvent { at: now, replica_change: to - from });
         // A policy's `periodSeconds` is at most 1800.
-        self.scale_events.retain(|(at, _)| now.saturating_sub(*at) < Duration::from_secs(1800));
+        self.scale_events.retain(|entry| now.saturating_sub(entry.at) < Duration::from_secs(1800));
     }
 
     /// Returns the net replica change during the last `period_s` seconds.
     fn replica_change_in_period(&self, period_s: i32, now: Duration) -> i64 {
         let period = Duration::from_secs(u64::try_from(period_s).unwrap_or(0));
-        let recent = self.scale_events.iter().filter(|(at, _)| now.saturating_sub(*at) < period);
-        recent.map(|(_, step)| step).sum()
+        let recent = self.scale_events.iter().filter(|entry| now.saturating_sub(entry.at) < period);
+        recent.map(|entry| entry.replica_change).sum()
     }
 
     /// Returns the furthest replica count that the policies allow in one direction.
@@ -161,15 +194,16 @@ impl ScalingHistory {
         &self,
         spec: &HorizontalPodAutoscalerSpec,
         current: i64,
-        up: bool,
+        direction: Direction,
         now: Duration,
     ) -> i64 {
+        let up = direction == Direction::Up;
         if spec.behavior.is_none() {
             // Without `spec.behavior`, a scale-up at most doubles and a scale-down is unlimited.
             return if up { (current * 2).max(SCALE_UP_LIMIT_MINIMUM) } else { 0 };
         }
 
-        let rules = effective_rules(spec, up);
+        let rules = effective_rules(spec, direction);
         let select = rules.select_policy.as_deref().unwrap_or("Max");
         if select == "Disabled" {
             return current;
@@ -180,13 +214,15 @@ impl ScalingHistory {
                 current - self.replica_change_in_period(policy.period_seconds, now);
             let value = i64::from(policy.value);
 
-            match (policy.type_.as_str(), up) {
-                ("Pods", true) => period_start_replicas + value,
-                ("Pods", false) => period_start_replicas - value,
-                (_, true) => {
+            match (policy.type_.as_str(), direction) {
+                ("Pods", Direction::Up) => period_start_replicas + value,
+                ("Pods", Direction::Down) => period_start_replicas - value,
+                (_, Direction::Up) => {
                     (period_start_replicas as f64 * (1.0 + value as f64 / 100.0)).ceil() as i64
                 }
-                (_, false) => (period_start_replicas as f64 * (1.0 - value as f64 / 100.0)) as i64,
+                (_, Direction::Down) => {
+                    (period_start_replicas as f64 * (1.0 - value as f64 / 100.0)) as i64
+                }
             }
         });
 
@@ -202,33 +238,33 @@ impl ScalingHistory {
         current: i64,
         stabilized: i64,
         now: Duration,
-    ) -> (i64, (bool, ConditionReason)) {
+    ) -> LimitedReplicas {
         let min = i64::from(spec.min_replicas.unwrap_or(1));
         let max = i64::from(spec.max_replicas);
         if stabilized > current {
-            let allowed = self.policy_limit(spec, current, true, now);
+            let allowed = self.policy_limit(spec, current, Direction::Up, now);
             let ceiling = allowed.min(max);
             if stabilized > ceiling {
                 let reason = if max <= allowed { TOO_MANY } else { UP_LIMIT };
-                return (ceiling, (true, reason));
+                return LimitedReplicas { replicas: ceiling, limited_by: Some(reason) };
             }
         } else if stabilized < current {
-            let allowed = self.policy_limit(spec, current, false, now);
+            let allowed = self.policy_limit(spec, current, Direction::Down, now);
             let floor = allowed.max(min);
             if stabilized < floor {
                 let reason = if min >= allowed { TOO_FEW } else { DOWN_LIMIT };
-                return (floor, (true, reason));
+                return LimitedReplicas { replicas: floor, limited_by: Some(reason) };
             }
         }
 
         if stabilized < min {
-            return (min, (true, TOO_FEW));
+            return LimitedReplicas { replicas: min, limited_by: Some(TOO_FEW) };
         }
         if stabilized > max {
-            return (max, (true, TOO_MANY));
+            return LimitedReplicas { replicas: max, limited_by: Some(TOO_MANY) };
         }
 
-        (stabilized, (false, DESIRED_WITHIN_RANGE))
+        LimitedReplicas { replicas: stabilized, limited_by: None }
     }
 }
 
@@ -253,11 +289,11 @@ mod tests {
         let mut history = ScalingHistory::default();
         let spec = spec(Value::Null);
         let first = history.normalize_replicas(&spec, 1, 100, s(0));
-        assert_eq!((first.replicas, first.limited.1), (4, UP_LIMIT));
+        assert_eq!((first.replicas, first.limited_by), (4, Some(UP_LIMIT)));
         assert_eq!(history.normalize_replicas(&spec, 4, 100, s(5)).replicas, 8);
 
         let third = history.normalize_replicas(&spec, 12, 100, s(30));
-        assert_eq!((third.replicas, third.limited.1), (20, TOO_MANY));
+        assert_eq!((third.replicas, third.limited_by), (20, Some(TOO_MANY)));
     }
 
     #[test]
@@ -291,7 +327,7 @@ mod tests {
         assert_eq!(history.normalize_replicas(&spec, 10, 3, s(300)).replicas, 3);
 
         let min = history.normalize_replicas(&spec, 3, 0, s(900));
-        assert_eq!((min.replicas, min.limited), (2, (true, TOO_FEW)));
+        assert_eq!((min.replicas, min.limited_by), (2, Some(TOO_FEW)));
     }
 
     #[test]

@@ -12,14 +12,19 @@ use apimachinery::value::Value as Tree;
 use client::client::Scope;
 use client::{Cache, Client, Kind};
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::autoscaling::v2::{MetricIdentifier, MetricSpec, MetricTarget};
+use k8s_openapi::api::autoscaling::v2::{
+    ContainerResourceMetricStatus, CrossVersionObjectReference, ExternalMetricSource,
+    ExternalMetricStatus, MetricIdentifier, MetricSpec, MetricStatus, MetricTarget,
+    MetricValueStatus, ObjectMetricSource, ObjectMetricStatus, PodsMetricStatus,
+    ResourceMetricStatus,
+};
 use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
-use serde_json::{Value, json};
 
 use super::replica_calculator::{
-    self, PodMetric, PodMetrics, ReplicaProposal, Tolerance, UsageTarget,
+    self, CalculationError, PodMetric, PodMetrics, ReplicaProposal, Tolerance, UsageTarget,
 };
 use crate::pod_control::selector_query;
 
@@ -33,7 +38,7 @@ const DEFAULT_SAMPLE_WINDOW: SignedDuration = SignedDuration::from_secs(60);
 #[derive(Debug)]
 pub(super) struct MetricResult {
     pub(super) name: String,
-    pub(super) status: Value,
+    pub(super) status: MetricStatus,
     pub(super) replicas: i64,
 }
 
@@ -44,6 +49,71 @@ pub(super) struct MetricError {
     pub(super) message: String,
     /// `message` with context, for the error that summarises all metrics.
     pub(super) full_message: String,
+}
+
+/// Why a metrics API returned nothing usable. The messages are upstream's.
+#[derive(Debug, thiserror::Error)]
+enum FetchError {
+    #[error("unable to fetch metrics from {api} metrics API: {error}")]
+    Request { api: &'static str, error: client::Error },
+    #[error("no metrics returned from {api} metrics API")]
+    Empty { api: &'static str },
+    #[error(
+        "unable to fetch metrics from custom metrics API: no custom metrics API \
+         ({CUSTOM_METRICS_GROUP}) registered"
+    )]
+    NoCustomMetricsApi,
+    #[error(
+        "unable to fetch metrics from external metrics API: the server could not find the \
+         requested resource (get {metric}.{EXTERNAL_METRICS_GROUP})"
+    )]
+    NoExternalMetricsApi { metric: String },
+    #[error(
+        "unable to fetch metrics from custom metrics API: no matches for kind {kind:?} in \
+         version {version:?}"
+    )]
+    UnknownKind { kind: String, version: String },
+    #[error("it has no value")]
+    NoValue,
+}
+
+/// Why a metric yields no replica count. The messages are upstream's.
+#[derive(Debug, thiserror::Error)]
+enum EvaluationError {
+    #[error(
+        "invalid resource metric source: neither an average utilization target nor an average \
+         value (usage) target was set"
+    )]
+    NoResourceTarget,
+    #[error("invalid metric source: neither a value target nor an average value target was set")]
+    NoValueTarget,
+    #[error("failed to get {resource} {measure}: {error}")]
+    Resource { resource: String, measure: &'static str, error: Box<EvaluationError> },
+    #[error("unable to get metrics for resource {resource}: {error}")]
+    FetchResource { resource: String, error: FetchError },
+    #[error("unable to get metric {metric}: {error}")]
+    FetchPods { metric: String, error: FetchError },
+    // The odd argument order matches upstream's message.
+    #[error("unable to get metric {metric}: {object}/{error}")]
+    FetchObject { metric: String, object: String, error: Box<FetchError> },
+    #[error("unable to get external metric {metric}: {error}")]
+    FetchExternal { metric: String, error: FetchError },
+    #[error(transparent)]
+    Calculation(#[from] CalculationError),
+}
+
+/// One entry of a list from a metrics API.
+struct MetricItem {
+    name: String,
+    body: Tree,
+}
+
+/// The evaluation of an Object or External metric.
+struct ValueProposal {
+    replicas: i64,
+    /// Describes the metric in conditions and events.
+    name: String,
+    current: MetricValueStatus,
 }
 
 /// The scale target for which metrics are evaluated.
@@ -72,7 +142,8 @@ impl ScaleTarget<'_> {
     /// Fails if the metric is invalid or cannot be fetched.
     pub(super) async fn evaluate(&self, metric: &MetricSpec) -> Result<MetricResult, MetricError> {
         let failed = |reason, source: String| {
-            move |message: String| {
+            move |error: EvaluationError| {
+                let message = error.to_string();
                 let full_message = format!("failed to get {source}: {message}");
                 MetricError { reason, message, full_message }
             }
@@ -98,25 +169,11 @@ impl ScaleTarget<'_> {
         }
 
         if let Some(source) = &metric.object {
-            let described =
-                (source.described_object.kind.as_str(), source.described_object.name.as_str());
-            let value = self.get_object_metric(&source.metric, &source.described_object).await;
-            let about = json!(source.described_object);
-            let name = format!("{} metric {}", described.0, source.metric.name);
-            let result = value.and_then(|value| {
-                self.compute_replicas(value, &source.target, name, &source.metric)
-            });
-
-            let result = result.map(|(proposal, name, current)| MetricResult {
-                name,
-                replicas: proposal,
-                status: json!({"type": "Object", "object":
-                    {"describedObject": about, "metric": source.metric, "current": current}}),
-            });
-
+            let result = self.evaluate_object_metric(source).await;
             let part = format!("failed to get {} object metric: ", source.metric.name);
             let average = source.target.average_value.is_some();
-            return result.map_err(|message| {
+            return result.map_err(|error| {
+                let message = error.to_string();
                 let part = if average { part.as_str() } else { "" };
                 let full_message = format!("failed to get object metric value: {part}{message}");
                 MetricError { reason: "FailedGetObjectMetric", message, full_message }
@@ -129,18 +186,8 @@ impl ScaleTarget<'_> {
             return Err(MetricError { reason: "InvalidMetricSourceType", message, full_message });
         };
 
-        let value = self.get_external_metric(&source.metric).await;
-        let name = external_metric_name(&source.metric);
-        let result = value
-            .and_then(|value| self.compute_replicas(value, &source.target, name, &source.metric));
-
-        let result = result.map(|(proposal, name, current)| MetricResult {
-            name,
-            replicas: proposal,
-            status: json!({"type": "External", "external": {"metric": source.metric, "current": current}}),
-        });
-
-        result.map_err(|message| {
+        self.evaluate_external_metric(source).await.map_err(|error| {
+            let message = error.to_string();
             let name = &source.metric.name;
             let part = match source.target.average_value {
                 Some(_) => format!("failed to get {name} external metric"),
@@ -159,21 +206,19 @@ impl ScaleTarget<'_> {
         resource: &str,
         container: Option<&str>,
         target: &MetricTarget,
-    ) -> Result<MetricResult, String> {
+    ) -> Result<MetricResult, EvaluationError> {
         let goal = match (parse_milli(target.average_value.as_ref()), target.average_utilization) {
             (Some(average), _) => UsageTarget::Average(average),
             (_, Some(percent)) => UsageTarget::Utilization(i64::from(percent).max(1)),
-            _ => {
-                return Err(
-                    "invalid resource metric source: neither an average utilization target \
-                            nor an average value (usage) target was set"
-                        .to_owned(),
-                );
-            }
+            _ => return Err(EvaluationError::NoResourceTarget),
         };
 
-        let what = if matches!(goal, UsageTarget::Average(_)) { "usage" } else { "utilization" };
-        let failed = |cause: String| format!("failed to get {resource} {what}: {cause}");
+        let measure = if matches!(goal, UsageTarget::Average(_)) { "usage" } else { "utilization" };
+        let failed = |error: EvaluationError| EvaluationError::Resource {
+            resource: resource.to_owned(),
+            measure,
+            error: Box::new(error),
+        };
         let kind = Kind {
             group: "metrics.k8s.io".into(),
             version: "v1beta1".into(),
@@ -181,11 +226,11 @@ impl ScaleTarget<'_> {
         };
 
         let items = self.list_metrics(&kind, self.selector, "resource").await;
-        let items = items.map_err(|cause| {
-            failed(format!("unable to get metrics for resource {resource}: {cause}"))
+        let items = items.map_err(|error| {
+            failed(EvaluationError::FetchResource { resource: resource.to_owned(), error })
         })?;
-        let samples = items.iter().filter_map(|(name, metrics)| {
-            Some((name.clone(), pod_sample(metrics, resource, container)?))
+        let samples = items.iter().filter_map(|item| {
+            Some((item.name.clone(), pod_sample(&item.body, resource, container)?))
         });
         let source =
             PodMetrics { resource, container, samples: samples.collect(), pods: self.pods };
@@ -197,7 +242,9 @@ impl ScaleTarget<'_> {
             self.tolerance,
             self.now,
         );
-        Ok(resource_metric_result(resource, container, goal, proposal.map_err(failed)?))
+        let proposal = proposal.map_err(|error| failed(error.into()))?;
+
+        Ok(resource_metric_result(resource, container, goal, proposal))
     }
 
     /// Evaluates a Pods metric.
@@ -205,15 +252,12 @@ impl ScaleTarget<'_> {
         &self,
         metric: &MetricIdentifier,
         target: &MetricTarget,
-    ) -> Result<MetricResult, String> {
-        let failed = |cause: String| format!("unable to get metric {}: {cause}", metric.name);
-        let items = match self.custom_metric_resource(format!("pods/*/{}", metric.name), metric) {
-            Ok(kind) => self.list_metrics(&kind, self.selector, "custom").await,
-            Err(cause) => Err(cause),
-        };
+    ) -> Result<MetricResult, EvaluationError> {
+        let failed = |error| EvaluationError::FetchPods { metric: metric.name.clone(), error };
+        let path = format!("pods/*/{}", metric.name);
+        let items = self.list_custom_metrics(path, metric, self.selector).await.map_err(failed)?;
 
-        let samples = items.map_err(failed)?;
-        let samples = samples.iter().filter_map(|(_, value)| {
+        let samples = items.iter().filter_map(|MetricItem { body: value, .. }| {
             let name = value.str_at(&["describedObject", "name"])?.to_owned();
             let window = value
                 .int_at(&["windowSeconds"])
@@ -235,8 +279,10 @@ impl ScaleTarget<'_> {
             self.now,
         )?;
 
-        let current = json!({"averageValue": format_milli(proposal.average_milli)});
-        let status = json!({"type": "Pods", "pods": {"metric": metric, "current": current}});
+        let pods = PodsMetricStatus { metric: metric.clone(), current: current_value(proposal) };
+        let status =
+            MetricStatus { type_: "Pods".into(), pods: Some(pods), ..MetricStatus::default() };
+
         Ok(MetricResult {
             name: format!("pods metric {}", metric.name),
             status,
@@ -244,110 +290,136 @@ impl ScaleTarget<'_> {
         })
     }
 
+    /// Evaluates an Object metric.
+    async fn evaluate_object_metric(
+        &self,
+        source: &ObjectMetricSource,
+    ) -> Result<MetricResult, EvaluationError> {
+        let ObjectMetricSource { described_object, metric, target } = source;
+        let CrossVersionObjectReference { kind, name, .. } = described_object;
+        let value = self.get_object_metric(metric, described_object).await.map_err(|error| {
+            EvaluationError::FetchObject {
+                metric: metric.name.clone(),
+                object: format!("{kind} on {} {name}", self.namespace),
+                error: Box::new(error),
+            }
+        })?;
+
+        let name = format!("{kind} metric {}", metric.name);
+        let ValueProposal { replicas, name, current } =
+            self.compute_replicas(value, target, name, metric)?;
+
+        let object = ObjectMetricStatus {
+            described_object: described_object.clone(),
+            metric: metric.clone(),
+            current,
+        };
+        let status = MetricStatus {
+            type_: "Object".into(),
+            object: Some(object),
+            ..MetricStatus::default()
+        };
+        Ok(MetricResult { name, status, replicas })
+    }
+
+    /// Evaluates an External metric.
+    async fn evaluate_external_metric(
+        &self,
+        source: &ExternalMetricSource,
+    ) -> Result<MetricResult, EvaluationError> {
+        let ExternalMetricSource { metric, target } = source;
+        let value = self.get_external_metric(metric).await.map_err(|error| {
+            let selector = selector_text(metric.selector.as_ref());
+            let metric = format!("{}/{}/{selector}", self.namespace, metric.name);
+            EvaluationError::FetchExternal { metric, error }
+        })?;
+
+        let ValueProposal { replicas, name, current } =
+            self.compute_replicas(value, target, external_metric_name(metric), metric)?;
+
+        let external = ExternalMetricStatus { metric: metric.clone(), current };
+        let status = MetricStatus {
+            type_: "External".into(),
+            external: Some(external),
+            ..MetricStatus::default()
+        };
+        Ok(MetricResult { name, status, replicas })
+    }
+
     /// Fetches an Object metric, in milli-units.
     async fn get_object_metric(
         &self,
         metric: &MetricIdentifier,
-        source: &k8s_openapi::api::autoscaling::v2::CrossVersionObjectReference,
-    ) -> Result<i64, String> {
-        let version = source.api_version.as_deref().unwrap_or_default();
-
-        // The odd argument order matches upstream's message.
-        let failed = |cause: String| {
-            let kind = &source.kind;
-            let name = &source.name;
-            format!(
-                "unable to get metric {}: {kind} on {} {name}/{cause}",
-                metric.name, self.namespace
-            )
+        object: &CrossVersionObjectReference,
+    ) -> Result<i64, FetchError> {
+        let version = object.api_version.as_deref().unwrap_or_default();
+        let Some(resource) = (self.resource_for_kind)(version, &object.kind) else {
+            return Err(FetchError::UnknownKind {
+                kind: object.kind.clone(),
+                version: version.to_owned(),
+            });
         };
 
-        let unknown = || format!("no matches for kind {:?} in version {version:?}", source.kind);
-        let items = match (self.resource_for_kind)(version, &source.kind).ok_or_else(unknown) {
-            // Always read the HPA's own namespace, so that the object name cannot reach another
-            // one.
-            Ok(path) if path == "namespaces" => {
-                self.custom_metric_resource(format!("metrics/{}", metric.name), metric)
-            }
-            Ok(path) => self
-                .custom_metric_resource(format!("{path}/{}/{}", source.name, metric.name), metric),
-            Err(cause) => Err(format!("unable to fetch metrics from custom metrics API: {cause}")),
+        // Always read the HPA's own namespace, so that the object name cannot reach another one.
+        let path = if resource == "namespaces" {
+            format!("metrics/{}", metric.name)
+        } else {
+            format!("{resource}/{}/{}", object.name, metric.name)
         };
 
-        let items = match items {
-            Ok(kind) => self.list_metrics(&kind, "", "custom").await,
-            Err(cause) => Err(cause),
-        };
-
-        let items = items.map_err(failed)?;
-        metric_value(&items[0].1).ok_or_else(|| failed("it has no value".to_owned()))
+        let items = self.list_custom_metrics(path, metric, "").await?;
+        metric_value(&items[0].body).ok_or(FetchError::NoValue)
     }
 
     /// Fetches the sum of an External metric, in milli-units.
-    async fn get_external_metric(&self, metric: &MetricIdentifier) -> Result<i64, String> {
-        let selector = selector_text(metric.selector.as_ref());
-        let failed = |cause: String| {
-            format!(
-                "unable to get external metric {}/{}/{selector}: {cause}",
-                self.namespace, metric.name
-            )
-        };
-
+    async fn get_external_metric(&self, metric: &MetricIdentifier) -> Result<i64, FetchError> {
         let Some(version) = self.served_version(EXTERNAL_METRICS_GROUP) else {
-            return Err(failed(format!(
-                "unable to fetch metrics from external metrics API: the server could not find the \
-                 requested resource (get {}.{EXTERNAL_METRICS_GROUP})",
-                metric.name
-            )));
+            return Err(FetchError::NoExternalMetricsApi { metric: metric.name.clone() });
         };
 
         let kind =
             Kind { group: EXTERNAL_METRICS_GROUP.into(), version, resource: metric.name.clone() };
         let labels = selector_query(metric.selector.as_ref());
-        let items = self.list_metrics(&kind, &labels, "external").await.map_err(failed)?;
+        let items = self.list_metrics(&kind, &labels, "external").await?;
 
-        Ok(items.iter().filter_map(|(_, value)| metric_value(value)).sum())
+        Ok(items.iter().filter_map(|item| metric_value(&item.body)).sum())
     }
 
-    /// Returns the proposed replicas, description and current status for an Object or External
-    /// metric.
+    /// Compares the value of an Object or External metric, in milli-units, with its target.
     fn compute_replicas(
         &self,
         value: i64,
         target: &MetricTarget,
         name: String,
         metric: &MetricIdentifier,
-    ) -> Result<(i64, String, Value), String> {
+    ) -> Result<ValueProposal, EvaluationError> {
         if let Some(goal) = parse_milli(target.average_value.as_ref()) {
-            let (proposal, each) = replica_calculator::replicas_for_average_value(
+            let proposal = replica_calculator::replicas_for_average_value(
                 value,
                 goal,
                 self.status_replicas,
                 self.tolerance,
             );
 
-            return Ok((
-                proposal,
-                external_metric_name(metric),
-                json!({"averageValue": format_milli(each)}),
-            ));
+            return Ok(ValueProposal {
+                replicas: proposal.replicas,
+                name: external_metric_name(metric),
+                current: current_value(proposal),
+            });
         }
 
-        let Some(goal) = parse_milli(target.value.as_ref()) else {
-            return Err(
-                "invalid metric source: neither a value target nor an average value target was set"
-                    .to_owned(),
-            );
-        };
-
+        let goal = parse_milli(target.value.as_ref()).ok_or(EvaluationError::NoValueTarget)?;
         let ratio = value as f64 / goal as f64;
-        let proposal = replica_calculator::replicas_for_usage_ratio(
+        let replicas = replica_calculator::replicas_for_usage_ratio(
             ratio,
             self.spec_replicas,
             self.pods,
             self.tolerance,
         )?;
-        Ok((proposal, name, json!({"value": format_milli(value)})))
+
+        let current =
+            MetricValueStatus { value: Some(format_milli(value)), ..MetricValueStatus::default() };
+        Ok(ValueProposal { replicas, name, current })
     }
 
     /// Returns the highest version for which an APIService serves `group`.
@@ -358,23 +430,23 @@ impl ScaleTarget<'_> {
         of_group.filter_map(|spec| spec.version.clone()).max()
     }
 
-    fn custom_metric_resource(
+    /// Lists a custom metric for the objects at `path` that match `object_selector`.
+    async fn list_custom_metrics(
         &self,
         mut path: String,
         metric: &MetricIdentifier,
-    ) -> Result<Kind, String> {
-        let Some(version) = self.served_version(CUSTOM_METRICS_GROUP) else {
-            return Err(format!(
-                "unable to fetch metrics from custom metrics API: no custom metrics API ({CUSTOM_METRICS_GROUP}) registered"
-            ));
-        };
+        object_selector: &str,
+    ) -> Result<Vec<MetricItem>, FetchError> {
+        let version =
+            self.served_version(CUSTOM_METRICS_GROUP).ok_or(FetchError::NoCustomMetricsApi)?;
 
         let labels = selector_query(metric.selector.as_ref());
         if !labels.is_empty() {
             path = format!("{path}?metricLabelSelector={labels}");
         }
 
-        Ok(Kind { group: CUSTOM_METRICS_GROUP.into(), version, resource: path })
+        let kind = Kind { group: CUSTOM_METRICS_GROUP.into(), version, resource: path };
+        self.list_metrics(&kind, object_selector, "custom").await
     }
 
     /// Lists metrics from a metrics API. An empty result is an error.
@@ -382,41 +454,54 @@ impl ScaleTarget<'_> {
         &self,
         kind: &Kind,
         labels: &str,
-        api: &str,
-    ) -> Result<Vec<(String, Tree)>, String> {
+        api: &'static str,
+    ) -> Result<Vec<MetricItem>, FetchError> {
         let scope = Scope {
             namespace: self.namespace.to_owned(),
             labels: labels.to_owned(),
             ..Scope::default()
         };
 
-        let (items, _) =
-            self.client.list_raw(kind, &scope).await.map_err(|error| {
-                format!("unable to fetch metrics from {api} metrics API: {error}")
-            })?;
+        let (items, _) = self
+            .client
+            .list_raw(kind, &scope)
+            .await
+            .map_err(|error| FetchError::Request { api, error })?;
 
         let parsed = items.iter().filter_map(|item| {
-            Some((item.name.clone(), apimachinery::codec::json::parse(&item.json).ok()?))
+            Some(MetricItem {
+                name: item.name.clone(),
+                body: apimachinery::codec::json::parse(&item.json).ok()?,
+            })
         });
-        let parsed: Vec<(String, Tree)> = parsed.collect();
+        let parsed: Vec<MetricItem> = parsed.collect();
 
         if parsed.is_empty() {
-            return Err(format!("no metrics returned from {api} metrics API"));
+            return Err(FetchError::Empty { api });
         }
 
         Ok(parsed)
     }
 }
 
-type ApiQuantity = k8s_openapi::apimachinery::pkg::api::resource::Quantity;
-
 fn parse_milli(text: Option<&ApiQuantity>) -> Option<i64> {
     text.and_then(|text| Quantity::parse(&text.0).ok()).map(|q| q.milli_value().max(1))
 }
 
-fn format_milli(milli: i64) -> String {
+fn format_milli(milli: i64) -> ApiQuantity {
     let text = format!("{milli}m");
-    canonicalize(&text).unwrap_or(text)
+    ApiQuantity(canonicalize(&text).unwrap_or(text))
+}
+
+/// Returns the status of a metric with a per-pod target.
+fn current_value(proposal: ReplicaProposal) -> MetricValueStatus {
+    let utilization =
+        proposal.utilization.map(|percent| i32::try_from(percent).unwrap_or(i32::MAX));
+    MetricValueStatus {
+        average_value: Some(format_milli(proposal.average_milli)),
+        average_utilization: utilization,
+        value: None,
+    }
 }
 
 fn metric_value(metric: &Tree) -> Option<i64> {
@@ -454,7 +539,7 @@ fn pod_sample(metrics: &Tree, resource: &str, container: Option<&str>) -> Option
     let mut milli = None;
     for measured in containers {
         let name = measured.str_at(&["name"]);
-        if container.is_none_or(|spec_replicas| name == Some(spec_replicas)) {
+        if container.is_none_or(|wanted| name == Some(wanted)) {
             let used = Quantity::parse(measured.str_at(&["usage", resource])?).ok()?;
             milli = Some(milli.unwrap_or(0) + used.milli_value());
         }
@@ -473,8 +558,7 @@ fn resource_metric_result(
     goal: UsageTarget,
     proposal: ReplicaProposal,
 ) -> MetricResult {
-    let current = json!({"averageValue": format_milli(proposal.average_milli),
-        "averageUtilization": proposal.utilization});
+    let current = current_value(proposal);
     let name = match (goal, container) {
         (UsageTarget::Average(_), _) => format!("{resource} resource"),
         (_, None) => format!("{resource} resource utilization (percentage of request)"),
@@ -482,10 +566,22 @@ fn resource_metric_result(
     };
 
     let status = match container {
-        None => json!({"type": "Resource", "resource": {"name": resource, "current": current}}),
-        Some(container) => json!({"type": "ContainerResource", "containerResource":
-            {"name": resource, "container": container, "current": current}}),
+        None => MetricStatus {
+            type_: "Resource".into(),
+            resource: Some(ResourceMetricStatus { name: resource.to_owned(), current }),
+            ..MetricStatus::default()
+        },
+        Some(container) => MetricStatus {
+            type_: "ContainerResource".into(),
+            container_resource: Some(ContainerResourceMetricStatus {
+                name: resource.to_owned(),
+                container: container.to_owned(),
+                current,
+            }),
+            ..MetricStatus::default()
+        },
     };
+
     MetricResult { name, status, replicas: proposal.replicas }
 }
 

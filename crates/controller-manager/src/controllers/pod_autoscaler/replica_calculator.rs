@@ -73,6 +73,23 @@ pub(super) struct ReplicaProposal {
     pub(super) average_milli: i64,
 }
 
+/// Why no replica count can be computed. The messages are upstream's.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum CalculationError {
+    #[error("no pods returned by selector while calculating replica count")]
+    NoPods,
+    #[error("unable to calculate ready pods: {}", Self::NoPods)]
+    NoPodsForReadyCount,
+    #[error("missing request for {resource} in container {container} of Pod {pod}")]
+    MissingRequest { resource: String, container: String, pod: String },
+    #[error("container {container} not present in pod {pod}")]
+    MissingContainer { container: String, pod: String },
+    #[error("no metrics returned matched known pods")]
+    NoMatchingMetrics,
+    #[error("did not receive metrics for targeted pods (pods might be unready)")]
+    NoMetrics,
+}
+
 /// Computes replicas for a `Value` target, given the ratio of current to target value.
 ///
 /// # Errors
@@ -83,7 +100,7 @@ pub(super) fn replicas_for_usage_ratio(
     current: i64,
     pods: &[Arc<Pod>],
     tolerance: Tolerance,
-) -> Result<i64, String> {
+) -> Result<i64, CalculationError> {
     if current == 0 {
         return Ok(ratio.ceil() as i64);
     }
@@ -92,28 +109,29 @@ pub(super) fn replicas_for_usage_ratio(
     }
 
     if pods.is_empty() {
-        let why = "no pods returned by selector while calculating replica count";
-        return Err(format!("unable to calculate ready pods: {why}"));
+        return Err(CalculationError::NoPodsForReadyCount);
     }
 
     let ready = pods.iter().filter(|pod| phase(pod) == "Running" && is_ready(pod)).count();
     Ok((ratio * ready as f64).ceil() as i64)
 }
 
-/// Computes replicas for an `AverageValue` target. Returns the count and the current value per pod.
+/// Computes replicas for an `AverageValue` target.
 pub(super) fn replicas_for_average_value(
     value: i64,
     target: i64,
     running: i64,
     tolerance: Tolerance,
-) -> (i64, i64) {
+) -> ReplicaProposal {
     let ratio = value as f64 / (target as f64 * running as f64);
     let replicas = if tolerance.is_within(ratio) {
         running
     } else {
         (value as f64 / target as f64).ceil() as i64
     };
-    (replicas, (value as f64 / running.max(1) as f64).ceil() as i64)
+
+    let average_milli = (value as f64 / running.max(1) as f64).ceil() as i64;
+    ReplicaProposal { replicas, utilization: None, average_milli }
 }
 
 /// Pods grouped by how their metrics are treated.
@@ -174,7 +192,7 @@ fn is_cpu_initializing(pod: &Pod, sample: &PodMetric, now: Timestamp) -> bool {
 }
 
 /// Returns the total request of the measured containers, in milli-units.
-fn pod_request(metrics: &PodMetrics<'_>, pod: &Pod) -> Result<i64, String> {
+fn pod_request(metrics: &PodMetrics<'_>, pod: &Pod) -> Result<i64, CalculationError> {
     let spec = pod.spec.as_ref();
 
     // Pod-level requests take precedence over the container sum (KEP-2837).
@@ -204,43 +222,59 @@ fn pod_request(metrics: &PodMetrics<'_>, pod: &Pod) -> Result<i64, String> {
         let quantity = request.and_then(|text| Quantity::parse(&text.0).ok());
 
         sum += quantity.map(Quantity::milli_value).ok_or_else(|| {
-            let container = &container.name;
-            let pod = pod_name(pod);
-            format!(
-                "missing request for {} in container {container} of Pod {pod}",
-                metrics.resource
-            )
+            CalculationError::MissingRequest {
+                resource: metrics.resource.to_owned(),
+                container: container.name.clone(),
+                pod: pod_name(pod).to_owned(),
+            }
         })?;
     }
 
     match metrics.container {
-        Some(wanted) if !found => {
-            Err(format!("container {wanted} not present in pod {}", pod_name(pod)))
-        }
+        Some(wanted) if !found => Err(CalculationError::MissingContainer {
+            container: wanted.to_owned(),
+            pod: pod_name(pod).to_owned(),
+        }),
         _ => Ok(sum),
     }
 }
 
-/// Returns the ratio of usage to target, the utilization percentage and the average usage.
+/// The combined usage of some pods.
+struct Usage {
+    /// The ratio of usage to target.
+    ratio: f64,
+    /// Usage as a percentage of requests. Set only for utilization targets.
+    utilization: Option<i64>,
+    /// Average usage per pod, in milli-units.
+    average_milli: i64,
+}
+
+/// Compares the usage of the pods with the target.
 fn usage_ratio(
     usage: &HashMap<&str, i64>,
     requests: &HashMap<&str, i64>,
     target: UsageTarget,
-) -> Result<(f64, Option<i64>, i64), String> {
+) -> Result<Usage, CalculationError> {
     let used: i64 = usage.values().sum();
     let count = usage.len().max(1) as i64;
     match target {
-        UsageTarget::Average(wanted) => {
-            Ok((used as f64 / count as f64 / wanted as f64, None, used / count))
-        }
+        UsageTarget::Average(wanted) => Ok(Usage {
+            ratio: used as f64 / count as f64 / wanted as f64,
+            utilization: None,
+            average_milli: used / count,
+        }),
         UsageTarget::Utilization(wanted) => {
             let requested: i64 = usage.keys().filter_map(|pod| requests.get(pod)).sum();
             if requested == 0 {
-                return Err("no metrics returned matched known pods".to_owned());
+                return Err(CalculationError::NoMatchingMetrics);
             }
 
             let utilization = used * 100 / requested;
-            Ok((utilization as f64 / wanted as f64, Some(utilization), used / count))
+            Ok(Usage {
+                ratio: utilization as f64 / wanted as f64,
+                utilization: Some(utilization),
+                average_milli: used / count,
+            })
         }
     }
 }
@@ -256,9 +290,9 @@ pub(super) fn calculate_replicas(
     current: i64,
     tolerance: Tolerance,
     now: Timestamp,
-) -> Result<ReplicaProposal, String> {
+) -> Result<ReplicaProposal, CalculationError> {
     if metrics.pods.is_empty() {
-        return Err("no pods returned by selector while calculating replica count".to_owned());
+        return Err(CalculationError::NoPods);
     }
 
     let groups = group_pods(metrics, now);
@@ -274,7 +308,7 @@ pub(super) fn calculate_replicas(
         .collect();
 
     if usage.is_empty() {
-        return Err("did not receive metrics for targeted pods (pods might be unready)".to_owned());
+        return Err(CalculationError::NoMetrics);
     }
 
     let mut requests = HashMap::new();
@@ -284,7 +318,8 @@ pub(super) fn calculate_replicas(
         }
     }
 
-    let (initial_ratio, utilization, average_milli) = usage_ratio(&usage, &requests, target)?;
+    let Usage { ratio: initial_ratio, utilization, average_milli } =
+        usage_ratio(&usage, &requests, target)?;
     let propose = |replicas: i64| Ok(ReplicaProposal { replicas, utilization, average_milli });
     let counts_unready = !groups.unready.is_empty() && initial_ratio > 1.0;
 
@@ -310,7 +345,7 @@ pub(super) fn calculate_replicas(
         usage.extend(groups.unready.iter().map(|pod| (*pod, 0)));
     }
 
-    let (adjusted_ratio, _, _) = usage_ratio(&usage, &requests, target)?;
+    let adjusted_ratio = usage_ratio(&usage, &requests, target)?.ratio;
     let direction_flipped = (initial_ratio < 1.0 && adjusted_ratio > 1.0)
         || (initial_ratio > 1.0 && adjusted_ratio < 1.0);
 
@@ -335,7 +370,10 @@ mod tests {
 
     /// Computes replicas for pods that request one CPU each, given as (millicores used, phase,
     /// ready).
-    fn replicas(pods: &[(Option<i64>, &str, bool)], target: UsageTarget) -> Result<i64, String> {
+    fn replicas(
+        pods: &[(Option<i64>, &str, bool)],
+        target: UsageTarget,
+    ) -> Result<i64, CalculationError> {
         let at = |s| Timestamp::from_second(s).unwrap();
         let pod = |nth: usize, phase: &str, ready: bool| -> Arc<Pod> {
             // An unready pod has never been ready.
@@ -414,9 +452,12 @@ mod tests {
     #[test]
     fn no_pods_or_samples_is_an_error() {
         let unready = replicas(&[(None, "Pending", false)], UsageTarget::Utilization(50));
-        assert!(unready.unwrap_err().contains("did not receive metrics"));
+        assert!(unready.unwrap_err().to_string().contains("did not receive metrics"));
         assert!(
-            replicas(&[], UsageTarget::Utilization(50)).unwrap_err().contains("no pods returned")
+            replicas(&[], UsageTarget::Utilization(50))
+                .unwrap_err()
+                .to_string()
+                .contains("no pods returned")
         );
     }
 
@@ -440,9 +481,15 @@ mod tests {
 
         assert!(replicas_for_usage_ratio(2.0, 3, &[], TOLERANCE).is_err());
 
+        let proposal = |replicas, average_milli| ReplicaProposal {
+            replicas,
+            utilization: None,
+            average_milli,
+        };
+
         // A total of 60 on 2 pods, with a target of 20 per pod.
-        assert_eq!(replicas_for_average_value(60, 20, 2, TOLERANCE), (3, 30));
-        assert_eq!(replicas_for_average_value(42, 20, 2, TOLERANCE), (2, 21));
-        assert_eq!(replicas_for_average_value(50, 20, 0, TOLERANCE), (3, 50));
+        assert_eq!(replicas_for_average_value(60, 20, 2, TOLERANCE), proposal(3, 30));
+        assert_eq!(replicas_for_average_value(42, 20, 2, TOLERANCE), proposal(2, 21));
+        assert_eq!(replicas_for_average_value(50, 20, 0, TOLERANCE), proposal(3, 50));
     }
 }

@@ -132,8 +132,10 @@ impl Controller for AttachDetachController {
         let attachments = cache.by_index::<VolumeAttachment>("node", &key.name);
         let mut desired: BTreeMap<String, VolumeToAttach> = BTreeMap::new();
 
-        for pod in
-            cache.by_index::<Pod>("claims-on", &key.name).iter().filter(|pod| !is_terminal(pod))
+        for pod in cache
+            .by_index::<Pod>("node-with-claims", &key.name)
+            .iter()
+            .filter(|pod| !is_terminal(pod))
         {
             for claim in pod_pvc_keys(pod) {
                 let Some(volume) = volume_of_claim(cache, &claim) else { continue };
@@ -376,7 +378,7 @@ mod tests {
                 .with_objects(InformerSpec::all(), vec![self.node.clone()])
                 .with_objects(
                     InformerSpec::all()
-                        .index("claims-on", index_pvc_pods_by_node)
+                        .index("node-with-claims", index_pvc_pods_by_node)
                         .index("claim", pod_pvc_keys),
                     pods.collect(),
                 )

@@ -165,7 +165,7 @@ impl Controller for PersistentVolumeBinder {
 
         if name.is_none() {
             volumes.extend(cache.by_index::<PersistentVolume>("claim", &key.to_string()));
-            volumes.extend(cache.by_index::<PersistentVolume>("free", &class));
+            volumes.extend(cache.by_index::<PersistentVolume>("available-by-class", &class));
         }
 
         let class = cache.get::<StorageClass>("", &class);

@@ -1,6 +1,7 @@
 //! Tests each HPA metric source against a fake API server.
 
 use client::InformerSpec;
+use serde_json::{Value, json};
 use testkit::fake_api::FakeApi;
 
 use super::*;
@@ -103,16 +104,16 @@ async fn pods_object_and_external_metrics_propose_replicas() {
     let all = ["custom.metrics.k8s.io", "external.metrics.k8s.io"];
     let result = evaluate(&api, &all, pods_metric()).await.unwrap();
     assert_eq!((result.replicas, result.name.as_str()), (5, "pods metric requests"));
-    assert_eq!(result.status["pods"]["current"]["averageValue"], "22750m");
+    assert_eq!(json!(result.status)["pods"]["current"]["averageValue"], "22750m");
 
     let result = evaluate(&api, &all, object_metric()).await.unwrap();
     assert_eq!((result.replicas, result.name.as_str()), (6, "Ingress metric hits"));
-    assert_eq!(result.status["object"]["current"]["value"], "300");
+    assert_eq!(json!(result.status)["object"]["current"]["value"], "300");
 
     let result =
         evaluate(&api, &all, external_metric(json!({"averageValue": "30"}))).await.unwrap();
     assert_eq!(result.replicas, 3);
-    assert_eq!(result.status["external"]["current"]["averageValue"], "45");
+    assert_eq!(json!(result.status)["external"]["current"]["averageValue"], "45");
 
     let result = evaluate(&api, &all, external_metric(json!({"value": "45"}))).await.unwrap();
     assert_eq!(result.replicas, 4);
