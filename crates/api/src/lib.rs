@@ -7,6 +7,7 @@
 //! - `openapi` generates the OpenAPI documents, and `apiextensions` turns CRDs into resources.
 //! - `managedfields` implements server-side apply, and `printers` the tables of `kubectl get`.
 //! - `pod_security` and `quota` evaluate the Pod Security Standards and ResourceQuota usage.
+//! - `pod_resources` computes a pod's effective requests and limits.
 //!
 //! The object tree, codecs, patches and selectors are in the `apimachinery` crate, and the
 //! expression language is in `cel`.
@@ -21,6 +22,7 @@ pub mod field_selector;
 mod go_format;
 pub mod managedfields;
 pub mod openapi;
+pub mod pod_resources;
 pub mod pod_security;
 pub mod printers;
 pub mod qos;
