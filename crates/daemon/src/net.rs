@@ -2,6 +2,7 @@
 
 pub(crate) mod authority_fixup;
 pub mod channel;
+pub(crate) mod connection_pool;
 pub mod http_client;
 pub(crate) mod inline_executor;
 pub(crate) mod reflection;

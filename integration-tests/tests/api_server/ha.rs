@@ -32,6 +32,7 @@ const STALLED_CONNECTIONS: usize = 60;
 
 /// Idle watches, and watches whose client does not read.
 const IDLE_WATCHES: usize = 10_000;
+const WATCHES_PER_CONNECTION: usize = 1000;
 const SLOW_WATCHES: usize = 1000;
 
 /// Number and size of the objects that the slow watchers fall behind on.
@@ -453,11 +454,14 @@ async fn watches_are_bounded() -> anyhow::Result<()> {
     ensure_responsive(&rest, "before").await?;
 
     let before = servers.resident_mib(0)?;
-    let idle = servers.rest(0).await?;
     let mut held = Vec::new();
 
-    for _ in 0..IDLE_WATCHES {
-        held.push(idle.open(Method::GET, "/api/v1/secrets?watch=1&resourceVersion=0", "").await?);
+    for _ in 0..IDLE_WATCHES / WATCHES_PER_CONNECTION {
+        let idle = servers.rest(0).await?;
+        for _ in 0..WATCHES_PER_CONNECTION {
+            let path = "/api/v1/secrets?watch=1&resourceVersion=0";
+            held.push((idle.open(Method::GET, path, "").await?, idle.clone()));
+        }
     }
 
     let with_idle = servers.resident_mib(0)?;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use http::header::{AUTHORIZATION, HeaderValue};
 use http::{Request, Response, Uri};
+use http_body_util::BodyExt as _;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
 use parking_lot::RwLock;
@@ -20,6 +21,7 @@ use tonic::transport::Endpoint;
 use tower::util::BoxCloneSyncService;
 use tower::{Service, ServiceExt};
 
+use crate::net::connection_pool::{ConnectionPool, StreamSlot};
 use crate::net::tls::ClientTls;
 use crate::net::write_coalescing::CoalescingWriter;
 
@@ -120,8 +122,28 @@ pub fn connect_with(
         Ok::<_, BoxError>(TokioIo::new(CoalescingWriter::new(io)))
     });
 
-    let channel = endpoint.connect_with_connector_lazy(connector);
-    Ok(BoxCloneSyncService::new(channel.map_err(|error| TransportError(error.into()))))
+    let connect = move || endpoint.connect_with_connector_lazy(connector.clone());
+    Ok(pooled_channel(ConnectionPool::new(connect)))
+}
+
+/// Creates a channel that sends each call over a connection with a free stream.
+fn pooled_channel(pool: ConnectionPool<tonic::transport::Channel>) -> Channel {
+    let pool = Arc::new(pool);
+    BoxCloneSyncService::new(tower::service_fn(move |request: Request<Body>| {
+        let StreamSlot { connection, permit } = pool.reserve_stream();
+
+        async move {
+            let response = connection.oneshot(request).await;
+            let response = response.map_err(|error| TransportError(error.into()))?;
+
+            // The stream is in use until the response body is dropped.
+            let hold_permit = move |frame| {
+                let _held = &permit;
+                frame
+            };
+            Ok(response.map(|body| Body::new(body.map_frame(hold_permit))))
+        }
+    }))
 }
 
 /// Returns the TLS connector for `host` and the name to verify in its certificate.

@@ -24,6 +24,7 @@ use tower::{Service, ServiceExt};
 use crate::context::Context;
 use crate::net::authority_fixup::AuthorityFixup;
 use crate::net::channel::BoxError;
+use crate::net::connection_pool::MAX_CONCURRENT_STREAMS;
 use crate::net::inline_executor::{self, InlineExecutor};
 use crate::net::tls::Peer;
 use crate::net::write_coalescing::CoalescingWriter;
@@ -34,9 +35,6 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// timeout, which clients that reuse connections rely on.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(90);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Maximum number of concurrent streams per HTTP/2 connection.
-const MAX_CONCURRENT_STREAMS: u32 = 10_000;
 
 /// Maximum number of streams that a client may reset before they are accepted. A client that shuts
 /// down resets all its watches at once.
@@ -251,7 +249,7 @@ where
     builder
         .http2()
         .timer(TokioTimer::new())
-        .max_concurrent_streams(MAX_CONCURRENT_STREAMS)
+        .max_concurrent_streams(u32::from(MAX_CONCURRENT_STREAMS))
         .max_pending_accept_reset_streams(MAX_PENDING_RESET_STREAMS)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
