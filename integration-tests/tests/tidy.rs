@@ -54,10 +54,6 @@ const REMAINING_CYCLES: &[(&str, &str)] = &[
         "apiextensions catalog conversion defaults printers quota strategy validation warnings",
     ),
     ("crates/apimachinery", "codec error schema value"),
-    (
-        "crates/apiserver",
-        "admission authentication authorization config controllers egress endpoints metrics registry request",
-    ),
     ("crates/cel", "eval functions lexer library parser"),
     ("crates/client", "batch client"),
     ("crates/daemon", "context health net"),

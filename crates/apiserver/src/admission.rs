@@ -4,16 +4,17 @@
 //!
 //! Upstream: `k8s.io/apiserver/pkg/admission` and `plugin/pkg/admission`.
 
+use std::sync::Arc;
+
 use api::catalog::Resource;
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
+use tracing::debug;
 
-use crate::registry::{Api, decode};
-use crate::request::{Action, Request};
-use plugins::{
-    certificates, classes, cluster_dns, dra, limit_ranger, namespace_lifecycle, node_restriction,
-    pod_security, pods, rbac_escalation, service_account,
-};
+use crate::authorization::Authorizer;
+use crate::request::{Action, Request, Warnings};
+use crate::storage::Storage;
+use plugins::ValidatingPlugin;
 
 mod chain;
 mod matching;
@@ -46,7 +47,8 @@ pub(crate) fn is_policy_input(resource: &Resource) -> bool {
 
 /// The write that admission is evaluating. Upstream: `admission.Attributes`.
 pub(crate) struct AdmissionAttributes<'a> {
-    pub(crate) api: &'a Api,
+    pub(crate) storage: &'a Storage,
+    pub(crate) authorizer: &'a Arc<Authorizer>,
     pub(crate) request: &'a Request,
     pub(crate) resource: &'a Resource,
     /// The object as it would be stored. For a delete, the existing object.
@@ -108,7 +110,7 @@ pub(crate) async fn mutate(attrs: &mut AdmissionAttributes<'_>) -> Result<(), Ap
 
     // Admission may have added duplicate owner references, and a patched object has not been
     // checked for them yet.
-    decode::dedup_owner_references(
+    dedup_owner_references(
         attrs.object,
         " after mutating admission happens",
         &attrs.request.warnings,
@@ -117,21 +119,14 @@ pub(crate) async fn mutate(attrs: &mut AdmissionAttributes<'_>) -> Result<(), Ap
     Ok(())
 }
 
-/// Runs policies and webhooks on the body of a subresource that has its own kind, `resource`: a
+/// Runs policies and webhooks on the body of a subresource that has its own kind: a
 /// Binding, an Eviction, a Scale or connect options. The resulting writes to other objects do not
 /// pass through them again.
 ///
 /// # Errors
 ///
 /// Returns the first rejection.
-pub(crate) async fn admit_subresource(
-    api: &Api,
-    request: &Request,
-    resource: &Resource,
-    object: &mut Value,
-    old: Option<&Value>,
-) -> Result<(), ApiError> {
-    let attrs = &mut AdmissionAttributes { api, request, resource, object, old };
+pub(crate) async fn admit_subresource(attrs: &mut AdmissionAttributes<'_>) -> Result<(), ApiError> {
     let mut chain = chain::MutationChain::default();
     if chain.run(attrs).await? {
         chain.reinvoke(attrs).await?;
@@ -141,30 +136,23 @@ pub(crate) async fn admit_subresource(
     webhook::validate(attrs).await
 }
 
-/// Runs the built-in mutating plugins: NamespaceLifecycle, NodeRestriction, LimitRanger,
-/// ServiceAccount, TaintNodesByCondition, Priority, DefaultTolerationSeconds, DefaultStorageClass,
-/// DefaultIngressClass, StorageObjectInUseProtection, RuntimeClass and PodTopologyLabels.
 async fn run_mutating_plugins(attrs: &mut AdmissionAttributes<'_>) -> Result<(), ApiError> {
-    namespace_lifecycle::admit(attrs).await?;
-    node_restriction::admit(attrs)?;
-    limit_ranger::mutate(attrs);
-    service_account::mutate(attrs).await?;
-    pods::taint_new_nodes(attrs);
-
-    let spec_has = |class| attrs.object["spec"].has(class);
-    if attrs.is_create_of("", "pods")
-        && (spec_has("runtimeClassName") || spec_has("priorityClassName"))
-    {
-        // The class may have just been created, so wait for the watch cache.
-        attrs.api.wait_until_fresh().await?;
+    for plugin in plugins::MUTATING {
+        let result = plugin.admit(attrs).await;
+        result.inspect_err(|error| debug!(?plugin, %error, "admission rejected the request"))?;
     }
 
-    pods::resolve_priority(attrs)?;
-    pods::add_default_tolerations(attrs);
-    classes::set_default_class(attrs);
-    classes::add_protection_finalizer(attrs);
-    classes::apply_runtime_class(attrs)?;
-    pods::add_topology_labels(attrs);
+    Ok(())
+}
+
+async fn run_validating_plugins(
+    plugins: &[&dyn ValidatingPlugin],
+    attrs: &AdmissionAttributes<'_>,
+) -> Result<(), ApiError> {
+    for plugin in plugins {
+        let result = plugin.validate(attrs).await;
+        result.inspect_err(|error| debug!(?plugin, %error, "admission rejected the request"))?;
+    }
 
     Ok(())
 }
@@ -177,9 +165,7 @@ async fn run_mutating_plugins(attrs: &mut AdmissionAttributes<'_>) -> Result<(),
 /// Returns the first rejection.
 pub(crate) async fn validate(attrs: &mut AdmissionAttributes<'_>) -> Result<(), ApiError> {
     if attrs.is_delete() {
-        namespace_lifecycle::admit_deletion(attrs)?;
-        pods::protect_system_priority_classes(attrs)?;
-        node_restriction::admit(attrs)?;
+        run_validating_plugins(plugins::VALIDATING_DELETES, attrs).await?;
 
         // Mutating webhooks are called for deletes too.
         chain::MutationChain::default().run(attrs).await?;
@@ -187,18 +173,30 @@ pub(crate) async fn validate(attrs: &mut AdmissionAttributes<'_>) -> Result<(), 
         return webhook::validate(attrs).await;
     }
 
-    limit_ranger::validate(attrs)?;
-    pod_security::validate(attrs)?;
-    pods::validate_single_default_priority(attrs)?;
-    classes::validate_claim_resize(attrs)?;
-    pods::validate_pod_resize(attrs)?;
-    classes::validate_runtime_class(attrs)?;
-    certificates::validate(attrs)?;
-    cluster_dns::validate(attrs).await?;
-    dra::validate(attrs)?;
-    rbac_escalation::validate(attrs)?;
+    run_validating_plugins(plugins::VALIDATING, attrs).await?;
     policy::authorize_param_access(attrs).await?;
     policy::validate(attrs).await?;
 
     webhook::validate(attrs).await
+}
+
+/// Removes duplicate owner references and adds a warning. `when` is inserted into it after
+/// "entries".
+pub(crate) fn dedup_owner_references(object: &mut Value, when: &str, warnings: &Warnings) {
+    let owners = object.at_mut(&["metadata", "ownerReferences"]).and_then(Value::as_array_mut);
+    let Some(owners) = owners.filter(|owners| owners.len() > 1) else { return };
+    let mut seen = std::collections::HashSet::new();
+    let mut duplicates = Vec::new();
+
+    for owner in owners.extract_if(.., |owner| !seen.insert(owner.to_string())) {
+        duplicates.push(owner["uid"].text().to_owned());
+    }
+
+    if !duplicates.is_empty() {
+        warnings.add([format!(
+            ".metadata.ownerReferences contains duplicate entries{when}; API server dedups owner references in 1.20+, and may \
+             reject such requests as early as 1.24; please fix your requests; duplicate UID(s) observed: {}",
+            duplicates.join(", ")
+        )]);
+    }
 }

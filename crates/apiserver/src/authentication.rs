@@ -1,7 +1,9 @@
 //! Authentication: in-process callers, bearer tokens (static, bootstrap and service account),
-//! client certificates, anonymous requests, and impersonation.
+//! client certificates and anonymous requests.
 
 pub(crate) mod bootstrap_token;
+pub(crate) mod impersonation;
+pub(crate) mod legacy_token;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,12 +12,8 @@ use apimachinery::error::ApiError;
 use auth::User;
 use auth::token::{BoundObjectRef, Claims, TokenSigner};
 use daemon::net::tls::Peer;
-use http::HeaderMap;
 use http::request::Parts;
 
-use crate::authorization::Authorizer;
-
-use crate::authorization::rbac::Attributes;
 use crate::storage::cacher::WatchCache;
 
 /// Why a service account token is invalid. Only TokenReview reveals the reason.
@@ -41,7 +39,7 @@ pub(crate) struct Authenticator {
     /// The audiences that this API server accepts in tokens.
     pub(crate) audiences: Vec<String>,
     pub(crate) static_tokens: BTreeMap<String, User>,
-    pub(crate) legacy_token_tracker: crate::controllers::legacy_token_tracking::LegacyTokenTracker,
+    pub(crate) legacy_token_tracker: legacy_token::LegacyTokenTracker,
     pub(crate) clock: daemon::Clock,
 }
 
@@ -158,146 +156,4 @@ fn certificate_user(der: &[u8]) -> Option<User> {
     }
 
     Some(user)
-}
-
-/// Applies the `Impersonate-*` headers. The user needs either the `impersonate` verb or constrained
-/// impersonation (KEP-5284) for this request.
-///
-/// # Errors
-///
-/// Returns 403 if impersonation is not allowed, and 400 if the headers name no user.
-pub(crate) fn impersonate(
-    user: Arc<User>,
-    headers: &HeaderMap,
-    authorizer: &Authorizer,
-    attributes: &Attributes<'_>,
-) -> Result<Arc<User>, ApiError> {
-    if !headers.keys().any(|name| name.as_str().starts_with("impersonate-")) {
-        return Ok(user);
-    }
-
-    let header_values = |name: &str| -> Vec<String> {
-        let values = headers.get_all(name).iter();
-        values.filter_map(|v| v.to_str().ok()).map(str::to_owned).collect()
-    };
-
-    let names = header_values("impersonate-user");
-    let mut groups = header_values("impersonate-group");
-    let uid = header_values("impersonate-uid").into_iter().next().unwrap_or_default();
-    let mut extra: BTreeMap<String, Vec<String>> = BTreeMap::new();
-
-    for name in headers.keys() {
-        if let Some(key) = name.as_str().strip_prefix("impersonate-extra-") {
-            let key = percent_encoding::percent_decode_str(key).decode_utf8_lossy().into_owned();
-            extra.insert(key, header_values(name.as_str()));
-        }
-    }
-
-    let Some(name) = names.into_iter().next().filter(|n| !n.is_empty()) else {
-        if groups.is_empty() && uid.is_empty() && extra.is_empty() {
-            return Ok(user);
-        }
-
-        let groups: Vec<String> = groups.iter().map(|g| format!("{g:?}")).collect();
-        return Err(ApiError::BadRequest(format!(
-            "requested &user.DefaultInfo{{Name:\"\", UID:{uid:?}, Groups:[]string{{{}}}, \
-             Extra:map[string][]string(nil)}} without impersonating a user name",
-            groups.join(", ")
-        )));
-    };
-
-    let account = name.strip_prefix("system:serviceaccount:").and_then(|rest| rest.split_once(':'));
-    let identity =
-        ImpersonatedIdentity { name: &name, account, groups: &groups, uid: &uid, extra: &extra };
-    let mode = if account.is_some() { "serviceaccount" } else { "user-info" };
-    let on_behalf = format!("impersonate-on:{mode}:{}", attributes.verb);
-    let on_behalf = Attributes { verb: &on_behalf, ..*attributes };
-
-    let check_constrained = || {
-        authorizer.check(&user, &on_behalf)?;
-        let identity_verb = format!("impersonate:{mode}");
-        identity.check(&user, authorizer, &identity_verb, "authentication.k8s.io")
-    };
-
-    if let Err(denied) = identity.check(&user, authorizer, "impersonate", "") {
-        // Constrained impersonation never grants a node identity or `system:masters` (KEP-5284).
-        if name.starts_with("system:node:") || groups.iter().any(|g| g == auth::identity::MASTERS) {
-            return Err(denied);
-        }
-        check_constrained()?;
-    }
-
-    if groups.is_empty()
-        && let Some((namespace, _)) = account
-    {
-        groups = User::service_account(namespace, "").groups;
-    }
-
-    let implicit_group = if name == "system:anonymous" {
-        auth::identity::UNAUTHENTICATED
-    } else {
-        auth::identity::AUTHENTICATED
-    };
-
-    if !groups.iter().any(|g| g == implicit_group || g == auth::identity::UNAUTHENTICATED) {
-        groups.push(implicit_group.to_owned());
-    }
-
-    Ok(Arc::new(User { name, uid, groups, extra }))
-}
-
-/// The identity that a request asks to impersonate.
-struct ImpersonatedIdentity<'a> {
-    name: &'a str,
-    /// The namespace and name, if the identity is a service account.
-    account: Option<(&'a str, &'a str)>,
-    groups: &'a [String],
-    uid: &'a str,
-    extra: &'a BTreeMap<String, Vec<String>>,
-}
-
-impl ImpersonatedIdentity<'_> {
-    /// Checks that `user` may impersonate every part of the identity. `group` is the API group for
-    /// users, groups and service accounts.
-    fn check(
-        &self,
-        user: &User,
-        authorizer: &Authorizer,
-        verb: &str,
-        group: &str,
-    ) -> Result<(), ApiError> {
-        let authorize =
-            |group: &str, resource: &str, subresource: &str, namespace: &str, name: &str| {
-                let attributes = Attributes {
-                    verb,
-                    group,
-                    resource,
-                    subresource,
-                    namespace,
-                    name,
-                    ..Attributes::default()
-                };
-                authorizer.check(user, &attributes)
-            };
-
-        match self.account {
-            Some((namespace, name)) => authorize(group, "serviceaccounts", "", namespace, name)?,
-            None => authorize(group, "users", "", "", self.name)?,
-        }
-
-        for name in self.groups {
-            authorize(group, "groups", "", "", name)?;
-        }
-        if !self.uid.is_empty() {
-            authorize("authentication.k8s.io", "uids", "", "", self.uid)?;
-        }
-
-        for (key, values) in self.extra {
-            for value in values {
-                authorize("authentication.k8s.io", "userextras", key, "", value)?;
-            }
-        }
-
-        Ok(())
-    }
 }

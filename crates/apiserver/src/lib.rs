@@ -1,22 +1,24 @@
 //! The API server: the only component that writes cluster state. Upstream: kube-apiserver.
 //!
-//! The REST and gRPC front ends in `endpoints` both produce a `Request`. After `authentication` and
-//! `authorization`, the `registry` executes the verb generically for every resource, with a few
-//! per-resource strategies in `registry::resources`. `admission` may mutate or reject writes.
-//! `storage` talks to the store through the etcd v3 API and keeps the watch cache. `controllers`
-//! create and maintain the objects that every cluster needs.
+//! Every request passes through `endpoints::filters`, which apply `authentication` and
+//! `authorization`. The REST and gRPC front ends in `endpoints` then produce a `Request`, and the
+//! `registry` executes its verb generically for every resource, with a few per-resource strategies
+//! in `registry::resources`. `admission` may mutate or reject writes. `storage` talks to the store
+//! through the etcd v3 API and keeps the watch cache. `egress` calls node agents and webhooks.
+//! `controllers` create and maintain the objects that every cluster needs.
 //!
 //! `run` serves on a socket. `open` builds the server without one, for a single-process cluster.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use api::catalog::Catalog;
-use arc_swap::ArcSwap;
 use auth::token::{TokenSigner, parse_static_tokens};
 use daemon::{Channel, Context, DaemonFuture};
+use hyper::body::Incoming;
 use tokio::sync::oneshot;
 use tonic::body::Body;
 use tower::ServiceExt as _;
@@ -26,6 +28,7 @@ mod authentication;
 mod authorization;
 mod config;
 mod controllers;
+mod conversion;
 mod egress;
 mod endpoints;
 #[doc(hidden)]
@@ -38,17 +41,34 @@ mod storage;
 pub use config::{Config, StoreConfig, TokenConfig};
 pub use egress::node_client::LocalAgents;
 
-use controllers::{bootstrap, crd, endpoint_reconciler, flow_schema_status, serving_names};
-use egress::node_client;
-use endpoints::{aggregator, grpc, rest};
-use registry::{Api, resources};
+use authentication::Authenticator;
+use authentication::legacy_token::LegacyTokenTracker;
+use authorization::Authorizer;
+use controllers::{
+    bootstrap, crd, endpoint_reconciler, flow_schema_status, legacy_token_tracking, serving_names,
+};
+use egress::node_client::NodeConnections;
+use endpoints::aggregator::{self, Aggregator};
+use endpoints::discovery::Discovery;
+use endpoints::filters::{FilterChain, Handler};
+use endpoints::grpc::authorization::CallAuthorizer;
+use endpoints::grpc::{self, GrpcService};
+use endpoints::rest::RestHandler;
+use endpoints::streaming::StreamingHandler;
+use metrics::Metrics;
+use registry::Registry;
+use registry::resources::service::ServiceNetwork;
+use storage::Storage;
+use storage::cacher::WatchCache;
+use storage::cacher::reflector::{ProgressRequester, run_reflector};
+use storage::etcd::Etcd;
 
 /// A running API server that can be served on sockets and called in-process.
 #[derive(Clone)]
 pub struct Server {
-    api: Arc<Api>,
+    /// The filter chain with both front ends behind it.
+    handler: Handler,
     ctx: Context,
-    routes: tonic::service::Routes,
 }
 
 impl std::fmt::Debug for Server {
@@ -95,120 +115,108 @@ async fn build_server(
     ctx: &Context,
 ) -> anyhow::Result<Server> {
     ctx.health.set_not_ready("etcd");
-    let catalog = Catalog::builtin();
-    let catalog = if config.metrics_api { catalog.with_metrics() } else { catalog };
-    let etcd = storage::etcd::Etcd::new(store.clone(), ctx);
 
     // Everything below reads from the watch cache, so fill it first.
+    let storage = Arc::new(open_storage(config, store.clone(), ctx).await?);
+    let cache = &storage.cache;
+
+    let authenticator = Arc::new(load_authenticator(config, cache.clone(), ctx)?);
+    let authorizer = Arc::new(Authorizer::new(cache.clone()));
+    let nodes = Arc::new(NodeConnections::new(cache.clone(), config.node.client()?, local));
+    let aggregator = Arc::new(Aggregator::new(cache.clone(), ctx.clock.clone()));
+    let metrics = Metrics::new(&ctx.metrics);
+    let registry = Arc::new(Registry::new(
+        storage.clone(),
+        authorizer.clone(),
+        authenticator.clone(),
+        nodes.clone(),
+        ServiceNetwork::parse(&config.service_cidr, &config.node_ports)?,
+        ctx.clock.clone(),
+    ));
+
+    let advertised = advertise_address(config)?;
+    bootstrap::ensure_bootstrap_objects(&registry, advertised, ctx)
+        .await
+        .context("failed to create the bootstrap objects")?;
+    serving_names::start(&registry, config, advertised.ip(), store, ctx)?;
+    crd::start(&registry, metrics.clone(), ctx);
+    aggregator::controller::start(&registry, aggregator.clone(), ctx, read_client_ca(config)?);
+    flow_schema_status::start(&registry, metrics.clone(), ctx);
+    legacy_token_tracking::start(&registry, authenticator.clone(), ctx);
+
+    if config.store.compaction_interval_s > 0 {
+        let interval = Duration::from_secs(config.store.compaction_interval_s);
+        ctx.tasks.spawn(storage::compact::run(storage.etcd.clone(), interval, ctx.clone()));
+    }
+    ctx.health.set_ready("etcd");
+
+    // The REST front end.
+    let signer = authenticator.signer.clone();
+    let discovery =
+        Discovery::new(storage.clone(), aggregator.clone(), signer, metrics.clone(), ctx.clone());
+    let streaming =
+        StreamingHandler { registry: registry.clone(), nodes: nodes.clone(), ctx: ctx.clone() };
+    let rest =
+        RestHandler::new(registry.clone(), aggregator.clone(), discovery, streaming, ctx.clone());
+
+    // The gRPC front end.
+    let clock = ctx.clock.clone();
+    let calls =
+        CallAuthorizer::new(authorizer.clone(), storage.clone(), metrics.clone(), clock.clone());
+    let service = GrpcService { registry, authorizer: Arc::new(calls), nodes, ctx: ctx.clone() };
+    let grpc = grpc::routes(service).await;
+
+    let filters = FilterChain { authenticator, authorizer, storage, aggregator, metrics, clock };
+    Ok(Server { handler: endpoints::handler(filters, rest, grpc), ctx: ctx.clone() })
+}
+
+/// Starts the reflector, and waits until it has filled the watch cache.
+async fn open_storage(config: &Config, store: Channel, ctx: &Context) -> anyhow::Result<Storage> {
+    let catalog = Catalog::builtin();
+    let catalog = if config.metrics_api { catalog.with_metrics() } else { catalog };
+
     let mut prefixes: Vec<String> =
         catalog.all().iter().filter(|r| r.stored).map(|r| r.storage_prefix.to_string()).collect();
     prefixes.extend(["ironclad".into(), endpoint_reconciler::MASTER_LEASES_PREFIX.into()]);
 
-    let cache = Arc::new(storage::cacher::WatchCache::new(prefixes));
+    let etcd = Etcd::new(store, ctx);
+    let cache = Arc::new(WatchCache::new(prefixes));
+    let latest_revision = ProgressRequester::new(etcd.clone());
     let (loaded, is_loaded) = oneshot::channel();
-    let latest_revision = storage::cacher::reflector::ProgressRequester::new(etcd.clone());
 
-    let reflector = storage::cacher::reflector::run_reflector(
-        etcd.clone(),
-        cache.clone(),
-        latest_revision.clone(),
-        loaded,
-        ctx.clone(),
-    );
+    let reflector =
+        run_reflector(etcd.clone(), cache.clone(), latest_revision.clone(), loaded, ctx.clone());
     ctx.tasks.spawn_critical("watch cache", reflector);
     is_loaded.await.context("failed to initialize the watch cache")?;
 
-    let key = std::fs::read_to_string(&config.tokens.key)
-        .with_context(|| format!("tokens.key: read {:?}", config.tokens.key))?;
-    let signer = Arc::new(TokenSigner::load(&key, &config.tokens.issuer)?);
-
-    let tokens = match config.tokens.file.as_str() {
-        "" => std::collections::BTreeMap::new(),
-        file => parse_static_tokens(
-            &std::fs::read_to_string(file)
-                .with_context(|| format!("tokens.file: read {file:?}"))?,
-        )?,
-    };
-
-    let authenticator = authentication::Authenticator {
-        cache: cache.clone(),
-        audiences: vec![config.tokens.issuer.clone()],
-        signer,
-        static_tokens: tokens,
-        legacy_token_tracker: controllers::legacy_token_tracking::LegacyTokenTracker::default(),
-        clock: ctx.clock.clone(),
-    };
-
-    let api = Arc::new(Api {
-        catalog: ArcSwap::from_pointee(catalog),
-        catalog_revision: tokio::sync::watch::Sender::new(0),
-        authorizer: Arc::new(authorization::Authorizer::new(cache.clone())),
-        authenticator,
-        service_network: resources::service::ServiceNetwork::parse(
-            &config.service_cidr,
-            &config.node_ports,
-        )?,
-        nodes: node_client::NodeConnections::new(cache.clone(), config.node.client()?, local),
-        latest_revision,
-        cache,
-        etcd,
-        clock: ctx.clock.clone(),
-        event_lease_cache: registry::commit::EventLeaseCache::default(),
-        allocation_locks: registry::create::StripedLock::default(),
-        object_locks: registry::create::StripedLock::default(),
-        metrics: metrics::Metrics::new(&ctx.metrics),
-        body_budget: rest::BodyBudget::default(),
-        encoded_events: rest::EncodedEventCache::default(),
-        discovery_cache: endpoints::discovery::cache::DiscoveryCache::default(),
-        usage_samples: registry::resources::resource_metrics::SampleCache::default(),
-        aggregator: aggregator::Aggregator::default(),
-    });
-
-    bootstrap::ensure_bootstrap_objects(&api, advertise_address(config)?, ctx)
-        .await
-        .context("failed to create the bootstrap objects")?;
-    serving_names::start(&api, config, advertise_address(config)?.ip(), store, ctx)?;
-    crd::start(&api, ctx);
-    aggregator::start(&api, ctx, read_client_ca(config)?);
-
-    if config.store.compaction_interval_s > 0 {
-        let interval = Duration::from_secs(config.store.compaction_interval_s);
-        ctx.tasks.spawn(storage::compact::run(api.etcd.clone(), interval, ctx.clone()));
-    }
-
-    flow_schema_status::start(&api, ctx);
-    controllers::legacy_token_tracking::start(&api, ctx);
-    ctx.health.set_ready("etcd");
-
-    let routes = grpc_routes(&api, ctx).await;
-    Ok(Server { api, ctx: ctx.clone(), routes })
+    Ok(Storage::new(catalog, cache, etcd, latest_revision))
 }
 
-/// Builds the router for the gRPC services.
-async fn grpc_routes(api: &Arc<Api>, ctx: &Context) -> tonic::service::Routes {
-    let service = grpc::GrpcService { api: api.clone(), ctx: ctx.clone() };
-    let reflection = daemon::reflection_service(
-        wire::DESCRIPTORS,
-        &[
-            "ironclad.api.v1.Images",
-            "ironclad.api.v1.Node",
-            "ironclad.api.v1.Objects",
-            "ironclad.api.v1.Placement",
-        ],
-    );
+/// Reads the service account signing key and the static tokens.
+fn load_authenticator(
+    config: &Config,
+    cache: Arc<WatchCache>,
+    ctx: &Context,
+) -> anyhow::Result<Authenticator> {
+    let TokenConfig { key, issuer, file } = &config.tokens;
+    let pem = std::fs::read_to_string(key).with_context(|| format!("tokens.key: read {key:?}"))?;
+    let signer = Arc::new(TokenSigner::load(&pem, issuer)?);
 
-    let (reporter, health) = tonic_health::server::health_reporter();
-    let node = wire::apiserver::node_server::NodeServer::new(service.clone());
-    let images = wire::apiserver::images_server::ImagesServer::new(service.clone());
-    let objects = wire::apiserver::objects_server::ObjectsServer::new(service);
-    reporter
-        .set_serving::<wire::apiserver::objects_server::ObjectsServer<grpc::GrpcService>>()
-        .await;
+    let mut static_tokens = BTreeMap::new();
+    if !file.is_empty() {
+        let text =
+            std::fs::read_to_string(file).with_context(|| format!("tokens.file: read {file:?}"))?;
+        static_tokens = parse_static_tokens(&text)?;
+    }
 
-    let placement = grpc::explain::ExplainService::new(api.clone(), ctx.clone());
-    let placement = wire::apiserver::placement_server::PlacementServer::new(placement);
-    let routes = tonic::service::Routes::new(objects).add_service(node).add_service(images);
-    routes.add_service(placement).add_service(reflection).add_service(health).prepare()
+    Ok(Authenticator {
+        cache,
+        signer,
+        audiences: vec![issuer.clone()],
+        static_tokens,
+        legacy_token_tracker: LegacyTokenTracker::default(),
+        clock: ctx.clock.clone(),
+    })
 }
 
 /// Reads the client CA bundle as PEM. Returns an empty string if none is configured.
@@ -253,47 +261,16 @@ impl Server {
 
         // Client certificates are optional, because a client may authenticate with a token.
         tls.client_required = false;
-        let ctx = self.ctx.clone();
-        let server = Arc::new(self);
 
-        // Box the future: it is several kilobytes, and the connection task would otherwise copy it
-        // on every move.
-        let service = tower::service_fn(move |request: ::http::Request<hyper::body::Incoming>| {
-            Box::pin(dispatch(server.clone(), request.map(Body::new)))
-        });
-        daemon::net::server::serve(listener, Some(tls.config()?), service, ctx).await
+        let service =
+            self.handler.map_request(|request: http::Request<Incoming>| request.map(Body::new));
+        daemon::net::server::serve(listener, Some(tls.config()?), service, self.ctx).await
     }
 
-    /// Returns an in-process gRPC channel that is authenticated as `user`.
+    /// Returns an in-process gRPC channel that is authenticated as `user`. Its calls pass through
+    /// the same filters as those from the network.
     #[must_use]
     pub fn channel(&self, user: auth::User) -> Channel {
-        daemon::net::channel::in_memory(self.routes.clone(), Arc::new(user))
+        daemon::net::channel::in_memory(self.handler.clone(), Arc::new(user))
     }
-}
-
-/// Dispatches a request: gRPC is authenticated and routed to the services, and everything else goes
-/// to the REST handler.
-async fn dispatch(
-    server: Arc<Server>,
-    request: ::http::Request<Body>,
-) -> Result<::http::Response<Body>, std::convert::Infallible> {
-    let Server { api, ctx, routes } = &*server;
-    let is_grpc = request
-        .headers()
-        .get(::http::header::CONTENT_TYPE)
-        .is_some_and(|v| v.as_bytes().starts_with(b"application/grpc"));
-
-    if !is_grpc {
-        return rest::serve(api, ctx, request).await;
-    }
-
-    let (mut parts, body) = request.into_parts();
-    match api.authenticator.authenticate(&parts) {
-        Ok(user) => parts.extensions.insert(user),
-        Err(error) => {
-            return Ok(tonic::Status::unauthenticated(error.message()).into_http());
-        }
-    };
-
-    routes.clone().oneshot(::http::Request::from_parts(parts, body)).await
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use api::catalog::Resource;
 use apimachinery::schema::Str;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -9,7 +10,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 
-use crate::request::Request;
+use crate::authorization::rbac::Attributes;
 
 /// Upper bounds of the duration buckets, in seconds.
 const LATENCY_BUCKETS_SECONDS: [f64; 16] =
@@ -76,8 +77,8 @@ impl Metrics {
     /// Records a completed resource request.
     pub(crate) fn observe_request(
         &self,
-        request: &Request,
-        verb: &str,
+        resource: &Resource,
+        request: &Attributes<'_>,
         code: u16,
         latency: Duration,
     ) {
@@ -88,7 +89,7 @@ impl Metrics {
         };
 
         // Map verbs to a fixed set, to bound label cardinality.
-        let verb = match verb {
+        let verb = match request.verb {
             "get" => "GET",
             "list" => "LIST",
             "watch" => "WATCH",
@@ -100,7 +101,6 @@ impl Metrics {
             _ => "other",
         };
 
-        let resource = &request.resource;
         let kind = RequestLabels {
             verb,
             group: resource.group.clone(),
@@ -108,7 +108,7 @@ impl Metrics {
             resource: resource.plural.clone(),
             // Only subresources in the catalog become label values.
             subresource: resource
-                .subresource(&request.subresource)
+                .subresource(request.subresource)
                 .map(|s| s.name.clone())
                 .unwrap_or_default(),
             scope,

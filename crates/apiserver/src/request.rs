@@ -1,17 +1,17 @@
-//! The transport-independent request and outcome types that the REST and gRPC front ends exchange
-//! with the registry.
+//! The transport-independent requests that the REST and gRPC front ends pass to the registry.
 
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use api::catalog::Resource;
-use apimachinery::value::Value;
+use apimachinery::error::ApiError;
 use auth::User;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::registry::watch::Watcher;
+use crate::authorization::rbac::Attributes;
+use crate::storage::keys::cache_key;
 
 /// The user name of the API server's own requests.
 pub(crate) const APISERVER_USER: &str = "system:apiserver";
@@ -111,6 +111,15 @@ pub(crate) enum Action {
 }
 
 impl Action {
+    /// Returns the field selector of a list or watch, or an empty string for other verbs.
+    pub(crate) fn field_selector(&self) -> &str {
+        match self {
+            Self::List(list) => &list.fields,
+            Self::Watch(watch) => &watch.list.fields,
+            _ => "",
+        }
+    }
+
     /// Returns the verb as RBAC names it.
     pub(crate) fn verb(&self) -> &'static str {
         match self {
@@ -137,6 +146,75 @@ pub(crate) struct Request {
     pub(crate) name: String,
     pub(crate) action: Action,
     pub(crate) warnings: Warnings,
+}
+
+impl Request {
+    /// Returns the request's authorization attributes.
+    pub(crate) fn attributes(&self) -> Attributes<'_> {
+        Attributes {
+            verb: self.action.verb(),
+            group: &self.resource.group,
+            resource: &self.resource.plural,
+            subresource: &self.subresource,
+            namespace: &self.namespace,
+            name: &self.name,
+            fields: self.action.field_selector(),
+            path: "",
+        }
+    }
+
+    /// Builds a `get` request for an object or subresource.
+    pub(crate) fn new_get(
+        user: Arc<User>,
+        resource: Arc<Resource>,
+        subresource: &str,
+        namespace: &str,
+        name: &str,
+    ) -> Self {
+        // Drop the namespace for cluster-scoped resources. Otherwise a user's namespaced
+        // permissions would apply to them.
+        let namespace = match (resource.namespaced, &*resource.group, &*resource.plural) {
+            (true, ..) => namespace,
+            (false, "", "namespaces") => name,
+            (false, ..) => "",
+        };
+
+        Self {
+            user,
+            resource,
+            subresource: subresource.to_owned(),
+            namespace: namespace.to_owned(),
+            name: name.to_owned(),
+            action: Action::Get { version: String::new() },
+            warnings: Warnings::default(),
+        }
+    }
+
+    /// Builds a request made by the API server itself.
+    pub(crate) fn internal(
+        resource: Arc<Resource>,
+        subresource: &str,
+        (namespace, name): (&str, &str),
+        action: Action,
+    ) -> Self {
+        let user = Arc::new(User::authenticated(APISERVER_USER, &[auth::identity::MASTERS]));
+        Self { action, ..Self::new_get(user, resource, subresource, namespace, name) }
+    }
+
+    /// Builds the request for a write that results from this one. Policies and webhooks skip it.
+    pub(crate) fn derived(&self) -> Self {
+        Self { action: Action::Get { version: String::new() }, ..self.clone() }
+    }
+
+    /// Returns the object's key in its resource cache.
+    pub(crate) fn key(&self) -> String {
+        cache_key(&self.resource, &self.namespace, &self.name)
+    }
+
+    /// Builds the 404 error for the requested object.
+    pub(crate) fn not_found(&self) -> ApiError {
+        ApiError::NotFound { resource: self.resource.resource_name(), name: self.name.clone() }
+    }
 }
 
 /// The warnings to return with the response, whether it succeeds or fails. Derived requests share
@@ -175,22 +253,5 @@ pub(crate) struct List {
     pub(crate) remaining: Option<i64>,
 }
 
-/// The result of a successful request.
-#[derive(Debug)]
-pub(crate) enum Outcome {
-    /// An object, and whether the request created it.
-    Object { object: Object, created: bool },
-    /// One page of a list.
-    List(List),
-    /// An open watch.
-    Watch(Box<Watcher>),
-    /// A success `Status` and its HTTP code.
-    Status { status: Value, code: u16 },
-}
-
-impl Outcome {
-    /// Wraps the JSON of an object of the request's kind.
-    pub(crate) fn object(json: Bytes, created: bool) -> Self {
-        Self::Object { object: Object { json, kind: None }, created }
-    }
-}
+/// The field manager of the API server's own writes.
+pub(crate) const MANAGER: &str = "kube-apiserver";

@@ -3,6 +3,7 @@
 
 mod control_plane;
 mod extensions;
+mod filters;
 mod kube_rs;
 mod protocol;
 mod scheduler;

@@ -15,6 +15,7 @@ use cel::{Authorizer, AuthzCheck, Error, Val};
 
 use super::AdmissionAttributes;
 use crate::authorization::rbac::Attributes;
+use crate::conversion;
 use crate::request::{APISERVER_USER, Action, FieldValidation, WriteOptions};
 
 /// The API group that is exempt from policies and webhooks, so that a broken one can always be
@@ -51,7 +52,7 @@ fn has_own_kind(attrs: &AdmissionAttributes<'_>) -> bool {
 
 /// Returns the request's Namespace object from the watch cache, if any.
 pub(super) fn request_namespace(attrs: &AdmissionAttributes<'_>) -> Option<Arc<Value>> {
-    let namespace_object = attrs.api.cache.resource("namespaces").get(&attrs.request.namespace);
+    let namespace_object = attrs.storage.cache.resource("namespaces").get(&attrs.request.namespace);
     namespace_object.map(|entry| entry.parsed())
 }
 
@@ -113,7 +114,7 @@ pub(super) fn match_resource(
         return None;
     }
 
-    let catalog = attrs.api.catalog.load();
+    let catalog = attrs.storage.catalog.load();
     let is_equivalent = |candidate: &&Arc<Resource>| {
         candidate.stored
             && candidate.storage_prefix == requested.storage_prefix
@@ -190,8 +191,13 @@ pub(super) async fn to_versioned<'a>(
     if !Arc::ptr_eq(&versioned.resource, &attrs.request.resource) && !has_own_kind(attrs) {
         for object in [&mut versioned.object, &mut versioned.old] {
             if !object.is_null() {
-                let other =
-                    attrs.api.convert_between(object, attrs.resource, &versioned.resource).await?;
+                let other = conversion::convert_between(
+                    &attrs.storage.cache,
+                    object,
+                    attrs.resource,
+                    &versioned.resource,
+                )
+                .await?;
                 *object = Cow::Owned(other);
             }
         }
@@ -292,7 +298,7 @@ pub(super) fn request_options(attrs: &AdmissionAttributes<'_>) -> (bool, Value) 
 /// Builds the CEL `authorizer` variable.
 fn cel_authorizer(attrs: &AdmissionAttributes<'_>) -> Val {
     let request = attrs.request;
-    let authorizer = attrs.api.authorizer.clone();
+    let authorizer = attrs.authorizer.clone();
     let user = request.user.clone();
 
     let authorize = move |check: &AuthzCheck, verb: &str| {

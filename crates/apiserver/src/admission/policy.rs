@@ -16,7 +16,8 @@ use super::matching::{
     Activation, is_exempt, match_resource, object_resource, request_namespace, to_versioned,
 };
 use crate::authorization::rbac::Attributes;
-use crate::registry::Api;
+use crate::conversion;
+use crate::storage::Storage;
 
 /// A policy and one of its bindings that match the request.
 pub(super) struct BoundPolicy {
@@ -40,7 +41,7 @@ pub(super) async fn matching_policies(
     attrs: &AdmissionAttributes<'_>,
     kind: &str,
 ) -> Result<Vec<BoundPolicy>, ApiError> {
-    let cache = &attrs.api.cache;
+    let cache = &attrs.storage.cache;
     let bindings = cache.resource(&[kind, "admissionpolicybindings"].concat());
     let mut found = Vec::new();
 
@@ -196,10 +197,10 @@ pub(super) async fn mutate(
             Ok(object) => *attrs.object = object,
             Err(error) if spec["failurePolicy"].text() == "Ignore" => {
                 tracing::info!(
-                    policy = bound.name,
-                    error,
-                    "ignoring failed mutating admission policy"
-                );
+                                    policy = bound.name,
+                %error,
+                "ignoring failed mutating admission policy"
+                                );
             }
             Err(error) => {
                 let message = format!("{} denied request: {error}", bound.name);
@@ -211,22 +212,44 @@ pub(super) async fn mutate(
     Ok(*attrs.object != before)
 }
 
+/// Why a policy could not be evaluated. Its `failurePolicy` decides what happens to the request.
+#[derive(Debug, thiserror::Error)]
+enum PolicyError {
+    #[error("failed to configure policy: failed to find resource referenced by paramKind: '{0}'")]
+    UnknownParamKind(String),
+    #[error(
+        "failed to configure binding: paramRef.namespace must not be provided for a cluster-scoped `paramKind`"
+    )]
+    NamespaceForClusterScopedParams,
+    #[error(
+        "failed to configure binding: no params found for policy binding with `Deny` parameterNotFoundAction"
+    )]
+    ParamsNotFound,
+    /// An expression, patch, conversion or parameter lookup failed with this message.
+    #[error("{0}")]
+    Evaluation(String),
+}
+
+impl PolicyError {
+    fn evaluation(error: impl ToString) -> Self {
+        Self::Evaluation(error.to_string())
+    }
+}
+
 /// Applies the policy's mutations for one parameter object and returns the result.
 async fn apply_mutations(
     attrs: &AdmissionAttributes<'_>,
     bound: &BoundPolicy,
     namespace_object: Option<&Value>,
     params: &Value,
-) -> Result<Value, String> {
+) -> Result<Value, PolicyError> {
     let spec = &bound.policy["spec"];
-    let mut versioned =
-        to_versioned(attrs, bound.resource.clone()).await.map_err(|error| error.message())?;
+    let mut versioned = to_versioned(attrs, bound.resource.clone())
+        .await
+        .map_err(|error| PolicyError::evaluation(error.message()))?;
     let mut activation = Activation::new(attrs, &versioned, namespace_object, params);
 
-    if !activation
-        .matches_conditions(&spec["matchConditions"])
-        .map_err(|error| error.to_string())?
-    {
+    if !activation.matches_conditions(&spec["matchConditions"]).map_err(PolicyError::evaluation)? {
         return Ok(attrs.object.clone());
     }
 
@@ -236,9 +259,8 @@ async fn apply_mutations(
         let is_apply_configuration = mutation["patchType"].text() == "ApplyConfiguration";
         let kind = if is_apply_configuration { "applyConfiguration" } else { "jsonPatch" };
         let evaluated = activation.eval_mutation(mutation[kind]["expression"].text());
-        let evaluated = evaluated
-            .and_then(|evaluated| evaluated.to_json())
-            .map_err(|error| error.to_string())?;
+        let evaluated =
+            evaluated.and_then(|evaluated| evaluated.to_json()).map_err(PolicyError::evaluation)?;
 
         let new = match is_apply_configuration {
             true => api::managedfields::merge_untracked(&versioned.object, &evaluated, target),
@@ -247,14 +269,21 @@ async fn apply_mutations(
             }
         };
 
-        let new = new.map_err(|error| error.message())?;
+        let new = new.map_err(|error| PolicyError::evaluation(error.message()))?;
         let new = apimachinery::codec::normalize(new, &target.schema);
-        *versioned.object.to_mut() = new.map_err(|error| error.message())?.value;
+        *versioned.object.to_mut() =
+            new.map_err(|error| PolicyError::evaluation(error.message()))?.value;
         activation = activation.with_object(&versioned.object);
     }
 
-    let new = attrs.api.convert_between(&versioned.object, target, attrs.resource).await;
-    new.map_err(|error| error.message())
+    let new = conversion::convert_between(
+        &attrs.storage.cache,
+        &versioned.object,
+        target,
+        attrs.resource,
+    )
+    .await;
+    new.map_err(|error| PolicyError::evaluation(error.message()))
 }
 
 /// Resolves the binding's `paramRef`. Returns a single `Null` if the policy has no parameters.
@@ -262,42 +291,40 @@ async fn resolve_params(
     attrs: &AdmissionAttributes<'_>,
     policy: &Value,
     binding: &Value,
-) -> Result<Vec<Value>, String> {
+) -> Result<Vec<Value>, PolicyError> {
     let kind = &policy["spec"]["paramKind"];
     let reference = &binding["spec"]["paramRef"];
     if kind.is_null() || reference.is_null() {
         return Ok(vec![Value::Null]);
     }
 
-    let resource = param_resource(attrs.api, kind)?;
+    let resource = param_resource(attrs.storage, kind)?;
     let namespace = match reference["namespace"].text() {
         "" if resource.namespaced => attrs.request.namespace.as_str(),
         given if resource.namespaced || given.is_empty() => given,
-        _ => {
-            let why = "paramRef.namespace must not be provided for a cluster-scoped `paramKind`";
-            return Err(format!("failed to configure binding: {why}"));
-        }
+        _ => return Err(PolicyError::NamespaceForClusterScopedParams),
     };
 
     let mut found = Vec::new();
     let name = reference["name"].text();
     if name.is_empty() {
         let selector = LabelSelector::from_object(&reference["selector"]);
-        let selector = selector.map_err(|error| error.message())?;
+        let selector = selector.map_err(|error| PolicyError::evaluation(error.message()))?;
         let prefix = if resource.namespaced { format!("{namespace}/") } else { String::new() };
-        let all = attrs.api.resource_cache(&resource).list(&prefix, "");
+        let all = attrs.storage.resource_cache(&resource).list(&prefix, "");
         found.extend(all.iter().map(|(_, entry)| entry.parse()).filter(|o| selector.matches(o)));
     } else {
-        let object = attrs.api.get_consistent(&resource, namespace, name).await;
-        found.extend(object.map_err(|error| error.message())?.map(|entry| entry.parse()));
+        let object = attrs.storage.get_consistent(&resource, namespace, name).await;
+        found.extend(
+            object
+                .map_err(|error| PolicyError::evaluation(error.message()))?
+                .map(|entry| entry.parse()),
+        );
     }
 
     match (found.is_empty(), reference["parameterNotFoundAction"].text()) {
         (true, "Allow") => Ok(Vec::new()),
-        (true, _) => Err(
-            "failed to configure binding: no params found for policy binding with `Deny` parameterNotFoundAction"
-                .to_owned(),
-        ),
+        (true, _) => Err(PolicyError::ParamsNotFound),
         _ => Ok(found),
     }
 }
@@ -326,8 +353,8 @@ pub(super) async fn authorize_param_access(
     }
 
     let kind = if let Some(stem) = binding_prefix {
-        attrs.api.wait_until_fresh().await?;
-        let policies = attrs.api.cache.resource(&format!("{stem}policies"));
+        attrs.storage.wait_until_fresh().await?;
+        let policies = attrs.storage.cache.resource(&format!("{stem}policies"));
         let policy = policies.get(spec["policyName"].text());
         policy.map(|entry| entry.parsed()["spec"]["paramKind"].clone()).unwrap_or_default()
     } else {
@@ -335,7 +362,7 @@ pub(super) async fn authorize_param_access(
     };
 
     // If the kind cannot be resolved yet, require access to all resources.
-    let param_kind = param_resource(attrs.api, &kind).ok();
+    let param_kind = param_resource(attrs.storage, &kind).ok();
     let (group, resource) = param_kind
         .as_ref()
         .map_or(("*", "*"), |param_kind| (&*param_kind.group, &*param_kind.plural));
@@ -343,7 +370,7 @@ pub(super) async fn authorize_param_access(
     let verb = if spec["paramRef"].has("selector") { "list" } else { "get" };
     let attributes = Attributes { verb, group, resource, namespace, name, ..Attributes::default() };
 
-    if attrs.api.authorizer.allows(&attrs.request.user, &attributes) {
+    if attrs.authorizer.allows(&attrs.request.user, &attributes) {
         return Ok(());
     }
 
@@ -359,13 +386,11 @@ pub(super) async fn authorize_param_access(
     ))
 }
 
-fn param_resource(api: &Api, kind: &Value) -> Result<Arc<Resource>, String> {
+fn param_resource(storage: &Storage, kind: &Value) -> Result<Arc<Resource>, PolicyError> {
     let version = kind["apiVersion"].text();
     let name = kind["kind"].text();
     let (group, version) = apimachinery::meta::split_api_version(version);
-    let found = api.catalog.load().find_kind(group, version, name).cloned();
+    let found = storage.catalog.load().find_kind(group, version, name).cloned();
 
-    found.ok_or_else(|| {
-        format!("failed to configure policy: failed to find resource referenced by paramKind: '{group}/{version}, Kind={name}'")
-    })
+    found.ok_or_else(|| PolicyError::UnknownParamKind(format!("{group}/{version}, Kind={name}")))
 }

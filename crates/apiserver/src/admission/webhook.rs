@@ -18,6 +18,7 @@ use super::matching::{
     Activation, admission_request, is_exempt, match_resource, object_resource, request_namespace,
     request_options, to_versioned,
 };
+use crate::conversion;
 use crate::egress::webhook;
 
 const DEFAULT_TIMEOUT_SECONDS: i64 = 10;
@@ -46,7 +47,7 @@ impl Webhook {
 
 /// Returns all webhooks of a kind, `validating` or `mutating`, in invocation order.
 pub(super) fn list_webhooks(attrs: &AdmissionAttributes<'_>, kind: &str) -> Vec<Webhook> {
-    let configs = attrs.api.cache.resource(&[kind, "webhookconfigurations"].concat());
+    let configs = attrs.storage.cache.resource(&[kind, "webhookconfigurations"].concat());
     if configs.len() == 0 || is_exempt(attrs) {
         return Vec::new();
     }
@@ -112,10 +113,13 @@ pub(super) async fn mutate(
     let new = apimachinery::patch::json::apply(versioned.object.into_owned(), &patch);
     let new = new.map_err(|error| patch_error(error.message()))?;
 
-    let new = attrs
-        .api
-        .convert_between(&new, object_resource(attrs, &versioned.resource), attrs.resource)
-        .await?;
+    let new = conversion::convert_between(
+        &attrs.storage.cache,
+        &new,
+        object_resource(attrs, &versioned.resource),
+        attrs.resource,
+    )
+    .await?;
 
     let new = apimachinery::codec::normalize(new, &attrs.resource.schema);
     let new = new.map_err(|error| patch_error(error.message()))?.value;
@@ -187,7 +191,8 @@ async fn call_webhook(
     let client = &hook["clientConfig"];
     let timeout = Duration::from_secs(timeout);
     let response =
-        webhook::post_review(&attrs.api.cache, client, &query, &admission_review, timeout).await;
+        webhook::post_review(&attrs.storage.cache, client, &query, &admission_review, timeout)
+            .await;
 
     match response {
         Ok(response) if response["allowed"].as_bool() == Some(true) => Ok(Some(response)),

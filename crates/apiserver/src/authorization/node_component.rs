@@ -5,6 +5,7 @@
 
 use std::sync::{Arc, LazyLock};
 
+use api::catalog::Resource;
 use apimachinery::codec::raw_json::FieldFilter;
 use apimachinery::value::Value;
 use auth::User;
@@ -13,7 +14,6 @@ use auth::node_component::{
 };
 
 use super::rbac::Attributes;
-use crate::request::Request;
 use crate::storage::cacher::entry::Entry;
 use crate::storage::cacher::{ResourceCache, WatchCache};
 
@@ -61,10 +61,10 @@ fn keep(paths: &[&str]) -> FieldFilter {
 pub(crate) struct Redaction(Option<&'static FieldFilter>);
 
 impl Redaction {
-    pub(crate) fn for_request(request: &Request) -> Self {
-        let applies = is_node_component(&request.user.name)
-            && request.resource.plural == "pods"
-            && request.resource.group.is_empty();
+    /// Returns the redaction that applies when `user` reads `resource`.
+    pub(crate) fn new(user: &User, resource: &Resource) -> Self {
+        let applies =
+            is_node_component(&user.name) && resource.plural == "pods" && resource.group.is_empty();
 
         Self(applies.then(|| &*POD_NETWORK_FIELDS))
     }

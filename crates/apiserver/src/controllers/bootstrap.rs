@@ -12,10 +12,10 @@ use apimachinery::value::{Map, Value};
 use daemon::Context;
 
 use crate::controllers::endpoint_reconciler;
-use crate::registry::Api;
+use crate::registry::Registry;
 use crate::registry::create::FieldTracking;
 use crate::registry::update::UpdatedObject;
-use crate::request::{Action, Request, WriteOptions};
+use crate::request::{Action, MANAGER, Request, WriteOptions};
 
 const MANIFESTS: [&str; 3] = [
     include_str!("../../../../deploy/manifests/bootstrap.jsonl"),
@@ -25,9 +25,6 @@ const MANIFESTS: [&str; 3] = [
 
 /// Rules that earlier releases granted and that an upgrade removes. One role per line.
 const RETIRED_RULES: &str = include_str!("../../../../deploy/manifests/retired-rules.jsonl");
-
-/// The field manager of the API server's own writes.
-pub(crate) const MANAGER: &str = "kube-apiserver";
 
 /// The field manager that upstream uses for the default API Priority and Fairness objects.
 const FLOW_CONTROL_MANAGER: &str = "api-priority-and-fairness-config-producer-v1";
@@ -39,37 +36,37 @@ const RBAC_GROUP: &str = "rbac.authorization.k8s.io";
 
 /// Creates missing bootstrap objects and starts publishing this server's endpoint.
 pub(crate) async fn ensure_bootstrap_objects(
-    api: &Arc<Api>,
+    registry: &Arc<Registry>,
     advertised: SocketAddr,
     ctx: &Context,
 ) -> anyhow::Result<()> {
     for line in MANIFESTS.iter().flat_map(|text| text.lines()).filter(|l| !l.is_empty()) {
         let object = parse_manifest(line)?;
-        ensure_exists(api, object.clone()).await?;
-        reconcile_rbac(api, &object).await?;
+        ensure_exists(registry, object.clone()).await?;
+        reconcile_rbac(registry, &object).await?;
     }
 
-    ensure_exists(api, default_service_cidr(api)).await?;
-    ensure_exists(api, default_kubernetes_service(api, advertised)?).await?;
-    ensure_exists(api, token_tracking_config_map(api)).await?;
+    ensure_exists(registry, default_service_cidr(registry)).await?;
+    ensure_exists(registry, default_kubernetes_service(registry, advertised)?).await?;
+    ensure_exists(registry, token_tracking_config_map(registry)).await?;
 
     ctx.tasks.spawn_loop(
         "service repair",
-        run_service_repair(api.clone(), default_kubernetes_service(api, advertised)?),
+        run_service_repair(registry.clone(), default_kubernetes_service(registry, advertised)?),
     );
 
-    endpoint_reconciler::start(api, advertised, ctx).await
+    endpoint_reconciler::start(registry, advertised, ctx).await
 }
 
 /// Recreates the `kubernetes` Service and repairs IPAddress allocations whenever an IPAddress
 /// changes.
-async fn run_service_repair(api: Arc<Api>, kubernetes_service: Value) {
-    let mut changes = api.cache.resource("ipaddresses").subscribe();
+async fn run_service_repair(registry: Arc<Registry>, kubernetes_service: Value) {
+    let mut changes = registry.storage.cache.resource("ipaddresses").subscribe();
     loop {
         changes.mark_unchanged();
-        let result = ensure_exists(&api, kubernetes_service.clone())
+        let result = ensure_exists(&registry, kubernetes_service.clone())
             .await
-            .and(crate::registry::resources::service::repair_ip_allocations(&api).await);
+            .and(crate::registry::resources::service::repair_ip_allocations(&registry).await);
         tokio::time::sleep(MIN_REPAIR_INTERVAL).await;
 
         match result {
@@ -89,10 +86,10 @@ pub(crate) fn parse_manifest(line: &str) -> anyhow::Result<Value> {
 }
 
 /// Returns a request by the API server itself for `object`.
-pub(crate) fn internal_request(api: &Api, object: &Value) -> anyhow::Result<Request> {
+pub(crate) fn internal_request(registry: &Registry, object: &Value) -> anyhow::Result<Request> {
     let (version, kind) = apimachinery::meta::type_meta(object);
     let (group, version) = apimachinery::meta::split_api_version(version);
-    let catalog = api.catalog.load();
+    let catalog = registry.storage.catalog.load();
 
     let resource = catalog
         .find_kind(group, version, kind)
@@ -109,9 +106,9 @@ pub(crate) fn internal_write_options() -> WriteOptions {
 }
 
 /// Creates an object unless one with its name exists.
-pub(crate) async fn ensure_exists(api: &Arc<Api>, object: Value) -> anyhow::Result<()> {
-    let request = internal_request(api, &object)?;
-    if api.resource_cache(&request.resource).get(&request.key()).is_some() {
+pub(crate) async fn ensure_exists(registry: &Arc<Registry>, object: Value) -> anyhow::Result<()> {
+    let request = internal_request(registry, &object)?;
+    if registry.storage.resource_cache(&request.resource).get(&request.key()).is_some() {
         return Ok(());
     }
 
@@ -120,7 +117,7 @@ pub(crate) async fn ensure_exists(api: &Arc<Api>, object: Value) -> anyhow::Resu
         FLOW_CONTROL_MANAGER.clone_into(&mut options.manager);
     }
 
-    match api.insert(&request, object, &FieldTracking::Update(&options), false).await {
+    match registry.insert(&request, object, &FieldTracking::Update(&options), false).await {
         Ok(_) | Err(ApiError::AlreadyExists { .. }) => Ok(()),
         Err(error) => {
             let kind = &request.resource.kind;
@@ -131,8 +128,8 @@ pub(crate) async fn ensure_exists(api: &Arc<Api>, object: Value) -> anyhow::Resu
 
 /// Reconciles a default role or binding: restores missing rules, subjects, labels and annotations,
 /// and keeps user additions. An object annotated `autoupdate: false` is left alone.
-async fn reconcile_rbac(api: &Arc<Api>, desired: &Value) -> anyhow::Result<()> {
-    let request = internal_request(api, desired)?;
+async fn reconcile_rbac(registry: &Arc<Registry>, desired: &Value) -> anyhow::Result<()> {
+    let request = internal_request(registry, desired)?;
     if request.resource.group != RBAC_GROUP {
         return Ok(());
     }
@@ -145,7 +142,8 @@ async fn reconcile_rbac(api: &Arc<Api>, desired: &Value) -> anyhow::Result<()> {
 
     let options = internal_write_options();
     let track = FieldTracking::Update(&options);
-    api.guaranteed_update(&request, change, &track, false)
+    registry
+        .guaranteed_update(&request, change, &track, false)
         .await
         .map_err(|error| anyhow::anyhow!("{} {}: {error}", request.resource.kind, request.name))?;
 
@@ -203,9 +201,10 @@ fn reconciled_rbac_object(old: &Value, desired: &Value, retired: &[Value]) -> Va
     object
 }
 
-fn default_service_cidr(api: &Api) -> Value {
+fn default_service_cidr(registry: &Registry) -> Value {
     let mut object = new_object("networking.k8s.io/v1", "ServiceCIDR", "", "kubernetes");
-    let cidrs = std::iter::once(api.service_network.primary).chain(api.service_network.secondary);
+    let cidrs =
+        std::iter::once(registry.service_network.primary).chain(registry.service_network.secondary);
     let cidrs = cidrs.map(|range| range.to_string().into()).collect();
     object.set_at(&["spec", "cidrs"], Value::Array(cidrs));
     object
@@ -213,10 +212,10 @@ fn default_service_cidr(api: &Api) -> Value {
 
 /// Builds the ConfigMap that records when tracking of legacy service account tokens began.
 /// Upstream's legacy token cleaner reads it.
-fn token_tracking_config_map(api: &Api) -> Value {
+fn token_tracking_config_map(registry: &Registry) -> Value {
     let name = "kube-apiserver-legacy-service-account-token-tracking";
     let mut object = new_object("v1", "ConfigMap", "kube-system", name);
-    object.set_at(&["data", "since"], api.clock.now().strftime("%Y-%m-%d").to_string());
+    object.set_at(&["data", "since"], registry.clock.now().strftime("%Y-%m-%d").to_string());
     object
 }
 
@@ -234,11 +233,17 @@ pub(crate) fn new_object(version: &str, kind: &str, namespace: &str, name: &str)
     object
 }
 
-fn default_kubernetes_service(api: &Api, advertised: SocketAddr) -> anyhow::Result<Value> {
+fn default_kubernetes_service(
+    registry: &Registry,
+    advertised: SocketAddr,
+) -> anyhow::Result<Value> {
     let mut object = new_object("v1", "Service", "default", "kubernetes");
     object.set_at(&["metadata", "labels", "component"], "apiserver");
     object.set_at(&["metadata", "labels", "provider"], "kubernetes");
-    object.set_at(&["spec", "clusterIP"], api.service_network.kubernetes_service_ip().to_string());
+    object.set_at(
+        &["spec", "clusterIP"],
+        registry.service_network.kubernetes_service_ip().to_string(),
+    );
 
     let port = format!(
         r#"[{{"name":"https","port":443,"protocol":"TCP","targetPort":{}}}]"#,
@@ -250,9 +255,12 @@ fn default_kubernetes_service(api: &Api, advertised: SocketAddr) -> anyhow::Resu
 }
 
 /// Creates an object, or overwrites everything but the metadata of the existing one.
-pub(crate) async fn create_or_replace(api: &Arc<Api>, object: Value) -> anyhow::Result<()> {
-    ensure_exists(api, object.clone()).await?;
-    let request = internal_request(api, &object)?;
+pub(crate) async fn create_or_replace(
+    registry: &Arc<Registry>,
+    object: Value,
+) -> anyhow::Result<()> {
+    ensure_exists(registry, object.clone()).await?;
+    let request = internal_request(registry, &object)?;
     let change = |old: Option<&Value>| {
         let mut desired = object.clone();
         if let Some(metadata) = old.and_then(|o| o.get("metadata")) {
@@ -263,7 +271,8 @@ pub(crate) async fn create_or_replace(api: &Arc<Api>, object: Value) -> anyhow::
 
     let options = internal_write_options();
     let track = FieldTracking::Update(&options);
-    api.guaranteed_update(&request, change, &track, false)
+    registry
+        .guaranteed_update(&request, change, &track, false)
         .await
         .map_err(|error| anyhow::anyhow!("{}: {error}", request.name))?;
 

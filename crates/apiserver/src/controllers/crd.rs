@@ -14,20 +14,19 @@ use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 use daemon::Context;
 
-use crate::registry::Api;
-use crate::request::{Action, Body, DeleteOptions, FieldValidation, Format, Request, WriteOptions};
+use crate::metrics::Metrics;
+use crate::registry::Registry;
+use crate::request::{
+    Action, Body, DeleteOptions, FieldValidation, Format, MANAGER, Request, WriteOptions,
+};
 use crate::storage::cacher::KeyedEntries;
 use crate::storage::cacher::entry::Entry;
+use crate::storage::keys::CRDS_PREFIX;
 
-pub(crate) const CRDS_PREFIX: &str = "apiextensions.k8s.io/customresourcedefinitions";
 const QUEUE: &str = "crdEstablishing";
-const MANAGER: &str = "kube-apiserver";
 
 /// Delay before retrying after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-
-/// Maximum time a request waits for the catalog to catch up.
-const CATALOG_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How often terminating custom resources are rechecked if no event arrives.
 const FINALIZER_POLL_INTERVAL: Duration = Duration::from_secs(10);
@@ -51,28 +50,28 @@ impl CachedCrd {
 }
 
 /// Loads the existing CRDs into the catalog and starts the controller.
-pub(crate) fn start(api: &Arc<Api>, ctx: &Context) {
-    let mut crds = refresh_catalog(api, Vec::new());
-    let api = api.clone();
+pub(crate) fn start(registry: &Arc<Registry>, metrics: Metrics, ctx: &Context) {
+    let mut crds = refresh_catalog(registry, Vec::new());
+    let registry = registry.clone();
     let ctx = ctx.clone();
     let tasks = ctx.tasks.clone();
 
     tasks.spawn_critical("custom resources", async move {
-        let mut changed = api.cache.resource(CRDS_PREFIX).subscribe();
+        let mut changed = registry.storage.cache.resource(CRDS_PREFIX).subscribe();
         let mut finalizing: BTreeSet<String> = BTreeSet::new();
         loop {
-            crds = refresh_catalog(&api, crds);
-            api.metrics.set_queue_depth(QUEUE, 1);
+            crds = refresh_catalog(&registry, crds);
+            metrics.set_queue_depth(QUEUE, 1);
 
-            let succeeded = accept_names(&api, &crds).await;
-            api.metrics.set_queue_depth(QUEUE, 0);
+            let succeeded = accept_names(&registry, &crds).await;
+            metrics.set_queue_depth(QUEUE, 0);
             finalizing
                 .retain(|uid| crds.iter().any(|d| apimachinery::meta::uid(&d.summary) == uid));
 
             for crd in crds.iter().filter(|d| needs_finalizing(&d.summary)) {
                 // Each terminating CRD gets its own finalizer task.
                 if finalizing.insert(apimachinery::meta::uid(&crd.summary).to_owned()) {
-                    spawn_finalizer(&api, &ctx, crd.entry.parse());
+                    spawn_finalizer(&registry, &ctx, crd.entry.parse());
                 }
             }
 
@@ -83,21 +82,6 @@ pub(crate) fn start(api: &Arc<Api>, ctx: &Context) {
             }
         }
     });
-}
-
-/// Waits until the catalog reflects every CRD in the watch cache, so that a client can use a CRD as
-/// soon as it sees it established.
-pub(crate) async fn wait_for_catalog(api: &Api) {
-    wait_for_catalog_revision(api, api.cache.resource(CRDS_PREFIX).last_change_revision()).await;
-}
-
-/// Waits until the catalog reflects the CRDs at `revision` or later.
-pub(crate) async fn wait_for_catalog_revision(api: &Api, revision: i64) {
-    let mut catalog_revision = api.catalog_revision.subscribe();
-    // On timeout, serve from the catalog as it is.
-    let _late =
-        tokio::time::timeout(CATALOG_WAIT_TIMEOUT, catalog_revision.wait_for(|at| *at >= revision))
-            .await;
 }
 
 /// Returns whether the CRD is terminating and still has the cleanup finalizer.
@@ -116,40 +100,35 @@ fn parse_changed(found: KeyedEntries, known: Vec<CachedCrd>) -> Vec<CachedCrd> {
 }
 
 /// Rebuilds the catalog from the CRDs in the watch cache.
-fn refresh_catalog(api: &Api, known: Vec<CachedCrd>) -> Vec<CachedCrd> {
-    let (found, changed) = api.cache.resource(CRDS_PREFIX).snapshot("", "");
+fn refresh_catalog(registry: &Registry, known: Vec<CachedCrd>) -> Vec<CachedCrd> {
+    let (found, changed) = registry.storage.cache.resource(CRDS_PREFIX).snapshot("", "");
     let crds = parse_changed(found, known);
     let resources: Vec<_> = crds.iter().flat_map(|d| &d.resources).cloned().collect();
-    let catalog = api.catalog.load().with_custom(resources);
-    api.catalog.store(Arc::new(catalog));
-    api.catalog_revision.send_replace(changed);
+    registry.storage.set_custom_resources(resources, changed);
 
     crds
 }
 
-/// Returns the `customresourcedefinitions` resource.
-pub(crate) fn crd_resource(api: &Api) -> Arc<Resource> {
-    api.resource("apiextensions.k8s.io", "v1", "customresourcedefinitions")
-}
-
 /// Accepts or rejects each CRD's names, oldest first. Returns `false` if a retry is needed. A
 /// conflict needs none, because the other write triggers another pass.
-async fn accept_names(api: &Api, crds: &[CachedCrd]) -> bool {
+async fn accept_names(registry: &Registry, crds: &[CachedCrd]) -> bool {
     let mut by_age: Vec<&CachedCrd> = crds.iter().collect();
     by_age.sort_by_cached_key(|d| d.summary["metadata"]["creationTimestamp"].text().to_owned());
 
     let mut all: Vec<Value> = by_age.iter().map(|d| d.summary.clone()).collect();
     let mut succeeded = true;
     for (i, crd) in by_age.into_iter().enumerate() {
-        let Some(new) = naming::reconcile_names(&all[i], &all, api.clock.now()) else { continue };
+        let Some(new) = naming::reconcile_names(&all[i], &all, registry.clock.now()) else {
+            continue;
+        };
         let mut full = crd.entry.parse();
         full.set("status", new["status"].clone());
 
-        match update_object(api, &crd_resource(api), &full, "status").await {
+        match update_object(registry, &registry.storage.crd_resource(), &full, "status").await {
             Ok(()) => all[i] = new,
             Err(ApiError::Conflict { .. } | ApiError::NotFound { .. }) => {}
             Err(error) => {
-                tracing::warn!(definition = apimachinery::meta::name(&new), %error, "failed to update CRD status");
+                tracing::warn!(crd = apimachinery::meta::name(&new), %error, "failed to update CRD status");
                 succeeded = false;
             }
         }
@@ -160,37 +139,37 @@ async fn accept_names(api: &Api, crds: &[CachedCrd]) -> bool {
 
 /// Spawns a task that deletes all custom resources of a CRD, waits until they are gone, and removes
 /// the CRD's finalizer.
-fn spawn_finalizer(api: &Arc<Api>, ctx: &Context, crd: Value) {
-    let api = api.clone();
+fn spawn_finalizer(registry: &Arc<Registry>, ctx: &Context, crd: Value) {
+    let registry = registry.clone();
     let shutdown = ctx.shutdown.clone();
     ctx.tasks.spawn(async move {
         let name = apimachinery::meta::name(&crd).to_owned();
         let work = async {
-            while let Err(error) = finalize(&api, &crd).await {
-                tracing::warn!(definition = name, %error, "failed to delete custom resources, retrying");
+            while let Err(error) = finalize(&registry, &crd).await {
+                tracing::warn!(crd = name, %error, "failed to delete custom resources, retrying");
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         };
 
         tokio::select! {
             () = shutdown.cancelled() => {}
-            () = work => tracing::info!(definition = name, "deleted all custom resources"),
+            () = work => tracing::info!(crd = name, "deleted all custom resources"),
         }
     });
 }
 
-async fn finalize(api: &Api, crd: &Value) -> Result<(), ApiError> {
+async fn finalize(registry: &Registry, crd: &Value) -> Result<(), ApiError> {
     let key = apimachinery::meta::name(crd).to_owned();
     let in_progress = ("InstanceDeletionInProgress", "CustomResource deletion is in progress");
-    update_crd(api, &key, "status", |new| {
-        naming::set_terminating(new, true, in_progress, api.clock.now())
+    update_crd(registry, &key, "status", |new| {
+        naming::set_terminating(new, true, in_progress, registry.clock.now())
     })
     .await?;
 
     let resource = api::apiextensions::storage_resource(crd)
-        .filter(|resource| !api.catalog.load().shadows(resource));
+        .filter(|resource| !registry.storage.catalog.load().shadows(resource));
     if let Some(resource) = resource.map(Arc::new) {
-        let cache = api.resource_cache(&resource);
+        let cache = registry.storage.resource_cache(&resource);
         let mut changed = cache.subscribe();
         loop {
             let remaining = cache.list("", "");
@@ -198,7 +177,7 @@ async fn finalize(api: &Api, crd: &Value) -> Result<(), ApiError> {
                 break;
             }
             for (_, entry) in &remaining {
-                delete_object(api, &resource, &entry.parse()).await?;
+                delete_object(registry, &resource, &entry.parse()).await?;
             }
 
             // Objects with finalizers remain until their controllers remove those.
@@ -209,12 +188,12 @@ async fn finalize(api: &Api, crd: &Value) -> Result<(), ApiError> {
     }
 
     let done = ("InstanceDeletionCompleted", "removed all instances");
-    update_crd(api, &key, "status", |new| {
-        naming::set_terminating(new, false, done, api.clock.now())
+    update_crd(registry, &key, "status", |new| {
+        naming::set_terminating(new, false, done, registry.clock.now())
     })
     .await?;
 
-    update_crd(api, &key, "", |new| {
+    update_crd(registry, &key, "", |new| {
         let remaining = apimachinery::meta::finalizers(new)
             .filter(|f| *f != naming::CLEANUP_FINALIZER)
             .map(Value::from);
@@ -226,7 +205,7 @@ async fn finalize(api: &Api, crd: &Value) -> Result<(), ApiError> {
 
 /// Deletes an object, ignoring one that is already terminating or gone.
 pub(crate) async fn delete_object(
-    api: &Api,
+    registry: &Registry,
     resource: &Arc<Resource>,
     object: &Value,
 ) -> Result<(), ApiError> {
@@ -238,7 +217,7 @@ pub(crate) async fn delete_object(
     let namespace = apimachinery::meta::namespace(object);
     let name = apimachinery::meta::name(object);
 
-    match api.run(&Request::internal(resource.clone(), "", (namespace, name), action)).await {
+    match registry.run(&Request::internal(resource.clone(), "", (namespace, name), action)).await {
         Ok(_) | Err(ApiError::NotFound { .. }) => Ok(()),
         Err(error) => Err(error),
     }
@@ -246,18 +225,20 @@ pub(crate) async fn delete_object(
 
 /// Applies `mutate` to the current CRD, retrying on conflict. Does nothing if the CRD is gone.
 async fn update_crd(
-    api: &Api,
+    registry: &Registry,
     name: &str,
     subresource: &str,
     mutate: impl Fn(&mut Value),
 ) -> Result<(), ApiError> {
-    let resource = crd_resource(api);
+    let resource = registry.storage.crd_resource();
     loop {
-        let Some(entry) = api.get_from_store(&resource, "", name).await? else { return Ok(()) };
+        let Some(entry) = registry.storage.get_from_store(&resource, "", name).await? else {
+            return Ok(());
+        };
         let mut new = crate::registry::list::parse_as(&resource, &entry);
         mutate(&mut new);
 
-        match update_object(api, &resource, &new, subresource).await {
+        match update_object(registry, &resource, &new, subresource).await {
             Err(ApiError::Conflict { .. }) => {}
             Err(ApiError::NotFound { .. }) => return Ok(()),
             done => return done,
@@ -267,7 +248,7 @@ async fn update_crd(
 
 /// Updates an object or one of its subresources as the API server itself.
 pub(crate) async fn update_object(
-    api: &Api,
+    registry: &Registry,
     resource: &Arc<Resource>,
     object: &Value,
     subresource: &str,
@@ -282,7 +263,8 @@ pub(crate) async fn update_object(
     let body = Body { bytes: object.to_bytes().into(), format: Format::Json };
     let action = Action::Update { body, options };
     let namespaced_name = (apimachinery::meta::namespace(object), apimachinery::meta::name(object));
-    api.run(&Request::internal(resource.clone(), subresource, namespaced_name, action))
+    registry
+        .run(&Request::internal(resource.clone(), subresource, namespaced_name, action))
         .await
         .map(drop)
 }

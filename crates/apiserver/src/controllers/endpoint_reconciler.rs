@@ -17,7 +17,7 @@ use apimachinery::value::Value;
 use daemon::Context;
 
 use crate::controllers::bootstrap::{create_or_replace, new_object, parse_manifest};
-use crate::registry::Api;
+use crate::registry::Registry;
 use crate::storage::etcd::Write;
 
 /// The storage prefix of the lease keys.
@@ -33,7 +33,7 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(5);
 ///
 /// Fails if the store rejects the writes.
 pub(crate) async fn start(
-    api: &Arc<Api>,
+    registry: &Arc<Registry>,
     advertised: SocketAddr,
     ctx: &Context,
 ) -> anyhow::Result<()> {
@@ -43,7 +43,7 @@ pub(crate) async fn start(
         return Ok(());
     }
 
-    let reconciler = EndpointReconciler { api: api.clone(), advertised };
+    let reconciler = EndpointReconciler { registry: registry.clone(), advertised };
     reconciler.renew_lease().await?;
     reconciler
         .publish(&reconciler.live_servers().into_iter().chain([advertised.ip()]).collect())
@@ -56,7 +56,7 @@ pub(crate) async fn start(
 /// Maintains this server's lease and the endpoints of the `kubernetes` Service.
 #[derive(Debug, Clone)]
 struct EndpointReconciler {
-    api: Arc<Api>,
+    registry: Arc<Registry>,
     advertised: SocketAddr,
 }
 
@@ -67,7 +67,8 @@ impl EndpointReconciler {
 
     async fn renew_lease(&self) -> anyhow::Result<()> {
         let lease = self
-            .api
+            .registry
+            .storage
             .etcd
             .grant_lease(LEASE_TTL_SECONDS)
             .await
@@ -77,18 +78,22 @@ impl EndpointReconciler {
         value.set("subsets", subsets([self.advertised.ip()], self.advertised.port())?);
 
         let value = value.to_bytes().into();
-        self.api.etcd.txn(&[], vec![Write::Put { key: self.key(), value, lease }]).await?;
+        self.registry
+            .storage
+            .etcd
+            .txn(&[], vec![Write::Put { key: self.key(), value, lease }])
+            .await?;
         Ok(())
     }
 
     /// Returns the addresses of all servers that hold a lease.
     fn live_servers(&self) -> BTreeSet<IpAddr> {
-        let keys = self.api.cache.resource(MASTER_LEASES_PREFIX).list("", "");
+        let keys = self.registry.storage.cache.resource(MASTER_LEASES_PREFIX).list("", "");
         keys.iter().filter_map(|(key, _)| key.parse().ok()).collect()
     }
 
     async fn run(self, ctx: Context) -> anyhow::Result<()> {
-        let leases = self.api.cache.resource(MASTER_LEASES_PREFIX);
+        let leases = self.registry.storage.cache.resource(MASTER_LEASES_PREFIX);
         let mut changes = leases.subscribe();
         let mut renewal = tokio::time::interval(RENEW_INTERVAL);
         let mut published = BTreeSet::new();
@@ -134,7 +139,8 @@ impl EndpointReconciler {
             return Ok(());
         }
 
-        let deleted = self.api.etcd.txn(&[], vec![Write::Delete { key: self.key() }]).await;
+        let deleted =
+            self.registry.storage.etcd.txn(&[], vec![Write::Delete { key: self.key() }]).await;
         let written = self.publish(&servers).await;
         if let Err(error) = deleted.map_err(anyhow::Error::from).and(written) {
             tracing::info!(
@@ -154,7 +160,7 @@ impl EndpointReconciler {
         let skip_mirror_label = "endpointslice.kubernetes.io/skip-mirror";
         endpoints.set_at(&["metadata", "labels", skip_mirror_label], "true");
         endpoints.set("subsets", subsets(servers.iter().copied(), port)?);
-        create_or_replace(&self.api, endpoints).await?;
+        create_or_replace(&self.registry, endpoints).await?;
 
         let mut slice = new_object("discovery.k8s.io/v1", "EndpointSlice", "default", "kubernetes");
         slice.set_at(&["metadata", "labels", "kubernetes.io/service-name"], "kubernetes");
@@ -169,7 +175,7 @@ impl EndpointReconciler {
         slice.set("endpoints", same_family.map(endpoint).collect::<anyhow::Result<Vec<Value>>>()?);
         slice.set("ports", parse_manifest(&ports_json(port))?);
 
-        create_or_replace(&self.api, slice).await
+        create_or_replace(&self.registry, slice).await
     }
 }
 

@@ -10,7 +10,8 @@ use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 use daemon::Context;
 
-use crate::registry::Api;
+use crate::metrics::Metrics;
+use crate::registry::Registry;
 use crate::request::{Action, Body, FieldValidation, Format, PatchType, Request, WriteOptions};
 
 const GROUP: &str = "flowcontrol.apiserver.k8s.io";
@@ -20,18 +21,18 @@ const MANAGER: &str = "api-priority-and-fairness-config-consumer-v1";
 const QUEUE: &str = "priority_and_fairness_config_queue";
 
 /// Starts the controller.
-pub(crate) fn start(api: &Arc<Api>, ctx: &Context) {
-    let api = api.clone();
+pub(crate) fn start(registry: &Arc<Registry>, metrics: Metrics, ctx: &Context) {
+    let registry = registry.clone();
     let shutdown = ctx.shutdown.clone();
     ctx.tasks.spawn_critical("flow schemas", async move {
-        let mut schemas = api.cache.resource(FLOW_SCHEMAS).subscribe();
-        let mut levels = api.cache.resource(PRIORITY_LEVELS).subscribe();
+        let mut schemas = registry.storage.cache.resource(FLOW_SCHEMAS).subscribe();
+        let mut levels = registry.storage.cache.resource(PRIORITY_LEVELS).subscribe();
         loop {
             // Any change after this point triggers another pass.
             schemas.mark_unchanged();
             levels.mark_unchanged();
-            sync_conditions(&api).await;
-            api.metrics.set_queue_depth(QUEUE, 0);
+            sync_conditions(&registry).await;
+            metrics.set_queue_depth(QUEUE, 0);
 
             tokio::select! {
                 () = shutdown.cancelled() => return Ok(()),
@@ -39,21 +40,21 @@ pub(crate) fn start(api: &Arc<Api>, ctx: &Context) {
                 more = levels.changed() => if more.is_err() { return Ok(()) },
             }
 
-            api.metrics.set_queue_depth(QUEUE, 1);
+            metrics.set_queue_depth(QUEUE, 1);
         }
     });
 }
 
-async fn sync_conditions(api: &Api) {
-    let levels = api.cache.resource(PRIORITY_LEVELS);
-    for (_, entry) in api.cache.resource(FLOW_SCHEMAS).list("", "") {
+async fn sync_conditions(registry: &Registry) {
+    let levels = registry.storage.cache.resource(PRIORITY_LEVELS);
+    for (_, entry) in registry.storage.cache.resource(FLOW_SCHEMAS).list("", "") {
         let schema = entry.parse();
         let level_name = schema["spec"]["priorityLevelConfiguration"]["name"].text();
         let Some(condition) = dangling_condition(&schema, levels.get(level_name).is_some()) else {
             continue;
         };
 
-        match apply_condition(api, &schema, condition).await {
+        match apply_condition(registry, &schema, condition).await {
             // The concurrent update or deletion triggers another pass.
             Ok(()) | Err(ApiError::NotFound { .. } | ApiError::Conflict { .. }) => {}
             Err(error) => {
@@ -89,8 +90,12 @@ fn dangling_condition(schema: &Value, level_exists: bool) -> Option<Value> {
     (!up_to_date).then_some(desired)
 }
 
-async fn apply_condition(api: &Api, schema: &Value, mut condition: Value) -> Result<(), ApiError> {
-    condition.set("lastTransitionTime", apimachinery::time::format(api.clock.now()));
+async fn apply_condition(
+    registry: &Registry,
+    schema: &Value,
+    mut condition: Value,
+) -> Result<(), ApiError> {
+    condition.set("lastTransitionTime", apimachinery::time::format(registry.clock.now()));
     let name = apimachinery::meta::name(schema);
     let mut body = Value::object();
     body.set("apiVersion", format!("{GROUP}/v1"));
@@ -108,8 +113,8 @@ async fn apply_condition(api: &Api, schema: &Value, mut condition: Value) -> Res
 
     let body = Body { bytes: body.to_bytes().into(), format: Format::Json };
     let action = Action::Patch { kind: PatchType::Apply, body, force: true, options };
-    let schemas = api.resource(GROUP, "v1", FLOW_SCHEMAS);
-    api.run(&Request::internal(schemas, "status", ("", name), action)).await.map(drop)
+    let schemas = registry.storage.resource(GROUP, "v1", FLOW_SCHEMAS);
+    registry.run(&Request::internal(schemas, "status", ("", name), action)).await.map(drop)
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ use wire::etcdserverpb::cluster_client::ClusterClient;
 
 use crate::Config;
 use crate::controllers::{bootstrap, endpoint_reconciler};
-use crate::registry::Api;
+use crate::registry::Registry;
 use crate::registry::create::FieldTracking;
 use crate::registry::update::UpdatedObject;
 
@@ -45,7 +45,7 @@ struct ControlPlane {
 /// # Errors
 /// If the serving certificate cannot be read.
 pub(crate) fn start(
-    api: &Arc<Api>,
+    registry: &Arc<Registry>,
     config: &Config,
     own_address: IpAddr,
     store: Channel,
@@ -54,11 +54,15 @@ pub(crate) fn start(
     let Some(tls) = config.tls.server()? else { return Ok(()) };
     let certificate = auth::pki::der(&tls.cert).context("tls.cert: parse the certificate")?;
     let own_names = auth::previous_certificate::subject_alt_names(&certificate);
-    let api = api.clone();
+    let registry = registry.clone();
 
     ctx.tasks.spawn_loop("API server names", async move {
         loop {
-            let leases = api.cache.resource(endpoint_reconciler::MASTER_LEASES_PREFIX).list("", "");
+            let leases = registry
+                .storage
+                .cache
+                .resource(endpoint_reconciler::MASTER_LEASES_PREFIX)
+                .list("", "");
             let control_plane = ControlPlane {
                 own_address,
                 own_names: own_names.clone(),
@@ -66,7 +70,7 @@ pub(crate) fn start(
                 store_members: store_members(store.clone()).await,
             };
 
-            if let Err(error) = sync(&api, &control_plane).await {
+            if let Err(error) = sync(&registry, &control_plane).await {
                 let error = format!("{error:#}");
                 tracing::info!(error, "failed to record the API server's names, will retry");
             }
@@ -88,9 +92,9 @@ async fn store_members(store: Channel) -> BTreeSet<IpAddr> {
     members.into_iter().flat_map(|member| member.peer_ur_ls).filter_map(address).collect()
 }
 
-async fn sync(api: &Arc<Api>, control_plane: &ControlPlane) -> anyhow::Result<()> {
+async fn sync(registry: &Arc<Registry>, control_plane: &ControlPlane) -> anyhow::Result<()> {
     let empty = bootstrap::new_object("v1", "ConfigMap", CONFIG_MAP_NAMESPACE, CONFIG_MAP_NAME);
-    let request = bootstrap::internal_request(api, &empty)?;
+    let request = bootstrap::internal_request(registry, &empty)?;
     let updated = |stored: &Value| {
         let entries = stored["data"].members();
         let entries = entries.map(|(key, names)| (key.to_owned(), names.text().to_owned()));
@@ -103,8 +107,13 @@ async fn sync(api: &Arc<Api>, control_plane: &ControlPlane) -> anyhow::Result<()
         object
     };
 
-    match api.resource_cache(&request.resource).get(&request.key()).map(|entry| entry.parse()) {
-        None => bootstrap::ensure_exists(api, updated(&empty)).await,
+    match registry
+        .storage
+        .resource_cache(&request.resource)
+        .get(&request.key())
+        .map(|entry| entry.parse())
+    {
+        None => bootstrap::ensure_exists(registry, updated(&empty)).await,
         Some(stored) if updated(&stored)["data"] == stored["data"] => Ok(()),
         Some(_) => {
             let change = |stored: Option<&Value>| {
@@ -114,7 +123,7 @@ async fn sync(api: &Arc<Api>, control_plane: &ControlPlane) -> anyhow::Result<()
             };
 
             let options = bootstrap::internal_write_options();
-            let result = api
+            let result = registry
                 .guaranteed_update(&request, change, &FieldTracking::Update(&options), false)
                 .await;
 

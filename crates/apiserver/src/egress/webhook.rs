@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -10,6 +11,28 @@ use daemon::net::tls::ClientTls;
 
 use crate::egress::service_resolver;
 use crate::storage::cacher::WatchCache;
+
+/// Why a webhook call failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum WebhookError {
+    #[error(transparent)]
+    CaBundleNotBase64(#[from] base64::DecodeError),
+    #[error(transparent)]
+    CaBundleNotUtf8(#[from] std::string::FromUtf8Error),
+    #[error("Post \"{url}\": {error}")]
+    ServiceUnresolved { url: String, error: Box<ApiError> },
+    #[error("{0:#}")]
+    Transport(anyhow::Error),
+    /// The webhook returned an HTTP error with this `Status` message.
+    #[error("{0}")]
+    Failure(String),
+    #[error("the webhook returned HTTP status {0}")]
+    HttpStatus(http::StatusCode),
+    #[error("webhook response was absent")]
+    ResponseAbsent,
+    #[error("expected response.uid={expected:?}, got {found:?}")]
+    UidMismatch { expected: String, found: String },
+}
 
 /// Posts `review` to the webhook that a `clientConfig` names, and returns the review's `response`.
 /// `query` is appended to the URL.
@@ -23,7 +46,7 @@ pub(crate) async fn post_review(
     query: &str,
     review: &Value,
     timeout: Duration,
-) -> Result<Value, String> {
+) -> Result<Value, WebhookError> {
     let tls = ClientTls { ca: decode_ca_bundle(client_config)?, identity: None, server_name: None };
     let service = &client_config["service"];
     let mut url = client_config["url"].text().to_owned();
@@ -37,7 +60,10 @@ pub(crate) async fn post_review(
         url = format!("https://{name}.{namespace}.svc:{port}/{path}");
 
         let found = service_resolver::resolve_service(cache, namespace, name, port);
-        address = Some(found.map_err(|error| format!("Post \"{url}{query}\": {error}"))?);
+        address = Some(found.map_err(|error| WebhookError::ServiceUnresolved {
+            url: format!("{url}{query}"),
+            error: Box::new(error),
+        })?);
     }
 
     url.push_str(query);
@@ -50,22 +76,25 @@ pub(crate) async fn post_review(
 
     // Box this large, rarely used future, so that it does not enlarge that of every request.
     let reply = Box::pin(callee.post(review.to_bytes(), timeout)).await;
-    let (status, body) = reply.map_err(|error| format!("{error:#}"))?;
+    let (status, body) = reply.map_err(WebhookError::Transport)?;
     let mut reply = match apimachinery::codec::json::parse(&body) {
         Ok(reply) if status.is_success() => reply,
         Ok(reply) if !reply["message"].text().is_empty() => {
-            return Err(reply["message"].text().to_owned());
+            return Err(WebhookError::Failure(reply["message"].text().to_owned()));
         }
-        _ => return Err(format!("the webhook returned HTTP status {status}")),
+        _ => return Err(WebhookError::HttpStatus(status)),
     };
 
     let response = reply.remove("response").filter(|response| response.as_object().is_some());
-    let response = response.ok_or("webhook response was absent")?;
+    let response = response.ok_or(WebhookError::ResponseAbsent)?;
     let expected = review["request"]["uid"].text();
     let found = response["uid"].text();
 
     if found != expected && (review["apiVersion"].text().ends_with("/v1") || !found.is_empty()) {
-        return Err(format!("expected response.uid={expected:?}, got {found:?}"));
+        return Err(WebhookError::UidMismatch {
+            expected: expected.to_owned(),
+            found: found.to_owned(),
+        });
     }
 
     Ok(response)
@@ -76,9 +105,9 @@ pub(crate) async fn post_review(
 /// # Errors
 ///
 /// Fails if it is not base64-encoded UTF-8.
-pub(crate) fn decode_ca_bundle(config: &Value) -> Result<String, String> {
-    let bytes = STANDARD.decode(config["caBundle"].text()).map_err(|error| error.to_string());
-    bytes.and_then(|bytes| String::from_utf8(bytes).map_err(|error| error.to_string()))
+pub(crate) fn decode_ca_bundle(config: &Value) -> Result<String, WebhookError> {
+    let bytes = STANDARD.decode(config["caBundle"].text())?;
+    Ok(String::from_utf8(bytes)?)
 }
 
 /// Returns the newest review version that the webhook supports.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use api::catalog::{Group, Resource};
 use apimachinery::error::ApiError;
 use apimachinery::value::{Map, Value};
+use auth::token::TokenSigner;
 use base64::Engine as _;
 use http::StatusCode;
 use sha2::{Digest as _, Sha256};
@@ -16,9 +17,11 @@ use super::request_info::RequestTarget;
 use super::rest::negotiation::{self, ResponseTransform};
 use super::rest::query::Query;
 use super::rest::{HttpResponse, full_response, response};
-use crate::endpoints::aggregator::RemoteApiService;
-use crate::registry::Api;
+use crate::endpoints::aggregator::{Aggregator, RemoteApiService};
+use crate::endpoints::health::serve_health;
+use crate::metrics::Metrics;
 use crate::request::Format;
+use crate::storage::Storage;
 
 /// The substring common to all protobuf media types for OpenAPI v2, and the media type of the
 /// response.
@@ -27,6 +30,220 @@ const OPENAPI_V2_PROTOBUF: &str = "application/com.github.proto-openapi.spec.v2.
 
 /// The Kubernetes minor version whose API this server implements.
 pub(crate) const KUBERNETES_MINOR: &str = "36";
+
+/// Serves discovery and the non-resource paths.
+#[derive(Debug)]
+pub(crate) struct Discovery {
+    storage: Arc<Storage>,
+    aggregator: Arc<Aggregator>,
+    /// Its public keys are published for OIDC discovery.
+    signer: Arc<TokenSigner>,
+    metrics: Metrics,
+    documents: cache::DiscoveryCache,
+    ctx: daemon::Context,
+}
+
+impl Discovery {
+    pub(crate) fn new(
+        storage: Arc<Storage>,
+        aggregator: Arc<Aggregator>,
+        signer: Arc<TokenSigner>,
+        metrics: Metrics,
+        ctx: daemon::Context,
+    ) -> Self {
+        Self {
+            storage,
+            aggregator,
+            signer,
+            metrics,
+            documents: cache::DiscoveryCache::default(),
+            ctx,
+        }
+    }
+
+    /// Serves the discovery documents under `/api` and `/apis`.
+    pub(crate) fn serve_discovery(
+        &self,
+        target: &RequestTarget,
+        accept: Option<&str>,
+    ) -> Result<HttpResponse, ApiError> {
+        let catalog = self.storage.catalog.load();
+        let form =
+            negotiation::negotiate_response(accept, false).map(|accepted| accepted.transform);
+        if let (Ok(ResponseTransform::Discovery { beta }), RequestTarget::Groups { legacy }) =
+            (form, target)
+        {
+            let content = if beta {
+                "application/json;g=apidiscovery.k8s.io;v=v2beta1;as=APIGroupDiscoveryList"
+            } else {
+                "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList"
+            };
+
+            let name = format!("discovery legacy={legacy} beta={beta}");
+            let remote = self.aggregator.all();
+            let build = || aggregated_discovery(&catalog, &remote, *legacy, beta);
+
+            return Ok(full_response(
+                StatusCode::OK,
+                content,
+                self.documents.get(&name, &catalog, &remote, build),
+            ));
+        }
+
+        let format = negotiation::negotiate_plain_format(accept)?;
+        let groups = all_groups(&catalog, &self.aggregator.all());
+        let value = match target {
+            RequestTarget::Groups { legacy: true } => legacy_versions(),
+            RequestTarget::Groups { legacy: false } => {
+                let groups = groups.iter().filter(|g| !g.name.is_empty());
+                object(&[
+                    ("kind", "APIGroupList".into()),
+                    ("apiVersion", "v1".into()),
+                    ("groups", Value::Array(groups.map(api_group).collect())),
+                ])
+            }
+            RequestTarget::Group(name) => {
+                let found = groups.iter().find(|g| g.name == *name && !g.name.is_empty());
+                let mut value = api_group(found.ok_or(ApiError::NoSuchPath)?);
+                value.set("kind", "APIGroup");
+                value.set("apiVersion", "v1");
+                value
+            }
+            RequestTarget::Version { group, version } if catalog.has_version(group, version) => {
+                let mut list: Vec<Value> = Vec::new();
+                for resource in catalog.resources_in_version(group, version) {
+                    push_api_resources(resource, &mut list);
+                }
+
+                list.sort_by(|a, b| a.str_at(&["name"]).cmp(&b.str_at(&["name"])));
+                let mut value = object(&[
+                    ("kind", "APIResourceList".into()),
+                    ("groupVersion", api::catalog::api_version(group, version).into()),
+                    ("resources", Value::Array(list)),
+                ]);
+
+                if !group.is_empty() {
+                    value.set("apiVersion", "v1");
+                }
+
+                value
+            }
+            _ => return Err(ApiError::NoSuchPath),
+        };
+
+        Ok(encode_response(&value, format))
+    }
+
+    /// Serves the non-resource paths.
+    pub(crate) fn serve_non_resource(
+        &self,
+        path: &str,
+        query: &Query,
+        accept: Option<&str>,
+    ) -> Result<HttpResponse, ApiError> {
+        let text = |text: String| full_response(StatusCode::OK, "text/plain; charset=utf-8", text);
+        let missing = || {
+            full_response(
+                StatusCode::NOT_FOUND,
+                "text/plain; charset=utf-8",
+                "404 page not found\n",
+            )
+        };
+        let path = path.trim_end_matches('/');
+
+        if let Some(response) = serve_health(&self.ctx, path, query) {
+            return Ok(response);
+        }
+
+        let catalog = self.storage.catalog.load_full();
+        Ok(match path {
+            "" => encode_response(
+                &object(&[("paths", string_array(&root_paths(&catalog)))]),
+                Format::Json,
+            ),
+            "/version" => encode_response(&version_info(), Format::Json),
+            "/metrics" => {
+                for entry in catalog.all().iter().filter(|entry| entry.stored) {
+                    let objects = self.storage.resource_cache(entry).len();
+                    self.metrics.set_object_count(entry.resource_name().to_string(), objects);
+                }
+                text(self.ctx.metrics.render())
+            }
+            "/openid/v1/jwks" => {
+                let keys = serde_json::to_vec(&self.signer.jwks());
+                let keys = keys.map_err(|error| ApiError::Internal(error.to_string()))?;
+                full_response(StatusCode::OK, "application/jwk-set+json", keys)
+            }
+            "/.well-known/openid-configuration" => {
+                let issuer = self.signer.issuer();
+                let configuration = apimachinery::json!({
+                    "issuer": issuer, "jwks_uri": format!("{issuer}/openid/v1/jwks"),
+                    "response_types_supported": ["id_token"], "subject_types_supported": ["public"],
+                    "id_token_signing_alg_values_supported": ["RS256"],
+                });
+                encode_response(&configuration, Format::Json)
+            }
+            _ => self.serve_openapi(&catalog, path, accept).unwrap_or_else(missing),
+        })
+    }
+
+    /// Serves the OpenAPI document at `path`, or returns `None` if there is none.
+    fn serve_openapi(
+        &self,
+        catalog: &Arc<api::Catalog>,
+        path: &str,
+        accept: Option<&str>,
+    ) -> Option<HttpResponse> {
+        let json = |name: &str, build: &dyn Fn() -> Value| {
+            let bytes = self.documents.get(name, catalog, &[], || build().to_bytes());
+            full_response(StatusCode::OK, "application/json", bytes)
+        };
+
+        Some(match path {
+            // Go clients accept only protobuf, under either of two media types.
+            "/openapi/v2" if accept.is_some_and(|accept| accept.contains(OPENAPI_V2)) => {
+                let bytes = self
+                    .documents
+                    .get(OPENAPI_V2, catalog, &[], || api::openapi::v2_protobuf(catalog));
+                full_response(StatusCode::OK, OPENAPI_V2_PROTOBUF, bytes)
+            }
+            "/openapi/v2" => json(path, &|| api::openapi::v2_document(catalog)),
+            "/openapi/v3" => {
+                // Responses are not cacheable, so the number of resources is a good enough hash input.
+                let hash = |path: &str| {
+                    format!("{:X}", Sha256::digest(format!("{}/{path}", catalog.all().len())))
+                };
+                let mut index = api::openapi::v3_index(catalog, &hash);
+
+                for remote_service in self.aggregator.all().iter() {
+                    let path = format!("apis/{}/{}", remote_service.group, remote_service.version);
+                    let url = format!("/openapi/v3/{path}");
+                    index.set_at(&["paths", &path, "serverRelativeURL"], url);
+                }
+
+                encode_response(&index, Format::Json)
+            }
+            _ => {
+                let document_path = path.strip_prefix("/openapi/v3/")?;
+                match super::request_info::parse(document_path) {
+                    RequestTarget::Version { group, version }
+                        if catalog.has_version(&group, &version) =>
+                    {
+                        let name = format!("/openapi/v3/{group}/{version}");
+                        json(&name, &|| api::openapi::v3_document(catalog, &group, &version))
+                    }
+                    // client-go fetches every document that the index lists.
+                    _ if api::openapi::v3_index(catalog, &|_| String::new())["paths"]
+                        .has(document_path) =>
+                    {
+                        encode_response(&api::openapi::stub_document(document_path), Format::Json)
+                    }
+                    _ => return None,
+                }
+            }
+        })
+    }
+}
 
 fn object(fields: &[(&str, Value)]) -> Value {
     let mut value = Value::Object(Map::default());
@@ -55,78 +272,6 @@ fn encode_response(value: &Value, format: Format) -> HttpResponse {
         ),
         _ => full_response(StatusCode::OK, "application/json", value.to_bytes()),
     }
-}
-
-/// Serves the discovery documents under `/api` and `/apis`.
-pub(crate) fn serve_discovery(
-    api: &Arc<Api>,
-    target: &RequestTarget,
-    accept: Option<&str>,
-) -> Result<HttpResponse, ApiError> {
-    let catalog = api.catalog.load();
-    let form = negotiation::negotiate_response(accept, false).map(|accepted| accepted.transform);
-    if let (Ok(ResponseTransform::Discovery { beta }), RequestTarget::Groups { legacy }) =
-        (form, target)
-    {
-        let content = if beta {
-            "application/json;g=apidiscovery.k8s.io;v=v2beta1;as=APIGroupDiscoveryList"
-        } else {
-            "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList"
-        };
-
-        let name = format!("discovery legacy={legacy} beta={beta}");
-        let remote = api.aggregator.all();
-        let build = || aggregated_discovery(&catalog, &remote, *legacy, beta);
-
-        return Ok(full_response(
-            StatusCode::OK,
-            content,
-            api.discovery_cache.get(&name, &catalog, &remote, build),
-        ));
-    }
-
-    let format = negotiation::negotiate_plain_format(accept)?;
-    let groups = all_groups(&catalog, &api.aggregator.all());
-    let value = match target {
-        RequestTarget::Groups { legacy: true } => legacy_versions(),
-        RequestTarget::Groups { legacy: false } => {
-            let groups = groups.iter().filter(|g| !g.name.is_empty());
-            object(&[
-                ("kind", "APIGroupList".into()),
-                ("apiVersion", "v1".into()),
-                ("groups", Value::Array(groups.map(api_group).collect())),
-            ])
-        }
-        RequestTarget::Group(name) => {
-            let found = groups.iter().find(|g| g.name == *name && !g.name.is_empty());
-            let mut value = api_group(found.ok_or(ApiError::NoSuchPath)?);
-            value.set("kind", "APIGroup");
-            value.set("apiVersion", "v1");
-            value
-        }
-        RequestTarget::Version { group, version } if catalog.has_version(group, version) => {
-            let mut list: Vec<Value> = Vec::new();
-            for resource in catalog.resources_in_version(group, version) {
-                push_api_resources(resource, &mut list);
-            }
-
-            list.sort_by(|a, b| a.str_at(&["name"]).cmp(&b.str_at(&["name"])));
-            let mut value = object(&[
-                ("kind", "APIResourceList".into()),
-                ("groupVersion", api::catalog::api_version(group, version).into()),
-                ("resources", Value::Array(list)),
-            ]);
-
-            if !group.is_empty() {
-                value.set("apiVersion", "v1");
-            }
-
-            value
-        }
-        _ => return Err(ApiError::NoSuchPath),
-    };
-
-    Ok(encode_response(&value, format))
 }
 
 /// Returns the local API groups merged with those of extension API servers.
@@ -343,114 +488,6 @@ fn to_aggregated_resources(plain: &[Value], group: &str, version: &str) -> Vec<V
     entries
 }
 
-/// Serves the non-resource paths.
-pub(crate) fn serve_non_resource(
-    api: &Arc<Api>,
-    ctx: &daemon::Context,
-    path: &str,
-    query: &str,
-    accept: Option<&str>,
-) -> Result<HttpResponse, ApiError> {
-    let query = Query::new(query);
-    let text = |text: String| full_response(StatusCode::OK, "text/plain; charset=utf-8", text);
-    let missing = || {
-        full_response(StatusCode::NOT_FOUND, "text/plain; charset=utf-8", "404 page not found\n")
-    };
-    let path = path.trim_end_matches('/');
-
-    if let Some(response) = serve_health(ctx, path, &query) {
-        return Ok(response);
-    }
-
-    let catalog = api.catalog.load_full();
-    Ok(match path {
-        "" => encode_response(
-            &object(&[("paths", string_array(&root_paths(&catalog)))]),
-            Format::Json,
-        ),
-        "/version" => encode_response(&version_info(), Format::Json),
-        "/metrics" => {
-            for entry in catalog.all().iter().filter(|entry| entry.stored) {
-                let objects = api.resource_cache(entry).len();
-                api.metrics.set_object_count(entry.resource_name().to_string(), objects);
-            }
-            text(ctx.metrics.render())
-        }
-        "/openid/v1/jwks" => {
-            let keys = serde_json::to_vec(&api.authenticator.signer.jwks());
-            let keys = keys.map_err(|error| ApiError::Internal(error.to_string()))?;
-            full_response(StatusCode::OK, "application/jwk-set+json", keys)
-        }
-        "/.well-known/openid-configuration" => {
-            let issuer = api.authenticator.signer.issuer();
-            let configuration = apimachinery::json!({
-                "issuer": issuer, "jwks_uri": format!("{issuer}/openid/v1/jwks"),
-                "response_types_supported": ["id_token"], "subject_types_supported": ["public"],
-                "id_token_signing_alg_values_supported": ["RS256"],
-            });
-            encode_response(&configuration, Format::Json)
-        }
-        _ => serve_openapi(api, &catalog, path, accept).unwrap_or_else(missing),
-    })
-}
-
-/// Serves the OpenAPI document at `path`, or returns `None` if there is none.
-fn serve_openapi(
-    api: &Api,
-    catalog: &Arc<api::Catalog>,
-    path: &str,
-    accept: Option<&str>,
-) -> Option<HttpResponse> {
-    let json = |name: &str, build: &dyn Fn() -> Value| {
-        let bytes = api.discovery_cache.get(name, catalog, &[], || build().to_bytes());
-        full_response(StatusCode::OK, "application/json", bytes)
-    };
-
-    Some(match path {
-        // Go clients accept only protobuf, under either of two media types.
-        "/openapi/v2" if accept.is_some_and(|accept| accept.contains(OPENAPI_V2)) => {
-            let bytes = api
-                .discovery_cache
-                .get(OPENAPI_V2, catalog, &[], || api::openapi::v2_protobuf(catalog));
-            full_response(StatusCode::OK, OPENAPI_V2_PROTOBUF, bytes)
-        }
-        "/openapi/v2" => json(path, &|| api::openapi::v2_document(catalog)),
-        "/openapi/v3" => {
-            // Responses are not cacheable, so the number of resources is a good enough hash input.
-            let hash = |path: &str| {
-                format!("{:X}", Sha256::digest(format!("{}/{path}", catalog.all().len())))
-            };
-            let mut index = api::openapi::v3_index(catalog, &hash);
-
-            for remote_service in api.aggregator.all().iter() {
-                let path = format!("apis/{}/{}", remote_service.group, remote_service.version);
-                let url = format!("/openapi/v3/{path}");
-                index.set_at(&["paths", &path, "serverRelativeURL"], url);
-            }
-
-            encode_response(&index, Format::Json)
-        }
-        _ => {
-            let document_path = path.strip_prefix("/openapi/v3/")?;
-            match super::request_info::parse(document_path) {
-                RequestTarget::Version { group, version }
-                    if catalog.has_version(&group, &version) =>
-                {
-                    let name = format!("/openapi/v3/{group}/{version}");
-                    json(&name, &|| api::openapi::v3_document(catalog, &group, &version))
-                }
-                // client-go fetches every document that the index lists.
-                _ if api::openapi::v3_index(catalog, &|_| String::new())["paths"]
-                    .has(document_path) =>
-                {
-                    encode_response(&api::openapi::stub_document(document_path), Format::Json)
-                }
-                _ => return None,
-            }
-        }
-    })
-}
-
 fn version_info() -> Value {
     let version = format!("v1.{KUBERNETES_MINOR}.0+ironclad-{}", env!("CARGO_PKG_VERSION"));
     apimachinery::json!({
@@ -487,61 +524,4 @@ fn root_paths(catalog: &api::Catalog) -> Vec<String> {
 
     paths.sort();
     paths
-}
-
-/// Serves `/healthz`, `/livez`, `/readyz` and their individual checks. Returns `None` for other
-/// paths.
-fn serve_health(ctx: &daemon::Context, path: &str, query: &Query) -> Option<HttpResponse> {
-    let mut parts = path.trim_start_matches('/').splitn(2, '/');
-    let endpoint = parts.next().filter(|e| matches!(*e, "healthz" | "livez" | "readyz"))?;
-    let unready = ctx.health.failing_checks();
-    let mut checks = vec!["ping", "etcd"];
-
-    if endpoint == "readyz" {
-        checks.extend(["informer-sync", "shutdown"]);
-    }
-
-    let plain = "text/plain; charset=utf-8";
-    if let Some(check) = parts.next() {
-        return Some(match checks.contains(&check) {
-            true if unready.contains(&check) => full_response(
-                StatusCode::INTERNAL_SERVER_ERROR,
-                plain,
-                "internal server error: not ready\n",
-            ),
-            true => full_response(StatusCode::OK, plain, "ok"),
-            false => full_response(StatusCode::NOT_FOUND, plain, "404 page not found\n"),
-        });
-    }
-
-    let excluded = query.all("exclude");
-    let failed: Vec<&&str> = checks
-        .iter()
-        .filter(|check| unready.contains(*check) && !excluded.iter().any(|e| e == **check))
-        .collect();
-
-    if failed.is_empty() && query.get("verbose").is_none() {
-        return Some(full_response(StatusCode::OK, plain, "ok"));
-    }
-
-    let mut body = String::new();
-    for check in &checks {
-        let line = if excluded.iter().any(|e| e == check) {
-            format!("[+]{check} excluded: ok\n")
-        } else if failed.contains(&check) {
-            format!("[-]{check} failed: not ready\n")
-        } else {
-            format!("[+]{check} ok\n")
-        };
-        body.push_str(&line);
-    }
-
-    let (code, outcome) = if failed.is_empty() {
-        (StatusCode::OK, "passed")
-    } else {
-        (StatusCode::INTERNAL_SERVER_ERROR, "failed")
-    };
-    body.push_str(&format!("{endpoint} check {outcome}\n"));
-
-    Some(full_response(code, plain, body))
 }

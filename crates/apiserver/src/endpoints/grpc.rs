@@ -1,44 +1,42 @@
 //! The gRPC front end, used by Ironclad's own components and by automation. It builds the same
-//! `Request`s as the REST front end.
+//! `Request`s as the REST front end, and `authorization` checks each of them.
 
 use std::pin::Pin;
 use std::sync::Arc;
 
 use api::catalog::Resource;
-use apimachinery::codec::raw_json::{FieldFilter, members};
-use apimachinery::error::{ApiError, ResourceName};
+use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 use auth::User;
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
-use tonic::{Request as Call, Response as Reply, Status};
+use tonic::service::Routes;
+use tonic::{Request as Call, Response as Reply, Status, Streaming};
 use wire::apiserver as pb;
 use wire::apiserver::objects_server::Objects;
 
-use crate::authorization::rbac::Attributes;
-use crate::registry::Api;
+use super::filters::{BODY_TIMEOUT, body_timeout_error, request_user};
+use crate::egress::node_client::NodeConnections;
+use crate::endpoints::grpc::projection::{Projection, check_fields, item_reply};
 use crate::registry::watch::{EventKind, WatchEvent};
+use crate::registry::{Outcome, Registry};
 use crate::request::{
-    Action, Body, DeleteOptions, FieldValidation, Format, ListOptions, Outcome, PatchType, Request,
+    Action, Body, DeleteOptions, FieldValidation, Format, ListOptions, PatchType, Request,
     WatchOptions, WriteOptions,
 };
-use crate::storage::cacher::entry::{Entry, metadata_brace};
+use crate::storage::cacher::entry::Entry;
+use authorization::{CallAuthorizer, ObjectCall};
 
 /// An idle watch gets a bookmark after this long, so that it can resume from a recent revision.
 const BOOKMARK_INTERVAL: std::time::Duration = std::time::Duration::from_secs(60);
 
+pub(crate) mod authorization;
 pub(crate) mod explain;
+pub(crate) mod projection;
 mod streams;
 
 /// Maximum number of batch items processed concurrently.
 const BATCH_CONCURRENCY: usize = 128;
-
-/// Maximum number of items in one batch.
-const MAX_BATCH_ITEMS: usize = 10_000;
-
-/// Maximum number of fields in a projection, and maximum depth of each field path.
-const MAX_PROJECTION_FIELDS: usize = 100;
-const MAX_FIELD_DEPTH: usize = 32;
 
 /// Maximum number of objects in one list chunk.
 const CHUNK_ITEMS: usize = 500;
@@ -50,8 +48,38 @@ const CHUNK_BYTES: usize = 1 << 20;
 /// Implements the `Objects`, `Node` and `Images` gRPC services.
 #[derive(Debug, Clone)]
 pub(crate) struct GrpcService {
-    pub(crate) api: Arc<Api>,
+    pub(crate) registry: Arc<Registry>,
+    pub(crate) authorizer: Arc<CallAuthorizer>,
+    pub(crate) nodes: Arc<NodeConnections>,
     pub(crate) ctx: daemon::Context,
+}
+
+/// Builds the router for the gRPC services.
+pub(crate) async fn routes(service: GrpcService) -> Routes {
+    let reflection = daemon::reflection_service(
+        wire::DESCRIPTORS,
+        &[
+            "ironclad.api.v1.Images",
+            "ironclad.api.v1.Node",
+            "ironclad.api.v1.Objects",
+            "ironclad.api.v1.Placement",
+        ],
+    );
+
+    let (reporter, health) = tonic_health::server::health_reporter();
+    let node = pb::node_server::NodeServer::new(service.clone());
+    let images = pb::images_server::ImagesServer::new(service.clone());
+    let objects = pb::objects_server::ObjectsServer::new(service.clone());
+    reporter.set_serving::<pb::objects_server::ObjectsServer<GrpcService>>().await;
+
+    let placement = explain::ExplainService::new(
+        service.registry.storage.clone(),
+        service.authorizer,
+        service.ctx,
+    );
+    let placement = pb::placement_server::PlacementServer::new(placement);
+    let routes = Routes::new(objects).add_service(node).add_service(images);
+    routes.add_service(placement).add_service(reflection).add_service(health).prepare()
 }
 
 /// A `Status` larger than this is truncated. It is sent twice in headers, and clients accept only
@@ -60,7 +88,7 @@ const MAX_STATUS_BYTES: usize = 4 << 10;
 const TRUNCATED_MESSAGE_CHARS: usize = 600;
 
 /// Converts an API error to a gRPC status that carries the Kubernetes `Status` in its metadata.
-fn to_grpc_status(error: &ApiError) -> Status {
+pub(crate) fn to_grpc_status(error: &ApiError) -> Status {
     use tonic::Code;
     let code = match error.status().0 {
         400 | 405 | 406 | 413 | 415 | 422 => Code::InvalidArgument,
@@ -118,116 +146,14 @@ fn next_chunk(
 }
 
 fn authenticated_user<T>(call: &Call<T>) -> Result<Arc<User>, Status> {
-    let user = call.extensions().get::<Arc<User>>().cloned();
-    user.ok_or_else(|| to_grpc_status(&ApiError::Unauthorized))
+    request_user(call.extensions()).map_err(|error| to_grpc_status(&error))
 }
 
-/// Selects the fields of an object that are sent to the client.
-#[derive(Debug, Clone, Default)]
-struct Projection {
-    keep: FieldFilter,
-    /// If table cells are requested, the resource that defines the columns and the clock for ages.
-    cells: Option<(Arc<Resource>, daemon::Clock)>,
-}
-
-impl Projection {
-    fn all_fields() -> Self {
-        let mut projection = Self::default();
-        projection.keep.set(&[""; 0], true);
-        projection
-    }
-
-    /// Keeps only the given dotted paths and the identifying metadata. An empty list keeps
-    /// everything.
-    fn from_fields(fields: &[String], managed_fields: bool) -> Self {
-        let mut projection = Self::all_fields();
-        if !fields.is_empty() {
-            projection.keep = FieldFilter::default();
-            let always = ["name", "namespace", "uid", "resourceVersion"].map(|f| ["metadata", f]);
-            always.iter().for_each(|path| projection.keep.set(path, true));
-
-            for field in ["apiVersion", "kind"].into_iter().chain(fields.iter().map(String::as_str))
-            {
-                projection.keep.set(&field.split('.').collect::<Vec<_>>(), true);
-            }
-        }
-
-        if !managed_fields {
-            projection.keep.set(&["metadata", "managedFields"], false);
-        }
-
-        projection
-    }
-
-    fn apply(&self, json: Bytes, warnings: Vec<String>) -> Result<pb::Object, ApiError> {
-        let mut cells = Vec::new();
-        if let Some((resource, clock)) = &self.cells {
-            let value = apimachinery::codec::json::parse(&json)?;
-            cells = api::printers::table_cells(resource, &value, clock.now())
-                .iter()
-                .map(cell_text)
-                .collect();
-        }
-
-        let json =
-            if self.keep.keeps_everything() { json } else { self.keep.project(&json).into() };
-        let mut object = pb::Object { warnings, cells, ..pb::Object::default() };
-
-        for (name, value) in metadata_members(&json) {
-            let field = match name {
-                b"namespace" => &mut object.namespace,
-                b"name" => &mut object.name,
-                b"uid" => &mut object.uid,
-                b"resourceVersion" => {
-                    object.revision = decode_string(value).parse().unwrap_or(0);
-                    continue;
-                }
-                _ => continue,
-            };
-            *field = decode_string(value);
-        }
-
-        Ok(pb::Object { json, ..object })
-    }
-}
-
-/// Iterates over the members of an object's metadata without parsing the object.
-fn metadata_members(json: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
-    let metadata = metadata_brace(json).map_or(&[][..], |at| &json[at..]);
-    members(metadata).map(|(name, at)| (name, &metadata[at]))
-}
-
-/// Builds the batch item reply that identifies a written object.
-fn item_reply(json: &[u8]) -> pb::ItemReply {
-    let mut reply = pb::ItemReply::default();
-    for (name, value) in metadata_members(json) {
-        match name {
-            b"name" => reply.name = decode_string(value),
-            b"uid" => reply.uid = decode_string(value),
-            b"resourceVersion" => reply.revision = decode_string(value).parse().unwrap_or(0),
-            _ => {}
-        }
-    }
-
-    reply
-}
-
-fn decode_string(json: &[u8]) -> String {
-    match json {
-        [b'"', plain @ .., b'"'] if !plain.contains(&b'\\') => {
-            String::from_utf8_lossy(plain).into()
-        }
-        _ => apimachinery::codec::json::parse(json)
-            .map(|value| value.text().to_owned())
-            .unwrap_or_default(),
-    }
-}
-
-fn cell_text(cell: &Value) -> String {
-    match cell {
-        Value::Null => String::new(),
-        cell => cell.as_str().map_or_else(|| cell.to_string(), str::to_owned),
-    }
+/// Waits for the first message of a client stream. The call cannot be authorized before that, so
+/// the wait is bounded.
+async fn first_message<T>(input: &mut Streaming<T>) -> Result<Option<T>, Status> {
+    let message = tokio::time::timeout(BODY_TIMEOUT, input.message()).await;
+    message.unwrap_or_else(|_| Err(to_grpc_status(&body_timeout_error())))
 }
 
 fn write_options(given: Option<pb::Options>) -> Result<WriteOptions, ApiError> {
@@ -262,31 +188,25 @@ fn non_empty(text: String) -> Option<String> {
     Some(text).filter(|t| !t.is_empty())
 }
 
+fn create_call(user: Arc<User>, message: pb::CreateRequest) -> Result<ObjectCall, ApiError> {
+    let options = write_options(message.options)?;
+    let action = Action::Create { body: json_body(message.json), options };
+    Ok(ObjectCall { user, key: message.key, subresource: message.subresource, action })
+}
+
+/// Returns the merge patch of a status update, with the item's preconditions added.
+fn status_patch(item: &pb::StatusPatch) -> Result<Bytes, ApiError> {
+    let mut patch = apimachinery::codec::json::parse(&item.merge_patch)?;
+    for (field, value) in [("uid", &item.uid), ("resourceVersion", &item.resource_version)] {
+        if !value.is_empty() {
+            patch.set_at(&["metadata", field], value.as_str());
+        }
+    }
+
+    Ok(patch.to_bytes().into())
+}
+
 impl GrpcService {
-    fn resolve_resource(&self, key: &pb::Key) -> Result<Arc<Resource>, ApiError> {
-        let name = key.resource.clone().unwrap_or_default();
-        let catalog = self.api.catalog.load();
-        catalog.find(&name.group, &name.version, &name.resource).cloned().ok_or(
-            ApiError::NotFound {
-                resource: ResourceName::new(name.group, "resources"),
-                name: name.resource,
-            },
-        )
-    }
-
-    fn build_request(
-        &self,
-        user: Arc<User>,
-        key: Option<pb::Key>,
-        subresource: String,
-        action: Action,
-    ) -> Result<Request, ApiError> {
-        let key = key.ok_or_else(|| ApiError::bad_request("key is required"))?;
-        let resource = self.resolve_resource(&key)?;
-        let request = Request::new_get(user, resource, &subresource, &key.namespace, &key.name);
-        Ok(Request { action, ..request })
-    }
-
     fn build_projection(
         &self,
         requested: Option<pb::Projection>,
@@ -295,24 +215,19 @@ impl GrpcService {
         let requested = requested.unwrap_or_default();
         check_fields(&requested.fields).map_err(|error| to_grpc_status(&error))?;
 
-        let resource =
-            key.filter(|_| requested.cells).and_then(|key| self.resolve_resource(key).ok());
+        let name = key.filter(|_| requested.cells).and_then(|key| key.resource.as_ref());
+        let resource = name.and_then(|name| {
+            self.registry.storage.find_resource(&name.group, &name.version, &name.resource)
+        });
         Ok(Projection {
             cells: resource.map(|resource| (resource, self.ctx.clock.clone())),
             ..Projection::from_fields(&requested.fields, requested.managed_fields)
         })
     }
 
-    fn create_request(
-        &self,
-        user: Arc<User>,
-        message: pb::CreateRequest,
-    ) -> Result<Request, ApiError> {
-        let action = Action::Create {
-            body: json_body(message.json),
-            options: write_options(message.options)?,
-        };
-        self.build_request(user, message.key, message.subresource, action)
+    /// Runs an authorized request in the registry.
+    async fn execute(&self, request: &Request) -> Result<Outcome, ApiError> {
+        self.authorizer.observe(request, self.registry.run(request)).await
     }
 
     /// Runs a request on a collection.
@@ -322,34 +237,30 @@ impl GrpcService {
         key: Option<pb::Key>,
         action: Action,
     ) -> Result<Outcome, Status> {
-        let run =
-            async { self.api.call(self.build_request(user, key, String::new(), action)?).await };
+        let call = ObjectCall { user, key, subresource: String::new(), action };
+        let run = async { self.execute(&self.authorizer.authorize_objects(call)?).await };
         run.await.map_err(|error| to_grpc_status(&error))
     }
 
     /// Runs a request that returns one object.
-    async fn run_single(
-        &self,
-        request: Result<Request, ApiError>,
-    ) -> Result<Reply<pb::Object>, Status> {
-        self.run_single_projected(request, &Projection::all_fields()).await
+    async fn run_single(&self, call: ObjectCall) -> Result<Reply<pb::Object>, Status> {
+        self.run_single_projected(call, &Projection::all_fields()).await
     }
 
     async fn run_single_projected(
         &self,
-        request: Result<Request, ApiError>,
+        call: ObjectCall,
         projection: &Projection,
     ) -> Result<Reply<pb::Object>, Status> {
         let run = async {
-            let request = request?;
-            let collected_warnings = request.warnings.clone();
-            match self.api.call(request).await? {
+            let request = self.authorizer.authorize_objects(call)?;
+            match self.execute(&request).await? {
                 Outcome::Object { object, .. } => {
-                    projection.apply(object.json, collected_warnings.all())
+                    projection.apply(object.json, request.warnings.all())
                 }
                 Outcome::Status { status, .. } => {
                     let json = status.to_bytes().into();
-                    let warnings = collected_warnings.all();
+                    let warnings = request.warnings.all();
                     Ok(pb::Object { json, warnings, ..pb::Object::default() })
                 }
                 Outcome::List(_) | Outcome::Watch(_) => {
@@ -361,7 +272,57 @@ impl GrpcService {
         run.await.map(Reply::new).map_err(|error| to_grpc_status(&error))
     }
 
-    /// Runs the items of a batch concurrently and returns their results in order.
+    /// Binds one pod to a node.
+    async fn bind_pod(&self, user: Arc<User>, item: pb::Binding) -> Result<Outcome, ApiError> {
+        let pods =
+            pb::Resource { group: String::new(), version: "v1".into(), resource: "pods".into() };
+        let key = pb::Key { resource: Some(pods), namespace: item.namespace, name: item.name };
+        let options = WriteOptions { manager: "scheduler".into(), ..WriteOptions::default() };
+        let action = Action::Create { body: json_body(Bytes::new()), options: options.clone() };
+
+        let call = ObjectCall { user, key: Some(key), subresource: "binding".into(), action };
+        let request = self.authorizer.authorize_objects(call)?;
+
+        // Build the Binding that a REST client would send.
+        let binding = apimachinery::json!({
+            "apiVersion": "v1", "kind": "Binding",
+            "metadata": {
+                "name": request.name.as_str(), "namespace": request.namespace.as_str(),
+                "uid": item.uid,
+            },
+            "target": {"kind": "Node", "name": item.node},
+        });
+
+        let bound = self.registry.apply_binding(&request, binding, &options);
+        self.authorizer.observe(&request, bound).await
+    }
+
+    /// Patches the status of one object.
+    async fn patch_status(
+        &self,
+        user: Arc<User>,
+        mut item: pb::StatusPatch,
+    ) -> Result<Outcome, ApiError> {
+        let manager = user.name.rsplit(':').next().unwrap_or_default().to_owned();
+        let action = Action::Patch {
+            kind: if item.strategic { PatchType::Strategic } else { PatchType::Merge },
+            body: json_body(Bytes::new()),
+            force: false,
+            options: WriteOptions { manager, ..WriteOptions::default() },
+        };
+
+        // Parse the patch only after authorization.
+        let call = ObjectCall { user, key: item.key.take(), subresource: "status".into(), action };
+        let mut request = self.authorizer.authorize_objects(call)?;
+        if let Action::Patch { body, .. } = &mut request.action {
+            body.bytes = status_patch(&item)?;
+        }
+
+        self.execute(&request).await
+    }
+
+    /// Runs the items of a batch concurrently and returns their results in order. The body limit
+    /// filter has bounded their number.
     async fn run_batch<T, F, R>(
         &self,
         items: Vec<T>,
@@ -371,11 +332,6 @@ impl GrpcService {
         F: Fn(T) -> R,
         R: Future<Output = Result<Outcome, ApiError>>,
     {
-        if items.len() > MAX_BATCH_ITEMS {
-            let message = format!("a batch has at most {MAX_BATCH_ITEMS} items");
-            return Err(to_grpc_status(&ApiError::bad_request(message)));
-        }
-
         let results = futures::stream::iter(items).map(run_item).buffered(BATCH_CONCURRENCY);
         let items = results
             .map(|result| match result {
@@ -409,8 +365,8 @@ impl Objects for GrpcService {
             given => self.build_projection(given, message.key.as_ref())?,
         };
 
-        let request = self.build_request(user, message.key, message.subresource, action);
-        self.run_single_projected(request, &projection).await
+        let call = ObjectCall { user, key: message.key, subresource: message.subresource, action };
+        self.run_single_projected(call, &projection).await
     }
 
     async fn list(&self, call: Call<pb::ListRequest>) -> Result<Reply<Self::ListStream>, Status> {
@@ -498,7 +454,8 @@ impl Objects for GrpcService {
 
     async fn create(&self, call: Call<pb::CreateRequest>) -> Result<Reply<pb::Object>, Status> {
         let user = authenticated_user(&call)?;
-        self.run_single(self.create_request(user, call.into_inner())).await
+        let call = create_call(user, call.into_inner()).map_err(|error| to_grpc_status(&error))?;
+        self.run_single(call).await
     }
 
     async fn create_many(
@@ -507,8 +464,8 @@ impl Objects for GrpcService {
     ) -> Result<Reply<pb::BatchReply>, Status> {
         let user = authenticated_user(&call)?;
         self.run_batch(call.into_inner().items, |message| {
-            let request = self.create_request(user.clone(), message);
-            async move { self.api.call(request?).await }
+            let call = create_call(user.clone(), message);
+            async move { self.execute(&self.authorizer.authorize_objects(call?)?).await }
         })
         .await
     }
@@ -518,7 +475,13 @@ impl Objects for GrpcService {
         let message = call.into_inner();
         let options = write_options(message.options).map_err(|error| to_grpc_status(&error))?;
         let action = Action::Update { body: json_body(message.json), options };
-        self.run_single(self.build_request(user, message.key, message.subresource, action)).await
+        self.run_single(ObjectCall {
+            user,
+            key: message.key,
+            subresource: message.subresource,
+            action,
+        })
+        .await
     }
 
     async fn patch(&self, call: Call<pb::PatchRequest>) -> Result<Reply<pb::Object>, Status> {
@@ -534,7 +497,13 @@ impl Objects for GrpcService {
         let options = write_options(message.options).map_err(|error| to_grpc_status(&error))?;
         let body = Body { bytes: message.body, format };
         let action = Action::Patch { kind, body, force: message.force, options };
-        self.run_single(self.build_request(user, message.key, message.subresource, action)).await
+        self.run_single(ObjectCall {
+            user,
+            key: message.key,
+            subresource: message.subresource,
+            action,
+        })
+        .await
     }
 
     async fn delete(&self, call: Call<pb::DeleteRequest>) -> Result<Reply<pb::Object>, Status> {
@@ -548,7 +517,8 @@ impl Objects for GrpcService {
             dry_run: message.dry_run,
             ..DeleteOptions::default()
         });
-        self.run_single(self.build_request(user, message.key, String::new(), action)).await
+        self.run_single(ObjectCall { user, key: message.key, subresource: String::new(), action })
+            .await
     }
 
     async fn delete_collection(
@@ -580,36 +550,7 @@ impl Objects for GrpcService {
 
     async fn bind(&self, call: Call<pb::BindRequest>) -> Result<Reply<pb::BatchReply>, Status> {
         let user = authenticated_user(&call)?;
-        let pods = self.api.resource("", "v1", "pods");
-        let options = WriteOptions { manager: "scheduler".into(), ..WriteOptions::default() };
-
-        self.run_batch(call.into_inner().items, |item| {
-            let user = user.clone();
-            let pods = pods.clone();
-            let options = options.clone();
-
-            async move {
-                let body = json_body(Bytes::new());
-                let request = Request {
-                    action: Action::Create { body, options: options.clone() },
-                    ..Request::new_get(user, pods, "binding", &item.namespace, &item.name)
-                };
-
-                // Build the Binding that a REST client would send.
-                let binding = apimachinery::json!({
-                    "apiVersion": "v1", "kind": "Binding",
-                    "metadata": {
-                        "name": request.name.as_str(), "namespace": request.namespace.as_str(),
-                        "uid": item.uid,
-                    },
-                    "target": {"kind": "Node", "name": item.node},
-                });
-
-                let bound = self.api.apply_binding(&request, binding, &options);
-                self.api.authorize_and_observe(&request, bound).await
-            }
-        })
-        .await
+        self.run_batch(call.into_inner().items, |item| self.bind_pod(user.clone(), item)).await
     }
 
     async fn update_status(
@@ -617,30 +558,7 @@ impl Objects for GrpcService {
         call: Call<pb::UpdateStatusRequest>,
     ) -> Result<Reply<pb::BatchReply>, Status> {
         let user = authenticated_user(&call)?;
-        self.run_batch(call.into_inner().items, |item| {
-            let user = user.clone();
-            async move {
-                let mut patch = apimachinery::codec::json::parse(&item.merge_patch)?;
-                for (field, value) in
-                    [("uid", &item.uid), ("resourceVersion", &item.resource_version)]
-                {
-                    if !value.is_empty() {
-                        patch.set_at(&["metadata", field], value.as_str());
-                    }
-                }
-
-                let manager = user.name.rsplit(':').next().unwrap_or_default().to_owned();
-                let options = WriteOptions { manager, ..WriteOptions::default() };
-                let action = Action::Patch {
-                    kind: if item.strategic { PatchType::Strategic } else { PatchType::Merge },
-                    body: json_body(patch.to_bytes().into()),
-                    force: false,
-                    options,
-                };
-                self.api.call(self.build_request(user, item.key, "status".into(), action)?).await
-            }
-        })
-        .await
+        self.run_batch(call.into_inner().items, |item| self.patch_status(user.clone(), item)).await
     }
 
     async fn resources(
@@ -648,29 +566,29 @@ impl Objects for GrpcService {
         call: Call<pb::ResourcesRequest>,
     ) -> Result<Reply<pb::ResourcesReply>, Status> {
         let user = authenticated_user(&call)?;
-        let path = Attributes { verb: "get", path: "/apis", ..Attributes::default() };
-        self.api.authorizer.check(&user, &path).map_err(|error| to_grpc_status(&error))?;
-
         let wants_changed = call.get_ref().changed;
         if wants_changed {
-            self.api.wait_until_fresh().await.map_err(|error| to_grpc_status(&error))?;
+            self.registry
+                .storage
+                .wait_until_fresh()
+                .await
+                .map_err(|error| to_grpc_status(&error))?;
         }
 
         let changed = |row: &Resource| {
-            let verb = "watch";
-            let group = &*row.group;
-            let resource = &*row.plural;
-            let all = Attributes { verb, group, resource, ..Attributes::default() };
-            let is_visible = wants_changed
-                && row.verbs.iter().any(|has| has == verb)
-                && self.api.authorizer.allows(&user, &all);
-            if is_visible { self.api.resource_cache(row).last_change_revision() } else { 0 }
+            let is_visible =
+                wants_changed && row.has_verb("watch") && self.authorizer.may_watch(&user, row);
+            if is_visible {
+                self.registry.storage.resource_cache(row).last_change_revision()
+            } else {
+                0
+            }
         };
 
         let texts = |list: &[std::borrow::Cow<'static, str>]| -> Vec<String> {
             list.iter().map(ToString::to_string).collect()
         };
-        let catalog = self.api.catalog.load();
+        let catalog = self.registry.storage.catalog.load();
 
         let kinds = catalog.all().iter().map(|row| pb::ResourceKind {
             resource: Some(pb::Resource {
@@ -695,18 +613,6 @@ impl Objects for GrpcService {
 
 fn column(column: &api::printers::Column) -> pb::Column {
     pb::Column { name: column.name.to_string(), wide: column.priority > 0 }
-}
-
-/// Rejects a projection that is too expensive, since every field is looked up in every object.
-fn check_fields(fields: &[String]) -> Result<(), ApiError> {
-    let deep = |field: &String| field.split('.').nth(MAX_FIELD_DEPTH).is_some();
-    if fields.len() <= MAX_PROJECTION_FIELDS && !fields.iter().any(deep) {
-        return Ok(());
-    }
-
-    Err(ApiError::bad_request(format!(
-        "a projection has at most {MAX_PROJECTION_FIELDS} fields, each at most {MAX_FIELD_DEPTH} names deep"
-    )))
 }
 
 fn to_watch_event(event: WatchEvent, projection: &Projection) -> Result<pb::WatchEvent, Status> {
@@ -737,19 +643,6 @@ fn to_watch_event(event: WatchEvent, projection: &Projection) -> Result<pb::Watc
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn projection_size_is_limited() {
-        let deep = |names: usize| vec!["a"; names].join(".");
-        let is_rejected = |fields: Vec<String>| check_fields(&fields).is_err();
-        assert!(!is_rejected(vec!["spec".to_owned(); MAX_PROJECTION_FIELDS]));
-        assert!(is_rejected(vec!["spec".to_owned(); MAX_PROJECTION_FIELDS + 1]));
-
-        assert!(
-            !is_rejected(vec![deep(MAX_FIELD_DEPTH)])
-                && is_rejected(vec![deep(MAX_FIELD_DEPTH + 1)])
-        );
-    }
 
     #[test]
     fn large_status_is_truncated_to_fit_headers() {

@@ -1,7 +1,245 @@
-//! Parses request paths. Upstream: `RequestInfoFactory` in
-//! `k8s.io/apiserver/pkg/endpoints/request`.
+//! Derives what a request asks for from its method, URL and headers. Upstream: `RequestInfoFactory`
+//! in `k8s.io/apiserver/pkg/endpoints/request`.
 
 use std::borrow::Cow;
+use std::sync::Arc;
+
+use http::{HeaderMap, Method, Uri, header};
+
+use super::rest::query::Query;
+use crate::authorization::rbac::Attributes;
+
+/// What is known about a request before its body is read.
+#[derive(Debug)]
+#[allow(clippy::large_enum_variant)] // It is always behind an `Arc`.
+pub(crate) enum RequestInfo {
+    Rest(RestRequestInfo),
+    Grpc(GrpcMethodKind),
+}
+
+impl RequestInfo {
+    /// Returns the info that the filter chain attached to a request, or parses it if there is none.
+    pub(crate) fn of<B>(request: &http::Request<B>) -> Arc<Self> {
+        if let Some(info) = request.extensions().get::<Arc<Self>>() {
+            return info.clone();
+        }
+
+        Arc::new(if is_grpc(request.headers()) {
+            Self::Grpc(GrpcMethodKind::of(request.uri().path()))
+        } else {
+            Self::Rest(RestRequestInfo::new(request.method(), request.uri()))
+        })
+    }
+
+    /// Returns whether the request may run indefinitely. Upstream: `BasicLongRunningRequestCheck`.
+    pub(crate) fn is_long_running(&self) -> bool {
+        match self {
+            Self::Rest(RestRequestInfo { target: RequestTarget::Resource(path), verb, .. }) => {
+                *verb == Some(Verb::Watch)
+                    || StreamingSubresource::parse(&path.subresource).is_some()
+            }
+            Self::Rest(_) => false,
+            Self::Grpc(method) => {
+                matches!(method, GrpcMethodKind::ServerStreaming | GrpcMethodKind::ClientStreaming)
+            }
+        }
+    }
+}
+
+/// Returns whether a request is a gRPC call.
+pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
+    let content_type = headers.get(header::CONTENT_TYPE);
+    content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
+}
+
+/// The classes of gRPC methods that the filters treat differently.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum GrpcMethodKind {
+    /// One request message, and a response that starts promptly. Unknown methods count as this.
+    Unary,
+    /// One request message whose field 1 is a list of items.
+    Batch,
+    /// `Objects.Resources`, which lists the resources.
+    Discovery,
+    /// One request message, and a long-running response.
+    ServerStreaming,
+    /// A long-running stream of request messages.
+    ClientStreaming,
+    /// Server reflection, which takes a stream of request messages.
+    Reflection,
+}
+
+impl GrpcMethodKind {
+    fn of(path: &str) -> Self {
+        if path.starts_with("/grpc.reflection.") {
+            return Self::Reflection;
+        }
+
+        match path.strip_prefix("/ironclad.api.v1.").unwrap_or_default() {
+            "Objects/CreateMany" | "Objects/Bind" | "Objects/UpdateStatus" => Self::Batch,
+            "Objects/Resources" => Self::Discovery,
+            "Objects/Watch" | "Node/Logs" | "Images/Pull" => Self::ServerStreaming,
+            "Node/Exec" | "Node/Attach" | "Node/PortForward" | "Images/Load"
+            | "Placement/Answer" => Self::ClientStreaming,
+            _ => Self::Unary,
+        }
+    }
+}
+
+/// The parsed request line of a REST request.
+#[derive(Debug)]
+pub(crate) struct RestRequestInfo {
+    pub(crate) path: String,
+    pub(crate) query: Query,
+    pub(crate) target: RequestTarget,
+    /// `None` if the target is not a resource, or does not support the HTTP method.
+    pub(crate) verb: Option<Verb>,
+    authorization_verb: Cow<'static, str>,
+}
+
+impl RestRequestInfo {
+    fn new(method: &Method, uri: &Uri) -> Self {
+        let target = parse(uri.path());
+        let query = Query::new(uri.query().unwrap_or_default());
+
+        let resource_path = match &target {
+            RequestTarget::Resource(path) => Some(path),
+            _ => None,
+        };
+        let verb = resource_path.and_then(|path| Verb::of(method, path, &query));
+        let authorization_verb =
+            match resource_path.and_then(|path| authorization_verb(method, path, verb)) {
+                Some(verb) => verb.as_str().into(),
+                None => method.as_str().to_ascii_lowercase().into(),
+            };
+
+        Self { path: uri.path().to_owned(), query, target, verb, authorization_verb }
+    }
+
+    /// Returns the attributes that the request is authorized with.
+    pub(crate) fn attributes(&self) -> Attributes<'_> {
+        let verb = &*self.authorization_verb;
+        let RequestTarget::Resource(path) = &self.target else {
+            return Attributes { verb, path: &self.path, ..Attributes::default() };
+        };
+
+        Attributes {
+            verb,
+            group: &path.group,
+            resource: &path.resource,
+            subresource: &path.subresource,
+            namespace: &path.namespace,
+            name: &path.name,
+            fields: self.query.get("fieldSelector").unwrap_or_default(),
+            path: "",
+        }
+    }
+}
+
+/// Returns the verb to authorize a resource request with. A request without a `verb` gets the
+/// nearest one, so that an authorized user sees 405 instead of 403.
+fn authorization_verb(method: &Method, path: &ResourcePath, verb: Option<Verb>) -> Option<Verb> {
+    let is_read = matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS);
+    match path.streaming_subresource() {
+        Some(StreamingSubresource::Log) => return Some(Verb::Get),
+        Some(_) if is_read => return Some(Verb::Get),
+        Some(subresource) if subresource.is_interactive() => return Some(Verb::Create),
+        _ => {}
+    }
+
+    verb.or(match *method {
+        Method::HEAD if path.name.is_empty() => Some(Verb::List),
+        Method::HEAD => Some(Verb::Get),
+        Method::POST => Some(Verb::Create),
+        Method::PUT => Some(Verb::Update),
+        Method::PATCH => Some(Verb::Patch),
+        _ => None,
+    })
+}
+
+/// An API verb.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Verb {
+    Get,
+    List,
+    Watch,
+    Create,
+    Update,
+    Patch,
+    Delete,
+    DeleteCollection,
+}
+
+impl Verb {
+    /// Derives the verb from the method, path and query.
+    fn of(method: &Method, path: &ResourcePath, query: &Query) -> Option<Self> {
+        let has_name = !path.name.is_empty();
+        Some(match *method {
+            Method::GET if path.watch => Self::Watch,
+            Method::GET if has_name => Self::Get,
+            Method::GET if query.flag("watch") => Self::Watch,
+            Method::GET => Self::List,
+            Method::POST if !has_name || !path.subresource.is_empty() => Self::Create,
+            Method::PUT if has_name => Self::Update,
+            Method::PATCH if has_name => Self::Patch,
+            Method::DELETE if has_name => Self::Delete,
+            Method::DELETE => Self::DeleteCollection,
+            _ => return None,
+        })
+    }
+
+    /// Returns whether a request with this verb has a body.
+    pub(crate) fn has_body(self) -> bool {
+        !matches!(self, Self::Get | Self::List | Self::Watch)
+    }
+
+    /// Returns the verb as RBAC names it.
+    pub(crate) fn as_str(self) -> &'static str {
+        match self {
+            Self::Get => "get",
+            Self::List => "list",
+            Self::Watch => "watch",
+            Self::Create => "create",
+            Self::Update => "update",
+            Self::Patch => "patch",
+            Self::Delete => "delete",
+            Self::DeleteCollection => "deletecollection",
+        }
+    }
+}
+
+/// A subresource that connects the client to a node agent or a pod.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StreamingSubresource {
+    Log,
+    Exec,
+    Attach,
+    PortForward,
+    Proxy,
+}
+
+impl StreamingSubresource {
+    fn parse(name: &str) -> Option<Self> {
+        let all = [Self::Log, Self::Exec, Self::Attach, Self::PortForward, Self::Proxy];
+        all.into_iter().find(|subresource| subresource.as_str() == name)
+    }
+
+    /// Returns the name in paths and RBAC rules.
+    pub(crate) fn as_str(self) -> &'static str {
+        match self {
+            Self::Log => "log",
+            Self::Exec => "exec",
+            Self::Attach => "attach",
+            Self::PortForward => "portforward",
+            Self::Proxy => "proxy",
+        }
+    }
+
+    /// Returns whether it opens a session in the pod, which needs the `create` verb.
+    pub(crate) fn is_interactive(self) -> bool {
+        matches!(self, Self::Exec | Self::Attach | Self::PortForward)
+    }
+}
 
 /// The components of a resource path under `/api` or `/apis`. They are not checked against the
 /// catalog.
@@ -18,6 +256,20 @@ pub(crate) struct ResourcePath {
     pub(crate) proxy_path: String,
     /// Whether the path uses the deprecated `/watch/` prefix.
     pub(crate) watch: bool,
+}
+
+impl ResourcePath {
+    /// Returns the streaming subresource of a pod, Service or node that the path names, if any.
+    pub(crate) fn streaming_subresource(&self) -> Option<StreamingSubresource> {
+        let subresource = StreamingSubresource::parse(&self.subresource)?;
+        let exists = match self.resource.as_str() {
+            "pods" => true,
+            "services" | "nodes" => subresource == StreamingSubresource::Proxy,
+            _ => false,
+        };
+
+        (exists && self.group.is_empty()).then_some(subresource)
+    }
 }
 
 /// What a request path refers to.
@@ -123,6 +375,25 @@ mod tests {
                 if p.watch { "watch" } else { "" }
             ),
             other => format!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn requests_are_authorized_with_upstream_verbs() {
+        for (method, uri, expected) in [
+            (Method::GET, "/api/v1/pods?watch=1", "watch"),
+            (Method::GET, "/api/v1/nodes/n?watch=1", "get"),
+            (Method::HEAD, "/api/v1/pods", "list"),
+            (Method::POST, "/api/v1/nodes/n", "create"),
+            (Method::DELETE, "/api/v1/nodes", "deletecollection"),
+            (Method::POST, "/api/v1/namespaces/a/pods/p/log", "get"),
+            (Method::PUT, "/api/v1/namespaces/a/pods/p/exec", "create"),
+            (Method::GET, "/api/v1/watch/nodes/n/proxy", "get"),
+            (Method::PUT, "/api/v1/nodes/n/proxy/x", "update"),
+            (Method::POST, "/healthz", "post"),
+        ] {
+            let info = RestRequestInfo::new(&method, &uri.parse().unwrap());
+            assert_eq!(info.attributes().verb, expected, "{method} {uri}");
         }
     }
 

@@ -1,6 +1,7 @@
 //! The streaming subresources, which connect to a node agent or a pod: `log`, `exec`, `attach`,
 //! `portforward` and `proxy`.
 
+pub(crate) mod location;
 pub(crate) mod portforward;
 pub(crate) mod proxy;
 pub(crate) mod remotecommand;
@@ -13,82 +14,89 @@ use apimachinery::error::{ApiError, FieldErrors};
 use apimachinery::value::Value;
 use futures::StreamExt as _;
 use http::request::Parts;
-use http::{HeaderValue, header};
+use http::{HeaderValue, Method, header};
 use http_body::Frame;
 use http_body_util::StreamBody;
+use tonic::body::Body as HttpBody;
 use wire::apiserver::LogsRequest;
 
-use super::request_info::ResourcePath;
+use super::request_info::{RequestTarget, RestRequestInfo, StreamingSubresource};
+use super::rest::HttpResponse;
 use super::rest::query::Query;
-use tonic::body::Body as HttpBody;
-
-use super::rest::{HttpResponse, request_verb};
-use crate::authorization::rbac::Attributes;
-use crate::egress::node_client::agent_error;
-use crate::registry::Api;
+use crate::egress::node_client::{NodeConnections, agent_error};
+use crate::endpoints::streaming::location::locate_container_if_scheduled;
+use crate::registry::Registry;
 use crate::request::Request;
+use crate::storage::Storage;
 
-/// Returns whether the request targets a streaming subresource.
-pub(crate) fn is_streaming(request: &Request) -> bool {
-    request.resource.group.is_empty()
-        && match request.resource.plural.as_ref() {
-            "pods" => matches!(
-                request.subresource.as_str(),
-                "log" | "exec" | "attach" | "portforward" | "proxy"
-            ),
-            "services" | "nodes" => request.subresource == "proxy",
-            _ => false,
-        }
+/// Serves the streaming subresources over REST.
+#[derive(Debug)]
+pub(crate) struct StreamingHandler {
+    pub(crate) registry: Arc<Registry>,
+    pub(crate) nodes: Arc<NodeConnections>,
+    pub(crate) ctx: daemon::Context,
 }
 
-/// Authorizes a streaming request, runs admission on it, and dispatches it.
-pub(crate) async fn serve_streaming(
-    api: Arc<Api>,
-    ctx: &daemon::Context,
-    parts: &mut Parts,
-    body: HttpBody,
-    request: Request,
-    path: &ResourcePath,
-    query: &Query,
-) -> Result<HttpResponse, ApiError> {
-    let verb = match (request.subresource.as_str(), &parts.method) {
-        ("log", _) | (_, &http::Method::GET | &http::Method::HEAD | &http::Method::OPTIONS) => {
-            "get"
+impl StreamingHandler {
+    /// Runs admission on an authorized streaming request, and dispatches it.
+    pub(crate) async fn serve(
+        &self,
+        parts: &mut Parts,
+        body: HttpBody,
+        request: &Request,
+        subresource: StreamingSubresource,
+        info: &RestRequestInfo,
+    ) -> Result<HttpResponse, ApiError> {
+        let Self { registry, nodes, ctx } = self;
+        let storage = &registry.storage;
+        let query = &info.query;
+
+        // Only methods that map to a verb are proxied, because only those can be authorized.
+        let has_verb =
+            info.verb.is_some() || matches!(parts.method, Method::HEAD | Method::OPTIONS);
+        if subresource == StreamingSubresource::Proxy && !has_verb {
+            return Err(ApiError::MethodNotAllowed);
         }
-        ("proxy", method) => request_verb(method, path, query).ok_or(ApiError::MethodNotAllowed)?,
-        _ => "create",
+
+        if let Some(mut options) = connect_options(request, subresource, info) {
+            registry.admit_subresource(request, &request.resource, &mut options, None).await?;
+        }
+
+        match subresource {
+            StreamingSubresource::Log => {
+                serve_logs(storage, nodes, ctx, parts, request, query).await
+            }
+            StreamingSubresource::PortForward => {
+                portforward::serve_port_forward(storage, nodes, ctx, parts, request, query).await
+            }
+            StreamingSubresource::Proxy => {
+                proxy::serve_proxy(storage, nodes, ctx, parts, body, request).await
+            }
+            StreamingSubresource::Exec | StreamingSubresource::Attach => {
+                remotecommand::serve_remote_command(storage, nodes, ctx, parts, request, query)
+                    .await
+            }
+        }
+    }
+}
+
+/// Builds the connect options, such as `PodExecOptions`, that admission sees. Returns `None`
+/// for logs, which do not pass through admission.
+fn connect_options(
+    request: &Request,
+    subresource: StreamingSubresource,
+    info: &RestRequestInfo,
+) -> Option<Value> {
+    let RestRequestInfo { target: RequestTarget::Resource(path), query, .. } = info else {
+        return None;
     };
-
-    let attributes = Attributes { verb, ..request.attributes() };
-    api.authorizer.check(&request.user, &attributes)?;
-
-    if !matches!(request.subresource.as_str(), "log" | "proxy") {
-        // A WebSocket upgrade is a GET, but read-only users must not get a shell, so `create` is
-        // required too (KEP-4006).
-        api.authorizer.check(&request.user, &Attributes { verb: "create", ..attributes })?;
-    }
-
-    if request.subresource != "log" {
-        let mut options = connect_options(&request, path, query);
-        crate::admission::admit_subresource(&api, &request, &request.resource, &mut options, None)
-            .await?;
-    }
-
-    match request.subresource.as_str() {
-        "log" => serve_logs(&api, ctx, parts, &request, query).await,
-        "portforward" => portforward::serve_port_forward(&api, ctx, parts, &request, query).await,
-        "proxy" => proxy::serve_proxy(&api, ctx, parts, body, &request).await,
-        _ => remotecommand::serve_remote_command(&api, ctx, parts, &request, query).await,
-    }
-}
-
-/// Builds the connect options, such as `PodExecOptions`, that admission sees.
-fn connect_options(request: &Request, path: &ResourcePath, query: &Query) -> Value {
-    let (kind, operation) = match (request.resource.kind.as_ref(), request.subresource.as_str()) {
-        (kind, "proxy") => (kind, "Proxy"),
-        (kind, "exec") => (kind, "Exec"),
-        (kind, "attach") => (kind, "Attach"),
-        (kind, _) => (kind, "PortForward"),
+    let kind = &request.resource.kind;
+    let operation = match subresource {
+        StreamingSubresource::Log => return None,
+        StreamingSubresource::Proxy => "Proxy",
+        StreamingSubresource::Exec => "Exec",
+        StreamingSubresource::Attach => "Attach",
+        StreamingSubresource::PortForward => "PortForward",
     };
 
     let mut options =
@@ -106,12 +114,13 @@ fn connect_options(request: &Request, path: &ResourcePath, query: &Query) -> Val
         value.into_iter().for_each(|value| options.set(key, value));
     }
 
-    options
+    Some(options)
 }
 
 /// Streams a container's logs from the node agent.
 async fn serve_logs(
-    api: &Api,
+    storage: &Storage,
+    nodes: &NodeConnections,
     ctx: &daemon::Context,
     parts: &mut Parts,
     request: &Request,
@@ -119,7 +128,7 @@ async fn serve_logs(
 ) -> Result<HttpResponse, ApiError> {
     validate_log_options(request, query)?;
     let location =
-        api.locate_container_if_scheduled(request, Some(&query.text("container"))).await?;
+        locate_container_if_scheduled(storage, request, Some(&query.text("container"))).await?;
 
     if location.node.is_empty() {
         let mut response = http::Response::new(HttpBody::empty());
@@ -141,7 +150,7 @@ async fn serve_logs(
         limit_bytes: query.int("limitBytes")?,
     };
 
-    let mut agent = api.nodes.dedicated_client(&location.node)?;
+    let mut agent = nodes.dedicated_client(&location.node)?;
     let chunks =
         agent.logs(logs_request).await.map_err(|status| agent_error(&status))?.into_inner();
 

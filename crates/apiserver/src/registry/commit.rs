@@ -9,18 +9,11 @@ use apimachinery::value::Value;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::{Api, store_error};
+use super::Registry;
 use crate::storage::cacher::entry::Entry;
-use crate::storage::etcd::{Precondition, TxnResult, Write};
+use crate::storage::etcd::{Precondition, TxnResult, Write, store_error};
 use crate::storage::keys;
-
-/// Additional preconditions and writes for an object's transaction: IP and port allocations, quota
-/// updates, and checks on its namespace and CRD.
-#[derive(Debug, Default)]
-pub(crate) struct TxnExtras {
-    pub(crate) expect: Vec<Precondition>,
-    pub(crate) writes: Vec<Write>,
-}
+use crate::storage::txn::{TxnExtras, encode_for_storage_version};
 
 /// The result of a commit.
 #[derive(Debug)]
@@ -42,26 +35,6 @@ const LEASE_REUSE_DURATION: Duration = Duration::from_secs(60);
 /// The current store lease for Events, and when it was granted.
 #[derive(Debug, Default)]
 pub(crate) struct EventLeaseCache(Mutex<Option<(i64, Duration)>>);
-
-/// Encodes an object for storage: in its storage version and without `resourceVersion`.
-pub(crate) fn encode_for_storage_version(resource: &Resource, object: &Value) -> Bytes {
-    let version = resource.storage_api_version();
-    let (given, _) = apimachinery::meta::type_meta(object);
-    let has_no_version = apimachinery::meta::resource_version(object).is_empty();
-
-    if resource.to_storage.is_none() && has_no_version && given == version {
-        return object.to_bytes().into();
-    }
-
-    let mut object = object.clone();
-    if let Some(convert) = resource.to_storage {
-        convert(&mut object);
-    }
-
-    object.remove_at(&["metadata", "resourceVersion"]);
-    object.set("apiVersion", version);
-    object.to_bytes().into()
-}
 
 /// An object encoded for storage.
 ///
@@ -94,7 +67,7 @@ impl EncodedObject {
     }
 }
 
-impl Api {
+impl Registry {
     /// Stores an object if its key is at revision `expected` (0 means absent) and all other
     /// preconditions hold.
     pub(crate) async fn put(
@@ -146,12 +119,12 @@ impl Api {
         writes.extend(extras.writes);
         debug_assert!(writes.len() <= crate::storage::etcd::MAX_WRITES_PER_TXN);
 
-        match self.etcd.txn(&expect, writes).await.map_err(store_error)? {
+        match self.storage.etcd.txn(&expect, writes).await.map_err(store_error)? {
             TxnResult::Committed(revision) => {
                 // Wait for the watch cache, so that the change applies to the client's next
                 // request. The write has succeeded even if the wait times out.
                 if crate::admission::is_policy_input(resource)
-                    && !self.cache.wait_for_revision(revision).await
+                    && !self.storage.cache.wait_for_revision(revision).await
                 {
                     tracing::info!(revision, "the watch cache is behind the store");
                 }
@@ -177,7 +150,7 @@ impl Api {
         }
 
         let ttl = EVENT_TTL.as_secs() + LEASE_REUSE_DURATION.as_secs();
-        let granted = self.etcd.grant_lease(i64::try_from(ttl).unwrap_or(i64::MAX)).await;
+        let granted = self.storage.etcd.grant_lease(i64::try_from(ttl).unwrap_or(i64::MAX)).await;
         let lease = granted.map_err(store_error)?;
         *self.event_lease_cache.0.lock() = Some((lease, now));
 

@@ -1,174 +1,18 @@
-//! Converts custom resources between versions, and applies schema defaults on read.
-//!
-//! Versions that differ in more than their name use the CRD's conversion webhook. Results are
-//! cached with the object, so reads and watches call the webhook only once.
-//!
-//! See
-//! <https://kubernetes.io/docs/tasks/extend-kubernetes/custom-resources/custom-resource-definition-versioning/>.
+//! Converts objects between the requested version and the storage version.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use api::catalog::{CustomConversion, Resource, api_version};
+use api::catalog::Resource;
 use apimachinery::error::ApiError;
-use apimachinery::json;
 use apimachinery::value::Value;
 use bytes::Bytes;
 
-use super::Api;
+use super::Registry;
 use super::commit::EncodedObject;
-use crate::egress::webhook;
-use crate::storage::cacher::WatchCache;
+use crate::conversion::{convert, convert_entries};
 use crate::storage::cacher::entry::Entry;
 
-/// The timeout of a conversion webhook call.
-const CONVERSION_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Converts entries to `resource`'s version and applies its current defaults.
-///
-/// # Errors
-///
-/// Returns 500 if the conversion webhook fails.
-pub(crate) async fn convert_entries(
-    cache: &WatchCache,
-    resource: &Resource,
-    mut entries: Vec<Arc<Entry>>,
-) -> Result<Vec<Arc<Entry>>, ApiError> {
-    let Some(form) = &resource.conversion else { return Ok(entries) };
-    let mut pending = Vec::new();
-    let version = resource.api_version();
-
-    for (index, entry) in entries.iter_mut().enumerate() {
-        match entry.cached_conversion(&form.id) {
-            Some(cached) => *entry = cached,
-            None if !form.has_defaults
-                && entry.revision >= form.crd_revision
-                && entry.has_api_version(&version) => {}
-            None => pending.push(index),
-        }
-    }
-
-    if pending.is_empty() {
-        return Ok(entries);
-    }
-
-    let stored: Vec<Value> = pending.iter().map(|index| entries[*index].parse()).collect();
-    let converted = convert(cache, resource, form, &version, stored.clone()).await?;
-    for ((index, stored), mut object) in pending.into_iter().zip(stored).zip(converted) {
-        let entry = &mut entries[index];
-
-        // Prune newer objects only with the latest schema, because a watch can outlive the schema
-        // that it started with.
-        if (entry.revision < form.crd_revision
-            || (!entry.has_api_version(&version) && is_latest_generation(cache, resource, form)))
-            && let Ok(cached) = apimachinery::codec::normalize(object.clone(), &resource.schema)
-        {
-            object = cached.value;
-        }
-
-        api::defaults::apply_defaults(&mut object, resource);
-        let changed = (object != stored).then(|| Entry::from_object(&object, entry.revision));
-        entry.cache_conversion(&form.id, changed.clone());
-
-        if let Some(changed) = changed {
-            // The converted entry needs no further conversion.
-            changed.cache_conversion(&form.id, None);
-            *entry = changed;
-        }
-    }
-
-    Ok(entries)
-}
-
-/// Returns whether `form` was built from the CRD's current generation.
-fn is_latest_generation(cache: &WatchCache, resource: &Resource, form: &CustomConversion) -> bool {
-    let name = format!("{}.{}", resource.plural, resource.group);
-    let found = cache.resource(crate::controllers::crd::CRDS_PREFIX).get(&name);
-    found.is_some_and(|crd| apimachinery::meta::generation(&crd.parsed()) == form.generation)
-}
-
-/// Converts objects to `version`, through the webhook if the CRD has one.
-async fn convert(
-    cache: &WatchCache,
-    resource: &Resource,
-    form: &CustomConversion,
-    version: &str,
-    mut objects: Vec<Value>,
-) -> Result<Vec<Value>, ApiError> {
-    let mut to_convert: Vec<&mut Value> = objects
-        .iter_mut()
-        .filter(|object| apimachinery::meta::type_meta(object).0 != version)
-        .collect();
-
-    if to_convert.is_empty() {
-        return Ok(objects);
-    }
-
-    if form.webhook.is_null() {
-        to_convert.iter_mut().for_each(|object| object.set("apiVersion", version));
-        return Ok(objects);
-    }
-
-    let failed = |reason: String| {
-        let kind = &resource.kind;
-        ApiError::Internal(format!(
-            "conversion webhook for {version}, Kind={kind} failed: {reason}"
-        ))
-    };
-
-    let review_version = webhook::review_version(&form.webhook["conversionReviewVersions"]);
-    let review = json!({
-        "apiVersion": format!("apiextensions.k8s.io/{review_version}"), "kind": "ConversionReview",
-        "request": {
-            "uid": uuid::Uuid::new_v4().to_string(), "desiredAPIVersion": version,
-            "objects": Value::Array(to_convert.iter().map(|object| (**object).clone()).collect()),
-        },
-    });
-
-    let client = &form.webhook["clientConfig"];
-    let mut response = webhook::post_review(cache, client, "", &review, CONVERSION_TIMEOUT)
-        .await
-        .map_err(failed)?;
-
-    if response["result"]["status"].text() != "Success" {
-        return Err(failed(response["result"]["message"].text().to_owned()));
-    }
-
-    let results = response.remove("convertedObjects").unwrap_or_default();
-    let results = results.items();
-    if results.len() != to_convert.len() {
-        return Err(failed(format!(
-            "expected {} objects, got {}",
-            to_convert.len(),
-            results.len()
-        )));
-    }
-
-    for (object, new) in to_convert.into_iter().zip(results) {
-        if apimachinery::meta::type_meta(new) != (version, resource.kind.as_ref()) {
-            let (version, kind) = apimachinery::meta::type_meta(new);
-            return Err(failed(format!("got an object of {version}, Kind={kind}")));
-        }
-
-        let mut new = new.clone();
-
-        // A webhook may change only the labels and annotations in `metadata`.
-        let mut metadata = object["metadata"].clone();
-        for key in ["labels", "annotations"] {
-            match new["metadata"].get(key).cloned() {
-                Some(value) => metadata.set(key, value),
-                None => drop(metadata.remove(key)),
-            }
-        }
-
-        new.set("metadata", metadata);
-        *object = new;
-    }
-
-    Ok(objects)
-}
-
-impl Api {
+impl Registry {
     /// Converts an entry to `resource`'s version and applies its current defaults.
     ///
     /// # Errors
@@ -182,7 +26,8 @@ impl Api {
         if resource.conversion.is_none() {
             return Ok(entry);
         }
-        let mut entries = convert_entries(&self.cache, resource, vec![entry.clone()]).await?;
+        let mut entries =
+            convert_entries(&self.storage.cache, resource, vec![entry.clone()]).await?;
         Ok(entries.pop().unwrap_or(entry))
     }
 
@@ -219,35 +64,11 @@ impl Api {
     ) -> Result<EncodedObject, ApiError> {
         if let Some(form) = resource.conversion.as_ref().filter(|form| !form.webhook.is_null()) {
             let version = resource.storage_api_version();
-            let results = convert(&self.cache, resource, form, &version, vec![object]).await?;
+            let results =
+                convert(&self.storage.cache, resource, form, &version, vec![object]).await?;
             object = results.into_iter().next().unwrap_or_default();
         }
 
         Ok(EncodedObject::new(resource, object))
-    }
-
-    /// Converts an object between two versions of the same resource.
-    ///
-    /// # Errors
-    ///
-    /// Returns 500 if the conversion webhook fails.
-    pub(crate) async fn convert_between(
-        &self,
-        object: &Value,
-        from: &Resource,
-        to: &Resource,
-    ) -> Result<Value, ApiError> {
-        let object = object.clone();
-        let version = to.api_version();
-        if api_version(&from.group, &from.version) == version {
-            return Ok(object);
-        }
-
-        if let Some(form) = &to.conversion {
-            let results = convert(&self.cache, to, form, &version, vec![object]).await?;
-            return Ok(results.into_iter().next().unwrap_or_default());
-        }
-
-        Ok(from.convert(&object, to))
     }
 }

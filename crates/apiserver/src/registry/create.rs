@@ -6,13 +6,14 @@ use api::strategy::{self, CreateContext};
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 
-use super::commit::{CommitResult, TxnExtras};
-use super::{Api, decode};
+use super::commit::CommitResult;
+use super::{Registry, decode};
 use crate::admission;
 use crate::admission::plugins::resource_quota;
-use crate::registry::resources;
-use crate::request::{Body, Outcome, Request, WriteOptions};
+use crate::registry::{Outcome, resources};
+use crate::request::{Body, Request, WriteOptions};
 use crate::storage::cacher::entry::Entry;
+use crate::storage::txn::TxnExtras;
 
 /// Maximum number of names tried for one `generateName`.
 const MAX_GENERATE_NAME_ATTEMPTS: usize = 8;
@@ -40,7 +41,7 @@ impl StripedLock {
     }
 }
 
-impl Api {
+impl Registry {
     pub(crate) async fn create(
         &self,
         request: &Request,
@@ -85,7 +86,14 @@ impl Api {
                     return Err(already_exists(resource, &candidate, None));
                 }
 
-                resource_quota::charge_quota(self, resource, &candidate, None, &mut extras)?;
+                resource_quota::charge_quota(
+                    &self.storage,
+                    self.clock.now(),
+                    resource,
+                    &candidate,
+                    None,
+                    &mut extras,
+                )?;
                 return Ok(self.encode_for_storage(resource, candidate).await?.entry(0));
             }
 
@@ -101,7 +109,7 @@ impl Api {
     async fn exists(&self, resource: &Resource, object: &Value) -> Result<bool, ApiError> {
         let namespace = apimachinery::meta::namespace(object);
         let name = apimachinery::meta::name(object);
-        Ok(self.get_consistent(resource, namespace, name).await?.is_some())
+        Ok(self.storage.get_consistent(resource, namespace, name).await?.is_some())
     }
 
     /// Allocates IPs and ports for a new object, then runs validating admission on the result.
@@ -113,8 +121,14 @@ impl Api {
     ) -> Result<TxnExtras, ApiError> {
         let resource = &request.resource;
         let extras = resources::allocate(self, resource, object, None)?;
-        let mut attrs =
-            admission::AdmissionAttributes { api: self, request, resource, object, old: None };
+        let mut attrs = admission::AdmissionAttributes {
+            storage: &self.storage,
+            authorizer: &self.authorizer,
+            request,
+            resource,
+            object,
+            old: None,
+        };
         admission::validate(&mut attrs).await?;
 
         Ok(extras)
@@ -140,18 +154,27 @@ impl Api {
             };
 
             let attrs = admission::AdmissionAttributes {
-                api: self,
+                storage: &self.storage,
+                authorizer: &self.authorizer,
                 request,
                 resource,
                 object: &mut object,
                 old: None,
             };
 
-            let preconditions = admission::plugins::namespace_lifecycle::admit(&attrs).await?;
+            let preconditions =
+                admission::plugins::namespace_lifecycle::create_preconditions(&attrs).await?;
             extras
                 .expect
                 .extend(preconditions.into_iter().filter(|_| attempt < MAX_GUARDED_ATTEMPTS));
-            resource_quota::charge_quota(self, resource, &object, None, &mut extras)?;
+            resource_quota::charge_quota(
+                &self.storage,
+                self.clock.now(),
+                resource,
+                &object,
+                None,
+                &mut extras,
+            )?;
 
             let encoded = self.encode_for_storage(resource, object).await?;
             match self.put(resource, &encoded, 0, extras).await? {
@@ -174,7 +197,7 @@ impl Api {
                         );
                     }
 
-                    self.wait_until_fresh().await?;
+                    self.storage.wait_until_fresh().await?;
                 }
             }
         }
@@ -203,7 +226,8 @@ impl Api {
         tracking.record(None, &mut object, request, now);
 
         let mut attrs = admission::AdmissionAttributes {
-            api: self,
+            storage: &self.storage,
+            authorizer: &self.authorizer,
             request,
             resource,
             object: &mut object,

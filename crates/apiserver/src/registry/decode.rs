@@ -5,6 +5,7 @@ use apimachinery::codec::{Decoded, json, protobuf, strict_error, yaml};
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 
+use crate::admission::dedup_owner_references;
 use crate::request::{Body, FieldValidation, Format, Warnings};
 
 /// Decodes a body as `resource`'s kind. Unknown and duplicate fields are ignored, added to
@@ -27,27 +28,6 @@ pub(crate) fn decode_object(
     check_kind(&decoded.value, resource)?;
     dedup_owner_references(&mut decoded.value, "", warnings);
     Ok(decoded.value)
-}
-
-/// Removes duplicate owner references and adds a warning. `when` is inserted into it after
-/// "entries".
-pub(crate) fn dedup_owner_references(object: &mut Value, when: &str, warnings: &Warnings) {
-    let owners = object.at_mut(&["metadata", "ownerReferences"]).and_then(Value::as_array_mut);
-    let Some(owners) = owners.filter(|owners| owners.len() > 1) else { return };
-    let mut seen = std::collections::HashSet::new();
-    let mut duplicates = Vec::new();
-
-    for owner in owners.extract_if(.., |owner| !seen.insert(owner.to_string())) {
-        duplicates.push(owner["uid"].text().to_owned());
-    }
-
-    if !duplicates.is_empty() {
-        warnings.add([format!(
-            ".metadata.ownerReferences contains duplicate entries{when}; API server dedups owner references in 1.20+, and may \
-             reject such requests as early as 1.24; please fix your requests; duplicate UID(s) observed: {}",
-            duplicates.join(", ")
-        )]);
-    }
 }
 
 /// Defaults a built-in object's `apiVersion` and `kind` from the path, because many clients omit

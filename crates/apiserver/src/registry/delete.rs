@@ -9,10 +9,10 @@ use apimachinery::value::{Map, Value};
 use futures::{StreamExt as _, TryStreamExt as _};
 
 use super::commit::CommitResult;
-use super::{Api, list};
+use super::{Registry, list};
 use crate::admission;
-use crate::registry::resources;
-use crate::request::{Action, DeleteOptions, List, ListOptions, Outcome, Request};
+use crate::registry::{Outcome, resources};
+use crate::request::{Action, DeleteOptions, List, ListOptions, Request};
 use crate::storage::cacher::entry::Entry;
 
 const ORPHAN_FINALIZER: &str = "orphan";
@@ -43,7 +43,7 @@ enum DeleteAction {
     Nothing,
 }
 
-impl Api {
+impl Registry {
     pub(crate) async fn delete(
         &self,
         request: &Request,
@@ -72,7 +72,7 @@ impl Api {
         options: &DeleteOptions,
     ) -> Result<(Arc<Entry>, bool), ApiError> {
         let resource = &request.resource;
-        let mut current = self.resource_cache(resource).get(&request.key());
+        let mut current = self.storage.resource_cache(resource).get(&request.key());
         let mut fresh = false;
         let mut options = options.clone();
 
@@ -112,7 +112,7 @@ impl Api {
                     (self.remove(resource, last, &entry, extras).await?, true)
                 }
                 DeleteAction::MarkTerminating(object) => {
-                    let extras = super::commit::TxnExtras::default();
+                    let extras = crate::storage::txn::TxnExtras::default();
                     let removable = is_ready_for_removal(resource, &object);
                     let ready = self.encode_for_storage(resource, *object).await?;
                     let marked = self.put(resource, &ready, entry.revision, extras).await?;
@@ -160,7 +160,8 @@ impl Api {
 
         let mut object = old.clone();
         let mut attrs = admission::AdmissionAttributes {
-            api: self,
+            storage: &self.storage,
+            authorizer: &self.authorizer,
             request,
             resource,
             object: &mut object,

@@ -13,14 +13,17 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 
-use super::{Api, cache_key, conversion, store_error};
+use super::Registry;
 use crate::authorization::node_component::Redaction;
-use crate::request::{List, ListOptions, Outcome, Request};
+use crate::registry::Outcome;
+use crate::request::{List, ListOptions, Request};
 use crate::storage::cacher::KeyedEntries;
 use crate::storage::cacher::entry::Entry;
-use crate::storage::etcd::StoreError;
+use crate::storage::etcd::{StoreError, store_error};
 use crate::storage::keys;
+use crate::storage::keys::cache_key;
 use crate::storage::pager::Pager;
+use crate::storage::selectable::{selectable_attrs, selectable_projection};
 
 /// The label and field selectors of a list or watch. Upstream: `storage.SelectionPredicate`.
 #[derive(Debug)]
@@ -104,38 +107,6 @@ impl SelectionPredicate {
                 found.map_or_else(reparse, |found| found == requirement.value) == requirement.equals
             })
     }
-}
-
-/// Returns the projection of the fields that `selectable_attrs` reads.
-pub(crate) fn selectable_projection(resource: &Resource) -> FieldFilter {
-    let mut keep = FieldFilter::default();
-    for path in [["metadata", "labels"], ["metadata", "name"], ["metadata", "namespace"]] {
-        keep.set(&path, true);
-    }
-    for path in resource.selectable.iter().flat_map(|field| &field.paths) {
-        keep.set(path, true);
-    }
-
-    keep
-}
-
-/// Extracts an object's labels and selectable fields, which are cached with its entry. Upstream:
-/// `GetAttrs`.
-pub(crate) fn selectable_attrs(resource: &Resource, object: &Value) -> Value {
-    let mut attrs = Value::Object(apimachinery::value::Map::default());
-    if let Some(labels) = object.at(&["metadata", "labels"]) {
-        attrs.set("labels", labels.clone());
-    }
-
-    for label in ["metadata.name", "metadata.namespace"]
-        .into_iter()
-        .chain(resource.selectable.iter().map(|f| f.label.as_ref()))
-    {
-        let text = field_value(resource, object, label);
-        attrs.set_at(&["fields", label], text);
-    }
-
-    attrs
 }
 
 /// Parses an entry and converts it to `resource`'s version.
@@ -271,10 +242,11 @@ pub(crate) fn validate_list_options(options: &ListOptions) -> Result<(), ApiErro
     Err(ApiError::invalid("meta.k8s.io", "ListOptions", "", errors))
 }
 
-impl Api {
+impl Registry {
     pub(crate) async fn get(&self, request: &Request, version: &str) -> Result<Outcome, ApiError> {
         self.wait_for_resource_version(version).await?;
         let entry = self
+            .storage
             .resource_cache(&request.resource)
             .get(&request.key())
             .ok_or_else(|| request.not_found())?;
@@ -288,7 +260,7 @@ impl Api {
     ) -> Result<List, ApiError> {
         let page = self.list_page(request, options).await?;
         let resource = &request.resource;
-        let redaction = Redaction::for_request(request);
+        let redaction = Redaction::new(&request.user, &request.resource);
         let items = page.entries.into_iter().map(|(_, entry)| to_served_version(resource, entry));
 
         Ok(List {
@@ -322,7 +294,7 @@ impl Api {
         };
 
         let after = token.map(|t| t.after).unwrap_or_default();
-        let cache = self.resource_cache(resource);
+        let cache = self.storage.resource_cache(resource);
         let prefix = match (resource.namespaced, request.namespace.as_str()) {
             (true, namespace) if !namespace.is_empty() => format!("{namespace}/"),
             _ => String::new(),
@@ -336,7 +308,7 @@ impl Api {
 
         let pinned = exact || !after.is_empty();
         if pinned {
-            self.wait_for_revision(revision).await?;
+            self.storage.wait_for_revision(revision).await?;
             if !after.is_empty() || cache.last_change_revision() > revision {
                 // A revision expires when the store compacts it, even if the watch cache could
                 // still serve it.
@@ -390,7 +362,8 @@ impl Api {
 
         let found = if resource.conversion.is_some() {
             let (keys, entries): (Vec<_>, Vec<_>) = found.into_iter().unzip();
-            let converted = conversion::convert_entries(&self.cache, resource, entries).await?;
+            let converted =
+                crate::conversion::convert_entries(&self.storage.cache, resource, entries).await?;
             keys.into_iter().zip(converted).collect()
         } else {
             found
@@ -432,7 +405,7 @@ impl Api {
 
         let filter = filter.filter(|filter| !filter.is_empty());
         let mut pager =
-            Pager::new(&self.etcd, start.into(), keys::prefix_range_end(&prefix), revision);
+            Pager::new(&self.storage.etcd, start.into(), keys::prefix_range_end(&prefix), revision);
         let mut found = KeyedEntries::new();
         while found.len() < max_items {
             let max_keys = if filter.is_some() { usize::MAX } else { max_items - found.len() };

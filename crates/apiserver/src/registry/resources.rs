@@ -8,9 +8,9 @@ use api::catalog::Resource;
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 
-use crate::registry::Api;
-use crate::registry::commit::TxnExtras;
+use crate::registry::Registry;
 use crate::request::Request;
+use crate::storage::txn::TxnExtras;
 
 pub(crate) mod crd;
 pub(crate) mod eviction;
@@ -26,7 +26,7 @@ struct ResourceStrategy {
     group: &'static str,
     resource: &'static str,
     /// Sets fields that depend on more than the object's schema.
-    prepare: fn(&Api, &mut Value, Option<&Value>),
+    prepare: fn(&Registry, &mut Value, Option<&Value>),
     /// Returns whether something other than `metadata.finalizers` blocks removal of a terminating
     /// object.
     blocks_deletion: fn(&Value) -> bool,
@@ -123,8 +123,8 @@ static STRATEGIES: &[ResourceStrategy] = &[
 ];
 
 /// Defaults the timestamps of a CertificateSigningRequest's conditions.
-fn set_csr_condition_times(api: &Api, csr: &mut Value, old: Option<&Value>) {
-    let now = Value::from(apimachinery::time::format(api.clock.now()));
+fn set_csr_condition_times(registry: &Registry, csr: &mut Value, old: Option<&Value>) {
+    let now = Value::from(apimachinery::time::format(registry.clock.now()));
     let mut conditions = csr["status"]["conditions"].items().to_vec();
     for condition in &mut conditions {
         let mut before = old.iter().flat_map(|old| old["status"]["conditions"].items());
@@ -146,7 +146,7 @@ fn set_csr_condition_times(api: &Api, csr: &mut Value, old: Option<&Value>) {
 }
 
 /// Maintains a PersistentVolume's `status.lastPhaseTransitionTime`.
-fn set_phase_transition_time(api: &Api, volume: &mut Value, old: Option<&Value>) {
+fn set_phase_transition_time(registry: &Registry, volume: &mut Value, old: Option<&Value>) {
     let phase = |v: &Value| v["status"]["phase"].clone();
     let at = ["status", "lastPhaseTransitionTime"];
     if let Some(previous) = old.and_then(|old| old.at(&at)).filter(|_| volume.at(&at).is_none()) {
@@ -155,7 +155,7 @@ fn set_phase_transition_time(api: &Api, volume: &mut Value, old: Option<&Value>)
 
     let set_by_client = old.is_some_and(|old| volume.at(&at) != old.at(&at));
     if !set_by_client && old.is_none_or(|old| phase(old) != phase(volume)) {
-        volume.set_at(&at, apimachinery::time::format(api.clock.now()));
+        volume.set_at(&at, apimachinery::time::format(registry.clock.now()));
     }
 }
 
@@ -167,8 +167,13 @@ fn strategy_for(resource: &Resource) -> &'static ResourceStrategy {
 }
 
 /// Sets fields that depend on more than the object's schema.
-pub(crate) fn prepare(api: &Api, resource: &Resource, object: &mut Value, old: Option<&Value>) {
-    (strategy_for(resource).prepare)(api, object, old);
+pub(crate) fn prepare(
+    registry: &Registry,
+    resource: &Resource,
+    object: &mut Value,
+    old: Option<&Value>,
+) {
+    (strategy_for(resource).prepare)(registry, object, old);
 }
 
 /// Returns whether something other than `metadata.finalizers` blocks removal of a terminating
@@ -220,18 +225,26 @@ pub(crate) fn allocates(resource: &Resource) -> bool {
 /// Allocates the object's cluster IPs and node ports, and returns the operations to add to its
 /// transaction.
 pub(crate) fn allocate(
-    api: &Api,
+    registry: &Registry,
     resource: &Resource,
     object: &mut Value,
     old: Option<&Value>,
 ) -> Result<TxnExtras, ApiError> {
-    if allocates(resource) { service::allocate(api, object, old) } else { Ok(TxnExtras::default()) }
+    if allocates(resource) {
+        service::allocate(registry, object, old)
+    } else {
+        Ok(TxnExtras::default())
+    }
 }
 
 /// Returns the operations that release a deleted object's allocations.
-pub(crate) fn release_allocations(api: &Api, resource: &Resource, object: &Value) -> TxnExtras {
+pub(crate) fn release_allocations(
+    registry: &Registry,
+    resource: &Resource,
+    object: &Value,
+) -> TxnExtras {
     match (resource.group.as_ref(), resource.plural.as_ref()) {
-        ("", "services") => service::release(api, object),
+        ("", "services") => service::release(registry, object),
         _ => TxnExtras::default(),
     }
 }

@@ -9,20 +9,20 @@ use apimachinery::value::{Map, Value};
 
 use super::create::FieldTracking;
 use super::update::UpdatedObject;
-use super::{Api, decode, list};
-use crate::admission;
-use crate::registry::resources;
-use crate::request::{Action, Format, Object, Outcome, PatchType, Request, WriteOptions};
+use super::{Registry, decode, list};
+use crate::admission::plugins::pod_topology_labels;
+use crate::registry::{Outcome, resources};
+use crate::request::{Action, Format, Object, PatchType, Request, WriteOptions};
 
 /// Returns the resource that describes a subresource's body kind: from the catalog if it is there,
 /// or else built from the kind's schema.
 pub(crate) fn resource_for_kind(
-    api: &Api,
+    registry: &Registry,
     group: &str,
     version: &str,
     kind: &str,
 ) -> Arc<Resource> {
-    let catalog = api.catalog.load();
+    let catalog = registry.storage.catalog.load();
     catalog
         .find_kind(group, version, kind)
         .cloned()
@@ -31,7 +31,7 @@ pub(crate) fn resource_for_kind(
         .unwrap_or_else(|| panic!("no schema for {kind}.{version}.{group}"))
 }
 
-impl Api {
+impl Registry {
     pub(crate) async fn run_subresource(&self, request: &Request) -> Result<Outcome, ApiError> {
         let resource = &request.resource;
         let name = request.subresource.as_str();
@@ -95,7 +95,7 @@ impl Api {
         options: &WriteOptions,
     ) -> Result<Outcome, ApiError> {
         let body_resource = resource_for_kind(self, "", "v1", "Binding");
-        admission::admit_subresource(self, request, &body_resource, &mut binding, None).await?;
+        self.admit_subresource(request, &body_resource, &mut binding, None).await?;
 
         let kind = binding["target"]["kind"].text();
         let node = binding["target"]["name"].text();
@@ -129,7 +129,7 @@ impl Api {
         node: &str,
         options: &WriteOptions,
     ) -> Result<Outcome, ApiError> {
-        let pods = self.resource("", "v1", "pods");
+        let pods = self.storage.resource("", "v1", "pods");
         let now = apimachinery::time::format(self.clock.now());
         let pod_request =
             Request { resource: pods, subresource: "binding".into(), ..request.derived() };
@@ -142,7 +142,7 @@ impl Api {
 
         let uid = apimachinery::meta::uid(binding);
         let given = &binding["metadata"];
-        let topology = self.node_topology_labels(node);
+        let topology = pod_topology_labels::node_topology_labels(&self.storage, node);
 
         let change = |old: Option<&Value>| {
             let old = old.ok_or_else(|| pod_request.not_found())?;
@@ -200,21 +200,6 @@ impl Api {
         self.guaranteed_update(&pod_request, change, &FieldTracking::None, options.dry_run).await
     }
 
-    /// The PodTopologyLabels admission plugin: returns the node's zone and region labels to copy to
-    /// its pods (KEP-4742).
-    pub(crate) fn node_topology_labels(&self, node: &str) -> Vec<(&'static str, String)> {
-        let nodes = self.resource("", "v1", "nodes");
-        let Some(entry) = self.resource_cache(&nodes).get(node) else { return Vec::new() };
-        let attrs = entry.selectable(
-            || super::list::selectable_projection(&nodes),
-            |object| super::list::selectable_attrs(&nodes, object),
-        );
-
-        let labels = ["topology.kubernetes.io/zone", "topology.kubernetes.io/region"];
-        let label_pair = |label| Some((label, attrs.str_at(&["labels", label])?.to_owned()));
-        labels.into_iter().filter_map(label_pair).collect()
-    }
-
     /// Serves the `scale` subresource.
     async fn scale(&self, request: &Request) -> Result<Outcome, ApiError> {
         let resource = &request.resource;
@@ -230,7 +215,7 @@ impl Api {
         let (mut patch, options) = match &request.action {
             Action::Get { version } => {
                 self.wait_for_resource_version(version).await?;
-                let entry = self.resource_cache(resource).get(&request.key());
+                let entry = self.storage.resource_cache(resource).get(&request.key());
                 let entry = entry.ok_or_else(|| request.not_found())?;
 
                 let object = list::parse_as(
@@ -275,7 +260,8 @@ impl Api {
         };
 
         // Run admission on the requested Scale before touching the parent object.
-        let found = self.get_consistent(resource, &request.namespace, &request.name).await?;
+        let found =
+            self.storage.get_consistent(resource, &request.namespace, &request.name).await?;
         let found = found.ok_or_else(|| request.not_found())?;
         let old =
             list::parse_as(resource, &*self.convert_to_request_version(resource, found).await?);
@@ -283,8 +269,7 @@ impl Api {
         let submitted = requested.clone();
         let old = to_scale(&old, &paths);
 
-        admission::admit_subresource(self, request, &body_resource, &mut requested, Some(&old))
-            .await?;
+        self.admit_subresource(request, &body_resource, &mut requested, Some(&old)).await?;
 
         if requested != submitted {
             patch = match patch {

@@ -10,14 +10,15 @@ use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 use parking_lot::Mutex;
 
-use super::commit::{CommitResult, TxnExtras};
+use super::commit::CommitResult;
 use super::create::FieldTracking;
-use super::{Api, decode};
+use super::{Registry, decode};
 use crate::admission;
 use crate::admission::plugins::resource_quota;
-use crate::registry::resources;
-use crate::request::{Body, FieldValidation, Format, Outcome, PatchType, Request, WriteOptions};
+use crate::registry::{Outcome, resources};
+use crate::request::{Body, FieldValidation, Format, PatchType, Request, WriteOptions};
 use crate::storage::cacher::entry::Entry;
+use crate::storage::txn::TxnExtras;
 
 /// The Go type that upstream decodes a patch into, for error messages.
 const GO_UNSTRUCTURED_TYPE: &str = "map[string]interface {}";
@@ -48,7 +49,7 @@ impl UpdatedObject {
     }
 }
 
-impl Api {
+impl Registry {
     pub(crate) async fn update(
         &self,
         request: &Request,
@@ -306,8 +307,10 @@ impl Api {
         request: &Request,
         current: &mut Option<std::sync::Arc<Entry>>,
     ) -> Result<bool, ApiError> {
-        let stored =
-            self.get_from_store(&request.resource, &request.namespace, &request.name).await?;
+        let stored = self
+            .storage
+            .get_from_store(&request.resource, &request.namespace, &request.name)
+            .await?;
         let before = std::mem::replace(current, stored);
         Ok(before.map(|entry| entry.revision) != current.as_ref().map(|entry| entry.revision))
     }
@@ -323,15 +326,16 @@ impl Api {
     ) -> Result<Outcome, ApiError> {
         let resource = &request.resource;
         let key = request.key();
-        let mut current = self.resource_cache(resource).get(&key);
-        let stored = || self.get_from_store(resource, &request.namespace, &request.name);
+        let mut current = self.storage.resource_cache(resource).get(&key);
+        let stored = || self.storage.get_from_store(resource, &request.namespace, &request.name);
         let mut fresh = current.is_none();
         let mut _guard = None;
 
         if fresh {
             // The object may be newer than the cache. So may its namespace, which admission reads
             // from there.
-            current = self.get_consistent(resource, &request.namespace, &request.name).await?;
+            current =
+                self.storage.get_consistent(resource, &request.namespace, &request.name).await?;
         }
 
         for attempt in 0..MAX_ATTEMPTS {
@@ -386,7 +390,14 @@ impl Api {
 
                 CommitResult::Done(entry.clone())
             } else if dry_run {
-                resource_quota::charge_quota(self, resource, &object, Some(&old), &mut extras)?;
+                resource_quota::charge_quota(
+                    &self.storage,
+                    self.clock.now(),
+                    resource,
+                    &object,
+                    Some(&old),
+                    &mut extras,
+                )?;
                 CommitResult::Done(
                     self.encode_for_storage(resource, object).await?.entry(entry.revision),
                 )
@@ -406,7 +417,7 @@ impl Api {
                     fresh = true;
                 }
                 CommitResult::PreconditionFailed => {
-                    self.wait_until_fresh().await?;
+                    self.storage.wait_until_fresh().await?;
                 }
             }
 
@@ -436,7 +447,14 @@ impl Api {
                 .await;
         }
 
-        resource_quota::charge_quota(self, resource, &object, Some(&old), &mut extras)?;
+        resource_quota::charge_quota(
+            &self.storage,
+            self.clock.now(),
+            resource,
+            &object,
+            Some(&old),
+            &mut extras,
+        )?;
         drop(old);
         self.put(
             resource,
@@ -500,7 +518,8 @@ impl Api {
         tracking.record(Some(old), &mut object, request, now);
 
         let mut attrs = admission::AdmissionAttributes {
-            api: self,
+            storage: &self.storage,
+            authorizer: &self.authorizer,
             request,
             resource,
             object: &mut object,

@@ -7,13 +7,15 @@ use api::catalog::Resource;
 use apimachinery::error::ApiError;
 use tokio::sync::oneshot::error::TryRecvError;
 
+use super::Registry;
 use super::list::{SelectionPredicate, needs_conversion, parse_version, to_served_version};
-use super::{Api, cache_key, conversion};
 use crate::authorization::node_component::{NodeBinding, Redaction};
-use crate::request::{ListOptions, Outcome, Request, WatchOptions};
+use crate::registry::Outcome;
+use crate::request::{ListOptions, Request, WatchOptions};
 use crate::storage::cacher::entry::Entry;
 use crate::storage::cacher::watcher_index::{Wakeup, WatchScope};
 use crate::storage::cacher::{CacheEvent, HistoryRead, ResourceCache, WatchCache};
+use crate::storage::keys::cache_key;
 
 /// Maximum number of changes read from the history at once.
 const MAX_CHANGES_PER_BATCH: usize = 256;
@@ -160,7 +162,7 @@ impl Watcher {
     async fn convert_change(&self, change: &CacheEvent) -> Result<CacheEvent, ApiError> {
         let entries = change.before.iter().chain([&change.entry]).cloned().collect();
         let mut converted =
-            conversion::convert_entries(&self.cache, &self.resource, entries).await?;
+            crate::conversion::convert_entries(&self.cache, &self.resource, entries).await?;
         let entry = converted.pop().unwrap_or_else(|| change.entry.clone());
         let CacheEvent { revision, deleted, .. } = *change;
 
@@ -254,7 +256,7 @@ fn too_old(revision: i64) -> ApiError {
     ApiError::Expired(format!("too old resource version: {revision}"))
 }
 
-impl Api {
+impl Registry {
     pub(crate) async fn watch(
         &self,
         request: &Request,
@@ -265,7 +267,7 @@ impl Api {
         validate_watch_options(options)?;
 
         let filter = SelectionPredicate::new(request, list)?;
-        let resource_cache = self.resource_cache(resource);
+        let resource_cache = self.storage.resource_cache(resource);
         let namespace = if resource.namespaced { request.namespace.as_str() } else { "" };
 
         let scope = match filter.name() {
@@ -286,12 +288,12 @@ impl Api {
             convert_version: needs_conversion(resource),
             watch_scope,
             wakeup: None,
-            cache: self.cache.clone(),
+            cache: self.storage.cache.clone(),
             resource_cache,
             filter,
-            redaction: Redaction::for_request(request),
+            redaction: Redaction::new(&request.user, &request.resource),
             node_binding: NodeBinding::for_request(
-                &self.cache,
+                &self.storage.cache,
                 &request.user,
                 &request.attributes(),
             ),
@@ -337,7 +339,10 @@ impl Api {
         watcher.revision = newest;
 
         let found = found.into_iter().map(|(_, entry)| entry).collect();
-        for entry in conversion::convert_entries(&self.cache, &watcher.resource, found).await? {
+        for entry in
+            crate::conversion::convert_entries(&self.storage.cache, &watcher.resource, found)
+                .await?
+        {
             if watcher.filter.matches(&entry) {
                 watcher.pending.push_back(watcher.make_event(EventKind::Added, entry));
             }

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use apimachinery::error::ApiError;
 use bytes::Bytes;
 use daemon::{Channel, Context};
 use tokio_util::task::TaskTracker;
@@ -359,5 +360,27 @@ fn write_op(write: Write) -> RequestOp {
                 ..DeleteRangeRequest::default()
             }),
         }),
+    }
+}
+
+/// Converts a storage error to an API error.
+pub(crate) fn store_error(error: StoreError) -> ApiError {
+    match error {
+        StoreError::Compacted => ApiError::Expired(
+            "The provided continue parameter is too old to display a consistent list result. You can start a new \
+             list without the continue parameter."
+                .into(),
+        ),
+        StoreError::TooLarge => ApiError::TooLarge("etcdserver: request is too large".into()),
+        StoreError::Full => ApiError::Internal(
+            "etcdserver: mvcc: database space exceeded: the store's disk is full or its \
+                 quota is exhausted. Free up space to resume writes"
+                .into(),
+        ),
+        StoreError::FutureRevision => ApiError::Internal("revision in the future".into()),
+        StoreError::Timeout | StoreError::Unavailable(_) => {
+            tracing::warn!(%error, "store request failed");
+            ApiError::Unavailable("the store is not available at the moment; try again".into())
+        }
     }
 }

@@ -39,6 +39,15 @@ pub(crate) fn prefix_range_end(prefix: &str) -> Bytes {
     end.into()
 }
 
+/// Returns an object's key in its resource cache: `namespace/name`, or `name` if it is
+/// cluster-scoped.
+pub(crate) fn cache_key(resource: &Resource, namespace: &str, name: &str) -> String {
+    if resource.namespaced { format!("{namespace}/{name}") } else { name.to_owned() }
+}
+
+/// The storage prefix of CustomResourceDefinitions.
+pub(crate) const CRDS_PREFIX: &str = "apiextensions.k8s.io/customresourcedefinitions";
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -7,7 +7,9 @@
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 use auth::node_component::DNS_USER;
+use tonic::async_trait;
 
+use super::ValidatingPlugin;
 use crate::admission::AdmissionAttributes;
 
 const NAMESPACE: &str = "kube-system";
@@ -24,34 +26,39 @@ const SLICE_LABELS: [(&str, &str); 2] = [
     ("endpointslice.kubernetes.io/managed-by", "ironclad-dns"),
 ];
 
-/// Checks a write of a Service or EndpointSlice by the DNS identity.
-///
-/// # Errors
-/// 403 for anything but the standard `kube-dns` objects.
-pub(crate) async fn validate(attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
-    if attrs.request.user.name != DNS_USER {
-        return Ok(());
-    }
+#[derive(Debug)]
+pub(super) struct ClusterDns;
 
-    let new = &*attrs.object;
-    let old = attrs.old.unwrap_or(&Value::Null);
-    let is_standard = if attrs.is_resource("", "services") {
-        is_standard_service(new, old)
-    } else if attrs.is_resource("discovery.k8s.io", "endpointslices") {
-        let services = attrs.api.resource("", "v1", "services");
-        let service = attrs.api.get_consistent(&services, NAMESPACE, NAME).await?;
-        service.is_some_and(|service| is_standard_slice(new, old, &service.parse()))
-    } else {
-        return Ok(());
-    };
+#[async_trait]
+impl ValidatingPlugin for ClusterDns {
+    /// Checks a write of a Service or EndpointSlice by the DNS identity.
+    async fn validate(&self, attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
+        if attrs.request.user.name != DNS_USER {
+            return Ok(());
+        }
 
-    if is_standard && attrs.request.namespace == NAMESPACE && apimachinery::meta::name(new) == NAME
-    {
-        return Ok(());
+        let new = &*attrs.object;
+        let old = attrs.old.unwrap_or(&Value::Null);
+        let is_standard = if attrs.is_resource("", "services") {
+            is_standard_service(new, old)
+        } else if attrs.is_resource("discovery.k8s.io", "endpointslices") {
+            let services = attrs.storage.resource("", "v1", "services");
+            let service = attrs.storage.get_consistent(&services, NAMESPACE, NAME).await?;
+            service.is_some_and(|service| is_standard_slice(new, old, &service.parse()))
+        } else {
+            return Ok(());
+        };
+
+        if is_standard
+            && attrs.request.namespace == NAMESPACE
+            && apimachinery::meta::name(new) == NAME
+        {
+            return Ok(());
+        }
+        Err(attrs.forbidden(format!(
+            "the DNS server can only publish its own address as {NAMESPACE}/{NAME}"
+        )))
     }
-    Err(attrs.forbidden(format!(
-        "the DNS server can only publish its own address as {NAMESPACE}/{NAME}"
-    )))
 }
 
 fn is_standard_service(new: &Value, old: &Value) -> bool {

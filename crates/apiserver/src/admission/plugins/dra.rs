@@ -10,7 +10,9 @@ use std::collections::BTreeSet;
 
 use apimachinery::error::{ApiError, FieldErrors};
 use apimachinery::value::Value;
+use tonic::async_trait;
 
+use super::ValidatingPlugin;
 use crate::admission::{AdmissionAttributes, matching};
 use crate::authorization::rbac::Attributes;
 
@@ -22,38 +24,44 @@ const ADMIN_ACCESS_LABEL: &str = "resource.kubernetes.io/admin-access";
 /// The user `extra` key that names the node of a bound service account token.
 const NODE_NAME_EXTRA_KEY: &str = "authentication.kubernetes.io/node-name";
 
-/// Checks a write of a ResourceClaim or ResourceClaimTemplate.
-pub(crate) fn validate(attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
-    if attrs.resource.group != GROUP {
-        return Ok(());
-    }
+#[derive(Debug)]
+pub(super) struct DynamicResourceAllocation;
 
-    let mut errors = FieldErrors::new();
-    let spec = &attrs.object["spec"];
-    let requests = "spec.devices.requests";
-
-    match (attrs.resource.plural.as_ref(), attrs.request.subresource.as_str()) {
-        ("resourceclaims", "") if attrs.old.is_none() => {
-            validate_admin_access(attrs, requests, &spec["devices"]["requests"], &mut errors);
+#[async_trait]
+impl ValidatingPlugin for DynamicResourceAllocation {
+    /// Checks a write of a ResourceClaim or ResourceClaimTemplate.
+    async fn validate(&self, attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
+        if attrs.resource.group != GROUP {
+            return Ok(());
         }
-        ("resourceclaimtemplates", "") if attrs.old.is_none() => {
-            validate_admin_access(
-                attrs,
-                requests,
-                &spec["spec"]["devices"]["requests"],
-                &mut errors,
-            );
+
+        let mut errors = FieldErrors::new();
+        let spec = &attrs.object["spec"];
+        let requests = "spec.devices.requests";
+
+        match (attrs.resource.plural.as_ref(), attrs.request.subresource.as_str()) {
+            ("resourceclaims", "") if attrs.old.is_none() => {
+                validate_admin_access(attrs, requests, &spec["devices"]["requests"], &mut errors);
+            }
+            ("resourceclaimtemplates", "") if attrs.old.is_none() => {
+                validate_admin_access(
+                    attrs,
+                    requests,
+                    &spec["spec"]["devices"]["requests"],
+                    &mut errors,
+                );
+            }
+            ("resourceclaims", "status") => authorize_status_update(attrs, &mut errors),
+            _ => {}
         }
-        ("resourceclaims", "status") => authorize_status_update(attrs, &mut errors),
-        _ => {}
-    }
 
-    if errors.is_empty() {
-        return Ok(());
-    }
+        if errors.is_empty() {
+            return Ok(());
+        }
 
-    let name = apimachinery::meta::name(attrs.object);
-    Err(ApiError::invalid(GROUP, &attrs.resource.kind, name, errors))
+        let name = apimachinery::meta::name(attrs.object);
+        Err(ApiError::invalid(GROUP, &attrs.resource.kind, name, errors))
+    }
 }
 
 /// Rejects `adminAccess` in a list of requests or allocation results unless the namespace allows
@@ -95,7 +103,7 @@ fn authorize_status_update(attrs: &AdmissionAttributes<'_>, errors: &mut FieldEr
     let verb = base.verb;
     if ["allocation", "reservedFor"].iter().any(|key| old[*key] != new[*key]) {
         let attributes = Attributes { subresource: "binding", namespace: "", name: "", ..base };
-        if let Err(error) = attrs.api.authorizer.check(&attrs.request.user, &attributes) {
+        if let Err(error) = attrs.authorizer.check(&attrs.request.user, &attributes) {
             let text = format!(
                 "changing status.allocation or status.reservedFor requires resource=\"resourceclaims/binding\", \
                  verb=\"{verb}\" permission: {error}"
@@ -121,7 +129,7 @@ fn authorize_status_update(attrs: &AdmissionAttributes<'_>, errors: &mut FieldEr
     for driver in changed_drivers(&new["devices"], &old["devices"]) {
         let check = |verb: &String| {
             let attributes = Attributes { verb, subresource: "driver", name: driver, ..base };
-            attrs.api.authorizer.check(&attrs.request.user, &attributes)
+            attrs.authorizer.check(&attrs.request.user, &attributes)
         };
 
         let denials: Vec<ApiError> = verbs.iter().map_while(|verb| check(verb).err()).collect();

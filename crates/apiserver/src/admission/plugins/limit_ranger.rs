@@ -9,7 +9,9 @@ use std::sync::Arc;
 use apimachinery::error::ApiError;
 use apimachinery::quantity::Quantity;
 use apimachinery::value::{Map, Value};
+use tonic::async_trait;
 
+use super::{MutatingPlugin, ValidatingPlugin};
 use crate::admission::AdmissionAttributes;
 
 const ANNOTATION: &str = "kubernetes.io/limit-ranger";
@@ -17,7 +19,7 @@ const CONTAINER_LISTS: [(&str, &str); 2] =
     [("containers", "container"), ("initContainers", "init container")];
 
 fn limit_ranges(attrs: &AdmissionAttributes<'_>) -> Vec<Arc<Value>> {
-    let cache = attrs.api.cache.resource("limitranges");
+    let cache = attrs.storage.cache.resource("limitranges");
     let found = cache.list(&format!("{}/", attrs.request.namespace), "");
     found.into_iter().map(|(_, entry)| entry.parsed()).collect()
 }
@@ -26,85 +28,96 @@ fn limit_items(range: &Value) -> &[Value] {
     range["spec"]["limits"].items()
 }
 
-/// The mutating half of LimitRanger: sets default requests and limits on a new pod's containers.
-pub(crate) fn mutate(attrs: &mut AdmissionAttributes<'_>) {
-    if !attrs.is_create_of("", "pods") {
-        return;
-    }
+#[derive(Debug)]
+pub(super) struct LimitRanger;
 
-    for range in limit_ranges(attrs) {
-        let containers: Vec<&Value> =
-            limit_items(&range).iter().filter(|l| l["type"].text() == "Container").collect();
-        let mut notes = Vec::new();
+#[async_trait]
+impl MutatingPlugin for LimitRanger {
+    /// Sets default requests and limits on a new pod's containers.
+    async fn admit(&self, attrs: &mut AdmissionAttributes<'_>) -> Result<(), ApiError> {
+        if !attrs.is_create_of("", "pods") {
+            return Ok(());
+        }
 
-        for (list, label) in CONTAINER_LISTS {
-            let Some(items) = attrs.object.at_mut(&["spec", list]) else { continue };
-            for container in items.items_mut() {
-                let name = container["name"].text().to_owned();
-                for (from, to, kind) in
-                    [("defaultRequest", "requests", "request"), ("default", "limits", "limit")]
-                {
-                    let mut set: Vec<String> = Vec::new();
-                    for (key, value) in containers.iter().flat_map(|l| l[from].members()) {
-                        if container.at(&["resources", to, key]).is_none() {
-                            container.set_at(&["resources", to, key], value.clone());
-                            set.push(key.to_owned());
+        for range in limit_ranges(attrs) {
+            let containers: Vec<&Value> =
+                limit_items(&range).iter().filter(|l| l["type"].text() == "Container").collect();
+            let mut notes = Vec::new();
+
+            for (list, label) in CONTAINER_LISTS {
+                let Some(items) = attrs.object.at_mut(&["spec", list]) else { continue };
+                for container in items.items_mut() {
+                    let name = container["name"].text().to_owned();
+                    for (from, to, kind) in
+                        [("defaultRequest", "requests", "request"), ("default", "limits", "limit")]
+                    {
+                        let mut set: Vec<String> = Vec::new();
+                        for (key, value) in containers.iter().flat_map(|l| l[from].members()) {
+                            if container.at(&["resources", to, key]).is_none() {
+                                container.set_at(&["resources", to, key], value.clone());
+                                set.push(key.to_owned());
+                            }
                         }
-                    }
 
-                    set.sort();
-                    if !set.is_empty() {
-                        notes.push(format!("{} {kind} for {label} {name}", set.join(", ")));
+                        set.sort();
+                        if !set.is_empty() {
+                            notes.push(format!("{} {kind} for {label} {name}", set.join(", ")));
+                        }
                     }
                 }
             }
+
+            if !notes.is_empty() {
+                let note = format!("LimitRanger plugin set: {}", notes.join("; "));
+                attrs.object.set_at(&["metadata", "annotations", ANNOTATION], note);
+            }
         }
 
-        if !notes.is_empty() {
-            let note = format!("LimitRanger plugin set: {}", notes.join("; "));
-            attrs.object.set_at(&["metadata", "annotations", ANNOTATION], note);
-        }
+        Ok(())
     }
 }
 
-/// The validating half of LimitRanger: rejects a pod or PersistentVolumeClaim that is out of
-/// bounds.
-pub(crate) fn validate(attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
-    let pod = attrs.is_create_of("", "pods") || attrs.request.subresource == "resize";
+#[async_trait]
+impl ValidatingPlugin for LimitRanger {
+    /// Rejects a pod or PersistentVolumeClaim that is out of bounds.
+    async fn validate(&self, attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
+        let pod = attrs.is_create_of("", "pods") || attrs.request.subresource == "resize";
 
-    // Skip terminating claims, so that one that predates the LimitRange can still have its
-    // finalizers removed.
-    let terminating =
-        attrs.old.is_some_and(|old| apimachinery::meta::deletion_timestamp(old).is_some());
-    let claim = attrs.is_resource("", "persistentvolumeclaims") && !terminating;
+        // Skip terminating claims, so that one that predates the LimitRange can still have its
+        // finalizers removed.
+        let terminating =
+            attrs.old.is_some_and(|old| apimachinery::meta::deletion_timestamp(old).is_some());
+        let claim = attrs.is_resource("", "persistentvolumeclaims") && !terminating;
 
-    if !pod && !claim {
-        return Ok(());
-    }
-
-    for range in limit_ranges(attrs) {
-        let mut errors: Vec<String> = if pod {
-            limit_items(&range)
-                .iter()
-                .flat_map(|limit| pod_errors(limit, &attrs.object["spec"]))
-                .collect()
-        } else {
-            let claim_limits =
-                limit_items(&range).iter().filter(|l| l["type"].text() == "PersistentVolumeClaim");
-            claim_limits.flat_map(|limit| claim_errors(limit, &attrs.object["spec"])).collect()
-        };
-
-        let mut seen = std::collections::BTreeSet::new();
-        errors.retain(|error| seen.insert(error.clone()));
-
-        match errors.as_slice() {
-            [] => {}
-            [one] => return Err(attrs.forbidden(one.clone())),
-            many => return Err(attrs.forbidden(format!("[{}]", many.join(", ")))),
+        if !pod && !claim {
+            return Ok(());
         }
-    }
 
-    Ok(())
+        for range in limit_ranges(attrs) {
+            let mut errors: Vec<String> = if pod {
+                limit_items(&range)
+                    .iter()
+                    .flat_map(|limit| pod_errors(limit, &attrs.object["spec"]))
+                    .collect()
+            } else {
+                let claim_limits = limit_items(&range)
+                    .iter()
+                    .filter(|l| l["type"].text() == "PersistentVolumeClaim");
+                claim_limits.flat_map(|limit| claim_errors(limit, &attrs.object["spec"])).collect()
+            };
+
+            let mut seen = std::collections::BTreeSet::new();
+            errors.retain(|error| seen.insert(error.clone()));
+
+            match errors.as_slice() {
+                [] => {}
+                [one] => return Err(attrs.forbidden(one.clone())),
+                many => return Err(attrs.forbidden(format!("[{}]", many.join(", ")))),
+            }
+        }
+
+        Ok(())
+    }
 }
 
 fn pod_errors(limit: &Value, spec: &Value) -> Vec<String> {

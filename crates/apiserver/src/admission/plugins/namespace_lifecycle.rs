@@ -6,9 +6,10 @@
 
 use api::catalog::Resource;
 use apimachinery::error::ApiError;
+use tonic::async_trait;
 
+use super::{MutatingPlugin, ValidatingPlugin};
 use crate::admission::AdmissionAttributes;
-use crate::controllers::crd;
 use crate::storage::cacher::entry::Entry;
 use crate::storage::etcd::Precondition;
 use crate::storage::keys;
@@ -16,12 +17,44 @@ use crate::storage::keys;
 /// Namespaces that cannot be deleted.
 const IMMORTAL_NAMESPACES: [&str; 3] = ["default", "kube-system", "kube-public"];
 
-/// NamespaceLifecycle: checks a new object's namespace and CRD, and returns storage preconditions
-/// under which the result still holds.
+#[derive(Debug)]
+pub(super) struct NamespaceLifecycle;
+
+#[async_trait]
+impl MutatingPlugin for NamespaceLifecycle {
+    async fn admit(&self, attrs: &mut AdmissionAttributes<'_>) -> Result<(), ApiError> {
+        create_preconditions(attrs).await.map(drop)
+    }
+}
+
+#[async_trait]
+impl ValidatingPlugin for NamespaceLifecycle {
+    /// Rejects deletion of an immortal namespace.
+    async fn validate(&self, attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
+        let name = apimachinery::meta::name(attrs.object);
+        let is_namespace = attrs.resource.group.is_empty() && attrs.resource.plural == "namespaces";
+        if is_namespace && IMMORTAL_NAMESPACES.contains(&name) {
+            let mut error = attrs.forbidden("this namespace may not be deleted");
+            if let ApiError::Forbidden { name: shown, .. } = &mut error {
+                shown.clear();
+                shown.push_str(name);
+            }
+
+            return Err(error);
+        }
+
+        Ok(())
+    }
+}
+
+/// Checks a new object's namespace and CRD, and returns storage preconditions under which the
+/// result still holds.
 ///
 /// Without them, a create that races with the deletion of the namespace or CRD could leave an
 /// orphan that reappears when the name is reused.
-pub(crate) async fn admit(attrs: &AdmissionAttributes<'_>) -> Result<Vec<Precondition>, ApiError> {
+pub(crate) async fn create_preconditions(
+    attrs: &AdmissionAttributes<'_>,
+) -> Result<Vec<Precondition>, ApiError> {
     let mut preconditions = Vec::new();
     if attrs.old.is_none() && attrs.resource.custom {
         preconditions.push(check_crd(attrs).await?);
@@ -35,14 +68,18 @@ pub(crate) async fn admit(attrs: &AdmissionAttributes<'_>) -> Result<Vec<Precond
 
 async fn check_crd(attrs: &AdmissionAttributes<'_>) -> Result<Precondition, ApiError> {
     let Resource { group, version, plural, .. } = attrs.resource;
-    let api = attrs.api;
+    let storage = attrs.storage;
     let name = format!("{plural}.{group}");
-    let crds = crd::crd_resource(api);
-    let entry = api.resource_cache(&crds).get(&name).ok_or_else(|| attrs.request.not_found())?;
+    let crds = storage.crd_resource();
+    let entry =
+        storage.resource_cache(&crds).get(&name).ok_or_else(|| attrs.request.not_found())?;
 
-    Box::pin(crd::wait_for_catalog_revision(api, entry.revision)).await;
-    let allows_create =
-        api.catalog.load().find(group, version, plural).map(|resource| resource.has_verb("create"));
+    Box::pin(storage.wait_for_catalog_revision(entry.revision)).await;
+    let allows_create = storage
+        .catalog
+        .load()
+        .find(group, version, plural)
+        .map(|resource| resource.has_verb("create"));
 
     if !allows_create.ok_or_else(|| attrs.request.not_found())? {
         let message = "create not allowed while custom resource definition is terminating";
@@ -53,16 +90,16 @@ async fn check_crd(attrs: &AdmissionAttributes<'_>) -> Result<Precondition, ApiE
 }
 
 async fn check_namespace(attrs: &AdmissionAttributes<'_>) -> Result<Precondition, ApiError> {
-    let api = attrs.api;
-    let namespaces = api.resource("", "v1", "namespaces");
+    let storage = attrs.storage;
+    let namespaces = storage.resource("", "v1", "namespaces");
     let name = &attrs.request.namespace;
     let is_terminating = |entry: &Entry| entry.parsed()["status"]["phase"].text() == "Terminating";
 
-    let found = match api.resource_cache(&namespaces).get(name) {
+    let found = match storage.resource_cache(&namespaces).get(name) {
         Some(entry) if !is_terminating(&entry) => Some(entry),
         // The namespace may have just been created or recreated. Wait until the watch cache has it,
         // because other plugins read its labels there.
-        _ => Box::pin(api.get_consistent(&namespaces, "", name)).await?,
+        _ => Box::pin(storage.get_consistent(&namespaces, "", name)).await?,
     };
 
     let Some(entry) = found else {
@@ -85,21 +122,4 @@ async fn check_namespace(attrs: &AdmissionAttributes<'_>) -> Result<Precondition
     }
 
     Ok(Precondition { key: keys::object_key(&namespaces, "", name), revision: entry.revision })
-}
-
-/// NamespaceLifecycle: rejects deletion of an immortal namespace.
-pub(crate) fn admit_deletion(attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
-    let name = apimachinery::meta::name(attrs.object);
-    let is_namespace = attrs.resource.group.is_empty() && attrs.resource.plural == "namespaces";
-    if is_namespace && IMMORTAL_NAMESPACES.contains(&name) {
-        let mut error = attrs.forbidden("this namespace may not be deleted");
-        if let ApiError::Forbidden { name: shown, .. } = &mut error {
-            shown.clear();
-            shown.push_str(name);
-        }
-
-        return Err(error);
-    }
-
-    Ok(())
 }

@@ -6,7 +6,10 @@
 
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
+use tonic::async_trait;
 
+use super::certificate_signer::{new_certificate_request, signer_name};
+use super::{MutatingPlugin, ValidatingPlugin};
 use crate::admission::AdmissionAttributes;
 use crate::request::Request;
 
@@ -31,8 +34,43 @@ const KUBELET_LABELS: [&str; 11] = [
 const KUBELET_LABEL_NAMESPACES: [&str; 2] = ["kubelet.kubernetes.io", "node.kubernetes.io"];
 const RESTRICTED_LABEL_NAMESPACE: &str = "node-restriction.kubernetes.io";
 
-/// NodeRestriction: checks a write or delete by a node. Other users are not affected.
-pub(crate) fn admit(attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
+/// The signers of node certificates.
+const NODE_SIGNERS: [&str; 2] =
+    ["kubernetes.io/kubelet-serving", "kubernetes.io/kube-apiserver-client-kubelet"];
+
+#[derive(Debug)]
+pub(super) struct NodeRestriction;
+
+#[async_trait]
+impl MutatingPlugin for NodeRestriction {
+    async fn admit(&self, attrs: &mut AdmissionAttributes<'_>) -> Result<(), ApiError> {
+        admit(attrs)
+    }
+}
+
+#[async_trait]
+impl ValidatingPlugin for NodeRestriction {
+    async fn validate(&self, attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
+        if attrs.is_delete() { admit(attrs) } else { validate_node_csr(attrs) }
+    }
+}
+
+/// A node may request certificates only for its own identity.
+fn validate_node_csr(attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
+    let user = &attrs.request.user;
+    if user.node().is_some()
+        && let Some(csr) = new_certificate_request(attrs)
+        && NODE_SIGNERS.contains(&signer_name(attrs.object))
+        && csr.name != user.name
+    {
+        return Err(attrs.forbidden(format!("can only create a node CSR with CN={}", user.name)));
+    }
+
+    Ok(())
+}
+
+/// Checks a write or delete by a node. Other users are not affected.
+fn admit(attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
     let user = attrs.request.user.clone();
     let Some(node) = user.node() else { return Ok(()) };
     let decision = match (
@@ -83,7 +121,7 @@ fn admit_pod(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
         ));
     }
 
-    let uid = attrs.api.cache.resource("minions").get(node).map(|entry| entry.parse());
+    let uid = attrs.storage.cache.resource("minions").get(node).map(|entry| entry.parse());
     let uid = uid.map(|node_object| apimachinery::meta::uid(&node_object).to_owned());
     validate_mirror_pod(attrs.object, node, uid.as_deref())
 }

@@ -7,7 +7,9 @@
 use api::pod_security::{self, Level, Violation, check_pod};
 use apimachinery::error::{ApiError, FieldErrors};
 use apimachinery::value::Value;
+use tonic::async_trait;
 
+use super::ValidatingPlugin;
 use crate::admission::AdmissionAttributes;
 use crate::request::Action;
 
@@ -52,54 +54,61 @@ fn format_violations(found: &[Violation]) -> String {
     parts.collect::<Vec<_>>().join(", ")
 }
 
-/// PodSecurity: checks a pod, a workload's pod template, or a namespace's labels.
-pub(crate) fn validate(attrs: &mut AdmissionAttributes<'_>) -> Result<(), ApiError> {
-    if matches!(attrs.request.action, Action::Get { .. }) {
-        return Ok(());
-    }
-    if attrs.is_resource("", "namespaces") {
-        return validate_namespace(attrs);
-    }
+#[derive(Debug)]
+pub(super) struct PodSecurity;
 
-    let is_pod = attrs.resource.group.is_empty() && attrs.resource.plural == "pods";
-    let is_relevant = if is_pod {
-        let is_relevant = matches!(attrs.request.subresource.as_str(), "" | "ephemeralcontainers");
-        is_relevant && !attrs.is_spec_unchanged() && is_significant_update(attrs)
-    } else {
-        attrs.request.subresource.is_empty()
-    };
-
-    let subject = if is_pod { Some(&*attrs.object) } else { pod_template(attrs) };
-    let Some(subject) = subject.filter(|_| is_relevant) else { return Ok(()) };
-    let cache = attrs.api.cache.resource("namespaces");
-    let Some(entry) = cache.get(&attrs.request.namespace) else { return Ok(()) };
-    let namespace = entry.parsed();
-    let violated = |level, version: &str| {
-        check_pod(level, minor_version(version), &subject["metadata"], &subject["spec"])
-    };
-    let (enforced, version) = namespace_policy(&namespace, "enforce");
-
-    if is_pod {
-        let violated = violated(enforced, &version);
-        if !violated.is_empty() {
-            return Err(attrs.forbidden(format!(
-                "violates PodSecurity \"{}:{version}\": {}",
-                enforced.name(),
-                format_violations(&violated)
-            )));
+#[async_trait]
+impl ValidatingPlugin for PodSecurity {
+    /// Checks a pod, a workload's pod template, or a namespace's labels.
+    async fn validate(&self, attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
+        if matches!(attrs.request.action, Action::Get { .. }) {
+            return Ok(());
         }
-    }
+        if attrs.is_resource("", "namespaces") {
+            return validate_namespace(attrs);
+        }
 
-    let (warn_level, version) = namespace_policy(&namespace, "warn");
-    let violated = violated(warn_level, &version);
-    if !violated.is_empty() {
-        let name = warn_level.name();
-        let detail = format_violations(&violated);
-        let text = format!("would violate PodSecurity \"{name}:{version}\": {detail}");
-        attrs.request.warnings.add([text]);
-    }
+        let is_pod = attrs.resource.group.is_empty() && attrs.resource.plural == "pods";
+        let is_relevant = if is_pod {
+            let is_relevant =
+                matches!(attrs.request.subresource.as_str(), "" | "ephemeralcontainers");
+            is_relevant && !attrs.is_spec_unchanged() && is_significant_update(attrs)
+        } else {
+            attrs.request.subresource.is_empty()
+        };
 
-    Ok(())
+        let subject = if is_pod { Some(&*attrs.object) } else { pod_template(attrs) };
+        let Some(subject) = subject.filter(|_| is_relevant) else { return Ok(()) };
+        let cache = attrs.storage.cache.resource("namespaces");
+        let Some(entry) = cache.get(&attrs.request.namespace) else { return Ok(()) };
+        let namespace = entry.parsed();
+        let violated = |level, version: &str| {
+            check_pod(level, minor_version(version), &subject["metadata"], &subject["spec"])
+        };
+        let (enforced, version) = namespace_policy(&namespace, "enforce");
+
+        if is_pod {
+            let violated = violated(enforced, &version);
+            if !violated.is_empty() {
+                return Err(attrs.forbidden(format!(
+                    "violates PodSecurity \"{}:{version}\": {}",
+                    enforced.name(),
+                    format_violations(&violated)
+                )));
+            }
+        }
+
+        let (warn_level, version) = namespace_policy(&namespace, "warn");
+        let violated = violated(warn_level, &version);
+        if !violated.is_empty() {
+            let name = warn_level.name();
+            let detail = format_violations(&violated);
+            let text = format!("would violate PodSecurity \"{name}:{version}\": {detail}");
+            attrs.request.warnings.add([text]);
+        }
+
+        Ok(())
+    }
 }
 
 /// Returns whether this is a create, or an update that changes container names or images.
@@ -118,7 +127,7 @@ fn is_significant_update(attrs: &AdmissionAttributes<'_>) -> bool {
 
 /// PodSecurity: rejects invalid namespace labels, and warns about existing pods that violate a
 /// stricter enforce level.
-fn validate_namespace(attrs: &mut AdmissionAttributes<'_>) -> Result<(), ApiError> {
+fn validate_namespace(attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
     if attrs.is_delete() || !attrs.request.subresource.is_empty() {
         return Ok(());
     }
@@ -145,7 +154,7 @@ fn validate_namespace(attrs: &mut AdmissionAttributes<'_>) -> Result<(), ApiErro
     }
 
     let name = apimachinery::meta::name(attrs.object).to_owned();
-    let pods = attrs.api.cache.resource("pods").list(&format!("{name}/"), "");
+    let pods = attrs.storage.cache.resource("pods").list(&format!("{name}/"), "");
 
     // Group pods by their violations, keeping the first pod's name and a count.
     let mut groups: std::collections::BTreeMap<String, (String, usize)> =

@@ -9,7 +9,9 @@ use std::collections::BTreeMap;
 
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
+use tonic::async_trait;
 
+use super::ValidatingPlugin;
 use crate::admission::AdmissionAttributes;
 use crate::authorization::rbac::{Attributes, PolicyRule};
 
@@ -23,78 +25,85 @@ const MAX_PERMISSIONS: usize = 100_000;
 const MAX_REPORTED_PERMISSIONS: usize = 1000;
 const MAX_REPORTED_CHARS: usize = 256;
 
-/// Checks the rules of a role, or of the role that a binding refers to.
-pub(crate) fn validate(attrs: &mut AdmissionAttributes<'_>) -> Result<(), ApiError> {
-    if attrs.resource.group != GROUP {
-        return Ok(());
-    }
+#[derive(Debug)]
+pub(super) struct RbacEscalation;
 
-    // Garbage collector updates grant nothing. Label changes do count, because labels aggregate a
-    // role into others.
-    let without_gc_fields = |object: &Value| {
-        let mut object = object.clone();
-        for key in ["finalizers", "ownerReferences", "managedFields", "resourceVersion"] {
-            object.remove_at(&["metadata", key]);
+#[async_trait]
+impl ValidatingPlugin for RbacEscalation {
+    /// Checks the rules of a role, or of the role that a binding refers to.
+    async fn validate(&self, attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
+        if attrs.resource.group != GROUP {
+            return Ok(());
         }
-        object
-    };
 
-    if attrs.old.is_some_and(|old| without_gc_fields(old) == without_gc_fields(attrs.object)) {
-        return Ok(());
-    }
-
-    let parse_rules = |object: &Value| -> Vec<PolicyRule> {
-        object
-            .get("rules")
-            .map(Value::items)
-            .unwrap_or_default()
-            .iter()
-            .map(PolicyRule::from_value)
-            .collect()
-    };
-
-    match attrs.resource.plural.as_ref() {
-        "roles" | "clusterroles" => {
-            if is_allowed(
-                attrs,
-                "escalate",
-                &attrs.resource.plural,
-                apimachinery::meta::name(attrs.object),
-            ) {
-                return Ok(());
+        // Garbage collector updates grant nothing. Label changes do count, because labels aggregate a
+        // role into others.
+        let without_gc_fields = |object: &Value| {
+            let mut object = object.clone();
+            for key in ["finalizers", "ownerReferences", "managedFields", "resourceVersion"] {
+                object.remove_at(&["metadata", key]);
             }
+            object
+        };
 
-            // An aggregation rule can pull in the rules of any role.
-            let aggregates =
-                |role: &Value| !role["aggregationRule"]["clusterRoleSelectors"].is_empty();
-            if aggregates(attrs.object) || attrs.old.is_some_and(aggregates) {
-                return Err(attrs
-                    .forbidden("must have cluster-admin privileges to use the aggregationRule"));
-            }
-
-            confirm_no_escalation(attrs, &parse_rules(attrs.object))
+        if attrs.old.is_some_and(|old| without_gc_fields(old) == without_gc_fields(attrs.object)) {
+            return Ok(());
         }
-        "rolebindings" | "clusterrolebindings" => {
-            let kind = attrs.object.str_at(&["roleRef", "kind"]).unwrap_or("");
-            let name = attrs.object.str_at(&["roleRef", "name"]).unwrap_or("").to_owned();
-            let (plural, namespace) = if kind == "Role" {
-                ("roles", attrs.request.namespace.as_str())
-            } else {
-                ("clusterroles", "")
-            };
 
-            if is_allowed(attrs, "bind", plural, &name) {
-                return Ok(());
+        let parse_rules = |object: &Value| -> Vec<PolicyRule> {
+            object
+                .get("rules")
+                .map(Value::items)
+                .unwrap_or_default()
+                .iter()
+                .map(PolicyRule::from_value)
+                .collect()
+        };
+
+        match attrs.resource.plural.as_ref() {
+            "roles" | "clusterroles" => {
+                if is_allowed(
+                    attrs,
+                    "escalate",
+                    &attrs.resource.plural,
+                    apimachinery::meta::name(attrs.object),
+                ) {
+                    return Ok(());
+                }
+
+                // An aggregation rule can pull in the rules of any role.
+                let aggregates =
+                    |role: &Value| !role["aggregationRule"]["clusterRoleSelectors"].is_empty();
+                if aggregates(attrs.object) || attrs.old.is_some_and(aggregates) {
+                    return Err(attrs.forbidden(
+                        "must have cluster-admin privileges to use the aggregationRule",
+                    ));
+                }
+
+                confirm_no_escalation(attrs, &parse_rules(attrs.object))
             }
+            "rolebindings" | "clusterrolebindings" => {
+                let kind = attrs.object.str_at(&["roleRef", "kind"]).unwrap_or("");
+                let name = attrs.object.str_at(&["roleRef", "name"]).unwrap_or("").to_owned();
+                let (plural, namespace) = if kind == "Role" {
+                    ("roles", attrs.request.namespace.as_str())
+                } else {
+                    ("clusterroles", "")
+                };
 
-            let rules = attrs.api.authorizer.with_policy(|policy| policy.role(namespace, &name));
-            let rules = rules.ok_or_else(|| ApiError::NotFound {
-                resource: apimachinery::error::ResourceName::new(GROUP, plural),
-                name: name.clone(),
-            })?;
-            confirm_no_escalation(attrs, &rules)
+                if is_allowed(attrs, "bind", plural, &name) {
+                    return Ok(());
+                }
+
+                let rules = attrs.authorizer.with_policy(|policy| policy.role(namespace, &name));
+                let rules = rules.ok_or_else(|| ApiError::NotFound {
+                    resource: apimachinery::error::ResourceName::new(GROUP, plural),
+                    name: name.clone(),
+                })?;
+                confirm_no_escalation(attrs, &rules)
+            }
+            _ => Ok(()),
         }
-        _ => Ok(()),
     }
 }
 
@@ -102,7 +111,7 @@ fn is_allowed(attrs: &AdmissionAttributes<'_>, verb: &str, resource: &str, name:
     let namespace = attrs.request.namespace.as_str();
     let attributes =
         Attributes { verb, group: GROUP, resource, namespace, name, ..Attributes::default() };
-    attrs.api.authorizer.allows(&attrs.request.user, &attributes)
+    attrs.authorizer.allows(&attrs.request.user, &attributes)
 }
 
 /// Checks that the user holds every permission in `rules`. Upstream: `ConfirmNoEscalation`.
@@ -119,7 +128,7 @@ fn confirm_no_escalation(
         )));
     }
 
-    let missing: Vec<String> = attrs.api.authorizer.with_policy(|policy| {
+    let missing: Vec<String> = attrs.authorizer.with_policy(|policy| {
         let held: Vec<&PolicyRule> = policy.rules(user, &attrs.request.namespace).collect();
         format_permissions(
             rules.iter().flat_map(|rule| rule.uncovered_by(&held)).take(MAX_REPORTED_PERMISSIONS),

@@ -8,29 +8,38 @@ use api::managedfields::FieldManager;
 use api::quota::{Usage, matches_scopes, missing_requirements, object_usage};
 use apimachinery::error::ApiError;
 use apimachinery::quantity::Quantity;
+use apimachinery::time::Timestamp;
 use apimachinery::value::Value;
 
-use crate::registry::Api;
-use crate::registry::commit::{TxnExtras, encode_for_storage_version};
+use crate::request::MANAGER;
 use crate::storage::etcd::{Precondition, Write};
-use crate::storage::keys;
+use crate::storage::txn::{TxnExtras, encode_for_storage_version};
+use crate::storage::{Storage, keys};
 
-/// The field manager recorded for quota status updates.
-const MANAGER: &str = "kube-apiserver";
+/// Why a quota rejects a write. The resources are comma-separated, as `name=amount` if they have an
+/// amount.
+#[derive(Debug, thiserror::Error)]
+enum QuotaError {
+    #[error("status unknown for quota: {quota}, resources: {resources}")]
+    StatusUnknown { quota: String, resources: String },
+    #[error("exceeded quota: {quota}, requested: {requested}, used: {used}, limited: {limited}")]
+    Exceeded { quota: String, requested: String, used: String, limited: String },
+}
 
-/// ResourceQuota: charges the write of `object` to each matching quota, adding the status updates
-/// to the transaction.
+/// Charges the write of `object` to each matching quota, adding the status updates to the
+/// transaction.
 ///
 /// # Errors
 ///
 /// Returns 403 if a quota would be exceeded. As upstream, a quota is enforced only once its status
 /// is set.
 pub(crate) fn charge_quota(
-    api: &Api,
+    storage: &Storage,
+    now: Timestamp,
     resource: &Resource,
     object: &Value,
     old: Option<&Value>,
-    claims: &mut TxnExtras,
+    extras: &mut TxnExtras,
 ) -> Result<(), ApiError> {
     let group = resource.group.as_ref();
     let plural = resource.plural.as_ref();
@@ -40,9 +49,9 @@ pub(crate) fn charge_quota(
         return Ok(());
     }
 
-    let quotas = api.resource("", "v1", "resourcequotas");
+    let quotas = storage.resource("", "v1", "resourcequotas");
     let prefix = format!("{}/", apimachinery::meta::namespace(object));
-    let found = api.resource_cache(&quotas).list(&prefix, "");
+    let found = storage.resource_cache(&quotas).list(&prefix, "");
 
     if found.is_empty() {
         return Ok(());
@@ -79,20 +88,20 @@ pub(crate) fn charge_quota(
             continue;
         }
 
-        let used = check_and_add(&quota, &delta).map_err(forbidden)?;
+        let used = check_and_add(&quota, &delta).map_err(|error| forbidden(error.to_string()))?;
         let prior = quota.clone();
         for (key, amount) in used {
             quota.set_at(&["status", "used", &key], amount.to_string());
         }
 
-        let writer = FieldManager { manager: MANAGER, subresource: "status", now: api.clock.now() };
+        let writer = FieldManager { manager: MANAGER, subresource: "status", now };
         api::managedfields::track_update(Some(&prior), &mut quota, &quotas, writer);
 
         let key = keys::object_key(&quotas, apimachinery::meta::namespace(&quota), &name);
-        claims.expect.push(Precondition { key: key.clone(), revision: entry.revision });
+        extras.expect.push(Precondition { key: key.clone(), revision: entry.revision });
 
         let value = encode_for_storage_version(&quotas, &quota);
-        claims.writes.push(Write::Put { key, value, lease: 0 });
+        extras.writes.push(Write::Put { key, value, lease: 0 });
     }
 
     Ok(())
@@ -114,8 +123,8 @@ fn usage_increase(new_usage: &Usage, old_usage: Option<&Usage>, hard: &Value) ->
     out
 }
 
-/// Returns the new usage totals, or the message for exceeding the quota.
-fn check_and_add(quota: &Value, delta: &Usage) -> Result<Usage, String> {
+/// Returns the new usage totals if they are within the quota.
+fn check_and_add(quota: &Value, delta: &Usage) -> Result<Usage, QuotaError> {
     let name = apimachinery::meta::name(quota);
     let amount = |part: &str, key: &str| {
         let text = quota.str_at(&["status", part, key])?;
@@ -129,7 +138,10 @@ fn check_and_add(quota: &Value, delta: &Usage) -> Result<Usage, String> {
         .collect();
 
     if !unknown.is_empty() {
-        return Err(format!("status unknown for quota: {name}, resources: {}", unknown.join(",")));
+        return Err(QuotaError::StatusUnknown {
+            quota: name.to_owned(),
+            resources: unknown.join(","),
+        });
     }
 
     let used = |key: &str| amount("used", key).unwrap_or(Quantity::ZERO);
@@ -148,12 +160,12 @@ fn check_and_add(quota: &Value, delta: &Usage) -> Result<Usage, String> {
         exceeded.iter().map(|key| format!("{key}={}", value_of(key))).collect::<Vec<_>>().join(",")
     };
 
-    Err(format!(
-        "exceeded quota: {name}, requested: {}, used: {}, limited: {}",
-        list(&|key| delta[key].to_string()),
-        list(&|key| used(key).to_string()),
-        list(&|key| amount("hard", key).unwrap_or(Quantity::ZERO).to_string())
-    ))
+    Err(QuotaError::Exceeded {
+        quota: name.to_owned(),
+        requested: list(&|key| delta[key].to_string()),
+        used: list(&|key| used(key).to_string()),
+        limited: list(&|key| amount("hard", key).unwrap_or(Quantity::ZERO).to_string()),
+    })
 }
 
 #[cfg(test)]
@@ -169,7 +181,7 @@ mod tests {
 
         let delta = |n| Usage::from([("pods".to_owned(), Quantity::from_int(n))]);
         assert_eq!(
-            check_and_add(&quota, &delta(1)).unwrap_err(),
+            check_and_add(&quota, &delta(1)).unwrap_err().to_string(),
             "status unknown for quota: q, resources: pods"
         );
 
@@ -178,7 +190,7 @@ mod tests {
         assert_eq!(check_and_add(&quota, &delta(1)).unwrap()["pods"].to_string(), "2");
 
         assert_eq!(
-            check_and_add(&quota, &delta(2)).unwrap_err(),
+            check_and_add(&quota, &delta(2)).unwrap_err().to_string(),
             "exceeded quota: q, requested: pods=2, used: pods=1, limited: pods=2"
         );
     }

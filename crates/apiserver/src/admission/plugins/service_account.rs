@@ -5,8 +5,9 @@
 
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
+use tonic::async_trait;
 
-use super::pods::append_at;
+use super::{MutatingPlugin, append_at};
 use crate::admission::AdmissionAttributes;
 
 const MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
@@ -15,59 +16,64 @@ const MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 /// mounted tokens.
 const TOKEN_EXPIRATION_SECONDS: i64 = 3607;
 
-/// ServiceAccount: sets the service account and image pull secrets of a new pod, and mounts the
-/// token.
-pub(crate) async fn mutate(attrs: &mut AdmissionAttributes<'_>) -> Result<(), ApiError> {
-    if !attrs.is_create_of("", "pods") {
-        return Ok(());
+#[derive(Debug)]
+pub(super) struct ServiceAccount;
+
+#[async_trait]
+impl MutatingPlugin for ServiceAccount {
+    /// Sets the service account and image pull secrets of a new pod, and mounts the token.
+    async fn admit(&self, attrs: &mut AdmissionAttributes<'_>) -> Result<(), ApiError> {
+        if !attrs.is_create_of("", "pods") {
+            return Ok(());
+        }
+        if apimachinery::meta::annotation(attrs.object, "kubernetes.io/config.mirror").is_some() {
+            return check_mirror_pod(attrs);
+        }
+
+        let name = match attrs.object.str_at(&["spec", "serviceAccountName"]) {
+            Some(name) if !name.is_empty() => name.to_owned(),
+            _ => "default".to_owned(),
+        };
+        attrs.object.set_at(&["spec", "serviceAccountName"], name.as_str());
+        attrs.object.set_at(&["spec", "serviceAccount"], name.as_str());
+
+        let storage = attrs.storage;
+        let accounts = storage.resource("", "v1", "serviceaccounts");
+        let namespace = &attrs.request.namespace;
+
+        let found = match storage.resource_cache(&accounts).get(&format!("{namespace}/{name}")) {
+            Some(entry) => Some(entry),
+            None => storage.get_from_store(&accounts, namespace, &name).await?,
+        };
+
+        let Some(account) = found.map(|entry| entry.parsed()) else {
+            return Err(attrs.forbidden(format!(
+                "error looking up service account {namespace}/{name}: serviceaccount {name:?} not found"
+            )));
+        };
+
+        if attrs.object.at(&["spec", "imagePullSecrets"]).is_none_or(Value::is_empty)
+            && let Some(secrets) = account.get("imagePullSecrets").filter(|s| !s.is_empty())
+        {
+            attrs.object.set_at(&["spec", "imagePullSecrets"], secrets.clone());
+        }
+
+        check_mountable_secrets(attrs, &account)?;
+        let automount = attrs
+            .object
+            .bool_at(&["spec", "automountServiceAccountToken"])
+            .or_else(|| account.bool_at(&["automountServiceAccountToken"]))
+            .unwrap_or(true);
+
+        if automount {
+            mount_token(attrs.object, apimachinery::meta::uid(&account));
+        }
+
+        Ok(())
     }
-    if apimachinery::meta::annotation(attrs.object, "kubernetes.io/config.mirror").is_some() {
-        return check_mirror_pod(attrs);
-    }
-
-    let name = match attrs.object.str_at(&["spec", "serviceAccountName"]) {
-        Some(name) if !name.is_empty() => name.to_owned(),
-        _ => "default".to_owned(),
-    };
-    attrs.object.set_at(&["spec", "serviceAccountName"], name.as_str());
-    attrs.object.set_at(&["spec", "serviceAccount"], name.as_str());
-
-    let api = attrs.api;
-    let accounts = api.resource("", "v1", "serviceaccounts");
-    let namespace = &attrs.request.namespace;
-
-    let found = match api.resource_cache(&accounts).get(&format!("{namespace}/{name}")) {
-        Some(entry) => Some(entry),
-        None => api.get_from_store(&accounts, namespace, &name).await?,
-    };
-
-    let Some(account) = found.map(|entry| entry.parsed()) else {
-        return Err(attrs.forbidden(format!(
-            "error looking up service account {namespace}/{name}: serviceaccount {name:?} not found"
-        )));
-    };
-
-    if attrs.object.at(&["spec", "imagePullSecrets"]).is_none_or(Value::is_empty)
-        && let Some(secrets) = account.get("imagePullSecrets").filter(|s| !s.is_empty())
-    {
-        attrs.object.set_at(&["spec", "imagePullSecrets"], secrets.clone());
-    }
-
-    check_mountable_secrets(attrs, &account)?;
-    let automount = attrs
-        .object
-        .bool_at(&["spec", "automountServiceAccountToken"])
-        .or_else(|| account.bool_at(&["automountServiceAccountToken"]))
-        .unwrap_or(true);
-
-    if automount {
-        mount_token(attrs.object, apimachinery::meta::uid(&account));
-    }
-
-    Ok(())
 }
 
-/// ServiceAccount: enforces the `kubernetes.io/enforce-mountable-secrets` annotation.
+/// Enforces the `kubernetes.io/enforce-mountable-secrets` annotation.
 fn check_mountable_secrets(
     attrs: &AdmissionAttributes<'_>,
     account: &Value,
@@ -94,7 +100,7 @@ fn check_mountable_secrets(
     Ok(())
 }
 
-/// ServiceAccount: a mirror pod may not reference service accounts, secrets or tokens.
+/// A mirror pod may not reference service accounts, secrets or tokens.
 fn check_mirror_pod(attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
     let spec = &attrs.object["spec"];
     if !spec["serviceAccountName"].text().is_empty() {

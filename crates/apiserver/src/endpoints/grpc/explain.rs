@@ -15,10 +15,10 @@ use tonic::{Request as Call, Response as Reply, Status, Streaming};
 use wire::apiserver as pb;
 use wire::apiserver::placement_server::Placement;
 
+use super::authorization::CallAuthorizer;
 use super::{authenticated_user, to_grpc_status};
-use crate::authorization::rbac::Attributes;
-use crate::registry::Api;
 use crate::request::Request;
+use crate::storage::Storage;
 
 /// Maximum number of requests queued for one scheduler.
 const MAX_QUEUED_REQUESTS: usize = 64;
@@ -31,7 +31,8 @@ type ExplainResult = Result<pb::WhyReply, Status>;
 /// Implements the `Placement` gRPC service.
 #[derive(Debug, Clone)]
 pub(crate) struct ExplainService {
-    api: Arc<Api>,
+    storage: Arc<Storage>,
+    authorizer: Arc<CallAuthorizer>,
     ctx: daemon::Context,
     broker: Arc<Mutex<ExplainBroker>>,
 }
@@ -83,16 +84,17 @@ impl ExplainBroker {
 }
 
 impl ExplainService {
-    pub(crate) fn new(api: Arc<Api>, ctx: daemon::Context) -> Self {
-        Self { api, ctx, broker: Arc::default() }
+    pub(crate) fn new(
+        storage: Arc<Storage>,
+        authorizer: Arc<CallAuthorizer>,
+        ctx: daemon::Context,
+    ) -> Self {
+        Self { storage, authorizer, ctx, broker: Arc::default() }
     }
 
     async fn explain(&self, request: &Request) -> ExplainResult {
         let to_status = |error: ApiError| to_grpc_status(&error);
-        let check = Attributes { verb: "get", ..request.attributes() };
-        self.api.authorizer.check(&request.user, &check).map_err(to_status)?;
-
-        let pod = self.api.get_consistent(&request.resource, &request.namespace, &request.name);
+        let pod = self.storage.get_consistent(&request.resource, &request.namespace, &request.name);
         pod.await.map_err(to_status)?.ok_or_else(|| to_status(request.not_found()))?;
 
         let (id, response) = self.broker.lock().dispatch(request).map_err(to_status)?;
@@ -114,8 +116,8 @@ impl Placement for ExplainService {
     async fn why(&self, call: Call<pb::WhyRequest>) -> Result<Reply<pb::WhyReply>, Status> {
         let user = authenticated_user(&call)?;
         let pb::WhyRequest { namespace, name } = call.into_inner();
-        let pods = self.api.resource("", "v1", "pods");
-        let request = Request::new_get(user, pods, "why", &namespace, &name);
+        let request = self.authorizer.authorize_explain(user, &namespace, &name);
+        let request = request.map_err(|error| to_grpc_status(&error))?;
         self.explain(&request).await.map(Reply::new)
     }
 
@@ -123,17 +125,8 @@ impl Placement for ExplainService {
         &self,
         call: Call<Streaming<pb::WhyAnswer>>,
     ) -> Result<Reply<Self::AnswerStream>, Status> {
-        let check = Attributes {
-            verb: "create",
-            resource: "pods",
-            subresource: "binding",
-            ..Attributes::default()
-        };
-
-        self.api
-            .authorizer
-            .check(&*authenticated_user(&call)?, &check)
-            .map_err(|error| to_grpc_status(&error))?;
+        let user = authenticated_user(&call)?;
+        self.authorizer.authorize_scheduler(&user).map_err(|error| to_grpc_status(&error))?;
 
         let (sender, requests) = mpsc::channel(MAX_QUEUED_REQUESTS);
         self.broker.lock().schedulers.push(sender.clone());

@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use apimachinery::error::ApiError;
+use apimachinery::value::Value;
 use auth::User;
 use daemon::Channel;
 use futures::{Stream, StreamExt as _};
@@ -14,9 +15,9 @@ use wire::apiserver::images_client::ImagesClient;
 use wire::apiserver::images_server::Images;
 use wire::apiserver::node_server::Node;
 
-use super::{GrpcService, authenticated_user, to_grpc_status};
-use crate::authorization::rbac::Attributes;
-use crate::egress::node_client::ContainerLocation;
+use super::{GrpcService, authenticated_user, first_message, to_grpc_status};
+use crate::endpoints::request_info::{StreamingSubresource, Verb};
+use crate::endpoints::streaming::location::{ContainerLocation, locate_container};
 use crate::request::Request;
 
 type Streamed<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
@@ -32,39 +33,36 @@ fn missing_start_error() -> Status {
 }
 
 impl GrpcService {
-    /// Authorizes a pod subresource, runs admission on the connect `options`, and locates the pod.
-    async fn authorize_pod(
+    /// Authorizes a pod subresource and runs admission on its connect `options`.
+    async fn admit_pod_stream(
         &self,
         user: Arc<User>,
-        subresource: &str,
+        subresource: StreamingSubresource,
         namespace: &str,
         name: &str,
-        container: Option<&str>,
-        options: Option<apimachinery::value::Value>,
-    ) -> Result<ContainerLocation, Status> {
-        let pods = self.api.resource("", "v1", "pods");
-        let request = Request::new_get(user, pods, subresource, namespace, name);
-        let verb = if subresource == "log" { "get" } else { "create" };
-
-        let run = async {
-            let attributes = Attributes { verb, ..request.attributes() };
-            self.api.authorizer.check(&request.user, &attributes)?;
-
+        options: Option<Value>,
+    ) -> Result<Request, Status> {
+        let admit = async {
+            let request =
+                self.authorizer.authorize_pod_stream(user, subresource, namespace, name)?;
             if let Some(mut options) = options {
-                crate::admission::admit_subresource(
-                    &self.api,
-                    &request,
-                    &request.resource,
-                    &mut options,
-                    None,
-                )
-                .await?;
+                self.registry
+                    .admit_subresource(&request, &request.resource, &mut options, None)
+                    .await?;
             }
 
-            self.api.locate_container(&request, container).await
+            Ok(request)
         };
+        admit.await.map_err(|error| to_grpc_status(&error))
+    }
 
-        run.await.map_err(|error| to_grpc_status(&error))
+    async fn locate(
+        &self,
+        request: &Request,
+        container: Option<&str>,
+    ) -> Result<ContainerLocation, Status> {
+        let location = locate_container(&self.registry.storage, request, container).await;
+        location.map_err(|error| to_grpc_status(&error))
     }
 
     /// Reads the start message of an exec or attach call, authorizes it, and returns the input
@@ -72,35 +70,31 @@ impl GrpcService {
     async fn open_session(
         &self,
         call: Call<Streaming<pb::ExecInput>>,
-        subresource: &str,
+        subresource: StreamingSubresource,
     ) -> Result<(ContainerLocation, impl Stream<Item = pb::ExecInput> + Send + use<>), Status> {
         let user = authenticated_user(&call)?;
         let mut input = call.into_inner();
         let Some(pb::exec_input::Input::Start(mut start)) =
-            input.message().await?.and_then(|m| m.input)
+            first_message(&mut input).await?.and_then(|m| m.input)
         else {
             return Err(missing_start_error());
         };
 
-        let namespace = start.namespace.clone();
-        let name = start.pod.clone();
-        let kind = if subresource == "exec" { "PodExecOptions" } else { "PodAttachOptions" };
+        let kind = if subresource == StreamingSubresource::Exec {
+            "PodExecOptions"
+        } else {
+            "PodAttachOptions"
+        };
 
         let options = apimachinery::json!({
             "apiVersion": "v1", "kind": kind, "container": start.container, "command": start.command,
             "stdin": start.stdin, "stdout": start.stdout, "stderr": start.stderr, "tty": start.tty,
         });
 
-        let location = self
-            .authorize_pod(
-                user,
-                subresource,
-                &namespace,
-                &name,
-                Some(&start.container),
-                Some(options),
-            )
+        let request = self
+            .admit_pod_stream(user, subresource, &start.namespace, &start.pod, Some(options))
             .await?;
+        let location = self.locate(&request, Some(&start.container)).await?;
         start.uid.clone_from(&location.uid);
         start.container.clone_from(&location.container);
 
@@ -108,25 +102,8 @@ impl GrpcService {
         Ok((location, prepend_first(first, input)))
     }
 
-    fn authorize_node(
-        &self,
-        user: &User,
-        verb: &str,
-        subresource: &str,
-        node: &str,
-    ) -> Result<(), Status> {
-        let attributes = Attributes {
-            verb,
-            resource: "nodes",
-            subresource: subresource,
-            name: node,
-            ..Attributes::default()
-        };
-        self.api.authorizer.check(user, &attributes).map_err(|error| to_grpc_status(&error))
-    }
-
     fn node_agent(&self, node: &str) -> Result<crate::egress::node_client::AgentClient, Status> {
-        self.api.nodes.dedicated_client(node).map_err(|error| to_grpc_status(&error))
+        self.nodes.dedicated_client(node).map_err(|error| to_grpc_status(&error))
     }
 }
 
@@ -149,16 +126,11 @@ impl Node for GrpcService {
     async fn logs(&self, call: Call<pb::LogsRequest>) -> Result<Reply<Self::LogsStream>, Status> {
         let user = authenticated_user(&call)?;
         let message = call.into_inner();
-        let location = self
-            .authorize_pod(
-                user,
-                "log",
-                &message.namespace,
-                &message.pod,
-                Some(&message.container),
-                None,
-            )
+        let subresource = StreamingSubresource::Log;
+        let request = self
+            .admit_pod_stream(user, subresource, &message.namespace, &message.pod, None)
             .await?;
+        let location = self.locate(&request, Some(&message.container)).await?;
 
         let mut agent = self.node_agent(&location.node)?;
         let message =
@@ -172,7 +144,7 @@ impl Node for GrpcService {
         &self,
         call: Call<Streaming<pb::ExecInput>>,
     ) -> Result<Reply<Self::ExecStream>, Status> {
-        let (location, input) = self.open_session(call, "exec").await?;
+        let (location, input) = self.open_session(call, StreamingSubresource::Exec).await?;
         let mut agent = self.node_agent(&location.node)?;
         Ok(forward_stream(agent.exec(input).await.map_err(|e| from_agent_status(&e))?.into_inner()))
     }
@@ -181,7 +153,7 @@ impl Node for GrpcService {
         &self,
         call: Call<Streaming<pb::ExecInput>>,
     ) -> Result<Reply<Self::AttachStream>, Status> {
-        let (location, input) = self.open_session(call, "attach").await?;
+        let (location, input) = self.open_session(call, StreamingSubresource::Attach).await?;
         let mut agent = self.node_agent(&location.node)?;
         Ok(forward_stream(
             agent.attach(input).await.map_err(|e| from_agent_status(&e))?.into_inner(),
@@ -195,14 +167,17 @@ impl Node for GrpcService {
         use pb::port_forward_input::Input;
         let user = authenticated_user(&call)?;
         let mut input = call.into_inner();
-        let Some(Input::Start(mut start)) = input.message().await?.and_then(|m| m.input) else {
+        let Some(Input::Start(mut start)) = first_message(&mut input).await?.and_then(|m| m.input)
+        else {
             return Err(missing_start_error());
         };
 
         let options = apimachinery::json!({"apiVersion": "v1", "kind": "PodPortForwardOptions"});
-        let location = self
-            .authorize_pod(user, "portforward", &start.namespace, &start.pod, None, Some(options))
+        let subresource = StreamingSubresource::PortForward;
+        let request = self
+            .admit_pod_stream(user, subresource, &start.namespace, &start.pod, Some(options))
             .await?;
+        let location = self.locate(&request, None).await?;
         start.uid = location.uid;
 
         let mut agent = self.node_agent(&location.node)?;
@@ -215,10 +190,12 @@ impl Node for GrpcService {
     async fn stats(&self, call: Call<pb::StatsRequest>) -> Result<Reply<pb::StatsReply>, Status> {
         let user = authenticated_user(&call)?;
         let message = call.into_inner();
-        self.authorize_node(&user, "get", "stats", &message.node)?;
+        self.authorizer
+            .authorize_node_page(&user, &message.node, &message.page)
+            .map_err(|error| to_grpc_status(&error))?;
 
         let mut agent =
-            self.api.nodes.shared_client(&message.node).map_err(|error| to_grpc_status(&error))?;
+            self.nodes.shared_client(&message.node).map_err(|error| to_grpc_status(&error))?;
         agent.stats(message).await.map_err(|e| from_agent_status(&e))
     }
 }
@@ -229,11 +206,15 @@ impl GrpcService {
     fn images_client<T>(
         &self,
         call: &Call<T>,
-        verb: &str,
+        verb: Verb,
         node: &str,
     ) -> Result<ImagesClient<Channel>, Status> {
-        self.authorize_node(&*authenticated_user(call)?, verb, "proxy", node)?;
-        let channel = self.api.nodes.channel(node).map_err(|error| to_grpc_status(&error))?;
+        let user = authenticated_user(call)?;
+        self.authorizer
+            .authorize_images(&user, verb, node)
+            .map_err(|error| to_grpc_status(&error))?;
+
+        let channel = self.nodes.channel(node).map_err(|error| to_grpc_status(&error))?;
         Ok(ImagesClient::new(channel))
     }
 }
@@ -246,7 +227,7 @@ impl Images for GrpcService {
         &self,
         call: Call<pb::ListImagesRequest>,
     ) -> Result<Reply<pb::ListImagesReply>, Status> {
-        let mut agent = self.images_client(&call, "get", &call.get_ref().node)?;
+        let mut agent = self.images_client(&call, Verb::Get, &call.get_ref().node)?;
         agent.list(call.into_inner()).await.map_err(|e| from_agent_status(&e))
     }
 
@@ -255,13 +236,14 @@ impl Images for GrpcService {
         mut call: Call<Streaming<pb::LoadImageInput>>,
     ) -> Result<Reply<pb::LoadImageReply>, Status> {
         use pb::load_image_input::Input;
-        let Some(Input::Node(node)) = call.get_mut().message().await?.and_then(|m| m.input) else {
+        let Some(Input::Node(node)) = first_message(call.get_mut()).await?.and_then(|m| m.input)
+        else {
             return Err(to_grpc_status(&ApiError::bad_request(
                 "the first message must name the node",
             )));
         };
 
-        let mut agent = self.images_client(&call, "create", &node)?;
+        let mut agent = self.images_client(&call, Verb::Create, &node)?;
         let input =
             prepend_first(pb::LoadImageInput { input: Some(Input::Node(node)) }, call.into_inner());
         agent.load(input).await.map_err(|e| from_agent_status(&e))
@@ -271,7 +253,7 @@ impl Images for GrpcService {
         &self,
         call: Call<pb::PullImageRequest>,
     ) -> Result<Reply<Self::PullStream>, Status> {
-        let mut agent = self.images_client(&call, "create", &call.get_ref().node)?;
+        let mut agent = self.images_client(&call, Verb::Create, &call.get_ref().node)?;
         Ok(forward_stream(
             agent.pull(call.into_inner()).await.map_err(|e| from_agent_status(&e))?.into_inner(),
         ))
@@ -281,7 +263,7 @@ impl Images for GrpcService {
         &self,
         call: Call<pb::RemoveImageRequest>,
     ) -> Result<Reply<pb::RemoveImageReply>, Status> {
-        let mut agent = self.images_client(&call, "delete", &call.get_ref().node)?;
+        let mut agent = self.images_client(&call, Verb::Delete, &call.get_ref().node)?;
         agent.remove(call.into_inner()).await.map_err(|e| from_agent_status(&e))
     }
 }

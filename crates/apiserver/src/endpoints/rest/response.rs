@@ -1,21 +1,20 @@
 //! Encodes results and errors as HTTP responses in the negotiated format.
 
-use std::sync::Arc;
-
 use api::catalog::Resource;
 use api::printers;
 use apimachinery::codec::{json, protobuf, yaml};
 use apimachinery::error::ApiError;
 use apimachinery::value::{Map, Value};
 use bytes::Bytes;
+use daemon::Clock;
 use http::{HeaderValue, StatusCode, header};
 
 use super::negotiation::{Accepted, ResponseTransform};
 use super::query::Query;
 use super::{HttpResponse, full_response, list};
-use crate::registry::Api;
+use crate::registry::Outcome;
 use crate::registry::watch::WatchEvent;
-use crate::request::{Format, Outcome, Request, Warnings};
+use crate::request::{Format, Request, Warnings};
 
 /// How much of its object a Table row includes (`includeObject`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -85,7 +84,7 @@ pub(crate) fn add_warning_headers(response: &mut HttpResponse, warnings: &Warnin
 
 /// Renders any outcome other than a watch.
 pub(crate) async fn render_outcome(
-    api: &Arc<Api>,
+    clock: &Clock,
     request: &Request,
     outcome: Outcome,
     accepted: Accepted,
@@ -98,11 +97,11 @@ pub(crate) async fn render_outcome(
                 let value = json::parse(&object.json)?;
                 encode(&value, request, code, accepted.format)
             } else {
-                render_object(api, request, &object.json, code, accepted, query)?
+                render_object(clock, request, &object.json, code, accepted, query)?
             }
         }
         Outcome::List(list) => {
-            Box::pin(list::list_response(&request.resource, list, accepted, query, api.clock.now()))
+            Box::pin(list::list_response(&request.resource, list, accepted, query, clock.now()))
                 .await?
         }
         Outcome::Status { status, code } => encode_status(&status, code, accepted.format),
@@ -136,7 +135,7 @@ fn parse_for_format(item: &[u8], format: Format) -> Result<Value, ApiError> {
 
 /// Renders one stored object, applying the negotiated transform.
 fn render_object(
-    api: &Arc<Api>,
+    clock: &Clock,
     request: &Request,
     bytes: &Bytes,
     code: StatusCode,
@@ -161,7 +160,7 @@ fn render_object(
             }
 
             table.set("columnDefinitions", printers::column_definitions(resource));
-            let row = table_row(resource, &value, api.clock.now(), parse_include_object(query)?);
+            let row = table_row(resource, &value, clock.now(), parse_include_object(query)?);
             table.set("rows", Value::Array(vec![row]));
             table
         }

@@ -22,7 +22,6 @@ use super::query::Query;
 use super::response::{self, IncludeObject};
 use super::{HttpBody, HttpResponse};
 use crate::endpoints::streaming::upgrade;
-use crate::registry::Api;
 use crate::registry::watch::{EventKind, WatchEvent, Watcher};
 use crate::request::Format;
 
@@ -37,7 +36,7 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Starts a watch response.
 pub(crate) fn watch_response(
-    api: &Arc<Api>,
+    encoded_events: &Arc<EncodedEventCache>,
     ctx: &daemon::Context,
     parts: &mut Parts,
     watcher: Watcher,
@@ -67,8 +66,14 @@ pub(crate) fn watch_response(
 
     let is_websocket = upgrade::is_websocket(parts);
     let chunk_bytes = if is_websocket { 0 } else { CHUNK_BYTES };
-    let encoder =
-        WatchEncoder { api: api.clone(), accepted, include, chunk_bytes, columns_sent: false };
+    let encoder = WatchEncoder {
+        encoded_events: encoded_events.clone(),
+        clock: ctx.clock.clone(),
+        accepted,
+        include,
+        chunk_bytes,
+        columns_sent: false,
+    };
     let stream = WatchStream { watcher, encoder, bookmarks, deadline, finished: false };
     let chunks =
         futures::stream::unfold(stream, async |mut stream| Some((stream.next().await?, stream)));
@@ -166,7 +171,8 @@ impl EncodedEventCache {
 }
 
 struct WatchEncoder {
-    api: Arc<Api>,
+    encoded_events: Arc<EncodedEventCache>,
+    clock: daemon::Clock,
     accepted: Accepted,
     include: IncludeObject,
     /// Ready events are batched into one chunk until it reaches this size.
@@ -195,7 +201,7 @@ impl WatchEncoder {
             && events.len() > 1;
         let format = self.accepted.format;
 
-        if is_shared && let Some(chunk) = self.api.encoded_events.find(format, &events) {
+        if is_shared && let Some(chunk) = self.encoded_events.find(format, &events) {
             return (chunk, false);
         }
 
@@ -205,7 +211,7 @@ impl WatchEncoder {
 
         let chunk = out.freeze();
         if is_shared {
-            self.api.encoded_events.insert(format, events, chunk.clone());
+            self.encoded_events.insert(format, events, chunk.clone());
         }
 
         (chunk, failure.is_some())
@@ -247,7 +253,7 @@ impl WatchEncoder {
         let rows = if event.kind == EventKind::Bookmark {
             Vec::new()
         } else {
-            vec![response::table_row(resource, &value, self.api.clock.now(), self.include)]
+            vec![response::table_row(resource, &value, self.clock.now(), self.include)]
         };
 
         let mut table = response::new_table(beta);

@@ -5,7 +5,6 @@
 //! plain SPDY (older kubectl), and WebSocket channels, two for each port in the query.
 
 use std::collections::HashMap;
-use std::sync::Arc;
 
 use apimachinery::error::ApiError;
 use bytes::Bytes;
@@ -20,11 +19,12 @@ use wire::apiserver::port_forward_input::{Input, Start};
 
 use super::spdy::{self, Stream};
 use super::upgrade::{self, Socket, Tunnel, UpgradeProtocol};
-use crate::egress::node_client::{AgentClient, ContainerLocation};
+use crate::egress::node_client::{AgentClient, NodeConnections};
 use crate::endpoints::rest::HttpResponse;
 use crate::endpoints::rest::query::Query;
-use crate::registry::Api;
+use crate::endpoints::streaming::location::{ContainerLocation, locate_container};
 use crate::request::Request;
+use crate::storage::Storage;
 
 const TUNNEL_PROTOCOL: &str = "SPDY/3.1+portforward.k8s.io";
 const WEBSOCKET_PROTOCOLS: [&str; 3] = [TUNNEL_PROTOCOL, "v4.channel.k8s.io", "portforward.k8s.io"];
@@ -45,16 +45,17 @@ struct ForwardTarget {
 
 /// Upgrades the connection and serves port forwarding in a background task.
 pub(crate) async fn serve_port_forward(
-    api: &Arc<Api>,
+    storage: &Storage,
+    nodes: &NodeConnections,
     ctx: &daemon::Context,
     parts: &mut Parts,
     request: &Request,
     query: &Query,
 ) -> Result<HttpResponse, ApiError> {
-    let ContainerLocation { node, uid, .. } = api.locate_container(request, None).await?;
+    let ContainerLocation { node, uid, .. } = locate_container(storage, request, None).await?;
     let negotiated = upgrade::negotiate_upgrade(parts, &WEBSOCKET_PROTOCOLS, &SPDY_PROTOCOLS)?;
     let target = ForwardTarget {
-        agent: api.nodes.dedicated_client(&node)?,
+        agent: nodes.dedicated_client(&node)?,
         namespace: request.namespace.clone(),
         pod: request.name.clone(),
         uid,

@@ -1,6 +1,9 @@
 //! The `proxy` subresource of pods, Services and nodes, and the HTTP reverse proxy that the
 //! aggregator shares.
 
+use std::net::IpAddr;
+use std::time::Duration;
+
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 use bytes::Bytes;
@@ -11,20 +14,17 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use std::net::IpAddr;
-use std::time::Duration;
 use tokio_util::sync::CancellationToken;
+use tonic::body::Body as HttpBody;
 use wire::apiserver::StatsRequest;
 
-use crate::endpoints::rest::query::Query;
-use tonic::body::Body as HttpBody;
-
 use super::upgrade;
-use crate::egress::node_client::agent_error;
+use crate::egress::node_client::{NodeConnections, agent_error};
 use crate::egress::service_resolver::{self, items_at, join_host_port};
+use crate::endpoints::rest::query::Query;
 use crate::endpoints::rest::{HttpResponse, full_response};
-use crate::registry::Api;
 use crate::request::Request;
+use crate::storage::Storage;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -42,7 +42,8 @@ const HOP_BY_HOP: [&str; 8] = [
 
 /// Proxies a request to a pod, a Service endpoint or a node agent.
 pub(crate) async fn serve_proxy(
-    api: &Api,
+    storage: &Storage,
+    nodes: &NodeConnections,
     ctx: &daemon::Context,
     parts: &mut Parts,
     body: HttpBody,
@@ -58,11 +59,11 @@ pub(crate) async fn serve_proxy(
 
     if request.resource.plural == "nodes" {
         let query = Query::new(parts.uri.query().unwrap_or_default());
-        return proxy_to_node(api, request, rest, query.flag("only_cpu_and_memory")).await;
+        return proxy_to_node(nodes, request, rest, query.flag("only_cpu_and_memory")).await;
     }
 
     let (scheme, name, port) = split_scheme_name_port(&request.name)?;
-    let found = api.get_consistent(&request.resource, &request.namespace, name).await?;
+    let found = storage.get_consistent(&request.resource, &request.namespace, name).await?;
     let missing =
         || ApiError::NotFound { resource: request.resource.resource_name(), name: name.to_owned() };
     let object = found.ok_or_else(missing)?.parse();
@@ -70,7 +71,7 @@ pub(crate) async fn serve_proxy(
     let address = if request.resource.plural == "pods" {
         pod_address(&object, port)?
     } else {
-        let address = service_resolver::resolve_endpoint(&api.cache, &object, port)?;
+        let address = service_resolver::resolve_endpoint(&storage.cache, &object, port)?;
         let allowed =
             address.parse::<std::net::SocketAddr>().is_ok_and(|to| is_proxyable_ip(to.ip()));
         allowed.then_some(address).ok_or_else(|| service_resolver::no_endpoints(name))?
@@ -334,7 +335,7 @@ async fn relay(client: OnUpgrade, server: OnUpgrade, shutdown: CancellationToken
 
 /// Serves `nodes/proxy` from the node agent's stats and metrics endpoints.
 async fn proxy_to_node(
-    api: &Api,
+    nodes: &NodeConnections,
     request: &Request,
     rest: &str,
     only_cpu_and_memory: bool,
@@ -343,7 +344,7 @@ async fn proxy_to_node(
     let page = rest.trim_matches('/').to_owned();
     let stats_request = StatsRequest { page, node: node.clone(), only_cpu_and_memory };
 
-    let reply = match api.nodes.shared_client(&node)?.stats(stats_request).await {
+    let reply = match nodes.shared_client(&node)?.stats(stats_request).await {
         Ok(reply) => reply.into_inner(),
         Err(status) if status.code() == tonic::Code::NotFound => {
             return Ok(full_response(StatusCode::NOT_FOUND, "text/plain", "404 page not found\n"));

@@ -3,6 +3,8 @@
 //! Over WebSocket (`v5.channel.k8s.io`, KEP-4006, and older versions) each message starts with its
 //! channel number. Older clients use SPDY, with one stream per channel.
 
+use std::time::Duration;
+
 use apimachinery::error::ApiError;
 use apimachinery::value::{Map, Value};
 use base64::Engine as _;
@@ -11,7 +13,6 @@ use bytes::Bytes;
 use futures::stream::{SplitSink, SplitStream};
 use futures::{SinkExt as _, StreamExt as _};
 use http::request::Parts;
-use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_tungstenite::tungstenite::protocol::CloseFrame;
@@ -23,11 +24,12 @@ use wire::apiserver::{ExecInput, ExecOutput};
 
 use super::spdy::{self, Stream};
 use super::upgrade::{self, Socket, UpgradeProtocol};
-use crate::egress::node_client::AgentClient;
+use crate::egress::node_client::{AgentClient, NodeConnections};
 use crate::endpoints::rest::HttpResponse;
 use crate::endpoints::rest::query::Query;
-use crate::registry::Api;
+use crate::endpoints::streaming::location::locate_container;
 use crate::request::Request;
+use crate::storage::Storage;
 
 const STDIN: u8 = 0;
 const STDOUT: u8 = 1;
@@ -72,13 +74,14 @@ struct RemoteCommand {
 
 /// Upgrades the connection and relays it to the node agent in a background task.
 pub(crate) async fn serve_remote_command(
-    api: &Api,
+    storage: &Storage,
+    nodes: &NodeConnections,
     ctx: &daemon::Context,
     parts: &mut Parts,
     request: &Request,
     query: &Query,
 ) -> Result<HttpResponse, ApiError> {
-    let location = api.locate_container(request, Some(&query.text("container"))).await?;
+    let location = locate_container(storage, request, Some(&query.text("container"))).await?;
     let negotiated = upgrade::negotiate_upgrade(parts, &WEBSOCKET_PROTOCOLS, &SPDY_PROTOCOLS)?;
     let start = Start {
         namespace: request.namespace.clone(),
@@ -97,7 +100,7 @@ pub(crate) async fn serve_remote_command(
         return Err(ApiError::BadRequest("you must specify at least 1 command".into()));
     }
 
-    let remote = RemoteCommand { agent: api.nodes.dedicated_client(&location.node)?, start, exec };
+    let remote = RemoteCommand { agent: nodes.dedicated_client(&location.node)?, start, exec };
     let on_upgrade = upgrade::take_upgrade(parts)?;
     let response = negotiated.response();
 

@@ -6,12 +6,11 @@
 use apimachinery::error::ApiError;
 use apimachinery::value::Value;
 
-use crate::admission;
 use crate::registry::create::FieldTracking;
 use crate::registry::subresource::{created_status, resource_for_kind};
 use crate::registry::update::UpdatedObject;
-use crate::registry::{Api, decode, delete};
-use crate::request::{Action, DeleteOptions, Outcome, Request, WriteOptions};
+use crate::registry::{Outcome, Registry, decode, delete};
+use crate::request::{Action, DeleteOptions, Request, WriteOptions};
 
 /// The `Retry-After` value while the disruption controller has not yet observed the PDB.
 const RETRY_AFTER_SECONDS: u32 = 10;
@@ -25,7 +24,7 @@ enum PdbEffect {
     Exempt,
 }
 
-impl Api {
+impl Registry {
     /// Handles `POST pods/NAME/eviction`.
     pub(crate) async fn evict(&self, request: &Request) -> Result<Outcome, ApiError> {
         let Action::Create { body, options } = &request.action else {
@@ -44,8 +43,7 @@ impl Api {
         }
 
         decode::ensure_name_and_namespace(&mut eviction, &request.namespace, &request.name)?;
-        admission::admit_subresource(self, request, &eviction_resource, &mut eviction, None)
-            .await?;
+        self.admit_subresource(request, &eviction_resource, &mut eviction, None).await?;
 
         // kubectl sets the dry-run flag in `deleteOptions`.
         let dry_run = options.dry_run || !eviction["deleteOptions"]["dryRun"].is_empty();
@@ -61,8 +59,10 @@ impl Api {
             ..DeleteOptions::default()
         };
 
-        let found =
-            self.get_consistent(&request.resource, &request.namespace, &request.name).await?;
+        let found = self
+            .storage
+            .get_consistent(&request.resource, &request.namespace, &request.name)
+            .await?;
         let pod = found.ok_or_else(|| request.not_found())?.parse();
         let phase = pod.str_at(&["status", "phase"]);
         let ignores_pdb = matches!(phase, Some("Succeeded" | "Failed" | "Pending"))
@@ -128,8 +128,8 @@ impl Api {
         pod: &Value,
         options: &WriteOptions,
     ) -> Result<Option<PdbEffect>, ApiError> {
-        let pdbs = self.resource("policy", "v1", "poddisruptionbudgets");
-        let cache = self.resource_cache(&pdbs);
+        let pdbs = self.storage.resource("policy", "v1", "poddisruptionbudgets");
+        let cache = self.storage.resource_cache(&pdbs);
         let mut covering = Vec::new();
 
         for (_, entry) in cache.list(&format!("{}/", request.namespace), "") {

@@ -4,13 +4,13 @@
 use api::catalog::Resource;
 use apimachinery::value::Value;
 
-use crate::registry::Api;
+use crate::registry::Registry;
 
 const NAME_LABEL: &str = "kubernetes.io/metadata.name";
 
 /// Sets the `kubernetes.io/metadata.name` label and, on create, the `kubernetes` finalizer and the
 /// `Active` phase.
-pub(crate) fn prepare(_: &Api, object: &mut Value, old: Option<&Value>) {
+pub(crate) fn prepare(_: &Registry, object: &mut Value, old: Option<&Value>) {
     let name = apimachinery::meta::name(object).to_owned();
     if !name.is_empty() {
         object.set_at(&["metadata", "labels", NAME_LABEL], name);

@@ -12,14 +12,18 @@ use std::time::Duration;
 use api::catalog::Resource;
 use apimachinery::error::ApiError;
 use apimachinery::value::{Map, Value};
+use daemon::Clock;
 use futures::StreamExt as _;
 use parking_lot::Mutex;
 use wire::apiserver::StatsRequest;
 
+use crate::egress::node_client::NodeConnections;
+use crate::registry::Outcome;
 use crate::registry::list::SelectionPredicate;
-use crate::registry::{Api, cache_key};
-use crate::request::{Action, List, Outcome, Request};
+use crate::request::{Action, List, Request};
+use crate::storage::Storage;
 use crate::storage::cacher::entry::Entry;
+use crate::storage::keys::cache_key;
 
 pub(crate) const METRICS_GROUP: &str = "metrics.k8s.io";
 
@@ -62,9 +66,15 @@ struct SamplePair {
 
 type Slot = Arc<tokio::sync::Mutex<Option<Arc<SamplePair>>>>;
 
-/// The latest samples of each node.
-#[derive(Debug, Default)]
-pub(crate) struct SampleCache(Mutex<HashMap<String, Slot>>);
+/// Serves NodeMetrics and PodMetrics from samples of the node agents' stats.
+#[derive(Debug)]
+pub(crate) struct ResourceMetrics {
+    storage: Arc<Storage>,
+    nodes: Arc<NodeConnections>,
+    clock: Clock,
+    /// The latest samples of each node.
+    samples: Mutex<HashMap<String, Slot>>,
+}
 
 impl Sample {
     /// Parses a `stats/summary` response.
@@ -124,15 +134,17 @@ impl SamplePair {
     }
 }
 
-impl Api {
+impl ResourceMetrics {
+    pub(crate) fn new(storage: Arc<Storage>, nodes: Arc<NodeConnections>, clock: Clock) -> Self {
+        Self { storage, nodes, clock, samples: Mutex::default() }
+    }
+
     /// Serves `get` and `list` of NodeMetrics and PodMetrics.
-    pub(crate) async fn serve_resource_metrics(
-        &self,
-        request: &Request,
-    ) -> Result<Outcome, ApiError> {
-        let revision = self.wait_until_fresh().await?;
+    pub(crate) async fn serve(&self, request: &Request) -> Result<Outcome, ApiError> {
+        let revision = self.storage.wait_until_fresh().await?;
         let is_node_metrics = !request.resource.namespaced;
-        let subjects = self.resource("", "v1", if is_node_metrics { "nodes" } else { "pods" });
+        let subjects =
+            self.storage.resource("", "v1", if is_node_metrics { "nodes" } else { "pods" });
 
         // Build the selector for the underlying resource, because entries cache that resource's
         // selectable fields.
@@ -147,14 +159,15 @@ impl Api {
         let single = matches!(request.action, Action::Get { .. });
         let found: Vec<Arc<Entry>> = if single {
             let key = cache_key(&subjects, &request.namespace, &request.name);
-            self.resource_cache(&subjects).get(&key).into_iter().collect()
+            self.storage.resource_cache(&subjects).get(&key).into_iter().collect()
         } else {
             let prefix = match request.namespace.as_str() {
                 namespace if is_node_metrics || namespace.is_empty() => String::new(),
                 namespace => format!("{namespace}/"),
             };
 
-            self.resource_cache(&subjects)
+            self.storage
+                .resource_cache(&subjects)
                 .list(&prefix, "")
                 .into_iter()
                 .map(|(_, entry)| entry)
@@ -198,7 +211,7 @@ impl Api {
 
     /// Returns a recent pair of samples for a node, or `None` if it is unreachable.
     async fn sample_node(&self, node: &str) -> Option<Arc<SamplePair>> {
-        let slot = self.usage_samples.0.lock().entry(node.to_owned()).or_default().clone();
+        let slot = self.samples.lock().entry(node.to_owned()).or_default().clone();
         let mut slot = slot.lock().await;
         let now = self.clock.monotonic();
         let last = slot.take();
@@ -212,7 +225,7 @@ impl Api {
             _ => {
                 let first = self.scrape_node(node).await;
                 if first.is_none() {
-                    self.usage_samples.0.lock().remove(node);
+                    self.samples.lock().remove(node);
                 }
 
                 let first = first?;

@@ -8,11 +8,14 @@ use apimachinery::value::{Map, Value};
 use auth::User;
 
 use crate::authorization::rbac::{Attributes, PolicyRule};
-use crate::registry::{Api, decode};
-use crate::request::{Action, Outcome, Request};
+use crate::registry::{Outcome, Registry, decode};
+use crate::request::{Action, Request};
 
 /// Evaluates a review and returns it with its status set.
-pub(crate) async fn create_review(api: &Api, request: &Request) -> Result<Outcome, ApiError> {
+pub(crate) async fn create_review(
+    registry: &Registry,
+    request: &Request,
+) -> Result<Outcome, ApiError> {
     let Action::Create { body, options } = &request.action else {
         return Err(ApiError::MethodNotAllowed);
     };
@@ -21,7 +24,7 @@ pub(crate) async fn create_review(api: &Api, request: &Request) -> Result<Outcom
     let mut object = decode::decode_object(body, resource, options.validation, &request.warnings)?;
     api::defaults::apply_defaults(&mut object, resource);
 
-    let now = api.clock.now();
+    let now = registry.clock.now();
     crate::registry::create::FieldTracking::Update(options).record(None, &mut object, request, now);
 
     let namespace = request.namespace.as_str();
@@ -39,14 +42,14 @@ pub(crate) async fn create_review(api: &Api, request: &Request) -> Result<Outcom
         return Err(ApiError::invalid(&resource.group, "", "", errors));
     }
 
-    api.wait_until_fresh().await?;
+    registry.storage.wait_until_fresh().await?;
     let status = match resource.kind.as_ref() {
         "TokenReview" if object.str_at(&["spec", "token"]).unwrap_or("").is_empty() => {
             return Err(ApiError::bad_request(
                 "token is required for TokenReview in authentication",
             ));
         }
-        "TokenReview" => review_token(api, &object),
+        "TokenReview" => review_token(registry, &object),
         "SelfSubjectReview" => {
             let mut status = Value::Object(Map::default());
             status.set("userInfo", user_info(&request.user));
@@ -58,16 +61,16 @@ pub(crate) async fn create_review(api: &Api, request: &Request) -> Result<Outcom
 
             status
         }
-        "SelfSubjectAccessReview" => review_access(api, &request.user, &object),
+        "SelfSubjectAccessReview" => review_access(registry, &request.user, &object),
         "SubjectAccessReview" | "LocalSubjectAccessReview" => {
-            review_access(api, &review_subject(&object), &object)
+            review_access(registry, &review_subject(&object), &object)
         }
         "SelfSubjectRulesReview"
             if object.str_at(&["spec", "namespace"]).unwrap_or("").is_empty() =>
         {
             return Err(ApiError::bad_request("no namespace on request"));
         }
-        "SelfSubjectRulesReview" => review_rules(api, &request.user, &object),
+        "SelfSubjectRulesReview" => review_rules(registry, &request.user, &object),
         _ => return Err(ApiError::MethodNotAllowed),
     };
 
@@ -116,7 +119,7 @@ fn review_subject(object: &Value) -> User {
 }
 
 /// Returns the status of an access review.
-fn review_access(api: &Api, user: &User, object: &Value) -> Value {
+fn review_access(registry: &Registry, user: &User, object: &Value) -> Value {
     let field = |section: &str, key: &str| object.str_at(&["spec", section, key]).unwrap_or("");
     let attributes = if object.at(&["spec", "nonResourceAttributes"]).is_some() {
         Attributes {
@@ -137,7 +140,7 @@ fn review_access(api: &Api, user: &User, object: &Value) -> Value {
     };
 
     let mut status = Value::Object(Map::default());
-    let (allowed, reason) = api.authorizer.explain(user, &attributes);
+    let (allowed, reason) = registry.authorizer.explain(user, &attributes);
     status.set("allowed", Value::Bool(allowed));
 
     if let Some(reason) = reason {
@@ -159,7 +162,7 @@ fn review_access(api: &Api, user: &User, object: &Value) -> Value {
 }
 
 /// Returns the status of a TokenReview.
-fn review_token(api: &Api, object: &Value) -> Value {
+fn review_token(registry: &Registry, object: &Value) -> Value {
     let text = object.str_at(&["spec", "token"]).unwrap_or("");
     let requested: Vec<String> = object
         .at(&["spec", "audiences"])
@@ -170,14 +173,14 @@ fn review_token(api: &Api, object: &Value) -> Value {
         .map(str::to_owned)
         .collect();
 
-    let api_audiences = &api.authenticator.audiences;
+    let api_audiences = &registry.authenticator.audiences;
     let audiences = if requested.is_empty() { api_audiences.clone() } else { requested };
     let mut status = Value::Object(Map::default());
-    let known = api.authenticator.static_tokens.get(text);
+    let known = registry.authenticator.static_tokens.get(text);
 
     let found = match known.filter(|_| audiences.iter().any(|a| api_audiences.contains(a))) {
         Some(user) => Ok((user.clone(), api_audiences.clone())),
-        None => api.authenticator.verify_service_account_token(text, &audiences).map(
+        None => registry.authenticator.verify_service_account_token(text, &audiences).map(
             |(user, claims)| {
                 (user, audiences.into_iter().filter(|a| claims.aud.contains(a)).collect())
             },
@@ -203,9 +206,9 @@ fn review_token(api: &Api, object: &Value) -> Value {
 }
 
 /// Returns the status of a SelfSubjectRulesReview.
-fn review_rules(api: &Api, user: &User, object: &Value) -> Value {
+fn review_rules(registry: &Registry, user: &User, object: &Value) -> Value {
     let namespace = object.str_at(&["spec", "namespace"]).unwrap_or("");
-    let rules: Vec<PolicyRule> = api.authorizer.with_policy(|policy| {
+    let rules: Vec<PolicyRule> = registry.authorizer.with_policy(|policy| {
         let everything = PolicyRule {
             verbs: vec!["*".into()],
             groups: vec!["*".into()],

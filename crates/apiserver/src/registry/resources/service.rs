@@ -11,10 +11,11 @@ use std::ops::RangeInclusive;
 use apimachinery::error::{ApiError, FieldErrors};
 use apimachinery::value::{Map, Value};
 use bytes::Bytes;
+use ipnet::IpNet;
 
-use crate::registry::Api;
-use crate::registry::commit::TxnExtras;
+use crate::registry::Registry;
 use crate::storage::etcd::{Precondition, Write};
+use crate::storage::txn::TxnExtras;
 
 /// The number of random probes before a range is scanned linearly.
 const RANDOM_PROBES: usize = 32;
@@ -30,12 +31,7 @@ const NODE_PORTS_PREFIX: &str = "ironclad";
 
 /// A Service CIDR of one IP family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ServiceCidr {
-    /// The network address.
-    base: IpAddr,
-    /// The prefix length in bits.
-    prefix: u8,
-}
+pub(crate) struct ServiceCidr(IpNet);
 
 /// At most 2 to this power addresses of a CIDR are allocatable.
 const MAX_HOST_BITS: u8 = 24;
@@ -44,40 +40,34 @@ impl ServiceCidr {
     /// Parses `a.b.c.d/n` or `a:b::/n`. Returns `None` if it is malformed or the prefix length is
     /// unsupported.
     fn parse(cidr: &str) -> Option<Self> {
+        // `IpNet::from_str` would also accept octets with leading zeros.
         let (address, prefix) = cidr.trim().split_once('/')?;
-        let address: IpAddr = address.parse().ok()?;
-        let prefix: u8 = prefix.parse().ok()?;
+        let network = IpNet::new(address.parse().ok()?, prefix.parse().ok()?).ok()?;
 
-        let base = match address {
-            IpAddr::V4(a) if (8..=30).contains(&prefix) => {
-                Ipv4Addr::from(u32::from(a) & (u32::MAX << (32 - prefix))).into()
-            }
-            IpAddr::V6(a) if (64..=126).contains(&prefix) => {
-                Ipv6Addr::from(u128::from(a) & (u128::MAX << (128 - prefix))).into()
-            }
-            _ => return None,
+        let supported = match network {
+            IpNet::V4(_) => 8..=30,
+            IpNet::V6(_) => 64..=126,
         };
-        Some(Self { base, prefix })
+        supported.contains(&network.prefix_len()).then(|| Self(network.trunc()))
     }
 
     fn family(self) -> &'static str {
-        if self.base.is_ipv4() { "IPv4" } else { "IPv6" }
+        if self.0.network().is_ipv4() { "IPv4" } else { "IPv6" }
     }
 
     fn size(self) -> u32 {
-        let bits = if self.base.is_ipv4() { 32 } else { 128 };
-        1 << (bits - self.prefix).min(MAX_HOST_BITS)
+        1 << (self.0.max_prefix_len() - self.0.prefix_len()).min(MAX_HOST_BITS)
     }
 
     fn address_at(self, offset: u32) -> IpAddr {
-        match self.base {
+        match self.0.network() {
             IpAddr::V4(base) => Ipv4Addr::from(u32::from(base) + offset).into(),
             IpAddr::V6(base) => Ipv6Addr::from(u128::from(base) + u128::from(offset)).into(),
         }
     }
 
     fn contains(self, address: IpAddr) -> bool {
-        let offset = match (address, self.base) {
+        let offset = match (address, self.0.network()) {
             (IpAddr::V4(a), IpAddr::V4(base)) => u32::from(a).wrapping_sub(base.into()).into(),
             (IpAddr::V6(a), IpAddr::V6(base)) => u128::from(a).wrapping_sub(base.into()),
             _ => return false,
@@ -86,8 +76,8 @@ impl ServiceCidr {
     }
 
     /// Returns an unallocated address, or `None` if the CIDR is full.
-    fn find_free_address(self, api: &Api) -> Option<IpAddr> {
-        let allocated = api.cache.resource("ipaddresses");
+    fn find_free_address(self, registry: &Registry) -> Option<IpAddr> {
+        let allocated = registry.storage.cache.resource("ipaddresses");
         let is_free = |offset: &u32| allocated.get(&self.address_at(*offset).to_string()).is_none();
 
         // The lower band is used last, to keep it free for static allocation (KEP-3070).
@@ -104,7 +94,7 @@ impl ServiceCidr {
 
 impl std::fmt::Display for ServiceCidr {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}/{}", self.base, self.prefix)
+        self.0.fmt(f)
     }
 }
 
@@ -138,7 +128,13 @@ impl ServiceNetwork {
 
         let bad = || anyhow::anyhow!("{ports:?} is not a port range such as 30000-32767");
         let (from, to) = ports.split_once('-').ok_or_else(bad)?;
-        let node_ports = from.parse().map_err(|_| bad())?..=to.parse().map_err(|_| bad())?;
+        let node_ports: RangeInclusive<u16> =
+            from.parse().map_err(|_| bad())?..=to.parse().map_err(|_| bad())?;
+        anyhow::ensure!(
+            !node_ports.is_empty(),
+            "{ports:?} is not a port range: the first port is above the last"
+        );
+
         Ok(Self { primary: range, secondary, node_ports })
     }
 
@@ -149,8 +145,9 @@ impl ServiceNetwork {
 }
 
 /// Returns the configured CIDRs, then those of ready ServiceCIDR objects.
-fn service_cidrs(api: &Api) -> impl Iterator<Item = ServiceCidr> {
-    let additional = std::iter::once_with(|| api.cache.resource("servicecidrs").list("", ""));
+fn service_cidrs(registry: &Registry) -> impl Iterator<Item = ServiceCidr> {
+    let additional =
+        std::iter::once_with(|| registry.storage.cache.resource("servicecidrs").list("", ""));
     let additional = additional.flatten().map(|(_, entry)| entry.parse());
     let ready = |cidr: &Value| {
         let conditions = cidr["status"]["conditions"].items();
@@ -162,8 +159,8 @@ fn service_cidrs(api: &Api) -> impl Iterator<Item = ServiceCidr> {
     let parse_cidrs = |cidr: Value| -> Vec<ServiceCidr> {
         cidr["spec"]["cidrs"].items().iter().filter_map(|c| ServiceCidr::parse(c.text())).collect()
     };
-    std::iter::once(api.service_network.primary)
-        .chain(api.service_network.secondary)
+    std::iter::once(registry.service_network.primary)
+        .chain(registry.service_network.secondary)
         .chain(additional.filter(ready).flat_map(parse_cidrs))
 }
 
@@ -215,7 +212,7 @@ fn node_ports(service: &Value) -> Vec<i64> {
 
 /// Allocates the IPs and ports that the Service needs, and releases those that it no longer uses.
 pub(crate) fn allocate(
-    api: &Api,
+    registry: &Registry,
     service: &mut Value,
     old: Option<&Value>,
 ) -> Result<TxnExtras, ApiError> {
@@ -227,13 +224,13 @@ pub(crate) fn allocate(
         init_ip_families(
             service,
             old,
-            api.service_network.primary.family(),
-            api.service_network.secondary.is_some(),
+            registry.service_network.primary.family(),
+            registry.service_network.secondary.is_some(),
         )?;
     }
 
-    allocate_cluster_ips(api, service, old, &mut claims)?;
-    allocate_node_ports(api, service, old, &mut claims)?;
+    allocate_cluster_ips(registry, service, old, &mut claims)?;
+    allocate_node_ports(registry, service, old, &mut claims)?;
     Ok(claims)
 }
 
@@ -312,7 +309,7 @@ fn init_ip_families(
 }
 
 fn allocate_cluster_ips(
-    api: &Api,
+    registry: &Registry,
     service: &mut Value,
     old: Option<&Value>,
     claims: &mut TxnExtras,
@@ -329,12 +326,13 @@ fn allocate_cluster_ips(
         for (i, family) in service["spec"]["ipFamilies"].items().iter().enumerate() {
             let address = match given.get(i) {
                 Some(address) if previous.contains(address) => address.clone(),
-                Some(address) => validate_requested_ip(api, service, address)?.to_string(),
+                Some(address) => validate_requested_ip(registry, service, address)?.to_string(),
                 None => {
                     let mut ranges =
-                        service_cidrs(api).filter(|range| range.family() == family.text());
-                    let free =
-                        ranges.find_map(|range| range.find_free_address(api)).ok_or_else(|| {
+                        service_cidrs(registry).filter(|range| range.family() == family.text());
+                    let free = ranges
+                        .find_map(|range| range.find_free_address(registry))
+                        .ok_or_else(|| {
                             ApiError::Internal(
                                 "failed to allocate a serviceIP: range is full".into(),
                             )
@@ -353,7 +351,7 @@ fn allocate_cluster_ips(
 
     for address in assigned.iter().filter(|address| !previous.contains(*address)) {
         claims.expect.push(Precondition { key: ip_key(address), revision: 0 });
-        let value = ip_object(api, address, service);
+        let value = ip_object(registry, address, service);
         claims.writes.push(Write::Put { key: ip_key(address), value, lease: 0 });
     }
 
@@ -363,7 +361,11 @@ fn allocate_cluster_ips(
 }
 
 /// Checks that a requested cluster IP is in a Service CIDR and not yet allocated.
-fn validate_requested_ip(api: &Api, service: &Value, requested: &str) -> Result<IpAddr, ApiError> {
+fn validate_requested_ip(
+    registry: &Registry,
+    service: &Value,
+    requested: &str,
+) -> Result<IpAddr, ApiError> {
     let invalid = |field: &str, message: String| {
         let mut errors = FieldErrors::new();
         errors.invalid(field, Value::Array(vec![Value::from(requested)]), message);
@@ -376,17 +378,19 @@ fn validate_requested_ip(api: &Api, service: &Value, requested: &str) -> Result<
     let address: Option<IpAddr> = requested.parse().ok();
     let family = address.map(|address| if address.is_ipv4() { "IPv4" } else { "IPv6" });
 
-    if let Some(family) = family.filter(|f| !service_cidrs(api).any(|range| range.family() == *f)) {
+    if let Some(family) =
+        family.filter(|f| !service_cidrs(registry).any(|range| range.family() == *f))
+    {
         let message = format!("{family} is not configured on this cluster");
         return Err(invalid("spec.clusterIPs[0]", message));
     }
 
-    let Some(address) = address.filter(|a| service_cidrs(api).any(|range| range.contains(*a)))
+    let Some(address) = address.filter(|a| service_cidrs(registry).any(|range| range.contains(*a)))
     else {
         return Err(failed("the provided network does not match the current range"));
     };
 
-    if api.cache.resource("ipaddresses").get(requested).is_some() {
+    if registry.storage.cache.resource("ipaddresses").get(requested).is_some() {
         return Err(failed("provided IP is already allocated"));
     }
 
@@ -394,13 +398,16 @@ fn validate_requested_ip(api: &Api, service: &Value, requested: &str) -> Result<
 }
 
 /// Builds the IPAddress object that records an allocation.
-fn ip_object(api: &Api, address: &str, service: &Value) -> Bytes {
+fn ip_object(registry: &Registry, address: &str, service: &Value) -> Bytes {
     let mut object = Value::Object(Map::default());
     object.set("apiVersion", "networking.k8s.io/v1");
     object.set("kind", "IPAddress");
     object.set_at(&["metadata", "name"], address);
     object.set_at(&["metadata", "uid"], uuid::Uuid::new_v4().to_string());
-    object.set_at(&["metadata", "creationTimestamp"], apimachinery::time::format(api.clock.now()));
+    object.set_at(
+        &["metadata", "creationTimestamp"],
+        apimachinery::time::format(registry.clock.now()),
+    );
 
     let family = if address.contains(':') { "IPv6" } else { "IPv4" };
     object.set_at(&["metadata", "labels", "ipaddress.kubernetes.io/ip-family"], family);
@@ -411,26 +418,23 @@ fn ip_object(api: &Api, address: &str, service: &Value) -> Bytes {
     object.set_at(&["spec", "parentRef", "namespace"], apimachinery::meta::namespace(service));
     object.set_at(&["spec", "parentRef", "name"], apimachinery::meta::name(service));
 
-    let resource = api.resource("networking.k8s.io", "v1", "ipaddresses");
-    let now = api.clock.now();
-    let writer = api::managedfields::FieldManager {
-        manager: crate::controllers::bootstrap::MANAGER,
-        subresource: "",
-        now,
-    };
+    let resource = registry.storage.resource("networking.k8s.io", "v1", "ipaddresses");
+    let now = registry.clock.now();
+    let writer =
+        api::managedfields::FieldManager { manager: crate::request::MANAGER, subresource: "", now };
     api::managedfields::track_update(None, &mut object, &resource, writer);
 
     object.to_bytes().into()
 }
 
 fn allocate_node_ports(
-    api: &Api,
+    registry: &Registry,
     service: &mut Value,
     old: Option<&Value>,
     claims: &mut TxnExtras,
 ) -> Result<(), ApiError> {
     let previous = old.map(node_ports).unwrap_or_default();
-    assign_node_ports(api, service, &previous)?;
+    assign_node_ports(registry, service, &previous)?;
 
     let desired = node_ports(service);
     let touched = desired.len() + previous.iter().filter(|port| !desired.contains(port)).count();
@@ -442,11 +446,13 @@ fn allocate_node_ports(
 
     let owner =
         format!("{}/{}", apimachinery::meta::namespace(service), apimachinery::meta::name(service));
-    let cache = api.cache.resource(NODE_PORTS_PREFIX);
+    let cache = registry.storage.cache.resource(NODE_PORTS_PREFIX);
     let new: Vec<&i64> = desired.iter().filter(|port| !previous.contains(port)).collect();
 
     if new.len() > MAX_PORT_PRECONDITIONS {
-        claims.expect.push(Precondition { key: port_key(""), revision: api.cache.revision() });
+        claims
+            .expect
+            .push(Precondition { key: port_key(""), revision: registry.storage.cache.revision() });
     } else {
         claims
             .expect
@@ -467,13 +473,17 @@ fn allocate_node_ports(
 }
 
 /// Assigns a node port to each port that lacks one, and rejects requested ports outside the range.
-fn assign_node_ports(api: &Api, service: &mut Value, previous: &[i64]) -> Result<(), ApiError> {
+fn assign_node_ports(
+    registry: &Registry,
+    service: &mut Value,
+    previous: &[i64],
+) -> Result<(), ApiError> {
     if !matches!(service_type(service), "NodePort" | "LoadBalancer") {
         return Ok(());
     }
 
     let mut used = node_ports(service);
-    let range = &api.service_network.node_ports;
+    let range = &registry.service_network.node_ports;
     for port in &used {
         let inside = u16::try_from(*port).is_ok_and(|p| range.contains(&p));
         if !inside && !previous.contains(port) {
@@ -495,7 +505,7 @@ fn assign_node_ports(api: &Api, service: &mut Value, previous: &[i64]) -> Result
     let full = || ApiError::Internal("failed to allocate a nodePort: range is full".into());
 
     if needs_health {
-        let port = find_free_node_port(api, &used).ok_or_else(full)?;
+        let port = find_free_node_port(registry, &used).ok_or_else(full)?;
         used.push(port);
         service.set_at(&["spec", "healthCheckNodePort"], port);
     }
@@ -512,7 +522,8 @@ fn assign_node_ports(api: &Api, service: &mut Value, previous: &[i64]) -> Result
     for entry in ports.items_mut() {
         if let (port, 0) = pair(entry) {
             let shared = given.get(&port).copied().filter(|_| previous.is_empty());
-            let node_port = shared.or_else(|| find_free_node_port(api, &used)).ok_or_else(full)?;
+            let node_port =
+                shared.or_else(|| find_free_node_port(registry, &used)).ok_or_else(full)?;
             used.push(node_port);
             given.insert(port, node_port);
             entry.set("nodePort", node_port);
@@ -522,9 +533,9 @@ fn assign_node_ports(api: &Api, service: &mut Value, previous: &[i64]) -> Result
     Ok(())
 }
 
-fn find_free_node_port(api: &Api, used: &[i64]) -> Option<i64> {
-    let cache = api.cache.resource(NODE_PORTS_PREFIX);
-    let range = api.service_network.node_ports.clone();
+fn find_free_node_port(registry: &Registry, used: &[i64]) -> Option<i64> {
+    let cache = registry.storage.cache.resource(NODE_PORTS_PREFIX);
+    let range = registry.service_network.node_ports.clone();
     let is_free = |port: &u16| {
         !used.contains(&i64::from(*port)) && cache.get(&format!("nodeports/{port}")).is_none()
     };
@@ -551,10 +562,10 @@ fn node_port_error(service: &Value, port: i64, message: &str) -> ApiError {
 /// # Errors
 ///
 /// Fails if the store fails.
-pub(crate) async fn repair_ip_allocations(api: &Api) -> anyhow::Result<()> {
-    let services = api.resource("", "v1", "services");
-    let allocated = api.cache.resource("ipaddresses");
-    for (_, entry) in api.resource_cache(&services).list("", "") {
+pub(crate) async fn repair_ip_allocations(registry: &Registry) -> anyhow::Result<()> {
+    let services = registry.storage.resource("", "v1", "services");
+    let allocated = registry.storage.cache.resource("ipaddresses");
+    for (_, entry) in registry.storage.resource_cache(&services).list("", "") {
         tokio::task::coop::consume_budget().await;
         let service = entry.parse();
         for ip in cluster_ips(&service).iter().filter(|ip| allocated.get(ip).is_none()) {
@@ -568,8 +579,8 @@ pub(crate) async fn repair_ip_allocations(api: &Api) -> anyhow::Result<()> {
             ];
 
             let claim =
-                Write::Put { key: ip_key(ip), value: ip_object(api, ip, &service), lease: 0 };
-            api.etcd.txn(&expect, vec![claim]).await?;
+                Write::Put { key: ip_key(ip), value: ip_object(registry, ip, &service), lease: 0 };
+            registry.storage.etcd.txn(&expect, vec![claim]).await?;
         }
     }
 
@@ -577,7 +588,7 @@ pub(crate) async fn repair_ip_allocations(api: &Api) -> anyhow::Result<()> {
 }
 
 /// Releases the IPs and node ports of a deleted Service.
-pub(crate) fn release(_: &Api, service: &Value) -> TxnExtras {
+pub(crate) fn release(_: &Registry, service: &Value) -> TxnExtras {
     let mut claims = TxnExtras::default();
     let addresses = cluster_ips(service).into_iter();
     claims.writes.extend(addresses.map(|ip| Write::Delete { key: ip_key(&ip) }));
@@ -696,5 +707,11 @@ mod tests {
         }
 
         assert!(ServiceNetwork::parse("10.96.0.0/16", "x").is_err());
+    }
+
+    #[test]
+    fn reversed_node_port_range_is_rejected() {
+        assert!(ServiceNetwork::parse("10.96.0.0/16", "32767-30000").is_err());
+        assert!(ServiceNetwork::parse("10.96.0.0/16", "30000-30000").is_ok());
     }
 }

@@ -5,11 +5,10 @@ use apimachinery::error::{ApiError, FieldErrors};
 use apimachinery::value::Value;
 use auth::token::{BoundObjectRef, BoundObjects, Claims};
 
-use crate::admission;
 use crate::admission::plugins::node_restriction;
 use crate::authorization::rbac::Attributes;
-use crate::registry::{Api, decode};
-use crate::request::{Action, Object, Outcome, Request};
+use crate::registry::{Outcome, Registry, decode};
+use crate::request::{Action, Object, Request};
 
 const MIN_EXPIRATION_SECONDS: i64 = 600;
 const YEAR_SECONDS: i64 = 365 * 86400;
@@ -18,47 +17,43 @@ const PROJECTED_EXPIRATION_SECONDS: i64 = 3607;
 const MAX_EXPIRATION_SECONDS: i64 = 1 << 32;
 
 /// Handles a TokenRequest and returns it with the signed token.
-pub(crate) async fn create(api: &Api, request: &Request) -> Result<Outcome, ApiError> {
+pub(crate) async fn create(registry: &Registry, request: &Request) -> Result<Outcome, ApiError> {
     let Action::Create { body, options } = &request.action else {
         return Err(ApiError::MethodNotAllowed);
     };
 
     let mut token_request = decode::decode_object(
         body,
-        &token_request_resource(api),
+        &token_request_resource(registry),
         options.validation,
         &request.warnings,
     )?;
 
-    let account = api
+    let account = registry
+        .storage
         .get_consistent(&request.resource, &request.namespace, &request.name)
         .await?
         .ok_or_else(|| request.not_found())?
         .parse();
-    api::defaults::apply_defaults(&mut token_request, &token_request_resource(api));
+    api::defaults::apply_defaults(&mut token_request, &token_request_resource(registry));
 
     if let Some(spec) = token_request.get_mut("spec") {
         spec.default_to("expirationSeconds", DEFAULT_EXPIRATION_SECONDS);
     }
 
-    restrict_node_request(api, request, &token_request).await?;
-    admission::admit_subresource(
-        api,
-        request,
-        &token_request_resource(api),
-        &mut token_request,
-        None,
-    )
-    .await?;
+    restrict_node_request(registry, request, &token_request).await?;
+    registry
+        .admit_subresource(request, &token_request_resource(registry), &mut token_request, None)
+        .await?;
 
-    let now = api.clock.now();
+    let now = registry.clock.now();
     let writer =
         api::managedfields::FieldManager { manager: &options.manager, subresource: "token", now };
 
     api::managedfields::track_update(
         None,
         &mut token_request,
-        &token_request_resource(api),
+        &token_request_resource(registry),
         writer,
     );
 
@@ -72,7 +67,7 @@ pub(crate) async fn create(api: &Api, request: &Request) -> Result<Outcome, ApiE
         .unwrap_or(DEFAULT_EXPIRATION_SECONDS)
         .min(max_seconds);
 
-    let audiences = effective_audiences(api, &token_request);
+    let audiences = effective_audiences(registry, &token_request);
     let mut bound = BoundObjects {
         namespace: request.namespace.clone(),
         serviceaccount: BoundObjectRef {
@@ -81,27 +76,27 @@ pub(crate) async fn create(api: &Api, request: &Request) -> Result<Outcome, ApiE
         },
         ..BoundObjects::default()
     };
-    resolve_bound_object(api, request, &token_request, &mut bound).await?;
+    resolve_bound_object(registry, request, &token_request, &mut bound).await?;
 
     // Some clients never reload their token. As upstream
     // (`--service-account-extend-token-expiration`), the default projected token stays valid longer
     // than reported. Deleting the pod still revokes it.
     let extend_expiration = expiration_seconds == PROJECTED_EXPIRATION_SECONDS
         && bound.pod.is_some()
-        && audiences == api.authenticator.audiences;
+        && audiences == registry.authenticator.audiences;
 
     let claims = Claims {
         aud: audiences.clone(),
         exp: now.as_second() + if extend_expiration { YEAR_SECONDS } else { expiration_seconds },
         iat: now.as_second(),
-        iss: api.authenticator.signer.issuer().to_owned(),
+        iss: registry.authenticator.signer.issuer().to_owned(),
         jti: uuid::Uuid::new_v4().to_string(),
         kubernetes: bound,
         nbf: now.as_second(),
         sub: format!("system:serviceaccount:{}:{}", request.namespace, request.name),
     };
 
-    let token = api
+    let token = registry
         .authenticator
         .signer
         .sign(&claims)
@@ -132,7 +127,7 @@ pub(crate) async fn create(api: &Api, request: &Request) -> Result<Outcome, ApiE
 /// The NodeRestriction admission plugin's check for tokens: a node may request them only for its
 /// own pods, and only for permitted audiences.
 async fn restrict_node_request(
-    api: &Api,
+    registry: &Registry,
     request: &Request,
     token_request: &Value,
 ) -> Result<(), ApiError> {
@@ -141,12 +136,15 @@ async fn restrict_node_request(
     };
 
     let name = token_request["spec"]["boundObjectRef"]["name"].text().to_owned();
-    let pods = api.resource("", "v1", "pods");
-    let pod =
-        api.get_consistent(&pods, &request.namespace, &name).await?.map(|entry| entry.parse());
+    let pods = registry.storage.resource("", "v1", "pods");
+    let pod = registry
+        .storage
+        .get_consistent(&pods, &request.namespace, &name)
+        .await?
+        .map(|entry| entry.parse());
 
     let check_audience = |audience: &Value| match &pod {
-        Some(pod) if !is_audience_allowed(api, request, pod, audience.text()) => Err(format!(
+        Some(pod) if !is_audience_allowed(registry, request, pod, audience.text()) => Err(format!(
             "audience {audience} not found in pod spec volume, {} is not authorized to request tokens for this audience",
             request.user.name
         )),
@@ -168,9 +166,20 @@ async fn restrict_node_request(
 
 /// NodeRestriction: returns whether one of the pod's volumes needs this audience, or the node is
 /// authorized to request it (KEP-4412).
-fn is_audience_allowed(api: &Api, request: &Request, pod: &Value, audience: &str) -> bool {
+fn is_audience_allowed(
+    registry: &Registry,
+    request: &Request,
+    pod: &Value,
+    audience: &str,
+) -> bool {
     let get = |plural, key: &str| {
-        api.cache.resource(plural).get(key).map(|entry| entry.parse()).unwrap_or_default()
+        registry
+            .storage
+            .cache
+            .resource(plural)
+            .get(key)
+            .map(|entry| entry.parse())
+            .unwrap_or_default()
     };
 
     let needs_audience = |volume: &Value| {
@@ -201,21 +210,21 @@ fn is_audience_allowed(api: &Api, request: &Request, pod: &Value, audience: &str
     let attributes =
         Attributes { verb, resource: audience, subresource: "", ..request.attributes() };
     pod["spec"]["volumes"].items().iter().any(needs_audience)
-        || api.authorizer.allows(&request.user, &attributes)
+        || registry.authorizer.allows(&request.user, &attributes)
 }
 
 /// Returns the requested audiences, or the API server's own if none were requested.
-fn effective_audiences(api: &Api, token_request: &Value) -> Vec<String> {
+fn effective_audiences(registry: &Registry, token_request: &Value) -> Vec<String> {
     let requested = token_request.at(&["spec", "audiences"]).map(Value::items).unwrap_or_default();
     let requested: Vec<String> =
         requested.iter().filter_map(Value::as_str).map(str::to_owned).collect();
-    if requested.is_empty() { api.authenticator.audiences.clone() } else { requested }
+    if requested.is_empty() { registry.authenticator.audiences.clone() } else { requested }
 }
 
 /// Returns the resource that describes the TokenRequest kind.
-fn token_request_resource(api: &Api) -> std::sync::Arc<api::catalog::Resource> {
+fn token_request_resource(registry: &Registry) -> std::sync::Arc<api::catalog::Resource> {
     crate::registry::subresource::resource_for_kind(
-        api,
+        registry,
         "authentication.k8s.io",
         "v1",
         "TokenRequest",
@@ -253,7 +262,7 @@ fn validate_expiration(token_request: &Value) -> Result<(), ApiError> {
 
 /// Resolves `spec.boundObjectRef`, if set, and records the object in the token's claims.
 async fn resolve_bound_object(
-    api: &Api,
+    registry: &Registry,
     request: &Request,
     token_request: &Value,
     bound: &mut BoundObjects,
@@ -277,8 +286,8 @@ async fn resolve_bound_object(
         }
     };
 
-    let resource = api.resource("", "v1", plural);
-    let found = api.get_consistent(&resource, &request.namespace, name).await?;
+    let resource = registry.storage.resource("", "v1", plural);
+    let found = registry.storage.get_consistent(&resource, &request.namespace, name).await?;
     let object = found
         .ok_or_else(|| ApiError::NotFound {
             resource: resource.resource_name(),
@@ -309,7 +318,7 @@ async fn resolve_bound_object(
                 )));
             }
 
-            bound.node = node_reference(api, &object).await?;
+            bound.node = node_reference(registry, &object).await?;
             bound.pod = Some(reference);
         }
         "secrets" => bound.secret = Some(reference),
@@ -319,12 +328,18 @@ async fn resolve_bound_object(
     Ok(())
 }
 
-async fn node_reference(api: &Api, pod: &Value) -> Result<Option<BoundObjectRef>, ApiError> {
+async fn node_reference(
+    registry: &Registry,
+    pod: &Value,
+) -> Result<Option<BoundObjectRef>, ApiError> {
     let Some(name) = pod.str_at(&["spec", "nodeName"]).filter(|n| !n.is_empty()) else {
         return Ok(None);
     };
 
-    let node = api.get_consistent(&api.resource("", "v1", "nodes"), "", name).await?;
+    let node = registry
+        .storage
+        .get_consistent(&registry.storage.resource("", "v1", "nodes"), "", name)
+        .await?;
     let uid = node.map(|n| apimachinery::meta::uid(&n.parse()).to_owned()).unwrap_or_default();
     Ok(Some(BoundObjectRef { name: name.to_owned(), uid }))
 }

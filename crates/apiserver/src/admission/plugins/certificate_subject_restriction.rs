@@ -1,0 +1,33 @@
+//! The CertificateSubjectRestriction admission plugin: rejects a request for a client certificate
+//! in the `system:masters` group.
+//!
+//! Upstream: `plugin/pkg/admission/certificates/subjectrestriction`.
+
+use apimachinery::error::ApiError;
+use tonic::async_trait;
+
+use super::ValidatingPlugin;
+use super::certificate_signer::{new_certificate_request, signer_name};
+use crate::admission::AdmissionAttributes;
+
+/// The signer of client certificates that the API server accepts.
+const CLIENT_SIGNER: &str = "kubernetes.io/kube-apiserver-client";
+
+#[derive(Debug)]
+pub(super) struct CertificateSubjectRestriction;
+
+#[async_trait]
+impl ValidatingPlugin for CertificateSubjectRestriction {
+    async fn validate(&self, attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
+        let Some(csr) = new_certificate_request(attrs) else { return Ok(()) };
+
+        let is_masters = csr.groups.iter().any(|group| group == auth::identity::MASTERS);
+        if is_masters && signer_name(attrs.object) == CLIENT_SIGNER {
+            return Err(attrs.forbidden(format!(
+                "use of {CLIENT_SIGNER} signer with system:masters group is not allowed"
+            )));
+        }
+
+        Ok(())
+    }
+}

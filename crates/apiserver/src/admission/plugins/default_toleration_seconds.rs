@@ -1,0 +1,50 @@
+//! The DefaultTolerationSeconds admission plugin: lets a pod tolerate a not-ready or unreachable
+//! node for five minutes, unless it has its own toleration.
+//!
+//! Upstream: `plugin/pkg/admission/defaulttolerationseconds`.
+
+use apimachinery::error::ApiError;
+use apimachinery::value::{Map, Value};
+use tonic::async_trait;
+
+use super::{MutatingPlugin, append_at};
+use crate::admission::AdmissionAttributes;
+
+const NOT_READY: &str = "node.kubernetes.io/not-ready";
+const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
+const DEFAULT_TOLERATION_SECONDS: i64 = 300;
+
+#[derive(Debug)]
+pub(super) struct DefaultTolerationSeconds;
+
+#[async_trait]
+impl MutatingPlugin for DefaultTolerationSeconds {
+    async fn admit(&self, attrs: &mut AdmissionAttributes<'_>) -> Result<(), ApiError> {
+        if !attrs.is_resource("", "pods") || attrs.is_delete() || attrs.is_spec_unchanged() {
+            return Ok(());
+        }
+
+        for key in [NOT_READY, UNREACHABLE] {
+            let present = attrs.object.at(&["spec", "tolerations"]).map(Value::items);
+            let covered = present.unwrap_or_default().iter().any(|t| {
+                let toleration_key = t.str_at(&["key"]).unwrap_or("");
+                let effect = t.str_at(&["effect"]).unwrap_or("");
+                (toleration_key.is_empty() || toleration_key == key)
+                    && (effect.is_empty() || effect == "NoExecute")
+            });
+
+            if covered {
+                continue;
+            }
+
+            let mut toleration = Value::Object(Map::default());
+            toleration.set("key", key);
+            toleration.set("operator", "Exists");
+            toleration.set("effect", "NoExecute");
+            toleration.set("tolerationSeconds", DEFAULT_TOLERATION_SECONDS);
+            append_at(attrs.object, &["spec", "tolerations"], toleration);
+        }
+
+        Ok(())
+    }
+}

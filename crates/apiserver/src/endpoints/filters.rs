@@ -1,0 +1,178 @@
+//! The filter chain that every request passes through: REST and gRPC, from the network and from
+//! in-process channels.
+//!
+//! [`FilterChain::wrap`] lists the filters in order. Audit logging is not implemented and belongs
+//! after authentication. API Priority and Fairness is not implemented and belongs after
+//! impersonation.
+//!
+//! Filters pass their results on as request extensions: an `Arc<RequestInfo>`, an `Arc<User>` and a
+//! [`BufferedBody`].
+//!
+//! Upstream: `DefaultBuildHandlerChain` in `k8s.io/apiserver/pkg/server`.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use apimachinery::error::ApiError;
+use daemon::Clock;
+use futures::future::BoxFuture;
+use http::{HeaderMap, HeaderValue, header};
+use tonic::body::Body as HttpBody;
+use tower::util::BoxCloneSyncService;
+use tower::{Layer, Service, ServiceBuilder, ServiceExt as _};
+
+use super::aggregator::Aggregator;
+use super::grpc::to_grpc_status;
+use super::request_info::is_grpc;
+use super::rest::HttpResponse;
+use super::rest::response::error_response;
+use crate::authentication::Authenticator;
+use crate::authorization::Authorizer;
+use crate::metrics::Metrics;
+use crate::storage::Storage;
+
+mod authentication;
+mod authorization;
+mod body_limit;
+mod deadline;
+mod impersonation;
+mod metrics;
+mod panic_recovery;
+mod request_id;
+mod request_info;
+
+pub(crate) use authentication::request_user;
+pub(crate) use body_limit::{BODY_TIMEOUT, BufferedBody, body_timeout_error, drain};
+
+pub(crate) type HttpRequest = http::Request<HttpBody>;
+
+/// A type-erased HTTP service. Errors are responses.
+pub(crate) type Handler = BoxCloneSyncService<HttpRequest, HttpResponse, Infallible>;
+
+/// What the filters need.
+pub(crate) struct FilterChain {
+    pub(crate) authenticator: Arc<Authenticator>,
+    pub(crate) authorizer: Arc<Authorizer>,
+    pub(crate) storage: Arc<Storage>,
+    pub(crate) aggregator: Arc<Aggregator>,
+    pub(crate) metrics: Metrics,
+    pub(crate) clock: Clock,
+}
+
+impl FilterChain {
+    /// Wraps `handler` in the filters, outermost first.
+    pub(crate) fn wrap(self, handler: Handler) -> Handler {
+        let Self { authenticator, authorizer, storage, aggregator, metrics, clock } = self;
+
+        ServiceBuilder::new()
+            .layer(panic_recovery::PanicRecovery.into_layer())
+            .layer(request_id::RequestId.into_layer())
+            .layer(request_info::ParseRequestInfo.into_layer())
+            .layer(metrics::RequestMetrics { metrics, storage, clock }.into_layer())
+            .layer(deadline::Deadline.into_layer())
+            .layer(authentication::Authentication { authenticator }.into_layer())
+            .layer(impersonation::Impersonation { authorizer: authorizer.clone() }.into_layer())
+            .layer(authorization::Authorization { authorizer }.into_layer())
+            .layer(body_limit::BodyLimit::new(aggregator).into_layer())
+            .service(handler)
+    }
+}
+
+/// One step of the chain, written as an async function instead of a `tower::Service`.
+trait Filter: Sized + Send + Sync + 'static {
+    /// Responds to the request, usually by passing it to `next`.
+    fn handle(
+        &self,
+        request: HttpRequest,
+        next: &Next,
+    ) -> impl Future<Output = HttpResponse> + Send;
+
+    fn into_layer(self) -> FilterLayer<Self> {
+        FilterLayer(Arc::new(self))
+    }
+}
+
+/// The rest of the chain.
+struct Next(Handler);
+
+impl Next {
+    async fn run(&self, request: HttpRequest) -> HttpResponse {
+        let Ok(response) = self.0.clone().oneshot(request).await;
+        response
+    }
+}
+
+/// Adapts a [`Filter`] to `tower::Layer`.
+struct FilterLayer<F>(Arc<F>);
+
+impl<F: Filter> Layer<Handler> for FilterLayer<F> {
+    type Service = Handler;
+
+    fn layer(&self, inner: Handler) -> Handler {
+        Handler::new(FilterService { filter: self.0.clone(), next: Arc::new(Next(inner)) })
+    }
+}
+
+struct FilterService<F> {
+    filter: Arc<F>,
+    next: Arc<Next>,
+}
+
+impl<F> Clone for FilterService<F> {
+    fn clone(&self) -> Self {
+        Self { filter: self.filter.clone(), next: self.next.clone() }
+    }
+}
+
+impl<F: Filter> Service<HttpRequest> for FilterService<F> {
+    type Response = HttpResponse;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<HttpResponse, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: HttpRequest) -> Self::Future {
+        let Self { filter, next } = self.clone();
+        Box::pin(async move { Ok(filter.handle(request, &next).await) })
+    }
+}
+
+/// How a client expects errors to be encoded.
+enum ErrorEncoding {
+    Rest { accept: Option<HeaderValue> },
+    Grpc,
+}
+
+impl ErrorEncoding {
+    fn for_request(headers: &HeaderMap) -> Self {
+        if is_grpc(headers) {
+            return Self::Grpc;
+        }
+        Self::Rest { accept: headers.get(header::ACCEPT).cloned() }
+    }
+
+    fn encode(&self, error: &ApiError) -> HttpResponse {
+        match self {
+            Self::Rest { accept } => {
+                error_response(error, accept.as_ref().and_then(|accept| accept.to_str().ok()))
+            }
+            Self::Grpc => to_grpc_status(error).into_http(),
+        }
+    }
+}
+
+/// Responds with `error` instead of passing the request on.
+async fn reject(request: HttpRequest, error: ApiError) -> HttpResponse {
+    let (parts, body) = request.into_parts();
+    let encoding = ErrorEncoding::for_request(&parts.headers);
+
+    // A gRPC client may keep its stream open, and HTTP/2 resets only that stream.
+    if matches!(encoding, ErrorEncoding::Rest { .. }) {
+        drain(&parts.headers, body).await;
+    }
+
+    encoding.encode(&error)
+}

@@ -1,0 +1,44 @@
+//! Identifies the user, and rejects invalid credentials with 401.
+//!
+//! Upstream: `WithAuthentication`.
+
+use std::sync::Arc;
+
+use apimachinery::error::ApiError;
+use auth::User;
+use http::Extensions;
+
+use super::{Filter, HttpRequest, HttpResponse, Next, reject};
+use crate::authentication::Authenticator;
+use crate::endpoints::streaming::upgrade::extract_websocket_token;
+
+pub(super) struct Authentication {
+    pub(super) authenticator: Arc<Authenticator>,
+}
+
+impl Filter for Authentication {
+    async fn handle(&self, request: HttpRequest, next: &Next) -> HttpResponse {
+        let (mut parts, body) = request.into_parts();
+        extract_websocket_token(&mut parts);
+
+        let result = self.authenticator.authenticate(&parts);
+        let mut request = HttpRequest::from_parts(parts, body);
+        let user = match result {
+            Ok(user) => user,
+            Err(error) => return reject(request, error).await,
+        };
+
+        tracing::Span::current().record("user", user.name.as_str());
+        request.extensions_mut().insert(user);
+        next.run(request).await
+    }
+}
+
+/// Returns the user that a request runs as.
+///
+/// # Errors
+///
+/// Returns 401 if the request has not passed the authentication filter.
+pub(crate) fn request_user(extensions: &Extensions) -> Result<Arc<User>, ApiError> {
+    extensions.get::<Arc<User>>().cloned().ok_or(ApiError::Unauthorized)
+}

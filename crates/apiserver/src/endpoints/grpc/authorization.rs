@@ -1,0 +1,220 @@
+//! Authorizes gRPC calls, after the filter chain has bounded their size and tonic has decoded them.
+//!
+//! Each call, and each item of a batch, needs the same permission as its REST equivalent. The
+//! services have no other access to the authorizer, and get their `Request`s only from here.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::catalog::Resource;
+use apimachinery::error::{ApiError, ResourceName};
+use auth::User;
+use daemon::Clock;
+use wire::apiserver as pb;
+
+use crate::authorization::Authorizer;
+use crate::authorization::rbac::Attributes;
+use crate::endpoints::request_info::{StreamingSubresource, Verb};
+use crate::metrics::Metrics;
+use crate::registry::Outcome;
+use crate::request::{Action, Request};
+use crate::storage::Storage;
+
+/// An operation of the `Objects` service that has not been authorized yet.
+pub(super) struct ObjectCall {
+    pub(super) user: Arc<User>,
+    pub(super) key: Option<pb::Key>,
+    /// Empty for the object itself.
+    pub(super) subresource: String,
+    pub(super) action: Action,
+}
+
+/// Authorizes the decoded messages of all gRPC services.
+#[derive(Debug)]
+pub(crate) struct CallAuthorizer {
+    authorizer: Arc<Authorizer>,
+    storage: Arc<Storage>,
+    metrics: Metrics,
+    clock: Clock,
+}
+
+impl CallAuthorizer {
+    pub(crate) fn new(
+        authorizer: Arc<Authorizer>,
+        storage: Arc<Storage>,
+        metrics: Metrics,
+        clock: Clock,
+    ) -> Self {
+        Self { authorizer, storage, metrics, clock }
+    }
+
+    /// Authorizes an operation on objects, and returns the request to run. Pass its result to
+    /// [`Self::observe`].
+    ///
+    /// # Errors
+    ///
+    /// Returns 400 without a key, 403 if the user lacks permission, and only then 404 if the
+    /// resource does not exist.
+    pub(super) fn authorize_objects(&self, call: ObjectCall) -> Result<Request, ApiError> {
+        let ObjectCall { user, key, subresource, action } = call;
+        let key = key.ok_or_else(|| ApiError::bad_request("key is required"))?;
+        let name = key.resource.unwrap_or_default();
+
+        let check_as_given = |action: &Action| {
+            let attributes = Attributes {
+                verb: action.verb(),
+                group: &name.group,
+                resource: &name.resource,
+                subresource: &subresource,
+                namespace: &key.namespace,
+                name: &key.name,
+                fields: action.field_selector(),
+                path: "",
+            };
+            self.authorizer.check_with_selector(&user, attributes)
+        };
+
+        let Some(resource) = self.storage.find_resource(&name.group, &name.version, &name.resource)
+        else {
+            // Authorize first, so that a 404 does not reveal which resources exist.
+            check_as_given(&action)?;
+            return Err(ApiError::NotFound {
+                resource: ResourceName::new(name.group, "resources"),
+                name: name.resource,
+            });
+        };
+
+        let request =
+            Request::new_get(user.clone(), resource, &subresource, &key.namespace, &key.name);
+        let request = Request { action, ..request };
+        let Err(denied) = self.authorizer.check_with_selector(&user, request.attributes()) else {
+            return Ok(request);
+        };
+        self.metrics.observe_request(&request.resource, &request.attributes(), 403, Duration::ZERO);
+
+        // A cluster-scoped resource drops the namespace. Saying so would reveal that it exists.
+        if !key.namespace.is_empty() {
+            check_as_given(&request.action)?;
+        }
+        Err(denied)
+    }
+
+    /// Awaits the `work` of an authorized request, and records it in the request metrics.
+    pub(super) async fn observe(
+        &self,
+        request: &Request,
+        work: impl Future<Output = Result<Outcome, ApiError>>,
+    ) -> Result<Outcome, ApiError> {
+        let started = self.clock.monotonic();
+        let result = work.await;
+        let latency = self.clock.monotonic().saturating_sub(started);
+
+        let code = match &result {
+            Ok(Outcome::Object { created: true, .. }) => 201,
+            Ok(_) => 200,
+            Err(error) => error.status().0,
+        };
+        self.metrics.observe_request(&request.resource, &request.attributes(), code, latency);
+
+        result
+    }
+
+    /// Returns whether `user` may watch all objects of a resource.
+    pub(super) fn may_watch(&self, user: &User, resource: &Resource) -> bool {
+        let attributes = Attributes {
+            verb: "watch",
+            group: &resource.group,
+            resource: &resource.plural,
+            ..Attributes::default()
+        };
+        self.authorizer.allows(user, &attributes)
+    }
+
+    /// Authorizes logs, exec, attach or port forwarding, and returns the request for the pod.
+    pub(super) fn authorize_pod_stream(
+        &self,
+        user: Arc<User>,
+        subresource: StreamingSubresource,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Request, ApiError> {
+        let verb = if subresource.is_interactive() { Verb::Create } else { Verb::Get };
+        self.authorize_pod(user, verb, subresource.as_str(), namespace, name)
+    }
+
+    /// Authorizes asking for a pod's scheduling explanation, and returns the request for the pod.
+    pub(super) fn authorize_explain(
+        &self,
+        user: Arc<User>,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Request, ApiError> {
+        self.authorize_pod(user, Verb::Get, "why", namespace, name)
+    }
+
+    /// Authorizes answering scheduling explanations, which only a user that may bind pods can do.
+    pub(super) fn authorize_scheduler(&self, user: &Arc<User>) -> Result<(), ApiError> {
+        self.authorize_pod(user.clone(), Verb::Create, "binding", "", "").map(drop)
+    }
+
+    /// Authorizes reading a page of the kubelet API, such as `stats/summary` or `pods`. Each needs
+    /// the `nodes` subresource that the kubelet requires for it (KEP-2862).
+    pub(super) fn authorize_node_page(
+        &self,
+        user: &User,
+        node: &str,
+        page: &str,
+    ) -> Result<(), ApiError> {
+        let check = |subresource| self.authorize_node(user, Verb::Get, subresource, node);
+
+        match page.split('/').next().unwrap_or_default() {
+            subresource @ ("stats" | "metrics") => check(subresource),
+            subresource @ ("healthz" | "configz") => check(subresource).or_else(|_| check("proxy")),
+            "pods" | "runningpods" => check("pods").or_else(|_| check("proxy")),
+            _ => check("proxy"),
+        }
+    }
+
+    /// Authorizes an operation on a node's images, which needs `nodes/proxy`.
+    pub(super) fn authorize_images(
+        &self,
+        user: &User,
+        verb: Verb,
+        node: &str,
+    ) -> Result<(), ApiError> {
+        self.authorize_node(user, verb, "proxy", node)
+    }
+
+    fn authorize_pod(
+        &self,
+        user: Arc<User>,
+        verb: Verb,
+        subresource: &str,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Request, ApiError> {
+        let pods = self.storage.resource("", "v1", "pods");
+        let request = Request::new_get(user, pods, subresource, namespace, name);
+
+        let attributes = Attributes { verb: verb.as_str(), ..request.attributes() };
+        self.authorizer.check(&request.user, &attributes)?;
+        Ok(request)
+    }
+
+    fn authorize_node(
+        &self,
+        user: &User,
+        verb: Verb,
+        subresource: &str,
+        name: &str,
+    ) -> Result<(), ApiError> {
+        let attributes = Attributes {
+            verb: verb.as_str(),
+            resource: "nodes",
+            subresource,
+            name,
+            ..Attributes::default()
+        };
+        self.authorizer.check(user, &attributes)
+    }
+}

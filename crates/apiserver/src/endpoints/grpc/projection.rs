@@ -1,0 +1,155 @@
+//! Converts stored JSON to gRPC messages, keeping only the fields that the client asked for.
+
+use std::sync::Arc;
+
+use api::catalog::Resource;
+use apimachinery::codec::raw_json::{FieldFilter, members};
+use apimachinery::error::ApiError;
+use apimachinery::value::Value;
+use bytes::Bytes;
+use wire::apiserver as pb;
+
+use crate::storage::cacher::entry::metadata_brace;
+
+/// Maximum number of fields in a projection, and maximum depth of each field path.
+const MAX_PROJECTION_FIELDS: usize = 100;
+
+const MAX_FIELD_DEPTH: usize = 32;
+
+/// Selects the fields of an object that are sent to the client.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Projection {
+    pub(crate) keep: FieldFilter,
+    /// If table cells are requested, the resource that defines the columns and the clock for ages.
+    pub(crate) cells: Option<(Arc<Resource>, daemon::Clock)>,
+}
+
+impl Projection {
+    pub(crate) fn all_fields() -> Self {
+        let mut projection = Self::default();
+        projection.keep.set(&[""; 0], true);
+        projection
+    }
+
+    /// Keeps only the given dotted paths and the identifying metadata. An empty list keeps
+    /// everything.
+    pub(crate) fn from_fields(fields: &[String], managed_fields: bool) -> Self {
+        let mut projection = Self::all_fields();
+        if !fields.is_empty() {
+            projection.keep = FieldFilter::default();
+            let always = ["name", "namespace", "uid", "resourceVersion"].map(|f| ["metadata", f]);
+            always.iter().for_each(|path| projection.keep.set(path, true));
+
+            for field in ["apiVersion", "kind"].into_iter().chain(fields.iter().map(String::as_str))
+            {
+                projection.keep.set(&field.split('.').collect::<Vec<_>>(), true);
+            }
+        }
+
+        if !managed_fields {
+            projection.keep.set(&["metadata", "managedFields"], false);
+        }
+
+        projection
+    }
+
+    pub(crate) fn apply(&self, json: Bytes, warnings: Vec<String>) -> Result<pb::Object, ApiError> {
+        let mut cells = Vec::new();
+        if let Some((resource, clock)) = &self.cells {
+            let value = apimachinery::codec::json::parse(&json)?;
+            cells = api::printers::table_cells(resource, &value, clock.now())
+                .iter()
+                .map(cell_text)
+                .collect();
+        }
+
+        let json =
+            if self.keep.keeps_everything() { json } else { self.keep.project(&json).into() };
+        let mut object = pb::Object { warnings, cells, ..pb::Object::default() };
+
+        for (name, value) in metadata_members(&json) {
+            let field = match name {
+                b"namespace" => &mut object.namespace,
+                b"name" => &mut object.name,
+                b"uid" => &mut object.uid,
+                b"resourceVersion" => {
+                    object.revision = decode_string(value).parse().unwrap_or(0);
+                    continue;
+                }
+                _ => continue,
+            };
+            *field = decode_string(value);
+        }
+
+        Ok(pb::Object { json, ..object })
+    }
+}
+
+/// Iterates over the members of an object's metadata without parsing the object.
+fn metadata_members(json: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
+    let metadata = metadata_brace(json).map_or(&[][..], |at| &json[at..]);
+    members(metadata).map(|(name, at)| (name, &metadata[at]))
+}
+
+/// Builds the batch item reply that identifies a written object.
+pub(crate) fn item_reply(json: &[u8]) -> pb::ItemReply {
+    let mut reply = pb::ItemReply::default();
+    for (name, value) in metadata_members(json) {
+        match name {
+            b"name" => reply.name = decode_string(value),
+            b"uid" => reply.uid = decode_string(value),
+            b"resourceVersion" => reply.revision = decode_string(value).parse().unwrap_or(0),
+            _ => {}
+        }
+    }
+
+    reply
+}
+
+fn decode_string(json: &[u8]) -> String {
+    match json {
+        [b'"', plain @ .., b'"'] if !plain.contains(&b'\\') => {
+            String::from_utf8_lossy(plain).into()
+        }
+        _ => apimachinery::codec::json::parse(json)
+            .map(|value| value.text().to_owned())
+            .unwrap_or_default(),
+    }
+}
+
+fn cell_text(cell: &Value) -> String {
+    match cell {
+        Value::Null => String::new(),
+        cell => cell.as_str().map_or_else(|| cell.to_string(), str::to_owned),
+    }
+}
+
+/// Rejects a projection that is too expensive, since every field is looked up in every object.
+pub(crate) fn check_fields(fields: &[String]) -> Result<(), ApiError> {
+    let deep = |field: &String| field.split('.').nth(MAX_FIELD_DEPTH).is_some();
+    if fields.len() <= MAX_PROJECTION_FIELDS && !fields.iter().any(deep) {
+        return Ok(());
+    }
+
+    Err(ApiError::bad_request(format!(
+        "a projection has at most {MAX_PROJECTION_FIELDS} fields, each at most {MAX_FIELD_DEPTH} names deep"
+    )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn projection_size_is_limited() {
+        let deep = |names: usize| vec!["a"; names].join(".");
+        let is_rejected = |fields: Vec<String>| check_fields(&fields).is_err();
+        assert!(!is_rejected(vec!["spec".to_owned(); MAX_PROJECTION_FIELDS]));
+        assert!(is_rejected(vec!["spec".to_owned(); MAX_PROJECTION_FIELDS + 1]));
+
+        assert!(
+            !is_rejected(vec![deep(MAX_FIELD_DEPTH)])
+                && is_rejected(vec![deep(MAX_FIELD_DEPTH + 1)])
+        );
+    }
+}
