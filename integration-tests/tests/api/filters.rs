@@ -145,8 +145,8 @@ async fn oversized_batch_is_rejected_before_it_is_decoded() {
     const CREATE_MANY: &str = "/ironclad.api.v1.Objects/CreateMany";
     let servers = ApiServers::start(1).await.unwrap();
 
-    // Empty items, and then a malformed one that a full decode would report.
-    let batch = [&[0x0a, 0].repeat(20_000)[..], &[0x0a, 1, 0xff]].concat();
+    // Empty items, and then one whose key has the wrong type, which a full decode would report.
+    let batch = [&[0x0a, 0].repeat(20_000)[..], &[0x0a, 2, 0x08, 0]].concat();
 
     let status = call_raw(connect(&servers, None), CREATE_MANY, &batch).await.unwrap();
     assert_eq!(status.code(), Code::PermissionDenied, "{status}");
