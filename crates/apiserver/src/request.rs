@@ -194,7 +194,8 @@ impl Request {
     pub(crate) fn internal(
         resource: Arc<Resource>,
         subresource: &str,
-        (namespace, name): (&str, &str),
+        namespace: &str,
+        name: &str,
         action: Action,
     ) -> Self {
         let user = Arc::new(User::authenticated(APISERVER_USER, &[auth::identity::MASTERS]));

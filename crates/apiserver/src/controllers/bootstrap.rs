@@ -96,8 +96,9 @@ pub(crate) fn internal_request(registry: &Registry, object: &Value) -> anyhow::R
         .cloned()
         .ok_or_else(|| anyhow::anyhow!("manifest of unknown kind {kind}"))?;
 
-    let namespaced_name = (apimachinery::meta::namespace(object), apimachinery::meta::name(object));
-    Ok(Request::internal(resource, "", namespaced_name, Action::Get { version: String::new() }))
+    let namespace = apimachinery::meta::namespace(object);
+    let name = apimachinery::meta::name(object);
+    Ok(Request::internal(resource, "", namespace, name, Action::Get { version: String::new() }))
 }
 
 /// Returns the options of the API server's own writes.

@@ -217,7 +217,7 @@ pub(crate) async fn delete_object(
     let namespace = apimachinery::meta::namespace(object);
     let name = apimachinery::meta::name(object);
 
-    match registry.run(&Request::internal(resource.clone(), "", (namespace, name), action)).await {
+    match registry.run(&Request::internal(resource.clone(), "", namespace, name, action)).await {
         Ok(_) | Err(ApiError::NotFound { .. }) => Ok(()),
         Err(error) => Err(error),
     }
@@ -262,9 +262,10 @@ pub(crate) async fn update_object(
 
     let body = Body { bytes: object.to_bytes().into(), format: Format::Json };
     let action = Action::Update { body, options };
-    let namespaced_name = (apimachinery::meta::namespace(object), apimachinery::meta::name(object));
+    let namespace = apimachinery::meta::namespace(object);
+    let name = apimachinery::meta::name(object);
     registry
-        .run(&Request::internal(resource.clone(), subresource, namespaced_name, action))
+        .run(&Request::internal(resource.clone(), subresource, namespace, name, action))
         .await
         .map(drop)
 }

@@ -114,7 +114,7 @@ async fn apply_condition(
     let body = Body { bytes: body.to_bytes().into(), format: Format::Json };
     let action = Action::Patch { kind: PatchType::Apply, body, force: true, options };
     let schemas = registry.storage.resource(GROUP, "v1", FLOW_SCHEMAS);
-    registry.run(&Request::internal(schemas, "status", ("", name), action)).await.map(drop)
+    registry.run(&Request::internal(schemas, "status", "", name, action)).await.map(drop)
 }
 
 #[cfg(test)]

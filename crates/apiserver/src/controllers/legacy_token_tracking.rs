@@ -35,7 +35,8 @@ async fn update_last_used(registry: &Registry, namespace: &str, name: &str) {
     let request = Request::internal(
         registry.storage.resource("", "v1", "secrets"),
         "",
-        (namespace, name),
+        namespace,
+        name,
         action,
     );
 

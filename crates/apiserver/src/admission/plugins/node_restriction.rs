@@ -83,17 +83,22 @@ fn admit(attrs: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
         ("", "nodes", "" | "status") => admit_node(attrs, node),
         ("", "persistentvolumeclaims", "status") => admit_claim_status(attrs, node),
         ("coordination.k8s.io", "leases", "") => admit_lease(attrs, node),
-        ("storage.k8s.io", "csinodes", "") if target_name(attrs) != node => {
-            Err("can only access CSINode with the same name as the requesting node".to_owned())
-        }
+        ("storage.k8s.io", "csinodes", "") if target_name(attrs) != node => Err(Denial(
+            "can only access CSINode with the same name as the requesting node".to_owned(),
+        )),
         ("resource.k8s.io", "resourceslices", "") => admit_resource_slice(attrs, node),
         _ => Ok(()),
     };
 
-    decision.map_err(|message| attrs.forbidden(message))
+    decision.map_err(|Denial(message)| attrs.forbidden(message))
 }
 
-type Decision = Result<(), String>;
+/// The message of a 403 response to a node.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct Denial(pub(crate) String);
+
+type Decision = Result<(), Denial>;
 
 /// Returns the name of the object being written.
 fn target_name<'a>(attrs: &'a AdmissionAttributes<'_>) -> &'a str {
@@ -112,13 +117,15 @@ fn admit_pod(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
         if spec_node_name(attrs.object) == node {
             return Ok(());
         }
-        return Err(format!("node {node:?} can only delete pods with spec.nodeName set to itself"));
+        return Err(Denial(format!(
+            "node {node:?} can only delete pods with spec.nodeName set to itself"
+        )));
     }
 
     if attrs.old.is_some() {
-        return Err(format!(
+        return Err(Denial(format!(
             "unexpected operation \"UPDATE\", node {node:?} can only create and delete mirror pods"
-        ));
+        )));
     }
 
     let uid = attrs.storage.cache.resource("minions").get(node).map(|entry| entry.parse());
@@ -130,45 +137,49 @@ fn admit_pod(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
 /// objects.
 fn validate_mirror_pod(pod: &Value, node: &str, uid: Option<&str>) -> Decision {
     if apimachinery::meta::annotation(pod, MIRROR_POD_ANNOTATION).is_none() {
-        return Err(format!(
+        return Err(Denial(format!(
             "pod does not have {MIRROR_POD_ANNOTATION:?} annotation, node {node:?} can only create mirror pods"
-        ));
+        )));
     }
 
     if spec_node_name(pod) != node {
-        return Err(format!("node {node:?} can only create pods with spec.nodeName set to itself"));
+        return Err(Denial(format!(
+            "node {node:?} can only create pods with spec.nodeName set to itself"
+        )));
     }
 
     let prefix = format!("node {node:?} can only create pods with");
     let owner = match apimachinery::meta::owner_references(pod) {
         [owner] => owner,
-        [] => return Err(format!("{prefix} an owner reference set to itself")),
-        _ => return Err(format!("{prefix} a single owner reference set to itself")),
+        [] => return Err(Denial(format!("{prefix} an owner reference set to itself"))),
+        _ => return Err(Denial(format!("{prefix} a single owner reference set to itself"))),
     };
 
     if (owner["apiVersion"].text(), owner["kind"].text(), owner["name"].text())
         != ("v1", "Node", node)
     {
-        return Err(format!("{prefix} an owner reference set to itself"));
+        return Err(Denial(format!("{prefix} an owner reference set to itself")));
     }
 
     if owner["controller"].as_bool() != Some(true) {
-        return Err(format!("{prefix} a controller owner reference set to itself"));
+        return Err(Denial(format!("{prefix} a controller owner reference set to itself")));
     }
     if owner["blockOwnerDeletion"].as_bool() == Some(true) {
-        return Err(format!("node {node:?} must not set blockOwnerDeletion on an owner reference"));
+        return Err(Denial(format!(
+            "node {node:?} must not set blockOwnerDeletion on an owner reference"
+        )));
     }
 
     let owner_uid = owner["uid"].text();
     if uid.is_some_and(|uid| uid != owner_uid) {
         let uid = uid.unwrap_or_default();
-        return Err(format!("node {node} UID mismatch: expected {owner_uid} got {uid}"));
+        return Err(Denial(format!("node {node} UID mismatch: expected {owner_uid} got {uid}")));
     }
 
     let reference_prefix = format!("node {node:?} can not create pods that reference");
     let spec = &pod["spec"];
     if !spec["serviceAccountName"].text().is_empty() {
-        return Err(format!("{reference_prefix} a service account"));
+        return Err(Denial(format!("{reference_prefix} a service account")));
     }
 
     for (keys, resource) in [
@@ -180,7 +191,7 @@ fn validate_mirror_pod(pod: &Value, node: &str, uid: Option<&str>) -> Decision {
         (&["resourceClaims"], "resourceclaims"),
     ] {
         if references_any(spec, keys) {
-            return Err(format!("{reference_prefix} {resource}"));
+            return Err(Denial(format!("{reference_prefix} {resource}")));
         }
     }
 
@@ -214,7 +225,7 @@ pub(crate) fn check_before_update(request: &Request, old: &Value) -> Result<(), 
         return Ok(());
     }
 
-    check_pod_is_on_node(old, node).map_err(|message| ApiError::Forbidden {
+    check_pod_is_on_node(old, node).map_err(|Denial(message)| ApiError::Forbidden {
         resource: resource.resource_name(),
         name: request.name.clone(),
         message,
@@ -227,9 +238,9 @@ fn check_pod_is_on_node(pod: &Value, node: &str) -> Decision {
         return Ok(());
     }
 
-    Err(format!(
+    Err(Denial(format!(
         "node {node:?} can only update pod status for pods with spec.nodeName set to itself"
-    ))
+    )))
 }
 
 fn admit_pod_status(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
@@ -238,7 +249,7 @@ fn admit_pod_status(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
 
     let labels = |pod: &Value| pod["metadata"]["labels"].clone();
     if labels(old) != labels(attrs.object) {
-        return Err(format!("node {node:?} cannot update labels through pod status"));
+        return Err(Denial(format!("node {node:?} cannot update labels through pod status")));
     }
 
     let claims = |pod: &Value| {
@@ -247,7 +258,7 @@ fn admit_pod_status(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
     };
 
     if claims(old) != claims(attrs.object) {
-        return Err(format!("node {node:?} cannot update resource claim statues"));
+        return Err(Denial(format!("node {node:?} cannot update resource claim statues")));
     }
 
     Ok(())
@@ -258,7 +269,7 @@ fn admit_pod_status(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
 fn admit_node(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
     let name = target_name(attrs);
     if name != node {
-        return Err(format!("node {node:?} is not allowed to modify node {name:?}"));
+        return Err(Denial(format!("node {node:?} is not allowed to modify node {name:?}")));
     }
     if attrs.is_delete() {
         return Ok(());
@@ -271,7 +282,7 @@ fn admit_node(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
         *new != old_spec[field] && !(new.is_empty() && old_spec[field].is_empty())
     };
     if changes("podCIDR") || changes("podCIDRs") {
-        return Err(format!("node {node:?} is not allowed to set its own podCIDR"));
+        return Err(Denial(format!("node {node:?} is not allowed to set its own podCIDR")));
     }
 
     let Some(old) = attrs.old else {
@@ -281,20 +292,22 @@ fn admit_node(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
         }
 
         let list = forbidden.join(", ");
-        return Err(format!("node {node:?} is not allowed to set the following labels: {list}"));
+        return Err(Denial(format!(
+            "node {node:?} is not allowed to set the following labels: {list}"
+        )));
     };
     if attrs.object["spec"]["taints"] != old["spec"]["taints"] {
-        return Err(format!("node {node:?} is not allowed to modify taints"));
+        return Err(Denial(format!("node {node:?} is not allowed to modify taints")));
     }
     if attrs.object["metadata"]["ownerReferences"] != old["metadata"]["ownerReferences"] {
-        return Err(format!("node {node:?} is not allowed to modify ownerReferences"));
+        return Err(Denial(format!("node {node:?} is not allowed to modify ownerReferences")));
     }
     let labels = |v: &Value| v["metadata"]["labels"].clone();
     let forbidden = forbidden_labels(&labels(attrs.object), &labels(old));
     if forbidden.is_empty() {
         return Ok(());
     }
-    Err(format!("is not allowed to modify labels: {}", forbidden.join(", ")))
+    Err(Denial(format!("is not allowed to modify labels: {}", forbidden.join(", "))))
 }
 
 /// Returns the changed labels that a node may not set, sorted.
@@ -344,22 +357,22 @@ fn admit_claim_status(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
         return Ok(());
     }
 
-    Err(format!(
+    Err(Denial(format!(
         "node {node:?} is not allowed to update fields other than status.capacity and status.conditions"
-    ))
+    )))
 }
 
 fn admit_lease(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision {
     if attrs.request.namespace != NODE_LEASE_NAMESPACE {
-        return Err(format!(
+        return Err(Denial(format!(
             "can only access leases in the {NODE_LEASE_NAMESPACE:?} system namespace"
-        ));
+        )));
     }
 
     if target_name(attrs) != node {
-        return Err(
-            "can only access node lease with the same name as the requesting node".to_owned()
-        );
+        return Err(Denial(
+            "can only access node lease with the same name as the requesting node".to_owned(),
+        ));
     }
 
     Ok(())
@@ -371,7 +384,9 @@ fn admit_resource_slice(attrs: &AdmissionAttributes<'_>, node: &str) -> Decision
         return Ok(());
     }
     let verb = if attrs.is_delete() { "delete" } else { "create" };
-    Err(format!("can only {verb} ResourceSlice with the same NodeName as the requesting node"))
+    Err(Denial(format!(
+        "can only {verb} ResourceSlice with the same NodeName as the requesting node"
+    )))
 }
 
 /// NodeRestriction: a token that a node requests must be bound to a pod on that node.
@@ -383,28 +398,30 @@ pub(crate) fn admit_token_request(
     token_request: &Value,
     pod: Option<&Value>,
     node: &str,
-) -> Result<(), String> {
+) -> Result<(), Denial> {
     let bound = &token_request["spec"]["boundObjectRef"];
     let is_pod = bound["kind"].text() == "Pod" && bound["apiVersion"].text() == "v1";
     if !is_pod || bound["name"].text().is_empty() {
-        return Err("node requested token not bound to a pod".to_owned());
+        return Err(Denial("node requested token not bound to a pod".to_owned()));
     }
 
     let uid = bound["uid"].text();
     if uid.is_empty() {
-        return Err("node requested token with a pod binding without a uid".to_owned());
+        return Err(Denial("node requested token with a pod binding without a uid".to_owned()));
     }
 
     let Some(pod) = pod else { return Ok(()) };
     if apimachinery::meta::uid(pod) != uid {
-        return Err(format!(
+        return Err(Denial(format!(
             "the UID in the bound object reference ({uid}) does not match the UID in record. The object might have \
              been deleted and then recreated"
-        ));
+        )));
     }
 
     if spec_node_name(pod) != node {
-        return Err("node requested token bound to a pod scheduled on a different node".to_owned());
+        return Err(Denial(
+            "node requested token bound to a pod scheduled on a different node".to_owned(),
+        ));
     }
 
     Ok(())
@@ -448,7 +465,10 @@ mod tests {
 
         let secret = r#","volumes":[{"name":"v","secret":{"secretName":"s"}}]"#;
         assert!(
-            validate_mirror_pod(&pod(secret), "n", Some("u")).unwrap_err().ends_with("secrets")
+            validate_mirror_pod(&pod(secret), "n", Some("u"))
+                .unwrap_err()
+                .to_string()
+                .ends_with("secrets")
         );
         assert!(validate_mirror_pod(&parse("{}"), "n", None).is_err());
     }

@@ -5,7 +5,7 @@ use apimachinery::error::{ApiError, FieldErrors};
 use apimachinery::value::Value;
 use auth::token::{BoundObjectRef, BoundObjects, Claims};
 
-use crate::admission::plugins::node_restriction;
+use crate::admission::plugins::node_restriction::{self, Denial};
 use crate::authorization::rbac::Attributes;
 use crate::registry::{Outcome, Registry, decode};
 use crate::request::{Action, Object, Request};
@@ -144,10 +144,12 @@ async fn restrict_node_request(
         .map(|entry| entry.parse());
 
     let check_audience = |audience: &Value| match &pod {
-        Some(pod) if !is_audience_allowed(registry, request, pod, audience.text()) => Err(format!(
-            "audience {audience} not found in pod spec volume, {} is not authorized to request tokens for this audience",
-            request.user.name
-        )),
+        Some(pod) if !is_audience_allowed(registry, request, pod, audience.text()) => {
+            Err(Denial(format!(
+                "audience {audience} not found in pod spec volume, {} is not authorized to request tokens for this audience",
+                request.user.name
+            )))
+        }
         _ => Ok(()),
     };
 
@@ -156,7 +158,7 @@ async fn restrict_node_request(
         .and_then(|()| {
             token_request["spec"]["audiences"].items().iter().try_for_each(check_audience)
         })
-        .map_err(|message| ApiError::Forbidden {
+        .map_err(|Denial(message)| ApiError::Forbidden {
             resource: request.resource.resource_name(),
             name: request.name.clone(),
             message,
