@@ -3,7 +3,7 @@
 //!
 //! Needs root for its network namespace and cleans up after itself. Pod starts alternate with the
 //! same sandbox and container created directly through CRI; the difference is Ironclad's overhead.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods)] // a benchmark as a whole
+#![allow(clippy::unwrap_used, clippy::disallowed_methods)] // Benchmark code.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

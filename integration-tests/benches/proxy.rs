@@ -3,7 +3,7 @@
 //!
 //! The store, API server and proxy run as separate processes in a network namespace. Pods are local
 //! addresses; the nftables rules are real.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods)] // a benchmark
+#![allow(clippy::unwrap_used, clippy::disallowed_methods)] // Benchmark code.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -168,8 +168,8 @@ impl Bench {
                 self.client.create_request(&kind, "default", object(*index).to_string().into())
             };
 
-            for made in self.client.create_many(some.iter().map(item).collect()).await.unwrap() {
-                made.unwrap();
+            for created in self.client.create_many(some.iter().map(item).collect()).await.unwrap() {
+                created.unwrap();
             }
         }
     }
@@ -353,9 +353,9 @@ fn measure_network_policies(bench: &mut Bench) {
         );
     };
 
-    let until = |answers: bool| {
+    let until = |responses: bool| {
         let started_at = Instant::now();
-        while within(&from, || probe((address, 8080).into())).is_some() != answers {
+        while within(&from, || probe((address, 8080).into())).is_some() != responses {
             assert!(
                 started_at.elapsed() < WAIT_TIMEOUT,
                 "no policy in force:\n{}",

@@ -3,7 +3,7 @@
 //! The control plane daemons run as separate processes over TLS, with the store on a real disk.
 //! Nodes are simulated (`ironclad simulate nodes`) or plain objects. Needs root for its network
 //! namespace. The Kubernetes 1.36 results are quoted, not measured here.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods)] // a benchmark as a whole
+#![allow(clippy::unwrap_used, clippy::disallowed_methods)] // Benchmark code.
 
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;

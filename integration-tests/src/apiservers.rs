@@ -1,6 +1,6 @@
 //! Runs several API server processes over one store, and provides a low-level REST client that can
 //! misbehave.
-#![allow(clippy::disallowed_methods)] // of tests only
+#![allow(clippy::disallowed_methods)] // Test code.
 
 use std::fs::File;
 use std::path::Path;

@@ -1,5 +1,5 @@
 //! Starts a single-member etcd or store for differential tests. Both are killed when dropped.
-#![allow(clippy::disallowed_methods)] // of tests only
+#![allow(clippy::disallowed_methods)] // Test code.
 
 use std::fs::File;
 use std::path::Path;

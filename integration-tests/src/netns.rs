@@ -1,7 +1,7 @@
 //! Simulates another host with a network namespace and a veth pair.
 //!
 //! The namespace is anonymous and disappears with its last process.
-#![allow(clippy::disallowed_methods)] // of tests only
+#![allow(clippy::disallowed_methods)] // Test code.
 
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};

@@ -1,5 +1,5 @@
 //! Runs store members as separate processes that peer over mutual TLS.
-#![allow(clippy::disallowed_methods)] // of tests only
+#![allow(clippy::disallowed_methods)] // Test code.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};

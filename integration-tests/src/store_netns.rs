@@ -3,7 +3,7 @@
 //!
 //! No cleanup is needed: the namespaces are anonymous, mounts live in the test's mount namespace,
 //! and children die with their parent.
-#![allow(clippy::disallowed_methods)] // of tests only
+#![allow(clippy::disallowed_methods)] // Test code.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -95,8 +95,8 @@ impl NetnsStoreCluster {
 
     fn add(&mut self, index: usize) -> anyhow::Result<()> {
         let port = format!("port{index}");
-        let machine = NetnsHost::new(&port, &format!("{}/24", address(index)))?;
-        self.nodes.push(Node { host: machine, store: None });
+        let host = NetnsHost::new(&port, &format!("{}/24", address(index)))?;
+        self.nodes.push(Node { host: host, store: None });
         host::output("ip", &["link", "set", &port, "master", "switch"])?;
 
         let disk = self.disk(index).display().to_string();

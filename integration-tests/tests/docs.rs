@@ -1,6 +1,6 @@
 //! Checks that the generated reference pages match the code and that the packaged configuration
 //! files are valid. `just bless` regenerates the pages.
-#![allow(clippy::unwrap_used)] // a test as a whole
+#![allow(clippy::unwrap_used)] // Test code.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

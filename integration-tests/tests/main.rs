@@ -1,7 +1,7 @@
 //! Integration tests that start real daemons. Build the workspace binaries first.
 //!
 //! Some tests run this executable again inside a VM.
-#![allow(clippy::disallowed_methods)] // tests as a whole
+#![allow(clippy::disallowed_methods)] // Test code.
 
 mod api_server;
 mod chaos;

@@ -1,5 +1,5 @@
 //! Structural checks of the source tree: allowed crate dependencies, module headers and names.
-#![allow(clippy::unwrap_used)] // a test as a whole
+#![allow(clippy::unwrap_used)] // Test code.
 
 use std::collections::{BTreeMap, BTreeSet};
 

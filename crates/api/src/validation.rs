@@ -271,8 +271,8 @@ pub(crate) fn validate_domain_prefixed_path(
             }
         }
         _ => {
-            let why = "must be a domain-prefixed path (such as \"acme.io/foo\")";
-            errs.invalid(field_path, text, why);
+            let reason = "must be a domain-prefixed path (such as \"acme.io/foo\")";
+            errs.invalid(field_path, text, reason);
         }
     }
 }

@@ -688,7 +688,7 @@ mod tests {
     #[test]
     fn tls_secret_without_pem_produces_warning() {
         const PEM: &str = "LS0tLS1CRUdJTiBY";
-        for (cert, key, lacking) in [("YQ==", "", "certificate"), (PEM, "", "key"), (PEM, PEM, "")]
+        for (cert, key, missing) in [("YQ==", "", "certificate"), (PEM, "", "key"), (PEM, PEM, "")]
         {
             let data = apimachinery::json!({"tls.crt": cert, "tls.key": key});
             let mut out = Vec::new();
@@ -698,8 +698,8 @@ mod tests {
                 &mut out,
             );
 
-            let expected = format!("tls: failed to find any PEM data in {lacking} input");
-            assert_eq!(out.pop(), Some(expected).filter(|_| !lacking.is_empty()));
+            let expected = format!("tls: failed to find any PEM data in {missing} input");
+            assert_eq!(out.pop(), Some(expected).filter(|_| !missing.is_empty()));
         }
     }
 }

@@ -124,11 +124,11 @@ impl Storage {
     }
 
     /// Waits until the watch cache reaches a revision. Returns 504 if it does not in time.
-    pub(crate) async fn wait_for_revision(&self, asked: i64) -> Result<i64, ApiError> {
-        if asked > 0 && !self.cache.wait_for_revision(asked).await {
-            let asked = asked.unsigned_abs();
+    pub(crate) async fn wait_for_revision(&self, requested: i64) -> Result<i64, ApiError> {
+        if requested > 0 && !self.cache.wait_for_revision(requested).await {
+            let requested = requested.unsigned_abs();
             let current = self.cache.revision().unsigned_abs();
-            return Err(ApiError::VersionTooLarge { requested: asked, current });
+            return Err(ApiError::VersionTooLarge { requested: requested, current });
         }
 
         Ok(self.cache.revision())

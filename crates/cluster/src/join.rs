@@ -168,7 +168,6 @@ async fn wait_until_ready(member: &NodeCredentials, data_dir: &DataDir) -> anyho
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use crate::enrollment::parse_server;
 
     #[test]

@@ -128,7 +128,7 @@ impl ClientConnection {
             }
             None => text_response(StatusCode::NOT_FOUND, "no Ingress rule matches this request"),
             Some(backend) => match self.local_response(head, backend, host) {
-                Some(refusal) => refusal,
+                Some(rejection) => rejection,
                 None => {
                     let upgrade =
                         client.as_ref().and_then(|_| headers::allowed_upgrade(&head.headers));

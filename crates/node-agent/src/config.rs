@@ -528,8 +528,8 @@ mod tests {
         config.reserved_cpus = "0,2".into();
         config.validate().unwrap();
 
-        let machine = crate::host::machine_info::MachineInfo { cpus: 8, ..Default::default() };
-        assert_eq!(config.settings().unwrap().reserve.allocatable(&machine)[0], 6000);
+        let host = crate::host::machine_info::MachineInfo { cpus: 8, ..Default::default() };
+        assert_eq!(config.settings().unwrap().reserve.allocatable(&host)[0], 6000);
         config.reserved_cpus = "two".into();
         assert!(config.validate().is_err());
     }

@@ -163,18 +163,14 @@ impl EvictionManager {
     async fn observe_signals(&self, pressure: &mut PressureTracker) -> Option<ThresholdMet> {
         let dirs = [self.data_dir.clone(), self.node.image_dir.clone()];
         let read = self.ctx.tasks.spawn_blocking(move || dirs.map(|dir| MachineInfo::read(&dir)));
-        let [mut machine, images] = read.await.ok()?;
+        let [mut host, images] = read.await.ok()?;
 
         // With reserved memory, pods reach their cgroup's limit before the host runs out.
         let cgroup_available = cgroup::memory_available(&self.node.cgroup_root);
-        machine.available_bytes = machine.available_bytes.min(cgroup_available.unwrap_or(i64::MAX));
+        host.available_bytes = host.available_bytes.min(cgroup_available.unwrap_or(i64::MAX));
 
-        let thresholds_met = pressure.observe(
-            &self.allocatable_config,
-            &machine,
-            &images,
-            self.ctx.clock.monotonic(),
-        );
+        let thresholds_met =
+            pressure.observe(&self.allocatable_config, &host, &images, self.ctx.clock.monotonic());
         let active = pressure.active_signals();
 
         self.pressure.send_if_modified(|published| {

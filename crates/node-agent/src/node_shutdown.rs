@@ -126,9 +126,9 @@ struct InhibitorLock {
 }
 
 fn acquire_inhibitor() -> anyhow::Result<InhibitorLock> {
-    let why = "--why=Terminating pods before shutdown";
+    let reason = "--why=Terminating pods before shutdown";
     let mut child = Command::new("systemd-inhibit")
-        .args(["--what=shutdown", "--mode=delay", "--who=ironclad-node-agent", why, "cat"])
+        .args(["--what=shutdown", "--mode=delay", "--who=ironclad-node-agent", reason, "cat"])
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
         .stderr(Stdio::null())

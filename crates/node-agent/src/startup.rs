@@ -65,11 +65,11 @@ pub(crate) async fn start_agent(
         .kind::<Service>(InformerSpec::all())
         .start(ctx);
 
-    let machine = MachineInfo::read(&config.data_dir);
+    let host = MachineInfo::read(&config.data_dir);
     let events = Recorder::start(client.clone(), "kubelet", &name, ctx);
-    enforce_node_allocatable(&mut settings, &runtime, &machine, &events).await?;
+    enforce_node_allocatable(&mut settings, &runtime, &host, &events).await?;
 
-    let mut node_info = build_node_info(&settings, &machine);
+    let mut node_info = build_node_info(&settings, &host);
     node_info.image_dir = runtime.image_dir().await.unwrap_or(node_info.image_dir);
     node_info.runtime = runtime.health().await?.version.split("://").take(1).collect();
 
@@ -87,7 +87,7 @@ pub(crate) async fn start_agent(
     let assignments = state::AssignmentState::open(
         &config.data_dir,
         config.resource_manager_config()?,
-        settings.reserve.reserved_memory(machine.memory_bytes),
+        settings.reserve.reserved_memory(host.memory_bytes),
     )?;
     let wiring = Wiring {
         config,
@@ -134,7 +134,7 @@ fn create_pods_dir(data_dir: &Path) -> anyhow::Result<PathBuf> {
 async fn enforce_node_allocatable(
     settings: &mut NodeSettings,
     runtime: &Runtime,
-    machine: &MachineInfo,
+    host: &MachineInfo,
     events: &Recorder,
 ) -> anyhow::Result<()> {
     if runtime.uses_systemd_cgroups().await? {
@@ -145,7 +145,7 @@ async fn enforce_node_allocatable(
     }
 
     if let Err(error) =
-        cgroup::create_or_update(&settings.cgroup_root, &settings.reserve.cgroup_limits(machine)?)
+        cgroup::create_or_update(&settings.cgroup_root, &settings.reserve.cgroup_limits(host)?)
     {
         tracing::warn!(%error, "failed to enforce node allocatable on the pod cgroup");
     } else {

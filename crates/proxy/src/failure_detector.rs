@@ -197,12 +197,12 @@ mod tests {
 
     #[test]
     fn node_is_unreachable_after_consecutive_misses() {
-        for (answers, unreachable) in
+        for (responses, unreachable) in
             [("X...", 0), ("X....", 1), ("X....X", 0), ("X..X..", 0), (".....", 0)]
         {
             let mut misses = MissCounter::default();
-            answers.chars().for_each(|answer| misses.record(node(1), answer == 'X'));
-            assert_eq!(misses.unreachable().count(), unreachable, "{answers}");
+            responses.chars().for_each(|response| misses.record(node(1), response == 'X'));
+            assert_eq!(misses.unreachable().count(), unreachable, "{responses}");
         }
     }
 

@@ -136,14 +136,14 @@ where
         let kv = request.uri().path().starts_with(KV_PATH_PREFIX);
         let request = self.metrics.count_received(request);
 
-        let answer = if kv {
+        let reply = if kv {
             Either::Left(self.kv.call(request))
         } else {
             Either::Right(self.others.call(request))
         };
 
         let metrics = self.metrics.clone();
-        Box::pin(answer.map_ok(move |response| match method {
+        Box::pin(reply.map_ok(move |response| match method {
             Some(method) => metrics.record_end(method, response),
             None => response,
         }))

@@ -195,8 +195,8 @@ impl Server {
     ///
     /// # Errors
     /// Fails if the queue is full or the thread has stopped.
-    pub fn send_request(&self, ask: RaftRequest) -> Result<(), RequestError> {
-        self.raft_requests.try_send(ask).map_err(|error| match error {
+    pub fn send_request(&self, request: RaftRequest) -> Result<(), RequestError> {
+        self.raft_requests.try_send(request).map_err(|error| match error {
             TrySendError::Full(_) => RequestError::TooMany,
             TrySendError::Disconnected(_) => RequestError::Stopped,
         })
@@ -486,7 +486,7 @@ impl Server {
 
                 let revoked = match sent {
                     Ok(()) => reply.await.unwrap_or(Err(RequestError::Stopped)),
-                    Err(refusal) => Err(refusal),
+                    Err(rejection) => Err(rejection),
                 };
 
                 match revoked {

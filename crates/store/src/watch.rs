@@ -396,9 +396,9 @@ mod tests {
     #[test]
     fn prev_kv_is_sent_only_on_request() {
         let changes = put("a", 5);
-        let mut asks = watch(1, "a", "");
-        assert_eq!(asks.project_event(&changes.events[0]).prev_kv, None);
-        asks.prev_kv = true;
-        assert!(asks.project_event(&changes.events[0]).prev_kv.is_some());
+        let mut requests = watch(1, "a", "");
+        assert_eq!(requests.project_event(&changes.events[0]).prev_kv, None);
+        requests.prev_kv = true;
+        assert!(requests.project_event(&changes.events[0]).prev_kv.is_some());
     }
 }

@@ -123,8 +123,8 @@ async fn prev_kv_is_delivered_for_evicted_values() {
     assert_eq!(received[1], received[0]);
 
     let old = RangeRequest { key: "put".into(), revision: first - 1, ..Default::default() };
-    let answer = kv.range(old).await.unwrap().into_inner();
-    assert_eq!(answer.kvs[0].value, vec![1; 4000]);
+    let reply = kv.range(old).await.unwrap().into_inner();
+    assert_eq!(reply.kvs[0].value, vec![1; 4000]);
     ctx.shutdown.cancel();
     drop(stream);
     ctx.tasks.join().await.unwrap();

@@ -1,6 +1,6 @@
 //! The single-process control plane: Deployments, durability across SIGKILL, bootstrap tokens and
 //! ServiceCIDRs.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods)] // a test as a whole
+#![allow(clippy::unwrap_used, clippy::disallowed_methods)] // Test code.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! API server extension points: admission webhooks, MutatingAdmissionPolicy, CRD conversion
 //! webhooks and API aggregation. The backends run inside the test with certificates from the
 //! cluster CA.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods)] // a test as a whole
+#![allow(clippy::unwrap_used, clippy::disallowed_methods)] // Test code.
 
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
@@ -305,12 +305,12 @@ async fn webhooks_see_subresource_requests_but_not_their_effects() {
     fixture.create(deployments, owner).await;
 
     let configure = async |name: &str, resources: &[&str]| {
-        let mut refuse = webhook("refuse.example.com", fixture.client_config(port, "/refuse"));
-        refuse["rules"] = json!([{"operations": ["*"], "apiGroups": ["*"], "apiVersions": ["*"], "resources": resources}]);
-        refuse["matchConditions"] = json!([]);
+        let mut reject = webhook("refuse.example.com", fixture.client_config(port, "/refuse"));
+        reject["rules"] = json!([{"operations": ["*"], "apiGroups": ["*"], "apiVersions": ["*"], "resources": resources}]);
+        reject["matchConditions"] = json!([]);
 
         let config = json!({"apiVersion": "admissionregistration.k8s.io/v1", "kind": "ValidatingWebhookConfiguration",
-            "metadata": {"name": name}, "webhooks": [refuse]});
+            "metadata": {"name": name}, "webhooks": [reject]});
         fixture.create(&format!("{ADMISSION}/validatingwebhookconfigurations"), config).await;
     };
     configure("all", &["*/*"]).await;

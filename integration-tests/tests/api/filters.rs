@@ -1,6 +1,6 @@
 //! The API server's filter chain: impersonation, authorization, deadlines and limits apply to gRPC
 //! as they do to REST.
-#![allow(clippy::disallowed_methods)] // a test as a whole
+#![allow(clippy::disallowed_methods)] // Test code.
 
 use std::convert::Infallible;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! A typical kube-rs operator: a CRD, a controller with a finalizer, owned objects managed by
 //! server-side apply, and a status.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods)] // a test as a whole
+#![allow(clippy::unwrap_used, clippy::disallowed_methods)] // Test code.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

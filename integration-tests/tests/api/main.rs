@@ -1,5 +1,5 @@
 //! API client tests against a control plane without a node.
-#![allow(clippy::unwrap_used)] // tests as a whole
+#![allow(clippy::unwrap_used)] // Test code.
 
 mod control_plane;
 mod extensions;

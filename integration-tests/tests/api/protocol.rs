@@ -1,6 +1,6 @@
 //! API server wire protocol: list and watch formats, OpenAPI and discovery documents, and
 //! authentication.
-#![allow(clippy::disallowed_methods)] // a test as a whole
+#![allow(clippy::disallowed_methods)] // Test code.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -232,11 +232,12 @@ async fn repeated_pod_spec_is_still_validated_and_admitted() {
             .unwrap()
     };
 
-    let made = |pod: &Value| json!([pod["spec"], pod["metadata"]["managedFields"][0]["fieldsV1"]]);
+    let created =
+        |pod: &Value| json!([pod["spec"], pod["metadata"]["managedFields"][0]["fieldsV1"]]);
     let (_, first) = send("a", "i").await;
     for name in ["b", "c", "d"] {
         let (code, pod) = send(name, "i").await;
-        assert_eq!((code, made(&pod)), (201, made(&first)));
+        assert_eq!((code, created(&pod)), (201, created(&first)));
         assert_eq!(send("unsound", "").await.0, 422);
     }
 

@@ -1,5 +1,5 @@
 //! Scheduler profiles, scheduling explanations, DRA and extenders, on simulated nodes.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods)] // a test as a whole
+#![allow(clippy::unwrap_used, clippy::disallowed_methods)] // Test code.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -180,7 +180,7 @@ async fn extender(listener: tokio::net::TcpListener, bound: Arc<Mutex<Vec<String
     loop {
         let (stream, _) = listener.accept().await.unwrap();
         let bound = bound.clone();
-        let answer = service_fn(move |request: Request<Incoming>| {
+        let response = service_fn(move |request: Request<Incoming>| {
             let bound = bound.clone();
             async move {
                 let path = request.uri().path().to_owned();
@@ -189,7 +189,7 @@ async fn extender(listener: tokio::net::TcpListener, bound: Arc<Mutex<Vec<String
                 let names = args["NodeNames"].as_array().cloned().unwrap_or_default();
                 let good = |name: &Value| name.as_str().is_some_and(|name| name.ends_with('1'));
 
-                let answer = if path == "/x/bind" {
+                let response = if path == "/x/bind" {
                     bound.lock().push(format!("{} {}", args["PodName"], args["Node"]));
                     json!({"Error": "not today"})
                 } else if path == "/x/prioritize" {
@@ -210,12 +210,12 @@ async fn extender(listener: tokio::net::TcpListener, bound: Arc<Mutex<Vec<String
                     json!({"NodeNames": kept, "FailedNodes": failed})
                 };
 
-                hyper::Result::Ok(Response::new(Full::new(Bytes::from(answer.to_string()))))
+                hyper::Result::Ok(Response::new(Full::new(Bytes::from(response.to_string()))))
             }
         });
 
         let served = hyper::server::conn::http1::Builder::new();
-        tokio::task::spawn(served.serve_connection(TokioIo::new(stream), answer));
+        tokio::task::spawn(served.serve_connection(TokioIo::new(stream), response));
     }
 }
 

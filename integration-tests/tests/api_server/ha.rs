@@ -1,6 +1,6 @@
 //! Multiple API server processes over one store: read-after-write consistency, isolation from
 //! abusive clients, and durability across crashes.
-#![allow(clippy::disallowed_methods)] // a test as a whole
+#![allow(clippy::disallowed_methods)] // Test code.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
 //! Data that the store accepted can be loaded and listed again, however many bytes one page of it has.
-#![allow(clippy::disallowed_methods)] // a test as a whole
+#![allow(clippy::disallowed_methods)] // Test code.
 
 use anyhow::ensure;
 use client::Kind;

@@ -1,7 +1,7 @@
 //! A node with a full disk loses no data, reports the problem, and recovers when space is freed.
 //!
 //! Also holds the fault injection helpers shared by the namespace and Docker tests.
-#![allow(clippy::disallowed_methods)] // a test as a whole
+#![allow(clippy::disallowed_methods)] // Test code.
 
 use std::fs::File;
 use std::io::{ErrorKind, Write as _};

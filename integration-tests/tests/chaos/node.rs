@@ -1,7 +1,7 @@
 //! Repeatedly kills a node's processes during rollouts. Afterwards all pods run and no resources
 //! have leaked. Nightly runs set `KILLS=500 REPLICAS=100`, or `CHURN_S=600` for seconds of rollouts
 //! without kills.
-#![allow(clippy::disallowed_methods)] // a test as a whole
+#![allow(clippy::disallowed_methods)] // Test code.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

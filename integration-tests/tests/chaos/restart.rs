@@ -1,5 +1,5 @@
 //! The whole cluster is killed during a rollout and resumes it after a restart.
-#![allow(clippy::disallowed_methods)] // a test as a whole
+#![allow(clippy::disallowed_methods)] // Test code.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,6 @@
 //! Rolls 200 Deployments on simulated nodes while each control plane daemon is killed in turn. The
 //! cluster must converge with no orphaned objects.
-#![allow(clippy::disallowed_methods)] // a test as a whole, which measures itself
+#![allow(clippy::disallowed_methods)] // Tests use the real clock.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -48,10 +48,10 @@ const EXTRA: [&str; 4] = [
 ];
 
 pub(crate) fn trials() -> Vec<Trial> {
-    let lacking = !library().exists();
+    let missing = !library().exists();
     let trial = |name: &str, server_side: bool| {
         let test = move || host::block_on(release_lifecycle(server_side));
-        host::trial(name, test).with_ignored_flag(lacking)
+        host::trial(name, test).with_ignored_flag(missing)
     };
 
     vec![

@@ -1,5 +1,5 @@
 //! Command-line tests: the `ironclad` CLI, kubectl's streaming commands, and kubectl's other verbs.
-#![allow(clippy::disallowed_methods)] // a test as a whole
+#![allow(clippy::disallowed_methods)] // Test code.
 
 pub(crate) mod registry;
 

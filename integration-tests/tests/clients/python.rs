@@ -1,5 +1,5 @@
 //! Tests the examples in `docs/grpc.md` and the official Kubernetes Python client.
-#![allow(clippy::disallowed_methods)] // a test as a whole
+#![allow(clippy::disallowed_methods)] // Test code.
 
 use std::path::PathBuf;
 use std::process::Command;

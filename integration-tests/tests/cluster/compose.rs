@@ -1,7 +1,7 @@
 //! Runs the Docker Compose lab in deploy/compose (three control plane hosts, three workers) with
 //! the user-facing script and a private Docker daemon. `LAB_SLOW` (`just lab-nightly`) adds faults
 //! that take minutes.
-#![allow(clippy::disallowed_methods)] // a test as a whole
+#![allow(clippy::disallowed_methods)] // Test code.
 
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
@@ -74,13 +74,13 @@ impl Docker {
     fn run(&self, program: &str, args: &[&str]) -> anyhow::Result<String> {
         let host = format!("unix://{}", self.dir.path().join("socket").display());
         let output = Command::new(program).args(args).env("DOCKER_HOST", host).output()?;
-        let said = String::from_utf8_lossy(&output.stdout).into_owned();
+        let text = String::from_utf8_lossy(&output.stdout).into_owned();
 
         if !output.status.success() {
-            bail!("{program} {args:?}: {said}{}", String::from_utf8_lossy(&output.stderr));
+            bail!("{program} {args:?}: {text}{}", String::from_utf8_lossy(&output.stderr));
         }
 
-        Ok(said)
+        Ok(text)
     }
 
     /// Runs a command on a lab host.
@@ -243,8 +243,10 @@ async fn power_cut(docker: &Docker, ip: &str) -> anyhow::Result<()> {
         disk_full::wait_for_renewal(&docker.data_path(host, &format!("pki/{name}.crt"))?).await?;
     }
     eventually("the member's Lease shows the skewed clock", || {
-        let ask = "ironclad get lease -n kube-node-lease control2 -o 'jsonpath={.spec.renewTime}'";
-        let beat: jiff::Timestamp = docker.exec("control3", &["sh", "-c", ask])?.trim().parse()?;
+        let request =
+            "ironclad get lease -n kube-node-lease control2 -o 'jsonpath={.spec.renewTime}'";
+        let beat: jiff::Timestamp =
+            docker.exec("control3", &["sh", "-c", request])?.trim().parse()?;
         ensure!(beat > jiff::Timestamp::now(), "{beat}");
         Ok(())
     })?;

@@ -2,7 +2,7 @@
 //!
 //! With the argument `boot` (`just boot-systemd`), a Debian VM boots from such an image, forms a
 //! cluster, and upgrades each service while pods run. That takes minutes.
-#![allow(clippy::disallowed_methods)] // a test as a whole
+#![allow(clippy::disallowed_methods)] // Test code.
 
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
@@ -162,8 +162,8 @@ fn install_creates_valid_units() -> anyhow::Result<()> {
         "discover-ironclad.timer",
     ];
     let output = Command::new("systemd-analyze").args(args).args(&units).output()?;
-    let said = String::from_utf8(output.stderr)?;
-    ensure!(output.status.success() && said.is_empty(), "systemd-analyze verify failed: {said}");
+    let text = String::from_utf8(output.stderr)?;
+    ensure!(output.status.success() && text.is_empty(), "systemd-analyze verify failed: {text}");
     for unit in &units {
         let wanted = root.path().join("etc/systemd/system/multi-user.target.wants").join(unit);
         ensure!(wanted.is_symlink(), "{unit} is not enabled");

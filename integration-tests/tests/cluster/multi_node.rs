@@ -1,5 +1,5 @@
 //! Multi-node clusters: two hosts join the first, one on the same link and one behind a router.
-#![allow(clippy::disallowed_methods)] // a test as a whole, which measures itself
+#![allow(clippy::disallowed_methods)] // Tests use the real clock.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -204,12 +204,12 @@ async fn control_plane_survives_leader_loss() -> anyhow::Result<()> {
         host::output("ip", &["link", "set", &port, "master", "switch"])?;
         Ok(host)
     };
-    let machines = [2, 3, 4].map(plugged);
+    let hosts = [2, 3, 4].map(plugged);
     let cluster = Cluster::with_node()?;
     cluster.up()?;
     let dir = cluster.dir().display().to_string();
     let args = cluster.run_cli(&["token", "create", "--control-plane"])?;
-    let [second, third, fourth] = machines;
+    let [second, third, fourth] = hosts;
     let second = JoinedHost::with_clock_skew("n2", second?, &args, 60)?;
     let third = JoinedHost::with_clock_skew("n3", third?, &args, -60)?;
     check_store_rejects_admin(&dir)?;
@@ -274,7 +274,7 @@ async fn partition(first: &client::Client, third: &client::Client) -> anyhow::Re
 
     let read = async || match third.get::<ConfigMap>("default", "apart").await {
         Err(error) if !error.is_not_found() => Err(error.into()),
-        answer => Ok(answer),
+        response => Ok(response),
     };
     eventually("the third host responds again", read).await?.context("stale read")?;
 

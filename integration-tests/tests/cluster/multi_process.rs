@@ -1,6 +1,6 @@
 //! Runs every daemon as a separate process and kills each in turn. The others must keep working,
 //! and changes made meanwhile must take effect after the restart.
-#![allow(clippy::disallowed_methods)] // a test as a whole
+#![allow(clippy::disallowed_methods)] // Test code.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, UdpSocket};
@@ -440,10 +440,10 @@ async fn leader_election_fails_over() -> anyhow::Result<()> {
     pids.insert(old, daemons.start_as(old, "controller-manager", ELECT)?);
     daemons.stop(new)?;
     pids.remove(new);
-    let asked = Instant::now();
+    let requested = Instant::now();
     scale(&watcher, "web", 2).await?;
     pods(2).await?;
-    println!("the successor acted {:?} after a graceful stop", asked.elapsed());
-    ensure!(asked.elapsed() < HANDOVER_MAX, "only after {:?}", asked.elapsed());
+    println!("the successor acted {:?} after a graceful stop", requested.elapsed());
+    ensure!(requested.elapsed() < HANDOVER_MAX, "only after {:?}", requested.elapsed());
     Ok(())
 }

@@ -1,5 +1,5 @@
 //! `ironclad down --purge` restores the host to its original state.
-#![allow(clippy::disallowed_methods)] // a test as a whole
+#![allow(clippy::disallowed_methods)] // Test code.
 
 use std::collections::BTreeSet;
 use std::net::TcpStream;

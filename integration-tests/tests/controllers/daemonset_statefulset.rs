@@ -140,11 +140,11 @@ async fn preempts_lower_priority_pod() -> anyhow::Result<()> {
     let watcher = cluster.watcher().await?;
     let node = watcher.wait_for("the node", |watcher| watcher.list::<Node>().pop()).await?;
     let cpus: i64 = node["status"]["allocatable"]["cpu"].as_str().context("no CPU")?.parse()?;
-    let most = format!("{}m", cpus * 600);
+    let max = format!("{}m", cpus * 600);
     let pod = |name: &str, extra_spec: Value| {
         let mut spec = json!({
             "terminationGracePeriodSeconds": 1,
-            "containers": [{"name": "c", "image": IMAGE, "resources": {"requests": {"cpu": most}}}],
+            "containers": [{"name": "c", "image": IMAGE, "resources": {"requests": {"cpu": max}}}],
         });
 
         for (key, value) in extra_spec.as_object().into_iter().flatten() {

@@ -3,7 +3,7 @@
 //!
 //! While the controller manager is paused, the test creates large pods and then deletes their small
 //! owners and PVCs.
-#![allow(clippy::disallowed_methods)] // a test as a whole
+#![allow(clippy::disallowed_methods)] // Test code.
 
 use anyhow::ensure;
 use client::Client;

@@ -1,6 +1,6 @@
 //! Deployments, Jobs and pods on a real node: rollouts under load, restarts, probes, init
 //! containers, volumes and autoscaling.
-#![allow(clippy::disallowed_methods)] // a test as a whole, which measures itself
+#![allow(clippy::disallowed_methods)] // Tests use the real clock.
 
 use std::path::Path;
 use std::time::{Duration, Instant};

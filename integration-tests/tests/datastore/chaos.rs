@@ -4,7 +4,7 @@
 //!
 //! `SEED=n` selects the faults and their targets, and `SECONDS=n` sets the minimum duration. The
 //! test runs in real time, so a seed does not reproduce the outcome.
-#![allow(clippy::disallowed_methods, unreachable_pub)] // a test as a whole
+#![allow(clippy::disallowed_methods, unreachable_pub)] // Test code.
 
 mod checks;
 mod clients;

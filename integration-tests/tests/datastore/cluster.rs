@@ -1,6 +1,6 @@
 //! A multi-member store as real processes: crashes, leadership transfer, membership changes and
 //! backups under client writes.
-#![allow(clippy::disallowed_methods)] // a test as a whole
+#![allow(clippy::disallowed_methods)] // Test code.
 
 use std::time::{Duration, Instant};
 
@@ -141,8 +141,8 @@ async fn check_leases(endpoints: &[String]) -> anyhow::Result<()> {
             "renewed through {through}: {response:?}"
         );
 
-        let asked = LeaseTimeToLiveRequest { id: 7, keys: false };
-        let left = index(through)?.lease_time_to_live(asked).await?.into_inner();
+        let requested = LeaseTimeToLiveRequest { id: 7, keys: false };
+        let left = index(through)?.lease_time_to_live(requested).await?.into_inner();
         ensure!((590..=600).contains(&left.ttl), "seen through {through}: {left:?}");
     }
 

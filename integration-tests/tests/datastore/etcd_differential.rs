@@ -1,5 +1,5 @@
 //! Differential tests against a real etcd: thousands of random requests, and an etcdctl script.
-#![allow(clippy::disallowed_methods)] // a test as a whole
+#![allow(clippy::disallowed_methods)] // Test code.
 
 use anyhow::ensure;
 use integration_tests::etcd::{self, check_serving, start_store};

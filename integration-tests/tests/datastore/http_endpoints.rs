@@ -1,6 +1,6 @@
 //! The store's HTTP health, version and metrics endpoints on the client port: over HTTP/1.1 and
 //! HTTP/2, in plaintext and with mutual TLS, and after quorum loss.
-#![allow(clippy::disallowed_methods)] // a test as a whole
+#![allow(clippy::disallowed_methods)] // Test code.
 
 use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;

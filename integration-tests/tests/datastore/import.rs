@@ -1,5 +1,5 @@
 //! `ironclad-store import` copies the data of a real etcd.
-#![allow(clippy::disallowed_methods)] // a test as a whole
+#![allow(clippy::disallowed_methods)] // Test code.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -234,11 +234,11 @@ async fn imports_users() -> anyhow::Result<()> {
     let password_file = password.display().to_string();
     let expect_rejected = |args: &[&str], expected: &str| {
         let all = [&["import", "--from", &from, "--set", &data], args].concat();
-        let said = run_store_cli(&all)
+        let output = run_store_cli(&all)
             .err()
             .map(|error| format!("{error:#}"))
             .context("the import was not rejected")?;
-        ensure!(said.contains(expected), "{args:?}: {said}");
+        ensure!(output.contains(expected), "{args:?}: {output}");
 
         Ok(())
     };

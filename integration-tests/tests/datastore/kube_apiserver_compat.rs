@@ -1,6 +1,6 @@
 //! Replays the etcd calls of kube-apiserver 1.36 (`k8s.io/apiserver/pkg/storage/etcd3` and etcd's
 //! `client/v3/kubernetes`) against the store, and against a real etcd if installed. Both must pass.
-#![allow(clippy::disallowed_methods)] // a test as a whole
+#![allow(clippy::disallowed_methods)] // Test code.
 
 use std::time::Duration;
 

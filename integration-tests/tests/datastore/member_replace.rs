@@ -1,6 +1,6 @@
 //! Store repair: replacing a member under load, and catching up lagging or new members from a large
 //! streamed snapshot.
-#![allow(clippy::disallowed_methods)] // a test as a whole
+#![allow(clippy::disallowed_methods)] // Test code.
 
 use std::io::BufRead as _;
 use std::process::{Command, Stdio};
@@ -190,8 +190,8 @@ async fn fill(endpoint: &str) -> anyhow::Result<()> {
 
         let success = (0..TXN_VALUES).map(put).collect();
         let txn = TxnRequest { success, ..Default::default() };
-        let answer = tokio::time::timeout(Duration::from_secs(20), client.txn(txn)).await??;
-        ensure!(answer.into_inner().succeeded, "not written");
+        let response = tokio::time::timeout(Duration::from_secs(20), client.txn(txn)).await??;
+        ensure!(response.into_inner().succeeded, "not written");
     }
 
     Ok(())

@@ -1,6 +1,6 @@
 //! NetworkPolicy reachability matrices: each of nine pods in three namespaces connects to every
 //! other.
-#![allow(clippy::disallowed_methods)] // a test as a whole, which measures itself
+#![allow(clippy::disallowed_methods)] // Tests use the real clock.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};

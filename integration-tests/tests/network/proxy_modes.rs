@@ -2,7 +2,7 @@
 //! because container hosts rarely have it.
 //!
 //! Pods, clients and the node are network namespaces of one process.
-#![allow(clippy::disallowed_methods, clippy::unwrap_used)] // a test as a whole
+#![allow(clippy::disallowed_methods, clippy::unwrap_used)] // Test code.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, TcpListener, TcpStream, UdpSocket};
@@ -354,24 +354,24 @@ fn udp_follows_endpoints(mode: ProxyMode) {
     let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
 
     socket.set_read_timeout(Some(TIMEOUT / 4)).unwrap();
-    let ask = |to: (Ipv4Addr, u16)| {
-        let mut answer = [0];
+    let request = |to: (Ipv4Addr, u16)| {
+        let mut response = [0];
 
         // IPVS drops the datagram that reveals the removed endpoint.
         let answered = (0..4).any(|_| {
             socket.send_to(b"?", to).unwrap();
-            socket.recv_from(&mut answer).is_ok_and(|(_, from)| from == to.into())
+            socket.recv_from(&mut response).is_ok_and(|(_, from)| from == to.into())
         });
         assert!(answered, "no answer from {to:?}\n{}", rules());
 
-        answer[0]
+        response[0]
     };
 
     for to in [(CLUSTER_IP, 53), (NODE, 30053)] {
         test_proxy.set(model(&[&one], None, Masquerade::Always));
-        assert_eq!((ask(to), ask(to)), (5, 5));
+        assert_eq!((request(to), request(to)), (5, 5));
         test_proxy.set(model(&[&two], None, Masquerade::Always));
-        assert_eq!((ask(to), ask(to)), (6, 6), "the stale conntrack entry is deleted");
+        assert_eq!((request(to), request(to)), (6, 6), "the stale conntrack entry is deleted");
     }
 }
 
@@ -507,9 +507,9 @@ async fn wait_for_health_check(wanted: &'static str) {
     let check = || {
         let mut stream = TcpStream::connect((NODE, HEALTH_CHECK_PORT)).ok()?;
         stream.write_all(b"GET /healthz HTTP/1.1\r\nhost: n\r\n\r\n").ok()?;
-        let mut answer = [0; 13];
-        stream.read_exact(&mut answer).ok()?;
-        (answer == wanted.as_bytes()).then_some(())
+        let mut response = [0; 13];
+        stream.read_exact(&mut response).ok()?;
+        (response == wanted.as_bytes()).then_some(())
     };
     tokio::task::spawn_blocking(move || eventually(wanted, check)).await.unwrap();
 }
@@ -518,8 +518,8 @@ async fn wait_for_health_check(wanted: &'static str) {
 async fn wait_for_reachability(wanted: bool) {
     for _ in 0..200 {
         // Do not block the thread that runs the daemon.
-        let answer = tokio::task::spawn_blocking(|| probe(CLUSTER_IP, 80)).await.unwrap();
-        if answer.is_ok() == wanted {
+        let response = tokio::task::spawn_blocking(|| probe(CLUSTER_IP, 80)).await.unwrap();
+        if response.is_ok() == wanted {
             return;
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -563,13 +563,13 @@ fn daemon_survives_restarts(mode: ProxyMode) {
     // Kernel rules outlive the daemon, and its successor takes over without a gap.
     let (stop, stopped) = channel::<()>();
     let client = std::thread::spawn(move || {
-        let mut asked = 0;
+        let mut requested = 0;
         while let Err(TryRecvError::Empty) = stopped.try_recv() {
             probe(CLUSTER_IP, 80).unwrap();
-            asked += 1;
+            requested += 1;
         }
 
-        asked
+        requested
     });
 
     // Restart only once in the slow VM.
@@ -702,13 +702,13 @@ fn load_balancer_fails_over(network: &str, cluster: &str, family: &str) {
             })
         })
     });
-    let ask = move || TcpStream::connect_timeout(&(balancer, 80).into(), TIMEOUT / 40).ok();
-    eventually("the load balancer responds", || client.run(ask));
+    let request = move || TcpStream::connect_timeout(&(balancer, 80).into(), TIMEOUT / 40).ok();
+    eventually("the load balancer responds", || client.run(request));
     let first = announcing_node(&client, balancer).unwrap();
 
     ip(&format!("link set port-{first} down"));
     let cut = Instant::now();
-    eventually("another node takes over", || client.run(ask));
+    eventually("another node takes over", || client.run(request));
     println!("an {family} balancer was gone for {:?}", cut.elapsed());
     assert!(cut.elapsed() < TAKEOVER_MAX, "{:?}", cut.elapsed());
     let second = announcing_node(&client, balancer).unwrap();

@@ -1,6 +1,6 @@
 //! Services on a real node: load balancing, session affinity, NodePorts, and rejection without
 //! endpoints.
-#![allow(clippy::disallowed_methods)] // a test as a whole, which measures itself
+#![allow(clippy::disallowed_methods)] // Tests use the real clock.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};

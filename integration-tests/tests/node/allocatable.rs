@@ -1,6 +1,6 @@
 //! Node Allocatable: reserved resources, PID limits, QoS cgroup weights and memory pressure
 //! eviction.
-#![allow(clippy::disallowed_methods)] // a test as a whole
+#![allow(clippy::disallowed_methods)] // Test code.
 
 use anyhow::{Context as _, ensure};
 use integration_tests::{Cluster, host};
@@ -91,8 +91,8 @@ async fn enforces_allocatable() -> anyhow::Result<()> {
         best_effort < burstable && burstable < total,
         "weights of {best_effort}, {burstable} and {total}"
     );
-    let most = read_cgroup_value(&cluster, "", ["memory.limit_in_bytes", "memory.max"])?;
-    ensure!(all.value() - most == GIB, "pods may have {most} bytes of {}", all.value());
+    let max = read_cgroup_value(&cluster, "", ["memory.limit_in_bytes", "memory.max"])?;
+    ensure!(all.value() - max == GIB, "pods may have {max} bytes of {}", all.value());
 
     drop(watcher);
     cluster.kill()?;

@@ -3,7 +3,7 @@
 //!
 //! The test runs in a VM. This executable is both the host-side test and, with the `INSIDE`
 //! argument, the guest program.
-#![allow(clippy::disallowed_methods)] // a test as a whole
+#![allow(clippy::disallowed_methods)] // Test code.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -233,10 +233,10 @@ async fn check_limits(watcher: &ClusterWatcher) -> anyhow::Result<()> {
             read_setting("memory.high")?,
         );
 
-        let asked = memory.replace("max", "0");
+        let requested = memory.replace("max", "0");
         let wanted = match name {
-            "guaranteed" => memory_qos == (asked, "0".to_owned(), "max".to_owned()),
-            "burstable" => memory_qos == ("0".to_owned(), asked, "max".to_owned()),
+            "guaranteed" => memory_qos == (requested, "0".to_owned(), "max".to_owned()),
+            "burstable" => memory_qos == ("0".to_owned(), requested, "max".to_owned()),
             _ => memory_qos.2 != "max",
         };
 

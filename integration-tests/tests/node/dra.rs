@@ -1,7 +1,7 @@
 //! Dynamic Resource Allocation (DRA) with a fake driver on a real node: pods wait for the driver,
 //! containers get the devices they request, and claims are unprepared after the last pod, even
 //! across a node crash.
-#![allow(clippy::disallowed_methods)] // a test as a whole, which measures itself
+#![allow(clippy::disallowed_methods)] // Tests use the real clock.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs;

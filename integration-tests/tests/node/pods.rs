@@ -1,5 +1,5 @@
 //! Pod lifecycle, resources and volumes on a real node, including across node crashes.
-#![allow(clippy::disallowed_methods)] // a test as a whole, which measures itself
+#![allow(clippy::disallowed_methods)] // Tests use the real clock.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -144,8 +144,8 @@ async fn resizes_pods_in_place() -> anyhow::Result<()> {
     let cpu = apimachinery::quantity::Quantity::parse(
         node["status"]["allocatable"]["cpu"].as_str().unwrap_or_default(),
     );
-    let most = format!("{}m", cpu.map_err(anyhow::Error::msg)?.milli_value() - 400);
-    let other = json!({"terminationGracePeriodSeconds": 0, "containers": [{"name": "a", "resources": resources_of(&most, "50Mi")}]});
+    let max = format!("{}m", cpu.map_err(anyhow::Error::msg)?.milli_value() - 400);
+    let other = json!({"terminationGracePeriodSeconds": 0, "containers": [{"name": "a", "resources": resources_of(&max, "50Mi")}]});
     watcher.create::<Pod>(self::pod("other", other)).await?;
     watcher.wait_for_ready_pods("other", 1).await?;
     resize(&watcher, "a", resources_of("500m", "80Mi")).await?;

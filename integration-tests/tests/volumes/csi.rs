@@ -1,6 +1,6 @@
 //! A fake CSI driver on a real node: volumes are mounted for pods and unmounted after them, even
 //! across a node crash.
-#![allow(clippy::disallowed_methods)] // a test as a whole, which measures itself
+#![allow(clippy::disallowed_methods)] // Tests use the real clock.
 
 mod controller;
 

@@ -138,8 +138,9 @@ fn denied(attrs: &AdmissionAttributes<'_>, reason: &str, message: String) -> Api
 /// Evaluates a policy's validations, and returns the reason and message of each one that fails.
 fn evaluate_validations(spec: &Value, mut activation: Activation) -> Vec<(String, String)> {
     let ignore_failures = spec["failurePolicy"].text() == "Ignore";
-    let on_error =
-        |why: String| if ignore_failures { Vec::new() } else { vec![("Invalid".to_owned(), why)] };
+    let on_error = |reason: String| {
+        if ignore_failures { Vec::new() } else { vec![("Invalid".to_owned(), reason)] }
+    };
 
     match activation.matches_conditions(&spec["matchConditions"]) {
         Ok(true) => {}

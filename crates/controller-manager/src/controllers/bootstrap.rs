@@ -131,8 +131,8 @@ impl Controller for BootstrapSigner {
             .iter()
             .filter_map(|token| signing_credentials(token, now))
             .filter_map(|(id, secret)| {
-                let made = sign_detached(kubeconfig.as_bytes(), id, secret);
-                Some((format!("{SIGNATURE_PREFIX}{id}"), made.ok()?))
+                let created = sign_detached(kubeconfig.as_bytes(), id, secret);
+                Some((format!("{SIGNATURE_PREFIX}{id}"), created.ok()?))
             })
             .collect();
 

@@ -478,10 +478,11 @@ mod tests {
 
         // If two Services have the same address, the newer one gets another.
         assert_eq!(get(&with("b", json!({}), Some("192.0.2.9"))).as_deref(), Ok("192.0.2.10"));
-        let asks = |ip: &str| get(&with("c", json!({"loadBalancerIP": ip}), Some("192.0.2.10")));
-        assert_eq!(asks("192.0.2.21").as_deref(), Ok("192.0.2.21"));
-        assert!(asks("192.0.2.9").unwrap_err().to_string().contains("another Service"));
-        assert!(asks("192.0.2.8").unwrap_err().to_string().contains("no pool"));
+        let requests =
+            |ip: &str| get(&with("c", json!({"loadBalancerIP": ip}), Some("192.0.2.10")));
+        assert_eq!(requests("192.0.2.21").as_deref(), Ok("192.0.2.21"));
+        assert!(requests("192.0.2.9").unwrap_err().to_string().contains("another Service"));
+        assert!(requests("192.0.2.8").unwrap_err().to_string().contains("no pool"));
 
         let full = AddressPools::parse(&text(&["192.0.2.9/32"])).unwrap();
         assert!(allocate_from_pools(&new, &all, &full).unwrap_err().to_string().contains("free"));

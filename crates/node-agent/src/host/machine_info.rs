@@ -201,8 +201,8 @@ mod tests {
         for (kernel, expected) in
             [("5.10.0-30-amd64", false), ("5.12", true), ("6.1.0", true), ("", false)]
         {
-            let machine = MachineInfo { kernel: kernel.to_owned(), ..MachineInfo::default() };
-            assert_eq!(machine.supports_recursive_read_only(), expected, "{kernel}");
+            let host = MachineInfo { kernel: kernel.to_owned(), ..MachineInfo::default() };
+            assert_eq!(host.supports_recursive_read_only(), expected, "{kernel}");
         }
     }
 

@@ -40,10 +40,10 @@ pub(crate) struct ImageGcPolicy {
 impl ImageGcPolicy {
     /// Returns the bytes to free to reach the low threshold, or 0 if usage is below the high
     /// threshold.
-    fn bytes_to_free(self, machine: &MachineInfo) -> i64 {
-        let percent = |part: i64| machine.disk_bytes / 100 * part;
-        let used = machine.disk_bytes - machine.disk_free_bytes;
-        if machine.disk_bytes == 0 || used < percent(self.high_percent) {
+    fn bytes_to_free(self, host: &MachineInfo) -> i64 {
+        let percent = |part: i64| host.disk_bytes / 100 * part;
+        let used = host.disk_bytes - host.disk_free_bytes;
+        if host.disk_bytes == 0 || used < percent(self.high_percent) {
             return 0;
         }
 
@@ -141,8 +141,8 @@ impl ImageGcManager {
         self.cache.wait_for_sync().await;
         loop {
             let dir = self.node.image_dir.clone();
-            let machine = self.ctx.tasks.spawn_blocking(move || MachineInfo::read(&dir)).await;
-            let excess = self.usage.policy.bytes_to_free(&machine.unwrap_or_default());
+            let host = self.ctx.tasks.spawn_blocking(move || MachineInfo::read(&dir)).await;
+            let excess = self.usage.policy.bytes_to_free(&host.unwrap_or_default());
 
             match self.free_space(excess).await {
                 Ok(freed) if freed < excess => {
@@ -255,9 +255,9 @@ mod tests {
 
     #[test]
     fn gc_frees_down_to_low_threshold() {
-        let machine =
+        let host =
             |free| MachineInfo { disk_bytes: 1000, disk_free_bytes: free, ..Default::default() };
-        assert_eq!([151, 150, 100].map(|free| POLICY.bytes_to_free(&machine(free))), [0, 50, 100]);
+        assert_eq!([151, 150, 100].map(|free| POLICY.bytes_to_free(&host(free))), [0, 50, 100]);
         assert_eq!(POLICY.bytes_to_free(&MachineInfo::default()), 0);
     }
 

@@ -112,9 +112,9 @@ impl Lease for Services {
         if let Some(leader) = self.leader_channel().await? {
             // The response can list every key of the lease, and the API has no paging for it.
             let mut leader = LeaseClient::new(leader).max_decoding_message_size(usize::MAX);
-            let mut answer = leader.lease_time_to_live(request).await?;
-            server.fill_header(&mut answer.get_mut().header);
-            return Ok(answer);
+            let mut reply = leader.lease_time_to_live(request).await?;
+            server.fill_header(&mut reply.get_mut().header);
+            return Ok(reply);
         }
 
         server.linearizable_read().await?;

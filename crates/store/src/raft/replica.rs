@@ -633,9 +633,9 @@ impl<D: Disk> Replica<D> {
         let node = &mut self.node;
         let leader = (node.leader(), node.term());
 
-        let is_stale = |&(_, at, asked): &(u64, u64, (u64, u64))| {
+        let is_stale = |&(_, at, requested): &(u64, u64, (u64, u64))| {
             // The request timed out, or the leader has changed.
-            self.ticks >= at + READ_RETRY_TICKS || asked != leader
+            self.ticks >= at + READ_RETRY_TICKS || requested != leader
         };
 
         if reads.in_flight.as_ref().is_some_and(is_stale) {
@@ -658,7 +658,7 @@ impl<D: Disk> Replica<D> {
     fn confirm_reads(&mut self, read_states: &[(u64, u64)]) {
         for &(read_id, index) in read_states {
             // The response to an older request is too stale for reads that joined the newer one.
-            if self.reads.in_flight.is_some_and(|(asked, ..)| asked == read_id) {
+            if self.reads.in_flight.is_some_and(|(requested, ..)| requested == read_id) {
                 self.reads.in_flight = None;
                 self.reads.confirmed.push_back((index, std::mem::take(&mut self.reads.batched)));
             }

@@ -3,8 +3,8 @@
 use super::*;
 use crate::sim::Rng;
 
-fn done(called: u64, answered: u64, call: Call, answer: Response) -> Operation {
-    Operation { called, call, answered: Some((answered, answer)) }
+fn done(called: u64, answered: u64, call: Call, response: Response) -> Operation {
+    Operation { called, call, answered: Some((answered, response)) }
 }
 
 fn lost(called: u64, call: Call) -> Operation {
@@ -123,7 +123,7 @@ fn register(rng: &mut Rng) -> Vec<Operation> {
             _ => Call::Swap(value.filter(|_| rng.chance(70)), new),
         };
 
-        let (after, answer) = match call {
+        let (after, response) = match call {
             Call::Get => (value, Response::Found(value)),
             Call::Put(new) => (Some(new), DONE),
             Call::Delete => (None, DONE),
@@ -139,7 +139,7 @@ fn register(rng: &mut Rng) -> Vec<Operation> {
         let end = now + 1 + rng.in_range(0..20);
         free[client] = end;
 
-        let answered = known.then_some((end * 100, answer));
+        let answered = known.then_some((end * 100, response));
         history.push(Operation { called: called.min(now * 100 - 1), call, answered });
         now += 1;
     }

@@ -133,9 +133,9 @@ async fn serve(watcher: &ClusterWatcher, policy: &str) -> anyhow::Result<Vec<Pro
 async fn check_ipv6_connectivity(pods: &[Probe]) -> anyhow::Result<()> {
     for pod in pods {
         let who = || -> anyhow::Result<BTreeSet<String>> {
-            let ask =
+            let request =
                 format!("for n in $(seq {REQUESTS}); do curl -6sS --max-time 3 http://web/; done");
-            let pages = pod.run(&ask)?;
+            let pages = pod.run(&request)?;
             let pods = pages.lines().filter_map(|line| line.strip_prefix("pod: "));
             Ok(pods.map(str::to_owned).collect())
         };
@@ -274,9 +274,10 @@ pub(super) async fn ipv6_only_cluster() -> anyhow::Result<()> {
         ensure!(pod.addresses.len() == 1, "{:?}", pod.addresses);
 
         // The API server's certificate is valid for its in-cluster address.
-        let ask = "curl -sS --max-time 3 --cacert $PKI/ca.crt https://kubernetes.default/version";
-        let ask = ask.replace("$PKI", &cluster.dir().join("pki").display().to_string());
-        let output = pod.run(&ask)?;
+        let request =
+            "curl -sS --max-time 3 --cacert $PKI/ca.crt https://kubernetes.default/version";
+        let request = request.replace("$PKI", &cluster.dir().join("pki").display().to_string());
+        let output = pod.run(&request)?;
         ensure!(output.contains("gitVersion"), "{output}");
     }
 

@@ -226,26 +226,26 @@ impl Clients {
                 Outcome::Range(kv.range(request).await?.into_inner())
             }
             Action::SingleKey(key, Call::Put(value)) => {
-                let answer = kv.put(put(key, *value)).await?.into_inner();
-                Outcome::Changed(header(answer.header)?, Response::Done)
+                let response = kv.put(put(key, *value)).await?.into_inner();
+                Outcome::Changed(header(response.header)?, Response::Done)
             }
             Action::SingleKey(key, Call::Delete) => {
                 let key = key.clone().into();
                 let request = DeleteRangeRequest { key, ..Default::default() };
-                let answer = kv.delete_range(request).await?.into_inner();
+                let response = kv.delete_range(request).await?.into_inner();
                 // The revision only advances if the key existed.
-                Outcome::Changed(header(answer.header)?, Response::Swapped(answer.deleted > 0))
+                Outcome::Changed(header(response.header)?, Response::Swapped(response.deleted > 0))
             }
             Action::SingleKey(key, Call::Swap(from, to)) => {
-                let answer = kv.txn(swap(key, *from, *to)).await?.into_inner();
-                Outcome::Changed(header(answer.header)?, Response::Swapped(answer.succeeded))
+                let response = kv.txn(swap(key, *from, *to)).await?.into_inner();
+                Outcome::Changed(header(response.header)?, Response::Swapped(response.succeeded))
             }
             Action::TwoKeyTxn(round, one, two) => {
                 let parts = [put(&format!("{round}a"), *one), put(&format!("{round}b"), *two)];
                 let part = |put| RequestOp { request: Some(Part::RequestPut(put)) };
                 let success = parts.map(part).into();
-                let answer = kv.txn(TxnRequest { success, ..Default::default() }).await?;
-                Outcome::Changed(header(answer.into_inner().header)?, Response::Done)
+                let response = kv.txn(TxnRequest { success, ..Default::default() }).await?;
+                Outcome::Changed(header(response.into_inner().header)?, Response::Done)
             }
             Action::RangeRead(round, linearizable) => {
                 let request = RangeRequest {
@@ -270,8 +270,8 @@ impl Clients {
         let outcome = outcome.ok();
 
         let (revision, wrote) = match &outcome {
-            Some(Outcome::Changed(header, answer)) => {
-                (header.revision, !matches!(answer, Response::Swapped(false)))
+            Some(Outcome::Changed(header, response)) => {
+                (header.revision, !matches!(response, Response::Swapped(false)))
             }
             Some(Outcome::Range(range)) => (range.header.as_ref().map_or(0, |h| h.revision), false),
             None => (0, false),
@@ -290,16 +290,16 @@ impl Clients {
                     observations.written.push((revision, key.clone().into(), written(call)));
                 }
 
-                let answer = outcome.map(|outcome| (answered, to_history_answer(call, &outcome)));
-                if let Some((_, Response::Found(found))) = answer {
+                let response = outcome.map(|outcome| (answered, to_history_answer(call, &outcome)));
+                if let Some((_, Response::Found(found))) = response {
                     observations.seen.insert(key.clone(), found);
                 }
 
-                let operation = Operation { called, call, answered: answer };
+                let operation = Operation { called, call, answered: response };
                 observations.operations.entry(key).or_default().push(operation);
             }
             (Action::TwoKeyTxn(round, one, two), outcome) => {
-                let answer = outcome.map(|_| (answered, Response::Done));
+                let response = outcome.map(|_| (answered, Response::Done));
                 for (key, value) in [("a", one), ("b", two)] {
                     let key = format!("{round}{key}");
                     if wrote {
@@ -310,7 +310,8 @@ impl Clients {
                         ));
                     }
 
-                    let operation = Operation { called, call: Call::Put(value), answered: answer };
+                    let operation =
+                        Operation { called, call: Call::Put(value), answered: response };
                     observations.operations.entry(key).or_default().push(operation);
                 }
             }
@@ -363,9 +364,9 @@ impl Clients {
         let mut client = LeaseClient::new(self.channel(index));
         let renewing =
             async { client.lease_keep_alive(request).await?.into_inner().message().await };
-        let answer = tokio::time::timeout(REQUEST_TIMEOUT, renewing).await??;
+        let response = tokio::time::timeout(REQUEST_TIMEOUT, renewing).await??;
 
-        self.record_ttl(id, called, answer.context("no response")?.ttl)
+        self.record_ttl(id, called, response.context("no response")?.ttl)
     }
 
     /// Records that a lease had `ttl` seconds left at some time after `called`.
@@ -511,6 +512,6 @@ fn to_history_answer(call: Call, outcome: &Outcome) -> Response {
             Response::Found(range.kvs.first().and_then(|kv| value(&kv.value)))
         }
         (Call::Delete, _) => Response::Done,
-        (_, Outcome::Changed(_, answer)) => *answer,
+        (_, Outcome::Changed(_, response)) => *response,
     }
 }

@@ -88,18 +88,18 @@ pub(crate) fn stay_with_the_host(mode: ProxyMode) {
 
     let observer = api.clone();
     let check = move || {
-        let answer =
+        let response =
             |address, port| client.run(move || probe(address, port).ok()).map(|(who, _)| who);
 
         for (address, port) in [(NODE, 81), (NODE, 53), (CLUSTER_IP, 22), (BALANCER, 22)] {
             eventually(&format!("the pod answers at {address}:{port}"), || {
-                answer(address, port).filter(|who| *who == POD)
+                response(address, port).filter(|who| *who == POD)
             });
         }
         for (address, port) in
             [(NODE, 22), (SECONDARY, 22), (NODE, 2379), (CONTROL_PLANE, API_PORT), (DNS, 53)]
         {
-            assert_eq!(answer(address, port), Some(HOST), "{address}:{port}\n{}", rules());
+            assert_eq!(response(address, port), Some(HOST), "{address}:{port}\n{}", rules());
         }
         assert_eq!(probe(CONTROL_PLANE, API_PORT).unwrap().0, HOST, "from the node itself");
 

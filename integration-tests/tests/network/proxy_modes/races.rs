@@ -40,8 +40,9 @@ pub(super) fn new_service(mode: ProxyMode) {
     test_proxy.set(ServiceModel::default());
 
     let begin = || {
-        let ask = || TcpStream::connect_timeout(&(CLUSTER_IP, 80).into(), 10 * TIMEOUT).map(drop);
-        std::thread::spawn(ask)
+        let request =
+            || TcpStream::connect_timeout(&(CLUSTER_IP, 80).into(), 10 * TIMEOUT).map(drop);
+        std::thread::spawn(request)
     };
 
     let pending = [begin(), pod.run(begin)];

@@ -25,9 +25,9 @@ impl TestPeer {
         let address = listener.local_addr().unwrap();
         let ctx = Context::new(CancellationToken::new());
         let dir = tempfile::tempdir().unwrap();
-        let (asks, asked) = sync_channel(64);
+        let (requests, requested) = sync_channel(64);
         let identity = Identity { cluster, member };
-        let peers = Transport::new(identity, None, asks, dir.path().to_owned(), ctx.clone());
+        let peers = Transport::new(identity, None, requests, dir.path().to_owned(), ctx.clone());
         let routes = tonic::service::Routes::new(peers.listener()).prepare();
 
         ctx.tasks.spawn_critical(
@@ -35,7 +35,7 @@ impl TestPeer {
             daemon::net::server::serve(listener, None, routes, ctx.clone()),
         );
 
-        Self { peers, raft_requests: Arc::new(Mutex::new(asked)), dir, address, ctx }
+        Self { peers, raft_requests: Arc::new(Mutex::new(requested)), dir, address, ctx }
     }
 
     fn member(&self) -> Member {
@@ -51,10 +51,10 @@ impl TestPeer {
         &self,
         choose: impl Fn(ReplicaInput) -> Option<T> + Send + 'static,
     ) -> T {
-        let asked = self.raft_requests.clone();
+        let requested = self.raft_requests.clone();
         let waiting = self.ctx.tasks.spawn_blocking(move || {
-            let asked = asked.lock();
-            while let Ok(RaftRequest::Step(input)) = asked.recv_timeout(TIMEOUT) {
+            let requested = requested.lock();
+            while let Ok(RaftRequest::Step(input)) = requested.recv_timeout(TIMEOUT) {
                 if let Some(chosen) = choose(input) {
                     return chosen;
                 }

@@ -134,8 +134,8 @@ impl Case {
                 match &committed.payload {
                     EntryPayload::Operation(data) => {
                         let data = String::from_utf8_lossy(data);
-                        let whose = committed.request_id.map_or("", |_| ", and answers");
-                        writeln!(text, "  {id} applies {data}{whose}").unwrap();
+                        let owner = committed.request_id.map_or("", |_| ", and answers");
+                        writeln!(text, "  {id} applies {data}{owner}").unwrap();
                     }
                     EntryPayload::Members(Ok(members)) => {
                         had = self::format_config(members);
