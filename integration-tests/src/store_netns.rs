@@ -96,7 +96,7 @@ impl NetnsStoreCluster {
     fn add(&mut self, index: usize) -> anyhow::Result<()> {
         let port = format!("port{index}");
         let host = NetnsHost::new(&port, &format!("{}/24", address(index)))?;
-        self.nodes.push(Node { host: host, store: None });
+        self.nodes.push(Node { host, store: None });
         host::output("ip", &["link", "set", &port, "master", "switch"])?;
 
         let disk = self.disk(index).display().to_string();

@@ -82,7 +82,7 @@ impl Catalog {
             resource::RESOURCES,
             flowcontrol::RESOURCES,
         ] {
-            resources.extend(definitions.iter().map(|row| Arc::new(row.to_resource())));
+            resources.extend(definitions.iter().map(|row| Arc::new(row.build())));
         }
 
         Self::from_resources(resources)
@@ -92,7 +92,7 @@ impl Catalog {
     #[must_use]
     pub fn with_metrics(&self) -> Self {
         let mut resources = self.resources.clone();
-        resources.extend(metrics::RESOURCES.iter().map(|row| Arc::new(row.to_resource())));
+        resources.extend(metrics::RESOURCES.iter().map(|row| Arc::new(row.build())));
         Self::from_resources(resources)
     }
 
@@ -449,7 +449,7 @@ impl ResourceDef {
         self
     }
 
-    fn to_resource(&self) -> Resource {
+    fn build(&self) -> Resource {
         let schema = schema::type_for_kind(self.group, self.version, self.kind);
         let schema = schema.expect("every built-in kind has a generated schema");
         let singular = self.singular.to_owned();

@@ -128,7 +128,7 @@ impl Storage {
         if requested > 0 && !self.cache.wait_for_revision(requested).await {
             let requested = requested.unsigned_abs();
             let current = self.cache.revision().unsigned_abs();
-            return Err(ApiError::VersionTooLarge { requested: requested, current });
+            return Err(ApiError::VersionTooLarge { requested, current });
         }
 
         Ok(self.cache.revision())

@@ -65,10 +65,11 @@ pub fn fetch_pinned_ca(host: &str, port: u16, fingerprint: &str) -> anyhow::Resu
         .with_no_client_auth();
 
     let endpoint = format!("{host}:{port}");
-    let address = endpoint.to_socket_addrs().with_context(|| format!("look up {host}"))?.next();
+    let address =
+        endpoint.to_socket_addrs().with_context(|| format!("cannot look up {host}"))?.next();
     let address = address.with_context(|| format!("{host} has no address"))?;
     let mut socket = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)
-        .with_context(|| format!("connect to {endpoint}"))?;
+        .with_context(|| format!("cannot connect to {endpoint}"))?;
 
     socket.set_read_timeout(Some(IO_TIMEOUT))?;
     socket.set_write_timeout(Some(IO_TIMEOUT))?;

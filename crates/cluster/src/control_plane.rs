@@ -314,13 +314,13 @@ async fn open_store(
     };
     config.accept_data_loss = args.accept_data_loss;
 
-    let store = ::store::open(&config, ctx).await.context("open the store")?;
+    let store = ::store::open(&config, ctx).await.context("cannot open the store")?;
     let channel = daemon::net::channel::in_memory(store.routes(), ());
     if let Some(local) = advertise_address {
         ctx.tasks.spawn(crate::leave::record_members(store.clone(), data_dir.clone(), ctx.clone()));
         ::store::serve(&store, &config.client, ctx)
             .await
-            .context("serve the store to other hosts")?;
+            .context("cannot serve the store to other hosts")?;
 
         if initial.is_some() {
             store_membership::wait_until_promoted(channel.clone(), data_dir, local, ctx).await?;

@@ -71,7 +71,8 @@ impl ControlPlaneKeys {
 
             Ok((
                 file,
-                unseal(&bytes.0, key).context("decrypt the control-plane keys with the token")?,
+                unseal(&bytes.0, key)
+                    .context("cannot decrypt the control-plane keys with the token")?,
             ))
         };
         SHARED_KEY_FILES.into_iter().map(read).collect::<anyhow::Result<_>>().map(Self)

@@ -75,11 +75,11 @@ impl NodeCredentials {
     pub fn open(data_dir: &DataDir) -> anyhow::Result<Option<Self>> {
         let text = match std::fs::read_to_string(data_dir.member()) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-            text => text.with_context(|| format!("read {}", data_dir.member().display()))?,
+            text => text.with_context(|| format!("cannot read {}", data_dir.member().display()))?,
         };
 
         let config: JoinConfig = serde_json::from_str(&text)
-            .with_context(|| format!("read {}", data_dir.member().display()))?;
+            .with_context(|| format!("cannot read {}", data_dir.member().display()))?;
         Ok(Some(Self::new(data_dir, config)))
     }
 
@@ -94,7 +94,7 @@ impl NodeCredentials {
     ) -> anyhow::Result<()> {
         let member = Self::new(data_dir, config);
         daemon::private_files::create_dir(&member.pki)
-            .with_context(|| format!("create {}", member.pki.display()))?;
+            .with_context(|| format!("cannot create {}", member.pki.display()))?;
 
         if data_dir.member().exists()
             && let Ok(known_ca) = member.ca()
@@ -135,7 +135,7 @@ impl NodeCredentials {
 
     fn ca(&self) -> anyhow::Result<String> {
         let path = self.pki.join("ca.crt");
-        std::fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))
+        std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))
     }
 
     fn pair(&self, file: &str) -> anyhow::Result<CertKeyPair> {
@@ -392,7 +392,8 @@ async fn request_certificate(
         },
     }))?;
 
-    let request = client.create(&request).await.context("create a CertificateSigningRequest")?;
+    let request =
+        client.create(&request).await.context("cannot create a CertificateSigningRequest")?;
     let name = request.metadata.name.unwrap_or_default();
     let watch_ctx = ctx.child();
     let only = InformerSpec::all().fields(&format!("metadata.name={name}"));

@@ -141,7 +141,7 @@ pub(crate) fn enroll(args: &Invitation, data_dir: &DataDir) -> anyhow::Result<()
                 "the join token is invalid or has expired. Create a new one with 'ironclad \
                      token create'"
             ),
-            _ => anyhow::Error::from(error).context("read the cluster-info ConfigMap"),
+            _ => anyhow::Error::from(error).context("cannot read the cluster-info ConfigMap"),
         })?;
         let data = info.data.unwrap_or_default();
         let known = |key: &str| {
@@ -193,7 +193,7 @@ async fn shared_keys(
     )?;
 
     let secret = client.get::<Secret>(KEYS_NAMESPACE, &name).await;
-    ControlPlaneKeys::unseal(&secret.context("download the control-plane keys")?, key)
+    ControlPlaneKeys::unseal(&secret.context("cannot download the control-plane keys")?, key)
 }
 
 /// Returns this host's source address towards the API server, which other nodes use to reach it.

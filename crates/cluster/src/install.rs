@@ -153,7 +153,8 @@ enum FileSource {
 
 impl InstalledFile {
     fn binary(name: &str) -> anyhow::Result<Self> {
-        let current_exe = std::env::current_exe().context("find the path of this executable")?;
+        let current_exe =
+            std::env::current_exe().context("cannot find the path of this executable")?;
         let from = current_exe.with_file_name(name);
         ensure!(
             from.exists(),
@@ -344,7 +345,7 @@ fn enroll(args: &InstallOptions, data_dir: &DataDir) -> anyhow::Result<()> {
 
     let pki = args.target.resolve(CONFIG_DIR).join("pki");
     for dir in [data_dir.dir(), pki.as_path()] {
-        std::fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
+        std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     }
 
     // Remove the empty directory on failure, or the host would look installed.
@@ -414,7 +415,7 @@ fn install_separate_services(args: &InstallOptions, data_dir: &DataDir) -> anyho
     let mut more = Vec::new();
     if manages_store_network && !target.dry_run {
         daemon::private_files::create_dir(&target.resolve(CONFIG_DIR).join("pki"))
-            .context("create the PKI directory")?;
+            .context("cannot create the PKI directory")?;
         more = control_plane::store_environment(data_dir, first)?;
     }
     if args.certificates {

@@ -128,9 +128,9 @@ pub(crate) fn record_network_state(
     value: &str,
 ) -> anyhow::Result<()> {
     let dir = data_dir.node().join("network");
-    std::fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
+    std::fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
     std::fs::write(dir.join(key), value)
-        .with_context(|| format!("record {key} in the data directory"))
+        .with_context(|| format!("cannot record {key} in the data directory"))
 }
 
 /// Records the Service route and DNS address that the proxy adds.

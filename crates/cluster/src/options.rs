@@ -80,9 +80,8 @@ impl ControlPlaneOptions {
         let file = data_dir.cidrs_file();
         let defaults = proxy::Config::default();
         let (services, pods, pools) = match std::fs::read(&file) {
-            Ok(text) => {
-                serde_json::from_slice(&text).with_context(|| format!("read {}", file.display()))?
-            }
+            Ok(text) => serde_json::from_slice(&text)
+                .with_context(|| format!("cannot read {}", file.display()))?,
             Err(_) => (defaults.service_cidr, defaults.pod_cidr, Vec::new()),
         };
 

@@ -108,7 +108,7 @@ fn cluster_client(data_dir: &DataDir, address: &str) -> anyhow::Result<ClusterCl
 pub(crate) fn channel(data_dir: &DataDir, address: &str) -> anyhow::Result<Channel> {
     let read = |name: &str| {
         let path = data_dir.store_pki().join(name);
-        std::fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))
+        std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))
     };
 
     let identity = (read(&format!("{CERTIFICATE}.crt"))?, read(&format!("{CERTIFICATE}.key"))?);
@@ -128,8 +128,12 @@ pub(crate) async fn register_learner(
     let mut members = cluster_client(data_dir, first)?;
     let url = peer_url(own);
     let list = MemberListRequest { linearizable: true };
-    let mut all =
-        members.member_list(list).await.context("list the store members")?.into_inner().members;
+    let mut all = members
+        .member_list(list)
+        .await
+        .context("cannot list the store members")?
+        .into_inner()
+        .members;
 
     // A member that has run at this address had data that this host no longer has. Taking over its
     // ID with an empty log would break Raft's guarantees, so it is replaced.
@@ -148,7 +152,9 @@ pub(crate) async fn register_learner(
     }
 
     if !all.iter().any(|member| member.peer_ur_ls.contains(&url)) {
-        all = add_learner(&mut members, &url, ctx).await.context("add this host to the store")?;
+        all = add_learner(&mut members, &url, ctx)
+            .await
+            .context("cannot add this host to the store")?;
     }
     let named = all.iter().map(|member| {
         let is_own = member.peer_ur_ls.contains(&url);
@@ -217,7 +223,7 @@ pub(crate) async fn wait_until_promoted(
 
 async fn try_promote(data_dir: &DataDir, url: &str) -> anyhow::Result<()> {
     let known =
-        std::fs::read_to_string(data_dir.member()).context("read the join configuration")?;
+        std::fs::read_to_string(data_dir.member()).context("cannot read the join configuration")?;
     let join_config: crate::data_dir::join_config::JoinConfig = serde_json::from_str(&known)?;
     let others = join_config.initial_cluster.unwrap_or_default();
     let mut last = anyhow::anyhow!("no other member is known");
@@ -280,7 +286,7 @@ pub async fn member_reports(data_dir: &DataDir) -> anyhow::Result<Vec<MemberRepo
     let known = cluster_client(data_dir, &reachable_member(data_dir)?)?.member_list(list).await;
     let mut members = Vec::new();
 
-    for member in known.context("list the store members")?.into_inner().members {
+    for member in known.context("cannot list the store members")?.into_inner().members {
         let address = member.peer_ur_ls.first().map(|url| host(url).to_owned()).unwrap_or_default();
         let attempt = async {
             let mut member = MaintenanceClient::new(channel(data_dir, &address)?);
@@ -323,7 +329,8 @@ pub fn own_address(data_dir: &DataDir) -> Option<String> {
 /// Returns the address of the local member, or of another if it is unreachable.
 fn reachable_member(data_dir: &DataDir) -> anyhow::Result<String> {
     let path = data_dir.store_pki().join(ADDRESS_FILE);
-    let own = std::fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))?;
+    let own = std::fs::read_to_string(&path)
+        .with_context(|| format!("cannot read {}", path.display()))?;
     let mut urls = vec![client_url(&own)];
     urls.extend(apiserver_endpoints::saved_urls(data_dir).iter().map(|url| client_url(host(url))));
     apiserver_endpoints::reachable_first(&mut urls);
@@ -339,8 +346,12 @@ pub async fn remove(data_dir: &DataDir, address: IpAddr) -> anyhow::Result<bool>
 
     let mut members = cluster_client(data_dir, &reachable_member(data_dir)?)?;
     let list = MemberListRequest { linearizable: true };
-    let all =
-        members.member_list(list).await.context("list the store members")?.into_inner().members;
+    let all = members
+        .member_list(list)
+        .await
+        .context("cannot list the store members")?
+        .into_inner()
+        .members;
     let url = peer_url(address);
     let Some(gone) = all.iter().find(|member| member.peer_ur_ls.contains(&url)) else {
         return Ok(false);
@@ -349,7 +360,7 @@ pub async fn remove(data_dir: &DataDir, address: IpAddr) -> anyhow::Result<bool>
     members
         .member_remove(MemberRemoveRequest { id: gone.id })
         .await
-        .context("remove the member")?;
+        .context("cannot remove the member")?;
 
     Ok(true)
 }

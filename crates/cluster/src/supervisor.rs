@@ -55,13 +55,14 @@ where
     // A re-executed process keeps its PID, and the disk may be full.
     if std::env::var_os(RESTART_DELAY_VARIABLE).is_none() {
         std::fs::write(data_dir.pid_file(), format!("{}\n", std::process::id()))
-            .with_context(|| format!("write {}", data_dir.pid_file().display()))?;
+            .with_context(|| format!("cannot write {}", data_dir.pid_file().display()))?;
     }
 
     // The lock shows that the PID file is current.
     let pid_lock =
         std::fs::File::open(data_dir.pid_file()).and_then(|file| file.lock().map(|()| file));
-    let _pid_lock = pid_lock.with_context(|| format!("lock {}", data_dir.pid_file().display()))?;
+    let _pid_lock =
+        pid_lock.with_context(|| format!("cannot lock {}", data_dir.pid_file().display()))?;
     let runtime = daemon::runtime()?;
 
     let outcome = runtime.block_on(async {
@@ -195,14 +196,14 @@ pub(crate) fn detach(
     ready: impl Future<Output = anyhow::Result<()>>,
 ) -> anyhow::Result<()> {
     let log = daemon::private_files::append(&data_dir.log_file())
-        .with_context(|| format!("open {}", data_dir.log_file().display()))?;
+        .with_context(|| format!("cannot open {}", data_dir.log_file().display()))?;
     let arguments = std::env::args_os().skip(1).filter(|arg| arg != "--detach");
     let mut command = self_command();
     command.args(arguments).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
 
     // A separate process group keeps terminal signals from reaching the daemons.
     command.process_group(0);
-    let mut child = command.spawn().context("start the daemons")?;
+    let mut child = command.spawn().context("cannot start the daemons")?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
 
     runtime.block_on(async {

@@ -44,7 +44,7 @@ pub fn start(mut args: ControlPlaneOptions) -> anyhow::Result<()> {
     reject_joined_host(&data_dir)?;
     identity::check_local_state(&data_dir, args.store_location())?;
     data_dir.prepare()?;
-    args.save_cidrs(&data_dir).context("save the cluster's CIDRs")?;
+    args.save_cidrs(&data_dir).context("cannot save the cluster's CIDRs")?;
     if args.detach { detach(&args, &data_dir) } else { run(&args, &data_dir) }
 }
 

@@ -87,8 +87,9 @@ pub async fn run(config: &Config) -> anyhow::Result<()> {
         }
     }
 
-    let driver = driver
-        .with_context(|| format!("query the CSI driver at {}", config.csi_address.display()))?;
+    let driver = driver.with_context(|| {
+        format!("cannot query the CSI driver at {}", config.csi_address.display())
+    })?;
     let name = driver.name.clone();
 
     ensure!(
@@ -140,7 +141,7 @@ fn in_cluster_client(dir: &Path) -> anyhow::Result<(Client, String)> {
 
     let read = |name: &str| {
         let path = dir.join(name);
-        std::fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))
+        std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))
     };
 
     let host = variable("KUBERNETES_SERVICE_HOST")?;

@@ -93,7 +93,7 @@ impl Config {
                 Ok(text) => parse_resolv_conf(&text),
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
                 Err(error) => {
-                    return Err(error).with_context(|| format!("read {}", self.resolv_conf));
+                    return Err(error).with_context(|| format!("cannot read {}", self.resolv_conf));
                 }
             };
         }

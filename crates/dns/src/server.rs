@@ -53,10 +53,12 @@ pub async fn start(
     metrics: Metrics,
     ctx: &Context,
 ) -> anyhow::Result<SocketAddr> {
-    let udp = UdpSocket::bind(listen).await.with_context(|| format!("listen on udp {listen}"))?;
+    let udp =
+        UdpSocket::bind(listen).await.with_context(|| format!("cannot listen on udp {listen}"))?;
     let address = udp.local_addr().context("address of the socket")?;
-    let tcp =
-        TcpListener::bind(address).await.with_context(|| format!("listen on tcp {address}"))?;
+    let tcp = TcpListener::bind(address)
+        .await
+        .with_context(|| format!("cannot listen on tcp {address}"))?;
 
     let handler = DnsHandler {
         zone,

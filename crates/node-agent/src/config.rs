@@ -317,7 +317,7 @@ impl Config {
 
     fn port(&self) -> anyhow::Result<u16> {
         let port = self.listen.rsplit(':').next().and_then(|port| port.parse().ok());
-        port.with_context(|| format!("listen {:?}: no port", self.listen))
+        port.with_context(|| format!("cannot listen {:?}: no port", self.listen))
     }
 
     /// Returns the node name: `node_name`, or the lowercased hostname.

@@ -230,17 +230,18 @@ async fn remove_pods_and_mounts(config: &Config) -> anyhow::Result<()> {
     } else {
         clean_up_external_containerd(config)
             .await
-            .context("remove pods from the external containerd")?;
+            .context("cannot remove pods from the external containerd")?;
     }
-    remove_pod_logs_and_cgroups(config).await.context("remove cgroups")?;
+    remove_pod_logs_and_cgroups(config).await.context("cannot remove cgroups")?;
 
     for dir in ["pods", "plugins"] {
         host::mounts::unmount_inside(&config.data_dir.join(dir))?;
     }
 
-    registry::remove_shared_mount(&config.data_dir).context("unmount the node's directory")?;
+    registry::remove_shared_mount(&config.data_dir)
+        .context("cannot unmount the node's directory")?;
     registry::remove_kubelet_dir_link(&config.data_dir)
-        .context("remove the link to the node's directory")
+        .context("cannot remove the link to the node's directory")
 }
 
 /// Removes our pods and CNI configuration from an external containerd.
@@ -256,7 +257,7 @@ async fn clean_up_external_containerd(config: &Config) -> anyhow::Result<()> {
 
     let runtime = Runtime::new(channel);
     runtime.remove_all_pods(Path::new(&config.pod_logs_dir())).await?;
-    cni::remove(&cni_dir(config, &runtime).await?).context("remove the CNI configuration")
+    cni::remove(&cni_dir(config, &runtime).await?).context("cannot remove the CNI configuration")
 }
 
 /// Returns the CNI configuration directory: `cni_conf_dir` if set, otherwise the one that
@@ -277,13 +278,13 @@ async fn remove_pod_logs_and_cgroups(config: &Config) -> anyhow::Result<()> {
             pods.flatten().filter_map(|entry| entry.file_name().into_string().ok()).collect()
         }
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
-        Err(error) => return Err(error).context("list pods"),
+        Err(error) => return Err(error).context("cannot list pods"),
     };
 
     // The runtime that determined the cgroup driver may be gone, so try both layouts.
     let roots = [config.cgroup_root.clone(), cgroup::systemd::slice_name(&config.cgroup_root)];
     for uid in pods {
-        symlinks::remove_pod_logs(&config.pod_logs_dir(), &uid).context("remove logs")?;
+        symlinks::remove_pod_logs(&config.pod_logs_dir(), &uid).context("cannot remove logs")?;
         for path in roots.iter().flat_map(|root| cgroup::pod_cgroup_paths(root, &uid)) {
             cgroup::kill_and_remove(&path).await.with_context(|| path.clone())?;
         }

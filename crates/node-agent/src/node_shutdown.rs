@@ -85,7 +85,7 @@ async fn watch_for_shutdown(
         .stderr(Stdio::null())
         .kill_on_drop(true)
         .spawn()
-        .context("start busctl")?;
+        .context("cannot start busctl")?;
 
     let mut lines = BufReader::new(monitor.stdout.take().context("no output")?).lines();
     loop {
@@ -134,7 +134,7 @@ fn acquire_inhibitor() -> anyhow::Result<InhibitorLock> {
         .stderr(Stdio::null())
         .kill_on_drop(true)
         .spawn()
-        .context("start systemd-inhibit")?;
+        .context("cannot start systemd-inhibit")?;
 
     let input = child.stdin.take().context("no input")?;
     Ok(InhibitorLock { process: child, _stdin: input })

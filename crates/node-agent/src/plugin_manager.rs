@@ -67,9 +67,10 @@ impl PluginManager {
         // Drivers mount this directory and expect it to exist.
         std::fs::create_dir_all(data_dir.join("plugins"))?;
         let registry = data_dir.join(REGISTRY_DIR);
-        fs::create_dir_all(&registry).context("create the plugin registration directory")?;
+        fs::create_dir_all(&registry).context("cannot create the plugin registration directory")?;
 
-        let watcher = watch_dir(&registry).context("watch the plugin registration directory")?;
+        let watcher =
+            watch_dir(&registry).context("cannot watch the plugin registration directory")?;
         let mut handlers: BTreeMap<PluginSocket, DropGuard> = BTreeMap::new();
 
         // Publish the CSINode even without drivers, because the upstream scheduler and others
@@ -134,7 +135,7 @@ impl PluginManager {
     }
 
     async fn publish_csi_node(&self) -> anyhow::Result<()> {
-        self.drivers.publish(&self.client, &self.node).await.context("write the CSINode")
+        self.drivers.publish(&self.client, &self.node).await.context("cannot write the CSINode")
     }
 
     /// Performs the registration handshake: `GetInfo`, the handler, then

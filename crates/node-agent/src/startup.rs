@@ -49,7 +49,7 @@ pub(crate) async fn start_agent(
     ctx: &Context,
 ) -> anyhow::Result<NodeService> {
     std::fs::create_dir_all(&config.data_dir)
-        .with_context(|| format!("create {}", config.data_dir.display()))?;
+        .with_context(|| format!("cannot create {}", config.data_dir.display()))?;
 
     let mut settings = config.settings()?;
     let (runtime, cni) = init_runtime(config).await?;
@@ -124,7 +124,7 @@ fn create_pods_dir(data_dir: &Path) -> anyhow::Result<PathBuf> {
     let permissions = std::os::unix::fs::PermissionsExt::from_mode(0o750);
     std::fs::create_dir_all(&pods)
         .and_then(|()| std::fs::set_permissions(&pods, permissions))
-        .with_context(|| format!("create {}", pods.display()))?;
+        .with_context(|| format!("cannot create {}", pods.display()))?;
 
     Ok(pods)
 }
@@ -380,9 +380,11 @@ async fn init_runtime(config: &Config) -> anyhow::Result<(Runtime, PathBuf)> {
     let configured = Path::new(&config.containerd_address);
     let channel = if config.containerd_address.is_empty() {
         cni::install_missing_plugins(&containerd.cni_bin_dir, &config.cni_bin_dir)
-            .context("copy the CNI plugins")?;
+            .context("cannot copy the CNI plugins")?;
         let channel = containerd.start().await?;
-        import::delete_stale_leases(&channel).await.context("delete stale containerd leases")?;
+        import::delete_stale_leases(&channel)
+            .await
+            .context("cannot delete stale containerd leases")?;
         channel
     } else {
         runtime::unix_channel(configured)

@@ -236,7 +236,7 @@ pub(crate) fn local_subnets(own: &[IpAddr]) -> anyhow::Result<Vec<IpNet>> {
         ipv4.or_else(|| address.as_sockaddr_in6().map(|ipv6| ipv6.ip().into()))
     };
 
-    let interfaces: Vec<_> = nix::ifaddrs::getifaddrs().context("list addresses")?.collect();
+    let interfaces: Vec<_> = nix::ifaddrs::getifaddrs().context("cannot list addresses")?.collect();
     let link = |own: &IpAddr| {
         let found = interfaces.iter().find(|i| ip(i.address).as_ref() == Some(own))?;
         IpNet::with_netmask(*own, ip(found.netmask)?).ok()
@@ -276,7 +276,7 @@ async fn apply_routes(
     };
     for route in list_owned_routes(handle).await? {
         if !destination(&route).is_some_and(wanted) {
-            handle.route().del(route).execute().await.context("remove a node's route")?;
+            handle.route().del(route).execute().await.context("cannot remove a node's route")?;
         }
     }
 
@@ -333,7 +333,7 @@ async fn route_to_nodes(handle: &Handle, routing: &PodRoutes, index: u32) -> any
 
         match added {
             Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == -libc::EEXIST => {}
-            other => other.context("add a routing rule")?,
+            other => other.context("cannot add a routing rule")?,
         }
     }
 
@@ -363,7 +363,7 @@ async fn list_owned_routes(handle: &Handle) -> anyhow::Result<Vec<RouteMessage>>
     for all in [ipv4.build(), ipv6.build()] {
         let family = all.header.address_family;
         let mut routes = handle.route().get(all).execute();
-        while let Some(route) = routes.try_next().await.context("list routes")? {
+        while let Some(route) = routes.try_next().await.context("cannot list routes")? {
             // A kernel without IPv6 returns the other families instead.
             if route.header.protocol == ROUTE_PROTOCOL && route.header.address_family == family {
                 found.push(route);
@@ -405,7 +405,7 @@ async fn ensure_vxlan(handle: &Handle, own: &[IpNet], node: IpAddr) -> anyhow::R
                 .add(vxlan.build())
                 .execute()
                 .await
-                .context("create the VXLAN interface")?;
+                .context("cannot create the VXLAN interface")?;
 
             link_index(handle, VXLAN_INTERFACE).await.context("the VXLAN interface disappeared")?
         }
@@ -415,7 +415,10 @@ async fn ensure_vxlan(handle: &Handle, own: &[IpNet], node: IpAddr) -> anyhow::R
         let mut address = handle.address().add(index, own, host_prefix_len(own)).replace();
         // The address is unique, so skip duplicate address detection.
         address.message_mut().header.flags |= AddressHeaderFlags::Nodad;
-        address.execute().await.with_context(|| format!("add {own} to the VXLAN interface"))?;
+        address
+            .execute()
+            .await
+            .with_context(|| format!("cannot add {own} to the VXLAN interface"))?;
     }
 
     let up = LinkUnspec::new_with_index(index).up().build();
@@ -425,7 +428,7 @@ async fn ensure_vxlan(handle: &Handle, own: &[IpNet], node: IpAddr) -> anyhow::R
 
 async fn interface_of(handle: &Handle, address: IpAddr) -> anyhow::Result<u32> {
     let wanted = handle.address().get().set_address_filter(address);
-    let found = wanted.execute().try_next().await.context("look up our address")?;
+    let found = wanted.execute().try_next().await.context("cannot look up our address")?;
     let found = found.with_context(|| format!("no interface has {address}"))?;
     Ok(found.header.index)
 }
@@ -443,11 +446,14 @@ async fn add_vtep(
         .replace()
         .execute()
         .await
-        .with_context(|| format!("add a neighbor entry for {vtep_ip}"))?;
+        .with_context(|| format!("cannot add a neighbor entry for {vtep_ip}"))?;
 
     let fdb_entry = handle.neighbours().add_bridge(index, &mac).destination(node);
     let fdb_entry = fdb_entry.flags(NeighbourFlags::Own).replace();
-    fdb_entry.execute().await.with_context(|| format!("add an FDB entry for {vtep_ip} at {node}"))
+    fdb_entry
+        .execute()
+        .await
+        .with_context(|| format!("cannot add an FDB entry for {vtep_ip} at {node}"))
 }
 
 /// Removes a remote VTEP's entries. Missing entries are ignored.
@@ -474,7 +480,7 @@ async fn remove_tunnel(handle: &Handle) -> anyhow::Result<()> {
 
     match link_index(handle, VXLAN_INTERFACE).await {
         Some(index) => {
-            handle.link().del(index).execute().await.context("remove the VXLAN interface")
+            handle.link().del(index).execute().await.context("cannot remove the VXLAN interface")
         }
         None => Ok(()),
     }

@@ -157,7 +157,7 @@ impl NodeSimulator {
             indexes.map(|index| self.register(index)).buffer_unordered(MAX_CONCURRENT_REQUESTS);
 
         while let Some(result) = registering.next().await {
-            result.context("register a node")?;
+            result.context("cannot register a node")?;
         }
 
         let took = self.ctx.clock.monotonic().saturating_sub(start_time);
@@ -442,7 +442,7 @@ impl NodeSimulator {
     async fn delete_nodes(&self) -> anyhow::Result<()> {
         let scope = Scope { labels: format!("{FLEET_LABEL}={}", self.label()), ..Scope::default() };
         let removed = self.clients[0].delete_collection_raw(&Kind::of::<Node>(), &scope).await;
-        outln!("{} nodes removed", removed.context("remove the nodes")?);
+        outln!("{} nodes removed", removed.context("cannot remove the nodes")?);
         Ok(())
     }
 }

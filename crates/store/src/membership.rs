@@ -157,7 +157,7 @@ impl Membership {
             voters: self.voters(),
             outgoing: self.outgoing.clone(),
             learners: [learners, demoted].concat(),
-            learners_next: learners_next,
+            learners_next,
         }
     }
 

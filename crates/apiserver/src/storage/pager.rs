@@ -46,7 +46,7 @@ impl<'a> Pager<'a> {
         self.remaining.unwrap_or(0)
     }
 
-    /// Reads the next page of at most `keys_max` keys. Returns `None` after the last page.
+    /// Reads the next page of at most `max_keys` keys. Returns `None` after the last page.
     pub(crate) async fn next(
         &mut self,
         max_keys: usize,

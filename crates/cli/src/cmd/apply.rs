@@ -116,11 +116,11 @@ impl ManifestFiles {
         }
 
         let entries =
-            std::fs::read_dir(path).with_context(|| format!("read {}", path.display()))?;
+            std::fs::read_dir(path).with_context(|| format!("cannot read {}", path.display()))?;
         let mut entries = entries
             .map(|entry| entry.map(|e| e.path()))
             .collect::<Result<Vec<_>, _>>()
-            .with_context(|| format!("read {}", path.display()))?;
+            .with_context(|| format!("cannot read {}", path.display()))?;
         entries.sort();
 
         let mut files = Vec::new();
@@ -140,11 +140,12 @@ impl ManifestFiles {
 
 fn read(path: &Path) -> anyhow::Result<String> {
     if path.as_os_str() != "-" {
-        return std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()));
+        return std::fs::read_to_string(path)
+            .with_context(|| format!("cannot read {}", path.display()));
     }
 
     let mut text = String::new();
-    std::io::stdin().read_to_string(&mut text).context("read standard input")?;
+    std::io::stdin().read_to_string(&mut text).context("cannot read standard input")?;
     Ok(text)
 }
 

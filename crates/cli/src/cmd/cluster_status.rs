@@ -76,7 +76,7 @@ async fn lease_holders(client: &Client) -> anyhow::Result<Vec<(&'static str, Str
             }
             // A single-host cluster may run without leader election.
             Err(error) if error.is_not_found() => {}
-            Err(error) => return Err(error).context("read the leader election Leases"),
+            Err(error) => return Err(error).context("cannot read the leader election Leases"),
         }
     }
 

@@ -67,10 +67,11 @@ struct RawModeGuard(Termios);
 impl RawModeGuard {
     fn enable() -> anyhow::Result<Self> {
         let stdin = std::io::stdin();
-        let original = tcgetattr(stdin.as_fd()).context("read the terminal's settings")?;
+        let original = tcgetattr(stdin.as_fd()).context("cannot read the terminal's settings")?;
         let mut raw = original.clone();
         raw.make_raw();
-        tcsetattr(stdin.as_fd(), OptionalActions::Now, &raw).context("set up the terminal")?;
+        tcsetattr(stdin.as_fd(), OptionalActions::Now, &raw)
+            .context("cannot set up the terminal")?;
 
         Ok(Self(original))
     }

@@ -290,7 +290,7 @@ fn format_size(bytes: u64) -> String {
 async fn pull(args: &PullArgs) -> anyhow::Result<()> {
     let mut password = String::new();
     if args.password_stdin {
-        std::io::stdin().read_to_string(&mut password).context("read the password")?;
+        std::io::stdin().read_to_string(&mut password).context("cannot read the password")?;
     }
 
     let password = password.trim_end_matches(['\r', '\n']);
@@ -316,7 +316,7 @@ fn read_credentials_file(given: Option<&Path>) -> anyhow::Result<Vec<u8>> {
         Err(error) if given.is_none() && error.kind() == std::io::ErrorKind::NotFound => {
             Ok(Vec::new())
         }
-        read => read.with_context(|| format!("read {}", path.display())),
+        read => read.with_context(|| format!("cannot read {}", path.display())),
     }
 }
 
@@ -377,7 +377,7 @@ async fn remove_images(args: &RemoveArgs) -> anyhow::Result<()> {
             let force = args.force;
             let request = RemoveImageRequest { node: node.clone(), image: image.clone(), force };
             let reply = nodes.images.clone().remove(request).await.map_err(client::Error::from);
-            let reply = reply.with_context(|| format!("remove {image} from node {node}"))?;
+            let reply = reply.with_context(|| format!("cannot remove {image} from node {node}"))?;
             let removed = reply.into_inner();
 
             found |= !removed.id.is_empty();
@@ -400,10 +400,10 @@ async fn load(args: &LoadArgs) -> anyhow::Result<()> {
     for path in &args.files {
         let file = open_archive(path)?;
         for node in &nodes.names {
-            let file = file.try_clone().context("read the archive")?;
+            let file = file.try_clone().context("cannot read the archive")?;
             let images = upload_archive(nodes.images.clone(), file, node)
                 .await
-                .with_context(|| format!("load {} into node {node}", path.display()))?;
+                .with_context(|| format!("cannot load {} into node {node}", path.display()))?;
 
             for image in images {
                 outln!("{image} loaded into node {node}");
@@ -418,11 +418,13 @@ async fn load(args: &LoadArgs) -> anyhow::Result<()> {
 /// each node.
 fn open_archive(path: &Path) -> anyhow::Result<std::fs::File> {
     if path.as_os_str() != "-" {
-        return std::fs::File::open(path).with_context(|| format!("read {}", path.display()));
+        return std::fs::File::open(path)
+            .with_context(|| format!("cannot read {}", path.display()));
     }
 
-    let mut file = tempfile::tempfile().context("create a temporary file for standard input")?;
-    std::io::copy(&mut std::io::stdin().lock(), &mut file).context("read standard input")?;
+    let mut file =
+        tempfile::tempfile().context("cannot create a temporary file for standard input")?;
+    std::io::copy(&mut std::io::stdin().lock(), &mut file).context("cannot read standard input")?;
     Ok(file)
 }
 
@@ -447,7 +449,7 @@ async fn upload_archive(
     node: &str,
 ) -> anyhow::Result<Vec<String>> {
     let (send, chunks) = mpsc::channel::<Bytes>(MESSAGES_QUEUED);
-    let mut archive = decompress(file).context("read the archive")?;
+    let mut archive = decompress(file).context("cannot read the archive")?;
     let reading = tokio::task::spawn_blocking(move || {
         loop {
             let mut chunk = Vec::new();
@@ -464,7 +466,7 @@ async fn upload_archive(
     let first = futures::stream::iter([message(Input::Node(node.to_owned()))]);
     let rest = ReceiverStream::new(chunks).map(move |chunk| message(Input::Data(chunk)));
     let reply = images.load(first.chain(rest)).await;
-    reading.await?.context("read the archive")?;
+    reading.await?.context("cannot read the archive")?;
 
     Ok(reply.map_err(client::Error::from)?.into_inner().images)
 }

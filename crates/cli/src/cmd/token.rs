@@ -132,7 +132,8 @@ async fn create(args: &CreateArgs) -> anyhow::Result<()> {
     }
 
     let info = client.get::<ConfigMap>(CLUSTER_INFO_NAMESPACE, CLUSTER_INFO).await;
-    let info = info.context("read the cluster-info ConfigMap, which 'ironclad install' creates")?;
+    let info =
+        info.context("cannot read the cluster-info ConfigMap, which 'ironclad install' creates")?;
     let kubeconfig = info.data.and_then(|mut data| data.remove("kubeconfig")).unwrap_or_default();
     let (server, ca) = kubeconfig::parse_cluster_info(&kubeconfig)?;
     let server = running_server(&DataDir::new(args.target.data_dir.as_deref())).unwrap_or(server);

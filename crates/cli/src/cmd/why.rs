@@ -52,7 +52,7 @@ pub(crate) fn main(args: &Args) -> anyhow::Result<()> {
                 let mut world = SchedulerCache::new(Profiles::default(), Backoff::default());
                 scheduler::event_handlers::list_cluster(client, &mut world)
                     .await
-                    .context("read the cluster")?;
+                    .context("cannot read the cluster")?;
                 scheduler::explain::explain_pod(&pod, &mut world.snapshot).to_string()
             }
             Err(status) => bail!("{}", status.message()),

@@ -126,7 +126,7 @@ pub(super) async fn remember_servers(data_dir: &DataDir) -> anyhow::Result<()> {
     let slice = client.get::<EndpointSlice>("default", "kubernetes").await;
     apiserver_endpoints::save_urls(
         data_dir,
-        &apiserver_endpoints::urls_from_slice(&slice.context("list the API servers")?),
+        &apiserver_endpoints::urls_from_slice(&slice.context("cannot list the API servers")?),
     );
 
     Ok(())

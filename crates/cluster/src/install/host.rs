@@ -86,9 +86,10 @@ impl InstallTarget {
         let to = self.resolve(&file.to);
         let old = std::fs::read(&to).ok();
         let (new, mode) = match &file.from {
-            FileSource::Binary(from) => {
-                (std::fs::read(from).with_context(|| format!("read {}", from.display()))?, 0o755)
-            }
+            FileSource::Binary(from) => (
+                std::fs::read(from).with_context(|| format!("cannot read {}", from.display()))?,
+                0o755,
+            ),
             FileSource::Text(text) => (text.clone().into_bytes(), 0o644),
             FileSource::Config(text) => (text.as_bytes().to_owned(), 0o644),
         };
@@ -107,7 +108,8 @@ impl InstallTarget {
             return Ok(true);
         }
 
-        write_atomically(&to, &new, mode).with_context(|| format!("write {}", to.display()))?;
+        write_atomically(&to, &new, mode)
+            .with_context(|| format!("cannot write {}", to.display()))?;
         Ok(true)
     }
 
@@ -125,9 +127,10 @@ impl InstallTarget {
         }
 
         write_atomically(&marker, b"", 0o644)
-            .with_context(|| format!("write {RESTART_PENDING_FILE}"))?;
+            .with_context(|| format!("cannot write {RESTART_PENDING_FILE}"))?;
         DAEMONS.iter().try_for_each(|daemon| each(daemon, true))?;
-        std::fs::remove_file(marker).with_context(|| format!("remove {RESTART_PENDING_FILE}"))
+        std::fs::remove_file(marker)
+            .with_context(|| format!("cannot remove {RESTART_PENDING_FILE}"))
     }
 
     /// Updates a daemon's files and starts or restarts its service.
@@ -284,7 +287,7 @@ fn write_atomically(to: &Path, bytes: &[u8], mode: u32) -> std::io::Result<()> {
 
 fn run_command(command: &mut Command) -> anyhow::Result<()> {
     let name = command.get_program().to_string_lossy().into_owned();
-    let output = command.output().with_context(|| format!("run {name}"))?;
+    let output = command.output().with_context(|| format!("cannot run {name}"))?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
     Ok(())
 }

@@ -79,8 +79,8 @@ pub(super) fn install(args: &InstallOptions, data_dir: &DataDir) -> anyhow::Resu
 
     // Serialize upgrades and timer runs.
     let lock = std::fs::File::open(host.resolve(CONFIG_DIR))
-        .context("open the configuration directory")?;
-    lock.lock().context("lock the configuration directory")?;
+        .context("cannot open the configuration directory")?;
+    lock.lock().context("cannot lock the configuration directory")?;
     let rejoined = rejoin_if_expired(&args.invitation, data_dir)?;
     let mut member =
         NodeCredentials::open(data_dir)?.context("this host has not joined a cluster")?;
@@ -151,7 +151,8 @@ async fn discover_api_servers(
         ..Scope::default()
     };
 
-    let (slices, _) = client.list::<EndpointSlice>(&only).await.context("list the API servers")?;
+    let (slices, _) =
+        client.list::<EndpointSlice>(&only).await.context("cannot list the API servers")?;
     let urls: Vec<String> = slices.iter().flat_map(apiserver_endpoints::urls_from_slice).collect();
     if urls.iter().all(|url| known.contains(url)) {
         return Ok(());
@@ -187,7 +188,7 @@ fn worker_addresses(
     let serving = host.data_dir().pki().join(format!("{SERVING_CERT}.crt"));
     if local != known && serving.exists() {
         std::fs::remove_file(serving)
-            .context("remove the serving certificate of the old address")?;
+            .context("cannot remove the serving certificate of the old address")?;
     }
 
     Ok(local)

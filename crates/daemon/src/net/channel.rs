@@ -239,7 +239,7 @@ pub fn with_bearer_token(channel: Channel, token: &str) -> anyhow::Result<Channe
 /// service account tokens are rotated.
 pub fn with_bearer_token_file(channel: Channel, path: std::path::PathBuf) -> Channel {
     BoxCloneSyncService::new(tower::service_fn(move |request: Request<Body>| {
-        let token = std::fs::read_to_string(&path).context("read the token");
+        let token = std::fs::read_to_string(&path).context("cannot read the token");
         let bearer = token.and_then(|token| with_bearer_token(channel.clone(), token.trim()));
         match bearer {
             Ok(bearer) => Either::Left(bearer.oneshot(request)),

@@ -56,7 +56,7 @@ const MAX_HEADER_BYTES: usize = 64 << 10;
 /// If the address is in use, or if it is not a loopback address and `tls` is false.
 pub async fn bind(address: &str, tls: bool) -> anyhow::Result<TcpListener> {
     let listener =
-        TcpListener::bind(address).await.with_context(|| format!("listen on {address}"))?;
+        TcpListener::bind(address).await.with_context(|| format!("cannot listen on {address}"))?;
     let local = listener.local_addr()?;
 
     if !tls && !local.ip().is_loopback() {

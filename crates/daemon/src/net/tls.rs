@@ -89,7 +89,7 @@ impl Peer {
 }
 
 fn read_pem(path: &str) -> anyhow::Result<String> {
-    std::fs::read_to_string(Path::new(path)).with_context(|| format!("read {path}"))
+    std::fs::read_to_string(Path::new(path)).with_context(|| format!("cannot read {path}"))
 }
 
 impl TlsFiles {

@@ -160,20 +160,20 @@ async fn exchange(server: SocketAddr, question: Question) -> anyhow::Result<Mess
     edns.set_max_payload(UDP_BYTES_MAX);
     message.set_edns(edns);
 
-    let bytes = message.to_vec().context("encode query")?;
+    let bytes = message.to_vec().context("cannot encode query")?;
     let any: SocketAddr = match server {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
         SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
     };
 
     // A new socket per query randomizes the source port, which makes spoofing hard.
-    let socket = UdpSocket::bind(any).await.context("open socket")?;
+    let socket = UdpSocket::bind(any).await.context("cannot open socket")?;
     socket.connect(server).await.context("connect")?;
-    socket.send(&bytes).await.context("send query")?;
+    socket.send(&bytes).await.context("cannot send query")?;
 
     let mut buffer = [0; UDP_BYTES_MAX as usize];
     let response = loop {
-        let length = socket.recv(&mut buffer).await.context("receive response")?;
+        let length = socket.recv(&mut buffer).await.context("cannot receive response")?;
         let response = Message::from_vec(&buffer[..length]);
         match response {
             Ok(response) if matches_query(&response, &message) => break response,
@@ -185,15 +185,15 @@ async fn exchange(server: SocketAddr, question: Question) -> anyhow::Result<Mess
         return Ok(response);
     }
 
-    let mut stream = TcpStream::connect(server).await.context("connect by TCP")?;
-    stream.write_u16(u16::try_from(bytes.len())?).await.context("send query over TCP")?;
-    stream.write_all(&bytes).await.context("send query over TCP")?;
+    let mut stream = TcpStream::connect(server).await.context("cannot connect by TCP")?;
+    stream.write_u16(u16::try_from(bytes.len())?).await.context("cannot send query over TCP")?;
+    stream.write_all(&bytes).await.context("cannot send query over TCP")?;
 
-    let length = stream.read_u16().await.context("read response over TCP")?;
+    let length = stream.read_u16().await.context("cannot read response over TCP")?;
     let mut buffer = vec![0; usize::from(length)];
-    stream.read_exact(&mut buffer).await.context("read response over TCP")?;
+    stream.read_exact(&mut buffer).await.context("cannot read response over TCP")?;
 
-    let response = Message::from_vec(&buffer).context("parse TCP response")?;
+    let response = Message::from_vec(&buffer).context("cannot parse TCP response")?;
     anyhow::ensure!(matches_query(&response, &message), "the response does not match the query");
     Ok(response)
 }

@@ -96,15 +96,15 @@ impl DeviceManager {
     /// # Errors
     /// If the socket cannot be created.
     pub(crate) async fn run(self: Arc<Self>, ctx: Context) -> anyhow::Result<()> {
-        std::fs::create_dir_all(&self.dir).context("create the device plugin directory")?;
+        std::fs::create_dir_all(&self.dir).context("cannot create the device plugin directory")?;
         let socket = self.dir.join(SOCKET_FILE);
 
         // Plugins watch for the socket to be recreated and then register again.
         if socket.exists() {
-            std::fs::remove_file(&socket).context("remove the old socket")?;
+            std::fs::remove_file(&socket).context("cannot remove the old socket")?;
         }
 
-        let listener = UnixListener::bind(&socket).context("listen for device plugins")?;
+        let listener = UnixListener::bind(&socket).context("cannot listen for device plugins")?;
         let service =
             RegistrationServer::new(RegistrationService { devices: self, ctx: ctx.clone() });
         let stop = ctx.shutdown.clone().cancelled_owned();

@@ -62,9 +62,9 @@ impl AssignmentState {
             || machine.static_memory_policy
             || machine.policy != TopologyPolicy::NoAlignment
         {
-            machine.cpus = discover_cpus().context("read the CPU topology")?;
+            machine.cpus = discover_cpus().context("cannot read the CPU topology")?;
             machine.memory = discover_memory(Path::new(SYSFS_NODE_DIR), reserved_memory)
-                .context("read the NUMA memory topology")?;
+                .context("cannot read the NUMA memory topology")?;
 
             let count = machine.all_numa_nodes().count_ones();
             ensure!(

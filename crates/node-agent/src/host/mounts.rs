@@ -34,10 +34,12 @@ pub fn unmount_below(dir: &Path) -> anyhow::Result<()> {
     let dir = match dir.canonicalize() {
         Ok(dir) => dir,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(error).with_context(|| format!("resolve {}", dir.display())),
+        Err(error) => {
+            return Err(error).with_context(|| format!("cannot resolve {}", dir.display()));
+        }
     };
 
-    let mounts = daemon::mounts::MountTable::read().context("read mounts")?;
+    let mounts = daemon::mounts::MountTable::read().context("cannot read mounts")?;
     let mut points: Vec<&Path> = mounts.at_or_below(&dir).collect();
     for point in &points {
         if point
@@ -45,14 +47,15 @@ pub fn unmount_below(dir: &Path) -> anyhow::Result<()> {
             .nth(2)
             .is_some_and(|above| above.ends_with(crate::host::mounts::SUB_PATHS_DIR))
         {
-            make_private(point).with_context(|| format!("make {} private", point.display()))?;
+            make_private(point)
+                .with_context(|| format!("cannot make {} private", point.display()))?;
         }
     }
 
     points.reverse();
     for point in points {
         nix::mount::umount2(point, nix::mount::MntFlags::MNT_DETACH)
-            .with_context(|| format!("unmount {}", point.display()))?;
+            .with_context(|| format!("cannot unmount {}", point.display()))?;
     }
 
     Ok(())

@@ -139,7 +139,7 @@ fn format_digest(hash: &[u8]) -> String {
 /// # Errors
 /// If the file cannot be read or is not a statically linked ELF binary.
 pub fn pack(name: &str, binary: &Path, entrypoint: &str) -> anyhow::Result<Archive> {
-    let binary = File::open(binary).with_context(|| format!("read {}", binary.display()))?;
+    let binary = File::open(binary).with_context(|| format!("cannot read {}", binary.display()))?;
     let head = Blob::from_file(binary.try_clone()?)?.read_at(0, CHUNK_BYTES)?;
     ensure!(head.starts_with(b"\x7fELF"), "{name}: not an ELF binary");
 
@@ -324,16 +324,16 @@ impl Archive {
         let mut archive = Self::default();
         let mut files = HashMap::new();
         let mut reader = file.as_ref();
-        reader.seek(SeekFrom::Start(0)).context("read archive")?;
+        reader.seek(SeekFrom::Start(0)).context("cannot read archive")?;
 
-        for entry in tar::Archive::new(reader).entries_with_seek().context("read archive")? {
+        for entry in tar::Archive::new(reader).entries_with_seek().context("cannot read archive")? {
             // Drop the tar library's error, which quotes raw bytes.
             let entry = entry.map_err(|_| anyhow!("this is no tar archive, or a damaged one"))?;
             if !entry.header().entry_type().is_file() {
                 continue;
             }
 
-            let path = entry.path().context("read archive")?.to_string_lossy().into_owned();
+            let path = entry.path().context("cannot read archive")?.to_string_lossy().into_owned();
             let path = path.trim_start_matches("./").to_owned();
             let start = entry.raw_file_position();
             let blob = Blob::FileRange(file.clone(), start..start + entry.size());
@@ -342,7 +342,8 @@ impl Archive {
 
         for (path, blob) in &files {
             let Some(hex) = path.strip_prefix("blobs/sha256/") else { continue };
-            let digest = blob.digest().with_context(|| format!("read {path} in the archive"))?;
+            let digest =
+                blob.digest().with_context(|| format!("cannot read {path} in the archive"))?;
             ensure!(digest == format!("sha256:{hex}"), "archive: {path} is damaged");
             archive.blobs.insert(digest, blob.clone());
         }
@@ -384,7 +385,7 @@ impl Archive {
                 let path = path.as_str().unwrap_or_default();
                 let missing = || format!("archive: {path} is missing");
                 let blob = files.get(path).with_context(missing)?;
-                let digest = blob.digest().with_context(|| format!("read {path}"))?;
+                let digest = blob.digest().with_context(|| format!("cannot read {path}"))?;
                 self.blobs.insert(digest.clone(), blob.clone());
 
                 Ok(digest)
@@ -508,7 +509,7 @@ async fn image_digest(channel: &Channel, name: &str) -> anyhow::Result<Option<St
     match images.get(with_namespace_and_timeout(request, None)).await {
         Ok(reply) => Ok(reply.into_inner().image.and_then(|i| i.target).map(|t| t.digest)),
         Err(status) if status.code() == Code::NotFound => Ok(None),
-        Err(status) => Err(status).context("look for image"),
+        Err(status) => Err(status).context("cannot look for image"),
     }
 }
 
@@ -535,7 +536,10 @@ pub(crate) async fn delete_stale_leases(channel: &Channel) -> anyhow::Result<()>
 
     for lease in existing.into_iter().filter(|lease| lease.id.starts_with(LEASE_PREFIX)) {
         let delete = pb::DeleteRequest { id: lease.id, sync: false };
-        leases.delete(with_namespace_and_timeout(delete, None)).await.context("delete lease")?;
+        leases
+            .delete(with_namespace_and_timeout(delete, None))
+            .await
+            .context("cannot delete lease")?;
     }
 
     Ok(())
@@ -550,7 +554,7 @@ pub(crate) async fn with_lease<T>(
     let mut leases = pb::leases_client::LeasesClient::new(channel.clone());
     let id = format!("{LEASE_PREFIX}{:016x}", rand::random::<u64>());
     let create = pb::CreateRequest { id: id.clone(), ..Default::default() };
-    leases.create(with_namespace_and_timeout(create, None)).await.context("create lease")?;
+    leases.create(with_namespace_and_timeout(create, None)).await.context("cannot create lease")?;
 
     let result = work(&id).await;
     let delete = pb::DeleteRequest { id, sync: false };
@@ -598,9 +602,9 @@ async fn write_images(channel: &Channel, archive: &Archive, lease: &str) -> anyh
                 images
                     .update(with_namespace_and_timeout(update, Some(lease)))
                     .await
-                    .context("update image")?;
+                    .context("cannot update image")?;
             }
-            Err(status) => return Err(status).context("create image"),
+            Err(status) => return Err(status).context("cannot create image"),
         }
     }
 
@@ -665,9 +669,11 @@ async fn write_blob(
     };
 
     match write.await {
-        Ok(()) => error_rx.try_recv().map_or(Ok(()), |error| Err(error).context("read blob")),
+        Ok(()) => {
+            error_rx.try_recv().map_or(Ok(()), |error| Err(error).context("cannot read blob"))
+        }
         Err(status) if status.code() == Code::AlreadyExists => Ok(()),
-        Err(status) => Err(status).context("write blob"),
+        Err(status) => Err(status).context("cannot write blob"),
     }
 }
 

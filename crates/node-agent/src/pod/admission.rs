@@ -528,9 +528,9 @@ mod tests {
         spec["overhead"] = json!({"cpu": "100m"});
 
         assert_eq!(
-            standard_requests(&pod("pod-level requests should take precedence", spec))[0],
+            standard_requests(&pod("p", spec))[0],
             1100,
-            "p"
+            "pod-level requests should take precedence"
         );
     }
 

@@ -117,7 +117,7 @@ impl Outputs {
                 None | Some(Ok(Message::Close(_))) => return Ok(None),
                 Some(Ok(Message::Binary(data))) => data,
                 Some(Ok(_)) => continue,
-                Some(Err(error)) => return Err(error).context("read container output"),
+                Some(Err(error)) => return Err(error).context("cannot read container output"),
             };
 
             match data.first() {
@@ -152,7 +152,7 @@ impl Inputs {
             }
             Input::StdinClosed(_) => {
                 let Some(mut input) = self.input.take() else { return Ok(true) };
-                input.close().await.context("close stdin")?;
+                input.close().await.context("cannot close stdin")?;
                 return Ok(self.stdin_once);
             }
             Input::Start(_) => return Ok(true),
@@ -213,7 +213,7 @@ pub(crate) async fn relay(
 /// Extracts the exit code from the Status that ends a session.
 fn parse_exit_code(status: &[u8]) -> anyhow::Result<i32> {
     let status: serde_json::Value =
-        serde_json::from_slice(status).context("parse the session's final status")?;
+        serde_json::from_slice(status).context("cannot parse the session's final status")?;
     let message = status["message"].as_str().unwrap_or_default();
 
     if status["reason"] == "NonZeroExitCode" {
@@ -233,8 +233,9 @@ async fn connect(url: &str) -> anyhow::Result<(Socket, bool)> {
     let address = url.strip_prefix("http://").and_then(|rest| rest.split('/').next());
     let address =
         address.with_context(|| format!("unsupported streaming URL from the runtime: {url:?}"))?;
-    let stream =
-        TcpStream::connect(address).await.context("connect to the runtime's streaming server")?;
+    let stream = TcpStream::connect(address)
+        .await
+        .context("cannot connect to the runtime's streaming server")?;
 
     stream.set_nodelay(true)?;
     let mut request = url.replacen("http://", "ws://", 1).into_client_request()?;
@@ -245,7 +246,7 @@ async fn connect(url: &str) -> anyhow::Result<(Socket, bool)> {
 
     let (socket, response) = tokio_tungstenite::client_async(request, stream)
         .await
-        .context("open the runtime's stream")?;
+        .context("cannot open the runtime's stream")?;
 
     Ok((
         socket,

@@ -85,7 +85,9 @@ pub(super) async fn remove_image_view(channel: &Channel, key: &str) -> anyhow::R
         .remove(with_namespace_and_timeout(request, None))
         .await
     {
-        Err(status) if status.code() != Code::NotFound => Err(status).context("remove snapshot"),
+        Err(status) if status.code() != Code::NotFound => {
+            Err(status).context("cannot remove snapshot")
+        }
         _ => Ok(()),
     }
 }
@@ -99,7 +101,8 @@ fn mount_snapshot(entry: &Mount, dir: &Path) -> anyhow::Result<()> {
         let bind = MsFlags::MS_BIND | MsFlags::MS_REC;
         mount(Some(entry.source.as_str()), dir, none, bind, none)?;
         let read_only_flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY;
-        return mount(none, dir, none, read_only_flags, none).context("make the volume read-only");
+        return mount(none, dir, none, read_only_flags, none)
+            .context("cannot make the volume read-only");
     }
 
     // A bind mount cannot take an SELinux label, and an overlay needs two layers, so use the empty
@@ -115,7 +118,7 @@ fn mount_snapshot(entry: &Mount, dir: &Path) -> anyhow::Result<()> {
 
     let overlay = Some("overlay");
     mount(overlay, dir, overlay, MsFlags::MS_RDONLY, Some(options.as_str()))
-        .context("mount the image")
+        .context("cannot mount the image")
 }
 
 /// Unpacks any missing layers of an image and returns the snapshot of the top layer.
@@ -145,7 +148,9 @@ async fn ensure_unpacked(channel: &Channel, name: &str, lease: &str) -> anyhow::
 
     for (diff, layer) in diffs.iter().zip(&layers) {
         let chain = chain_id(&parent, &json_string(diff));
-        unpack_layer(channel, &chain, &parent, layer, lease).await.context("unpack a layer")?;
+        unpack_layer(channel, &chain, &parent, layer, lease)
+            .await
+            .context("cannot unpack a layer")?;
         parent = chain;
     }
 
@@ -234,7 +239,7 @@ async fn read_json_blob(channel: &Channel, digest: &str) -> anyhow::Result<Value
         }
     }
 
-    serde_json::from_slice(&bytes).with_context(|| format!("read {digest}"))
+    serde_json::from_slice(&bytes).with_context(|| format!("cannot read {digest}"))
 }
 
 #[cfg(test)]

@@ -206,7 +206,7 @@ fn delete_entries<A: Address>(
             _ => None,
         }
     })
-    .context("list conntrack entries")?;
+    .context("cannot list conntrack entries")?;
 
     let count = stale.len();
     for entry in stale {
@@ -215,7 +215,7 @@ fn delete_entries<A: Address>(
         let socket = netlink::send_request(NETLINK_NETFILTER, &request, 1)?;
 
         // Ignore the result, because the entry may have expired already.
-        socket.recv_from_full().context("delete a conntrack entry")?;
+        socket.recv_from_full().context("cannot delete a conntrack entry")?;
     }
 
     Ok(count)

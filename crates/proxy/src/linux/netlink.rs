@@ -77,8 +77,8 @@ pub(crate) fn send_request(
     messages: &[u8],
     count: usize,
 ) -> anyhow::Result<Socket> {
-    let mut socket = Socket::new(protocol).context("open netlink")?;
-    socket.bind_auto().context("bind netlink")?;
+    let mut socket = Socket::new(protocol).context("cannot open netlink")?;
+    socket.bind_auto().context("cannot bind netlink")?;
     send_on(socket, messages, count)
 }
 
@@ -90,14 +90,15 @@ pub(crate) fn send_on(socket: Socket, messages: &[u8], count: usize) -> anyhow::
     // A response that overflows the buffer is dropped, which would hide the batch's outcome.
     let receive_bytes = count * ACKNOWLEDGEMENT_BYTES + RESPONSE_BUFFER_BYTES;
     let sent = messages.len() + RESPONSE_BUFFER_BYTES;
-    setsockopt(&socket, sockopt::SndBufForce, &sent).context("set the netlink send buffer size")?;
+    setsockopt(&socket, sockopt::SndBufForce, &sent)
+        .context("cannot set the netlink send buffer size")?;
     setsockopt(&socket, sockopt::RcvBufForce, &receive_bytes)
-        .context("set the netlink receive buffer size")?;
+        .context("cannot set the netlink receive buffer size")?;
 
     let timeout = TimeVal::new(i64::try_from(RESPONSE_TIMEOUT.as_secs())?, 0);
     setsockopt(&socket, sockopt::ReceiveTimeout, &timeout)
-        .context("set the netlink receive timeout")?;
-    socket.send_to(messages, &SocketAddr::new(0, 0), 0).context("send to netlink")?;
+        .context("cannot set the netlink receive timeout")?;
+    socket.send_to(messages, &SocketAddr::new(0, 0), 0).context("cannot send to netlink")?;
 
     Ok(socket)
 }
@@ -119,7 +120,7 @@ pub(crate) fn query<R: NetlinkDeserializable, T>(
     let mut selected = Vec::new();
 
     loop {
-        let (datagram, _) = socket.recv_from_full().context("receive from netlink")?;
+        let (datagram, _) = socket.recv_from_full().context("cannot receive from netlink")?;
         for message in split_messages(&datagram) {
             match message.message_type() {
                 NLMSG_DONE => return Ok(selected),
@@ -153,7 +154,7 @@ pub(crate) fn resolve_generic_family(name: &str) -> anyhow::Result<u16> {
 /// Fails with the errno and sequence number of the first rejected message.
 pub(crate) fn wait_for_acks(socket: &Socket, mut remaining: usize) -> anyhow::Result<()> {
     while remaining > 0 {
-        let (datagram, _) = socket.recv_from_full().context("receive from netlink")?;
+        let (datagram, _) = socket.recv_from_full().context("cannot receive from netlink")?;
         for message in split_messages(&datagram) {
             if message.message_type() == NLMSG_ERROR {
                 check_ack(&message)?;
@@ -167,7 +168,8 @@ pub(crate) fn wait_for_acks(socket: &Socket, mut remaining: usize) -> anyhow::Re
 
 /// Converts an `NLMSG_ERROR` message into a result. Its code is 0 for an acknowledgement.
 fn check_ack(message: &NetlinkBuffer<&[u8]>) -> anyhow::Result<()> {
-    let ack = ErrorBuffer::new_checked(message.payload()).context("decode a netlink error")?;
+    let ack =
+        ErrorBuffer::new_checked(message.payload()).context("cannot decode a netlink error")?;
     if let Some(code) = ack.code() {
         let error = std::io::Error::from_raw_os_error(-code.get());
         bail!("the kernel rejected message {}: {error}", message.sequence_number());

@@ -54,7 +54,8 @@ pub fn address_at(cidrs: &str, offset: u8) -> anyhow::Result<IpAddr> {
 
 /// Opens an rtnetlink connection, which stays open until shutdown.
 pub(crate) fn connect_rtnetlink(ctx: &Context) -> anyhow::Result<Handle> {
-    let (connection, handle, _) = rtnetlink::new_connection().context("open route netlink")?;
+    let (connection, handle, _) =
+        rtnetlink::new_connection().context("cannot open route netlink")?;
     ctx.tasks.spawn(connection);
     Ok(handle)
 }
@@ -72,7 +73,7 @@ async fn loopback(handle: &Handle) -> anyhow::Result<u32> {
 
 /// Returns this host's addresses, except IPVS Service IPs and IPv6 link-local addresses.
 pub(crate) fn local_addresses<A: Address>() -> anyhow::Result<BTreeSet<A>> {
-    let interfaces = nix::ifaddrs::getifaddrs().context("list addresses")?;
+    let interfaces = nix::ifaddrs::getifaddrs().context("cannot list addresses")?;
     let own = interfaces.filter(|interface| interface.interface_name != DUMMY_INTERFACE);
     let own = own.filter_map(|interface| Some(socket_address(&interface.address?)?.ip()));
     let own = own.filter(|ip| !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local()));
@@ -102,7 +103,7 @@ pub(crate) fn enable_ipv6_forwarding() -> anyhow::Result<()> {
     let interfaces =
         std::fs::read_dir("/proc/sys/net/ipv6/conf").context("this kernel has no IPv6")?;
     for interface in interfaces {
-        let name = interface.context("list interfaces")?.file_name();
+        let name = interface.context("cannot list interfaces")?.file_name();
         let name = format!("net/ipv6/conf/{}/accept_ra", name.to_string_lossy());
 
         // The interface may have disappeared.
@@ -121,7 +122,7 @@ pub(crate) fn enable_ipv6_forwarding() -> anyhow::Result<()> {
 /// Writes a sysctl.
 pub(crate) fn write_sysctl(name: &str, value: &str) -> anyhow::Result<()> {
     let path = format!("/proc/sys/{name}");
-    std::fs::write(&path, value).with_context(|| format!("write {value} to {path}"))
+    std::fs::write(&path, value).with_context(|| format!("cannot write {value} to {path}"))
 }
 
 /// Routes the Service CIDR to the loopback interface. The kernel needs a route before it applies
@@ -185,7 +186,7 @@ pub async fn remove_service_routes(cidrs: &str, ctx: &Context) -> anyhow::Result
             .build();
         match handle.route().del(route).execute().await {
             Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == -libc::ESRCH => {}
-            other => other.context("remove the Service CIDR route")?,
+            other => other.context("cannot remove the Service CIDR route")?,
         }
     }
 
@@ -200,7 +201,7 @@ pub async fn remove_service_routes(cidrs: &str, ctx: &Context) -> anyhow::Result
 pub(crate) async fn enable_route_localnet(handle: &Handle, pod: Ipv4Addr) -> anyhow::Result<()> {
     let route = RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(pod, 32).build();
     let mut found = handle.route().get(route).execute();
-    let route = found.try_next().await.context("look up the pod's route")?;
+    let route = found.try_next().await.context("cannot look up the pod's route")?;
 
     let output_index = route.iter().flat_map(|route| &route.attributes).find_map(|a| match a {
         RouteAttribute::Oif(index) => Some(*index),
@@ -224,7 +225,7 @@ pub async fn add_loopback_address(address: IpAddr, ctx: &Context) -> anyhow::Res
     let handle = connect_rtnetlink(ctx)?;
     let index = loopback(&handle).await?;
     let request = handle.address().add(index, address, host_prefix_len(address)).replace();
-    request.execute().await.with_context(|| format!("add {address} to lo"))?;
+    request.execute().await.with_context(|| format!("cannot add {address} to lo"))?;
 
     handle
         .link()
@@ -243,14 +244,14 @@ pub async fn remove_loopback_address(address: IpAddr, ctx: &Context) -> anyhow::
     let index = loopback(&handle).await?;
     let mut found = handle.address().get().set_link_index_filter(index).execute();
 
-    while let Some(message) = found.try_next().await.context("list addresses")? {
+    while let Some(message) = found.try_next().await.context("cannot list addresses")? {
         let is = |attribute: &AddressAttribute| match attribute {
             AddressAttribute::Local(own) | AddressAttribute::Address(own) => *own == address,
             _ => false,
         };
 
         if message.attributes.iter().any(is) {
-            handle.address().del(message).execute().await.context("remove the address")?;
+            handle.address().del(message).execute().await.context("cannot remove the address")?;
         }
     }
 

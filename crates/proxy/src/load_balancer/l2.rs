@@ -200,7 +200,7 @@ type Links<A> = BTreeMap<A, (LinkAddr, Mac)>;
 fn find_links<A: NeighborProtocol>(addresses: &BTreeSet<A>) -> anyhow::Result<Links<A>> {
     let mut hardware = BTreeMap::new();
     let mut networks = Vec::new();
-    for interface in getifaddrs().context("list interfaces")? {
+    for interface in getifaddrs().context("cannot list interfaces")? {
         let Some(address) = interface.address else { continue };
         if let Some(link) = address.as_link_addr() {
             hardware.insert(interface.interface_name, *link);
@@ -266,7 +266,7 @@ async fn run<A: NeighborProtocol>(
                 wanted.borrow_and_update().clone()
             }
             received = receive(&socket) => {
-                let received = received.context("receive ARP or NDP message")?;
+                let received = received.context("cannot receive ARP or NDP message")?;
                 handle_message(&mut claims, &links, &socket, received, ctx.clock.monotonic());
                 continue;
             }

@@ -182,7 +182,7 @@ impl<A: IpFamily> IpvsProxier<A> {
                 .add(new)
                 .execute()
                 .await
-                .with_context(|| format!("create {DUMMY_INTERFACE}"))?;
+                .with_context(|| format!("cannot create {DUMMY_INTERFACE}"))?;
         }
 
         let dummy_index = link_index(&handle, DUMMY_INTERFACE)
@@ -241,7 +241,9 @@ impl<A: IpFamily> IpvsProxier<A> {
     async fn sync_service_ips(&self, mut addresses: BTreeSet<A>) -> anyhow::Result<()> {
         let mut existing =
             self.handle.address().get().set_link_index_filter(self.dummy_index).execute();
-        while let Some(message) = existing.try_next().await.context("list Services' addresses")? {
+        while let Some(message) =
+            existing.try_next().await.context("cannot list Services' addresses")?
+        {
             let address = message.attributes.iter().find_map(|attribute| match attribute {
                 AddressAttribute::Address(address) => A::from_ip(*address),
                 _ => None,
@@ -249,7 +251,7 @@ impl<A: IpFamily> IpvsProxier<A> {
 
             if address.is_some_and(|address| !addresses.remove(&address)) {
                 let removed = self.handle.address().del(message).execute().await;
-                removed.context("remove a Service IP")?;
+                removed.context("cannot remove a Service IP")?;
             }
         }
 
@@ -261,7 +263,7 @@ impl<A: IpFamily> IpvsProxier<A> {
                 .add(self.dummy_index, address, routes::host_prefix_len(address))
                 .execute()
                 .await;
-            new.with_context(|| format!("add {address} to {DUMMY_INTERFACE}"))?;
+            new.with_context(|| format!("cannot add {address} to {DUMMY_INTERFACE}"))?;
         }
 
         Ok(())
@@ -279,7 +281,7 @@ pub(crate) async fn remove(handle: &Handle) -> anyhow::Result<()> {
         .del(dummy_index)
         .execute()
         .await
-        .with_context(|| format!("remove {DUMMY_INTERFACE}"))
+        .with_context(|| format!("cannot remove {DUMMY_INTERFACE}"))
 }
 
 #[cfg(test)]

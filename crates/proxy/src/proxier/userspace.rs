@@ -331,7 +331,8 @@ fn frontends_to_serve<A: IpFamily>(
 /// Derives the connection limit from the open file limit. Each family needs two descriptors per
 /// connection and one per UDP session.
 fn connections_max() -> anyhow::Result<usize> {
-    let (files_max, _) = getrlimit(Resource::RLIMIT_NOFILE).context("read the open file limit")?;
+    let (files_max, _) =
+        getrlimit(Resource::RLIMIT_NOFILE).context("cannot read the open file limit")?;
     let limit = usize::try_from(files_max.saturating_sub(RESERVED_FILES.min(files_max / 2)) / 6)
         .unwrap_or(usize::MAX);
     Ok(limit.clamp(1, CONNECTIONS_MAX))

@@ -172,7 +172,7 @@ async fn read_source(args: &ImportArgs) -> anyhow::Result<(EntryId, StateMachine
 
     let password = match args.password_file.as_str() {
         "" => String::new(),
-        file => std::fs::read_to_string(file).with_context(|| format!("read {file}"))?,
+        file => std::fs::read_to_string(file).with_context(|| format!("cannot read {file}"))?,
     };
 
     let login = Login { name: &args.user, password: password.trim_end_matches(['\r', '\n']) };

@@ -165,7 +165,7 @@ pub(crate) fn prepare_data_dir(dir: &Path) -> anyhow::Result<()> {
         dir.display()
     );
 
-    SystemDisk.create_dir(dir).with_context(|| format!("create {}", dir.display()))?;
+    SystemDisk.create_dir(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     SystemDisk.create(&incomplete)?.sync()?;
     SystemDisk.sync_dir(dir)?;
 

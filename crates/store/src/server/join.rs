@@ -321,7 +321,7 @@ fn read_member_file(path: &Path) -> anyhow::Result<Option<MemberFile>> {
 /// Writes the member file. Older versions ignore the stage.
 pub(crate) fn write_member_file(path: &Path, new: Identity, stage: Stage) -> anyhow::Result<()> {
     if let Some(dir) = path.parent() {
-        SystemDisk.create_dir(dir).with_context(|| format!("create {}", dir.display()))?;
+        SystemDisk.create_dir(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     }
 
     let stage = if stage == Stage::New { "new" } else { "started" };

@@ -466,7 +466,7 @@ fn install_snapshot(
     let path = found.into_iter().find(|(found, _)| *found == entry_id).map(|(_, path)| path);
     let path =
         path.with_context(|| format!("the snapshot of entry {} is missing", entry_id.index))?;
-    let new = snapshot::load(&SystemDisk, &path).context("read the leader's snapshot")?;
+    let new = snapshot::load(&SystemDisk, &path).context("cannot read the leader's snapshot")?;
 
     tracing::info!(
         index = entry_id.index,
@@ -588,7 +588,7 @@ pub fn snapshot_thread(server: &Server, wanted: &Receiver<SnapshotRequest>) -> a
                 Err(error) if wal::is_full(&error) => {
                     tracing::warn!(%error, "skipping snapshot because the disk is full");
                 }
-                Err(error) => return Err(error).context("save a snapshot"),
+                Err(error) => return Err(error).context("cannot save a snapshot"),
             }
         }
 

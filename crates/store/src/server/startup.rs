@@ -48,7 +48,7 @@ pub(crate) fn load(config: &Config, start: &join::Bootstrap) -> anyhow::Result<L
     let dir = DataDir::new(Path::new(&config.data_dir));
     SystemDisk
         .create_dir(&dir.snapshots)
-        .with_context(|| format!("create {}", dir.snapshots.display()))?;
+        .with_context(|| format!("cannot create {}", dir.snapshots.display()))?;
 
     let mut state = DiskBackend::open(&dir.root)?;
     let found = match recover_intact(&dir, start, &mut state) {

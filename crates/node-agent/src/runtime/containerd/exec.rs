@@ -70,7 +70,7 @@ impl ExecProcess {
     ) -> anyhow::Result<Self> {
         let spec = exec_spec(channel, command).await?;
         let dir = dir.join(id);
-        std::fs::create_dir_all(&dir).context("create the FIFO directory")?;
+        std::fs::create_dir_all(&dir).context("cannot create the FIFO directory")?;
 
         let fifo = |name: &str, needed: bool| -> anyhow::Result<String> {
             if !needed {
@@ -78,7 +78,8 @@ impl ExecProcess {
             }
 
             let path = dir.join(name);
-            nix::unistd::mkfifo(&path, Mode::S_IRUSR | Mode::S_IWUSR).context("create a FIFO")?;
+            nix::unistd::mkfifo(&path, Mode::S_IRUSR | Mode::S_IWUSR)
+                .context("cannot create a FIFO")?;
             Ok(path.to_string_lossy().into_owned())
         };
 
@@ -94,18 +95,18 @@ impl ExecProcess {
             pid: 0,
             dir: dir.clone(),
             stdin: None,
-            stdout: Some(reader(&stdout).context("open output")?),
+            stdout: Some(reader(&stdout).context("cannot open output")?),
             stderr: None,
         };
 
         if !command.tty {
-            process.stderr = Some(reader(&stderr).context("open error output")?);
+            process.stderr = Some(reader(&stderr).context("cannot open error output")?);
         }
 
         if command.stdin {
             // Open read-write, because a write-only open fails while the FIFO has no reader.
             let open = pipe::OpenOptions::new().read_write(true).open_sender(&stdin);
-            process.stdin = Some(open.context("open input")?);
+            process.stdin = Some(open.context("cannot open input")?);
         }
 
         let request = ExecProcessRequest {
@@ -314,7 +315,8 @@ async fn get_container(channel: &Channel, id: &str) -> anyhow::Result<(Container
         .context("containerd request timed out")??;
     let container = reply.into_inner().container.context("containerd returned no container")?;
     let spec = container.spec.as_ref().context("the container has no OCI spec")?;
-    let spec: Value = serde_json::from_slice(&spec.value).context("read the container's spec")?;
+    let spec: Value =
+        serde_json::from_slice(&spec.value).context("cannot read the container's spec")?;
 
     Ok((container, spec))
 }

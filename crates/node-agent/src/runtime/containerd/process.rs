@@ -182,33 +182,35 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
             reap(pid);
         }
         for dir in [self.dir.clone(), self.cni_dir.clone(), self.cni_state_dir()] {
-            std::fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
+            std::fs::create_dir_all(&dir)
+                .with_context(|| format!("cannot create {}", dir.display()))?;
         }
 
         cni::remove_corrupt_results(Path::new(cni::RESULTS_CACHE_DIR));
         let network_files = self.list_network_files(Duration::ZERO);
         let config = self.dir.join(CONFIG_FILE);
         std::fs::write(&config, self.render_config())
-            .context("write containerd's configuration")?;
+            .context("cannot write containerd's configuration")?;
 
         let log = std::fs::File::options()
             .create(true)
             .append(true)
             .open(self.dir.join("containerd.log"))
-            .context("open containerd's log")?;
+            .context("cannot open containerd's log")?;
 
         let mut child = std::process::Command::new(&self.binary)
             .arg("--config")
             .arg(&config)
             .stdin(std::process::Stdio::null())
-            .stdout(log.try_clone().context("open containerd's log")?)
+            .stdout(log.try_clone().context("cannot open containerd's log")?)
             .stderr(log)
             // Otherwise containerd would send systemd notifications on our behalf.
             .env_remove("NOTIFY_SOCKET")
             .process_group(0)
             .spawn()
-            .with_context(|| format!("start {}", self.binary))?;
-        std::fs::write(self.pid_file(), child.id().to_string()).context("write containerd.pid")?;
+            .with_context(|| format!("cannot start {}", self.binary))?;
+        std::fs::write(self.pid_file(), child.id().to_string())
+            .context("cannot write containerd.pid")?;
 
         // Containers cannot get a lower OOM score than containerd's, and Guaranteed pods must be
         // killed last.
@@ -219,7 +221,7 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
 
         let mut waited = Duration::ZERO;
         while !crate::runtime::is_responding(&channel).await {
-            if let Some(status) = child.try_wait().context("wait for containerd")? {
+            if let Some(status) = child.try_wait().context("cannot wait for containerd")? {
                 bail!("containerd exited ({status}); see {}/containerd.log", self.dir.display());
             }
 
@@ -374,7 +376,7 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.internal.v1.
             }
         }
 
-        std::fs::remove_file(self.pid_file()).context("remove containerd.pid")
+        std::fs::remove_file(self.pid_file()).context("cannot remove containerd.pid")
     }
 
     /// Returns whether `pid` is our containerd. The PID may have been reused.
@@ -439,7 +441,8 @@ fn release_leaked_networks(
 
         if leaked {
             unmount_below(path)?;
-            std::fs::remove_file(path).with_context(|| format!("remove {}", path.display()))?;
+            std::fs::remove_file(path)
+                .with_context(|| format!("cannot remove {}", path.display()))?;
         }
     }
 

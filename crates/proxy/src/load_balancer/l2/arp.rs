@@ -66,7 +66,7 @@ impl NeighborProtocol for Ipv4Addr {
     fn open() -> anyhow::Result<std::net::UdpSocket> {
         let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
         let socket = socket_with(AddressFamily::PACKET, SocketType::RAW, flags, Some(eth::ARP));
-        Ok(socket.context("open a socket for ARP")?.into())
+        Ok(socket.context("cannot open a socket for ARP")?.into())
     }
 
     fn network(address: &SockaddrStorage, mask: &SockaddrStorage) -> Option<Cidr<Self>> {

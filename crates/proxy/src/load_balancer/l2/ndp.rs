@@ -73,7 +73,7 @@ impl NeighborProtocol for Ipv6Addr {
         let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
         let protocol = Some(ipproto::ICMPV6);
         let socket = socket_with(AddressFamily::INET6, SocketType::RAW, flags, protocol)
-            .context("open a socket for Neighbour Discovery")?;
+            .context("cannot open a socket for Neighbour Discovery")?;
         sockopt::set_ipv6_multicast_hops(&socket, HOP_LIMIT.into())?;
         sockopt::set_ipv6_unicast_hops(&socket, Some(HOP_LIMIT))?;
 

@@ -127,7 +127,7 @@ fn dump<T>(
 pub(super) fn list_table<A: IpFamily>() -> anyhow::Result<IpvsTable<A>> {
     let request = IpvsMessage { command: GET_SERVICE, attributes: Vec::new() };
     let mut table: IpvsTable<A> = dump(family_id()?, request, parse_virtual_server)
-        .context("list virtual servers")?
+        .context("cannot list virtual servers")?
         .into_iter()
         .collect();
 
@@ -158,7 +158,7 @@ pub(super) fn active_real_servers<'a, A: IpFamily>(
 fn list_real_servers<A: IpFamily>(server: &VirtualServer<A>) -> anyhow::Result<Vec<RealServer<A>>> {
     let attributes = encode_attribute(SERVICE, &encode_server_key(server));
     dump(family_id()?, IpvsMessage { command: GET_DEST, attributes }, parse_real_server)
-        .context("list the real servers of a virtual server")
+        .context("cannot list the real servers of a virtual server")
 }
 
 /// Sends the operations as one batch of netlink messages.
@@ -172,7 +172,7 @@ pub(super) fn apply<A: IpFamily>(ops: &[IpvsOp<A>]) -> anyhow::Result<()> {
 
     let messages: Vec<u8> = ops.iter().flat_map(message).collect();
     let socket = netlink::send_request(NETLINK_GENERIC, &messages, ops.len())?;
-    netlink::wait_for_acks(&socket, ops.len()).context("change virtual servers")
+    netlink::wait_for_acks(&socket, ops.len()).context("cannot change virtual servers")
 }
 
 fn encode_op<A: IpFamily>(op: &IpvsOp<A>) -> IpvsMessage {

@@ -55,12 +55,12 @@ impl<A: IpFamily> ServiceNetns<A> {
 
         thread
             .spawn(move || pending_jobs.into_iter().for_each(|job| job()))
-            .context("start a thread")?;
+            .context("cannot start a thread")?;
 
         let runtime = tokio::runtime::Handle::current();
         let inner = ctx.clone();
         let enter = move || -> anyhow::Result<_> {
-            unshare(CloneFlags::CLONE_NEWNET).context("create a network namespace")?;
+            unshare(CloneFlags::CLONE_NEWNET).context("cannot create a network namespace")?;
             if is_ipv6 {
                 // With IPv6 a local route is not enough to bind to an address.
                 write_sysctl("net/ipv6/ip_nonlocal_bind", "1")?;
@@ -74,7 +74,7 @@ impl<A: IpFamily> ServiceNetns<A> {
         let (thread, inside) = run(&jobs, enter).await??;
         let thread = u32::try_from(thread.as_raw()).context("id of a thread")?;
         let veth = LinkVeth::new(&outside, NETNS_VETH).build();
-        node.link().add(veth).execute().await.context("create a veth pair")?;
+        node.link().add(veth).execute().await.context("cannot create a veth pair")?;
 
         let end = link_index(&node, NETNS_VETH).await.context("the veth interface disappeared")?;
         let moved = LinkUnspec::new_with_index(end).setns_by_pid(thread).build();
@@ -82,7 +82,7 @@ impl<A: IpFamily> ServiceNetns<A> {
             .set(moved)
             .execute()
             .await
-            .context("move the veth interface into the namespace")?;
+            .context("cannot move the veth interface into the namespace")?;
 
         let (host_index, node_address) = configure_veth(&node, &outside, is_ipv6, 1).await?;
         let (netns_index, netns_address) = configure_veth(&inside, NETNS_VETH, is_ipv6, 2).await?;
@@ -92,7 +92,12 @@ impl<A: IpFamily> ServiceNetns<A> {
 
         let out = RouteMessageBuilder::<IpAddr>::new().destination_prefix(A::ANY.into(), 0)?;
         let out = out.gateway(node_address)?.output_interface(netns_index).build();
-        inside.route().add(out).execute().await.context("add the namespace's default route")?;
+        inside
+            .route()
+            .add(out)
+            .execute()
+            .await
+            .context("cannot add the namespace's default route")?;
 
         let gateway = (host_index, netns_address);
         let netns =
@@ -120,7 +125,7 @@ impl<A: IpFamily> ServiceNetns<A> {
                     // The route is already gone.
                     Err(rtnetlink::Error::NetlinkError(error))
                         if -error.raw_code() == nix::libc::ESRCH => {}
-                    removed => removed.context("remove a Service IP route")?,
+                    removed => removed.context("cannot remove a Service IP route")?,
                 }
             }
         }
@@ -139,7 +144,7 @@ impl<A: IpFamily> ServiceNetns<A> {
     async fn claim_cidr(&self, cidr: Cidr<A>) -> anyhow::Result<()> {
         let (host_route, local_route) = self.routes(cidr)?;
         let set = self.inside.route().add(local_route).replace().execute().await;
-        set.with_context(|| format!("make {cidr:?} local"))?;
+        set.with_context(|| format!("cannot make {cidr:?} local"))?;
         let set = self.node.route().add(host_route).replace().execute().await;
         set.with_context(|| format!("route {cidr:?}"))
     }
@@ -176,7 +181,7 @@ async fn configure_veth(
 
     let index = link_index(handle, name).await.context("the veth interface disappeared")?;
     let added = handle.address().add(index, address, prefix).execute().await;
-    added.context("add an address to the veth interface")?;
+    added.context("cannot add an address to the veth interface")?;
 
     let up = LinkUnspec::new_with_index(index).up().build();
     handle.link().set(up).execute().await.context("bring the veth interface up")?;
@@ -201,7 +206,7 @@ pub(crate) async fn remove(node: &Handle) -> anyhow::Result<()> {
         match node.link().del(index).execute().await {
             // The kernel removed it first.
             Err(_) if link_index(node, &name).await != Some(index) => {}
-            result => result.context("remove a stale veth interface")?,
+            result => result.context("cannot remove a stale veth interface")?,
         }
     }
 
