@@ -49,8 +49,8 @@ pub fn served_resources(crd: &Value) -> Vec<Resource> {
 
     let mut resources: Vec<Resource> = served.map(to_resource).collect();
     if apimachinery::meta::deletion_timestamp(crd).is_some() {
-        resources.iter_mut().for_each(|to_resource| {
-            to_resource.verbs = TERMINATING_VERBS.iter().map(|v| Str::Borrowed(v)).collect()
+        resources.iter_mut().for_each(|resource| {
+            resource.verbs = TERMINATING_VERBS.iter().map(|v| Str::Borrowed(v)).collect()
         });
     }
 

@@ -201,10 +201,10 @@ pub fn subresource_body_resource(group: &str, version: &str, kind: &str) -> Opti
 
     let is_match =
         |row: &&ResourceDef| row.group == group && row.version == version && row.kind == kind;
-    BODIES.iter().find(is_match).map(ResourceDef::to_resource)
+    BODIES.iter().find(is_match).map(ResourceDef::build)
 }
 
-/// The `const` definition of a built-in resource, with builder methods. `to_resource` turns it into
+/// The `const` definition of a built-in resource, with builder methods. `build` turns it into
 /// a `Resource`.
 #[derive(Clone, Copy)]
 pub(crate) struct ResourceDef {

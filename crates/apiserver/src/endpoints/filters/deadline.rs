@@ -53,7 +53,7 @@ fn request_timeout(request: &HttpRequest) -> Result<Option<Duration>, ApiError> 
 
 /// Parses a duration such as `1m30s`. As upstream, one that is not positive selects the default.
 fn parse_timeout_parameter(text: &str) -> Result<Option<Duration>, ApiError> {
-    let timeout: jiff::SignedDuration = text.parse().map_err(|_| {
+    let timeout = apimachinery::time::parse_duration(text).ok_or_else(|| {
         ApiError::BadRequest(format!(
             "invalid timeout specified in the request URL - time: invalid duration {text:?}"
         ))
